@@ -15,15 +15,15 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use clap::Parser;
-use common::{Connection, NAMES, Servers, TABLES};
+use common::{Connection, NODE_NAMES, Servers, TABLE_CONFIG};
 use hyper::Method;
 use kinfold_client::Client;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 /// Config of the table with a change feed. The baseline table is `raw`.
-const KEPT: &str = "[tables.kept]\nchanges = \"1d\"\n";
-const WAIT: &str = "30s";
+const CHANGE_FEED_TABLE_CONFIG: &str = "[tables.kept]\nchanges = \"1d\"\n";
+const LONG_POLL_TIMEOUT: &str = "30s";
 
 /// Measure the cost of the change feed
 #[derive(Parser, Debug)]
@@ -49,53 +49,53 @@ struct Args {
 
 /// Writes new items for the configured duration. Returns the CPU time of all nodes per put, in
 /// microseconds.
-async fn put(
+async fn measure_put_cpu(
     args: &Args,
     servers: &Servers,
     table: &str,
-    next: &Arc<AtomicU64>,
+    next_key: &Arc<AtomicU64>,
 ) -> anyhow::Result<f64> {
     let mut connections = Vec::new();
-    for place in 0..args.connections {
-        connections.push(Connection::open(&servers.addresses[place % NAMES.len()]).await?);
+    for index in 0..args.connections {
+        connections.push(Connection::open(&servers.addresses[index % NODE_NAMES.len()]).await?);
     }
-    let before_s = servers.cpu_seconds()?;
-    let end = Instant::now() + Duration::from_secs(args.seconds);
+    let cpu_before_s = servers.cpu_seconds()?;
+    let deadline = Instant::now() + Duration::from_secs(args.seconds);
     let mut workers = JoinSet::new();
     for mut connection in connections {
-        let (table, next) = (table.to_owned(), next.clone());
+        let (table, next_key) = (table.to_owned(), next_key.clone());
         workers.spawn(async move {
             let value = Bytes::from(vec![b'v'; 900]);
             let mut count = 0;
-            while Instant::now() < end {
-                let number = next.fetch_add(1, Ordering::Relaxed);
+            while Instant::now() < deadline {
+                let number = next_key.fetch_add(1, Ordering::Relaxed);
                 let path = format!("/v1/tables/{table}/items/k{number}");
                 let value = value.clone();
-                connection.ask(Method::PUT, &path, value).await?;
+                connection.request(Method::PUT, &path, value).await?;
                 count += 1;
             }
             anyhow::Ok(count)
         });
     }
     let mut count = 0;
-    while let Some(ended) = workers.join_next().await {
-        count += ended??;
+    while let Some(result) = workers.join_next().await {
+        count += result??;
     }
-    ensure!(count > 0, "nothing was answered");
-    Ok((servers.cpu_seconds()? - before_s) * 1e6 / f64::from(count))
+    ensure!(count > 0, "no request completed");
+    Ok((servers.cpu_seconds()? - cpu_before_s) * 1e6 / f64::from(count))
 }
 
 /// Reads the whole change feed. Returns the number of items and the elapsed seconds.
 async fn catch_up(servers: &Servers) -> anyhow::Result<(usize, f64)> {
     let client = Client::new(&servers.addresses[0])?;
     let table = client.table("kept");
-    let begun = Instant::now();
+    let start = Instant::now();
     let (mut cursor, mut count) = ("start".to_owned(), 0);
     loop {
         let changes = table.changes().since(&cursor).parameter("limit", 1_000);
         let changes = changes.await?;
         if changes.items.is_empty() {
-            return Ok((count, begun.elapsed().as_secs_f64()));
+            return Ok((count, start.elapsed().as_secs_f64()));
         }
         count += changes.items.len();
         cursor = changes.cursor;
@@ -103,51 +103,62 @@ async fn catch_up(servers: &Servers) -> anyhow::Result<(usize, f64)> {
 }
 
 /// Returns the CPU use of all nodes, in percent of one core, while `readers` consumers long-poll.
-async fn wait(args: &Args, servers: &Servers, readers: usize) -> anyhow::Result<f64> {
-    let mut waiting = JoinSet::new();
+async fn measure_long_poll_cpu(
+    args: &Args,
+    servers: &Servers,
+    readers: usize,
+) -> anyhow::Result<f64> {
+    let mut pollers = JoinSet::new();
     for _ in 0..readers {
         let mut connection = Connection::open(&servers.addresses[0]).await?;
-        waiting.spawn(async move {
-            let path = format!("/v1/tables/kept/changes?wait={WAIT}");
-            connection.ask(Method::GET, &path, Bytes::new()).await
+        pollers.spawn(async move {
+            let path = format!("/v1/tables/kept/changes?wait={LONG_POLL_TIMEOUT}");
+            connection.request(Method::GET, &path, Bytes::new()).await
         });
     }
     tokio::time::sleep(Duration::from_secs(2)).await;
-    let before_s = servers.cpu_seconds()?;
+    let cpu_before_s = servers.cpu_seconds()?;
     tokio::time::sleep(Duration::from_secs(args.seconds)).await;
-    let took_s = servers.cpu_seconds()? - before_s;
-    let early = waiting.try_join_next();
-    ensure!(early.is_none(), "a reader did not wait: {early:?}");
-    Ok(100.0 * took_s / args.seconds as f64)
+    let duration_s = servers.cpu_seconds()? - cpu_before_s;
+    let early_result = pollers.try_join_next();
+    ensure!(early_result.is_none(), "a reader did not wait: {early_result:?}");
+    Ok(100.0 * duration_s / args.seconds as f64)
 }
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let args = Args::parse();
     let data = tempfile::Builder::new().prefix("kinfold-changes-").tempdir()?;
-    std::fs::write(data.path().join("kinfold.toml"), format!("{TABLES}{KEPT}"))?;
+    std::fs::write(
+        data.path().join("kinfold.toml"),
+        format!("{TABLE_CONFIG}{CHANGE_FEED_TABLE_CONFIG}"),
+    )?;
     let servers = Servers::start(data.path(), &args.server, "commit", &[]).await?;
-    let next = Arc::new(AtomicU64::new(0));
-    put(&args, &servers, "raw", &next).await?;
+    let next_key = Arc::new(AtomicU64::new(0));
+    measure_put_cpu(&args, &servers, "raw", &next_key).await?;
     let mut ratios = Vec::new();
     for round in 0..args.rounds {
         // Alternate which table goes first, to cancel ordering effects.
         let mut costs = [0.0; 2];
-        for place in [round % 2, 1 - round % 2] {
-            costs[place] = put(&args, &servers, ["raw", "kept"][place], &next).await?;
+        for index in [round % 2, 1 - round % 2] {
+            costs[index] =
+                measure_put_cpu(&args, &servers, ["raw", "kept"][index], &next_key).await?;
         }
-        println!("a put: {:.0} µs, kept {:.0} µs", costs[0], costs[1]);
+        println!("a put: {:.0} µs, with change feed {:.0} µs", costs[0], costs[1]);
         ratios.push(costs[1] / costs[0]);
     }
     ratios.sort_by(f64::total_cmp);
     let median = ratios.get(ratios.len() / 2).context("a round")?;
-    println!("keeping changes: {median:.2} times the processor time of a put");
-    let (count, took_s) = catch_up(&servers).await?;
-    println!("catching up: {count} items in {took_s:.1} s, {:.0} a second", count as f64 / took_s);
-    let alone = wait(&args, &servers, 0).await?;
-    let waited = wait(&args, &servers, args.readers).await?;
+    println!("change feed: {median:.2} times the CPU time of a put");
+    let (count, duration_s) = catch_up(&servers).await?;
     println!(
-        "{} readers wait: {waited:.1} % of one core for all nodes, {alone:.1} % without them",
+        "catching up: {count} items in {duration_s:.1} s, {:.0} a second",
+        count as f64 / duration_s
+    );
+    let idle_cpu = measure_long_poll_cpu(&args, &servers, 0).await?;
+    let polling_cpu = measure_long_poll_cpu(&args, &servers, args.readers).await?;
+    println!(
+        "{} readers wait: {polling_cpu:.1} % of one core for all nodes, {idle_cpu:.1} % without them",
         args.readers
     );
     Ok(())

@@ -250,17 +250,17 @@ fn keep(profile: &Path, named: &Path) -> anyhow::Result<u64> {
 
 /// Plays the scenes whose names hold this, and tells of each before the next.
 fn perform(only: &str) {
-    let wanted = scenes::counted().into_iter();
+    let wanted = scenes::instruction_count_scenarios().into_iter();
     for mut scene in wanted.filter(|scene| scene.name.contains(only)) {
         let mut unwatched = |work: &mut dyn FnMut()| work();
-        scene.run(WARM_UP.min(scene.batch), &mut unwatched);
-        let times = TIMES.min(scene.batch);
+        scene.run(WARM_UP.min(scene.batch_size), &mut unwatched);
+        let times = TIMES.min(scene.batch_size);
         scene.run(times, &mut |work| {
             the_count_begins();
             work();
             the_count_ends();
         });
-        println!("{}\t{times}\t{}", scene.name, scene.spread_percent);
+        println!("{}\t{times}\t{}", scene.name, scene.tolerance_percent);
     }
 }
 

@@ -22,21 +22,21 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use clap::Parser;
 use comfy_table::{CellAlignment, Table, presets};
-use common::{NAMES, Servers};
-use kinfold::clock::Dice;
+use common::{NODE_NAMES, Servers};
+use kinfold::clock::SeededRng;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 /// Number of closed-loop connections: enough to saturate the nodes.
-const CLOSED_CONNECTIONS: usize = 64;
+const CLOSED_LOOP_CONNECTIONS: usize = 64;
 /// Number of distinct keys that reads and operations use.
-const KEYS: u64 = 20_000;
+const KEY_COUNT: u64 = 20_000;
 /// Unmeasured time at the start of each load level, while connections open and queues fill.
 const WARM_UP: Duration = Duration::from_secs(2);
 /// Interval at which the open loop sends the requests that have become due.
-const BEAT: Duration = Duration::from_millis(2);
+const SEND_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Measure the goodput of three nodes under overload
 #[derive(Parser, Debug)]
@@ -88,21 +88,21 @@ impl Phase {
             "get" => Phase::Get,
             "mix" => Phase::Mix,
             "op" => Phase::Operation,
-            other => bail!("{other:?} is no phase; there are put, get, mix and op"),
+            other => bail!("unknown phase {other:?}; expected put, get, mix or op"),
         })
     }
 
     /// Builds a raw HTTP request for this workload from a random number.
-    fn request(self, dice: u64, value: &[u8]) -> Vec<u8> {
-        let reads = self == Phase::Get || (self == Phase::Mix && dice >> 63 == 0);
+    fn request(self, random: u64, value: &[u8]) -> Vec<u8> {
+        let is_read = self == Phase::Get || (self == Phase::Mix && random >> 63 == 0);
         let (method, path, body): (_, _, &[u8]) = match self {
             Phase::Operation => {
-                let path = format!("counters/items/c{}/operations", dice % KEYS);
+                let path = format!("counters/items/c{}/operations", random % KEY_COUNT);
                 ("POST", path, b"{\"add\":1}")
             }
-            _ if reads => ("GET", format!("raw/items/k{}", dice % KEYS), b""),
+            _ if is_read => ("GET", format!("raw/items/k{}", random % KEY_COUNT), b""),
             // Use a unique key, so that siblings do not affect the measurement.
-            _ => ("PUT", format!("raw/items/n{dice}"), value),
+            _ => ("PUT", format!("raw/items/n{random}"), value),
         };
         request(method, &path, body)
     }
@@ -135,53 +135,53 @@ impl Connection {
     }
 
     /// Sends a request. Returns the response status and whether the connection stays open.
-    async fn ask(&mut self, request: &[u8]) -> anyhow::Result<(u16, bool)> {
+    async fn send(&mut self, request: &[u8]) -> anyhow::Result<(u16, bool)> {
         self.stream.write_all(request).await?;
         self.buffer.clear();
         loop {
             let read = self.stream.read_buf(&mut self.buffer).await?;
             ensure!(read > 0, "the connection was closed");
-            if let Some(head) = head(&self.buffer)? {
-                while self.buffer.len() < head.whole_bytes {
+            if let Some(head) = parse_response_head(&self.buffer)? {
+                while self.buffer.len() < head.total_bytes {
                     let read = self.stream.read_buf(&mut self.buffer).await?;
                     ensure!(read > 0, "the connection was closed");
                 }
-                return Ok((head.status, head.stays));
+                return Ok((head.status, head.keep_alive));
             }
         }
     }
 }
 
 /// The parsed status line and headers of an HTTP response.
-struct Head {
+struct ResponseHead {
     status: u16,
     /// Length of the response, including headers and body.
-    whole_bytes: usize,
-    stays: bool,
+    total_bytes: usize,
+    keep_alive: bool,
 }
 
 /// Parses a response's status line and headers. Returns `None` if they are incomplete.
-fn head(bytes: &[u8]) -> anyhow::Result<Option<Head>> {
-    let Some(end) = bytes.windows(4).position(|four| four == b"\r\n\r\n") else {
+fn parse_response_head(bytes: &[u8]) -> anyhow::Result<Option<ResponseHead>> {
+    let Some(end) = bytes.windows(4).position(|window| window == b"\r\n\r\n") else {
         return Ok(None);
     };
     let text = std::str::from_utf8(&bytes[..end])?;
     let status = text.get(9..12).context("no status")?.parse()?;
-    let (mut length, mut stays) = (0, true);
+    let (mut length, mut keep_alive) = (0, true);
     for line in text.lines().skip(1) {
         if let Some((name, value)) = line.split_once(": ") {
             if name.eq_ignore_ascii_case("content-length") {
                 length = value.parse()?;
             } else if name.eq_ignore_ascii_case("connection") {
-                stays = !value.eq_ignore_ascii_case("close");
+                keep_alive = !value.eq_ignore_ascii_case("close");
             }
         }
     }
-    Ok(Some(Head { status, whole_bytes: end + 4 + length, stays }))
+    Ok(Some(ResponseHead { status, total_bytes: end + 4 + length, keep_alive }))
 }
 
 /// Returns true if the status means that the request was executed.
-fn is_good(status: u16) -> bool {
+fn is_success(status: u16) -> bool {
     matches!(status, 200 | 204 | 300)
 }
 
@@ -191,67 +191,71 @@ fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 
 /// The outcomes of all requests at one load level.
 #[derive(Default)]
-struct Outcomes {
+struct LoadResults {
     /// Latencies of the requests that succeeded within the timeout.
-    good_us: Mutex<Vec<u64>>,
+    success_latencies_us: Mutex<Vec<u64>>,
     /// Latencies of the requests that were rejected with 503.
-    refused_us: Mutex<Vec<u64>>,
+    rejection_latencies_us: Mutex<Vec<u64>>,
     /// Number of requests that failed with a status other than 503.
-    other: AtomicU64,
+    other_errors: AtomicU64,
     /// Number of requests that timed out or lost their connection.
-    lost: AtomicU64,
+    no_response: AtomicU64,
     /// Number of requests not sent because the in-flight limit was reached.
     unsent: AtomicU64,
 }
 
-fn percentile_ms(latencies_us: &mut [u64], share: f64) -> String {
+fn percentile_ms(latencies_us: &mut [u64], quantile: f64) -> String {
     latencies_us.sort_unstable();
-    let place = (latencies_us.len() as f64 * share) as usize;
-    match latencies_us.get(place.min(latencies_us.len().saturating_sub(1))) {
+    let index = (latencies_us.len() as f64 * quantile) as usize;
+    match latencies_us.get(index.min(latencies_us.len().saturating_sub(1))) {
         Some(latency_us) => format!("{:.1} ms", *latency_us as f64 / 1_000.0),
         None => String::new(),
     }
 }
 
 /// The idle connections to one node, and the number of in-flight requests.
-struct Pool {
+struct ConnectionPool {
     address: String,
     idle: Mutex<Vec<Connection>>,
-    out: AtomicU64,
+    in_flight: AtomicU64,
 }
 
 /// Sends one open-loop request on a pooled connection and classifies the result.
-async fn one(pool: Arc<Pool>, request: Vec<u8>, timeout: Duration) -> Outcome {
-    let begun = Instant::now();
+async fn send_request(
+    pool: Arc<ConnectionPool>,
+    request: Vec<u8>,
+    timeout: Duration,
+) -> RequestOutcome {
+    let start = Instant::now();
     let work = async {
-        let kept = lock(&pool.idle).pop();
-        let mut connection = match kept {
+        let idle_connection = lock(&pool.idle).pop();
+        let mut connection = match idle_connection {
             Some(connection) => connection,
             None => Connection::open(&pool.address).await?,
         };
-        let (status, stays) = connection.ask(&request).await?;
-        if stays {
+        let (status, keep_alive) = connection.send(&request).await?;
+        if keep_alive {
             lock(&pool.idle).push(connection);
         }
         anyhow::Ok(status)
     };
     // On timeout, dropping the future closes its connection.
-    let ended = tokio::time::timeout(timeout, work).await;
-    pool.out.fetch_sub(1, Ordering::Relaxed);
-    let took_us = begun.elapsed().as_micros() as u64;
-    match ended {
-        Ok(Ok(status)) if is_good(status) => Outcome::Good(took_us),
-        Ok(Ok(503)) => Outcome::Refused(took_us),
-        Ok(Ok(_)) => Outcome::Other,
-        Ok(Err(_)) | Err(_) => Outcome::Lost,
+    let result = tokio::time::timeout(timeout, work).await;
+    pool.in_flight.fetch_sub(1, Ordering::Relaxed);
+    let latency_us = start.elapsed().as_micros() as u64;
+    match result {
+        Ok(Ok(status)) if is_success(status) => RequestOutcome::Success(latency_us),
+        Ok(Ok(503)) => RequestOutcome::Rejected(latency_us),
+        Ok(Ok(_)) => RequestOutcome::OtherError,
+        Ok(Err(_)) | Err(_) => RequestOutcome::NoResponse,
     }
 }
 
-enum Outcome {
-    Good(u64),
-    Refused(u64),
-    Other,
-    Lost,
+enum RequestOutcome {
+    Success(u64),
+    Rejected(u64),
+    OtherError,
+    NoResponse,
 }
 
 /// Offers `per_second` requests per second for the warm-up and the measurement period.
@@ -261,51 +265,59 @@ async fn open_loop(
     servers: &Servers,
     per_second: f64,
     seed: u64,
-) -> Arc<Outcomes> {
-    let outcomes = Arc::new(Outcomes::default());
-    let pools: Vec<Arc<Pool>> = servers
+) -> Arc<LoadResults> {
+    let outcomes = Arc::new(LoadResults::default());
+    let pools: Vec<Arc<ConnectionPool>> = servers
         .addresses
         .iter()
         .map(|address| {
-            Arc::new(Pool {
+            Arc::new(ConnectionPool {
                 address: address.clone(),
                 idle: Mutex::default(),
-                out: AtomicU64::new(0),
+                in_flight: AtomicU64::new(0),
             })
         })
         .collect();
     let value = vec![b'v'; args.value_bytes];
     let timeout = Duration::from_millis(args.timeout_ms);
-    let mut dice = Dice::from_seed(seed);
-    let begun = Instant::now();
+    let mut rng = SeededRng::from_seed(seed);
+    let start = Instant::now();
     let mut sent = 0_u64;
-    let mut beats = tokio::time::interval(BEAT);
+    let mut ticker = tokio::time::interval(SEND_INTERVAL);
     let mut outcomes = outcomes;
-    let mut warm = false;
-    while begun.elapsed() < WARM_UP + Duration::from_secs(args.seconds) {
-        beats.tick().await;
-        if !warm && begun.elapsed() >= WARM_UP {
+    let mut is_warmed_up = false;
+    while start.elapsed() < WARM_UP + Duration::from_secs(args.seconds) {
+        ticker.tick().await;
+        if !is_warmed_up && start.elapsed() >= WARM_UP {
             // Discard the results of requests that started during the warm-up.
-            outcomes = Arc::new(Outcomes::default());
-            warm = true;
+            outcomes = Arc::new(LoadResults::default());
+            is_warmed_up = true;
         }
-        let due = (begun.elapsed().as_secs_f64() * per_second) as u64;
+        let due = (start.elapsed().as_secs_f64() * per_second) as u64;
         while sent < due {
             let pool = &pools[sent as usize % pools.len()];
             sent += 1;
-            if pool.out.fetch_add(1, Ordering::Relaxed) >= args.max_open as u64 {
-                pool.out.fetch_sub(1, Ordering::Relaxed);
+            if pool.in_flight.fetch_add(1, Ordering::Relaxed) >= args.max_open as u64 {
+                pool.in_flight.fetch_sub(1, Ordering::Relaxed);
                 outcomes.unsent.fetch_add(1, Ordering::Relaxed);
                 continue;
             }
             let (pool, outcomes) = (pool.clone(), outcomes.clone());
-            let request = phase.request(dice.next_u64(), &value);
+            let request = phase.request(rng.next_u64(), &value);
             tokio::spawn(async move {
-                match one(pool, request, timeout).await {
-                    Outcome::Good(took_us) => lock(&outcomes.good_us).push(took_us),
-                    Outcome::Refused(took_us) => lock(&outcomes.refused_us).push(took_us),
-                    Outcome::Other => drop(outcomes.other.fetch_add(1, Ordering::Relaxed)),
-                    Outcome::Lost => drop(outcomes.lost.fetch_add(1, Ordering::Relaxed)),
+                match send_request(pool, request, timeout).await {
+                    RequestOutcome::Success(latency_us) => {
+                        lock(&outcomes.success_latencies_us).push(latency_us)
+                    }
+                    RequestOutcome::Rejected(latency_us) => {
+                        lock(&outcomes.rejection_latencies_us).push(latency_us)
+                    }
+                    RequestOutcome::OtherError => {
+                        drop(outcomes.other_errors.fetch_add(1, Ordering::Relaxed))
+                    }
+                    RequestOutcome::NoResponse => {
+                        drop(outcomes.no_response.fetch_add(1, Ordering::Relaxed))
+                    }
                 }
             });
         }
@@ -318,65 +330,65 @@ async fn open_loop(
 /// Measures peak throughput with a closed loop, in requests per second.
 async fn closed_loop(phase: Phase, args: &Args, servers: &Servers) -> anyhow::Result<f64> {
     let value: Arc<[u8]> = vec![b'v'; args.value_bytes].into();
-    let begun = Instant::now();
-    let end = begun + Duration::from_secs(args.seconds);
+    let start = Instant::now();
+    let deadline = start + Duration::from_secs(args.seconds);
     let mut workers = JoinSet::new();
-    for seed in 0..CLOSED_CONNECTIONS as u64 {
-        let address = &servers.addresses[seed as usize % NAMES.len()];
+    for seed in 0..CLOSED_LOOP_CONNECTIONS as u64 {
+        let address = &servers.addresses[seed as usize % NODE_NAMES.len()];
         let mut connection = Connection::open(address).await?;
         let value = value.clone();
         workers.spawn(async move {
-            let mut dice = Dice::from_seed(1_000 + seed);
-            let mut done = 0_u64;
-            while Instant::now() < end {
-                let request = phase.request(dice.next_u64(), &value);
-                let (status, stays) = connection.ask(&request).await?;
-                ensure!(stays, "the node wants no more: {status}");
-                done += u64::from(is_good(status));
+            let mut rng = SeededRng::from_seed(1_000 + seed);
+            let mut completed = 0_u64;
+            while Instant::now() < deadline {
+                let request = phase.request(rng.next_u64(), &value);
+                let (status, keep_alive) = connection.send(&request).await?;
+                ensure!(keep_alive, "the node closed the connection: {status}");
+                completed += u64::from(is_success(status));
             }
-            anyhow::Ok(done)
+            anyhow::Ok(completed)
         });
     }
-    let mut done = 0;
-    while let Some(ended) = workers.join_next().await {
-        done += ended??;
+    let mut completed = 0;
+    while let Some(result) = workers.join_next().await {
+        completed += result??;
     }
-    Ok(done as f64 / begun.elapsed().as_secs_f64())
+    Ok(completed as f64 / start.elapsed().as_secs_f64())
 }
 
 /// Writes the keys that the read workloads use.
-async fn fill(args: &Args, servers: &Servers) -> anyhow::Result<()> {
+async fn preload_keys(args: &Args, servers: &Servers) -> anyhow::Result<()> {
     let mut workers = JoinSet::new();
-    for part in 0..CLOSED_CONNECTIONS as u64 {
-        let address = &servers.addresses[part as usize % NAMES.len()];
+    for worker in 0..CLOSED_LOOP_CONNECTIONS as u64 {
+        let address = &servers.addresses[worker as usize % NODE_NAMES.len()];
         let mut connection = Connection::open(address).await?;
         let value = vec![b'v'; args.value_bytes];
         workers.spawn(async move {
-            for key in (part..KEYS).step_by(CLOSED_CONNECTIONS) {
+            for key in (worker..KEY_COUNT).step_by(CLOSED_LOOP_CONNECTIONS) {
                 let put = request("PUT", &format!("raw/items/k{key}"), &value);
-                let (status, _) = connection.ask(&put).await?;
-                ensure!(is_good(status), "{status}");
+                let (status, _) = connection.send(&put).await?;
+                ensure!(is_success(status), "{status}");
             }
             anyhow::Ok(())
         });
     }
-    while let Some(ended) = workers.join_next().await {
-        ended??;
+    while let Some(result) = workers.join_next().await {
+        result??;
     }
     Ok(())
 }
 
-fn megabytes(bytes: &[u64]) -> String {
-    let each: Vec<String> = bytes.iter().map(|bytes| (bytes >> 20).to_string()).collect();
-    each.join(" ")
+fn format_megabytes(bytes: &[u64]) -> String {
+    let values: Vec<String> = bytes.iter().map(|bytes| (bytes >> 20).to_string()).collect();
+    values.join(" ")
 }
 
-async fn measure(args: &Args, server: &Path, under: &[&str]) -> anyhow::Result<()> {
+async fn measure(args: &Args, server: &Path, wrapper: &[&str]) -> anyhow::Result<()> {
     let data = tempfile::Builder::new().prefix("kinfold-overload-").tempdir()?;
-    let servers = Servers::start(data.path(), server, &args.durability, under).await?;
-    println!("{}, run by {under:?}", server.display());
+    let servers = Servers::start(data.path(), server, &args.durability, wrapper).await?;
+    println!("{}, run by {wrapper:?}", server.display());
     if args.phases.iter().any(|phase| phase == "get" || phase == "mix") {
-        fill(args, &servers).await?;
+        preload_keys(args, &servers).await?;
     }
     let mut table = Table::new();
     table.load_style(presets::UTF8_FULL_CONDENSED);
@@ -394,45 +406,47 @@ async fn measure(args: &Args, server: &Path, under: &[&str]) -> anyhow::Result<(
         "lost",
         "unsent",
         "RSS MB",
-        "most MB",
+        "peak MB",
     ]);
     for phase in &args.phases {
         let name = phase;
         let phase = Phase::parse(phase)?;
-        let best = closed_loop(phase, args, &servers).await?;
-        let (now, most) = servers.memory_bytes()?;
+        let peak_rate = closed_loop(phase, args, &servers).await?;
+        let (current_rss, peak_rss) = servers.memory_bytes()?;
         table.add_row([
             format!("{name}, closed"),
             String::new(),
-            format!("{best:.0}"),
+            format!("{peak_rate:.0}"),
             "1.00".to_owned(),
         ]);
         println!(
-            "{name}: best {best:.0}/s; RSS {} MB, at most {} MB",
-            megabytes(&now),
-            megabytes(&most)
+            "{name}: best {peak_rate:.0}/s; RSS {} MB, at most {} MB",
+            format_megabytes(&current_rss),
+            format_megabytes(&peak_rss)
         );
         for (seed, multiple) in (1..).zip(&args.multiples) {
-            let outcomes = open_loop(phase, args, &servers, best * multiple, seed).await;
-            let mut good_us = std::mem::take(&mut *lock(&outcomes.good_us));
-            let mut refused_us = std::mem::take(&mut *lock(&outcomes.refused_us));
-            let a_second = |count: usize| count as f64 / args.seconds as f64;
-            let (now, most) = servers.memory_bytes()?;
+            let outcomes = open_loop(phase, args, &servers, peak_rate * multiple, seed).await;
+            let mut success_latencies_us =
+                std::mem::take(&mut *lock(&outcomes.success_latencies_us));
+            let mut rejection_latencies_us =
+                std::mem::take(&mut *lock(&outcomes.rejection_latencies_us));
+            let per_second = |count: usize| count as f64 / args.seconds as f64;
+            let (current_rss, peak_rss) = servers.memory_bytes()?;
             table.add_row([
                 format!("{name}, {multiple} x"),
-                format!("{:.0}", best * multiple),
-                format!("{:.0}", a_second(good_us.len())),
-                format!("{:.2}", a_second(good_us.len()) / best),
-                percentile_ms(&mut good_us, 0.5),
-                percentile_ms(&mut good_us, 0.99),
-                format!("{:.0}", a_second(refused_us.len())),
-                percentile_ms(&mut refused_us, 0.5),
-                percentile_ms(&mut refused_us, 0.99),
-                outcomes.other.load(Ordering::Relaxed).to_string(),
-                outcomes.lost.load(Ordering::Relaxed).to_string(),
+                format!("{:.0}", peak_rate * multiple),
+                format!("{:.0}", per_second(success_latencies_us.len())),
+                format!("{:.2}", per_second(success_latencies_us.len()) / peak_rate),
+                percentile_ms(&mut success_latencies_us, 0.5),
+                percentile_ms(&mut success_latencies_us, 0.99),
+                format!("{:.0}", per_second(rejection_latencies_us.len())),
+                percentile_ms(&mut rejection_latencies_us, 0.5),
+                percentile_ms(&mut rejection_latencies_us, 0.99),
+                outcomes.other_errors.load(Ordering::Relaxed).to_string(),
+                outcomes.no_response.load(Ordering::Relaxed).to_string(),
                 outcomes.unsent.load(Ordering::Relaxed).to_string(),
-                megabytes(&now),
-                megabytes(&most),
+                format_megabytes(&current_rss),
+                format_megabytes(&peak_rss),
             ]);
         }
     }
@@ -457,9 +471,9 @@ async fn main() -> anyhow::Result<()> {
             .stdout(Stdio::null())
             .status()
             .is_ok_and(|status| status.success());
-    let under: &[&str] = if pinned { &["taskset", "-c", "0"] } else { &[] };
+    let wrapper: &[&str] = if pinned { &["taskset", "-c", "0"] } else { &[] };
     for server in &args.server {
-        measure(&args, server, under).await?;
+        measure(&args, server, wrapper).await?;
     }
     Ok(())
 }

@@ -15,15 +15,15 @@ use criterion::Criterion;
 use criterion::measurement::Measurement;
 use kinfold::store::sqlite::Durability;
 
-use scenes::Scene;
-use scenes::processor::Processor;
+use scenes::Scenario;
+use scenes::cpu_time::CpuTime;
 
 mod scenes;
 
-const MEASURED: Duration = Duration::from_secs(2);
-const WARM_UP: Duration = Duration::from_millis(500);
+const MEASUREMENT_TIME: Duration = Duration::from_secs(2);
+const WARM_UP_TIME: Duration = Duration::from_millis(500);
 /// Samples per benchmark. Criterion requires at least ten.
-const SAMPLES: usize = 30;
+const SAMPLE_COUNT: usize = 30;
 
 fn main() {
     // `cargo test` also runs benchmarks, but without `--bench`; do nothing then.
@@ -31,44 +31,44 @@ fn main() {
         return;
     }
     let mut criterion = Criterion::default()
-        .with_measurement(Processor::new())
-        .sample_size(SAMPLES)
-        .warm_up_time(WARM_UP)
-        .measurement_time(MEASURED)
+        .with_measurement(CpuTime::new())
+        .sample_size(SAMPLE_COUNT)
+        .warm_up_time(WARM_UP_TIME)
+        .measurement_time(MEASUREMENT_TIME)
         .configure_from_args();
-    let mut scenes = scenes::counted();
-    scenes.extend(scenes::protocol::ring_scenes());
+    let mut scenarios = scenes::instruction_count_scenarios();
+    scenarios.extend(scenes::protocol::ring_scenarios());
     // Sequential puts with `Durability::Os` are already among the instruction-counted scenarios.
-    scenes.push(scenes::storage::puts(Durability::Commit, 1));
-    for at_once in [8, 64] {
+    scenarios.push(scenes::storage::put_scenario(Durability::Commit, 1));
+    for concurrency in [8, 64] {
         for durability in [Durability::Os, Durability::Commit] {
-            scenes.push(scenes::storage::puts(durability, at_once));
+            scenarios.push(scenes::storage::put_scenario(durability, concurrency));
         }
     }
-    for scene in scenes {
-        measure(&mut criterion, scene);
+    for scenario in scenarios {
+        measure(&mut criterion, scenario);
     }
     criterion.final_summary();
 }
 
 /// Benchmarks a scenario with Criterion, one batch at a time.
-fn measure(criterion: &mut Criterion<Processor>, mut scene: Scene) {
-    let name = scene.name.clone();
+fn measure(criterion: &mut Criterion<CpuTime>, mut scenario: Scenario) {
+    let name = scenario.name.clone();
     criterion.bench_function(&name, |bencher| {
-        bencher.iter_custom(|times| {
-            let mut left = times as usize;
-            let processor = Processor::new();
-            let mut spent = processor.zero();
-            while left > 0 {
-                let batch = left.min(scene.batch);
-                scene.run(batch, &mut |work| {
-                    let begun = processor.start();
+        bencher.iter_custom(|iterations| {
+            let mut remaining = iterations as usize;
+            let cpu_time = CpuTime::new();
+            let mut total = cpu_time.zero();
+            while remaining > 0 {
+                let batch = remaining.min(scenario.batch_size);
+                scenario.run(batch, &mut |work| {
+                    let start = cpu_time.start();
                     work();
-                    spent += processor.end(begun);
+                    total += cpu_time.end(start);
                 });
-                left -= batch;
+                remaining -= batch;
             }
-            spent
+            total
         });
     });
 }

@@ -34,10 +34,10 @@ mod tests;
 mod units;
 
 pub use access::{AccessConfig, TlsConfig};
-use locate::Lines;
+use locate::KeyLocations;
 pub use sandbox::SandboxConfig;
 pub use serving::{MAX_SERVING_THREADS, MAX_STOP_DELAY, Scheduling, ServingConfig};
-pub use show::{Origin, Setting};
+pub use show::{Setting, SettingSource};
 
 /// Maximum length of a node or zone name, in bytes. Both are sent in every gossip message.
 pub const MAX_NODE_NAME_BYTES: usize = 64;
@@ -55,7 +55,7 @@ pub const MIN_REAP_AFTER: Duration = Duration::from_secs(10);
 /// large as its peers.
 pub const MAX_WEIGHT: f64 = 1000.0;
 /// Config keys that only take effect when a cluster is bootstrapped.
-pub const FIXED_AT_BIRTH: [&str; 2] = ["cluster.partitions", "cluster.replicas"];
+pub const BOOTSTRAP_ONLY_KEYS: [&str; 2] = ["cluster.partitions", "cluster.replicas"];
 /// The default listen address.
 pub const DEFAULT_LISTEN: &str = "127.0.0.1:8101";
 
@@ -72,13 +72,13 @@ pub struct Config {
     pub tables: BTreeMap<Arc<str>, TableDefinition>,
     /// The keys that the file sets explicitly for each table. All other table settings are
     /// defaults.
-    pub named: BTreeMap<Arc<str>, BTreeSet<String>>,
+    pub explicit_table_settings: BTreeMap<Arc<str>, BTreeSet<String>>,
     /// The path of the config file, or an empty string if there is none.
     pub file: String,
     /// Warnings about settings that are allowed but probably not intended.
     pub warnings: Vec<String>,
     /// The source (file line or override) of each non-default setting, by key.
-    origins: BTreeMap<String, Origin>,
+    origins: BTreeMap<String, SettingSource>,
 }
 
 /// The validated `[node]` section of the config.
@@ -108,7 +108,7 @@ pub struct NodeConfig {
     pub as_new_cluster: Option<Arc<str>>,
     /// Whether to log a warning when the node bootstraps a new cluster. Off for `kinfold dev`,
     /// where that is expected.
-    pub tells_founding: bool,
+    pub warn_on_bootstrap: bool,
     /// Whether the node compiles and offers the built-in modules. Off for `kinfold dynamodb`.
     pub has_built_ins: bool,
 }
@@ -216,7 +216,7 @@ impl NodeSettings {
         }
     }
 
-    fn says(&self, key: &str) -> bool {
+    fn is_set(&self, key: &str) -> bool {
         match key {
             "name" => self.name.is_some(),
             "listen" => self.listen.is_some(),
@@ -239,14 +239,14 @@ pub enum ConfigError {
     #[error("cannot read the config file {}: {source}", path.display())]
     Unreadable { path: PathBuf, source: std::io::Error },
     /// A setting is invalid. `location` is either empty or a prefix that ends in `": "`.
-    #[error("{place}{key}: {reason}")]
-    Invalid { place: String, key: String, reason: String },
+    #[error("{location}{key}: {reason}")]
+    Invalid { location: String, key: String, reason: String },
 }
 
 /// The deserialized config file, before validation.
 #[derive(Deserialize, Default)]
 #[serde(default, deny_unknown_fields)]
-struct File {
+struct RawConfig {
     node: NodeSettings,
     cluster: ClusterConfig,
     sandbox: SandboxConfig,
@@ -257,13 +257,13 @@ struct File {
 }
 
 /// A validation error for a config key, not yet mapped to a line of the file.
-struct Fault {
+struct InvalidSetting {
     key: Vec<String>,
     reason: String,
 }
 
-fn fault(key: &[&str], reason: impl Into<String>) -> Fault {
-    Fault { key: key.iter().map(ToString::to_string).collect(), reason: reason.into() }
+fn invalid_setting(key: &[&str], reason: impl Into<String>) -> InvalidSetting {
+    InvalidSetting { key: key.iter().map(ToString::to_string).collect(), reason: reason.into() }
 }
 
 impl Config {
@@ -282,56 +282,60 @@ impl Config {
 
     /// Parses and validates config text. `file` is the file name to use in error messages.
     pub fn parse(text: &str, file: &str, overrides: NodeSettings) -> Result<Config, ConfigError> {
-        let parsed: File = toml::from_str(text).map_err(|error| {
-            let lines = Lines::of(text);
+        let parsed: RawConfig = toml::from_str(text).map_err(|error| {
+            let lines = KeyLocations::parse(text);
             let line = error.span().map(|span| lines.line(span.start));
             // A document with a duplicate key does not parse, so keys cannot be looked up. The
             // error's span is the key itself.
-            let twice = error.message() == "duplicate key";
-            let key = error.span().and_then(|span| match twice {
+            let is_duplicate_key = error.message() == "duplicate key";
+            let key = error.span().and_then(|span| match is_duplicate_key {
                 true => text.get(span).map(one_line),
                 false => lines.key_at(span),
             });
             ConfigError::Invalid {
-                place: place(file, line),
+                location: location_prefix(file, line),
                 key: key.unwrap_or_else(|| "the file is not TOML".to_owned()),
-                reason: one_line(error.message()) + locate::quotes(text, error.span()),
+                reason: one_line(error.message()) + locate::curly_quote_hint(text, error.span()),
             }
         })?;
-        let said = overrides.clone();
-        let config = check(parsed, overrides).map_err(|Fault { key, reason }| {
-            let overridden = match key.as_slice() {
-                [section, key, ..] if section == "node" && said.says(key) => Some(key.clone()),
-                _ => None,
-            };
-            let place = match overridden {
-                Some(key) => {
-                    format!("--{} or KINFOLD_{}: ", key.replace('_', "-"), key.to_uppercase())
-                }
-                None => Lines::of(text)
-                    .line_of(&key)
-                    .map_or_else(String::new, |line| place(file, Some(line))),
-            };
-            ConfigError::Invalid { place, key: key.join("."), reason }
-        })?;
+        let given_overrides = overrides.clone();
+        let config =
+            validate_config(parsed, overrides).map_err(|InvalidSetting { key, reason }| {
+                let overridden = match key.as_slice() {
+                    [section, key, ..] if section == "node" && given_overrides.is_set(key) => {
+                        Some(key.clone())
+                    }
+                    _ => None,
+                };
+                let location = match overridden {
+                    Some(key) => {
+                        format!("--{} or KINFOLD_{}: ", key.replace('_', "-"), key.to_uppercase())
+                    }
+                    None => KeyLocations::parse(text)
+                        .line_of(&key)
+                        .map_or_else(String::new, |line| location_prefix(file, Some(line))),
+                };
+                ConfigError::Invalid { location, key: key.join("."), reason }
+            })?;
         let document: toml::Table = toml::from_str(text).unwrap_or_default();
         let mut warnings = units::warnings(&document);
         if config.node.data_dir.starts_with("~") {
-            let why = "data_dir begins with ~, which only a shell reads as your home: write it out";
-            warnings.push(why.to_owned());
+            let warning =
+                "data_dir begins with ~, which only a shell reads as your home: write it out";
+            warnings.push(warning.to_owned());
         }
-        warnings.extend(config.node.log.as_deref().and_then(logging::mistake));
+        warnings.extend(config.node.log.as_deref().and_then(logging::filter_warning));
         Ok(Config {
-            named: read::named_settings(&document),
+            explicit_table_settings: read::explicit_table_settings(&document),
             file: file.to_owned(),
             warnings,
-            origins: show::origins(text, &said),
+            origins: show::origins(text, &given_overrides),
             ..config
         })
     }
 }
 
-fn place(file: &str, line: Option<usize>) -> String {
+fn location_prefix(file: &str, line: Option<usize>) -> String {
     match line {
         Some(line) => format!("{file} line {line}: "),
         None => format!("{file}: "),
@@ -343,7 +347,7 @@ fn one_line(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-fn check(file: File, overrides: NodeSettings) -> Result<Config, Fault> {
+fn validate_config(file: RawConfig, overrides: NodeSettings) -> Result<Config, InvalidSetting> {
     let node = check_node(overrides.or(file.node))?;
     check_cluster(&file.cluster)?;
     file.sandbox.check()?;
@@ -351,20 +355,23 @@ fn check(file: File, overrides: NodeSettings) -> Result<Config, Fault> {
     file.tls.check()?;
     file.serving.check()?;
     if file.tables.len() > MAX_TABLES {
-        return Err(fault(&["tables"], format!("a cluster holds at most {MAX_TABLES} tables")));
+        return Err(invalid_setting(
+            &["tables"],
+            format!("a cluster holds at most {MAX_TABLES} tables"),
+        ));
     }
     let mut tables = BTreeMap::new();
     for (name, definition) in file.tables {
-        if !table_spec::is_name(&name) {
+        if !table_spec::is_valid_name(&name) {
             let reason = format!("no name for a table; one has {}", table_spec::NAME_RULE);
-            return Err(fault(&["tables", &name], reason));
+            return Err(invalid_setting(&["tables", &name], reason));
         }
-        definition.check().map_err(|error| {
+        definition.validate().map_err(|error| {
             let text = error.to_string();
             // Table validation errors have the form `key: reason`.
             match text.split_once(": ") {
-                Some((key, reason)) => fault(&["tables", &name, key], reason),
-                None => fault(&["tables", &name], text),
+                Some((key, reason)) => invalid_setting(&["tables", &name, key], reason),
+                None => invalid_setting(&["tables", &name], text),
             }
         })?;
         tables.insert(name.into(), definition);
@@ -377,7 +384,7 @@ fn check(file: File, overrides: NodeSettings) -> Result<Config, Fault> {
         access: file.access,
         tls: file.tls,
         tables,
-        named: BTreeMap::new(),
+        explicit_table_settings: BTreeMap::new(),
         file: String::new(),
         warnings: Vec::new(),
         origins: BTreeMap::new(),
@@ -385,9 +392,9 @@ fn check(file: File, overrides: NodeSettings) -> Result<Config, Fault> {
 }
 
 fn check_name(name: &str) -> Result<(), String> {
-    let fits = (1..=MAX_NODE_NAME_BYTES).contains(&name.len())
+    let is_valid = (1..=MAX_NODE_NAME_BYTES).contains(&name.len())
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
-    if fits {
+    if is_valid {
         Ok(())
     } else {
         Err(format!(
@@ -399,18 +406,18 @@ fn check_name(name: &str) -> Result<(), String> {
 /// Validates a `host:port` address that peers can connect to. The host must be a name, an IPv4
 /// address or a bracketed IPv6 address, and not a wildcard.
 fn check_reachable(address: &str) -> Result<Address, String> {
-    let shape = || format!("{address:?} is not host:port, like \"10.0.0.7:8101\"");
-    let (host, port) = address.rsplit_once(':').ok_or_else(shape)?;
-    let port: u16 = port.parse().map_err(|_| shape())?;
+    let format_error = || format!("{address:?} is not host:port, like \"10.0.0.7:8101\"");
+    let (host, port) = address.rsplit_once(':').ok_or_else(format_error)?;
+    let port: u16 = port.parse().map_err(|_| format_error())?;
     let bracketed = host.starts_with('[') && host.ends_with(']');
-    let host_fits = if bracketed {
+    let host_is_valid = if bracketed {
         address.parse::<SocketAddr>().is_ok()
     } else {
         !host.is_empty()
             && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
     };
-    if !host_fits {
-        return Err(shape());
+    if !host_is_valid {
+        return Err(format_error());
     }
     if port == 0 {
         return Err(format!(
@@ -425,16 +432,17 @@ fn check_reachable(address: &str) -> Result<Address, String> {
     Ok(address.into())
 }
 
-fn check_seeds(said: &[String]) -> Result<Vec<Address>, Fault> {
-    if said.len() > MAX_SEEDS {
-        return Err(fault(
+fn check_seeds(configured: &[String]) -> Result<Vec<Address>, InvalidSetting> {
+    if configured.len() > MAX_SEEDS {
+        return Err(invalid_setting(
             &["node", "seeds"],
             format!("a few seeds find any cluster; {MAX_SEEDS} is the most"),
         ));
     }
     let mut seeds: Vec<Address> = Vec::new();
-    for seed in said {
-        let seed = check_reachable(seed).map_err(|reason| fault(&["node", "seeds"], reason))?;
+    for seed in configured {
+        let seed =
+            check_reachable(seed).map_err(|reason| invalid_setting(&["node", "seeds"], reason))?;
         if !seeds.contains(&seed) {
             seeds.push(seed);
         }
@@ -442,57 +450,59 @@ fn check_seeds(said: &[String]) -> Result<Vec<Address>, Fault> {
     Ok(seeds)
 }
 
-fn check_node(said: NodeSettings) -> Result<NodeConfig, Fault> {
-    let Some(name) = said.name else {
-        return Err(fault(
+fn check_node(settings: NodeSettings) -> Result<NodeConfig, InvalidSetting> {
+    let Some(name) = settings.name else {
+        return Err(invalid_setting(
             &["node", "name"],
             "a node needs a name of its own; give one with --name, KINFOLD_NAME or name = \"a\" under [node]",
         ));
     };
-    check_name(&name).map_err(|reason| fault(&["node", "name"], reason))?;
+    check_name(&name).map_err(|reason| invalid_setting(&["node", "name"], reason))?;
     if matches!(&*name, "." | "..") {
         let reason = format!("{name:?} is the name of a folder that is there already");
-        return Err(fault(&["node", "name"], reason));
+        return Err(invalid_setting(&["node", "name"], reason));
     }
 
-    let listen = said.listen.as_deref().unwrap_or(DEFAULT_LISTEN);
+    let listen = settings.listen.as_deref().unwrap_or(DEFAULT_LISTEN);
     let listen: SocketAddr = listen.parse().map_err(|_| {
         let reason = format!(
             "{listen:?} is not an IP address and a port, like \"127.0.0.1:8101\" or \"0.0.0.0:8101\""
         );
-        fault(&["node", "listen"], reason)
+        invalid_setting(&["node", "listen"], reason)
     })?;
-    let advertise = match said.advertise {
+    let advertise = match settings.advertise {
         Some(address) => Some(
-            check_reachable(&address).map_err(|reason| fault(&["node", "advertise"], reason))?,
+            check_reachable(&address)
+                .map_err(|reason| invalid_setting(&["node", "advertise"], reason))?,
         ),
         None if listen.ip().is_unspecified() => {
             let reason = format!(
                 "{listen} listens everywhere, so others must be told where; set advertise to an address that they reach this node by, like \"10.0.0.7:{}\"",
                 listen.port()
             );
-            return Err(fault(&["node", "listen"], reason));
+            return Err(invalid_setting(&["node", "listen"], reason));
         }
         None => None,
     };
 
-    let seeds = check_seeds(&said.seeds.unwrap_or_default())?;
-    let weight = said.weight.unwrap_or(1.0);
+    let seeds = check_seeds(&settings.seeds.unwrap_or_default())?;
+    let weight = settings.weight.unwrap_or(1.0);
     // Weights are transmitted in thousandths, so a smaller weight would round to zero.
     if !(0.001..=MAX_WEIGHT).contains(&weight) {
-        return Err(fault(
+        return Err(invalid_setting(
             &["node", "weight"],
             format!("{weight} is not from 0.001 to {MAX_WEIGHT}"),
         ));
     }
-    let zone = said.zone.unwrap_or_else(|| "default".to_owned());
-    check_name(&zone).map_err(|reason| fault(&["node", "zone"], reason))?;
-    let data_dir = said.data_dir.unwrap_or_else(|| Path::new("data").join(&name));
+    let zone = settings.zone.unwrap_or_else(|| "default".to_owned());
+    check_name(&zone).map_err(|reason| invalid_setting(&["node", "zone"], reason))?;
+    let data_dir = settings.data_dir.unwrap_or_else(|| Path::new("data").join(&name));
     if data_dir.as_os_str().is_empty() {
-        return Err(fault(&["node", "data_dir"], "the path is empty"));
+        return Err(invalid_setting(&["node", "data_dir"], "the path is empty"));
     }
-    if let Some(filter) = &said.log {
-        logging::check(filter).map_err(|error| fault(&["node", "log"], error.to_string()))?;
+    if let Some(filter) = &settings.log {
+        logging::validate_filter(filter)
+            .map_err(|error| invalid_setting(&["node", "log"], error.to_string()))?;
     }
     Ok(NodeConfig {
         name: name.into(),
@@ -502,30 +512,30 @@ fn check_node(said: NodeSettings) -> Result<NodeConfig, Fault> {
         seeds,
         weight,
         zone: zone.into(),
-        durability: said.durability.unwrap_or_default(),
-        log: said.log,
+        durability: settings.durability.unwrap_or_default(),
+        log: settings.log,
         as_new_cluster: None,
-        tells_founding: false,
+        warn_on_bootstrap: false,
         has_built_ins: true,
     })
 }
 
-fn check_cluster(cluster: &ClusterConfig) -> Result<(), Fault> {
+fn check_cluster(cluster: &ClusterConfig) -> Result<(), InvalidSetting> {
     if !cluster.partitions.is_power_of_two() || cluster.partitions > MAX_PARTITIONS {
         let reason =
             format!("{} is not a power of two from 1 to {MAX_PARTITIONS}", cluster.partitions);
-        return Err(fault(&["cluster", "partitions"], reason));
+        return Err(invalid_setting(&["cluster", "partitions"], reason));
     }
     if !(1..=MAX_REPLICAS).contains(&cluster.replicas) {
         let reason = format!("{} is not from 1 to {MAX_REPLICAS}", cluster.replicas);
-        return Err(fault(&["cluster", "replicas"], reason));
+        return Err(invalid_setting(&["cluster", "replicas"], reason));
     }
     for (key, interval) in [
         ("gossip_interval", cluster.gossip_interval),
         ("exchange_interval", cluster.exchange_interval),
     ] {
         if interval < Duration::from_millis(1) {
-            return Err(fault(&["cluster", key], "under 1ms, which is no pause"));
+            return Err(invalid_setting(&["cluster", key], "under 1ms, which is no pause"));
         }
     }
     if cluster.reap_after < MIN_REAP_AFTER {
@@ -533,12 +543,12 @@ fn check_cluster(cluster: &ClusterConfig) -> Result<(), Fault> {
             "under {}: what a deletion superseded could still be under way",
             humantime::format_duration(MIN_REAP_AFTER)
         );
-        return Err(fault(&["cluster", "reap_after"], reason));
+        return Err(invalid_setting(&["cluster", "reap_after"], reason));
     }
     let percent = cluster.background_percent;
     if !(1..=100).contains(&percent) {
         let reason = format!("{percent} is not a share of time from 1 to 100 percent");
-        return Err(fault(&["cluster", "background_percent"], reason));
+        return Err(invalid_setting(&["cluster", "background_percent"], reason));
     }
     Ok(())
 }

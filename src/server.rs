@@ -9,14 +9,14 @@
 mod admission;
 pub mod connections;
 mod directory;
-mod lookout;
+mod health_warnings;
+mod placeholder;
 mod rejoin;
 mod reload;
 pub mod scheduling;
 mod secrets;
 mod start;
 pub mod supervisor;
-mod waiting_room;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -27,35 +27,35 @@ use kinfold_net::Listener;
 use tokio::sync::{oneshot, watch};
 
 use crate::api::Api;
-use crate::api::access::{Guard, signers};
+use crate::api::access::{AccessControl, signing_secrets};
 use crate::clock::{Clock, SystemClock};
 use crate::config::Config;
-use crate::metrics::{Family, gauge};
+use crate::metrics::{MetricFamily, gauge};
 use crate::node::Node;
 use crate::store::Store;
-use crate::transport::http::HttpFigures;
+use crate::transport::http::TransportStats;
 
-use self::admission::{Admission, Entry};
-use self::connections::Serving;
-pub use self::connections::{MAX_CONNECTIONS, MAX_STALL};
+use self::admission::{AdmissionController, StartupState};
+use self::connections::ServerRuntime;
+pub use self::connections::{MAX_CONNECTIONS, MAX_WRITE_STALL};
+use self::placeholder::PeerConnectionPolicy;
 use self::secrets::NodeSecrets;
-use self::start::Parts;
-use self::waiting_room::Peers;
+use self::start::NodeComponents;
 
 /// Maximum time that in-flight requests get to finish during shutdown.
-pub const DRAIN: Duration = Duration::from_secs(10);
+pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The process exit code after a failed fsync: `EX_IOERR` from sysexits.h.
 pub const EXIT_FAILED_SYNC: i32 = 74;
 
 /// Returns the gauges for the queues of outgoing peer messages.
-fn of_transport(figures: &HttpFigures) -> Vec<Family> {
+fn transport_metrics(stats: &TransportStats) -> Vec<MetricFamily> {
     vec![
         gauge(
             "kinfold_peer_queue_messages",
             "Messages that wait to be sent to other nodes",
-            figures.queued_messages,
+            stats.queued_messages,
         ),
-        gauge("kinfold_peer_queue_bytes", "How long those messages are", figures.queued_bytes),
+        gauge("kinfold_peer_queue_bytes", "How long those messages are", stats.queued_bytes),
     ]
 }
 
@@ -63,7 +63,7 @@ fn of_transport(figures: &HttpFigures) -> Vec<Family> {
 ///
 /// # Errors
 /// Fails if `data_dir` is a file, or if the secret or certificate cannot be loaded.
-pub fn check(config: &Config) -> anyhow::Result<()> {
+pub fn check_config_files(config: &Config) -> anyhow::Result<()> {
     let data_dir = &config.node.data_dir;
     anyhow::ensure!(
         !data_dir.exists() || data_dir.is_dir(),
@@ -75,9 +75,9 @@ pub fn check(config: &Config) -> anyhow::Result<()> {
 
 /// Returns the reason why peers would reject this node's TLS certificate. Returns `None` if they
 /// would accept it or there is no certificate.
-pub fn distrust(config: &Config) -> Option<String> {
+pub fn certificate_problem(config: &Config) -> Option<String> {
     let secrets = NodeSecrets::open(config, config.node.listen).ok()?;
-    secrets.distrust((SystemClock::new().now().wall_us / 1_000_000) as i64)
+    secrets.certificate_problem((SystemClock::new().now().wall_us / 1_000_000) as i64)
 }
 
 /// Runs a node on `listener` until `shutdown` completes, then drains it. The reloadable settings of
@@ -92,9 +92,10 @@ pub async fn run(
     shutdown: impl Future<Output = ()> + Send + 'static,
     reloads: watch::Receiver<Config>,
 ) -> anyhow::Result<()> {
-    let serving = Serving::new(&config.serving).context("threads to serve on")?;
-    let running = serving.handle().spawn(serve(config, listener, shutdown, reloads));
-    running.await.context("the node's threads")?
+    let runtime =
+        ServerRuntime::new(&config.serving).context("failed to start the server threads")?;
+    let task = runtime.handle().spawn(serve(config, listener, shutdown, reloads));
+    task.await.context("the server task failed")?
 }
 
 async fn serve(
@@ -105,101 +106,114 @@ async fn serve(
 ) -> anyhow::Result<()> {
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
     let secrets = Arc::new(NodeSecrets::open(&config, listener.address())?);
-    secrets.tell();
-    let mut admission = Admission::new(&config, secrets, listener.address(), clock.clone());
+    secrets.warn_if_insecure();
+    let mut admission =
+        AdmissionController::new(&config, secrets, listener.address(), clock.clone());
     let mut shutdown = std::pin::pin!(shutdown);
     loop {
-        let entry = tokio::select! {
-            entry = admission.admit(&listener) => entry?,
+        let startup_state = tokio::select! {
+            startup_state = admission.admit(&listener) => startup_state?,
             () = &mut shutdown => return Ok(()),
-            () = supervisor::tell_waiting() => unreachable!("it tells and goes on"),
+            () = supervisor::notify_waiting() => unreachable!("the notification loop never returns"),
         };
         let config = reloads.borrow().clone();
-        let ends =
-            serve_once(&config, &listener, &mut admission, &entry, &clock, &mut shutdown, &reloads);
-        if ends.await? {
+        let run_node = run_admitted_node(
+            &config,
+            &listener,
+            &mut admission,
+            &startup_state,
+            &clock,
+            &mut shutdown,
+            &reloads,
+        );
+        if run_node.await? {
             return Ok(());
         }
     }
 }
 
 /// Adds access control and the DynamoDB handler to the HTTP API, and starts their background tasks.
-fn open(api: Api, node: &Arc<Node>, guard: Guard) -> Arc<Api> {
+fn build_api(api: Api, node: &Arc<Node>, guard: AccessControl) -> Arc<Api> {
     if let Some(secrets) = guard.secrets.clone() {
-        tokio::spawn(signers::renew(Arc::downgrade(node), secrets));
+        tokio::spawn(signing_secrets::reencrypt_loop(Arc::downgrade(node), secrets));
     }
-    Arc::new(api.with_dynamodb(kinfold_dynamodb::start(node)).guarded(guard))
+    Arc::new(api.with_dynamodb(kinfold_dynamodb::start(node)).with_access_control(guard))
 }
 
 /// Starts and runs a node that passed the admission check. Returns true after a shutdown request,
 /// and false if the node has to repeat the check.
-async fn serve_once(
+async fn run_admitted_node(
     config: &Config,
     listener: &Listener,
-    admission: &mut Admission,
-    entry: &Entry,
+    admission: &mut AdmissionController,
+    startup_state: &StartupState,
     clock: &Arc<dyn Clock>,
     shutdown: &mut (impl Future<Output = ()> + Send + Unpin),
     reloads: &watch::Receiver<Config>,
 ) -> anyhow::Result<bool> {
-    let parts = start::start(config, admission, entry, clock).await?;
-    let (node, metrics, transport) = (&parts.node, &parts.metrics, &parts.transport);
-    let told = tokio::spawn(supervisor::tell_start(Arc::downgrade(node)));
+    let components = start::start(config, admission, startup_state, clock).await?;
+    let (node, metrics, transport) = (&components.node, &components.metrics, &components.transport);
+    let notify_task = tokio::spawn(supervisor::notify_when_ready(Arc::downgrade(node)));
     // Peers and clients share a port. From here on, peer connections are handed to the transport.
-    entry.peers.send_replace(Peers::Talk(transport.clone()));
+    startup_state.peers.send_replace(PeerConnectionPolicy::Accept(transport.clone()));
     let secrets = admission.secrets().clone();
-    let wire = admission.wire().clone();
-    let peer = waiting_room::peer_handler(node, &entry.peers, admission.presence(entry), wire);
-    let counting = (secrets.clone(), clock.clone(), transport.clone());
-    metrics.show(Box::new(move || {
-        let (secrets, clock, transport) = &counting;
-        let mut families = secrets.families(&**clock);
-        families.extend(of_transport(&transport.figures()));
+    let peer_identity = admission.peer_identity().clone();
+    let peer = placeholder::peer_handler(
+        node,
+        &startup_state.peers,
+        admission.presence(startup_state),
+        peer_identity,
+    );
+    let metric_sources = (secrets.clone(), clock.clone(), transport.clone());
+    metrics.register_collector(Box::new(move || {
+        let (secrets, clock, transport) = &metric_sources;
+        let mut families = secrets.metric_families(&**clock);
+        families.extend(transport_metrics(&transport.stats()));
         families
     }));
     let api = Api::new(node.clone(), metrics.clone(), clock.clone(), peer);
     let api = api.with_idle_timeout(config.serving.idle_timeout);
-    let api = open(api, node, secrets.guard(entry.is_of_first));
-    tokio::spawn(secrets.clone().watch(Arc::downgrade(node), clock.clone()));
-    let reloading = reload::follow(reloads.clone(), Arc::downgrade(node));
-    let reloading = tokio::spawn(reloading);
+    let api = build_api(api, node, secrets.guard(startup_state.created_by_v0_1));
+    tokio::spawn(secrets.clone().reload_periodically(Arc::downgrade(node), clock.clone()));
+    let reload_task = reload::apply_reloads(reloads.clone(), Arc::downgrade(node));
+    let reload_task = tokio::spawn(reload_task);
     let acceptor = listener.acceptor(secrets.certificate());
-    let acceptor = acceptor.context("the listener")?;
+    let acceptor = acceptor.context("failed to set up the listener")?;
     let (stop, stopped) = watch::channel(false);
     let (close, closed) = oneshot::channel::<()>();
     let closed = async move {
         // Dropping the sender also signals the close.
-        let _gone = closed.await;
+        let _result = closed.await;
     };
-    let accepting = tokio::spawn(connections::serve(acceptor, api, secrets, stopped, closed));
-    let is_over = tokio::select! {
+    let accept_task = tokio::spawn(connections::serve(acceptor, api, secrets, stopped, closed));
+    let is_shutdown = tokio::select! {
         () = shutdown => true,
-        () = admission.watch(node, entry) => false,
+        () = admission.monitor(node, startup_state) => false,
     };
-    reloading.abort();
-    told.abort();
-    if is_over {
-        supervisor::tell_stopping();
+    reload_task.abort();
+    notify_task.abort();
+    if is_shutdown {
+        supervisor::notify_stopping();
     }
     let delay = reloads.borrow().serving.stop_delay;
-    if is_over && !delay.is_zero() {
-        tracing::info!(node = %config.node.name, ?delay, "stopping soon: /readyz says so");
-        node.stop_soon();
+    if is_shutdown && !delay.is_zero() {
+        tracing::info!(node = %config.node.name, ?delay, "stopping soon: /readyz now reports not ready");
+        node.announce_shutdown();
         tokio::time::sleep(delay).await;
     }
-    if is_over {
-        node.hand_over().await;
+    if is_shutdown {
+        node.transfer_leadership().await;
     }
     drop(close);
-    accepting.await.context("accepting connections")?;
-    if is_over {
-        listener.end();
+    accept_task.await.context("accepting connections")?;
+    if is_shutdown {
+        listener.shutdown();
     }
-    parts.stop(stop).await?;
-    Ok(is_over)
+    components.stop(stop).await?;
+    Ok(is_shutdown)
 }
 
-impl Parts {
+impl NodeComponents {
     /// Drains in-flight requests, closes client connections through `stop`, and closes the
     /// transport and the store.
     async fn stop(self, stop: watch::Sender<bool>) -> anyhow::Result<()> {
@@ -208,26 +222,26 @@ impl Parts {
         node.drain();
         stop.send_replace(true);
         let drained = async {
-            while node.waiting() > 0 {
+            while node.in_flight_requests() > 0 {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
             // Wait for the connections to close: the last responses to clients and peers may still
             // be in transit.
             stop.closed().await;
         };
-        if tokio::time::timeout(DRAIN, drained).await.is_err() {
-            tracing::warn!("some requests were not finished in {DRAIN:?}");
+        if tokio::time::timeout(DRAIN_TIMEOUT, drained).await.is_err() {
+            tracing::warn!("some requests were not finished in {DRAIN_TIMEOUT:?}");
         }
         // Peers learn of the shutdown from rejections. Linger so that requests they have already
         // forwarded are rejected too, instead of being lost with the connection.
-        tokio::time::sleep(connections::LINGER).await;
+        tokio::time::sleep(connections::SHUTDOWN_LINGER).await;
         self.transport.close().await;
         let (workers, store) = (self.workers, self.store);
-        let closing = tokio::task::spawn_blocking(move || {
+        let close_task = tokio::task::spawn_blocking(move || {
             workers.close();
             store.close();
         });
-        closing.await?;
+        close_task.await?;
         tracing::info!(node = %node.name(), "stopped");
         Ok(())
     }

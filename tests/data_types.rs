@@ -6,10 +6,12 @@ use std::path::Path;
 use std::sync::Barrier;
 use std::thread;
 
-use crate::common::{Cluster, Expect, Plan, Shared, SharedCluster, eventually, item};
+use crate::common::{
+    Cluster, ClusterConfig, ClusterHandle, ResponseExt, SharedCluster, eventually, item_url,
+};
 use serde_json::{Value, json};
 
-const SETTINGS: &str = r#"
+const TABLE_CONFIG: &str = r#"
 [tables.tags]
 reconciler = "or-set"
 
@@ -18,20 +20,20 @@ reconciler = "lww-map"
 "#;
 
 /// Returns the three-node cluster shared by this file's tests, each of which uses its own keys.
-fn cluster() -> Shared {
+fn shared_cluster() -> ClusterHandle {
     static CLUSTER: SharedCluster = SharedCluster::new();
-    CLUSTER.get(|| Cluster::start(3, Plan::with(SETTINGS)))
+    CLUSTER.get(|| Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG)))
 }
 
 /// Applies the operations concurrently, each through the given node.
-fn at_once(cluster: &Cluster, path: &str, operations: &[(usize, Value)]) {
+fn apply_concurrently(cluster: &Cluster, path: &str, operations: &[(usize, Value)]) {
     let barrier = Barrier::new(operations.len());
     thread::scope(|scope| {
         for (node, operation) in operations {
             let barrier = &barrier;
             scope.spawn(move || {
                 barrier.wait();
-                cluster.at(*node).operate(path, operation.clone())
+                cluster.client(*node).apply_operation(path, operation.clone())
             });
         }
     });
@@ -40,28 +42,28 @@ fn at_once(cluster: &Cluster, path: &str, operations: &[(usize, Value)]) {
 /// Reads an item with `r=all` through every node, asserts that the values are equal, and returns
 /// the value.
 #[track_caller]
-fn everywhere(cluster: &Cluster, path: &str) -> Value {
-    let shown: Vec<Value> = cluster
+fn read_converged_value(cluster: &Cluster, path: &str) -> Value {
+    let values: Vec<Value> = cluster
         .nodes
         .iter()
-        .map(|node| node.http().get(&format!("{path}?r=all")).is(200).document())
+        .map(|node| node.http().get(&format!("{path}?r=all")).assert_status(200).json_body())
         .collect();
-    for other in &shown[1..] {
-        assert_eq!(*other, shown[0], "of {path}");
+    for other in &values[1..] {
+        assert_eq!(*other, values[0], "of {path}");
     }
-    shown[0].clone()
+    values[0].clone()
 }
 
 #[test]
-fn a_set_keeps_what_is_added_and_not_what_is_removed() {
-    let cluster = cluster();
+fn or_set_merges_concurrent_adds_and_removes() {
+    let cluster = shared_cluster();
     for round in 0..6 {
-        let path = item("tags", format!("tags-{round}"));
+        let path = item_url("tags", format!("tags-{round}"));
         let added = cluster
-            .at(round % 3)
-            .operate(&path, json!({"add_all": ["pear", 1, {"b": [], "a": null}]}));
+            .client(round % 3)
+            .apply_operation(&path, json!({"add_all": ["pear", 1, {"b": [], "a": null}]}));
         assert_eq!(added, json!([1, "pear", {"a": null, "b": []}]));
-        at_once(
+        apply_concurrently(
             &cluster,
             &path,
             &[
@@ -70,47 +72,50 @@ fn a_set_keeps_what_is_added_and_not_what_is_removed() {
                 (round % 3, json!({"remove": {"a": null, "b": []}})),
             ],
         );
-        assert_eq!(everywhere(&cluster, &path), json!([1, "fig"]), "round {round}");
+        assert_eq!(read_converged_value(&cluster, &path), json!([1, "fig"]), "round {round}");
         // Elements are compared as JSON values, so `1.0` equals `1`.
-        let reply = cluster.at(round % 3).post(&format!("{path}/operations"), r#"{"remove":1.0}"#);
-        assert_eq!(reply.is(200).document(), json!(["fig"]));
+        let response =
+            cluster.client(round % 3).post(&format!("{path}/operations"), r#"{"remove":1.0}"#);
+        assert_eq!(response.assert_status(200).json_body(), json!(["fig"]));
     }
 }
 
 #[test]
-fn additions_at_all_nodes_are_all_there() {
-    let cluster = cluster();
-    const EACH: usize = 20;
-    let path = item("tags", "busy");
+fn or_set_keeps_concurrent_adds_from_all_nodes() {
+    let cluster = shared_cluster();
+    const ADDS_PER_NODE: usize = 20;
+    let path = item_url("tags", "busy");
     thread::scope(|scope| {
         for node in 0..3 {
             let (cluster, path) = (&cluster, &path);
             scope.spawn(move || {
-                for round in 0..EACH {
-                    let own = node * EACH + round;
-                    let seen = cluster.at(node).operate(path, json!({"add_all": [own, "all"]}));
+                for round in 0..ADDS_PER_NODE {
+                    let element = node * ADDS_PER_NODE + round;
+                    let result = cluster
+                        .client(node)
+                        .apply_operation(path, json!({"add_all": [element, "all"]}));
                     assert!(
-                        seen.as_array().expect("an array").contains(&json!(own)),
-                        "an operation sees itself"
+                        result.as_array().expect("an array").contains(&json!(element)),
+                        "the response must include the added element"
                     );
                 }
             });
         }
     });
-    let mut expected: Vec<Value> = (0..3 * EACH).map(Value::from).collect();
+    let mut expected: Vec<Value> = (0..3 * ADDS_PER_NODE).map(Value::from).collect();
     expected.push(json!("all"));
-    assert_eq!(everywhere(&cluster, &path), Value::from(expected));
+    assert_eq!(read_converged_value(&cluster, &path), Value::from(expected));
 }
 
 #[test]
-fn fields_are_written_apart_and_an_unset_holds() {
-    let cluster = cluster();
+fn lww_map_merges_concurrent_field_updates() {
+    let cluster = shared_cluster();
     for round in 0..6 {
-        let path = item("people", format!("ada-{round}"));
+        let path = item_url("people", format!("ada-{round}"));
         cluster
-            .at(round % 3)
-            .operate(&path, json!({"set": {"name": "Ada", "age": 36, "draft": true}}));
-        at_once(
+            .client(round % 3)
+            .apply_operation(&path, json!({"set": {"name": "Ada", "age": 36, "draft": true}}));
+        apply_concurrently(
             &cluster,
             &path,
             &[
@@ -120,7 +125,7 @@ fn fields_are_written_apart_and_an_unset_holds() {
             ],
         );
         assert_eq!(
-            everywhere(&cluster, &path),
+            read_converged_value(&cluster, &path),
             json!({"age": 37, "name": "Ada Lovelace"}),
             "round {round}"
         );
@@ -129,39 +134,43 @@ fn fields_are_written_apart_and_an_unset_holds() {
 
 /// The module is the unmodified clang output for one C file without headers or libraries.
 #[test]
-fn a_guest_in_c_folds() {
-    let cluster = cluster();
+fn c_module_merges_siblings() {
+    let cluster = shared_cluster();
     let module =
         Path::new(env!("CARGO_MANIFEST_DIR")).join("reconcilers/prebuilt/test/c-bitmap.wasm");
     let module = fs::read(module).expect("a prebuilt module");
-    let told = cluster.at(0).put("/v1/reconcilers/bitmap", module.clone()).is(201).document();
-    assert_eq!(told["laws"]["verdict"], "no counterexample", "{told}");
-    assert_eq!(told["size_bytes"], module.len());
+    let response = cluster
+        .client(0)
+        .put("/v1/reconcilers/bitmap", module.clone())
+        .assert_status(201)
+        .json_body();
+    assert_eq!(response["laws"]["verdict"], "no counterexample", "{response}");
+    assert_eq!(response["size_bytes"], module.len());
     let definition = json!({"reconciler": "bitmap"}).to_string();
-    cluster.at(0).put("/v1/tables/days", definition).is(201);
+    cluster.client(0).put("/v1/tables/days", definition).assert_status(201);
 
-    let path = item("days", "alice");
+    let path = item_url("days", "alice");
     for node in 0..3 {
         let url = &path;
         eventually("the table is known", || {
             let day = [0_u8, 1 << node, 0x80];
-            let reply = cluster.at(node).put(url, day[..node + 1].to_vec());
-            match reply.status.as_u16() {
+            let response = cluster.client(node).put(url, day[..node + 1].to_vec());
+            match response.status.as_u16() {
                 204 => Ok(()),
                 status => Err(format!("{status}")),
             }
         });
     }
     for node in &cluster.nodes {
-        eventually(&format!("{} folds", node.name), || {
-            let reply = node.http().get(&format!("{path}?r=all"));
-            match reply.status.as_u16() {
+        eventually(&format!("{} returns the merged value", node.name), || {
+            let response = node.http().get(&format!("{path}?r=all"));
+            match response.status.as_u16() {
                 200 => {
-                    assert_eq!(reply.body, [0, 2 | 4, 0x80][..]);
+                    assert_eq!(response.body, [0, 2 | 4, 0x80][..]);
                     // The header is absent if the eager module already merged the siblings during a
                     // write.
-                    if let Some(by) = reply.header("kinfold-reconciler") {
-                        assert!(by.starts_with("bitmap@sha256:"), "{by}");
+                    if let Some(reconciler) = response.header("kinfold-reconciler") {
+                        assert!(reconciler.starts_with("bitmap@sha256:"), "{reconciler}");
                     }
                     Ok(())
                 }

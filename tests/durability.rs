@@ -7,46 +7,48 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
 use crate::common::http::values;
-use crate::common::{Cluster, Expect, Http, Plan, Request, item, until};
+use crate::common::{
+    Cluster, ClusterConfig, HttpClient, Request, ResponseExt, item_url, wait_until,
+};
 
-const TABLES: &str = "[tables.raw]\nmax_siblings = 10000\n";
-const KILLS: usize = 5;
+const TABLE_CONFIG: &str = "[tables.raw]\nmax_siblings = 10000\n";
+const KILL_COUNT: usize = 5;
 /// Number of writes that must be acknowledged between two kills.
 const WRITES_PER_KILL: usize = 40;
-const WRITERS: usize = 4;
+const WRITER_COUNT: usize = 4;
 /// Number of items that all writers repeatedly write without a causal context.
-const BLIND_ITEMS: usize = 3;
+const SHARED_ITEM_COUNT: usize = 3;
 
 /// The (path, value) pairs of acknowledged writes.
-type Acknowledged = Vec<(String, String)>;
+type AcknowledgedWrites = Vec<(String, String)>;
 
 /// Writes until stopped, alternating between unique items and blind writes to shared items. Returns
 /// the acknowledged writes.
-fn write(
-    http: &Http,
+fn run_writer(
+    http: &HttpClient,
     label: &str,
     w: usize,
-    done: &AtomicUsize,
+    ack_count: &AtomicUsize,
     stop: &AtomicBool,
-) -> Acknowledged {
+) -> AcknowledgedWrites {
     let mut acknowledged = Vec::new();
     let mut round = 0;
     while !stop.load(Ordering::Relaxed) {
         let value = format!("{label} {round}");
         let path = match round % 2 {
-            0 => item("raw", format!("{label}-{round}")),
-            _ => item("raw", format!("blind-{}", round / 2 % BLIND_ITEMS)),
+            0 => item_url("raw", format!("{label}-{round}")),
+            _ => item_url("raw", format!("blind-{}", round / 2 % SHARED_ITEM_COUNT)),
         };
         let request = Request::put(format!("{path}?w={w}"), value.clone());
         match http.try_send(request) {
-            Ok(reply) if reply.status == 204 => {
+            Ok(response) if response.status == 204 => {
                 acknowledged.push((path, value));
-                done.fetch_add(1, Ordering::Relaxed);
+                ack_count.fetch_add(1, Ordering::Relaxed);
             }
             // A failed write has no durability guarantee, so it is not recorded.
-            Ok(reply) => {
-                let status = reply.status.as_u16();
-                assert!(matches!(status, 503 | 504), "{}", reply.problem().detail);
+            Ok(response) => {
+                let status = response.status.as_u16();
+                assert!(matches!(status, 503 | 504), "{}", response.problem().detail);
             }
             Err(_) => thread::yield_now(),
         }
@@ -57,22 +59,28 @@ fn write(
 
 /// Runs concurrent writers while calling `inject_fault` repeatedly. Returns all acknowledged
 /// writes.
-fn write_under(targets: &[(Http, usize)], mut disturb: impl FnMut(usize)) -> Acknowledged {
-    let (done, stop) = (AtomicUsize::new(0), AtomicBool::new(false));
+fn write_during_faults(
+    targets: &[(HttpClient, usize)],
+    mut inject_fault: impl FnMut(usize),
+) -> AcknowledgedWrites {
+    let (ack_count, stop) = (AtomicUsize::new(0), AtomicBool::new(false));
     thread::scope(|scope| {
-        let writers: Vec<_> = (0..WRITERS)
+        let writers: Vec<_> = (0..WRITER_COUNT)
             .map(|writer| {
                 let (http, w) = &targets[writer % targets.len()];
-                let (done, stop) = (&done, &stop);
-                scope.spawn(move || write(http, &format!("writer{writer}"), *w, done, stop))
+                let (ack_count, stop) = (&ack_count, &stop);
+                scope.spawn(move || {
+                    run_writer(http, &format!("writer{writer}"), *w, ack_count, stop)
+                })
             })
             .collect();
-        for kill in 0..KILLS {
-            let enough = done.load(Ordering::Relaxed) + WRITES_PER_KILL;
-            until("writes are acknowledged", || {
-                done.load(Ordering::Relaxed) >= enough || writers.iter().any(|w| w.is_finished())
+        for kill in 0..KILL_COUNT {
+            let target = ack_count.load(Ordering::Relaxed) + WRITES_PER_KILL;
+            wait_until("writes are acknowledged", || {
+                ack_count.load(Ordering::Relaxed) >= target
+                    || writers.iter().any(|w| w.is_finished())
             });
-            disturb(kill);
+            inject_fault(kill);
         }
         stop.store(true, Ordering::Relaxed);
         let finished = writers.into_iter().map(|writer| writer.join().expect("a writer"));
@@ -82,50 +90,51 @@ fn write_under(targets: &[(Http, usize)], mut disturb: impl FnMut(usize)) -> Ack
 
 /// Asserts that every acknowledged value is stored exactly once, and that each item's dots are
 /// unique.
-fn check(http: &Http, query: &str, acknowledged: &[(String, String)]) {
+fn assert_writes_durable(http: &HttpClient, query: &str, acknowledged: &[(String, String)]) {
     let mut by_path: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for (path, value) in acknowledged {
         by_path.entry(path).or_default().push(value);
     }
-    let mut blind = 0;
+    let mut items_with_siblings = 0;
     for (path, expected) in by_path {
-        let reply = http.get(&format!("{path}?siblings=true{query}")).is(200);
-        let siblings = reply.siblings();
-        let found = values(&siblings);
+        let response = http.get(&format!("{path}?siblings=true{query}")).assert_status(200);
+        let siblings = response.siblings();
+        let stored_values = values(&siblings);
         for value in &expected {
-            let times = found.iter().filter(|one| **one == value.as_bytes()).count();
-            assert_eq!(times, 1, "{value:?} was acknowledged for {path}");
+            let occurrences =
+                stored_values.iter().filter(|stored| **stored == value.as_bytes()).count();
+            assert_eq!(occurrences, 1, "{value:?} was acknowledged for {path}");
         }
         let mut dots: Vec<&str> = siblings.iter().map(|sibling| &*sibling.dot).collect();
         dots.sort_unstable();
         dots.dedup();
-        assert_eq!(dots.len(), siblings.len(), "a dot names two writes to {path}");
-        blind += usize::from(expected.len() > 1);
+        assert_eq!(dots.len(), siblings.len(), "duplicate dot in {path}");
+        items_with_siblings += usize::from(expected.len() > 1);
     }
-    assert_eq!(blind, BLIND_ITEMS, "the blind writers wrote");
-    assert!(acknowledged.len() >= KILLS * WRITES_PER_KILL);
+    assert_eq!(items_with_siblings, SHARED_ITEM_COUNT, "every shared item must have siblings");
+    assert!(acknowledged.len() >= KILL_COUNT * WRITES_PER_KILL);
 }
 
 #[test]
-fn a_lone_node_keeps_what_it_acknowledged() {
-    let cluster = Cluster::start(1, Plan::with(TABLES));
-    let acknowledged = write_under(&[(cluster.at(0).clone(), 1)], |_| {
+fn single_node_keeps_acknowledged_writes_across_kills() {
+    let cluster = Cluster::start(1, ClusterConfig::from_toml(TABLE_CONFIG));
+    let acknowledged = write_during_faults(&[(cluster.client(0).clone(), 1)], |_| {
         cluster.nodes[0].kill9();
         cluster.restart(0);
     });
-    check(cluster.at(0), "&r=1", &acknowledged);
+    assert_writes_durable(cluster.client(0), "&r=1", &acknowledged);
     // Restart once more, to show that the data is on disk and not only in memory.
     assert_eq!(cluster.nodes[0].stop().code(), Some(0));
     cluster.restart(0);
-    check(cluster.at(0), "&r=1", &acknowledged);
+    assert_writes_durable(cluster.client(0), "&r=1", &acknowledged);
 }
 
 #[test]
-fn three_nodes_keep_what_any_of_them_acknowledged() {
-    let cluster = Cluster::start(3, Plan::with(TABLES));
-    let targets: Vec<(Http, usize)> =
-        [(0, 1), (1, 2), (2, 1), (0, 2)].map(|(node, w)| (cluster.at(node).clone(), w)).into();
-    let acknowledged = write_under(&targets, |kill| {
+fn cluster_keeps_acknowledged_writes_across_kills() {
+    let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
+    let targets: Vec<(HttpClient, usize)> =
+        [(0, 1), (1, 2), (2, 1), (0, 2)].map(|(node, w)| (cluster.client(node).clone(), w)).into();
+    let acknowledged = write_during_faults(&targets, |kill| {
         let node = kill % 3;
         cluster.nodes[node].kill9();
         cluster.restart(node);
@@ -137,26 +146,27 @@ fn three_nodes_keep_what_any_of_them_acknowledged() {
     for node in &cluster.nodes {
         node.start();
     }
-    assert!(cluster.settle());
+    assert!(cluster.wait_healthy());
     cluster.wait_no_hints();
     for node in &cluster.nodes {
-        check(node.http(), "&r=all", &acknowledged);
+        assert_writes_durable(node.http(), "&r=all", &acknowledged);
     }
 }
 
 #[test]
-fn a_node_whose_store_is_damaged_comes_back_without_it() {
-    let cluster = Cluster::start(3, Plan::with(TABLES));
-    let damaged = &cluster.nodes[2];
+fn node_discards_corrupt_store_and_rejoins() {
+    let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
+    let victim = &cluster.nodes[2];
     // With `w=2`, losing one replica loses no acknowledged write.
-    let targets: Vec<(Http, usize)> = [0, 1, 2].map(|node| (cluster.at(node).clone(), 2)).into();
-    let acknowledged = write_under(&targets, |kill| {
+    let targets: Vec<(HttpClient, usize)> =
+        [0, 1, 2].map(|node| (cluster.client(node).clone(), 2)).into();
+    let acknowledged = write_during_faults(&targets, |kill| {
         if kill % 2 == 0 {
-            assert_eq!(damaged.stop().code(), Some(0));
+            assert_eq!(victim.stop().code(), Some(0));
         } else {
-            damaged.kill9();
+            victim.kill9();
         }
-        for entry in fs::read_dir(damaged.data_dir()).expect("a data directory") {
+        for entry in fs::read_dir(victim.data_dir()).expect("a data directory") {
             let path = entry.expect("an entry").path();
             let name = path.file_name().unwrap_or_default().to_string_lossy();
             if name.starts_with("items-") && !name.contains(".damaged-") {
@@ -167,30 +177,30 @@ fn a_node_whose_store_is_damaged_comes_back_without_it() {
         }
         cluster.restart(2);
     });
-    assert!(cluster.settle());
+    assert!(cluster.wait_healthy());
     cluster.wait_no_hints();
-    let said = damaged.said();
-    assert_eq!(said.matches("is beyond repair").count(), KILLS, "{said}");
+    let log = victim.log_text();
+    assert_eq!(log.matches("is beyond repair").count(), KILL_COUNT, "{log}");
     for node in &cluster.nodes {
-        check(node.http(), "&r=all", &acknowledged);
+        assert_writes_durable(node.http(), "&r=all", &acknowledged);
     }
 }
 
 #[test]
-fn a_node_ends_without_its_directory_and_is_filled_again() {
-    let cluster = Cluster::start(3, Plan::with(TABLES));
-    let bare = &cluster.nodes[2];
-    let acknowledged = write_under(&[(cluster.at(2).clone(), 2)], |_| {
+fn node_exits_when_data_dir_disappears_and_rebuilds() {
+    let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
+    let victim = &cluster.nodes[2];
+    let acknowledged = write_during_faults(&[(cluster.client(2).clone(), 2)], |_| {
         // Rename the directory atomically; during a recursive delete, SQLite would recreate some
         // files.
-        let away = cluster.dir().join("away");
-        fs::rename(bare.data_dir(), &away).expect("it moves");
-        assert!(!bare.wait_end().success(), "it does not end well");
-        fs::remove_dir_all(away).expect("it goes");
+        let moved_dir = cluster.dir().join("away");
+        fs::rename(victim.data_dir(), &moved_dir).expect("move data directory");
+        assert!(!victim.wait_for_exit().success(), "the node must exit with an error");
+        fs::remove_dir_all(moved_dir).expect("remove data directory");
         cluster.restart(2);
     });
     cluster.wait_no_hints();
     for node in &cluster.nodes {
-        check(node.http(), "&r=all", &acknowledged);
+        assert_writes_durable(node.http(), "&r=all", &acknowledged);
     }
 }

@@ -3,11 +3,11 @@
 use std::time::UNIX_EPOCH;
 
 use crate::common::http::runtime;
-use crate::common::{Cluster, Expect, Plan, eventually, item, until};
+use crate::common::{Cluster, ClusterConfig, ResponseExt, eventually, item_url, wait_until};
 use kinfold_client::{Answer, Ask, Client, Found, Reply};
 use serde_json::json;
 
-const TABLES: &str = "exchange_interval = \"1s\"
+const TABLE_CONFIG: &str = "exchange_interval = \"1s\"
 
 [tables.sessions]
 reconciler = \"lww\"
@@ -24,113 +24,119 @@ reconciler = \"cart-union\"
 
 /// Parses the `Kinfold-Expires` header as Unix seconds. Returns `None` if the item has no expiry
 /// time.
-fn ends_s(reply: &Reply) -> Option<u64> {
-    let ends = humantime::parse_rfc3339(reply.header("kinfold-expires")?).expect("a time");
-    let since = ends.duration_since(UNIX_EPOCH).expect("after 1970");
-    Some(since.as_secs())
+fn expires_at_s(response: &Reply) -> Option<u64> {
+    let expires_at = humantime::parse_rfc3339(response.header("kinfold-expires")?).expect("a time");
+    let since_epoch = expires_at.duration_since(UNIX_EPOCH).expect("after 1970");
+    Some(since_epoch.as_secs())
 }
 
 #[test]
-fn an_item_ends_everywhere_and_what_follows_is_new() {
-    let cluster = Cluster::start(3, Plan::with(TABLES));
+fn item_expires_on_all_nodes_and_can_be_recreated() {
+    let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
     // The table's TTL is the default; a write can override or disable it.
-    let session = item("sessions", "a");
-    cluster.at(0).put(&session, "table").is(204);
-    let by_table = ends_s(&cluster.at(1).get(&session).is(200)).expect("the table says so");
+    let session = item_url("sessions", "a");
+    cluster.client(0).put(&session, "table").assert_status(204);
+    let table_expiry_s = expires_at_s(&cluster.client(1).get(&session).assert_status(200))
+        .expect("the table sets a TTL");
     let write = format!("{session}?expires=2d");
-    cluster.at(0).put(&write, "write").is(204);
-    let by_write = ends_s(&cluster.at(1).get(&session).is(200)).expect("the write says so");
+    cluster.client(0).put(&write, "write").assert_status(204);
+    let write_expiry_s = expires_at_s(&cluster.client(1).get(&session).assert_status(200))
+        .expect("the write sets a TTL");
     // The expiry times differ by 47 hours plus the time between the two writes.
-    let later_s = by_write - by_table - 47 * 3_600;
-    assert!(later_s < 60, "{later_s}");
+    let elapsed_s = write_expiry_s - table_expiry_s - 47 * 3_600;
+    assert!(elapsed_s < 60, "{elapsed_s}");
     let write = format!("{session}?expires=never");
-    cluster.at(0).put(&write, "never").is(204);
-    assert_eq!(ends_s(&cluster.at(1).get(&session).is(200)), None);
+    cluster.client(0).put(&write, "never").assert_status(204);
+    assert_eq!(expires_at_s(&cluster.client(1).get(&session).assert_status(200)), None);
 
     // With two concurrent writes, the item exists until both have expired.
-    let mut tries = 0;
-    let raw = eventually("the second writes before the first has ended", || {
-        tries += 1;
-        let raw = item("raw", format!("a{tries}"));
-        let [short, long] = ["1s", "4s"].map(|after| format!("{raw}?expires={after}&w=all"));
-        cluster.at(0).put(&short, "short").is(204);
-        cluster.at(1).put(&long, "long").is(204);
-        let reply = cluster.at(2).get(&format!("{raw}?siblings=true"));
-        let are_two = reply.status == 200 && reply.siblings().len() == 2;
-        are_two.then_some(raw).ok_or_else(|| reply.text())
+    let mut attempts = 0;
+    let raw = eventually("the second write arrives before the first expires", || {
+        attempts += 1;
+        let raw = item_url("raw", format!("a{attempts}"));
+        let [short, long] = ["1s", "4s"].map(|ttl| format!("{raw}?expires={ttl}&w=all"));
+        cluster.client(0).put(&short, "short").assert_status(204);
+        cluster.client(1).put(&long, "long").assert_status(204);
+        let response = cluster.client(2).get(&format!("{raw}?siblings=true"));
+        let has_two_siblings = response.status == 200 && response.siblings().len() == 2;
+        has_two_siblings.then_some(raw).ok_or_else(|| response.text())
     });
-    let gone = eventually("both have ended", || {
-        let reply = cluster.at(2).get(&raw);
-        match reply.status.as_u16() {
-            404 => Ok(reply),
-            _ => Err(reply.text()),
+    let not_found = eventually("both siblings have expired", || {
+        let response = cluster.client(2).get(&raw);
+        match response.status.as_u16() {
+            404 => Ok(response),
+            _ => Err(response.text()),
         }
     });
-    assert!(gone.context().is_some(), "it covers what has ended");
+    assert!(not_found.context().is_some(), "the 404 must have a context for the expired writes");
     // Each node uses its own clock, so expiry can differ by milliseconds.
-    let is_gone = |path: &str| (0..3).all(|node| cluster.at(node).get(path).status == 404);
-    until("it has ended everywhere", || is_gone(&format!("{raw}?siblings=true")));
-    until("no list has any", || {
-        let listed = cluster.at(0).get("/v1/tables/raw/items").is(200);
-        listed.document()["items"] == json!([])
+    let is_expired = |path: &str| (0..3).all(|node| cluster.client(node).get(path).status == 404);
+    wait_until("the item has expired on all nodes", || is_expired(&format!("{raw}?siblings=true")));
+    wait_until("a scan returns no items", || {
+        let listing = cluster.client(0).get("/v1/tables/raw/items").assert_status(200);
+        listing.json_body()["items"] == json!([])
     });
     // A blind write after expiry does not conflict with the expired values.
-    cluster.at(0).put(&raw, "new").is(204);
-    assert_eq!(cluster.at(1).get(&raw).is(200).text(), "new");
+    cluster.client(0).put(&raw, "new").assert_status(204);
+    assert_eq!(cluster.client(1).get(&raw).assert_status(200).text(), "new");
 
     // An operation on an expired counter starts from zero.
-    let counter = item("counters", "a");
-    cluster.at(0).post(&format!("{counter}/operations?expires=1s"), "{\"add\":5}").is(200);
-    until("the counter has ended", || is_gone(&counter));
-    let counted = cluster.at(2).operate(&counter, json!({"add": 1}));
-    assert_eq!(counted, json!(1));
+    let counter = item_url("counters", "a");
+    cluster
+        .client(0)
+        .post(&format!("{counter}/operations?expires=1s"), "{\"add\":5}")
+        .assert_status(200);
+    wait_until("the counter has expired", || is_expired(&counter));
+    let count = cluster.client(2).apply_operation(&counter, json!({"add": 1}));
+    assert_eq!(count, json!(1));
 }
 
 #[test]
-fn what_has_ended_is_removed_and_stays_away() {
-    const ITEMS: usize = 600;
-    let cluster = Cluster::start(3, Plan::with(TABLES));
+fn expired_items_are_removed_and_not_resurrected() {
+    const ITEM_COUNT: usize = 600;
+    let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
     let client = Client::new(&cluster.seeds().join(",")).expect("endpoints");
     let put = |number: usize| {
         Ask::put("sessions", format!("{number}"), "short", "text/plain").expires("5s")
     };
-    let asks: Vec<Ask> = (0..ITEMS).map(put).collect();
-    let answers = runtime().block_on(client.batch(&asks)).expect("answers");
-    for answer in answers {
-        assert!(matches!(answer, Answer::Written(_)), "{answer:?}");
+    let requests: Vec<Ask> = (0..ITEM_COUNT).map(put).collect();
+    let responses = runtime().block_on(client.batch(&requests)).expect("responses");
+    for response in responses {
+        assert!(matches!(response, Answer::Written(_)), "{response:?}");
     }
     // Kill one node, so that it misses the removal.
     cluster.nodes[2].kill9();
     let removed = || {
         let count = |node: usize| {
-            let metrics = cluster.at(node).get("/metrics").is(200).text();
+            let metrics = cluster.client(node).get("/metrics").assert_status(200).text();
             let line = metrics
                 .lines()
                 .find_map(|line| line.strip_prefix("kinfold_expired_items_removed_total "));
-            line.expect("it is told").parse::<usize>().expect("a number")
+            line.expect("the metric is exported").parse::<usize>().expect("a number")
         };
         count(0) + count(1)
     };
-    until("a majority has removed them", || removed() >= ITEMS);
+    wait_until("a majority has removed them", || removed() >= ITEM_COUNT);
     cluster.restart(2);
-    assert!(cluster.settle());
+    assert!(cluster.wait_healthy());
     let found = runtime().block_on(client.table("sessions").get("7").into_future());
-    assert_eq!(found.expect("an answer").found, Found::Absent);
-    let basket = item("baskets", "7");
-    cluster.at(2).get(&basket).is(404);
+    assert_eq!(found.expect("a response").found, Found::Absent);
+    let basket = item_url("baskets", "7");
+    cluster.client(2).get(&basket).assert_status(404);
 }
 
 #[test]
-fn ends_that_cannot_be_meant_are_refused() {
-    let cluster = Cluster::start(1, Plan::with(TABLES));
-    let raw = item("raw", "a");
-    for wrong in ["30", "1797724800000", "2020-01-01T00:00:00Z", "5M", "tomorrow", ""] {
-        let refused = cluster.at(0).put(&format!("{raw}?expires={wrong}"), "v").is(400);
-        assert!(refused.text().contains("30d"), "{wrong}: {}", refused.text());
+fn invalid_expiry_times_are_rejected() {
+    let cluster = Cluster::start(1, ClusterConfig::from_toml(TABLE_CONFIG));
+    let raw = item_url("raw", "a");
+    for invalid_ttl in ["30", "1797724800000", "2020-01-01T00:00:00Z", "5M", "tomorrow", ""] {
+        let rejected =
+            cluster.client(0).put(&format!("{raw}?expires={invalid_ttl}"), "v").assert_status(400);
+        assert!(rejected.text().contains("30d"), "{invalid_ttl}: {}", rejected.text());
     }
-    cluster.at(0).get(&format!("{raw}?r=1")).is(404);
+    cluster.client(0).get(&format!("{raw}?r=1")).assert_status(404);
     let delete = kinfold_client::Request::delete(format!("{raw}?expires=1d"));
-    assert_eq!(cluster.at(0).send(delete).status.as_u16(), 400);
+    assert_eq!(cluster.client(0).send(delete).status.as_u16(), 400);
     let table = json!({"expire_after": "100ms"}).to_string();
-    cluster.at(0).put("/v1/tables/short", table).is(422);
+    cluster.client(0).put("/v1/tables/short", table).assert_status(422);
 }

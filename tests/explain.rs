@@ -5,14 +5,15 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::common::http::with;
+use crate::common::http::with_header;
 use crate::common::{
-    Cluster, Expect, KINFOLD, Node, Plan, Request, Shared, SharedCluster, eventually, item,
+    Cluster, ClusterConfig, ClusterHandle, KINFOLD_BIN, Node, Request, ResponseExt, SharedCluster,
+    eventually, item_url,
 };
 use kinfold::protocol::catalog::Digest;
 use serde_json::{Value, json};
 
-const SETTINGS: &str = r#"
+const TABLE_CONFIG: &str = r#"
 [sandbox]
 fuel = 100_000_000
 
@@ -27,173 +28,195 @@ reconciler = "pn-counter"
 
 /// A long timeout, because a module that spins until it runs out of fuel takes seconds on a busy
 /// machine.
-const PATIENT: &str = "timeout_ms=60000";
+const LONG_TIMEOUT_PARAM: &str = "timeout_ms=60000";
 
-fn cluster() -> Shared {
+fn shared_cluster() -> ClusterHandle {
     static CLUSTER: SharedCluster = SharedCluster::new();
-    CLUSTER.get(|| Cluster::start(3, Plan::with(SETTINGS)))
+    CLUSTER.get(|| Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG)))
 }
 
-fn wasm(name: &str) -> Vec<u8> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("reconcilers/prebuilt");
-    fs::read(folder.join(name)).expect("a prebuilt module")
+fn read_module(name: &str) -> Vec<u8> {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("reconcilers/prebuilt");
+    fs::read(dir.join(name)).expect("a prebuilt module")
 }
 
 #[track_caller]
 fn explain(node: &Node, item: &str, query: &str) -> Value {
-    let reply = node.http().get(&format!("{item}?explain=true{query}"));
-    reply.is(200).document()
+    let response = node.http().get(&format!("{item}?explain=true{query}"));
+    response.assert_status(200).json_body()
 }
 
 #[track_caller]
 fn put_json(node: &Node, item: &str, value: Value) {
     let request = Request::put(item, value.to_string()).content_type("application/json");
-    node.http().send(request.expect("a header")).is(204);
+    node.http().send(request.expect("a header")).assert_status(204);
 }
 
-fn list<'a>(value: &'a Value, key: &str) -> &'a [Value] {
+fn array_field<'a>(value: &'a Value, key: &str) -> &'a [Value] {
     value[key].as_array().expect("a list")
 }
 
 /// Asserts that an explanation has the same status, context and content type as a normal read.
 #[track_caller]
-fn agrees_with_a_plain_read(node: &Node, item: &str, explained: &Value) {
-    let plain = node.http().get(&format!("{item}?{PATIENT}"));
-    assert_eq!(explained["status"], plain.status.as_u16(), "{explained}");
-    assert_eq!(explained["context"].as_str(), plain.context(), "{explained}");
-    let story = explained["story"].as_str().expect("a story");
-    assert!(story.ends_with('.'), "{story}");
+fn assert_matches_plain_read(node: &Node, item: &str, explanation: &Value) {
+    let plain = node.http().get(&format!("{item}?{LONG_TIMEOUT_PARAM}"));
+    assert_eq!(explanation["status"], plain.status.as_u16(), "{explanation}");
+    assert_eq!(explanation["context"].as_str(), plain.context(), "{explanation}");
+    let summary = explanation["story"].as_str().expect("a story");
+    assert!(summary.ends_with('.'), "{summary}");
     if plain.status.as_u16() == 200 {
-        assert_eq!(explained["content_type"].as_str(), plain.header("content-type"));
+        assert_eq!(explanation["content_type"].as_str(), plain.header("content-type"));
     }
 }
 
 #[test]
-fn a_value_without_a_conflict() {
-    let cluster = cluster();
+fn explains_value_without_conflict() {
+    let cluster = shared_cluster();
     let node = &cluster.nodes[0];
-    let name = item("raw", "plain");
+    let path = item_url("raw", "plain");
     // Use `w=all`, so that the third replica has the write before it is read.
-    node.http().put(&format!("{name}?w=all"), "hello").is(204);
-    let told = explain(node, &name, "&r=all");
-    assert_eq!(told["outcome"], "value", "{told}");
-    assert_eq!(told["status"], 200);
-    assert_eq!((&told["value"], &told["value_base64"]), (&json!("aGVsbG8="), &json!(true)));
-    assert_eq!((&told["fuel"], &told["reconciler"]), (&Value::Null, &Value::Null));
-    let siblings = list(&told, "siblings");
+    node.http().put(&format!("{path}?w=all"), "hello").assert_status(204);
+    let explanation = explain(node, &path, "&r=all");
+    assert_eq!(explanation["outcome"], "value", "{explanation}");
+    assert_eq!(explanation["status"], 200);
+    assert_eq!(
+        (&explanation["value"], &explanation["value_base64"]),
+        (&json!("aGVsbG8="), &json!(true))
+    );
+    assert_eq!((&explanation["fuel"], &explanation["reconciler"]), (&Value::Null, &Value::Null));
+    let siblings = array_field(&explanation, "siblings");
     assert_eq!(siblings.len(), 1);
     assert_eq!(siblings[0]["size_bytes"], 5);
     assert_eq!(siblings[0]["deleted"], false);
     assert_eq!(siblings[0]["hash"], Digest::of(b"hello").to_string());
     assert_eq!(siblings[0]["held_by"].as_array().map(Vec::len), Some(3));
-    let raw = node.http().siblings(&name);
+    let raw = node.http().siblings(&path);
     assert_eq!(siblings[0]["dot"], raw[0].dot);
     assert_eq!(siblings[0]["written_at"], raw[0].written_at);
-    let replicas = list(&told, "replicas");
+    let replicas = array_field(&explanation, "replicas");
     assert_eq!(replicas.len(), 3);
     for replica in replicas {
         assert_eq!(replica["answered"], true);
         assert_eq!(replica["primary"], true);
         assert_eq!(replica["state"], replicas[0]["state"]);
     }
-    agrees_with_a_plain_read(node, &name, &told);
+    assert_matches_plain_read(node, &path, &explanation);
 }
 
 #[test]
-fn siblings_that_a_module_folds() {
-    let cluster = cluster();
-    let name = item("baskets", "folded");
+fn explains_merged_siblings() {
+    let cluster = shared_cluster();
+    let path = item_url("baskets", "folded");
     let baskets = [json!({"apple": 1}), json!({"apple": 3}), json!({"pear": 2})];
     for (node, basket) in cluster.nodes.iter().zip(&baskets) {
-        put_json(node, &name, basket.clone());
+        put_json(node, &path, basket.clone());
     }
     for node in &cluster.nodes {
-        let told = explain(node, &name, "&r=all&quorum=strict");
-        assert_eq!(told["outcome"], "folded", "{told}");
-        assert_eq!(told["value"], json!({"apple": 3, "pear": 2}));
-        assert_eq!(told["value_base64"], false);
-        assert!(told["fuel"].as_u64() > Some(0) && told["time_us"].as_u64() > Some(0));
+        let explanation = explain(node, &path, "&r=all&quorum=strict");
+        assert_eq!(explanation["outcome"], "folded", "{explanation}");
+        assert_eq!(explanation["value"], json!({"apple": 3, "pear": 2}));
+        assert_eq!(explanation["value_base64"], false);
+        assert!(
+            explanation["fuel"].as_u64() > Some(0) && explanation["time_us"].as_u64() > Some(0)
+        );
         let reconciler = format!(
             "{}@{}",
-            told["reconciler"]["name"].as_str().expect("a name"),
-            told["reconciler"]["digest"].as_str().expect("a digest")
+            explanation["reconciler"]["name"].as_str().expect("a name"),
+            explanation["reconciler"]["digest"].as_str().expect("a digest")
         );
-        let plain = node.http().get(&name).is(200);
+        let plain = node.http().get(&path).assert_status(200);
         assert_eq!(plain.header("kinfold-reconciler"), Some(&*reconciler));
-        let siblings = list(&told, "siblings");
+        let siblings = array_field(&explanation, "siblings");
         assert_eq!(siblings.len(), 3);
         let mut writers: Vec<&str> =
             siblings.iter().map(|sibling| sibling["node"].as_str().expect("a name")).collect();
         writers.sort_unstable();
         assert_eq!(writers, ["a", "b", "c"], "each node coordinated its own write");
-        let story = told["story"].as_str().expect("a story");
-        assert!(story.contains("3 siblings") && story.contains("cart-union"), "{story}");
-        agrees_with_a_plain_read(node, &name, &told);
+        let summary = explanation["story"].as_str().expect("a story");
+        assert!(summary.contains("3 siblings") && summary.contains("cart-union"), "{summary}");
+        assert_matches_plain_read(node, &path, &explanation);
     }
     // Fuel consumption is the same on every node.
-    let fuel = |node: usize| explain(&cluster.nodes[node], &name, "")["fuel"].clone();
+    let fuel = |node: usize| explain(&cluster.nodes[node], &path, "")["fuel"].clone();
     assert_eq!(fuel(0), fuel(1));
 }
 
 #[test]
-fn siblings_that_nobody_folds_and_tombstones() {
-    let cluster = cluster();
+fn explains_unmerged_siblings_and_tombstones() {
+    let cluster = shared_cluster();
     let node = &cluster.nodes[1];
-    let name = item("raw", "siblings");
-    node.http().put(&name, "one").is(204);
-    node.http().delete(&name).is(204);
-    let told = explain(node, &name, "");
-    assert_eq!((&told["outcome"], &told["status"]), (&json!("deleted"), &json!(404)), "{told}");
-    assert_eq!(told["code"], "not_found");
-    let siblings = list(&told, "siblings");
+    let path = item_url("raw", "siblings");
+    node.http().put(&path, "one").assert_status(204);
+    node.http().delete(&path).assert_status(204);
+    let explanation = explain(node, &path, "");
+    assert_eq!(
+        (&explanation["outcome"], &explanation["status"]),
+        (&json!("deleted"), &json!(404)),
+        "{explanation}"
+    );
+    assert_eq!(explanation["code"], "not_found");
+    let siblings = array_field(&explanation, "siblings");
     assert_eq!((siblings.len(), &siblings[0]["deleted"]), (1, &json!(true)));
     assert_eq!(siblings[0]["hash"], Value::Null);
-    agrees_with_a_plain_read(node, &name, &told);
+    assert_matches_plain_read(node, &path, &explanation);
 
     // A blind write becomes a sibling of the tombstone.
-    node.http().put(&name, "two").is(204);
-    let told = explain(node, &name, "");
-    assert_eq!((&told["outcome"], &told["status"]), (&json!("siblings"), &json!(300)), "{told}");
-    let deleted = list(&told, "siblings").iter().filter(|one| one["deleted"] == true);
-    assert_eq!((deleted.count(), list(&told, "siblings").len()), (1, 2));
-    assert_eq!((&told["value"], &told["reason"]), (&Value::Null, &Value::Null));
-    agrees_with_a_plain_read(node, &name, &told);
+    node.http().put(&path, "two").assert_status(204);
+    let explanation = explain(node, &path, "");
+    assert_eq!(
+        (&explanation["outcome"], &explanation["status"]),
+        (&json!("siblings"), &json!(300)),
+        "{explanation}"
+    );
+    let deleted =
+        array_field(&explanation, "siblings").iter().filter(|entry| entry["deleted"] == true);
+    assert_eq!((deleted.count(), array_field(&explanation, "siblings").len()), (1, 2));
+    assert_eq!((&explanation["value"], &explanation["reason"]), (&Value::Null, &Value::Null));
+    assert_matches_plain_read(node, &path, &explanation);
 }
 
 #[test]
-fn what_was_never_there() {
-    let cluster = cluster();
+fn explains_missing_item() {
+    let cluster = shared_cluster();
     let node = &cluster.nodes[2];
-    let name = item("baskets", "never");
-    let told = explain(node, &name, "&r=all");
-    assert_eq!((&told["outcome"], &told["status"]), (&json!("absent"), &json!(404)), "{told}");
-    assert_eq!(list(&told, "siblings").len(), 0);
-    for replica in list(&told, "replicas") {
+    let path = item_url("baskets", "never");
+    let explanation = explain(node, &path, "&r=all");
+    assert_eq!(
+        (&explanation["outcome"], &explanation["status"]),
+        (&json!("absent"), &json!(404)),
+        "{explanation}"
+    );
+    assert_eq!(array_field(&explanation, "siblings").len(), 0);
+    for replica in array_field(&explanation, "replicas") {
         assert_eq!(replica["saw"], "nothing");
         assert_eq!(replica["answered"], true);
     }
-    agrees_with_a_plain_read(node, &name, &told);
+    assert_matches_plain_read(node, &path, &explanation);
 }
 
 #[test]
-fn a_data_type_that_renders() {
-    let cluster = cluster();
-    let name = item("counters", "visits");
-    cluster.at(0).operate(&name, json!({"add": 5}));
-    let told = explain(&cluster.nodes[1], &name, "");
-    assert_eq!((&told["outcome"], &told["value"]), (&json!("rendered"), &json!(5)), "{told}");
-    assert!(told["fuel"].as_u64() > Some(0));
-    agrees_with_a_plain_read(&cluster.nodes[1], &name, &told);
+fn explains_rendered_data_type() {
+    let cluster = shared_cluster();
+    let path = item_url("counters", "visits");
+    cluster.client(0).apply_operation(&path, json!({"add": 5}));
+    let explanation = explain(&cluster.nodes[1], &path, "");
+    assert_eq!(
+        (&explanation["outcome"], &explanation["value"]),
+        (&json!("rendered"), &json!(5)),
+        "{explanation}"
+    );
+    assert!(explanation["fuel"].as_u64() > Some(0));
+    assert_matches_plain_read(&cluster.nodes[1], &path, &explanation);
 }
 
 #[test]
-fn a_fold_that_fails_says_why_and_what_it_cost() {
-    let cluster = cluster();
-    let uploaded = "/v1/reconcilers/misbehave?accept=unlawful";
-    cluster.at(0).put(uploaded, wasm("test/misbehave.wasm")).is(201);
+fn explains_failed_merge_with_reason_and_fuel() {
+    let cluster = shared_cluster();
+    let upload_path = "/v1/reconcilers/misbehave?accept=unlawful";
+    cluster.client(0).put(upload_path, read_module("test/misbehave.wasm")).assert_status(201);
     let definition = json!({"reconciler": "misbehave"}).to_string();
-    cluster.at(0).put("/v1/tables/wild", definition).is(201);
-    for (request, outcome, limit, why) in [
+    cluster.client(0).put("/v1/tables/wild", definition).assert_status(201);
+    for (request, outcome, limit, expected_reason) in [
         ("spin", "failed", json!("fuel"), "fuel"),
         ("hog", "failed", json!("memory"), "memory"),
         ("huge", "failed", json!("output"), "bytes"),
@@ -202,159 +225,182 @@ fn a_fold_that_fails_says_why_and_what_it_cost() {
         ("unresolved", "unresolved", Value::Null, "declines"),
     ] {
         let node = &cluster.nodes[0];
-        let name = item("wild", request);
+        let path = item_url("wild", request);
         for _ in 0..2 {
-            node.http().put(&name, request).is(204);
+            node.http().put(&path, request).assert_status(204);
         }
-        let told = explain(node, &name, &format!("&{PATIENT}"));
-        assert_eq!(told["outcome"], outcome, "{told}");
-        assert_eq!((&told["status"], &told["limit"]), (&json!(300), &limit), "{told}");
-        let reason = told["reason"].as_str().expect("a reason");
-        assert!(reason.contains(why), "{reason}");
-        assert_eq!(told["reconciler"]["name"], "misbehave");
-        assert!(told["fuel"].as_u64() > Some(0), "{told}");
+        let explanation = explain(node, &path, &format!("&{LONG_TIMEOUT_PARAM}"));
+        assert_eq!(explanation["outcome"], outcome, "{explanation}");
+        assert_eq!(
+            (&explanation["status"], &explanation["limit"]),
+            (&json!(300), &limit),
+            "{explanation}"
+        );
+        let reason = explanation["reason"].as_str().expect("a reason");
+        assert!(reason.contains(expected_reason), "{reason}");
+        assert_eq!(explanation["reconciler"]["name"], "misbehave");
+        assert!(explanation["fuel"].as_u64() > Some(0), "{explanation}");
         if request == "spin" {
-            assert!(told["fuel"].as_u64() >= Some(100_000_000), "{told}");
+            assert!(explanation["fuel"].as_u64() >= Some(100_000_000), "{explanation}");
         }
-        assert_eq!(list(&told, "siblings").len(), 2);
-        agrees_with_a_plain_read(node, &name, &told);
-        let plain = node.http().get(&format!("{name}?{PATIENT}"));
+        assert_eq!(array_field(&explanation, "siblings").len(), 2);
+        assert_matches_plain_read(node, &path, &explanation);
+        let plain = node.http().get(&format!("{path}?{LONG_TIMEOUT_PARAM}"));
         let reason = plain.header("kinfold-reconcile-error").expect("a reason");
-        assert!(reason.contains(why), "{request}: {reason}");
+        assert!(reason.contains(expected_reason), "{request}: {reason}");
         assert_eq!(plain.header("kinfold-reconciler"), None);
     }
 }
 
 #[test]
-fn a_module_that_is_missing() {
-    let cluster = Cluster::start(1, Plan::with("[tables.raw]\nn = 1\n"));
+fn explains_missing_module() {
+    let cluster = Cluster::start(1, ClusterConfig::from_toml("[tables.raw]\nn = 1\n"));
     let node = &cluster.nodes[0];
-    let bytes = wasm("test/misbehave.wasm");
+    let bytes = read_module("test/misbehave.wasm");
     let file = Digest::of(&bytes).to_string().replace("sha256:", "");
     let file = node.data_dir().join("modules").join(format!("{file}.wasm"));
-    node.http().put("/v1/reconcilers/gone?accept=unlawful", bytes).is(201);
+    node.http().put("/v1/reconcilers/gone?accept=unlawful", bytes).assert_status(201);
     let definition = json!({"reconciler": "gone", "n": 1}).to_string();
-    node.http().put("/v1/tables/bereft", definition).is(201);
-    let name = item("bereft", "k");
+    node.http().put("/v1/tables/bereft", definition).assert_status(201);
+    let path = item_url("bereft", "k");
     for _ in 0..2 {
-        node.http().put(&name, "x").is(204);
+        node.http().put(&path, "x").assert_status(204);
     }
     node.stop();
-    fs::remove_file(&file).expect("the module was kept there");
+    fs::remove_file(&file).expect("remove module file");
     node.start();
     node.wait_ready();
-    let told = explain(node, &name, "");
-    assert_eq!((&told["outcome"], &told["status"]), (&json!("missing"), &json!(300)), "{told}");
-    assert_eq!(told["fuel"], 0);
-    assert!(told["reason"].as_str().is_some_and(|why| why.contains("not arrived")), "{told}");
+    let explanation = explain(node, &path, "");
+    assert_eq!(
+        (&explanation["outcome"], &explanation["status"]),
+        (&json!("missing"), &json!(300)),
+        "{explanation}"
+    );
+    assert_eq!(explanation["fuel"], 0);
+    assert!(
+        explanation["reason"].as_str().is_some_and(|reason| reason.contains("not arrived")),
+        "{explanation}"
+    );
 }
 
 #[test]
-fn replicas_that_cannot_be_asked() {
-    let cluster = Cluster::start(3, Plan::with(SETTINGS));
+fn explains_unreachable_replicas() {
+    let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
     let node = &cluster.nodes[0];
-    let name = item("raw", "lonely");
-    node.http().put(&name, "x").is(204);
+    let path = item_url("raw", "lonely");
+    node.http().put(&path, "x").assert_status(204);
     cluster.nodes[1].kill9();
     cluster.nodes[2].kill9();
-    let told = explain(node, &name, "&r=1");
-    assert_eq!((&told["status"], &told["outcome"]), (&json!(200), &json!("value")), "{told}");
-    let told = explain(node, &name, "&r=all&quorum=strict&timeout_ms=10000");
-    assert_eq!((&told["status"], &told["outcome"]), (&json!(503), &json!("refused")), "{told}");
-    assert_eq!(told["code"], "quorum_unmet");
-    assert!(told["detail"].is_string());
-    let answered: Vec<&Value> = list(&told, "replicas")
+    let explanation = explain(node, &path, "&r=1");
+    assert_eq!(
+        (&explanation["status"], &explanation["outcome"]),
+        (&json!(200), &json!("value")),
+        "{explanation}"
+    );
+    let explanation = explain(node, &path, "&r=all&quorum=strict&timeout_ms=10000");
+    assert_eq!(
+        (&explanation["status"], &explanation["outcome"]),
+        (&json!(503), &json!("refused")),
+        "{explanation}"
+    );
+    assert_eq!(explanation["code"], "quorum_unmet");
+    assert!(explanation["detail"].is_string());
+    let responders: Vec<&Value> = array_field(&explanation, "replicas")
         .iter()
         .filter(|replica| replica["answered"] == true)
         .map(|replica| &replica["node"])
         .collect();
-    assert_eq!(answered, ["a"], "{told}");
+    assert_eq!(responders, ["a"], "{explanation}");
 }
 
 #[test]
-fn wrong_questions_are_refused() {
-    let cluster = cluster();
-    let name = item("raw", "questions");
-    let at = |query: &str| cluster.at(0).get(&format!("{name}?{query}"));
-    at("explain=maybe").refused(400, "bad_request");
-    at("explain=true&explain=true").refused(400, "bad_request");
-    at("explain=true&siblings=true").refused(400, "bad_request");
-    at("explain=true&r=9").refused(400, "invalid_quorum");
-    at("explain=false").refused(404, "not_found");
-    let nowhere = item("nowhere", "k");
-    let reply = cluster.at(0).get(&format!("{nowhere}?explain=true"));
-    reply.refused(404, "no_such_table");
-    let write = cluster.at(0).put(&format!("{name}?explain=true"), "x");
-    write.refused(400, "bad_request");
+fn invalid_explain_requests_are_rejected() {
+    let cluster = shared_cluster();
+    let path = item_url("raw", "questions");
+    let get_with_query = |query: &str| cluster.client(0).get(&format!("{path}?{query}"));
+    get_with_query("explain=maybe").assert_error(400, "bad_request");
+    get_with_query("explain=true&explain=true").assert_error(400, "bad_request");
+    get_with_query("explain=true&siblings=true").assert_error(400, "bad_request");
+    get_with_query("explain=true&r=9").assert_error(400, "invalid_quorum");
+    get_with_query("explain=false").assert_error(404, "not_found");
+    let missing_table_path = item_url("nowhere", "k");
+    let response = cluster.client(0).get(&format!("{missing_table_path}?explain=true"));
+    response.assert_error(404, "no_such_table");
+    let write = cluster.client(0).put(&format!("{path}?explain=true"), "x");
+    write.assert_error(400, "bad_request");
     // An explained read ignores `If-None-Match`, because it is not a cacheable representation of
     // the item.
-    cluster.at(0).put(&name, "x").is(204);
-    let request = with(Request::get(format!("{name}?explain=true")), "if-none-match", "*");
-    cluster.at(0).send(request).is(200);
+    cluster.client(0).put(&path, "x").assert_status(204);
+    let request = with_header(Request::get(format!("{path}?explain=true")), "if-none-match", "*");
+    cluster.client(0).send(request).assert_status(200);
 }
 
 #[test]
-fn the_command_tells_the_story() {
-    let cluster = cluster();
+fn cli_prints_explanation() {
+    let cluster = shared_cluster();
     let node = &cluster.nodes[0];
-    let name = item("baskets", "told");
+    let path = item_url("baskets", "told");
     for basket in [json!({"apple": 1}), json!({"pear": 2})] {
-        put_json(node, &name, basket);
+        put_json(node, &path, basket);
     }
-    eventually("all have both", || {
-        let told = explain(node, &name, "&r=all");
-        let held = |one: &Value| one["held_by"].as_array().is_some_and(|by| by.len() == 3);
-        let whole = list(&told, "siblings").iter().all(held);
-        whole.then_some(()).ok_or_else(|| told.to_string())
+    eventually("all replicas have both siblings", || {
+        let explanation = explain(node, &path, "&r=all");
+        let is_on_all_replicas =
+            |entry: &Value| entry["held_by"].as_array().is_some_and(|holders| holders.len() == 3);
+        let is_replicated = array_field(&explanation, "siblings").iter().all(is_on_all_replicas);
+        is_replicated.then_some(()).ok_or_else(|| explanation.to_string())
     });
     let run = |arguments: &[&str]| {
-        let output = Command::new(KINFOLD)
+        let output = Command::new(KINFOLD_BIN)
             .env_clear()
             .env("KINFOLD_ENDPOINT", node.endpoint())
             .args(arguments)
             .stdin(Stdio::null())
             .output()
-            .expect("it runs");
+            .expect("run command");
         let text = |bytes| String::from_utf8(bytes).expect("text");
         (output.status.code(), text(output.stdout), text(output.stderr))
     };
-    let (code, out, err) = run(&["get", "baskets", "told", "--explain", "--r", "all"]);
-    assert_eq!(code, Some(0), "{err}");
-    let first = out.lines().next().expect("a line");
+    let (code, stdout, stderr) = run(&["get", "baskets", "told", "--explain", "--r", "all"]);
+    assert_eq!(code, Some(0), "{stderr}");
+    let first = stdout.lines().next().expect("a line");
     assert!(first.contains("folded 2 siblings"), "{first}");
     for text in
         ["held by", "a b c", "primary", "fuel", "cart-union@sha256:", r#"{"apple":1,"pear":2}"#]
     {
-        assert!(out.contains(text), "{text} is not in\n{out}");
+        assert!(stdout.contains(text), "{text} is not in\n{stdout}");
     }
-    let (code, out, err) = run(&["get", "baskets", "told", "--explain", "--json"]);
-    assert_eq!(code, Some(0), "{err}");
-    let told: Value = serde_json::from_str(&out).expect("one JSON document");
-    assert_eq!(told["outcome"], "folded");
+    let (code, stdout, stderr) = run(&["get", "baskets", "told", "--explain", "--json"]);
+    assert_eq!(code, Some(0), "{stderr}");
+    let explanation: Value = serde_json::from_str(&stdout).expect("one JSON document");
+    assert_eq!(explanation["outcome"], "folded");
     // `--explain` succeeds even if a normal read would fail.
-    let (code, out, _) = run(&["get", "baskets", "nothing", "--explain"]);
+    let (code, stdout, _) = run(&["get", "baskets", "nothing", "--explain"]);
     assert_eq!(code, Some(0));
-    assert!(out.contains("404 not_found"), "{out}");
+    assert!(stdout.contains("404 not_found"), "{stdout}");
     let (code, ..) = run(&["get", "baskets", "told", "--explain", "--siblings"]);
     assert_eq!(code, Some(2));
 }
 
 #[test]
-fn a_replica_that_lags_is_seen() {
-    let cluster = Cluster::start(3, Plan::with("exchange_interval = \"1h\"\n\n[tables.raw]\n"));
-    let name = item("raw", "lag");
+fn explains_unresponsive_replica() {
+    let cluster =
+        Cluster::start(3, ClusterConfig::from_toml("exchange_interval = \"1h\"\n\n[tables.raw]\n"));
+    let path = item_url("raw", "lag");
     let (a, c) = (&cluster.nodes[0], &cluster.nodes[2]);
-    a.http().put(&name, "one").is(204);
-    eventually("all have it", || {
-        let told = explain(a, &name, "&r=all");
-        let whole = list(&told, "replicas").iter().all(|one| one["saw"] == "state");
-        whole.then_some(()).ok_or_else(|| told.to_string())
+    a.http().put(&path, "one").assert_status(204);
+    eventually("all replicas have the write", || {
+        let explanation = explain(a, &path, "&r=all");
+        let is_replicated =
+            array_field(&explanation, "replicas").iter().all(|entry| entry["saw"] == "state");
+        is_replicated.then_some(()).ok_or_else(|| explanation.to_string())
     });
     c.pause();
-    let token = a.http().get(&name).is(200).token();
-    a.http().put_with(&name, "two", &token).is(204);
-    let told = explain(a, &name, "&r=2");
-    let silent = list(&told, "replicas").iter().find(|one| one["node"] == "c");
-    assert!(silent.is_none_or(|one| one["answered"] == false), "{told}");
+    let token = a.http().get(&path).assert_status(200).context_token();
+    a.http().put_with_context(&path, "two", &token).assert_status(204);
+    let explanation = explain(a, &path, "&r=2");
+    let paused_replica =
+        array_field(&explanation, "replicas").iter().find(|entry| entry["node"] == "c");
+    assert!(paused_replica.is_none_or(|entry| entry["answered"] == false), "{explanation}");
     c.resume();
 }

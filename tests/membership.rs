@@ -5,296 +5,317 @@ use std::process::{Command, Output, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::common::{
-    Cluster, Expect, KINFOLD, Plan, Request, StopWhenDropped, eventually, free_port, item, until,
+    Cluster, ClusterConfig, KINFOLD_BIN, Request, ResponseExt, StopOnDrop, eventually, free_port,
+    item_url, wait_until,
 };
 use hyper::Method;
 use serde_json::{Value, json};
 
-const TABLES: &str = "[tables.raw]\n\n[tables.limited]\nmax_value_bytes = 100\n";
+const TABLE_CONFIG: &str = "[tables.raw]\n\n[tables.limited]\nmax_value_bytes = 100\n";
 
 #[test]
-fn three_nodes_settle_whatever_the_order_of_their_start() {
-    let cluster = Cluster::prepare(3, Plan::with(TABLES));
-    for (turn, order) in
+fn cluster_forms_in_any_start_order() {
+    let cluster = Cluster::prepare(3, ClusterConfig::from_toml(TABLE_CONFIG));
+    for (round, order) in
         [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]].into_iter().enumerate()
     {
         for node in order {
             cluster.nodes[node].start();
-            until("it listens", || cluster.nodes[node].try_view().is_ok());
+            wait_until("the node is listening", || {
+                cluster.nodes[node].try_cluster_status().is_ok()
+            });
         }
-        assert!(cluster.settle(), "{order:?}");
+        assert!(cluster.wait_healthy(), "{order:?}");
         for node in &cluster.nodes {
             assert_eq!(node.members(), ["a", "b", "c"], "{order:?}");
         }
-        let path = item("raw", "k");
-        cluster.at(order[0]).get(&path).refused(404, "not_found");
-        cluster.at(order[0]).put(&format!("{path}?w=all"), format!("turn {turn}")).is(204);
-        assert_eq!(cluster.at(order[2]).get(&path).is(200).text(), format!("turn {turn}"));
+        let path = item_url("raw", "k");
+        cluster.client(order[0]).get(&path).assert_error(404, "not_found");
+        cluster
+            .client(order[0])
+            .put(&format!("{path}?w=all"), format!("turn {round}"))
+            .assert_status(204);
+        assert_eq!(
+            cluster.client(order[2]).get(&path).assert_status(200).text(),
+            format!("turn {round}")
+        );
         for node in &cluster.nodes {
             node.kill9();
-            node.forget();
+            node.wipe_data();
         }
     }
 }
 
 #[test]
-fn a_cluster_remembers_itself_without_its_seeds() {
-    let cluster = Cluster::start(3, Plan::with(TABLES));
-    let path = item("raw", "k");
-    cluster.at(0).put(&format!("{path}?w=all"), "v").is(204);
+fn cluster_restarts_from_stored_membership_without_seeds() {
+    let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
+    let path = item_url("raw", "k");
+    cluster.client(0).put(&format!("{path}?w=all"), "v").assert_status(204);
     for node in &cluster.nodes {
         node.kill9();
         // Replace the seeds with an unreachable address.
-        node.configure(&[format!("127.0.0.1:{}", free_port())], TABLES);
+        node.configure(&[format!("127.0.0.1:{}", free_port())], TABLE_CONFIG);
     }
     for node in cluster.nodes.iter().rev() {
         node.start();
     }
-    assert!(cluster.settle());
+    assert!(cluster.wait_healthy());
     for node in &cluster.nodes {
-        assert_eq!(node.http().get(&format!("{path}?r=all")).is(200).text(), "v");
+        assert_eq!(node.http().get(&format!("{path}?r=all")).assert_status(200).text(), "v");
     }
     // A graceful shutdown does not remove a node from the cluster.
     assert_eq!(cluster.nodes[1].stop().code(), Some(0));
     assert_eq!(cluster.nodes[0].members(), ["a", "b", "c"]);
-    cluster.wait_seen(0, 1, false);
+    cluster.wait_for_peer_status(0, 1, false);
     cluster.nodes[1].start();
-    assert!(cluster.settle());
-    cluster.wait_seen(0, 1, true);
+    assert!(cluster.wait_healthy());
+    cluster.wait_for_peer_status(0, 1, true);
 }
 
 #[test]
-fn clusters_never_mix_and_a_node_without_one_says_why() {
-    let cluster = Cluster::prepare(5, Plan::default());
+fn separate_clusters_never_merge_and_unjoined_nodes_report_reason() {
+    let cluster = Cluster::prepare(5, ClusterConfig::default());
     let [a, b, c, d, e] = &cluster.nodes[..] else { unreachable!("five nodes") };
-    let nowhere = format!("127.0.0.1:{}", free_port());
-    a.configure(&[a.address()], TABLES);
-    b.configure(&[b.address()], TABLES);
-    c.configure(std::slice::from_ref(&nowhere), TABLES);
-    d.configure(&[c.address()], TABLES);
-    e.configure(&[b.address()], TABLES);
+    let dead_address = format!("127.0.0.1:{}", free_port());
+    a.configure(&[a.address()], TABLE_CONFIG);
+    b.configure(&[b.address()], TABLE_CONFIG);
+    c.configure(std::slice::from_ref(&dead_address), TABLE_CONFIG);
+    d.configure(&[c.address()], TABLE_CONFIG);
+    e.configure(&[b.address()], TABLE_CONFIG);
     for node in &cluster.nodes {
         node.start();
     }
     a.wait_ready();
     b.wait_ready();
-    let says = |node: &crate::common::Node, wanted: &[&str]| {
+    let wait_for_reason = |node: &crate::common::Node, expected: &[&str]| {
         eventually("the node says why it is not ready", || {
-            let reason = node.not_ready().ok_or("it is ready")?;
-            match wanted.iter().all(|text| reason.contains(text)) {
+            let reason = node.readiness_error().ok_or("the node is ready")?;
+            match expected.iter().all(|text| reason.contains(text)) {
                 true => Ok(()),
                 false => Err(reason),
             }
         });
     };
-    says(c, &["no seed answers", &nowhere]);
-    says(d, &["know no cluster yet", &c.address()]);
-    let reply = c.http().get("/readyz").is(503);
-    assert_eq!(reply.header("retry-after"), Some("1"));
-    reply.refused(503, "not_ready");
-    c.http().get("/healthz").is(200);
-    c.http().put("/v1/tables/made", "{}").refused(503, "not_ready");
+    wait_for_reason(c, &["no seed answers", &dead_address]);
+    wait_for_reason(d, &["know no cluster yet", &c.address()]);
+    let response = c.http().get("/readyz").assert_status(503);
+    assert_eq!(response.header("retry-after"), Some("1"));
+    response.assert_error(503, "not_ready");
+    c.http().get("/healthz").assert_status(200);
+    c.http().put("/v1/tables/made", "{}").assert_error(503, "not_ready");
 
     // Once b has a peer, its stored membership takes precedence over a changed seed list.
-    until("b and e are one cluster", || {
-        let settled =
-            |node: &crate::common::Node| node.not_ready().is_none() && node.members() == ["b", "e"];
-        settled(b) && settled(e)
+    wait_until("b and e are one cluster", || {
+        let has_joined = |node: &crate::common::Node| {
+            node.readiness_error().is_none() && node.members() == ["b", "e"]
+        };
+        has_joined(b) && has_joined(e)
     });
-    a.http().put(&item("raw", "k"), "of a").refused(504, "quorum_unmet");
-    a.http().put(&format!("{}?w=1", item("raw", "k")), "of a").is(204);
+    a.http().put(&item_url("raw", "k"), "of a").assert_error(504, "quorum_unmet");
+    a.http().put(&format!("{}?w=1", item_url("raw", "k")), "of a").assert_status(204);
     b.kill9();
-    b.configure(&[a.address()], TABLES);
+    b.configure(&[a.address()], TABLE_CONFIG);
     b.start();
     b.wait_ready();
     eventually("b names the cluster that it found", || {
-        let said = b.said();
-        match said.contains("other cluster") || said.contains("belongs to cluster") {
+        let output = b.log_text();
+        match output.contains("other cluster") || output.contains("belongs to cluster") {
             true => Ok(()),
-            false => Err(said),
+            false => Err(output),
         }
     });
     assert_eq!(a.members(), ["a"]);
     assert_eq!(b.members(), ["b", "e"]);
-    b.http().get(&format!("{}?r=1", item("raw", "k"))).refused(404, "not_found");
+    b.http().get(&format!("{}?r=1", item_url("raw", "k"))).assert_error(404, "not_found");
 
     // With a correct seed list, c and d can join.
     for node in [c, d] {
         node.kill9();
-        node.configure(&[a.address()], TABLES);
+        node.configure(&[a.address()], TABLE_CONFIG);
         node.start();
     }
     for node in [a, c, d] {
-        until("the three are one cluster", || {
-            node.not_ready().is_none() && node.members() == ["a", "c", "d"]
+        wait_until("the three are one cluster", || {
+            node.readiness_error().is_none() && node.members() == ["a", "c", "d"]
         });
     }
     assert_eq!(b.members(), ["b", "e"]);
 }
 
-fn define(cluster: &Cluster, node: usize, name: &str, definition: &Value) -> crate::common::Reply {
-    cluster.at(node).put(&format!("/v1/tables/{name}"), definition.to_string())
+fn put_table(
+    cluster: &Cluster,
+    node: usize,
+    name: &str,
+    definition: &Value,
+) -> crate::common::Reply {
+    cluster.client(node).put(&format!("/v1/tables/{name}"), definition.to_string())
 }
 
 /// Waits until every node's definition of the table contains the expected fields.
 #[track_caller]
-fn wait_table(cluster: &Cluster, name: &str, wanted: &Value) {
+fn wait_for_table(cluster: &Cluster, name: &str, expected: &Value) {
     for node in &cluster.nodes {
         eventually(&format!("{} knows the table {name}", node.name), || {
-            let reply = node.http().get(&format!("/v1/tables/{name}"));
-            let found = reply.document();
-            let wanted = wanted.as_object().expect("an object");
-            match wanted.iter().all(|(key, value)| found[key] == *value) {
+            let response = node.http().get(&format!("/v1/tables/{name}"));
+            let actual = response.json_body();
+            let expected = expected.as_object().expect("an object");
+            match expected.iter().all(|(key, value)| actual[key] == *value) {
                 true => Ok(()),
-                false => Err(found.to_string()),
+                false => Err(actual.to_string()),
             }
         });
     }
 }
 
 #[test]
-fn tables_are_made_changed_and_ended_anywhere() {
-    let cluster = Cluster::start(3, Plan::with(TABLES));
-    define(&cluster, 0, "wishes", &json!({"n": 3, "r": 1, "w": "all"})).is(201);
-    wait_table(&cluster, "wishes", &json!({"n": 3, "r": 1, "w": "all", "reconciler": "none"}));
-    let path = item("wishes", "k");
-    cluster.at(2).put(&path, "v").is(204);
-    define(&cluster, 1, "wishes", &json!({"max_value_bytes": "1KiB", "reconciler": "lww"})).is(200);
-    wait_table(&cluster, "wishes", &json!({"max_value_bytes": 1024, "reconciler": "lww"}));
-    cluster.at(0).put(&path, vec![0; 1025]).refused(413, "too_large");
+fn tables_can_be_created_updated_and_dropped_on_any_node() {
+    let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
+    put_table(&cluster, 0, "wishes", &json!({"n": 3, "r": 1, "w": "all"})).assert_status(201);
+    wait_for_table(&cluster, "wishes", &json!({"n": 3, "r": 1, "w": "all", "reconciler": "none"}));
+    let path = item_url("wishes", "k");
+    cluster.client(2).put(&path, "v").assert_status(204);
+    put_table(&cluster, 1, "wishes", &json!({"max_value_bytes": "1KiB", "reconciler": "lww"}))
+        .assert_status(200);
+    wait_for_table(&cluster, "wishes", &json!({"max_value_bytes": 1024, "reconciler": "lww"}));
+    cluster.client(0).put(&path, vec![0; 1025]).assert_error(413, "too_large");
     // Repeating the same definition is a no-op.
-    define(&cluster, 2, "wishes", &json!({"max_value_bytes": 1024, "reconciler": "lww"})).is(200);
+    put_table(&cluster, 2, "wishes", &json!({"max_value_bytes": 1024, "reconciler": "lww"}))
+        .assert_status(200);
 
     // A table recreated under the same name starts empty.
-    let gone = cluster.at(0).delete("/v1/tables/wishes?confirm=wishes");
-    gone.is(204);
+    let drop_response = cluster.client(0).delete("/v1/tables/wishes?confirm=wishes");
+    drop_response.assert_status(204);
     for node in &cluster.nodes {
-        until("the table is gone", || node.http().get("/v1/tables/wishes").status == 404);
-        node.http().get(&path).refused(404, "no_such_table");
+        wait_until("the table is gone", || node.http().get("/v1/tables/wishes").status == 404);
+        node.http().get(&path).assert_error(404, "no_such_table");
     }
-    define(&cluster, 2, "wishes", &json!({})).is(201);
-    wait_table(&cluster, "wishes", &json!({"reconciler": "none"}));
+    put_table(&cluster, 2, "wishes", &json!({})).assert_status(201);
+    wait_for_table(&cluster, "wishes", &json!({"reconciler": "none"}));
     for node in &cluster.nodes {
-        node.http().get(&path).refused(404, "not_found");
+        node.http().get(&path).assert_error(404, "not_found");
     }
     let names = |node: usize| -> Vec<String> {
-        let document = cluster.at(node).get("/v1/tables").is(200).document();
+        let document = cluster.client(node).get("/v1/tables").assert_status(200).json_body();
         let tables = document["tables"].as_array().expect("tables").iter();
         tables.map(|table| table["name"].as_str().expect("a name").to_owned()).collect()
     };
-    until("every node lists all", || {
+    wait_until("every node lists all", || {
         (0..3).all(|node| names(node) == ["limited", "raw", "wishes"])
     });
 }
 
 #[test]
-fn what_was_said_last_about_a_table_holds() {
-    let cluster = Cluster::start(3, Plan::with(TABLES));
-    wait_table(&cluster, "limited", &json!({"max_value_bytes": 100}));
-    define(&cluster, 1, "limited", &json!({"max_value_bytes": 200})).is(200);
-    define(&cluster, 1, "made", &json!({})).is(201);
+fn latest_table_change_wins_between_api_and_config_file() {
+    let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
+    wait_for_table(&cluster, "limited", &json!({"max_value_bytes": 100}));
+    put_table(&cluster, 1, "limited", &json!({"max_value_bytes": 200})).assert_status(200);
+    put_table(&cluster, 1, "made", &json!({})).assert_status(201);
     // An unchanged config file must not undo a later API change on restart.
-    wait_table(&cluster, "limited", &json!({"max_value_bytes": 200}));
+    wait_for_table(&cluster, "limited", &json!({"max_value_bytes": 200}));
     for node in &cluster.nodes {
         node.kill9();
     }
     for node in &cluster.nodes {
         node.start();
     }
-    assert!(cluster.settle());
-    wait_table(&cluster, "limited", &json!({"max_value_bytes": 200}));
-    wait_table(&cluster, "made", &json!({}));
+    assert!(cluster.wait_healthy());
+    wait_for_table(&cluster, "limited", &json!({"max_value_bytes": 200}));
+    wait_for_table(&cluster, "made", &json!({}));
 
     // Editing one node's config file overrides the API change.
-    let changed = TABLES.replace("= 100", "= 300");
+    let changed = TABLE_CONFIG.replace("= 100", "= 300");
     cluster.nodes[2].stop();
     cluster.nodes[2].configure(&cluster.seeds(), &changed);
     cluster.nodes[2].start();
-    wait_table(&cluster, "limited", &json!({"max_value_bytes": 300}));
+    wait_for_table(&cluster, "limited", &json!({"max_value_bytes": 300}));
     // Restarting the nodes whose files are unchanged does not revert the edit.
     for index in [0, 1] {
         cluster.nodes[index].stop();
         cluster.restart(index);
     }
-    wait_table(&cluster, "limited", &json!({"max_value_bytes": 300}));
-    let path = item("limited", "k");
-    cluster.at(0).send(Request::put(&path, vec![0; 300])).is(204);
-    cluster.at(1).put(&path, vec![0; 301]).refused(413, "too_large");
+    wait_for_table(&cluster, "limited", &json!({"max_value_bytes": 300}));
+    let path = item_url("limited", "k");
+    cluster.client(0).send(Request::put(&path, vec![0; 300])).assert_status(204);
+    cluster.client(1).put(&path, vec![0; 301]).assert_error(413, "too_large");
 }
 
 #[test]
-fn an_edited_config_file_changes_what_was_edited_and_nothing_else() {
-    let cluster = Cluster::start(3, Plan::with(TABLES));
+fn config_file_edit_changes_only_edited_settings() {
+    let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
     let changed = json!({"w": 3, "max_siblings": 50, "reconciler": "lww"});
     let request = Request::new(hyper::Method::PATCH, "/v1/tables/raw").body(changed.to_string());
-    cluster.at(0).send(request).is(200);
-    wait_table(&cluster, "raw", &changed);
-    cluster.at(0).put(&item("raw", "k"), "v").is(204);
+    cluster.client(0).send(request).assert_status(200);
+    wait_for_table(&cluster, "raw", &changed);
+    cluster.client(0).put(&item_url("raw", "k"), "v").assert_status(204);
     // Every node logs the change, and the node that received it also logs the client's address.
-    until("the change is in the logs", || {
+    wait_until("the change is in the logs", || {
         let change = "table raw: max_siblings: 100 → 50";
-        let asked = cluster.nodes[0].said();
-        let by = asked.lines().find(|line| line.contains("a client changed"));
-        by.is_some_and(|line| line.contains(change) && line.contains("by=\"127.0.0.1:"))
-            && cluster.nodes[2].said().contains(change)
+        let log = cluster.nodes[0].log_text();
+        let audit_line = log.lines().find(|line| line.contains("a client changed"));
+        audit_line.is_some_and(|line| line.contains(change) && line.contains("by=\"127.0.0.1:"))
+            && cluster.nodes[2].log_text().contains(change)
     });
 
-    let edit = |node: usize, from: &str, to: &str| {
-        assert!(TABLES.contains(from));
+    let restart_with_edit = |node: usize, from: &str, to: &str| {
+        assert!(TABLE_CONFIG.contains(from));
         let node = &cluster.nodes[node];
         node.stop();
-        node.configure(&cluster.seeds(), &TABLES.replace(from, to));
+        node.configure(&cluster.seeds(), &TABLE_CONFIG.replace(from, to));
         node.start();
         node.wait_ready();
     };
-    edit(1, "[tables.raw]", "[tables.raw]\nmax_value_bytes = \"2MiB\"");
+    restart_with_edit(1, "[tables.raw]", "[tables.raw]\nmax_value_bytes = \"2MiB\"");
     let expected = json!({
         "w": 3, "max_siblings": 50, "reconciler": "lww", "max_value_bytes": 2 << 20,
     });
-    wait_table(&cluster, "raw", &expected);
-    let told = "the config file changes table raw: max_value_bytes: 1048576 → 2097152";
-    let said = cluster.nodes[1].said();
-    assert!(said.contains(told), "{said}");
+    wait_for_table(&cluster, "raw", &expected);
+    let expected_line = "the config file changes table raw: max_value_bytes: 1048576 → 2097152";
+    let output = cluster.nodes[1].log_text();
+    assert!(output.contains(expected_line), "{output}");
 
     // An edit that would make items unreadable is logged but not applied.
-    edit(2, "[tables.raw]", "[tables.raw]\nreconciler = \"or-cart\"");
-    until("the node says why", || cluster.nodes[2].said().contains("--confirm raw"));
-    wait_table(&cluster, "raw", &expected);
-    assert_eq!(cluster.at(2).get(&item("raw", "k")).is(200).text(), "v");
+    restart_with_edit(2, "[tables.raw]", "[tables.raw]\nreconciler = \"or-cart\"");
+    wait_until("the node says why", || cluster.nodes[2].log_text().contains("--confirm raw"));
+    wait_for_table(&cluster, "raw", &expected);
+    assert_eq!(cluster.client(2).get(&item_url("raw", "k")).assert_status(200).text(), "v");
 }
 
 /// Runs a `kinfold cluster` subcommand against the given endpoint.
-fn kinfold(endpoint: &str, arguments: &[&str]) -> Output {
-    Command::new(KINFOLD)
+fn run_cluster_command(endpoint: &str, arguments: &[&str]) -> Output {
+    Command::new(KINFOLD_BIN)
         .env_clear()
         .args(["--endpoint", endpoint, "cluster"])
         .args(arguments)
         .stdin(Stdio::null())
         .output()
-        .expect("it runs")
+        .expect("run command")
 }
 
 /// Asserts a command's exit code and returns its stdout followed by its stderr.
 #[track_caller]
-fn printed(output: &Output, code: i32) -> String {
+fn checked_output(output: &Output, code: i32) -> String {
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    let errors = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), Some(code), "{text}{errors}");
-    text + &errors
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), Some(code), "{text}{stderr}");
+    text + &stderr
 }
 
 /// Waits until exactly these nodes are members, all are ready, and rebalancing has finished.
 #[track_caller]
-fn wait_members(cluster: &Cluster, names: &[&str]) {
+fn wait_for_members(cluster: &Cluster, names: &[&str]) {
     for name in names {
-        let node = &cluster.nodes[cluster.index(name)];
+        let node = &cluster.nodes[cluster.node_index(name)];
         eventually(&format!("{name} knows {names:?} and no more"), || {
-            let view = node.try_view()?;
-            let moved = view["layout_version"] == view["layout_read"];
-            let whole = names.len() < 3 || view["under_replicated"] == 0;
-            let up = node.sees_up()?;
-            match node.members() == names && up == names.len() && moved && whole {
-                true => node.not_ready().map_or(Ok(()), Err),
+            let view = node.try_cluster_status()?;
+            let is_rebalanced = view["layout_version"] == view["layout_read"];
+            let is_fully_replicated = names.len() < 3 || view["under_replicated"] == 0;
+            let up = node.live_member_count()?;
+            match node.members() == names
+                && up == names.len()
+                && is_rebalanced
+                && is_fully_replicated
+            {
+                true => node.readiness_error().map_or(Ok(()), Err),
                 false => Err(view.to_string()),
             }
         });
@@ -302,123 +323,123 @@ fn wait_members(cluster: &Cluster, names: &[&str]) {
 }
 
 #[track_caller]
-fn wait_not_ready(node: &crate::common::Node, wanted: &str) {
+fn wait_not_ready(node: &crate::common::Node, expected: &str) {
     eventually(&format!("{} says why it is not ready", node.name), || {
-        let reason = node.not_ready().ok_or("it is ready")?;
-        match reason.contains(wanted) {
+        let reason = node.readiness_error().ok_or("the node is ready")?;
+        match reason.contains(expected) {
             true => Ok(()),
             false => Err(reason),
         }
     });
-    node.http().put(&item("raw", "k"), "v").refused(503, "not_ready");
+    node.http().put(&item_url("raw", "k"), "v").assert_error(503, "not_ready");
 }
 
 /// Asserts that a removed node cannot rejoin with its old data, but can after being wiped.
-fn comes_back_only_empty(cluster: &Cluster, index: usize, others: &[&str]) {
+fn assert_rejoins_only_when_wiped(cluster: &Cluster, index: usize, others: &[&str]) {
     let node = &cluster.nodes[index];
     for _ in 0..2 {
         node.start();
         wait_not_ready(node, "empty its data directory");
-        node.http().post("/v1/cluster/leave", "").refused(503, "not_ready");
-        wait_members(cluster, others);
+        node.http().post("/v1/cluster/leave", "").assert_error(503, "not_ready");
+        wait_for_members(cluster, others);
         assert_eq!(node.stop().code(), Some(0));
     }
-    node.forget();
+    node.wipe_data();
     node.start();
-    assert!(cluster.settle());
+    assert!(cluster.wait_healthy());
 }
 
 #[test]
-fn a_node_leaves_is_gone_and_comes_back_empty() {
-    let cluster = Cluster::start(4, Plan::with(TABLES));
+fn decommissioned_node_can_rejoin_only_when_wiped() {
+    let cluster = Cluster::start(4, ClusterConfig::from_toml(TABLE_CONFIG));
     for key in 0..20 {
-        let path = item("raw", format!("k{key}"));
-        cluster.at(key % 4).put(&path, format!("v{key}")).is(204);
+        let path = item_url("raw", format!("k{key}"));
+        cluster.client(key % 4).put(&path, format!("v{key}")).assert_status(204);
     }
     let d = &cluster.nodes[3];
     // Drain the node first, as an operator with a load balancer would.
-    printed(&kinfold(&d.endpoint(), &["drain"]), 0);
-    let said = printed(&kinfold(&d.endpoint(), &["leave"]), 0);
-    assert!(said.contains("d is leaving"), "{said}");
-    wait_members(&cluster, &["a", "b", "c"]);
+    checked_output(&run_cluster_command(&d.endpoint(), &["drain"]), 0);
+    let output = checked_output(&run_cluster_command(&d.endpoint(), &["leave"]), 0);
+    assert!(output.contains("d is leaving"), "{output}");
+    wait_for_members(&cluster, &["a", "b", "c"]);
     wait_not_ready(d, "has left the cluster and may be stopped");
     for key in 0..20 {
-        let path = item("raw", format!("k{key}"));
-        let read = cluster.at(key % 3).get(&path).is(200).text();
+        let path = item_url("raw", format!("k{key}"));
+        let read = cluster.client(key % 3).get(&path).assert_status(200).text();
         assert_eq!(read, format!("v{key}"));
-        cluster.at(key % 3).put(&format!("{path}?w=all"), "new").is(204);
+        cluster.client(key % 3).put(&format!("{path}?w=all"), "new").assert_status(204);
     }
     assert_eq!(d.stop().code(), Some(0));
-    comes_back_only_empty(&cluster, 3, &["a", "b", "c"]);
+    assert_rejoins_only_when_wiped(&cluster, 3, &["a", "b", "c"]);
     // Decommissioning also works through the HTTP API.
-    let reply = d.http().post("/v1/cluster/leave", "").is(202).document();
-    assert_eq!(reply, json!({"node": "d", "status": "leaving"}));
-    wait_members(&cluster, &["a", "b", "c"]);
+    let response = d.http().post("/v1/cluster/leave", "").assert_status(202).json_body();
+    assert_eq!(response, json!({"node": "d", "status": "leaving"}));
+    wait_for_members(&cluster, &["a", "b", "c"]);
 }
 
 #[test]
-fn a_dead_node_is_removed_and_its_disk_stays_away() {
-    let cluster = Cluster::start(4, Plan::with(TABLES));
+fn removed_dead_node_cannot_rejoin_with_old_data() {
+    let cluster = Cluster::start(4, ClusterConfig::from_toml(TABLE_CONFIG));
     let a = &cluster.nodes[0];
-    let detail = a.http().delete("/v1/cluster/members/b").refused(409, "member_is_up");
+    let detail = a.http().delete("/v1/cluster/members/b").assert_error(409, "member_is_up");
     assert!(detail.contains("kinfold cluster leave"), "{detail}");
-    a.http().delete("/v1/cluster/members/nobody").refused(404, "no_such_member");
-    let said = printed(&kinfold(&a.endpoint(), &["remove", "b"]), 4);
-    assert!(said.contains("member_is_up"), "{said}");
-    printed(&kinfold(&a.endpoint(), &["remove", "nobody"]), 3);
+    a.http().delete("/v1/cluster/members/nobody").assert_error(404, "no_such_member");
+    let output = checked_output(&run_cluster_command(&a.endpoint(), &["remove", "b"]), 4);
+    assert!(output.contains("member_is_up"), "{output}");
+    checked_output(&run_cluster_command(&a.endpoint(), &["remove", "nobody"]), 3);
 
     cluster.nodes[1].kill9();
-    cluster.wait_seen(0, 1, false);
-    let said = printed(&kinfold(&a.endpoint(), &["remove", "b", "--json"]), 0);
-    let said: Value = serde_json::from_str(&said).expect("one document");
-    assert_eq!(said, json!({"node": "b", "status": "removed"}));
+    cluster.wait_for_peer_status(0, 1, false);
+    let output = checked_output(&run_cluster_command(&a.endpoint(), &["remove", "b", "--json"]), 0);
+    let output: Value = serde_json::from_str(&output).expect("one document");
+    assert_eq!(output, json!({"node": "b", "status": "removed"}));
     // The removal must be durable once it is acknowledged.
     a.kill9();
     a.start();
-    wait_members(&cluster, &["a", "c", "d"]);
-    let path = item("raw", "k");
-    cluster.at(2).put(&format!("{path}?w=all"), "v").is(204);
-    comes_back_only_empty(&cluster, 1, &["a", "c", "d"]);
+    wait_for_members(&cluster, &["a", "c", "d"]);
+    let path = item_url("raw", "k");
+    cluster.client(2).put(&format!("{path}?w=all"), "v").assert_status(204);
+    assert_rejoins_only_when_wiped(&cluster, 1, &["a", "c", "d"]);
 }
 
 #[test]
-fn the_last_node_does_not_leave() {
-    let cluster = Cluster::start(1, Plan::with(TABLES));
-    let only = &cluster.nodes[0];
-    only.http().post("/v1/cluster/leave", "").refused(409, "last_member");
-    let said = printed(&kinfold(&only.endpoint(), &["leave"]), 4);
-    assert!(said.contains("let another node join first"), "{said}");
-    let several = format!("{},{}", only.endpoint(), only.endpoint());
-    let said = printed(&kinfold(&several, &["leave"]), 2);
-    assert!(said.contains("--endpoint"), "{said}");
-    assert_eq!(only.not_ready(), None);
+fn last_member_cannot_leave() {
+    let cluster = Cluster::start(1, ClusterConfig::from_toml(TABLE_CONFIG));
+    let node = &cluster.nodes[0];
+    node.http().post("/v1/cluster/leave", "").assert_error(409, "last_member");
+    let output = checked_output(&run_cluster_command(&node.endpoint(), &["leave"]), 4);
+    assert!(output.contains("let another node join first"), "{output}");
+    let two_endpoints = format!("{},{}", node.endpoint(), node.endpoint());
+    let output = checked_output(&run_cluster_command(&two_endpoints, &["leave"]), 2);
+    assert!(output.contains("--endpoint"), "{output}");
+    assert_eq!(node.readiness_error(), None);
 }
 
 #[test]
-fn no_request_fails_while_nodes_come_and_go() {
-    let cluster = Cluster::prepare(4, Plan::with(TABLES));
+fn no_request_fails_during_join_and_leave() {
+    let cluster = Cluster::prepare(4, ClusterConfig::from_toml(TABLE_CONFIG));
     for node in &cluster.nodes[..3] {
         node.start();
     }
-    wait_members(&cluster, &["a", "b", "c"]);
+    wait_for_members(&cluster, &["a", "b", "c"]);
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let _stop = StopWhenDropped(&stop);
+        let _stop = StopOnDrop(&stop);
         let clients: Vec<_> = (0..3)
             .map(|index| {
-                let (http, stop) = (cluster.at(index), &stop);
+                let (http, stop) = (cluster.client(index), &stop);
                 scope.spawn(move || {
                     let mut written = 0;
                     while !stop.load(Ordering::Relaxed) {
-                        let path = item("raw", format!("c{index}-{written}"));
-                        http.put(&path, format!("{written}")).is(204);
+                        let path = item_url("raw", format!("c{index}-{written}"));
+                        http.put(&path, format!("{written}")).assert_status(204);
                         // A fallback may have accepted the write for a slow primary, so a quorum
                         // read can miss it. A read with `r=all` cannot.
                         let mut read = http.get(&path);
                         if read.status == 404 {
                             read = http.get(&format!("{path}?r=all"));
                         }
-                        assert_eq!(read.is(200).text(), format!("{written}"));
+                        assert_eq!(read.assert_status(200).text(), format!("{written}"));
                         written += 1;
                     }
                     written
@@ -427,16 +448,16 @@ fn no_request_fails_while_nodes_come_and_go() {
             .collect();
         let d = &cluster.nodes[3];
         d.start();
-        wait_members(&cluster, &["a", "b", "c", "d"]);
-        d.http().post("/v1/cluster/leave", "").is(202);
-        wait_members(&cluster, &["a", "b", "c"]);
+        wait_for_members(&cluster, &["a", "b", "c", "d"]);
+        d.http().post("/v1/cluster/leave", "").assert_status(202);
+        wait_for_members(&cluster, &["a", "b", "c"]);
         stop.store(true, Ordering::Relaxed);
         for (index, client) in clients.into_iter().enumerate() {
             let written: u32 = client.join().expect("no request failed");
             assert!(written > 0);
             for number in 0..written {
-                let path = item("raw", format!("c{index}-{number}"));
-                let read = cluster.at((index + 1) % 3).get(&path).is(200).text();
+                let path = item_url("raw", format!("c{index}-{number}"));
+                let read = cluster.client((index + 1) % 3).get(&path).assert_status(200).text();
                 assert_eq!(read, format!("{number}"));
             }
         }
@@ -445,30 +466,31 @@ fn no_request_fails_while_nodes_come_and_go() {
 
 /// A node's config file can be older than the cluster's current table definitions.
 #[test]
-fn a_wiped_node_brings_back_no_setting_that_was_changed_since() {
-    let old = "[tables.raw]\nexpire_after = \"90d\"\n[tables.gone]\nexpire_after = \"90d\"\n";
-    let cluster = Cluster::start(3, Plan::with(old));
-    let table = |node: usize, name: &str| cluster.at(node).get(&format!("/v1/tables/{name}"));
-    let ends = |node: usize, name: &str| {
+fn wiped_node_does_not_reapply_stale_config() {
+    let old_config =
+        "[tables.raw]\nexpire_after = \"90d\"\n[tables.gone]\nexpire_after = \"90d\"\n";
+    let cluster = Cluster::start(3, ClusterConfig::from_toml(old_config));
+    let table = |node: usize, name: &str| cluster.client(node).get(&format!("/v1/tables/{name}"));
+    let table_ttl = |node: usize, name: &str| {
         let table = table(node, name);
-        (table.status == 200).then(|| table.document()["expire_after"].clone())
+        (table.status == 200).then(|| table.json_body()["expire_after"].clone())
     };
-    until("the file's settings are there", || {
-        ["raw", "gone"].map(|name| ends(0, name)) == [Some(json!("90d")), Some(json!("90d"))]
+    wait_until("the file's settings are there", || {
+        ["raw", "gone"].map(|name| table_ttl(0, name)) == [Some(json!("90d")), Some(json!("90d"))]
     });
-    let never = Request::new(Method::PATCH, "/v1/tables/raw").body(r#"{"expire_after":null}"#);
-    cluster.at(0).send(never).is(200);
-    cluster.at(0).delete("/v1/tables/gone?confirm=gone").is(204);
+    let remove_ttl = Request::new(Method::PATCH, "/v1/tables/raw").body(r#"{"expire_after":null}"#);
+    cluster.client(0).send(remove_ttl).assert_status(200);
+    cluster.client(0).delete("/v1/tables/gone?confirm=gone").assert_status(204);
 
     let wiped = &cluster.nodes[2];
     wiped.kill9();
-    wiped.forget();
-    let new = format!("{old}[tables.late]\nexpire_after = \"1d\"\n");
-    wiped.configure(&cluster.seeds(), &new);
+    wiped.wipe_data();
+    let new_config = format!("{old_config}[tables.late]\nexpire_after = \"1d\"\n");
+    wiped.configure(&cluster.seeds(), &new_config);
     cluster.restart(2);
     // The new table shows that the file has been processed, so any stale setting would have been
     // applied by now.
-    until("the file was read", || ends(0, "late") == Some(json!("1d")));
-    assert_eq!(ends(0, "raw"), Some(Value::Null));
-    table(0, "gone").refused(404, "no_such_table");
+    wait_until("the file was read", || table_ttl(0, "late") == Some(json!("1d")));
+    assert_eq!(table_ttl(0, "raw"), Some(Value::Null));
+    table(0, "gone").assert_error(404, "no_such_table");
 }

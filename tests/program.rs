@@ -7,10 +7,9 @@
 mod common;
 
 mod access;
-mod author;
 mod backup;
 mod bench;
-mod changes;
+mod change_feed;
 mod cli;
 mod data_types;
 mod dry_run;
@@ -21,11 +20,12 @@ mod faults;
 mod identity;
 mod instructions_book;
 mod items;
-mod lifecycle;
-mod many;
 mod membership;
+mod module_authoring;
+mod module_lifecycle;
 mod quorums;
 mod reconcilers;
+mod scans_and_batches;
 mod strict;
 mod texts;
 mod upgrade;

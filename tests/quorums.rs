@@ -4,204 +4,250 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
 use crate::common::http::values;
-use crate::common::{Cluster, Expect, Plan, Request, StopWhenDropped, eventually, item, until};
+use crate::common::{
+    Cluster, ClusterConfig, Request, ResponseExt, StopOnDrop, eventually, item_url, wait_until,
+};
 
-const TABLES: &str = "[tables.raw]\n";
+const TABLE_CONFIG: &str = "[tables.raw]\n";
 
-fn start(count: usize) -> Cluster {
-    Cluster::start(count, Plan::with(TABLES))
+fn start_cluster(count: usize) -> Cluster {
+    Cluster::start(count, ClusterConfig::from_toml(TABLE_CONFIG))
 }
 
 /// Alternates writes and reads between two nodes until stopped. Every request must succeed.
-fn go_on(cluster: &Cluster, nodes: [usize; 2], label: &str, done: &AtomicUsize, stop: &AtomicBool) {
+fn run_client(
+    cluster: &Cluster,
+    nodes: [usize; 2],
+    label: &str,
+    completed: &AtomicUsize,
+    stop: &AtomicBool,
+) {
     let mut round = 0;
     while !stop.load(Ordering::Relaxed) {
-        let path = item("raw", format!("{label}-{round}"));
+        let path = item_url("raw", format!("{label}-{round}"));
         let value = format!("{label} {round}");
-        let (one, other) = (nodes[round % 2], nodes[(round + 1) % 2]);
-        let token = cluster.at(one).put(&path, value.clone()).is(204).token();
-        assert_eq!(cluster.at(other).get(&path).is(200).text(), value);
+        let (first_node, other) = (nodes[round % 2], nodes[(round + 1) % 2]);
+        let token =
+            cluster.client(first_node).put(&path, value.clone()).assert_status(204).context_token();
+        assert_eq!(cluster.client(other).get(&path).assert_status(200).text(), value);
         let newer = format!("{value} again");
-        cluster.at(other).put_with(&path, newer.clone(), &token).is(204);
-        assert_eq!(cluster.at(one).get(&path).is(200).text(), newer);
+        cluster.client(other).put_with_context(&path, newer.clone(), &token).assert_status(204);
+        assert_eq!(cluster.client(first_node).get(&path).assert_status(200).text(), newer);
         round += 1;
-        done.fetch_add(1, Ordering::Relaxed);
+        completed.fetch_add(1, Ordering::Relaxed);
     }
 }
 
 #[test]
-fn with_a_node_dead_everything_goes_on_without_an_error() {
-    let cluster = start(3);
+fn all_requests_succeed_with_one_node_down() {
+    let cluster = start_cluster(3);
     // Kill each node in turn, including the one that bootstrapped the cluster.
-    for (turn, dead) in [2, 0, 1].into_iter().enumerate() {
+    for (iteration, dead) in [2, 0, 1].into_iter().enumerate() {
         let alive = [(dead + 1) % 3, (dead + 2) % 3];
-        let label = format!("turn{turn}");
-        let kept = item("raw", format!("{label}-kept"));
-        let gone = item("raw", format!("{label}-gone"));
-        let gone_token = cluster.at(dead).put(&format!("{gone}?w=all"), "gone").is(204).token();
-        let kept_token = cluster.at(dead).put(&format!("{kept}?w=all"), "old").is(204).token();
+        let label = format!("turn{iteration}");
+        let updated_item = item_url("raw", format!("{label}-kept"));
+        let deleted_item = item_url("raw", format!("{label}-gone"));
+        let deleted_context = cluster
+            .client(dead)
+            .put(&format!("{deleted_item}?w=all"), "gone")
+            .assert_status(204)
+            .context_token();
+        let updated_context = cluster
+            .client(dead)
+            .put(&format!("{updated_item}?w=all"), "old")
+            .assert_status(204)
+            .context_token();
 
-        let (done, stop) = (AtomicUsize::new(0), AtomicBool::new(false));
+        let (completed, stop) = (AtomicUsize::new(0), AtomicBool::new(false));
         let before = thread::scope(|scope| {
             for writer in 0..3 {
-                let (cluster, done, stop) = (&cluster, &done, &stop);
+                let (cluster, completed, stop) = (&cluster, &completed, &stop);
                 let label = format!("{label}-{writer}");
                 scope.spawn(move || {
                     // If one writer panics, stop the others.
-                    let _stop = StopWhenDropped(stop);
-                    go_on(cluster, alive, &label, done, stop);
+                    let _stop = StopOnDrop(stop);
+                    run_client(cluster, alive, &label, completed, stop);
                 });
             }
-            let more = |count: usize| {
-                let until_then = done.load(Ordering::Relaxed) + count;
-                until("requests go on", || {
-                    stop.load(Ordering::Relaxed) || done.load(Ordering::Relaxed) >= until_then
+            let wait_for_requests = |count: usize| {
+                let target = completed.load(Ordering::Relaxed) + count;
+                wait_until("more requests complete", || {
+                    stop.load(Ordering::Relaxed) || completed.load(Ordering::Relaxed) >= target
                 });
             };
-            more(10);
+            wait_for_requests(10);
             cluster.nodes[dead].kill9();
-            let before = done.load(Ordering::Relaxed);
+            let before = completed.load(Ordering::Relaxed);
             // Even the first request after the kill must succeed.
-            cluster.at(alive[0]).put_with(&kept, "new", &kept_token).is(204);
-            assert_eq!(cluster.at(alive[1]).get(&kept).is(200).text(), "new");
-            let request = Request::delete(&gone).context(&gone_token).unwrap();
-            cluster.at(alive[1]).send(request).is(204);
-            more(60);
+            cluster
+                .client(alive[0])
+                .put_with_context(&updated_item, "new", &updated_context)
+                .assert_status(204);
+            assert_eq!(
+                cluster.client(alive[1]).get(&updated_item).assert_status(200).text(),
+                "new"
+            );
+            let request = Request::delete(&deleted_item).context(&deleted_context).unwrap();
+            cluster.client(alive[1]).send(request).assert_status(204);
+            wait_for_requests(60);
             stop.store(true, Ordering::Relaxed);
             before
         });
-        assert!(done.load(Ordering::Relaxed) >= before + 60);
+        assert!(completed.load(Ordering::Relaxed) >= before + 60);
 
-        let held: u64 =
-            alive.iter().flat_map(|&node| cluster.nodes[node].hints()).map(|(_, held)| held).sum();
-        assert!(held > 0, "what the dead node misses is held for it");
+        let hint_count: u64 = alive
+            .iter()
+            .flat_map(|&node| cluster.nodes[node].hints())
+            .map(|(_, hint_count)| hint_count)
+            .sum();
+        assert!(hint_count > 0, "hints must be stored for the dead node");
         cluster.restart(dead);
         cluster.wait_no_hints();
         // Kill the other nodes, so that reads show only the restarted node's own data.
         for node in alive {
             cluster.nodes[node].kill9();
         }
-        let alone = cluster.at(dead);
-        assert_eq!(alone.get(&format!("{kept}?r=1")).is(200).text(), "new");
-        alone.get(&format!("{gone}?r=1")).refused(404, "not_found");
+        let sole_node = cluster.client(dead);
+        assert_eq!(sole_node.get(&format!("{updated_item}?r=1")).assert_status(200).text(), "new");
+        sole_node.get(&format!("{deleted_item}?r=1")).assert_error(404, "not_found");
         for writer in 0..3 {
-            let mut found = 0;
+            let mut item_count = 0;
             loop {
-                let path = item("raw", format!("{label}-{writer}-{found}"));
-                let reply = alone.get(&format!("{path}?r=1"));
+                let path = item_url("raw", format!("{label}-{writer}-{item_count}"));
+                let reply = sole_node.get(&format!("{path}?r=1"));
                 if reply.status == 404 {
                     break;
                 }
-                assert_eq!(reply.is(200).text(), format!("{label}-{writer} {found} again"));
-                found += 1;
+                assert_eq!(
+                    reply.assert_status(200).text(),
+                    format!("{label}-{writer} {item_count} again")
+                );
+                item_count += 1;
             }
-            assert!(found > 0);
+            assert!(item_count > 0);
         }
         for node in alive {
             cluster.nodes[node].start();
         }
-        assert!(cluster.settle());
-        let all = cluster.at(alive[0]).get(&format!("{gone}?r=all"));
-        all.refused(404, "not_found");
+        assert!(cluster.wait_healthy());
+        let response = cluster.client(alive[0]).get(&format!("{deleted_item}?r=all"));
+        response.assert_error(404, "not_found");
     }
 }
 
 #[test]
-fn with_two_nodes_dead_one_replica_is_what_can_be_had() {
-    let cluster = start(3);
-    let old = item("raw", "old");
-    cluster.at(1).put(&format!("{old}?w=all"), "old").is(204);
+fn only_quorum_of_one_succeeds_with_two_nodes_down() {
+    let cluster = start_cluster(3);
+    let old = item_url("raw", "old");
+    cluster.client(1).put(&format!("{old}?w=all"), "old").assert_status(204);
     cluster.nodes[1].kill9();
     cluster.nodes[2].kill9();
-    let last = cluster.at(0);
+    let survivor = cluster.client(0);
 
     for round in 0..20 {
-        let path = item("raw", format!("one-{round}"));
-        last.put(&format!("{path}?w=1"), "one").is(204);
-        last.put(&format!("{path}-strict?w=1&quorum=strict"), "one").is(204);
-        assert_eq!(last.get(&format!("{path}?r=1")).is(200).text(), "one");
-        assert_eq!(last.get(&format!("{old}?r=1")).is(200).text(), "old");
+        let path = item_url("raw", format!("one-{round}"));
+        survivor.put(&format!("{path}?w=1"), "one").assert_status(204);
+        survivor.put(&format!("{path}-strict?w=1&quorum=strict"), "one").assert_status(204);
+        assert_eq!(survivor.get(&format!("{path}?r=1")).assert_status(200).text(), "one");
+        assert_eq!(survivor.get(&format!("{old}?r=1")).assert_status(200).text(), "old");
 
-        let two = item("raw", format!("two-{round}"));
+        let quorum_item = item_url("raw", format!("two-{round}"));
         for query in ["", "?w=2", "?w=all", "?quorum=strict"] {
-            let reply = last.put(&format!("{two}{query}"), "two").is(504);
+            let reply = survivor.put(&format!("{quorum_item}{query}"), "two").assert_status(504);
             assert_eq!(reply.header("retry-after"), None);
-            assert_eq!(reply.document()["stored"], "maybe");
-            let detail = reply.refused(504, "quorum_unmet");
+            assert_eq!(reply.json_body()["stored"], "maybe");
+            let detail = reply.assert_error(504, "quorum_unmet");
             assert!(detail.contains("1 of the "), "{detail}");
             assert!(detail.contains("may still be stored"), "{detail}");
         }
-        let reply = last.get(&two).is(503);
+        let reply = survivor.get(&quorum_item).assert_status(503);
         assert_eq!(reply.header("retry-after"), Some("1"));
-        let detail = reply.refused(503, "quorum_unmet");
+        let detail = reply.assert_error(503, "quorum_unmet");
         assert!(detail.contains("1 of the 2"), "{detail}");
         assert!(!detail.contains("stored"), "a read stores nothing: {detail}");
-        last.get(&format!("{two}?quorum=strict")).refused(503, "quorum_unmet");
+        survivor.get(&format!("{quorum_item}?quorum=strict")).assert_error(503, "quorum_unmet");
     }
     // A delete without a context needs a read quorum first, so it only succeeds with `r=1` and
     // `w=1`.
-    last.delete(&old).refused(503, "quorum_unmet");
-    last.delete(&format!("{old}?r=1&w=1")).is(204);
+    survivor.delete(&old).assert_error(503, "quorum_unmet");
+    survivor.delete(&format!("{old}?r=1&w=1")).assert_status(204);
 
     for node in [1, 2] {
         cluster.nodes[node].start();
     }
-    assert!(cluster.settle());
+    assert!(cluster.wait_healthy());
     cluster.wait_no_hints();
     cluster.nodes[0].kill9();
     for node in [1, 2] {
-        let http = cluster.at(node);
+        let http = cluster.client(node);
         for round in 0..20 {
-            assert_eq!(http.get(&item("raw", format!("one-{round}"))).is(200).text(), "one");
+            assert_eq!(
+                http.get(&item_url("raw", format!("one-{round}"))).assert_status(200).text(),
+                "one"
+            );
             // The four writes that returned 504 were stored anyway, as siblings.
-            assert_eq!(http.siblings(&item("raw", format!("two-{round}"))).len(), 4);
+            assert_eq!(http.siblings(&item_url("raw", format!("two-{round}"))).len(), 4);
         }
-        http.get(&old).refused(404, "not_found");
+        http.get(&old).assert_error(404, "not_found");
     }
 }
 
 /// Finds an item whose first primary is the given node. Returns its path and preference list.
-fn item_of(cluster: &Cluster, first: usize, label: &str) -> (String, Vec<usize>) {
+fn find_item_with_primary(cluster: &Cluster, primary: usize, label: &str) -> (String, Vec<usize>) {
     for number in 0.. {
         let key = format!("{label}-{number}");
-        let preference = cluster.preference("raw", &key);
-        if preference[0] == first {
-            return (item("raw", key), preference);
+        let preference = cluster.preference_list("raw", &key);
+        if preference[0] == primary {
+            return (item_url("raw", key), preference);
         }
     }
     unreachable!("every node is first for some keys");
 }
 
 #[test]
-fn a_fallback_stands_in_for_a_dead_primary_and_hands_over() {
-    let cluster = start(5);
-    let (path, preference) = item_of(&cluster, 4, "handed");
-    let (dead, fallback, outsider) = (preference[0], preference[3], preference[4]);
-    let seen = cluster.at(outsider).put(&format!("{path}?w=all"), "before").is(204).token();
+fn fallback_accepts_writes_for_dead_primary_and_hands_off() {
+    let cluster = start_cluster(5);
+    let (path, preference) = find_item_with_primary(&cluster, 4, "handed");
+    let (dead, fallback, non_replica) = (preference[0], preference[3], preference[4]);
+    let context = cluster
+        .client(non_replica)
+        .put(&format!("{path}?w=all"), "before")
+        .assert_status(204)
+        .context_token();
     cluster.nodes[dead].kill9();
     // `w=all` succeeds immediately, because a fallback replaces the dead primary.
-    let request = Request::put(format!("{path}?w=all"), "soon").context(&seen).unwrap();
-    let seen = cluster.at(preference[1]).send(request).is(204).token();
+    let request = Request::put(format!("{path}?w=all"), "soon").context(&context).unwrap();
+    let context = cluster.client(preference[1]).send(request).assert_status(204).context_token();
     // Also write through a non-replica. Wait until it has detected the failure, because a forwarded
     // write that may have arrived is not retried.
-    cluster.wait_seen(outsider, dead, false);
-    let request = Request::put(format!("{path}?w=all"), "meanwhile").context(&seen).unwrap();
-    cluster.at(outsider).send(request).is(204);
-    for node in [fallback, outsider, preference[1]] {
-        assert_eq!(cluster.at(node).get(&format!("{path}?r=all")).is(200).text(), "meanwhile");
+    cluster.wait_for_peer_status(non_replica, dead, false);
+    let request = Request::put(format!("{path}?w=all"), "meanwhile").context(&context).unwrap();
+    cluster.client(non_replica).send(request).assert_status(204);
+    for node in [fallback, non_replica, preference[1]] {
+        assert_eq!(
+            cluster.client(node).get(&format!("{path}?r=all")).assert_status(200).text(),
+            "meanwhile"
+        );
     }
-    let reply =
-        cluster.at(outsider).put(&format!("{path}?w=all&quorum=strict&timeout_ms=2000"), "v");
-    reply.refused(504, "quorum_unmet");
-    cluster.at(outsider).get(&format!("{path}?r=all&quorum=strict")).refused(503, "quorum_unmet");
-    let of_dead = &cluster.nodes[dead].name;
-    until("the fallback holds a hint", || cluster.nodes[fallback].hints().contains_key(of_dead));
+    let reply = cluster
+        .client(non_replica)
+        .put(&format!("{path}?w=all&quorum=strict&timeout_ms=2000"), "v");
+    reply.assert_error(504, "quorum_unmet");
+    cluster
+        .client(non_replica)
+        .get(&format!("{path}?r=all&quorum=strict"))
+        .assert_error(503, "quorum_unmet");
+    let dead_name = &cluster.nodes[dead].name;
+    wait_until("the fallback holds a hint", || {
+        cluster.nodes[fallback].hints().contains_key(dead_name)
+    });
 
     // Write items for which the dead node is a primary, a fallback or neither.
-    let many: Vec<String> = (0..60).map(|number| item("raw", format!("many-{number}"))).collect();
-    for (number, path) in many.iter().enumerate() {
+    let paths: Vec<String> =
+        (0..60).map(|number| item_url("raw", format!("many-{number}"))).collect();
+    for (number, path) in paths.iter().enumerate() {
         let node = preference[1 + number % 4];
-        cluster.at(node).put(&format!("{path}?w=all"), path.clone()).is(204);
+        cluster.client(node).put(&format!("{path}?w=all"), path.clone()).assert_status(204);
     }
 
     cluster.nodes[dead].start();
@@ -213,43 +259,51 @@ fn a_fallback_stands_in_for_a_dead_primary_and_hands_over() {
             cluster.nodes[node].kill9();
         }
     }
-    let alone = cluster.at(dead);
+    let sole_node = cluster.client(dead);
     assert_eq!(
-        values(&alone.get(&format!("{path}?r=1&siblings=true")).is(200).siblings()),
+        values(&sole_node.get(&format!("{path}?r=1&siblings=true")).assert_status(200).siblings()),
         [&b"meanwhile"[..], b"v"]
     );
-    let mut own = 0;
-    for (number, path) in many.iter().enumerate() {
-        if cluster.preference("raw", &format!("many-{number}"))[..3].contains(&dead) {
-            assert_eq!(alone.get(&format!("{path}?r=1&quorum=strict")).is(200).text(), *path);
-            own += 1;
+    let mut primary_item_count = 0;
+    for (number, path) in paths.iter().enumerate() {
+        if cluster.preference_list("raw", &format!("many-{number}"))[..3].contains(&dead) {
+            assert_eq!(
+                sole_node.get(&format!("{path}?r=1&quorum=strict")).assert_status(200).text(),
+                *path
+            );
+            primary_item_count += 1;
         }
     }
-    assert!(own > 10, "{own} of 60 items have the node as primary");
+    assert!(primary_item_count > 10, "{primary_item_count} of 60 items have the node as primary");
 }
 
 #[test]
-fn a_paused_node_is_waited_for_only_by_those_who_ask_for_it() {
-    let cluster = start(4);
-    let (path, preference) = item_of(&cluster, 3, "paused");
+fn paused_node_only_blocks_strict_quorums() {
+    let cluster = start_cluster(4);
+    let (path, preference) = find_item_with_primary(&cluster, 3, "paused");
     let (paused, other) = (preference[0], preference[1]);
-    let token = cluster.at(other).put(&format!("{path}?w=all"), "before").is(204).token();
+    let token = cluster
+        .client(other)
+        .put(&format!("{path}?w=all"), "before")
+        .assert_status(204)
+        .context_token();
     // A paused node keeps its connections open, so only a timeout reveals the failure.
     cluster.nodes[paused].pause();
     let detail = cluster
-        .at(other)
+        .client(other)
         .put(&format!("{path}?w=all&quorum=strict&timeout_ms=2500"), "strict")
-        .refused(504, "quorum_unmet");
+        .assert_error(504, "quorum_unmet");
     assert!(detail.contains("2 of the 3"), "{detail}");
     // With a sloppy quorum, the write is hedged to a fallback.
     let request = Request::put(format!("{path}?w=all"), "after").context(&token).unwrap();
-    cluster.at(other).send(request).is(204);
-    let read = cluster.at(other).get(&format!("{path}?r=all&siblings=true")).is(200);
+    cluster.client(other).send(request).assert_status(204);
+    let read = cluster.client(other).get(&format!("{path}?r=all&siblings=true")).assert_status(200);
     assert_eq!(values(&read.siblings()), [&b"after"[..], b"strict"]);
 
     cluster.nodes[paused].resume();
     eventually("the paused node has caught up", || {
-        let reply = cluster.at(paused).try_send(Request::get(format!("{path}?r=1&siblings=true")));
+        let reply =
+            cluster.client(paused).try_send(Request::get(format!("{path}?r=1&siblings=true")));
         let reply = reply.map_err(|error| error.to_string())?;
         if reply.status != 200 {
             return Err(format!("{}: {}", reply.status, reply.problem().detail));

@@ -6,11 +6,14 @@ use std::fs;
 use std::path::Path;
 use std::thread;
 
-use crate::common::http::with;
-use crate::common::{Cluster, Expect, Plan, Request, Shared, SharedCluster, eventually, item};
+use crate::common::http::with_header;
+use crate::common::{
+    Cluster, ClusterConfig, ClusterHandle, Request, ResponseExt, SharedCluster, eventually,
+    item_url,
+};
 use serde_json::{Value, json};
 
-const SETTINGS: &str = r#"
+const TABLE_CONFIG: &str = r#"
 [sandbox]
 fuel = 100_000_000
 
@@ -31,116 +34,126 @@ reconciler = "pn-counter"
 
 /// Returns the three-node cluster shared by this file's tests, each of which uses its own names and
 /// keys.
-fn cluster() -> Shared {
+fn shared_cluster() -> ClusterHandle {
     static CLUSTER: SharedCluster = SharedCluster::new();
-    CLUSTER.get(|| Cluster::start(3, Plan::with(SETTINGS)))
+    CLUSTER.get(|| Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG)))
 }
 
-fn wasm(name: &str) -> Vec<u8> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("reconcilers/prebuilt");
-    fs::read(folder.join(name)).expect("a prebuilt module")
+fn read_module(name: &str) -> Vec<u8> {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("reconcilers/prebuilt");
+    fs::read(dir.join(name)).expect("a prebuilt module")
 }
 
 /// Uploads the `misbehave` test module under `name`. An item's value selects how that module fails.
 fn upload_misbehave(cluster: &Cluster, node: usize, name: &str) -> Value {
     let path = format!("/v1/reconcilers/{name}?accept=unlawful&timeout_ms=60000");
-    cluster.at(node).put(&path, wasm("test/misbehave.wasm")).is(201).document()
+    cluster
+        .client(node)
+        .put(&path, read_module("test/misbehave.wasm"))
+        .assert_status(201)
+        .json_body()
 }
 
 /// Creates a table with this reconciler, and waits until every node merges with it.
-fn make_table(cluster: &Cluster, node: usize, name: &str, reconciler: &str) {
+fn create_table(cluster: &Cluster, node: usize, name: &str, reconciler: &str) {
     let definition = json!({"reconciler": reconciler}).to_string();
-    cluster.at(node).put(&format!("/v1/tables/{name}"), definition).is(201);
-    let probe = item(name, "probe");
+    cluster.client(node).put(&format!("/v1/tables/{name}"), definition).assert_status(201);
+    let probe = item_url(name, "probe");
     for _ in 0..2 {
-        cluster.at(node).put(&probe, "probe").is(204);
+        cluster.client(node).put(&probe, "probe").assert_status(204);
     }
     for node in &cluster.nodes {
-        eventually(&format!("{} folds with {reconciler}", node.name), || {
-            let reply = node.http().get(&probe);
-            match reply.status.as_u16() {
+        eventually(&format!("{} merges with {reconciler}", node.name), || {
+            let response = node.http().get(&probe);
+            match response.status.as_u16() {
                 200 => Ok(()),
                 // A node returns siblings until it has fetched and compiled the module.
-                300 => Err(reply.header("kinfold-reconcile-error").expect("a reason").to_owned()),
-                404 => Err(reply.refused(404, "no_such_table")),
-                _ => Err(reply.text()),
+                300 => {
+                    Err(response.header("kinfold-reconcile-error").expect("a reason").to_owned())
+                }
+                404 => Err(response.assert_error(404, "no_such_table")),
+                _ => Err(response.text()),
             }
         });
     }
 }
 
 /// Waits until a node has a module, and returns the module's bytes.
-fn wait_module(http: &crate::common::Http, name: &str) -> Vec<u8> {
+fn wait_for_module(http: &crate::common::HttpClient, name: &str) -> Vec<u8> {
     eventually(&format!("{name} has arrived"), || {
-        let request =
-            with(Request::get(format!("/v1/reconcilers/{name}")), "accept", "application/wasm");
-        let reply = http.send(request);
-        match reply.status.as_u16() {
-            200 => Ok(reply.body.to_vec()),
-            status => Err(format!("{status}: {}", reply.problem().detail)),
+        let request = with_header(
+            Request::get(format!("/v1/reconcilers/{name}")),
+            "accept",
+            "application/wasm",
+        );
+        let response = http.send(request);
+        match response.status.as_u16() {
+            200 => Ok(response.body.to_vec()),
+            status => Err(format!("{status}: {}", response.problem().detail)),
         }
     })
 }
 
 #[test]
-fn values_that_a_module_refuses_cost_their_own_items_only() {
-    let cluster = cluster();
-    let http = cluster.at(0);
-    let conflict = |key: &str, one: &'static str, two: &'static str| {
-        let path = item("baskets", key);
-        http.put(&path, one).is(204);
-        http.put(&path, two).is(204);
+fn rejected_values_do_not_quarantine_module() {
+    let cluster = shared_cluster();
+    let http = cluster.client(0);
+    let write_siblings = |key: &str, first: &'static str, second: &'static str| {
+        let path = item_url("baskets", key);
+        http.put(&path, first).assert_status(204);
+        http.put(&path, second).assert_status(204);
         http.get(&path)
     };
     for number in 0..20 {
         let key = format!("badly quoted {number}");
-        let reply = conflict(&key, r#"{"apple":1.0}"#, r#"{"pear":1}"#).is(300);
-        let reason = reply.header("kinfold-reconcile-error").expect("a reason");
+        let response = write_siblings(&key, r#"{"apple":1.0}"#, r#"{"pear":1}"#).assert_status(300);
+        let reason = response.header("kinfold-reconcile-error").expect("a reason");
         assert!(reason.starts_with("refused: "), "{reason}");
     }
-    let healthy = conflict("healthy", r#"{"apple":1}"#, r#"{"pear":1}"#).is(200);
-    assert_eq!(healthy.document(), json!({"apple": 1, "pear": 1}));
-    let health = http.get("/v1/reconcilers/cart-union").is(200).document();
+    let healthy = write_siblings("healthy", r#"{"apple":1}"#, r#"{"pear":1}"#).assert_status(200);
+    assert_eq!(healthy.json_body(), json!({"apple": 1, "pear": 1}));
+    let health = http.get("/v1/reconcilers/cart-union").assert_status(200).json_body();
     assert_eq!(health["health"]["quarantined_since"], Value::Null);
     assert!(health["health"]["refusals"].as_u64() >= Some(20), "{health}");
 }
 
 #[test]
-fn an_unlawful_module_is_refused_with_a_counterexample() {
-    let cluster = cluster();
-    let bytes = wasm("test/misbehave.wasm");
-    let reply = cluster.at(0).put("/v1/reconcilers/lawless", bytes.clone()).is(422);
-    let counterexample = reply.document()["counterexample"].clone();
+fn an_unlawful_module_is_rejected_with_a_counterexample() {
+    let cluster = shared_cluster();
+    let bytes = read_module("test/misbehave.wasm");
+    let response =
+        cluster.client(0).put("/v1/reconcilers/lawless", bytes.clone()).assert_status(422);
+    let counterexample = response.json_body()["counterexample"].clone();
     assert!(counterexample["law"].is_string(), "{counterexample}");
-    let detail = reply.refused(422, "law_violated");
+    let detail = response.assert_error(422, "law_violated");
     assert!(detail.contains("not lawful"), "{detail}");
-    cluster.at(0).get("/v1/reconcilers/lawless").refused(404, "no_such_reconciler");
+    cluster.client(0).get("/v1/reconcilers/lawless").assert_error(404, "no_such_reconciler");
 
     cluster
-        .at(0)
+        .client(0)
         .put("/v1/reconcilers/lawless?accept=all", bytes.clone())
-        .refused(400, "bad_request");
+        .assert_error(400, "bad_request");
     let path = "/v1/reconcilers/lawless?accept=unlawful&timeout_ms=60000";
-    let told = cluster.at(0).put(path, bytes.clone()).is(201).document();
-    assert_eq!(told["name"], "lawless");
-    assert_eq!(told["size_bytes"], bytes.len());
-    assert_eq!(told["kind"], "reconciler");
-    assert_eq!(told["laws"]["verdict"], "unlawful");
-    let again = cluster.at(0).put(path, bytes.clone()).is(200).document();
-    assert_eq!(again["digest"], told["digest"]);
+    let upload = cluster.client(0).put(path, bytes.clone()).assert_status(201).json_body();
+    assert_eq!(upload["name"], "lawless");
+    assert_eq!(upload["size_bytes"], bytes.len());
+    assert_eq!(upload["kind"], "reconciler");
+    assert_eq!(upload["laws"]["verdict"], "unlawful");
+    let repeated_upload = cluster.client(0).put(path, bytes.clone()).assert_status(200).json_body();
+    assert_eq!(repeated_upload["digest"], upload["digest"]);
     // Every node reports the module as unlawful.
     for node in &cluster.nodes {
-        assert_eq!(wait_module(node.http(), "lawless"), bytes);
-        let shown = node.http().get("/v1/reconcilers/lawless").is(200).document();
-        assert_eq!(shown["digest"], told["digest"]);
-        assert_eq!(shown["laws"]["verdict"], "unlawful");
-        assert_eq!(shown["built_in"], false);
-        let list = node.http().get("/v1/reconcilers").is(200).document();
+        assert_eq!(wait_for_module(node.http(), "lawless"), bytes);
+        let module_info = node.http().get("/v1/reconcilers/lawless").assert_status(200).json_body();
+        assert_eq!(module_info["digest"], upload["digest"]);
+        assert_eq!(module_info["laws"]["verdict"], "unlawful");
+        assert_eq!(module_info["built_in"], false);
+        let list = node.http().get("/v1/reconcilers").assert_status(200).json_body();
         let names: Vec<&str> = list["reconcilers"]
             .as_array()
             .expect("a list")
             .iter()
-            .map(|one| one["name"].as_str().expect("a name"))
+            .map(|entry| entry["name"].as_str().expect("a name"))
             .collect();
         for name in ["cart-union", "lawless", "lww", "or-cart", "pn-counter"] {
             assert!(names.contains(&name), "{names:?}");
@@ -149,136 +162,152 @@ fn an_unlawful_module_is_refused_with_a_counterexample() {
 }
 
 #[test]
-fn a_lawful_module_is_taken_and_may_come_as_a_core_module() {
-    let cluster = cluster();
-    let told =
-        cluster.at(1).put("/v1/reconcilers/my-lww", wasm("released/lww.wasm")).is(201).document();
-    assert_eq!(told["laws"]["verdict"], "no counterexample", "{told}");
-    assert!(told["laws"]["cases"].as_u64() > Some(0), "{told}");
-    let builtin = cluster.at(1).get("/v1/reconcilers/lww").is(200).document();
-    assert_eq!(told["digest"], builtin["digest"], "a module is its bytes, whoever sent them");
+fn lawful_component_and_core_module_are_accepted() {
+    let cluster = shared_cluster();
+    let upload = cluster
+        .client(1)
+        .put("/v1/reconcilers/my-lww", read_module("released/lww.wasm"))
+        .assert_status(201)
+        .json_body();
+    assert_eq!(upload["laws"]["verdict"], "no counterexample", "{upload}");
+    assert!(upload["laws"]["cases"].as_u64() > Some(0), "{upload}");
+    let builtin = cluster.client(1).get("/v1/reconcilers/lww").assert_status(200).json_body();
+    assert_eq!(upload["digest"], builtin["digest"], "identical bytes must have the same digest");
 
-    let core = wasm("test/misbehave.core.wasm");
+    let core = read_module("test/misbehave.core.wasm");
     let path = "/v1/reconcilers/core?accept=unlawful&timeout_ms=60000";
-    let told = cluster.at(1).put(path, core.clone()).is(201).document();
-    assert_eq!(told["size_bytes"], core.len(), "known by the bytes that were uploaded");
-    make_table(&cluster, 1, "cored", "core");
-    let path = item("cored", "k");
-    cluster.at(0).put(&path, "x").is(204);
-    cluster.at(1).put(&path, "x").is(204);
-    assert_eq!(cluster.at(2).get(&path).is(200).text(), "xx");
+    let upload = cluster.client(1).put(path, core.clone()).assert_status(201).json_body();
+    assert_eq!(upload["size_bytes"], core.len(), "the size must be that of the upload");
+    create_table(&cluster, 1, "cored", "core");
+    let path = item_url("cored", "k");
+    cluster.client(0).put(&path, "x").assert_status(204);
+    cluster.client(1).put(&path, "x").assert_status(204);
+    assert_eq!(cluster.client(2).get(&path).assert_status(200).text(), "xx");
 }
 
 #[test]
-fn a_module_that_fails_costs_its_own_request_and_nothing_else() {
-    let cluster = cluster();
+fn module_failure_affects_only_its_request() {
+    let cluster = shared_cluster();
     upload_misbehave(&cluster, 0, "misbehave");
-    make_table(&cluster, 0, "wild", "misbehave");
+    create_table(&cluster, 0, "wild", "misbehave");
     // Write the same command twice, because the module obeys whichever sibling comes first.
-    let conflict = |request: &'static str| {
-        let path = item("wild", request);
-        cluster.at(0).put(&path, request).is(204);
-        cluster.at(1).put(&path, request).is(204);
+    let write_siblings = |request: &'static str| {
+        let path = item_url("wild", request);
+        cluster.client(0).put(&path, request).assert_status(204);
+        cluster.client(1).put(&path, request).assert_status(204);
         path
     };
-    let deleted = conflict("delete");
-    cluster.at(2).get(&deleted).is(404).token();
-    let remember = conflict("remember");
+    let deleted = write_siblings("delete");
+    cluster.client(2).get(&deleted).assert_status(404).context_token();
+    let stateful_item = write_siblings("remember");
     for _ in 0..3 {
-        assert_eq!(cluster.at(2).get(&remember).is(200).text(), "0", "every fold is the first");
+        assert_eq!(
+            cluster.client(2).get(&stateful_item).assert_status(200).text(),
+            "0",
+            "a module must not keep state between calls"
+        );
     }
     // An item without siblings is returned without calling the module.
-    let lone = item("wild", "lone");
-    cluster.at(0).put(&lone, "trap").is(204);
-    assert_eq!(cluster.at(1).get(&lone).is(200).text(), "trap");
+    let single_value_item = item_url("wild", "lone");
+    cluster.client(0).put(&single_value_item, "trap").assert_status(204);
+    assert_eq!(cluster.client(1).get(&single_value_item).assert_status(200).text(), "trap");
 
     // The error details of a failed merge are covered by the `explain` tests.
-    let trapped = cluster.at(2).get(&conflict("trap")).is(300).token();
-    let path = item("wild", "trap");
-    cluster.at(2).put_with(&path, "settled", &trapped).is(204);
-    assert_eq!(cluster.at(0).get(&path).is(200).text(), "settled");
-    let health = cluster.at(2).get("/v1/reconcilers/misbehave").is(200).document();
+    let context = cluster.client(2).get(&write_siblings("trap")).assert_status(300).context_token();
+    let path = item_url("wild", "trap");
+    cluster.client(2).put_with_context(&path, "settled", &context).assert_status(204);
+    assert_eq!(cluster.client(0).get(&path).assert_status(200).text(), "settled");
+    let health = cluster.client(2).get("/v1/reconcilers/misbehave").assert_status(200).json_body();
     assert!(health["failures"].as_u64() >= Some(1), "{health}");
     assert!(health["folds"].as_u64() > Some(0), "{health}");
-    let path = item("baskets", "beside");
-    cluster.at(0).put(&path, r#"{"a":1}"#).is(204);
-    cluster.at(1).put(&path, r#"{"b":1}"#).is(204);
-    assert_eq!(cluster.at(2).get(&path).is(200).document(), json!({"a": 1, "b": 1}));
+    let path = item_url("baskets", "beside");
+    cluster.client(0).put(&path, r#"{"a":1}"#).assert_status(204);
+    cluster.client(1).put(&path, r#"{"b":1}"#).assert_status(204);
+    assert_eq!(
+        cluster.client(2).get(&path).assert_status(200).json_body(),
+        json!({"a": 1, "b": 1})
+    );
 }
 
 #[test]
 fn lww_keeps_the_newest() {
-    let cluster = cluster();
-    let path = item("profiles", "alice");
+    let cluster = shared_cluster();
+    let path = item_url("profiles", "alice");
     let mut last = String::new();
     for round in 0..12 {
         last = format!("{round}");
-        cluster.at(round % 3).put(&path, last.clone()).is(204);
+        cluster.client(round % 3).put(&path, last.clone()).assert_status(204);
     }
     for node in &cluster.nodes {
-        assert_eq!(node.http().get(&format!("{path}?r=all")).is(200).text(), last);
+        assert_eq!(node.http().get(&format!("{path}?r=all")).assert_status(200).text(), last);
     }
     // `lww` merges eagerly, so blind writes do not accumulate siblings.
-    assert!(cluster.at(0).siblings(&path).len() <= 3);
+    assert!(cluster.client(0).siblings(&path).len() <= 3);
     // Under last-write-wins, a delete competes by timestamp like any other write.
-    cluster.at(1).delete(&path).is(204);
-    cluster.at(2).get(&path).refused(404, "not_found");
-    cluster.at(0).put(&path, "again").is(204);
-    assert_eq!(cluster.at(1).get(&path).is(200).text(), "again");
+    cluster.client(1).delete(&path).assert_status(204);
+    cluster.client(2).get(&path).assert_error(404, "not_found");
+    cluster.client(0).put(&path, "again").assert_status(204);
+    assert_eq!(cluster.client(1).get(&path).assert_status(200).text(), "again");
 }
 
 #[test]
 fn a_remove_sees_every_acknowledged_add() {
-    let cluster = cluster();
-    let path = item("carts", "seen");
+    let cluster = shared_cluster();
+    let path = item_url("carts", "seen");
     for round in 0..30 {
-        let thing = format!("thing-{round}");
-        let added = cluster.at(round % 3).operate(&path, json!({"add": thing, "quantity": 2}));
-        assert_eq!(added, json!({&thing: 2}));
-        let removed = cluster.at((round + 1) % 3).operate(&path, json!({"remove": thing}));
+        let product = format!("thing-{round}");
+        let added = cluster
+            .client(round % 3)
+            .apply_operation(&path, json!({"add": product, "quantity": 2}));
+        assert_eq!(added, json!({&product: 2}));
+        let removed =
+            cluster.client((round + 1) % 3).apply_operation(&path, json!({"remove": product}));
         assert_eq!(removed, json!({}));
-        assert_eq!(cluster.at((round + 2) % 3).get(&path).is(200).document(), json!({}));
+        assert_eq!(
+            cluster.client((round + 2) % 3).get(&path).assert_status(200).json_body(),
+            json!({})
+        );
     }
     assert_eq!(
-        cluster.at(0).operate(&path, json!({"set": "apple", "quantity": 5})),
+        cluster.client(0).apply_operation(&path, json!({"set": "apple", "quantity": 5})),
         json!({"apple": 5})
     );
     cluster
-        .at(1)
+        .client(1)
         .post(&format!("{path}/operations"), r#"{"steal":"apple"}"#)
-        .refused(400, "bad_operation");
+        .assert_error(400, "bad_operation");
 }
 
 #[test]
-fn operations_at_different_nodes_all_count_once() {
-    let cluster = cluster();
-    const EACH: i64 = 25;
-    let counter = item("counters", "busy");
-    let cart = item("carts", "busy");
+fn concurrent_operations_are_each_applied_once() {
+    let cluster = shared_cluster();
+    const OPS_PER_THREAD: i64 = 25;
+    let counter = item_url("counters", "busy");
+    let cart = item_url("carts", "busy");
     thread::scope(|scope| {
         for node in 0..3 {
             let (cluster, counter, cart) = (&cluster, &counter, &cart);
             for step in [3, -1] {
                 scope.spawn(move || {
-                    for _ in 0..EACH {
-                        cluster.at(node).operate(counter, json!({"add": step}));
+                    for _ in 0..OPS_PER_THREAD {
+                        cluster.client(node).apply_operation(counter, json!({"add": step}));
                     }
                 });
             }
             scope.spawn(move || {
-                for round in 0..EACH {
-                    let thing = format!("{node}-{round}");
-                    cluster.at(node).operate(cart, json!({"add": thing}));
-                    cluster.at(node).operate(cart, json!({"add": "shared"}));
+                for round in 0..OPS_PER_THREAD {
+                    let product = format!("{node}-{round}");
+                    cluster.client(node).apply_operation(cart, json!({"add": product}));
+                    cluster.client(node).apply_operation(cart, json!({"add": "shared"}));
                 }
             });
         }
     });
     for node in &cluster.nodes {
-        let total = node.http().get(&format!("{counter}?r=all")).is(200).document();
-        assert_eq!(total, json!(3 * EACH * (3 - 1)), "at {}", node.name);
-        let cart = node.http().get(&format!("{cart}?r=all")).is(200).document();
-        assert_eq!(cart["shared"], json!(3 * EACH), "at {}", node.name);
-        assert_eq!(cart.as_object().map(|cart| cart.len() as i64), Some(3 * EACH + 1));
+        let total = node.http().get(&format!("{counter}?r=all")).assert_status(200).json_body();
+        assert_eq!(total, json!(3 * OPS_PER_THREAD * (3 - 1)), "at {}", node.name);
+        let cart = node.http().get(&format!("{cart}?r=all")).assert_status(200).json_body();
+        assert_eq!(cart["shared"], json!(3 * OPS_PER_THREAD), "at {}", node.name);
+        assert_eq!(cart.as_object().map(|cart| cart.len() as i64), Some(3 * OPS_PER_THREAD + 1));
     }
 }

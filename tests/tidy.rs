@@ -80,9 +80,9 @@ const OPENS: &[&str] = &[
 /// The files of the rooms with databases that may do so. To close a database takes SQLite's
 /// locks from the whole process, so databases are opened as `base/held.rs` does it.
 const OPENED_ELSEWHERE: &[(&str, &str)] = &[
-    ("src/store/sqlite/files/glimpse.rs", "the directory's lock"),
-    ("src/store/sqlite/files/unrecorded.rs", "an empty mark"),
-    ("src/store/sqlite/files/log.rs", "logs, on which SQLite has no locks"),
+    ("src/store/sqlite/files/peek.rs", "the directory's lock"),
+    ("src/store/sqlite/files/disk_full_marker.rs", "an empty mark"),
+    ("src/store/sqlite/files/wal.rs", "logs, on which SQLite has no locks"),
     ("src/store/sqlite/files/open.rs", "the directory's lock"),
     ("src/store/sqlite/files/repair.rs", "marks, and copies of damaged logs"),
     ("src/store/sqlite/mod.rs", "the directory's lock"),
@@ -238,7 +238,10 @@ fn is_for_tests(name: &str) -> bool {
     const FOR_TESTS: &[&str] = &[
         "alone",
         "model",
-        "mutants",
+        "golden_tests",
+        "mutation_tests",
+        "planted_bugs",
+        "test_node",
         "oracle",
         "pins",
         "rows",
@@ -268,7 +271,7 @@ fn made_public(line: &str) -> Option<&str> {
 }
 
 /// Items that only the tests of other crates use, which `#[cfg(test)]` would hide from them.
-const FOR_TESTS_OF_OTHER_CRATES: &[&str] = &["holds_module", "revoke_unnamed"];
+const FOR_TESTS_OF_OTHER_CRATES: &[&str] = &["is_module_loaded", "revoke_in_legacy_format"];
 
 /// What is public for the sake of tests alone is marked `#[cfg(test)]`, or goes.
 #[test]

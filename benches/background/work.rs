@@ -4,7 +4,7 @@
 use clap::ValueEnum;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
-pub enum Work {
+pub enum BackgroundWork {
     /// Merkle tree rebuilding, which runs every ten anti-entropy intervals
     Trees,
     /// Hinted handoff to a node that was down
@@ -29,18 +29,24 @@ pub enum Work {
     GreedyEverywhere,
 }
 
-impl Work {
+impl BackgroundWork {
     /// Returns the metric that counts this work's progress when summed over all nodes.
     pub fn metric(self) -> &'static str {
         match self {
-            Work::Trees | Work::Return => "kinfold_partitions_derived_total",
-            Work::Hints => "kinfold_hints_delivered_total",
-            Work::Filling | Work::Join => "kinfold_exchange_rows_total{direction=\"received\"}",
-            Work::Reaping => "kinfold_tombstones_reaped_total",
-            Work::Expiring => "kinfold_expired_items_removed_total",
-            Work::Backup => "kinfold_requests_total{kind=\"copies\",status=\"200\",code=\"\"}",
-            Work::Restore => "kinfold_requests_total{kind=\"copies\",status=\"204\",code=\"\"}",
-            Work::Greedy | Work::GreedyEverywhere => {
+            BackgroundWork::Trees | BackgroundWork::Return => "kinfold_partitions_derived_total",
+            BackgroundWork::Hints => "kinfold_hints_delivered_total",
+            BackgroundWork::Filling | BackgroundWork::Join => {
+                "kinfold_exchange_rows_total{direction=\"received\"}"
+            }
+            BackgroundWork::Reaping => "kinfold_tombstones_reaped_total",
+            BackgroundWork::Expiring => "kinfold_expired_items_removed_total",
+            BackgroundWork::Backup => {
+                "kinfold_requests_total{kind=\"copies\",status=\"200\",code=\"\"}"
+            }
+            BackgroundWork::Restore => {
+                "kinfold_requests_total{kind=\"copies\",status=\"204\",code=\"\"}"
+            }
+            BackgroundWork::Greedy | BackgroundWork::GreedyEverywhere => {
                 "kinfold_requests_total{kind=\"put\",status=\"429\",code=\"throttled\"}"
             }
         }
@@ -48,37 +54,37 @@ impl Work {
 
     /// Returns the factor applied to `--seconds`. Tombstone GC checks each tombstone three times,
     /// ten seconds apart, before purging it, and the measurement must cover all of that.
-    pub fn stretch(self) -> u64 {
+    pub fn duration_multiplier(self) -> u64 {
         match self {
-            Work::Reaping => 8,
+            BackgroundWork::Reaping => 8,
             _ => 1,
         }
     }
 
     /// Returns the number of items to load. For tombstone GC it is capped, so that a full scan
     /// takes less than the ten-second interval.
-    pub fn keys(self, asked: u64) -> u64 {
+    pub fn key_count(self, requested: u64) -> u64 {
         match self {
-            Work::Reaping => asked.min(50_000),
-            _ => asked,
+            BackgroundWork::Reaping => requested.min(50_000),
+            _ => requested,
         }
     }
 
     /// Returns true if the work is caused by a client exceeding its rate limit.
     pub fn is_greedy(self) -> bool {
-        matches!(self, Work::Greedy | Work::GreedyEverywhere)
+        matches!(self, BackgroundWork::Greedy | BackgroundWork::GreedyEverywhere)
     }
 
     pub fn unit(self) -> &'static str {
         match self {
-            Work::Trees | Work::Return => "partitions",
-            Work::Hints => "hints",
-            Work::Filling | Work::Join => "rows",
-            Work::Reaping => "deletions",
-            Work::Expiring => "items",
-            Work::Backup => "pages",
-            Work::Restore => "parcels",
-            Work::Greedy | Work::GreedyEverywhere => "refusals",
+            BackgroundWork::Trees | BackgroundWork::Return => "partitions",
+            BackgroundWork::Hints => "hints",
+            BackgroundWork::Filling | BackgroundWork::Join => "rows",
+            BackgroundWork::Reaping => "deletions",
+            BackgroundWork::Expiring => "items",
+            BackgroundWork::Backup => "pages",
+            BackgroundWork::Restore => "batches",
+            BackgroundWork::Greedy | BackgroundWork::GreedyEverywhere => "rejections",
         }
     }
 
@@ -86,17 +92,17 @@ impl Work {
     /// interfering.
     pub fn config(self) -> &'static str {
         match self {
-            Work::Trees => "exchange_interval = \"6s\"\n",
-            Work::Expiring => "exchange_interval = \"1s\"\n",
-            Work::Reaping => "exchange_interval = \"10s\"\nreap_after = \"10s\"\n",
-            Work::Hints
-            | Work::Return
-            | Work::Filling
-            | Work::Join
-            | Work::Backup
-            | Work::Restore
-            | Work::Greedy
-            | Work::GreedyEverywhere => "exchange_interval = \"10m\"\n",
+            BackgroundWork::Trees => "exchange_interval = \"6s\"\n",
+            BackgroundWork::Expiring => "exchange_interval = \"1s\"\n",
+            BackgroundWork::Reaping => "exchange_interval = \"10s\"\nreap_after = \"10s\"\n",
+            BackgroundWork::Hints
+            | BackgroundWork::Return
+            | BackgroundWork::Filling
+            | BackgroundWork::Join
+            | BackgroundWork::Backup
+            | BackgroundWork::Restore
+            | BackgroundWork::Greedy
+            | BackgroundWork::GreedyEverywhere => "exchange_interval = \"10m\"\n",
         }
     }
 }

@@ -24,14 +24,14 @@ use serde_json::Value;
 use tokio::net::TcpStream;
 
 /// Node names, by node index.
-pub const NAMES: [&str; 3] = ["a", "b", "c"];
+pub const NODE_NAMES: [&str; 3] = ["a", "b", "c"];
 /// Maximum time for the nodes to start and form a cluster.
-const PATIENCE: Duration = Duration::from_secs(60);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// `USER_HZ`, the unit of CPU times in `/proc`. It is 100 on every supported platform.
 const TICKS_PER_SECOND: f64 = 100.0;
 
 /// The table definitions in the config file that all nodes share.
-pub const TABLES: &str = "\
+pub const TABLE_CONFIG: &str = "\
 [tables.raw]
 [tables.events]
 sort_keys = true
@@ -44,7 +44,7 @@ pub struct Servers {
     pub children: Vec<Child>,
     pub addresses: Vec<String>,
     /// Directory that holds the config, the logs and one data directory per node.
-    data: PathBuf,
+    base_dir: PathBuf,
     /// The command line shared by all nodes, without per-node arguments.
     command: Vec<String>,
 }
@@ -63,37 +63,39 @@ impl Servers {
     /// [`TABLE_CONFIG`] if missing). `wrapper` is an optional command prefix, such as `taskset -c
     /// 0`.
     pub async fn start(
-        data: &Path,
+        base_dir: &Path,
         server: &Path,
         durability: &str,
-        under: &[&str],
+        wrapper: &[&str],
     ) -> anyhow::Result<Servers> {
-        let free: Vec<TcpListener> =
-            NAMES.iter().map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<_, _>>()?;
-        let addresses: Vec<String> = free
+        let listeners: Vec<TcpListener> = NODE_NAMES
             .iter()
-            .map(|one| Ok(one.local_addr()?.to_string()))
+            .map(|_| TcpListener::bind("127.0.0.1:0"))
+            .collect::<Result<_, _>>()?;
+        let addresses: Vec<String> = listeners
+            .iter()
+            .map(|listener| Ok(listener.local_addr()?.to_string()))
             .collect::<anyhow::Result<_>>()?;
-        drop(free);
-        let config = data.join("kinfold.toml");
+        drop(listeners);
+        let config = base_dir.join("kinfold.toml");
         if !config.exists() {
-            std::fs::write(&config, TABLES)?;
+            std::fs::write(&config, TABLE_CONFIG)?;
         }
-        let text = |path: &Path| path.to_str().map(str::to_owned).context("an odd path");
-        let mut command: Vec<String> = under.iter().map(|&part| part.to_owned()).collect();
+        let text = |path: &Path| path.to_str().map(str::to_owned).context("the path is not UTF-8");
+        let mut command: Vec<String> = wrapper.iter().map(|&part| part.to_owned()).collect();
         command.push(text(server)?);
         let flags = ["serve", "--log", "warn", "--durability", durability];
         command.extend(flags.map(str::to_owned));
         command.extend(["--seeds".to_owned(), addresses.join(",")]);
         command.extend(["--config".to_owned(), text(&config)?]);
         let mut servers =
-            Servers { children: Vec::new(), addresses, data: data.to_owned(), command };
-        for (name, address) in NAMES.iter().zip(servers.addresses.clone()) {
+            Servers { children: Vec::new(), addresses, base_dir: base_dir.to_owned(), command };
+        for (name, address) in NODE_NAMES.iter().zip(servers.addresses.clone()) {
             let child = servers.spawn(name, &address)?;
             servers.children.push(child);
         }
-        let waiting = tokio::time::timeout(PATIENCE, servers.ready());
-        waiting.await.context("the nodes do not find each other")?;
+        let startup = tokio::time::timeout(STARTUP_TIMEOUT, servers.wait_ready());
+        startup.await.context("the cluster did not form")?;
         Ok(servers)
     }
 
@@ -104,16 +106,16 @@ impl Servers {
             .args(flags)
             .args(["--name", name, "--listen", address])
             .arg("--data-dir")
-            .arg(self.data.join(name))
+            .arg(self.base_dir.join(name))
             .stdout(Stdio::null())
-            .stderr(std::fs::File::create(self.data.join(format!("{name}.log")))?)
+            .stderr(std::fs::File::create(self.base_dir.join(format!("{name}.log")))?)
             .spawn()
-            .context("the server does not start")
+            .context("failed to start the server")
     }
 
     /// Returns a node's data directory.
-    pub fn data_of(&self, name: &str) -> PathBuf {
-        self.data.join(name)
+    pub fn data_dir(&self, name: &str) -> PathBuf {
+        self.base_dir.join(name)
     }
 
     /// Kills a node and waits for it to exit.
@@ -125,13 +127,13 @@ impl Servers {
     }
 
     /// Restarts a killed node on its existing data.
-    pub fn revive(&mut self, index: usize) -> anyhow::Result<()> {
-        self.children[index] = self.spawn(NAMES[index], &self.addresses[index])?;
+    pub fn restart(&mut self, index: usize) -> anyhow::Result<()> {
+        self.children[index] = self.spawn(NODE_NAMES[index], &self.addresses[index])?;
         Ok(())
     }
 
     /// Waits until all nodes are ready and see each other as up.
-    pub async fn ready(&self) {
+    pub async fn wait_ready(&self) {
         for address in &self.addresses {
             while !is_ready(address).await.unwrap_or(false) {
                 tokio::time::sleep(Duration::from_millis(50)).await;
@@ -141,22 +143,22 @@ impl Servers {
 
     /// Returns the current and the peak resident memory of each process, in bytes.
     pub fn memory_bytes(&self) -> anyhow::Result<(Vec<u64>, Vec<u64>)> {
-        let mut now = Vec::new();
-        let mut most = Vec::new();
+        let mut current = Vec::new();
+        let mut peak = Vec::new();
         for child in &self.children {
             let status = std::fs::read_to_string(format!("/proc/{}/status", child.id()))?;
-            let of = |name: &str| {
+            let read_field = |name: &str| {
                 let line = status.lines().find_map(|line| line.strip_prefix(name));
                 let kib = line.and_then(|line| line.split_whitespace().next());
-                kib.context("an odd file in /proc")?
+                kib.context("unexpected format in /proc")?
                     .parse::<u64>()
                     .map(|kib| kib << 10)
                     .context("a number")
             };
-            now.push(of("VmRSS:")?);
-            most.push(of("VmHWM:")?);
+            current.push(read_field("VmRSS:")?);
+            peak.push(read_field("VmHWM:")?);
         }
-        Ok((now, most))
+        Ok((current, peak))
     }
 
     /// Returns the total user and system CPU time of all server processes, in seconds.
@@ -165,7 +167,7 @@ impl Servers {
         for child in &self.children {
             let stat = std::fs::read_to_string(format!("/proc/{}/stat", child.id()))?;
             // Skip past the parenthesized process name, which may contain any character.
-            let (_, fields) = stat.rsplit_once(") ").context("an odd line in /proc")?;
+            let (_, fields) = stat.rsplit_once(") ").context("unexpected format in /proc")?;
             let fields: Vec<&str> = fields.split(' ').collect();
             ticks += fields[11].parse::<f64>()? + fields[12].parse::<f64>()?;
         }
@@ -186,7 +188,7 @@ async fn is_ready(address: &str) -> anyhow::Result<bool> {
     let view: Value = client.get("/v1/cluster").await?.json()?;
     let up = |member: &&Value| member["up"] == true && member["status"] == "up";
     let members = view["members"].as_array().context("members")?;
-    Ok(members.iter().filter(up).count() >= NAMES.len() && view["under_replicated"] == 0)
+    Ok(members.iter().filter(up).count() >= NODE_NAMES.len() && view["under_replicated"] == 0)
 }
 
 /// A keep-alive HTTP/1.1 connection to a node.
@@ -205,15 +207,15 @@ impl Connection {
     }
 
     /// Sends a request and reads the full response. Fails unless the status is 2xx.
-    pub async fn ask(&mut self, method: Method, path: &str, body: Bytes) -> anyhow::Result<()> {
+    pub async fn request(&mut self, method: Method, path: &str, body: Bytes) -> anyhow::Result<()> {
         let mut request = Request::builder().method(method).uri(path).header(HOST, &self.host);
         if !body.is_empty() {
             request = request.header(CONTENT_TYPE, "application/json");
         }
         self.sender.ready().await?;
-        let answer = self.sender.send_request(request.body(Full::new(body))?).await?;
-        let status = answer.status();
-        let body = answer.into_body().collect().await?.to_bytes();
+        let response = self.sender.send_request(request.body(Full::new(body))?).await?;
+        let status = response.status();
+        let body = response.into_body().collect().await?.to_bytes();
         ensure!(status.is_success(), "{path}: {status} {}", String::from_utf8_lossy(&body),);
         Ok(())
     }

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use clap::ValueEnum;
-use kinfold::clock::Dice;
+use kinfold::clock::SeededRng;
 use serde::Serialize;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{Mutex, mpsc};
@@ -188,7 +188,7 @@ enum Turn {
 struct Worker {
     target: Arc<Target>,
     connection: Connection,
-    dice: Dice,
+    dice: SeededRng,
     value: Arc<[u8]>,
 }
 
@@ -305,7 +305,7 @@ impl Hands {
                     let worker = Worker {
                         target: target.clone(),
                         connection: Connection::adopt(stream, &address, &target.dialect)?,
-                        dice: Dice::from_seed(seed),
+                        dice: SeededRng::from_seed(seed),
                         value: value.clone(),
                     };
                     working.spawn(worker.work(phase, turn.clone()));

@@ -1,36 +1,36 @@
 //! Microbenchmarks for causality tracking: merging and hashing sibling sets, and encoding context
 //! tokens.
 
-use kinfold::api::token;
+use kinfold::api::context_token;
 use kinfold::protocol::context::Context;
 use kinfold::protocol::siblings::SiblingSet;
 
-use super::{SMALL_BYTES, Scene, blind, dot, key, version};
+use super::{SMALL_VALUE_BYTES, Scenario, concurrent_siblings, dot, key, version};
 
 /// Sizes of the sibling sets to merge.
-const SIBLINGS: [u64; 3] = [1, 4, 16];
+const SIBLING_COUNTS: [u64; 3] = [1, 4, 16];
 
 /// Returns all causality scenarios.
-pub fn scenes() -> Vec<Scene> {
-    let mut scenes = Vec::new();
-    for siblings in SIBLINGS {
-        let mine = blind(0..siblings, SMALL_BYTES);
+pub fn scenarios() -> Vec<Scenario> {
+    let mut scenarios = Vec::new();
+    for siblings in SIBLING_COUNTS {
+        let local = concurrent_siblings(0..siblings, SMALL_VALUE_BYTES);
         // A remote state with one write that supersedes all local siblings.
-        let mut newer = mine.clone();
-        newer.put(mine.context(), dot(7, 1), version(SMALL_BYTES));
+        let mut newer = local.clone();
+        newer.put(local.context(), dot(7, 1), version(SMALL_VALUE_BYTES));
         // A remote state with the same number of siblings, all concurrent with the local ones.
-        let concurrent = blind(siblings..2 * siblings, SMALL_BYTES);
-        for (what, theirs) in
-            [("equal", mine.clone()), ("newer", newer), ("concurrent", concurrent)]
+        let concurrent = concurrent_siblings(siblings..2 * siblings, SMALL_VALUE_BYTES);
+        for (label, remote) in
+            [("equal", local.clone()), ("newer", newer), ("concurrent", concurrent)]
         {
-            let name = format!("sync/{siblings} siblings, {what}");
-            scenes.push(sync(name, mine.clone(), theirs));
+            let name = format!("sync/{siblings} siblings, {label}");
+            scenarios.push(sync_scenario(name, local.clone(), remote));
         }
     }
     for siblings in [1, 16] {
-        let set = blind(0..siblings, SMALL_BYTES);
+        let set = concurrent_siblings(0..siblings, SMALL_VALUE_BYTES);
         let name = format!("state hash/{siblings} siblings");
-        scenes.push(Scene::new(name, || (), move |()| set.hash()));
+        scenarios.push(Scenario::new(name, || (), move |()| set.hash()));
     }
     for actors in [3, 20] {
         let mut context = Context::new();
@@ -40,26 +40,26 @@ pub fn scenes() -> Vec<Scene> {
             }
         }
         let key = key(1);
-        let text = token::of_read(&key, &context);
-        scenes.push(Scene::new(format!("token/encode, {actors} actors"), || (), {
+        let text = context_token::encode_for_read(&key, &context);
+        scenarios.push(Scenario::new(format!("token/encode, {actors} actors"), || (), {
             let (key, context) = (key.clone(), context.clone());
-            move |()| token::of_read(&key, &context)
+            move |()| context_token::encode_for_read(&key, &context)
         }));
-        scenes.push(Scene::new(
+        scenarios.push(Scenario::new(
             format!("token/decode, {actors} actors"),
             || (),
-            move |()| token::decode(&key, &text).expect("our own token"),
+            move |()| context_token::decode(&key, &text).expect("our own token"),
         ));
     }
-    scenes
+    scenarios
 }
 
-fn sync(name: String, mine: SiblingSet, theirs: SiblingSet) -> Scene {
-    Scene::new(
+fn sync_scenario(name: String, local: SiblingSet, remote: SiblingSet) -> Scenario {
+    Scenario::new(
         name,
-        move || mine.clone(),
+        move || local.clone(),
         move |mut set| {
-            set.sync(&theirs);
+            set.sync(&remote);
             set
         },
     )

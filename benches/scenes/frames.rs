@@ -5,10 +5,12 @@ use kinfold::format::NEWEST;
 use kinfold::format::frame::{Decoder, encode};
 use kinfold::protocol::context::Context;
 use kinfold::protocol::id::Partition;
-use kinfold::protocol::message::{Message, MessageId, ReadAnswer};
+use kinfold::protocol::message::{Message, MessageId, ReadResponse};
 use kinfold::protocol::siblings::SiblingSet;
 
-use super::{LARGE_BYTES, SMALL_BYTES, Scene, dot, key, usual, version};
+use super::{
+    LARGE_VALUE_BYTES, SMALL_VALUE_BYTES, Scenario, dot, key, typical_sibling_set, version,
+};
 
 /// Returns the peer messages of a put and a get, each with a label.
 pub fn messages() -> Vec<(&'static str, Message)> {
@@ -22,57 +24,62 @@ pub fn messages() -> Vec<(&'static str, Message)> {
         set: delta(size_bytes),
         hint_for: None,
     };
-    let state =
-        |size_bytes| Message::ReadAnswer { id, answer: Ok(ReadAnswer::State(usual(size_bytes))) };
+    let state = |size_bytes| Message::ReadResponse {
+        id,
+        response: Ok(ReadResponse::State(typical_sibling_set(size_bytes))),
+    };
     vec![
-        ("Write, 900 bytes", write(SMALL_BYTES)),
-        ("Write, 100 kB", write(LARGE_BYTES)),
-        ("WriteAnswer", Message::WriteAnswer { id, answer: Ok(()) }),
+        ("Write, 900 bytes", write(SMALL_VALUE_BYTES)),
+        ("Write, 100 kB", write(LARGE_VALUE_BYTES)),
+        ("WriteAnswer", Message::WriteResponse { id, response: Ok(()) }),
         (
             "Read, hash only",
-            Message::Read { id, partition, key: key(1), hash_only: true, once: None },
+            Message::Read { id, partition, key: key(1), hash_only: true, idempotency: None },
         ),
         (
             "ReadAnswer, hash",
-            Message::ReadAnswer {
+            Message::ReadResponse {
                 id,
-                answer: Ok(ReadAnswer::Hash { hash: usual(SMALL_BYTES).hash(), is_empty: false }),
+                response: Ok(ReadResponse::Hash {
+                    hash: typical_sibling_set(SMALL_VALUE_BYTES).hash(),
+                    is_empty: false,
+                }),
             },
         ),
-        ("ReadAnswer, 900 bytes", state(SMALL_BYTES)),
-        ("ReadAnswer, 100 kB", state(LARGE_BYTES)),
+        ("ReadAnswer, 900 bytes", state(SMALL_VALUE_BYTES)),
+        ("ReadAnswer, 100 kB", state(LARGE_VALUE_BYTES)),
     ]
 }
 
 /// Returns an encode and a decode scenario for each message.
-pub fn scenes() -> Vec<Scene> {
-    let mut scenes = Vec::new();
-    for (what, message) in messages() {
+pub fn scenarios() -> Vec<Scenario> {
+    let mut scenarios = Vec::new();
+    for (label, message) in messages() {
         let mut frame = BytesMut::new();
-        encode(&message, NEWEST, &mut frame).expect("it is small");
+        encode(&message, NEWEST, &mut frame).expect("the message fits in a frame");
         let frame: Bytes = frame.freeze();
-        let batch = if frame.len() > SMALL_BYTES * 2 { 32 } else { 1024 };
+        let batch = if frame.len() > SMALL_VALUE_BYTES * 2 { 32 } else { 1024 };
         let mut buffer = BytesMut::with_capacity(frame.len());
         // Reuse the buffer, as a connection does.
         let work = move |()| {
             buffer.clear();
-            encode(&message, NEWEST, &mut buffer).expect("it is small");
+            encode(&message, NEWEST, &mut buffer).expect("the message fits in a frame");
             buffer.len()
         };
-        let name = format!("frame/encode {what}");
-        scenes.push(Scene::new(name, || (), work).in_batches_of(batch));
-        let make = move || {
+        let name = format!("frame/encode {label}");
+        scenarios.push(Scenario::new(name, || (), work).with_batch_size(batch));
+        let make_decoder = move || {
             let mut decoder = Decoder::new(NEWEST);
             decoder.buffer().extend_from_slice(&frame);
             decoder
         };
         let work = |mut decoder: Decoder| {
             let message = decoder.next_message().expect("our own frame");
-            (message.expect("whole"), decoder)
+            (message.expect("a complete frame"), decoder)
         };
         // Limit the batch size, because each decoder allocates a full connection buffer.
-        let name = format!("frame/decode {what}");
-        scenes.push(Scene::new(name, make, work).in_batches_of(batch.min(256)));
+        let name = format!("frame/decode {label}");
+        scenarios.push(Scenario::new(name, make_decoder, work).with_batch_size(batch.min(256)));
     }
-    scenes
+    scenarios
 }

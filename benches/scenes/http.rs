@@ -22,70 +22,77 @@ use hyper::service::service_fn;
 use hyper::{HeaderMap, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use kinfold::api::Api;
-use kinfold::api::access::Guard;
-use kinfold::clock::{Clock, Dice, ManualClock, SystemClock};
+use kinfold::api::access::AccessControl;
+use kinfold::clock::{Clock, ManualClock, SeededRng, SystemClock};
 use kinfold::metrics::Metrics;
-use kinfold::node::{NoModules, Node, Ports};
-use kinfold::protocol::access::{Key, KeyId, Limits, Maker, Mode, Secret, Token};
+use kinfold::node::{NoModules, Node, NodeServices};
+use kinfold::protocol::access::{
+    AccessKey, AuthMode, KeyCreator, KeyId, RateLimits, Secret, Token,
+};
 use kinfold::protocol::catalog::{
-    Catalog, CatalogChange, MAX_KEYS, QuorumSize, Stamp, TableDefinition,
+    Catalog, CatalogChange, ChangeOrigin, MAX_KEYS, QuorumSize, TableDefinition,
 };
 use kinfold::protocol::effect::{Address, Input};
 use kinfold::protocol::id::NodeId;
 use kinfold::protocol::machine::Machine;
-use kinfold::protocol::membership::{Identity, Pace};
+use kinfold::protocol::membership::{GossipTiming, NodeIdentity};
 use kinfold::protocol::message::Message;
 use kinfold::server::connections;
 use kinfold::store::memory::MemoryStore;
 use kinfold::transport::Transport;
-use kinfold_net::Dated;
+use kinfold_net::ReceiveAge;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 
-use super::{SMALL_BYTES, Scene, world};
+use super::{SMALL_VALUE_BYTES, Scenario, memory_cluster};
 
 const PARTITIONS: u32 = 256;
 /// Maximum number of times that the connection is polled to read a request, query the store and
 /// write the response.
-const MAX_TURNS: usize = 16;
+const MAX_POLLS: usize = 16;
 /// Number of items written in rotation. Each write supersedes the item's previous value.
-const ITEMS: usize = 64;
+const ITEM_COUNT: usize = 64;
 /// Amount by which the manual clock advances per step while the node starts.
-const STEP_MS: u64 = 100;
-const MAX_STEPS: u32 = 1_000;
+const CLOCK_STEP_MS: u64 = 100;
+const MAX_STARTUP_STEPS: u32 = 1_000;
 
 /// Returns all HTTP API scenarios.
-pub fn scenes() -> Vec<Scene> {
-    let name = |part: &str, what: &str| format!("{part}/{what} of {SMALL_BYTES} bytes");
-    let open = || Exchange::with_node(|_| {}, Guard::default());
-    let mut scenes = vec![puts(name("api", "put"), open())];
-    let mut exchange = open();
-    for (what, request) in [("put", put(1, "")), ("get", get(1, ""))] {
-        let answer = exchange.ask(&request);
-        let bare = Exchange::new(|_, wire| bare(answer, wire));
-        scenes.push(scene(name("http", what) + ", bare", bare, request));
+pub fn scenarios() -> Vec<Scenario> {
+    let name =
+        |component: &str, label: &str| format!("{component}/{label} of {SMALL_VALUE_BYTES} bytes");
+    let connect = || InMemoryConnection::with_node(|_| {}, AccessControl::default());
+    let mut scenarios = vec![put_scenario(name("api", "put"), connect())];
+    let mut connection = connect();
+    for (label, request) in [("put", put_request(1, "")), ("get", get_request(1, ""))] {
+        let response = connection.send_and_parse(&request);
+        let baseline = InMemoryConnection::new(|_, socket| serve_canned_response(response, socket));
+        scenarios.push(repeated_request_scenario(
+            name("http", label) + ", bare",
+            baseline,
+            request,
+        ));
     }
-    scenes.push(scene(name("api", "get"), exchange, get(1, "")));
+    scenarios.push(repeated_request_scenario(name("api", "get"), connection, get_request(1, "")));
     // Measure the cost of authenticating and of rejecting an access key.
     let key = add_keys(&mut Catalog::default()).reveal();
-    for (what, shown) in [("with a key", &*key), ("refused", "none")] {
-        let add = |catalog: &mut Catalog| {
+    for (label, presented_key) in [("with a key", &*key), ("refused", "none")] {
+        let init_catalog = |catalog: &mut Catalog| {
             add_keys(catalog);
         };
-        let guard = Guard { mode: Mode::Enforce, ..Guard::default() };
-        let mut exchange = Exchange::with_node(add, guard);
+        let guard = AccessControl { mode: AuthMode::Enforce, ..AccessControl::default() };
+        let mut connection = InMemoryConnection::with_node(init_catalog, guard);
         let header = |key: &str| format!("Authorization: Bearer {key}\r\n");
-        exchange.ask(&put(1, &header(&key)));
-        let request = get(1, &header(shown));
-        scenes.push(scene(format!("api/get {what}"), exchange, request));
+        connection.send_and_parse(&put_request(1, &header(&key)));
+        let request = get_request(1, &header(presented_key));
+        scenarios.push(repeated_request_scenario(format!("api/get {label}"), connection, request));
     }
-    scenes
+    scenarios
 }
 
 /// Adds the maximum number of access keys to the catalog and returns one of them.
 fn add_keys(catalog: &mut Catalog) -> Token {
-    let by = Stamp { at_us: 1, by: "a".into() };
+    let stamp = ChangeOrigin { at_us: 1, node_name: "a".into() };
     let token = |number: u64| {
         let mut id = KeyId([7; 10]);
         id.0[..8].copy_from_slice(&number.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes());
@@ -94,66 +101,66 @@ fn add_keys(catalog: &mut Catalog) -> Token {
     };
     for number in 0..MAX_KEYS as u64 {
         let Token { id, secret } = token(number);
-        let key = Key {
+        let key = AccessKey {
             name: "shop".into(),
-            hash: secret.hash(),
-            allow: vec!["read,write:*".parse().expect("a grant")],
-            expires_us: Some(u64::MAX),
-            made_by: Maker::Secret,
-            made_us: 1,
-            limits: Limits::default(),
+            secret_hash: secret.hash(),
+            grants: vec!["read,write:*".parse().expect("a grant")],
+            expires_at_us: Some(u64::MAX),
+            created_by: KeyCreator::ClusterSecret,
+            created_at_us: 1,
+            limits: RateLimits::default(),
             is_revoked: false,
-            keeps_made: false,
-            signing: None,
+            keeps_children: false,
+            signing_secret: None,
         };
-        let change = CatalogChange::SetKey { id, key: Box::new(key), seen: None };
-        catalog.apply(&change, &by).expect("there is room");
+        let change = CatalogChange::SetKey { id, key: Box::new(key), base: None };
+        catalog.apply(&change, &stamp).expect("the key limit is not exceeded");
     }
     token(MAX_KEYS as u64 / 2)
 }
 
 /// Builds a GET request as curl sends it, with extra headers.
-fn get(item: usize, fields: &str) -> Bytes {
-    let table = world::TABLE;
+fn get_request(item: usize, headers: &str) -> Bytes {
+    let table = memory_cluster::TABLE;
     Bytes::from(format!(
         "GET /v1/tables/{table}/items/user:{item:08} HTTP/1.1\r\nHost: 127.0.0.1:8101\r\n\
-         User-Agent: curl/8.5.0\r\nAccept: */*\r\n{fields}\r\n"
+         User-Agent: curl/8.5.0\r\nAccept: */*\r\n{headers}\r\n"
     ))
 }
 
 /// Builds a PUT request as curl sends it, with extra headers.
-fn put(item: usize, fields: &str) -> Bytes {
-    let table = world::TABLE;
+fn put_request(item: usize, headers: &str) -> Bytes {
+    let table = memory_cluster::TABLE;
     let mut text = format!(
         "PUT /v1/tables/{table}/items/user:{item:08} HTTP/1.1\r\nHost: 127.0.0.1:8101\r\n\
          User-Agent: curl/8.5.0\r\nAccept: */*\r\nContent-Type: application/json\r\n\
-         {fields}Content-Length: {SMALL_BYTES}\r\n\r\n"
+         {headers}Content-Length: {SMALL_VALUE_BYTES}\r\n\r\n"
     )
     .into_bytes();
-    text.resize(text.len() + SMALL_BYTES, b'v');
+    text.resize(text.len() + SMALL_VALUE_BYTES, b'v');
     Bytes::from(text)
 }
 
-type Served = Pin<Box<dyn Future<Output = ()>>>;
+type ServerFuture = Pin<Box<dyn Future<Output = ()>>>;
 
 /// A transport that drops all messages, for a node without peers.
-struct Alone;
+struct NullTransport;
 
-impl Transport for Alone {
+impl Transport for NullTransport {
     fn send(&self, _: NodeId, _: &Address, _: Message) {}
 
-    fn contact(&self, _: &Address, _: Message) {}
+    fn send_to_address(&self, _: &Address, _: Message) {}
 }
 
 /// Starts a single in-memory node with one table. `init_catalog` can add more catalog entries.
-fn node(runtime: &Runtime, add: impl FnOnce(&mut Catalog)) -> Arc<Node> {
-    let _inside = runtime.enter();
+fn start_node(runtime: &Runtime, init_catalog: impl FnOnce(&mut Catalog)) -> Arc<Node> {
+    let _runtime_guard = runtime.enter();
     let clock = Arc::new(ManualClock::default());
     // Start at a realistic wall time, because zero is treated as earlier than any timestamp.
     clock.advance_ms(1_700_000_000_000);
     let address = Address::from("127.0.0.1:8101");
-    let identity = Identity {
-        node: NodeId::of("a"),
+    let identity = NodeIdentity {
+        node: NodeId::from_name("a"),
         name: "a".into(),
         address: address.clone(),
         weight_milli: 1000,
@@ -163,114 +170,125 @@ fn node(runtime: &Runtime, add: impl FnOnce(&mut Catalog)) -> Arc<Node> {
         partitions: PARTITIONS,
         replicas: 3,
     };
-    let mut dice = Dice::from_seed(1);
-    let (mut machine, mut first) = Machine::new(
+    let mut rng = SeededRng::from_seed(1);
+    let (mut machine, mut initial_effects) = Machine::new(
         identity,
-        Pace::default(),
+        GossipTiming::default(),
         None,
         1,
         clock.now(),
-        Box::new(move || dice.next_u64()),
+        Box::new(move || rng.next_u64()),
     );
-    let one = QuorumSize::Count(1);
-    let definition = TableDefinition { r: one, w: one, ..TableDefinition::default() };
+    let quorum_of_one = QuorumSize::Count(1);
+    let definition =
+        TableDefinition { r: quorum_of_one, w: quorum_of_one, ..TableDefinition::default() };
     let ((), effects) = machine.change_catalog(clock.now(), |catalog| {
-        catalog.set_table(world::TABLE, definition);
-        add(catalog);
+        catalog.set_table(memory_cluster::TABLE, definition);
+        init_catalog(catalog);
     });
-    first.extend(effects);
-    let ports = Ports {
+    initial_effects.extend(effects);
+    let ports = NodeServices {
         clock: clock.clone(),
         store: Arc::new(MemoryStore::new(1)),
-        guests: Arc::new(NoModules),
+        module_runner: Arc::new(NoModules),
         modules: Arc::new(NoModules),
         metrics: Arc::new(Metrics::new()),
     };
     let node = Node::new("a".into(), machine, ports);
-    node.start(Arc::new(Alone), first, |_| {});
+    node.start(Arc::new(NullTransport), initial_effects, |_| {});
     runtime.block_on(async {
-        for _ in 0..MAX_STEPS {
+        for _ in 0..MAX_STARTUP_STEPS {
             if node.readiness().is_ok() {
                 return;
             }
-            clock.advance_ms(STEP_MS);
+            clock.advance_ms(CLOCK_STEP_MS);
             node.step(Input::Tick);
             tokio::task::yield_now().await;
         }
-        panic!("{MAX_STEPS} steps, and the node is not ready");
+        panic!("{MAX_STARTUP_STEPS} steps, and the node is not ready");
     });
     node
 }
 
 /// Serves a connection with plain hyper, returning a canned response to every request.
-fn bare((status, fields, body): (StatusCode, HeaderMap, Bytes), wire: Wire) -> Served {
+fn serve_canned_response(
+    (status, headers, body): (StatusCode, HeaderMap, Bytes),
+    socket: InMemorySocket,
+) -> ServerFuture {
     let service = service_fn(move |request: Request<Incoming>| {
-        let (fields, body) = (fields.clone(), body.clone());
+        let (headers, body) = (headers.clone(), body.clone());
         async move {
-            let read = request.into_body().collect().await.expect("it comes");
-            assert!(matches!(read.to_bytes().len(), 0 | SMALL_BYTES));
-            Pause::default().await;
+            let read = request.into_body().collect().await.expect("read request body");
+            assert!(matches!(read.to_bytes().len(), 0 | SMALL_VALUE_BYTES));
+            YieldOnce::default().await;
             let mut response = Response::new(Full::new(body));
             *response.status_mut() = status;
-            *response.headers_mut() = fields;
+            *response.headers_mut() = headers;
             Ok::<_, Infallible>(response)
         }
     });
-    let connection = http1::Builder::new().serve_connection(TokioIo::new(wire), service);
-    Box::pin(async move { connection.await.expect("it is served") })
+    let connection = http1::Builder::new().serve_connection(TokioIo::new(socket), service);
+    Box::pin(async move { connection.await.expect("serve connection") })
 }
 
 /// Creates a scenario that sends the same request repeatedly.
-fn scene(name: String, exchange: Exchange, request: Bytes) -> Scene {
-    let exchange = Rc::new(RefCell::new(exchange));
-    let ready = exchange.clone();
-    Scene::new(
+fn repeated_request_scenario(
+    name: String,
+    connection: InMemoryConnection,
+    request: Bytes,
+) -> Scenario {
+    let connection = Rc::new(RefCell::new(connection));
+    let setup_connection = connection.clone();
+    Scenario::new(
         name,
-        move || ready.borrow().rest(),
-        move |()| exchange.borrow_mut().answer(&request).len(),
+        move || setup_connection.borrow().assert_idle(),
+        move |()| connection.borrow_mut().send(&request).len(),
     )
 }
 
 /// Creates a scenario that overwrites several items in rotation, each with its current causal
 /// context.
-fn puts(name: String, exchange: Exchange) -> Scene {
-    let exchange = Rc::new(RefCell::new(exchange));
-    let (ready, mut item) = (exchange.clone(), 0);
-    let make = move || {
-        item = (item + 1) % ITEMS;
-        let mut exchange = ready.borrow_mut();
-        let (status, fields, _) = exchange.ask(&get(item, ""));
-        let seen = fields.get("kinfold-context").filter(|_| status == StatusCode::OK);
+fn put_scenario(name: String, connection: InMemoryConnection) -> Scenario {
+    let connection = Rc::new(RefCell::new(connection));
+    let (setup_connection, mut item) = (connection.clone(), 0);
+    let make_request = move || {
+        item = (item + 1) % ITEM_COUNT;
+        let mut connection = setup_connection.borrow_mut();
+        let (status, headers, _) = connection.send_and_parse(&get_request(item, ""));
+        let token = headers.get("kinfold-context").filter(|_| status == StatusCode::OK);
         let context =
-            seen.map(|seen| format!("Kinfold-Context: {}\r\n", seen.to_str().expect("text")));
-        put(item, &context.unwrap_or_default())
+            token.map(|token| format!("Kinfold-Context: {}\r\n", token.to_str().expect("text")));
+        put_request(item, &context.unwrap_or_default())
     };
-    let work = move |request: Bytes| exchange.borrow_mut().answer(&request).len();
-    Scene::new(name, make, work).in_batches_of(ITEMS)
+    let work = move |request: Bytes| connection.borrow_mut().send(&request).len();
+    Scenario::new(name, make_request, work).with_batch_size(ITEM_COUNT)
 }
 
 /// An in-memory HTTP connection and the server future that handles it.
-struct Exchange {
-    ends: Arc<Mutex<Ends>>,
-    served: Served,
+struct InMemoryConnection {
+    buffers: Arc<Mutex<SocketBuffers>>,
+    server: ServerFuture,
     /// The Tokio runtime that drives the node.
     runtime: Runtime,
 }
 
-impl Exchange {
-    fn new(serve: impl FnOnce(&Runtime, Wire) -> Served) -> Exchange {
-        let ends = Arc::<Mutex<Ends>>::default();
+impl InMemoryConnection {
+    fn new(serve: impl FnOnce(&Runtime, InMemorySocket) -> ServerFuture) -> InMemoryConnection {
+        let buffers = Arc::<Mutex<SocketBuffers>>::default();
         let runtime = Builder::new_current_thread().enable_time().build();
         let runtime = runtime.expect("a runtime");
-        let served = serve(&runtime, Wire(ends.clone()));
-        Exchange { ends, served, runtime }
+        let server = serve(&runtime, InMemorySocket(buffers.clone()));
+        InMemoryConnection { buffers, server, runtime }
     }
 
     /// Creates a connection to the real API of a new node, whose catalog is set up by
     /// `init_catalog`.
-    fn with_node(add: impl FnOnce(&mut Catalog), guard: Guard) -> Exchange {
-        Exchange::new(|runtime, wire| {
-            let node = node(runtime, add);
+    fn with_node(
+        init_catalog: impl FnOnce(&mut Catalog),
+        guard: AccessControl,
+    ) -> InMemoryConnection {
+        InMemoryConnection::new(|runtime, socket| {
+            let node = start_node(runtime, init_catalog);
             let peer = |_| -> Pin<Box<dyn Future<Output = _> + Send>> { panic!("no peer calls") };
             let api = Api::new(
                 node,
@@ -278,49 +296,49 @@ impl Exchange {
                 Arc::new(SystemClock::new()),
                 Box::new(peer),
             );
-            let api = Arc::new(api.guarded(guard));
-            let pulse = Arc::new(connections::Pulse::new());
+            let api = Arc::new(api.with_access_control(guard));
+            let activity = Arc::new(connections::PauseDetector::new());
             Box::pin(async move {
                 // The shutdown signal is never sent.
                 let (_stop, stopped) = watch::channel(false);
-                connections::attend(wire, None, (None, pulse), api, stopped).await;
+                connections::serve_connection(socket, None, (None, activity), api, stopped).await;
             })
         })
     }
 
-    fn ends(&self) -> MutexGuard<'_, Ends> {
-        self.ends.lock().expect("sound")
+    fn buffers(&self) -> MutexGuard<'_, SocketBuffers> {
+        self.buffers.lock().expect("lock is not poisoned")
     }
 
     /// Sends a request and polls the connection and the node until the response is written. Returns
     /// its bytes.
-    fn answer(&mut self, request: &Bytes) -> Vec<u8> {
-        self.ends().given = request.clone();
-        for _ in 0..MAX_TURNS {
-            let served = &mut self.served;
+    fn send(&mut self, request: &Bytes) -> Vec<u8> {
+        self.buffers().request_bytes = request.clone();
+        for _ in 0..MAX_POLLS {
+            let server = &mut self.server;
             self.runtime.block_on(async {
-                let polled = poll_fn(|context| Poll::Ready(served.as_mut().poll(context))).await;
+                let polled = poll_fn(|context| Poll::Ready(server.as_mut().poll(context))).await;
                 assert!(polled.is_pending(), "the connection ended");
                 tokio::task::yield_now().await;
             });
-            let taken = std::mem::take(&mut self.ends().taken);
-            if !taken.is_empty() {
-                return taken;
+            let response_bytes = std::mem::take(&mut self.buffers().response_bytes);
+            if !response_bytes.is_empty() {
+                return response_bytes;
             }
         }
-        panic!("no answer after {MAX_TURNS} turns");
+        panic!("no response after {MAX_POLLS} polls");
     }
 
     /// Sends a request and returns the status, headers and body, without the headers that hyper
     /// adds.
-    fn ask(&mut self, request: &Bytes) -> (StatusCode, HeaderMap, Bytes) {
-        let answer = self.answer(request);
-        let text = String::from_utf8(answer).expect("text");
+    fn send_and_parse(&mut self, request: &Bytes) -> (StatusCode, HeaderMap, Bytes) {
+        let response = self.send(request);
+        let text = String::from_utf8(response).expect("text");
         let (head, body) = text.split_once("\r\n\r\n").expect("a head");
         let mut lines = head.lines();
         let status = lines.next().and_then(|line| line.split(' ').nth(1));
         let status = status.and_then(|status| status.parse().ok());
-        let fields = lines.filter_map(|line| {
+        let headers = lines.filter_map(|line| {
             let (name, value) = line.split_once(": ").expect("a field");
             let written_by_hyper = matches!(name, "content-length" | "date");
             (!written_by_hyper).then(|| {
@@ -329,62 +347,62 @@ impl Exchange {
             })
         });
         let body = Bytes::copy_from_slice(body.as_bytes());
-        (status.expect("a status"), fields.collect(), body)
+        (status.expect("a status"), headers.collect(), body)
     }
 
     /// Asserts that no request or response bytes are buffered.
-    fn rest(&self) {
-        let ends = self.ends();
-        assert!(ends.given.is_empty() && ends.taken.is_empty());
+    fn assert_idle(&self) {
+        let buffers = self.buffers();
+        assert!(buffers.request_bytes.is_empty() && buffers.response_bytes.is_empty());
     }
 }
 
 /// The bytes in transit on an in-memory connection, in each direction.
 #[derive(Default)]
-struct Ends {
-    given: Bytes,
-    taken: Vec<u8>,
+struct SocketBuffers {
+    request_bytes: Bytes,
+    response_bytes: Vec<u8>,
 }
 
 /// The server side of an in-memory connection.
-struct Wire(Arc<Mutex<Ends>>);
+struct InMemorySocket(Arc<Mutex<SocketBuffers>>);
 
-impl Dated for Wire {
-    fn waited_ms(&self) -> Option<u64> {
+impl ReceiveAge for InMemorySocket {
+    fn last_receive_age_ms(&self) -> Option<u64> {
         Some(0)
     }
 }
 
-impl Wire {
-    fn ends(&self) -> MutexGuard<'_, Ends> {
-        self.0.lock().expect("sound")
+impl InMemorySocket {
+    fn buffers(&self) -> MutexGuard<'_, SocketBuffers> {
+        self.0.lock().expect("lock is not poisoned")
     }
 }
 
-impl AsyncRead for Wire {
+impl AsyncRead for InMemorySocket {
     fn poll_read(
         self: Pin<&mut Self>,
         _context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let mut ends = self.ends();
-        if ends.given.is_empty() {
+        let mut buffers = self.buffers();
+        if buffers.request_bytes.is_empty() {
             return Poll::Pending;
         }
-        let many = ends.given.len().min(buffer.remaining());
-        let given = ends.given.split_to(many);
-        buffer.put_slice(&given);
+        let length = buffers.request_bytes.len().min(buffer.remaining());
+        let request_bytes = buffers.request_bytes.split_to(length);
+        buffer.put_slice(&request_bytes);
         Poll::Ready(Ok(()))
     }
 }
 
-impl AsyncWrite for Wire {
+impl AsyncWrite for InMemorySocket {
     fn poll_write(
         self: Pin<&mut Self>,
         _context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.ends().taken.extend_from_slice(bytes);
+        self.buffers().response_bytes.extend_from_slice(bytes);
         Poll::Ready(Ok(bytes.len()))
     }
 
@@ -405,20 +423,20 @@ impl AsyncWrite for Wire {
         _context: &mut Context<'_>,
         bytes: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let mut ends = self.ends();
-        let before = ends.taken.len();
+        let mut buffers = self.buffers();
+        let before = buffers.response_bytes.len();
         for piece in bytes {
-            ends.taken.extend_from_slice(piece);
+            buffers.response_bytes.extend_from_slice(piece);
         }
-        Poll::Ready(Ok(ends.taken.len() - before))
+        Poll::Ready(Ok(buffers.response_bytes.len() - before))
     }
 }
 
 /// A future that is pending on its first poll and ready on its second.
 #[derive(Default)]
-struct Pause(bool);
+struct YieldOnce(bool);
 
-impl Future for Pause {
+impl Future for YieldOnce {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, _context: &mut Context<'_>) -> Poll<()> {

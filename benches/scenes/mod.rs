@@ -9,13 +9,13 @@
 #![allow(dead_code)]
 
 pub mod causality;
+pub mod cpu_time;
 pub mod frames;
 pub mod http;
+pub mod memory_cluster;
 pub mod node;
-pub mod processor;
 pub mod protocol;
 pub mod storage;
-pub mod world;
 
 use std::hint::black_box;
 use std::sync::Arc;
@@ -27,87 +27,92 @@ use kinfold::protocol::id::{ItemKey, NodeId, TableId};
 use kinfold::protocol::siblings::{SiblingSet, Version};
 
 /// Size of a typical value.
-pub const SMALL_BYTES: usize = 900;
+pub const SMALL_VALUE_BYTES: usize = 900;
 /// Size of a value large enough that copying dominates the cost.
-pub const LARGE_BYTES: usize = 100_000;
+pub const LARGE_VALUE_BYTES: usize = 100_000;
 
 /// A callback that runs the given closure and measures its cost.
-pub type Measure<'a> = &'a mut dyn FnMut(&mut dyn FnMut());
+pub type MeasureFn<'a> = &'a mut dyn FnMut(&mut dyn FnMut());
 
 /// A microbenchmark: one repeatable operation and its input generator.
-pub struct Scene {
+pub struct Scenario {
     /// The scenario's name, in the form `component/operation`.
     pub name: String,
     /// Maximum iterations per batch. All inputs and outputs of a batch stay in memory during its
     /// measurement.
-    pub batch: usize,
+    pub batch_size: usize,
     /// Allowed variation of the instruction count between runs, in percent.
-    pub spread_percent: f64,
-    run: Box<dyn FnMut(usize, Measure)>,
+    pub tolerance_percent: f64,
+    run: Box<dyn FnMut(usize, MeasureFn)>,
 }
 
-impl Scene {
+impl Scenario {
     /// Creates a scenario that measures `work` on inputs from `make_input`, which is not measured.
     pub fn new<I, O>(
         name: impl Into<String>,
-        mut make: impl FnMut() -> I + 'static,
+        mut make_input: impl FnMut() -> I + 'static,
         mut work: impl FnMut(I) -> O + 'static,
-    ) -> Scene {
-        let run = move |times: usize, measure: Measure| {
-            let mut inputs: Vec<Option<I>> = (0..times).map(|_| Some(make())).collect();
-            let mut outputs = Vec::with_capacity(times);
+    ) -> Scenario {
+        let run = move |iterations: usize, measure: MeasureFn| {
+            let mut inputs: Vec<Option<I>> = (0..iterations).map(|_| Some(make_input())).collect();
+            let mut outputs = Vec::with_capacity(iterations);
             measure(&mut || {
                 for input in inputs.iter_mut().filter_map(Option::take) {
                     outputs.push(work(black_box(input)));
                 }
             });
-            assert_eq!(outputs.len(), times, "the work is done once when measured");
+            assert_eq!(outputs.len(), iterations, "each input must be processed exactly once");
         };
-        Scene { name: name.into(), batch: 1024, spread_percent: 0.0, run: Box::new(run) }
+        Scenario { name: name.into(), batch_size: 1024, tolerance_percent: 0.0, run: Box::new(run) }
     }
 
     /// Sets the maximum number of iterations per batch.
-    pub fn in_batches_of(mut self, batch: usize) -> Scene {
-        self.batch = batch;
+    pub fn with_batch_size(mut self, batch_size: usize) -> Scenario {
+        self.batch_size = batch_size;
         self
     }
 
     /// Sets the allowed variation, for scenarios that depend on thread scheduling or system calls.
-    pub fn that_varies_by(mut self, spread_percent: f64) -> Scene {
-        self.spread_percent = spread_percent;
+    pub fn with_tolerance(mut self, tolerance_percent: f64) -> Scenario {
+        self.tolerance_percent = tolerance_percent;
         self
     }
 
     /// Runs and measures one batch. Panics if `iterations` exceeds the batch size.
-    pub fn run(&mut self, times: usize, measure: Measure) {
-        assert!(times <= self.batch, "{}: {times} at once", self.name);
-        (self.run)(times, measure);
+    pub fn run(&mut self, iterations: usize, measure: MeasureFn) {
+        assert!(
+            iterations <= self.batch_size,
+            "{}: {iterations} iterations exceed the batch size",
+            self.name
+        );
+        (self.run)(iterations, measure);
     }
 }
 
 /// Returns the scenarios whose instructions are counted, which cover every component of a put and a
 /// get.
-pub fn counted() -> Vec<Scene> {
-    let mut scenes = http::scenes();
-    scenes.extend(causality::scenes());
-    scenes.extend(frames::scenes());
-    scenes.extend(storage::row_scenes());
-    scenes.extend(storage::counted_scenes());
-    scenes.extend(protocol::machine_scenes());
-    scenes.extend(node::scenes());
-    scenes
+pub fn instruction_count_scenarios() -> Vec<Scenario> {
+    let mut scenarios = http::scenarios();
+    scenarios.extend(causality::scenarios());
+    scenarios.extend(frames::scenarios());
+    scenarios.extend(storage::row_scenarios());
+    scenarios.extend(storage::instruction_count_scenarios());
+    scenarios.extend(protocol::state_machine_scenarios());
+    scenarios.extend(node::scenarios());
+    scenarios
 }
 
 /// Returns a typical item key.
 pub fn key(number: u64) -> ItemKey {
     let name = format!("user:{number:08}");
-    ItemKey::new(TableId::of(world::TABLE, 1), name.as_bytes(), None)
+    ItemKey::new(TableId::from_name(memory_cluster::TABLE, 1), name.as_bytes(), None)
 }
 
 /// Returns the dot of the `counter`th write by coordinator `node`.
 pub fn dot(node: u64, counter: u64) -> Dot {
     let name = format!("n{node}");
-    let actor = Actor { node: NodeId::of(&name), epoch: Epoch(0x9e37_79b9_7f4a_7c15 ^ node) };
+    let actor =
+        Actor { node: NodeId::from_name(&name), epoch: Epoch(0x9e37_79b9_7f4a_7c15 ^ node) };
     Dot { actor, counter }
 }
 
@@ -117,13 +122,13 @@ pub fn version(size_bytes: usize) -> Version {
         value: Some(Bytes::from(vec![b'v'; size_bytes])),
         content_type: Arc::from("application/json"),
         written_at_us: 1_700_000_000_000_000,
-        stands_for: None,
+        origin_dot: None,
         expires: None,
     }
 }
 
 /// Returns the siblings created by blind writes, coordinated by three nodes in rotation.
-pub fn blind(writes: std::ops::Range<u64>, size_bytes: usize) -> SiblingSet {
+pub fn concurrent_siblings(writes: std::ops::Range<u64>, size_bytes: usize) -> SiblingSet {
     let mut set = SiblingSet::new();
     for write in writes {
         let dot = dot(write % 3, write / 3 + 1);
@@ -133,9 +138,9 @@ pub fn blind(writes: std::ops::Range<u64>, size_bytes: usize) -> SiblingSet {
 }
 
 /// Returns a typical item state: one version that supersedes earlier writes by three coordinators.
-pub fn usual(size_bytes: usize) -> SiblingSet {
-    let mut set = blind(0..9, 1);
-    let seen = set.context().clone();
-    set.put(&seen, dot(0, 4), version(size_bytes));
+pub fn typical_sibling_set(size_bytes: usize) -> SiblingSet {
+    let mut set = concurrent_siblings(0..9, 1);
+    let context = set.context().clone();
+    set.put(&context, dot(0, 4), version(size_bytes));
     set
 }

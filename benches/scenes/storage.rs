@@ -10,113 +10,120 @@ use kinfold::protocol::context::Context;
 use kinfold::protocol::dot::{Actor, Dot, Epoch};
 use kinfold::protocol::effect::{StoreReply, StoreRequest};
 use kinfold::protocol::id::{NodeId, Partition};
-use kinfold::protocol::replica::{Draft, Minting, Mutation, Outcome, Row, SiblingLimits};
+use kinfold::protocol::replica::{
+    ClientWrite, MintParams, Mutation, MutationOutcome, Row, SiblingLimits,
+};
 use kinfold::protocol::siblings::SiblingSet;
-use kinfold::store::sqlite::{Durability, Options, SqliteStore};
+use kinfold::store::sqlite::{Durability, SqliteStore, StoreOptions};
 use kinfold::store::{Store, row};
 
-use super::{LARGE_BYTES, SMALL_BYTES, Scene, blind, dot, key, usual, version};
+use super::{
+    LARGE_VALUE_BYTES, SMALL_VALUE_BYTES, Scenario, concurrent_siblings, dot, key,
+    typical_sibling_set, version,
+};
 
 const PARTITIONS: u64 = 256;
 /// Number of items preloaded into the store.
-const ITEMS: u64 = 1_000;
+const ITEM_COUNT: u64 = 1_000;
 
 /// Returns scenarios that encode and decode stored rows.
-pub fn row_scenes() -> Vec<Scene> {
-    let mut scenes = Vec::new();
-    for (what, set) in [
-        ("900 bytes", usual(SMALL_BYTES)),
-        ("100 kB", usual(LARGE_BYTES)),
-        ("16 siblings of 900 bytes", blind(0..16, SMALL_BYTES)),
+pub fn row_scenarios() -> Vec<Scenario> {
+    let mut scenarios = Vec::new();
+    for (label, set) in [
+        ("900 bytes", typical_sibling_set(SMALL_VALUE_BYTES)),
+        ("100 kB", typical_sibling_set(LARGE_VALUE_BYTES)),
+        ("16 siblings of 900 bytes", concurrent_siblings(0..16, SMALL_VALUE_BYTES)),
     ] {
         let key = key(1);
         let state = set.hash();
-        let row = Row { minted: None, set };
+        let row = Row { last_minted: None, set };
         let mut bytes = Vec::new();
         row::encode(&key, &row, state, &mut bytes);
-        let batch = if bytes.len() > SMALL_BYTES * 2 { 32 } else { 1024 };
-        let (at, stored) = (key.clone(), Bytes::from(bytes));
+        let batch = if bytes.len() > SMALL_VALUE_BYTES * 2 { 32 } else { 1024 };
+        let (decode_key, stored) = (key.clone(), Bytes::from(bytes));
         // Reuse the buffer, as the store's writer thread does.
         let mut buffer = Vec::with_capacity(stored.len());
         let work = move |()| {
             row::encode(&key, &row, state, &mut buffer);
             buffer.len()
         };
-        let name = format!("row/encode {what}");
-        scenes.push(Scene::new(name, || (), work).in_batches_of(batch));
-        let work = move |()| row::decode(&at, &stored).expect("our own row");
-        let name = format!("row/decode {what}");
-        scenes.push(Scene::new(name, || (), work).in_batches_of(batch));
+        let name = format!("row/encode {label}");
+        scenarios.push(Scenario::new(name, || (), work).with_batch_size(batch));
+        let work = move |()| row::decode(&decode_key, &stored).expect("our own row");
+        let name = format!("row/decode {label}");
+        scenarios.push(Scenario::new(name, || (), work).with_batch_size(batch));
     }
-    scenes
+    scenarios
 }
 
 /// Counts outstanding replies and signals the last one. A channel would allocate about thirty slots
 /// each time, adding a tenth to the measured cost.
 #[derive(Default)]
-struct Awaited {
-    open: Mutex<usize>,
-    none: Condvar,
+struct CountdownLatch {
+    pending: Mutex<usize>,
+    all_done: Condvar,
 }
 
 /// A single-file SQLite store in a temporary directory, preloaded with items.
-pub struct Place {
+pub struct StoreFixture {
     pub store: Arc<SqliteStore>,
     value: Bytes,
-    next: Cell<u64>,
-    awaited: Arc<Awaited>,
+    counter: Cell<u64>,
+    latch: Arc<CountdownLatch>,
     _dir: tempfile::TempDir,
 }
 
-impl Drop for Place {
+impl Drop for StoreFixture {
     fn drop(&mut self) {
         self.store.close();
     }
 }
 
-impl Place {
+impl StoreFixture {
     /// Opens a new store and preloads `ITEM_COUNT` items.
-    pub fn new(durability: Durability) -> Rc<Place> {
+    pub fn new(durability: Durability) -> Rc<StoreFixture> {
         let dir = tempfile::tempdir().expect("a directory");
-        let options = Options { durability, files: Some(1), ..Options::new(dir.path(), 1) };
-        let place = Place {
+        let options =
+            StoreOptions { durability, file_count: Some(1), ..StoreOptions::new(dir.path(), 1) };
+        let fixture = StoreFixture {
             store: SqliteStore::open(options).expect("opens"),
-            value: Bytes::from(vec![b'v'; SMALL_BYTES]),
-            next: Cell::new(0),
-            awaited: Arc::default(),
+            value: Bytes::from(vec![b'v'; SMALL_VALUE_BYTES]),
+            counter: Cell::new(0),
+            latch: Arc::default(),
             _dir: dir,
         };
-        let fill: Vec<StoreRequest> = (0..ITEMS).map(|_| place.new_item()).collect();
-        place.ask(fill);
-        Rc::new(place)
+        let initial_puts: Vec<StoreRequest> =
+            (0..ITEM_COUNT).map(|_| fixture.insert_request()).collect();
+        fixture.submit_and_wait(initial_puts);
+        Rc::new(fixture)
     }
 
     /// Builds a put of a new item.
-    pub fn new_item(&self) -> StoreRequest {
-        let number = self.next.replace(self.next.get() + 1);
+    pub fn insert_request(&self) -> StoreRequest {
+        let number = self.counter.replace(self.counter.get() + 1);
         self.put(number, Context::new())
     }
 
-    fn put(&self, number: u64, client: Context) -> StoreRequest {
+    fn put(&self, number: u64, context: Context) -> StoreRequest {
         StoreRequest::Update {
             partition: partition(number),
             key: key(number),
             mutation: Mutation::Write {
-                draft: Draft {
-                    client,
+                write: ClientWrite {
+                    client_context: context,
                     value: Some(self.value.clone()),
                     content_type: "application/json".into(),
-                    once: None,
-                    ends_us: None,
+                    idempotency: None,
+                    expires_at_us: None,
                     now_us: 0,
                 },
-                minting: Minting {
-                    node: NodeId::of("n0"),
+                mint_params: MintParams {
+                    node: NodeId::from_name("n0"),
                     incarnation: 1,
                     now_us: now_us(number),
                     fresh_epoch: epoch(number),
                 },
-                limits: SiblingLimits { fold_above: None, max_siblings: 100, max_actors: 20 },
+                limits: SiblingLimits { merge_threshold: None, max_siblings: 100, max_actors: 20 },
             },
             hints: Vec::new(),
         }
@@ -124,25 +131,25 @@ impl Place {
 
     /// Builds a put that overwrites a preloaded item, with a context that covers its earlier
     /// writes.
-    pub fn next_version(&self) -> StoreRequest {
-        let write = self.next.replace(self.next.get() + 1);
-        let (number, earlier) = (write % ITEMS, write / ITEMS);
-        let mut client = Context::new();
-        for counter in 1..=earlier {
-            let actor = Actor { node: NodeId::of("n0"), epoch: epoch(number) };
-            client.add(Dot { actor, counter }, now_us(number));
+    pub fn overwrite_request(&self) -> StoreRequest {
+        let write = self.counter.replace(self.counter.get() + 1);
+        let (number, previous_writes) = (write % ITEM_COUNT, write / ITEM_COUNT);
+        let mut context = Context::new();
+        for counter in 1..=previous_writes {
+            let actor = Actor { node: NodeId::from_name("n0"), epoch: epoch(number) };
+            context.add(Dot { actor, counter }, now_us(number));
         }
-        self.put(number, client)
+        self.put(number, context)
     }
 
     /// Builds a replicated write of a new item, as received from a peer.
-    pub fn new_delta(&self) -> StoreRequest {
-        let number = self.next.replace(self.next.get() + 1);
+    pub fn replication_request(&self) -> StoreRequest {
+        let number = self.counter.replace(self.counter.get() + 1);
         StoreRequest::Update {
             partition: partition(number),
             key: key(number),
             mutation: Mutation::Sync {
-                set: SiblingSet::delta(&Context::new(), dot(1, number), version(SMALL_BYTES)),
+                set: SiblingSet::delta(&Context::new(), dot(1, number), version(SMALL_VALUE_BYTES)),
                 max_actors: 20,
             },
             hints: Vec::new(),
@@ -150,40 +157,41 @@ impl Place {
     }
 
     /// Builds a read of a preloaded item.
-    pub fn read(&self) -> StoreRequest {
-        let number = self.next.replace(self.next.get() + 1) * 7919 % ITEMS;
+    pub fn read_request(&self) -> StoreRequest {
+        let number = self.counter.replace(self.counter.get() + 1) * 7919 % ITEM_COUNT;
         StoreRequest::Read { partition: partition(number), key: key(number) }
     }
 
     /// Submits all requests at once and waits for their replies.
-    pub fn ask(&self, requests: Vec<StoreRequest>) {
-        *self.awaited.open.lock().expect("sound") = requests.len();
+    pub fn submit_and_wait(&self, requests: Vec<StoreRequest>) {
+        *self.latch.pending.lock().expect("lock is not poisoned") = requests.len();
         for request in requests {
-            let awaited = self.awaited.clone();
-            let done = move |reply| {
+            let latch = self.latch.clone();
+            let on_reply = move |reply| {
                 // This runs on a store thread; a panic there is still visible.
                 assert!(
                     matches!(
                         reply,
                         Ok(StoreReply::Row(Some(_))
                             | StoreReply::Updated(
-                                Outcome::Written(_) | Outcome::Synced { changed: true },
+                                MutationOutcome::Written(_)
+                                    | MutationOutcome::Synced { changed: true },
                                 _
                             ))
                     ),
                     "{reply:?}"
                 );
-                let mut open = awaited.open.lock().expect("sound");
-                *open -= 1;
-                if *open == 0 {
-                    awaited.none.notify_one();
+                let mut pending = latch.pending.lock().expect("lock is not poisoned");
+                *pending -= 1;
+                if *pending == 0 {
+                    latch.all_done.notify_one();
                 }
             };
-            self.store.submit(request, Box::new(done));
+            self.store.submit(request, Box::new(on_reply));
         }
-        let mut open = self.awaited.open.lock().expect("sound");
-        while *open > 0 {
-            open = self.awaited.none.wait(open).expect("sound");
+        let mut pending = self.latch.pending.lock().expect("lock is not poisoned");
+        while *pending > 0 {
+            pending = self.latch.all_done.wait(pending).expect("lock is not poisoned");
         }
     }
 }
@@ -203,68 +211,73 @@ fn epoch(number: u64) -> Epoch {
 }
 
 /// Creates a scenario that submits `concurrency` puts of new items at a time.
-pub fn puts(durability: Durability, at_once: usize) -> Scene {
+pub fn put_scenario(durability: Durability, concurrency: usize) -> Scenario {
     let name = match durability {
         Durability::Os => "os",
         Durability::Commit => "commit",
     };
-    let place = Place::new(durability);
-    let asks = place.clone();
-    Scene::new(
-        format!("store/put of {at_once} at once, durability {name}"),
-        move || (0..at_once).map(|_| asks.new_item()).collect(),
-        move |requests: Vec<StoreRequest>| place.ask(requests),
+    let fixture = StoreFixture::new(durability);
+    let setup = fixture.clone();
+    Scenario::new(
+        format!("store/put of {concurrency} at once, durability {name}"),
+        move || (0..concurrency).map(|_| setup.insert_request()).collect(),
+        move |requests: Vec<StoreRequest>| fixture.submit_and_wait(requests),
     )
-    .in_batches_of(256 / at_once)
+    .with_batch_size(256 / concurrency)
 }
 
 /// Creates a scenario that stores new items replicated from a peer.
-fn deltas() -> Scene {
-    let place = Place::new(Durability::Os);
-    let asks = place.clone();
-    Scene::new(
+fn replicated_put_scenario() -> Scenario {
+    let fixture = StoreFixture::new(Durability::Os);
+    let setup = fixture.clone();
+    Scenario::new(
         "store/peer's put, durability os",
-        move || vec![asks.new_delta()],
-        move |requests: Vec<StoreRequest>| place.ask(requests),
+        move || vec![setup.replication_request()],
+        move |requests: Vec<StoreRequest>| fixture.submit_and_wait(requests),
     )
-    .in_batches_of(256)
+    .with_batch_size(256)
 }
 
 /// Creates a scenario that overwrites existing items, one at a time.
-fn next_versions() -> Scene {
-    let place = Place::new(Durability::Os);
-    let asks = place.clone();
-    Scene::new(
+fn overwrite_scenario() -> Scenario {
+    let fixture = StoreFixture::new(Durability::Os);
+    let setup = fixture.clone();
+    Scenario::new(
         "store/put over an item, durability os",
-        move || vec![asks.next_version()],
-        move |requests: Vec<StoreRequest>| place.ask(requests),
+        move || vec![setup.overwrite_request()],
+        move |requests: Vec<StoreRequest>| fixture.submit_and_wait(requests),
     )
-    .in_batches_of(256)
+    .with_batch_size(256)
 }
 
 /// Creates a scenario that reads existing items, one at a time.
-pub fn reads() -> Scene {
-    let place = Place::new(Durability::Os);
-    let asks = place.clone();
-    Scene::new(
+pub fn read_scenario() -> Scenario {
+    let fixture = StoreFixture::new(Durability::Os);
+    let setup = fixture.clone();
+    Scenario::new(
         "store/read of one row",
-        move || vec![asks.read()],
-        move |requests: Vec<StoreRequest>| place.ask(requests),
+        move || vec![setup.read_request()],
+        move |requests: Vec<StoreRequest>| fixture.submit_and_wait(requests),
     )
-    .in_batches_of(256)
+    .with_batch_size(256)
 }
 
 /// Returns the store scenarios whose instructions are counted. Most submit one request at a time,
 /// so that group commit does not depend on thread timing.
-pub fn counted_scenes() -> Vec<Scene> {
-    let mut scenes =
-        vec![puts(Durability::Os, 1), puts(Durability::Os, 16), deltas(), next_versions(), reads()];
-    for scene in &mut scenes {
-        scene.spread_percent = STORE_SPREAD_PERCENT;
+pub fn instruction_count_scenarios() -> Vec<Scenario> {
+    let mut scenarios = vec![
+        put_scenario(Durability::Os, 1),
+        put_scenario(Durability::Os, 16),
+        replicated_put_scenario(),
+        overwrite_scenario(),
+        read_scenario(),
+    ];
+    for scenario in &mut scenarios {
+        scenario.tolerance_percent = STORE_TOLERANCE_PERCENT;
     }
-    scenes
+    scenarios
 }
 
 /// Allowed variation of instruction counts, because thread synchronization needs a varying number
 /// of system calls.
-const STORE_SPREAD_PERCENT: f64 = 5.0;
+const STORE_TOLERANCE_PERCENT: f64 = 5.0;

@@ -12,14 +12,14 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use hyper::Method;
-use kinfold::protocol::id::Position;
+use kinfold::protocol::id::RingPosition;
 use kinfold_client::Client;
 use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::Args;
-use super::common::{Connection, NAMES, Servers};
+use super::common::{Connection, NODE_NAMES, Servers};
 
 /// The default value of `[cluster] partitions`.
 const PARTITIONS: u32 = 256;
@@ -32,24 +32,24 @@ async fn leaders(servers: &Servers) -> anyhow::Result<Vec<usize>> {
     while leaders.contains(&usize::MAX) {
         let key = format!("k{number}");
         number += 1;
-        let partition = Position::of("strict", key.as_bytes()).partition(PARTITIONS);
-        let place = &mut leaders[partition.0 as usize];
-        if *place == usize::MAX {
+        let partition = RingPosition::from_key("strict", key.as_bytes()).partition(PARTITIONS);
+        let leader = &mut leaders[partition.0 as usize];
+        if *leader == usize::MAX {
             let path = format!("/v1/cluster/ring/strict/{key}");
             let ring: Value = client.get(&path).await?.json()?;
-            let first = ring["preference_list"][0]["node"].as_str();
-            let first = first.context("a preference list")?;
-            let found = NAMES.iter().position(|name| *name == first);
-            *place = found.context("a node of this name")?;
+            let first_primary = ring["preference_list"][0]["node"].as_str();
+            let first_primary = first_primary.context("a preference list")?;
+            let node_index = NODE_NAMES.iter().position(|name| *name == first_primary);
+            *leader = node_index.context("a node of this name")?;
         }
     }
     Ok(leaders)
 }
 
 /// CPU cost and throughput of one measurement.
-struct Measured {
+struct CostMeasurement {
     /// Total CPU time of all nodes per request, in microseconds.
-    cost_us: f64,
+    cpu_us_per_request: f64,
     per_second: f64,
 }
 
@@ -59,57 +59,57 @@ async fn measure(
     servers: &Servers,
     (table, method): (&'static str, Method),
     leaders: &Arc<Vec<usize>>,
-    next: &Arc<[AtomicU64; 3]>,
-) -> anyhow::Result<Measured> {
+    next_key: &Arc<[AtomicU64; 3]>,
+) -> anyhow::Result<CostMeasurement> {
     let mut connections = Vec::new();
-    for place in 0..args.connections {
-        let node = place % NAMES.len();
+    for index in 0..args.connections {
+        let node = index % NODE_NAMES.len();
         connections.push((node, Connection::open(&servers.addresses[node]).await?));
     }
-    let before_s = servers.cpu_seconds()?;
-    let begun = Instant::now();
-    let end = begun + Duration::from_secs(args.seconds);
+    let cpu_before_s = servers.cpu_seconds()?;
+    let start = Instant::now();
+    let deadline = start + Duration::from_secs(args.seconds);
     let mut workers = JoinSet::new();
-    for (place, (node, mut connection)) in connections.into_iter().enumerate() {
-        let (leaders, next, method) = (leaders.clone(), next.clone(), method.clone());
+    for (index, (node, mut connection)) in connections.into_iter().enumerate() {
+        let (leaders, next_key, method) = (leaders.clone(), next_key.clone(), method.clone());
         workers.spawn(async move {
             // Each node has its own key counter, and skips keys that another node leads.
-            let next = &next[node];
-            let items = next.load(Ordering::Relaxed).max(1);
+            let next_key = &next_key[node];
+            let items = next_key.load(Ordering::Relaxed).max(1);
             let value = match method {
                 Method::PUT => Bytes::from(vec![b'v'; 900]),
                 _ => Bytes::new(),
             };
             let mut count = 0;
-            let mut turn = place as u64 * 7_919;
-            while Instant::now() < end {
+            let mut read_counter = index as u64 * 7_919;
+            while Instant::now() < deadline {
                 let number = match method {
-                    Method::PUT => next.fetch_add(1, Ordering::Relaxed),
+                    Method::PUT => next_key.fetch_add(1, Ordering::Relaxed),
                     _ => {
-                        turn += 1;
-                        turn % items
+                        read_counter += 1;
+                        read_counter % items
                     }
                 };
                 let key = format!("k{number}");
-                let partition = Position::of(table, key.as_bytes()).partition(PARTITIONS);
+                let partition = RingPosition::from_key(table, key.as_bytes()).partition(PARTITIONS);
                 if leaders[partition.0 as usize] != node {
                     continue;
                 }
                 let path = format!("/v1/tables/{table}/items/{key}");
-                connection.ask(method.clone(), &path, value.clone()).await?;
+                connection.request(method.clone(), &path, value.clone()).await?;
                 count += 1;
             }
             anyhow::Ok(count)
         });
     }
     let mut count = 0;
-    while let Some(ended) = workers.join_next().await {
-        count += ended??;
+    while let Some(result) = workers.join_next().await {
+        count += result??;
     }
-    ensure!(count > 0, "nothing was answered");
-    Ok(Measured {
-        cost_us: (servers.cpu_seconds()? - before_s) * 1e6 / f64::from(count),
-        per_second: f64::from(count) / begun.elapsed().as_secs_f64(),
+    ensure!(count > 0, "no request completed");
+    Ok(CostMeasurement {
+        cpu_us_per_request: (servers.cpu_seconds()? - cpu_before_s) * 1e6 / f64::from(count),
+        per_second: f64::from(count) / start.elapsed().as_secs_f64(),
     })
 }
 
@@ -117,18 +117,19 @@ async fn measure(
 pub async fn compare(args: &Args, servers: &Servers) -> anyhow::Result<()> {
     let leaders = Arc::new(leaders(servers).await?);
     let tables = ["raw", "strict"];
-    let numbers = tables.map(|_| Arc::new([const { AtomicU64::new(0) }; 3]));
-    for (method, what) in [(Method::PUT, "put"), (Method::GET, "get")] {
+    let key_counters = tables.map(|_| Arc::new([const { AtomicU64::new(0) }; 3]));
+    for (method, label) in [(Method::PUT, "put"), (Method::GET, "get")] {
         let mut ratios = Vec::new();
         for round in 0..=args.rounds {
             // Alternate which table goes first, to cancel ordering effects.
-            let mut both = [None, None];
-            for place in [round % 2, 1 - round % 2] {
-                let asked = (tables[place], method.clone());
-                let measured = measure(args, servers, asked, &leaders, &numbers[place]).await?;
-                both[place] = Some(measured);
+            let mut results = [None, None];
+            for index in [round % 2, 1 - round % 2] {
+                let workload = (tables[index], method.clone());
+                let measurement =
+                    measure(args, servers, workload, &leaders, &key_counters[index]).await?;
+                results[index] = Some(measurement);
             }
-            let [Some(eventual), Some(strict)] = both else {
+            let [Some(eventual), Some(strict)] = results else {
                 unreachable!("both were measured");
             };
             if round == 0 {
@@ -136,14 +137,17 @@ pub async fn compare(args: &Args, servers: &Servers) -> anyhow::Result<()> {
                 continue;
             }
             println!(
-                "a {what}: {:.0} µs, strict {:.0} µs; {:.0} and {:.0} a second",
-                eventual.cost_us, strict.cost_us, eventual.per_second, strict.per_second
+                "a {label}: {:.0} µs, strict {:.0} µs; {:.0} and {:.0} a second",
+                eventual.cpu_us_per_request,
+                strict.cpu_us_per_request,
+                eventual.per_second,
+                strict.per_second
             );
-            ratios.push(strict.cost_us / eventual.cost_us);
+            ratios.push(strict.cpu_us_per_request / eventual.cpu_us_per_request);
         }
         ratios.sort_by(f64::total_cmp);
         let median = ratios.get(ratios.len() / 2).context("a round")?;
-        println!("a strict {what}: {median:.2} times the processor time");
+        println!("a strict {label}: {median:.2} times the CPU time");
     }
     Ok(())
 }

@@ -17,16 +17,16 @@ mod tables;
 use std::path::PathBuf;
 
 use clap::{Parser, ValueEnum};
-use common::{Servers, TABLES};
+use common::{Servers, TABLE_CONFIG};
 
-const STRICT: &str = "[tables.strict]\nconsistency = \"strict\"\n";
+const STRICT_TABLE_CONFIG: &str = "[tables.strict]\nconsistency = \"strict\"\n";
 
 /// Benchmark strict tables
 #[derive(Parser, Debug)]
 struct Args {
     /// Benchmarks to run
     #[arg(long, value_delimiter = ',', default_value = "cost,pauses,tables")]
-    work: Vec<Work>,
+    work: Vec<Benchmark>,
     /// Duration of each measurement, in seconds
     #[arg(long, default_value_t = 4)]
     seconds: u64,
@@ -44,7 +44,7 @@ struct Args {
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Work {
+enum Benchmark {
     Cost,
     Pauses,
     Tables,
@@ -56,13 +56,13 @@ async fn main() -> anyhow::Result<()> {
     for work in &args.work {
         let data = tempfile::Builder::new().prefix("kinfold-strict-").tempdir()?;
         let config = data.path().join("kinfold.toml");
-        std::fs::write(config, format!("{TABLES}{STRICT}"))?;
+        std::fs::write(config, format!("{TABLE_CONFIG}{STRICT_TABLE_CONFIG}"))?;
         let mut servers = Servers::start(data.path(), &args.server, "commit", &[]).await?;
-        pauses::await_copies(&servers).await?;
+        pauses::wait_fully_replicated(&servers).await?;
         match work {
-            Work::Cost => cost::compare(&args, &servers).await?,
-            Work::Pauses => pauses::measure(&args, &mut servers).await?,
-            Work::Tables => tables::measure(&args, &servers).await?,
+            Benchmark::Cost => cost::compare(&args, &servers).await?,
+            Benchmark::Pauses => pauses::measure(&args, &mut servers).await?,
+            Benchmark::Tables => tables::measure(&args, &servers).await?,
         }
     }
     Ok(())

@@ -10,42 +10,44 @@ use tokio::time::{Instant, sleep};
 use super::common::{Connection, Servers};
 use super::{Args, cost};
 
-const TABLES: usize = 1_000;
+const TABLE_COUNT: usize = 1_000;
 /// Time that the nodes get to become idle, and then the time over which their idle CPU use is
 /// measured.
-const REST: Duration = Duration::from_secs(10);
+const IDLE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Prints the nodes' idle CPU use and their CPU cost per request.
-async fn tell_cost(args: &Args, servers: &Servers, tables: usize) -> anyhow::Result<()> {
-    sleep(REST).await;
-    let before_s = servers.cpu_seconds()?;
-    sleep(REST).await;
-    let percent = (servers.cpu_seconds()? - before_s) / REST.as_secs_f64() * 100.0;
-    println!("with {tables} strict tables, all nodes at rest take {percent:.1} % of a core");
+async fn report_cpu_cost(args: &Args, servers: &Servers, tables: usize) -> anyhow::Result<()> {
+    sleep(IDLE_PERIOD).await;
+    let cpu_before_s = servers.cpu_seconds()?;
+    sleep(IDLE_PERIOD).await;
+    let percent = (servers.cpu_seconds()? - cpu_before_s) / IDLE_PERIOD.as_secs_f64() * 100.0;
+    println!("with {tables} strict tables, the idle nodes use {percent:.1} % of a core");
     cost::compare(args, servers).await
 }
 
 /// Creates the tables sequentially, writes an item to each, and reports latency and CPU cost.
 pub async fn measure(args: &Args, servers: &Servers) -> anyhow::Result<()> {
-    tell_cost(args, servers, 1).await?;
+    report_cpu_cost(args, servers, 1).await?;
     let mut connection = Connection::open(&servers.addresses[0]).await?;
-    let mut times = Vec::new();
-    for number in 1..TABLES {
+    let mut latencies = Vec::new();
+    for number in 1..TABLE_COUNT {
         let path = format!("/v1/tables/t{number}");
         let strict = Bytes::from_static(br#"{"consistency":"strict"}"#);
-        let begun = Instant::now();
-        connection.ask(Method::PUT, &path, strict).await?;
-        times.push(begun.elapsed());
+        let start = Instant::now();
+        connection.request(Method::PUT, &path, strict).await?;
+        latencies.push(start.elapsed());
         let (item, value) = (format!("{path}/items/one"), Bytes::from_static(b"1"));
-        connection.ask(Method::PUT, &item, value).await?;
+        connection.request(Method::PUT, &item, value).await?;
     }
-    for (which, times) in [("first", &times[..100]), ("last", &times[TABLES - 101..])] {
-        let mut times = times.to_vec();
-        times.sort_unstable();
+    for (label, latencies) in
+        [("first", &latencies[..100]), ("last", &latencies[TABLE_COUNT - 101..])]
+    {
+        let mut latencies = latencies.to_vec();
+        latencies.sort_unstable();
         println!(
-            "making one of the {which} hundred tables: {:.1?} in the median, {:.1?} at most",
-            times[50], times[99]
+            "creating one of the {label} hundred tables: {:.1?} in the median, {:.1?} at most",
+            latencies[50], latencies[99]
         );
     }
-    tell_cost(args, servers, TABLES).await
+    report_cpu_cost(args, servers, TABLE_COUNT).await
 }

@@ -6,7 +6,7 @@ use tokio::task::JoinSet;
 
 pub async fn sell(client: &Client, goods: &'static str) -> Result<String, ClientError> {
     let stock = client.counters("stock");
-    stock.set(goods, 10, Some(0)).await?; // and never below 0 from now on
+    stock.set(goods, 10, Some(0)).await?; // with a lower bound of 0
     let mut buyers = JoinSet::new();
     for _ in 0..40 {
         let stock = stock.clone();
@@ -14,15 +14,15 @@ pub async fn sell(client: &Client, goods: &'static str) -> Result<String, Client
         buyers.spawn(async move { stock.add(goods, -1).await });
     }
     let mut sold = 0;
-    for bought in buyers.join_all().await {
-        match bought {
+    for result in buyers.join_all().await {
+        match result {
             Ok(_) => sold += 1,
             Err(error) if error.kind() == ErrorKind::OperationRefused => {}
             Err(error) => return Err(error),
         }
     }
-    let left = stock.get(goods).await?;
-    Ok(format!("{goods}: {sold} sold, {left} left"))
+    let remaining = stock.get(goods).await?;
+    Ok(format!("{goods}: {sold} sold, {remaining} left"))
 }
 
 #[tokio::main]

@@ -8,30 +8,30 @@ use hyper::HeaderMap;
 use hyper::header::{ACCEPT, HeaderValue};
 
 /// Maximum number of media ranges parsed. Browsers send fewer than ten.
-const MAX_RANGES: usize = 64;
+const MAX_MEDIA_RANGES: usize = 64;
 
 /// A media range from an `Accept` header, with its q-value in thousandths.
-struct Range<'a> {
-    kind: &'a str,
+struct MediaRange<'a> {
+    main_type: &'a str,
     subtype: &'a str,
     quality: u32,
 }
 
-fn ranges(headers: &HeaderMap) -> Vec<Range<'_>> {
+fn parse_ranges(headers: &HeaderMap) -> Vec<MediaRange<'_>> {
     headers
         .get_all(ACCEPT)
         .iter()
         .filter_map(|value| value.to_str().ok())
         .flat_map(|value| value.split(','))
-        .filter_map(range)
-        .take(MAX_RANGES)
+        .filter_map(parse_range)
+        .take(MAX_MEDIA_RANGES)
         .collect()
 }
 
-fn range(text: &str) -> Option<Range<'_>> {
+fn parse_range(text: &str) -> Option<MediaRange<'_>> {
     let mut parts = text.split(';').map(str::trim);
-    let (kind, subtype) = parts.next()?.split_once('/')?;
-    if kind.is_empty() || subtype.is_empty() || (kind == "*" && subtype != "*") {
+    let (main_type, subtype) = parts.next()?.split_once('/')?;
+    if main_type.is_empty() || subtype.is_empty() || (main_type == "*" && subtype != "*") {
         return None;
     }
     let mut quality = 1000;
@@ -46,23 +46,23 @@ fn range(text: &str) -> Option<Range<'_>> {
             quality = (value * 1000.0).round() as u32;
         }
     }
-    Some(Range { kind, subtype, quality })
+    Some(MediaRange { main_type, subtype, quality })
 }
 
 /// Returns the q-value of the most specific range that matches `media_type`, or `None` if none
 /// matches.
-fn quality(ranges: &[Range<'_>], media_type: &str) -> Option<u32> {
+fn quality(ranges: &[MediaRange<'_>], media_type: &str) -> Option<u32> {
     let essence = media_type.split(';').next().unwrap_or_default().trim();
-    let (kind, subtype) = essence.split_once('/').unwrap_or((essence, ""));
+    let (main_type, subtype) = essence.split_once('/').unwrap_or((essence, ""));
     ranges
         .iter()
         .filter_map(|range| {
-            let specific = range.kind.eq_ignore_ascii_case(kind);
-            if specific && range.subtype.eq_ignore_ascii_case(subtype) {
+            let type_matches = range.main_type.eq_ignore_ascii_case(main_type);
+            if type_matches && range.subtype.eq_ignore_ascii_case(subtype) {
                 Some((2, range.quality))
-            } else if specific && range.subtype == "*" {
+            } else if type_matches && range.subtype == "*" {
                 Some((1, range.quality))
-            } else if range.kind == "*" {
+            } else if range.main_type == "*" {
                 Some((0, range.quality))
             } else {
                 None
@@ -74,19 +74,19 @@ fn quality(ranges: &[Range<'_>], media_type: &str) -> Option<u32> {
 
 /// Returns the offered type that the client prefers, or `None` if it accepts none. Without an
 /// `Accept` header, returns the first.
-pub fn best<'a>(headers: &HeaderMap, offered: &[&'a str]) -> Option<&'a str> {
-    let ranges = ranges(headers);
+pub fn best_match<'a>(headers: &HeaderMap, offered: &[&'a str]) -> Option<&'a str> {
+    let ranges = parse_ranges(headers);
     if ranges.is_empty() {
         return offered.first().copied();
     }
-    let mut best = None;
-    for one in offered {
-        let liked = quality(&ranges, one).unwrap_or(0);
-        if liked > best.map_or(0, |(_, most)| most) {
-            best = Some((*one, liked));
+    let mut best_match = None;
+    for media_type in offered {
+        let q_value = quality(&ranges, media_type).unwrap_or(0);
+        if q_value > best_match.map_or(0, |(_, best_q_value)| best_q_value) {
+            best_match = Some((*media_type, q_value));
         }
     }
-    best.map(|(one, _)| one)
+    best_match.map(|(media_type, _)| media_type)
 }
 
 /// Returns true if the client explicitly excludes `media_type` with `q=0`.
@@ -94,25 +94,25 @@ pub fn best<'a>(headers: &HeaderMap, offered: &[&'a str]) -> Option<&'a str> {
 /// A stored value has only one content type. A client that lists other types usually means the
 /// format for siblings (`multipart/mixed`), so it still gets the value unless it excludes that
 /// type, as RFC 9110 allows.
-pub fn rules_out(headers: &HeaderMap, media_type: &str) -> bool {
+pub fn is_excluded(headers: &HeaderMap, media_type: &str) -> bool {
     // Fast path: a header without `;` cannot contain `q=0`.
     let has_parameters = |value: &HeaderValue| value.as_bytes().contains(&b';');
     headers.get_all(ACCEPT).iter().any(has_parameters)
-        && quality(&ranges(headers), media_type) == Some(0)
+        && quality(&parse_ranges(headers), media_type) == Some(0)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const OFFERED: [&str; 2] = ["application/json", "multipart/mixed"];
+    const OFFERED_TYPES: [&str; 2] = ["application/json", "multipart/mixed"];
 
     fn headers(accept: &str) -> HeaderMap {
         HeaderMap::from_iter([(ACCEPT, HeaderValue::from_str(accept).unwrap())])
     }
 
     #[test]
-    fn the_client_decides_and_ties_go_to_the_first() {
+    fn highest_q_value_wins_and_ties_go_to_first_offer() {
         for (accept, expected) in [
             ("*/*", Some("application/json")),
             ("", Some("application/json")),
@@ -128,17 +128,17 @@ mod tests {
             ("application/json; charset=utf-8", Some("application/json")),
             ("application/json;q=7, multipart/mixed;q=0.1", Some("multipart/mixed")),
         ] {
-            assert_eq!(best(&headers(accept), &OFFERED), expected, "{accept}");
+            assert_eq!(best_match(&headers(accept), &OFFERED_TYPES), expected, "{accept}");
         }
-        assert_eq!(best(&HeaderMap::new(), &OFFERED), Some("application/json"));
+        assert_eq!(best_match(&HeaderMap::new(), &OFFERED_TYPES), Some("application/json"));
     }
 
     #[test]
-    fn a_value_is_withheld_only_when_it_is_ruled_out() {
-        assert!(!rules_out(&HeaderMap::new(), "text/plain"));
-        assert!(!rules_out(&headers("multipart/mixed"), "text/plain"));
-        assert!(rules_out(&headers("text/plain;q=0, */*"), "text/plain; charset=utf-8"));
-        assert!(rules_out(&headers("*/*;q=0"), "text/plain"));
-        assert!(!rules_out(&headers("*/*;q=0, text/*"), "text/plain"));
+    fn media_type_is_excluded_only_by_q_zero() {
+        assert!(!is_excluded(&HeaderMap::new(), "text/plain"));
+        assert!(!is_excluded(&headers("multipart/mixed"), "text/plain"));
+        assert!(is_excluded(&headers("text/plain;q=0, */*"), "text/plain; charset=utf-8"));
+        assert!(is_excluded(&headers("*/*;q=0"), "text/plain"));
+        assert!(!is_excluded(&headers("*/*;q=0, text/*"), "text/plain"));
     }
 }

@@ -5,8 +5,8 @@
 //! module fails only its own request, and is reflected in the batch's status. Requests in the same
 //! chunk share peer messages and commits. Batches are not atomic.
 
-pub(super) mod answer;
 pub(super) mod request;
+pub(super) mod response;
 
 use std::collections::BTreeMap;
 
@@ -15,55 +15,57 @@ use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{Method, Response};
 use serde_json::json;
 
-use self::answer::{Answer, Told};
-use self::request::{Asked, Checked, Form, Requests, Verb};
-use super::access::shares::{self, Share, usage};
-use super::access::{Caller, Right};
-use super::dispatch::hold;
-use super::endpoint::{About, Endpoint, Handler, whole};
-use super::gate::Pass;
+use self::request::{BatchBody, BatchMode, EntryKind, NodeRequest, ValidatedEntry};
+use self::response::{EntryResponse, EntryResult};
+use super::access::rate_limits::{self, RateLimitScope, usage};
+use super::access::{Caller, RequiredPermission};
+use super::dispatch::track_response_bytes;
+use super::endpoint::{Endpoint, EndpointCategory, Handler, buffered};
 use super::headers::{self, JSON};
-use super::problem::{Code, Problem};
+use super::large_items::MemoryReservation;
+use super::limiter::RequestPermit;
+use super::problem::{ErrorCode, Problem};
 use super::query::{DEFAULT_TIMEOUT_MS, Query};
-use super::room::Room;
-use super::strict::attempt::Sent;
-use super::strict::without_view as without_view_of_strict;
-use super::{Body, Call, document, items};
+use super::strict::attempt::RetryInfo;
+use super::strict::without_view as strict_without_view;
+use super::{ApiRequest, Body, items, json_body};
 use crate::clock::Stopwatch;
 use crate::node::Node;
 use crate::protocol::access::limits::Usage;
-use crate::protocol::groups::StrictItem;
 use crate::protocol::id::TableId;
-use crate::protocol::message::{Ask, ItemRequest, Response as NodeResponse};
-use crate::protocol::strict::request::{Ask as StrictAsk, Response as StrictResponse};
+use crate::protocol::message::{ItemOperation, ItemRequest, Response as NodeResponse};
+use crate::protocol::strict::request::{
+    RequestKind as StrictRequestKind, Response as StrictResponse,
+};
+use crate::protocol::strict_tables::StrictItemRequest;
 
 /// Maximum number of requests in a batch, equal to the maximum page size.
-pub const MAX_REQUESTS: usize = 1_000;
+pub const MAX_BATCH_REQUESTS: usize = 1_000;
 /// Maximum size of a batch's request body and of its response.
-pub const MAX_BYTES: u64 = 16 << 20;
+pub const MAX_BATCH_BYTES: u64 = 16 << 20;
 /// The number of batch requests executed concurrently: enough to share a commit, but within the
 /// per-core limit for single requests (`ITEM_REQUESTS_PER_CORE`).
-const TOGETHER: usize = 100;
+const CHUNK_SIZE: usize = 100;
 /// For concurrency limiting, this many batched requests count as one single request, which costs
 /// about the same.
-const AS_ONE: usize = 3;
+const REQUESTS_PER_PERMIT: usize = 3;
 
 /// Maximum total size of the large items in one chunk. An item above this limit is the only large
 /// item in its chunk.
-const MAX_HEAVY_BYTES: u64 = MAX_BYTES;
+const MAX_CHUNK_LARGE_ITEM_BYTES: u64 = MAX_BATCH_BYTES;
 
 impl Endpoint {
     /// Executes multiple item requests in one HTTP request.
     pub const BATCH: Self = Endpoint {
         methods: "POST",
-        about: About::Items,
-        right: Right::Known,
-        metric: "batch",
-        handler: Handler::Call(|api, _, call| {
-            whole(async move {
-                let mut pass = api.gate.enter()?;
-                let answer = handle(&api.service, call, &mut pass).await?;
-                Ok(hold(&api.gate, answer, Room::default()).await)
+        category: EndpointCategory::Items,
+        permission: RequiredPermission::Authenticated,
+        metric_label: "batch",
+        handler: Handler::Function(|api, _, request| {
+            buffered(async move {
+                let mut permit = api.limiter.try_acquire()?;
+                let response = handle(&api.node, request, &mut permit).await?;
+                Ok(track_response_bytes(&api.limiter, response, MemoryReservation::default()).await)
             })
         }),
         paths: &[(
@@ -202,179 +204,216 @@ impl Endpoint {
 }
 
 /// Rejects headers that batches do not support, then reads the request body.
-async fn read(call: &mut Call<'_>, pass: &mut Pass<'_>) -> Result<Bytes, Problem> {
-    headers::require_content_type(&call.parts.headers, &[JSON])?;
-    items::refuse_partial_content(call.said, &call.parts.headers)?;
-    if call.parts.headers.contains_key(headers::IDEMPOTENCY_KEY) {
+async fn read_body(
+    request: &mut ApiRequest<'_>,
+    permit: &mut RequestPermit<'_>,
+) -> Result<Bytes, Problem> {
+    headers::require_content_type(&request.parts.headers, &[JSON])?;
+    items::reject_partial_content(request.header_flags, &request.parts.headers)?;
+    if request.parts.headers.contains_key(headers::IDEMPOTENCY_KEY) {
         return Err(Problem::bad_request(
             "Idempotency-Key names one write, and a batch has many; give each of them an \
              idempotency_key of its own",
         ));
     }
-    pass.admit_body(call.body.expected_bytes(MAX_BYTES))?;
-    call.body.read(MAX_BYTES).await
+    permit.reserve_body(request.body.expected_bytes(MAX_BATCH_BYTES))?;
+    request.body.read(MAX_BATCH_BYTES).await
 }
 
 /// Handles `POST /v1/batch`: validates all requests, then executes them in chunks.
-async fn handle(service: &Node, call: &mut Call<'_>, pass: &mut Pass<'_>) -> super::Answer {
-    let query = Query::parse(call.parts.uri.query(), &["timeout_ms"])?;
+async fn handle(
+    node: &Node,
+    request: &mut ApiRequest<'_>,
+    permit: &mut RequestPermit<'_>,
+) -> super::ApiResult {
+    let query = Query::parse(request.parts.uri.query(), &["timeout_ms"])?;
     let timeout_ms = query.timeout_ms(DEFAULT_TIMEOUT_MS)?;
-    service.offers("lists and batches")?;
-    let body = read(call, pass).await?;
-    let begun = Stopwatch::start();
-    let body = document::as_text(&body)?;
-    let sent = Sent::of_request(service, call)?;
-    let checked = Requests::parse(&body)?.check(service, call.caller, (sent, Form::Batch))?;
-    let used = Used::new(call.caller, &checked);
-    used.admit(service)?;
-    let together = checked.len().min(TOGETHER).div_ceil(AS_ONE);
-    pass.admit_requests(together as u64 - 1).await?;
-    let mut answers = Answers::default();
-    let mut rest = &checked[..];
-    while !rest.is_empty() {
-        let (some, weight) = take_together(service, &mut rest);
-        let elapsed_ms = || begun.elapsed_ns() / 1_000_000;
-        let left_ms = timeout_ms.saturating_sub(elapsed_ms());
-        if left_ms == 0 {
-            some.iter().for_each(|one| answers.push(&Answer::not_begun(one)));
+    node.require_scan_support("lists and batches")?;
+    let body = read_body(request, permit).await?;
+    let stopwatch = Stopwatch::start();
+    let body = json_body::as_text(&body)?;
+    let retry_info = RetryInfo::from_request(node, request)?;
+    let entries =
+        BatchBody::parse(&body)?.validate(node, request.caller, (retry_info, BatchMode::Batch))?;
+    let cost = BatchUsage::new(request.caller, &entries);
+    cost.admit(node)?;
+    let permit_count = entries.len().min(CHUNK_SIZE).div_ceil(REQUESTS_PER_PERMIT);
+    permit.acquire_more(permit_count as u64 - 1).await?;
+    let mut responses = BatchResponseBuilder::default();
+    let mut remaining = &entries[..];
+    while !remaining.is_empty() {
+        let (chunk, large_bytes) = next_chunk(node, &mut remaining);
+        let elapsed_ms = || stopwatch.elapsed_ns() / 1_000_000;
+        let remaining_ms = timeout_ms.saturating_sub(elapsed_ms());
+        if remaining_ms == 0 {
+            chunk.iter().for_each(|entry| responses.push(&EntryResponse::not_started(entry)));
             continue;
         }
-        let mut left_ms = left_ms;
-        let has_room = pass.admit_heavy(weight, &mut left_ms).await.is_ok();
-        let has_room = |one: &Checked| has_room || weight_of(service, one) == 0;
-        let has_room: Vec<bool> = some.iter().map(has_room).collect();
+        let mut remaining_ms = remaining_ms;
+        let has_memory = permit.reserve_large_item(large_bytes, &mut remaining_ms).await.is_ok();
+        let has_memory = |entry: &ValidatedEntry| has_memory || large_item_size(node, entry) == 0;
+        let has_memory: Vec<bool> = chunk.iter().map(has_memory).collect();
         // Skip reads once the response has reached its size limit.
-        let reads = !answers.is_full;
-        let asked: Vec<&Checked> = some
+        let allow_reads = !responses.is_full;
+        let to_execute: Vec<&ValidatedEntry> = chunk
             .iter()
-            .zip(&has_room)
-            .filter(|(one, has_room)| **has_room && (reads || one.verb != Verb::Get))
-            .map(|(one, _)| one)
+            .zip(&has_memory)
+            .filter(|(entry, has_memory)| {
+                **has_memory && (allow_reads || entry.kind != EntryKind::Get)
+            })
+            .map(|(entry, _)| entry)
             .collect();
-        let told = carry_out(service, &asked, left_ms).await;
-        used.charge(service, asked.iter().copied().zip(&told));
-        let is_late = elapsed_ms() >= timeout_ms;
-        let mut told = told.iter();
-        for (one, has_room) in some.iter().zip(has_room) {
-            match (has_room, reads || one.verb != Verb::Get) {
-                (false, _) => answers.push(&Answer::without_room(one)),
-                (true, false) => answers.push(&Answer::too_large(one)),
+        let result = execute_chunk(node, &to_execute, remaining_ms).await;
+        cost.charge(node, to_execute.iter().copied().zip(&result));
+        let timed_out = elapsed_ms() >= timeout_ms;
+        let mut result = result.iter();
+        for (entry, has_memory) in chunk.iter().zip(has_memory) {
+            match (has_memory, allow_reads || entry.kind != EntryKind::Get) {
+                (false, _) => responses.push(&EntryResponse::overloaded(entry)),
+                (true, false) => responses.push(&EntryResponse::too_large(entry)),
                 (true, true) => {
-                    let told = told.next().expect("each that was asked has an answer");
-                    match one.still(service) {
-                        Ok(()) => answers.push_told(one, told, is_late),
-                        Err(moved) => answers.push(&Answer::problem(one, moved)),
+                    let result = result.next().expect("each executed request has a result");
+                    match entry.check_table_not_replaced(node) {
+                        Ok(()) => responses.push_result(entry, result, timed_out),
+                        Err(moved) => responses.push(&EntryResponse::problem(entry, moved)),
                     }
                 }
             }
         }
     }
-    Ok(answers.into_response(checked.len()))
+    Ok(responses.into_response(entries.len()))
 }
 
 /// Executes requests concurrently and returns their results in order. Omits values that the client
 /// may not read.
-async fn carry_out(service: &Node, asked: &[&Checked], timeout_ms: u64) -> Vec<Told> {
+async fn execute_chunk(
+    node: &Node,
+    to_execute: &[&ValidatedEntry],
+    timeout_ms: u64,
+) -> Vec<EntryResult> {
     let (mut eventual, mut strict) = (Vec::new(), Vec::new());
-    for one in asked {
-        match &one.asked {
-            Asked::Eventual(item) => eventual.push(ItemRequest { timeout_ms, ..item.clone() }),
-            Asked::Strict(item, _) => strict.push(StrictItem { timeout_ms, ..item.clone() }),
+    for entry in to_execute {
+        match &entry.node_request {
+            NodeRequest::Eventual(item) => {
+                eventual.push(ItemRequest { timeout_ms, ..item.clone() })
+            }
+            NodeRequest::Strict(item, _) => {
+                strict.push(StrictItemRequest { timeout_ms, ..item.clone() })
+            }
         }
     }
-    let (eventual, strict) = tokio::join!(service.items(eventual), service.stricts(strict));
+    let (eventual, strict) =
+        tokio::join!(node.execute_items(eventual), node.execute_strict_batch(strict));
     let (mut eventual, mut strict) = (eventual.into_iter(), strict.into_iter());
-    let told = asked.iter().map(|one| match &one.asked {
-        Asked::Eventual(_) => eventual.next().map(|told| match one.is_shown {
-            true => Told::Eventual(told),
-            false => Told::Eventual(items::without_view(told)),
+    let result = to_execute.iter().map(|entry| match &entry.node_request {
+        NodeRequest::Eventual(_) => eventual.next().map(|result| match entry.may_read_value {
+            true => EntryResult::Eventual(result),
+            false => EntryResult::Eventual(items::without_view(result)),
         }),
-        Asked::Strict(_, wish) => strict.next().map(|told| match one.is_shown {
-            true => Told::Strict(told, wish.clone()),
-            false => Told::Strict(without_view_of_strict(told), wish.clone()),
-        }),
+        NodeRequest::Strict(_, precondition) => {
+            strict.next().map(|result| match entry.may_read_value {
+                true => EntryResult::Strict(result, precondition.clone()),
+                false => EntryResult::Strict(strict_without_view(result), precondition.clone()),
+            })
+        }
     });
-    told.map(|told| told.expect("each request has an answer")).collect()
+    result.map(|result| result.expect("each request has a result")).collect()
 }
 
 /// Returns the size of the request's item if it is large and must be read, and otherwise 0.
-pub(super) fn weight_of(service: &Node, one: &Checked) -> u64 {
-    match one.verb {
-        Verb::Put if one.table.module.is_none() => 0,
-        Verb::Check => 0,
-        _ => service.weight(&one.key),
+pub(super) fn large_item_size(node: &Node, entry: &ValidatedEntry) -> u64 {
+    match entry.kind {
+        EntryKind::Put if entry.table.module.is_none() => 0,
+        EntryKind::Check => 0,
+        _ => node.large_item_bytes(&entry.key),
     }
 }
 
 /// Splits the next chunk off `remaining`. Also returns the total size of its large items.
-fn take_together<'c>(service: &Node, rest: &mut &'c [Checked]) -> (&'c [Checked], u64) {
+fn next_chunk<'c>(
+    node: &Node,
+    remaining: &mut &'c [ValidatedEntry],
+) -> (&'c [ValidatedEntry], u64) {
     let mut total = 0;
-    let fits = |one: &&Checked| {
-        let weight = weight_of(service, one);
-        let fits = total == 0 || weight == 0 || total + weight <= MAX_HEAVY_BYTES;
-        total += if fits { weight } else { 0 };
+    let fits = |entry: &&ValidatedEntry| {
+        let large_bytes = large_item_size(node, entry);
+        let fits =
+            total == 0 || large_bytes == 0 || total + large_bytes <= MAX_CHUNK_LARGE_ITEM_BYTES;
+        total += if fits { large_bytes } else { 0 };
         fits
     };
-    let count = rest.iter().take(TOGETHER).take_while(fits).count();
-    let (some, others) = rest.split_at(count);
-    *rest = others;
-    (some, total)
+    let count = remaining.iter().take(CHUNK_SIZE).take_while(fits).count();
+    let (chunk, tail) = remaining.split_at(count);
+    *remaining = tail;
+    (chunk, total)
 }
 
 /// A batch's usage, charged against the rate limits of its tables and of the client's access key.
-pub(super) struct Used {
-    tables: BTreeMap<TableId, (Share, Usage)>,
-    key: Share,
+pub(super) struct BatchUsage {
+    tables: BTreeMap<TableId, (RateLimitScope, Usage)>,
+    access_key_scope: RateLimitScope,
 }
 
-impl Used {
-    pub fn new(caller: &Caller<'_>, checked: &[Checked]) -> Self {
-        let mut tables: BTreeMap<TableId, (Share, Usage)> = BTreeMap::new();
-        for one in checked {
-            let used = match &one.asked {
-                Asked::Eventual(item) => match &item.ask {
-                    Ask::Put { value, .. } => usage::of_write(value.len()),
-                    Ask::Operate { operation } => usage::of_write(operation.len()),
-                    Ask::Edit(edit) => usage::of_write(edit.body.len()),
-                    Ask::Delete { .. } | Ask::Restore { .. } => usage::of_write(0),
-                    Ask::Get { .. } | Ask::Explain => usage::READ,
+impl BatchUsage {
+    pub fn new(caller: &Caller<'_>, entries: &[ValidatedEntry]) -> Self {
+        let mut tables: BTreeMap<TableId, (RateLimitScope, Usage)> = BTreeMap::new();
+        for entry in entries {
+            let cost = match &entry.node_request {
+                NodeRequest::Eventual(item) => match &item.operation {
+                    ItemOperation::Put { value, .. } => usage::for_write(value.len()),
+                    ItemOperation::ApplyOperation { operation } => {
+                        usage::for_write(operation.len())
+                    }
+                    ItemOperation::Edit(edit) => usage::for_write(edit.body.len()),
+                    ItemOperation::Delete { .. } | ItemOperation::Restore { .. } => {
+                        usage::for_write(0)
+                    }
+                    ItemOperation::Get { .. } | ItemOperation::Explain => usage::SINGLE_READ,
                 },
-                Asked::Strict(item, _) => match &item.ask {
-                    StrictAsk::Put { value, .. } => usage::of_write(value.len()),
-                    StrictAsk::Operate { operation, .. } => usage::of_write(operation.len()),
-                    StrictAsk::Delete { .. } => usage::of_write(0),
-                    _ => usage::READ,
+                NodeRequest::Strict(item, _) => match &item.kind {
+                    StrictRequestKind::Put { value, .. } => usage::for_write(value.len()),
+                    StrictRequestKind::ApplyOperation { operation, .. } => {
+                        usage::for_write(operation.len())
+                    }
+                    StrictRequestKind::Delete { .. } => usage::for_write(0),
+                    _ => usage::SINGLE_READ,
                 },
             };
-            let table = tables.entry(one.table.id);
-            let known = table.or_insert_with(|| (Share::of_table(&one.table), Usage::default()));
-            known.1.add(used);
+            let table = tables.entry(entry.table.id);
+            let table_usage = table
+                .or_insert_with(|| (RateLimitScope::for_table(&entry.table), Usage::default()));
+            table_usage.1.add(cost);
         }
-        Used { tables, key: Share::of_key(caller) }
+        BatchUsage { tables, access_key_scope: RateLimitScope::for_access_key(caller) }
     }
 
-    pub fn admit(&self, service: &Node) -> Result<(), Problem> {
+    pub fn admit(&self, node: &Node) -> Result<(), Problem> {
         let tables = self.tables.values();
-        let mut all: Vec<(&Share, Usage)> = tables.map(|(share, used)| (share, *used)).collect();
+        let mut charges: Vec<(&RateLimitScope, Usage)> =
+            tables.map(|(scope, cost)| (scope, *cost)).collect();
         let mut total = Usage::default();
-        all.iter().for_each(|(_, used)| total.add(*used));
-        all.push((&self.key, total));
-        shares::admit(service, &all)
+        charges.iter().for_each(|(_, cost)| total.add(*cost));
+        charges.push((&self.access_key_scope, total));
+        rate_limits::admit(node, &charges)
     }
 
     /// Charges the bytes of the values that were read.
-    pub fn charge<'a>(&self, service: &Node, told: impl Iterator<Item = (&'a Checked, &'a Told)>) {
-        for (one, told) in told.filter(|(one, _)| one.verb == Verb::Get) {
-            let (share, _) = &self.tables[&one.table.id];
-            let value = match told {
-                Told::Eventual(NodeResponse::Value(value)) => &value.value,
-                Told::Strict(StrictResponse::Item(Some(item)), _) => &item.value,
+    pub fn charge<'a>(
+        &self,
+        node: &Node,
+        result: impl Iterator<Item = (&'a ValidatedEntry, &'a EntryResult)>,
+    ) {
+        for (entry, result) in result.filter(|(entry, _)| entry.kind == EntryKind::Get) {
+            let (scope, _) = &self.tables[&entry.table.id];
+            let value = match result {
+                EntryResult::Eventual(NodeResponse::Value(value)) => &value.value,
+                EntryResult::Strict(StrictResponse::Item(Some(item)), _) => &item.value,
                 _ => continue,
             };
-            if !(share.is_free() && self.key.is_free()) {
-                let used = usage::of_page(1, value.len());
-                share.charge(service, used);
-                self.key.charge(service, used);
+            if !(scope.is_unlimited() && self.access_key_scope.is_unlimited()) {
+                let cost = usage::for_page(1, value.len());
+                scope.charge(node, cost);
+                self.access_key_scope.charge(node, cost);
             }
         }
     }
@@ -382,62 +421,62 @@ impl Used {
 
 /// Accumulates the per-request responses of a batch as JSON.
 #[derive(Default)]
-struct Answers {
+struct BatchResponseBuilder {
     /// The serialized responses, separated by commas.
     text: Vec<u8>,
     failed: usize,
     /// Whether any write was applied or may have been.
-    has_written: bool,
+    may_have_written: bool,
     /// Whether the response has reached its size limit.
     is_full: bool,
 }
 
-impl Answers {
-    fn push(&mut self, answer: &Answer<'_>) {
-        self.push_text(answer, &answer.text());
+impl BatchResponseBuilder {
+    fn push(&mut self, response: &EntryResponse<'_>) {
+        self.push_text(response, &response.to_json());
     }
 
-    fn push_text(&mut self, answer: &Answer<'_>, text: &[u8]) {
-        self.failed += usize::from(answer.has_failed);
-        self.has_written |= answer.has_written;
+    fn push_text(&mut self, response: &EntryResponse<'_>, text: &[u8]) {
+        self.failed += usize::from(response.has_failed);
+        self.may_have_written |= response.may_have_written;
         if !self.text.is_empty() {
             self.text.push(b',');
         }
         self.text.extend_from_slice(text);
     }
 
-    fn push_told(&mut self, one: &Checked, told: &Told, is_late: bool) {
-        let answer = Answer::new(one, told, is_late);
-        let text = answer.text();
-        if (self.text.len() + text.len()) as u64 <= MAX_BYTES {
-            return self.push_text(&answer, &text);
+    fn push_result(&mut self, entry: &ValidatedEntry, result: &EntryResult, timed_out: bool) {
+        let response = EntryResponse::new(entry, result, timed_out);
+        let text = response.to_json();
+        if (self.text.len() + text.len()) as u64 <= MAX_BATCH_BYTES {
+            return self.push_text(&response, &text);
         }
         self.is_full = true;
-        self.push(&match one.verb {
-            Verb::Get => Answer::too_large(one),
-            _ => Answer::without_value(one, told),
+        self.push(&match entry.kind {
+            EntryKind::Get => EntryResponse::too_large(entry),
+            _ => EntryResponse::without_value(entry, result),
         });
     }
 
     fn into_response(self, requests: usize) -> Response<Body> {
-        let answers = [b"\"answers\":[", &self.text[..], b"]"].concat();
+        let responses = [b"\"answers\":[", &self.text[..], b"]"].concat();
         if self.failed > 0 {
             let detail = format_args!(
                 "{} of {requests} requests failed; each answer has its status, and a write that is \
                  stored \"no\" can be sent again",
                 self.failed
             );
-            let problem = Problem::new(Code::BatchIncomplete, detail);
-            let problem = match self.has_written {
-                true => problem.perhaps_stored(),
+            let problem = Problem::new(ErrorCode::BatchIncomplete, detail);
+            let problem = match self.may_have_written {
+                true => problem.with_unknown_outcome(),
                 false => problem,
             };
             return problem
-                .to(&Method::POST)
-                .with_member("failed", json!(self.failed))
-                .into_response_with(&answers);
+                .for_method(&Method::POST)
+                .with_field("failed", json!(self.failed))
+                .into_response_with(&responses);
         }
-        let text = [b"{", &answers[..], b"}\n"].concat();
+        let text = [b"{", &responses[..], b"}\n"].concat();
         let mut response = Response::new(Body::from(Bytes::from(text)));
         let json = HeaderValue::from_static(JSON);
         response.headers_mut().insert(CONTENT_TYPE, json);

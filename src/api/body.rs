@@ -14,8 +14,8 @@ use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt;
 use hyper::body::{Body as _, Incoming};
 
-use super::headers::RequestHeaders;
-use super::problem::{Code, Problem};
+use super::headers::HeaderFlags;
+use super::problem::{ErrorCode, Problem};
 
 /// Timeout for reading a request body. One megabyte in 30 s is 280 kbit/s; slower clients would
 /// hold memory for too long.
@@ -30,15 +30,15 @@ const DISCARD_TIMEOUT: Duration = READ_TIMEOUT;
 pub struct RequestBody {
     incoming: Option<Incoming>,
     /// Whether the client waits for `100 Continue` and sends nothing until then.
-    waits: bool,
+    expects_continue: bool,
 }
 
 impl RequestBody {
     /// Wraps a request's body, recording whether the client expects `100 Continue`.
-    pub fn new(said: RequestHeaders, incoming: Incoming) -> Self {
+    pub fn new(header_flags: HeaderFlags, incoming: Incoming) -> Self {
         RequestBody {
             incoming: (!incoming.is_end_stream()).then_some(incoming),
-            waits: said.has(RequestHeaders::EXPECTATION),
+            expects_continue: header_flags.has(HeaderFlags::EXPECTATION),
         }
     }
 
@@ -68,10 +68,10 @@ impl RequestBody {
         if incoming.size_hint().lower() > limit_bytes {
             return Err(too_large());
         }
-        self.waits = false;
-        let all = async {
-            let mut first = Bytes::new();
-            let mut whole = BytesMut::new();
+        self.expects_continue = false;
+        let read_all = async {
+            let mut first_chunk = Bytes::new();
+            let mut buffer = BytesMut::new();
             while let Some(frame) = incoming.frame().await {
                 let frame = frame.map_err(|error| {
                     Problem::bad_request(format_args!("the body ended early: {error}"))
@@ -80,33 +80,33 @@ impl RequestBody {
                 let Ok(data) = frame.into_data() else {
                     continue;
                 };
-                let so_far = first.len() + whole.len() + data.len();
-                if so_far as u64 > limit_bytes {
+                let total_bytes = first_chunk.len() + buffer.len() + data.len();
+                if total_bytes as u64 > limit_bytes {
                     return Err(too_large());
                 }
-                if first.is_empty() && whole.is_empty() {
+                if first_chunk.is_empty() && buffer.is_empty() {
                     // Most bodies arrive in a single chunk, which need not be copied.
-                    first = data;
+                    first_chunk = data;
                 } else {
-                    if whole.is_empty() {
-                        whole.reserve(so_far + incoming.size_hint().lower() as usize);
-                        whole.extend_from_slice(&std::mem::take(&mut first));
+                    if buffer.is_empty() {
+                        buffer.reserve(total_bytes + incoming.size_hint().lower() as usize);
+                        buffer.extend_from_slice(&std::mem::take(&mut first_chunk));
                     }
-                    whole.extend_from_slice(&data);
+                    buffer.extend_from_slice(&data);
                 }
             }
-            Ok(if whole.is_empty() { first } else { whole.freeze() })
+            Ok(if buffer.is_empty() { first_chunk } else { buffer.freeze() })
         };
         let read = {
-            let mut all = pin!(all);
-            let at_once = poll_fn(|context| Poll::Ready(all.as_mut().poll(context))).await;
-            match at_once {
+            let mut read_all = pin!(read_all);
+            let first_poll = poll_fn(|context| Poll::Ready(read_all.as_mut().poll(context))).await;
+            match first_poll {
                 // Fast path: most bodies arrive with the headers and need no timer.
                 Poll::Ready(read) => read,
                 Poll::Pending => {
-                    tokio::time::timeout(READ_TIMEOUT, all).await.unwrap_or_else(|_| {
+                    tokio::time::timeout(READ_TIMEOUT, read_all).await.unwrap_or_else(|_| {
                         Err(Problem::new(
-                            Code::RequestTimeout,
+                            ErrorCode::RequestTimeout,
                             format_args!(
                                 "the body did not come within {} s",
                                 READ_TIMEOUT.as_secs()
@@ -127,11 +127,11 @@ impl RequestBody {
         let Some(mut incoming) = self.incoming.take() else {
             return;
         };
-        if self.waits {
+        if self.expects_continue {
             // Polling the body would send `100 Continue` and make the client upload it.
             return;
         }
-        if take_what_is_there(&mut incoming) {
+        if drain_buffered(&mut incoming) {
             return;
         }
         // These tasks are bounded: each ends with its connection, and connections are limited.
@@ -143,7 +143,7 @@ impl RequestBody {
 
 /// Discards the body bytes already received. Returns true if that was the entire body, which is the
 /// usual case.
-fn take_what_is_there(incoming: &mut Incoming) -> bool {
+fn drain_buffered(incoming: &mut Incoming) -> bool {
     let mut context = Context::from_waker(Waker::noop());
     loop {
         match Pin::new(&mut *incoming).poll_frame(&mut context) {

@@ -12,27 +12,29 @@ use std::sync::Arc;
 use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
 
-use super::access::{Right, audit};
-use super::endpoint::{About, Endpoint, Handler, READ, whole};
+use super::access::{RequiredPermission, audit};
+use super::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS, buffered};
 use super::problem::Problem;
 use super::query::Query;
-use super::{Answer, Call, path};
+use super::{ApiRequest, ApiResult, path};
 use crate::node::{AdminError, MemberView, Node, TransferView};
 use crate::protocol::access::Action;
-use crate::protocol::membership::RemoveRefused;
-use crate::protocol::message::Refusal;
+use crate::protocol::membership::RemoveError;
+use crate::protocol::message::Rejection;
 
 /// Maximum number of tables named in a warning. The rest are only counted.
-const LISTED_TABLES: usize = 8;
+const MAX_TABLES_IN_WARNING: usize = 8;
 
 impl Endpoint {
     /// Returns the cluster status as seen by this node.
     pub const CLUSTER: Self = Endpoint {
-        methods: READ,
-        about: About::Cluster,
-        right: Right::Everything(Action::Observe),
-        metric: "cluster",
-        handler: Handler::Call(|api, _, call| whole(show(&api.service, call))),
+        methods: READ_METHODS,
+        category: EndpointCategory::Cluster,
+        permission: RequiredPermission::Global(Action::Observe),
+        metric_label: "cluster",
+        handler: Handler::Function(|api, _, request| {
+            buffered(get_cluster_status(&api.node, request))
+        }),
         paths: &[(
             "/v1/cluster",
             r#"{
@@ -137,30 +139,30 @@ impl Endpoint {
 }
 
 /// Handles `GET /v1/cluster`.
-async fn show(service: &Node, call: &Call<'_>) -> Answer {
-    Query::parse(call.parts.uri.query(), &[])?;
-    let strict = service.strict_view().await;
-    let view = service.cluster_view();
-    let members: Vec<Value> = view.members.iter().map(member).collect();
-    let transfers: Vec<Value> = view.transfers.iter().map(transfer).collect();
+async fn get_cluster_status(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
+    Query::parse(request.parts.uri.query(), &[])?;
+    let strict = node.strict_status().await;
+    let view = node.cluster_view();
+    let members: Vec<Value> = view.members.iter().map(member_to_json).collect();
+    let transfers: Vec<Value> = view.transfers.iter().map(transfer_to_json).collect();
     let mut document = json!({
             "node": view.node.as_ref(),
             "cluster": view.cluster,
-            "partitions": service.partition_count(),
+            "partitions": node.partition_count(),
             "layout_version": view.layout_version,
-            "layout_read": view.layout_read,
+            "layout_read": view.read_layout_version,
             "members": members,
             "under_replicated": view.under_replicated,
-            "strays": view.strays,
+            "strays": view.misplaced_items,
             "transfers": transfers,
     });
     if let Some(strict) = strict {
-        document["strict"] = strict::document(&strict);
+        document["strict"] = strict::status_to_json(&strict);
     }
     Ok(super::json(StatusCode::OK, &document))
 }
 
-fn transfer(transfer: &TransferView) -> Value {
+fn transfer_to_json(transfer: &TransferView) -> Value {
     json!({
         "from": transfer.from.as_ref(),
         "to": transfer.to.as_ref(),
@@ -169,7 +171,7 @@ fn transfer(transfer: &TransferView) -> Value {
     })
 }
 
-fn member(member: &MemberView) -> Value {
+fn member_to_json(member: &MemberView) -> Value {
     json!({
         "node": member.node.as_ref(),
         "address": member.address.as_ref(),
@@ -181,8 +183,8 @@ fn member(member: &MemberView) -> Value {
         "partitions": member.partitions,
         "hints": member.hints,
         "clock_offset_us": member.clock_offset_us,
-        "access": member.posture.mode,
-        "secrets": member.posture.fingerprints(),
+        "access": member.security_status.mode,
+        "secrets": member.security_status.fingerprints(),
     })
 }
 
@@ -190,10 +192,10 @@ impl Endpoint {
     /// Decommissions this node.
     pub const LEAVE: Self = Endpoint {
         methods: "POST",
-        about: About::Cluster,
-        right: Right::Everything(Action::Operate),
-        metric: "cluster",
-        handler: Handler::Call(|api, _, call| whole(leave(&api.service, call))),
+        category: EndpointCategory::Cluster,
+        permission: RequiredPermission::Global(Action::Operate),
+        metric_label: "cluster",
+        handler: Handler::Function(|api, _, request| buffered(leave(&api.node, request))),
         paths: &[(
             "/v1/cluster/leave",
             r#"{
@@ -231,14 +233,14 @@ impl Endpoint {
 
 /// Handles `POST /v1/cluster/leave`. A 202 response means that decommissioning has durably started,
 /// not that it has finished.
-async fn leave(service: &Node, call: &Call<'_>) -> Answer {
-    Query::parse(call.parts.uri.query(), &[])?;
+async fn leave(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
+    Query::parse(request.parts.uri.query(), &[])?;
     // Compute the warnings before this node's status changes to leaving.
-    let warnings = warnings_of_leaving(service);
-    service.leave().await?;
-    let what = format!("members: {} leaves", service.name());
-    audit::note(call, service.name(), &what);
-    let mut document = json!({"node": service.name(), "status": "leaving"});
+    let warnings = decommission_warnings(node);
+    node.leave().await?;
+    let change = format!("members: {} leaves", node.name());
+    audit::record_change(request, node.name(), &change);
+    let mut document = json!({"node": node.name(), "status": "leaving"});
     if !warnings.is_empty() {
         document["warnings"] = json!(warnings);
     }
@@ -249,10 +251,10 @@ impl Endpoint {
     /// Starts or stops draining client traffic from this node.
     pub const DRAIN: Self = Endpoint {
         methods: "POST, DELETE",
-        about: About::Cluster,
-        right: Right::Everything(Action::Operate),
-        metric: "cluster",
-        handler: Handler::Call(|api, _, call| whole(ready(drain(&api.service, call)))),
+        category: EndpointCategory::Cluster,
+        permission: RequiredPermission::Global(Action::Operate),
+        metric_label: "cluster",
+        handler: Handler::Function(|api, _, request| buffered(ready(drain(&api.node, request)))),
         paths: &[(
             "/v1/cluster/drain",
             r#"{
@@ -286,58 +288,58 @@ impl Endpoint {
 
 /// Handles `/v1/cluster/drain`. POST directs clients to other nodes, while this node still serves
 /// any requests that arrive. DELETE or a restart ends the drain.
-fn drain(service: &Node, call: &Call<'_>) -> Answer {
-    Query::parse(call.parts.uri.query(), &[])?;
-    let begins = call.parts.method == Method::POST;
-    service.send_away(begins);
-    let status = if begins { "drained" } else { "serving" };
-    let what = format!("members: {} is {status}", service.name());
-    audit::note(call, service.name(), &what);
-    let document = json!({"node": service.name(), "status": status});
+fn drain(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
+    Query::parse(request.parts.uri.query(), &[])?;
+    let is_draining = request.parts.method == Method::POST;
+    node.set_drained(is_draining);
+    let status = if is_draining { "drained" } else { "serving" };
+    let change = format!("members: {} is {status}", node.name());
+    audit::record_change(request, node.name(), &change);
+    let document = json!({"node": node.name(), "status": status});
     Ok(super::json(StatusCode::OK, &document))
 }
 
 /// Returns warnings for tables whose N or W exceeds the number of remaining nodes.
-fn warnings_of_leaving(service: &Node) -> Vec<String> {
-    let view = service.cluster_view();
-    let stays = |member: &&MemberView| {
-        matches!(member.status, "up" | "joining") && *member.node != *service.name()
+fn decommission_warnings(node: &Node) -> Vec<String> {
+    let view = node.cluster_view();
+    let remains = |member: &&MemberView| {
+        matches!(member.status, "up" | "joining") && *member.node != *node.name()
     };
-    let staying = view.members.iter().filter(stays).count();
-    let tables = service.tables();
-    let mut short: Vec<&str> = Vec::new();
-    let mut refused: Vec<&str> = Vec::new();
+    let staying = view.members.iter().filter(remains).count();
+    let tables = node.tables();
+    let mut under_replicated: Vec<&str> = Vec::new();
+    let mut unwritable: Vec<&str> = Vec::new();
     for (name, table) in tables.iter() {
         let n = table.definition.n;
         if n as usize > staying {
-            short.push(name);
+            under_replicated.push(name);
         }
         // Strict tables stay writable, because their Raft groups shrink to the number of nodes.
-        let is_short = table.definition.w.resolve(n).unwrap_or(n) as usize > staying;
-        if is_short && !table.definition.is_strict() {
-            refused.push(name);
+        let below_write_quorum = table.definition.w.resolve(n).unwrap_or(n) as usize > staying;
+        if below_write_quorum && !table.definition.is_strict() {
+            unwritable.push(name);
         }
     }
-    let listed = |tables: &[&str]| {
-        let first = tables[..tables.len().min(LISTED_TABLES)].join(", ");
-        match tables.len().saturating_sub(LISTED_TABLES) {
+    let format_names = |tables: &[&str]| {
+        let first = tables[..tables.len().min(MAX_TABLES_IN_WARNING)].join(", ");
+        match tables.len().saturating_sub(MAX_TABLES_IN_WARNING) {
             0 => first,
             more => format!("{first} and {more} more"),
         }
     };
     let mut warnings = Vec::new();
-    if !short.is_empty() {
+    if !under_replicated.is_empty() {
         warnings.push(format!(
             "{staying} nodes stay, and these tables have a larger n: {}; their items will have \
              fewer copies",
-            listed(&short)
+            format_names(&under_replicated)
         ));
     }
-    if !refused.is_empty() {
+    if !unwritable.is_empty() {
         warnings.push(format!(
             "writes to these tables need more than the {staying} nodes that stay, and will be \
              refused: {}; lower their n or w",
-            listed(&refused)
+            format_names(&unwritable)
         ));
     }
     warnings
@@ -347,10 +349,12 @@ impl Endpoint {
     /// Removes a dead member from the cluster.
     pub const MEMBER: Self = Endpoint {
         methods: "DELETE",
-        about: About::Cluster,
-        right: Right::Everything(Action::Operate),
-        metric: "cluster",
-        handler: Handler::Call(|api, names, call| whole(remove(&api.service, names[0], call))),
+        category: EndpointCategory::Cluster,
+        permission: RequiredPermission::Global(Action::Operate),
+        metric_label: "cluster",
+        handler: Handler::Function(|api, path_params, request| {
+            buffered(remove_member(&api.node, path_params[0], request))
+        }),
         paths: &[(
             "/v1/cluster/members/{node}",
             r#"{
@@ -380,12 +384,12 @@ impl Endpoint {
 }
 
 /// Handles `DELETE /v1/cluster/members/{node}`, which removes a dead member immediately.
-async fn remove(service: &Node, member: &str, call: &Call<'_>) -> Answer {
-    Query::parse(call.parts.uri.query(), &[])?;
-    let no_such = || Problem::from(AdminError::Remove(RemoveRefused::Unknown));
-    let member = path::name(member)?.ok_or_else(no_such)?;
-    let name = service.remove_member(&member).await?;
-    audit::note(call, service.name(), &format!("members: {name} is removed"));
+async fn remove_member(node: &Node, member: &str, request: &ApiRequest<'_>) -> ApiResult {
+    Query::parse(request.parts.uri.query(), &[])?;
+    let not_found = || Problem::from(AdminError::Remove(RemoveError::UnknownNode));
+    let member = path::decode_string(member)?.ok_or_else(not_found)?;
+    let name = node.remove_member(&member).await?;
+    audit::record_change(request, node.name(), &format!("members: {name} is removed"));
     let document = json!({"node": name, "status": "removed"});
     Ok(super::json(StatusCode::ACCEPTED, &document))
 }
@@ -394,11 +398,11 @@ impl Endpoint {
     /// Returns the assignment of partitions to nodes. Any authenticated client may read it, to
     /// route its requests.
     pub const RING: Self = Endpoint {
-        methods: READ,
-        about: About::Cluster,
-        right: Right::Known,
-        metric: "cluster",
-        handler: Handler::Call(|api, _, call| whole(ready(whole_ring(&api.service, call)))),
+        methods: READ_METHODS,
+        category: EndpointCategory::Cluster,
+        permission: RequiredPermission::Authenticated,
+        metric_label: "cluster",
+        handler: Handler::Function(|api, _, request| buffered(ready(get_ring(&api.node, request)))),
         paths: &[(
             "/v1/cluster/ring",
             r#"{
@@ -454,38 +458,38 @@ impl Endpoint {
 
 /// Handles `GET /v1/cluster/ring`. Clients use the ring to send requests directly to a primary and
 /// avoid a forwarding hop.
-fn whole_ring(service: &Node, call: &Call<'_>) -> Answer {
-    Query::parse(call.parts.uri.query(), &[])?;
-    let view = service.owners_view().ok_or_else(no_layout)?;
-    let node =
+fn get_ring(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
+    Query::parse(request.parts.uri.query(), &[])?;
+    let view = node.partition_map_view().ok_or_else(no_layout_error)?;
+    let node_to_json =
         |(name, address): &(Arc<str>, Arc<str>)| json!({"node": **name, "address": **address});
-    let nodes: Vec<Value> = view.nodes.iter().map(node).collect();
+    let nodes: Vec<Value> = view.nodes.iter().map(node_to_json).collect();
     Ok(super::json(
         StatusCode::OK,
         &json!({
             "node": *view.node,
             "cluster": view.cluster,
             "layout": view.layout,
-            "partitions": view.owners.len(),
+            "partitions": view.primaries.len(),
             "nodes": nodes,
-            "owners": view.owners,
+            "owners": view.primaries,
         }),
     ))
 }
 
-fn no_layout() -> Problem {
-    Refusal::NotReady("no layout is known yet; see GET /readyz".to_owned()).into()
+fn no_layout_error() -> Problem {
+    Rejection::NotReady("no layout is known yet; see GET /readyz".to_owned()).into()
 }
 
 impl Endpoint {
     /// Returns the preference list of an item.
     pub const PLACEMENT: Self = Endpoint {
-        methods: READ,
-        about: About::Cluster,
-        right: Right::Table(Action::Observe),
-        metric: "cluster",
-        handler: Handler::Call(|api, names, call| {
-            whole(ready(ring(&api.service, names[0], names[1], call)))
+        methods: READ_METHODS,
+        category: EndpointCategory::Cluster,
+        permission: RequiredPermission::Table(Action::Observe),
+        metric_label: "cluster",
+        handler: Handler::Function(|api, path_params, request| {
+            buffered(ready(get_placement(&api.node, path_params[0], path_params[1], request)))
         }),
         paths: &[(
             "/v1/cluster/ring/{table}/{partition_key}",
@@ -528,22 +532,27 @@ impl Endpoint {
 
 /// Handles `GET /v1/cluster/ring/{table}/{partition_key}`, which lists the nodes responsible for a
 /// key. The item need not exist.
-fn ring(service: &Node, table: &str, partition_key: &str, call: &Call<'_>) -> Answer {
-    Query::parse(call.parts.uri.query(), &[])?;
-    let table = path::name(table)?
-        .filter(|name| service.tables().contains_key(name.as_str()))
+fn get_placement(
+    node: &Node,
+    table: &str,
+    partition_key: &str,
+    request: &ApiRequest<'_>,
+) -> ApiResult {
+    Query::parse(request.parts.uri.query(), &[])?;
+    let table = path::decode_string(table)?
+        .filter(|name| node.tables().contains_key(name.as_str()))
         .ok_or_else(Problem::no_such_table)?;
     let key = path::partition_key(partition_key)?;
-    let view = service.ring_view(&table, &key).ok_or_else(no_layout)?;
+    let view = node.ring_view(&table, &key).ok_or_else(no_layout_error)?;
     let preference: Vec<Value> = view
         .preference
         .iter()
-        .map(|place| {
+        .map(|replica| {
             json!({
-                "node": place.node.as_ref(),
-                "address": place.address.as_ref(),
-                "up": place.up,
-                "primary": place.primary,
+                "node": replica.node.as_ref(),
+                "address": replica.address.as_ref(),
+                "up": replica.up,
+                "primary": replica.primary,
             })
         })
         .collect();
@@ -563,14 +572,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_transfer_shows_how_far_it_is() {
-        let shown = transfer(&TransferView {
+    fn transfer_json_includes_progress() {
+        let actual = transfer_to_json(&TransferView {
             from: "a".into(),
             to: "b".into(),
             partitions_done: 3,
             partitions: 4,
         });
         let expected = json!({"from": "a", "to": "b", "partitions_done": 3, "partitions": 4});
-        assert_eq!(shown, expected);
+        assert_eq!(actual, expected);
     }
 }

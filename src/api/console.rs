@@ -16,15 +16,15 @@ use hyper::header::{
 use hyper::{HeaderMap, Response, StatusCode};
 use sha2::{Digest as _, Sha256};
 
-use super::access::Right;
-use super::endpoint::{About, Endpoint, Handler, READ, whole};
-use super::headers::{NO_SNIFFING, tag};
-use super::problem::{Code, Problem};
+use super::access::RequiredPermission;
+use super::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS, buffered};
+use super::headers::{NO_SNIFFING, etag};
+use super::problem::{ErrorCode, Problem};
 use super::query::Query;
-use super::{Answer, Body, Call};
+use super::{ApiRequest, ApiResult, Body};
 
 /// The Content Security Policy: allows only the console's own files and requests to this node.
-const POLICY: HeaderValue = HeaderValue::from_static(
+const CONSOLE_CSP: HeaderValue = HeaderValue::from_static(
     "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
      img-src 'self' data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
 );
@@ -33,20 +33,20 @@ const OPENER_POLICY: HeaderName = HeaderName::from_static("cross-origin-opener-p
 const SAME_ORIGIN: HeaderValue = HeaderValue::from_static("same-origin");
 
 /// The file served at `/console`.
-const PAGE: &str = "index.html";
+const INDEX_FILE: &str = "index.html";
 
 /// An embedded console file and its ETag.
-struct File {
+struct StaticFile {
     name: &'static str,
     bytes: &'static [u8],
     /// A content hash, so that browsers reload the file after an upgrade.
-    tag: HeaderValue,
+    etag: HeaderValue,
 }
 
 macro_rules! files {
     ($($name:literal),* $(,)?) => {
-        static FILES: LazyLock<Vec<File>> = LazyLock::new(|| {
-            vec![$(File::new($name, include_bytes!(concat!("console/", $name)))),*]
+        static FILES: LazyLock<Vec<StaticFile>> = LazyLock::new(|| {
+            vec![$(StaticFile::new($name, include_bytes!(concat!("console/", $name)))),*]
         });
     };
 }
@@ -78,14 +78,14 @@ files![
     "write.js",
 ];
 
-impl File {
+impl StaticFile {
     fn new(name: &'static str, bytes: &'static [u8]) -> Self {
         let hash = Sha256::digest(bytes);
         let digits: String = hash[..16].iter().map(|byte| format!("{byte:02x}")).collect();
-        File {
+        StaticFile {
             name,
             bytes,
-            tag: HeaderValue::try_from(format!("\"{digits}\"")).expect("hex digits in quotes"),
+            etag: HeaderValue::try_from(format!("\"{digits}\"")).expect("hex digits in quotes"),
         }
     }
 
@@ -100,23 +100,25 @@ impl File {
     }
 
     /// Returns true if the request's `If-None-Match` header contains this file's ETag.
-    fn is_known(&self, request: &HeaderMap) -> bool {
-        let known = request.get_all(IF_NONE_MATCH).iter();
-        known
-            .flat_map(|tags| tags.as_bytes().split(|byte| *byte == b','))
+    fn matches_if_none_match(&self, request: &HeaderMap) -> bool {
+        let if_none_match = request.get_all(IF_NONE_MATCH).iter();
+        if_none_match
+            .flat_map(|etags| etags.as_bytes().split(|byte| *byte == b','))
             .map(<[u8]>::trim_ascii)
-            .any(|tag| tag.strip_prefix(b"W/").unwrap_or(tag) == self.tag.as_bytes())
+            .any(|etag| etag.strip_prefix(b"W/").unwrap_or(etag) == self.etag.as_bytes())
     }
 }
 
 impl Endpoint {
     /// Serves the web console and its static files.
     pub const CONSOLE: Self = Endpoint {
-        methods: READ,
-        about: About::Cluster,
-        right: Right::None,
-        metric: "health",
-        handler: Handler::Call(|_, names, call| whole(ready(handle(names.first().copied(), call)))),
+        methods: READ_METHODS,
+        category: EndpointCategory::Cluster,
+        permission: RequiredPermission::None,
+        metric_label: "health",
+        handler: Handler::Function(|_, path_params, request| {
+            buffered(ready(handle(path_params.first().copied(), request)))
+        }),
         paths: &[
             (
                 "/console",
@@ -155,38 +157,38 @@ impl Endpoint {
 }
 
 /// Serves the named console file, or the index page if `file` is `None`.
-fn handle(file: Option<&str>, call: &Call<'_>) -> Answer {
-    Query::parse(call.parts.uri.query(), &[])?;
+fn handle(file: Option<&str>, request: &ApiRequest<'_>) -> ApiResult {
+    Query::parse(request.parts.uri.query(), &[])?;
     if file == Some("") {
         // Redirect `/console/` to `/console`. The page uses relative links, so that it works behind
         // a proxy's path prefix.
         let mut response = Response::new(Body::default());
         *response.status_mut() = StatusCode::PERMANENT_REDIRECT;
-        let fields = response.headers_mut();
-        fields.insert(LOCATION, HeaderValue::from_static("../console"));
+        let response_headers = response.headers_mut();
+        response_headers.insert(LOCATION, HeaderValue::from_static("../console"));
         return Ok(response);
     }
-    serve(file.unwrap_or(PAGE), &call.parts.headers)
+    serve(file.unwrap_or(INDEX_FILE), &request.parts.headers)
 }
 
-fn serve(name: &str, request: &HeaderMap) -> Answer {
+fn serve(name: &str, request: &HeaderMap) -> ApiResult {
     let found = FILES.iter().find(|file| file.name == name);
     let file = found.ok_or_else(|| {
-        Problem::new(Code::NoSuchPath, "the console has no such file; it begins at /console")
+        Problem::new(ErrorCode::NoSuchPath, "the console has no such file; it begins at /console")
     })?;
     let mut response = Response::new(Body::default());
-    if file.is_known(request) {
+    if file.matches_if_none_match(request) {
         *response.status_mut() = StatusCode::NOT_MODIFIED;
     } else {
         *response.body_mut() = Full::new(Bytes::from_static(file.bytes));
     }
-    let fields = response.headers_mut();
-    fields.insert(CONTENT_TYPE, file.content_type());
-    tag(fields, file.tag.clone());
-    fields.insert(CONTENT_SECURITY_POLICY, POLICY);
-    fields.insert(X_CONTENT_TYPE_OPTIONS, NO_SNIFFING);
-    fields.insert(REFERRER_POLICY, NO_REFERRER);
-    fields.insert(OPENER_POLICY, SAME_ORIGIN);
+    let response_headers = response.headers_mut();
+    response_headers.insert(CONTENT_TYPE, file.content_type());
+    etag(response_headers, file.etag.clone());
+    response_headers.insert(CONTENT_SECURITY_POLICY, CONSOLE_CSP);
+    response_headers.insert(X_CONTENT_TYPE_OPTIONS, NO_SNIFFING);
+    response_headers.insert(REFERRER_POLICY, NO_REFERRER);
+    response_headers.insert(OPENER_POLICY, SAME_ORIGIN);
     Ok(response)
 }
 
@@ -199,10 +201,10 @@ mod tests {
 
     use super::*;
 
-    const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/console");
+    const CONSOLE_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/console");
 
-    fn on_disk() -> BTreeSet<String> {
-        let entries = std::fs::read_dir(FOLDER).expect("the folder of the console");
+    fn files_on_disk() -> BTreeSet<String> {
+        let entries = std::fs::read_dir(CONSOLE_DIR).expect("the folder of the console");
         entries
             .map(|entry| entry.expect("an entry").file_name().into_string())
             .map(|name| name.expect("a name in UTF-8"))
@@ -210,47 +212,48 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn every_file_is_served_and_browsers_are_told_to_be_strict() {
+    async fn every_file_is_served_with_security_headers() {
         let served: BTreeSet<String> = FILES.iter().map(|file| file.name.to_owned()).collect();
-        assert_eq!(served, on_disk());
+        assert_eq!(served, files_on_disk());
         for name in served {
             let response = serve(&name, &HeaderMap::new()).expect("a file");
             assert_eq!(response.status(), 200);
-            let fields = response.headers().clone();
-            let policy = fields[CONTENT_SECURITY_POLICY].to_str().expect("text");
+            let response_headers = response.headers().clone();
+            let policy = response_headers[CONTENT_SECURITY_POLICY].to_str().expect("text");
             assert!(policy.starts_with("default-src 'none'; script-src 'self'; "));
             assert!(policy.contains("frame-ancestors 'none'") && !policy.contains("unsafe"));
-            assert_eq!(fields[X_CONTENT_TYPE_OPTIONS], "nosniff");
-            assert_eq!(fields[REFERRER_POLICY], "no-referrer");
+            assert_eq!(response_headers[X_CONTENT_TYPE_OPTIONS], "nosniff");
+            assert_eq!(response_headers[REFERRER_POLICY], "no-referrer");
             let expected = match name.rsplit_once('.') {
                 Some((_, "html")) => "text/html; charset=utf-8",
                 Some((_, "js")) => "text/javascript; charset=utf-8",
                 Some((_, "css")) => "text/css; charset=utf-8",
                 other => panic!("{name} is none of the usual: {other:?}"),
             };
-            assert_eq!(fields[CONTENT_TYPE], expected, "{name}");
+            assert_eq!(response_headers[CONTENT_TYPE], expected, "{name}");
             let bytes = response.into_body().collect().await.expect("bytes");
-            let kept = std::fs::read(format!("{FOLDER}/{name}")).expect("a file");
-            assert_eq!(bytes.to_bytes(), kept, "{name}");
+            let disk_bytes = std::fs::read(format!("{CONSOLE_DIR}/{name}")).expect("a file");
+            assert_eq!(bytes.to_bytes(), disk_bytes, "{name}");
 
-            let known = HeaderMap::from_iter([(IF_NONE_MATCH, fields[ETAG].clone())]);
-            let response = serve(&name, &known).expect("a file");
+            let if_none_match =
+                HeaderMap::from_iter([(IF_NONE_MATCH, response_headers[ETAG].clone())]);
+            let response = serve(&name, &if_none_match).expect("a file");
             assert_eq!(response.status(), 304);
         }
     }
 
     #[test]
-    fn nothing_else_is_served() {
+    fn unknown_files_and_path_traversal_are_rejected() {
         for name in ["", "console.rs", "../console.rs", "%69ndex.html"] {
-            let refused = serve(name, &HeaderMap::new()).expect_err("no file");
-            assert_eq!(refused.code(), Code::NoSuchPath, "{name}");
+            let rejected = serve(name, &HeaderMap::new()).expect_err("no file");
+            assert_eq!(rejected.code(), ErrorCode::NoSuchPath, "{name}");
         }
     }
 
     /// Checks the sources, because a Content Security Policy violation would otherwise show only in
     /// a browser.
     #[test]
-    fn the_page_has_nothing_inline_and_names_no_other_site() {
+    fn console_has_no_inline_code_or_external_urls() {
         for file in FILES.iter() {
             let text = std::str::from_utf8(file.bytes).expect("text");
             for forbidden in ["innerHTML", "eval(", " style=\"", " onclick=", "https://"] {

@@ -8,96 +8,97 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use sha2::{Digest as _, Sha256};
 
-use super::problem::{Code, Problem};
-use crate::protocol::effect::Place;
+use super::problem::{ErrorCode, Problem};
+use crate::protocol::effect::ScanPosition;
 use crate::protocol::id::{ItemKey, Partition, TableId};
 
 /// The first byte of a cursor, which lets later releases change the format.
-const FORMAT: u8 = 1;
-const SUM_BYTES: usize = 8;
+const CURSOR_FORMAT_VERSION: u8 = 1;
+const CHECKSUM_BYTES: usize = 8;
 
 /// The table and query parameters to which a cursor is bound.
 #[derive(Clone, Copy)]
-pub struct Scope<'a> {
+pub struct CursorScope<'a> {
     pub table: TableId,
-    pub words: &'a [&'a [u8]],
+    pub query_parts: &'a [&'a [u8]],
 }
 
-impl Scope<'_> {
+impl CursorScope<'_> {
     /// Computes a checksum over the scope and the cursor's payload.
-    fn sum(&self, place: &[u8]) -> [u8; SUM_BYTES] {
+    fn checksum(&self, position: &[u8]) -> [u8; CHECKSUM_BYTES] {
         let mut hash = Sha256::new_with_prefix(b"kinfold cursor");
         hash.update(self.table.0.to_be_bytes());
-        for word in self.words.iter().chain([&place]) {
-            hash.update((word.len() as u64).to_be_bytes());
-            hash.update(word);
+        for part in self.query_parts.iter().chain([&position]) {
+            hash.update((part.len() as u64).to_be_bytes());
+            hash.update(part);
         }
-        let mut sum = [0; SUM_BYTES];
-        sum.copy_from_slice(&hash.finalize()[..SUM_BYTES]);
-        sum
+        let mut checksum = [0; CHECKSUM_BYTES];
+        checksum.copy_from_slice(&hash.finalize()[..CHECKSUM_BYTES]);
+        checksum
     }
 
     /// Encodes a scan position as a cursor.
-    pub fn write(&self, place: &Place) -> String {
-        let mut bytes = vec![FORMAT];
-        bytes.extend(place.partition.0.to_be_bytes());
-        if let Some(key) = &place.after {
+    pub fn encode(&self, position: &ScanPosition) -> String {
+        let mut bytes = vec![CURSOR_FORMAT_VERSION];
+        bytes.extend(position.partition.0.to_be_bytes());
+        if let Some(key) = &position.after {
             // Omit the table id, which the scope supplies.
             bytes.extend(&key.as_bytes()[size_of::<TableId>()..]);
         }
-        self.seal(bytes)
+        self.encode_bytes(bytes)
     }
 
     /// Appends the checksum to `bytes` and encodes them as a cursor.
-    pub fn seal(&self, mut bytes: Vec<u8>) -> String {
-        bytes.extend(self.sum(&bytes));
+    pub fn encode_bytes(&self, mut bytes: Vec<u8>) -> String {
+        bytes.extend(self.checksum(&bytes));
         URL_SAFE_NO_PAD.encode(bytes)
     }
 
     /// Decodes a cursor into a scan position. Fails if it is corrupt or belongs to another query.
-    pub fn read(&self, cursor: &str) -> Result<Place, Problem> {
-        self.place(cursor).ok_or_else(invalid)
+    pub fn decode(&self, cursor: &str) -> Result<ScanPosition, Problem> {
+        self.position(cursor).ok_or_else(invalid_cursor)
     }
 
     /// Returns a cursor's payload, or `None` if it is malformed or its checksum does not match this
     /// scope.
-    pub fn open(&self, cursor: &str) -> Option<Vec<u8>> {
+    pub fn decode_bytes(&self, cursor: &str) -> Option<Vec<u8>> {
         let mut bytes = URL_SAFE_NO_PAD.decode(cursor).ok()?;
-        let (place, sum) = bytes.split_last_chunk::<SUM_BYTES>()?;
-        if self.sum(place) != *sum {
+        let (position, checksum) = bytes.split_last_chunk::<CHECKSUM_BYTES>()?;
+        if self.checksum(position) != *checksum {
             return None;
         }
-        bytes.truncate(place.len());
+        bytes.truncate(position.len());
         Some(bytes)
     }
 
-    fn place(&self, cursor: &str) -> Option<Place> {
-        let place = self.open(cursor)?;
-        let (partition, key) = place.strip_prefix(&[FORMAT])?.split_first_chunk()?;
+    fn position(&self, cursor: &str) -> Option<ScanPosition> {
+        let position = self.decode_bytes(cursor)?;
+        let (partition, key) =
+            position.strip_prefix(&[CURSOR_FORMAT_VERSION])?.split_first_chunk()?;
         let after = match key {
             [] => None,
             key => {
-                let whole = [&self.table.0.to_be_bytes(), key].concat();
-                Some(ItemKey::decode(&whole)?)
+                let full_key = [&self.table.0.to_be_bytes(), key].concat();
+                Some(ItemKey::decode(&full_key)?)
             }
         };
-        Some(Place { partition: Partition(u32::from_be_bytes(*partition)), after })
+        Some(ScanPosition { partition: Partition(u32::from_be_bytes(*partition)), after })
     }
 }
 
 /// Builds the error for a cursor that does not belong to the query.
-pub fn invalid() -> Problem {
+pub fn invalid_cursor() -> Problem {
     Problem::new(
-        Code::InvalidCursor,
+        ErrorCode::InvalidCursor,
         "the cursor is not one of this list: it goes with the path, prefix, start, end, reverse \
          and segment that it came from, and ends with its table; begin again without one",
     )
 }
 
 /// Builds the error for a cursor that does not belong to the table's change feed.
-pub fn invalid_of_changes() -> Problem {
+pub fn invalid_change_feed_cursor() -> Problem {
     Problem::new(
-        Code::InvalidCursor,
+        ErrorCode::InvalidCursor,
         "the cursor is not one of this table's changes, or its table was deleted since; begin anew: \
          take a fresh cursor by a request without one, list the table, then follow from that cursor",
     )
@@ -109,8 +110,8 @@ mod tests {
 
     use super::*;
 
-    fn place(partition: u32, key: Option<(Vec<u8>, Option<Vec<u8>>)>) -> Place {
-        Place {
+    fn position(partition: u32, key: Option<(Vec<u8>, Option<Vec<u8>>)>) -> ScanPosition {
+        ScanPosition {
             partition: Partition(partition),
             after: key.map(|(partition_key, sort_key)| {
                 ItemKey::new(TableId(7), &partition_key, sort_key.as_deref())
@@ -124,39 +125,39 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_cursor_leads_back(
+        fn cursor_round_trips_only_in_its_scope(
             partition: u32,
             key in prop::option::of((key(), prop::option::of(key()))),
-            words in prop::collection::vec(key(), 0..4),
+            query_parts in prop::collection::vec(key(), 0..4),
         ) {
-            let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
-            let scope = Scope { table: TableId(7), words: &words };
-            let place = place(partition, key);
-            let cursor = scope.write(&place);
-            prop_assert_eq!(scope.read(&cursor).unwrap(), place);
-            let other = Scope { table: TableId(8), words: &words };
-            prop_assert!(other.read(&cursor).is_err());
-            let mut more = words.clone();
+            let query_parts: Vec<&[u8]> = query_parts.iter().map(Vec::as_slice).collect();
+            let scope = CursorScope { table: TableId(7), query_parts: &query_parts };
+            let position = position(partition, key);
+            let cursor = scope.encode(&position);
+            prop_assert_eq!(scope.decode(&cursor).unwrap(), position);
+            let other = CursorScope { table: TableId(8), query_parts: &query_parts };
+            prop_assert!(other.decode(&cursor).is_err());
+            let mut more = query_parts.clone();
             more.push(b"");
-            let other = Scope { table: TableId(7), words: &more };
-            prop_assert!(other.read(&cursor).is_err());
+            let other = CursorScope { table: TableId(7), query_parts: &more };
+            prop_assert!(other.decode(&cursor).is_err());
         }
 
         #[test]
-        fn what_was_changed_is_refused(at: prop::sample::Index, to in "[A-Za-z0-9_-]") {
-            let scope = Scope { table: TableId(7), words: &[b"orders"] };
-            let cursor = scope.write(&place(3, Some((b"alice".to_vec(), Some(b"0001".to_vec())))));
+        fn modified_cursor_is_rejected(at: prop::sample::Index, to in "[A-Za-z0-9_-]") {
+            let scope = CursorScope { table: TableId(7), query_parts: &[b"orders"] };
+            let cursor = scope.encode(&position(3, Some((b"alice".to_vec(), Some(b"0001".to_vec())))));
             let at = at.index(cursor.len());
             let mut changed = cursor.clone();
             changed.replace_range(at..=at, &to);
-            prop_assert_eq!(scope.read(&changed).is_ok(), changed == cursor);
-            prop_assert!(scope.read(&cursor[..at]).is_err());
+            prop_assert_eq!(scope.decode(&changed).is_ok(), changed == cursor);
+            prop_assert!(scope.decode(&cursor[..at]).is_err());
         }
 
         #[test]
-        fn any_text_is_refused(text in "\\PC{0,200}") {
-            let scope = Scope { table: TableId(7), words: &[] };
-            prop_assert!(scope.read(&text).is_err());
+        fn arbitrary_string_is_rejected(text in "\\PC{0,200}") {
+            let scope = CursorScope { table: TableId(7), query_parts: &[] };
+            prop_assert!(scope.decode(&text).is_err());
         }
     }
 }

@@ -8,25 +8,25 @@ use hyper::body::{Body as _, Incoming};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response};
 
-use crate::access::{Caller, Right};
+use crate::access::{Caller, RequiredPermission};
 use crate::body::RequestBody;
-use crate::endpoint::{About, Endpoint, Handler};
-use crate::gate::{Gate, Pass};
-use crate::headers::RequestHeaders;
-use crate::metrics::Kind;
-use crate::path::Segments;
-use crate::problem::{Code, Problem};
-use crate::room::Room;
-use crate::sent::Sent;
-use crate::{Api, Body, Call, items, lists, taking};
+use crate::endpoint::{Endpoint, EndpointCategory, Handler};
+use crate::headers::HeaderFlags;
+use crate::large_items::MemoryReservation;
+use crate::limiter::{ConcurrencyLimiter, RequestPermit};
+use crate::metrics::EndpointKind;
+use crate::path::PathSegments;
+use crate::problem::{ErrorCode, Problem};
+use crate::response_body::ResponseBody;
+use crate::{Api, ApiRequest, Body, items, scans, write_checks};
 
 impl Endpoint {
     /// The peer connection upgrade. This endpoint is not in the OpenAPI document.
     pub const PEER: Self = Endpoint {
         methods: "GET",
-        about: About::Life,
-        right: Right::None,
-        metric: "peer",
+        category: EndpointCategory::Health,
+        permission: RequiredPermission::None,
+        metric_label: "peer",
         handler: Handler::Peer,
         paths: &[("/internal/v1/peer", "")],
     };
@@ -34,137 +34,154 @@ impl Endpoint {
 
 impl Api {
     /// Calls the handler of the matched route, or returns 404 if there is none.
-    pub(crate) async fn answer(
+    pub(crate) async fn result(
         &self,
-        found: Option<(&'static Endpoint, Segments<'_>)>,
+        route: Option<(&'static Endpoint, PathSegments<'_>)>,
         parts: &Parts,
-        said: RequestHeaders,
+        header_flags: HeaderFlags,
         body: Incoming,
         caller: &Caller<'_>,
-        kind: &mut Kind,
-    ) -> Response<Sent> {
-        let Some((endpoint, captured)) = found else {
-            RequestBody::new(said, body).discard();
+        kind: &mut EndpointKind,
+    ) -> Response<ResponseBody> {
+        let Some((endpoint, path_params)) = route else {
+            RequestBody::new(header_flags, body).discard();
             let problem = Problem::new(
-                Code::NoSuchPath,
+                ErrorCode::NoSuchPath,
                 "no resource has this path; GET /openapi.json lists those there are",
             );
-            return problem.to(&parts.method).into_response().map(Sent::from);
+            return problem.for_method(&parts.method).into_response().map(ResponseBody::from);
         };
         let handler = match endpoint.handler {
             Handler::Peer => {
                 let request = Request::from_parts(parts.clone(), body);
-                return (self.peer)(request).await.map(Sent::from);
+                return (self.peer_handler)(request).await.map(ResponseBody::from);
             }
             Handler::Item => {
-                let answer = self.answer_item(&captured, parts, said, body, caller, kind);
-                return answer.await;
+                let result =
+                    self.dispatch_item(&path_params, parts, header_flags, body, caller, kind);
+                return result.await;
             }
-            Handler::Call(handler) => handler,
+            Handler::Function(handler) => handler,
         };
-        let body = RequestBody::new(said, body);
-        let mut call = Call { parts, said, body, caller };
-        let answer = match endpoint.require(&parts.method) {
-            Ok(()) => handler(self, &captured, &mut call).await,
+        let body = RequestBody::new(header_flags, body);
+        let mut api_request = ApiRequest { parts, header_flags, body, caller };
+        let result = match endpoint.check_method(&parts.method) {
+            Ok(()) => handler(self, &path_params, &mut api_request).await,
             Err(problem) => Err(problem),
         };
-        call.body.discard();
-        if let Some(told) = answer.as_ref().ok().and_then(|it| it.extensions().get()) {
-            *kind = *told;
+        api_request.body.discard();
+        if let Some(handler_kind) =
+            result.as_ref().ok().and_then(|response| response.extensions().get())
+        {
+            *kind = *handler_kind;
         }
-        answer.unwrap_or_else(|problem| {
-            let problem = problem.to(&parts.method);
-            problem.into_response().map(Sent::from)
+        result.unwrap_or_else(|problem| {
+            let problem = problem.for_method(&parts.method);
+            problem.into_response().map(ResponseBody::from)
         })
     }
 
     /// Returns the limiter for a scan. Background scans have their own, so that they do not take
     /// permits from clients.
-    pub(crate) fn gate_of_list(&self, parts: &Parts) -> &Arc<Gate> {
-        match lists::is_upkeep(parts.uri.query()) {
-            true => &self.upkeep,
-            false => &self.gate,
+    pub(crate) fn scan_limiter(&self, parts: &Parts) -> &Arc<ConcurrencyLimiter> {
+        match scans::is_background_scan(parts.uri.query()) {
+            true => &self.background_limiter,
+            false => &self.limiter,
         }
     }
 
     /// Handles an item request. `path_params` come from [`Endpoint::find`], and `kind` is the
     /// metrics label, which the handler may refine.
-    pub(crate) async fn answer_item(
+    pub(crate) async fn dispatch_item(
         &self,
-        captured: &[&str],
+        path_params: &[&str],
         parts: &Parts,
-        said: RequestHeaders,
+        header_flags: HeaderFlags,
         body: Incoming,
         caller: &Caller<'_>,
-        kind: &mut Kind,
-    ) -> Response<Sent> {
-        let [table, _, keys @ ..] = captured else {
-            unreachable!("an item does not capture {captured:?}: see Endpoint::find")
+        kind: &mut EndpointKind,
+    ) -> Response<ResponseBody> {
+        let [table, _, keys @ ..] = path_params else {
+            unreachable!("an item does not capture {path_params:?}: see Endpoint::find")
         };
-        let body = RequestBody::new(said, body);
-        let mut call = Call { parts, said, body, caller };
-        let answer = match self.gate.enter() {
-            Ok(mut pass) => self.answer_admitted(table, keys, &mut call, &mut pass, kind).await,
+        let body = RequestBody::new(header_flags, body);
+        let mut api_request = ApiRequest { parts, header_flags, body, caller };
+        let response = match self.limiter.try_acquire() {
+            Ok(mut permit) => {
+                self.handle_admitted_item(table, keys, &mut api_request, &mut permit, kind).await
+            }
             Err(problem) => Err(problem),
         };
-        call.body.discard();
-        answer.unwrap_or_else(|problem| {
-            let problem = problem.to(&parts.method);
-            problem.into_response().map(Sent::from)
+        api_request.body.discard();
+        response.unwrap_or_else(|problem| {
+            let problem = problem.for_method(&parts.method);
+            problem.into_response().map(ResponseBody::from)
         })
     }
 
-    async fn answer_admitted(
+    async fn handle_admitted_item(
         &self,
         table: &str,
         keys: &[&str],
-        call: &mut Call<'_>,
-        pass: &mut Pass<'_>,
-        kind: &mut Kind,
-    ) -> Result<Response<Sent>, Problem> {
-        let table = items::table(&self.service, table)?;
+        api_request: &mut ApiRequest<'_>,
+        permit: &mut RequestPermit<'_>,
+        kind: &mut EndpointKind,
+    ) -> Result<Response<ResponseBody>, Problem> {
+        let table = items::resolve_table(&self.node, table)?;
         if let ([partition_key], true) = (keys, table.definition.sort_keys)
-            && matches!(call.parts.method, Method::GET | Method::HEAD)
+            && matches!(api_request.parts.method, Method::GET | Method::HEAD)
         {
-            *kind = Endpoint::LIST.kind(&call.parts.method);
+            *kind = Endpoint::SCAN.metrics_kind(&api_request.parts.method);
             let key = Some(*partition_key);
-            let list = lists::answer(
-                &self.service,
-                self.gate_of_list(call.parts),
+            let list = scans::handle_scan(
+                &self.node,
+                self.scan_limiter(api_request.parts),
                 table,
                 key,
-                call.parts,
-                call.caller,
+                api_request.parts,
+                api_request.caller,
             );
             // Box the scan's future to keep the future of single-item requests small.
             return Box::pin(list).await;
         }
-        let writes = !matches!(call.parts.method, Method::GET | Method::HEAD);
-        let written = writes.then(|| table.clone());
-        let answer = items::handle(&self.service, &self.metrics, table, keys, call, pass).await?;
-        if let Some(table) = written {
-            taking::still(&self.service, &table)?;
+        let is_write = !matches!(api_request.parts.method, Method::GET | Method::HEAD);
+        let written_table = is_write.then(|| table.clone());
+        let response =
+            items::handle(&self.node, &self.metrics, table, keys, api_request, permit).await?;
+        if let Some(table) = written_table {
+            write_checks::ensure_not_replaced(&self.node, &table)?;
         }
-        let answer = match is_counted(&answer) {
-            true => hold(&self.gate, answer, std::mem::take(&mut pass.room)).await,
-            false => answer,
+        let response = match needs_tracking(&response) {
+            true => {
+                track_response_bytes(
+                    &self.limiter,
+                    response,
+                    std::mem::take(&mut permit.reservation),
+                )
+                .await
+            }
+            false => response,
         };
-        Ok(answer.map(Sent::from))
+        Ok(response.map(ResponseBody::from))
     }
 }
 
 /// Counts a response's bytes against the memory limit until they are sent. A large item's
 /// reservation is held equally long.
-pub(crate) async fn hold(gate: &Gate, answer: Response<Body>, room: Room) -> Response<Body> {
-    let (parts, body) = answer.into_parts();
+pub(crate) async fn track_response_bytes(
+    limiter: &ConcurrencyLimiter,
+    response: Response<Body>,
+    reservation: MemoryReservation,
+) -> Response<Body> {
+    let (parts, body) = response.into_parts();
     let bytes = match body.collect().await {
         Ok(collected) => collected.to_bytes(),
         Err(never) => match never {},
     };
-    Response::from_parts(parts, Full::new(gate.hold_in(bytes, room)))
+    Response::from_parts(parts, Full::new(limiter.track_with_reservation(bytes, reservation)))
 }
 
 /// Returns true if a response is large enough to count against the memory limit.
-fn is_counted(answer: &Response<Body>) -> bool {
-    answer.body().size_hint().exact().is_none_or(Gate::counts)
+fn needs_tracking(response: &Response<Body>) -> bool {
+    response.body().size_hint().exact().is_none_or(ConcurrencyLimiter::is_tracked_size)
 }

@@ -21,160 +21,163 @@ use serde_json::{Map, Value, json};
 use tokio::sync::mpsc;
 
 use super::headers::JSON;
-use super::paged::NDJSON;
-use super::problem::{Code, Problem};
+use super::lookup_errors::no_such_table;
+use super::pagination::NDJSON;
+use super::problem::{ErrorCode, Problem};
 use super::query::Query;
-use super::reconcilers::{MAX_MODULE_BYTES, kind, laws};
-use super::sent::{MAX_WAITING_LINES, Sent};
-use super::unknown::no_such_table;
-use super::{Call, accept, document, explain, headers, path};
-use crate::node::dry_run::tally::{
-    Costs, Example, MAX_EXAMPLES, MAX_LISTED, Shown, ShownResult, ShownSibling, Spread, Tally,
-    Verdict,
+use super::reconcilers::{MAX_MODULE_BYTES, kind_label, law_check_to_json};
+use super::response_body::{MAX_BUFFERED_LINES, ResponseBody};
+use super::{ApiRequest, accept, explain, headers, json_body, path};
+use crate::node::dry_run::comparison::{
+    ComparisonOutcome, DEFAULT_EXAMPLE_COUNT, DryRunExample, DryRunResults, MAX_REQUESTED_EXAMPLES,
+    ModuleCostSamples, Percentiles, ReadResultPreview, SiblingPreview, ValuePreview,
 };
 use crate::node::dry_run::{
-    Candidate, DEFAULT_LIMIT, DryRunPlan, MAX_DURATION, MAX_LIMIT, Progress, Report, Running,
-    Stopped,
+    CandidateModule, DEFAULT_ITEM_LIMIT, DryRunHandle, DryRunPlan, DryRunProgress, DryRunReport,
+    MAX_DURATION, MAX_ITEM_LIMIT, StopReason,
 };
 use crate::node::{AdminError, Node};
 use crate::protocol::catalog::{Catalog, Digest, ModuleInfo, Table};
 use crate::protocol::id::{ItemKey, NodeId};
-use crate::protocol::message::Refusal;
-use crate::reconcile::wasm::limit_named;
+use crate::protocol::message::Rejection;
+use crate::reconcile::wasm::exceeded_limit;
 
 /// Maximum size of a JSON request body.
 const MAX_JSON_BYTES: u64 = 4 << 10;
 /// Minimum interval between progress events, about as fast as a person can follow.
-const PROGRESS_EVERY: Duration = Duration::from_millis(100);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
-const WASM: &str = "application/wasm";
+const WASM_MEDIA_TYPE: &str = "application/wasm";
 
 /// Handles a dry run request, returning a JSON report or an NDJSON progress stream.
 async fn handle(
-    service: &Arc<Node>,
+    node: &Arc<Node>,
     table: &str,
-    call: &mut Call<'_>,
-) -> Result<Response<Sent>, Problem> {
-    let form = accept::best(&call.parts.headers, &[JSON, NDJSON]).ok_or_else(|| {
-        Problem::new(
-            Code::NotAcceptable,
-            "a dry run is told as application/json, or as application/x-ndjson line by line",
-        )
-    })?;
-    let table = path::name(table)?
-        .and_then(|name| service.tables().get(name.as_str()).cloned())
-        .ok_or_else(|| no_such_table(service))?;
-    let plan = plan(service, table, call).await?;
-    let running = service.dry_run(plan).await?;
-    let mut response = if form == NDJSON {
-        let (lines, sent) = mpsc::channel(MAX_WAITING_LINES);
-        tokio::spawn(tell(service.clone(), running, lines));
-        let mut response = Response::new(Sent::Lines(sent));
-        let fields = response.headers_mut();
-        fields.insert(CONTENT_TYPE, HeaderValue::from_static(NDJSON));
+    request: &mut ApiRequest<'_>,
+) -> Result<Response<ResponseBody>, Problem> {
+    let media_type =
+        accept::best_match(&request.parts.headers, &[JSON, NDJSON]).ok_or_else(|| {
+            Problem::new(
+                ErrorCode::NotAcceptable,
+                "a dry run is told as application/json, or as application/x-ndjson line by line",
+            )
+        })?;
+    let table = path::decode_string(table)?
+        .and_then(|name| node.tables().get(name.as_str()).cloned())
+        .ok_or_else(|| no_such_table(node))?;
+    let plan = parse_plan(node, table, request).await?;
+    let run_handle = node.dry_run(plan).await?;
+    let mut response = if media_type == NDJSON {
+        let (lines, rx) = mpsc::channel(MAX_BUFFERED_LINES);
+        tokio::spawn(stream_progress(node.clone(), run_handle, lines));
+        let mut response = Response::new(ResponseBody::Streaming(rx));
+        let response_headers = response.headers_mut();
+        response_headers.insert(CONTENT_TYPE, HeaderValue::from_static(NDJSON));
         response
     } else {
-        let report = finished(running.report.await)?;
-        super::json(StatusCode::OK, &document(service, &report)).map(Sent::from)
+        let report = flatten_result(run_handle.report.await)?;
+        super::json(StatusCode::OK, &report_to_json(node, &report)).map(ResponseBody::from)
     };
     response.headers_mut().insert(VARY, HeaderValue::from_static("Accept"));
     Ok(response)
 }
 
 /// Parses the request into a dry run plan.
-async fn plan(
-    service: &Node,
+async fn parse_plan(
+    node: &Node,
     table: Arc<Table>,
-    call: &mut Call<'_>,
+    request: &mut ApiRequest<'_>,
 ) -> Result<DryRunPlan, Problem> {
-    let given = headers::request_content_type(&call.parts.headers)?.unwrap_or_default();
-    let essence = given.split(';').next().unwrap_or_default().trim();
-    let (candidate, limit, examples) = if essence.eq_ignore_ascii_case(WASM) {
-        let query = Query::parse(call.parts.uri.query(), &["limit", "examples"])?;
-        let number = |of: &Bound| match query.get(of.name) {
-            None => Ok(of.default),
+    let value = headers::request_content_type(&request.parts.headers)?.unwrap_or_default();
+    let essence = value.split(';').next().unwrap_or_default().trim();
+    let (candidate, limit, examples) = if essence.eq_ignore_ascii_case(WASM_MEDIA_TYPE) {
+        let query = Query::parse(request.parts.uri.query(), &["limit", "examples"])?;
+        let number = |param: &NumericParam| match query.get(param.name) {
+            None => Ok(param.default),
             Some(text) => text
                 .bytes()
                 .all(|byte| byte.is_ascii_digit())
                 .then(|| text.parse().ok())
                 .flatten()
-                .ok_or_else(|| of.refuse(&path::shorten(text))),
+                .ok_or_else(|| param.out_of_range_error(&path::truncate(text))),
         };
-        let (limit, examples) = (number(&LIMIT)?, number(&EXAMPLES)?);
-        LIMIT.check(limit)?;
-        EXAMPLES.check(examples)?;
-        let bytes = call.body.read(MAX_MODULE_BYTES).await?;
+        let (limit, examples) = (number(&LIMIT_PARAM)?, number(&EXAMPLES_PARAM)?);
+        LIMIT_PARAM.check(limit)?;
+        EXAMPLES_PARAM.check(examples)?;
+        let bytes = request.body.read(MAX_MODULE_BYTES).await?;
         if bytes.is_empty() {
             return Err(Problem::new(
-                Code::InvalidModule,
+                ErrorCode::InvalidModule,
                 "the body is empty; send the module's bytes",
             ));
         }
-        (Candidate::Bytes(bytes), limit, examples)
+        (CandidateModule::Uploaded(bytes), limit, examples)
     } else {
-        Query::parse(call.parts.uri.query(), &[])?;
-        let body = document::object(call, MAX_JSON_BYTES).await?;
-        named(&service.catalog(), body)?
+        Query::parse(request.parts.uri.query(), &[])?;
+        let body = json_body::read_object(request, MAX_JSON_BYTES).await?;
+        parse_json_request(&node.catalog(), body)?
     };
-    LIMIT.check(limit)?;
-    EXAMPLES.check(examples)?;
-    Ok(DryRunPlan { table, candidate, limit, examples: examples as usize })
+    LIMIT_PARAM.check(limit)?;
+    EXAMPLES_PARAM.check(examples)?;
+    Ok(DryRunPlan { table, candidate, limit, max_examples: examples as usize })
 }
 
 /// The name, default and maximum of a numeric request parameter.
-struct Bound {
+struct NumericParam {
     name: &'static str,
-    means: &'static str,
+    description: &'static str,
     default: u64,
-    most: u64,
+    max: u64,
 }
 
-const LIMIT: Bound = Bound {
+const LIMIT_PARAM: NumericParam = NumericParam {
     name: "limit",
-    means: "how many items are tried at most",
-    default: DEFAULT_LIMIT,
-    most: MAX_LIMIT,
+    description: "how many items are tried at most",
+    default: DEFAULT_ITEM_LIMIT,
+    max: MAX_ITEM_LIMIT,
 };
-const EXAMPLES: Bound = Bound {
+const EXAMPLES_PARAM: NumericParam = NumericParam {
     name: "examples",
-    means: "how many examples of each kind are wanted at most",
-    default: MAX_EXAMPLES as u64,
-    most: MAX_LISTED as u64,
+    description: "how many examples of each kind are wanted at most",
+    default: DEFAULT_EXAMPLE_COUNT as u64,
+    max: MAX_REQUESTED_EXAMPLES as u64,
 };
 
-impl Bound {
-    fn refuse(&self, given: &dyn std::fmt::Display) -> Problem {
-        let Bound { name, means, most, .. } = self;
-        Problem::bad_request(format_args!("{name} is {given}; it is {means}, 1..={most}"))
+impl NumericParam {
+    fn out_of_range_error(&self, value: &dyn std::fmt::Display) -> Problem {
+        let NumericParam { name, description, max, .. } = self;
+        Problem::bad_request(format_args!("{name} is {value}; it is {description}, 1..={max}"))
     }
 
-    fn check(&self, given: u64) -> Result<(), Problem> {
-        let is_fine = (1..=self.most).contains(&given);
-        is_fine.then_some(()).ok_or_else(|| self.refuse(&given))
+    fn check(&self, value: u64) -> Result<(), Problem> {
+        let in_range = (1..=self.max).contains(&value);
+        in_range.then_some(()).ok_or_else(|| self.out_of_range_error(&value))
     }
 }
 
 /// Parses a JSON body into the candidate module, the item limit and the number of examples.
-fn named(
+fn parse_json_request(
     catalog: &Catalog,
     mut body: Map<String, Value>,
-) -> Result<(Candidate, u64, u64), Problem> {
-    const SHAPE: &str = "the body is {\"reconciler\": NAME}, {\"digest\": \"sha256:…\"} or both, \
+) -> Result<(CandidateModule, u64, u64), Problem> {
+    const BODY_SYNTAX_HINT: &str = "the body is {\"reconciler\": NAME}, {\"digest\": \"sha256:…\"} or both, \
         and \"limit\" and \"examples\" where you want them; or send a module's bytes as application/wasm";
-    let mut number = |of: &Bound| match body.remove(of.name) {
-        None => Ok(of.default),
-        Some(given) => given.as_u64().ok_or_else(|| of.refuse(&given)),
+    let mut number = |param: &NumericParam| match body.remove(param.name) {
+        None => Ok(param.default),
+        Some(value) => value.as_u64().ok_or_else(|| param.out_of_range_error(&value)),
     };
-    let (limit, examples) = (number(&LIMIT)?, number(&EXAMPLES)?);
+    let (limit, examples) = (number(&LIMIT_PARAM)?, number(&EXAMPLES_PARAM)?);
     let mut text = |key: &str| match body.remove(key) {
         None => Ok(None),
         Some(Value::String(text)) => Ok(Some(text)),
-        Some(other) => Err(Problem::bad_request(format_args!("{key} is {other}; {SHAPE}"))),
+        Some(other) => {
+            Err(Problem::bad_request(format_args!("{key} is {other}; {BODY_SYNTAX_HINT}")))
+        }
     };
     let (name, digest) = (text("reconciler")?, text("digest")?);
     if let Some(key) = body.keys().next() {
         return Err(Problem::bad_request(format_args!(
-            "the key {key:?} is not known here; {SHAPE}"
+            "the key {key:?} is not known here; {BODY_SYNTAX_HINT}"
         )));
     }
     let digest: Option<Digest> = digest
@@ -182,131 +185,134 @@ fn named(
         .transpose()
         .map_err(|error| Problem::bad_request(format_args!("digest: {error}")))?;
     let found: Option<&ModuleInfo> = match (&name, digest) {
-        (None, None) => return Err(Problem::bad_request(SHAPE)),
-        (Some(name), digest) => {
-            catalog.reconciler(name).and_then(|known| known.module(digest.unwrap_or(known.current)))
+        (None, None) => return Err(Problem::bad_request(BODY_SYNTAX_HINT)),
+        (Some(name), digest) => catalog
+            .reconciler(name)
+            .and_then(|reconciler| reconciler.module(digest.unwrap_or(reconciler.current))),
+        (None, Some(digest)) => {
+            catalog.reconcilers().find_map(|(_, reconciler)| reconciler.module(digest))
         }
-        (None, Some(digest)) => catalog.reconcilers().find_map(|(_, known)| known.module(digest)),
     };
     let info = found.cloned().ok_or_else(Problem::no_such_reconciler)?;
-    Ok((Candidate::Known(info), limit, examples))
+    Ok((CandidateModule::Registered(info), limit, examples))
 }
 
 /// Unwraps a dry run's result. A closed channel means that the node is shutting down.
-fn finished<E>(report: Result<Result<Report, AdminError>, E>) -> Result<Report, Problem> {
+fn flatten_result<E>(
+    report: Result<Result<DryRunReport, AdminError>, E>,
+) -> Result<DryRunReport, Problem> {
     match report {
         Ok(report) => Ok(report?),
-        Err(_) => Err(Refusal::NotReady("it is shutting down".to_owned()).into()),
+        Err(_) => Err(Rejection::NotReady("it is shutting down".to_owned()).into()),
     }
 }
 
-fn line(value: &Value) -> Bytes {
+fn ndjson_line(value: &Value) -> Bytes {
     let mut text = value.to_string();
     text.push('\n');
     text.into()
 }
 
-fn progress_line(progress: Progress, limit_hint: &str) -> Bytes {
-    line(&json!({
+fn progress_line(progress: DryRunProgress, stage: &str) -> Bytes {
+    ndjson_line(&json!({
         "event": "progress",
-        "stage": limit_hint,
+        "stage": stage,
         "partitions_done": progress.partitions_done,
         "partitions": progress.partitions,
-        "items": progress.items,
-        "found": progress.found,
-        "tried": progress.tried,
+        "items": progress.items_scanned,
+        "found": progress.items_selected,
+        "tried": progress.items_tested,
     }))
 }
 
 /// Streams progress events and then the report. Stops early if the client disconnects.
-async fn tell(service: Arc<Node>, running: Running, lines: mpsc::Sender<Bytes>) {
-    let Running { mut progress, mut report } = running;
-    let done = loop {
-        let now = *progress.borrow_and_update();
-        let stage = if now.checking_laws { "laws" } else { "folding" };
-        if lines.send(progress_line(now, stage)).await.is_err() {
+async fn stream_progress(node: Arc<Node>, run_handle: DryRunHandle, lines: mpsc::Sender<Bytes>) {
+    let DryRunHandle { mut progress, mut report } = run_handle;
+    let outcome = loop {
+        let current = *progress.borrow_and_update();
+        let stage = if current.checking_laws { "laws" } else { "folding" };
+        if lines.send(progress_line(current, stage)).await.is_err() {
             return;
         }
         tokio::select! {
-            done = &mut report => break done,
+            outcome = &mut report => break outcome,
             () = lines.closed() => return,
-            () = tokio::time::sleep(PROGRESS_EVERY) => {}
+            () = tokio::time::sleep(PROGRESS_INTERVAL) => {}
         }
     };
-    let last = match finished(done) {
-        Ok(report) => json!({ "event": "report", "report": document(&service, &report) }),
-        Err(problem) => json!({ "event": "error", "problem": problem.document() }),
+    let last = match flatten_result(outcome) {
+        Ok(report) => json!({ "event": "report", "report": report_to_json(&node, &report) }),
+        Err(problem) => json!({ "event": "error", "problem": problem.to_json() }),
     };
-    if lines.send(line(&last)).await.is_err() {
-        tracing::debug!("whoever wanted a dry run has gone");
+    if lines.send(ndjson_line(&last)).await.is_err() {
+        tracing::debug!("client disconnected before the dry run report was sent");
     }
 }
 
-
-fn spread(spread: Spread) -> Value {
-    json!({ "p50": spread.p50, "p99": spread.p99, "max": spread.max })
+fn percentiles(percentiles: Percentiles) -> Value {
+    json!({ "p50": percentiles.p50, "p99": percentiles.p99, "max": percentiles.max })
 }
 
-fn costs(costs: &Costs) -> Value {
+fn costs_to_json(costs: &ModuleCostSamples) -> Value {
     json!({
         "calls": costs.count(),
-        "fuel": spread(costs.fuel()),
-        "time_us": spread(costs.time_us()),
+        "fuel": percentiles(costs.fuel()),
+        "time_us": percentiles(costs.time_us()),
     })
 }
 
 /// Converts a sample value for the report. Complete JSON is inlined; truncated or other values are
 /// base64-encoded.
-fn shown(value: &Shown, content_type: &str) -> Map<String, Value> {
-    let is_cut = (value.bytes.len() as u64) < value.size_bytes;
-    let (shown, is_base64) = if is_cut {
+fn encoded(value: &ValuePreview, content_type: &str) -> Map<String, Value> {
+    let is_truncated = (value.bytes.len() as u64) < value.size_bytes;
+    let (encoded, is_base64) = if is_truncated {
         (json!(STANDARD.encode(&value.bytes)), true)
     } else {
         explain::value_as_json(&value.bytes, content_type)
     };
     let mut document = Map::new();
-    document.insert("value".into(), shown);
+    document.insert("value".into(), encoded);
     document.insert("value_base64".into(), json!(is_base64));
     document.insert("size_bytes".into(), json!(value.size_bytes));
-    if is_cut {
+    if is_truncated {
         document.insert("cut".into(), json!(true));
     }
     document.insert("content_type".into(), json!(content_type));
     document
 }
 
-fn result(result: &ShownResult) -> Value {
+fn result_to_json(result: &ReadResultPreview) -> Value {
     let bare = |outcome: &str| json!({ "outcome": outcome });
     match result {
-        ShownResult::Value { value, content_type } => {
-            let mut document = shown(value, content_type);
+        ReadResultPreview::Value { value, content_type } => {
+            let mut document = encoded(value, content_type);
             document.insert("outcome".into(), json!("value"));
             Value::Object(document)
         }
-        ShownResult::Deleted => bare("deleted"),
-        ShownResult::Siblings => bare("siblings"),
-        ShownResult::Unresolved => bare("unresolved"),
-        ShownResult::Failed(reason) => {
-            json!({ "outcome": "failed", "reason": reason, "limit": limit_named(reason) })
+        ReadResultPreview::Deleted => bare("deleted"),
+        ReadResultPreview::Siblings => bare("siblings"),
+        ReadResultPreview::Unresolved => bare("unresolved"),
+        ReadResultPreview::Failed(reason) => {
+            json!({ "outcome": "failed", "reason": reason, "limit": exceeded_limit(reason) })
         }
     }
 }
 
-fn sibling(names: &explain::Names, sibling: &ShownSibling) -> Value {
+fn sibling_to_json(names: &explain::NodeNames, sibling: &SiblingPreview) -> Value {
     let mut document = match &sibling.value {
-        Some(value) => shown(value, &sibling.content_type),
+        Some(value) => encoded(value, &sibling.content_type),
         None => Map::from_iter([("value".to_owned(), Value::Null)]),
     };
     document.insert("deleted".into(), json!(sibling.value.is_none()));
     document.insert("dot".into(), json!(sibling.dot.to_string()));
-    document.insert("node".into(), json!(names.of(sibling.dot.actor.node)));
+    document.insert("node".into(), json!(names.name_of(sibling.dot.actor.node)));
     let written_at = super::siblings::rfc3339(sibling.written_at_us);
     document.insert("written_at".into(), json!(written_at));
     Value::Object(document)
 }
 
 /// Returns an item's keys as lossy UTF-8, and its exact URL path.
-fn item(table: &str, key: &ItemKey) -> Map<String, Value> {
+fn item_key_to_json(table: &str, key: &ItemKey) -> Map<String, Value> {
     let (_, partition_key, sort_key) = key.parts();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let mut document = Map::new();
@@ -319,44 +325,45 @@ fn item(table: &str, key: &ItemKey) -> Map<String, Value> {
     document
 }
 
-fn example(table: &str, names: &explain::Names, one: &Example) -> Value {
-    let mut document = item(table, &one.key);
-    document.insert("verdict".into(), json!(one.verdict.name()));
-    document.insert("replica".into(), json!(names.of(one.replica)));
-    document.insert("sibling_count".into(), json!(one.siblings));
-    let siblings: Vec<Value> = one.shown.iter().map(|one| sibling(names, one)).collect();
+fn example_to_json(table: &str, names: &explain::NodeNames, entry: &DryRunExample) -> Value {
+    let mut document = item_key_to_json(table, &entry.key);
+    document.insert("verdict".into(), json!(entry.outcome.name()));
+    document.insert("replica".into(), json!(names.name_of(entry.replica)));
+    document.insert("sibling_count".into(), json!(entry.sibling_count));
+    let siblings: Vec<Value> =
+        entry.sibling_previews.iter().map(|entry| sibling_to_json(names, entry)).collect();
     document.insert("siblings".into(), json!(siblings));
-    document.insert("present".into(), result(&one.present));
-    document.insert("candidate".into(), result(&one.candidate));
+    document.insert("present".into(), result_to_json(&entry.current));
+    document.insert("candidate".into(), result_to_json(&entry.candidate));
     Value::Object(document)
 }
 
 /// Converts a rejected catalog change to an error response, attaching any dry run reports.
-pub(super) fn refused(service: &Node, error: AdminError) -> Problem {
-    let trials: Option<Vec<Value>> = match &error {
-        AdminError::WouldHarm { trials, .. } => {
-            Some(trials.iter().map(|one| document(service, one)).collect())
+pub(super) fn rejection_with_reports(node: &Node, error: AdminError) -> Problem {
+    let dry_runs: Option<Vec<Value>> = match &error {
+        AdminError::BreakingChange { reports: dry_runs, .. } => {
+            Some(dry_runs.iter().map(|entry| report_to_json(node, entry)).collect())
         }
         _ => None,
     };
     let problem = Problem::from(error);
-    match trials {
-        Some(trials) => problem.with_member("trials", json!(trials)),
+    match dry_runs {
+        Some(dry_runs) => problem.with_field("trials", json!(dry_runs)),
         None => problem,
     }
 }
 
 /// Returns caveats about the dry run's coverage, for the operator.
-fn notes(report: &Report) -> Vec<String> {
+fn notes(report: &DryRunReport) -> Vec<String> {
     let mut notes = Vec::new();
     if report.is_sample {
-        let told = match report.stopped {
+        let note = match report.stop_reason {
             Some(_) => "a sample of the table's items was tried, those in conflict first",
             None => "all of the table's items were looked at",
         };
-        return vec![told.to_owned()];
+        return vec![note.to_owned()];
     }
-    let eager = |module: &ModuleInfo| module.folds_eagerly();
+    let eager = |module: &ModuleInfo| module.merges_eagerly();
     if report.table.module.as_ref().is_some_and(eager) {
         notes.push(
             "the table folds eagerly, when siblings meet: few are stored at any time, and what \
@@ -364,12 +371,12 @@ fn notes(report: &Report) -> Vec<String> {
                 .to_owned(),
         );
     }
-    match report.stopped {
-        Some(Stopped::Limit) => notes.push(format!(
+    match report.stop_reason {
+        Some(StopReason::ItemLimit) => notes.push(format!(
             "stopped after {} items, as the limit says; what lies beyond was not looked at",
-            report.tally.tried()
+            report.results.items_tested()
         )),
-        Some(Stopped::Time) => notes.push(format!(
+        Some(StopReason::Timeout) => notes.push(format!(
             "stopped after {} s, the longest that a dry run may take",
             MAX_DURATION.as_secs()
         )),
@@ -385,36 +392,36 @@ fn notes(report: &Report) -> Vec<String> {
 }
 
 /// Describes the table's current module. Returns `None` if it has none.
-fn present(table: &Table) -> Option<Value> {
+fn current_module_to_json(table: &Table) -> Option<Value> {
     let module = table.module.as_ref()?;
     Some(json!({
         "name": table.definition.reconciler,
         "digest": module.digest.to_string(),
-        "kind": kind(module.kind),
+        "kind": kind_label(module.kind),
     }))
 }
 
 /// Describes the candidate module. Returns `None` if the report has none.
-fn candidate(report: &Report) -> Option<Value> {
+fn candidate_to_json(report: &DryRunReport) -> Option<Value> {
     let candidate = report.candidate.as_ref()?;
     Some(json!({
         "digest": candidate.digest.to_string(),
         "size_bytes": candidate.size_bytes,
-        "kind": kind(candidate.kind),
-        "eager": candidate.folds_eagerly(),
+        "kind": kind_label(candidate.kind),
+        "eager": candidate.merges_eagerly(),
         "summary": candidate.summary.as_ref(),
         "version": candidate.version.as_ref(),
-        "laws": laws(&candidate.lawfulness),
+        "laws": law_check_to_json(&candidate.lawfulness),
         "stored": !report.is_upload,
     }))
 }
 
 /// Lists the candidate's failure reasons with their counts.
-fn failures(tally: &Tally) -> Vec<Value> {
+fn failures_to_json(tally: &DryRunResults) -> Vec<Value> {
     let failures = tally.failures.iter().map(|(reason, failures)| {
         json!({
             "reason": reason,
-            "limit": limit_named(reason),
+            "limit": exceeded_limit(reason),
             "count": failures.count,
             "fuel_max": failures.fuel_max,
         })
@@ -423,37 +430,37 @@ fn failures(tally: &Tally) -> Vec<Value> {
 }
 
 /// Converts a dry run report to JSON.
-fn document(service: &Node, report: &Report) -> Value {
-    let names = explain::Names::of_cluster(service);
-    let tally = &report.tally;
+fn report_to_json(node: &Node, report: &DryRunReport) -> Value {
+    let names = explain::NodeNames::from_cluster(node);
+    let tally = &report.results;
     let table = &*report.table.name;
     let replicas: Vec<Value> = report
         .replicas
         .iter()
-        .map(|(node, (partitions, items)): (&NodeId, &(u64, u64))| {
-            json!({ "node": names.of(*node), "partitions": partitions, "items": items })
+        .map(|(node_id, (partitions, items)): (&NodeId, &(u64, u64))| {
+            json!({ "node": names.name_of(*node_id), "partitions": partitions, "items": items })
         })
         .collect();
-    let examples = |verdict: Verdict| -> Vec<Value> {
-        let told = tally.examples.iter().filter(|one| one.verdict == verdict);
-        told.map(|one| example(table, &names, one)).collect()
+    let examples = |verdict: ComparisonOutcome| -> Vec<Value> {
+        let matching = tally.examples.iter().filter(|entry| entry.outcome == verdict);
+        matching.map(|entry| example_to_json(table, &names, entry)).collect()
     };
-    let words = tally.words.iter().map(|(key, words)| {
-        let mut document = item(table, key);
-        document.insert("text".into(), json!(words));
+    let debug_output = tally.module_output.iter().map(|(key, debug_output)| {
+        let mut document = item_key_to_json(table, key);
+        document.insert("text".into(), json!(debug_output));
         Value::Object(document)
     });
-    let words: Vec<Value> = words.collect();
+    let debug_output: Vec<Value> = debug_output.collect();
     json!({
         "table": table,
-        "present": present(&report.table),
-        "candidate": candidate(report),
+        "present": current_module_to_json(&report.table),
+        "candidate": candidate_to_json(report),
         "sample": report.is_sample,
         "limit": report.limit,
         "complete": report.is_complete(),
-        "stopped": report.stopped.map(|stopped| match stopped {
-            Stopped::Limit => "limit",
-            Stopped::Time => "time",
+        "stopped": report.stop_reason.map(|stopped| match stopped {
+            StopReason::ItemLimit => "limit",
+            StopReason::Timeout => "time",
         }),
         "partitions": {
             "all": report.partitions,
@@ -461,27 +468,27 @@ fn document(service: &Node, report: &Report) -> Value {
             "unread": report.partitions_unread,
         },
         "replicas": replicas,
-        "items": report.items,
+        "items": report.items_scanned,
         "sibling_sets": tally.sibling_sets,
-        "states": tally.states,
+        "states": tally.single_states,
         "deleted": tally.deleted,
         "same": tally.same,
         "different": tally.different,
-        "newly_folded": tally.newly_folded,
+        "newly_folded": tally.newly_merged,
         "failed": tally.failed,
         "unresolved": tally.unresolved,
         "unreadable": tally.unreadable,
-        "lost": tally.lost,
-        "present_failed": tally.present_failed,
-        "failures": failures(tally),
-        "costs": { "present": costs(&tally.present), "candidate": costs(&tally.candidate) },
+        "lost": tally.regressions,
+        "present_failed": tally.current_failed,
+        "failures": failures_to_json(tally),
+        "costs": { "present": costs_to_json(&tally.current_costs), "candidate": costs_to_json(&tally.candidate_costs) },
         "elapsed_ms": report.elapsed_ms,
-        "examples_at_most": MAX_EXAMPLES,
-        "differences": examples(Verdict::Different),
-        "failed_examples": examples(Verdict::Failed),
-        "unresolved_examples": examples(Verdict::Unresolved),
-        "unreadable_examples": examples(Verdict::Unreadable),
-        "printed": words,
+        "examples_at_most": DEFAULT_EXAMPLE_COUNT,
+        "differences": examples(ComparisonOutcome::Different),
+        "failed_examples": examples(ComparisonOutcome::Failed),
+        "unresolved_examples": examples(ComparisonOutcome::Unresolved),
+        "unreadable_examples": examples(ComparisonOutcome::Unreadable),
+        "printed": debug_output,
         "notes": notes(report),
     })
 }

@@ -8,12 +8,12 @@ use std::pin::Pin;
 
 use hyper::{Method, Response};
 
-use super::access::Right;
-use super::path::{self, Segments};
+use super::access::RequiredPermission;
+use super::path::{self, PathSegments};
 use super::problem::Problem;
-use super::sent::Sent;
-use super::{Answer, Api, Call};
-use crate::metrics::Kind;
+use super::response_body::ResponseBody;
+use super::{Api, ApiRequest, ApiResult};
+use crate::metrics::EndpointKind;
 
 /// A set of URL paths served by one handler.
 pub struct Endpoint {
@@ -22,24 +22,24 @@ pub struct Endpoint {
     pub paths: &'static [(&'static str, &'static str)],
     /// The supported methods, formatted for the `Allow` header.
     pub methods: &'static str,
-    pub about: About,
+    pub category: EndpointCategory,
     /// The permission required to call this endpoint.
-    pub right: Right,
+    pub permission: RequiredPermission,
     /// The `kind` label in `/metrics`. Item requests are labelled by method instead.
-    pub metric: &'static str,
+    pub metric_label: &'static str,
     pub handler: Handler,
 }
 
 /// The category of an endpoint, which affects admission and logging.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum About {
+pub enum EndpointCategory {
     /// Data requests. They are rejected until the node has synced its access keys.
     Items,
     /// Administrative requests for the cluster's settings and status.
     Cluster,
     /// Health checks and peer connections. They are served even above the connection limit, and
     /// their failures are not logged because they are polled constantly.
-    Life,
+    Health,
 }
 
 /// The handler to which an endpoint's requests are dispatched.
@@ -49,19 +49,20 @@ pub enum Handler {
     /// The peer transport, which takes over the connection.
     Peer,
     /// A handler function. It receives the path segments from the first parameter to the last.
-    Call(for<'a> fn(&'a Api, &'a [&'a str], &'a mut Call<'_>) -> Reply<'a>),
+    Function(for<'a> fn(&'a Api, &'a [&'a str], &'a mut ApiRequest<'_>) -> HandlerFuture<'a>),
 }
 
 /// The boxed future returned by a handler function.
-pub type Reply<'a> = Pin<Box<dyn Future<Output = Result<Response<Sent>, Problem>> + Send + 'a>>;
+pub type HandlerFuture<'a> =
+    Pin<Box<dyn Future<Output = Result<Response<ResponseBody>, Problem>> + Send + 'a>>;
 
 /// Adapts a handler that returns a fully buffered response.
-pub fn whole<'a>(answer: impl Future<Output = Answer> + Send + 'a) -> Reply<'a> {
-    Box::pin(async { Ok(answer.await?.map(Sent::from)) })
+pub fn buffered<'a>(response: impl Future<Output = ApiResult> + Send + 'a) -> HandlerFuture<'a> {
+    Box::pin(async { Ok(response.await?.map(ResponseBody::from)) })
 }
 
 /// The HTTP methods of read-only endpoints.
-pub const READ: &str = "GET, HEAD";
+pub const READ_METHODS: &str = "GET, HEAD";
 
 impl Endpoint {
     const ITEM: &'static Self = &Self::ITEMS;
@@ -69,17 +70,18 @@ impl Endpoint {
     /// Returns the endpoint for `path` and the raw segments from its first parameter to its last,
     /// or `None` if no route matches. For an item, the segments start with the table name and
     /// `items`.
-    pub fn find(path: &str) -> Option<(&'static Self, Segments<'_>)> {
+    pub fn find(path: &str) -> Option<(&'static Self, PathSegments<'_>)> {
         let segments = path::segments(path);
         // The item handler parses the rest of the path, because its meaning depends on whether the
         // table has sort keys.
         if let ["v1", "tables", _, "items", _, ..] = *segments {
-            return Some((Self::ITEM, segments.at(2..segments.len())));
+            return Some((Self::ITEM, segments.slice(2..segments.len())));
         }
         Self::ALL.iter().find_map(|endpoint| {
             let mut paths = endpoint.paths.iter();
-            let varying = paths.find_map(|(template, _)| varying(template, &segments))?;
-            Some((endpoint, segments.at(varying)))
+            let param_range =
+                paths.find_map(|(template, _)| match_template(template, &segments))?;
+            Some((endpoint, segments.slice(param_range)))
         })
     }
 
@@ -94,26 +96,26 @@ impl Endpoint {
     }
 
     /// Returns the metrics label for a request with `method`.
-    pub fn kind(&self, method: &Method) -> Kind {
+    pub fn metrics_kind(&self, method: &Method) -> EndpointKind {
         match (&self.handler, method) {
-            (Handler::Item, &Method::GET) => Kind::Get,
-            (Handler::Item, &Method::HEAD) => Kind::Head,
-            (Handler::Item, &Method::PUT) => Kind::Put,
-            (Handler::Item, &Method::DELETE) => Kind::Delete,
-            (Handler::Item, &Method::POST) => Kind::Operation,
-            _ => Kind::Other(self.metric),
+            (Handler::Item, &Method::GET) => EndpointKind::Get,
+            (Handler::Item, &Method::HEAD) => EndpointKind::Head,
+            (Handler::Item, &Method::PUT) => EndpointKind::Put,
+            (Handler::Item, &Method::DELETE) => EndpointKind::Delete,
+            (Handler::Item, &Method::POST) => EndpointKind::Operation,
+            _ => EndpointKind::Other(self.metric_label),
         }
     }
 
     /// Fails with 405 if the endpoint does not support `method`. HEAD is handled as GET, and hyper
     /// omits the body.
-    pub fn require(&self, method: &Method) -> Result<(), Problem> {
+    pub fn check_method(&self, method: &Method) -> Result<(), Problem> {
         let allow = self.methods;
         if allow.split(", ").any(|allowed| allowed == method.as_str()) {
             return Ok(());
         }
-        let hint = match (self.about, allow) {
-            (About::Items, READ) => "; one item is written at its own path",
+        let hint = match (self.category, allow) {
+            (EndpointCategory::Items, READ_METHODS) => "; one item is written at its own path",
             _ => "",
         };
         Err(Problem::method_not_allowed(allow, format_args!("this path takes {allow}{hint}")))
@@ -122,7 +124,7 @@ impl Endpoint {
 
 /// Cheaply checks whether `path` looks like an item path, for early load shedding.
 /// [`Endpoint::find`] is authoritative.
-pub fn is_item(path: &str) -> bool {
+pub fn is_item_path(path: &str) -> bool {
     path.strip_prefix("/v1/tables/")
         .and_then(|rest| rest.split_once('/'))
         .is_some_and(|(_, rest)| rest.starts_with("items/"))
@@ -130,22 +132,22 @@ pub fn is_item(path: &str) -> bool {
 
 /// Matches `path` against a template. Returns the segment range from the first parameter to the
 /// last, or `None` on a mismatch.
-fn varying(template: &str, path: &[&str]) -> Option<Range<usize>> {
+fn match_template(template: &str, path: &[&str]) -> Option<Range<usize>> {
     let template = path::segments(template);
-    let mut varying = path.len()..path.len();
-    for (place, (expected, given)) in template.iter().zip(path).enumerate() {
+    let mut param_range = path.len()..path.len();
+    for (index, (expected, actual)) in template.iter().zip(path).enumerate() {
         if expected.starts_with('{') {
             // Only two parameters may be empty: a partition key, which the handler rejects with a
             // specific error, and the file in `/console/`, which redirects.
-            if given.is_empty() && !matches!(*expected, "{partition_key}" | "{file}") {
+            if actual.is_empty() && !matches!(*expected, "{partition_key}" | "{file}") {
                 return None;
             }
-            varying = varying.start.min(place)..place + 1;
-        } else if expected != given {
+            param_range = param_range.start.min(index)..index + 1;
+        } else if expected != actual {
             return None;
         }
     }
-    (template.len() == path.len()).then_some(varying)
+    (template.len() == path.len()).then_some(param_range)
 }
 
 #[cfg(test)]
@@ -156,10 +158,10 @@ mod tests {
     fn every_endpoint_is_found_at_its_paths() {
         for endpoint in Endpoint::ALL {
             for (template, _) in endpoint.paths {
-                let (found, captured) = Endpoint::find(template).expect(template);
+                let (found, path_params) = Endpoint::find(template).expect(template);
                 assert_eq!(found.paths[0], endpoint.paths[0], "{template}");
-                assert_eq!(is_item(template), endpoint.is_item(), "{template}");
-                assert_eq!(captured.is_empty(), !template.contains('{'), "{template}");
+                assert_eq!(is_item_path(template), endpoint.is_item(), "{template}");
+                assert_eq!(path_params.is_empty(), !template.contains('{'), "{template}");
             }
         }
         for unknown in ["/v1", "/v1/tables/", "/v1/tables/t/", "/v1/cluster/x"] {
@@ -168,9 +170,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_long_does_not_pass_for_an_operation() {
+    fn extra_segments_after_operations_are_captured() {
         let found = Endpoint::find("/v1/tables/t/items/a/b/operations/c");
-        let (_, captured) = found.expect("an item's");
-        assert_eq!(*captured, ["t", "items", "a", "b", "operations", "c"]);
+        let (_, path_params) = found.expect("an item's");
+        assert_eq!(*path_params, ["t", "items", "a", "b", "operations", "c"]);
     }
 }

@@ -17,27 +17,29 @@ use sha2::{Digest as _, Sha256};
 
 use super::problem::Problem;
 use super::siblings::rfc3339;
-use super::{Body, token};
+use super::{Body, context_token};
 use crate::node::Node;
 use crate::protocol::catalog::Table;
 use crate::protocol::dot::Dot;
 use crate::protocol::id::{ItemKey, NodeId};
-use crate::protocol::message::{Explanation, FoldOutcome, Response as NodeResponse, Saw, Witness};
+use crate::protocol::message::{
+    Explanation, MergeOutcome, ReplicaObservation, ReplicaReport, Response as NodeResponse,
+};
 use crate::protocol::siblings::Version;
-use crate::reconcile::wasm::limit_named;
+use crate::reconcile::wasm::exceeded_limit;
 
 /// Maps node ids, which are hashes of names, back to node names.
-pub struct Names(BTreeMap<NodeId, Arc<str>>);
+pub struct NodeNames(BTreeMap<NodeId, Arc<str>>);
 
-impl Names {
+impl NodeNames {
     /// Collects the names of all current and former members.
-    pub fn of_cluster(service: &Node) -> Self {
-        let members = service.cluster_view().members.into_iter();
-        Names(members.map(|member| (NodeId::of(&member.node), member.node)).collect())
+    pub fn from_cluster(node: &Node) -> Self {
+        let members = node.cluster_view().members.into_iter();
+        NodeNames(members.map(|member| (NodeId::from_name(&member.node), member.node)).collect())
     }
 
     /// Returns a node's name, or its id if the name is unknown.
-    pub fn of(&self, node: NodeId) -> String {
+    pub fn name_of(&self, node: NodeId) -> String {
         match self.0.get(&node) {
             Some(name) => name.to_string(),
             None => node.to_string(),
@@ -58,7 +60,7 @@ pub fn value_as_json(bytes: &[u8], content_type: &str) -> (Value, bool) {
     }
 }
 
-fn hash(version: &Version) -> Option<String> {
+fn value_sha256(version: &Version) -> Option<String> {
     let value = version.value.as_ref()?;
     let mut text = String::from("sha256:");
     for byte in Sha256::digest(value) {
@@ -67,39 +69,39 @@ fn hash(version: &Version) -> Option<String> {
     Some(text)
 }
 
-fn plural(count: usize, one: &str) -> String {
-    if count == 1 { format!("1 {one}") } else { format!("{count} {one}s") }
+fn plural(count: usize, noun: &str) -> String {
+    if count == 1 { format!("1 {noun}") } else { format!("{count} {noun}s") }
 }
 
 /// Returns the status, error code and detail that a plain GET would return.
-fn plain(told: &NodeResponse) -> (u16, Option<String>, Option<String>) {
-    let of_problem = |problem: Problem| {
-        let document = problem.document();
+fn plain_get_status(response: &NodeResponse) -> (u16, Option<String>, Option<String>) {
+    let from_problem = |problem: Problem| {
+        let document = problem.to_json();
         let text = |key: &str| document[key].as_str().map(str::to_owned);
         let status = document["status"].as_u64().unwrap_or_default() as u16;
         (status, text("code"), text("detail"))
     };
-    match told {
+    match response {
         NodeResponse::Value(_) | NodeResponse::Written { .. } => (200, None, None),
         NodeResponse::Siblings { .. } => (300, None, None),
-        NodeResponse::Absent { .. } => of_problem(super::items::absent()),
-        NodeResponse::Refused(refusal) => of_problem(refusal.clone().into()),
-        NodeResponse::Explained(explanation) => plain(&explanation.told),
+        NodeResponse::Absent { .. } => from_problem(super::items::not_found()),
+        NodeResponse::Rejected(rejection) => from_problem(rejection.clone().into()),
+        NodeResponse::Explained(explanation) => plain_get_status(&explanation.response),
     }
 }
 
 /// Returns the `outcome` label that classifies a read's result.
 fn outcome(explanation: &Explanation) -> &'static str {
-    let outcome = explanation.fold.map(|fold| fold.outcome);
-    match (&explanation.told, outcome) {
-        (NodeResponse::Refused(_), _) => "refused",
+    let outcome = explanation.merge.map(|fold| fold.outcome);
+    match (&explanation.response, outcome) {
+        (NodeResponse::Rejected(_), _) => "refused",
         (NodeResponse::Absent { .. }, Some(_)) => "deleted",
         (NodeResponse::Absent { .. }, None) if explanation.set.is_empty() => "absent",
         (NodeResponse::Absent { .. }, None) => "deleted",
-        (NodeResponse::Siblings { .. }, Some(FoldOutcome::Unresolved)) => "unresolved",
-        (NodeResponse::Siblings { .. }, Some(FoldOutcome::Missing)) => "missing",
-        (NodeResponse::Siblings { .. }, Some(FoldOutcome::Overloaded)) => "overloaded",
-        (NodeResponse::Siblings { .. }, Some(FoldOutcome::Quarantined)) => "quarantined",
+        (NodeResponse::Siblings { .. }, Some(MergeOutcome::Unresolved)) => "unresolved",
+        (NodeResponse::Siblings { .. }, Some(MergeOutcome::Missing)) => "missing",
+        (NodeResponse::Siblings { .. }, Some(MergeOutcome::Overloaded)) => "overloaded",
+        (NodeResponse::Siblings { .. }, Some(MergeOutcome::Quarantined)) => "quarantined",
         (NodeResponse::Siblings { .. }, Some(_)) => "failed",
         (NodeResponse::Siblings { .. }, None) => "siblings",
         (_, Some(_)) if explanation.set.len() > 1 => "folded",
@@ -109,143 +111,166 @@ fn outcome(explanation: &Explanation) -> &'static str {
 }
 
 /// Summarizes a read in one human-readable sentence.
-fn story(explanation: &Explanation, reason: Option<&str>, names: &Names) -> String {
-    let told = |witness: &&Witness| matches!(witness.saw, Saw::Nothing | Saw::State { .. });
-    let answered = explanation.witnesses.iter().filter(told).count();
-    let asked =
-        format!("{answered} of the {} asked", plural(explanation.witnesses.len(), "replica"));
-    let mut writers: Vec<String> =
-        explanation.set.siblings().map(|(dot, _)| names.of(dot.actor.node)).collect();
-    writers.sort();
-    writers.dedup();
+fn summarize(explanation: &Explanation, reason: Option<&str>, names: &NodeNames) -> String {
+    let has_responded = |replica: &&ReplicaReport| {
+        matches!(replica.observation, ReplicaObservation::Empty | ReplicaObservation::State { .. })
+    };
+    let responded = explanation.replicas.iter().filter(has_responded).count();
+    let replica_summary =
+        format!("{responded} of the {} asked", plural(explanation.replicas.len(), "replica"));
+    let mut writer_nodes: Vec<String> =
+        explanation.set.siblings().map(|(dot, _)| names.name_of(dot.actor.node)).collect();
+    writer_nodes.sort();
+    writer_nodes.dedup();
     let siblings = format!(
         "{} (written through {})",
         plural(explanation.set.len(), "sibling"),
-        writers.join(", ")
+        writer_nodes.join(", ")
     );
     let module = match &explanation.module {
         Some((name, digest)) => format!("{name}@{}", &digest.to_string()[..19]),
         None => "no module".to_owned(),
     };
-    let cost = explanation.fold.map_or_else(String::new, |fold| {
+    let cost = explanation.merge.map_or_else(String::new, |fold| {
         format!(" with {} fuel in {} µs", fold.cost.fuel, fold.cost.time_us)
     });
-    let why = reason.map_or_else(String::new, |reason| format!(": {reason}"));
+    let reason_suffix = reason.map_or_else(String::new, |reason| format!(": {reason}"));
     match outcome(explanation) {
-        "refused" => format!("{asked} answered, too few{why}."),
-        "absent" => format!("{asked} answered, and none of them ever heard of the item."),
-        "deleted" if explanation.fold.is_some() => {
-            format!("{asked} answered; {module} folded {siblings} into a deletion{cost}.")
+        "refused" => format!("{replica_summary} answered, too few{reason_suffix}."),
+        "absent" => format!("{replica_summary} answered, and none of them ever heard of the item."),
+        "deleted" if explanation.merge.is_some() => {
+            format!("{replica_summary} answered; {module} folded {siblings} into a deletion{cost}.")
         }
         "deleted" if explanation.set.is_empty() => {
-            format!("{asked} answered; the item is gone: it was deleted, or it has ended.")
+            format!(
+                "{replica_summary} answered; the item is gone: it was deleted, or it has ended."
+            )
         }
-        "deleted" => format!("{asked} answered; the item was deleted, {siblings} of it are left."),
+        "deleted" => {
+            format!("{replica_summary} answered; the item was deleted, {siblings} of it are left.")
+        }
         "siblings" => {
-            format!("{asked} answered; the client gets {siblings}, as {module} folds them{why}.")
+            format!(
+                "{replica_summary} answered; the client gets {siblings}, as {module} folds them{reason_suffix}."
+            )
         }
-        "folded" => format!("{asked} answered; {module} folded {siblings} into one value{cost}."),
-        "rendered" => format!("{asked} answered; {module} rendered the one state{cost}."),
+        "folded" => {
+            format!("{replica_summary} answered; {module} folded {siblings} into one value{cost}.")
+        }
+        "rendered" => format!("{replica_summary} answered; {module} rendered the one state{cost}."),
         "value" if explanation.set.len() > 1 => {
-            format!("{asked} answered; {siblings} have the same bytes and type: one value.")
+            format!(
+                "{replica_summary} answered; {siblings} have the same bytes and type: one value."
+            )
         }
         "value" => {
-            format!("{asked} answered; there is no conflict, so the value is as it was written.")
+            format!(
+                "{replica_summary} answered; there is no conflict, so the value is as it was written."
+            )
         }
-        "unresolved" => format!("{asked} answered; {module} declines to fold {siblings}{cost}."),
-        _ => format!("{asked} answered; {module} did not fold {siblings}{cost}{why}."),
+        "unresolved" => {
+            format!("{replica_summary} answered; {module} declines to fold {siblings}{cost}.")
+        }
+        _ => format!(
+            "{replica_summary} answered; {module} did not fold {siblings}{cost}{reason_suffix}."
+        ),
     }
 }
 
-fn witness(names: &Names, witness: &Witness) -> Value {
-    let (saw, hash, siblings) = match &witness.saw {
-        Saw::Silent => ("silent", None, None),
-        Saw::Failed => ("failed", None, None),
-        Saw::Nothing => ("nothing", None, Some(Vec::new())),
-        Saw::State { hash, siblings } => {
+fn replica_to_json(names: &NodeNames, replica: &ReplicaReport) -> Value {
+    let (replica_state, hash, siblings) = match &replica.observation {
+        ReplicaObservation::NoResponse => ("silent", None, None),
+        ReplicaObservation::Failed => ("failed", None, None),
+        ReplicaObservation::Empty => ("nothing", None, Some(Vec::new())),
+        ReplicaObservation::State { hash, siblings } => {
             let dots: Vec<String> = siblings.iter().map(ToString::to_string).collect();
             ("state", Some(hash.to_string()), Some(dots))
         }
     };
     json!({
-        "node": names.of(witness.node),
-        "primary": witness.primary,
-        "answered": matches!(witness.saw, Saw::Nothing | Saw::State { .. }),
-        "saw": saw,
+        "node": names.name_of(replica.node),
+        "primary": replica.is_primary,
+        "answered": matches!(replica.observation, ReplicaObservation::Empty | ReplicaObservation::State { .. }),
+        "saw": replica_state,
         "state": hash,
         "siblings": siblings,
     })
 }
 
-fn sibling(names: &Names, explanation: &Explanation, dot: Dot, version: &Version) -> Value {
+fn sibling_to_json(
+    names: &NodeNames,
+    explanation: &Explanation,
+    dot: Dot,
+    version: &Version,
+) -> Value {
     let mut held_by: Vec<String> = explanation
-        .witnesses
+        .replicas
         .iter()
-        .filter(|witness| match &witness.saw {
-            Saw::State { siblings, .. } => siblings.contains(&dot),
+        .filter(|replica| match &replica.observation {
+            ReplicaObservation::State { siblings, .. } => siblings.contains(&dot),
             _ => false,
         })
-        .map(|witness| names.of(witness.node))
+        .map(|replica| names.name_of(replica.node))
         .collect();
     held_by.sort();
     json!({
         "dot": dot.to_string(),
-        "node": names.of(dot.actor.node),
+        "node": names.name_of(dot.actor.node),
         "written_at": rfc3339(version.written_at_us),
         "size_bytes": version.value.as_ref().map_or(0, |value| value.len()),
         "content_type": version.content_type.as_ref(),
         "deleted": version.is_tombstone(),
-        "hash": hash(version),
-        "made_by_fold": version.is_fold(dot),
+        "hash": value_sha256(version),
+        "made_by_fold": version.is_merge_result(dot),
         "held_by": held_by,
     })
 }
 
 /// Builds the JSON response for an explained read.
-pub fn represent(
-    service: &Node,
+pub fn explanation_response(
+    node: &Node,
     table: &Table,
     key: &ItemKey,
     explanation: &Explanation,
 ) -> Response<Body> {
-    let names = Names::of_cluster(service);
-    let (status, code, detail) = plain(&explanation.told);
-    let (value, value_base64, content_type) = match &explanation.told {
+    let names = NodeNames::from_cluster(node);
+    let (status, code, detail) = plain_get_status(&explanation.response);
+    let (value, value_base64, content_type) = match &explanation.response {
         NodeResponse::Value(value) => {
-            let (shown, is_base64) = value_as_json(&value.value, &value.content_type);
+            let (json_value, is_base64) = value_as_json(&value.value, &value.content_type);
             // Embed the raw JSON, so that numbers keep their exact digits.
             let exact = std::str::from_utf8(&value.value).ok().filter(|_| !is_base64);
             let exact = exact.and_then(|text| RawValue::from_string(text.trim().to_owned()).ok());
-            let shown = exact.or_else(|| to_raw_value(&shown).ok());
-            (shown, is_base64, Some(value.content_type.clone()))
+            let json_value = exact.or_else(|| to_raw_value(&json_value).ok());
+            (json_value, is_base64, Some(value.content_type.clone()))
         }
         _ => (None, false, None),
     };
-    let reason = match &explanation.told {
+    let reason = match &explanation.response {
         NodeResponse::Siblings { reason, .. } => reason.clone(),
-        NodeResponse::Refused(refusal) => Some(refusal.to_string()),
+        NodeResponse::Rejected(rejection) => Some(rejection.to_string()),
         _ => None,
     };
     let siblings: Vec<Value> = explanation
         .set
         .siblings()
-        .map(|(dot, version)| sibling(&names, explanation, dot, version))
+        .map(|(dot, version)| sibling_to_json(&names, explanation, dot, version))
         .collect();
     let reconciler = explanation
         .module
         .as_ref()
         .map(|(name, digest)| json!({ "name": name, "digest": digest.to_string() }));
     let replicas: Vec<Value> =
-        explanation.witnesses.iter().map(|one| witness(&names, one)).collect();
-    let context =
-        (!explanation.set.is_empty()).then(|| token::of_read(key, explanation.set.context()));
+        explanation.replicas.iter().map(|replica| replica_to_json(&names, replica)).collect();
+    let context = (!explanation.set.is_empty())
+        .then(|| context_token::encode_for_read(key, explanation.set.context()));
     let document = json!({
         "table": table.name.as_ref(),
         "status": status,
         "code": code,
         "detail": detail,
         "outcome": outcome(explanation),
-        "story": story(explanation, reason.as_deref(), &names),
+        "story": summarize(explanation, reason.as_deref(), &names),
         "value_base64": value_base64,
         "content_type": content_type,
         "context": context,
@@ -253,16 +278,16 @@ pub fn represent(
         "replicas": replicas,
         "reconciler": reconciler,
         "reason": reason,
-        "limit": reason.as_deref().and_then(limit_named),
-        "fuel": explanation.fold.map(|fold| fold.cost.fuel),
-        "time_us": explanation.fold.map(|fold| fold.cost.time_us),
+        "limit": reason.as_deref().and_then(exceeded_limit),
+        "fuel": explanation.merge.map(|fold| fold.cost.fuel),
+        "time_us": explanation.merge.map(|fold| fold.cost.time_us),
     });
-    super::json(StatusCode::OK, &Document { value, document })
+    super::json(StatusCode::OK, &ExplanationBody { value, document })
 }
 
 /// The body of an explain response, which embeds the value's original JSON text.
 #[derive(Serialize)]
-struct Document {
+struct ExplanationBody {
     value: Option<Box<RawValue>>,
     #[serde(flatten)]
     document: Value,

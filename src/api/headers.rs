@@ -7,7 +7,7 @@ use hyper::header::{
     IF_UNMODIFIED_SINCE, ORIGIN,
 };
 
-use super::problem::{Code, Problem};
+use super::problem::{ErrorCode, Problem};
 
 pub use kinfold_client::headers::{
     ATTEMPT, CONTEXT, EXPIRES, IDEMPOTENCY_KEY, RECONCILE_ERROR, RECONCILER, REQUEST_ID, SENT,
@@ -30,63 +30,63 @@ pub const MAX_CONTENT_TYPE_BYTES: usize = 256;
 
 /// Maximum length of free text in a response header. Module errors can be arbitrarily long, and
 /// some clients limit all headers to 8 KiB.
-const MAX_TEXT_BYTES: usize = 1024;
+const MAX_HEADER_VALUE_BYTES: usize = 1024;
 
 /// A bit set of the uncommon headers present in a request. One pass over the headers is faster than
 /// a lookup for each absent one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct RequestHeaders(u16);
+pub struct HeaderFlags(u16);
 
-impl RequestHeaders {
+impl HeaderFlags {
     /// The request has an `Expect` header.
-    pub const EXPECTATION: RequestHeaders = RequestHeaders(1);
-    pub const PRECONDITION: RequestHeaders = RequestHeaders(1 << 1);
-    pub const CODING_OR_RANGE: RequestHeaders = RequestHeaders(1 << 2);
-    pub const CONTEXT: RequestHeaders = RequestHeaders(1 << 3);
-    pub const PREFERENCE: RequestHeaders = RequestHeaders(1 << 4);
-    pub const REQUEST_ID: RequestHeaders = RequestHeaders(1 << 5);
-    pub const IDEMPOTENCY_KEY: RequestHeaders = RequestHeaders(1 << 7);
-    pub const AUTHORIZATION: RequestHeaders = RequestHeaders(1 << 8);
+    pub const EXPECTATION: HeaderFlags = HeaderFlags(1);
+    pub const PRECONDITION: HeaderFlags = HeaderFlags(1 << 1);
+    pub const ENCODING_OR_RANGE: HeaderFlags = HeaderFlags(1 << 2);
+    pub const CONTEXT: HeaderFlags = HeaderFlags(1 << 3);
+    pub const PREFERENCE: HeaderFlags = HeaderFlags(1 << 4);
+    pub const REQUEST_ID: HeaderFlags = HeaderFlags(1 << 5);
+    pub const IDEMPOTENCY_KEY: HeaderFlags = HeaderFlags(1 << 7);
+    pub const AUTHORIZATION: HeaderFlags = HeaderFlags(1 << 8);
     /// The request has an `Origin` or `Sec-Fetch-Site` header, as sent by browsers.
-    pub const BROWSER: RequestHeaders = RequestHeaders(1 << 9);
+    pub const BROWSER: HeaderFlags = HeaderFlags(1 << 9);
     /// The request has an unrecognized `Kinfold-*` header.
-    pub const UNKNOWN: RequestHeaders = RequestHeaders(1 << 6);
+    pub const UNKNOWN: HeaderFlags = HeaderFlags(1 << 6);
 
     /// Computes the flags for a request's headers.
-    pub fn by(headers: &HeaderMap) -> RequestHeaders {
-        let said = headers.keys().map(|name| match *name {
-            EXPECT => RequestHeaders::EXPECTATION.0,
-            IF_MATCH | IF_NONE_MATCH | IF_UNMODIFIED_SINCE => RequestHeaders::PRECONDITION.0,
-            CONTENT_ENCODING | CONTENT_RANGE => RequestHeaders::CODING_OR_RANGE.0,
-            AUTHORIZATION => RequestHeaders::AUTHORIZATION.0,
-            ORIGIN => RequestHeaders::BROWSER.0,
+    pub fn from_headers(headers: &HeaderMap) -> HeaderFlags {
+        let flags = headers.keys().map(|name| match *name {
+            EXPECT => HeaderFlags::EXPECTATION.0,
+            IF_MATCH | IF_NONE_MATCH | IF_UNMODIFIED_SINCE => HeaderFlags::PRECONDITION.0,
+            CONTENT_ENCODING | CONTENT_RANGE => HeaderFlags::ENCODING_OR_RANGE.0,
+            AUTHORIZATION => HeaderFlags::AUTHORIZATION.0,
+            ORIGIN => HeaderFlags::BROWSER.0,
             _ => match name.as_str() {
-                "kinfold-context" => RequestHeaders::CONTEXT.0,
-                "prefer" => RequestHeaders::PREFERENCE.0,
-                "x-request-id" => RequestHeaders::REQUEST_ID.0,
-                "idempotency-key" => RequestHeaders::IDEMPOTENCY_KEY.0,
-                "sec-fetch-site" => RequestHeaders::BROWSER.0,
-                other if is_unknown(other) => RequestHeaders::UNKNOWN.0,
+                "kinfold-context" => HeaderFlags::CONTEXT.0,
+                "prefer" => HeaderFlags::PREFERENCE.0,
+                "x-request-id" => HeaderFlags::REQUEST_ID.0,
+                "idempotency-key" => HeaderFlags::IDEMPOTENCY_KEY.0,
+                "sec-fetch-site" => HeaderFlags::BROWSER.0,
+                other if is_unknown_kinfold_header(other) => HeaderFlags::UNKNOWN.0,
                 _ => 0,
             },
         });
-        RequestHeaders(said.fold(0, |all, one| all | one))
+        HeaderFlags(flags.fold(0, |all, flag| all | flag))
     }
 
     /// Returns true if `flag` is set.
-    pub fn has(self, one: RequestHeaders) -> bool {
-        self.0 & one.0 != 0
+    pub fn has(self, flag: HeaderFlags) -> bool {
+        self.0 & flag.0 != 0
     }
 }
 
 /// Returns true for an unrecognized `Kinfold-*` header. Response headers count as known, because
 /// some clients echo them.
-pub fn is_unknown(name: &str) -> bool {
+pub fn is_unknown_kinfold_header(name: &str) -> bool {
     /// Headers used in the parts of a multipart sibling response.
-    const OF_PARTS: [&str; 3] = ["kinfold-dot", "kinfold-written-at", "kinfold-tombstone"];
+    const MULTIPART_HEADERS: [&str; 3] = ["kinfold-dot", "kinfold-written-at", "kinfold-tombstone"];
     // Check the prefix first, which cheaply excludes almost all headers.
     name.starts_with("kinfold-") && {
-        let ours = [
+        let known_headers = [
             CONTEXT,
             EXPIRES,
             SIBLINGS,
@@ -97,23 +97,23 @@ pub fn is_unknown(name: &str) -> bool {
             ATTEMPT,
             SENT,
         ];
-        !ours.iter().any(|one| one == name) && !OF_PARTS.contains(&name)
+        !known_headers.iter().any(|header| header == name) && !MULTIPART_HEADERS.contains(&name)
     }
 }
 
 /// Converts arbitrary text to a header value, truncating it and replacing invalid characters with
 /// `?` or a space.
-pub fn text(text: &str) -> HeaderValue {
-    let fit: String = text
+pub fn sanitized_value(text: &str) -> HeaderValue {
+    let sanitized: String = text
         .chars()
-        .take(MAX_TEXT_BYTES)
-        .map(|letter| match letter {
-            ' '..='~' => letter,
-            _ if letter.is_whitespace() => ' ',
+        .take(MAX_HEADER_VALUE_BYTES)
+        .map(|ch| match ch {
+            ' '..='~' => ch,
+            _ if ch.is_whitespace() => ' ',
             _ => '?',
         })
         .collect();
-    HeaderValue::from_str(fit.trim()).unwrap_or(HeaderValue::from_static("?"))
+    HeaderValue::from_str(sanitized.trim()).unwrap_or(HeaderValue::from_static("?"))
 }
 
 /// Converts a stored content type to a header value. Falls back to `application/octet-stream` if it
@@ -141,7 +141,7 @@ pub fn content_type_text(stored: &str) -> &str {
 
 /// The Content Security Policy for stored values. It allows only inline styles, and `sandbox` gives
 /// the page a unique origin without scripts or forms.
-const CONFINED: HeaderValue =
+const SANDBOX_CSP: HeaderValue =
     HeaderValue::from_static("default-src 'none'; style-src 'unsafe-inline'; sandbox");
 /// The `X-Content-Type-Options` value that stops browsers from guessing the content type.
 pub const NO_SNIFFING: HeaderValue = HeaderValue::from_static("nosniff");
@@ -151,26 +151,26 @@ const NO_CACHE: HeaderValue = HeaderValue::from_static("no-cache");
 
 /// The header capacity reserved for a GET response. Growing the map later costs as much as
 /// inserting two headers.
-pub const USUAL: usize = 12;
+pub const TYPICAL_HEADER_COUNT: usize = 12;
 
 /// Sets the `ETag` header and makes the response cacheable with revalidation. Responses without an
 /// ETag are not cacheable.
-pub fn tag(fields: &mut HeaderMap, tag: HeaderValue) {
-    fields.insert(ETAG, tag);
-    fields.insert(CACHE_CONTROL, NO_CACHE);
+pub fn etag(headers: &mut HeaderMap, etag: HeaderValue) {
+    headers.insert(ETAG, etag);
+    headers.insert(CACHE_CONTROL, NO_CACHE);
 }
 
 /// Sets a stored value's `Content-Type`, plus a sandboxing Content Security Policy if a browser
 /// might render that type as a page.
-pub fn confine(fields: &mut HeaderMap, stored: &str) {
+pub fn set_sandboxed_content_type(headers: &mut HeaderMap, stored: &str) {
     if !matches!(stored, JSON | OCTET_STREAM | "") {
-        fields.insert(CONTENT_SECURITY_POLICY, CONFINED);
+        headers.insert(CONTENT_SECURITY_POLICY, SANDBOX_CSP);
     }
-    fields.insert(CONTENT_TYPE, content_type(stored));
+    headers.insert(CONTENT_TYPE, content_type(stored));
 }
 
 /// Formats a sibling count as a header value.
-pub fn count(siblings: usize) -> HeaderValue {
+pub fn sibling_count(siblings: usize) -> HeaderValue {
     match siblings {
         // Fast path: almost all items have one sibling.
         1 => const { HeaderValue::from_static("1") },
@@ -180,7 +180,7 @@ pub fn count(siblings: usize) -> HeaderValue {
 
 /// Returns the request's `Content-Type`, or `None` if it is absent or empty.
 pub fn request_content_type(headers: &HeaderMap) -> Result<Option<&str>, Problem> {
-    let Some(value) = single(headers, &CONTENT_TYPE)? else {
+    let Some(value) = get_single(headers, &CONTENT_TYPE)? else {
         return Ok(None);
     };
     let text = value
@@ -199,23 +199,23 @@ pub fn request_content_type(headers: &HeaderMap) -> Result<Option<&str>, Problem
 /// `application/octet-stream` and the default of curl and urllib are accepted, because the body is
 /// validated anyway.
 pub fn require_content_type(headers: &HeaderMap, expected: &[&str]) -> Result<(), Problem> {
-    const UNTOLD: [&str; 2] = [OCTET_STREAM, "application/x-www-form-urlencoded"];
-    let Some(given) = request_content_type(headers)? else {
+    const GENERIC_MEDIA_TYPES: [&str; 2] = [OCTET_STREAM, "application/x-www-form-urlencoded"];
+    let Some(declared) = request_content_type(headers)? else {
         return Ok(());
     };
-    let essence = given.split(';').next().unwrap_or_default().trim();
-    let known = expected.iter().chain(&UNTOLD);
-    if known.into_iter().any(|one| one.eq_ignore_ascii_case(essence)) {
+    let essence = declared.split(';').next().unwrap_or_default().trim();
+    let accepted = expected.iter().chain(&GENERIC_MEDIA_TYPES);
+    if accepted.into_iter().any(|media_type| media_type.eq_ignore_ascii_case(essence)) {
         return Ok(());
     }
     Err(Problem::new(
-        Code::UnsupportedMediaType,
+        ErrorCode::UnsupportedMediaType,
         format_args!("Content-Type is {essence:?}; send {}", expected.join(" or ")),
     ))
 }
 
 /// Returns a header's value, or `None` if it is absent. Fails if it is repeated.
-pub fn single<'a>(
+pub fn get_single<'a>(
     headers: &'a HeaderMap,
     name: &HeaderName,
 ) -> Result<Option<&'a HeaderValue>, Problem> {
@@ -232,34 +232,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_header_that_is_heeded_is_seen() {
-        let heeded = [
-            (EXPECT, RequestHeaders::EXPECTATION),
-            (IF_MATCH, RequestHeaders::PRECONDITION),
-            (IF_NONE_MATCH, RequestHeaders::PRECONDITION),
-            (IF_UNMODIFIED_SINCE, RequestHeaders::PRECONDITION),
-            (CONTENT_ENCODING, RequestHeaders::CODING_OR_RANGE),
-            (CONTENT_RANGE, RequestHeaders::CODING_OR_RANGE),
-            (CONTEXT, RequestHeaders::CONTEXT),
-            (PREFER, RequestHeaders::PREFERENCE),
-            (REQUEST_ID, RequestHeaders::REQUEST_ID),
-            (IDEMPOTENCY_KEY, RequestHeaders::IDEMPOTENCY_KEY),
-            (AUTHORIZATION, RequestHeaders::AUTHORIZATION),
-            (ORIGIN, RequestHeaders::BROWSER),
-            (HeaderName::from_static("kinfold-contxt"), RequestHeaders::UNKNOWN),
+    fn each_tracked_header_sets_its_flag() {
+        let tracked = [
+            (EXPECT, HeaderFlags::EXPECTATION),
+            (IF_MATCH, HeaderFlags::PRECONDITION),
+            (IF_NONE_MATCH, HeaderFlags::PRECONDITION),
+            (IF_UNMODIFIED_SINCE, HeaderFlags::PRECONDITION),
+            (CONTENT_ENCODING, HeaderFlags::ENCODING_OR_RANGE),
+            (CONTENT_RANGE, HeaderFlags::ENCODING_OR_RANGE),
+            (CONTEXT, HeaderFlags::CONTEXT),
+            (PREFER, HeaderFlags::PREFERENCE),
+            (REQUEST_ID, HeaderFlags::REQUEST_ID),
+            (IDEMPOTENCY_KEY, HeaderFlags::IDEMPOTENCY_KEY),
+            (AUTHORIZATION, HeaderFlags::AUTHORIZATION),
+            (ORIGIN, HeaderFlags::BROWSER),
+            (HeaderName::from_static("kinfold-contxt"), HeaderFlags::UNKNOWN),
         ];
         let mut all = HeaderMap::new();
-        for (name, said) in &heeded {
+        for (name, flags) in &tracked {
             let value = HeaderValue::from_static("x");
-            let alone = HeaderMap::from_iter([(name.clone(), value.clone())]);
-            assert_eq!(RequestHeaders::by(&alone), *said, "{name}");
+            let single_header = HeaderMap::from_iter([(name.clone(), value.clone())]);
+            assert_eq!(HeaderFlags::from_headers(&single_header), *flags, "{name}");
             all.insert(name, value);
         }
-        assert!(heeded.iter().all(|(_, said)| RequestHeaders::by(&all).has(*said)));
+        assert!(tracked.iter().all(|(_, flags)| HeaderFlags::from_headers(&all).has(*flags)));
         all.clear();
         all.insert(CONTENT_TYPE, HeaderValue::from_static(JSON));
         all.insert(SIBLINGS, HeaderValue::from_static("1"));
-        assert_eq!(RequestHeaders::by(&all), RequestHeaders(0));
-        assert!(heeded.iter().all(|(_, said)| !RequestHeaders(0).has(*said)));
+        assert_eq!(HeaderFlags::from_headers(&all), HeaderFlags(0));
+        assert!(tracked.iter().all(|(_, flags)| !HeaderFlags(0).has(*flags)));
     }
 }

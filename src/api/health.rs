@@ -7,20 +7,20 @@ use http_body_util::Full;
 use hyper::Response;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 
-use super::access::Right;
-use super::endpoint::{About, Endpoint, Handler, READ, whole};
-use super::problem::{Code, Problem};
+use super::access::RequiredPermission;
+use super::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS, buffered};
+use super::problem::{ErrorCode, Problem};
 use super::query::Query;
-use super::{Answer, Body, Call, accept};
-use crate::metrics::plain;
+use super::{ApiRequest, ApiResult, Body, accept};
+use crate::metrics::legacy_format;
 use crate::node::Node;
 use crate::protocol::access::{Action, Scope};
 
-fn check(call: &Call<'_>) -> Result<(), Problem> {
-    Query::parse(call.parts.uri.query(), &[]).map(drop)
+fn reject_query_params(request: &ApiRequest<'_>) -> Result<(), Problem> {
+    Query::parse(request.parts.uri.query(), &[]).map(drop)
 }
 
-fn fixed(content_type: &'static str, body: impl Into<Bytes>) -> Response<Body> {
+fn ok_response(content_type: &'static str, body: impl Into<Bytes>) -> Response<Body> {
     let mut response = Response::new(Full::new(body.into()));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
@@ -29,11 +29,11 @@ fn fixed(content_type: &'static str, body: impl Into<Bytes>) -> Response<Body> {
 impl Endpoint {
     /// The liveness probe.
     pub const HEALTH: Self = Endpoint {
-        methods: READ,
-        about: About::Life,
-        right: Right::None,
-        metric: "health",
-        handler: Handler::Call(|_, _, call| whole(ready(alive(call)))),
+        methods: READ_METHODS,
+        category: EndpointCategory::Health,
+        permission: RequiredPermission::None,
+        metric_label: "health",
+        handler: Handler::Function(|_, _, request| buffered(ready(liveness(request)))),
         paths: &[(
             "/healthz",
             r#"{
@@ -50,19 +50,21 @@ impl Endpoint {
 }
 
 /// Returns 200 whenever the process is running, regardless of its state.
-fn alive(call: &Call<'_>) -> Answer {
-    check(call)?;
-    Ok(fixed("text/plain; charset=utf-8", "ok\n"))
+fn liveness(request: &ApiRequest<'_>) -> ApiResult {
+    reject_query_params(request)?;
+    Ok(ok_response("text/plain; charset=utf-8", "ok\n"))
 }
 
 impl Endpoint {
     /// The readiness probe.
     pub const READY: Self = Endpoint {
-        methods: READ,
-        about: About::Life,
-        right: Right::None,
-        metric: "health",
-        handler: Handler::Call(|api, _, call| whole(ready(ready_to_serve(&api.service, call)))),
+        methods: READ_METHODS,
+        category: EndpointCategory::Health,
+        permission: RequiredPermission::None,
+        metric_label: "health",
+        handler: Handler::Function(|api, _, request| {
+            buffered(ready(readiness(&api.node, request)))
+        }),
         paths: &[(
             "/readyz",
             r#"{
@@ -79,38 +81,38 @@ impl Endpoint {
 }
 
 /// Returns 200 if the node is ready for traffic, and otherwise 503 `not_ready` with the reason.
-fn ready_to_serve(service: &Node, call: &Call<'_>) -> Answer {
-    check(call)?;
-    if call.caller.is_shut_out() {
+fn readiness(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
+    reject_query_params(request)?;
+    if request.caller.rejects_all_keys() {
         return Err(Problem::new(
-            Code::NotReady,
+            ErrorCode::NotReady,
             "this node has heard no other one since it started, or for longer than access.stale_after",
         ));
     }
-    service.invitation().map_err(|reason| {
+    node.load_balancer_readiness().map_err(|reason| {
         // The reason may reveal internal addresses, so it requires the `observe` permission.
-        match call.caller.is_allowed(Action::Observe, Scope::Everything) {
-            true => Problem::new(Code::NotReady, reason),
+        match request.caller.is_allowed(Action::Observe, Scope::Cluster) {
+            true => Problem::new(ErrorCode::NotReady, reason),
             false => Problem::new(
-                Code::NotReady,
+                ErrorCode::NotReady,
                 "this node is not ready; a key that may observe is told why",
             ),
         }
     })?;
-    Ok(fixed("text/plain; charset=utf-8", "ready\n"))
+    Ok(ok_response("text/plain; charset=utf-8", "ready\n"))
 }
 
-const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-const PLAIN_METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
+const OPENMETRICS_MEDIA_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+const PROMETHEUS_MEDIA_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 impl Endpoint {
     /// The Prometheus scrape endpoint.
     pub const METRICS: Self = Endpoint {
-        methods: READ,
-        about: About::Life,
-        right: Right::Everything(Action::Observe),
-        metric: "health",
-        handler: Handler::Call(|api, _, call| whole(ready(metrics(&api.service, call)))),
+        methods: READ_METHODS,
+        category: EndpointCategory::Health,
+        permission: RequiredPermission::Global(Action::Observe),
+        metric_label: "health",
+        handler: Handler::Function(|api, _, request| buffered(ready(metrics(&api.node, request)))),
         paths: &[(
             "/metrics",
             r#"{
@@ -136,12 +138,14 @@ impl Endpoint {
 
 /// Returns the node's metrics in OpenMetrics format, or in the Prometheus text format if the client
 /// prefers `text/plain`.
-fn metrics(service: &Node, call: &Call<'_>) -> Answer {
-    check(call)?;
-    let text = service.metrics_text();
-    let offered = [OPEN_METRICS, PLAIN_METRICS];
-    Ok(match accept::best(&call.parts.headers, &offered) {
-        Some(PLAIN_METRICS) => fixed(PLAIN_METRICS, plain::of(&text)),
-        _ => fixed(OPEN_METRICS, text),
+fn metrics(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
+    reject_query_params(request)?;
+    let text = node.metrics_text();
+    let offered = [OPENMETRICS_MEDIA_TYPE, PROMETHEUS_MEDIA_TYPE];
+    Ok(match accept::best_match(&request.parts.headers, &offered) {
+        Some(PROMETHEUS_MEDIA_TYPE) => {
+            ok_response(PROMETHEUS_MEDIA_TYPE, legacy_format::from_open_metrics(&text))
+        }
+        _ => ok_response(OPENMETRICS_MEDIA_TYPE, text),
     })
 }

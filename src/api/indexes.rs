@@ -8,35 +8,35 @@ use hyper::Response;
 use hyper::header::{HeaderValue, RETRY_AFTER};
 use serde_json::json;
 
-use super::access::Right;
-use super::endpoint::{About, Endpoint, Handler, READ};
-use super::gate::Gate;
-use super::lists::{Extent, List};
-use super::problem::{Code, Problem};
+use super::access::RequiredPermission;
+use super::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS};
+use super::limiter::ConcurrencyLimiter;
+use super::lookup_errors::or_not_ready;
+use super::problem::{ErrorCode, Problem};
 use super::query::Query;
-use super::sent::Sent;
-use super::unknown::unless_early;
-use super::{Call, items, lists, path};
+use super::response_body::ResponseBody;
+use super::scans::{Scan, ScanRange};
+use super::{ApiRequest, items, path, scans};
 use crate::node::Node;
 use crate::protocol::access::Action;
 use crate::protocol::catalog::Table;
-use crate::protocol::groups::derivations;
-use crate::protocol::strict::derived::field::{Field, MAX_BYTES, NoField};
-use crate::protocol::strict::derived::index::{Index, Lookup};
+use crate::protocol::strict::derived::field::{FieldError, IndexedValue, MAX_FIELD_BYTES};
+use crate::protocol::strict::derived::index::{IndexLookup, SecondaryIndex};
+use crate::protocol::strict_tables::derivations;
 
 /// The query parameters that select index entries.
-const OF_LOOKUP: [&str; 5] = ["partition_key", "prefix", "start", "end", "reverse"];
+const LOOKUP_PARAMS: [&str; 5] = ["partition_key", "prefix", "start", "end", "reverse"];
 
 impl Endpoint {
     /// Queries a table by one of its secondary indexes.
     pub const INDEX: Self = Endpoint {
-        methods: READ,
-        about: About::Items,
-        right: Right::Table(Action::Read),
-        metric: "index",
-        handler: Handler::Call(|api, names, call| {
-            let gate = api.gate_of_list(call.parts);
-            Box::pin(handle(&api.service, gate, names, call))
+        methods: READ_METHODS,
+        category: EndpointCategory::Items,
+        permission: RequiredPermission::Table(Action::Read),
+        metric_label: "index",
+        handler: Handler::Function(|api, path_params, request| {
+            let limiter = api.scan_limiter(request.parts);
+            Box::pin(handle(&api.node, limiter, path_params, request))
         }),
         paths: &[
             (
@@ -89,110 +89,124 @@ impl Endpoint {
 /// Handles an index query. `path_params` are the table, the literal `indexes`, the index name and
 /// optionally the value.
 async fn handle(
-    service: &Arc<Node>,
-    gate: &Arc<Gate>,
-    names: &[&str],
-    call: &Call<'_>,
-) -> Result<Response<Sent>, Problem> {
-    let _pass = gate.enter()?;
-    let table = items::table(service, names[0])?;
-    let streams = lists::streams(call.parts)?;
-    let read = || {
-        let index = index(&table, names[2])?;
-        let query = lists::query(call.parts, &OF_LOOKUP)?;
-        let lookup = lookup(&index, names.get(3).copied(), &query)?;
-        let extent = extent(service, &table, index.clone(), &lookup, &query)?;
-        Ok((List::of(table.clone(), extent, &query, streams)?, index))
+    node: &Arc<Node>,
+    limiter: &Arc<ConcurrencyLimiter>,
+    path_params: &[&str],
+    request: &ApiRequest<'_>,
+) -> Result<Response<ResponseBody>, Problem> {
+    let _permit = limiter.try_acquire()?;
+    let table = items::resolve_table(node, path_params[0])?;
+    let is_streaming = scans::wants_stream(request.parts)?;
+    let parse_request = || {
+        let index = find_index(&table, path_params[2])?;
+        let query = scans::parse_query(request.parts, &LOOKUP_PARAMS)?;
+        let lookup = parse_lookup(&index, path_params.get(3).copied(), &query)?;
+        let scan_range = index_scan_range(node, &table, index.clone(), &lookup, &query)?;
+        Ok((Scan::from_range(table.clone(), scan_range, &query, is_streaming)?, index))
     };
-    let (list, index) = read().map_err(|problem| unless_early(service, problem))?;
-    if let Some(built) = service.index_progress(&table, &index).await? {
-        let all = service.partition_count();
+    let (scan, index) = parse_request().map_err(|problem| or_not_ready(node, problem))?;
+    if let Some(built_partitions) = node.backfill_progress(&table, &index).await? {
+        let partition_count = node.partition_count();
         let detail = format_args!(
-            "{} has the items of {built} partitions of {all} so far; ask again in a moment",
+            "{} has the items of {built_partitions} partitions of {partition_count} so far; ask again in a moment",
             index.name
         );
-        let problem = Problem::new(Code::IndexBuilding, detail);
-        let problem =
-            problem.with_member("percent", json!(100 * u64::from(built) / u64::from(all.max(1))));
-        return Err(problem.with(RETRY_AFTER, HeaderValue::from_static("1")));
+        let problem = Problem::new(ErrorCode::IndexBuilding, detail);
+        let problem = problem.with_field(
+            "percent",
+            json!(100 * u64::from(built_partitions) / u64::from(partition_count.max(1))),
+        );
+        return Err(problem.with_header(RETRY_AFTER, HeaderValue::from_static("1")));
     }
-    let standing = call.caller.standing(&table.name, None);
-    list.answer(service, gate, (call.caller, standing), streams).await
+    let authorization = request.caller.read_authorization(&table.name, None);
+    scan.respond(node, limiter, (request.caller, authorization), is_streaming).await
 }
 
-fn index(table: &Table, segment: &str) -> Result<Index, Problem> {
-    let name = path::name(segment)?.unwrap_or_default();
+fn find_index(table: &Table, segment: &str) -> Result<SecondaryIndex, Problem> {
+    let name = path::decode_string(segment)?.unwrap_or_default();
     derivations::index(table, &name).ok_or_else(|| {
-        let names: Vec<&str> = table.definition.indexes.0.keys().map(|it| &**it).collect();
-        let known = match names.is_empty() {
+        let index_names: Vec<&str> =
+            table.definition.indexes.0.keys().map(|entry| &**entry).collect();
+        let hint = match index_names.is_empty() {
             true => "it has none, and a strict table gets some with its setting indexes".to_owned(),
-            false => format!("it has {}", names.join(", ")),
+            false => format!("it has {}", index_names.join(", ")),
         };
-        let (table, name) = (&table.name, path::shorten(&name));
-        Problem::new(Code::NoSuchIndex, format_args!("{table} has no index {name:?}; {known}"))
+        let (table, name) = (&table.name, path::truncate(&name));
+        Problem::new(ErrorCode::NoSuchIndex, format_args!("{table} has no index {name:?}; {hint}"))
     })
 }
 
 /// Parses a JSON scalar from the URL as an index key.
-fn field(what: &str, json: &[u8]) -> Result<Field, Problem> {
+fn parse_field(param_name: &str, json: &[u8]) -> Result<IndexedValue, Problem> {
     let text = String::from_utf8_lossy(json);
-    let read = std::str::from_utf8(json).map_or(Err(NoField::Other), Field::parse);
-    read.map_err(|why| match why {
-        NoField::TooLong => Problem::bad_request(format_args!(
-            "{what} has more than {MAX_BYTES} bytes, which no field in an index has"
+    let parsed =
+        std::str::from_utf8(json).map_or(Err(FieldError::NotIndexable), IndexedValue::parse);
+    parsed.map_err(|error| match error {
+        FieldError::TooLong => Problem::bad_request(format_args!(
+            "{param_name} has more than {MAX_FIELD_BYTES} bytes, which no field in an index has"
         )),
-        NoField::Other => Problem::bad_request(format_args!(
-            "{what} is {:?}, and has to be a string, a number or a boolean as JSON has them: a string \
+        FieldError::NotIndexable => Problem::bad_request(format_args!(
+            "{param_name} is {:?}, and has to be a string, a number or a boolean as JSON has them: a string \
              goes in quotes, like %22ada%22",
-            path::shorten(&text)
+            path::truncate(&text)
         )),
     })
 }
 
-fn lookup(index: &Index, value: Option<&str>, query: &Query) -> Result<Lookup, Problem> {
-    let given = |name| query.bytes(name).filter(|given| !given.is_empty());
-    let bound = |name| given(name).map(|json| field(name, json)).transpose();
+fn parse_lookup(
+    index: &SecondaryIndex,
+    value: Option<&str>,
+    query: &Query,
+) -> Result<IndexLookup, Problem> {
+    let param = |name| query.bytes(name).filter(|param| !param.is_empty());
+    let bound = |name| param(name).map(|json| parse_field(name, json)).transpose();
     let value = value.filter(|value| !value.is_empty());
-    let value = value.map(|value| field("the value", &path::decode(value)?));
-    let lookup = Lookup {
-        partition_key: given("partition_key").unwrap_or_default().to_vec(),
+    let value = value.map(|value| parse_field("the value", &path::decode(value)?));
+    let lookup = IndexLookup {
+        partition_key: param("partition_key").unwrap_or_default().to_vec(),
         value: value.transpose()?,
         prefix: bound("prefix")?,
         start: bound("start")?,
         end: bound("end")?,
     };
     let is_bounded = lookup.prefix.is_some() || lookup.start.is_some() || lookup.end.is_some();
-    let mistake = if index.is_within && lookup.partition_key.is_empty() {
+    let error_detail = if index.is_local && lookup.partition_key.is_empty() {
         "is kept within each partition key: name one with ?partition_key="
-    } else if !index.is_within && !lookup.partition_key.is_empty() {
+    } else if !index.is_local && !lookup.partition_key.is_empty() {
         "goes across partition keys: leave partition_key out"
-    } else if lookup.value.is_none() && !index.sorts_by_first() {
+    } else if lookup.value.is_none() && !index.sorts_by_lookup_field() {
         "needs a value to look up: put it behind its name in the path, as JSON"
-    } else if is_bounded && index.second.is_none() && !index.sorts_by_first() {
+    } else if is_bounded && index.sort_field.is_none() && !index.sorts_by_lookup_field() {
         "has no second field to sort by: leave out prefix, start and end"
-    } else if lookup.prefix.as_ref().is_some_and(|it| !it.is_string()) {
+    } else if lookup.prefix.as_ref().is_some_and(|entry| !entry.is_string()) {
         "takes only a string as prefix, like %222026-%22"
     } else {
         return Ok(lookup);
     };
-    Err(Problem::bad_request(format_args!("the index {} {mistake}", index.name)))
+    Err(Problem::bad_request(format_args!("the index {} {error_detail}", index.name)))
 }
 
 /// Computes the partition and key range that hold a lookup's index entries.
-fn extent(
-    service: &Node,
+fn index_scan_range(
+    node: &Node,
     table: &Table,
-    index: Index,
-    lookup: &Lookup,
+    index: SecondaryIndex,
+    lookup: &IndexLookup,
     query: &Query,
-) -> Result<Extent, Problem> {
-    let partition = match index.is_within {
-        true => service.partition(&table.name, &lookup.partition_key),
-        false => index.home(lookup, service.partition_count().max(1)),
+) -> Result<ScanRange, Problem> {
+    let partition = match index.is_local {
+        true => node.partition(&table.name, &lookup.partition_key),
+        false => index.lookup_partition(lookup, node.partition_count().max(1)),
     };
     let range = index.range(table.id, lookup);
-    let bounds = [range.from(), range.until().unwrap_or_default()];
-    let mut words = bounds.map(<[u8]>::to_vec).to_vec();
-    words.push(vec![u8::from(query.flag("reverse")?)]);
-    Ok(Extent { first: partition, last: partition, range, words, index: Some(index) })
+    let bounds = [range.start(), range.end().unwrap_or_default()];
+    let mut cursor_scope = bounds.map(<[u8]>::to_vec).to_vec();
+    cursor_scope.push(vec![u8::from(query.flag("reverse")?)]);
+    Ok(ScanRange {
+        first_partition: partition,
+        last_partition: partition,
+        range,
+        cursor_scope,
+        index: Some(index),
+    })
 }

@@ -7,7 +7,7 @@
 
 pub(super) mod edits;
 mod endpoint;
-mod refusals;
+mod unsupported_headers;
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -17,84 +17,86 @@ use http_body_util::Full;
 use hyper::header::{HeaderValue, IF_MATCH, IF_UNMODIFIED_SINCE, VARY};
 use hyper::{HeaderMap, Method, Response, StatusCode};
 
-pub(super) use self::refusals::refuse_partial_content;
-use self::refusals::{refuse_conditional_write, refuse_preconditions};
-use super::access::shares::{Share, usage};
+pub(super) use self::unsupported_headers::reject_partial_content;
+use self::unsupported_headers::{reject_conditional_write, reject_preconditions};
+use super::access::rate_limits::{RateLimitScope, usage};
 use super::etag::EntityTag;
-use super::expires::EXPIRES;
-use super::gate::Pass;
-use super::headers::{JSON, RequestHeaders};
-use super::problem::{Code, Problem};
-use super::query::{Query, Quorum};
+use super::expires::EXPIRES_PARAM;
+use super::headers::{HeaderFlags, JSON};
+use super::limiter::RequestPermit;
+use super::lookup_errors::no_such_table_named;
+use super::problem::{ErrorCode, Problem};
+use super::query::{Query, QuorumOptions};
 use super::siblings::rfc3339;
-use super::unknown::no_table_called;
 use super::{
-    Answer, Body, Call, accept, document, expires, explain, headers, lists, once, path, room,
-    siblings, strict, taking, token,
+    ApiRequest, ApiResult, Body, accept, context_token, expires, explain, headers, idempotency,
+    json_body, large_items, path, scans, siblings, strict, write_checks,
 };
 use crate::metrics::Metrics;
 use crate::node::Node;
 use crate::protocol::access::{Action, Scope};
 use crate::protocol::catalog::Table;
 use crate::protocol::id::ItemKey;
-use crate::protocol::message::{Ask, ItemRequest, Response as NodeResponse, ValueResponse};
-use crate::protocol::once::Once;
+use crate::protocol::idempotency::IdempotencyRecord;
+use crate::protocol::message::{
+    ItemOperation, ItemRequest, Response as NodeResponse, ValueResponse,
+};
 use crate::protocol::siblings::SiblingSet;
 
 const MULTIPART: &str = "multipart/mixed";
 
 /// The table and item key addressed by a request path.
-pub struct Target<'a> {
+pub struct ItemTarget<'a> {
     pub table: Arc<Table>,
     pub key: ItemKey,
     pub partition_key: Cow<'a, [u8]>,
-    pub operations: bool,
+    pub is_operation: bool,
 }
 
 /// Looks up the table named by a path segment. Fails if it does not exist or is being restored.
-pub fn table(service: &Node, segment: &str) -> Result<Arc<Table>, Problem> {
-    let table = path::text(segment)?.and_then(|name| service.tables().get(&*name).cloned());
-    let table = table.ok_or_else(|| no_table_called(service, segment))?;
-    taking::anything(&table)?;
+pub fn resolve_table(node: &Node, segment: &str) -> Result<Arc<Table>, Problem> {
+    let table = path::decode_utf8(segment)?.and_then(|name| node.tables().get(&*name).cloned());
+    let table = table.ok_or_else(|| no_such_table_named(node, segment))?;
+    write_checks::ensure_not_restoring(&table)?;
     Ok(table)
 }
 
 /// Handles a request for one item, `/v1/tables/{table}/items/{keys…}`.
 pub async fn handle(
-    service: &Node,
+    node: &Node,
     metrics: &Metrics,
     table: Arc<Table>,
     keys: &[&str],
-    call: &mut Call<'_>,
-    pass: &mut Pass<'_>,
-) -> Answer {
-    if !matches!(call.parts.method, Method::GET | Method::HEAD) {
-        taking::writes(&table)?;
+    request: &mut ApiRequest<'_>,
+    permit: &mut RequestPermit<'_>,
+) -> ApiResult {
+    if !matches!(request.parts.method, Method::GET | Method::HEAD) {
+        write_checks::ensure_writable(&table)?;
     }
-    let target = target(table, keys, &call.parts.method)?;
+    let target = parse_target(table, keys, &request.parts.method)?;
     if target.table.definition.is_strict() {
-        return strict::handle(service, &target, call, pass).await;
+        return strict::handle(node, &target, request, permit).await;
     }
-    if target.operations {
-        return operate(service, &target, call, pass).await;
+    if target.is_operation {
+        return apply_operation(node, &target, request, permit).await;
     }
-    match call.parts.method {
+    match request.parts.method {
         Method::GET | Method::HEAD => {
-            let share = Share::of(call.caller, &target.table);
-            share.admit(service, usage::READ)?;
-            let answer = get(service, metrics, &target, call, pass).await?;
-            share.charge(service, usage::of_answer(&answer));
-            Ok(answer)
+            let rate_limits = RateLimitScope::new(request.caller, &target.table);
+            rate_limits.admit(node, usage::SINGLE_READ)?;
+            let response = get(node, metrics, &target, request, permit).await?;
+            rate_limits.charge(node, usage::for_response(&response));
+            Ok(response)
         }
-        Method::PUT => put(service, &target, call, pass).await,
+        Method::PUT => put(node, &target, request, permit).await,
         Method::DELETE => {
-            let share = Share::of(call.caller, &target.table);
-            share.admit(service, usage::of_write(0))?;
-            delete(service, &target, call, pass).await
+            let rate_limits = RateLimitScope::new(request.caller, &target.table);
+            rate_limits.admit(node, usage::for_write(0))?;
+            delete(node, &target, request, permit).await
         }
         _ => Err(Problem::method_not_allowed(
-            taking::methods(&target.table),
-            if call.parts.method == Method::POST {
+            write_checks::allowed_methods(&target.table),
+            if request.parts.method == Method::POST {
                 "operations are posted to …/{key}/operations"
             } else {
                 "an item takes GET, HEAD, PUT and DELETE"
@@ -104,14 +106,18 @@ pub async fn handle(
 }
 
 /// The query parameters allowed for puts and operations.
-const OF_WRITES: [&str; 5] = ["r", "w", "quorum", "timeout_ms", EXPIRES];
+const WRITE_PARAMS: [&str; 5] = ["r", "w", "quorum", "timeout_ms", EXPIRES_PARAM];
 
-fn target<'a>(table: Arc<Table>, keys: &[&'a str], method: &Method) -> Result<Target<'a>, Problem> {
-    let posts = *method == Method::POST;
-    let (partition_key, sort_key, operations) = match (table.definition.sort_keys, keys) {
+fn parse_target<'a>(
+    table: Arc<Table>,
+    keys: &[&'a str],
+    method: &Method,
+) -> Result<ItemTarget<'a>, Problem> {
+    let is_post = *method == Method::POST;
+    let (partition_key, sort_key, is_operation) = match (table.definition.sort_keys, keys) {
         (false, [partition_key]) => (partition_key, None, false),
         (false, [partition_key, "operations"]) => (partition_key, None, true),
-        (true, [partition_key, sort_key]) if !(posts && *sort_key == "operations") => {
+        (true, [partition_key, sort_key]) if !(is_post && *sort_key == "operations") => {
             (partition_key, Some(sort_key), false)
         }
         (true, [partition_key, sort_key, "operations"]) => (partition_key, Some(sort_key), true),
@@ -138,87 +144,94 @@ fn target<'a>(table: Arc<Table>, keys: &[&'a str], method: &Method) -> Result<Ta
     };
     let partition_key = path::partition_key(partition_key)?;
     let sort_key = sort_key.map(|key| path::sort_key(key)).transpose()?;
-    if operations && !posts {
+    if is_operation && !is_post {
         return Err(Problem::method_not_allowed(
             "POST",
             "operations are posted; a GET of the item shows what they came to",
         ));
     }
-    Ok(Target {
+    Ok(ItemTarget {
         key: ItemKey::new(table.id, &partition_key, sort_key.as_deref()),
         table,
         partition_key,
-        operations,
+        is_operation,
     })
 }
 
-impl Target<'_> {
-    fn ask(&self, service: &Node, quorum: Quorum, ask: Ask) -> impl Future<Output = NodeResponse> {
-        self.write(service, quorum, ask, None, None)
+impl ItemTarget<'_> {
+    fn submit(
+        &self,
+        node: &Node,
+        quorum: QuorumOptions,
+        item_op: ItemOperation,
+    ) -> impl Future<Output = NodeResponse> {
+        self.submit_write(node, quorum, item_op, None, None)
     }
 
     /// Submits a write to the node, with its optional idempotency record and expiry time.
-    fn write(
+    fn submit_write(
         &self,
-        service: &Node,
-        quorum: Quorum,
-        ask: Ask,
-        once: Option<Once>,
-        ends_us: Option<u64>,
+        node: &Node,
+        quorum: QuorumOptions,
+        item_op: ItemOperation,
+        idempotency: Option<IdempotencyRecord>,
+        expires_at_us: Option<u64>,
     ) -> impl Future<Output = NodeResponse> + use<> {
-        let partition = service.partition(&self.table.name, &self.partition_key);
-        service.item(ItemRequest {
+        let partition = node.partition(&self.table.name, &self.partition_key);
+        node.execute_item(ItemRequest {
             table: self.table.id,
             partition,
             key: self.key.clone(),
-            ask,
+            operation: item_op,
             r: quorum.r,
             w: quorum.w,
-            strict: quorum.strict,
+            strict_quorum: quorum.strict,
             timeout_ms: quorum.timeout_ms,
-            once,
-            ends_us,
+            idempotency,
+            expires_at_us,
         })
     }
 
     /// Waits to reserve memory if the item is known to be large.
-    async fn find_room(
+    async fn reserve_memory(
         &self,
-        service: &Node,
-        pass: &mut Pass<'_>,
-        quorum: &mut Quorum,
+        node: &Node,
+        permit: &mut RequestPermit<'_>,
+        quorum: &mut QuorumOptions,
     ) -> Result<(), Problem> {
-        match service.weight(&self.key) {
+        match node.large_item_bytes(&self.key) {
             0 => Ok(()),
             // Box this rare path, so that it does not enlarge the future of every request.
-            weight => Box::pin(pass.admit_heavy(weight, &mut quorum.timeout_ms)).await,
+            size_bytes => {
+                Box::pin(permit.reserve_large_item(size_bytes, &mut quorum.timeout_ms)).await
+            }
         }
     }
 
     /// Returns true if the caller may read this item.
-    pub fn may_read(&self, call: &Call<'_>) -> bool {
+    pub fn may_read(&self, request: &ApiRequest<'_>) -> bool {
         let scope = Scope::Items(&self.table.name, &self.partition_key);
-        call.caller.is_allowed(Action::Read, scope)
+        request.caller.is_allowed(Action::Read, scope)
     }
 
     /// Returns the maximum request body size, which is the table's `max_value_bytes`.
-    pub fn limit_bytes(&self) -> u64 {
+    pub fn max_body_bytes(&self) -> u64 {
         self.table.definition.max_value_bytes
     }
 }
 
 async fn get(
-    service: &Node,
+    node: &Node,
     metrics: &Metrics,
-    target: &Target<'_>,
-    call: &Call<'_>,
-    pass: &mut Pass<'_>,
-) -> Answer {
-    const KNOWN: [&str; 6] = ["r", "w", "quorum", "timeout_ms", "siblings", "explain"];
-    let (parts, said) = (call.parts, call.said);
-    let query = Query::parse(parts.uri.query(), &KNOWN).map_err(|problem| {
-        let wants_list = lists::wanted(parts.uri.query().unwrap_or_default());
-        match wants_list && !target.table.definition.sort_keys {
+    target: &ItemTarget<'_>,
+    request: &ApiRequest<'_>,
+    permit: &mut RequestPermit<'_>,
+) -> ApiResult {
+    const READ_PARAMS: [&str; 6] = ["r", "w", "quorum", "timeout_ms", "siblings", "explain"];
+    let (parts, header_flags) = (request.parts, request.header_flags);
+    let query = Query::parse(parts.uri.query(), &READ_PARAMS).map_err(|problem| {
+        let has_scan_params = scans::has_scan_params(parts.uri.query().unwrap_or_default());
+        match has_scan_params && !target.table.definition.sort_keys {
             true => Problem::bad_request(format_args!(
                 "{0} has no sort keys, so this path is one item and no list; all items of the table \
                  are at /v1/tables/{0}/items",
@@ -228,82 +241,99 @@ async fn get(
         }
     })?;
     let raw = query.flag("siblings")?;
-    let explains = query.flag("explain")?;
-    if raw && explains {
+    let is_explain = query.flag("explain")?;
+    if raw && is_explain {
         return Err(Problem::bad_request(
             "siblings=true and explain=true do not go together: an explanation lists the siblings, \
              and siblings=true gives their values",
         ));
     }
-    let mut quorum = Quorum::of(&query, &target.table.definition)?;
-    refuse_preconditions(said, &parts.headers, &[IF_MATCH, IF_UNMODIFIED_SINCE])?;
-    let ask = if explains { Ask::Explain } else { Ask::Get { raw } };
-    target.find_room(service, pass, &mut quorum).await?;
-    let told = target.ask(service, quorum, ask).await;
-    let unknown = room::weight(&told);
-    if unknown > 0 && pass.room.is_none() {
-        Box::pin(pass.admit_heavy(unknown, &mut quorum.timeout_ms)).await?;
+    let mut quorum = QuorumOptions::from_query(&query, &target.table.definition)?;
+    reject_preconditions(header_flags, &parts.headers, &[IF_MATCH, IF_UNMODIFIED_SINCE])?;
+    let item_op = if is_explain { ItemOperation::Explain } else { ItemOperation::Get { raw } };
+    target.reserve_memory(node, permit, &mut quorum).await?;
+    let result = target.submit(node, quorum, item_op).await;
+    let unreserved_bytes = large_items::large_response_size(&result);
+    if unreserved_bytes > 0 && permit.reservation.is_empty() {
+        Box::pin(permit.reserve_large_item(unreserved_bytes, &mut quorum.timeout_ms)).await?;
     }
-    match &told {
-        NodeResponse::Value(value) => metrics.read_siblings(u64::from(value.siblings)),
-        NodeResponse::Siblings { set, .. } => metrics.read_siblings(set.len() as u64),
+    match &result {
+        NodeResponse::Value(value) => metrics.record_read_siblings(u64::from(value.siblings)),
+        NodeResponse::Siblings { set, .. } => metrics.record_read_siblings(set.len() as u64),
         NodeResponse::Explained(explanation) => {
-            let answer = explain::represent(service, &target.table, &target.key, explanation);
-            return Ok(answer);
+            let response =
+                explain::explanation_response(node, &target.table, &target.key, explanation);
+            return Ok(response);
         }
         _ => {}
     }
-    represent(target, said, &parts.headers, told, Done::Read)
+    to_http_response(target, header_flags, &parts.headers, result, AccessKind::Read)
 }
 
 async fn put(
-    service: &Node,
-    target: &Target<'_>,
-    call: &mut Call<'_>,
-    pass: &mut Pass<'_>,
-) -> Answer {
-    let (parts, said) = (call.parts, call.said);
-    let query = Query::parse(parts.uri.query(), &OF_WRITES)?;
-    let mut quorum = Quorum::of(&query, &target.table.definition)?;
-    let expires = expires::of_write(service, &query, &parts.headers)?;
-    refuse_conditional_write(said, &parts.headers)?;
-    taking::values(&target.table)?;
+    node: &Node,
+    target: &ItemTarget<'_>,
+    request: &mut ApiRequest<'_>,
+    permit: &mut RequestPermit<'_>,
+) -> ApiResult {
+    let (parts, header_flags) = (request.parts, request.header_flags);
+    let query = Query::parse(parts.uri.query(), &WRITE_PARAMS)?;
+    let mut quorum = QuorumOptions::from_query(&query, &target.table.definition)?;
+    let expires = expires::from_request(node, &query, &parts.headers)?;
+    reject_conditional_write(header_flags, &parts.headers)?;
+    write_checks::ensure_accepts_values(&target.table)?;
     let content_type: Arc<str> =
         headers::request_content_type(&parts.headers)?.unwrap_or(headers::OCTET_STREAM).into();
-    refuse_partial_content(said, &parts.headers)?;
-    let client = token::of_request(said, &parts.headers, &target.key)?.unwrap_or_default();
-    let representation = prefers_representation(said, &parts.headers) && target.may_read(call);
-    pass.admit_body(call.body.expected_bytes(target.limit_bytes()))?;
+    reject_partial_content(header_flags, &parts.headers)?;
+    let client_context =
+        context_token::from_headers(header_flags, &parts.headers, &target.key)?.unwrap_or_default();
+    let return_representation =
+        prefers_representation(header_flags, &parts.headers) && target.may_read(request);
+    permit.reserve_body(request.body.expected_bytes(target.max_body_bytes()))?;
     // Box the body read, so that it does not enlarge the future of GET requests.
-    let value = Box::pin(call.body.read(target.limit_bytes())).await?;
-    Share::of(call.caller, &target.table).admit(service, usage::of_write(value.len()))?;
-    let (text, ends_us) = expires.unzip();
-    let request = [b"PUT", content_type.as_bytes(), &value];
-    let once = once::of_request(said, &parts.headers, &target.key, &request, text)?;
-    if representation || target.table.module.is_some() {
-        target.find_room(service, pass, &mut quorum).await?;
+    let value = Box::pin(request.body.read(target.max_body_bytes())).await?;
+    RateLimitScope::new(request.caller, &target.table)
+        .admit(node, usage::for_write(value.len()))?;
+    let (expires_text, expires_at_us) = expires.unzip();
+    let fingerprint_parts = [b"PUT", content_type.as_bytes(), &value];
+    let idempotency = idempotency::record_from_headers(
+        header_flags,
+        &parts.headers,
+        &target.key,
+        &fingerprint_parts,
+        expires_text,
+    )?;
+    if return_representation || target.table.module.is_some() {
+        target.reserve_memory(node, permit, &mut quorum).await?;
     }
-    let ask = edits::put(&target.table, (value, content_type), client, representation);
-    let told = target.write(service, quorum, ask, once, ends_us).await;
-    if target.table.is_edited() {
-        let preference = representation.then_some("return=representation");
-        return edits::answer(target, call, told, preference);
+    let item_op = edits::build_put(
+        &target.table,
+        (value, content_type),
+        client_context,
+        return_representation,
+    );
+    let result = target.submit_write(node, quorum, item_op, idempotency, expires_at_us).await;
+    if target.table.is_editable() {
+        let preference = return_representation.then_some("return=representation");
+        return edits::edit_response(target, request, result, preference);
     }
-    if let NodeResponse::Absent { context } = told {
+    if let NodeResponse::Absent { context } = result {
         // The module merged the siblings into a deletion. Return 204, because a 404 would suggest
         // that the write failed.
         let mut response = Response::new(Body::default());
         *response.status_mut() = StatusCode::NO_CONTENT;
-        put_token(
+        set_context_header(
             &mut response,
-            context.map(|context| token::header_of_read(&target.key, &context)),
+            context.map(|context| context_token::header_for_read(&target.key, &context)),
         );
         return Ok(response);
     }
     // Preconditions were rejected above, so the response cannot be a 304.
-    let applied = representation && !matches!(told, NodeResponse::Written { .. });
-    let mut response = represent(target, said, &parts.headers, told, Done::Written)?;
-    if applied {
+    let preference_applied =
+        return_representation && !matches!(result, NodeResponse::Written { .. });
+    let mut response =
+        to_http_response(target, header_flags, &parts.headers, result, AccessKind::Write)?;
+    if preference_applied {
         response
             .headers_mut()
             .insert(headers::PREFERENCE_APPLIED, HeaderValue::from_static("return=representation"));
@@ -312,67 +342,87 @@ async fn put(
 }
 
 async fn delete(
-    service: &Node,
-    target: &Target<'_>,
-    call: &Call<'_>,
-    pass: &mut Pass<'_>,
-) -> Answer {
-    let (parts, said) = (call.parts, call.said);
-    let query = Query::parse(parts.uri.query(), &Quorum::PARAMETERS)?;
-    let mut quorum = Quorum::of(&query, &target.table.definition)?;
-    refuse_conditional_write(said, &parts.headers)?;
-    let client = token::of_request(said, &parts.headers, &target.key)?;
-    let once = once::of_request(said, &parts.headers, &target.key, &[b"DELETE"], None)?;
-    if client.is_none() {
+    node: &Node,
+    target: &ItemTarget<'_>,
+    request: &ApiRequest<'_>,
+    permit: &mut RequestPermit<'_>,
+) -> ApiResult {
+    let (parts, header_flags) = (request.parts, request.header_flags);
+    let query = Query::parse(parts.uri.query(), &QuorumOptions::PARAMETERS)?;
+    let mut quorum = QuorumOptions::from_query(&query, &target.table.definition)?;
+    reject_conditional_write(header_flags, &parts.headers)?;
+    let client_context = context_token::from_headers(header_flags, &parts.headers, &target.key)?;
+    let idempotency = idempotency::record_from_headers(
+        header_flags,
+        &parts.headers,
+        &target.key,
+        &[b"DELETE"],
+        None,
+    )?;
+    if client_context.is_none() {
         // A delete without a causal context first reads the item.
-        target.find_room(service, pass, &mut quorum).await?;
+        target.reserve_memory(node, permit, &mut quorum).await?;
     }
-    let ask = Ask::Delete { client };
-    let told = target.write(service, quorum, ask, once, None).await;
-    represent(target, said, &parts.headers, told, Done::Written)
+    let item_op = ItemOperation::Delete { client_context };
+    let result = target.submit_write(node, quorum, item_op, idempotency, None).await;
+    to_http_response(target, header_flags, &parts.headers, result, AccessKind::Write)
 }
 
-async fn operate(
-    service: &Node,
-    target: &Target<'_>,
-    call: &mut Call<'_>,
-    pass: &mut Pass<'_>,
-) -> Answer {
-    let (parts, said) = (call.parts, call.said);
-    let query = Query::parse(parts.uri.query(), &OF_WRITES)?;
-    let mut quorum = Quorum::of(&query, &target.table.definition)?;
-    let (text, ends_us) = expires::of_write(service, &query, &parts.headers)?.unzip();
-    refuse_conditional_write(said, &parts.headers)?;
-    taking::operations(&target.table)?;
-    refuse_partial_content(said, &parts.headers)?;
-    pass.admit_body(call.body.expected_bytes(target.limit_bytes()))?;
-    let operation = Box::pin(call.body.read(target.limit_bytes())).await?;
-    let operation = document::unmarked_operation(&operation).map_or(operation, Bytes::from);
-    Share::of(call.caller, &target.table).admit(service, usage::of_write(operation.len()))?;
-    let request: [&[u8]; 2] = [b"POST", &operation];
-    let once = once::of_request(said, &parts.headers, &target.key, &request, text)?;
-    target.find_room(service, pass, &mut quorum).await?;
+async fn apply_operation(
+    node: &Node,
+    target: &ItemTarget<'_>,
+    request: &mut ApiRequest<'_>,
+    permit: &mut RequestPermit<'_>,
+) -> ApiResult {
+    let (parts, header_flags) = (request.parts, request.header_flags);
+    let query = Query::parse(parts.uri.query(), &WRITE_PARAMS)?;
+    let mut quorum = QuorumOptions::from_query(&query, &target.table.definition)?;
+    let (expires_text, expires_at_us) =
+        expires::from_request(node, &query, &parts.headers)?.unzip();
+    reject_conditional_write(header_flags, &parts.headers)?;
+    write_checks::ensure_accepts_operations(&target.table)?;
+    reject_partial_content(header_flags, &parts.headers)?;
+    permit.reserve_body(request.body.expected_bytes(target.max_body_bytes()))?;
+    let operation = Box::pin(request.body.read(target.max_body_bytes())).await?;
+    let operation = json_body::strip_operation_bom(&operation).map_or(operation, Bytes::from);
+    RateLimitScope::new(request.caller, &target.table)
+        .admit(node, usage::for_write(operation.len()))?;
+    let fingerprint_parts: [&[u8]; 2] = [b"POST", &operation];
+    let idempotency = idempotency::record_from_headers(
+        header_flags,
+        &parts.headers,
+        &target.key,
+        &fingerprint_parts,
+        expires_text,
+    )?;
+    target.reserve_memory(node, permit, &mut quorum).await?;
     // Only editable data types use the causal context of an operation.
-    let client = match target.table.is_edited() {
-        true => token::of_request(said, &parts.headers, &target.key)?,
+    let client_context = match target.table.is_editable() {
+        true => context_token::from_headers(header_flags, &parts.headers, &target.key)?,
         false => None,
     };
-    let is_minimal = client.is_some() && prefers(said, &parts.headers, "minimal");
-    let is_brief = is_minimal || (client.is_some() && !target.may_read(call));
-    let ask = edits::operation(&target.table, operation, client, is_brief);
-    let mut told = target.write(service, quorum, ask, once, ends_us).await;
-    if is_brief {
-        return edits::answer(target, call, told, is_minimal.then_some("return=minimal"));
+    let is_minimal =
+        client_context.is_some() && prefers_return(header_flags, &parts.headers, "minimal");
+    let omit_view = is_minimal || (client_context.is_some() && !target.may_read(request));
+    let item_op = edits::build_operation(&target.table, operation, client_context, omit_view);
+    let mut result = target.submit_write(node, quorum, item_op, idempotency, expires_at_us).await;
+    if omit_view {
+        return edits::edit_response(
+            target,
+            request,
+            result,
+            is_minimal.then_some("return=minimal"),
+        );
     }
-    if !target.may_read(call) {
-        told = without_view(told);
+    if !target.may_read(request) {
+        result = without_view(result);
     }
-    represent(target, said, &parts.headers, told, Done::Written)
+    to_http_response(target, header_flags, &parts.headers, result, AccessKind::Write)
 }
 
 /// Strips the value from a write's result, for a client without read permission.
-pub fn without_view(told: NodeResponse) -> NodeResponse {
-    match told {
+pub fn without_view(result: NodeResponse) -> NodeResponse {
+    match result {
         NodeResponse::Value(value) => NodeResponse::Written { context: value.context },
         NodeResponse::Siblings { set, .. } => {
             NodeResponse::Written { context: set.context().clone() }
@@ -380,40 +430,42 @@ pub fn without_view(told: NodeResponse) -> NodeResponse {
         NodeResponse::Absent { context } => {
             NodeResponse::Written { context: context.unwrap_or_default() }
         }
-        told => told,
+        result => result,
     }
 }
 
 /// Whether a response is for a read or a write. A write never gets 406, which would suggest that
 /// nothing was written.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Done {
+enum AccessKind {
     Read,
-    Written,
+    Write,
 }
 
 /// Converts the node's result to an HTTP response.
-fn represent(
-    target: &Target<'_>,
-    said: RequestHeaders,
-    request: &HeaderMap,
-    told: NodeResponse,
-    done: Done,
-) -> Answer {
-    match told {
-        NodeResponse::Value(value) => represent_value(target, said, request, value, done),
-        NodeResponse::Siblings { set, .. } if set.is_empty() => Err(absent()),
+fn to_http_response(
+    target: &ItemTarget<'_>,
+    header_flags: HeaderFlags,
+    request_headers: &HeaderMap,
+    result: NodeResponse,
+    access: AccessKind,
+) -> ApiResult {
+    match result {
+        NodeResponse::Value(value) => {
+            value_response(target, header_flags, request_headers, value, access)
+        }
+        NodeResponse::Siblings { set, .. } if set.is_empty() => Err(not_found()),
         NodeResponse::Siblings { set, reason, raw } => {
-            let form = accept::best(request, &[JSON, MULTIPART])
-                .or((done == Done::Written).then_some(JSON));
-            represent_siblings(target, request, &set, reason.as_deref(), raw, form)
+            let media_type = accept::best_match(request_headers, &[JSON, MULTIPART])
+                .or((access == AccessKind::Write).then_some(JSON));
+            siblings_response(target, request_headers, &set, reason.as_deref(), raw, media_type)
         }
         NodeResponse::Absent { context } => {
-            let problem = absent();
+            let problem = not_found();
             Err(match context {
                 Some(context) => {
-                    let token = token::header_of_read(&target.key, &context);
-                    problem.with(headers::CONTEXT, token)
+                    let token = context_token::header_for_read(&target.key, &context);
+                    problem.with_header(headers::CONTEXT, token)
                 }
                 None => problem,
             })
@@ -421,97 +473,101 @@ fn represent(
         NodeResponse::Written { context } => {
             let mut response = Response::new(Body::default());
             *response.status_mut() = StatusCode::NO_CONTENT;
-            let token = token::header_of_write(&target.key, &context);
-            put_token(&mut response, Some(token));
+            let token = context_token::header_for_write(&target.key, &context);
+            set_context_header(&mut response, Some(token));
             Ok(response)
         }
-        NodeResponse::Refused(refusal) => Err(refusal.into()),
+        NodeResponse::Rejected(rejection) => Err(rejection.into()),
         // `get` handles explained reads itself, so just unwrap the result.
         NodeResponse::Explained(explanation) => {
-            represent(target, said, request, explanation.told, done)
+            to_http_response(target, header_flags, request_headers, explanation.response, access)
         }
     }
 }
 
-pub(super) fn absent() -> Problem {
+pub(super) fn not_found() -> Problem {
     Problem::not_found("the table holds no item of this key")
 }
 
-fn put_token(response: &mut Response<Body>, token: Option<HeaderValue>) {
+fn set_context_header(response: &mut Response<Body>, token: Option<HeaderValue>) {
     if let Some(token) = token {
         response.headers_mut().insert(headers::CONTEXT, token);
     }
 }
 
-fn represent_value(
-    target: &Target<'_>,
-    said: RequestHeaders,
-    request: &HeaderMap,
+fn value_response(
+    target: &ItemTarget<'_>,
+    header_flags: HeaderFlags,
+    request_headers: &HeaderMap,
     value: ValueResponse,
-    done: Done,
-) -> Answer {
-    if done == Done::Read && accept::rules_out(request, &value.content_type) {
+    access: AccessKind,
+) -> ApiResult {
+    if access == AccessKind::Read && accept::is_excluded(request_headers, &value.content_type) {
         return Err(Problem::new(
-            Code::NotAcceptable,
+            ErrorCode::NotAcceptable,
             format_args!("the value is {}", value.content_type),
         ));
     }
-    let etag = EntityTag::of_value(&target.table, &value);
-    let token = token::header_of_read(&target.key, &value.context);
-    let unchanged = said.has(RequestHeaders::PRECONDITION) && etag.is_named_by(request);
+    let etag = EntityTag::for_value(&target.table, &value);
+    let token = context_token::header_for_read(&target.key, &value.context);
+    let unchanged =
+        header_flags.has(HeaderFlags::PRECONDITION) && etag.matches_if_none_match(request_headers);
     let mut response = Response::new(Body::default());
-    let fields = response.headers_mut();
-    fields.reserve(headers::USUAL);
-    fields.insert(headers::CONTEXT, token);
-    headers::tag(fields, etag.header());
-    fields.insert(headers::SIBLINGS, headers::count(value.siblings as usize));
-    if let Some((name, digest)) = &value.folded_by {
-        fields.insert(headers::RECONCILER, headers::text(&format!("{name}@{digest}")));
+    let response_headers = response.headers_mut();
+    response_headers.reserve(headers::TYPICAL_HEADER_COUNT);
+    response_headers.insert(headers::CONTEXT, token);
+    headers::etag(response_headers, etag.to_header_value());
+    response_headers.insert(headers::SIBLINGS, headers::sibling_count(value.siblings as usize));
+    if let Some((name, digest)) = &value.merged_by {
+        response_headers
+            .insert(headers::RECONCILER, headers::sanitized_value(&format!("{name}@{digest}")));
     }
-    if let Some(ends_us) = value.ends_us {
-        fields.insert(headers::EXPIRES, headers::text(&rfc3339(ends_us)));
+    if let Some(expires_at_us) = value.expires_at_us {
+        response_headers
+            .insert(headers::EXPIRES, headers::sanitized_value(&rfc3339(expires_at_us)));
     }
     if unchanged {
         *response.status_mut() = StatusCode::NOT_MODIFIED;
     } else {
-        headers::confine(fields, &value.content_type);
+        headers::set_sandboxed_content_type(response_headers, &value.content_type);
         *response.body_mut() = Full::new(value.value);
     }
     Ok(response)
 }
 
-fn represent_siblings(
-    target: &Target<'_>,
-    request: &HeaderMap,
+fn siblings_response(
+    target: &ItemTarget<'_>,
+    request_headers: &HeaderMap,
     set: &SiblingSet,
     reason: Option<&str>,
     raw: bool,
-    form: Option<&str>,
-) -> Answer {
-    let token = token::of_read(&target.key, set.context());
-    let Some(form) = form else {
+    media_type: Option<&str>,
+) -> ApiResult {
+    let token = context_token::encode_for_read(&target.key, set.context());
+    let Some(media_type) = media_type else {
         return Err(Problem::new(
-            Code::NotAcceptable,
+            ErrorCode::NotAcceptable,
             "the item has siblings, which are shown as application/json or multipart/mixed",
         )
-        .with(headers::CONTEXT, token::header(&token))
-        .with(headers::SIBLINGS, headers::count(set.len())));
+        .with_header(headers::CONTEXT, context_token::to_header(&token))
+        .with_header(headers::SIBLINGS, headers::sibling_count(set.len())));
     };
     let mut response = Response::new(Body::default());
-    let fields = response.headers_mut();
-    fields.insert(headers::CONTEXT, token::header(&token));
-    fields.insert(headers::SIBLINGS, headers::count(set.len()));
-    fields.insert(VARY, HeaderValue::from_static("Accept"));
-    if let Some(ends_us) = set.ends_us() {
-        fields.insert(headers::EXPIRES, headers::text(&rfc3339(ends_us)));
+    let response_headers = response.headers_mut();
+    response_headers.insert(headers::CONTEXT, context_token::to_header(&token));
+    response_headers.insert(headers::SIBLINGS, headers::sibling_count(set.len()));
+    response_headers.insert(VARY, HeaderValue::from_static("Accept"));
+    if let Some(expires_at_us) = set.expires_at_us() {
+        response_headers
+            .insert(headers::EXPIRES, headers::sanitized_value(&rfc3339(expires_at_us)));
     }
     if let Some(reason) = reason {
-        fields.insert(headers::RECONCILE_ERROR, headers::text(reason));
+        response_headers.insert(headers::RECONCILE_ERROR, headers::sanitized_value(reason));
     }
     if raw {
-        let etag = EntityTag::of_siblings(set, form);
-        let unchanged = etag.is_named_by(request);
-        headers::tag(fields, etag.header());
+        let etag = EntityTag::for_siblings(set, media_type);
+        let unchanged = etag.matches_if_none_match(request_headers);
+        headers::etag(response_headers, etag.to_header_value());
         if unchanged {
             *response.status_mut() = StatusCode::NOT_MODIFIED;
             return Ok(response);
@@ -519,32 +575,35 @@ fn represent_siblings(
     } else {
         *response.status_mut() = StatusCode::MULTIPLE_CHOICES;
     }
-    let (content_type, body) = if form == MULTIPART {
+    let (content_type, body) = if media_type == MULTIPART {
         siblings::to_multipart(set)
     } else {
         (JSON.into(), siblings::to_json(set, &token))
     };
-    headers::confine(response.headers_mut(), &content_type);
+    headers::set_sandboxed_content_type(response.headers_mut(), &content_type);
     *response.body_mut() = Full::new(body);
     Ok(response)
 }
 
 /// Returns true if the request has `Prefer: return=representation` (RFC 7240).
-pub(super) fn prefers_representation(said: RequestHeaders, request: &HeaderMap) -> bool {
-    prefers(said, request, "representation")
+pub(super) fn prefers_representation(
+    header_flags: HeaderFlags,
+    request_headers: &HeaderMap,
+) -> bool {
+    prefers_return(header_flags, request_headers, "representation")
 }
 
 /// Returns true if the request's `Prefer` header sets `return` to `expected`.
-fn prefers(said: RequestHeaders, request: &HeaderMap, wanted: &str) -> bool {
-    if !said.has(RequestHeaders::PREFERENCE) {
+fn prefers_return(header_flags: HeaderFlags, request_headers: &HeaderMap, expected: &str) -> bool {
+    if !header_flags.has(HeaderFlags::PREFERENCE) {
         return false;
     }
-    request
+    request_headers
         .get_all(headers::PREFER)
         .iter()
         .filter_map(|value| value.to_str().ok())
         .flat_map(|value| value.split(','))
         .filter_map(|preference| preference.split(';').next()?.split_once('='))
         .find(|(name, _)| name.trim().eq_ignore_ascii_case("return"))
-        .is_some_and(|(_, value)| value.trim().trim_matches('"').eq_ignore_ascii_case(wanted))
+        .is_some_and(|(_, value)| value.trim().trim_matches('"').eq_ignore_ascii_case(expected))
 }

@@ -38,51 +38,51 @@ use kinfold_reconcile as reconcile;
 
 pub mod accept;
 pub mod access;
-pub mod alarm;
+mod backup;
 pub mod batches;
 pub mod body;
-pub mod changes;
+pub mod change_feed;
 pub mod cluster;
+pub mod connection_timer;
 pub mod console;
-mod copies;
+pub mod context_token;
 pub mod cursor;
 mod dispatch;
-pub mod document;
 pub mod dry_run;
 pub mod dynamodb;
 pub mod endpoint;
 pub mod etag;
 pub mod expires;
 mod explain;
-pub mod gate;
 pub mod headers;
 pub mod health;
-pub mod in_json;
+pub mod history_records;
+pub mod idempotency;
 mod indexes;
+pub mod item_json;
 pub mod items;
-mod late;
-pub mod lists;
-pub mod once;
+pub mod json_body;
+mod large_items;
+pub mod limiter;
+mod log_throttle;
+mod lookup_errors;
 pub mod openapi;
-mod paged;
+mod pagination;
 pub mod path;
 pub mod problem;
 pub mod query;
 pub mod reconcilers;
-pub mod records;
 mod request_ids;
-mod room;
-mod seldom;
-pub mod sent;
+pub mod response_body;
+pub mod scans;
 pub mod siblings;
+mod stale_requests;
 mod strict;
 pub mod tables;
-pub mod taking;
 #[cfg(test)]
 mod tests;
-pub mod token;
 mod transactions;
-mod unknown;
+pub mod write_checks;
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -101,33 +101,33 @@ use hyper::server::conn::http1;
 use hyper::{Method, Request, Response, StatusCode};
 use tracing::Instrument;
 
-use self::access::{Caller, Guard, browsers};
-use self::alarm::SharedAlarm;
+use self::access::{AccessControl, Caller, cors};
 use self::body::RequestBody;
-use self::endpoint::{About, Endpoint};
-use self::gate::Gate;
-use self::headers::RequestHeaders;
-use self::path::Segments;
-use self::problem::{Code, Problem, ProblemCode};
-use self::request_ids::RequestIds;
-use self::seldom::Seldom;
-use self::sent::Sent;
+use self::connection_timer::ConnectionTimer;
+use self::endpoint::{Endpoint, EndpointCategory};
+use self::headers::HeaderFlags;
+use self::limiter::ConcurrencyLimiter;
+use self::log_throttle::LogThrottle;
+use self::path::PathSegments;
+use self::problem::{ErrorCode, Problem, ProblemCode};
+use self::request_ids::RequestIdGenerator;
+use self::response_body::ResponseBody;
 use crate::clock::{Clock, Stopwatch};
-use crate::metrics::{Kind, Metrics};
+use crate::metrics::{EndpointKind, Metrics};
 use crate::node::Node;
-use crate::protocol::access::Mode;
+use crate::protocol::access::AuthMode;
 
 impl Endpoint {
     /// The routing table: every endpoint of the API.
     const ALL: &'static [Self] = &[
         Self::ITEMS,
-        Self::LIST,
+        Self::SCAN,
         Self::CHANGES,
         Self::INDEX,
         Self::BATCH,
         Self::TRANSACTION,
-        Self::COPIES,
-        Self::RECORDS,
+        Self::BACKUP_ITEMS,
+        Self::HISTORY_RECORDS,
         Self::TABLES,
         Self::TABLE,
         Self::DRY_RUN,
@@ -141,8 +141,8 @@ impl Endpoint {
         Self::RECOVER,
         Self::RING,
         Self::PLACEMENT,
-        Self::KEYS,
-        Self::KEY,
+        Self::ACCESS_KEYS,
+        Self::ACCESS_KEY,
         Self::HEALTH,
         Self::READY,
         Self::METRICS,
@@ -171,90 +171,90 @@ pub const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 /// The `Cache-Control` value for uncacheable responses.
 const NO_STORE: HeaderValue = HeaderValue::from_static("no-store");
 /// The warning returned when a request has an unknown `Kinfold-*` header.
-const UNKNOWN_HEADER: HeaderValue = HeaderValue::from_static(
+const UNKNOWN_HEADER_WARNING: HeaderValue = HeaderValue::from_static(
     "a Kinfold- header of the request is not known and was ignored; requests have Kinfold-Context",
 );
 
 /// The error code of requests rejected by load shedding.
-const OVERLOADED: &str = "overloaded";
+const OVERLOADED_CODE: &str = "overloaded";
 /// Delay before sending a 429 response. It limits clients that retry without backoff to ten
 /// requests per second per connection, and is short compared with a `Retry-After` of at least one
 /// second.
-const THROTTLED_PAUSE: Duration = Duration::from_millis(100);
+const THROTTLED_RESPONSE_DELAY: Duration = Duration::from_millis(100);
 
 /// An HTTP request and its caller, as passed to a handler.
-pub struct Call<'a> {
+pub struct ApiRequest<'a> {
     /// The request's method, URI and headers.
     pub parts: &'a Parts,
     /// Flags that indicate which groups of headers are present.
-    pub said: RequestHeaders,
+    pub header_flags: HeaderFlags,
     /// The unread request body.
     pub body: RequestBody,
     /// The client's identity and permissions.
     pub caller: &'a Caller<'a>,
 }
 
-impl Call<'_> {
+impl ApiRequest<'_> {
     /// Formats the client's identity and address for logging.
-    pub fn sender(&self) -> String {
-        match self.caller.is_anyone() {
-            true => self.origin(),
-            false => format!("{}, from {}", self.caller, self.origin()),
+    pub fn describe_client(&self) -> String {
+        match self.caller.is_auth_disabled() {
+            true => self.remote_address(),
+            false => format!("{}, from {}", self.caller, self.remote_address()),
         }
     }
 
     /// Returns the client's address for logging. See [`Caller::remote_address`].
-    pub fn origin(&self) -> String {
-        self.caller.origin(&self.parts.headers)
+    pub fn remote_address(&self) -> String {
+        self.caller.remote_address(&self.parts.headers)
     }
 }
 
 /// The result of a request handler: a response or an error.
-pub type Answer = Result<Response<Body>, Problem>;
+pub type ApiResult = Result<Response<Body>, Problem>;
 
 /// The HTTP request handler of one node.
 pub struct Api {
-    service: Arc<Node>,
+    node: Arc<Node>,
     metrics: Arc<Metrics>,
     clock: Arc<dyn Clock>,
-    peer: PeerHandler,
-    dynamodb: Option<dynamodb::DynamoDb>,
-    ids: RequestIds,
-    gate: Arc<Gate>,
+    peer_handler: PeerHandler,
+    dynamodb: Option<dynamodb::DynamoDbHandler>,
+    request_ids: RequestIdGenerator,
+    limiter: Arc<ConcurrencyLimiter>,
     /// A separate concurrency limiter for backups, restores and searches.
-    upkeep: Arc<Gate>,
-    guard: Guard,
+    background_limiter: Arc<ConcurrencyLimiter>,
+    access_control: AccessControl,
     idle_timeout: Duration,
     /// Prebuilt overload responses for reads and for writes, so that load shedding costs almost
     /// nothing.
-    no_room: [Response<Body>; 2],
-    refusals: Seldom,
+    overloaded_responses: [Response<Body>; 2],
+    overload_log_throttle: LogThrottle,
     /// Throttles logging of errors that occur in bulk, such as an unreachable quorum.
-    failures: Seldom,
-    unknown_headers: Seldom,
+    failure_log_throttle: LogThrottle,
+    unknown_header_log_throttle: LogThrottle,
 }
 
 /// The result of the CORS and authorization checks that precede a handler.
-struct Admission {
+struct AccessDecision {
     /// The origin of an allowed cross-origin request, to be echoed in the CORS headers.
-    site: Option<HeaderValue>,
+    cors_origin: Option<HeaderValue>,
     /// A rejection or CORS preflight response to send instead of calling the handler.
-    answer: Option<Box<Response<Body>>>,
+    early_response: Option<Box<Response<Body>>>,
 }
 
 /// Records a request's status and latency on drop, so that cancelled requests are also counted.
-struct Finish<'a> {
+struct RequestMetricsGuard<'a> {
     metrics: &'a Metrics,
-    kind: Kind,
-    begun: Stopwatch,
+    kind: EndpointKind,
+    stopwatch: Stopwatch,
     outcome: Option<(u16, &'static str)>,
 }
 
-impl Drop for Finish<'_> {
+impl Drop for RequestMetricsGuard<'_> {
     fn drop(&mut self) {
         // Count a client disconnect as status 499, as nginx does.
         let (status, code) = self.outcome.unwrap_or((499, "client_gone"));
-        let seconds = self.begun.elapsed_ns() as f64 / 1e9;
+        let seconds = self.stopwatch.elapsed_ns() as f64 / 1e9;
         self.metrics.request_finished(self.kind, status, code, seconds);
     }
 }
@@ -262,10 +262,10 @@ impl Drop for Finish<'_> {
 impl Api {
     /// Returns a hyper builder for one connection. Serve it with
     /// `serve_connection(…).with_upgrades()`, which peer connections require.
-    pub fn connection(&self) -> http1::Builder {
+    pub fn connection_builder(&self) -> http1::Builder {
         let mut builder = http1::Builder::new();
         builder
-            .timer(SharedAlarm::default())
+            .timer(ConnectionTimer::default())
             .header_read_timeout(self.idle_timeout)
             // Leave `pipeline_flush` off. It delays flushing while input is buffered, so a partial
             // next request would stall the previous response, and hyper's response to a malformed
@@ -280,48 +280,50 @@ impl Api {
     }
 
     /// Returns true if clients should move to other nodes.
-    pub fn sends_away(&self) -> bool {
-        self.service.sends_away()
+    pub fn is_draining(&self) -> bool {
+        self.node.is_diverting_clients()
     }
 
     /// Creates the API for `node`. `peer_handler` serves `GET /internal/v1/peer`.
     pub fn new(
-        service: Arc<Node>,
+        node: Arc<Node>,
         metrics: Arc<Metrics>,
         clock: Arc<dyn Clock>,
-        peer: PeerHandler,
+        peer_handler: PeerHandler,
     ) -> Self {
         // The node name and start time make request ids unique across nodes and restarts.
-        let id_prefix = format!("{}-{:x}-", service.name(), clock.now().wall_us);
-        let no_room = [Method::GET, Method::PUT].map(|method| {
+        let id_prefix = format!("{}-{:x}-", node.name(), clock.now().wall_us);
+        let overloaded_responses = [Method::GET, Method::PUT].map(|method| {
             let problem = Problem::new(
-                Code::Overloaded,
+                ErrorCode::Overloaded,
                 "this node has as much in hand as it can carry out; nothing was done; try again \
                  after a moment, or at another node",
             );
-            problem.to(&method).into_response()
+            problem.for_method(&method).into_response()
         });
         Api {
-            service,
+            node,
             metrics,
             clock,
-            peer,
+            peer_handler,
             dynamodb: None,
-            ids: RequestIds::new(id_prefix),
-            gate: Arc::new(Gate::new(std::thread::available_parallelism().map_or(1, usize::from))),
-            upkeep: Arc::new(Gate::of_upkeep()),
-            guard: Guard::default(),
+            request_ids: RequestIdGenerator::new(id_prefix),
+            limiter: Arc::new(ConcurrencyLimiter::new(
+                std::thread::available_parallelism().map_or(1, usize::from),
+            )),
+            background_limiter: Arc::new(ConcurrencyLimiter::for_background()),
+            access_control: AccessControl::default(),
             idle_timeout: IDLE_TIMEOUT,
-            no_room,
-            refusals: Seldom::default(),
-            failures: Seldom::default(),
-            unknown_headers: Seldom::default(),
+            overloaded_responses,
+            overload_log_throttle: LogThrottle::default(),
+            failure_log_throttle: LogThrottle::default(),
+            unknown_header_log_throttle: LogThrottle::default(),
         }
     }
 
     /// Sets the authentication and authorization settings.
-    pub fn guarded(mut self, guard: Guard) -> Self {
-        self.guard = guard;
+    pub fn with_access_control(mut self, access_control: AccessControl) -> Self {
+        self.access_control = access_control;
         self
     }
 
@@ -332,8 +334,8 @@ impl Api {
     }
 
     /// Returns the concurrency limiter, which connections consult before reading a request.
-    pub fn gate(&self) -> &Arc<Gate> {
-        &self.gate
+    pub fn limiter(&self) -> &Arc<ConcurrencyLimiter> {
+        &self.limiter
     }
 
     /// Handles one request from `remote_addr`. Never fails, because errors become responses.
@@ -341,21 +343,21 @@ impl Api {
     pub async fn handle(
         &self,
         request: Request<Incoming>,
-        from: Option<SocketAddr>,
-    ) -> Response<Sent> {
-        if self.gate.is_full() && endpoint::is_item(request.uri().path()) {
-            let kind = Endpoint::ITEMS.kind(request.method());
-            return self.refuse(request, kind);
+        remote_addr: Option<SocketAddr>,
+    ) -> Response<ResponseBody> {
+        if self.limiter.is_full() && endpoint::is_item_path(request.uri().path()) {
+            let kind = Endpoint::ITEMS.metrics_kind(request.method());
+            return self.reject_overloaded(request, kind);
         }
-        let said = RequestHeaders::by(request.headers());
-        let id = self.ids.of(said, request.headers());
+        let header_flags = HeaderFlags::from_headers(request.headers());
+        let id = self.request_ids.for_request(header_flags, request.headers());
         let (parts, body) = request.into_parts();
         let method = &parts.method;
-        let path = || path::shorten(parts.uri.path());
+        let path = || path::truncate(parts.uri.path());
         let id_text = || id.to_str().unwrap_or("?");
-        let found = Endpoint::find(parts.uri.path());
-        let endpoint = found.as_ref().map(|(endpoint, _)| *endpoint);
-        let kind = endpoint.map_or(Kind::UNKNOWN, |endpoint| endpoint.kind(method));
+        let route = Endpoint::find(parts.uri.path());
+        let endpoint = route.as_ref().map(|(endpoint, _)| *endpoint);
+        let kind = endpoint.map_or(EndpointKind::UNKNOWN, |endpoint| endpoint.metrics_kind(method));
         // Use an error-level span, so that the request id appears under any log filter. Skip the
         // span for item requests unless debug logging is on: they are the hot path and log nothing
         // while running.
@@ -365,42 +367,53 @@ impl Api {
         } else {
             tracing::error_span!("request", id = %id_text(), %method, path = %path())
         };
-        let is_about = |about| endpoint.is_some_and(|endpoint| endpoint.about == about);
+        let has_category =
+            |category| endpoint.is_some_and(|endpoint| endpoint.category == category);
         self.metrics.request_started();
-        let mut finish =
-            Finish { metrics: &self.metrics, kind, begun: Stopwatch::start(), outcome: None };
-        let is_early = self.guard.mode == Mode::Enforce
-            && is_about(About::Items)
-            && !self.guard.is_settled(&self.service, &*self.clock)
-            && !Box::pin(self.guard.settle(&self.service, &*self.clock)).await;
-        let caller =
-            self.guard.identify(said, &parts.headers, &self.service, &self.metrics, &*self.clock);
-        let caller = caller.at(from).or_early(is_early);
-        let Admission { site, answer } = self.admit(&caller, said, &parts, found.as_ref());
-        let mut response = match (answer, &found) {
-            (Some(answer), _) => {
-                RequestBody::new(said, body).discard();
-                answer.map(Sent::from)
+        let mut metrics_guard = RequestMetricsGuard {
+            metrics: &self.metrics,
+            kind,
+            stopwatch: Stopwatch::start(),
+            outcome: None,
+        };
+        let keys_not_synced = self.access_control.mode == AuthMode::Enforce
+            && has_category(EndpointCategory::Items)
+            && !self.access_control.keys_are_synced(&self.node, &*self.clock)
+            && !Box::pin(self.access_control.wait_for_key_sync(&self.node, &*self.clock)).await;
+        let caller = self.access_control.authenticate(
+            header_flags,
+            &parts.headers,
+            &self.node,
+            &self.metrics,
+            &*self.clock,
+        );
+        let caller = caller.with_remote_addr(remote_addr).with_keys_not_synced(keys_not_synced);
+        let AccessDecision { cors_origin, early_response: reply } =
+            self.check_access(&caller, header_flags, &parts, route.as_ref());
+        let mut response = match (reply, &route) {
+            (Some(reply), _) => {
+                RequestBody::new(header_flags, body).discard();
+                reply.map(ResponseBody::from)
             }
-            (None, Some((_, captured))) if is_item && span.is_none() => {
-                let kind = &mut finish.kind;
-                self.answer_item(captured, &parts, said, body, &caller, kind).await
+            (None, Some((_, path_params))) if is_item && span.is_none() => {
+                let kind = &mut metrics_guard.kind;
+                self.dispatch_item(path_params, &parts, header_flags, body, &caller, kind).await
             }
             // Box the large future of the other handlers, so that it does not inflate the future of
             // every item request.
             (None, _) => {
-                let kind = &mut finish.kind;
-                let answer = self.answer(found, &parts, said, body, &caller, kind);
-                Box::pin(answer.instrument(span.clone())).await
+                let kind = &mut metrics_guard.kind;
+                let reply = self.result(route, &parts, header_flags, body, &caller, kind);
+                Box::pin(reply.instrument(span.clone())).await
             }
         };
         let status = response.status();
         let code = response.extensions().get::<ProblemCode>().map_or("", |code| code.0);
-        finish.outcome = Some((status.as_u16(), code));
+        metrics_guard.outcome = Some((status.as_u16(), code));
         span.in_scope(|| {
             // Do not log failed health probes, or peer connections to a non-participating node
             // (logged once elsewhere). Overload rejections are logged in aggregate, once a second.
-            let is_event = status.is_server_error() && !is_about(About::Life);
+            let should_log = status.is_server_error() && !has_category(EndpointCategory::Health);
             // These errors occur in bursts, so their logging is throttled.
             let is_common = matches!(
                 code,
@@ -408,11 +421,11 @@ impl Api {
             );
             let now_ms = || self.clock.now().monotonic_ms;
             let unlogged = match is_common {
-                true if is_event => self.failures.due(now_ms()),
+                true if should_log => self.failure_log_throttle.should_log(now_ms()),
                 _ => Some(0),
             };
-            let is_event = is_event && code != OVERLOADED;
-            if let (true, Some(unlogged)) = (is_event, unlogged) {
+            let should_log = should_log && code != OVERLOADED_CODE;
+            if let (true, Some(unlogged)) = (should_log, unlogged) {
                 let unlogged = (unlogged > 0).then_some(unlogged);
                 let status = status.as_u16();
                 if span.is_none() {
@@ -425,86 +438,92 @@ impl Api {
                 tracing::debug!(status = status.as_u16(), code, "answered");
             }
         });
-        if code == OVERLOADED {
-            self.tell_refused();
+        if code == OVERLOADED_CODE {
+            self.log_overload();
         }
         // The DynamoDB API reports access errors as 400, with the reason attached to the error
         // code.
         if status.is_client_error()
-            && let Some(why) = response.extensions().get::<ProblemCode>()
-            && (access::is_refusal(status) || why.1.is_some())
+            && let Some(problem_code) = response.extensions().get::<ProblemCode>()
+            && (access::is_access_error(status) || problem_code.1.is_some())
         {
-            caller.tell_refused(&parts, &id, why);
+            caller.log_rejection(&parts, &id, problem_code);
         }
         // Peer handshakes use additional `Kinfold-*` headers, which must not cause a warning.
         let is_peer = endpoint.is_some_and(Endpoint::is_peer);
-        if said.has(RequestHeaders::UNKNOWN) && !is_peer {
-            self.tell_unknown_header(&parts);
-            response.headers_mut().insert(headers::WARNING, UNKNOWN_HEADER);
+        if header_flags.has(HeaderFlags::UNKNOWN) && !is_peer {
+            self.log_unknown_header(&parts);
+            response.headers_mut().insert(headers::WARNING, UNKNOWN_HEADER_WARNING);
         }
-        let fields = response.headers_mut();
-        fields.insert(headers::REQUEST_ID, id);
-        fields.entry(CACHE_CONTROL).or_insert(NO_STORE);
+        let response_headers = response.headers_mut();
+        response_headers.insert(headers::REQUEST_ID, id);
+        response_headers.entry(CACHE_CONTROL).or_insert(NO_STORE);
         // `nosniff` is unnecessary for empty responses and for peers.
         if status != StatusCode::NO_CONTENT && !is_peer {
-            fields.insert(X_CONTENT_TYPE_OPTIONS, headers::NO_SNIFFING);
+            response_headers.insert(X_CONTENT_TYPE_OPTIONS, headers::NO_SNIFFING);
         }
-        if self.guard.browsers.vary() {
-            browsers::tell_varying(fields);
+        if self.access_control.browser_policy.varies_by_origin() {
+            cors::add_vary_origin(response_headers);
         }
-        if let Some(site) = site {
-            browsers::allow(site, fields);
+        if let Some(cors_origin) = cors_origin {
+            cors::add_cors_headers(cors_origin, response_headers);
         }
         if status == StatusCode::TOO_MANY_REQUESTS {
             // Finish the request's accounting first, so that it does not count as in flight during
             // the delay.
-            drop(finish);
-            Box::pin(tokio::time::sleep(THROTTLED_PAUSE)).await;
+            drop(metrics_guard);
+            Box::pin(tokio::time::sleep(THROTTLED_RESPONSE_DELAY)).await;
         }
         response
     }
 
     /// Runs the cross-origin and permission checks for a request.
-    fn admit(
+    fn check_access(
         &self,
         caller: &Caller<'_>,
-        said: RequestHeaders,
+        header_flags: HeaderFlags,
         parts: &Parts,
-        found: Option<&(&Endpoint, Segments<'_>)>,
-    ) -> Admission {
-        let refuse = |problem: Problem| Some(Box::new(problem.to(&parts.method).into_response()));
+        route: Option<&(&Endpoint, PathSegments<'_>)>,
+    ) -> AccessDecision {
+        let reject =
+            |problem: Problem| Some(Box::new(problem.for_method(&parts.method).into_response()));
         let now_ms = || self.clock.now().monotonic_ms;
-        let site = match self.guard.browsers.check(said, parts, now_ms) {
-            Ok(site) => site,
-            Err(problem) => {
-                return Admission { site: None, answer: refuse(problem) };
-            }
-        };
-        if site.is_some() && browsers::is_preflight(parts) {
-            let answer = Some(Box::new(browsers::preflight()));
-            return Admission { site, answer };
+        let cors_origin =
+            match self.access_control.browser_policy.check(header_flags, parts, now_ms) {
+                Ok(cors_origin) => cors_origin,
+                Err(problem) => {
+                    return AccessDecision { cors_origin: None, early_response: reject(problem) };
+                }
+            };
+        if cors_origin.is_some() && cors::is_preflight(parts) {
+            let early_response = Some(Box::new(cors::preflight_response()));
+            return AccessDecision { cors_origin, early_response };
         }
-        let allowed = match found {
-            Some((endpoint, captured)) => endpoint.right.check(caller, &parts.method, captured),
-            None => caller.is_known(),
+        let allowed = match route {
+            Some((endpoint, path_params)) => {
+                endpoint.permission.check(caller, &parts.method, path_params)
+            }
+            None => caller.require_authenticated(),
         };
-        Admission { site, answer: allowed.err().and_then(refuse) }
+        AccessDecision { cors_origin, early_response: allowed.err().and_then(reject) }
     }
 
     /// Handles a request on a connection that exceeds the connection limit. Peers and health checks
     /// are served, and other clients get an overload error. Only peer connections stay open.
-    pub async fn turn_away(
+    pub async fn handle_over_connection_limit(
         &self,
         request: Request<Incoming>,
-        from: Option<SocketAddr>,
-    ) -> Response<Sent> {
+        remote_addr: Option<SocketAddr>,
+    ) -> Response<ResponseBody> {
         let endpoint = Endpoint::find(request.uri().path()).map(|(endpoint, _)| endpoint);
         let mut response = match endpoint {
-            Some(endpoint) if endpoint.is_peer() => return self.handle(request, from).await,
-            Some(endpoint) if endpoint.about == About::Life => self.handle(request, from).await,
+            Some(endpoint) if endpoint.is_peer() => return self.handle(request, remote_addr).await,
+            Some(endpoint) if endpoint.category == EndpointCategory::Health => {
+                self.handle(request, remote_addr).await
+            }
             _ => {
-                let kind = Self::kind(request.uri().path(), request.method());
-                self.refuse(request, kind)
+                let kind = Self::metrics_kind(request.uri().path(), request.method());
+                self.reject_overloaded(request, kind)
             }
         };
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
@@ -512,43 +531,47 @@ impl Api {
     }
 
     /// Returns the metrics label for a request.
-    fn kind(path: &str, method: &Method) -> Kind {
-        let found = Endpoint::find(path);
-        found.map_or(Kind::UNKNOWN, |(endpoint, _)| endpoint.kind(method))
+    fn metrics_kind(path: &str, method: &Method) -> EndpointKind {
+        let route = Endpoint::find(path);
+        route.map_or(EndpointKind::UNKNOWN, |(endpoint, _)| endpoint.metrics_kind(method))
     }
 
     /// Sheds a request with a prebuilt overload response, without further parsing.
-    fn refuse(&self, request: Request<Incoming>, kind: Kind) -> Response<Sent> {
-        let said = RequestHeaders::by(request.headers());
-        let id = self.ids.of(said, request.headers());
+    fn reject_overloaded(
+        &self,
+        request: Request<Incoming>,
+        kind: EndpointKind,
+    ) -> Response<ResponseBody> {
+        let header_flags = HeaderFlags::from_headers(request.headers());
+        let id = self.request_ids.for_request(header_flags, request.headers());
         let is_write = !matches!(*request.method(), Method::GET | Method::HEAD);
-        RequestBody::new(said, request.into_body()).discard();
-        self.gate.count_refused();
-        self.metrics.request_refused(kind, OVERLOADED);
-        self.tell_refused();
-        let mut response = self.no_room[usize::from(is_write)].clone();
+        RequestBody::new(header_flags, request.into_body()).discard();
+        self.limiter.count_rejected();
+        self.metrics.request_rejected(kind, OVERLOADED_CODE);
+        self.log_overload();
+        let mut response = self.overloaded_responses[usize::from(is_write)].clone();
         response.headers_mut().insert(headers::REQUEST_ID, id);
-        response.map(Sent::from)
+        response.map(ResponseBody::from)
     }
 
     /// Logs the number of requests shed because of overload, at most once a second.
-    fn tell_refused(&self) {
-        if self.refusals.due(self.clock.now().monotonic_ms).is_some() {
-            let refused = self.gate.take_refused() + self.upkeep.take_refused();
+    fn log_overload(&self) {
+        if self.overload_log_throttle.should_log(self.clock.now().monotonic_ms).is_some() {
+            let refused = self.limiter.take_rejected() + self.background_limiter.take_rejected();
             tracing::warn!(refused, "overloaded: requests were refused");
         }
     }
 
     /// Logs an unknown `Kinfold-*` request header, at most once a second.
-    fn tell_unknown_header(&self, parts: &Parts) {
+    fn log_unknown_header(&self, parts: &Parts) {
         let now_ms = self.clock.now().monotonic_ms;
-        if self.unknown_headers.due(now_ms).is_none() {
+        if self.unknown_header_log_throttle.should_log(now_ms).is_none() {
             return;
         }
         let mut names = parts.headers.keys().map(HeaderName::as_str);
-        let header = names.find(|name| headers::is_unknown(name));
+        let header = names.find(|name| headers::is_unknown_kinfold_header(name));
         tracing::warn!(
-            header = path::shorten(header.unwrap_or("?")),
+            header = path::truncate(header.unwrap_or("?")),
             "a client sends a header that is not known; is it a misspelt Kinfold-Context?"
         );
     }
@@ -557,7 +580,7 @@ impl Api {
 /// Builds a response with a JSON body.
 fn json(status: StatusCode, document: &impl serde::Serialize) -> Response<Body> {
     let text = serde_json::to_string(document);
-    let mut text = text.expect("its keys are texts");
+    let mut text = text.expect("all map keys are strings");
     text.push('\n');
     let mut response = Response::new(Full::new(Bytes::from(text)));
     *response.status_mut() = status;

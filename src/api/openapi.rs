@@ -21,21 +21,21 @@ use hyper::Response;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use serde_json::{Map, Value, json};
 
-use super::access::Right;
-use super::endpoint::{About, Endpoint, Handler, READ, whole};
+use super::access::RequiredPermission;
+use super::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS, buffered};
 use super::query::Query;
-use super::{Answer, Call};
+use super::{ApiRequest, ApiResult};
 use crate::protocol::catalog::TableDefinition;
-use crate::protocol::catalog::settings::{Kind, SETTINGS, SettingInfo};
+use crate::protocol::catalog::settings::{SETTINGS, SettingInfo, SettingType};
 
 impl Endpoint {
     /// Serves the OpenAPI document.
     pub const OPENAPI: Self = Endpoint {
-        methods: READ,
-        about: About::Cluster,
-        right: Right::Known,
-        metric: "health",
-        handler: Handler::Call(|_, _, call| whole(show(call))),
+        methods: READ_METHODS,
+        category: EndpointCategory::Cluster,
+        permission: RequiredPermission::Authenticated,
+        metric_label: "health",
+        handler: Handler::Function(|_, _, request| buffered(handle(request))),
         paths: &[(
             "/openapi.json",
             r#"{
@@ -53,9 +53,9 @@ impl Endpoint {
     };
 }
 
-async fn show(call: &Call<'_>) -> Answer {
+async fn handle(request: &ApiRequest<'_>) -> ApiResult {
     static DOCUMENT: OnceLock<Bytes> = OnceLock::new();
-    Query::parse(call.parts.uri.query(), &[])?;
+    Query::parse(request.parts.uri.query(), &[])?;
     let text = DOCUMENT.get_or_init(|| format!("{:#}\n", document()).into());
     let mut response = Response::new(Full::new(text.clone()));
     let json = HeaderValue::from_static("application/json");
@@ -65,32 +65,33 @@ async fn show(call: &Call<'_>) -> Answer {
 
 /// Builds the complete OpenAPI document.
 pub fn document() -> Value {
-    let mut short = read(include_str!("openapi.json"));
+    let mut shorthand = parse_shorthand(include_str!("openapi.json"));
     for endpoint in Endpoint::ALL {
         let published = endpoint.paths.iter().filter(|(_, text)| !text.is_empty());
         for (path, text) in published {
-            let mut methods = read(text);
-            if let Value::Object(more) = methods["schemas"].take() {
-                let schemas = short["components"]["schemas"].as_object_mut();
-                schemas.expect("an object").extend(more);
+            let mut methods = parse_shorthand(text);
+            if let Value::Object(endpoint_schemas) = methods["schemas"].take() {
+                let schemas = shorthand["components"]["schemas"].as_object_mut();
+                schemas.expect("an object").extend(endpoint_schemas);
             }
             if endpoint.methods.contains("HEAD") && methods["get"].is_object() {
                 methods["head"] = json!({"like": "get"});
             }
-            let varying = path.split('/').filter_map(|part| part.strip_prefix('{'));
-            methods["parameters"] = varying.map(|name| name.trim_end_matches('}')).collect();
-            short["paths"][*path] = methods;
+            let path_params = path.split('/').filter_map(|part| part.strip_prefix('{'));
+            methods["parameters"] = path_params.map(|name| name.trim_end_matches('}')).collect();
+            shorthand["paths"][*path] = methods;
         }
     }
-    let mut document = full("", short);
+    let mut document = expand("", shorthand);
     let paths = document["paths"].as_object_mut();
     for methods in paths.into_iter().flat_map(Map::values_mut) {
         if let Some(head) = methods.get_mut("head") {
-            *head = headers_only(head);
+            *head = head_from_get(head);
         }
     }
     for table in ["Table", "TableWithWarnings"] {
-        let settings = SETTINGS.iter().map(|one| (one.name.to_owned(), schema(one)));
+        let settings =
+            SETTINGS.iter().map(|setting| (setting.name.to_owned(), setting_schema(setting)));
         let properties = &mut document["components"]["schemas"][table]["properties"];
         let properties = properties.as_object_mut();
         properties.expect("an object").extend(settings);
@@ -99,7 +100,7 @@ pub fn document() -> Value {
 }
 
 /// Derives a HEAD operation from a GET operation by removing the response bodies.
-fn headers_only(get: &Value) -> Value {
+fn head_from_get(get: &Value) -> Value {
     let mut head = get.clone();
     let text = |key: &str| get[key].as_str().unwrap_or_default();
     let name = text("operationId").trim_start_matches(char::is_lowercase);
@@ -107,136 +108,141 @@ fn headers_only(get: &Value) -> Value {
     head["summary"] = json!(format!("{} (headers only)", text("summary")));
     let responses = head["responses"].as_object_mut();
     for response in responses.into_iter().flat_map(Map::values_mut) {
-        response.as_object_mut().map(|all| all.remove("content"));
+        response.as_object_mut().map(|entries| entries.remove("content"));
     }
     head
 }
 
-fn component(kind: &str, name: &str) -> Value {
+fn component_ref(kind: &str, name: &str) -> Value {
     json!({"$ref": format!("#/components/{kind}/{name}")})
 }
 
 /// Parses an embedded OpenAPI shorthand definition.
-fn read(text: &str) -> Value {
-    serde_json::from_str(text).expect("it is JSON, as a test sees to")
+fn parse_shorthand(text: &str) -> Value {
+    serde_json::from_str(text).expect("embedded OpenAPI definitions are valid JSON")
 }
 
 /// Returns the named member, merged with the member that it inherits from through `like`.
-fn whole_member(members: &Map<String, Value>, name: &str) -> Value {
-    let mut own = members[name].clone();
-    if let Some(other) = own["like"].as_str() {
-        let other = whole_member(members, other);
-        own["like"] = Value::Null;
-        add(&mut own, other);
+fn resolve_inheritance(members: &Map<String, Value>, name: &str) -> Value {
+    let mut member = members[name].clone();
+    if let Some(base) = member["like"].as_str() {
+        let base = resolve_inheritance(members, base);
+        member["like"] = Value::Null;
+        merge_missing(&mut member, base);
     }
-    own
+    member
 }
 
 /// Recursively copies the fields of `base` that `member` does not define.
-fn add(own: &mut Value, other: Value) {
-    if let (Value::Object(own), Value::Object(other)) = (own, other) {
-        for (name, value) in other {
-            add(own.entry(name).or_insert_with(|| value.clone()), value);
+fn merge_missing(member: &mut Value, base: Value) {
+    if let (Value::Object(member), Value::Object(base)) = (member, base) {
+        for (name, value) in base {
+            merge_missing(member.entry(name).or_insert_with(|| value.clone()), value);
         }
     }
 }
 
 /// Expands the shorthand value stored under `key` into standard OpenAPI.
-fn full(key: &str, short: Value) -> Value {
-    let each = |members: Map<String, Value>, full: fn(&str, Value) -> Value| {
-        let said = members.iter().filter(|(_, value)| !value.is_null());
-        let said = said.map(|(name, _)| (name.clone(), full(name, whole_member(&members, name))));
-        Value::Object(said.collect())
+fn expand(key: &str, shorthand: Value) -> Value {
+    let expand_members = |members: Map<String, Value>, expand: fn(&str, Value) -> Value| {
+        let present = members.iter().filter(|(_, value)| !value.is_null());
+        let present = present
+            .map(|(name, _)| (name.clone(), expand(name, resolve_inheritance(&members, name))));
+        Value::Object(present.collect())
     };
-    match (key, short) {
-        ("$ref", Value::String(name)) => component("schemas", &name)["$ref"].take(),
-        ("description" | "summary", Value::Array(lines)) => json!(joined(&lines)),
-        ("content", Value::Object(types)) => each(types, |_, schema| match schema {
-            Value::String(name) => json!({"schema": component("schemas", &name)}),
-            schema => json!({"schema": full("", schema)}),
+    match (key, shorthand) {
+        ("$ref", Value::String(name)) => component_ref("schemas", &name)["$ref"].take(),
+        ("description" | "summary", Value::Array(lines)) => json!(join_lines(&lines)),
+        ("content", Value::Object(types)) => expand_members(types, |_, schema| match schema {
+            Value::String(name) => json!({"schema": component_ref("schemas", &name)}),
+            schema => json!({"schema": expand("", schema)}),
         }),
         ("responses", Value::Object(responses)) => {
-            each(responses, |_, response| response_of(response))
+            expand_members(responses, |_, response| expand_response(response))
         }
         // Property names are arbitrary, so they must not be treated as shorthand keywords.
-        ("properties", Value::Object(properties)) => each(properties, |_, schema| full("", schema)),
+        ("properties", Value::Object(properties)) => {
+            expand_members(properties, |_, schema| expand("", schema))
+        }
         ("headers", Value::Array(names)) => {
             let names = names.iter().filter_map(Value::as_str);
-            names.map(|name| (name.to_owned(), component("headers", name))).collect()
+            names.map(|name| (name.to_owned(), component_ref("headers", name))).collect()
         }
-        ("parameters", Value::Array(all)) => {
-            let all = all.into_iter().map(|parameter| match parameter {
-                Value::String(name) => component("parameters", &name),
-                parameter => full("", parameter),
+        ("parameters", Value::Array(entries)) => {
+            let entries = entries.into_iter().map(|parameter| match parameter {
+                Value::String(name) => component_ref("parameters", &name),
+                parameter => expand("", parameter),
             });
-            all.collect()
+            entries.collect()
         }
-        (_, Value::Object(members)) => each(members, full),
-        (_, Value::Array(all)) => all.into_iter().map(|value| full("", value)).collect(),
+        (_, Value::Object(members)) => expand_members(members, expand),
+        (_, Value::Array(entries)) => entries.into_iter().map(|value| expand("", value)).collect(),
         (_, value) => value,
     }
 }
 
-fn response_of(short: Value) -> Value {
-    let text = match &short {
+fn expand_response(shorthand: Value) -> Value {
+    let text = match &shorthand {
         Value::String(text) => text.clone(),
-        Value::Array(lines) => joined(lines),
-        _ => return full("", short),
+        Value::Array(lines) => join_lines(lines),
+        _ => return expand("", shorthand),
     };
     match text.chars().all(char::is_alphanumeric) {
-        true => component("responses", &text),
+        true => component_ref("responses", &text),
         false => json!({
             "description": text,
-            "content": {"application/problem+json": {"schema": component("schemas", "Problem")}},
+            "content": {"application/problem+json": {"schema": component_ref("schemas", "Problem")}},
         }),
     }
 }
 
-fn joined(lines: &[Value]) -> String {
+fn join_lines(lines: &[Value]) -> String {
     let lines: Vec<&str> = lines.iter().filter_map(Value::as_str).collect();
     lines.join(" ")
 }
 
 /// Returns a table setting's default as JSON, or null if it has none.
-pub fn default_of(setting: &SettingInfo) -> Value {
+pub fn setting_default(setting: &SettingInfo) -> Value {
     let mut defaults = TableDefinition::default().to_json();
     match (defaults.remove(setting.name), setting.kind) {
         (Some(default), _) => default,
         // Serialization omits this default for compatibility with older releases. It is the first
         // choice.
-        (None, Kind::Word([first, ..])) => json!(first),
+        (None, SettingType::Choice([first, ..])) => json!(first),
         (None, _) => Value::Null,
     }
 }
 
 /// Builds the JSON schema of a table setting.
-fn schema(setting: &SettingInfo) -> Value {
-    let default = default_of(setting);
+fn setting_schema(setting: &SettingInfo) -> Value {
+    let default = setting_default(setting);
     // A setting without a default, or with the default `none`, may be null.
     let or_null = |kind: &str| match default {
         Value::Null => json!([kind, "null"]),
         _ => json!(kind),
     };
     let mut schema = match setting.kind {
-        Kind::Number { most } => {
-            json!({"type": or_null("integer"), "minimum": 1, "maximum": most})
+        SettingType::Number { max } => {
+            json!({"type": or_null("integer"), "minimum": 1, "maximum": max})
         }
-        Kind::Bytes { most, .. } => json!({"oneOf": [
-            {"type": "integer", "minimum": 1, "maximum": most},
+        SettingType::Bytes { max, .. } => json!({"oneOf": [
+            {"type": "integer", "minimum": 1, "maximum": max},
             {"type": "string", "examples": ["1MiB"]},
         ]}),
-        Kind::Copies => component("schemas", "QuorumSize"),
-        Kind::Flag => json!({"type": "boolean"}),
-        Kind::Word(words) => json!({"enum": words}),
-        Kind::Text => json!({"type": ["string", "null"]}),
-        Kind::Span(..) => json!({"type": ["string", "null"], "examples": ["30d"]}),
-        Kind::Digest => json!({"anyOf": [component("schemas", "Digest"), {"type": "null"}]}),
-        Kind::Indexes => json!({
+        SettingType::Quorum => component_ref("schemas", "QuorumSize"),
+        SettingType::Flag => json!({"type": "boolean"}),
+        SettingType::Choice(choices) => json!({"enum": choices}),
+        SettingType::Text => json!({"type": ["string", "null"]}),
+        SettingType::Duration(..) => json!({"type": ["string", "null"], "examples": ["30d"]}),
+        SettingType::Digest => {
+            json!({"anyOf": [component_ref("schemas", "Digest"), {"type": "null"}]})
+        }
+        SettingType::Indexes => json!({
             "type": ["object", "null"],
             "examples": [{"by_email": "/email", "by_day": ["/customer", "/day"]}],
         }),
-        Kind::Schema => json!({"type": ["object", "null"]}),
-        Kind::Limits => component("schemas", "Limits"),
+        SettingType::Schema => json!({"type": ["object", "null"]}),
+        SettingType::Limits => component_ref("schemas", "Limits"),
     };
     schema["description"] = json!(setting.help);
     if !default.is_null() {

@@ -8,7 +8,7 @@ use std::ops::Deref;
 
 pub use kinfold_client::path::{item_path, segment};
 
-use super::problem::{Code, Problem};
+use super::problem::{ErrorCode, Problem};
 use crate::protocol::id::{MAX_PARTITION_KEY_BYTES, MAX_SORT_KEY_BYTES};
 
 /// Advice appended to errors that an unescaped slash in a key may have caused.
@@ -20,44 +20,44 @@ const MAX_SEGMENTS: usize = 8;
 
 /// The raw segments of a URL path, stored without allocation.
 #[derive(Clone, Copy, Debug)]
-pub struct Segments<'a> {
-    first: [&'a str; MAX_SEGMENTS],
-    begin: usize,
+pub struct PathSegments<'a> {
+    parts: [&'a str; MAX_SEGMENTS],
+    start: usize,
     end: usize,
 }
 
-impl<'a> Deref for Segments<'a> {
+impl<'a> Deref for PathSegments<'a> {
     type Target = [&'a str];
 
     fn deref(&self) -> &[&'a str] {
-        &self.first[self.begin..self.end]
+        &self.parts[self.start..self.end]
     }
 }
 
-impl Segments<'_> {
+impl PathSegments<'_> {
     /// Returns the segments in `range`.
-    pub fn at(mut self, places: std::ops::Range<usize>) -> Self {
-        assert!(places.end <= self.len(), "the path is as long as that");
-        self.end = self.begin + places.end;
-        self.begin += places.start;
+    pub fn slice(mut self, range: std::ops::Range<usize>) -> Self {
+        assert!(range.end <= self.len(), "segment range out of bounds");
+        self.end = self.start + range.end;
+        self.start += range.start;
         self
     }
 }
 
 /// Splits a path into raw segments, ignoring the leading slash and any segments beyond
 /// `MAX_SEGMENTS`.
-pub fn segments(path: &str) -> Segments<'_> {
-    let mut first = [""; MAX_SEGMENTS];
+pub fn segments(path: &str) -> PathSegments<'_> {
+    let mut parts = [""; MAX_SEGMENTS];
     let mut end = 0;
     let mut rest = Some(path.strip_prefix('/').unwrap_or(path));
     while let Some(text) = rest.filter(|_| end < MAX_SEGMENTS) {
         // Segments are short, so a plain byte scan is faster than setting up `memchr`.
         let slash = text.bytes().position(|byte| byte == b'/');
-        first[end] = slash.map_or(text, |slash| &text[..slash]);
+        parts[end] = slash.map_or(text, |slash| &text[..slash]);
         rest = slash.map(|slash| &text[slash + 1..]);
         end += 1;
     }
-    Segments { first, begin: 0, end }
+    PathSegments { parts, start: 0, end }
 }
 
 /// Percent-decodes a path segment or query component. Borrows the input if it has no escapes.
@@ -68,7 +68,7 @@ pub fn decode(segment: &str) -> Result<Cow<'_, [u8]>, Problem> {
     let malformed = || {
         Problem::bad_request(format_args!(
             "{:?} has a '%' without two hex digits after it; a literal one is written %25",
-            shorten(segment)
+            truncate(segment)
         ))
     };
     let mut bytes = Vec::with_capacity(segment.len());
@@ -88,7 +88,7 @@ pub fn decode(segment: &str) -> Result<Cow<'_, [u8]>, Problem> {
 }
 
 /// Percent-decodes a path segment or query component as text. Returns `None` if it is not UTF-8.
-pub fn text(segment: &str) -> Result<Option<Cow<'_, str>>, Problem> {
+pub fn decode_utf8(segment: &str) -> Result<Option<Cow<'_, str>>, Problem> {
     Ok(match decode(segment)? {
         Cow::Borrowed(_) => Some(Cow::Borrowed(segment)),
         Cow::Owned(bytes) => String::from_utf8(bytes).ok().map(Cow::Owned),
@@ -96,23 +96,27 @@ pub fn text(segment: &str) -> Result<Option<Cow<'_, str>>, Problem> {
 }
 
 /// Percent-decodes a segment into an owned string. Returns `None` if it is not UTF-8.
-pub fn name(segment: &str) -> Result<Option<String>, Problem> {
-    Ok(text(segment)?.map(Cow::into_owned))
+pub fn decode_string(segment: &str) -> Result<Option<String>, Problem> {
+    Ok(decode_utf8(segment)?.map(Cow::into_owned))
 }
 
 /// Decodes a partition key and checks that it has 1 to 2048 bytes.
 pub fn partition_key(segment: &str) -> Result<Cow<'_, [u8]>, Problem> {
-    key(segment, "partition key", MAX_PARTITION_KEY_BYTES)
+    decode_key(segment, "partition key", MAX_PARTITION_KEY_BYTES)
 }
 
 /// Decodes a sort key and checks that it has 1 to 1024 bytes.
 pub fn sort_key(segment: &str) -> Result<Cow<'_, [u8]>, Problem> {
-    key(segment, "sort key", MAX_SORT_KEY_BYTES)
+    decode_key(segment, "sort key", MAX_SORT_KEY_BYTES)
 }
 
-fn key<'a>(segment: &'a str, what: &str, max_bytes: usize) -> Result<Cow<'a, [u8]>, Problem> {
+fn decode_key<'a>(
+    segment: &'a str,
+    key_kind: &str,
+    max_bytes: usize,
+) -> Result<Cow<'a, [u8]>, Problem> {
     let key = decode(segment)?;
-    check_key(&key, what, max_bytes)?;
+    check_key(&key, key_kind, max_bytes)?;
     Ok(key)
 }
 
@@ -126,26 +130,26 @@ pub fn check_sort_key(key: &[u8]) -> Result<(), Problem> {
     check_key(key, "sort key", MAX_SORT_KEY_BYTES)
 }
 
-fn check_key(key: &[u8], what: &str, max_bytes: usize) -> Result<(), Problem> {
+fn check_key(key: &[u8], key_kind: &str, max_bytes: usize) -> Result<(), Problem> {
     if key.is_empty() {
         return Err(Problem::bad_request(format_args!(
-            "the {what} is empty; it has 1..={max_bytes} bytes, and {SLASH_HINT}"
+            "the {key_kind} is empty; it has 1..={max_bytes} bytes, and {SLASH_HINT}"
         )));
     }
     if key.len() > max_bytes {
         return Err(Problem::new(
-            Code::TooLarge,
-            format_args!("the {what} has {} bytes; at most {max_bytes} are taken", key.len()),
+            ErrorCode::TooLarge,
+            format_args!("the {key_kind} has {} bytes; at most {max_bytes} are taken", key.len()),
         ));
     }
     Ok(())
 }
 
 /// Truncates client-supplied text at a character boundary, for error messages and logs.
-pub fn shorten(text: &str) -> &str {
+pub fn truncate(text: &str) -> &str {
     /// Long enough to recognize the input in a message.
-    const MAX_SHOWN_BYTES: usize = 80;
-    let end = (0..=text.len().min(MAX_SHOWN_BYTES))
+    const MAX_DISPLAY_BYTES: usize = 80;
+    let end = (0..=text.len().min(MAX_DISPLAY_BYTES))
         .rev()
         .find(|&end| text.is_char_boundary(end))
         .unwrap_or(0);
@@ -159,7 +163,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_byte_string_has_a_segment(key in prop::collection::vec(any::<u8>(), 1..64)) {
+        fn percent_encoding_round_trips(key in prop::collection::vec(any::<u8>(), 1..64)) {
             let encoded: String = key.iter().map(|byte| format!("%{byte:02x}")).collect();
             prop_assert_eq!(&*decode(&encoded).unwrap(), &key);
             let written = segment(&key);
@@ -167,16 +171,16 @@ mod tests {
         }
 
         #[test]
-        fn any_text_decodes_or_is_refused(text in "\\PC{0,100}") {
+        fn decoding_never_panics(text in "\\PC{0,100}") {
             let _ = decode(&text);
-            let _ = shorten(&text);
+            let _ = truncate(&text);
         }
     }
 
     #[test]
     fn a_percent_sign_needs_two_digits() {
-        for wrong in ["%", "%2", "a%zz", "%+1", "%%20", "%2\u{e9}"] {
-            assert!(decode(wrong).is_err(), "{wrong}");
+        for invalid in ["%", "%2", "a%zz", "%+1", "%%20", "%2\u{e9}"] {
+            assert!(decode(invalid).is_err(), "{invalid}");
         }
         assert_eq!(*decode("a%2Fb%2fc").unwrap(), *b"a/b/c");
     }
@@ -184,20 +188,20 @@ mod tests {
     #[test]
     fn an_encoded_slash_does_not_split() {
         assert_eq!(*segments("/a/b%2Fc/"), ["a", "b%2Fc", ""]);
-        assert_eq!(*segments("/a/b%2Fc/").at(1..2), ["b%2Fc"]);
+        assert_eq!(*segments("/a/b%2Fc/").slice(1..2), ["b%2Fc"]);
     }
 
     #[test]
-    fn what_is_not_encoded_is_not_copied() {
+    fn decoding_borrows_unescaped_input() {
         assert!(matches!(decode("a-b"), Ok(Cow::Borrowed(b"a-b"))));
-        assert!(matches!(text("caf\u{e9}"), Ok(Some(Cow::Borrowed(_)))));
-        assert_eq!(text("caf%C3%A9").unwrap().as_deref(), Some("caf\u{e9}"));
-        assert_eq!(text("%ff").unwrap(), None);
+        assert!(matches!(decode_utf8("caf\u{e9}"), Ok(Some(Cow::Borrowed(_)))));
+        assert_eq!(decode_utf8("caf%C3%A9").unwrap().as_deref(), Some("caf\u{e9}"));
+        assert_eq!(decode_utf8("%ff").unwrap(), None);
     }
 
     #[test]
-    fn a_path_longer_than_any_of_ours_stays_longer() {
-        let endless = "/x".repeat(10_000);
-        assert_eq!(*segments(&endless), ["x"; MAX_SEGMENTS]);
+    fn long_path_is_truncated_to_max_segments() {
+        let long_path = "/x".repeat(10_000);
+        assert_eq!(*segments(&long_path), ["x"; MAX_SEGMENTS]);
     }
 }

@@ -22,7 +22,7 @@ use serde_json::{Map, Value, json};
 
 use super::Body;
 use crate::protocol::effect::StoreError;
-use crate::protocol::message::Refusal;
+use crate::protocol::message::Rejection;
 
 /// The default `Retry-After` value. It is the minimum, because conditions such as a full queue or a
 /// starting node clear quickly.
@@ -30,19 +30,19 @@ const RETRY_AFTER_SECONDS: &str = "1";
 
 /// The stable, machine-readable error codes of the HTTP API.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Code {
+pub enum ErrorCode {
     BadRequest,
     InvalidContext,
     InvalidQuorum,
     InvalidCursor,
     CursorExpired,
-    NoChangesKept,
+    ChangeFeedDisabled,
     NoSuchIndex,
     IndexBuilding,
     BadOperation,
     Unauthenticated,
-    Expired,
-    Revoked,
+    AccessKeyExpired,
+    AccessKeyRevoked,
     Forbidden,
     CrossSite,
     WrongHost,
@@ -56,14 +56,14 @@ pub enum Code {
     NotAcceptable,
     RequestTimeout,
     TooManySiblings,
-    OutcomeForgotten,
-    OperationRefused,
-    StoredBefore,
+    IdempotencyRecordExpired,
+    OperationRejected,
+    EditAlreadyApplied,
     BatchIncomplete,
     NotStrict,
-    TransactionRefused,
-    NotDone,
-    Busy,
+    TransactionRejected,
+    Aborted,
+    TransactionContention,
     MemberIsUp,
     LastMember,
     ReconcilerInUse,
@@ -71,190 +71,204 @@ pub enum Code {
     BuiltIn,
     NoEarlierVersion,
     NodesTooOld,
-    NoSuchKey,
-    TooManyKeys,
-    KeyExists,
+    NoSuchAccessKey,
+    TooManyAccessKeys,
+    AccessKeyExists,
     PreconditionFailed,
     TooLarge,
-    AnswerTooLarge,
+    ResponseTooLarge,
     UnsupportedMediaType,
     InvalidTable,
     InvalidModule,
     LawViolated,
-    KeyReused,
-    ValueRefused,
+    IdempotencyKeyReused,
+    ValueRejected,
     Throttled,
     ReconcileFailed,
     StorageFailed,
     QuorumUnmet,
     /// A write missed its quorum, but some replicas may have stored it.
-    QuorumUnmetOfWrite,
+    WriteOutcomeUnknown,
     Overloaded,
     NotReady,
-    Moved,
+    TableMoved,
     Quarantined,
     StorageFull,
 }
 
-impl Code {
+impl ErrorCode {
     /// Returns this error's HTTP status, code string and title.
-    pub fn row(self) -> (StatusCode, &'static str, &'static str) {
+    pub fn status_code_title(self) -> (StatusCode, &'static str, &'static str) {
         use StatusCode as S;
         match self {
-            Code::BadRequest => (S::BAD_REQUEST, "bad_request", "The request is wrong"),
-            Code::InvalidContext => {
+            ErrorCode::BadRequest => (S::BAD_REQUEST, "bad_request", "The request is wrong"),
+            ErrorCode::InvalidContext => {
                 (S::BAD_REQUEST, "invalid_context", "The context token is not one for this item")
             }
-            Code::InvalidQuorum => {
+            ErrorCode::InvalidQuorum => {
                 (S::BAD_REQUEST, "invalid_quorum", "The quorum cannot be had in this table")
             }
-            Code::InvalidCursor => {
+            ErrorCode::InvalidCursor => {
                 (S::BAD_REQUEST, "invalid_cursor", "The cursor is not one of this list")
             }
-            Code::CursorExpired => {
+            ErrorCode::CursorExpired => {
                 (S::GONE, "cursor_expired", "What follows the cursor is not kept any more")
             }
-            Code::NoSuchIndex => (S::NOT_FOUND, "no_such_index", "The table has no such index"),
-            Code::IndexBuilding => {
+            ErrorCode::NoSuchIndex => {
+                (S::NOT_FOUND, "no_such_index", "The table has no such index")
+            }
+            ErrorCode::IndexBuilding => {
                 (S::SERVICE_UNAVAILABLE, "index_building", "The index is not complete yet")
             }
-            Code::NoChangesKept => {
+            ErrorCode::ChangeFeedDisabled => {
                 (S::CONFLICT, "no_changes_kept", "The table does not keep which items changed")
             }
-            Code::BadOperation => {
+            ErrorCode::BadOperation => {
                 (S::BAD_REQUEST, "bad_operation", "The reconciler refuses the operation")
             }
-            Code::Unauthenticated => (S::UNAUTHORIZED, "unauthenticated", "A key is needed"),
-            Code::Expired => (S::UNAUTHORIZED, "expired", "The key has expired"),
-            Code::Revoked => (S::UNAUTHORIZED, "revoked", "The key was revoked"),
-            Code::Forbidden => (S::FORBIDDEN, "forbidden", "The key does not allow this"),
-            Code::CrossSite => {
+            ErrorCode::Unauthenticated => (S::UNAUTHORIZED, "unauthenticated", "A key is needed"),
+            ErrorCode::AccessKeyExpired => (S::UNAUTHORIZED, "expired", "The key has expired"),
+            ErrorCode::AccessKeyRevoked => (S::UNAUTHORIZED, "revoked", "The key was revoked"),
+            ErrorCode::Forbidden => (S::FORBIDDEN, "forbidden", "The key does not allow this"),
+            ErrorCode::CrossSite => {
                 (S::FORBIDDEN, "cross_site", "A page of another site sent the request")
             }
-            Code::WrongHost => {
+            ErrorCode::WrongHost => {
                 (S::MISDIRECTED_REQUEST, "wrong_host", "The node is not called this")
             }
-            Code::NotFound => (S::NOT_FOUND, "not_found", "Nothing is here"),
-            Code::NoSuchPath => (S::NOT_FOUND, "no_such_path", "No resource has this path"),
-            Code::NoSuchTable => (S::NOT_FOUND, "no_such_table", "No such table"),
-            Code::NoSuchReconciler => (S::NOT_FOUND, "no_such_reconciler", "No such reconciler"),
-            Code::NoSuchMember => (S::NOT_FOUND, "no_such_member", "No such member"),
-            Code::MethodNotAllowed => (
+            ErrorCode::NotFound => (S::NOT_FOUND, "not_found", "Nothing is here"),
+            ErrorCode::NoSuchPath => (S::NOT_FOUND, "no_such_path", "No resource has this path"),
+            ErrorCode::NoSuchTable => (S::NOT_FOUND, "no_such_table", "No such table"),
+            ErrorCode::NoSuchReconciler => {
+                (S::NOT_FOUND, "no_such_reconciler", "No such reconciler")
+            }
+            ErrorCode::NoSuchMember => (S::NOT_FOUND, "no_such_member", "No such member"),
+            ErrorCode::MethodNotAllowed => (
                 S::METHOD_NOT_ALLOWED,
                 "method_not_allowed",
                 "The method does not go with this path",
             ),
-            Code::OperationsOnly => {
+            ErrorCode::OperationsOnly => {
                 (S::METHOD_NOT_ALLOWED, "operations_only", "The table takes operations, not values")
             }
-            Code::NotAcceptable => {
+            ErrorCode::NotAcceptable => {
                 (S::NOT_ACCEPTABLE, "not_acceptable", "No acceptable representation")
             }
-            Code::RequestTimeout => {
+            ErrorCode::RequestTimeout => {
                 (S::REQUEST_TIMEOUT, "request_timeout", "The request's body did not come in time")
             }
-            Code::TooManySiblings => (S::CONFLICT, "too_many_siblings", "Too many siblings"),
-            Code::OutcomeForgotten => (
+            ErrorCode::TooManySiblings => (S::CONFLICT, "too_many_siblings", "Too many siblings"),
+            ErrorCode::IdempotencyRecordExpired => (
                 S::CONFLICT,
                 "outcome_forgotten",
                 "Nobody knows any more what became of the request",
             ),
-            Code::OperationRefused => {
+            ErrorCode::OperationRejected => {
                 (S::CONFLICT, "operation_refused", "The item's state does not allow the operation")
             }
-            Code::StoredBefore => (
+            ErrorCode::EditAlreadyApplied => (
                 S::CONFLICT,
                 "stored_before",
                 "The edit was stored before, and its context is not known",
             ),
-            Code::BatchIncomplete => {
+            ErrorCode::BatchIncomplete => {
                 (S::CONFLICT, "batch_incomplete", "Some requests of the batch failed")
             }
-            Code::NotStrict => (S::BAD_REQUEST, "not_strict", "Transactions are for strict tables"),
-            Code::TransactionRefused => (
+            ErrorCode::NotStrict => {
+                (S::BAD_REQUEST, "not_strict", "Transactions are for strict tables")
+            }
+            ErrorCode::TransactionRejected => (
                 S::CONFLICT,
                 "transaction_refused",
                 "Something stood in the way of the transaction",
             ),
-            Code::NotDone => {
+            ErrorCode::Aborted => {
                 (S::FAILED_DEPENDENCY, "not_done", "Another part of the transaction was refused")
             }
-            Code::Busy => (S::SERVICE_UNAVAILABLE, "busy", "Other transactions use the items"),
-            Code::MemberIsUp => (S::CONFLICT, "member_is_up", "The member is up"),
-            Code::LastMember => {
+            ErrorCode::TransactionContention => {
+                (S::SERVICE_UNAVAILABLE, "busy", "Other transactions use the items")
+            }
+            ErrorCode::MemberIsUp => (S::CONFLICT, "member_is_up", "The member is up"),
+            ErrorCode::LastMember => {
                 (S::CONFLICT, "last_member", "Nobody could take over the node's data")
             }
-            Code::ReconcilerInUse => {
+            ErrorCode::ReconcilerInUse => {
                 (S::CONFLICT, "reconciler_in_use", "Tables use the reconciler")
             }
-            Code::NeedsConfirm => {
+            ErrorCode::NeedsConfirm => {
                 (S::CONFLICT, "needs_confirm", "Clients would not get what they get now")
             }
-            Code::BuiltIn => (S::CONFLICT, "built_in", "The reconciler is built in"),
-            Code::NoEarlierVersion => {
+            ErrorCode::BuiltIn => (S::CONFLICT, "built_in", "The reconciler is built in"),
+            ErrorCode::NoEarlierVersion => {
                 (S::CONFLICT, "no_earlier_version", "There is nothing to go back to")
             }
-            Code::NodesTooOld => {
+            ErrorCode::NodesTooOld => {
                 (S::CONFLICT, "nodes_too_old", "Nodes of an older release do not know this")
             }
-            Code::NoSuchKey => (S::NOT_FOUND, "no_such_key", "No such key"),
-            Code::TooManyKeys => (S::CONFLICT, "too_many_keys", "There are too many keys"),
-            Code::KeyExists => (S::CONFLICT, "key_exists", "There is or was such a key"),
-            Code::PreconditionFailed => (
+            ErrorCode::NoSuchAccessKey => (S::NOT_FOUND, "no_such_key", "No such key"),
+            ErrorCode::TooManyAccessKeys => {
+                (S::CONFLICT, "too_many_keys", "There are too many keys")
+            }
+            ErrorCode::AccessKeyExists => (S::CONFLICT, "key_exists", "There is or was such a key"),
+            ErrorCode::PreconditionFailed => (
                 S::PRECONDITION_FAILED,
                 "precondition_failed",
                 "The item is not as the request wants it",
             ),
-            Code::TooLarge => (S::PAYLOAD_TOO_LARGE, "too_large", "Too large"),
-            Code::AnswerTooLarge => (
+            ErrorCode::TooLarge => (S::PAYLOAD_TOO_LARGE, "too_large", "Too large"),
+            ErrorCode::ResponseTooLarge => (
                 S::PAYLOAD_TOO_LARGE,
                 "answer_too_large",
                 "The item does not fit into the batch's answer",
             ),
-            Code::UnsupportedMediaType => {
+            ErrorCode::UnsupportedMediaType => {
                 (S::UNSUPPORTED_MEDIA_TYPE, "unsupported_media_type", "Unsupported media type")
             }
-            Code::InvalidTable => {
+            ErrorCode::InvalidTable => {
                 (S::UNPROCESSABLE_ENTITY, "invalid_table", "The table's definition is refused")
             }
-            Code::InvalidModule => {
+            ErrorCode::InvalidModule => {
                 (S::UNPROCESSABLE_ENTITY, "invalid_module", "The module is refused")
             }
-            Code::LawViolated => {
+            ErrorCode::LawViolated => {
                 (S::UNPROCESSABLE_ENTITY, "law_violated", "The module breaks a law of folding")
             }
-            Code::KeyReused => (
+            ErrorCode::IdempotencyKeyReused => (
                 S::UNPROCESSABLE_ENTITY,
                 "idempotency_key_reused",
                 "The key came with another request before",
             ),
-            Code::ValueRefused => (
+            ErrorCode::ValueRejected => (
                 S::UNPROCESSABLE_ENTITY,
                 "value_refused",
                 "The table's reconciler or one of its indexes refuses the value",
             ),
-            Code::Throttled => (S::TOO_MANY_REQUESTS, "throttled", "The rate is spent"),
-            Code::ReconcileFailed => {
+            ErrorCode::Throttled => (S::TOO_MANY_REQUESTS, "throttled", "The rate is spent"),
+            ErrorCode::ReconcileFailed => {
                 (S::INTERNAL_SERVER_ERROR, "reconcile_failed", "The reconciler failed")
             }
-            Code::StorageFailed => (S::INTERNAL_SERVER_ERROR, "storage_failed", "The store failed"),
-            Code::QuorumUnmet => {
+            ErrorCode::StorageFailed => {
+                (S::INTERNAL_SERVER_ERROR, "storage_failed", "The store failed")
+            }
+            ErrorCode::QuorumUnmet => {
                 (S::SERVICE_UNAVAILABLE, "quorum_unmet", "Too few replicas answered")
             }
-            Code::QuorumUnmetOfWrite => (
+            ErrorCode::WriteOutcomeUnknown => (
                 S::GATEWAY_TIMEOUT,
                 "quorum_unmet",
                 "Too few replicas answered, and the write may be stored",
             ),
-            Code::Overloaded => (S::SERVICE_UNAVAILABLE, "overloaded", "The node is overloaded"),
-            Code::NotReady => (S::SERVICE_UNAVAILABLE, "not_ready", "The node is not ready"),
-            Code::Moved => {
+            ErrorCode::Overloaded => {
+                (S::SERVICE_UNAVAILABLE, "overloaded", "The node is overloaded")
+            }
+            ErrorCode::NotReady => (S::SERVICE_UNAVAILABLE, "not_ready", "The node is not ready"),
+            ErrorCode::TableMoved => {
                 (S::SERVICE_UNAVAILABLE, "moved", "Another table has taken this one's place")
             }
-            Code::Quarantined => {
+            ErrorCode::Quarantined => {
                 (S::SERVICE_UNAVAILABLE, "quarantined", "The reconciler is quarantined")
             }
-            Code::StorageFull => (S::INSUFFICIENT_STORAGE, "storage_full", "The disk is full"),
+            ErrorCode::StorageFull => (S::INSUFFICIENT_STORAGE, "storage_full", "The disk is full"),
         }
     }
 }
@@ -265,7 +279,7 @@ pub struct ProblemCode(pub &'static str, pub Option<String>);
 
 /// Whether a failed write may still have been applied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Stored {
+enum WriteApplied {
     No,
     /// A replica may have stored the write and may propagate it.
     Maybe,
@@ -274,39 +288,39 @@ enum Stored {
 /// An HTTP API error, sent as `application/problem+json` (RFC 9457).
 #[derive(Debug)]
 pub struct Problem {
-    code: Code,
+    code: ErrorCode,
     /// Whether the write may have been applied; `None` for reads.
-    stored: Option<Stored>,
+    stored: Option<WriteApplied>,
     detail: String,
     headers: Vec<(HeaderName, HeaderValue)>,
-    members: Map<String, Value>,
+    extra_fields: Map<String, Value>,
 }
 
 impl Problem {
     /// Creates an error. `detail` should say what is wrong and what the client can do.
-    pub fn new(code: Code, detail: impl Display) -> Self {
+    pub fn new(code: ErrorCode, detail: impl Display) -> Self {
         Problem {
             code,
             stored: None,
             detail: detail.to_string(),
             headers: Vec::new(),
-            members: Map::new(),
+            extra_fields: Map::new(),
         }
     }
 
     /// Creates a 400 `bad_request` error.
     pub fn bad_request(detail: impl Display) -> Self {
-        Self::new(Code::BadRequest, detail)
+        Self::new(ErrorCode::BadRequest, detail)
     }
 
     /// Creates a 404 `not_found` error.
     pub fn not_found(detail: impl Display) -> Self {
-        Self::new(Code::NotFound, detail)
+        Self::new(ErrorCode::NotFound, detail)
     }
 
     /// Creates a 404 `no_such_table` error.
     pub fn no_such_table() -> Self {
-        Self::from(Refusal::NoSuchTable)
+        Self::from(Rejection::NoSuchTable)
     }
 
     /// Creates a 404 `no_such_reconciler` error.
@@ -316,62 +330,64 @@ impl Problem {
 
     /// Creates a 405 error with an `Allow` header.
     pub fn method_not_allowed(allow: &'static str, detail: impl Display) -> Self {
-        Self::new(Code::MethodNotAllowed, detail).with(ALLOW, HeaderValue::from_static(allow))
+        Self::new(ErrorCode::MethodNotAllowed, detail)
+            .with_header(ALLOW, HeaderValue::from_static(allow))
     }
 
     /// Creates a 413 error that closes the connection, because the rest of the body will not be
     /// read.
     pub fn body_too_large(detail: impl Display) -> Self {
-        Self::new(Code::TooLarge, detail).with(CONNECTION, HeaderValue::from_static("close"))
+        Self::new(ErrorCode::TooLarge, detail)
+            .with_header(CONNECTION, HeaderValue::from_static("close"))
     }
 
     /// Returns the error code.
-    pub fn code(&self) -> Code {
+    pub fn code(&self) -> ErrorCode {
         self.code
     }
 
     /// Prepends `prefix` to the detail message.
-    pub fn with_prefix(mut self, words: impl Display) -> Self {
-        self.detail = format!("{words}{}", self.detail);
+    pub fn with_prefix(mut self, prefix: impl Display) -> Self {
+        self.detail = format!("{prefix}{}", self.detail);
         self
     }
 
     /// Replaces the error code.
-    pub fn under(mut self, code: Code) -> Self {
+    pub fn with_code(mut self, code: ErrorCode) -> Self {
         self.code = code;
         self
     }
 
     /// Marks the failed write as possibly applied.
-    pub fn perhaps_stored(mut self) -> Self {
-        self.stored = Some(Stored::Maybe);
+    pub fn with_unknown_outcome(mut self) -> Self {
+        self.stored = Some(WriteApplied::Maybe);
         self
     }
 
     /// Returns true if the failed write may have been applied.
     pub fn may_be_stored(&self) -> bool {
-        matches!(self.stored, Some(Stored::Maybe))
+        matches!(self.stored, Some(WriteApplied::Maybe))
     }
 
     /// Sets the `stored` field for the request's method: omitted for reads, and `no` by default for
     /// writes.
-    pub fn to(mut self, method: &Method) -> Self {
+    pub fn for_method(mut self, method: &Method) -> Self {
         self.stored = match *method {
             Method::GET | Method::HEAD => None,
-            _ => self.stored.or(Some(Stored::No)),
+            _ => self.stored.or(Some(WriteApplied::No)),
         };
         self
     }
 
     /// Adds a response header.
-    pub fn with(mut self, name: HeaderName, value: HeaderValue) -> Self {
+    pub fn with_header(mut self, name: HeaderName, value: HeaderValue) -> Self {
         self.headers.push((name, value));
         self
     }
 
     /// Adds a field to the JSON body.
-    pub fn with_member(mut self, name: &str, value: Value) -> Self {
-        self.members.insert(name.to_owned(), value);
+    pub fn with_field(mut self, name: &str, value: Value) -> Self {
+        self.extra_fields.insert(name.to_owned(), value);
         self
     }
 
@@ -381,13 +397,13 @@ impl Problem {
     }
 
     /// Returns the error body as JSON.
-    pub fn document(&self) -> Value {
-        Value::Object(self.as_members())
+    pub fn to_json(&self) -> Value {
+        Value::Object(self.to_json_map())
     }
 
     /// Returns the fields of the JSON error body.
-    pub fn as_members(&self) -> Map<String, Value> {
-        let (status, code, title) = self.code.row();
+    pub fn to_json_map(&self) -> Map<String, Value> {
+        let (status, code, title) = self.code.status_code_title();
         let mut body = Map::new();
         body.insert("type".into(), json!(format!("urn:kinfold:problem:{code}")));
         body.insert("title".into(), json!(title));
@@ -396,12 +412,12 @@ impl Problem {
         body.insert("code".into(), json!(code));
         if let Some(stored) = self.stored {
             let text = match stored {
-                Stored::No => "no",
-                Stored::Maybe => "maybe",
+                WriteApplied::No => "no",
+                WriteApplied::Maybe => "maybe",
             };
             body.insert("stored".into(), json!(text));
         }
-        body.extend(self.members.clone());
+        body.extend(self.extra_fields.clone());
         body
     }
 
@@ -411,19 +427,19 @@ impl Problem {
     }
 
     /// Converts the error to an HTTP response, appending already serialized JSON fields.
-    pub fn into_response_with(self, more: &[u8]) -> Response<Body> {
-        let (status, code, _) = self.code.row();
-        let mut text = self.document().to_string().into_bytes();
-        if !more.is_empty() {
+    pub fn into_response_with(self, raw_fields: &[u8]) -> Response<Body> {
+        let (status, code, _) = self.code.status_code_title();
+        let mut text = self.to_json().to_string().into_bytes();
+        if !raw_fields.is_empty() {
             text.pop();
             text.push(b',');
-            text.extend_from_slice(more);
+            text.extend_from_slice(raw_fields);
             text.push(b'}');
         }
         text.push(b'\n');
         let mut response = Response::new(Full::new(Bytes::from(text)));
         *response.status_mut() = status;
-        let missing = self.members.get("missing").and_then(Value::as_str);
+        let missing = self.extra_fields.get("missing").and_then(Value::as_str);
         let code = ProblemCode(code, missing.map(str::to_owned));
         response.extensions_mut().insert(code);
         let headers = response.headers_mut();
@@ -439,37 +455,40 @@ impl Problem {
     }
 }
 
-impl From<Refusal> for Problem {
-    fn from(refusal: Refusal) -> Self {
-        let code = match &refusal {
-            Refusal::NoSuchTable => Code::NoSuchTable,
-            Refusal::QuorumUnmet { may_be_stored: true, .. } => Code::QuorumUnmetOfWrite,
-            Refusal::QuorumUnmet { .. } => Code::QuorumUnmet,
-            Refusal::Overloaded | Refusal::StillFolding => Code::Overloaded,
-            Refusal::Storage(StoreError::Overloaded) => Code::Overloaded,
-            Refusal::NotReady(_) => Code::NotReady,
-            Refusal::TooManySiblings { .. } => Code::TooManySiblings,
-            Refusal::BadOperation(_) => Code::BadOperation,
-            Refusal::ReconcileFailed(_) => Code::ReconcileFailed,
-            Refusal::Quarantined(_) => Code::Quarantined,
-            Refusal::KeyReused => Code::KeyReused,
-            Refusal::ChangesGone => Code::CursorExpired,
-            Refusal::ValueRefused(_) => Code::ValueRefused,
-            Refusal::Storage(StoreError::Full) => Code::StorageFull,
-            Refusal::Storage(StoreError::Corrupt(_) | StoreError::Io(_)) => Code::StorageFailed,
+impl From<Rejection> for Problem {
+    fn from(rejection: Rejection) -> Self {
+        let code = match &rejection {
+            Rejection::NoSuchTable => ErrorCode::NoSuchTable,
+            Rejection::QuorumUnmet { may_be_stored: true, .. } => ErrorCode::WriteOutcomeUnknown,
+            Rejection::QuorumUnmet { .. } => ErrorCode::QuorumUnmet,
+            Rejection::Overloaded | Rejection::MergeTimedOut => ErrorCode::Overloaded,
+            Rejection::Storage(StoreError::Overloaded) => ErrorCode::Overloaded,
+            Rejection::NotReady(_) => ErrorCode::NotReady,
+            Rejection::TooManySiblings { .. } => ErrorCode::TooManySiblings,
+            Rejection::BadOperation(_) => ErrorCode::BadOperation,
+            Rejection::ReconcileFailed(_) => ErrorCode::ReconcileFailed,
+            Rejection::Quarantined(_) => ErrorCode::Quarantined,
+            Rejection::KeyReused => ErrorCode::IdempotencyKeyReused,
+            Rejection::CursorExpired => ErrorCode::CursorExpired,
+            Rejection::ValueRejected(_) => ErrorCode::ValueRejected,
+            Rejection::Storage(StoreError::Full) => ErrorCode::StorageFull,
+            Rejection::Storage(StoreError::Corrupt(_) | StoreError::Io(_)) => {
+                ErrorCode::StorageFailed
+            }
         };
-        let problem = Problem::new(code, &refusal);
-        match &refusal {
+        let problem = Problem::new(code, &rejection);
+        match &rejection {
             // A commit that reported an I/O error may still have reached the disk.
-            Refusal::QuorumUnmet { may_be_stored: true, .. }
-            | Refusal::Storage(StoreError::Corrupt(_) | StoreError::Io(_)) => {
-                problem.perhaps_stored()
+            Rejection::QuorumUnmet { may_be_stored: true, .. }
+            | Rejection::Storage(StoreError::Corrupt(_) | StoreError::Io(_)) => {
+                problem.with_unknown_outcome()
             }
-            Refusal::ReconcileFailed(reason)
-            | Refusal::Quarantined(reason)
-            | Refusal::ValueRefused(reason) => {
-                problem.with(super::headers::RECONCILE_ERROR, super::headers::text(reason))
-            }
+            Rejection::ReconcileFailed(reason)
+            | Rejection::Quarantined(reason)
+            | Rejection::ValueRejected(reason) => problem.with_header(
+                super::headers::RECONCILE_ERROR,
+                super::headers::sanitized_value(reason),
+            ),
             _ => problem,
         }
     }

@@ -3,9 +3,9 @@
 //! Unknown, repeated and undecodable parameters are rejected with an error that names them.
 
 use super::path;
-use super::problem::{Code, Problem};
+use super::problem::{ErrorCode, Problem};
 use crate::protocol::catalog::TableDefinition;
-use crate::table_spec::quorum_size;
+use crate::table_spec::parse_quorum_size;
 
 /// Default timeout for reaching a quorum. It allows for a hedged request and a retry on a busy
 /// host, and is below typical client timeouts of 10 s or more.
@@ -21,32 +21,32 @@ pub const MAX_TIMEOUT_MS: u64 = 60_000;
 pub struct Query(Vec<(String, Vec<u8>)>);
 
 /// Parameters that hold key bytes. All others must be UTF-8.
-const BYTES: [&str; 3] = ["prefix", "start", "end"];
+const BINARY_PARAMS: [&str; 3] = ["prefix", "start", "end"];
 
 impl Query {
     /// Parses a query string, rejecting parameters that are not in `allowed`.
-    pub fn parse(query: Option<&str>, known: &[&str]) -> Result<Self, Problem> {
+    pub fn parse(query: Option<&str>, allowed: &[&str]) -> Result<Self, Problem> {
         let mut parameters: Vec<(String, Vec<u8>)> = Vec::new();
         for part in query.unwrap_or_default().split('&').filter(|part| !part.is_empty()) {
             let (name, value) = part.split_once('=').unwrap_or((part, ""));
-            let (name, value) = (text(name)?, path::decode(value)?.into_owned());
-            if !known.contains(&name.as_str()) {
-                let known = match known {
+            let (name, value) = (decode_text(name)?, path::decode(value)?.into_owned());
+            if !allowed.contains(&name.as_str()) {
+                let allowed = match allowed {
                     [] => "it takes none".to_owned(),
                     names => format!("it takes {}", names.join(", ")),
                 };
                 return Err(Problem::bad_request(format_args!(
-                    "the parameter {:?} is not known here; {known}",
-                    path::shorten(&name)
+                    "the parameter {:?} is not known here; {allowed}",
+                    path::truncate(&name)
                 )));
             }
-            if parameters.iter().any(|(given, _)| *given == name) {
+            if parameters.iter().any(|(existing, _)| *existing == name) {
                 return Err(Problem::bad_request(format_args!(
                     "the parameter {name:?} is given twice"
                 )));
             }
-            if !BYTES.contains(&name.as_str()) && std::str::from_utf8(&value).is_err() {
-                return Err(not_text());
+            if !BINARY_PARAMS.contains(&name.as_str()) && std::str::from_utf8(&value).is_err() {
+                return Err(invalid_utf8_error());
             }
             parameters.push((name, value));
         }
@@ -60,8 +60,8 @@ impl Query {
 
     /// Returns a parameter's decoded bytes, or `None` if it is absent.
     pub fn bytes(&self, name: &str) -> Option<&[u8]> {
-        let mut given = self.0.iter();
-        let (_, value) = given.find(|(given, _)| given == name)?;
+        let mut existing = self.0.iter();
+        let (_, value) = existing.find(|(existing, _)| existing == name)?;
         Some(value)
     }
 
@@ -70,10 +70,10 @@ impl Query {
         let Some(text) = self.get("timeout_ms") else {
             return Ok(default_ms);
         };
-        number(text).filter(|ms| (1..=MAX_TIMEOUT_MS).contains(ms)).ok_or_else(|| {
+        parse_u64(text).filter(|ms| (1..=MAX_TIMEOUT_MS).contains(ms)).ok_or_else(|| {
             Problem::bad_request(format_args!(
                 "timeout_ms is {:?}; it is 1..={MAX_TIMEOUT_MS}",
-                path::shorten(text)
+                path::truncate(text)
             ))
         })
     }
@@ -85,7 +85,7 @@ impl Query {
             Some("true") => Ok(true),
             Some(other) => Err(Problem::bad_request(format_args!(
                 "{name} is {:?}; it is true or false",
-                path::shorten(other)
+                path::truncate(other)
             ))),
         }
     }
@@ -93,57 +93,57 @@ impl Query {
 
 /// Parses a decimal number. Returns `None` for anything but digits; `str::parse` would also accept
 /// a sign.
-pub fn number(text: &str) -> Option<u64> {
-    let is_plain = text.bytes().all(|byte| byte.is_ascii_digit());
-    is_plain.then(|| text.parse().ok()).flatten()
+pub fn parse_u64(text: &str) -> Option<u64> {
+    let is_digits = text.bytes().all(|byte| byte.is_ascii_digit());
+    is_digits.then(|| text.parse().ok()).flatten()
 }
 
-fn text(raw: &str) -> Result<String, Problem> {
-    path::name(raw)?.ok_or_else(not_text)
+fn decode_text(raw: &str) -> Result<String, Problem> {
+    path::decode_string(raw)?.ok_or_else(invalid_utf8_error)
 }
 
-fn not_text() -> Problem {
+fn invalid_utf8_error() -> Problem {
     Problem::bad_request("a query parameter is not UTF-8")
 }
 
 /// A request's read and write quorums, strict or sloppy mode, and timeout.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Quorum {
+pub struct QuorumOptions {
     pub r: u32,
     pub w: u32,
     pub strict: bool,
     pub timeout_ms: u64,
 }
 
-impl Quorum {
+impl QuorumOptions {
     /// The query parameters that set quorum options.
     pub const PARAMETERS: [&'static str; 4] = ["r", "w", "quorum", "timeout_ms"];
 
     /// Parses quorum options from a query, defaulting to the table's settings.
-    pub fn of(query: &Query, table: &TableDefinition) -> Result<Self, Problem> {
+    pub fn from_query(query: &Query, table: &TableDefinition) -> Result<Self, Problem> {
         let timeout_ms = query.timeout_ms(DEFAULT_TIMEOUT_MS)?;
-        Self::said(|name| query.get(name), timeout_ms, table)
+        Self::from_params(|name| query.get(name), timeout_ms, table)
     }
 
     /// Parses quorum options from the parameter lookup `get`, defaulting to the table's settings.
-    pub fn said<'a>(
+    pub fn from_params<'a>(
         get: impl Fn(&str) -> Option<&'a str>,
         timeout_ms: u64,
         table: &TableDefinition,
     ) -> Result<Self, Problem> {
         let n = table.n;
-        let count = |name: &str, default: crate::protocol::catalog::QuorumSize| {
+        let resolve_size = |name: &str, default: crate::protocol::catalog::QuorumSize| {
             let Some(text) = get(name) else {
                 // Table definitions are validated on creation. If an invalid quorum appears anyway,
                 // requiring all replicas is safe.
                 return Ok(default.resolve(n).unwrap_or(n));
             };
-            quorum_size(text).and_then(|size| size.resolve(n)).ok_or_else(|| {
+            parse_quorum_size(text).and_then(|size| size.resolve(n)).ok_or_else(|| {
                 Problem::new(
-                    Code::InvalidQuorum,
+                    ErrorCode::InvalidQuorum,
                     format_args!(
                         "{name} is {:?}; in this table it is 1..={n}, quorum or all",
-                        path::shorten(text)
+                        path::truncate(text)
                     ),
                 )
             })
@@ -154,11 +154,16 @@ impl Quorum {
             Some("sloppy") => false,
             Some(other) => {
                 return Err(Problem::new(
-                    Code::InvalidQuorum,
-                    format_args!("quorum is {:?}; it is sloppy or strict", path::shorten(other)),
+                    ErrorCode::InvalidQuorum,
+                    format_args!("quorum is {:?}; it is sloppy or strict", path::truncate(other)),
                 ));
             }
         };
-        Ok(Quorum { r: count("r", table.r)?, w: count("w", table.w)?, strict, timeout_ms })
+        Ok(QuorumOptions {
+            r: resolve_size("r", table.r)?,
+            w: resolve_size("w", table.w)?,
+            strict,
+            timeout_ms,
+        })
     }
 }

@@ -12,14 +12,14 @@ use hyper::header::{CONTENT_TYPE, HeaderValue, VARY};
 use hyper::{Method, Response, StatusCode};
 use serde_json::{Value, json};
 
-use super::problem::{Code, Problem};
+use super::problem::{ErrorCode, Problem};
 use super::query::{DEFAULT_CHANGE_TIMEOUT_MS, Query};
 use super::siblings::rfc3339;
-use super::{Answer, Call, accept, document, dry_run, headers, path, tables};
-use crate::node::{LastFailure, Node, Trouble, UploadTerms};
+use super::{ApiRequest, ApiResult, accept, dry_run, headers, json_body, path, tables};
+use crate::node::{LastFailure, ModuleHealth, Node, UploadOptions};
 use crate::protocol::catalog::{
-    Catalog, CatalogChange, Deed, Digest, Lawfulness, MAX_RECONCILERS, ModuleInfo, ModuleKind,
-    ReconcilerDefinition,
+    Catalog, CatalogChange, DeployAction, Digest, LawCheckResult, MAX_RECONCILERS, ModuleInfo,
+    ModuleKind, ReconcilerDefinition,
 };
 use crate::table_spec;
 
@@ -29,35 +29,35 @@ pub const MAX_MODULE_BYTES: u64 = 8 << 20;
 /// Maximum size of a JSON request body.
 const MAX_JSON_BYTES: u64 = 4 << 10;
 
-const WASM: &str = "application/wasm";
+const WASM_MEDIA_TYPE: &str = "application/wasm";
 const JSON: &str = "application/json";
 
-pub(super) fn kind(kind: ModuleKind) -> &'static str {
+pub(super) fn kind_label(kind: ModuleKind) -> &'static str {
     match kind {
         ModuleKind::Reconciler => "reconciler",
         // Existing clients know only two kinds. The `strict_only` and `editable` fields distinguish
         // these three.
-        ModuleKind::DataType | ModuleKind::StrictType | ModuleKind::EditedType => "data-type",
+        ModuleKind::DataType | ModuleKind::StrictType | ModuleKind::EditableType => "data-type",
     }
 }
 
 /// Converts a module's law check result to JSON.
-pub(super) fn laws(lawfulness: &Lawfulness) -> Value {
+pub(super) fn law_check_to_json(lawfulness: &LawCheckResult) -> Value {
     match lawfulness {
-        Lawfulness::NoCounterexample { cases } => json!({
+        LawCheckResult::NoCounterexample { cases } => json!({
             "verdict": "no counterexample",
             "cases": cases,
             "text": format!("no counterexample in {cases} cases"),
         }),
-        Lawfulness::Unchecked => json!({
+        LawCheckResult::Unchecked => json!({
             "verdict": "unchecked",
             "text": "the module accepted none of the samples",
         }),
-        Lawfulness::BuiltIn => json!({
+        LawCheckResult::BuiltIn => json!({
             "verdict": "built in",
             "text": "compiled into the server, whose tests check its laws",
         }),
-        Lawfulness::Unlawful { law, counterexample } => json!({
+        LawCheckResult::Unlawful { law, counterexample } => json!({
             "verdict": "unlawful",
             "law": law.as_ref(),
             "counterexample": counterexample.as_ref(),
@@ -66,33 +66,33 @@ pub(super) fn laws(lawfulness: &Lawfulness) -> Value {
     }
 }
 
-fn digest_text(digest: Option<Digest>) -> Value {
+fn digest_to_json(digest: Option<Digest>) -> Value {
     digest.map_or(Value::Null, |digest| json!(digest.to_string()))
 }
 
 /// Returns a module's statistics and quarantine status on this node as JSON.
-fn health(
-    service: &Node,
+fn health_to_json(
+    node: &Node,
     catalog: &Catalog,
-    troubles: &BTreeMap<Digest, Trouble>,
+    health_by_module: &BTreeMap<Digest, ModuleHealth>,
     digest: Digest,
 ) -> Value {
-    let figures = service.module_health(digest);
-    let trouble = troubles.get(&digest).cloned().unwrap_or_default();
+    let stats = node.module_stats(digest);
+    let status = health_by_module.get(&digest).cloned().unwrap_or_default();
     let mut document = json!({
-        "folds": figures.folds,
-        "failures": figures.failures,
-        "refusals": figures.refusals,
-        "fuel": figures.fuel,
-        "spared": trouble.spared,
-        "failing_items": trouble.failing_items,
-        "regressed_items": trouble.regressed.len(),
-        "quarantined_since": trouble.quarantined_since_us.map(rfc3339),
+        "folds": stats.folds,
+        "failures": stats.failures,
+        "refusals": stats.rejections,
+        "fuel": stats.fuel,
+        "spared": status.short_circuited,
+        "failing_items": status.failing_items,
+        "regressed_items": status.regressed_items.len(),
+        "quarantined_since": status.quarantined_since_us.map(rfc3339),
     });
-    if let Some(failure) = &trouble.last_failure {
+    if let Some(failure) = &status.last_failure {
         document["last_failure"] = describe_failure(catalog, failure);
     }
-    let newest = trouble.regressed.iter().max_by_key(|failure| failure.at_us);
+    let newest = status.regressed_items.iter().max_by_key(|failure| failure.at_us);
     if let Some(failure) = newest {
         document["last_regression"] = describe_failure(catalog, failure);
     }
@@ -117,14 +117,14 @@ fn describe_module(module: &ModuleInfo, health: &Value) -> Value {
     json!({
         "digest": module.digest.to_string(),
         "size_bytes": module.size_bytes,
-        "kind": kind(module.kind),
+        "kind": kind_label(module.kind),
         "strict_only": module.kind == ModuleKind::StrictType,
-        "editable": module.kind == ModuleKind::EditedType,
-        "eager": module.folds_eagerly(),
+        "editable": module.kind == ModuleKind::EditableType,
+        "eager": module.merges_eagerly(),
         "summary": module.summary.as_ref(),
         "version": module.version.as_ref(),
         "built_in": module.built_in,
-        "laws": laws(&module.lawfulness),
+        "laws": law_check_to_json(&module.lawfulness),
         "folds": health["folds"],
         "failures": health["failures"],
         "health": health,
@@ -133,22 +133,22 @@ fn describe_module(module: &ModuleInfo, health: &Value) -> Value {
 
 /// Converts a reconciler to JSON: its current and earlier modules, its history and the tables that
 /// use it.
-fn describe(
-    service: &Node,
+fn describe_reconciler(
+    node: &Node,
     catalog: &Catalog,
-    troubles: &BTreeMap<Digest, Trouble>,
+    health_by_module: &BTreeMap<Digest, ModuleHealth>,
     name: &str,
     definition: &ReconcilerDefinition,
 ) -> Value {
-    let describe_one = |module: &ModuleInfo| {
-        let health = health(service, catalog, troubles, module.digest);
+    let describe_version = |module: &ModuleInfo| {
+        let health = health_to_json(node, catalog, health_by_module, module.digest);
         describe_module(module, &health)
     };
     let mut document = match definition.module(definition.current) {
-        Some(module) => describe_one(module),
+        Some(module) => describe_version(module),
         None => json!({ "digest": definition.current.to_string() }),
     };
-    let tables: Vec<&str> = catalog.tables_of(name).map(AsRef::as_ref).collect();
+    let tables: Vec<&str> = catalog.tables_using(name).map(AsRef::as_ref).collect();
     let pinned_by = |digest: Digest| -> Vec<&str> {
         let pins = |table: &&str| {
             let table = catalog.table(table);
@@ -160,13 +160,13 @@ fn describe(
         .modules
         .iter()
         .map(|module| {
-            let mut version = describe_one(module);
-            let uploaded = catalog
-                .history(name)
-                .find(|entry| entry.digest == module.digest && entry.deed == Deed::Uploaded);
+            let mut version = describe_version(module);
+            let uploaded = catalog.history(name).find(|entry| {
+                entry.digest == module.digest && entry.action == DeployAction::Uploaded
+            });
             version["current"] = json!(module.digest == definition.current);
             version["uploaded_at"] = json!(uploaded.map(|entry| rfc3339(entry.at_us)));
-            version["uploaded_on"] = json!(uploaded.map(|entry| entry.by.as_ref()));
+            version["uploaded_on"] = json!(uploaded.map(|entry| entry.node_name.as_ref()));
             version["pinned_by"] = json!(pinned_by(module.digest));
             version
         })
@@ -176,8 +176,8 @@ fn describe(
         .map(|entry| {
             json!({
                 "at": rfc3339(entry.at_us),
-                "node": entry.by.as_ref(),
-                "deed": entry.deed.as_str(),
+                "node": entry.node_name.as_ref(),
+                "deed": entry.action.as_str(),
                 "digest": entry.digest.to_string(),
             })
         })
@@ -185,36 +185,38 @@ fn describe(
     document["name"] = json!(name);
     document["versions"] = json!(versions);
     document["history"] = json!(history);
-    document["previous"] = digest_text(catalog.previous(name));
+    document["previous"] = digest_to_json(catalog.previous_digest(name));
     document["tables"] = json!(tables);
     document
 }
 
 /// Handles `GET /v1/reconcilers`.
-fn list(service: &Node, call: &Call<'_>) -> Answer {
-    Query::parse(call.parts.uri.query(), &[])?;
-    let catalog = service.catalog();
-    let troubles = service.troubles();
+fn list(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
+    Query::parse(request.parts.uri.query(), &[])?;
+    let catalog = node.catalog();
+    let health_by_module = node.module_failures();
     let reconcilers: Vec<Value> = catalog
         .reconcilers()
-        .map(|(name, definition)| describe(service, &catalog, &troubles, name, definition))
+        .map(|(name, definition)| {
+            describe_reconciler(node, &catalog, &health_by_module, name, definition)
+        })
         .collect();
     Ok(super::json(StatusCode::OK, &json!({ "reconcilers": reconcilers })))
 }
 
 /// Handles `GET`, `PUT` and `DELETE /v1/reconcilers/{name}`.
-async fn handle(service: &Node, name: &str, call: &mut Call<'_>) -> Answer {
-    let name = path::name(name)?;
-    match call.parts.method {
-        Method::PUT => put(service, name, call).await,
-        Method::DELETE => delete(service, name, call).await,
-        _ => get(service, name, call),
+async fn handle(node: &Node, name: &str, request: &mut ApiRequest<'_>) -> ApiResult {
+    let name = path::decode_string(name)?;
+    match request.parts.method {
+        Method::PUT => put(node, name, request).await,
+        Method::DELETE => delete(node, name, request).await,
+        _ => get(node, name, request),
     }
 }
 
-fn get(service: &Node, name: Option<String>, call: &Call<'_>) -> Answer {
-    let query = Query::parse(call.parts.uri.query(), &["digest"])?;
-    let catalog = service.catalog();
+fn get(node: &Node, name: Option<String>, request: &ApiRequest<'_>) -> ApiResult {
+    let query = Query::parse(request.parts.uri.query(), &["digest"])?;
+    let catalog = node.catalog();
     let name = name.ok_or_else(Problem::no_such_reconciler)?;
     let definition = catalog.reconciler(&name).ok_or_else(Problem::no_such_reconciler)?;
     let digest = match query.get("digest") {
@@ -223,31 +225,31 @@ fn get(service: &Node, name: Option<String>, call: &Call<'_>) -> Answer {
             let digest: Result<Digest, _> = text.parse();
             let digest =
                 digest.map_err(|error| Problem::bad_request(format_args!("digest: {error}")))?;
-            let known = definition.module(digest).map(|module| module.digest);
-            known.ok_or_else(Problem::no_such_reconciler)?
+            let found_digest = definition.module(digest).map(|module| module.digest);
+            found_digest.ok_or_else(Problem::no_such_reconciler)?
         }
     };
-    let mut response = match accept::best(&call.parts.headers, &[JSON, WASM]) {
+    let mut response = match accept::best_match(&request.parts.headers, &[JSON, WASM_MEDIA_TYPE]) {
         Some(JSON) => super::json(
             StatusCode::OK,
-            &describe(service, &catalog, &service.troubles(), &name, definition),
+            &describe_reconciler(node, &catalog, &node.module_failures(), &name, definition),
         ),
         Some(_) => {
-            let bytes = service.module_bytes(digest).ok_or_else(|| {
+            let bytes = node.module_bytes(digest).ok_or_else(|| {
                 Problem::new(
-                    Code::NotReady,
+                    ErrorCode::NotReady,
                     "this node is still fetching the module; ask again, or ask another node",
                 )
             })?;
             let mut response = Response::new(Full::new(bytes));
-            let fields = response.headers_mut();
-            fields.insert(CONTENT_TYPE, HeaderValue::from_static(WASM));
-            headers::tag(fields, headers::text(&format!("\"{digest}\"")));
+            let response_headers = response.headers_mut();
+            response_headers.insert(CONTENT_TYPE, HeaderValue::from_static(WASM_MEDIA_TYPE));
+            headers::etag(response_headers, headers::sanitized_value(&format!("\"{digest}\"")));
             response
         }
         None => {
             return Err(Problem::new(
-                Code::NotAcceptable,
+                ErrorCode::NotAcceptable,
                 "a reconciler is shown as application/json or application/wasm",
             ));
         }
@@ -258,24 +260,24 @@ fn get(service: &Node, name: Option<String>, call: &Call<'_>) -> Answer {
 
 /// Returns true if the upload has `accept=unlawful`, which admits a module that fails the law
 /// check.
-fn accepts_unlawful(query: &Query) -> Result<bool, Problem> {
+fn allows_law_violations(query: &Query) -> Result<bool, Problem> {
     match query.get("accept") {
         None => Ok(false),
         Some("unlawful") => Ok(true),
         Some(other) => Err(Problem::bad_request(format_args!(
             "accept is {:?}; it is unlawful, or left out",
-            path::shorten(other)
+            path::truncate(other)
         ))),
     }
 }
 
-async fn put(service: &Node, name: Option<String>, call: &mut Call<'_>) -> Answer {
-    let known = ["accept", "confirm", "current", "timeout_ms"];
-    let query = Query::parse(call.parts.uri.query(), &known)?;
+async fn put(node: &Node, name: Option<String>, request: &mut ApiRequest<'_>) -> ApiResult {
+    let allowed_params = ["accept", "confirm", "current", "timeout_ms"];
+    let query = Query::parse(request.parts.uri.query(), &allowed_params)?;
     let timeout_ms = query.timeout_ms(DEFAULT_CHANGE_TIMEOUT_MS)?;
-    let accept_unlawful = accepts_unlawful(&query)?;
-    let invalid = |detail: &dyn std::fmt::Display| Problem::new(Code::InvalidModule, detail);
-    let name = name.filter(|name| table_spec::is_name(name)).ok_or_else(|| {
+    let accept_unlawful = allows_law_violations(&query)?;
+    let invalid = |detail: &dyn std::fmt::Display| Problem::new(ErrorCode::InvalidModule, detail);
+    let name = name.filter(|name| table_spec::is_valid_name(name)).ok_or_else(|| {
         invalid(&format_args!("a reconciler's name has {}", table_spec::NAME_RULE))
     })?;
     if name == table_spec::NO_RECONCILER {
@@ -283,27 +285,30 @@ async fn put(service: &Node, name: Option<String>, call: &mut Call<'_>) -> Answe
             "{name:?} is how a table says that it has no reconciler"
         )));
     }
-    let catalog = service.catalog();
+    let catalog = node.catalog();
     if catalog.reconciler(&name).is_none() && catalog.reconcilers().count() >= MAX_RECONCILERS {
         return Err(invalid(&format_args!("there are {MAX_RECONCILERS} reconcilers already")));
     }
-    headers::require_content_type(&call.parts.headers, &[WASM])?;
-    let bytes = call.body.read(MAX_MODULE_BYTES).await?;
+    headers::require_content_type(&request.parts.headers, &[WASM_MEDIA_TYPE])?;
+    let bytes = request.body.read(MAX_MODULE_BYTES).await?;
     if bytes.is_empty() {
         return Err(invalid(&"the body is empty; send the module's bytes"));
     }
-    let terms = UploadTerms {
+    let options = UploadOptions {
         accept_unlawful,
         confirmed: query.get("confirm") == Some(name.as_str()),
-        aside: query.get("current").is_some() && !query.flag("current")?,
+        keep_current: query.get("current").is_some() && !query.flag("current")?,
     };
-    let upload = service
-        .add_reconciler(&name, bytes, terms, timeout_ms)
+    let upload = node
+        .add_reconciler(&name, bytes, options, timeout_ms)
         .await
-        .map_err(|error| dry_run::refused(service, error))?;
+        .map_err(|error| dry_run::rejection_with_reports(node, error))?;
     if upload.created {
         let digest = upload.module.digest;
-        tracing::info!(by = call.sender(), "a client uploaded {digest} as reconciler {name}");
+        tracing::info!(
+            by = request.describe_client(),
+            "a client uploaded {digest} as reconciler {name}"
+        );
     }
     let status = if upload.created { StatusCode::CREATED } else { StatusCode::OK };
     let module = &upload.module;
@@ -313,21 +318,21 @@ async fn put(service: &Node, name: Option<String>, call: &mut Call<'_>) -> Answe
             "name": name,
             "digest": module.digest.to_string(),
             "size_bytes": module.size_bytes,
-            "kind": kind(module.kind),
-            "laws": laws(&module.lawfulness),
+            "kind": kind_label(module.kind),
+            "laws": law_check_to_json(&module.lawfulness),
         }),
     ))
 }
 
 /// Handles `POST /v1/reconcilers/{name}/rollback`. The body names a `digest`, or is `{}` for the
 /// previous version.
-async fn roll_back(service: &Node, name: &str, call: &mut Call<'_>) -> Answer {
-    let query = Query::parse(call.parts.uri.query(), &["confirm", "timeout_ms"])?;
+async fn roll_back(node: &Node, name: &str, request: &mut ApiRequest<'_>) -> ApiResult {
+    let query = Query::parse(request.parts.uri.query(), &["confirm", "timeout_ms"])?;
     let timeout_ms = query.timeout_ms(DEFAULT_CHANGE_TIMEOUT_MS)?;
-    let name = path::name(name)?
-        .filter(|name| service.catalog().reconciler(name).is_some())
+    let name = path::decode_string(name)?
+        .filter(|name| node.catalog().reconciler(name).is_some())
         .ok_or_else(Problem::no_such_reconciler)?;
-    let mut body = document::object(call, MAX_JSON_BYTES).await?;
+    let mut body = json_body::read_object(request, MAX_JSON_BYTES).await?;
     let digest: Option<Digest> = match body.remove("digest") {
         None | Some(Value::Null) => None,
         Some(Value::String(text)) => Some(
@@ -346,26 +351,27 @@ async fn roll_back(service: &Node, name: &str, call: &mut Call<'_>) -> Answer {
     }
     let change = CatalogChange::RollBack { name: name.as_str().into(), digest };
     if query.get("confirm") != Some(name.as_str()) {
-        let tried = service.try_change(&change, &name).await;
-        tried.map_err(|error| dry_run::refused(service, error))?;
+        let dry_run_result = node.preflight_catalog_change(&change, &name).await;
+        dry_run_result.map_err(|error| dry_run::rejection_with_reports(node, error))?;
     }
-    let applied = tables::publish(service, call, change, timeout_ms).await?;
-    let catalog = service.catalog();
+    let applied = tables::publish(node, request, change, timeout_ms).await?;
+    let catalog = node.catalog();
     let definition = catalog.reconciler(&name).ok_or_else(Problem::no_such_reconciler)?;
-    let mut document = describe(service, &catalog, &service.troubles(), &name, definition);
+    let mut document =
+        describe_reconciler(node, &catalog, &node.module_failures(), &name, definition);
     document["rolled_back"] = json!({
-        "from": digest_text(applied.before),
-        "to": digest_text(applied.current),
+        "from": digest_to_json(applied.previous_digest),
+        "to": digest_to_json(applied.current_digest),
         "changed": applied.changed,
     });
     Ok(super::json(StatusCode::OK, &document))
 }
 
-async fn delete(service: &Node, name: Option<String>, call: &Call<'_>) -> Answer {
-    let query = Query::parse(call.parts.uri.query(), &["confirm", "timeout_ms"])?;
+async fn delete(node: &Node, name: Option<String>, request: &ApiRequest<'_>) -> ApiResult {
+    let query = Query::parse(request.parts.uri.query(), &["confirm", "timeout_ms"])?;
     let timeout_ms = query.timeout_ms(DEFAULT_CHANGE_TIMEOUT_MS)?;
     let name = name
-        .filter(|name| service.catalog().reconciler(name).is_some())
+        .filter(|name| node.catalog().reconciler(name).is_some())
         .ok_or_else(Problem::no_such_reconciler)?;
     if query.get("confirm") != Some(name.as_str()) {
         return Err(Problem::bad_request(format_args!(
@@ -374,7 +380,7 @@ async fn delete(service: &Node, name: Option<String>, call: &Call<'_>) -> Answer
         )));
     }
     let change = CatalogChange::DeleteReconciler { name: name.as_str().into() };
-    tables::publish(service, call, change, timeout_ms).await?;
+    tables::publish(node, request, change, timeout_ms).await?;
     let mut response = Response::new(super::Body::default());
     *response.status_mut() = StatusCode::NO_CONTENT;
     Ok(response)

@@ -6,39 +6,40 @@ use bytes::Bytes;
 use hyper::HeaderMap;
 use hyper::header::HeaderValue;
 
-use super::headers::{self, RequestHeaders};
+use super::headers::{self, HeaderFlags};
 
 /// Maximum length of a client-supplied request id, which appears in every log line for the request.
 const MAX_REQUEST_ID_BYTES: usize = 128;
 /// The length of the largest u64 in decimal.
-const MAX_NUMBER_DIGITS: usize = 20;
+const MAX_U64_DIGITS: usize = 20;
 
 /// Generates request ids from the node's name, its start time and a sequence number.
-pub(super) struct RequestIds {
+pub(super) struct RequestIdGenerator {
     prefix: String,
-    given: AtomicU64,
+    next_sequence: AtomicU64,
 }
 
-impl RequestIds {
+impl RequestIdGenerator {
     /// Creates a generator whose ids start with `prefix`.
     pub fn new(prefix: String) -> Self {
-        RequestIds { prefix, given: AtomicU64::new(0) }
+        RequestIdGenerator { prefix, next_sequence: AtomicU64::new(0) }
     }
 
     /// Returns the client's request id if it is valid, and otherwise generates one.
-    pub fn of(&self, said: RequestHeaders, headers: &HeaderMap) -> HeaderValue {
-        let is_sane = |id: &&HeaderValue| {
+    pub fn for_request(&self, header_flags: HeaderFlags, headers: &HeaderMap) -> HeaderValue {
+        let is_valid = |id: &&HeaderValue| {
             let mut bytes = id.as_bytes().iter();
             (1..=MAX_REQUEST_ID_BYTES).contains(&id.len())
                 && bytes.all(|byte| byte.is_ascii_alphanumeric() || b"-_.:/+=@".contains(byte))
         };
-        if said.has(RequestHeaders::REQUEST_ID)
-            && let Some(id) = headers.get(headers::REQUEST_ID).filter(is_sane)
+        if header_flags.has(HeaderFlags::REQUEST_ID)
+            && let Some(id) = headers.get(headers::REQUEST_ID).filter(is_valid)
         {
             return id.clone();
         }
-        let mut digits = [0; MAX_NUMBER_DIGITS];
-        let number = decimal(self.given.fetch_add(1, Ordering::Relaxed), &mut digits);
+        let mut digits = [0; MAX_U64_DIGITS];
+        let number =
+            format_decimal(self.next_sequence.fetch_add(1, Ordering::Relaxed), &mut digits);
         let mut id = Vec::with_capacity(self.prefix.len() + number.len());
         id.extend_from_slice(self.prefix.as_bytes());
         id.extend_from_slice(number);
@@ -49,14 +50,14 @@ impl RequestIds {
 }
 
 /// Formats a number without the overhead of `format!`, because this runs for every request.
-fn decimal(mut number: u64, digits: &mut [u8; MAX_NUMBER_DIGITS]) -> &[u8] {
-    let mut first = digits.len();
+fn format_decimal(mut number: u64, digits: &mut [u8; MAX_U64_DIGITS]) -> &[u8] {
+    let mut start = digits.len();
     loop {
-        first -= 1;
-        digits[first] = b'0' + (number % 10) as u8;
+        start -= 1;
+        digits[start] = b'0' + (number % 10) as u8;
         number /= 10;
         if number == 0 {
-            return &digits[first..];
+            return &digits[start..];
         }
     }
 }
@@ -68,8 +69,8 @@ mod tests {
     #[test]
     fn numbers_are_written_in_decimal() {
         for number in [0, 9, 10, 1_234_567_890, u64::MAX] {
-            let mut digits = [0; MAX_NUMBER_DIGITS];
-            assert_eq!(decimal(number, &mut digits), number.to_string().as_bytes());
+            let mut digits = [0; MAX_U64_DIGITS];
+            assert_eq!(format_decimal(number, &mut digits), number.to_string().as_bytes());
         }
     }
 }

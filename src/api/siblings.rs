@@ -8,25 +8,25 @@ use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Serialize, Serializer};
 
 use super::headers;
-use crate::protocol::expiry::NEVER_US;
+use crate::protocol::expiry::NEVER_EXPIRES_US;
 use crate::protocol::siblings::{SiblingSet, Version};
 
 /// 9999-12-31T23:59:59.999999Z, the latest time that RFC 3339 can represent. Later times are
 /// clamped to it.
-const LAST_WRITABLE_US: u64 = 253_402_300_799_999_999;
+const MAX_RFC3339_US: u64 = 253_402_300_799_999_999;
 
 /// Formats microseconds since the Unix epoch as an RFC 3339 timestamp in UTC.
 pub fn rfc3339(time_us: u64) -> String {
-    let since = Duration::from_micros(time_us.min(LAST_WRITABLE_US));
-    humantime::format_rfc3339_micros(time(since)).to_string()
+    let since_epoch = Duration::from_micros(time_us.min(MAX_RFC3339_US));
+    humantime::format_rfc3339_micros(to_system_time(since_epoch)).to_string()
 }
 
 /// Formats an expiry time as RFC 3339. Returns `None` if the item never expires.
-pub fn end(ends_us: u64) -> Option<String> {
-    (ends_us != NEVER_US).then(|| rfc3339(ends_us))
+pub fn format_expiry(expires_at_us: u64) -> Option<String> {
+    (expires_at_us != NEVER_EXPIRES_US).then(|| rfc3339(expires_at_us))
 }
 
-fn time(since_epoch: Duration) -> SystemTime {
+fn to_system_time(since_epoch: Duration) -> SystemTime {
     UNIX_EPOCH + since_epoch
 }
 
@@ -41,13 +41,13 @@ impl Serialize for Base64<'_> {
 }
 
 #[derive(Serialize)]
-struct Document<'a> {
+struct SiblingsBody<'a> {
     context: &'a str,
-    siblings: Vec<Sibling<'a>>,
+    siblings: Vec<SiblingJson<'a>>,
 }
 
 #[derive(Serialize)]
-struct Sibling<'a> {
+struct SiblingJson<'a> {
     content_type: &'a str,
     dot: String,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -60,29 +60,29 @@ struct Sibling<'a> {
 }
 
 /// The estimated encoded size of a sibling, excluding its value.
-const SIBLING_BYTES: usize = 256;
+const SIBLING_OVERHEAD_BYTES: usize = 256;
 
 /// Encodes siblings on one line as
 /// `{"context","siblings":[{"value","content_type","written_at","dot"}]}`. A value is base64, or
 /// null for a tombstone. Siblings with a TTL also have `expires`.
 pub fn to_json(set: &SiblingSet, token: &str) -> Bytes {
-    let siblings = set.siblings().map(|(dot, version)| Sibling {
+    let siblings = set.siblings().map(|(dot, version)| SiblingJson {
         content_type: &version.content_type,
         dot: dot.to_string(),
-        expires: end(version.ends_us()),
+        expires: format_expiry(version.expires_at_us()),
         #[cfg(feature = "next-release")]
         next_release: serde_json::json!(version.next_release),
         value: version.value.as_deref().map(Base64),
         written_at: rfc3339(version.written_at_us),
     });
-    let siblings: Vec<Sibling<'_>> = siblings.collect();
+    let siblings: Vec<SiblingJson<'_>> = siblings.collect();
     let values = siblings.iter().filter_map(|sibling| sibling.value.as_ref());
     let values_bytes: usize = values.map(|value| value.0.len().div_ceil(3) * 4).sum();
     // Preallocate, because growing a large buffer briefly doubles its memory.
-    let room = token.len() + values_bytes + (siblings.len() + 1) * SIBLING_BYTES;
-    let mut text = Vec::with_capacity(room);
-    let document = Document { context: token, siblings };
-    serde_json::to_writer(&mut text, &document).expect("names are text, and memory does not fail");
+    let capacity = token.len() + values_bytes + (siblings.len() + 1) * SIBLING_OVERHEAD_BYTES;
+    let mut text = Vec::with_capacity(capacity);
+    let document = SiblingsBody { context: token, siblings };
+    serde_json::to_writer(&mut text, &document).expect("all map keys are strings");
     text.push(b'\n');
     text.into()
 }
@@ -111,11 +111,11 @@ pub fn to_multipart(set: &SiblingSet) -> (String, Bytes) {
     let boundary = boundary(set);
     let values = set.siblings().filter_map(|(_, version)| version.value.as_ref());
     let bytes = values.map(Bytes::len).sum::<usize>();
-    let mut body = BytesMut::with_capacity(bytes + (set.len() + 1) * SIBLING_BYTES);
+    let mut body = BytesMut::with_capacity(bytes + (set.len() + 1) * SIBLING_OVERHEAD_BYTES);
     for (dot, version) in set.siblings() {
         body.put_slice(format!("--{boundary}\r\n").as_bytes());
         put_part_headers(&mut body, version);
-        if let Some(expires) = end(version.ends_us()) {
+        if let Some(expires) = format_expiry(version.expires_at_us()) {
             body.put_slice(format!("Kinfold-Expires: {expires}\r\n").as_bytes());
         }
         let trailer = format!(
@@ -156,24 +156,25 @@ mod tests {
     }
 
     #[test]
-    fn a_value_with_the_boundary_in_it_makes_another() {
+    fn boundary_is_extended_when_a_value_contains_it() {
         let actor = Actor { node: NodeId(1), epoch: Epoch(1) };
         let version = |value: Bytes| Version {
             value: Some(value),
             content_type: "text/plain\r\nX-Forged: yes".into(),
             written_at_us: 1,
-            stands_for: None,
+            origin_dot: None,
             expires: None,
         };
         let dot = Dot { actor, counter: 1 };
         // The state hash covers dots but not values, so the test can predict the boundary.
         let plain = SiblingSet::delta(&Context::new(), dot, version(Bytes::new()));
-        let first = boundary(&plain);
-        let hostile = SiblingSet::delta(&Context::new(), dot, version(first.clone().into()));
+        let initial_boundary = boundary(&plain);
+        let hostile =
+            SiblingSet::delta(&Context::new(), dot, version(initial_boundary.clone().into()));
         let (content_type, body) = to_multipart(&hostile);
-        assert_eq!(content_type, format!("multipart/mixed; boundary={first}x"));
+        assert_eq!(content_type, format!("multipart/mixed; boundary={initial_boundary}x"));
         let text = String::from_utf8(body.to_vec()).unwrap();
         assert!(!text.contains("X-Forged"), "{text}");
-        assert_eq!(text.matches(&format!("--{first}x")).count(), 2);
+        assert_eq!(text.matches(&format!("--{initial_boundary}x")).count(), 2);
     }
 }

@@ -14,15 +14,15 @@ use hyper::{Method, StatusCode};
 use serde_json::{Map, Value, json};
 use tokio::sync::OwnedMutexGuard;
 
-use super::access::{Right, audit};
-use super::endpoint::{About, Endpoint, Handler, READ, whole};
-use super::problem::{Code, Problem};
+use super::access::{RequiredPermission, audit};
+use super::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS, buffered};
+use super::lookup_errors::no_such_table;
+use super::problem::{ErrorCode, Problem};
 use super::query::{DEFAULT_CHANGE_TIMEOUT_MS, Query};
-use super::unknown::no_such_table;
-use super::{Answer, Call, document, dry_run, path};
-use crate::node::{Node, changes};
+use super::{ApiRequest, ApiResult, dry_run, json_body, path};
+use crate::node::{Node, cluster_events};
 use crate::protocol::access::{Action, Scope};
-use crate::protocol::catalog::{Applied, CatalogChange, Table, TableDefinition, consistency};
+use crate::protocol::catalog::{CatalogChange, ChangeOutcome, Table, TableDefinition, consistency};
 use crate::table_changes;
 use crate::table_spec::{self, TableSpecError};
 
@@ -30,7 +30,7 @@ use crate::table_spec::{self, TableSpecError};
 const MAX_DEFINITION_BYTES: u64 = 64 << 10;
 
 /// Converts a table's name and definition to JSON.
-fn describe(name: &str, definition: &TableDefinition) -> Map<String, Value> {
+fn table_to_json(name: &str, definition: &TableDefinition) -> Map<String, Value> {
     let mut table = Map::new();
     table.insert("name".into(), json!(name));
     table.extend(definition.to_json());
@@ -40,11 +40,11 @@ fn describe(name: &str, definition: &TableDefinition) -> Map<String, Value> {
 impl Endpoint {
     /// Lists the tables visible to the caller.
     pub const TABLES: Self = Endpoint {
-        methods: READ,
-        about: About::Cluster,
-        right: Right::Known,
-        metric: "table",
-        handler: Handler::Call(|api, _, call| whole(ready(list(&api.service, call)))),
+        methods: READ_METHODS,
+        category: EndpointCategory::Cluster,
+        permission: RequiredPermission::Authenticated,
+        metric_label: "table",
+        handler: Handler::Function(|api, _, request| buffered(ready(list(&api.node, request)))),
         paths: &[(
             "/v1/tables",
             r#"{
@@ -69,14 +69,14 @@ impl Endpoint {
 }
 
 /// Handles `GET /v1/tables`.
-fn list(service: &Node, call: &Call<'_>) -> Answer {
-    Query::parse(call.parts.uri.query(), &[])?;
-    let tables: Vec<Value> = service
+fn list(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
+    Query::parse(request.parts.uri.query(), &[])?;
+    let tables: Vec<Value> = node
         .tables()
         .iter()
-        .filter(|(name, _)| call.caller.sees(name))
-        .map(|(name, table)| match call.caller.is_allowed(Action::Observe, Scope::Table(name)) {
-            true => Value::Object(describe(name, &table.definition)),
+        .filter(|(name, _)| request.caller.can_see_table(name))
+        .map(|(name, table)| match request.caller.is_allowed(Action::Observe, Scope::Table(name)) {
+            true => Value::Object(table_to_json(name, &table.definition)),
             false => json!({ "name": name }),
         })
         .collect();
@@ -87,13 +87,15 @@ impl Endpoint {
     /// Reads, creates, updates or deletes a table.
     pub const TABLE: Self = Endpoint {
         methods: "GET, HEAD, PUT, PATCH, DELETE",
-        about: About::Cluster,
-        right: Right::Checked(|asked| match asked.reads() {
-            true => asked.may(Action::Observe),
-            false => asked.may(Action::Define),
+        category: EndpointCategory::Cluster,
+        permission: RequiredPermission::Custom(|auth| match auth.is_read() {
+            true => auth.authorize_table(Action::Observe),
+            false => auth.authorize_table(Action::Define),
         }),
-        metric: "table",
-        handler: Handler::Call(|api, names, call| whole(handle(&api.service, names[0], call))),
+        metric_label: "table",
+        handler: Handler::Function(|api, path_params, request| {
+            buffered(handle(&api.node, path_params[0], request))
+        }),
         paths: &[(
             "/v1/tables/{table}",
             r#"{
@@ -177,18 +179,18 @@ impl Endpoint {
 }
 
 /// Handles `GET`, `PUT`, `PATCH` and `DELETE /v1/tables/{table}`.
-async fn handle(service: &Node, name: &str, call: &mut Call<'_>) -> Answer {
-    let name = path::name(name)?;
-    match call.parts.method {
-        Method::PUT | Method::PATCH => set(service, name, call).await,
-        Method::DELETE => delete(service, name, call).await,
+async fn handle(node: &Node, name: &str, request: &mut ApiRequest<'_>) -> ApiResult {
+    let name = path::decode_string(name)?;
+    match request.parts.method {
+        Method::PUT | Method::PATCH => create_or_update(node, name, request).await,
+        Method::DELETE => delete(node, name, request).await,
         _ => {
-            Query::parse(call.parts.uri.query(), &[])?;
-            let name = name.ok_or_else(|| no_such_table(service))?;
-            let tables = service.tables();
-            let table = tables.get(name.as_str()).ok_or_else(|| no_such_table(service))?;
-            let mut document = describe(&name, &table.definition);
-            document.insert("folds_with".into(), folds_with(table));
+            Query::parse(request.parts.uri.query(), &[])?;
+            let name = name.ok_or_else(|| no_such_table(node))?;
+            let tables = node.tables();
+            let table = tables.get(name.as_str()).ok_or_else(|| no_such_table(node))?;
+            let mut document = table_to_json(&name, &table.definition);
+            document.insert("folds_with".into(), active_module_json(table));
             Ok(super::json(StatusCode::OK, &Value::Object(document)))
         }
     }
@@ -196,7 +198,7 @@ async fn handle(service: &Node, name: &str, call: &mut Call<'_>) -> Answer {
 
 /// Describes the module that currently merges the table's siblings. Returns null if the table has
 /// no reconciler or it was deleted.
-fn folds_with(table: &Table) -> Value {
+fn active_module_json(table: &Table) -> Value {
     let Some(module) = &table.module else {
         return Value::Null;
     };
@@ -207,54 +209,58 @@ fn folds_with(table: &Table) -> Value {
     })
 }
 
-fn invalid(detail: impl std::fmt::Display) -> Problem {
-    Problem::new(Code::InvalidTable, detail)
+fn invalid_table(detail: impl std::fmt::Display) -> Problem {
+    Problem::new(ErrorCode::InvalidTable, detail)
 }
 
-fn no_name() -> Problem {
-    invalid(format_args!("a table's name has {}", table_spec::NAME_RULE))
+fn invalid_name() -> Problem {
+    invalid_table(format_args!("a table's name has {}", table_spec::NAME_RULE))
 }
 
 /// Creates or replaces a table definition (PUT), or updates some of its settings (PATCH).
-async fn set(service: &Node, name: Option<String>, call: &mut Call<'_>) -> Answer {
-    let query = Query::parse(call.parts.uri.query(), &["confirm", "timeout_ms"])?;
+async fn create_or_update(
+    node: &Node,
+    name: Option<String>,
+    request: &mut ApiRequest<'_>,
+) -> ApiResult {
+    let query = Query::parse(request.parts.uri.query(), &["confirm", "timeout_ms"])?;
     let timeout_ms = query.timeout_ms(DEFAULT_CHANGE_TIMEOUT_MS)?;
-    let name = name.filter(|name| table_spec::is_long_name(name)).ok_or_else(no_name)?;
-    let mut body = document::object(call, MAX_DEFINITION_BYTES).await?;
-    if let Some(given) = body.remove("name")
-        && given != json!(name)
+    let name = name.filter(|name| table_spec::is_valid_long_name(name)).ok_or_else(invalid_name)?;
+    let mut body = json_body::read_object(request, MAX_DEFINITION_BYTES).await?;
+    if let Some(body_name) = body.remove("name")
+        && body_name != json!(name)
     {
-        return Err(invalid(format_args!("name is {given}, but the path says {name:?}")));
+        return Err(invalid_table(format_args!("name is {body_name}, but the path says {name:?}")));
     }
     // Ignore this read-only field, so that PUT accepts the output of GET.
     body.remove("folds_with");
-    let named: Vec<String> = body.keys().cloned().collect();
-    let _turn = turn(service, timeout_ms).await?;
-    let existing = service.tables().get(name.as_str()).cloned();
-    if let (&Method::PUT, Some(table)) = (&call.parts.method, &existing) {
-        keep_under_way(&table.definition, &mut body);
+    let explicit_keys: Vec<String> = body.keys().cloned().collect();
+    let _guard = acquire(node, timeout_ms).await?;
+    let existing = node.tables().get(name.as_str()).cloned();
+    if let (&Method::PUT, Some(table)) = (&request.parts.method, &existing) {
+        preserve_migration_settings(&table.definition, &mut body);
     }
-    let is_strict = match (&call.parts.method, &existing) {
+    let is_strict = match (&request.parts.method, &existing) {
         (&Method::PATCH, Some(table)) => table.definition.is_strict(),
-        _ => body.get(consistency::NAME) == Some(&json!("strict")),
+        _ => body.get(consistency::CONSISTENCY_SETTING) == Some(&json!("strict")),
     };
     if is_strict {
-        take_present_n(service, &mut body)?;
+        strip_redundant_n(node, &mut body)?;
     }
-    let definition = match (&call.parts.method, &existing) {
-        (&Method::PATCH, None) => return Err(no_such_table(service)),
+    let definition = match (&request.parts.method, &existing) {
+        (&Method::PATCH, None) => return Err(no_such_table(node)),
         (&Method::PATCH, Some(table)) => table_changes::apply(&table.definition, body),
         _ => TableDefinition::from_json(body),
     };
-    let definition = definition.map_err(invalid)?;
-    check(service, &name, existing.as_deref(), &definition)?;
-    let mut warnings = warnings(service, &definition);
+    let definition = definition.map_err(invalid_table)?;
+    validate_definition(node, &name, existing.as_deref(), &definition)?;
+    let mut warnings = definition_warnings(node, &definition);
     let is_confirmed = query.get("confirm") == Some(name.as_str());
     if let Some(table) = &existing {
-        if call.parts.method == Method::PUT {
-            warnings.extend(warning_of_defaults(&table.definition, &definition, &named));
+        if request.parts.method == Method::PUT {
+            warnings.extend(reset_settings_warning(&table.definition, &definition, &explicit_keys));
         }
-        let warning = check_items(service, table, &definition, is_confirmed).await?;
+        let warning = check_impact_on_items(node, table, &definition, is_confirmed).await?;
         warnings.extend(warning);
     }
     // Publish even an unchanged definition: this may be the retry of a change whose response was
@@ -262,28 +268,28 @@ async fn set(service: &Node, name: Option<String>, call: &mut Call<'_>) -> Answe
     let change = CatalogChange::SetTable {
         name: name.as_str().into(),
         definition: definition.clone(),
-        seen: existing
-            .filter(|_| call.parts.method == Method::PATCH || definition.schema.is_some())
+        base: existing
+            .filter(|_| request.parts.method == Method::PATCH || definition.schema.is_some())
             .map(|table| Box::new(table.definition.clone())),
     };
     if !is_confirmed {
-        let tried = service.try_change(&change, &name).await;
-        tried.map_err(|error| dry_run::refused(service, error))?;
+        let dry_run_result = node.preflight_catalog_change(&change, &name).await;
+        dry_run_result.map_err(|error| dry_run::rejection_with_reports(node, error))?;
     }
-    let applied = publish(service, call, change, timeout_ms).await?;
-    Ok(changed(&name, &definition, &applied, &warnings))
+    let applied = publish(node, request, change, timeout_ms).await?;
+    Ok(change_response(&name, &definition, &applied, &warnings))
 }
 
 /// Builds the response to a table creation or update.
-fn changed(
+fn change_response(
     name: &str,
     definition: &TableDefinition,
-    applied: &Applied,
+    applied: &ChangeOutcome,
     warnings: &[String],
 ) -> hyper::Response<super::Body> {
-    let mut document = describe(name, definition);
+    let mut document = table_to_json(name, definition);
     if definition.moved_to.is_some() {
-        document.insert("unconfirmed".into(), json!(applied.unconfirmed));
+        document.insert("unconfirmed".into(), json!(applied.unconfirmed_nodes));
     }
     if !warnings.is_empty() {
         document.insert("warnings".into(), json!(warnings));
@@ -294,10 +300,10 @@ fn changed(
 
 /// Preserves `restoring` and `moved_to` in a PUT that omits them. Applications often redefine their
 /// tables at startup, which must not cancel a restore or migration.
-fn keep_under_way(present: &TableDefinition, body: &mut Map<String, Value>) {
-    let mut present = present.to_json();
+fn preserve_migration_settings(current: &TableDefinition, body: &mut Map<String, Value>) {
+    let mut current = current.to_json();
     for key in ["restoring", "moved_to"] {
-        if let (false, Some(value)) = (body.contains_key(key), present.remove(key)) {
+        if let (false, Some(value)) = (body.contains_key(key), current.remove(key)) {
             body.insert(key.to_owned(), value);
         }
     }
@@ -305,47 +311,47 @@ fn keep_under_way(present: &TableDefinition, body: &mut Map<String, Value>) {
 
 /// Removes `n` from a strict table's definition if it equals the current replica count, and rejects
 /// any other value. Strict tables have no per-table `n`.
-fn take_present_n(service: &Node, body: &mut Map<String, Value>) -> Result<(), Problem> {
-    let (present, _) = service.strict_copies();
+fn strip_redundant_n(node: &Node, body: &mut Map<String, Value>) -> Result<(), Problem> {
+    let (current, _) = node.strict_replica_counts();
     match body.remove("n") {
         None | Some(Value::Null) => Ok(()),
-        Some(n) if n == json!(present) => Ok(()),
-        Some(n) => Err(invalid(format_args!(
+        Some(n) if n == json!(current) => Ok(()),
+        Some(n) => Err(invalid_table(format_args!(
             "n: {n} means nothing in a strict table, which has as many copies as the cluster has \
-             replicas, or nodes if there are fewer, and that is {present} now; leave it out"
+             replicas, or nodes if there are fewer, and that is {current} now; leave it out"
         ))),
     }
 }
 
 /// Returns a warning if a PUT reset any settings by omitting them.
-fn warning_of_defaults(
+fn reset_settings_warning(
     before: &TableDefinition,
     after: &TableDefinition,
-    named: &[String],
+    explicit_keys: &[String],
 ) -> Option<String> {
-    let edits = table_changes::edits(before, after);
-    let unnamed: Vec<&str> = edits
+    let edits = table_changes::diff(before, after);
+    let reset_keys: Vec<&str> = edits
         .keys()
         .map(String::as_str)
-        .filter(|key| !named.iter().any(|named| named == key))
+        .filter(|key| !explicit_keys.iter().any(|explicit_keys| explicit_keys == key))
         .collect();
-    (!unnamed.is_empty()).then(|| {
+    (!reset_keys.is_empty()).then(|| {
         format!(
             "a PUT names all settings, and these went back to their defaults: {}; a PATCH leaves \
              alone what it does not name",
-            unnamed.join(", ")
+            reset_keys.join(", ")
         )
     })
 }
 
 /// Acquires the lock that serializes table changes on this node. Fails with `overloaded` on
 /// timeout.
-pub async fn turn(service: &Node, timeout_ms: u64) -> Result<OwnedMutexGuard<()>, Problem> {
-    let patience = Duration::from_millis(timeout_ms);
-    let turn = tokio::time::timeout(patience, service.editing().lock_owned());
-    turn.await.map_err(|_| {
+pub async fn acquire(node: &Node, timeout_ms: u64) -> Result<OwnedMutexGuard<()>, Problem> {
+    let max_wait = Duration::from_millis(timeout_ms);
+    let acquire = tokio::time::timeout(max_wait, node.table_edit_lock().lock_owned());
+    acquire.await.map_err(|_| {
         Problem::new(
-            Code::Overloaded,
+            ErrorCode::Overloaded,
             "other changes of tables are under way on this node, and nothing was changed; try \
              again, or ask another node",
         )
@@ -354,26 +360,28 @@ pub async fn turn(service: &Node, timeout_ms: u64) -> Result<OwnedMutexGuard<()>
 
 /// Publishes a catalog change and records it in the audit log.
 pub async fn publish(
-    service: &Node,
-    call: &Call<'_>,
+    node: &Node,
+    request: &ApiRequest<'_>,
     change: CatalogChange,
     timeout_ms: u64,
-) -> Result<Applied, Problem> {
-    let told = changes::tell_request(&service.catalog(), &change);
-    let published = service.publish(change, timeout_ms).await;
-    let by = call.sender();
+) -> Result<ChangeOutcome, Problem> {
+    let description = cluster_events::describe_catalog_change(&node.catalog(), &change);
+    let published = node.publish_catalog_change(change, timeout_ms).await;
+    let by = request.describe_client();
     match &published {
-        Ok(applied) if applied.changed => audit::note(call, service.name(), &told),
-        Ok(_) => tracing::debug!(by, "a client asked for what is so already: {told}"),
-        Err(error) => tracing::warn!(by, %error, "a client wanted a change in vain: {told}"),
+        Ok(applied) if applied.changed => audit::record_change(request, node.name(), &description),
+        Ok(_) => {
+            tracing::debug!(by, "requested catalog change is already in effect: {description}")
+        }
+        Err(error) => tracing::warn!(by, %error, "catalog change failed: {description}"),
     }
     Ok(published?)
 }
 
 /// Checks a definition change against the stored items. Rejects an unconfirmed change that would
 /// make them unreadable, and returns a warning if `n` changes.
-async fn check_items(
-    service: &Node,
+async fn check_impact_on_items(
+    node: &Node,
     table: &Table,
     definition: &TableDefinition,
     is_confirmed: bool,
@@ -384,21 +392,21 @@ async fn check_items(
         let name = definition.reconciler.as_deref();
         name.unwrap_or(table_spec::NO_RECONCILER).to_owned()
     };
-    let is_lost = changes::makes_unreadable(&service.catalog(), before, definition);
-    if !is_lost && before.n == definition.n {
+    let becomes_unreadable = cluster_events::makes_unreadable(&node.catalog(), before, definition);
+    if !becomes_unreadable && before.n == definition.n {
         return Ok(None);
     }
-    if !service.may_hold_items(table.id).await {
+    if !node.may_hold_items(table.id).await {
         return Ok(None);
     }
-    if is_lost && !is_confirmed {
+    if becomes_unreadable && !is_confirmed {
         let (from, to) = (reconciler(before), reconciler(definition));
         let detail = format!(
             "the items of {name} are stored as {from} keeps them, and could not be read with \
              {to}; nothing was changed. To change other settings only, PATCH them; to do this all \
              the same, add ?confirm={name}"
         );
-        return Err(Problem::new(Code::NeedsConfirm, detail));
+        return Err(Problem::new(ErrorCode::NeedsConfirm, detail));
     }
     Ok((before.n != definition.n).then(|| {
         format!(
@@ -410,23 +418,23 @@ async fn check_items(
 }
 
 /// Validates a definition against the existing table and the catalog's reconcilers.
-fn check(
-    service: &Node,
+fn validate_definition(
+    node: &Node,
     name: &str,
     existing: Option<&Table>,
     definition: &TableDefinition,
 ) -> Result<(), Problem> {
-    if definition.schema.is_none() && !table_spec::is_name(name) {
-        return Err(no_name());
+    if definition.schema.is_none() && !table_spec::is_valid_name(name) {
+        return Err(invalid_name());
     }
     if existing.is_some_and(|existing| existing.definition.schema != definition.schema) {
-        return Err(invalid(
+        return Err(invalid_table(
             "schema: only the DynamoDB API changes it, by UpdateTable; PATCH changes only what it \
              names, and leaves this as it is",
         ));
     }
     if existing.is_some_and(|existing| existing.definition.sort_keys != definition.sort_keys) {
-        return Err(invalid(
+        return Err(invalid_table(
             "sort_keys is fixed when a table is made: the items that are there would lose \
              their names; PATCH changes only what it names, and leaves this as it is",
         ));
@@ -434,39 +442,41 @@ fn check(
     if let Some(existing) = existing
         && existing.definition.consistency != definition.consistency
     {
-        return Err(invalid(TableSpecError::fixed(&existing.definition)));
+        return Err(invalid_table(TableSpecError::immutable_consistency(&existing.definition)));
     }
     if existing.is_some_and(|existing| definition.moved_to.as_ref() == Some(&existing.name)) {
-        return Err(invalid("moved_to: a table cannot take its own place"));
+        return Err(invalid_table("moved_to: a table cannot take its own place"));
     }
-    let catalog = service.catalog();
+    let catalog = node.catalog();
     let Some(reconciler) = &definition.reconciler else {
         return Ok(());
     };
-    let known = catalog.reconciler(reconciler).ok_or_else(|| {
-        invalid(format_args!(
+    let registered = catalog.reconciler(reconciler).ok_or_else(|| {
+        invalid_table(format_args!(
             "reconciler is {reconciler:?}, which nobody uploaded; GET /v1/reconcilers lists them"
         ))
     })?;
-    let digest = definition.reconciler_digest.unwrap_or(known.current);
-    match known.module(digest) {
-        None if definition.reconciler_digest.is_some() => Err(invalid(format_args!(
+    let digest = definition.reconciler_digest.unwrap_or(registered.current);
+    match registered.module(digest) {
+        None if definition.reconciler_digest.is_some() => Err(invalid_table(format_args!(
             "reconciler_digest is {digest}, which {reconciler:?} never had"
         ))),
-        Some(module) => match module.misfit(reconciler, definition) {
+        Some(module) => match module.incompatibility_with_advice(reconciler, definition) {
             None => Ok(()),
-            Some((why, advice)) => Err(invalid(format_args!("reconciler: {why}; {advice}"))),
+            Some((reason, advice)) => {
+                Err(invalid_table(format_args!("reconciler: {reason}; {advice}")))
+            }
         },
         None => Ok(()),
     }
 }
 
 /// Returns warnings about settings that are valid but probably unintended.
-fn warnings(service: &Node, definition: &TableDefinition) -> Vec<String> {
+fn definition_warnings(node: &Node, definition: &TableDefinition) -> Vec<String> {
     if definition.is_strict() {
-        return warnings_of_strict(service);
+        return strict_table_warnings(node);
     }
-    let view = service.cluster_view();
+    let view = node.cluster_view();
     let members = view.members.iter();
     let members = members.filter(|member| member.status != "removed").count();
     let n = definition.n;
@@ -477,17 +487,17 @@ fn warnings(service: &Node, definition: &TableDefinition) -> Vec<String> {
              more join"
         ));
     }
-    if definition.reads_need_all() && members > 1 {
+    if definition.reads_need_all_replicas() && members > 1 {
         warnings.push(format!(
             "reads need all {n} copies of an item: while a node restarts, those of which it has one \
              are answered 503; with n = 3, or r = 1 and w = {n}, they are not"
         ));
     }
-    for (what, key, size) in [("writes", "w", definition.w), ("reads", "r", definition.r)] {
+    for (operation, key, size) in [("writes", "w", definition.w), ("reads", "r", definition.r)] {
         let needed = size.resolve(n).unwrap_or(n);
         if needed as usize > members {
             warnings.push(format!(
-                "{key} needs {needed} nodes and there is {members}: {what} are refused until more \
+                "{key} needs {needed} nodes and there is {members}: {operation} are refused until more \
                  join; a table for a single node has n = 1"
             ));
         }
@@ -496,10 +506,10 @@ fn warnings(service: &Node, definition: &TableDefinition) -> Vec<String> {
 }
 
 /// Returns a warning if the cluster has too few nodes to replicate strict tables fully.
-fn warnings_of_strict(service: &Node) -> Vec<String> {
-    let (copies, wanted) = service.strict_copies();
-    let warning = match copies {
-        _ if copies >= wanted => return Vec::new(),
+fn strict_table_warnings(node: &Node) -> Vec<String> {
+    let (replica_count, target_count) = node.strict_replica_counts();
+    let warning = match replica_count {
+        _ if replica_count >= target_count => return Vec::new(),
         2 => {
             "the cluster has two nodes, and strict tables need both of them: while one is away, none \
              can be used, until a third one joins"
@@ -512,19 +522,19 @@ fn warnings_of_strict(service: &Node) -> Vec<String> {
     vec![warning.to_owned()]
 }
 
-async fn delete(service: &Node, name: Option<String>, call: &Call<'_>) -> Answer {
-    let query = Query::parse(call.parts.uri.query(), &["confirm", "timeout_ms"])?;
+async fn delete(node: &Node, name: Option<String>, request: &ApiRequest<'_>) -> ApiResult {
+    let query = Query::parse(request.parts.uri.query(), &["confirm", "timeout_ms"])?;
     let timeout_ms = query.timeout_ms(DEFAULT_CHANGE_TIMEOUT_MS)?;
     let name = name
-        .filter(|name| service.tables().contains_key(name.as_str()))
-        .ok_or_else(|| no_such_table(service))?;
+        .filter(|name| node.tables().contains_key(name.as_str()))
+        .ok_or_else(|| no_such_table(node))?;
     if query.get("confirm") != Some(name.as_str()) {
         return Err(Problem::bad_request(format_args!(
             "deleting a table deletes its items; add ?confirm={name} if that is what you want"
         )));
     }
     let change = CatalogChange::DeleteTable { name: name.as_str().into() };
-    publish(service, call, change, timeout_ms).await?;
+    publish(node, request, change, timeout_ms).await?;
     let mut response = hyper::Response::new(super::Body::default());
     *response.status_mut() = StatusCode::NO_CONTENT;
     Ok(response)

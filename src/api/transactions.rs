@@ -10,45 +10,47 @@ use bytes::Bytes;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{Method, Response};
 
-use super::access::Right;
-use super::batches::answer::{Answer, Told};
-use super::batches::request::{Asked, Checked, Form, Requests, Verb};
-use super::batches::{self, Used};
-use super::dispatch::hold;
-use super::endpoint::{About, Endpoint, Handler, whole};
-use super::gate::Pass;
+use super::access::RequiredPermission;
+use super::batches::request::{BatchBody, BatchMode, EntryKind, NodeRequest, ValidatedEntry};
+use super::batches::response::{EntryResponse, EntryResult};
+use super::batches::{self, BatchUsage};
+use super::dispatch::track_response_bytes;
+use super::endpoint::{Endpoint, EndpointCategory, Handler, buffered};
 use super::headers::{self, JSON};
-use super::problem::{Code, Problem};
+use super::large_items::MemoryReservation;
+use super::limiter::RequestPermit;
+use super::problem::{ErrorCode, Problem};
 use super::query::{DEFAULT_TIMEOUT_MS, Query};
-use super::room::Room;
-use super::strict::attempt::Sent;
+use super::strict::attempt::RetryInfo;
 use super::strict::without_view;
-use super::{Body, Call, document, items, once};
+use super::{ApiRequest, Body, idempotency, items, json_body};
 use crate::node::Node;
-use crate::protocol::groups::StrictItem;
-use crate::protocol::strict::request::{Ask, Attempt, Refusal, Response as NodeResponse};
-use crate::protocol::strict::transactions::{MAX_PARTS, Part, Transaction};
+use crate::protocol::strict::request::{
+    Rejection, RequestAttempt, RequestKind, Response as NodeResponse,
+};
+use crate::protocol::strict::transactions::{MAX_TRANSACTION_ITEMS, Transaction, TransactionPart};
+use crate::protocol::strict_tables::StrictItemRequest;
 
 /// Maximum size of a transaction's request body.
-const MAX_BYTES: u64 = 4 << 20;
+const MAX_BODY_BYTES: u64 = 4 << 20;
 /// Maximum size of a transaction's response, the same as for a batch.
-const MAX_ANSWER_BYTES: usize = batches::MAX_BYTES as usize;
+const MAX_RESPONSE_BYTES: usize = batches::MAX_BATCH_BYTES as usize;
 /// For concurrency limiting, this many requests in a transaction count as one single request, which
 /// costs about the same.
-const AS_ONE: usize = 2;
+const REQUESTS_PER_PERMIT: usize = 2;
 
 impl Endpoint {
     /// Executes multiple requests atomically.
     pub const TRANSACTION: Self = Endpoint {
         methods: "POST",
-        about: About::Items,
-        right: Right::Known,
-        metric: "transaction",
-        handler: Handler::Call(|api, _, call| {
-            whole(async move {
-                let mut pass = api.gate.enter()?;
-                let answer = handle(&api.service, call, &mut pass).await?;
-                Ok(hold(&api.gate, answer, Room::default()).await)
+        category: EndpointCategory::Items,
+        permission: RequiredPermission::Authenticated,
+        metric_label: "transaction",
+        handler: Handler::Function(|api, _, request| {
+            buffered(async move {
+                let mut permit = api.limiter.try_acquire()?;
+                let response = handle(&api.node, request, &mut permit).await?;
+                Ok(track_response_bytes(&api.limiter, response, MemoryReservation::default()).await)
             })
         }),
         paths: &[(
@@ -117,43 +119,48 @@ impl Endpoint {
 }
 
 /// Handles `POST /v1/transaction`.
-async fn handle(service: &Node, call: &mut Call<'_>, pass: &mut Pass<'_>) -> super::Answer {
-    let query = Query::parse(call.parts.uri.query(), &["timeout_ms"])?;
+async fn handle(
+    node: &Node,
+    request: &mut ApiRequest<'_>,
+    permit: &mut RequestPermit<'_>,
+) -> super::ApiResult {
+    let query = Query::parse(request.parts.uri.query(), &["timeout_ms"])?;
     let timeout_ms = query.timeout_ms(DEFAULT_TIMEOUT_MS)?;
-    headers::require_content_type(&call.parts.headers, &[JSON])?;
-    items::refuse_partial_content(call.said, &call.parts.headers)?;
-    let sent = Sent::of_request(service, call)?;
-    let name = once::key_of_request(call.said, &call.parts.headers)?;
-    pass.admit_body(call.body.expected_bytes(MAX_BYTES))?;
-    let body = call.body.read(MAX_BYTES).await?;
-    let body = document::as_text(&body)?;
-    let text = name.map(String::from_utf8_lossy);
-    let form = Form::Transaction(text.as_deref());
-    let requests = Requests::parse(&body)?;
-    let checked = requests.check(service, call.caller, (sent, form))?;
-    check_whole(&checked)?;
-    let used = Used::new(call.caller, &checked);
-    used.admit(service)?;
-    pass.admit_requests(checked.len().div_ceil(AS_ONE) as u64 - 1).await?;
-    let mut left_ms = timeout_ms;
-    let weights = checked.iter().map(|one| batches::weight_of(service, one));
-    pass.admit_heavy(weights.sum(), &mut left_ms).await?;
-    let attempt = attempt(sent, name, &checked)?;
-    let told = service.strict(whole_of(&checked, attempt, left_ms)).await;
-    checked.iter().try_for_each(|one| one.still(service))?;
-    answer(service, &checked, &used, told)
+    headers::require_content_type(&request.parts.headers, &[JSON])?;
+    items::reject_partial_content(request.header_flags, &request.parts.headers)?;
+    let retry_info = RetryInfo::from_request(node, request)?;
+    let idempotency_key =
+        idempotency::key_from_headers(request.header_flags, &request.parts.headers)?;
+    permit.reserve_body(request.body.expected_bytes(MAX_BODY_BYTES))?;
+    let body = request.body.read(MAX_BODY_BYTES).await?;
+    let body = json_body::as_text(&body)?;
+    let text = idempotency_key.map(String::from_utf8_lossy);
+    let mode = BatchMode::Transaction(text.as_deref());
+    let requests = BatchBody::parse(&body)?;
+    let entries = requests.validate(node, request.caller, (retry_info, mode))?;
+    validate_transaction(&entries)?;
+    let cost = BatchUsage::new(request.caller, &entries);
+    cost.admit(node)?;
+    permit.acquire_more(entries.len().div_ceil(REQUESTS_PER_PERMIT) as u64 - 1).await?;
+    let mut remaining_ms = timeout_ms;
+    let large_item_sizes = entries.iter().map(|entry| batches::large_item_size(node, entry));
+    permit.reserve_large_item(large_item_sizes.sum(), &mut remaining_ms).await?;
+    let attempt = transaction_attempt(retry_info, idempotency_key, &entries)?;
+    let result = node.execute_strict(build_transaction(&entries, attempt, remaining_ms)).await;
+    entries.iter().try_for_each(|entry| entry.check_table_not_replaced(node))?;
+    to_http_response(node, &entries, &cost, result)
 }
 
 /// Rejects a transaction that has too many requests or mixes reads and writes.
-fn check_whole(checked: &[Checked]) -> Result<(), Problem> {
-    if checked.len() > MAX_PARTS {
+fn validate_transaction(entries: &[ValidatedEntry]) -> Result<(), Problem> {
+    if entries.len() > MAX_TRANSACTION_ITEMS {
         return Err(Problem::bad_request(format_args!(
-            "a transaction has {MAX_PARTS} requests at most, and this one has {}",
-            checked.len()
+            "a transaction has {MAX_TRANSACTION_ITEMS} requests at most, and this one has {}",
+            entries.len()
         )));
     }
-    let is_get = |one: &Checked| one.verb == Verb::Get;
-    match checked.iter().any(is_get) && !checked.iter().all(is_get) {
+    let is_get = |entry: &ValidatedEntry| entry.kind == EntryKind::Get;
+    match entries.iter().any(is_get) && !entries.iter().all(is_get) {
         true => Err(Problem::bad_request(
             "a transaction either reads or writes: send its gets alone, and have the writes say \
              with if_match or check what they rely on",
@@ -164,89 +171,102 @@ fn check_whole(checked: &[Checked]) -> Result<(), Problem> {
 
 /// Builds the transaction's deduplication identity from its item keys and write fingerprints.
 /// Returns `None` without an idempotency key.
-fn attempt(
-    sent: Sent,
-    name: Option<&[u8]>,
-    checked: &[Checked],
-) -> Result<Option<Attempt>, Problem> {
-    let parts = checked.iter().flat_map(|one| {
-        let digest = match &one.asked {
-            Asked::Strict(item, _) => item.attempt.map_or(0, |attempt| attempt.digest),
-            Asked::Eventual(_) => 0,
+fn transaction_attempt(
+    retry_info: RetryInfo,
+    idempotency_key: Option<&[u8]>,
+    entries: &[ValidatedEntry],
+) -> Result<Option<RequestAttempt>, Problem> {
+    let parts = entries.iter().flat_map(|entry| {
+        let digest = match &entry.node_request {
+            NodeRequest::Strict(item, _) => item.attempt.map_or(0, |attempt| attempt.digest),
+            NodeRequest::Eventual(_) => 0,
         };
-        [one.key.as_bytes().to_vec(), digest.to_be_bytes().to_vec()]
+        [entry.key.as_bytes().to_vec(), digest.to_be_bytes().to_vec()]
     });
     let parts: Vec<Vec<u8>> = parts.collect();
     let parts: Vec<&[u8]> = parts.iter().map(Vec::as_slice).collect();
-    sent.attempt(&checked[0].key, name, &parts)
+    retry_info.attempt(&entries[0].key, idempotency_key, &parts)
 }
 
 /// Combines the entries into one transaction request, routed to the first item's partition.
-fn whole_of(checked: &[Checked], attempt: Option<Attempt>, timeout_ms: u64) -> StrictItem {
-    let parts = checked.iter().filter_map(|one| match &one.asked {
-        Asked::Strict(item, _) => {
-            Some(Part { partition: item.partition, key: item.key.clone(), ask: item.ask.clone() })
-        }
-        Asked::Eventual(_) => None,
+fn build_transaction(
+    entries: &[ValidatedEntry],
+    attempt: Option<RequestAttempt>,
+    timeout_ms: u64,
+) -> StrictItemRequest {
+    let parts = entries.iter().filter_map(|entry| match &entry.node_request {
+        NodeRequest::Strict(item, _) => Some(TransactionPart {
+            partition: item.partition,
+            key: item.key.clone(),
+            kind: item.kind.clone(),
+        }),
+        NodeRequest::Eventual(_) => None,
     });
-    let parts: Vec<Part> = parts.collect();
-    StrictItem {
+    let parts: Vec<TransactionPart> = parts.collect();
+    StrictItemRequest {
         partition: parts[0].partition,
         key: parts[0].key.clone(),
-        ask: Ask::Transact(Box::new(Transaction { parts })),
+        kind: RequestKind::Transact(Box::new(Transaction { parts })),
         attempt,
         timeout_ms,
     }
 }
 
 /// Converts a transaction's result to an HTTP response.
-fn answer(service: &Node, checked: &[Checked], used: &Used, told: NodeResponse) -> super::Answer {
-    let (is_done, told) = match told {
-        NodeResponse::Transacted { is_done, answers } => (is_done, answers),
-        NodeResponse::Refused(refusal) => return Err(refused(refusal)),
-        other => unreachable!("a transaction is not answered by {other:?}"),
+fn to_http_response(
+    node: &Node,
+    entries: &[ValidatedEntry],
+    cost: &BatchUsage,
+    result: NodeResponse,
+) -> super::ApiResult {
+    let (committed, result) = match result {
+        NodeResponse::Transaction { is_committed: committed, responses: results } => {
+            (committed, results)
+        }
+        NodeResponse::Rejected(rejection) => return Err(rejection_to_problem(rejection)),
+        other => unreachable!("unexpected response to a transaction: {other:?}"),
     };
-    let told = checked.iter().zip(told).map(|(one, told)| {
-        let wish = match &one.asked {
-            Asked::Strict(_, wish) => wish.clone(),
-            Asked::Eventual(_) => Default::default(),
+    let result = entries.iter().zip(result).map(|(entry, result)| {
+        let precondition = match &entry.node_request {
+            NodeRequest::Strict(_, precondition) => precondition.clone(),
+            NodeRequest::Eventual(_) => Default::default(),
         };
-        told.map(|told| match one.is_shown {
-            true => Told::Strict(told, wish),
-            false => Told::Strict(without_view(told), wish),
+        result.map(|result| match entry.may_read_value {
+            true => EntryResult::Strict(result, precondition),
+            false => EntryResult::Strict(without_view(result), precondition),
         })
     });
-    let told: Vec<Option<Told>> = told.collect();
-    let read = checked.iter().zip(&told);
-    used.charge(service, read.filter_map(|(one, told)| Some((one, told.as_ref()?))));
+    let result: Vec<Option<EntryResult>> = result.collect();
+    let entry_results = entries.iter().zip(&result);
+    cost.charge(node, entry_results.filter_map(|(entry, result)| Some((entry, result.as_ref()?))));
     let mut text = b"\"answers\":[".to_vec();
-    for (place, (one, told)) in checked.iter().zip(&told).enumerate() {
-        let answer = match told {
-            Some(told) => Answer::new(one, told, false),
-            None => Answer::not_done(one),
+    for (index, (entry, result)) in entries.iter().zip(&result).enumerate() {
+        let response = match result {
+            Some(result) => EntryResponse::new(entry, result, false),
+            None => EntryResponse::aborted(entry),
         };
-        if place > 0 {
+        if index > 0 {
             text.push(b',');
         }
-        text.extend_from_slice(&answer.text());
-        if text.len() > MAX_ANSWER_BYTES && one.verb == Verb::Get {
+        text.extend_from_slice(&response.to_json());
+        if text.len() > MAX_RESPONSE_BYTES && entry.kind == EntryKind::Get {
             return Err(Problem::new(
-                Code::AnswerTooLarge,
+                ErrorCode::ResponseTooLarge,
                 format_args!(
-                    "a transaction is answered with {MAX_ANSWER_BYTES} bytes at most, and these \
+                    "a transaction is answered with {MAX_RESPONSE_BYTES} bytes at most, and these \
                      items would pass them; ask for fewer"
                 ),
             ));
         }
     }
     text.push(b']');
-    if !is_done {
+    if !committed {
         let problem = Problem::new(
-            Code::TransactionRefused,
+            ErrorCode::TransactionRejected,
             "nothing was changed; of the answers, those with another status than 424 say what stood \
              in the way: read these items, and decide anew",
         );
-        return Ok(problem.to(&Method::POST).into_response_with(&text));
+        return Ok(problem.for_method(&Method::POST).into_response_with(&text));
     }
     let text = [b"{", &text[..], b"}\n"].concat();
     let mut response = Response::new(Body::from(Bytes::from(text)));
@@ -255,6 +275,6 @@ fn answer(service: &Node, checked: &[Checked], used: &Used, told: NodeResponse) 
     Ok(response)
 }
 
-fn refused(refusal: Refusal) -> Problem {
-    Problem::from(refusal).to(&Method::POST)
+fn rejection_to_problem(rejection: Rejection) -> Problem {
+    Problem::from(rejection).for_method(&Method::POST)
 }

@@ -26,11 +26,11 @@ pub enum Operand {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Comparison {
     Equal,
-    Unequal,
+    NotEqual,
     Less,
-    AtMost,
+    LessOrEqual,
     Greater,
-    AtLeast,
+    GreaterOrEqual,
     BeginsWith,
     /// `contains()`: the right operand is a substring of a string or binary, or an element of a set
     /// or list.
@@ -53,16 +53,16 @@ pub enum Condition {
 }
 
 impl Operand {
-    fn of<'v>(&'v self, item: &'v Attributes) -> Option<Cow<'v, Value>> {
+    fn evaluate<'v>(&'v self, item: &'v Attributes) -> Option<Cow<'v, Value>> {
         let size = match self {
             Operand::Path(path) => return path.get(item).map(Cow::Borrowed),
             Operand::Value(value) => return Some(Cow::Borrowed(value)),
-            Operand::Size(operand) => match &*operand.of(item)? {
+            Operand::Size(operand) => match &*operand.evaluate(item)? {
                 Value::String(text) => text.encode_utf16().count(),
                 Value::Binary(bytes) => bytes.len(),
-                Value::Strings(set) => set.len(),
-                Value::Numbers(set) => set.len(),
-                Value::Binaries(set) => set.len(),
+                Value::StringSet(set) => set.len(),
+                Value::NumberSet(set) => set.len(),
+                Value::BinarySet(set) => set.len(),
                 Value::List(list) => list.len(),
                 Value::Map(map) => map.len(),
                 Value::Number(_) | Value::Boolean(_) | Value::Null => return None,
@@ -81,35 +81,41 @@ impl Operand {
 }
 
 impl Comparison {
-    fn holds(self, one: &Operand, other: &Operand, item: &Attributes) -> bool {
-        let (Some(one), Some(other)) = (one.of(item), other.of(item)) else {
-            return self == Comparison::Unequal;
+    fn evaluate(self, left: &Operand, right: &Operand, item: &Attributes) -> bool {
+        let (Some(left), Some(right)) = (left.evaluate(item), right.evaluate(item)) else {
+            return self == Comparison::NotEqual;
         };
-        let is = |wanted: fn(Ordering) -> bool| one.order(&other).is_some_and(wanted);
+        let ordering_is =
+            |predicate: fn(Ordering) -> bool| left.compare(&right).is_some_and(predicate);
         match self {
-            Comparison::Equal => one == other,
-            Comparison::Unequal => one != other,
-            Comparison::Less => is(Ordering::is_lt),
-            Comparison::AtMost => is(Ordering::is_le),
-            Comparison::Greater => is(Ordering::is_gt),
-            Comparison::AtLeast => is(Ordering::is_ge),
+            Comparison::Equal => left == right,
+            Comparison::NotEqual => left != right,
+            Comparison::Less => ordering_is(Ordering::is_lt),
+            Comparison::LessOrEqual => ordering_is(Ordering::is_le),
+            Comparison::Greater => ordering_is(Ordering::is_gt),
+            Comparison::GreaterOrEqual => ordering_is(Ordering::is_ge),
             Comparison::BeginsWith => {
-                let both = one.bytes().zip(other.bytes());
-                is(|_| true) && both.is_some_and(|(all, first)| all.starts_with(first))
+                let operand_bytes = left.bytes().zip(right.bytes());
+                ordering_is(|_| true)
+                    && operand_bytes.is_some_and(|(bytes, prefix)| bytes.starts_with(prefix))
             }
-            Comparison::Contains => contains(&one, &other),
-            Comparison::HasType => matches!(&*other, Value::String(it) if it == one.type_name()),
+            Comparison::Contains => contains(&left, &right),
+            Comparison::HasType => {
+                matches!(&*right, Value::String(type_name) if type_name == left.type_name())
+            }
         }
     }
 }
 
-fn contains(whole: &Value, part: &Value) -> bool {
-    match (whole, part) {
-        (Value::String(whole), Value::String(part)) => whole.contains(part),
-        (Value::Binary(whole), Value::Binary(part)) => memchr::memmem::find(whole, part).is_some(),
-        (Value::Strings(set), Value::String(member)) => set.contains(member),
-        (Value::Numbers(set), Value::Number(member)) => set.contains(member),
-        (Value::Binaries(set), Value::Binary(member)) => set.contains(member),
+fn contains(haystack: &Value, needle: &Value) -> bool {
+    match (haystack, needle) {
+        (Value::String(haystack), Value::String(needle)) => haystack.contains(needle),
+        (Value::Binary(haystack), Value::Binary(needle)) => {
+            memchr::memmem::find(haystack, needle).is_some()
+        }
+        (Value::StringSet(set), Value::String(member)) => set.contains(member),
+        (Value::NumberSet(set), Value::Number(member)) => set.contains(member),
+        (Value::BinarySet(set), Value::Binary(member)) => set.contains(member),
         (Value::List(list), element) => list.contains(element),
         _ => false,
     }
@@ -122,40 +128,45 @@ impl Condition {
     }
 
     /// Returns whether the item satisfies the condition. Pass an empty map for a missing item.
-    pub fn holds(&self, item: &Attributes) -> bool {
+    pub fn evaluate(&self, item: &Attributes) -> bool {
         match self {
-            Condition::Compare(one, comparison, other) => comparison.holds(one, other, item),
-            Condition::Between(it, low, high) => {
-                Comparison::AtLeast.holds(it, low, item) && Comparison::AtMost.holds(it, high, item)
+            Condition::Compare(operand, comparison, right) => {
+                comparison.evaluate(operand, right, item)
             }
-            Condition::In(it, all) => all.iter().any(|one| Comparison::Equal.holds(it, one, item)),
+            Condition::Between(subject, low, high) => {
+                Comparison::GreaterOrEqual.evaluate(subject, low, item)
+                    && Comparison::LessOrEqual.evaluate(subject, high, item)
+            }
+            Condition::In(subject, children) => {
+                children.iter().any(|operand| Comparison::Equal.evaluate(subject, operand, item))
+            }
             Condition::Exists(path) => path.get(item).is_some(),
-            Condition::Not(condition) => !condition.holds(item),
-            Condition::All(all) => all.iter().all(|condition| condition.holds(item)),
-            Condition::Any(all) => all.iter().any(|condition| condition.holds(item)),
+            Condition::Not(condition) => !condition.evaluate(item),
+            Condition::All(children) => children.iter().all(|condition| condition.evaluate(item)),
+            Condition::Any(children) => children.iter().any(|condition| condition.evaluate(item)),
         }
     }
 
     /// Returns all document paths that the condition references.
     pub fn paths(&self) -> Vec<&Path> {
         let operands = match self {
-            Condition::Compare(one, _, other) => vec![one, other],
-            Condition::Between(it, low, high) => vec![it, low, high],
-            Condition::In(it, all) => [it].into_iter().chain(all).collect(),
+            Condition::Compare(left, _, right) => vec![left, right],
+            Condition::Between(operand, low, high) => vec![operand, low, high],
+            Condition::In(operand, children) => [operand].into_iter().chain(children).collect(),
             Condition::Exists(path) => return vec![path],
             Condition::Not(condition) => return condition.paths(),
-            Condition::All(all) | Condition::Any(all) => {
-                return all.iter().flat_map(Condition::paths).collect();
+            Condition::All(children) | Condition::Any(children) => {
+                return children.iter().flat_map(Condition::paths).collect();
             }
         };
         operands.into_iter().filter_map(Operand::path).collect()
     }
 
     /// Flattens nested `AND`s into a list of conditions.
-    pub fn parts(&self) -> Vec<&Condition> {
+    pub fn conjuncts(&self) -> Vec<&Condition> {
         match self {
-            Condition::All(all) => all.iter().flat_map(Condition::parts).collect(),
-            one => vec![one],
+            Condition::All(children) => children.iter().flat_map(Condition::conjuncts).collect(),
+            condition => vec![condition],
         }
     }
 }

@@ -15,59 +15,61 @@ use base64::engine::general_purpose::STANDARD;
 use serde::de::{self, DeserializeSeed, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
-use crate::value::MAX_LEVELS;
-use crate::{Attributes, Fault, Value};
+use crate::value::MAX_NESTING_DEPTH;
+use crate::{AttributeError, Attributes, Value};
 
 /// The content type of stored items.
 pub const CONTENT_TYPE: &str = "application/json";
 /// Maximum size of an item as JSON. A 400 KB item of empty lists takes 2.9 MB.
-pub const MAX_BYTES: u64 = 4 << 20;
+pub const MAX_JSON_BYTES: u64 = 4 << 20;
 /// Maximum size of an attribute name.
 const MAX_NAME_BYTES: usize = 65_535;
 
 /// Parses an item, or any other JSON object of attribute values.
-pub fn read_item(json: &[u8]) -> Result<Attributes, Fault> {
-    let fault = Cell::new(None);
-    let item = read(json, Members(Reader::new(&fault)), &fault)?;
-    let is_name = |name: &String| (1..=MAX_NAME_BYTES).contains(&name.len());
-    match item.keys().all(is_name) {
+pub fn parse_item(json: &[u8]) -> Result<Attributes, AttributeError> {
+    let validation_error = Cell::new(None);
+    let item = parse(json, MapVisitor(ValueVisitor::new(&validation_error)), &validation_error)?;
+    let is_valid_name = |name: &String| (1..=MAX_NAME_BYTES).contains(&name.len());
+    match item.keys().all(is_valid_name) {
         true => Ok(item),
-        false => Err(Fault::BadName),
+        false => Err(AttributeError::BadName),
     }
 }
 
 /// Parses a single attribute value.
-pub fn read_value(json: &[u8]) -> Result<Value, Fault> {
-    let fault = Cell::new(None);
-    read(json, Reader::new(&fault), &fault)
+pub fn parse_value(json: &[u8]) -> Result<Value, AttributeError> {
+    let validation_error = Cell::new(None);
+    parse(json, ValueVisitor::new(&validation_error), &validation_error)
 }
 
-fn read<'j, S: DeserializeSeed<'j>>(
+fn parse<'j, S: DeserializeSeed<'j>>(
     json: &'j [u8],
     seed: S,
-    fault: &Cell<Option<Fault>>,
-) -> Result<S::Value, Fault> {
+    validation_error: &Cell<Option<AttributeError>>,
+) -> Result<S::Value, AttributeError> {
     let mut reader = serde_json::Deserializer::from_slice(json);
-    let read = seed.deserialize(&mut reader);
-    let read = read.and_then(|read| reader.end().map(|()| read));
-    read.map_err(|error| fault.take().unwrap_or(Fault::Malformed(error.to_string())))
+    let parse = seed.deserialize(&mut reader);
+    let parse = parse.and_then(|parse| reader.end().map(|()| parse));
+    parse.map_err(|error| {
+        validation_error.take().unwrap_or(AttributeError::Malformed(error.to_string()))
+    })
 }
 
 /// Deserializes an attribute value at a given nesting depth. serde errors are only strings, so the
 /// typed error is passed through a `Cell`.
 #[derive(Clone, Copy)]
-struct Reader<'f> {
-    level: usize,
-    fault: &'f Cell<Option<Fault>>,
+struct ValueVisitor<'f> {
+    depth: usize,
+    validation_error: &'f Cell<Option<AttributeError>>,
 }
 
 /// Deserializes the entries of a map or item.
-struct Members<'f>(Reader<'f>);
-struct Elements<'f>(Reader<'f>);
+struct MapVisitor<'f>(ValueVisitor<'f>);
+struct ListVisitor<'f>(ValueVisitor<'f>);
 
 #[derive(Deserialize)]
 #[serde(field_identifier, rename_all = "UPPERCASE")]
-enum Type {
+enum TypeDescriptor {
     S,
     N,
     B,
@@ -86,81 +88,90 @@ enum Type {
 /// ones to `null`.
 struct Nullable<S>(S);
 
-impl<'f> Reader<'f> {
-    fn new(fault: &'f Cell<Option<Fault>>) -> Self {
-        Reader { level: 1, fault }
+impl<'f> ValueVisitor<'f> {
+    fn new(validation_error: &'f Cell<Option<AttributeError>>) -> Self {
+        ValueVisitor { depth: 1, validation_error }
     }
 
-    fn refuse<E: de::Error>(self, fault: Fault) -> E {
-        self.fault.set(Some(fault));
-        E::custom("refused")
+    fn reject<E: de::Error>(self, validation_error: AttributeError) -> E {
+        self.validation_error.set(Some(validation_error));
+        E::custom("invalid attribute value")
     }
 
     /// Parses the value after a type descriptor. Returns `None` for `null` or an unknown
     /// descriptor.
-    fn typed<'j, A: MapAccess<'j>>(self, of: Type, map: &mut A) -> Result<Option<Value>, A::Error> {
-        let below = Reader { level: self.level + 1, ..self };
-        let value = match of {
-            Type::S => (map.next_value::<Option<String>>()?).map(|text| Ok(Value::String(text))),
-            Type::N => {
-                (map.next_value::<Option<String>>()?).map(|it| it.parse().map(Value::Number))
+    fn parse_typed_value<'j, A: MapAccess<'j>>(
+        self,
+        descriptor: TypeDescriptor,
+        map: &mut A,
+    ) -> Result<Option<Value>, A::Error> {
+        let child = ValueVisitor { depth: self.depth + 1, ..self };
+        let value = match descriptor {
+            TypeDescriptor::S => {
+                (map.next_value::<Option<String>>()?).map(|text| Ok(Value::String(text)))
             }
-            Type::B => {
-                (map.next_value::<Option<String>>()?).map(|it| binary(&it).map(Value::Binary))
+            TypeDescriptor::N => {
+                (map.next_value::<Option<String>>()?).map(|inner| inner.parse().map(Value::Number))
             }
-            Type::Bool => (map.next_value::<Option<bool>>()?).map(|it| Ok(Value::Boolean(it))),
-            Type::Null => (map.next_value::<Option<bool>>()?)
-                .map(|it| it.then_some(Value::Null).ok_or(Fault::NullIsFalse)),
-            Type::Ss => (map.next_value::<Option<Vec<String>>>()?)
-                .map(|all| set("SS", &all, |it| Ok(it.to_owned())).map(Value::Strings)),
-            Type::Ns => (map.next_value::<Option<Vec<String>>>()?)
-                .map(|all| set("NS", &all, str::parse).map(Value::Numbers)),
-            Type::Bs => (map.next_value::<Option<Vec<String>>>()?)
-                .map(|all| set("BS", &all, binary).map(Value::Binaries)),
-            Type::L => {
-                (map.next_value_seed(Nullable(Elements(below)))?).map(|it| Ok(Value::List(it)))
+            TypeDescriptor::B => (map.next_value::<Option<String>>()?)
+                .map(|inner| decode_base64(&inner).map(Value::Binary)),
+            TypeDescriptor::Bool => {
+                (map.next_value::<Option<bool>>()?).map(|inner| Ok(Value::Boolean(inner)))
             }
-            Type::M => {
-                (map.next_value_seed(Nullable(Members(below)))?).map(|it| Ok(Value::Map(it)))
-            }
-            Type::Unknown => map.next_value::<IgnoredAny>().map(|_| None)?,
+            TypeDescriptor::Null => (map.next_value::<Option<bool>>()?)
+                .map(|inner| inner.then_some(Value::Null).ok_or(AttributeError::NullIsFalse)),
+            TypeDescriptor::Ss => (map.next_value::<Option<Vec<String>>>()?).map(|elements| {
+                parse_set("SS", &elements, |inner| Ok(inner.to_owned())).map(Value::StringSet)
+            }),
+            TypeDescriptor::Ns => (map.next_value::<Option<Vec<String>>>()?)
+                .map(|elements| parse_set("NS", &elements, str::parse).map(Value::NumberSet)),
+            TypeDescriptor::Bs => (map.next_value::<Option<Vec<String>>>()?)
+                .map(|elements| parse_set("BS", &elements, decode_base64).map(Value::BinarySet)),
+            TypeDescriptor::L => (map.next_value_seed(Nullable(ListVisitor(child)))?)
+                .map(|inner| Ok(Value::List(inner))),
+            TypeDescriptor::M => (map.next_value_seed(Nullable(MapVisitor(child)))?)
+                .map(|inner| Ok(Value::Map(inner))),
+            TypeDescriptor::Unknown => map.next_value::<IgnoredAny>().map(|_| None)?,
         };
-        value.transpose().map_err(|fault| self.refuse(fault))
+        value.transpose().map_err(|validation_error| self.reject(validation_error))
     }
 }
 
 /// Decodes the base64 text of a binary attribute.
-pub fn binary(text: &str) -> Result<Vec<u8>, Fault> {
+pub fn decode_base64(text: &str) -> Result<Vec<u8>, AttributeError> {
     let bytes = STANDARD.decode(text);
-    bytes.map_err(|error| Fault::Malformed(format!("a binary value is no base64: {error}")))
+    bytes
+        .map_err(|error| AttributeError::Malformed(format!("a binary value is no base64: {error}")))
 }
 
-fn set<T: Ord>(
-    of: &str,
+fn parse_set<T: Ord>(
+    type_name: &str,
     members: &[String],
-    read: impl Fn(&str) -> Result<T, Fault>,
-) -> Result<BTreeSet<T>, Fault> {
-    let set = members.iter().map(|member| read(member));
-    let set = set.collect::<Result<BTreeSet<T>, Fault>>()?;
+    parse_element: impl Fn(&str) -> Result<T, AttributeError>,
+) -> Result<BTreeSet<T>, AttributeError> {
+    let set = members.iter().map(|member| parse_element(member));
+    let set = set.collect::<Result<BTreeSet<T>, AttributeError>>()?;
     match set.len() {
-        0 => Err(Fault::EmptySet(of.to_owned())),
-        count if count < members.len() => Err(Fault::Duplicates(of.to_owned(), members.join(", "))),
+        0 => Err(AttributeError::EmptySet(type_name.to_owned())),
+        count if count < members.len() => {
+            Err(AttributeError::Duplicates(type_name.to_owned(), members.join(", ")))
+        }
         _ => Ok(set),
     }
 }
 
-impl<'j> DeserializeSeed<'j> for Reader<'_> {
+impl<'j> DeserializeSeed<'j> for ValueVisitor<'_> {
     type Value = Value;
 
     fn deserialize<D: Deserializer<'j>>(self, json: D) -> Result<Value, D::Error> {
-        match self.level {
-            0..=MAX_LEVELS => json.deserialize_map(self),
-            _ => Err(self.refuse(Fault::TooDeep)),
+        match self.depth {
+            0..=MAX_NESTING_DEPTH => json.deserialize_map(self),
+            _ => Err(self.reject(AttributeError::TooDeep)),
         }
     }
 }
 
-impl<'j> Visitor<'j> for Reader<'_> {
+impl<'j> Visitor<'j> for ValueVisitor<'_> {
     type Value = Value;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -168,19 +179,19 @@ impl<'j> Visitor<'j> for Reader<'_> {
     }
 
     fn visit_map<A: MapAccess<'j>>(self, mut map: A) -> Result<Value, A::Error> {
-        let mut found = None;
-        while let Some(of) = map.next_key()? {
-            if let Some(value) = self.typed(of, &mut map)?
-                && found.replace(value).is_some()
+        let mut parsed = None;
+        while let Some(descriptor) = map.next_key()? {
+            if let Some(value) = self.parse_typed_value(descriptor, &mut map)?
+                && parsed.replace(value).is_some()
             {
-                return Err(self.refuse(Fault::SeveralTypes));
+                return Err(self.reject(AttributeError::SeveralTypes));
             }
         }
-        found.ok_or_else(|| self.refuse(Fault::NoType))
+        parsed.ok_or_else(|| self.reject(AttributeError::NoType))
     }
 }
 
-impl<'j> DeserializeSeed<'j> for Members<'_> {
+impl<'j> DeserializeSeed<'j> for MapVisitor<'_> {
     type Value = Attributes;
 
     fn deserialize<D: Deserializer<'j>>(self, json: D) -> Result<Attributes, D::Error> {
@@ -188,7 +199,7 @@ impl<'j> DeserializeSeed<'j> for Members<'_> {
     }
 }
 
-impl<'j> Visitor<'j> for Members<'_> {
+impl<'j> Visitor<'j> for MapVisitor<'_> {
     type Value = Attributes;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -204,7 +215,7 @@ impl<'j> Visitor<'j> for Members<'_> {
     }
 }
 
-impl<'j> DeserializeSeed<'j> for Elements<'_> {
+impl<'j> DeserializeSeed<'j> for ListVisitor<'_> {
     type Value = Vec<Value>;
 
     fn deserialize<D: Deserializer<'j>>(self, json: D) -> Result<Vec<Value>, D::Error> {
@@ -212,7 +223,7 @@ impl<'j> DeserializeSeed<'j> for Elements<'_> {
     }
 }
 
-impl<'j> Visitor<'j> for Elements<'_> {
+impl<'j> Visitor<'j> for ListVisitor<'_> {
     type Value = Vec<Value>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -249,59 +260,64 @@ impl<'j, S: DeserializeSeed<'j>> Visitor<'j> for Nullable<S> {
 }
 
 /// Serializes an item as DynamoDB JSON.
-pub fn write_item(item: &Attributes) -> String {
+pub fn serialize_item(item: &Attributes) -> String {
     let mut json = String::with_capacity(crate::size_of_item(item) + 16 * item.len());
-    members(&mut json, item);
+    write_map(&mut json, item);
     json
 }
 
-fn members(json: &mut String, map: &Attributes) {
-    each(json, ['{', '}'], map, |json, (name, member)| {
-        string(json, name);
+fn write_map(json: &mut String, map: &Attributes) {
+    write_delimited(json, ['{', '}'], map, |json, (name, member)| {
+        write_string(json, name);
         json.push(':');
-        value(json, member);
+        write_value(json, member);
     });
 }
 
-fn value(json: &mut String, value: &Value) {
-    let number = |json: &mut String, it: &crate::Number| string(json, &it.to_string());
-    let bytes = |json: &mut String, it: &Vec<u8>| string(json, &STANDARD.encode(it));
+fn write_value(json: &mut String, value: &Value) {
+    let write_number =
+        |json: &mut String, inner: &crate::Number| write_string(json, &inner.to_string());
+    let write_binary =
+        |json: &mut String, inner: &Vec<u8>| write_string(json, &STANDARD.encode(inner));
     json.extend(["{\"", value.type_name(), "\":"]);
     match value {
-        Value::String(text) => string(json, text),
-        Value::Number(it) => number(json, it),
-        Value::Binary(it) => bytes(json, it),
+        Value::String(text) => write_string(json, text),
+        Value::Number(inner) => write_number(json, inner),
+        Value::Binary(inner) => write_binary(json, inner),
         Value::Boolean(false) => json.push_str("false"),
         Value::Boolean(true) | Value::Null => json.push_str("true"),
-        Value::Strings(set) => each(json, ['[', ']'], set, |json, it| string(json, it)),
-        Value::Numbers(set) => each(json, ['[', ']'], set, number),
-        Value::Binaries(set) => each(json, ['[', ']'], set, bytes),
-        Value::List(list) => each(json, ['[', ']'], list, self::value),
-        Value::Map(map) => members(json, map),
+        Value::StringSet(set) => {
+            write_delimited(json, ['[', ']'], set, |json, inner| write_string(json, inner))
+        }
+        Value::NumberSet(set) => write_delimited(json, ['[', ']'], set, write_number),
+        Value::BinarySet(set) => write_delimited(json, ['[', ']'], set, write_binary),
+        Value::List(list) => write_delimited(json, ['[', ']'], list, self::write_value),
+        Value::Map(map) => write_map(json, map),
     }
     json.push('}');
 }
 
-fn each<T>(
+fn write_delimited<T>(
     json: &mut String,
     [open, close]: [char; 2],
-    all: impl IntoIterator<Item = T>,
+    elements: impl IntoIterator<Item = T>,
     write: impl Fn(&mut String, T),
 ) {
     json.push(open);
-    for (place, one) in all.into_iter().enumerate() {
-        if place > 0 {
+    for (index, element) in elements.into_iter().enumerate() {
+        if index > 0 {
             json.push(',');
         }
-        write(json, one);
+        write(json, element);
     }
     json.push(close);
 }
 
-fn string(json: &mut String, text: &str) {
+fn write_string(json: &mut String, text: &str) {
     // Branch-free, so that the compiler can vectorize the loop.
-    let escapes = |so: bool, byte: u8| so | (byte < b' ') | (byte == b'"') | (byte == b'\\');
-    match text.bytes().fold(false, escapes) {
+    let needs_escape =
+        |found: bool, byte: u8| found | (byte < b' ') | (byte == b'"') | (byte == b'\\');
+    match text.bytes().fold(false, needs_escape) {
         true => json.push_str(&serde_json::Value::from(text).to_string()),
         false => json.extend(["\"", text, "\""]),
     }

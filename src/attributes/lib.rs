@@ -17,8 +17,8 @@
 //! | [`item_write`] | conditional writes, their return values and consumed capacity |
 
 pub mod condition;
-pub mod edit;
-mod fault;
+mod error;
+pub mod item_write;
 pub mod json;
 pub mod nesting;
 mod number;
@@ -29,6 +29,6 @@ mod tests;
 pub mod update;
 mod value;
 
-pub use self::fault::Fault;
+pub use self::error::AttributeError;
 pub use self::number::Number;
 pub use self::value::{Attributes, MAX_ITEM_BYTES, Value, size_of_item};

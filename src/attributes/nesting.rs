@@ -7,7 +7,7 @@ use serde::{Deserialize, Deserializer};
 
 /// Maximum nesting depth of a write's expressions and values. The parser accepts 300 levels of
 /// parentheses, each of which can hold an `OR` and an `AND`, and a value adds up to 32.
-const MAX_EDIT_DEPTH: u32 = 700;
+const MAX_EXPRESSION_DEPTH: u32 = 700;
 
 thread_local! {
     /// Current recursion depth of [`bounded`] on this thread.
@@ -18,7 +18,7 @@ thread_local! {
 ///
 /// # Errors
 /// If the field is nested inside `max_depth` other such fields.
-pub fn bounded<'de, D, T>(max_depth: u32, from: D) -> Result<T, D::Error>
+pub fn bounded<'de, D, T>(max_depth: u32, deserializer: D) -> Result<T, D::Error>
 where
     D: Deserializer<'de>,
     T: Deserialize<'de>,
@@ -28,14 +28,14 @@ where
         return Err(D::Error::custom("nested too deeply"));
     }
     DEPTH.set(depth + 1);
-    let value = T::deserialize(from);
+    let value = T::deserialize(deserializer);
     DEPTH.set(depth);
     value
 }
 
 /// Deserializes a recursive field of an expression or value; for `#[serde(deserialize_with)]`.
 pub(crate) fn nested<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
-    from: D,
+    deserializer: D,
 ) -> Result<T, D::Error> {
-    bounded(MAX_EDIT_DEPTH, from)
+    bounded(MAX_EXPRESSION_DEPTH, deserializer)
 }

@@ -10,13 +10,13 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::Fault;
+use crate::AttributeError;
 
 /// Maximum number of significant digits.
 const MAX_DIGITS: usize = 38;
 /// Minimum exponent of a normalized number.
-const MIN_POINT: i64 = -129;
-const MAX_POINT: i64 = 126;
+const MIN_EXPONENT: i64 = -129;
+const MAX_EXPONENT: i64 = 126;
 
 /// A decimal number with the magnitude `0.digits × 10^exponent`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -25,7 +25,7 @@ pub struct Number {
     is_negative: bool,
     /// Significant digits without leading or trailing zeros; empty for zero.
     digits: String,
-    point: i16,
+    exponent: i16,
 }
 
 /// The fields of a [`Number`] as a peer sent them, before they are validated.
@@ -33,7 +33,7 @@ pub struct Number {
 struct Decoded {
     is_negative: bool,
     digits: String,
-    point: i16,
+    exponent: i16,
 }
 
 impl TryFrom<Decoded> for Number {
@@ -41,9 +41,9 @@ impl TryFrom<Decoded> for Number {
 
     fn try_from(decoded: Decoded) -> Result<Self, Self::Error> {
         if !decoded.digits.bytes().all(|digit| digit.is_ascii_digit()) {
-            return Err("a number has a character that is no digit");
+            return Err("a number contains a non-digit character");
         }
-        Number::new(decoded.is_negative, &decoded.digits, decoded.point.into())
+        Number::new(decoded.is_negative, &decoded.digits, decoded.exponent.into())
             .map_err(|_| "a number is out of range")
     }
 }
@@ -51,26 +51,28 @@ impl TryFrom<Decoded> for Number {
 impl Number {
     /// Normalizes `0.digits × 10^exponent` and checks its range. `digits` may have leading and
     /// trailing zeros.
-    fn new(is_negative: bool, digits: &str, point: i64) -> Result<Self, Fault> {
+    fn new(is_negative: bool, digits: &str, exponent: i64) -> Result<Self, AttributeError> {
         let significant = digits.trim_start_matches('0');
-        let point = point - (digits.len() - significant.len()) as i64;
+        let exponent = exponent - (digits.len() - significant.len()) as i64;
         let significant = significant.trim_end_matches('0');
-        match point {
+        match exponent {
             _ if significant.is_empty() => Ok(Number::default()),
-            _ if significant.len() > MAX_DIGITS => Err(Fault::TooManyDigits),
-            ..MIN_POINT => Err(Fault::Underflow),
-            MIN_POINT..=MAX_POINT => {
-                Ok(Number { is_negative, digits: significant.to_owned(), point: point as i16 })
-            }
-            _ => Err(Fault::Overflow),
+            _ if significant.len() > MAX_DIGITS => Err(AttributeError::TooManyDigits),
+            ..MIN_EXPONENT => Err(AttributeError::Underflow),
+            MIN_EXPONENT..=MAX_EXPONENT => Ok(Number {
+                is_negative,
+                digits: significant.to_owned(),
+                exponent: exponent as i16,
+            }),
+            _ => Err(AttributeError::Overflow),
         }
     }
 
     /// Returns the number's contribution to the item size, in bytes.
     pub fn size(&self) -> usize {
-        let whole = self.digits.len().min(self.point.max(0) as usize);
-        let fraction = self.digits.len() - whole;
-        1 + whole.div_ceil(2) + fraction.div_ceil(2) + usize::from(self.is_negative)
+        let integer_part = self.digits.len().min(self.exponent.max(0) as usize);
+        let fraction = self.digits.len() - integer_part;
+        1 + integer_part.div_ceil(2) + fraction.div_ceil(2) + usize::from(self.is_negative)
     }
 
     /// Returns the number with its sign flipped.
@@ -79,7 +81,7 @@ impl Number {
     }
 
     /// Returns the exact sum, or an error if it exceeds the range or precision.
-    pub fn plus(&self, other: &Self) -> Result<Self, Fault> {
+    pub fn checked_add(&self, other: &Self) -> Result<Self, AttributeError> {
         let (large, small) = match self.compare_magnitudes(other) {
             Ordering::Less => (other, self),
             _ => (self, other),
@@ -87,49 +89,50 @@ impl Number {
         if small.digits.is_empty() {
             return Ok(large.clone());
         }
-        let last = |number: &Self| i64::from(number.point) - number.digits.len() as i64;
+        let lowest_power = |number: &Self| i64::from(number.exponent) - number.digits.len() as i64;
         let sign = if large.is_negative == small.is_negative { 1 } else { -1 };
-        let point = i64::from(large.point) + 1;
+        let exponent = i64::from(large.exponent) + 1;
         let (mut digits, mut carry) = (Vec::new(), 0);
-        for power in last(large).min(last(small))..point {
+        for power in lowest_power(large).min(lowest_power(small))..exponent {
             let sum = large.digit(power) + sign * small.digit(power) + carry;
             digits.push(char::from(b'0' + sum.rem_euclid(10) as u8));
             carry = sum.div_euclid(10);
         }
         let digits: String = digits.into_iter().rev().collect();
-        Number::new(large.is_negative, &digits, point)
+        Number::new(large.is_negative, &digits, exponent)
     }
 
     /// Returns the digit with place value `10^power`.
     fn digit(&self, power: i64) -> i8 {
-        let place = usize::try_from(i64::from(self.point) - 1 - power).ok();
-        let digit = place.and_then(|place| self.digits.as_bytes().get(place));
+        let index = usize::try_from(i64::from(self.exponent) - 1 - power).ok();
+        let digit = index.and_then(|index| self.digits.as_bytes().get(index));
         digit.map_or(0, |digit| (digit - b'0') as i8)
     }
 
     fn compare_magnitudes(&self, other: &Self) -> Ordering {
-        let rank = |number: &Self| (!number.digits.is_empty(), number.point);
+        let rank = |number: &Self| (!number.digits.is_empty(), number.exponent);
         let by_rank = rank(self).cmp(&rank(other));
         by_rank.then_with(|| self.digits.cmp(&other.digits))
     }
 
     /// Multiplies by 1,000,000 and truncates. Returns `None` if the number is negative or the
     /// result overflows `u64`.
-    pub fn millionths(&self) -> Option<u64> {
-        let powers = (-6..i64::from(self.point)).rev();
+    pub fn to_millionths(&self) -> Option<u64> {
+        let powers = (-6..i64::from(self.exponent)).rev();
         let mut digits = powers.map(|power| self.digit(power) as u64);
-        let whole = digits.try_fold(0u64, |sum, digit| sum.checked_mul(10)?.checked_add(digit));
-        whole.filter(|_| !self.is_negative)
+        let integer_part =
+            digits.try_fold(0u64, |sum, digit| sum.checked_mul(10)?.checked_add(digit));
+        integer_part.filter(|_| !self.is_negative)
     }
 
     /// Returns an order-preserving ASCII encoding: sign, biased exponent and digits.
-    pub fn sortable(&self) -> Vec<u8> {
-        let place = i64::from(self.point) - MIN_POINT;
+    pub fn to_sortable_bytes(&self) -> Vec<u8> {
+        let biased_exponent = i64::from(self.exponent) - MIN_EXPONENT;
         match (self.digits.is_empty(), self.is_negative) {
             (true, _) => b"o".to_vec(),
-            (false, false) => format!("p{place:03}{}", self.digits).into_bytes(),
+            (false, false) => format!("p{biased_exponent:03}{}", self.digits).into_bytes(),
             (false, true) => {
-                let mut bytes = format!("n{:03}", 999 - place).into_bytes();
+                let mut bytes = format!("n{:03}", 999 - biased_exponent).into_bytes();
                 bytes.extend(self.digits.bytes().map(|digit| b'0' + (b'9' - digit)));
                 // The terminator sorts after all digits, so that -0.12 sorts before -0.1.
                 bytes.push(b'~');
@@ -142,28 +145,28 @@ impl Number {
 impl From<usize> for Number {
     fn from(count: usize) -> Self {
         let digits = count.to_string();
-        Number::new(false, &digits, digits.len() as i64).expect("it has twenty digits at most")
+        Number::new(false, &digits, digits.len() as i64).expect("a usize has at most 20 digits")
     }
 }
 
 impl FromStr for Number {
-    type Err = Fault;
+    type Err = AttributeError;
 
-    fn from_str(text: &str) -> Result<Self, Fault> {
-        let unsigned = |text| str::strip_prefix(text, ['+', '-']).unwrap_or(text);
+    fn from_str(text: &str) -> Result<Self, AttributeError> {
+        let strip_sign = |text| str::strip_prefix(text, ['+', '-']).unwrap_or(text);
         let (mantissa, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
-        let (digits, power) = (unsigned(mantissa), unsigned(exponent));
-        let (whole, fraction) = digits.split_once('.').unwrap_or((digits, ""));
-        let digits = [whole, fraction].concat();
+        let (digits, power) = (strip_sign(mantissa), strip_sign(exponent));
+        let (integer_part, fraction) = digits.split_once('.').unwrap_or((digits, ""));
+        let digits = [integer_part, fraction].concat();
         let are_digits =
-            |text: &str| !text.is_empty() && text.bytes().all(|it| it.is_ascii_digit());
+            |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
         if !are_digits(&digits) || !are_digits(power) {
-            return Err(Fault::NoNumber(text.to_owned()));
+            return Err(AttributeError::NoNumber(text.to_owned()));
         }
         // Saturate: an exponent that overflows `u32` is out of range for any nonzero mantissa.
         let power = i64::from(power.parse::<u32>().unwrap_or(u32::MAX));
         let power = if exponent.starts_with('-') { -power } else { power };
-        Number::new(text.starts_with('-'), &digits, whole.len() as i64 + power)
+        Number::new(text.starts_with('-'), &digits, integer_part.len() as i64 + power)
     }
 }
 
@@ -171,24 +174,24 @@ impl FromStr for Number {
 /// longer numbers.
 impl fmt::Display for Number {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (digits, point) = (&self.digits, i64::from(self.point));
+        let (digits, exponent) = (&self.digits, i64::from(self.exponent));
         let count = digits.len() as i64;
         if self.is_negative {
             f.write_str("-")?;
         }
         if digits.is_empty() {
             f.write_str("0")
-        } else if point.max(count).max(count - point) > MAX_DIGITS as i64 {
+        } else if exponent.max(count).max(count - exponent) > MAX_DIGITS as i64 {
             let (first, rest) = digits.split_at(1);
             let dot = if rest.is_empty() { "" } else { "." };
-            write!(f, "{first}{dot}{rest}E{:+}", point - 1)
-        } else if point <= 0 {
-            write!(f, "0.{digits:0>width$}", width = (count - point) as usize)
-        } else if point >= count {
-            write!(f, "{digits:0<width$}", width = point as usize)
+            write!(f, "{first}{dot}{rest}E{:+}", exponent - 1)
+        } else if exponent <= 0 {
+            write!(f, "0.{digits:0>width$}", width = (count - exponent) as usize)
+        } else if exponent >= count {
+            write!(f, "{digits:0<width$}", width = exponent as usize)
         } else {
-            let (whole, fraction) = digits.split_at(point as usize);
-            write!(f, "{whole}.{fraction}")
+            let (integer_part, fraction) = digits.split_at(exponent as usize);
+            write!(f, "{integer_part}.{fraction}")
         }
     }
 }
@@ -198,7 +201,7 @@ impl Ord for Number {
         match (self.is_negative, other.is_negative) {
             (false, false) => self.compare_magnitudes(other),
             (true, true) => other.compare_magnitudes(self),
-            (mine, theirs) => theirs.cmp(&mine),
+            (self_negative, other_negative) => other_negative.cmp(&self_negative),
         }
     }
 }

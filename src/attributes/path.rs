@@ -6,9 +6,9 @@ use crate::{Attributes, Value};
 
 /// One segment of a document path: a map key or a list index.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub enum Step {
-    Member(String),
-    Element(usize),
+pub enum PathSegment {
+    MapKey(String),
+    ListIndex(usize),
 }
 
 /// A document path. Each path sorts immediately before its descendants.
@@ -17,22 +17,22 @@ pub struct Path {
     /// The name of the top-level attribute.
     pub attribute: String,
     /// The segments below the top-level attribute.
-    pub steps: Vec<Step>,
+    pub segments: Vec<PathSegment>,
 }
 
-impl Step {
-    fn of<'v>(&self, value: &'v Value) -> Option<&'v Value> {
+impl PathSegment {
+    fn get<'v>(&self, value: &'v Value) -> Option<&'v Value> {
         match (self, value) {
-            (Step::Member(name), Value::Map(map)) => map.get(name),
-            (Step::Element(place), Value::List(list)) => list.get(*place),
+            (PathSegment::MapKey(name), Value::Map(map)) => map.get(name),
+            (PathSegment::ListIndex(index), Value::List(list)) => list.get(*index),
             _ => None,
         }
     }
 
-    fn of_mut<'v>(&self, value: &'v mut Value) -> Option<&'v mut Value> {
+    fn get_mut<'v>(&self, value: &'v mut Value) -> Option<&'v mut Value> {
         match (self, value) {
-            (Step::Member(name), Value::Map(map)) => map.get_mut(name),
-            (Step::Element(place), Value::List(list)) => list.get_mut(*place),
+            (PathSegment::MapKey(name), Value::Map(map)) => map.get_mut(name),
+            (PathSegment::ListIndex(index), Value::List(list)) => list.get_mut(*index),
             _ => None,
         }
     }
@@ -40,14 +40,14 @@ impl Step {
 
 impl Path {
     /// Returns the path of a top-level attribute.
-    pub fn of(attribute: &str) -> Self {
-        Path { attribute: attribute.to_owned(), steps: Vec::new() }
+    pub fn top_level(attribute: &str) -> Self {
+        Path { attribute: attribute.to_owned(), segments: Vec::new() }
     }
 
     /// Returns the item's value at this path, or `None` if there is none.
     pub fn get<'i>(&self, item: &'i Attributes) -> Option<&'i Value> {
-        let mut steps = self.steps.iter();
-        steps.try_fold(item.get(&self.attribute)?, |value, step| step.of(value))
+        let mut segments = self.segments.iter();
+        segments.try_fold(item.get(&self.attribute)?, |value, segment| segment.get(value))
     }
 
     /// Sets the value at this path, or removes it if `value` is `None`. An index past the end of a
@@ -57,19 +57,21 @@ impl Path {
             Some(value) => drop(map.insert(name.clone(), value)),
             None => drop(map.remove(name)),
         };
-        let Some((last, way)) = self.steps.split_last() else {
+        let Some((last, segments)) = self.segments.split_last() else {
             set_member(item, &self.attribute, value);
             return Some(());
         };
         let first = item.get_mut(&self.attribute)?;
-        let parent = way.iter().try_fold(first, |value, step| step.of_mut(value));
+        let parent = segments.iter().try_fold(first, |value, segment| segment.get_mut(value));
         match (last, parent?) {
-            (Step::Member(name), Value::Map(map)) => set_member(map, name, value),
-            (Step::Element(place), Value::List(list)) => match (value, *place < list.len()) {
-                (Some(value), true) => list[*place] = value,
-                (None, true) => drop(list.remove(*place)),
-                (value, false) => list.extend(value),
-            },
+            (PathSegment::MapKey(name), Value::Map(map)) => set_member(map, name, value),
+            (PathSegment::ListIndex(index), Value::List(list)) => {
+                match (value, *index < list.len()) {
+                    (Some(value), true) => list[*index] = value,
+                    (None, true) => drop(list.remove(*index)),
+                    (value, false) => list.extend(value),
+                }
+            }
             _ => return None,
         }
         Some(())
@@ -81,27 +83,29 @@ impl Path {
 pub fn project<'p>(item: &Attributes, paths: impl IntoIterator<Item = &'p Path>) -> Attributes {
     let mut paths: Vec<&Path> = paths.into_iter().collect();
     paths.sort_unstable();
-    let attributes = paths.chunk_by(|one, other| one.attribute == other.attribute);
+    let attributes = paths.chunk_by(|a, b| a.attribute == b.attribute);
     let projected = attributes.filter_map(|paths| {
         let name = &paths[0].attribute;
-        let ways: Vec<&[Step]> = paths.iter().map(|path| &path.steps[..]).collect();
-        Some((name.clone(), part(item.get(name)?, &ways)?))
+        let subpaths: Vec<&[PathSegment]> = paths.iter().map(|path| &path.segments[..]).collect();
+        Some((name.clone(), project_value(item.get(name)?, &subpaths)?))
     });
     projected.collect()
 }
 
 /// Projects a value onto `subpaths`, which must be sorted. Returns `None` if none of them exists.
-fn part(value: &Value, ways: &[&[Step]]) -> Option<Value> {
-    if ways[0].is_empty() {
+fn project_value(value: &Value, subpaths: &[&[PathSegment]]) -> Option<Value> {
+    if subpaths[0].is_empty() {
         return Some(value.clone());
     }
     let (mut map, mut list) = (Attributes::new(), Vec::new());
-    for ways in ways.chunk_by(|one, other| one[0] == other[0]) {
-        let (step, rests) = (&ways[0][0], ways.iter().map(|way| &way[1..]));
-        let rests: Vec<&[Step]> = rests.collect();
-        match (step, step.of(value).and_then(|value| part(value, &rests))) {
-            (Step::Member(name), Some(found)) => drop(map.insert(name.clone(), found)),
-            (_, found) => list.extend(found),
+    for subpaths in subpaths.chunk_by(|a, b| a[0] == b[0]) {
+        let (segment, tails) = (&subpaths[0][0], subpaths.iter().map(|segments| &segments[1..]));
+        let tails: Vec<&[PathSegment]> = tails.collect();
+        match (segment, segment.get(value).and_then(|value| project_value(value, &tails))) {
+            (PathSegment::MapKey(name), Some(projected)) => {
+                drop(map.insert(name.clone(), projected))
+            }
+            (_, projected) => list.extend(projected),
         }
     }
     match (map.is_empty(), list.is_empty()) {

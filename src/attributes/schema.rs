@@ -8,21 +8,21 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Attributes, Fault, Value};
+use crate::{AttributeError, Attributes, Value};
 
 /// Maximum sizes of a partition key and a sort key.
 pub const MAX_KEY_BYTES: [usize; 2] = [2_048, 1_024];
 /// A TTL attribute more than five years in the past is ignored, because it is probably not a
 /// timestamp. In microseconds.
-const LONG_AGO_US: u64 = 5 * 365 * 86_400 * 1_000_000;
+const MAX_TTL_AGE_US: u64 = 5 * 365 * 86_400 * 1_000_000;
 /// Minimum lifetime of a written item, in microseconds. Applications expect to read their writes
 /// even if the TTL has already passed.
-const GRACE_US: u64 = 5_000_000;
+const EXPIRY_GRACE_US: u64 = 5_000_000;
 
 /// The DynamoDB-specific metadata of a strict table.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Schema {
-    pub shape: Shape,
+    pub shape: ItemSchema,
     /// Creation time of the table, in microseconds since the Unix epoch.
     pub created_us: u64,
     /// Provisioned throughput; `None` for an on-demand table.
@@ -31,7 +31,7 @@ pub struct Schema {
     pub is_protected: bool,
     pub tags: BTreeMap<String, String>,
     /// The table's current or most recent stream.
-    pub stream: Option<Stream>,
+    pub stream: Option<StreamSettings>,
     /// When the TTL attribute ([`ItemSchema::expires_by`]) was last changed, in microseconds since
     /// the Unix epoch; 0 if never.
     pub expiry_changed_us: u64,
@@ -41,8 +41,8 @@ pub struct Schema {
 
 /// The part of a table's schema that writes need: keys, indexes and the TTL attribute.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Shape {
-    pub keys: Keys,
+pub struct ItemSchema {
+    pub keys: KeySchema,
     pub indexes: Vec<Index>,
     /// The name of the TTL attribute, if TTL is enabled.
     pub expires_by: Option<String>,
@@ -50,14 +50,14 @@ pub struct Shape {
 
 /// The key attributes of a table or an index.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Keys {
-    pub partition: Key,
-    pub sort: Option<Key>,
+pub struct KeySchema {
+    pub partition: KeyAttribute,
+    pub sort: Option<KeyAttribute>,
 }
 
 /// The name and type of a key attribute.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Key {
+pub struct KeyAttribute {
     pub name: String,
     /// The DynamoDB type: `S`, `N` or `B`.
     #[serde(rename = "type")]
@@ -68,7 +68,7 @@ pub struct Key {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Index {
     pub name: String,
-    pub keys: Keys,
+    pub keys: KeySchema,
     /// Whether this is a local secondary index, stored in the same partition as its items.
     pub is_local: bool,
     /// The projected non-key attributes; `None` projects all attributes.
@@ -85,7 +85,7 @@ pub struct Throughput {
 
 /// A table's DynamoDB Streams settings.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Stream {
+pub struct StreamSettings {
     /// The stream's `StreamViewType`.
     pub view: String,
     /// When the stream was enabled, in microseconds since the Unix epoch.
@@ -95,72 +95,80 @@ pub struct Stream {
     pub is_late: bool,
 }
 
-impl Keys {
+impl KeySchema {
     /// Iterates over the partition key and, if there is one, the sort key.
-    pub fn iter(&self) -> impl Iterator<Item = &Key> {
+    pub fn iter(&self) -> impl Iterator<Item = &KeyAttribute> {
         [&self.partition].into_iter().chain(&self.sort)
     }
 
     /// Returns whether `attribute` is the partition key or the sort key.
-    pub fn has(&self, attribute: &str) -> bool {
+    pub fn contains(&self, attribute: &str) -> bool {
         self.iter().any(|key| key.name == attribute)
     }
 }
 
-impl Key {
+impl KeyAttribute {
     /// Returns the item's value for this key attribute, or `None` if it is missing or has the wrong
     /// type.
-    pub fn of<'i>(&self, item: &'i Attributes) -> Option<&'i Value> {
+    pub fn value_in<'i>(&self, item: &'i Attributes) -> Option<&'i Value> {
         let value = item.get(&self.name);
         value.filter(|value| value.type_name() == self.type_name)
     }
 }
 
 /// Encodes a value as a stored partition key.
-pub fn partition_key(value: &Value) -> Vec<u8> {
+pub fn encode_partition_key(value: &Value) -> Vec<u8> {
     match value {
         Value::Number(number) => number.to_string().into_bytes(),
-        other => sort_key(other),
+        other => encode_sort_key(other),
     }
 }
 
 /// Encodes a value as a stored sort key, preserving order.
-pub fn sort_key(value: &Value) -> Vec<u8> {
+pub fn encode_sort_key(value: &Value) -> Vec<u8> {
     match value {
-        Value::Number(number) => number.sortable(),
+        Value::Number(number) => number.to_sortable_bytes(),
         other => other.bytes().unwrap_or_default().to_vec(),
     }
 }
 
-impl Shape {
+impl ItemSchema {
     /// Checks the types and sizes of an item's index keys. Skips values that are unchanged from
     /// `old`, since they may predate the index.
-    pub fn check_indexes(&self, item: &Attributes, old: Option<&Attributes>) -> Result<(), Fault> {
+    pub fn validate_index_keys(
+        &self,
+        item: &Attributes,
+        old: Option<&Attributes>,
+    ) -> Result<(), AttributeError> {
         for index in &self.indexes {
-            for (key, most) in index.keys.iter().zip(MAX_KEY_BYTES) {
-                let is_new = |value: &&Value| old.and_then(|it| it.get(&key.name)) != Some(*value);
+            for (key, max_bytes) in index.keys.iter().zip(MAX_KEY_BYTES) {
+                let is_new = |value: &&Value| {
+                    old.and_then(|old_item| old_item.get(&key.name)) != Some(*value)
+                };
                 let Some(value) = item.get(&key.name).filter(is_new) else {
                     continue;
                 };
-                let is_its_type = value.type_name() == key.type_name;
+                let type_matches = value.type_name() == key.type_name;
                 let bytes = value.size();
-                if is_its_type && (1..=most).contains(&bytes) {
+                if type_matches && (1..=max_bytes).contains(&bytes) {
                     continue;
                 }
                 let (index, attribute) = (index.name.clone(), key.name.clone());
-                return Err(match (is_its_type, bytes) {
-                    (false, _) => Fault::IndexKeyType {
+                return Err(match (type_matches, bytes) {
+                    (false, _) => AttributeError::IndexKeyType {
                         index,
                         attribute,
                         expected: key.type_name.clone(),
                         actual: value.type_name().to_owned(),
                     },
-                    (true, 0) => Fault::IndexKeyEmpty {
+                    (true, 0) => AttributeError::IndexKeyEmpty {
                         index,
                         attribute,
                         is_binary: matches!(value, Value::Binary(_)),
                     },
-                    (true, _) => Fault::IndexKeyTooLong { index, attribute, bytes, most },
+                    (true, _) => {
+                        AttributeError::IndexKeyTooLong { index, attribute, bytes, most: max_bytes }
+                    }
                 });
             }
         }
@@ -168,40 +176,46 @@ impl Shape {
     }
 
     /// Returns the item's projection into an index, or `None` if the item lacks a valid index key.
-    pub fn entry(&self, index: &Index, item: &Attributes) -> Option<Attributes> {
-        if !index.keys.iter().all(|key| key.of(item).is_some()) {
+    pub fn index_entry(&self, index: &Index, item: &Attributes) -> Option<Attributes> {
+        if !index.keys.iter().all(|key| key.value_in(item).is_some()) {
             return None;
         }
-        let shown = item.iter().filter(|(name, _)| self.shows(index, name));
-        Some(shown.map(|(name, it)| (name.clone(), it.clone())).collect())
+        let projected = item.iter().filter(|(name, _)| self.is_projected(index, name));
+        Some(projected.map(|(name, value)| (name.clone(), value.clone())).collect())
     }
 
     /// Returns whether the index projects `attribute`.
-    pub fn shows(&self, index: &Index, attribute: &str) -> bool {
-        let is_listed = |shown: &Vec<String>| shown.iter().any(|name| name == attribute);
+    pub fn is_projected(&self, index: &Index, attribute: &str) -> bool {
+        let is_listed = |projected: &Vec<String>| projected.iter().any(|name| name == attribute);
         index.shows.as_ref().is_none_or(is_listed)
-            || index.keys.has(attribute)
-            || self.keys.has(attribute)
+            || index.keys.contains(attribute)
+            || self.keys.contains(attribute)
     }
 
     /// Returns whether the stored expiry time matches the item's TTL attribute. If the TTL has
     /// passed, any time up to the end of the grace period matches.
-    pub fn has_its_end(&self, item: &Attributes, ends_us: Option<u64>, now_us: u64) -> bool {
-        match (ends_us, self.end_of(item, now_us)) {
-            (Some(ends_us), Some(soonest_us)) if soonest_us == now_us + GRACE_US => {
-                ends_us <= soonest_us
+    pub fn has_correct_expiry(
+        &self,
+        item: &Attributes,
+        expires_at_us: Option<u64>,
+        now_us: u64,
+    ) -> bool {
+        match (expires_at_us, self.expiry_time_us(item, now_us)) {
+            (Some(expires_at_us), Some(earliest_us)) if earliest_us == now_us + EXPIRY_GRACE_US => {
+                expires_at_us <= earliest_us
             }
-            (ends_us, wanted_us) => ends_us == wanted_us,
+            (expires_at_us, expected_us) => expires_at_us == expected_us,
         }
     }
 
     /// Returns the expiry time of an item written at `now_us`, or `None` if it has no valid TTL
     /// attribute. Both times are in microseconds since the Unix epoch.
-    pub fn end_of(&self, item: &Attributes, now_us: u64) -> Option<u64> {
+    pub fn expiry_time_us(&self, item: &Attributes, now_us: u64) -> Option<u64> {
         let Value::Number(seconds) = item.get(self.expires_by.as_ref()?)? else {
             return None;
         };
-        let counts = |at_us: &u64| (now_us.saturating_sub(LONG_AGO_US)..1 << 62).contains(at_us);
-        Some(seconds.millionths().filter(counts)?.max(now_us + GRACE_US))
+        let is_plausible =
+            |at_us: &u64| (now_us.saturating_sub(MAX_TTL_AGE_US)..1 << 62).contains(at_us);
+        Some(seconds.to_millionths().filter(is_plausible)?.max(now_us + EXPIRY_GRACE_US))
     }
 }

@@ -9,35 +9,35 @@ use serde::{Deserialize, Serialize};
 
 use crate::nesting::nested;
 use crate::path::Path;
-use crate::value::MAX_LEVELS;
-use crate::{Attributes, Fault, MAX_ITEM_BYTES, Value, size_of_item};
+use crate::value::MAX_NESTING_DEPTH;
+use crate::{AttributeError, Attributes, MAX_ITEM_BYTES, Value, size_of_item};
 
 /// The right-hand side of a `SET` action.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Term {
+pub enum SetOperand {
     Path(Path),
     Value(Value),
     /// `if_not_exists()`: the value at the path, or the default if there is none.
-    IfMissing(Path, #[serde(deserialize_with = "nested")] Box<Term>),
+    IfNotExists(Path, #[serde(deserialize_with = "nested")] Box<SetOperand>),
     /// `list_append()`: the concatenation of two lists.
-    Append(
-        #[serde(deserialize_with = "nested")] Box<Term>,
-        #[serde(deserialize_with = "nested")] Box<Term>,
+    ListAppend(
+        #[serde(deserialize_with = "nested")] Box<SetOperand>,
+        #[serde(deserialize_with = "nested")] Box<SetOperand>,
     ),
     Plus(
-        #[serde(deserialize_with = "nested")] Box<Term>,
-        #[serde(deserialize_with = "nested")] Box<Term>,
+        #[serde(deserialize_with = "nested")] Box<SetOperand>,
+        #[serde(deserialize_with = "nested")] Box<SetOperand>,
     ),
     Minus(
-        #[serde(deserialize_with = "nested")] Box<Term>,
-        #[serde(deserialize_with = "nested")] Box<Term>,
+        #[serde(deserialize_with = "nested")] Box<SetOperand>,
+        #[serde(deserialize_with = "nested")] Box<SetOperand>,
     ),
 }
 
 /// The action that an update applies to one path.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Change {
-    Set(Term),
+pub enum UpdateAction {
+    Set(SetOperand),
     Remove,
     /// `ADD`: increments a number or adds elements to a set.
     Add(Value),
@@ -47,69 +47,86 @@ pub enum Change {
 
 /// An update expression: actions on non-overlapping paths.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Update(pub Vec<(Path, Change)>);
+pub struct Update(pub Vec<(Path, UpdateAction)>);
 
-impl Term {
+impl SetOperand {
     fn size(&self) -> usize {
         match self {
-            Term::Path(_) => 0,
-            Term::Value(value) => value.size(),
-            Term::IfMissing(_, other) => other.size(),
-            Term::Append(one, other) | Term::Plus(one, other) | Term::Minus(one, other) => {
-                one.size() + other.size()
-            }
+            SetOperand::Path(_) => 0,
+            SetOperand::Value(value) => value.size(),
+            SetOperand::IfNotExists(_, right) => right.size(),
+            SetOperand::ListAppend(left, right)
+            | SetOperand::Plus(left, right)
+            | SetOperand::Minus(left, right) => left.size() + right.size(),
         }
     }
 
-    fn of(&self, item: &Attributes) -> Result<Value, Fault> {
-        let (one, other) = match self {
-            Term::Path(path) => return path.get(item).cloned().ok_or(Fault::MissingOperand),
-            Term::Value(value) => return Ok(value.clone()),
-            Term::IfMissing(path, other) => {
-                return path.get(item).cloned().map_or_else(|| other.of(item), Ok);
+    fn evaluate(&self, item: &Attributes) -> Result<Value, AttributeError> {
+        let (left, right) = match self {
+            SetOperand::Path(path) => {
+                return path.get(item).cloned().ok_or(AttributeError::MissingOperand);
             }
-            Term::Append(one, other) | Term::Plus(one, other) | Term::Minus(one, other) => {
-                (one.of(item)?, other.of(item)?)
+            SetOperand::Value(value) => return Ok(value.clone()),
+            SetOperand::IfNotExists(path, right) => {
+                return path.get(item).cloned().map_or_else(|| right.evaluate(item), Ok);
             }
+            SetOperand::ListAppend(left, right)
+            | SetOperand::Plus(left, right)
+            | SetOperand::Minus(left, right) => (left.evaluate(item)?, right.evaluate(item)?),
         };
-        match (self, one, other) {
-            (Term::Append(..), Value::List(mut one), Value::List(other)) => {
-                one.extend(other);
-                let list = Some(Value::List(one)).filter(|list| list.size() <= MAX_ITEM_BYTES);
-                list.ok_or(Fault::GrewTooLarge)
+        match (self, left, right) {
+            (SetOperand::ListAppend(..), Value::List(mut left), Value::List(right)) => {
+                left.extend(right);
+                let list = Some(Value::List(left)).filter(|list| list.size() <= MAX_ITEM_BYTES);
+                list.ok_or(AttributeError::GrewTooLarge)
             }
-            (Term::Plus(..), Value::Number(one), Value::Number(other)) => {
-                one.plus(&other).map(Value::Number)
+            (SetOperand::Plus(..), Value::Number(left), Value::Number(right)) => {
+                left.checked_add(&right).map(Value::Number)
             }
-            (Term::Minus(..), Value::Number(one), Value::Number(other)) => {
-                one.plus(&other.negated()).map(Value::Number)
+            (SetOperand::Minus(..), Value::Number(left), Value::Number(right)) => {
+                left.checked_add(&right.negated()).map(Value::Number)
             }
-            _ => Err(Fault::WrongOperand),
+            _ => Err(AttributeError::WrongOperand),
         }
     }
 }
 
-impl Change {
+impl UpdateAction {
     /// Returns the value at `path` after this action, or `None` if it is removed.
-    fn leaves(&self, path: &Path, item: &Attributes) -> Result<Option<Value>, Fault> {
-        fn without<T: Ord + Clone>(all: &BTreeSet<T>, gone: &BTreeSet<T>) -> Option<BTreeSet<T>> {
-            Some(all - gone).filter(|left| !left.is_empty())
+    fn new_value(&self, path: &Path, item: &Attributes) -> Result<Option<Value>, AttributeError> {
+        fn difference<T: Ord + Clone>(
+            set: &BTreeSet<T>,
+            removed: &BTreeSet<T>,
+        ) -> Option<BTreeSet<T>> {
+            Some(set - removed).filter(|remaining| !remaining.is_empty())
         }
-        use Value::{Binaries, Number, Numbers, Strings};
+        use Value::{BinarySet, Number, NumberSet, StringSet};
         Ok(match (self, path.get(item)) {
-            (Change::Set(term), _) => Some(term.of(item)?),
-            (Change::Remove, _) | (Change::Delete(_), None) => None,
-            (Change::Add(value), None) => Some(value.clone()),
-            (Change::Add(Number(more)), Some(Number(old))) => Some(Number(old.plus(more)?)),
-            (Change::Add(Strings(more)), Some(Strings(old))) => Some(Strings(old | more)),
-            (Change::Add(Numbers(more)), Some(Numbers(old))) => Some(Numbers(old | more)),
-            (Change::Add(Binaries(more)), Some(Binaries(old))) => Some(Binaries(old | more)),
-            (Change::Delete(Strings(gone)), Some(Strings(old))) => without(old, gone).map(Strings),
-            (Change::Delete(Numbers(gone)), Some(Numbers(old))) => without(old, gone).map(Numbers),
-            (Change::Delete(Binaries(gone)), Some(Binaries(old))) => {
-                without(old, gone).map(Binaries)
+            (UpdateAction::Set(operand), _) => Some(operand.evaluate(item)?),
+            (UpdateAction::Remove, _) | (UpdateAction::Delete(_), None) => None,
+            (UpdateAction::Add(value), None) => Some(value.clone()),
+            (UpdateAction::Add(Number(added)), Some(Number(old))) => {
+                Some(Number(old.checked_add(added)?))
             }
-            _ => return Err(Fault::WrongOperand),
+            (UpdateAction::Add(StringSet(added)), Some(StringSet(old))) => {
+                Some(StringSet(old | added))
+            }
+            (UpdateAction::Add(NumberSet(added)), Some(NumberSet(old))) => {
+                Some(NumberSet(old | added))
+            }
+            (UpdateAction::Add(BinarySet(added)), Some(BinarySet(old))) => {
+                Some(BinarySet(old | added))
+            }
+            (UpdateAction::Delete(StringSet(removed)), Some(StringSet(old))) => {
+                difference(old, removed).map(StringSet)
+            }
+            (UpdateAction::Delete(NumberSet(removed)), Some(NumberSet(old))) => {
+                difference(old, removed).map(NumberSet)
+            }
+            (UpdateAction::Delete(BinarySet(removed)), Some(BinarySet(old))) => {
+                difference(old, removed).map(BinarySet)
+            }
+            _ => return Err(AttributeError::WrongOperand),
         })
     }
 }
@@ -118,39 +135,39 @@ impl Update {
     /// Returns the total size of the literal values in the update, in bytes.
     pub fn size(&self) -> usize {
         let sizes = self.0.iter().map(|(_, change)| match change {
-            Change::Set(term) => term.size(),
-            Change::Remove => 0,
-            Change::Add(value) | Change::Delete(value) => value.size(),
+            UpdateAction::Set(operand) => operand.size(),
+            UpdateAction::Remove => 0,
+            UpdateAction::Add(value) | UpdateAction::Delete(value) => value.size(),
         });
         sizes.sum()
     }
 
     /// Applies the update to `old` and returns the new item.
-    pub fn apply(&self, old: &Attributes) -> Result<Attributes, Fault> {
-        let mut changes: Vec<&(Path, Change)> = self.0.iter().collect();
+    pub fn apply(&self, old: &Attributes) -> Result<Attributes, AttributeError> {
+        let mut changes: Vec<&(Path, UpdateAction)> = self.0.iter().collect();
         changes.sort_unstable_by_key(|(path, _)| path);
-        let (mut new, mut gone, mut bytes) = (old.clone(), Vec::new(), 0);
+        let (mut new, mut removed, mut bytes) = (old.clone(), Vec::new(), 0);
         for (path, change) in changes {
-            let Some(value) = change.leaves(path, old)? else {
-                gone.extend(path.get(old).map(|_| path));
+            let Some(value) = change.new_value(path, old)? else {
+                removed.extend(path.get(old).map(|_| path));
                 continue;
             };
             bytes += value.size();
             if bytes > MAX_ITEM_BYTES {
-                return Err(Fault::GrewTooLarge);
+                return Err(AttributeError::GrewTooLarge);
             }
-            if path.steps.len() + value.levels() > MAX_LEVELS {
-                return Err(Fault::TooDeep);
+            if path.segments.len() + value.nesting_depth() > MAX_NESTING_DEPTH {
+                return Err(AttributeError::TooDeep);
             }
-            path.set(&mut new, Some(value)).ok_or(Fault::NoSuchPlace)?;
+            path.set(&mut new, Some(value)).ok_or(AttributeError::NoSuchPlace)?;
         }
         // Remove in reverse order, so that the remaining list indexes stay valid.
-        for path in gone.into_iter().rev() {
+        for path in removed.into_iter().rev() {
             path.set(&mut new, None);
         }
         match size_of_item(&new) {
             0..=MAX_ITEM_BYTES => Ok(new),
-            _ => Err(Fault::GrewTooLarge),
+            _ => Err(AttributeError::GrewTooLarge),
         }
     }
 }

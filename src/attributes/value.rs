@@ -11,7 +11,7 @@ use crate::nesting::nested;
 /// Maximum item size, as computed by [`size_of_item`].
 pub const MAX_ITEM_BYTES: usize = 400 << 10;
 /// Maximum nesting depth of a value. A top-level attribute has depth 1.
-pub(crate) const MAX_LEVELS: usize = 32;
+pub(crate) const MAX_NESTING_DEPTH: usize = 32;
 
 /// Attribute values by name: an item, a primary key or a map value.
 pub type Attributes = BTreeMap<String, Value>;
@@ -24,9 +24,9 @@ pub enum Value {
     Binary(Vec<u8>),
     Boolean(bool),
     Null,
-    Strings(BTreeSet<String>),
-    Numbers(BTreeSet<Number>),
-    Binaries(BTreeSet<Vec<u8>>),
+    StringSet(BTreeSet<String>),
+    NumberSet(BTreeSet<Number>),
+    BinarySet(BTreeSet<Vec<u8>>),
     List(#[serde(deserialize_with = "nested")] Vec<Value>),
     Map(#[serde(deserialize_with = "nested")] Attributes),
 }
@@ -39,7 +39,7 @@ pub fn size_of_item(item: &Attributes) -> usize {
 
 impl Value {
     /// All DynamoDB type descriptors.
-    pub const TYPES: [&str; 10] = ["S", "N", "B", "BOOL", "NULL", "SS", "NS", "BS", "L", "M"];
+    pub const TYPE_NAMES: [&str; 10] = ["S", "N", "B", "BOOL", "NULL", "SS", "NS", "BS", "L", "M"];
 
     /// Returns the value's type descriptor, such as `S` or `BOOL`.
     pub fn type_name(&self) -> &'static str {
@@ -49,9 +49,9 @@ impl Value {
             Value::Binary(_) => "B",
             Value::Boolean(_) => "BOOL",
             Value::Null => "NULL",
-            Value::Strings(_) => "SS",
-            Value::Numbers(_) => "NS",
-            Value::Binaries(_) => "BS",
+            Value::StringSet(_) => "SS",
+            Value::NumberSet(_) => "NS",
+            Value::BinarySet(_) => "BS",
             Value::List(_) => "L",
             Value::Map(_) => "M",
         }
@@ -64,30 +64,30 @@ impl Value {
             Value::Number(number) => number.size(),
             Value::Binary(bytes) => bytes.len(),
             Value::Boolean(_) | Value::Null => 1,
-            Value::Strings(set) => set.iter().map(String::len).sum(),
-            Value::Numbers(set) => set.iter().map(Number::size).sum(),
-            Value::Binaries(set) => set.iter().map(Vec::len).sum(),
+            Value::StringSet(set) => set.iter().map(String::len).sum(),
+            Value::NumberSet(set) => set.iter().map(Number::size).sum(),
+            Value::BinarySet(set) => set.iter().map(Vec::len).sum(),
             Value::List(list) => 3 + list.len() + list.iter().map(Value::size).sum::<usize>(),
             Value::Map(map) => 3 + map.len() + size_of_item(map),
         }
     }
 
     /// Returns the nesting depth, which is 1 for a scalar or set.
-    pub(crate) fn levels(&self) -> usize {
-        let below = match self {
-            Value::List(list) => list.iter().map(Value::levels).max(),
-            Value::Map(map) => map.values().map(Value::levels).max(),
+    pub(crate) fn nesting_depth(&self) -> usize {
+        let child_depth = match self {
+            Value::List(list) => list.iter().map(Value::nesting_depth).max(),
+            Value::Map(map) => map.values().map(Value::nesting_depth).max(),
             _ => None,
         };
-        1 + below.unwrap_or(0)
+        1 + child_depth.unwrap_or(0)
     }
 
     /// Compares two strings, two numbers or two binaries. Returns `None` for any other pair.
-    pub fn order(&self, other: &Value) -> Option<Ordering> {
-        match (self, other) {
-            (Value::String(one), Value::String(other)) => Some(one.cmp(other)),
-            (Value::Number(one), Value::Number(other)) => Some(one.cmp(other)),
-            (Value::Binary(one), Value::Binary(other)) => Some(one.cmp(other)),
+    pub fn compare(&self, right: &Value) -> Option<Ordering> {
+        match (self, right) {
+            (Value::String(left), Value::String(right)) => Some(left.cmp(right)),
+            (Value::Number(left), Value::Number(right)) => Some(left.cmp(right)),
+            (Value::Binary(left), Value::Binary(right)) => Some(left.cmp(right)),
             _ => None,
         }
     }

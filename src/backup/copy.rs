@@ -9,8 +9,8 @@
 //! Every acknowledged write is in the new table exactly once. If the switchover fails before the
 //! new table becomes available, the source table accepts writes again.
 
-mod carrier;
-mod switch;
+mod copier;
+mod cutover;
 mod target;
 
 use std::time::Duration;
@@ -18,22 +18,22 @@ use std::time::Duration;
 use kinfold_client::{Changes, ClientError};
 use serde_json::json;
 
-use self::carrier::Carrier;
+use self::copier::ItemCopier;
 use crate::clock::{Clock, Stopwatch, SystemClock};
-use crate::making::majority;
-use crate::protocol::catalog::settings::COPY_OF;
+use crate::cluster_client::{ClusterClient, ClusterInfo, TableInfo, check_endpoints};
+use crate::protocol::catalog::settings::COPY_SOURCE_PREFIX;
 use crate::protocol::id::ItemKey;
-use crate::restore::PATIENCE;
-use crate::source::{Cluster, Found, Source, check_clusters};
-use crate::{BackupError, Watcher};
+use crate::restore::CLUSTER_CHECK_TIMEOUT;
+use crate::table_setup::majority;
+use crate::{BackupError, ProgressCallback};
 
 /// Change feed retention to enable on a source table that has none. An interrupted copy can resume
 /// within this period without rereading everything.
-const KEPT: &str = "1d";
+const CHANGE_FEED_RETENTION: &str = "1d";
 /// Page size for reading the change feed. A shorter page means that the reader has caught up.
-const TOGETHER: usize = 1_000;
+const CHANGE_BATCH_SIZE: usize = 1_000;
 /// How long to keep catching up with a table that changes faster than it can be copied.
-const MAX_CHASE: Duration = Duration::from_secs(600);
+const MAX_CATCH_UP_DURATION: Duration = Duration::from_secs(600);
 
 /// The parameters of a table copy.
 #[derive(Clone, Debug, Default)]
@@ -46,7 +46,7 @@ pub struct CopyPlan {
 
 /// The outcome of a table copy.
 #[derive(Clone, Debug, Default)]
-pub struct Copied {
+pub struct CopyReport {
     /// Number of items in the new table.
     pub items: u64,
     /// Number of items that this run wrote to or deleted from the new table.
@@ -56,111 +56,129 @@ pub struct Copied {
     /// Whether the switchover to the new table is complete.
     pub switched: bool,
     /// Whether an earlier run had already completed the copy and the switchover.
-    pub was_done: bool,
+    pub was_already_complete: bool,
     /// How long neither table accepted writes during the switchover.
-    pub closed: Duration,
+    pub write_downtime: Duration,
 }
 
 /// Copies `plan.from` into the strict table `plan.to`, and switches over if requested.
 pub fn copy(
     plan: &CopyPlan,
-    sources: &[Source],
-    watch: Watcher<'_>,
-) -> Result<Copied, BackupError> {
+    sources: &[ClusterClient],
+    on_progress: ProgressCallback<'_>,
+) -> Result<CopyReport, BackupError> {
     let source = &sources[0];
     let cluster = source.cluster()?;
-    let clock = check_clusters(sources, &cluster.id, PATIENCE)?;
-    clock.tell();
+    let clock = check_endpoints(sources, &cluster.id, CLUSTER_CHECK_TIMEOUT)?;
+    clock.warn_if_skewed();
     let tables = source.tables()?;
-    let there = |name: &str| tables.iter().find(|there| there.name == name);
-    let old = there(&plan.from)
+    let find_table = |name: &str| tables.iter().find(|table| table.name == name);
+    let old = find_table(&plan.from)
         .ok_or_else(|| BackupError::NoSuchTable(plan.from.clone(), "in the cluster"))?;
-    if is_done(plan, old, there(&plan.to))? {
-        return Ok(Copied { switched: true, was_done: true, ..Copied::default() });
+    if is_already_switched(plan, old, find_table(&plan.to))? {
+        return Ok(CopyReport {
+            switched: true,
+            was_already_complete: true,
+            ..CopyReport::default()
+        });
     }
     if plan.switch {
-        switch::check_members(sources, &plan.from)?;
+        cutover::check_all_nodes_up(sources, &plan.from)?;
     }
-    let run = format!("{COPY_OF}{},{}", plan.from, SystemClock::new().now().wall_us);
-    let target = target::prepare(source, &cluster, old, there(&plan.to), &plan.to, &run)?;
+    let run = format!("{COPY_SOURCE_PREFIX}{},{}", plan.from, SystemClock::new().now().wall_us);
+    let target =
+        target::prepare_target(source, &cluster, old, find_table(&plan.to), &plan.to, &run)?;
     if old.definition.changes.is_none() {
-        source.change_table(&plan.from, &json!({ "changes": KEPT }))?;
+        source.patch_table(&plan.from, &json!({ "changes": CHANGE_FEED_RETENTION }))?;
     }
     let r = majority(old.definition.n, &cluster);
-    let carrier = Carrier::new(sources, &cluster, clock, old, &target, r);
-    let mut follower = Follower::begin(source, old)?;
+    let copier = ItemCopier::new(sources, &cluster, clock, old, &target, r);
+    let mut feed = ChangeFeedReader::start(source, old)?;
     match target.resumed {
-        true => drop(carrier.compare(watch)?),
-        false => carrier.copy(watch)?,
+        true => drop(copier.copy_differences(on_progress)?),
+        false => copier.copy_all(on_progress)?,
     }
-    follower.catch_up(&carrier, watch)?;
-    carrier.check_conflicts()?;
-    let mut copied = Copied { resumed: target.resumed, ..Copied::default() };
+    feed.catch_up(&copier, on_progress)?;
+    copier.check_conflicts()?;
+    let mut report = CopyReport { resumed: target.resumed, ..CopyReport::default() };
     if plan.switch {
-        let begun = Stopwatch::start();
-        switch::switch(plan, &carrier, all(old, &cluster), &mut follower, watch)?;
-        copied.switched = true;
-        copied.closed = Duration::from_nanos(begun.elapsed_ns());
+        let stopwatch = Stopwatch::start();
+        cutover::cut_over(
+            plan,
+            &copier,
+            all_replicas_quorum(old, &cluster),
+            &mut feed,
+            on_progress,
+        )?;
+        report.switched = true;
+        report.write_downtime = Duration::from_nanos(stopwatch.elapsed_ns());
     }
-    (copied.items, copied.sent) = carrier.told();
-    Ok(copied)
+    (report.items, report.sent) = copier.item_counts();
+    Ok(report)
 }
 
 /// Returns whether the switchover has already completed. Fails if the source table moved elsewhere,
 /// or is read-only from an unfinished switchover that this run would not complete.
-fn is_done(plan: &CopyPlan, old: &Found, new: Option<&Found>) -> Result<bool, BackupError> {
-    let is_open = new.is_some_and(|new| new.definition.restoring.is_none());
+fn is_already_switched(
+    plan: &CopyPlan,
+    old: &TableInfo,
+    new: Option<&TableInfo>,
+) -> Result<bool, BackupError> {
+    let is_available = new.is_some_and(|new| new.definition.restoring.is_none());
     match old.definition.moved_to.as_deref() {
         Some(new) if new != plan.to => {
-            unfit(format!("the table {new} has taken the place of {}", plan.from))
+            unsupported(format!("the table {new} has taken the place of {}", plan.from))
         }
-        Some(_) if !is_open && !plan.switch => unfit(format!(
+        Some(_) if !is_available && !plan.switch => unsupported(format!(
             "{0} takes no writes, since an earlier run was to switch: add --switch to end that, or have \
              {0} take them again with `kinfold table set {0} --moved-to ''`",
             plan.from
         )),
-        moved => Ok(moved.is_some() && is_open),
+        moved => Ok(moved.is_some() && is_available),
     }
 }
 
-fn unfit<T>(why: String) -> Result<T, BackupError> {
-    Err(BackupError::Unfit(why))
+fn unsupported<T>(reason: String) -> Result<T, BackupError> {
+    Err(BackupError::Unsupported(reason))
 }
 
 /// Reads the source table's change feed during a copy.
-struct Follower {
-    source: Source,
+struct ChangeFeedReader {
+    source: ClusterClient,
     table: String,
     cursor: String,
 }
 
-impl Follower {
+impl ChangeFeedReader {
     /// Starts reading at the current end of the change feed.
-    fn begin(source: &Source, table: &Found) -> Result<Self, BackupError> {
-        let mut follower =
-            Follower { source: source.clone(), table: table.name.clone(), cursor: String::new() };
-        follower.cursor = follower.ask()?.cursor;
-        Ok(follower)
+    fn start(source: &ClusterClient, table: &TableInfo) -> Result<Self, BackupError> {
+        let mut feed = ChangeFeedReader {
+            source: source.clone(),
+            table: table.name.clone(),
+            cursor: String::new(),
+        };
+        feed.cursor = feed.fetch_changes()?.cursor;
+        Ok(feed)
     }
 
     /// Fetches the next page of changes. The client retries transient errors.
-    fn ask(&self) -> Result<Changes, BackupError> {
+    fn fetch_changes(&self) -> Result<Changes, BackupError> {
         let call = self.source.client().table(&self.table).changes();
         let call = match self.cursor.is_empty() {
             true => call,
-            false => call.since(&self.cursor).parameter("limit", TOGETHER),
+            false => call.since(&self.cursor).parameter("limit", CHANGE_BATCH_SIZE),
         };
-        Ok(self.source.wait(call.into_future())?)
+        Ok(self.source.block_on(call.into_future())?)
     }
 
     /// Copies one page of changes. Returns the number of items and whether more changes may be
     /// waiting.
-    fn step(
+    fn copy_next_batch(
         &mut self,
-        carrier: &Carrier<'_>,
-        watch: Watcher<'_>,
+        copier: &ItemCopier<'_>,
+        on_progress: ProgressCallback<'_>,
     ) -> Result<(usize, bool), BackupError> {
-        let changes = match self.ask() {
+        let changes = match self.fetch_changes() {
             Ok(changes) => changes,
             // The cursor is no longer valid, because it expired or its nodes are gone. Restart the
             // feed and compare the tables in full.
@@ -168,25 +186,29 @@ impl Follower {
                 if matches!(&*problem.code, "cursor_expired" | "invalid_cursor") =>
             {
                 self.cursor.clear();
-                self.cursor = self.ask()?.cursor;
-                carrier.compare(watch)?;
-                return Ok((TOGETHER, true));
+                self.cursor = self.fetch_changes()?.cursor;
+                copier.copy_differences(on_progress)?;
+                return Ok((CHANGE_BATCH_SIZE, true));
             }
             Err(error) => return Err(error),
         };
-        let keys = changes.items.iter().map(|change| Carrier::key(&change.key));
+        let keys = changes.items.iter().map(|change| ItemCopier::item_key(&change.key));
         let keys: Vec<ItemKey> = keys.collect();
-        carrier.refresh(keys, watch)?;
+        copier.copy_keys(keys, on_progress)?;
         self.cursor = changes.cursor;
-        Ok((changes.items.len(), changes.items.len() >= TOGETHER))
+        Ok((changes.items.len(), changes.items.len() >= CHANGE_BATCH_SIZE))
     }
 
     /// Copies changes until less than a full page remains. Fails after `MAX_CATCH_UP_DURATION`.
-    fn catch_up(&mut self, carrier: &Carrier<'_>, watch: Watcher<'_>) -> Result<(), BackupError> {
-        let begun = Stopwatch::start();
-        while self.step(carrier, watch)?.1 {
-            if begun.elapsed_ns() > MAX_CHASE.as_nanos() as u64 {
-                return unfit(format!(
+    fn catch_up(
+        &mut self,
+        copier: &ItemCopier<'_>,
+        on_progress: ProgressCallback<'_>,
+    ) -> Result<(), BackupError> {
+        let stopwatch = Stopwatch::start();
+        while self.copy_next_batch(copier, on_progress)?.1 {
+            if stopwatch.elapsed_ns() > MAX_CATCH_UP_DURATION.as_nanos() as u64 {
+                return unsupported(format!(
                     "{} changes faster than it can be copied: try again when less is written",
                     self.table
                 ));
@@ -196,13 +218,17 @@ impl Follower {
     }
 
     /// Copies changes until the change feed is empty.
-    fn finish(&mut self, carrier: &Carrier<'_>, watch: Watcher<'_>) -> Result<(), BackupError> {
-        while self.step(carrier, watch)?.0 > 0 {}
+    fn drain(
+        &mut self,
+        copier: &ItemCopier<'_>,
+        on_progress: ProgressCallback<'_>,
+    ) -> Result<(), BackupError> {
+        while self.copy_next_batch(copier, on_progress)?.0 > 0 {}
         Ok(())
     }
 }
 
 /// Returns the read quorum that covers every replica of a table, so that no write can be missed.
-fn all(table: &Found, cluster: &Cluster) -> u32 {
-    table.definition.n.min(cluster.members)
+fn all_replicas_quorum(table: &TableInfo, cluster: &ClusterInfo) -> u32 {
+    table.definition.n.min(cluster.node_count)
 }

@@ -29,15 +29,15 @@ use std::time::Duration;
 use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension};
 
 use crate::BackupError;
-use crate::held::Held;
+use crate::shared_file::SharedFile;
 
 /// SQLite application id of a backup file: `KFB1` in ASCII.
 const APPLICATION_ID: i64 = 0x4b46_4231;
 /// Offset of the application id in the SQLite header, a 4-byte big-endian integer
 /// (<https://sqlite.org/fileformat2.html>).
-const APPLICATION_ID_AT: u64 = 68;
+const APPLICATION_ID_OFFSET: u64 = 68;
 /// Backup format version that this release writes.
-const FORMAT: i64 = 1;
+const FORMAT_VERSION: i64 = 1;
 /// Page cache size per connection. With a smaller cache, a transaction that changes 1% of a million
 /// items would spill pages before it commits, with an fsync each time.
 pub const CACHE_KIB: i64 = 32 * 1024;
@@ -45,15 +45,15 @@ pub const CACHE_KIB: i64 = 32 * 1024;
 const SCAN_CACHE_KIB: i64 = 2 * 1024;
 
 /// SQLite busy timeout: how long a reader waits for a backup run that is writing, and vice versa.
-pub const OTHERS: Duration = Duration::from_secs(30);
+pub const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Column names of the `items` table, in schema order.
-pub const COLUMNS: &str = "table_name, partition_key, sort_key, value, content_type, written_at, \
+pub const ITEM_COLUMNS: &str = "table_name, partition_key, sort_key, value, content_type, written_at, \
                            expires, siblings, conflict, partition_key_bytes, sort_key_bytes, \
                            value_bytes, backup, id";
 
 /// Column definitions shared by the `items` and `earlier_items` tables.
-const TYPED: &str = "
+const ITEM_COLUMN_DEFINITIONS: &str = "
     table_name TEXT NOT NULL, partition_key TEXT, sort_key TEXT,
     value TEXT, content_type TEXT,
     written_at TEXT NOT NULL, expires TEXT,
@@ -88,18 +88,19 @@ const SCHEMA: &str = "
 
 /// Creates the key index. Runs at the end of the first backup, so that the bulk load does not have
 /// to maintain the index.
-pub const INDEX: &str = "CREATE INDEX items_by_key ON items (partition_key, table_name, sort_key);";
+pub const CREATE_INDEX_SQL: &str =
+    "CREATE INDEX items_by_key ON items (partition_key, table_name, sort_key);";
 
 /// Returns true if the SQLite header has the application id of a backup.
-fn is_ours(file: &Held) -> bool {
+fn has_backup_header(file: &SharedFile) -> bool {
     let mut id = [0; 4];
-    let read = file.read_exact_at(&mut id, APPLICATION_ID_AT);
-    read.is_ok() && i64::from(u32::from_be_bytes(id)) == APPLICATION_ID
+    let result = file.read_exact_at(&mut id, APPLICATION_ID_OFFSET);
+    result.is_ok() && i64::from(u32::from_be_bytes(id)) == APPLICATION_ID
 }
 
 /// Makes SQLite roll back the hot journal of a killed run, if there is one. A read-only connection
 /// cannot do that itself.
-fn roll_back(path: &Path) {
+fn roll_back_hot_journal(path: &Path) {
     let mut journal = path.as_os_str().to_owned();
     journal.push("-journal");
     if !Path::new(&journal).exists() {
@@ -108,8 +109,8 @@ fn roll_back(path: &Path) {
     // Errors are ignored here: the read that follows fails too and reports the cause.
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     if let Ok(connection) = Connection::open_with_flags(path, flags) {
-        let looked = connection.query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(()));
-        looked.unwrap_or_default();
+        let result = connection.query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(()));
+        result.unwrap_or_default();
     }
 }
 
@@ -117,7 +118,7 @@ fn roll_back(path: &Path) {
 /// process.
 fn is_unusable(error: &BackupError) -> bool {
     match error {
-        BackupError::NotOurs(_) | BackupError::Newer { .. } => true,
+        BackupError::NotABackup(_) | BackupError::NewerFormat { .. } => true,
         BackupError::File { source, .. } => source.kind() == io::ErrorKind::PermissionDenied,
         BackupError::Sqlite { source, .. } => matches!(
             source.sqlite_error_code(),
@@ -135,7 +136,7 @@ fn is_unusable(error: &BackupError) -> bool {
 }
 
 /// Deletes a staging file and its rollback journal.
-pub fn throw_away(path: &Path) -> Result<(), BackupError> {
+pub fn remove_staging_file(path: &Path) -> Result<(), BackupError> {
     let mut journal = path.as_os_str().to_owned();
     journal.push("-journal");
     // Delete the database first. Otherwise a crash in between would leave a half-written database
@@ -152,101 +153,104 @@ pub fn throw_away(path: &Path) -> Result<(), BackupError> {
 }
 
 /// An open backup or staging file, with its path for error messages.
-pub struct File<'p> {
+pub struct BackupFile<'p> {
     /// The SQLite connection. Declared first so that it is dropped before the file handle.
     pub connection: Connection,
     /// Shared handle that protects the connection's POSIX locks, which closing a second descriptor
     /// for this file would release.
-    _held: Held,
+    _file_handle: SharedFile,
     pub path: &'p Path,
 }
 
-impl<'p> File<'p> {
+impl<'p> BackupFile<'p> {
     /// Opens a backup. A read-only connection sees one snapshot until it is closed, and blocks
     /// backup runs from committing.
-    pub fn open(path: &'p Path, writes: bool) -> Result<Self, BackupError> {
-        let kind = match writes {
+    pub fn open(path: &'p Path, writable: bool) -> Result<Self, BackupError> {
+        let access_mode = match writable {
             true => OpenFlags::SQLITE_OPEN_READ_WRITE,
             false => OpenFlags::SQLITE_OPEN_READ_ONLY,
         };
         // Open the file first for a precise error: SQLite reports a missing file only as "cannot
         // open".
-        let held = Held::open(path).and_then(|file| match file.metadata()?.is_dir() {
+        let file_handle = SharedFile::open(path).and_then(|file| match file.metadata()?.is_dir() {
             true => Err(io::ErrorKind::IsADirectory.into()),
             false => Ok(file),
         });
-        let held = held.map_err(|source| BackupError::File { path: path.to_owned(), source })?;
-        if !writes && is_ours(&held) {
-            roll_back(path);
+        let file_handle =
+            file_handle.map_err(|source| BackupError::File { path: path.to_owned(), source })?;
+        if !writable && has_backup_header(&file_handle) {
+            roll_back_hot_journal(path);
         }
-        let flags = kind | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+        let flags = access_mode | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let connection = Connection::open_with_flags(path, flags);
         let connection = connection.map_err(|source| BackupError::sqlite(path, source))?;
-        let file = File { connection, _held: held, path };
-        file.read(file.connection.busy_timeout(OTHERS))?;
-        if !writes {
+        let file = BackupFile { connection, _file_handle: file_handle, path };
+        file.with_path(file.connection.busy_timeout(BUSY_TIMEOUT))?;
+        if !writable {
             // The transaction is deferred: the first read takes the shared lock.
-            file.run("BEGIN")?;
+            file.execute("BEGIN")?;
         }
-        file.check()?;
-        file.run(&format!("PRAGMA cache_size = -{CACHE_KIB}"))?;
+        file.check_format()?;
+        file.execute(&format!("PRAGMA cache_size = -{CACHE_KIB}"))?;
         Ok(file)
     }
 
     /// Shrinks the page cache before a sequential scan, which never revisits a page.
-    pub fn read_through(&self) -> Result<(), BackupError> {
-        self.run(&format!("PRAGMA cache_size = -{SCAN_CACHE_KIB}"))
+    pub fn use_scan_cache(&self) -> Result<(), BackupError> {
+        self.execute(&format!("PRAGMA cache_size = -{SCAN_CACHE_KIB}"))
     }
 
-    fn number(&self, sql: &str) -> Result<i64, BackupError> {
-        self.read(self.connection.query_row(sql, [], |row| row.get(0)))
+    fn query_i64(&self, sql: &str) -> Result<i64, BackupError> {
+        self.with_path(self.connection.query_row(sql, [], |row| row.get(0)))
     }
 
     /// Fails unless the file is a backup in a supported format.
-    fn check(&self) -> Result<(), BackupError> {
+    fn check_format(&self) -> Result<(), BackupError> {
         let path = self.path.to_owned();
-        let found = self.number("PRAGMA user_version")?;
-        match self.number("PRAGMA application_id")? {
-            APPLICATION_ID if found <= FORMAT => Ok(()),
-            APPLICATION_ID => Err(BackupError::Newer { path, found, known: FORMAT }),
-            _ => Err(BackupError::NotOurs(path)),
+        let version = self.query_i64("PRAGMA user_version")?;
+        match self.query_i64("PRAGMA application_id")? {
+            APPLICATION_ID if version <= FORMAT_VERSION => Ok(()),
+            APPLICATION_ID => {
+                Err(BackupError::NewerFormat { path, found: version, supported: FORMAT_VERSION })
+            }
+            _ => Err(BackupError::NotABackup(path)),
         }
     }
 
     /// Opens or creates the staging file of a backup run, with an exclusive lock. A file left by an
     /// interrupted run only saves time, so it is deleted if it is unusable.
-    pub fn collect(path: &'p Path) -> Result<Self, BackupError> {
-        match File::collect_in(path) {
+    pub fn open_staging(path: &'p Path) -> Result<Self, BackupError> {
+        match BackupFile::try_open_staging(path) {
             Err(error) if is_unusable(&error) => {
-                throw_away(path)?;
-                File::collect_in(path)
+                remove_staging_file(path)?;
+                BackupFile::try_open_staging(path)
             }
-            opened => opened,
+            result => result,
         }
     }
 
-    fn collect_in(path: &'p Path) -> Result<Self, BackupError> {
-        let held = Held::open_or_make(path, 0o600)
+    fn try_open_staging(path: &'p Path) -> Result<Self, BackupError> {
+        let file_handle = SharedFile::open_or_create(path, 0o600)
             .map_err(|source| BackupError::File { path: path.to_owned(), source })?;
         let connection = Connection::open(path);
         let connection = connection.map_err(|source| BackupError::sqlite(path, source))?;
-        let file = File { connection, _held: held, path };
+        let file = BackupFile { connection, _file_handle: file_handle, path };
         // Do not wait for the lock: another run holds it until that run has finished with the file.
-        file.read(file.connection.busy_timeout(Duration::ZERO))?;
-        file.keep_together()?;
-        file.run("PRAGMA locking_mode = EXCLUSIVE; BEGIN EXCLUSIVE")?;
+        file.with_path(file.connection.busy_timeout(Duration::ZERO))?;
+        file.set_temp_directory()?;
+        file.execute("PRAGMA locking_mode = EXCLUSIVE; BEGIN EXCLUSIVE")?;
         // A run that was killed right after it started leaves an empty database.
-        let is_new = file.number("SELECT count(*) FROM sqlite_schema")? == 0;
+        let is_new = file.query_i64("SELECT count(*) FROM sqlite_schema")? == 0;
         if !is_new {
-            file.check()?;
+            file.check_format()?;
         }
         if is_new {
-            file.run(&format!(
-                "CREATE TABLE items ({TYPED});
-                 CREATE TABLE earlier_items ({TYPED}, until_backup INTEGER NOT NULL);"
+            file.execute(&format!(
+                "CREATE TABLE items ({ITEM_COLUMN_DEFINITIONS});
+                 CREATE TABLE earlier_items ({ITEM_COLUMN_DEFINITIONS}, until_backup INTEGER NOT NULL);"
             ))?;
-            file.run(SCHEMA)?;
-            file.run(
+            file.execute(SCHEMA)?;
+            file.execute(
                 "CREATE TABLE gone (
                     id INTEGER PRIMARY KEY, table_name TEXT NOT NULL, place INTEGER NOT NULL,
                     item_key BLOB NOT NULL);
@@ -255,56 +259,56 @@ impl<'p> File<'p> {
                     table_name TEXT NOT NULL, segment INTEGER NOT NULL, cursor TEXT,
                     place INTEGER, item_key BLOB, PRIMARY KEY (table_name, segment)) WITHOUT ROWID;",
             )?;
-            file.run(&format!(
-                "PRAGMA application_id = {APPLICATION_ID}; PRAGMA user_version = {FORMAT};"
+            file.execute(&format!(
+                "PRAGMA application_id = {APPLICATION_ID}; PRAGMA user_version = {FORMAT_VERSION};"
             ))?;
         }
-        file.run("COMMIT")?;
-        file.run(&format!("PRAGMA cache_size = -{CACHE_KIB}"))?;
+        file.execute("COMMIT")?;
+        file.execute(&format!("PRAGMA cache_size = -{CACHE_KIB}"))?;
         Ok(file)
     }
 
     /// Puts SQLite's temporary files next to the backup, because the default directory may be full
     /// or read-only.
-    fn keep_together(&self) -> Result<(), BackupError> {
-        let folder = self.path.parent().map(Path::to_string_lossy);
-        let folder = folder.filter(|folder| !folder.is_empty());
-        let folder = folder.as_deref().unwrap_or(".").replace('\'', "''");
-        self.run(&format!("PRAGMA temp_store_directory = '{folder}'"))
+    fn set_temp_directory(&self) -> Result<(), BackupError> {
+        let dir = self.path.parent().map(Path::to_string_lossy);
+        let dir = dir.filter(|dir| !dir.is_empty());
+        let dir = dir.as_deref().unwrap_or(".").replace('\'', "''");
+        self.execute(&format!("PRAGMA temp_store_directory = '{dir}'"))
     }
 
     /// Executes a batch of SQL statements.
-    pub fn run(&self, sql: &str) -> Result<(), BackupError> {
+    pub fn execute(&self, sql: &str) -> Result<(), BackupError> {
         self.connection.execute_batch(sql).map_err(|source| BackupError::sqlite(self.path, source))
     }
 
     /// Returns a value from the `notes` metadata table, or `None` if it is not set.
-    pub fn note(&self, name: &str) -> Result<Option<String>, BackupError> {
-        let found =
+    pub fn metadata(&self, name: &str) -> Result<Option<String>, BackupError> {
+        let value =
             self.connection
                 .query_row("SELECT value FROM notes WHERE name = ?1", [name], |row| row.get(0));
-        self.read(found.optional())
+        self.with_path(value.optional())
     }
 
     /// Sets a value in the `notes` metadata table.
-    pub fn set_note(&self, name: &str, value: &str) -> Result<(), BackupError> {
-        self.read(set_note(&self.connection, "main", name, value))
+    pub fn set_metadata(&self, name: &str, value: &str) -> Result<(), BackupError> {
+        self.with_path(set_metadata(&self.connection, "main", name, value))
     }
 
     /// Converts an SQLite error to a `BackupError` that includes the file's path.
-    pub fn read<T>(&self, result: rusqlite::Result<T>) -> Result<T, BackupError> {
+    pub fn with_path<T>(&self, result: rusqlite::Result<T>) -> Result<T, BackupError> {
         result.map_err(|source| BackupError::sqlite(self.path, source))
     }
 }
 
 /// Sets a value in the `notes` metadata table of the attached database `schema`.
-pub fn set_note(
+pub fn set_metadata(
     connection: &Connection,
-    file: &str,
+    schema: &str,
     name: &str,
     value: &str,
 ) -> rusqlite::Result<()> {
-    let sql = format!("INSERT OR REPLACE INTO {file}.notes (name, value) VALUES (?1, ?2)");
+    let sql = format!("INSERT OR REPLACE INTO {schema}.notes (name, value) VALUES (?1, ?2)");
     connection.execute(&sql, (name, value)).map(drop)
 }
 
@@ -313,43 +317,44 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_killed_run_left_half_written_is_undone() {
-        let dir = tempfile::tempdir().expect("a folder");
-        let at = |name: &str| dir.path().join(name);
-        let (path, killed) = (at("all.backup"), at("killed.backup"));
-        let file = File::collect(&path).expect("a new file");
-        file.set_note("state", "before").expect("noted");
+    fn open_rolls_back_transaction_of_killed_run() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let path_of = |name: &str| dir.path().join(name);
+        let (path, killed_path) = (path_of("all.backup"), path_of("killed.backup"));
+        let file = BackupFile::open_staging(&path).expect("a new file");
+        file.set_metadata("state", "before").expect("set metadata");
         drop(file);
-        let file = File::open(&path, true).expect("it opens");
+        let file = BackupFile::open(&path, true).expect("open backup");
         // A one-page cache makes SQLite spill changes to the file before the commit.
-        file.run("PRAGMA cache_size = 1; PRAGMA cache_spill = 1; BEGIN").expect("begun");
+        file.execute("PRAGMA cache_size = 1; PRAGMA cache_spill = 1; BEGIN")
+            .expect("begin transaction");
         for number in 0..2_000 {
-            file.set_note(&format!("note {number}"), "after").expect("noted");
+            file.set_metadata(&format!("note {number}"), "after").expect("set metadata");
         }
-        file.set_note("state", "after").expect("noted");
+        file.set_metadata("state", "after").expect("set metadata");
         // Copying the database and journal mid-transaction simulates a killed process.
-        for end in ["", "-journal"] {
-            let name = |name: &str| at(&format!("{name}{end}"));
+        for suffix in ["", "-journal"] {
+            let name = |name: &str| path_of(&format!("{name}{suffix}"));
             std::fs::copy(name("all.backup"), name("killed.backup")).expect("copied");
         }
         drop(file);
-        let file = File::open(&killed, false).expect("it opens");
-        assert_eq!(file.note("state").expect("read"), Some("before".to_owned()));
-        assert_eq!(file.note("note 0").expect("read"), None);
+        let file = BackupFile::open(&killed_path, false).expect("open backup");
+        assert_eq!(file.metadata("state").expect("read"), Some("before".to_owned()));
+        assert_eq!(file.metadata("note 0").expect("read"), None);
     }
 
     #[test]
-    fn who_comes_second_is_told_at_once() {
-        let dir = tempfile::tempdir().expect("a folder");
+    fn concurrent_run_fails_immediately_with_busy() {
+        let dir = tempfile::tempdir().expect("create temp dir");
         let path = dir.path().join("all.backup.partial");
-        let first = File::collect(&path).expect("a new file");
-        let second = File::collect(&path);
+        let first = BackupFile::open_staging(&path).expect("a new file");
+        let second = BackupFile::open_staging(&path);
         assert!(matches!(second, Err(BackupError::Busy(_))));
         drop(first);
         // Simulate a run that opens the staging file just before the first run renames or deletes
         // it.
-        let late = File::collect(&path).expect("it is free");
-        std::fs::remove_file(&path).expect("it goes");
-        assert!(matches!(late.set_note("a", "b"), Err(BackupError::Busy(_))));
+        let late_run = BackupFile::open_staging(&path).expect("file is unlocked");
+        std::fs::remove_file(&path).expect("remove file");
+        assert!(matches!(late_run.set_metadata("a", "b"), Err(BackupError::Busy(_))));
     }
 }

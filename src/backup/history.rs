@@ -19,16 +19,16 @@ use std::collections::BTreeMap;
 use rusqlite::{OptionalExtension, params};
 
 use crate::BackupError;
-use crate::file::File;
-use crate::join::Latest;
-use crate::protocol::format::copies;
-use crate::protocol::groups::forms;
+use crate::cluster_client::{ClusterClient, TableInfo};
+use crate::commit::TableBackup;
+use crate::file::BackupFile;
+use crate::protocol::format::backup_stream;
 use crate::protocol::id::{ItemKey, Partition, TableId};
 use crate::protocol::siblings::SiblingSet;
-use crate::protocol::strict::derived::history::Record;
-use crate::protocol::strict::request::{Changed, Followed, Left, Version};
-use crate::source::{Found, Source};
-use crate::verify::{self, each};
+use crate::protocol::strict::derived::history::HistoryRecord;
+use crate::protocol::strict::request::{ChangeBatch, ChangedItem, ItemAfterChange, Version};
+use crate::protocol::strict_tables::conversions;
+use crate::verify::{self, for_each_row};
 
 const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS history (
@@ -43,7 +43,7 @@ const SCHEMA: &str = "
 
 /// Finds, for each item of table `?2` that changed after time `?1`, the first change to undo. That
 /// record holds the item's state at `?1`.
-const REWIND: &str = "
+const REWIND_SQL: &str = "
     WITH RECURSIVE undone (id) AS (
         SELECT id FROM history AS one WHERE at_us > ?1 AND NOT EXISTS (
             SELECT 1 FROM history WHERE transaction_id = one.transaction_id AND at_us <= ?1)
@@ -58,194 +58,218 @@ const REWIND: &str = "
 
 /// Extra retention before the oldest restorable time, in microseconds. Covers clock skew and the
 /// few seconds over which one transaction's records are written.
-const MARGIN_US: i64 = 30_000_000;
+const RETENTION_MARGIN_US: i64 = 30_000_000;
 
 /// Number and timestamps of a backup run.
 #[derive(Clone, Copy)]
-pub struct Run {
+pub struct BackupRunInfo {
     pub backup: i64,
-    pub begun_us: u64,
+    pub started_us: u64,
     pub now_us: u64,
 }
 
-fn has_histories(file: &File<'_>) -> Result<bool, BackupError> {
-    file.read(file.connection.table_exists(None, "histories"))
+fn has_history_tables(file: &BackupFile<'_>) -> Result<bool, BackupError> {
+    file.with_path(file.connection.table_exists(None, "histories"))
 }
 
 /// Appends a table's new history records to the backup, after the run has scanned the table's
 /// items.
-pub fn fetch(file: &File<'_>, source: &Source, table: &Found, run: Run) -> Result<(), BackupError> {
-    let (name, sql) = (&table.name, &file.connection);
-    let Some(kept_us) = table.definition.history.map(|kept_ms| kept_ms as i64 * 1_000) else {
-        return forget(file, name, "", &[]);
+pub fn fetch_history(
+    file: &BackupFile<'_>,
+    source: &ClusterClient,
+    table: &TableInfo,
+    run: BackupRunInfo,
+) -> Result<(), BackupError> {
+    let (name, connection) = (&table.name, &file.connection);
+    let Some(retention_us) =
+        table.definition.history.map(|retention_ms| retention_ms as i64 * 1_000)
+    else {
+        return delete_history(file, name, "", &[]);
     };
-    file.run(SCHEMA)?;
-    let settled = source.settled(name)?;
-    let (begun_us, oldest_us) = (run.begun_us as i64, run.now_us as i64 - kept_us);
+    file.execute(SCHEMA)?;
+    let history_bounds = source.history_bounds(name)?;
+    let (started_us, oldest_us) = (run.started_us as i64, run.now_us as i64 - retention_us);
     // Resume from the previous run only if the cluster still retains every change since then.
-    let last = sql.query_row(
+    let previous_run = connection.query_row(
         "SELECT since_us, places FROM histories WHERE table_name = ?1 AND shelf = ?2 AND until_us > ?3
          ORDER BY backup DESC",
-        params![name, settled.shelf.0, oldest_us + MARGIN_US],
+        params![name, history_bounds.key_prefix.0, oldest_us + RETENTION_MARGIN_US],
         |row| Ok((row.get::<_, i64>(0)?, row.get::<_, String>(1)?)),
     );
-    let last = file.read(last.optional())?;
-    let last = last.and_then(|(since_us, it)| {
-        Some((since_us, serde_json::from_str::<Vec<Version>>(&it).ok()?))
+    let previous_run = file.with_path(previous_run.optional())?;
+    let previous_run = previous_run.and_then(|(since_us, value)| {
+        Some((since_us, serde_json::from_str::<Vec<Version>>(&value).ok()?))
     });
-    if last.is_none() {
-        forget(file, name, "", &[])?;
+    if previous_run.is_none() {
+        delete_history(file, name, "", &[])?;
     }
-    let (since_us, places) = last.unzip();
-    let mut places = places.unwrap_or_else(|| vec![Version(0); settled.ends.len()]);
+    let (since_us, cursors) = previous_run.unzip();
+    let mut cursors =
+        cursors.unwrap_or_else(|| vec![Version(0); history_bounds.end_positions.len()]);
     loop {
-        let wanted =
-            places.iter().zip(&settled.ends).map(|(place, end)| Some(*place).filter(|it| it < end));
-        let wanted: Vec<Option<Version>> = wanted.collect();
-        if wanted.iter().all(Option::is_none) {
+        let pending_cursors = cursors
+            .iter()
+            .zip(&history_bounds.end_positions)
+            .map(|(cursor, end)| Some(*cursor).filter(|value| value < end));
+        let pending_cursors: Vec<Option<Version>> = pending_cursors.collect();
+        if pending_cursors.iter().all(Option::is_none) {
             break;
         }
-        add(file, name, source.records(name, &wanted)?, &mut places)?;
+        insert_records(file, name, source.history_records(name, &pending_cursors)?, &mut cursors)?;
     }
     // It is unknown when history was enabled, so the restorable range starts at the first record.
-    let first =
-        sql.query_row("SELECT min(at_us) FROM history WHERE table_name = ?1", [name], |row| {
-            row.get(0)
-        });
-    let first_us = file.read::<Option<i64>>(first)?.unwrap_or(begun_us);
-    let since_us = since_us.unwrap_or(first_us).max(oldest_us + MARGIN_US).min(begun_us);
-    let places = serde_json::to_string(&places).expect("numbers");
-    let noted = sql.execute(
-        "INSERT OR REPLACE INTO histories VALUES (?1, ?2, ?3, ?4, ?5, ?6)",
-        params![name, run.backup, since_us, begun_us, settled.shelf.0, places],
+    let earliest = connection.query_row(
+        "SELECT min(at_us) FROM history WHERE table_name = ?1",
+        [name],
+        |row| row.get(0),
     );
-    file.read(noted)?;
-    forget(file, name, "AND at_us < ?2", &[since_us - MARGIN_US])
+    let first_us = file.with_path::<Option<i64>>(earliest)?.unwrap_or(started_us);
+    let since_us =
+        since_us.unwrap_or(first_us).max(oldest_us + RETENTION_MARGIN_US).min(started_us);
+    let cursors = serde_json::to_string(&cursors).expect("numbers");
+    let result = connection.execute(
+        "INSERT OR REPLACE INTO histories VALUES (?1, ?2, ?3, ?4, ?5, ?6)",
+        params![name, run.backup, since_us, started_us, history_bounds.key_prefix.0, cursors],
+    );
+    file.with_path(result)?;
+    delete_history(file, name, "AND at_us < ?2", &[since_us - RETENTION_MARGIN_US])
 }
 
 /// Deletes a table's history records that match the SQL `condition`, and the restorable ranges that
 /// depend on them.
-fn forget(file: &File<'_>, table: &str, which: &str, before_us: &[i64]) -> Result<(), BackupError> {
-    if !has_histories(file)? {
+fn delete_history(
+    file: &BackupFile<'_>,
+    table: &str,
+    condition: &str,
+    before_us: &[i64],
+) -> Result<(), BackupError> {
+    if !has_history_tables(file)? {
         return Ok(());
     }
     let values: Vec<&dyn rusqlite::ToSql> =
-        [&table as _].into_iter().chain(before_us.iter().map(|it| it as _)).collect();
-    for (from, which) in
-        [("histories", which.replace("at_us", "until_us")), ("history", which.to_owned())]
+        [&table as _].into_iter().chain(before_us.iter().map(|time_us| time_us as _)).collect();
+    for (sql_table, condition) in
+        [("histories", condition.replace("at_us", "until_us")), ("history", condition.to_owned())]
     {
-        let sql = format!("DELETE FROM {from} WHERE table_name = ?1 {which}");
-        file.read(file.connection.execute(&sql, &values[..]))?;
+        let sql = format!("DELETE FROM {sql_table} WHERE table_name = ?1 {condition}");
+        file.with_path(file.connection.execute(&sql, &values[..]))?;
     }
     Ok(())
 }
 
 /// Inserts the history records of one response and advances the cursor of each Raft group.
-fn add(
-    file: &File<'_>,
+fn insert_records(
+    file: &BackupFile<'_>,
     table: &str,
-    groups: Vec<(Partition, Followed)>,
-    places: &mut [Version],
+    groups: Vec<(Partition, ChangeBatch)>,
+    cursors: &mut [Version],
 ) -> Result<(), BackupError> {
-    let all = file.read(file.connection.unchecked_transaction())?;
+    let sql_transaction = file.with_path(file.connection.unchecked_transaction())?;
     let sql = "INSERT OR IGNORE INTO history VALUES (NULL, ?1, ?2, ?3, ?4, ?5, ?6)";
-    let mut insert = file.read(file.connection.prepare_cached(sql))?;
-    for (group, Followed { changes, reached, .. }) in groups {
-        for Changed { at, at_us, left, .. } in changes {
-            let record = match left {
-                Left::Item(row) => Record::read(&row.value),
+    let mut insert = file.with_path(file.connection.prepare_cached(sql))?;
+    for (group, ChangeBatch { changes, cursor: reached, .. }) in groups {
+        for ChangedItem { version, changed_at_us, new_state, .. } in changes {
+            let record = match new_state {
+                ItemAfterChange::Item(row) => HistoryRecord::decode(&row.value),
                 _ => None,
             };
-            let unreadable =
-                || BackupError::Unfit(format!("the history of {table} is of another release"));
-            let Record { key, old, transaction, .. } = record.ok_or_else(unreadable)?;
+            let unreadable = || {
+                BackupError::Unsupported(format!("the history of {table} is of another release"))
+            };
+            let HistoryRecord { key, old, transaction, .. } = record.ok_or_else(unreadable)?;
             let (_, partition_key, sort_key) = key.parts();
             let key = ItemKey::new(TableId(0), &partition_key, sort_key.as_deref());
             let old = old
                 .as_ref()
-                .map(forms::set)
-                .map(|set| copies::row_bytes(&key, set.clone(), set.hash()));
+                .map(conversions::to_sibling_set)
+                .map(|set| backup_stream::encode_row(&key, set.clone(), set.hash()));
             let row = params![
                 table,
                 key.as_bytes(),
-                at.0 as i64,
-                at_us as i64,
-                transaction.map(|it| it.0),
+                version.0 as i64,
+                changed_at_us as i64,
+                transaction.map(|id| id.0),
                 old
             ];
-            file.read(insert.execute(row))?;
+            file.with_path(insert.execute(row))?;
         }
-        if let Some(place) = places.get_mut(group.0 as usize) {
-            *place = reached.max(*place);
+        if let Some(cursor) = cursors.get_mut(group.0 as usize) {
+            *cursor = reached.max(*cursor);
         }
     }
-    file.read(all.commit())
+    file.with_path(sql_transaction.commit())
 }
 
 /// Returns the run number and restore time of each table that can be restored to `at_us`. The time
 /// defaults to, and is capped at, the start of the table's latest run.
-pub fn moments(
-    file: &File<'_>,
+pub fn restore_points(
+    file: &BackupFile<'_>,
     at_us: Option<u64>,
 ) -> Result<BTreeMap<String, (i64, u64)>, BackupError> {
-    if !has_histories(file)? {
+    if !has_history_tables(file)? {
         return Ok(BTreeMap::new());
     }
     let sql = "SELECT table_name, backup, min(until_us, ?1) FROM histories AS one
         WHERE (SELECT max(since_us) FROM histories WHERE table_name = one.table_name) <= max(?1, 0)
         AND backup = (SELECT max(backup) FROM tables WHERE table_name = one.table_name AND owners_read > 0)";
-    let all = || -> rusqlite::Result<_> {
-        let read = |row: &rusqlite::Row<'_>| {
+    let query = || -> rusqlite::Result<_> {
+        let parse_row = |row: &rusqlite::Row<'_>| {
             Ok((row.get(0)?, (row.get(1)?, row.get::<_, i64>(2)? as u64)))
         };
         let at_us = at_us.map_or(i64::MAX, |at_us| at_us as i64);
-        file.connection.prepare(sql)?.query_map([at_us], read)?.collect()
+        file.connection.prepare(sql)?.query_map([at_us], parse_row)?.collect()
     };
-    file.read(all())
+    file.with_path(query())
 }
 
 /// Calls `visit` for each item of a backed-up table, rewound to the table's restore time if it has
 /// one.
-pub fn each_item(
-    file: &File<'_>,
+pub fn for_each_item(
+    file: &BackupFile<'_>,
     table: &str,
-    latest: &Latest,
+    table_backup: &TableBackup,
     visit: &mut dyn FnMut(ItemKey, SiblingSet) -> Result<(), BackupError>,
 ) -> Result<(), BackupError> {
-    let sql = &file.connection;
-    file.run(
+    let connection = &file.connection;
+    file.execute(
         "CREATE TEMP TABLE IF NOT EXISTS rewound (item_key BLOB PRIMARY KEY, id INTEGER, place INTEGER);
          DELETE FROM temp.rewound;",
     )?;
-    let rewinds = latest.moment_us.map(|at_us| sql.execute(REWIND, params![at_us as i64, table]));
-    let rewinds = file.read(rewinds.transpose())?.is_some_and(|items| items > 0);
+    let rewinds = table_backup
+        .restore_point_us
+        .map(|at_us| connection.execute(REWIND_SQL, params![at_us as i64, table]));
+    let rewinds = file.with_path(rewinds.transpose())?.is_some_and(|items| items > 0);
     let mut has_changed =
-        file.read(sql.prepare("SELECT 1 FROM temp.rewound WHERE item_key = ?1"))?;
-    each(file, Some(table), &mut |found| match found {
-        verify::Found::Whole(kept) if kept.was_there(latest.backup) => {
-            let key = kept.item.key();
-            let is_later = rewinds && file.read(has_changed.exists([key.as_bytes()]))?;
-            kept.item.set().filter(|_| !is_later).map_or(Ok(()), |set| visit(key, set))
+        file.with_path(connection.prepare("SELECT 1 FROM temp.rewound WHERE item_key = ?1"))?;
+    for_each_row(file, Some(table), &mut |row| match row {
+        verify::CheckedRow::Intact(stored) if stored.existed_in_run(table_backup.backup) => {
+            let key = stored.item.key();
+            let changed_later = rewinds && file.with_path(has_changed.exists([key.as_bytes()]))?;
+            stored
+                .item
+                .sibling_set()
+                .filter(|_| !changed_later)
+                .map_or(Ok(()), |set| visit(key, set))
         }
         _ => Ok(()),
     })?;
     if !rewinds {
         return Ok(());
     }
-    let earlier = "SELECT history.item_key, old FROM temp.rewound JOIN history USING (id) WHERE old IS NOT NULL";
-    let mut earlier = file.read(sql.prepare(earlier))?;
-    for row in file.read(
-        earlier.query_map([], |row| Ok((row.get::<_, Vec<u8>>(0)?, row.get::<_, Vec<u8>>(1)?))),
+    let old_states = "SELECT history.item_key, old FROM temp.rewound JOIN history USING (id) WHERE old IS NOT NULL";
+    let mut old_states = file.with_path(connection.prepare(old_states))?;
+    for row in file.with_path(
+        old_states.query_map([], |row| Ok((row.get::<_, Vec<u8>>(0)?, row.get::<_, Vec<u8>>(1)?))),
     )? {
-        let (key, old) = file.read(row)?;
-        let read =
-            ItemKey::decode(&key).and_then(|key| Some((copies::read_row(&key, &old).ok()?, key)));
-        let damaged = || {
-            BackupError::Damaged(format!(
+        let (key, old) = file.with_path(row)?;
+        let decoded = ItemKey::decode(&key)
+            .and_then(|key| Some((backup_stream::decode_row(&key, &old).ok()?, key)));
+        let corruption_error = || {
+            BackupError::Corrupt(format!(
                 "the history of {table} is damaged; the table stays closed"
             ))
         };
-        let ((set, _), key) = read.ok_or_else(damaged)?;
+        let ((set, _), key) = decoded.ok_or_else(corruption_error)?;
         visit(key, set)?;
     }
     Ok(())
@@ -257,37 +281,39 @@ mod tests {
 
     /// Returns the index in `changes` of the first change to undo for each item of table `t`. A
     /// change is (table, item, time, transaction id).
-    fn undone(changes: &[(&str, &str, i64, Option<&str>)], at_us: i64) -> Vec<i64> {
-        let sql = rusqlite::Connection::open_in_memory().expect("memory");
-        let rewound = "CREATE TEMP TABLE rewound (item_key, id, place)";
-        sql.execute_batch(&format!("{SCHEMA}{rewound}")).expect("tables");
-        for ((table, item, at_us, transaction), place) in changes.iter().zip(0..) {
+    fn first_undone_changes(changes: &[(&str, &str, i64, Option<&str>)], at_us: i64) -> Vec<i64> {
+        let connection = rusqlite::Connection::open_in_memory().expect("open in-memory database");
+        let create_rewound = "CREATE TEMP TABLE rewound (item_key, id, place)";
+        connection.execute_batch(&format!("{SCHEMA}{create_rewound}")).expect("tables");
+        for ((table, item, at_us, transaction), index) in changes.iter().zip(0..) {
             let insert = "INSERT INTO history VALUES (?1, ?2, ?3, ?1, ?4, ?5, NULL)";
-            sql.execute(insert, params![place, table, item, at_us, transaction]).expect("a row");
+            connection
+                .execute(insert, params![index, table, item, at_us, transaction])
+                .expect("a row");
         }
-        sql.execute(REWIND, params![at_us, "t"]).expect("it runs");
-        let mut first = sql.prepare("SELECT id FROM rewound ORDER BY id").expect("a query");
-        let first = first.query_map([], |row| row.get(0)).expect("rows");
-        first.collect::<Result<_, _>>().expect("numbers")
+        connection.execute(REWIND_SQL, params![at_us, "t"]).expect("run rewind query");
+        let mut query = connection.prepare("SELECT id FROM rewound ORDER BY id").expect("a query");
+        let query = query.query_map([], |row| row.get(0)).expect("rows");
+        query.collect::<Result<_, _>>().expect("numbers")
     }
 
     #[test]
-    fn a_transaction_counts_from_its_first_record_in_any_table() {
+    fn transaction_time_is_its_earliest_record_in_any_table() {
         let changes =
             [("other", "a", 10, Some("x")), ("t", "b", 30, Some("x")), ("t", "b", 40, None)];
-        assert_eq!(undone(&changes, 9), [1]);
-        assert_eq!(undone(&changes, 20), [2]);
-        assert_eq!(undone(&changes, 40), [0; 0]);
+        assert_eq!(first_undone_changes(&changes, 9), [1]);
+        assert_eq!(first_undone_changes(&changes, 20), [2]);
+        assert_eq!(first_undone_changes(&changes, 40), [0; 0]);
     }
 
     #[test]
-    fn what_follows_an_undone_change_is_undone_whatever_clocks_say() {
+    fn changes_after_undone_change_are_undone_despite_clock_skew() {
         let changes = [
             ("t", "a", 30, None),
             ("t", "a", 10, Some("x")),
             ("t", "b", 10, Some("x")),
             ("t", "c", 10, None),
         ];
-        assert_eq!(undone(&changes, 20), [0, 2]);
+        assert_eq!(first_undone_changes(&changes, 20), [0, 2]);
     }
 }

@@ -13,109 +13,109 @@ use crate::protocol::catalog::Digest;
 use crate::protocol::context::Context;
 use crate::protocol::dot::{Actor, Dot, Epoch};
 use crate::protocol::expiry::Expiry;
-use crate::protocol::format::copies;
+use crate::protocol::format::backup_stream;
 use crate::protocol::id::{ItemKey, NodeId, TableId};
 use crate::protocol::siblings::{SiblingSet, Version};
 
 /// Checksum of one item, or the order-independent wrapping sum of many item checksums.
-pub type Sum = u128;
+pub type Checksum = u128;
 
 /// A row of the backup's `items` table.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Item {
+pub struct BackupItem {
     pub table: String,
-    pub partition_key: Field,
+    pub partition_key: TextOrBytes,
     /// `None` in tables without sort keys.
-    pub sort_key: Option<Field>,
+    pub sort_key: Option<TextOrBytes>,
     /// The merged value, or `None` if the siblings could not be merged.
-    pub value: Option<Field>,
+    pub value: Option<TextOrBytes>,
     pub content_type: Option<String>,
     pub written_at: String,
     pub expires: Option<String>,
     pub siblings: u32,
     pub conflict: Option<String>,
     /// The sibling set in storage format. `None` if the other fields are enough to rebuild it.
-    pub stored: Option<Vec<u8>>,
+    pub encoded_siblings: Option<Vec<u8>>,
 }
 
 /// A key or value, stored as text if it is valid UTF-8 without NUL bytes.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Field {
+pub enum TextOrBytes {
     Text(String),
     Bytes(Vec<u8>),
 }
 
-impl Default for Field {
+impl Default for TextOrBytes {
     fn default() -> Self {
-        Field::Text(String::new())
+        TextOrBytes::Text(String::new())
     }
 }
 
-impl Field {
+impl TextOrBytes {
     pub fn new(bytes: Vec<u8>) -> Self {
         // C programs would truncate the text at the first NUL byte.
         match String::from_utf8(bytes) {
-            Ok(text) if !text.contains('\0') => Field::Text(text),
-            Ok(text) => Field::Bytes(text.into_bytes()),
-            Err(error) => Field::Bytes(error.into_bytes()),
+            Ok(text) if !text.contains('\0') => TextOrBytes::Text(text),
+            Ok(text) => TextOrBytes::Bytes(text.into_bytes()),
+            Err(error) => TextOrBytes::Bytes(error.into_bytes()),
         }
     }
 
     pub fn as_bytes(&self) -> &[u8] {
         match self {
-            Field::Text(text) => text.as_bytes(),
-            Field::Bytes(bytes) => bytes,
+            TextOrBytes::Text(text) => text.as_bytes(),
+            TextOrBytes::Bytes(bytes) => bytes,
         }
     }
 
     fn text(&self) -> Option<&str> {
         match self {
-            Field::Text(text) => Some(text),
-            Field::Bytes(_) => None,
+            TextOrBytes::Text(text) => Some(text),
+            TextOrBytes::Bytes(_) => None,
         }
     }
 
     fn bytes(&self) -> Option<&[u8]> {
         match self {
-            Field::Text(_) => None,
-            Field::Bytes(bytes) => Some(bytes),
+            TextOrBytes::Text(_) => None,
+            TextOrBytes::Bytes(bytes) => Some(bytes),
         }
     }
 
-    fn read(row: &Row<'_>, text: usize, bytes: usize) -> rusqlite::Result<Option<Self>> {
+    fn from_row(row: &Row<'_>, text: usize, bytes: usize) -> rusqlite::Result<Option<Self>> {
         let bytes: Option<Vec<u8>> = row.get(bytes)?;
         let text: Option<String> = row.get(text)?;
-        Ok(text.map(Field::Text).or(bytes.map(Field::Bytes)))
+        Ok(text.map(TextOrBytes::Text).or(bytes.map(TextOrBytes::Bytes)))
     }
 }
 
-impl Item {
+impl BackupItem {
     /// Returns the item's key, with a placeholder table id.
     pub fn key(&self) -> ItemKey {
-        let sort_key = self.sort_key.as_ref().map(Field::as_bytes);
+        let sort_key = self.sort_key.as_ref().map(TextOrBytes::as_bytes);
         ItemKey::new(TableId(0), self.partition_key.as_bytes(), sort_key)
     }
 
     /// Returns the item's display name, such as `carts/alice`.
     pub fn name(&self) -> String {
-        name_of(&self.table, &self.key())
+        item_name(&self.table, &self.key())
     }
 
     /// Computes a checksum over all fields of the item.
-    pub fn checksum(&self) -> Sum {
-        fn plain(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    pub fn checksum(&self) -> Checksum {
+        fn untagged(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
             Some((&[], bytes))
         }
         fn text(text: &str) -> Option<(&[u8], &[u8])> {
-            plain(text.as_bytes())
+            untagged(text.as_bytes())
         }
         // The type tag gives text and bytes with equal content different checksums.
-        fn field(field: &Field) -> Option<(&[u8], &[u8])> {
-            let kind: &[u8] = if field.text().is_some() { &[1] } else { &[0] };
-            Some((kind, field.as_bytes()))
+        fn field(field: &TextOrBytes) -> Option<(&[u8], &[u8])> {
+            let type_tag: &[u8] = if field.text().is_some() { &[1] } else { &[0] };
+            Some((type_tag, field.as_bytes()))
         }
         let siblings = self.siblings.to_string();
-        let all = [
+        let fields = [
             text(&self.table),
             field(&self.partition_key),
             self.sort_key.as_ref().and_then(field),
@@ -125,19 +125,20 @@ impl Item {
             self.expires.as_deref().and_then(text),
             text(&siblings),
             self.conflict.as_deref().and_then(text),
-            self.stored.as_deref().and_then(plain),
+            self.encoded_siblings.as_deref().and_then(untagged),
         ];
-        let mut whole = Vec::new();
-        for one in all {
-            let length = one.map_or(u64::MAX, |(kind, rest)| (kind.len() + rest.len()) as u64);
-            let (kind, rest) = one.unwrap_or_default();
-            whole.extend_from_slice(&length.to_le_bytes());
-            whole.extend_from_slice(kind);
-            whole.extend_from_slice(rest);
+        let mut buffer = Vec::new();
+        for part in fields {
+            let length = part
+                .map_or(u64::MAX, |(type_tag, content)| (type_tag.len() + content.len()) as u64);
+            let (type_tag, content) = part.unwrap_or_default();
+            buffer.extend_from_slice(&length.to_le_bytes());
+            buffer.extend_from_slice(type_tag);
+            buffer.extend_from_slice(content);
         }
         let mut sum = [0; 16];
-        sum.copy_from_slice(&Digest::of(&whole).0[..16]);
-        Sum::from_le_bytes(sum)
+        sum.copy_from_slice(&Digest::of(&buffer).0[..16]);
+        Checksum::from_le_bytes(sum)
     }
 
     /// Inserts the item with a statement that has one parameter for each of
@@ -148,16 +149,16 @@ impl Item {
             .execute((
                 &self.table,
                 self.partition_key.text(),
-                sort_key.and_then(Field::text),
-                value.and_then(Field::text),
+                sort_key.and_then(TextOrBytes::text),
+                value.and_then(TextOrBytes::text),
                 &self.content_type,
                 &self.written_at,
                 &self.expires,
                 self.siblings,
                 &self.conflict,
                 self.partition_key.bytes(),
-                sort_key.and_then(Field::bytes),
-                value.and_then(Field::bytes),
+                sort_key.and_then(TextOrBytes::bytes),
+                value.and_then(TextOrBytes::bytes),
                 backup,
                 id,
             ))
@@ -166,42 +167,42 @@ impl Item {
 
     /// Reads an item from a row that has [`ITEM_COLUMNS`](super::file::ITEM_COLUMNS) followed by
     /// the encoded siblings.
-    pub fn read(row: &Row<'_>) -> rusqlite::Result<Self> {
-        Ok(Item {
+    pub fn from_row(row: &Row<'_>) -> rusqlite::Result<Self> {
+        Ok(BackupItem {
             table: row.get(0)?,
-            partition_key: Field::read(row, 1, 9)?.unwrap_or_default(),
-            sort_key: Field::read(row, 2, 10)?,
-            value: Field::read(row, 3, 11)?,
+            partition_key: TextOrBytes::from_row(row, 1, 9)?.unwrap_or_default(),
+            sort_key: TextOrBytes::from_row(row, 2, 10)?,
+            value: TextOrBytes::from_row(row, 3, 11)?,
             content_type: row.get(4)?,
             written_at: row.get(5)?,
             expires: row.get(6)?,
             siblings: row.get(7)?,
             conflict: row.get(8)?,
-            stored: row.get(14)?,
+            encoded_siblings: row.get(14)?,
         })
     }
 
     /// Rebuilds the item's sibling set. Returns `None` if the stored data cannot be decoded.
-    pub fn set(&self) -> Option<SiblingSet> {
-        if let Some(stored) = &self.stored {
-            let read = copies::read_row(&self.key(), stored);
-            return read.ok().map(|(set, _)| set);
+    pub fn sibling_set(&self) -> Option<SiblingSet> {
+        if let Some(encoded_siblings) = &self.encoded_siblings {
+            let decoded = backup_stream::decode_row(&self.key(), encoded_siblings);
+            return decoded.ok().map(|(set, _)| set);
         }
         let value = Bytes::copy_from_slice(self.value.as_ref()?.as_bytes());
         let content_type = self.content_type.as_deref().unwrap_or_default();
-        let written_at_us = time_us(&self.written_at)?;
+        let written_at_us = parse_time_us(&self.written_at)?;
         let mut version = Version::new(Some(value), content_type.into(), written_at_us);
         if let Some(expires) = &self.expires {
-            version.expires = Some(Expiry { at_us: time_us(expires)?, since_us: 0 });
+            version.expires = Some(Expiry { at_us: parse_time_us(expires)?, created_at_us: 0 });
         }
         let mut set = SiblingSet::new();
-        set.put(&Context::new(), dot(), version);
+        set.put(&Context::new(), placeholder_dot(), version);
         Some(set)
     }
 }
 
 /// Returns the display name of an item, such as `carts/alice`.
-pub fn name_of(table: &str, key: &ItemKey) -> String {
+pub fn item_name(table: &str, key: &ItemKey) -> String {
     let (_, partition_key, sort_key) = key.parts();
     let sort_key = sort_key.map(|key| format!("/{}", key.escape_ascii()));
     let partition_key = partition_key.escape_ascii();
@@ -209,15 +210,15 @@ pub fn name_of(table: &str, key: &ItemKey) -> String {
 }
 
 /// Returns the dot for an item stored without siblings. A restore assigns a new dot.
-fn dot() -> Dot {
-    let actor = Actor { node: NodeId::of("a backup"), epoch: Epoch(0) };
+fn placeholder_dot() -> Dot {
+    let actor = Actor { node: NodeId::from_name("a backup"), epoch: Epoch(0) };
     Dot { actor, counter: 1 }
 }
 
 /// Parses a timestamp column into microseconds since the Unix epoch. Returns `None` if it is
 /// malformed.
-pub fn time_us(text: &str) -> Option<u64> {
-    kinfold_api::expires::point(text)
+pub fn parse_time_us(text: &str) -> Option<u64> {
+    kinfold_api::expires::parse_timestamp(text)
 }
 
 #[cfg(test)]
@@ -225,16 +226,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn checksums_in_files_stay_what_they_are() {
-        let item = Item {
+    fn item_checksum_is_stable() {
+        let item = BackupItem {
             table: "events".to_owned(),
-            partition_key: Field::new(b"alice".to_vec()),
-            sort_key: Some(Field::new(b"\xff".to_vec())),
+            partition_key: TextOrBytes::new(b"alice".to_vec()),
+            sort_key: Some(TextOrBytes::new(b"\xff".to_vec())),
             content_type: Some("text/plain".to_owned()),
             written_at: "2026-12-18T03:39:16.123456Z".to_owned(),
             siblings: 2,
-            stored: Some(b"row".to_vec()),
-            ..Item::default()
+            encoded_siblings: Some(b"row".to_vec()),
+            ..BackupItem::default()
         };
         let sum = format!("{:032x}", item.checksum());
         assert_eq!(sum, "6bb34aef1ed3c38c6eccfea43cc02f23");

@@ -16,7 +16,7 @@
 //! are reported and never restored silently. Memory use is bounded by a few thousand items.
 
 // Short aliases for workspace crates.
-use kinfold_base::{clock, held, logging};
+use kinfold_base::{clock, logging, shared_file};
 use kinfold_protocol as protocol;
 use kinfold_reconcile as reconcile;
 
@@ -25,30 +25,30 @@ use std::path::{Path, PathBuf};
 
 use kinfold_client::{ClientError, Problem};
 
-use crate::protocol::format::copies::CopyError;
-use crate::reconcile::trial::TrialError;
+use crate::protocol::format::backup_stream::BackupStreamError;
+use crate::reconcile::dry_run::DryRunError;
 
+mod access_keys;
+mod change_feed;
+mod checksums;
 mod clocks;
+pub mod cluster_client;
+mod commit;
 pub mod copy;
+mod cpu_yield;
 pub mod file;
-mod filling;
-mod fitness;
-mod followed;
 mod history;
 pub mod item;
-mod join;
-mod keys;
-pub mod live;
-mod making;
+pub mod live_restore;
+mod loader;
 mod operations;
-mod pauses;
-mod reading;
+pub mod resolver;
 pub mod restore;
 pub mod run;
-pub mod source;
-mod sums;
+mod scanner;
+mod table_setup;
+mod validation;
 pub mod verify;
-pub mod view;
 
 /// An error from a backup, restore or table copy.
 #[derive(Debug, thiserror::Error)]
@@ -56,15 +56,15 @@ pub enum BackupError {
     #[error(transparent)]
     Client(#[from] ClientError),
     /// The cluster rejected a request.
-    #[error("{what}: {problem}")]
-    Refused { what: String, problem: Box<Problem> },
+    #[error("{operation}: {problem}")]
+    Rejected { operation: String, problem: Box<Problem> },
     #[error(
         "too few owners of table {table} answer for {} of its partitions ({}); nothing of the file \
          was changed. `kinfold cluster status` shows who is down; the same command goes on from \
          here, and --r 1 takes what there is",
-        partitions.len(), listed(partitions)
+        partitions.len(), format_partitions(partitions)
     )]
-    Unreadable { table: String, partitions: Vec<u32> },
+    QuorumUnavailable { table: String, partitions: Vec<u32> },
     #[error("another run is writing {}; wait for it", .0.display())]
     Busy(PathBuf),
     #[error(
@@ -77,20 +77,20 @@ pub enum BackupError {
     #[error("{}: {source}", path.display())]
     Sqlite { path: PathBuf, source: rusqlite::Error },
     #[error("{} is no backup, and stays as it is; name another file", .0.display())]
-    NotOurs(PathBuf),
+    NotABackup(PathBuf),
     #[error(
-        "{} was written by a newer kinfold (format {found}; this one knows {known}); use that one",
+        "{} was written by a newer kinfold (format {found}; this one knows {supported}); use that one",
         path.display()
     )]
-    Newer { path: PathBuf, found: i64, known: i64 },
+    NewerFormat { path: PathBuf, found: i64, supported: i64 },
     #[error(
-        "{} holds backups of another cluster ({theirs}; this one is {ours}), and stays as it is: \
+        "{} holds backups of another cluster ({file_cluster}; this one is {current_cluster}), and stays as it is: \
          name another file for this cluster",
         path.display()
     )]
-    OtherCluster { path: PathBuf, theirs: String, ours: String },
+    ClusterMismatch { path: PathBuf, file_cluster: String, current_cluster: String },
     #[error("{} holds no backup that is whole", .0.display())]
-    Empty(PathBuf),
+    NoCompleteBackup(PathBuf),
     /// Some items cannot be copied into a strict table, which stores only one value per item.
     #[error(
         "{} of {table} cannot go over, for the reasons that the answer gives; settle them in {table}, \
@@ -112,16 +112,16 @@ pub enum BackupError {
         "{nodes} is away, and would take writes to {table} when it is back: start it, or remove it from \
          the cluster, then try again"
     )]
-    Away { table: String, nodes: String },
+    NodesDown { table: String, nodes: String },
     /// Nodes that were down have not yet received all hinted writes.
     #[error(
         "nodes that were away have not got all that was written meanwhile: try again in a minute"
     )]
-    Behind,
+    HandoffPending,
     /// The table was copied, but the switchover to the new table failed.
     #[error(
         "{source}; {}",
-        match is_open {
+        match accepts_writes {
             true => format!("{table} takes writes as before, and the same command goes on"),
             false => format!(
                 "{table} still refuses writes: the same command goes on, or `kinfold table set {table} \
@@ -129,21 +129,21 @@ pub enum BackupError {
             ),
         }
     )]
-    NotSwitched { table: String, is_open: bool, source: Box<BackupError> },
+    SwitchoverFailed { table: String, accepts_writes: bool, source: Box<BackupError> },
     #[error("there is no table {0:?} {1}")]
     NoSuchTable(String, &'static str),
     #[error("the file has no item {0} from then")]
     NoSuchItem(String),
     #[error("the answer of the node cannot be read: {0}")]
-    Copy(#[from] CopyError),
+    Copy(#[from] BackupStreamError),
     #[error("the module {digest} does not start: {source}")]
-    Module { digest: String, source: TrialError },
+    Module { digest: String, source: DryRunError },
     /// Corruption in the backup file prevents the operation.
     #[error("{0}")]
-    Damaged(String),
+    Corrupt(String),
     /// The operation is not possible with these arguments or in the cluster's current state.
     #[error("{0}")]
-    Unfit(String),
+    Unsupported(String),
 }
 
 impl BackupError {
@@ -155,7 +155,7 @@ impl BackupError {
                 BackupError::Busy(path.to_owned())
             }
             Some(rusqlite::ErrorCode::DatabaseBusy) => BackupError::Busy(path.to_owned()),
-            Some(rusqlite::ErrorCode::NotADatabase) => BackupError::NotOurs(path.to_owned()),
+            Some(rusqlite::ErrorCode::NotADatabase) => BackupError::NotABackup(path.to_owned()),
             _ => BackupError::Sqlite { path: path.to_owned(), source },
         }
     }
@@ -163,7 +163,7 @@ impl BackupError {
     /// Returns the underlying error of a failed switchover, or `self` for any other error.
     pub fn cause(&self) -> &BackupError {
         match self {
-            BackupError::NotSwitched { source, .. } => source.cause(),
+            BackupError::SwitchoverFailed { source, .. } => source.cause(),
             other => other,
         }
     }
@@ -172,24 +172,25 @@ impl BackupError {
     pub fn is_unavailable(&self) -> bool {
         match self {
             BackupError::Client(error) => error.is_unavailable(),
-            BackupError::Refused { problem, .. } => problem.may_pass(),
-            BackupError::NotSwitched { source, .. } => source.is_unavailable(),
-            BackupError::Unreadable { .. }
+            BackupError::Rejected { problem, .. } => problem.may_pass(),
+            BackupError::SwitchoverFailed { source, .. } => source.is_unavailable(),
+            BackupError::QuorumUnavailable { .. }
             | BackupError::Busy(_)
             | BackupError::InUse(_)
-            | BackupError::Away { .. }
-            | BackupError::Behind => true,
+            | BackupError::NodesDown { .. }
+            | BackupError::HandoffPending => true,
             _ => false,
         }
     }
 }
 
 /// Maximum number of partitions listed in an error message. The rest are only counted.
-const LISTED: usize = 16;
+const MAX_LISTED_PARTITIONS: usize = 16;
 
-fn listed(partitions: &[u32]) -> String {
-    let names: Vec<String> = partitions.iter().take(LISTED).map(u32::to_string).collect();
-    match partitions.len().saturating_sub(LISTED) {
+fn format_partitions(partitions: &[u32]) -> String {
+    let names: Vec<String> =
+        partitions.iter().take(MAX_LISTED_PARTITIONS).map(u32::to_string).collect();
+    match partitions.len().saturating_sub(MAX_LISTED_PARTITIONS) {
         0 => names.join(", "),
         more => format!("{} and {more} more", names.join(", ")),
     }
@@ -199,11 +200,11 @@ fn listed(partitions: &[u32]) -> String {
 #[derive(Clone, Debug, Default)]
 pub struct Progress {
     /// Description of the current stage.
-    pub what: String,
+    pub stage: String,
     /// Number of items processed so far.
     pub items: u64,
     pub bytes: u64,
 }
 
 /// A callback that receives progress updates several times per second.
-pub type Watcher<'a> = &'a mut dyn FnMut(&Progress);
+pub type ProgressCallback<'a> = &'a mut dyn FnMut(&Progress);

@@ -9,95 +9,104 @@
 use serde_json::{Map, Value, json};
 
 /// Generates restore operations for one family of CRDTs: cart, map, counter or set.
-pub struct Way {
+pub struct RestoreStrategy {
     /// Given the target and current values, returns the operations that add what is missing.
     /// Returns `None` if the target has the wrong JSON type.
-    back: fn(&Value, &Value) -> Option<Vec<Value>>,
+    diff: fn(&Value, &Value) -> Option<Vec<Value>>,
     /// Returns an operation that leaves the given value unchanged.
-    idle: fn(&Value) -> Value,
+    no_op: fn(&Value) -> Value,
 }
 
-static WAYS: [Way; 4] = [
+static STRATEGIES: [RestoreStrategy; 4] = [
     // Shopping cart with quantities (`or-cart`).
-    Way {
-        back: |then, now| {
+    RestoreStrategy {
+        diff: |target, current| {
             let set = |(name, quantity)| json!({"set": name, "quantity": quantity});
-            Some(lacking(then, now)?.into_iter().map(set).collect())
+            Some(differing_entries(target, current)?.into_iter().map(set).collect())
         },
-        idle: |now| json!({"remove": unused_name(now)}),
+        no_op: |current| json!({"remove": unused_name(current)}),
     },
     // Map (`lww-map`).
-    Way {
-        back: |then, now| {
-            let fields = lacking(then, now)?;
+    RestoreStrategy {
+        diff: |target, current| {
+            let fields = differing_entries(target, current)?;
             let is_empty = fields.is_empty();
             let set = json!({"set": fields});
             Some((!is_empty).then_some(set).into_iter().collect())
         },
-        idle: |now| json!({"unset": [unused_name(now)]}),
+        no_op: |current| json!({"unset": [unused_name(current)]}),
     },
     // Counter (`pn-counter`).
-    Way {
-        back: |then, now| {
-            let missing = then.as_i64()?.checked_sub(now.as_i64().unwrap_or_default())?;
+    RestoreStrategy {
+        diff: |target, current| {
+            let missing = target.as_i64()?.checked_sub(current.as_i64().unwrap_or_default())?;
             let add = json!({"add": missing});
             Some((missing != 0).then_some(add).into_iter().collect())
         },
-        idle: |_| json!({"add": 0}),
+        no_op: |_| json!({"add": 0}),
     },
     // Set (`or-set`).
-    Way {
-        back: |then, now| {
-            let has = now.as_array().map_or(&[][..], Vec::as_slice);
-            let had = then.as_array()?.iter().filter(|value| !has.contains(value));
-            let missing: Vec<&Value> = had.collect();
+    RestoreStrategy {
+        diff: |target, current| {
+            let current_elements = current.as_array().map_or(&[][..], Vec::as_slice);
+            let target_entries =
+                target.as_array()?.iter().filter(|value| !current_elements.contains(value));
+            let missing: Vec<&Value> = target_entries.collect();
             let add = json!({"add_all": missing});
             Some((!missing.is_empty()).then_some(add).into_iter().collect())
         },
-        idle: |now| json!({"remove": unused_element(now)}),
+        no_op: |current| json!({"remove": unused_element(current)}),
     },
 ];
 
 /// Returns the entries of `target` that are missing or different in `current`, or `None` if
 /// `target` is not an object.
-fn lacking(then: &Value, now: &Value) -> Option<Map<String, Value>> {
-    let had = then.as_object()?.iter();
-    let lacks = had.filter(|(name, value)| now.get(name) != Some(value));
-    Some(lacks.map(|(name, value)| (name.clone(), value.clone())).collect())
+fn differing_entries(target: &Value, current: &Value) -> Option<Map<String, Value>> {
+    let target_entries = target.as_object()?.iter();
+    let differing = target_entries.filter(|(name, value)| current.get(name) != Some(value));
+    Some(differing.map(|(name, value)| (name.clone(), value.clone())).collect())
 }
 
 /// Returns a key that is not in the JSON object.
-fn unused_name(now: &Value) -> String {
+fn unused_name(current: &Value) -> String {
     let mut names = (0_u64..).map(|number| number.to_string());
-    let unused = names.find(|name| now.get(name).is_none());
+    let unused = names.find(|name| current.get(name).is_none());
     unused.unwrap_or_default()
 }
 
 /// Returns an element that is not in the JSON array.
-fn unused_element(now: &Value) -> Value {
-    let has = now.as_array().map_or(&[][..], Vec::as_slice);
+fn unused_element(current: &Value) -> Value {
+    let current_elements = current.as_array().map_or(&[][..], Vec::as_slice);
     let mut elements = (0_u64..).map(Value::from);
-    let unused = elements.find(|element| !has.contains(element));
+    let unused = elements.find(|element| !current_elements.contains(element));
     unused.unwrap_or_default()
 }
 
-impl Way {
+impl RestoreStrategy {
     /// Returns the first strategy that reproduces `target`, if any. `apply` runs operations on an
     /// empty item and returns the resulting value, or `None` if the module rejects them.
-    pub fn to(then: &Value, made: impl Fn(&[Value]) -> Option<Value>) -> Option<&'static Way> {
-        WAYS.iter().find(|way| {
-            let operations = way.from(then, &Value::Null, true);
-            operations.and_then(|operations| made(&operations)).as_ref() == Some(then)
+    pub fn detect(
+        target: &Value,
+        apply: impl Fn(&[Value]) -> Option<Value>,
+    ) -> Option<&'static RestoreStrategy> {
+        STRATEGIES.iter().find(|strategy| {
+            let operations = strategy.operations(target, &Value::Null, true);
+            operations.and_then(|operations| apply(&operations)).as_ref() == Some(target)
         })
     }
 
     /// Returns the operations that take `current` back to `target`, or `None` if the strategy does
     /// not fit. If nothing is missing, the list is empty, or holds one no-op if `force_write` is
     /// set.
-    pub fn from(&self, then: &Value, now: &Value, is_written: bool) -> Option<Vec<Value>> {
-        let mut operations = (self.back)(then, now)?;
-        if operations.is_empty() && is_written {
-            operations.push((self.idle)(now));
+    pub fn operations(
+        &self,
+        target: &Value,
+        current: &Value,
+        force_write: bool,
+    ) -> Option<Vec<Value>> {
+        let mut operations = (self.diff)(target, current)?;
+        if operations.is_empty() && force_write {
+            operations.push((self.no_op)(current));
         }
         Some(operations)
     }
@@ -109,29 +118,30 @@ mod tests {
     use crate::protocol::catalog::TableDefinition;
     use crate::protocol::id::{ItemKey, TableId};
     use crate::reconcile::registry::built_ins;
-    use crate::view::{Module, Ready, View};
+    use crate::resolver::{ModuleCache, ReconcilerModule, ValueResolver};
 
     /// Returns a function that applies operations to an empty item of the built-in data type
     /// `name`.
-    fn made(name: &str) -> impl Fn(&[Value]) -> Option<Value> {
+    fn built_in_applier(name: &str) -> impl Fn(&[Value]) -> Option<Value> {
         let (_, bytes) =
             built_ins().iter().find(|(built_in, _)| *built_in == name).expect("a built-in");
-        let module = Module {
+        let module = ReconcilerModule {
             name: "mine".to_owned(),
             digest: crate::protocol::catalog::Digest::of(bytes).to_string(),
             bytes: bytes.to_vec(),
             built_in: false,
             is_data_type: true,
         };
-        let mut ready = Ready::default();
-        let view = View::new("t", TableDefinition::default(), Some(&module), &mut ready);
+        let mut module_cache = ModuleCache::default();
+        let view =
+            ValueResolver::new("t", TableDefinition::default(), Some(&module), &mut module_cache);
         let view = view.expect("a view");
-        move |operations| view.made_of(&ItemKey::new(TableId(0), b"k", None), operations)
+        move |operations| view.value_after(&ItemKey::new(TableId(0), b"k", None), operations)
     }
 
     #[test]
-    fn operations_lead_back_and_take_nothing_away() {
-        for (reconciler, then, now, expected) in [
+    fn operations_restore_backup_value_and_keep_newer_entries() {
+        for (reconciler, target, current, expected) in [
             (
                 "or-cart",
                 json!({"apple": 2, "fig": 1}),
@@ -149,30 +159,33 @@ mod tests {
                 json!([{"set": {"a": 1}}]),
             ),
         ] {
-            let way = Way::to(&then, made(reconciler)).expect(reconciler);
-            let found = way.from(&then, &now, false).expect(reconciler);
-            assert_eq!(json!(found), expected, "{reconciler}");
+            let strategy =
+                RestoreStrategy::detect(&target, built_in_applier(reconciler)).expect(reconciler);
+            let actual = strategy.operations(&target, &current, false).expect(reconciler);
+            assert_eq!(json!(actual), expected, "{reconciler}");
         }
     }
 
     #[test]
-    fn an_item_is_written_though_nothing_is_missing() {
+    fn forced_write_uses_no_op_when_nothing_is_missing() {
         for (reconciler, empty) in [
             ("or-cart", json!({})),
             ("lww-map", json!({})),
             ("pn-counter", json!(0)),
             ("or-set", json!([])),
         ] {
-            let made = made(reconciler);
-            let way = Way::to(&empty, &made).expect(reconciler);
-            let idle = way.from(&empty, &Value::Null, true).expect(reconciler);
-            assert_eq!((idle.len(), made(&idle)), (1, Some(empty)), "{reconciler}");
+            let apply = built_in_applier(reconciler);
+            let strategy = RestoreStrategy::detect(&empty, &apply).expect(reconciler);
+            let no_op = strategy.operations(&empty, &Value::Null, true).expect(reconciler);
+            assert_eq!((no_op.len(), apply(&no_op)), (1, Some(empty)), "{reconciler}");
         }
     }
 
     #[test]
-    fn what_a_module_does_not_take_is_no_way() {
-        assert!(Way::to(&json!({"a": "text"}), made("or-cart")).is_none());
-        assert!(Way::to(&json!("text"), made("pn-counter")).is_none());
+    fn no_strategy_if_module_rejects_operations() {
+        assert!(
+            RestoreStrategy::detect(&json!({"a": "text"}), built_in_applier("or-cart")).is_none()
+        );
+        assert!(RestoreStrategy::detect(&json!("text"), built_in_applier("pn-counter")).is_none());
     }
 }

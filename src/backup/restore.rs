@@ -16,26 +16,30 @@ use kinfold_api::siblings::rfc3339;
 use serde_json::json;
 
 use crate::clock::{Clock, SystemClock};
-use crate::file::File;
-use crate::filling::Filling;
-use crate::fitness::Fitness;
-use crate::item::time_us;
-use crate::join::{Latest, has_its_frame, latest_by, sum_by};
-use crate::making::{self, CLOSED, Wanted, end_empty, fewer_copies, is_empty};
-use crate::protocol::format::copies::Piece;
+use crate::cluster_client::{
+    ClusterClient, ClusterInfo, TableInfo as ExistingTable, check_endpoints,
+};
+use crate::commit::{TableBackup, checksum_after_run, manifest_is_intact, table_backup_as_of};
+use crate::file::BackupFile;
+use crate::item::parse_time_us;
+use crate::loader::TableLoader;
+use crate::protocol::format::backup_stream::BackupRecord;
 use crate::protocol::id::ItemKey;
 use crate::protocol::siblings::SiblingSet;
-use crate::source::{Cluster, Found as There, Source, check_clusters};
-use crate::verify::{self, Found, each};
-use crate::{BackupError, Progress, Watcher, history, keys};
+use crate::table_setup::{
+    self, PENDING_RECREATION, TableSpec, drop_empty_table, is_empty, reduced_replication,
+};
+use crate::validation::RestoreValidator;
+use crate::verify::{self, CheckedRow, for_each_row};
+use crate::{BackupError, Progress, ProgressCallback, access_keys, history};
 
 /// Number of items between progress reports while the backup file is verified.
-const TOLD_EVERY: u64 = 500;
+const PROGRESS_INTERVAL_ITEMS: u64 = 500;
 /// How long a restore waits for all endpoints to report their cluster id. Long enough for a node to
 /// restart.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+pub const CLUSTER_CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of corrupt items listed in an error message.
-const NAMED: usize = 8;
+const MAX_LISTED_CORRUPT_ITEMS: usize = 8;
 
 /// Options for a restore.
 #[derive(Clone, Debug, Default)]
@@ -52,129 +56,136 @@ pub struct RestorePlan {
     /// Whether to remove the expiry time from restored items.
     pub never_expires: bool,
     /// Whether to skip corrupt items instead of failing.
-    pub skip_damaged: bool,
+    pub skip_corrupt: bool,
     /// Whether to only report the result, without writing anything.
     pub dry_run: bool,
 }
 
 /// Result of restoring one table.
 #[derive(Clone, Debug, Default)]
-pub struct Restored {
-    pub table: String,
-    pub name: String,
+pub struct TableRestoreReport {
+    pub source_name: String,
+    pub target_name: String,
     pub items: u64,
     /// Number of items skipped because they have expired since the backup.
-    pub expired: u64,
+    pub expired_items: u64,
     /// Finish time of the latest backup run that read the table.
     pub finished_at: String,
     /// The original and the reduced replication factor, if the cluster is too small for the
     /// original.
-    pub fewer_copies: Option<(u32, u32)>,
+    pub reduced_replication: Option<(u32, u32)>,
     /// Items that the cluster rejected, with the reasons. The table was opened without them.
-    pub refused: Vec<(String, String)>,
+    pub rejected_items: Vec<(String, String)>,
 }
 
 /// A table whose restore failed.
 #[derive(Clone, Debug)]
-pub struct Failed {
+pub struct TableRestoreFailure {
     pub name: String,
-    pub why: String,
+    pub reason: String,
     /// Whether the failure is transient, so that a retry may succeed.
-    pub may_pass: bool,
+    pub is_retryable: bool,
     /// Whether the table was created and is still closed to clients. Rerunning the command resumes
     /// its restore.
     pub is_closed: bool,
     /// Whether the restore failed because no node responded.
-    is_silence: bool,
+    is_unreachable: bool,
 }
 
 /// The result of a restore.
 #[derive(Clone, Debug, Default)]
-pub struct Report {
+pub struct RestoreReport {
     /// Finish time of the backup run that was restored.
     pub finished_at: String,
-    pub tables: Vec<Restored>,
+    pub tables: Vec<TableRestoreReport>,
     /// Tables that could not be restored.
-    pub failed: Vec<Failed>,
+    pub failed_tables: Vec<TableRestoreFailure>,
     /// Tables that had been dropped at the time of the backup. They are restored only when
     /// requested by name.
-    pub gone: Vec<String>,
+    pub dropped_tables: Vec<String>,
     /// Items skipped because they are corrupt, with the reasons.
-    pub damaged: Vec<(String, String)>,
+    pub corrupt_items: Vec<(String, String)>,
     /// Number of access keys restored.
-    pub keys: usize,
+    pub restored_access_keys: usize,
     /// The error, if some access keys could not be restored.
-    pub keys_refused: Option<String>,
+    pub access_key_error: Option<String>,
 }
 
 /// A table to restore and the state of its destination.
-pub struct Target {
+pub struct RestoreTarget {
     /// The table's name in the backup file.
-    pub name: String,
-    pub to: String,
-    pub latest: Latest,
+    pub source_name: String,
+    pub target_name: String,
+    pub table_backup: TableBackup,
     /// Id of this restore run, stored in the table's `restoring` setting.
-    run: String,
+    run_id: String,
     /// Whether this resumes an interrupted restore.
     pub resumed: bool,
     /// An existing empty table with the target name, which is dropped first.
-    replaces: Option<There>,
+    table_to_replace: Option<ExistingTable>,
 }
 
 /// Restores the tables and access keys that the plan selects.
 pub fn restore(
     plan: &RestorePlan,
-    sources: &[Source],
-    watch: Watcher<'_>,
-) -> Result<Report, BackupError> {
-    let file = File::open(&plan.file, false)?;
-    file.read_through()?;
+    sources: &[ClusterClient],
+    on_progress: ProgressCallback<'_>,
+) -> Result<RestoreReport, BackupError> {
+    let file = BackupFile::open(&plan.file, false)?;
+    file.use_scan_cache()?;
     if plan.only_keys {
         return restore_keys(plan, sources, &file, backup_at(&file, plan.at_us)?.1);
     }
-    let (backup, finished_at, mut names) = names(&file, plan)?;
-    let gone = names.extract_if(.., |(_, latest)| plan.table.is_none() && latest.is_gone);
-    let gone = gone.map(|(name, _)| name).collect();
-    let mut report =
-        Report { finished_at, gone, damaged: damage(&file, &names, watch)?, ..Report::default() };
-    if !plan.skip_damaged && !report.damaged.is_empty() {
-        return Err(damaged(&report.damaged));
+    let (backup, finished_at, mut tables) = select_tables(&file, plan)?;
+    let dropped_tables =
+        tables.extract_if(.., |(_, table_backup)| plan.table.is_none() && table_backup.is_dropped);
+    let dropped_tables = dropped_tables.map(|(name, _)| name).collect();
+    let mut report = RestoreReport {
+        finished_at,
+        dropped_tables,
+        corrupt_items: find_corrupt_items(&file, &tables, on_progress)?,
+        ..RestoreReport::default()
+    };
+    if !plan.skip_corrupt && !report.corrupt_items.is_empty() {
+        return Err(corruption_error(&report.corrupt_items));
     }
-    check_frame(&file, plan)?;
-    check_modules(&file, &names)?;
+    check_manifest(&file, plan)?;
+    check_modules(&file, &tables)?;
     let source = &sources[0];
     let cluster = source.cluster()?;
-    let clock = check_clusters(sources, &cluster.id, PATIENCE)?;
-    clock.tell();
-    let there = source.tables()?;
+    let clock = check_endpoints(sources, &cluster.id, CLUSTER_CHECK_TIMEOUT)?;
+    clock.warn_if_skewed();
+    let existing = source.tables()?;
     // The run id depends only on the selected backup run, because the file may gain newer runs
     // before an interrupted restore resumes.
     let scope = if plan.table.is_none() { "all" } else { "one" };
-    let moment_us = names.iter().filter_map(|(_, it)| it.moment_us).max();
-    let moment = moment_us.map_or(String::new(), |at_us| format!("@{at_us}"));
-    let identity = format!("{:032x}/{backup}/{scope}{moment}/", sum_by(&file, backup)?);
-    let restore = Restore {
+    let restore_point_us =
+        tables.iter().filter_map(|(_, table_backup)| table_backup.restore_point_us).max();
+    let time_suffix = restore_point_us.map_or(String::new(), |at_us| format!("@{at_us}"));
+    let run_id_prefix =
+        format!("{:032x}/{backup}/{scope}{time_suffix}/", checksum_after_run(&file, backup)?);
+    let restore = RestorePlanner {
         plan,
         source,
         cluster: &cluster,
         // All tables are created before the first is opened. So if one is still closed by this
         // restore, the non-empty tables were loaded by an earlier attempt.
-        goes_on: there.iter().any(|there| is_filled_by(there, &identity)),
-        identity,
+        is_resuming: existing.iter().any(|existing| is_being_restored_by(existing, &run_id_prefix)),
+        run_id_prefix,
     };
-    let targets = restore.targets(&there, names)?;
-    let filling = Filling { plan, file: &file, cluster: &cluster, clock, sources };
+    let targets = restore.pending_targets(&existing, tables)?;
+    let loader = TableLoader { plan, file: &file, cluster: &cluster, clock, sources };
     if plan.dry_run {
         for target in &targets {
-            report.tables.push(rehearse(&filling, target)?);
+            report.tables.push(dry_run_table(&loader, target)?);
         }
         return Ok(report);
     }
-    bring(&filling, targets, &mut report, watch)?;
+    restore_tables(&loader, targets, &mut report, on_progress)?;
     if plan.table.is_none()
-        && let Err(error) = keys::bring(&file, source, clock, &mut report)
+        && let Err(error) = access_keys::restore_access_keys(&file, source, clock, &mut report)
     {
-        report.keys_refused = Some(error.to_string());
+        report.access_key_error = Some(error.to_string());
     }
     Ok(report)
 }
@@ -182,77 +193,85 @@ pub fn restore(
 /// Restores only the access keys.
 fn restore_keys(
     plan: &RestorePlan,
-    sources: &[Source],
-    file: &File<'_>,
+    sources: &[ClusterClient],
+    file: &BackupFile<'_>,
     finished_at: String,
-) -> Result<Report, BackupError> {
-    let mut report = Report { finished_at, ..Report::default() };
-    check_frame(file, plan)?;
-    let clock = check_clusters(sources, &sources[0].cluster()?.id, PATIENCE)?;
-    keys::bring(file, &sources[0], clock, &mut report)?;
+) -> Result<RestoreReport, BackupError> {
+    let mut report = RestoreReport { finished_at, ..RestoreReport::default() };
+    check_manifest(file, plan)?;
+    let clock = check_endpoints(sources, &sources[0].cluster()?.id, CLUSTER_CHECK_TIMEOUT)?;
+    access_keys::restore_access_keys(file, &sources[0], clock, &mut report)?;
     Ok(report)
 }
 
 /// Computes a table's report without writing, assuming that the cluster would accept every item.
-fn rehearse(filling: &Filling<'_>, target: &Target) -> Result<Restored, BackupError> {
-    let mut restored = target.begin(filling.cluster)?;
-    history::each_item(filling.file, &target.name, &target.latest, &mut |key, set| {
-        restored.take(filling.plan, (key, set), filling.clock.now_us());
-        Ok(())
-    })?;
-    Ok(restored)
+fn dry_run_table(
+    loader: &TableLoader<'_>,
+    target: &RestoreTarget,
+) -> Result<TableRestoreReport, BackupError> {
+    let mut table_report = target.empty_report(loader.cluster)?;
+    history::for_each_item(
+        loader.file,
+        &target.source_name,
+        &target.table_backup,
+        &mut |key, set| {
+            table_report.prepare_item(loader.plan, (key, set), loader.clock.now_us());
+            Ok(())
+        },
+    )?;
+    Ok(table_report)
 }
 
 /// Creates all tables, then loads and opens them one at a time. A failed table is reported and does
 /// not block the others. In a single-table restore, the failure is returned as an error.
-fn bring(
-    filling: &Filling<'_>,
-    targets: Vec<Target>,
-    report: &mut Report,
-    watch: Watcher<'_>,
+fn restore_tables(
+    loader: &TableLoader<'_>,
+    targets: Vec<RestoreTarget>,
+    report: &mut RestoreReport,
+    on_progress: ProgressCallback<'_>,
 ) -> Result<(), BackupError> {
-    let mut made = Vec::new();
+    let mut created = Vec::new();
     for target in targets {
-        let done = report.tried(filling, &target, false, || target.make(filling))?;
-        made.extend(done.map(|()| target));
+        let outcome = report.try_step(loader, &target, false, || target.create_table(loader))?;
+        created.extend(outcome.map(|()| target));
     }
-    for target in &made {
-        let restored = report.tried(filling, target, true, || {
-            let restored = filling.fill(target, watch)?;
-            filling.sources[0].change_table(&target.to, &json!({"restoring": null}))?;
-            Ok(restored)
+    for target in &created {
+        let table_report = report.try_step(loader, target, true, || {
+            let table_report = loader.load_table(target, on_progress)?;
+            loader.sources[0].patch_table(&target.target_name, &json!({"restoring": null}))?;
+            Ok(table_report)
         })?;
-        report.tables.extend(restored);
+        report.tables.extend(table_report);
     }
     Ok(())
 }
 
-impl Report {
+impl RestoreReport {
     /// Runs one restore step for a table. On failure, records the reason and returns `None`. Once
     /// the cluster has been unreachable, later steps are skipped.
-    fn tried<T>(
+    fn try_step<T>(
         &mut self,
-        filling: &Filling<'_>,
-        target: &Target,
+        loader: &TableLoader<'_>,
+        target: &RestoreTarget,
         is_closed: bool,
-        work: impl FnOnce() -> Result<T, BackupError>,
+        step: impl FnOnce() -> Result<T, BackupError>,
     ) -> Result<Option<T>, BackupError> {
-        let name = target.to.clone();
-        if let Some(silence) = self.failed.iter().find(|failed| failed.is_silence) {
-            let failed = Failed { name, is_closed, ..silence.clone() };
-            self.failed.push(failed);
+        let name = target.target_name.clone();
+        if let Some(outage) = self.failed_tables.iter().find(|failed| failed.is_unreachable) {
+            let failed = TableRestoreFailure { name, is_closed, ..outage.clone() };
+            self.failed_tables.push(failed);
             return Ok(None);
         }
-        match work() {
-            Ok(done) => Ok(Some(done)),
-            Err(error) if filling.plan.table.is_some() => Err(error),
+        match step() {
+            Ok(outcome) => Ok(Some(outcome)),
+            Err(error) if loader.plan.table.is_some() => Err(error),
             Err(error) => {
-                self.failed.push(Failed {
+                self.failed_tables.push(TableRestoreFailure {
                     name,
-                    why: error.to_string(),
-                    may_pass: error.is_unavailable(),
+                    reason: error.to_string(),
+                    is_retryable: error.is_unavailable(),
                     is_closed,
-                    is_silence: matches!(error, BackupError::Client(_)),
+                    is_unreachable: matches!(error, BackupError::Client(_)),
                 });
                 Ok(None)
             }
@@ -260,64 +279,64 @@ impl Report {
     }
 }
 
-impl Target {
+impl RestoreTarget {
     /// Creates the table, closed to clients, unless an earlier attempt already did.
-    fn make(&self, filling: &Filling<'_>) -> Result<(), BackupError> {
+    fn create_table(&self, loader: &TableLoader<'_>) -> Result<(), BackupError> {
         if self.resumed {
             return Ok(());
         }
-        let source = &filling.sources[0];
-        if let Some(there) = &self.replaces {
-            end_empty(source, filling.cluster, there)?;
+        let source = &loader.sources[0];
+        if let Some(existing) = &self.table_to_replace {
+            drop_empty_table(source, loader.cluster, existing)?;
         }
-        let wanted = Wanted {
-            name: &self.to,
-            latest: &self.latest,
-            run: &self.run,
-            is_alone: filling.plan.table.is_some(),
+        let spec = TableSpec {
+            name: &self.target_name,
+            backup: &self.table_backup,
+            run_id: &self.run_id,
+            is_single_table_restore: loader.plan.table.is_some(),
         };
-        making::make(filling.file, source, filling.cluster, &wanted)
+        table_setup::create_table(loader.file, source, loader.cluster, &spec)
     }
 
     /// Returns the table's initial report, with zero item counts.
-    pub fn begin(&self, cluster: &Cluster) -> Result<Restored, BackupError> {
-        Ok(Restored {
-            table: self.name.clone(),
-            name: self.to.clone(),
-            finished_at: self.latest.finished_at.clone(),
-            fewer_copies: fewer_copies(&self.latest.json(), cluster)?,
-            ..Restored::default()
+    pub fn empty_report(&self, cluster: &ClusterInfo) -> Result<TableRestoreReport, BackupError> {
+        Ok(TableRestoreReport {
+            source_name: self.source_name.clone(),
+            target_name: self.target_name.clone(),
+            finished_at: self.table_backup.finished_at.clone(),
+            reduced_replication: reduced_replication(&self.table_backup.settings(), cluster)?,
+            ..TableRestoreReport::default()
         })
     }
 }
 
-impl Restored {
+impl TableRestoreReport {
     /// Counts an item and returns the record to send, or `None` if the item has expired.
-    pub fn take(
+    pub fn prepare_item(
         &mut self,
         plan: &RestorePlan,
         (key, set): (ItemKey, SiblingSet),
         now_us: u64,
-    ) -> Option<Piece> {
+    ) -> Option<BackupRecord> {
         let set = match plan.never_expires {
-            true => set.without_end(),
-            false if set.has_ended(now_us) => {
-                self.expired += 1;
+            true => set.without_expiry(),
+            false if set.is_expired(now_us) => {
+                self.expired_items += 1;
                 return None;
             }
             false => set,
         };
         self.items += 1;
-        Some(Piece::Item(key, set.hash(), set))
+        Some(BackupRecord::Item(key, set.hash(), set))
     }
 }
 
 /// Fails if the backup's tables, modules or access keys do not match their stored hash, unless the
 /// plan skips corruption.
-fn check_frame(file: &File<'_>, plan: &RestorePlan) -> Result<(), BackupError> {
-    match plan.skip_damaged || has_its_frame(file)? {
+fn check_manifest(file: &BackupFile<'_>, plan: &RestorePlan) -> Result<(), BackupError> {
+    match plan.skip_corrupt || manifest_is_intact(file)? {
         true => Ok(()),
-        false => Err(BackupError::Damaged(
+        false => Err(BackupError::Corrupt(
             "nothing was restored, because what the file says of tables, modules or access keys was \
              changed since it was written; --skip-damaged takes it as it is"
                 .to_owned(),
@@ -326,28 +345,33 @@ fn check_frame(file: &File<'_>, plan: &RestorePlan) -> Result<(), BackupError> {
 }
 
 /// Fails if the module of any of these tables is corrupt.
-fn check_modules(file: &File<'_>, names: &[(String, Latest)]) -> Result<(), BackupError> {
-    for digest in names.iter().filter_map(|(_, latest)| latest.module.as_ref()) {
-        verify::module(file, digest)?;
+fn check_modules(
+    file: &BackupFile<'_>,
+    tables: &[(String, TableBackup)],
+) -> Result<(), BackupError> {
+    for digest in tables.iter().filter_map(|(_, table_backup)| table_backup.module.as_ref()) {
+        verify::load_module(file, digest)?;
     }
     Ok(())
 }
 
 /// Returns the number and finish time of the latest backup run that finished by `at_us`.
-pub fn backup_at(file: &File<'_>, at_us: Option<u64>) -> Result<(i64, String), BackupError> {
+pub fn backup_at(file: &BackupFile<'_>, at_us: Option<u64>) -> Result<(i64, String), BackupError> {
     let backups = || -> rusqlite::Result<Vec<(i64, String)>> {
         let sql = "SELECT backup, finished_at FROM backups ORDER BY backup DESC";
         let mut backups = file.connection.prepare(sql)?;
         backups.query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?.collect()
     };
-    let backups = file.read(backups())?;
+    let backups = file.with_path(backups())?;
     let oldest = backups.last().cloned();
-    let oldest = oldest.ok_or_else(|| BackupError::Empty(file.path.to_owned()))?;
-    let was_there = |(_, finished_at): &(i64, String)| {
-        at_us.is_none_or(|at_us| time_us(finished_at).is_some_and(|finished| finished <= at_us))
+    let oldest = oldest.ok_or_else(|| BackupError::NoCompleteBackup(file.path.to_owned()))?;
+    let finished_in_time = |(_, finished_at): &(i64, String)| {
+        at_us.is_none_or(|at_us| {
+            parse_time_us(finished_at).is_some_and(|finished| finished <= at_us)
+        })
     };
-    backups.into_iter().find(was_there).ok_or_else(|| {
-        BackupError::Unfit(format!(
+    backups.into_iter().find(finished_in_time).ok_or_else(|| {
+        BackupError::Unsupported(format!(
             "the file has no backup from then; its oldest was finished at {}",
             oldest.1
         ))
@@ -355,166 +379,183 @@ pub fn backup_at(file: &File<'_>, at_us: Option<u64>) -> Result<(i64, String), B
 }
 
 /// Backed-up tables, each with its name.
-type Named = Vec<(String, Latest)>;
+type TableBackups = Vec<(String, TableBackup)>;
 
 /// Returns the number and finish time of the backup run to restore, and the requested tables as of
 /// the requested time.
-fn names(file: &File<'_>, plan: &RestorePlan) -> Result<(i64, String, Named), BackupError> {
+fn select_tables(
+    file: &BackupFile<'_>,
+    plan: &RestorePlan,
+) -> Result<(i64, String, TableBackups), BackupError> {
     let is_wanted = |name: &String| plan.table.as_ref().is_none_or(|(table, _)| table == name);
-    let mut moments = history::moments(file, plan.at_us)?;
-    moments.retain(|name, _| is_wanted(name));
-    let (mut all, (backup, finished_at)) = match backup_at(file, plan.at_us) {
-        Ok(run) => (verify::tables(file, run.0)?, run),
+    let mut restore_points = history::restore_points(file, plan.at_us)?;
+    restore_points.retain(|name, _| is_wanted(name));
+    let (mut tables, (backup, finished_at)) = match backup_at(file, plan.at_us) {
+        Ok(run) => (verify::tables_as_of(file, run.0)?, run),
         // A table's history can reach back before the first backup run, so a point-in-time restore
         // may still be possible.
-        Err(_) if plan.table.is_some() && !moments.is_empty() => {
+        Err(_) if plan.table.is_some() && !restore_points.is_empty() => {
             (Vec::new(), backup_at(file, None)?)
         }
         Err(error) => return Err(error),
     };
-    all.retain(|(name, _)| is_wanted(name));
-    for (name, (run, moment_us)) in moments {
-        let is_gone = all.iter().any(|(other, it)| *other == name && it.is_gone);
-        all.retain(|(other, _)| *other != name);
-        let latest = latest_by(file, &name, run)?.map(|latest| Latest {
-            is_gone,
-            finished_at: rfc3339(moment_us),
-            moment_us: Some(moment_us),
-            ..latest
+    tables.retain(|(name, _)| is_wanted(name));
+    for (name, (run, restore_point_us)) in restore_points {
+        let is_dropped =
+            tables.iter().any(|(other, table_backup)| *other == name && table_backup.is_dropped);
+        tables.retain(|(other, _)| *other != name);
+        let table_backup = table_backup_as_of(file, &name, run)?.map(|table_backup| TableBackup {
+            is_dropped,
+            finished_at: rfc3339(restore_point_us),
+            restore_point_us: Some(restore_point_us),
+            ..table_backup
         });
-        all.extend(latest.map(|latest| (name, latest)));
+        tables.extend(table_backup.map(|table_backup| (name, table_backup)));
     }
-    all.sort_by(|(one, _), (other, _)| one.cmp(other));
-    match (&plan.table, all.is_empty()) {
+    tables.sort_by(|(one, _), (other, _)| one.cmp(other));
+    match (&plan.table, tables.is_empty()) {
         (Some((table, _)), true) => Err(BackupError::NoSuchTable(table.clone(), "in the file")),
-        _ => Ok((backup, finished_at, all)),
+        _ => Ok((backup, finished_at, tables)),
     }
 }
 
 /// Verifies the backed-up items of these tables and returns the corrupt ones, with reasons.
-fn damage(
-    file: &File<'_>,
-    names: &[(String, Latest)],
-    watch: Watcher<'_>,
+fn find_corrupt_items(
+    file: &BackupFile<'_>,
+    tables: &[(String, TableBackup)],
+    on_progress: ProgressCallback<'_>,
 ) -> Result<Vec<(String, String)>, BackupError> {
-    let runs: BTreeMap<&str, i64> = names.iter().map(|(name, it)| (&**name, it.backup)).collect();
+    let runs: BTreeMap<&str, i64> =
+        tables.iter().map(|(name, table_backup)| (&**name, table_backup.backup)).collect();
     let oldest = runs.values().copied().min().unwrap_or_default();
-    let mut damaged = Vec::new();
-    let mut fitness = Fitness::of(names);
-    let mut progress = Progress { what: "checking the file".to_owned(), ..Progress::default() };
-    each(file, None, &mut |found| {
+    let mut corrupt_items = Vec::new();
+    let mut validator = RestoreValidator::new(tables);
+    let mut progress = Progress { stage: "checking the file".to_owned(), ..Progress::default() };
+    for_each_row(file, None, &mut |row| {
         progress.items += 1;
-        if progress.items.is_multiple_of(TOLD_EVERY) {
-            watch(&progress);
+        if progress.items.is_multiple_of(PROGRESS_INTERVAL_ITEMS) {
+            on_progress(&progress);
         }
-        match found {
-            Found::Damaged { until, .. } if until.is_some_and(|until| until <= oldest) => {}
-            Found::Damaged { name, why, .. } if fitness.has(&name) => damaged.push((name, why)),
-            Found::Whole(kept)
-                if runs.get(&*kept.item.table).is_some_and(|run| kept.was_there(*run)) =>
+        match row {
+            CheckedRow::Corrupt { superseded_by_run, .. }
+                if superseded_by_run.is_some_and(|until| until <= oldest) => {}
+            CheckedRow::Corrupt { name, reason, .. } if validator.may_contain(&name) => {
+                corrupt_items.push((name, reason))
+            }
+            CheckedRow::Intact(stored)
+                if runs.get(&*stored.item.table).is_some_and(|run| stored.existed_in_run(*run)) =>
             {
-                let why = fitness.check(&kept.item);
-                damaged.extend(why.map(|why| (kept.item.name(), why.to_owned())));
+                let reason = validator.check(&stored.item);
+                corrupt_items.extend(reason.map(|reason| (stored.item.name(), reason.to_owned())));
             }
             _ => {}
         }
         Ok(())
     })?;
-    if damaged.is_empty() {
-        damaged.extend(fitness.lacking());
+    if corrupt_items.is_empty() {
+        corrupt_items.extend(validator.count_mismatches());
     }
-    Ok(damaged)
+    Ok(corrupt_items)
 }
 
-fn damaged(damaged: &[(String, String)]) -> BackupError {
-    let named: Vec<String> =
-        damaged.iter().take(NAMED).map(|(name, why)| format!("{name} ({why})")).collect();
-    let more = match damaged.len().saturating_sub(NAMED) {
+fn corruption_error(corrupt_items: &[(String, String)]) -> BackupError {
+    let listed: Vec<String> = corrupt_items
+        .iter()
+        .take(MAX_LISTED_CORRUPT_ITEMS)
+        .map(|(name, reason)| format!("{name} ({reason})"))
+        .collect();
+    let more = match corrupt_items.len().saturating_sub(MAX_LISTED_CORRUPT_ITEMS) {
         0 => String::new(),
         more => format!(" and {more} more"),
     };
-    BackupError::Damaged(format!(
+    BackupError::Corrupt(format!(
         "nothing was restored, because these are damaged: {}{more}; --skip-damaged leaves them out",
-        named.join(", ")
+        listed.join(", ")
     ))
 }
 
 /// Returns true if the table is being loaded by a restore whose run id starts with `run_id_prefix`.
-fn is_filled_by(there: &There, identity: &str) -> bool {
-    let run = there.definition.restoring.as_ref();
-    run.is_some_and(|run| run.starts_with(identity))
+fn is_being_restored_by(existing: &ExistingTable, run_id_prefix: &str) -> bool {
+    let run = existing.definition.restoring.as_ref();
+    run.is_some_and(|run| run.starts_with(run_id_prefix))
 }
 
 /// Decides for each table whether to create, resume or skip it.
-struct Restore<'a> {
+struct RestorePlanner<'a> {
     plan: &'a RestorePlan,
-    source: &'a Source,
-    cluster: &'a Cluster,
+    source: &'a ClusterClient,
+    cluster: &'a ClusterInfo,
     /// Identifies the backup run, the scope (one table or all) and the restore time.
-    identity: String,
+    run_id_prefix: String,
     /// Whether an earlier attempt of the same restore is unfinished.
-    goes_on: bool,
+    is_resuming: bool,
 }
 
-impl Restore<'_> {
+impl RestorePlanner<'_> {
     /// Returns the tables that still need to be restored.
-    fn targets(
+    fn pending_targets(
         &self,
-        there: &[There],
-        names: Vec<(String, Latest)>,
-    ) -> Result<Vec<Target>, BackupError> {
+        existing: &[ExistingTable],
+        tables: Vec<(String, TableBackup)>,
+    ) -> Result<Vec<RestoreTarget>, BackupError> {
         let mut targets = Vec::new();
-        for (name, latest) in names {
-            let to = match &self.plan.table {
-                Some((_, to)) => to.clone(),
+        for (name, table_backup) in tables {
+            let target_name = match &self.plan.table {
+                Some((_, target_name)) => target_name.clone(),
                 None => name.clone(),
             };
-            let there = there.iter().find(|there| there.name == to);
-            targets.extend(self.target(there, name, to, latest)?);
+            let existing = existing.iter().find(|existing| existing.name == target_name);
+            targets.extend(self.plan_target(existing, name, target_name, table_backup)?);
         }
         Ok(targets)
     }
 
     /// Plans the restore of one table. Returns `None` if an earlier attempt completed it, and an
     /// error if the target name is in use.
-    fn target(
+    fn plan_target(
         &self,
-        there: Option<&There>,
-        name: String,
-        to: String,
-        latest: Latest,
-    ) -> Result<Option<Target>, BackupError> {
-        let fresh = || format!("{}{}", self.identity, SystemClock::new().now().wall_us);
-        let is_whole = self.plan.table.is_none();
-        let (run, resumed) = match there {
-            None => (fresh(), false),
-            Some(there) => match &there.definition.restoring {
-                Some(run) if is_filled_by(there, &self.identity) => (run.to_string(), true),
+        existing: Option<&ExistingTable>,
+        source_name: String,
+        target_name: String,
+        table_backup: TableBackup,
+    ) -> Result<Option<RestoreTarget>, BackupError> {
+        let new_run_id = || format!("{}{}", self.run_id_prefix, SystemClock::new().now().wall_us);
+        let restores_all_tables = self.plan.table.is_none();
+        let (run_id, resumed) = match existing {
+            None => (new_run_id(), false),
+            Some(existing) => match &existing.definition.restoring {
+                Some(run_id) if is_being_restored_by(existing, &self.run_id_prefix) => {
+                    (run_id.to_string(), true)
+                }
                 // An earlier attempt was interrupted before it dropped the empty table.
-                Some(run) if is_whole && **run == *CLOSED => (fresh(), false),
+                Some(run_id) if restores_all_tables && **run_id == *PENDING_RECREATION => {
+                    (new_run_id(), false)
+                }
                 Some(_) => {
-                    return Err(BackupError::Unfit(format!(
-                        "the table {to} is being restored from another backup: name that one with \
-                         --at, or end it with `kinfold table delete {to} --yes`"
+                    return Err(BackupError::Unsupported(format!(
+                        "the table {target_name} is being restored from another backup: name that one with \
+                         --at, or end it with `kinfold table delete {target_name} --yes`"
                     )));
                 }
-                None if is_whole && is_empty(self.source, self.cluster, there)? => (fresh(), false),
-                None if is_whole && self.goes_on => return Ok(None),
+                None if restores_all_tables && is_empty(self.source, self.cluster, existing)? => {
+                    (new_run_id(), false)
+                }
+                None if restores_all_tables && self.is_resuming => return Ok(None),
                 None => {
-                    return Err(BackupError::Unfit(format!(
-                        "there is a table {to} with items, and nothing was restored; --table and \
+                    return Err(BackupError::Unsupported(format!(
+                        "there is a table {target_name} with items, and nothing was restored; --table and \
                          --as make a table of another name"
                     )));
                 }
             },
         };
-        Ok(Some(Target {
-            name,
-            to,
-            latest,
-            run,
+        Ok(Some(RestoreTarget {
+            source_name,
+            target_name,
+            table_backup,
+            run_id,
             resumed,
-            replaces: there.filter(|_| !resumed).cloned(),
+            table_to_replace: existing.filter(|_| !resumed).cloned(),
         }))
     }
 }

@@ -18,25 +18,27 @@ use std::time::Duration;
 use rusqlite::OptionalExtension;
 use serde_json::json;
 
+use crate::checksums::{ChecksumsByPartition, fetch_checksums, load_checksums};
 use crate::clock::{Clock, SystemClock};
-use crate::file::{COLUMNS, File, throw_away};
+use crate::cluster_client::{
+    ClusterClient, ClusterInfo, SegmentRequest, TableInfo, check_endpoints,
+};
+use crate::cpu_yield::CpuYielder;
+use crate::file::{BackupFile, ITEM_COLUMNS, remove_staging_file};
 use crate::history;
-use crate::making::majority;
-use crate::pauses::Pauses;
 use crate::protocol::id::{ItemKey, TableId};
-use crate::reading::{Batch, Changed, Job, Reader, Table};
-use crate::source::{Cluster, Found, Part, Source, check_clusters};
-use crate::sums::{AllSums, ask_sums, kept_sums};
-use crate::view::{Ready, View};
-use crate::{BackupError, Progress, Watcher, followed, join, keys, logging};
+use crate::resolver::{ModuleCache, ValueResolver};
+use crate::scanner::{BucketSelection, PageDiff, ScanJob, SegmentScanner, TableScanPlan};
+use crate::table_setup::majority;
+use crate::{BackupError, Progress, ProgressCallback, access_keys, change_feed, commit, logging};
 
 /// Number of segments per table scan. Segments are the unit of parallelism, and a resumed run skips
 /// the finished ones.
-pub const SEGMENTS: u32 = 16;
+pub const SCAN_SEGMENTS: u32 = 16;
 /// Maximum number of scanned pages waiting to be written. Each holds several MiB.
-const MAX_WAITING: usize = 4;
+const MAX_QUEUED_PAGES: usize = 4;
 /// Interval between commits of the staging file. An interrupted run loses at most this much work.
-const COMMIT_MS: u64 = 1_000;
+const CHECKPOINT_INTERVAL_MS: u64 = 1_000;
 
 /// Options for a backup run.
 #[derive(Clone, Debug, Default)]
@@ -45,30 +47,30 @@ pub struct BackupPlan {
     /// The tables to back up; empty for all.
     pub tables: Vec<String>,
     /// Retention period for earlier runs, in microseconds. `None` keeps the file's current setting.
-    pub keep_us: Option<u64>,
+    pub retention_us: Option<u64>,
     /// Whether to read every item instead of making an incremental backup.
     pub full: bool,
     /// Read quorum. `None` means a majority of the replicas.
     pub r: Option<u32>,
     /// Dropped tables to remove from the backup file.
-    pub forget: Vec<String>,
+    pub tables_to_remove: Vec<String>,
 }
 
 /// Result of a backup run.
 #[derive(Clone, Debug, Default)]
-pub struct Report {
-    pub backup: i64,
+pub struct BackupReport {
+    pub run_number: i64,
     /// Total number of items in the backup file.
     pub items: u64,
     /// Number of items read from the cluster: the changed items and the other items in their hash
     /// buckets.
-    pub read: u64,
+    pub items_read: u64,
     /// Number of items created or changed since the previous run.
-    pub changed: u64,
-    pub gone: u64,
+    pub items_changed: u64,
+    pub items_deleted: u64,
     pub tables: Vec<String>,
     /// Tables that the cluster no longer has.
-    pub missing: Vec<String>,
+    pub dropped_tables: Vec<String>,
     /// Whether this run resumed an interrupted run.
     pub resumed: bool,
     /// Finish time by the cluster's clock, in microseconds since the Unix epoch.
@@ -76,30 +78,30 @@ pub struct Report {
 }
 
 /// Returns the path of the staging file for a backup file.
-fn partial(file: &Path) -> PathBuf {
+fn staging_path(file: &Path) -> PathBuf {
     let mut name = file.as_os_str().to_owned();
     name.push(".partial");
     name.into()
 }
 
 /// How long a backup run waits for all endpoints to report their cluster id.
-const PATIENCE: Duration = Duration::from_secs(3);
+const CLUSTER_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Backs up the cluster, resuming an interrupted run if there is one.
 pub fn run(
     plan: &BackupPlan,
-    sources: &[Source],
-    watch: Watcher<'_>,
-) -> Result<Report, BackupError> {
+    sources: &[ClusterClient],
+    on_progress: ProgressCallback<'_>,
+) -> Result<BackupReport, BackupError> {
     let mut resumed = false;
-    let first = match run_once(plan, sources, watch, &mut resumed) {
-        Err(error) if resumed && is_of_what_was_left(&error) => {
-            logging::say(&format!(
+    let first = match run_once(plan, sources, on_progress, &mut resumed) {
+        Err(error) if resumed && may_be_caused_by_stale_staging(&error) => {
+            logging::print_to_stderr(&format!(
                 "kinfold: what an interrupted run left cannot be gone on with ({error}); the backup \
                  begins anew"
             ));
-            throw_away(&partial(&plan.file))?;
-            run_once(plan, sources, watch, &mut resumed)?
+            remove_staging_file(&staging_path(&plan.file))?;
+            run_once(plan, sources, on_progress, &mut resumed)?
         }
         first => first?,
     };
@@ -107,27 +109,27 @@ pub fn run(
         return Ok(first);
     }
     // The resumed run may have staged most of its items long ago, so run again to catch up.
-    let rest = run_once(plan, sources, watch, &mut resumed)?;
-    Ok(Report {
-        read: first.read + rest.read,
-        changed: first.changed + rest.changed,
-        gone: first.gone + rest.gone,
+    let catch_up = run_once(plan, sources, on_progress, &mut resumed)?;
+    Ok(BackupReport {
+        items_read: first.items_read + catch_up.items_read,
+        items_changed: first.items_changed + catch_up.items_changed,
+        items_deleted: first.items_deleted + catch_up.items_deleted,
         resumed: true,
-        ..rest
+        ..catch_up
     })
 }
 
 /// Returns true if the error may be caused by the staging file of an interrupted run, which may be
 /// unreadable or hold stale cursors. Keeping such a file would make every run fail.
-fn is_of_what_was_left(error: &BackupError) -> bool {
+fn may_be_caused_by_stale_staging(error: &BackupError) -> bool {
     match error {
-        BackupError::Refused { problem, .. } => {
+        BackupError::Rejected { problem, .. } => {
             !problem.may_pass() && !matches!(problem.status, 401 | 403)
         }
         BackupError::Sqlite { source, .. } => {
             source.sqlite_error_code() != Some(rusqlite::ErrorCode::DiskFull)
         }
-        BackupError::NotOurs(_) => true,
+        BackupError::NotABackup(_) => true,
         _ => false,
     }
 }
@@ -136,193 +138,228 @@ fn is_of_what_was_left(error: &BackupError) -> bool {
 /// fails.
 fn run_once(
     plan: &BackupPlan,
-    sources: &[Source],
-    watch: Watcher<'_>,
+    sources: &[ClusterClient],
+    on_progress: ProgressCallback<'_>,
     resumed: &mut bool,
-) -> Result<Report, BackupError> {
-    let first = &sources[0];
+) -> Result<BackupReport, BackupError> {
+    let source = &sources[0];
     let exists = plan.file.exists();
-    let old = match exists {
-        true => Some(File::open(&plan.file, false)?),
+    let backup_file = match exists {
+        true => Some(BackupFile::open(&plan.file, false)?),
         false => None,
     };
-    let cluster = first.cluster()?;
-    let clock = check_clusters(sources, &cluster.id, PATIENCE)?;
-    clock.tell();
-    let begun_us = clock.now_us();
-    if let Some(old) = &old {
-        refuse_other(old, &cluster)?;
+    let cluster = source.cluster()?;
+    let clock = check_endpoints(sources, &cluster.id, CLUSTER_CHECK_TIMEOUT)?;
+    clock.warn_if_skewed();
+    let started_us = clock.now_us();
+    if let Some(backup_file) = &backup_file {
+        check_same_cluster(backup_file, &cluster)?;
     }
-    let path = partial(&plan.file);
-    let new = File::collect(&path)?;
-    let there = first.tables()?;
-    let tables = choose(plan, first, &cluster, &there, old.as_ref())?;
-    *resumed = prepare(plan, &cluster, &tables, old.as_ref(), &new, begun_us)?;
+    let path = staging_path(&plan.file);
+    let staging = BackupFile::open_staging(&path)?;
+    let cluster_tables = source.tables()?;
+    let tables = plan_table_scans(plan, source, &cluster, &cluster_tables, backup_file.as_ref())?;
+    *resumed =
+        prepare_staging(plan, &cluster, &tables, backup_file.as_ref(), &staging, started_us)?;
     if !*resumed {
-        followed::note_cursors(&tables, first, &cluster, &new)?;
-        ask_sums(&tables, &cluster, sources, &new)?;
+        change_feed::save_cursors(&tables, source, &cluster, &staging)?;
+        fetch_checksums(&tables, &cluster, sources, &staging)?;
     }
-    let before = match &old {
-        Some(old) => kept_sums(old)?,
-        None => AllSums::new(),
+    let previous_checksums = match &backup_file {
+        Some(backup_file) => load_checksums(backup_file)?,
+        None => ChecksumsByPartition::new(),
     };
-    let jobs = jobs(&tables, &cluster, &before, &kept_sums(&new)?, &new)?;
-    let read = read_all(plan, &cluster, &jobs, sources, &new, watch)?;
+    let jobs = plan_scan_jobs(
+        &tables,
+        &cluster,
+        &previous_checksums,
+        &load_checksums(&staging)?,
+        &staging,
+    )?;
+    let items_read = run_scan_jobs(plan, &cluster, &jobs, sources, &staging, on_progress)?;
     for table in &tables {
-        join::note_table(&new, &table.found, table.module.as_ref(), table.r)?;
+        commit::record_table(&staging, &table.info, table.module.as_ref(), table.r)?;
     }
-    keys::note(&new, &first.keys()?)?;
-    let newest = old.as_ref().map(join::newest).transpose()?.flatten();
-    drop(old);
+    access_keys::save_access_keys(&staging, &source.access_keys()?)?;
+    let latest_run = backup_file.as_ref().map(commit::latest_run).transpose()?.flatten();
+    drop(backup_file);
     // Skip history in a resumed run, whose items may predate its start time. The catch-up run
     // fetches it.
     if !*resumed {
-        let run = history::Run {
-            backup: newest.map_or(1, |(backup, _)| backup + 1),
-            begun_us,
+        let run = history::BackupRunInfo {
+            backup: latest_run.map_or(1, |(backup, _)| backup + 1),
+            started_us,
             now_us: clock.now_us(),
         };
-        let file = exists.then(|| File::open(&plan.file, true)).transpose()?;
-        for table in tables.iter().filter(|it| it.found.definition.is_strict()) {
-            history::fetch(file.as_ref().unwrap_or(&new), first, &table.found, run)?;
+        let file = exists.then(|| BackupFile::open(&plan.file, true)).transpose()?;
+        for table in tables.iter().filter(|table| table.info.definition.is_strict()) {
+            history::fetch_history(file.as_ref().unwrap_or(&staging), source, &table.info, run)?;
         }
     }
-    let mut report = join::join(plan, &cluster, &there, new, exists, clock.now_us())?;
-    report.tables = tables.into_iter().map(|table| table.found.name).collect();
-    report.read = read;
+    let mut report =
+        commit::commit_run(plan, &cluster, &cluster_tables, staging, exists, clock.now_us())?;
+    report.tables = tables.into_iter().map(|table| table.info.name).collect();
+    report.items_read = items_read;
     report.resumed = *resumed;
     Ok(report)
 }
 
-fn refuse_other(old: &File<'_>, cluster: &Cluster) -> Result<(), BackupError> {
-    let theirs = old.note("cluster")?.ok_or_else(|| BackupError::Empty(old.path.to_owned()))?;
-    match theirs == cluster.id {
+fn check_same_cluster(
+    backup_file: &BackupFile<'_>,
+    cluster: &ClusterInfo,
+) -> Result<(), BackupError> {
+    let backup_cluster_id = backup_file
+        .metadata("cluster")?
+        .ok_or_else(|| BackupError::NoCompleteBackup(backup_file.path.to_owned()))?;
+    match backup_cluster_id == cluster.id {
         true => Ok(()),
-        false => Err(BackupError::OtherCluster {
-            path: old.path.to_owned(),
-            theirs,
-            ours: cluster.id.clone(),
+        false => Err(BackupError::ClusterMismatch {
+            path: backup_file.path.to_owned(),
+            file_cluster: backup_cluster_id,
+            current_cluster: cluster.id.clone(),
         }),
     }
 }
 
 /// Selects the tables to back up and decides between a full and an incremental scan for each.
-fn choose(
+fn plan_table_scans(
     plan: &BackupPlan,
-    source: &Source,
-    cluster: &Cluster,
-    all: &[Found],
-    old: Option<&File<'_>>,
-) -> Result<Vec<Table>, BackupError> {
-    let is_there = |name: &&String| all.iter().any(|found| found.name == **name);
-    if let Some(name) = plan.forget.iter().find(is_there) {
-        return Err(BackupError::Unfit(format!(
+    source: &ClusterClient,
+    cluster: &ClusterInfo,
+    cluster_tables: &[TableInfo],
+    backup_file: Option<&BackupFile<'_>>,
+) -> Result<Vec<TableScanPlan>, BackupError> {
+    let exists = |name: &&String| cluster_tables.iter().any(|info| info.name == **name);
+    if let Some(name) = plan.tables_to_remove.iter().find(exists) {
+        return Err(BackupError::Unsupported(format!(
             "the cluster has a table {name}, so it is not forgotten; delete it first, or name the \
              tables that you want with --table"
         )));
     }
-    let is_wanted = |found: &&Found| plan.tables.is_empty() || plan.tables.contains(&found.name);
+    let is_wanted = |info: &&TableInfo| plan.tables.is_empty() || plan.tables.contains(&info.name);
     for name in &plan.tables {
-        if !all.iter().any(|found| found.name == *name) {
+        if !cluster_tables.iter().any(|info| info.name == *name) {
             return Err(BackupError::NoSuchTable(name.clone(), "in the cluster"));
         }
     }
     // Skip partly restored tables: their items are already in a backup.
-    let is_whole = |found: &&Found| found.definition.restoring.is_none();
-    let summed = match old {
-        Some(old) => summed(old)?,
+    let is_open = |info: &&TableInfo| info.definition.restoring.is_none();
+    let checksummed_tables = match backup_file {
+        Some(backup_file) => load_checksummed_tables(backup_file)?,
         None => BTreeMap::new(),
     };
-    let mut ready = Ready::default();
-    let tables = all.iter().filter(is_wanted).filter(is_whole).cloned();
-    let tables = tables.map(|found| {
-        let module = source.module_of(&found)?;
-        let view = View::new(&found.name, found.definition.clone(), module.as_ref(), &mut ready)?;
-        let before = old.map(|old| join::latest(old, &found.name)).transpose()?.flatten();
+    let mut module_cache = ModuleCache::default();
+    let tables = cluster_tables.iter().filter(is_wanted).filter(is_open).cloned();
+    let tables = tables.map(|info| {
+        let module = source.module_of(&info)?;
+        let view = ValueResolver::new(
+            &info.name,
+            info.definition.clone(),
+            module.as_ref(),
+            &mut module_cache,
+        )?;
+        let previous = backup_file
+            .map(|backup_file| commit::latest_table_backup(backup_file, &info.name))
+            .transpose()?
+            .flatten();
         let digest = module.as_ref().map(|module| module.digest.clone());
-        let is_same = before.is_some_and(|before| before.module == digest);
-        let n = found.definition.n;
+        let same_module = previous.is_some_and(|previous| previous.module == digest);
+        let n = info.definition.n;
         let r = plan.r.unwrap_or(majority(n, cluster)).min(n);
-        let id = table_id(source, &found.name, cluster, r)?;
+        let id = table_id(source, &info.name, cluster, r)?;
         // A recreated table has a new id, so its old checksums do not apply. Strict tables have no
         // checksums.
-        let is_known = id.is_some_and(|id| summed.get(&found.name) == Some(&id.0));
-        let is_whole = plan.full || !is_same || r < majority(n, cluster);
-        let noted = old.map(|old| old.note(&followed::note(&found.name)));
-        let noted = noted.transpose()?.flatten().filter(|_| !is_whole);
-        let since = match noted.filter(|cursor| !cursor.is_empty()).zip(id) {
-            Some((cursor, id)) => followed::since(source, cluster, &found, id, cursor)?,
+        let has_checksums = id.is_some_and(|id| checksummed_tables.get(&info.name) == Some(&id.0));
+        let needs_full_scan = plan.full || !same_module || r < majority(n, cluster);
+        let stored = backup_file
+            .map(|backup_file| backup_file.metadata(&change_feed::cursor_metadata_key(&info.name)));
+        let stored = stored.transpose()?.flatten().filter(|_| !needs_full_scan);
+        let feed_changes = match stored.filter(|cursor| !cursor.is_empty()).zip(id) {
+            Some((cursor, id)) => {
+                change_feed::changed_buckets_since(source, cluster, &info, id, cursor)?
+            }
             None => None,
         };
-        Ok(Table {
-            whole: is_whole || !is_known && since.is_none(),
-            checked: plan.full,
-            found,
+        Ok(TableScanPlan {
+            full_scan: needs_full_scan || !has_checksums && feed_changes.is_none(),
+            verify_stored: plan.full,
+            info,
             module,
             view,
             r,
             id,
-            since,
+            feed_changes,
         })
     });
     tables.collect()
 }
 
 /// Returns the names and ids of the tables that the file's partition checksums cover.
-fn summed(old: &File<'_>) -> Result<BTreeMap<String, u64>, BackupError> {
-    let noted = old.note("sums_of")?.unwrap_or_default();
-    Ok(serde_json::from_str(&noted).unwrap_or_default())
+fn load_checksummed_tables(
+    backup_file: &BackupFile<'_>,
+) -> Result<BTreeMap<String, u64>, BackupError> {
+    let stored = backup_file.metadata("sums_of")?.unwrap_or_default();
+    Ok(serde_json::from_str(&stored).unwrap_or_default())
 }
 
 /// Returns the table's id, or `None` if the node returns no checksums for it.
 fn table_id(
-    source: &Source,
+    source: &ClusterClient,
     table: &str,
-    cluster: &Cluster,
+    cluster: &ClusterInfo,
     r: u32,
 ) -> Result<Option<TableId>, BackupError> {
-    let part = Part { table, segment: (1, cluster.partitions), r, states: false, buckets: None };
-    let sums = source.sums(&part)?;
-    Ok(sums.first().map(|sums| sums.table))
+    let request = SegmentRequest {
+        table,
+        segment: (1, cluster.partitions),
+        r,
+        hashes_only: false,
+        buckets: None,
+    };
+    let checksums = source.partition_checksums(&request)?;
+    Ok(checksums.first().map(|checksums| checksums.table))
 }
 
 /// Resets the staging file for this run. Returns true instead if it holds an interrupted run with
 /// the same parameters, which is resumed.
-fn prepare(
+fn prepare_staging(
     plan: &BackupPlan,
-    cluster: &Cluster,
-    tables: &[Table],
-    old: Option<&File<'_>>,
-    new: &File<'_>,
-    begun_us: u64,
+    cluster: &ClusterInfo,
+    tables: &[TableScanPlan],
+    backup_file: Option<&BackupFile<'_>>,
+    staging: &BackupFile<'_>,
+    started_us: u64,
 ) -> Result<bool, BackupError> {
-    let base = old.map(join::newest).transpose()?.flatten();
+    let base = backup_file.map(commit::latest_run).transpose()?.flatten();
     let base = base.map(|(backup, checksum)| (backup, checksum.to_string()));
     let tables = tables.iter().map(|table| {
         let module = table.module.as_ref().map(|module| &module.digest);
         // Include the table id, because scan cursors are invalid for a recreated table.
         let id = table.id.map(|id| id.0);
-        json!([table.found.name, id, table.r, table.whole, module])
+        json!([table.info.name, id, table.r, table.full_scan, module])
     });
-    let this = json!({
+    let run_fingerprint = json!({
         "cluster": cluster.id,
         "base": base,
         "full": plan.full,
         "tables": tables.collect::<Vec<_>>(),
     });
-    let this = this.to_string();
-    if new.note("run")?.as_deref() == Some(&this) {
+    let run_fingerprint = run_fingerprint.to_string();
+    if staging.metadata("run")?.as_deref() == Some(&run_fingerprint) {
         return Ok(true);
     }
-    let first_id = match old {
+    let first_id = match backup_file {
         None => 1,
-        Some(old) => {
-            let last = old.connection.query_row("SELECT max(id) FROM stored", [], |row| row.get(0));
-            let last: Option<i64> = old.read(last)?;
-            last.unwrap_or(0) + 1
+        Some(backup_file) => {
+            let max_id =
+                backup_file
+                    .connection
+                    .query_row("SELECT max(id) FROM stored", [], |row| row.get(0));
+            let max_id: Option<i64> = backup_file.with_path(max_id)?;
+            max_id.unwrap_or(0) + 1
         }
     };
-    new.run(
+    staging.execute(
         "BEGIN;
          DELETE FROM items; DELETE FROM stored; DELETE FROM places; DELETE FROM gone;
          DELETE FROM replaced; DELETE FROM sums;
@@ -331,55 +368,55 @@ fn prepare(
     )?;
     let backup = base.as_ref().map_or(1, |(backup, _)| backup + 1);
     for (name, value) in [
-        ("run", this),
+        ("run", run_fingerprint),
         ("cluster", cluster.id.clone()),
         ("partitions", cluster.partitions.to_string()),
         ("backup", backup.to_string()),
         ("first_id", first_id.to_string()),
-        ("begun_us", begun_us.to_string()),
+        ("begun_us", started_us.to_string()),
     ] {
-        new.set_note(name, &value)?;
+        staging.set_metadata(name, &value)?;
     }
-    new.run("COMMIT")?;
+    staging.execute("COMMIT")?;
     Ok(false)
 }
 
 /// Returns a scan job for each segment that still needs to be read.
-fn jobs<'t>(
-    tables: &'t [Table],
-    cluster: &Cluster,
-    before: &AllSums,
-    now: &AllSums,
-    new: &File<'_>,
-) -> Result<Vec<Job<'t>>, BackupError> {
+fn plan_scan_jobs<'t>(
+    tables: &'t [TableScanPlan],
+    cluster: &ClusterInfo,
+    previous_checksums: &ChecksumsByPartition,
+    current_checksums: &ChecksumsByPartition,
+    staging: &BackupFile<'_>,
+) -> Result<Vec<ScanJob<'t>>, BackupError> {
     let mut jobs = Vec::new();
-    let changed: BTreeMap<(u32, u32), Changed> = now
+    let changed: BTreeMap<(u32, u32), BucketSelection> = current_checksums
         .iter()
-        .filter_map(|(of, sums)| {
-            let changed = sums.changed_since(before.get(of)?);
-            Some((*of, (sums.width, Arc::new(changed))))
+        .filter_map(|(partition_id, checksums)| {
+            let changed = checksums.changed_since(previous_checksums.get(partition_id)?);
+            Some((*partition_id, (checksums.width, Arc::new(changed))))
         })
         .collect();
     for table in tables {
-        if table.whole {
-            let segments = cluster.partitions.min(SEGMENTS);
+        if table.full_scan {
+            let segments = cluster.partitions.min(SCAN_SEGMENTS);
             for segment in 1..=segments {
-                jobs.extend(job(new, table, (segment, segments), None)?);
+                jobs.extend(remaining_job(staging, table, (segment, segments), None)?);
             }
             continue;
         }
-        if let Some((since, _)) = &table.since {
-            for (partition, changed) in since {
+        if let Some((feed_changes, _)) = &table.feed_changes {
+            for (partition, changed) in feed_changes {
                 let segment = (partition + 1, cluster.partitions);
-                jobs.extend(job(new, table, segment, Some(changed.clone()))?);
+                jobs.extend(remaining_job(staging, table, segment, Some(changed.clone()))?);
             }
             continue;
         }
         for partition in 0..cluster.partitions {
-            let changed = changed.get(&(table.found.definition.n, partition));
+            let changed = changed.get(&(table.info.definition.n, partition));
             if changed.is_none_or(|(_, buckets)| !buckets.is_empty()) {
                 let segment = (partition + 1, cluster.partitions);
-                jobs.extend(job(new, table, segment, changed.cloned())?);
+                jobs.extend(remaining_job(staging, table, segment, changed.cloned())?);
             }
         }
     }
@@ -387,120 +424,126 @@ fn jobs<'t>(
 }
 
 /// Runs all scan jobs, with one thread per connection, and returns the number of items read.
-fn read_all(
+fn run_scan_jobs(
     plan: &BackupPlan,
-    cluster: &Cluster,
-    jobs: &[Job<'_>],
-    sources: &[Source],
-    new: &File<'_>,
-    watch: Watcher<'_>,
+    cluster: &ClusterInfo,
+    jobs: &[ScanJob<'_>],
+    sources: &[ClusterClient],
+    staging: &BackupFile<'_>,
+    on_progress: ProgressCallback<'_>,
 ) -> Result<u64, BackupError> {
-    let old = plan.file.exists().then_some(plan.file.as_path());
-    let (next, is_over) = (AtomicUsize::new(0), AtomicBool::new(false));
-    let (send, receive) = sync_channel::<Result<Batch, BackupError>>(MAX_WAITING);
+    let backup_file = plan.file.exists().then_some(plan.file.as_path());
+    let (next_job, aborted) = (AtomicUsize::new(0), AtomicBool::new(false));
+    let (sender, receiver) = sync_channel::<Result<PageDiff, BackupError>>(MAX_QUEUED_PAGES);
     std::thread::scope(|scope| {
         for source in sources {
-            let (send, next, is_over) = (send.clone(), &next, &is_over);
+            let (sender, next_job, aborted) = (sender.clone(), &next_job, &aborted);
             scope.spawn(move || {
-                let reader = Reader { source, cluster, old, is_over, send };
-                reader.work(jobs, next);
+                let reader =
+                    SegmentScanner { source, cluster, backup_file, aborted, results: sender };
+                reader.run_jobs(jobs, next_job);
             });
         }
-        drop(send);
-        let written = collect(new, receive.iter(), watch);
-        is_over.store(true, Ordering::Relaxed);
+        drop(sender);
+        let result = stage_diffs(staging, receiver.iter(), on_progress);
+        aborted.store(true, Ordering::Relaxed);
         // Drain the channel so that blocked workers wake up and see the abort flag.
-        receive.iter().for_each(drop);
-        written
+        receiver.iter().for_each(drop);
+        result
     })
 }
 
 /// Returns the job for the unread part of a segment, or `None` if the segment is finished.
-fn job<'t>(
-    new: &File<'_>,
-    table: &'t Table,
+fn remaining_job<'t>(
+    staging: &BackupFile<'_>,
+    table: &'t TableScanPlan,
     segment: (u32, u32),
-    buckets: Option<Changed>,
-) -> Result<Option<Job<'t>>, BackupError> {
-    let found = new.connection.query_row(
+    buckets: Option<BucketSelection>,
+) -> Result<Option<ScanJob<'t>>, BackupError> {
+    let checkpoint = staging.connection.query_row(
         "SELECT cursor, place, item_key FROM progress WHERE table_name = ?1 AND segment = ?2",
-        (&table.found.name, segment.0),
+        (&table.info.name, segment.0),
         |row| {
             let cursor: Option<String> = row.get(0)?;
-            let (place, key): (Option<u32>, Option<Vec<u8>>) = (row.get(1)?, row.get(2)?);
+            let (partition, key): (Option<u32>, Option<Vec<u8>>) = (row.get(1)?, row.get(2)?);
             let key = key.and_then(|key| ItemKey::decode(&key));
-            Ok((cursor, place.zip(key)))
+            Ok((cursor, partition.zip(key)))
         },
     );
-    let (cursor, after) = match new.read(found.optional())? {
+    let (cursor, last_key) = match staging.with_path(checkpoint.optional())? {
         Some((None, _)) => return Ok(None),
         Some(progress) => progress,
         None => (None, None),
     };
-    Ok(Some(Job { table, segment, buckets, cursor, after }))
+    Ok(Some(ScanJob { table, segment, buckets, cursor, last_key }))
 }
 
 /// Writes page diffs to the staging file as they arrive and returns the number of items read.
-fn collect(
-    new: &File<'_>,
-    batches: impl Iterator<Item = Result<Batch, BackupError>>,
-    watch: Watcher<'_>,
+fn stage_diffs(
+    staging: &BackupFile<'_>,
+    batches: impl Iterator<Item = Result<PageDiff, BackupError>>,
+    on_progress: ProgressCallback<'_>,
 ) -> Result<u64, BackupError> {
-    let number = |name: &str| -> Result<i64, BackupError> {
-        let text = new.note(name)?.unwrap_or_default();
+    let metadata_i64 = |name: &str| -> Result<i64, BackupError> {
+        let text = staging.metadata(name)?.unwrap_or_default();
         Ok(text.parse().unwrap_or(1))
     };
-    let backup = number("backup")?;
-    let last = new.connection.query_row("SELECT max(id) FROM places", [], |row| row.get(0));
-    let last: Option<i64> = new.read(last)?;
-    let mut next_id = last.map_or(number("first_id")?, |last| last + 1);
+    let backup = metadata_i64("backup")?;
+    let max_id = staging.connection.query_row("SELECT max(id) FROM places", [], |row| row.get(0));
+    let max_id: Option<i64> = staging.with_path(max_id)?;
+    let mut next_id = max_id.map_or(metadata_i64("first_id")?, |max_id| max_id + 1);
     let mut progress = Progress::default();
     let clock = SystemClock::new();
-    let mut kept_ms = clock.now().monotonic_ms;
-    new.run("BEGIN")?;
+    let mut last_commit_ms = clock.now().monotonic_ms;
+    staging.execute("BEGIN")?;
     for batch in batches {
         let batch = match batch {
             Ok(batch) => batch,
             Err(error) => {
                 // Commit the progress so far, so that the next run can resume.
-                new.run("COMMIT")?;
+                staging.execute("COMMIT")?;
                 return Err(error);
             }
         };
-        progress.what.clone_from(&batch.table);
-        progress.items += batch.seen;
+        progress.stage.clone_from(&batch.table);
+        progress.items += batch.items_read;
         progress.bytes += batch.bytes;
-        new.read(write(new, &batch, backup, &mut next_id))?;
+        staging.with_path(stage_diff(staging, &batch, backup, &mut next_id))?;
         let now_ms = clock.now().monotonic_ms;
-        if now_ms >= kept_ms + COMMIT_MS {
-            new.run("COMMIT; BEGIN")?;
-            kept_ms = now_ms;
+        if now_ms >= last_commit_ms + CHECKPOINT_INTERVAL_MS {
+            staging.execute("COMMIT; BEGIN")?;
+            last_commit_ms = now_ms;
         }
-        watch(&progress);
+        on_progress(&progress);
     }
-    new.run("COMMIT")?;
+    staging.execute("COMMIT")?;
     Ok(progress.items)
 }
 
-fn write(new: &File<'_>, batch: &Batch, backup: i64, next_id: &mut i64) -> rusqlite::Result<()> {
+fn stage_diff(
+    staging: &BackupFile<'_>,
+    batch: &PageDiff,
+    backup: i64,
+    next_id: &mut i64,
+) -> rusqlite::Result<()> {
     let sql = format!(
-        "INSERT INTO items ({COLUMNS}) VALUES (?1,?2,?3,?4,?5,?6,?7,?8,?9,?10,?11,?12,?13,?14)"
+        "INSERT INTO items ({ITEM_COLUMNS}) VALUES (?1,?2,?3,?4,?5,?6,?7,?8,?9,?10,?11,?12,?13,?14)"
     );
-    let connection = &new.connection;
+    let connection = &staging.connection;
     let mut insert = connection.prepare_cached(&sql)?;
-    let mut store = connection
+    let mut insert_state = connection
         .prepare_cached("INSERT INTO stored (id, checksum, state, row) VALUES (?1, ?2, ?3, ?4)")?;
-    let mut place = connection.prepare_cached(
+    let mut position = connection.prepare_cached(
         "INSERT INTO places (table_name, place, item_key, id) VALUES (?1, ?2, ?3, ?4)",
     )?;
-    let mut replace = connection.prepare_cached("INSERT INTO replaced (id) VALUES (?1)")?;
-    let mut pauses = Pauses::begin();
-    for fresh in &batch.found {
-        pauses.take();
+    let mut mark_replaced = connection.prepare_cached("INSERT INTO replaced (id) VALUES (?1)")?;
+    let mut yielder = CpuYielder::start();
+    for changed_item in &batch.changed {
+        yielder.yield_if_due();
         // A changed item keeps its row id and its index entry.
-        let id = match fresh.id {
+        let id = match changed_item.id {
             Some(id) => {
-                replace.execute([id])?;
+                mark_replaced.execute([id])?;
                 id
             }
             None => {
@@ -508,25 +551,36 @@ fn write(new: &File<'_>, batch: &Batch, backup: i64, next_id: &mut i64) -> rusql
                 *next_id - 1
             }
         };
-        fresh.item.insert(&mut insert, backup, id)?;
-        let checksum = fresh.checksum.to_le_bytes();
-        store.execute((id, &checksum[..], &fresh.state.0[..], &fresh.item.stored))?;
-        if fresh.id.is_none() {
-            place.execute((&batch.table, fresh.place, fresh.key.as_bytes(), id))?;
+        changed_item.item.insert(&mut insert, backup, id)?;
+        let checksum = changed_item.checksum.to_le_bytes();
+        insert_state.execute((
+            id,
+            &checksum[..],
+            &changed_item.state_hash.0[..],
+            &changed_item.item.encoded_siblings,
+        ))?;
+        if changed_item.id.is_none() {
+            position.execute((
+                &batch.table,
+                changed_item.partition,
+                changed_item.key.as_bytes(),
+                id,
+            ))?;
         }
     }
-    let mut gone = connection.prepare_cached(
+    let mut insert_deletion = connection.prepare_cached(
         "INSERT OR REPLACE INTO gone (id, table_name, place, item_key) VALUES (?1, ?2, ?3, ?4)",
     )?;
-    for (id, place, key) in &batch.gone {
-        gone.execute((id, &batch.table, place, key.as_bytes()))?;
+    for (id, position, key) in &batch.deleted {
+        insert_deletion.execute((id, &batch.table, position, key.as_bytes()))?;
     }
-    let (place, key) = batch.after.as_ref().map(|(place, key)| (*place, key.as_bytes())).unzip();
+    let (position, key) =
+        batch.last_key.as_ref().map(|(position, key)| (*position, key.as_bytes())).unzip();
     connection
         .prepare_cached(
             "INSERT OR REPLACE INTO progress (table_name, segment, cursor, place, item_key)
              VALUES (?1, ?2, ?3, ?4, ?5)",
         )?
-        .execute((&batch.table, batch.segment, &batch.cursor, place, key))
+        .execute((&batch.table, batch.segment, &batch.cursor, position, key))
         .map(drop)
 }

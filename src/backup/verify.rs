@@ -10,165 +10,178 @@ use std::path::Path;
 
 use rusqlite::{OptionalExtension, Row};
 
-use crate::file::{COLUMNS, File};
-use crate::fitness::Fitness;
-use crate::item::{Field, Item, Sum, name_of, time_us};
-use crate::join::{Latest, built_in, has_its_frame, latest_by, newest, sum_of};
+use crate::cluster_client::parse_definition;
+use crate::commit::{
+    TableBackup, built_in_metadata_key, decode_checksum, latest_run, manifest_is_intact,
+    table_backup_as_of,
+};
+use crate::file::{BackupFile, ITEM_COLUMNS};
+use crate::item::{BackupItem, Checksum, TextOrBytes, item_name, parse_time_us};
 use crate::protocol::catalog::Digest;
-use crate::protocol::format::copies;
+use crate::protocol::format::backup_stream;
 use crate::protocol::id::ItemKey;
-use crate::source::definition;
-use crate::view::{Module, Ready, View};
-use crate::{BackupError, Progress, Watcher};
+use crate::resolver::{ModuleCache, ReconcilerModule, ValueResolver};
+use crate::validation::RestoreValidator;
+use crate::{BackupError, Progress, ProgressCallback};
 
 /// Number of row ids fetched per query.
-const TOGETHER: i64 = 500;
+const ID_BATCH_SIZE: i64 = 500;
 /// Maximum number of corrupt items listed by name. Any more are only counted.
-pub const MAX_NAMED: usize = 1_000;
+pub const MAX_LISTED_CORRUPT_ITEMS: usize = 1_000;
 
 /// Result of verifying a backup file.
 #[derive(Clone, Debug, Default)]
-pub struct Report {
+pub struct VerifyReport {
     /// Number of items in the latest backup run.
     pub items: u64,
-    pub earlier: u64,
+    pub archived_items: u64,
     pub tables: u64,
     pub backups: u64,
     pub finished_at: String,
     pub finished_us: u64,
     /// The least recently backed-up table that was not dropped, and the start time of that run in
     /// microseconds.
-    pub oldest: Option<(String, u64)>,
+    pub stalest_table: Option<(String, u64)>,
     /// Names of the corrupt items, with the reasons.
-    pub damaged: Vec<(String, String)>,
-    pub damaged_count: u64,
+    pub corrupt_items: Vec<(String, String)>,
+    pub corrupt_count: u64,
 }
 
-impl Report {
-    fn note(&mut self, name: String, why: String) {
-        self.damaged_count += 1;
-        if self.damaged.len() < MAX_NAMED {
-            self.damaged.push((name, why));
+impl VerifyReport {
+    fn record_corruption(&mut self, name: String, reason: String) {
+        self.corrupt_count += 1;
+        if self.corrupt_items.len() < MAX_LISTED_CORRUPT_ITEMS {
+            self.corrupt_items.push((name, reason));
         }
     }
 }
 
 /// Lazily created value resolvers, by table name.
 #[derive(Default)]
-struct Views {
-    of: BTreeMap<String, Option<View>>,
+struct ResolverCache {
+    by_table: BTreeMap<String, Option<ValueResolver>>,
     /// Digests of the modules that failed their integrity check.
-    damaged: BTreeSet<String>,
+    corrupt_modules: BTreeSet<String>,
     /// Tables for which no resolver could be created, with the reasons.
-    unusable: Vec<(String, String)>,
-    ready: Ready,
+    unusable_tables: Vec<(String, String)>,
+    module_cache: ModuleCache,
 }
 
 /// An item row read from the backup file, after checksum verification.
-pub enum Found {
-    Whole(Box<Kept>),
-    Damaged {
+pub enum CheckedRow {
+    Intact(Box<StoredItem>),
+    Corrupt {
         name: String,
-        why: String,
+        reason: String,
         /// The backup run in which the item was replaced or deleted, if known.
-        until: Option<i64>,
+        superseded_by_run: Option<i64>,
     },
 }
 
 /// An item version and the range of backup runs that contain it.
-pub struct Kept {
-    pub item: Item,
-    checksum: Sum,
+pub struct StoredItem {
+    pub item: BackupItem,
+    checksum: Checksum,
     /// The backup run that first stored this version.
-    backup: i64,
-    until: Option<i64>,
+    first_run: i64,
+    superseded_by_run: Option<i64>,
 }
 
-impl Kept {
+impl StoredItem {
     /// Returns true if this version was current at the end of the given backup run.
-    pub fn was_there(&self, backup: i64) -> bool {
-        self.backup <= backup && self.until.is_none_or(|until| until > backup)
+    pub fn existed_in_run(&self, backup: i64) -> bool {
+        self.first_run <= backup
+            && self.superseded_by_run.is_none_or(|superseded_by_run| superseded_by_run > backup)
     }
 }
 
 /// Verifies a backup file and reports all corruption found.
-pub fn verify(path: &Path, watch: Watcher<'_>) -> Result<Report, BackupError> {
-    let file = File::open(path, false)?;
-    let (newest_backup, expected) =
-        newest(&file)?.ok_or_else(|| BackupError::Empty(path.to_owned()))?;
-    let mut report = Report::default();
-    check_pages(&file, &mut report)?;
-    let mut views = Views { damaged: check_frame(&file, &mut report)?, ..Views::default() };
-    let count = tell_backups(&file, newest_backup, &mut report)?;
-    let tables = tables(&file, i64::MAX)?;
-    for (name, latest) in &tables {
-        if let Err(error) = definition(&latest.json()) {
-            report.note(name.clone(), error.to_string());
+pub fn verify(path: &Path, on_progress: ProgressCallback<'_>) -> Result<VerifyReport, BackupError> {
+    let file = BackupFile::open(path, false)?;
+    let (newest_backup, expected_checksum) =
+        latest_run(&file)?.ok_or_else(|| BackupError::NoCompleteBackup(path.to_owned()))?;
+    let mut report = VerifyReport::default();
+    check_sqlite_integrity(&file, &mut report)?;
+    let mut resolvers = ResolverCache {
+        corrupt_modules: check_manifest(&file, &mut report)?,
+        ..ResolverCache::default()
+    };
+    let count = summarize_runs(&file, newest_backup, &mut report)?;
+    let tables = tables_as_of(&file, i64::MAX)?;
+    for (name, table_backup) in &tables {
+        if let Err(error) = parse_definition(&table_backup.settings()) {
+            report.record_corruption(name.clone(), error.to_string());
         }
     }
-    let mut fitness = Fitness::of(&tables);
-    let mut total = Sum::default();
+    let mut validator = RestoreValidator::new(&tables);
+    let mut total_checksum = Checksum::default();
     let mut progress = Progress::default();
-    each(&file, None, &mut |found| {
-        match found {
-            Found::Damaged { name, why, .. } => report.note(name, why),
-            Found::Whole(kept) => {
-                let item = &kept.item;
-                progress.what.clone_from(&item.table);
-                match kept.until {
-                    Some(_) => report.earlier += 1,
+    for_each_row(&file, None, &mut |result| {
+        match result {
+            CheckedRow::Corrupt { name, reason, .. } => report.record_corruption(name, reason),
+            CheckedRow::Intact(stored) => {
+                let item = &stored.item;
+                progress.stage.clone_from(&item.table);
+                match stored.superseded_by_run {
+                    Some(_) => report.archived_items += 1,
                     None => {
                         report.items += 1;
-                        total = total.wrapping_add(kept.checksum);
-                        let unfit = fitness.check(item).map(str::to_owned);
-                        if let Some(why) = unfit.or_else(|| misread(&file, &mut views, item)) {
-                            report.note(item.name(), why);
+                        total_checksum = total_checksum.wrapping_add(stored.checksum);
+                        let invalid = validator.check(item).map(str::to_owned);
+                        if let Some(reason) =
+                            invalid.or_else(|| check_resolved_value(&file, &mut resolvers, item))
+                        {
+                            report.record_corruption(item.name(), reason);
                         }
                     }
                 }
             }
         }
         progress.items += 1;
-        if progress.items.is_multiple_of(TOGETHER.cast_unsigned()) {
-            watch(&progress);
+        if progress.items.is_multiple_of(ID_BATCH_SIZE.cast_unsigned()) {
+            on_progress(&progress);
         }
         Ok(())
     })?;
-    for (table, why) in std::mem::take(&mut views.unusable) {
-        report.note(table, why);
+    for (table, reason) in std::mem::take(&mut resolvers.unusable_tables) {
+        report.record_corruption(table, reason);
     }
-    if report.damaged_count == 0 {
-        for (table, why) in fitness.lacking() {
-            report.note(table, why);
+    if report.corrupt_count == 0 {
+        for (table, reason) in validator.count_mismatches() {
+            report.record_corruption(table, reason);
         }
     }
-    check_places(&file, &mut report)?;
-    let is_counted = report.items == count.cast_unsigned() && total == expected;
-    let rows = number(&file, "SELECT count(*) FROM items")?.cast_unsigned();
-    if report.damaged_count == 0 && (!is_counted || rows != report.items) {
-        let why = format!("holds {rows} items, and the newest backup had {count}, or others");
-        report.note("the file".to_owned(), why);
+    check_orphans(&file, &mut report)?;
+    let totals_match = report.items == count.cast_unsigned() && total_checksum == expected_checksum;
+    let rows = query_i64(&file, "SELECT count(*) FROM items")?.cast_unsigned();
+    if report.corrupt_count == 0 && (!totals_match || rows != report.items) {
+        let reason = format!("holds {rows} items, and the newest backup had {count}, or others");
+        report.record_corruption("the file".to_owned(), reason);
     }
     Ok(report)
 }
 
 /// Runs a query that returns a single integer.
-fn number(file: &File<'_>, sql: &str) -> Result<i64, BackupError> {
-    file.read(file.connection.query_row(sql, [], |row| row.get(0)))
+fn query_i64(file: &BackupFile<'_>, sql: &str) -> Result<i64, BackupError> {
+    file.with_path(file.connection.query_row(sql, [], |row| row.get(0)))
 }
 
 /// Adds run and table statistics to the report and returns the item count of the latest run.
-fn tell_backups(file: &File<'_>, newest: i64, report: &mut Report) -> Result<i64, BackupError> {
-    report.backups = number(file, "SELECT count(*) FROM backups")?.cast_unsigned();
-    let tables = number(file, "SELECT count(DISTINCT table_name) FROM tables")?;
+fn summarize_runs(
+    file: &BackupFile<'_>,
+    newest: i64,
+    report: &mut VerifyReport,
+) -> Result<i64, BackupError> {
+    report.backups = query_i64(file, "SELECT count(*) FROM backups")?.cast_unsigned();
+    let tables = query_i64(file, "SELECT count(DISTINCT table_name) FROM tables")?;
     report.tables = tables.cast_unsigned();
     let last = file.connection.query_row(
         "SELECT finished_at, items FROM backups WHERE backup = ?1",
         [newest],
         |row| Ok((row.get(0)?, row.get(1)?)),
     );
-    let (finished_at, count): (String, i64) = file.read(last)?;
-    report.finished_us = time_us(&finished_at).unwrap_or_default();
+    let (finished_at, count): (String, i64) = file.with_path(last)?;
+    report.finished_us = parse_time_us(&finished_at).unwrap_or_default();
     report.finished_at = finished_at;
     let oldest = file.connection.query_row(
         "SELECT table_name, begun_at FROM tables AS one JOIN backups USING (backup)
@@ -178,133 +191,160 @@ fn tell_backups(file: &File<'_>, newest: i64, report: &mut Report) -> Result<i64
         [],
         |row| Ok((row.get(0)?, row.get::<_, String>(1)?)),
     );
-    let oldest = file.read(oldest.optional())?;
-    report.oldest = oldest.map(|(table, at)| (table, time_us(&at).unwrap_or_default()));
+    let oldest = file.with_path(oldest.optional())?;
+    report.stalest_table =
+        oldest.map(|(table, started_at)| (table, parse_time_us(&started_at).unwrap_or_default()));
     Ok(count)
 }
 
 /// Reports items that are missing from the key index, and archived items without stored state.
-fn check_places(file: &File<'_>, report: &mut Report) -> Result<(), BackupError> {
-    let unplaced = "SELECT count(*) FROM items WHERE id NOT IN (SELECT id FROM places)";
-    let unplaced = number(file, unplaced)?;
-    if unplaced > 0 {
-        let why = format!("the next run would not find {unplaced} of its items");
-        report.note("the file".to_owned(), why);
+fn check_orphans(file: &BackupFile<'_>, report: &mut VerifyReport) -> Result<(), BackupError> {
+    let unindexed = "SELECT count(*) FROM items WHERE id NOT IN (SELECT id FROM places)";
+    let unindexed = query_i64(file, unindexed)?;
+    if unindexed > 0 {
+        let reason = format!("the next run would not find {unindexed} of its items");
+        report.record_corruption("the file".to_owned(), reason);
     }
-    let lost = "SELECT count(*) FROM earlier_items WHERE id NOT IN (SELECT id FROM stored)";
-    let lost = number(file, lost)?;
-    if lost > 0 {
-        let why = format!("{lost} of its earlier items cannot be restored");
-        report.note("the file".to_owned(), why);
+    let orphaned = "SELECT count(*) FROM earlier_items WHERE id NOT IN (SELECT id FROM stored)";
+    let orphaned = query_i64(file, orphaned)?;
+    if orphaned > 0 {
+        let reason = format!("{orphaned} of its earlier items cannot be restored");
+        report.record_corruption("the file".to_owned(), reason);
     }
     Ok(())
 }
 
 /// Returns every table in the file, with its metadata as of run number `backup`.
-pub fn tables(file: &File<'_>, backup: i64) -> Result<Vec<(String, Latest)>, BackupError> {
+pub fn tables_as_of(
+    file: &BackupFile<'_>,
+    backup: i64,
+) -> Result<Vec<(String, TableBackup)>, BackupError> {
     let names = || -> rusqlite::Result<Vec<String>> {
         let sql = "SELECT DISTINCT table_name FROM tables WHERE backup <= ?1 ORDER BY table_name";
         let mut names = file.connection.prepare(sql)?;
         names.query_map([backup], |row| row.get(0))?.collect()
     };
     let mut tables = Vec::new();
-    for name in file.read(names())? {
-        let latest = latest_by(file, &name, backup)?;
-        tables.extend(latest.map(|latest| (name, latest)));
+    for name in file.with_path(names())? {
+        let table_backup = table_backup_as_of(file, &name, backup)?;
+        tables.extend(table_backup.map(|table_backup| (name, table_backup)));
     }
     Ok(tables)
 }
 
 /// Checks the manifest hash and each module's digest. Returns the digests of the corrupt modules.
-fn check_frame(file: &File<'_>, report: &mut Report) -> Result<BTreeSet<String>, BackupError> {
-    if !has_its_frame(file)? {
-        let why = "what it says of runs, tables, modules or access keys was changed";
-        report.note("the file".to_owned(), why.to_owned());
+fn check_manifest(
+    file: &BackupFile<'_>,
+    report: &mut VerifyReport,
+) -> Result<BTreeSet<String>, BackupError> {
+    if !manifest_is_intact(file)? {
+        let reason = "what it says of runs, tables, modules or access keys was changed";
+        report.record_corruption("the file".to_owned(), reason.to_owned());
     }
-    let mut damaged = BTreeSet::new();
+    let mut corrupt_modules = BTreeSet::new();
     let digests = || -> rusqlite::Result<Vec<String>> {
         let mut digests = file.connection.prepare("SELECT digest FROM modules")?;
         digests.query_map([], |row| row.get(0))?.collect()
     };
-    for digest in file.read(digests())? {
-        if let Err(error) = module(file, &digest) {
-            report.note(format!("module {digest}"), error.to_string());
-            damaged.insert(digest);
+    for digest in file.with_path(digests())? {
+        if let Err(error) = load_module(file, &digest) {
+            report.record_corruption(format!("module {digest}"), error.to_string());
+            corrupt_modules.insert(digest);
         }
     }
-    Ok(damaged)
+    Ok(corrupt_modules)
 }
 
 /// Runs `PRAGMA integrity_check` and reports its findings.
-fn check_pages(file: &File<'_>, report: &mut Report) -> Result<(), BackupError> {
-    let checked = || -> rusqlite::Result<Vec<String>> {
+fn check_sqlite_integrity(
+    file: &BackupFile<'_>,
+    report: &mut VerifyReport,
+) -> Result<(), BackupError> {
+    let run_check = || -> rusqlite::Result<Vec<String>> {
         let mut check = file.connection.prepare("PRAGMA integrity_check(8)")?;
         check.query_map([], |row| row.get(0))?.collect()
     };
-    let said = match checked() {
-        Ok(said) => said,
+    let messages = match run_check() {
+        Ok(messages) => messages,
         Err(error) => vec![error.to_string()],
     };
-    for why in said.into_iter().filter(|said| said != "ok") {
-        report.note("the file".to_owned(), why.replace('\n', " "));
+    for reason in messages.into_iter().filter(|messages| messages != "ok") {
+        report.record_corruption("the file".to_owned(), reason.replace('\n', " "));
     }
     Ok(())
 }
 
 /// Resolves an item's stored siblings again and compares the result with the stored value. Returns
 /// a description of the problem, or `None` if there is none.
-fn misread(file: &File<'_>, views: &mut Views, item: &Item) -> Option<String> {
-    let stored = item.stored.as_ref()?;
+fn check_resolved_value(
+    file: &BackupFile<'_>,
+    resolvers: &mut ResolverCache,
+    item: &BackupItem,
+) -> Option<String> {
+    let stored = item.encoded_siblings.as_ref()?;
     let key = item.key();
-    let (set, state) = match copies::read_row(&key, stored) {
-        Ok(read) => read,
-        Err(damage) => return Some(damage.to_string()),
+    let (set, state) = match backup_stream::decode_row(&key, stored) {
+        Ok(decoded) => decoded,
+        Err(corruption) => return Some(corruption.to_string()),
     };
-    if !views.of.contains_key(&item.table) {
+    if !resolvers.by_table.contains_key(&item.table) {
         // Record the error and continue, so that the other tables are still checked.
-        let view = view_of(file, &item.table, &views.damaged, &mut views.ready);
-        let view = view.unwrap_or_else(|error| {
-            let why = error.to_string();
-            views.unusable.push((item.table.clone(), why));
+        let resolver = resolver_for(
+            file,
+            &item.table,
+            &resolvers.corrupt_modules,
+            &mut resolvers.module_cache,
+        );
+        let resolver = resolver.unwrap_or_else(|error| {
+            let reason = error.to_string();
+            resolvers.unusable_tables.push((item.table.clone(), reason));
             None
         });
-        views.of.insert(item.table.clone(), view);
+        resolvers.by_table.insert(item.table.clone(), resolver);
     }
-    let now = views.of.get(&item.table)?.as_ref()?.item(&key, state, set);
-    (now.value != item.value).then(|| "its module reads it otherwise now".to_owned())
+    let recomputed = resolvers.by_table.get(&item.table)?.as_ref()?.backup_item(&key, state, set);
+    (recomputed.value != item.value).then(|| "its module reads it otherwise now".to_owned())
 }
 
 /// Creates a resolver from a table's latest definition and module. Returns `None` if the table is
 /// unknown or its module is corrupt.
-fn view_of(
-    file: &File<'_>,
+fn resolver_for(
+    file: &BackupFile<'_>,
     table: &str,
-    damaged: &BTreeSet<String>,
-    ready: &mut Ready,
-) -> Result<Option<View>, BackupError> {
-    let latest = latest_by(file, table, i64::MAX)?;
-    let is_damaged = |latest: &Latest| {
-        let module = latest.module.as_ref();
-        module.is_some_and(|digest| damaged.contains(digest))
+    corrupt_modules: &BTreeSet<String>,
+    module_cache: &mut ModuleCache,
+) -> Result<Option<ValueResolver>, BackupError> {
+    let table_backup = table_backup_as_of(file, table, i64::MAX)?;
+    let is_corrupt = |table_backup: &TableBackup| {
+        let module = table_backup.module.as_ref();
+        module.is_some_and(|digest| corrupt_modules.contains(digest))
     };
-    let Some(latest) = latest.filter(|latest| !is_damaged(latest)) else {
+    let Some(table_backup) = table_backup.filter(|table_backup| !is_corrupt(table_backup)) else {
         return Ok(None);
     };
-    let json = serde_json::from_str(&latest.definition).unwrap_or_default();
-    let module = latest.module.map(|digest| module(file, &digest)).transpose()?;
-    let view = View::new(table, definition(&json)?, module.flatten().as_ref(), ready)?;
-    Ok(Some(view))
+    let json = serde_json::from_str(&table_backup.definition).unwrap_or_default();
+    let module = table_backup.module.map(|digest| load_module(file, &digest)).transpose()?;
+    let resolver = ValueResolver::new(
+        table,
+        parse_definition(&json)?,
+        module.flatten().as_ref(),
+        module_cache,
+    )?;
+    Ok(Some(resolver))
 }
 
 /// Loads a module from the backup and verifies its digest. Returns `None` if the file does not have
 /// it.
-pub fn module(file: &File<'_>, digest: &str) -> Result<Option<Module>, BackupError> {
-    let is_built_in = file.note(&built_in(digest))?.is_some();
-    let found = file.connection.query_row(
+pub fn load_module(
+    file: &BackupFile<'_>,
+    digest: &str,
+) -> Result<Option<ReconcilerModule>, BackupError> {
+    let is_built_in = file.metadata(&built_in_metadata_key(digest))?.is_some();
+    let result = file.connection.query_row(
         "SELECT name, module FROM modules WHERE digest = ?1",
         [digest],
         |row| {
-            Ok(Module {
+            Ok(ReconcilerModule {
                 name: row.get(0)?,
                 digest: digest.to_owned(),
                 bytes: row.get(1)?,
@@ -314,147 +354,150 @@ pub fn module(file: &File<'_>, digest: &str) -> Result<Option<Module>, BackupErr
             })
         },
     );
-    let found: Option<Module> = file.read(found.optional())?;
-    match found {
+    let result: Option<ReconcilerModule> = file.with_path(result.optional())?;
+    match result {
         Some(module) if Digest::of(&module.bytes).to_string() != module.digest => {
-            Err(BackupError::Damaged(format!(
+            Err(BackupError::Corrupt(format!(
                 "the module {} ({digest}) is damaged in the file",
                 module.name
             )))
         }
-        found => Ok(found),
+        result => Ok(result),
     }
 }
 
 /// Calls `visit` for each item row of the file or of one table, including corrupt rows. Reads one
 /// row at a time to bound memory, since a single item can be very large.
-pub fn each(
-    file: &File<'_>,
+pub fn for_each_row(
+    file: &BackupFile<'_>,
     table: Option<&str>,
-    visit: &mut dyn FnMut(Found) -> Result<(), BackupError>,
+    visit: &mut dyn FnMut(CheckedRow) -> Result<(), BackupError>,
 ) -> Result<(), BackupError> {
-    let places: &[&str] = match table {
+    let sql_tables: &[&str] = match table {
         Some(_) => &["items", "earlier_items"],
         None => &["stored"],
     };
-    for place in places {
-        let mut last = 0;
+    for sql_table in sql_tables {
+        let mut cursor = 0;
         loop {
-            let ids = file.read(ids(file, place, table, last))?;
-            let Some(&to) = ids.last() else {
+            let ids = file.with_path(next_ids(file, sql_table, table, cursor))?;
+            let Some(&last_id) = ids.last() else {
                 break;
             };
             for id in ids {
-                visit(match with_id(file, id) {
-                    Ok(Some(found)) => found,
-                    Ok(None) => lost(file, id, "its row is gone"),
-                    Err(error) => lost(file, id, &error.to_string()),
+                visit(match read_by_id(file, id) {
+                    Ok(Some(result)) => result,
+                    Ok(None) => unreadable_row(file, id, "its row is gone"),
+                    Err(error) => unreadable_row(file, id, &error.to_string()),
                 })?;
             }
-            last = to;
+            cursor = last_id;
         }
     }
     if table.is_some() {
         return Ok(());
     }
     // Find deleted rows through the `places` index, which has a second copy of each key.
-    let gone = || -> rusqlite::Result<Vec<i64>> {
-        let gone = "SELECT id FROM places WHERE id NOT IN (SELECT id FROM stored) LIMIT ?1";
-        let mut gone = file.connection.prepare(gone)?;
-        gone.query_map([MAX_NAMED as i64], |row| row.get(0))?.collect()
+    let missing_ids = || -> rusqlite::Result<Vec<i64>> {
+        let missing_ids = "SELECT id FROM places WHERE id NOT IN (SELECT id FROM stored) LIMIT ?1";
+        let mut missing_ids = file.connection.prepare(missing_ids)?;
+        missing_ids.query_map([MAX_LISTED_CORRUPT_ITEMS as i64], |row| row.get(0))?.collect()
     };
-    for id in file.read(gone())? {
-        visit(lost(file, id, "it is gone from the file"))?;
+    for id in file.with_path(missing_ids())? {
+        visit(unreadable_row(file, id, "it is gone from the file"))?;
     }
     Ok(())
 }
 
 /// Returns the next batch of row ids from `sql_table`, optionally only for the items of `table`.
-fn ids(
-    file: &File<'_>,
-    place: &str,
+fn next_ids(
+    file: &BackupFile<'_>,
+    sql_table: &str,
     table: Option<&str>,
     after: i64,
 ) -> rusqlite::Result<Vec<i64>> {
-    let wanted = match table {
+    let filter = match table {
         Some(_) => "AND table_name = ?3",
         None => "AND ?3 IS NULL",
     };
-    let next = format!("SELECT id FROM {place} WHERE id > ?1 {wanted} ORDER BY id LIMIT ?2");
-    let mut next = file.connection.prepare_cached(&next)?;
-    next.query_map((after, TOGETHER, table), |row| row.get(0))?.collect()
+    let query = format!("SELECT id FROM {sql_table} WHERE id > ?1 {filter} ORDER BY id LIMIT ?2");
+    let mut query = file.connection.prepare_cached(&query)?;
+    query.query_map((after, ID_BATCH_SIZE, table), |row| row.get(0))?.collect()
 }
 
 /// Reads a current or archived item by row id. Returns `None` if the row does not exist.
-fn with_id(file: &File<'_>, id: i64) -> rusqlite::Result<Option<Found>> {
-    for (items, until) in [("items", "NULL"), ("earlier_items", "until_backup")] {
+fn read_by_id(file: &BackupFile<'_>, id: i64) -> rusqlite::Result<Option<CheckedRow>> {
+    for (sql_table, until_column) in [("items", "NULL"), ("earlier_items", "until_backup")] {
         let mut select = file.connection.prepare_cached(&format!(
-            "SELECT {COLUMNS}, row, checksum, {until} FROM {items} JOIN stored USING (id)
+            "SELECT {ITEM_COLUMNS}, row, checksum, {until_column} FROM {sql_table} JOIN stored USING (id)
              WHERE id = ?1"
         ))?;
-        let found = select.query_row([id], read).optional()?;
-        if found.is_some() {
-            return Ok(found);
+        let result = select.query_row([id], parse_row).optional()?;
+        if result.is_some() {
+            return Ok(result);
         }
     }
     Ok(None)
 }
 
 /// Reads all items with a partition key, including archived versions.
-pub fn of_key(
-    file: &File<'_>,
+pub fn read_partition_key(
+    file: &BackupFile<'_>,
     table: &str,
     partition_key: &[u8],
-) -> Result<Vec<Found>, BackupError> {
-    let key = Field::new(partition_key.to_vec());
+) -> Result<Vec<CheckedRow>, BackupError> {
+    let key = TextOrBytes::new(partition_key.to_vec());
     let (text, bytes) = match &key {
-        Field::Text(text) => (Some(text), None),
-        Field::Bytes(bytes) => (None, Some(bytes)),
+        TextOrBytes::Text(text) => (Some(text), None),
+        TextOrBytes::Bytes(bytes) => (None, Some(bytes)),
     };
-    let of = |items: &str, until: &str| {
+    let select_from = |sql_table: &str, until_column: &str| {
         format!(
-            "SELECT {COLUMNS}, row, checksum, {until} FROM {items} JOIN stored USING (id)
+            "SELECT {ITEM_COLUMNS}, row, checksum, {until_column} FROM {sql_table} JOIN stored USING (id)
              WHERE partition_key IS ?1 AND table_name = ?2 AND partition_key_bytes IS ?3"
         )
     };
-    let (now, earlier) = (of("items", "NULL"), of("earlier_items", "until_backup"));
-    let found = || -> rusqlite::Result<Vec<Found>> {
-        let select = format!("{now} UNION ALL {earlier} ORDER BY sort_key, sort_key_bytes");
+    let (current_sql, archived_sql) =
+        (select_from("items", "NULL"), select_from("earlier_items", "until_backup"));
+    let query = || -> rusqlite::Result<Vec<CheckedRow>> {
+        let select =
+            format!("{current_sql} UNION ALL {archived_sql} ORDER BY sort_key, sort_key_bytes");
         let mut select = file.connection.prepare(&select)?;
-        select.query_map((text, table, bytes), read)?.collect()
+        select.query_map((text, table, bytes), parse_row)?.collect()
     };
-    file.read(found())
+    file.with_path(query())
 }
 
-fn read(row: &Row<'_>) -> rusqlite::Result<Found> {
-    let item = Item::read(row)?;
-    let checksum = sum_of(&row.get::<_, Vec<u8>>(15)?);
+fn parse_row(row: &Row<'_>) -> rusqlite::Result<CheckedRow> {
+    let item = BackupItem::from_row(row)?;
+    let checksum = decode_checksum(&row.get::<_, Vec<u8>>(15)?);
     Ok(match item.checksum() == checksum {
-        true => Found::Whole(Box::new(Kept {
+        true => CheckedRow::Intact(Box::new(StoredItem {
             item,
             checksum,
-            backup: row.get(12)?,
-            until: row.get(16)?,
+            first_run: row.get(12)?,
+            superseded_by_run: row.get(16)?,
         })),
-        false => Found::Damaged {
+        false => CheckedRow::Corrupt {
             name: item.name(),
-            why: "its checksum is wrong".to_owned(),
-            until: row.get(16)?,
+            reason: "its checksum is wrong".to_owned(),
+            superseded_by_run: row.get(16)?,
         },
     })
 }
 
 /// Describes an unreadable item, recovering its key from the `places` index if possible.
-fn lost(file: &File<'_>, id: i64, why: &str) -> Found {
-    let named = file.connection.query_row(
+fn unreadable_row(file: &BackupFile<'_>, id: i64, reason: &str) -> CheckedRow {
+    let index_entry = file.connection.query_row(
         "SELECT table_name, item_key FROM places WHERE id = ?1",
         [id],
         |row| Ok((row.get::<_, String>(0)?, row.get::<_, Vec<u8>>(1)?)),
     );
-    let name = named.ok().and_then(|(table, key)| Some(name_of(&table, &ItemKey::decode(&key)?)));
-    Found::Damaged {
+    let name =
+        index_entry.ok().and_then(|(table, key)| Some(item_name(&table, &ItemKey::decode(&key)?)));
+    CheckedRow::Corrupt {
         name: name.unwrap_or_else(|| format!("item {id}")),
-        why: why.to_owned(),
-        until: None,
+        reason: reason.to_owned(),
+        superseded_by_run: None,
     }
 }

@@ -82,9 +82,9 @@ pub struct ManualClock {
 
 impl ManualClock {
     /// Advances both the wall-clock and the monotonic time.
-    pub fn advance_ms(&self, by_ms: u64) {
-        self.wall_us.fetch_add(by_ms * 1000, Ordering::SeqCst);
-        self.monotonic_ms.fetch_add(by_ms, Ordering::SeqCst);
+    pub fn advance_ms(&self, delta_ms: u64) {
+        self.wall_us.fetch_add(delta_ms * 1000, Ordering::SeqCst);
+        self.monotonic_ms.fetch_add(delta_ms, Ordering::SeqCst);
     }
 }
 
@@ -99,17 +99,17 @@ impl Clock for ManualClock {
 
 /// A seedable random number generator. It uses ChaCha12, so random epochs and ids do not collide
 /// and seeded runs are reproducible.
-pub struct Dice(StdRng);
+pub struct SeededRng(StdRng);
 
-impl Dice {
+impl SeededRng {
     /// Creates a deterministic generator from `seed`.
     pub fn from_seed(seed: u64) -> Self {
-        Dice(StdRng::seed_from_u64(seed))
+        SeededRng(StdRng::seed_from_u64(seed))
     }
 
     /// Creates a generator seeded from OS entropy.
     pub fn from_system() -> Self {
-        Dice(StdRng::try_from_rng(&mut rand::rngs::SysRng).expect("the system has entropy"))
+        SeededRng(StdRng::try_from_rng(&mut rand::rngs::SysRng).expect("the system has entropy"))
     }
 
     /// Returns a random `u64`.

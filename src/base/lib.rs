@@ -2,8 +2,8 @@
 //! text decoding, the cluster secret and request signing.
 
 pub mod clock;
-pub mod held;
 pub mod logging;
 pub mod secret;
+pub mod shared_file;
 pub mod signing;
 pub mod text;

@@ -6,7 +6,7 @@
 //! Guarantees: logging never blocks on the process that reads stderr. Lines that it does not
 //! consume are dropped and counted ([`dropped_lines`]).
 
-mod lines;
+mod queue;
 
 use std::fs::File;
 use std::io::{self, IsTerminal, Write};
@@ -17,18 +17,18 @@ use std::time::Duration;
 
 use tracing_subscriber::EnvFilter;
 
-use self::lines::Lines;
+use self::queue::LogQueue;
 
 /// How long an exiting process waits for queued log lines to be written.
-const LAST_WORDS_PATIENCE: Duration = Duration::from_secs(1);
+const EXIT_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The global log queue, set by [`init`].
-static LINES: OnceLock<Arc<Lines>> = OnceLock::new();
+static LOG_QUEUE: OnceLock<Arc<LogQueue>> = OnceLock::new();
 
 /// A callback that replaces the active log filter.
-type Refilter = Box<dyn Fn(EnvFilter) -> Result<(), LoggingError> + Send + Sync>;
+type FilterReloader = Box<dyn Fn(EnvFilter) -> Result<(), LoggingError> + Send + Sync>;
 
-static REFILTER: OnceLock<Refilter> = OnceLock::new();
+static FILTER_RELOADER: OnceLock<FilterReloader> = OnceLock::new();
 
 /// The log output format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, clap::ValueEnum)]
@@ -47,20 +47,20 @@ pub enum LoggingError {
         "{filter:?} is no log filter ({source}); write one like \"info\" or \"warn,kinfold=debug\""
     )]
     BadFilter { filter: String, source: tracing_subscriber::filter::ParseError },
-    #[error("the process has a log already")]
-    AlreadySet,
-    #[error("the process has no log")]
-    NoLog,
+    #[error("logging is already initialized")]
+    AlreadyInitialized,
+    #[error("logging is not initialized")]
+    NotInitialized,
     #[error("the log cannot be written to standard error: {0}")]
-    NoThread(io::Error),
+    WriterStartFailed(io::Error),
 }
 
 /// Adapts the log queue to `io::Write`. The subscriber writes each event in a single call.
-struct Line(Arc<Lines>);
+struct QueueWriter(Arc<LogQueue>);
 
-impl Write for Line {
+impl Write for QueueWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        self.0.put(line);
+        self.0.push(line);
         Ok(line.len())
     }
 
@@ -70,17 +70,17 @@ impl Write for Line {
 }
 
 fn dropped_as_text(lines: u64) -> String {
-    format!("kinfold: {lines} lines are missing here, because nobody read this log\n")
+    format!("kinfold: {lines} lines are missing here, because the log consumer stopped reading\n")
 }
 
 fn dropped_as_json(lines: u64) -> String {
-    let message = "lines are missing here, because nobody read this log";
+    let message = "lines are missing here, because the log consumer stopped reading";
     let line = serde_json::json!({"level": "WARN", "message": message, "lines": lines});
     format!("{line}\n")
 }
 
 /// The workspace crates that a log filter can select as `kinfold::<name>`.
-const ROOMS: &[&str] = &[
+const CRATE_NAMES: &[&str] = &[
     "api",
     "base",
     "client",
@@ -94,35 +94,35 @@ const ROOMS: &[&str] = &[
 ];
 
 /// Rewrites filter targets such as `kinfold::node` to the real crate name, `kinfold_node`.
-fn with_crates(filter: &str) -> String {
-    ROOMS.iter().fold(filter.to_owned(), |filter, room| {
-        filter.replace(&format!("kinfold::{room}"), &format!("kinfold_{room}"))
+fn expand_crate_targets(filter: &str) -> String {
+    CRATE_NAMES.iter().fold(filter.to_owned(), |filter, crate_name| {
+        filter.replace(&format!("kinfold::{crate_name}"), &format!("kinfold_{crate_name}"))
     })
 }
 
 /// Validates one filter directive. A bare word must be a log level; otherwise the error is the
 /// directive to use instead. `tracing-subscriber` would treat an unknown word as a target and
 /// suppress all other output, including errors.
-fn directive(said: &str) -> Result<&str, &'static str> {
+fn normalize_directive(directive: &str) -> Result<&str, &'static str> {
     const LEVELS: [&str; 6] = ["error", "warn", "info", "debug", "trace", "off"];
-    let word = said.trim();
-    let is_part = word.contains(['=', ':', '[', ']', '{', '}']) || word.starts_with("kinfold");
+    let word = directive.trim();
+    let has_target = word.contains(['=', ':', '[', ']', '{', '}']) || word.starts_with("kinfold");
     match word.to_ascii_lowercase().as_str() {
         "warning" => Ok("warn"),
-        level if LEVELS.contains(&level) || word.is_empty() || is_part => Ok(word),
+        level if LEVELS.contains(&level) || word.is_empty() || has_target => Ok(word),
         _ => Err("info"),
     }
 }
 
-fn with_levels(filter: &str) -> String {
-    let said = filter.split(',').map(directive);
-    let meant = said.map(|said| said.unwrap_or_else(|meant| meant));
-    meant.collect::<Vec<_>>().join(",")
+fn normalize_levels(filter: &str) -> String {
+    let directive = filter.split(',').map(normalize_directive);
+    let normalized = directive.map(|directive| directive.unwrap_or_else(|normalized| normalized));
+    normalized.collect::<Vec<_>>().join(",")
 }
 
 /// Returns a warning if the filter contains an unknown log level, and `None` otherwise.
-pub fn mistake(filter: &str) -> Option<String> {
-    let word = filter.split(',').find(|said| directive(said).is_err())?;
+pub fn filter_warning(filter: &str) -> Option<String> {
+    let word = filter.split(',').find(|directive| normalize_directive(directive).is_err())?;
     Some(format!(
         "log: {:?} is no level, and counts as info: there are error, warn, info, debug, trace and \
          off",
@@ -131,21 +131,21 @@ pub fn mistake(filter: &str) -> Option<String> {
 }
 
 fn parse(filter: &str) -> Result<EnvFilter, LoggingError> {
-    let parsed = EnvFilter::builder().parse(with_crates(&with_levels(filter)));
+    let parsed = EnvFilter::builder().parse(expand_crate_targets(&normalize_levels(filter)));
     parsed.map_err(|source| LoggingError::BadFilter { filter: filter.to_owned(), source })
 }
 
 /// Checks that `filter` is a valid log filter.
-pub fn check(filter: &str) -> Result<(), LoggingError> {
+pub fn validate_filter(filter: &str) -> Result<(), LoggingError> {
     parse(filter).map(drop)
 }
 
 /// Replaces the active log filter.
-pub fn refilter(filter: &str) -> Result<(), LoggingError> {
+pub fn reload_filter(filter: &str) -> Result<(), LoggingError> {
     let parsed = parse(filter)?;
-    match REFILTER.get() {
-        Some(refilter) => refilter(parsed),
-        None => Err(LoggingError::NoLog),
+    match FILTER_RELOADER.get() {
+        Some(reload_filter) => reload_filter(parsed),
+        None => Err(LoggingError::NotInitialized),
     }
 }
 
@@ -154,26 +154,28 @@ pub fn init(filter: &str, format: LogFormat) -> Result<(), LoggingError> {
     let env_filter = parse(filter)?;
     // Duplicate the stderr descriptor. The standard library locks its handle during a write, so a
     // stalled log consumer would block every other thread that uses it.
-    let errors = io::stderr().as_fd().try_clone_to_owned();
-    let tell_dropped = match format {
+    let stderr = io::stderr().as_fd().try_clone_to_owned();
+    let format_dropped = match format {
         LogFormat::Text => dropped_as_text,
         LogFormat::Json => dropped_as_json,
     };
-    let lines = errors
-        .and_then(|errors| Lines::start(File::from(errors), tell_dropped))
-        .map_err(LoggingError::NoThread)?;
+    let lines = stderr
+        .and_then(|stderr| LogQueue::start(File::from(stderr), format_dropped))
+        .map_err(LoggingError::WriterStartFailed)?;
     let writer = lines.clone();
     let builder = tracing_subscriber::fmt()
         .with_env_filter(env_filter)
-        .with_writer(move || Line(writer.clone()))
+        .with_writer(move || QueueWriter(writer.clone()))
         .with_ansi(io::stderr().is_terminal());
-    let (set, refilter): (_, Refilter) = match format {
+    let (init_result, reload_filter): (_, FilterReloader) = match format {
         LogFormat::Text => {
             let builder = builder.with_filter_reloading();
             let handle = builder.reload_handle();
             (
                 builder.try_init(),
-                Box::new(move |filter| handle.reload(filter).map_err(|_| LoggingError::NoLog)),
+                Box::new(move |filter| {
+                    handle.reload(filter).map_err(|_| LoggingError::NotInitialized)
+                }),
             )
         }
         LogFormat::Json => {
@@ -181,16 +183,18 @@ pub fn init(filter: &str, format: LogFormat) -> Result<(), LoggingError> {
             let handle = builder.reload_handle();
             (
                 builder.try_init(),
-                Box::new(move |filter| handle.reload(filter).map_err(|_| LoggingError::NoLog)),
+                Box::new(move |filter| {
+                    handle.reload(filter).map_err(|_| LoggingError::NotInitialized)
+                }),
             )
         }
     };
-    set.map_err(|_| LoggingError::AlreadySet)?;
-    if REFILTER.set(refilter).is_err() {
-        return Err(LoggingError::AlreadySet);
+    init_result.map_err(|_| LoggingError::AlreadyInitialized)?;
+    if FILTER_RELOADER.set(reload_filter).is_err() {
+        return Err(LoggingError::AlreadyInitialized);
     }
-    if LINES.set(lines).is_err() {
-        return Err(LoggingError::AlreadySet);
+    if LOG_QUEUE.set(lines).is_err() {
+        return Err(LoggingError::AlreadyInitialized);
     }
     // The default panic hook writes directly to stderr and would block on a stalled log consumer.
     // Tests keep the default hook.
@@ -208,17 +212,17 @@ fn log_panic(panic: &PanicHookInfo<'_>) {
 
 /// Returns the number of log lines dropped because stderr was blocked or closed.
 pub fn dropped_lines() -> u64 {
-    LINES.get().map_or(0, |lines| lines.dropped())
+    LOG_QUEUE.get().map_or(0, |lines| lines.dropped())
 }
 
 /// Writes a plain line to stderr, such as a CLI error or an exit reason. If logging is initialized,
 /// the wait is bounded by a short timeout; otherwise the write blocks.
-pub fn say(line: &str) {
+pub fn print_to_stderr(line: &str) {
     let line = format!("{line}\n");
-    match LINES.get() {
+    match LOG_QUEUE.get() {
         Some(lines) => {
-            lines.put(line.as_bytes());
-            lines.flush(LAST_WORDS_PATIENCE);
+            lines.push(line.as_bytes());
+            lines.flush(EXIT_FLUSH_TIMEOUT);
         }
         // A failure to write to stderr cannot be reported anywhere.
         None => drop(io::stderr().write_all(line.as_bytes())),
@@ -227,8 +231,8 @@ pub fn say(line: &str) {
 
 /// Waits briefly for queued log lines to be written. Call this before the process exits.
 pub fn flush() {
-    if let Some(lines) = LINES.get() {
-        lines.flush(LAST_WORDS_PATIENCE);
+    if let Some(lines) = LOG_QUEUE.get() {
+        lines.flush(EXIT_FLUSH_TIMEOUT);
     }
 }
 
@@ -237,7 +241,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_word_alone_is_a_level() {
+    fn bare_word_is_parsed_as_log_level() {
         for (filter, expected) in [
             ("info", "info"),
             ("WARN, kinfold::node=debug", "WARN,kinfold::node=debug"),
@@ -246,31 +250,31 @@ mod tests {
             ("warn,[span{a=1,b}]=debug", "warn,[span{a=1,b}]=debug"),
             ("", ""),
         ] {
-            assert_eq!(with_levels(filter), expected);
-            assert_eq!(mistake(filter), None);
+            assert_eq!(normalize_levels(filter), expected);
+            assert_eq!(filter_warning(filter), None);
         }
         for (filter, word) in [("verbose", "verbose"), ("kinfold=debug, debg", "debg")] {
-            assert!(with_levels(filter).ends_with("info"));
-            let told = mistake(filter).expect("it is odd");
-            assert!(told.contains(word), "{told}");
+            assert!(normalize_levels(filter).ends_with("info"));
+            let warning = filter_warning(filter).expect("an unknown level causes a warning");
+            assert!(warning.contains(word), "{warning}");
         }
     }
 
     #[test]
-    fn a_filter_names_rooms_whether_they_are_crates_or_not() {
-        let filter = with_crates("warn,kinfold::node=debug,kinfold::cli=info");
+    fn filter_rewrites_only_crate_targets() {
+        let filter = expand_crate_targets("warn,kinfold::node=debug,kinfold::cli=info");
         assert_eq!(filter, "warn,kinfold_node=debug,kinfold::cli=info");
     }
 
     #[test]
-    fn a_bad_filter_says_how_to_write_one() {
+    fn invalid_filter_error_includes_example() {
         let text = init("kinfold=loud", LogFormat::Text).unwrap_err().to_string();
         assert!(text.contains("\"info\""), "{text}");
         assert_eq!(text.lines().count(), 1, "{text}");
     }
 
     #[test]
-    fn a_gap_in_the_log_is_told_in_its_own_format() {
+    fn dropped_lines_notice_matches_log_format() {
         assert!(dropped_as_text(7).starts_with("kinfold: 7 lines"));
         let line: serde_json::Value = serde_json::from_str(&dropped_as_json(7)).expect("JSON");
         assert_eq!(line["lines"], 7);

@@ -25,9 +25,9 @@ use crate::text;
 
 /// Maximum number of secrets in the file: the old one, the new one, and leftovers from an
 /// unfinished rotation.
-pub const MAX_LINES: usize = 4;
+pub const MAX_SECRETS: usize = 4;
 /// The length of an HMAC-SHA-256 signature.
-pub const PROOF_BYTES: usize = 32;
+pub const HMAC_BYTES: usize = 32;
 /// Maximum size of the secret file, enough for four secrets and comments.
 const MAX_FILE_BYTES: u64 = 16 << 10;
 /// Standard base64, as written by `openssl rand -base64 32`. Padding is optional when decoding.
@@ -39,15 +39,15 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 /// An error loading the cluster secret file.
 #[derive(Debug, thiserror::Error)]
 pub enum SecretError {
-    #[error("the secret {} cannot be read: {reason}{}", path.display(), who_may(reason))]
+    #[error("the secret {} cannot be read: {reason}{}", path.display(), permission_advice(reason))]
     Unreadable { path: PathBuf, reason: io::Error },
     #[error(
         "the secret {} may be read by others on this machine: chmod 600 {}{}",
         path.display(),
         path.display(),
-        if *is_of_root { MOUNTED } else { "" }
+        if *is_root_owned { MOUNTED_FILE_ADVICE } else { "" }
     )]
-    Open { path: PathBuf, is_of_root: bool },
+    InsecurePermissions { path: PathBuf, is_root_owned: bool },
     #[error(
         "line {line} of the secret {} is not 32 bytes in base64; `kinfold access init` makes one",
         path.display()
@@ -55,16 +55,16 @@ pub enum SecretError {
     Malformed { path: PathBuf, line: usize },
     #[error("the secret {} is empty; `kinfold access init` makes one", path.display())]
     Empty { path: PathBuf },
-    #[error("the secret {} has more than {MAX_LINES} lines; delete the oldest", path.display())]
+    #[error("the secret {} has more than {MAX_SECRETS} lines; delete the oldest", path.display())]
     TooMany { path: PathBuf },
 }
 
 /// Advice for a secret file mounted by an orchestrator, which is owned by root and read-only.
-const MOUNTED: &str = "; or mount it with mode 0440 and the group of the node's user, in Kubernetes by \
+const MOUNTED_FILE_ADVICE: &str = "; or mount it with mode 0440 and the group of the node's user, in Kubernetes by \
                        defaultMode and fsGroup";
 
 /// Returns advice on file ownership for a permission error, and an empty string for other errors.
-fn who_may(reason: &io::Error) -> &'static str {
+fn permission_advice(reason: &io::Error) -> &'static str {
     match reason.kind() {
         io::ErrorKind::PermissionDenied => {
             "; it has to belong to the user that runs this, or to its group with mode 0440"
@@ -85,27 +85,27 @@ impl fmt::Debug for Secrets {
 
 impl Secrets {
     /// Creates a set with a single secret.
-    pub fn one(bytes: [u8; 32]) -> Self {
+    pub fn from_bytes(bytes: [u8; 32]) -> Self {
         Secrets(vec![bytes])
     }
 
     /// Encodes the first secret as a line of the secret file.
-    pub fn line(&self) -> String {
+    pub fn to_base64(&self) -> String {
         BASE64.encode(self.0[0])
     }
 
     /// Reads the secrets from a file.
     pub fn read(path: &Path) -> Result<Self, SecretError> {
         let unreadable = |reason| SecretError::Unreadable { path: path.to_owned(), reason };
-        let found = std::fs::metadata(path).map_err(unreadable)?;
+        let metadata = std::fs::metadata(path).map_err(unreadable)?;
         // Allow group access to a root-owned file, because Kubernetes and systemd provide secrets
         // that way.
-        let is_of_root = found.uid() == 0;
-        let others = if is_of_root { 0o007 } else { 0o077 };
-        if found.mode() & others != 0 {
-            return Err(SecretError::Open { path: path.to_owned(), is_of_root });
+        let is_root_owned = metadata.uid() == 0;
+        let forbidden_mode_bits = if is_root_owned { 0o007 } else { 0o077 };
+        if metadata.mode() & forbidden_mode_bits != 0 {
+            return Err(SecretError::InsecurePermissions { path: path.to_owned(), is_root_owned });
         }
-        if found.len() > MAX_FILE_BYTES {
+        if metadata.len() > MAX_FILE_BYTES {
             return Err(SecretError::TooMany { path: path.to_owned() });
         }
         let bytes = std::fs::read(path).map_err(unreadable)?;
@@ -115,8 +115,8 @@ impl Secrets {
 
     fn parse(path: &Path, text: &str) -> Result<Self, SecretError> {
         let lines = (1..).zip(text.lines().map(str::trim));
-        let said = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
-        let secrets = said.map(|(number, line)| {
+        let secret_lines = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
+        let secrets = secret_lines.map(|(number, line)| {
             let decoded = BASE64.decode(line).ok();
             decoded
                 .and_then(|bytes| bytes.try_into().ok())
@@ -126,64 +126,68 @@ impl Secrets {
         let path = path.to_owned();
         match secrets.len() {
             0 => Err(SecretError::Empty { path }),
-            1..=MAX_LINES => Ok(Secrets(secrets)),
+            1..=MAX_SECRETS => Ok(Secrets(secrets)),
             _ => Err(SecretError::TooMany { path }),
         }
     }
 
     /// Returns a 32-bit fingerprint of each secret, in file order, for comparing secrets without
     /// revealing them. Unused slots are 0.
-    pub fn marks(&self) -> [u32; MAX_LINES] {
-        let mut marks = [0; MAX_LINES];
-        for (mark, secret) in marks.iter_mut().zip(&self.0) {
+    pub fn raw_fingerprints(&self) -> [u32; MAX_SECRETS] {
+        let mut raw_fingerprints = [0; MAX_SECRETS];
+        for (fingerprint, secret) in raw_fingerprints.iter_mut().zip(&self.0) {
             let hash = Sha256::new()
                 .chain_update(b"kinfold fingerprint\0")
                 .chain_update(secret)
                 .finalize();
-            *mark = u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]]).max(1);
+            *fingerprint = u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]]).max(1);
         }
-        marks
+        raw_fingerprints
     }
 
     /// Returns the secrets' fingerprints in hexadecimal, for display.
     pub fn fingerprints(&self) -> Vec<String> {
-        let marks = self.marks().into_iter().take(self.0.len());
-        marks.map(|mark| format!("{mark:08x}")).collect()
+        let raw_fingerprints = self.raw_fingerprints().into_iter().take(self.0.len());
+        raw_fingerprints.map(|fingerprint| format!("{fingerprint:08x}")).collect()
     }
 
     /// Computes an HMAC over `parts` with each secret, in file order.
-    pub fn prove(&self, parts: &[&[u8]]) -> Vec<[u8; PROOF_BYTES]> {
-        let proofs = self.0.iter().map(|secret| {
-            let proof = mac(secret, parts).finalize().into_bytes();
-            proof.into()
+    pub fn sign(&self, parts: &[&[u8]]) -> Vec<[u8; HMAC_BYTES]> {
+        let signatures = self.0.iter().map(|secret| {
+            let signature = mac(secret, parts).finalize().into_bytes();
+            signature.into()
         });
-        proofs.collect()
+        signatures.collect()
     }
 
     /// Returns true if `signature` is a valid HMAC over `parts` for any of the secrets.
-    pub fn are_proven(&self, parts: &[&[u8]], proof: &[u8]) -> bool {
-        self.proving(parts, &[proof]).is_some()
+    pub fn verify(&self, parts: &[&[u8]], signature: &[u8]) -> bool {
+        self.find_signing_secret(parts, &[signature]).is_some()
     }
 
     /// Returns the first secret for which one of `signatures` is a valid HMAC over `parts`, or
     /// `None` if there is none. Each comparison is constant-time.
-    pub fn proving(&self, parts: &[&[u8]], proofs: &[impl AsRef<[u8]>]) -> Option<Secrets> {
-        let is_proven = |secret: &&[u8; 32]| {
-            let proven = |proof: &[u8]| mac(secret, parts).verify_slice(proof).is_ok();
-            proofs.iter().any(|proof| proven(proof.as_ref()))
+    pub fn find_signing_secret(
+        &self,
+        parts: &[&[u8]],
+        signatures: &[impl AsRef<[u8]>],
+    ) -> Option<Secrets> {
+        let is_signer = |secret: &&[u8; 32]| {
+            let verifies = |signature: &[u8]| mac(secret, parts).verify_slice(signature).is_ok();
+            signatures.iter().any(|signature| verifies(signature.as_ref()))
         };
-        let found = self.0.iter().find(is_proven);
+        let found = self.0.iter().find(is_signer);
         found.map(|secret| Secrets(vec![*secret]))
     }
 
     /// Returns true if this set contains every secret in `others`.
-    pub fn hold(&self, others: &Secrets) -> bool {
+    pub fn contains_all(&self, others: &Secrets) -> bool {
         others.0.iter().all(|secret| self.0.contains(secret))
     }
 }
 
 fn mac(secret: &[u8; 32], parts: &[&[u8]]) -> Hmac<Sha256> {
-    let mut mac = Hmac::<Sha256>::new_from_slice(secret).expect("any length will do");
+    let mut mac = Hmac::<Sha256>::new_from_slice(secret).expect("HMAC accepts any key length");
     for part in parts {
         // Prefix each part with its length, so that different lists of parts cannot produce the
         // same input.
@@ -195,12 +199,12 @@ fn mac(secret: &[u8; 32], parts: &[&[u8]]) -> Hmac<Sha256> {
 
 /// The current cluster secrets, replaceable at runtime and shared between clones.
 #[derive(Clone, Debug)]
-pub struct Shared(Arc<RwLock<Arc<Secrets>>>);
+pub struct SharedSecrets(Arc<RwLock<Arc<Secrets>>>);
 
-impl Shared {
+impl SharedSecrets {
     /// Creates a handle with the initial secrets.
     pub fn new(secrets: Secrets) -> Self {
-        Shared(Arc::new(RwLock::new(Arc::new(secrets))))
+        SharedSecrets(Arc::new(RwLock::new(Arc::new(secrets))))
     }
 
     /// Returns the current secrets.
@@ -210,12 +214,12 @@ impl Shared {
 
     /// Replaces the secrets. Returns false if they are unchanged.
     pub fn replace(&self, secrets: Secrets) -> bool {
-        let mut present = self.0.write().unwrap_or_else(PoisonError::into_inner);
-        let differ = **present != secrets;
-        if differ {
-            *present = Arc::new(secrets);
+        let mut current = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let changed = **current != secrets;
+        if changed {
+            *current = Arc::new(secrets);
         }
-        differ
+        changed
     }
 }
 
@@ -234,70 +238,71 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_read_as_people_save_it() {
-        let line = |byte| secrets(&[byte]).line();
+    fn parser_tolerates_comments_crlf_and_missing_padding() {
+        let line = |byte| secrets(&[byte]).to_base64();
         let unpadded = line(2).trim_end_matches('=').to_owned();
         let text = format!("# the new one\r\n  {}\r\n\r\n{unpadded}", line(1));
-        assert_eq!(parse(&text).expect("it is one"), secrets(&[1, 2]));
-        for (wrong, says) in [
+        assert_eq!(parse(&text).expect("valid secret file"), secrets(&[1, 2]));
+        for (invalid, message) in [
             ("", "is empty"),
             ("# nothing", "is empty"),
             ("c2hvcnQ=", "line 1"),
             (&format!("{}\nhunter2", line(1)), "line 2"),
             (&format!("{}\n", line(1)).repeat(5), "more than 4 lines"),
         ] {
-            let error = parse(wrong).expect_err("no secret").to_string();
-            assert!(error.contains(says), "{wrong:?}: {error}");
+            let error = parse(invalid).expect_err("no secret").to_string();
+            assert!(error.contains(message), "{invalid:?}: {error}");
             assert!(!error.contains("hunter2"));
         }
         assert!(!format!("{:?}", secrets(&[1])).contains(&line(1)));
     }
 
     #[test]
-    fn a_secret_that_others_may_read_is_none() {
-        let dir = std::env::temp_dir().join(format!("kinfold-secret-{}", std::process::id()));
-        std::fs::write(&dir, secrets(&[1]).line()).expect("written");
-        let is_root = std::fs::metadata(&dir).expect("there").uid() == 0;
-        for (mode, fits) in [(0o600, true), (0o400, true), (0o640, is_root), (0o604, false)] {
+    fn secret_file_readable_by_others_is_rejected() {
+        let path = std::env::temp_dir().join(format!("kinfold-secret-{}", std::process::id()));
+        std::fs::write(&path, secrets(&[1]).to_base64()).expect("written");
+        let is_root = std::fs::metadata(&path).expect("there").uid() == 0;
+        for (mode, is_accepted) in [(0o600, true), (0o400, true), (0o640, is_root), (0o604, false)]
+        {
             let permissions = std::fs::Permissions::from_mode(mode);
-            std::fs::set_permissions(&dir, permissions).expect("mine");
-            let read = Secrets::read(&dir);
-            assert_eq!(read.is_ok(), fits, "{mode:o}");
+            std::fs::set_permissions(&path, permissions).expect("set permissions");
+            let read = Secrets::read(&path);
+            assert_eq!(read.is_ok(), is_accepted, "{mode:o}");
             if let Err(error) = read {
                 // A root-owned file may be a read-only mount, so the error suggests a mount mode.
-                let says = error.to_string();
-                assert_eq!(says.contains("mode 0440"), is_root, "{says}");
+                let message = error.to_string();
+                assert_eq!(message.contains("mode 0440"), is_root, "{message}");
             }
         }
-        std::fs::remove_file(&dir).expect("mine");
+        std::fs::remove_file(&path).expect("remove file");
     }
 
     /// A rotation has three steps: append the new secret, move it to the top, and remove the old
     /// one. Each step is applied to the nodes in any order.
     #[test]
-    fn an_exchange_in_three_rounds_parts_no_two_nodes() {
+    fn nodes_authenticate_throughout_secret_rotation() {
         let rounds = [&[1][..], &[1, 2], &[2, 1], &[2]].map(secrets);
         let parts: [&[u8]; 1] = [b"x"];
         for nodes in rounds.windows(2) {
-            for (one, other) in [(&nodes[0], &nodes[1]), (&nodes[1], &nodes[0])] {
-                let mut proofs = one.prove(&parts).into_iter();
-                assert!(proofs.any(|proof| other.are_proven(&parts, &proof)));
+            for (signer, verifier) in [(&nodes[0], &nodes[1]), (&nodes[1], &nodes[0])] {
+                let mut signatures = signer.sign(&parts).into_iter();
+                assert!(signatures.any(|signature| verifier.verify(&parts, &signature)));
             }
         }
     }
 
     #[test]
-    fn any_secret_that_both_hold_proves() {
+    fn any_common_secret_verifies() {
         let parts: [&[u8]; 2] = [b"ab", b"c"];
         let (old, both, new) = (secrets(&[1]), secrets(&[2, 1]), secrets(&[2]));
-        for (one, other) in [(&old, &both), (&both, &new), (&both, &old), (&new, &both)] {
-            let mut proofs = one.prove(&parts).into_iter();
-            assert!(proofs.any(|proof| other.are_proven(&parts, &proof)));
+        for (signer, verifier) in [(&old, &both), (&both, &new), (&both, &old), (&new, &both)] {
+            let mut signatures = signer.sign(&parts).into_iter();
+            assert!(signatures.any(|signature| verifier.verify(&parts, &signature)));
         }
-        let proof = old.prove(&parts)[0];
-        assert!(!new.are_proven(&parts, &proof));
+        let signature = old.sign(&parts)[0];
+        assert!(!new.verify(&parts, &signature));
         // The same bytes split into different parts must not verify.
-        assert!(!old.are_proven(&[b"a", b"bc"], &proof));
-        assert!(!old.are_proven(&parts, &proof[..31]));
+        assert!(!old.verify(&[b"a", b"bc"], &signature));
+        assert!(!old.verify(&parts, &signature[..31]));
     }
 }

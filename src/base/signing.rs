@@ -15,14 +15,14 @@ use crate::secret::Secrets;
 /// time.
 pub const MAX_AGE_US: u64 = 300_000_000;
 /// The prefix of a signed request's `Authorization` header.
-pub const SCHEME: &str = "Kinfold-Secret ";
+pub const AUTH_SCHEME: &str = "Kinfold-Secret ";
 
 /// A single-use random value that protects against replays.
 pub type Nonce = [u8; 16];
 
 /// The parts of a request that are signed.
 #[derive(Clone, Copy, Debug)]
-pub struct Signed<'a> {
+pub struct SignableRequest<'a> {
     pub method: &'a str,
     /// The request path, including the query string.
     pub path: &'a str,
@@ -38,15 +38,15 @@ pub enum SignatureError {
         "the request was signed more than five minutes ago, or the clocks of this node and of its \
          sender differ by as much"
     )]
-    TooOld,
+    Expired,
     #[error("the request was signed with another secret than this cluster's")]
-    Wrong,
+    Mismatch,
 }
 
-impl Signed<'_> {
-    fn proven<T>(&self, at_us: u64, nonce: &Nonce, with: impl FnOnce(&[&[u8]]) -> T) -> T {
+impl SignableRequest<'_> {
+    fn with_hmac_input<T>(&self, at_us: u64, nonce: &Nonce, f: impl FnOnce(&[&[u8]]) -> T) -> T {
         let body = Sha256::digest(self.body);
-        with(&[
+        f(&[
             b"kinfold request",
             self.method.as_bytes(),
             self.path.as_bytes(),
@@ -58,31 +58,31 @@ impl Signed<'_> {
 
     /// Signs the request and returns the value for its `Authorization` header.
     pub fn sign(&self, secrets: &Secrets, now_us: u64, nonce: &Nonce) -> String {
-        let proof = self.proven(now_us, nonce, |parts| secrets.prove(parts)[0]);
+        let signature = self.with_hmac_input(now_us, nonce, |parts| secrets.sign(parts)[0]);
         let nonce = HEXLOWER.encode(nonce);
-        format!("{SCHEME}{now_us}.{nonce}.{}", HEXLOWER.encode(&proof))
+        format!("{AUTH_SCHEME}{now_us}.{nonce}.{}", HEXLOWER.encode(&signature))
     }
 
     /// Verifies the signature in an `Authorization` header and returns its nonce.
-    pub fn check(
+    pub fn verify(
         &self,
         secrets: &Secrets,
         now_us: u64,
         header: &str,
     ) -> Result<Nonce, SignatureError> {
-        let read = || {
-            let mut parts = header.strip_prefix(SCHEME)?.trim().splitn(3, '.');
+        let parse_header = || {
+            let mut parts = header.strip_prefix(AUTH_SCHEME)?.trim().splitn(3, '.');
             let at_us: u64 = parts.next()?.parse().ok()?;
             let nonce = HEXLOWER.decode(parts.next()?.as_bytes()).ok()?;
-            let proof = HEXLOWER.decode(parts.next()?.as_bytes()).ok()?;
-            Some((at_us, Nonce::try_from(nonce).ok()?, proof))
+            let signature = HEXLOWER.decode(parts.next()?.as_bytes()).ok()?;
+            Some((at_us, Nonce::try_from(nonce).ok()?, signature))
         };
-        let (at_us, nonce, proof) = read().ok_or(SignatureError::Malformed)?;
-        if !self.proven(at_us, &nonce, |parts| secrets.are_proven(parts, &proof)) {
-            return Err(SignatureError::Wrong);
+        let (at_us, nonce, signature) = parse_header().ok_or(SignatureError::Malformed)?;
+        if !self.with_hmac_input(at_us, &nonce, |parts| secrets.verify(parts, &signature)) {
+            return Err(SignatureError::Mismatch);
         }
         match at_us.abs_diff(now_us) > MAX_AGE_US {
-            true => Err(SignatureError::TooOld),
+            true => Err(SignatureError::Expired),
             false => Ok(nonce),
         }
     }
@@ -93,28 +93,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_signature_is_good_for_what_it_says() {
-        let secrets = Secrets::one([1; 32]);
-        let signed = Signed { method: "POST", path: "/v1/access/keys?a=b", body: b"{}" };
+    fn signature_is_bound_to_request_time_and_secret() {
+        let secrets = Secrets::from_bytes([1; 32]);
+        let request = SignableRequest { method: "POST", path: "/v1/access/keys?a=b", body: b"{}" };
         let now_us = 1_700_000_000_000_000;
-        let header = signed.sign(&secrets, now_us, &[7; 16]);
-        let check = |signed: Signed<'_>, at_us| signed.check(&secrets, at_us, &header);
-        assert_eq!(check(signed, now_us + MAX_AGE_US), Ok([7; 16]));
-        for late in [now_us + MAX_AGE_US + 1, now_us - MAX_AGE_US - 1] {
-            assert_eq!(check(signed, late), Err(SignatureError::TooOld));
+        let header = request.sign(&secrets, now_us, &[7; 16]);
+        let verify = |request: SignableRequest<'_>, at_us| request.verify(&secrets, at_us, &header);
+        assert_eq!(verify(request, now_us + MAX_AGE_US), Ok([7; 16]));
+        for skewed_us in [now_us + MAX_AGE_US + 1, now_us - MAX_AGE_US - 1] {
+            assert_eq!(verify(request, skewed_us), Err(SignatureError::Expired));
         }
-        for other in [
-            Signed { method: "PUT", ..signed },
-            Signed { path: "/v1/access/keys", ..signed },
-            Signed { body: b"{ }", ..signed },
+        for tampered in [
+            SignableRequest { method: "PUT", ..request },
+            SignableRequest { path: "/v1/access/keys", ..request },
+            SignableRequest { body: b"{ }", ..request },
         ] {
-            assert_eq!(check(other, now_us), Err(SignatureError::Wrong));
+            assert_eq!(verify(tampered, now_us), Err(SignatureError::Mismatch));
         }
-        let others = Secrets::one([2; 32]);
-        assert_eq!(signed.check(&others, now_us, &header), Err(SignatureError::Wrong));
-        for damaged in ["", SCHEME, "Bearer x", &header[..30], &header.replace('.', "")] {
-            let error = signed.check(&secrets, now_us, damaged);
-            assert_eq!(error, Err(SignatureError::Malformed), "{damaged}");
+        let other_secrets = Secrets::from_bytes([2; 32]);
+        assert_eq!(request.verify(&other_secrets, now_us, &header), Err(SignatureError::Mismatch));
+        for malformed in ["", AUTH_SCHEME, "Bearer x", &header[..30], &header.replace('.', "")] {
+            let error = request.verify(&secrets, now_us, malformed);
+            assert_eq!(error, Err(SignatureError::Malformed), "{malformed}");
         }
     }
 }

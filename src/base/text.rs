@@ -6,38 +6,38 @@
 
 use std::borrow::Cow;
 
-const UTF8_MARK: &[u8] = b"\xef\xbb\xbf";
-const UTF16_LE_MARK: &[u8] = b"\xff\xfe";
-const UTF16_BE_MARK: &[u8] = b"\xfe\xff";
+const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
+const UTF16_LE_BOM: &[u8] = b"\xff\xfe";
+const UTF16_BE_BOM: &[u8] = b"\xfe\xff";
 
 /// A text decoding error.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum TextError {
     #[error("the text is UTF-16 without a byte-order mark; save it as UTF-8")]
-    Unmarked,
+    Utf16WithoutBom,
     #[error("the text is marked as UTF-16 and is none; save it as UTF-8")]
     Malformed,
 }
 
 /// Whether the bytes begin with a byte-order mark.
-pub fn is_marked(bytes: &[u8]) -> bool {
-    let marks = [UTF8_MARK, UTF16_LE_MARK, UTF16_BE_MARK];
-    marks.iter().any(|mark| bytes.starts_with(mark))
+pub fn has_bom(bytes: &[u8]) -> bool {
+    let boms = [UTF8_BOM, UTF16_LE_BOM, UTF16_BE_BOM];
+    boms.iter().any(|bom| bytes.starts_with(bom))
 }
 
 /// Converts `text` to UTF-8 and strips its BOM. Detecting UTF-16 without a BOM assumes that the
 /// first character is ASCII, as in JSON and TOML.
 pub fn as_utf8(text: &[u8]) -> Result<Cow<'_, [u8]>, TextError> {
-    if let Some(rest) = text.strip_prefix(UTF8_MARK) {
+    if let Some(rest) = text.strip_prefix(UTF8_BOM) {
         return Ok(Cow::Borrowed(rest));
     }
-    let unit: fn([u8; 2]) -> u16 = if text.starts_with(UTF16_LE_MARK) {
+    let decode_unit: fn([u8; 2]) -> u16 = if text.starts_with(UTF16_LE_BOM) {
         u16::from_le_bytes
-    } else if text.starts_with(UTF16_BE_MARK) {
+    } else if text.starts_with(UTF16_BE_BOM) {
         u16::from_be_bytes
     } else if matches!(text, [0, _, ..] | [_, 0, ..]) {
         // A zero in the first two bytes indicates an ASCII character encoded as UTF-16.
-        return Err(TextError::Unmarked);
+        return Err(TextError::Utf16WithoutBom);
     } else {
         return Ok(Cow::Borrowed(text));
     };
@@ -45,7 +45,8 @@ pub fn as_utf8(text: &[u8]) -> Result<Cow<'_, [u8]>, TextError> {
     if !rest.is_empty() {
         return Err(TextError::Malformed);
     }
-    let decoded: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(unit)).collect();
+    let decoded: Result<String, _> =
+        char::decode_utf16(pairs.iter().copied().map(decode_unit)).collect();
     let decoded = decoded.map_err(|_| TextError::Malformed)?;
     Ok(Cow::Owned(decoded.into_bytes()))
 }
@@ -54,36 +55,36 @@ pub fn as_utf8(text: &[u8]) -> Result<Cow<'_, [u8]>, TextError> {
 mod tests {
     use super::*;
 
-    fn utf16(text: &str, bytes: fn(u16) -> [u8; 2], marked: bool) -> Vec<u8> {
-        let mark = marked.then_some(0xfeff);
-        let units = mark.into_iter().chain(text.encode_utf16());
+    fn utf16(text: &str, bytes: fn(u16) -> [u8; 2], with_bom: bool) -> Vec<u8> {
+        let bom = with_bom.then_some(0xfeff);
+        let units = bom.into_iter().chain(text.encode_utf16());
         units.flat_map(bytes).collect()
     }
 
     #[test]
-    fn a_text_is_read_as_its_mark_says() {
+    fn bom_selects_encoding() {
         let text = r#"{"add":"äpple 🍎"}"#;
-        let marked = [
-            [UTF8_MARK, text.as_bytes()].concat(),
+        let with_bom = [
+            [UTF8_BOM, text.as_bytes()].concat(),
             utf16(text, u16::to_le_bytes, true),
             utf16(text, u16::to_be_bytes, true),
         ];
-        for saved in marked {
-            assert!(is_marked(&saved));
-            assert_eq!(as_utf8(&saved).as_deref(), Ok(text.as_bytes()));
+        for encoded in with_bom {
+            assert!(has_bom(&encoded));
+            assert_eq!(as_utf8(&encoded).as_deref(), Ok(text.as_bytes()));
         }
-        assert!(!is_marked(text.as_bytes()));
+        assert!(!has_bom(text.as_bytes()));
         assert_eq!(as_utf8(text.as_bytes()).as_deref(), Ok(text.as_bytes()));
         assert_eq!(as_utf8(b"").as_deref(), Ok(&b""[..]));
     }
 
     #[test]
-    fn what_cannot_be_read_for_sure_is_refused() {
+    fn ambiguous_or_truncated_utf16_is_rejected() {
         for bytes in [u16::to_le_bytes, u16::to_be_bytes] {
-            assert_eq!(as_utf8(&utf16("{}", bytes, false)), Err(TextError::Unmarked));
+            assert_eq!(as_utf8(&utf16("{}", bytes, false)), Err(TextError::Utf16WithoutBom));
         }
-        for half in [&b"\xff\xfe{"[..], b"\xff\xfe\x00\xd8"] {
-            assert_eq!(as_utf8(half), Err(TextError::Malformed));
+        for truncated in [&b"\xff\xfe{"[..], b"\xff\xfe\x00\xd8"] {
+            assert_eq!(as_utf8(truncated), Err(TextError::Malformed));
         }
     }
 }

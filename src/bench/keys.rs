@@ -6,7 +6,7 @@
 //! Benchmarking Cloud Serving Systems with YCSB, SoCC 2010), so that results are comparable. The
 //! generators are deterministic, and every key is less than the item count.
 
-use crate::clock::Dice;
+use crate::clock::SeededRng;
 
 /// The Zipf exponent (skew) that YCSB uses.
 pub const ZIPFIAN_CONSTANT: f64 = 0.99;
@@ -22,8 +22,8 @@ const EXACT_TERMS: u64 = 100_000;
 const FRACTION_BITS: u32 = 53;
 
 /// Returns a uniform random number in `[0, 1)`.
-pub fn fraction(dice: &mut Dice) -> f64 {
-    (dice.next_u64() >> (u64::BITS - FRACTION_BITS)) as f64 / (1_u64 << FRACTION_BITS) as f64
+pub fn random_fraction(rng: &mut SeededRng) -> f64 {
+    (rng.next_u64() >> (u64::BITS - FRACTION_BITS)) as f64 / (1_u64 << FRACTION_BITS) as f64
 }
 
 /// Returns a uniform random integer in `0..items`.
@@ -31,9 +31,9 @@ pub fn fraction(dice: &mut Dice) -> f64 {
 /// # Panics
 ///
 /// Panics if `items` is zero.
-pub fn below(items: u64, dice: &mut Dice) -> u64 {
-    assert!(items > 0, "there is something to choose from");
-    ((u128::from(dice.next_u64()) * u128::from(items)) >> u64::BITS) as u64
+pub fn random_below(items: u64, rng: &mut SeededRng) -> u64 {
+    assert!(items > 0, "item count must be positive");
+    ((u128::from(rng.next_u64()) * u128::from(items)) >> u64::BITS) as u64
 }
 
 /// Returns the sum of `1 / i^θ` for `from < i <= to`.
@@ -66,7 +66,7 @@ impl Zipfian {
     ///
     /// Panics if `items` is zero.
     pub fn new(items: u64) -> Self {
-        assert!(items > 0, "there is something to rank");
+        assert!(items > 0, "item count must be positive");
         Self::with_zeta(items, zeta(0, items))
     }
 
@@ -97,14 +97,14 @@ impl Zipfian {
     }
 
     /// Samples a rank.
-    pub fn draw(&self, dice: &mut Dice) -> u64 {
-        self.rank(fraction(dice))
+    pub fn sample(&self, rng: &mut SeededRng) -> u64 {
+        self.rank(random_fraction(rng))
     }
 }
 
 /// Hashes a rank as YCSB does: the absolute value of the signed FNV-1a hash of its little-endian
 /// bytes.
-fn scatter(rank: u64) -> u64 {
+fn scramble(rank: u64) -> u64 {
     let hash = rank.to_le_bytes().iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(1_099_511_628_211)
     });
@@ -135,7 +135,7 @@ impl Distribution {
 
 /// Samples keys from a distribution.
 #[derive(Clone, Debug)]
-pub enum Keys {
+pub enum KeySampler {
     /// Scrambled Zipfian distribution over the initially loaded keys.
     Zipfian { ranks: Zipfian, items: u64 },
     /// Uniform distribution over all keys.
@@ -144,33 +144,34 @@ pub enum Keys {
     Latest(Zipfian),
 }
 
-impl Keys {
+impl KeySampler {
     /// Creates a sampler for an initial count of `items`.
     ///
     /// # Panics
     ///
     /// Panics if `items` is zero.
     pub fn new(distribution: Distribution, items: u64) -> Self {
-        assert!(items > 0, "there is something to choose from");
+        assert!(items > 0, "item count must be positive");
         match distribution {
-            Distribution::Zipfian => {
-                Keys::Zipfian { ranks: Zipfian::with_zeta(SCRAMBLED_ITEMS, SCRAMBLED_ZETA), items }
-            }
-            Distribution::Uniform => Keys::Uniform,
-            Distribution::Latest => Keys::Latest(Zipfian::new(items)),
+            Distribution::Zipfian => KeySampler::Zipfian {
+                ranks: Zipfian::with_zeta(SCRAMBLED_ITEMS, SCRAMBLED_ZETA),
+                items,
+            },
+            Distribution::Uniform => KeySampler::Uniform,
+            Distribution::Latest => KeySampler::Latest(Zipfian::new(items)),
         }
     }
 
     /// Samples a key, given the current item count.
-    pub fn draw(&mut self, items: u64, dice: &mut Dice) -> u64 {
+    pub fn sample(&mut self, items: u64, rng: &mut SeededRng) -> u64 {
         match self {
             // Use the initial item count, so that inserts do not change which keys are hot.
-            Keys::Zipfian { ranks, items } => scatter(ranks.draw(dice)) % *items,
-            Keys::Uniform => below(items, dice),
-            Keys::Latest(ranks) => {
+            KeySampler::Zipfian { ranks, items } => scramble(ranks.sample(rng)) % *items,
+            KeySampler::Uniform => random_below(items, rng),
+            KeySampler::Latest(ranks) => {
                 ranks.grow(items);
                 // The item count never decreases in practice, but clamp the rank in case it does.
-                items - 1 - ranks.draw(dice).min(items - 1)
+                items - 1 - ranks.sample(rng).min(items - 1)
             }
         }
     }
@@ -182,7 +183,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn zeta_is_the_sum_however_it_is_computed() {
+    fn zeta_matches_direct_summation() {
         let term = |i: u64| (i as f64).powf(-ZIPFIAN_CONSTANT);
         let exact: f64 = (1..=1_000_000).map(term).sum();
         assert!((zeta(0, 1_000_000) - exact).abs() < 1e-9);
@@ -196,43 +197,46 @@ mod tests {
     /// The generator is exact for the first two ranks and uses the approximation of Gray et al. for
     /// the rest.
     #[test]
-    fn ranks_come_as_often_as_zipf_says() {
+    fn rank_frequencies_follow_zipf_law() {
         const ITEMS: u64 = 1_000;
         const DRAWS: u32 = 1_000_000;
         let ranks = Zipfian::new(ITEMS);
-        let mut dice = Dice::from_seed(7);
+        let mut rng = SeededRng::from_seed(7);
         let mut counts = vec![0_u32; ITEMS as usize];
         for _ in 0..DRAWS {
-            counts[ranks.draw(&mut dice) as usize] += 1;
+            counts[ranks.sample(&mut rng) as usize] += 1;
         }
         let sum = zeta(0, ITEMS);
         let expected = |rank: usize| (rank as f64 + 1.0).powf(-ZIPFIAN_CONSTANT) / sum;
-        let seen = |rank: usize| f64::from(counts[rank]) / f64::from(DRAWS);
+        let observed = |rank: usize| f64::from(counts[rank]) / f64::from(DRAWS);
         for rank in [0, 1] {
-            assert!((seen(rank) / expected(rank) - 1.0).abs() < 0.02, "rank {rank}");
+            assert!((observed(rank) / expected(rank) - 1.0).abs() < 0.02, "rank {rank}");
         }
         // The approximation is accurate for whole ranges of ranks.
-        for reach in [0..10, 10..100, 100..1_000] {
-            let (mut wanted, mut got) = (0.0, 0.0);
-            for rank in reach.clone() {
-                wanted += expected(rank);
-                got += seen(rank);
+        for rank_range in [0..10, 10..100, 100..1_000] {
+            let (mut expected_total, mut observed_total) = (0.0, 0.0);
+            for rank in rank_range.clone() {
+                expected_total += expected(rank);
+                observed_total += observed(rank);
             }
-            assert!((got / wanted - 1.0).abs() < 0.05, "{reach:?}: {got} for {wanted}");
+            assert!(
+                (observed_total / expected_total - 1.0).abs() < 0.05,
+                "{rank_range:?}: {observed_total} for {expected_total}"
+            );
         }
     }
 
     #[test]
-    fn popular_keys_are_scattered_and_stay_popular() {
-        let mut keys = Keys::new(Distribution::Zipfian, 10_000);
-        let mut dice = Dice::from_seed(1);
+    fn hot_keys_are_scrambled_and_stable_under_inserts() {
+        let mut keys = KeySampler::new(Distribution::Zipfian, 10_000);
+        let mut rng = SeededRng::from_seed(1);
         let mut counts = vec![0_u32; 10_000];
-        for draw in 0..200_000_u64 {
+        for sample in 0..200_000_u64 {
             // A growing item count must not change the distribution.
-            counts[keys.draw(10_000 + draw, &mut dice) as usize] += 1;
+            counts[keys.sample(10_000 + sample, &mut rng) as usize] += 1;
         }
         let hottest = (0..counts.len()).max_by_key(|key| counts[*key]).unwrap();
-        assert_eq!(hottest as u64, scatter(0) % 10_000);
+        assert_eq!(hottest as u64, scramble(0) % 10_000);
         let share = f64::from(counts[hottest]) / 200_000.0;
         let expected = 1.0 / SCRAMBLED_ZETA;
         assert!((share / expected - 1.0).abs() < 0.05, "{share}");
@@ -242,22 +246,22 @@ mod tests {
 
     /// The expected values come from YCSB's `Utils.fnvhash64`.
     #[test]
-    fn scattering_is_that_of_ycsb() {
-        assert_eq!(scatter(0), 6_284_781_860_667_377_211);
-        assert_eq!(scatter(1), 8_517_097_267_634_966_620);
+    fn scramble_matches_ycsb() {
+        assert_eq!(scramble(0), 6_284_781_860_667_377_211);
+        assert_eq!(scramble(1), 8_517_097_267_634_966_620);
     }
 
     #[test]
-    fn the_latest_are_the_newest() {
-        let mut keys = Keys::new(Distribution::Latest, 1_000);
-        let mut dice = Dice::from_seed(3);
+    fn latest_distribution_favours_newest_key() {
+        let mut keys = KeySampler::new(Distribution::Latest, 1_000);
+        let mut rng = SeededRng::from_seed(3);
         let mut newest = [0_u32; 2];
-        for (place, items) in [(0, 1_000), (1, 5_000)] {
+        for (index, items) in [(0, 1_000), (1, 5_000)] {
             for _ in 0..100_000 {
-                newest[place] += u32::from(keys.draw(items, &mut dice) == items - 1);
+                newest[index] += u32::from(keys.sample(items, &mut rng) == items - 1);
             }
             let expected = 1.0 / zeta(0, items);
-            let share = f64::from(newest[place]) / 100_000.0;
+            let share = f64::from(newest[index]) / 100_000.0;
             assert!((share / expected - 1.0).abs() < 0.05, "{items} items: {share}");
         }
     }
@@ -267,27 +271,27 @@ mod tests {
 
         #[test]
         fn keys_are_below_the_number_of_items(
-            first in 1_u64..1_000_000,
-            more in proptest::collection::vec(0_u64..1_000, 1..20),
+            initial_items in 1_u64..1_000_000,
+            added in proptest::collection::vec(0_u64..1_000, 1..20),
             seed: u64,
             kind in 0_usize..3,
         ) {
             let kinds = [Distribution::Zipfian, Distribution::Uniform, Distribution::Latest];
-            let mut keys = Keys::new(kinds[kind], first);
-            let mut dice = Dice::from_seed(seed);
-            let mut items = first;
-            for more in more {
-                items += more;
+            let mut keys = KeySampler::new(kinds[kind], initial_items);
+            let mut rng = SeededRng::from_seed(seed);
+            let mut items = initial_items;
+            for added in added {
+                items += added;
                 for _ in 0..20 {
-                    prop_assert!(keys.draw(items, &mut dice) < items);
+                    prop_assert!(keys.sample(items, &mut rng) < items);
                 }
             }
         }
 
         #[test]
-        fn ranks_are_below_the_number_of_items(items in 1_u64..=u64::from(u32::MAX), at in 0.0..1.0) {
+        fn ranks_are_below_the_number_of_items(items in 1_u64..=u64::from(u32::MAX), quantile in 0.0..1.0) {
             let ranks = Zipfian::new(items);
-            prop_assert!(ranks.rank(at) < items);
+            prop_assert!(ranks.rank(quantile) < items);
             prop_assert!(ranks.rank(1.0 - f64::EPSILON) < items);
             prop_assert_eq!(ranks.rank(0.0), 0);
         }

@@ -8,152 +8,169 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use super::caller::{Caller, Reply, Values};
-use super::names::Names;
-use super::record::Outcome;
-use super::{BenchError, LoadPlan, crew};
+use super::client::{BenchClient, CallResult, ValuePool};
+use super::key_format::KeyFormatter;
+use super::recorder::Outcome;
+use super::{BenchError, BenchPlan, workers};
 use crate::clock::Stopwatch;
 
 /// Maximum attempts per key.
-const MAX_TRIES: u32 = 10;
+const MAX_ATTEMPTS: u32 = 10;
 /// Delay before the first retry. Doubles with each retry, up to [`MAX_BACKOFF`].
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
-const MAX_PAUSE: Duration = Duration::from_secs(2);
-const TELL_EVERY: Duration = Duration::from_millis(100);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The result of the load phase.
 #[derive(Clone, Copy, Debug)]
-pub struct Loaded {
+pub struct LoadSummary {
     pub written: u64,
     /// Number of items that already existed with the right value length.
-    pub kept: u64,
-    pub took_s: f64,
+    pub reused: u64,
+    pub elapsed_s: f64,
 }
 
 #[derive(Default)]
-struct Shared {
-    next: AtomicU64,
+struct LoadProgress {
+    next_key: AtomicU64,
     written: AtomicU64,
-    kept: AtomicU64,
+    reused: AtomicU64,
     is_stopped: AtomicBool,
 }
 
-impl Shared {
-    fn done(&self) -> u64 {
-        self.written.load(Ordering::Relaxed) + self.kept.load(Ordering::Relaxed)
+impl LoadProgress {
+    fn completed(&self) -> u64 {
+        self.written.load(Ordering::Relaxed) + self.reused.load(Ordering::Relaxed)
     }
 }
 
-async fn open(plan: &LoadPlan, names: &Arc<Names>, place: usize) -> Result<Caller, BenchError> {
-    let values = Values::new(plan.value_bytes, plan.seed);
-    let (node, key) = (plan.server(place), plan.key.clone());
-    Caller::open(node, key, names.clone(), values, plan.patience, 0)
+async fn connect(
+    plan: &BenchPlan,
+    names: &Arc<KeyFormatter>,
+    connection_index: usize,
+) -> Result<BenchClient, BenchError> {
+    let values = ValuePool::new(plan.value_bytes, plan.seed);
+    let (node, key) = (plan.server(connection_index), plan.authorization.clone());
+    BenchClient::open(node, key, names.clone(), values, plan.timeout, 0)
         .await
         .map_err(|error| BenchError::Unreachable(error.to_string()))
 }
 
-fn names(plan: &LoadPlan) -> Arc<Names> {
-    Arc::new(Names::new(&plan.table, plan.has_sort_keys, &plan.query, plan.keys, &plan.run))
+fn names(plan: &BenchPlan) -> Arc<KeyFormatter> {
+    Arc::new(KeyFormatter::new(
+        &plan.table,
+        plan.has_sort_keys,
+        &plan.query,
+        plan.key_count,
+        &plan.run_id,
+    ))
 }
 
 /// Returns true if the table is loaded. Keys are written in order, so only the first and last are
 /// checked.
-pub async fn is_loaded(plan: &LoadPlan) -> Result<bool, BenchError> {
-    let mut caller = open(plan, &names(plan), 0).await?;
-    for key in [0, plan.keys.saturating_sub(1)] {
-        let reply = look(&mut caller, key).await;
+pub async fn is_loaded(plan: &BenchPlan) -> Result<bool, BenchError> {
+    let mut client = connect(plan, &names(plan), 0).await?;
+    for key in [0, plan.key_count.saturating_sub(1)] {
+        let reply = head_with_retry(&mut client, key).await;
         match reply.outcome {
             Outcome::Absent => return Ok(false),
-            outcome if outcome.is_answer() => {}
-            _ => return Err(BenchError::Look(reply.tell())),
+            outcome if outcome.is_success() => {}
+            _ => return Err(BenchError::ProbeFailed(reply.error_message())),
         }
     }
     Ok(true)
 }
 
 /// Returns true if the outcome is a transient failure.
-fn passes(outcome: Outcome) -> bool {
+fn is_retryable(outcome: Outcome) -> bool {
     matches!(
         outcome,
-        Outcome::Overloaded | Outcome::Throttled | Outcome::QuorumUnmet | Outcome::NoAnswer
+        Outcome::Overloaded | Outcome::Throttled | Outcome::QuorumUnmet | Outcome::NoResponse
     )
 }
 
 /// Returns the exponential backoff after the given number of attempts.
-fn pause(tries: u32) -> Duration {
-    MAX_PAUSE.min(FIRST_PAUSE.saturating_mul(1 << (tries - 1).min(8)))
+fn backoff(attempts: u32) -> Duration {
+    MAX_BACKOFF.min(INITIAL_BACKOFF.saturating_mul(1 << (attempts - 1).min(8)))
 }
 
 /// Sends a HEAD request for an item, retrying transient failures.
-async fn look(caller: &mut Caller, key: u64) -> Reply {
-    let mut tries = 1;
+async fn head_with_retry(client: &mut BenchClient, key: u64) -> CallResult {
+    let mut attempts = 1;
     loop {
-        let reply = caller.look(key).await;
-        if !passes(reply.outcome) || tries == MAX_TRIES {
+        let reply = client.head(key).await;
+        if !is_retryable(reply.outcome) || attempts == MAX_ATTEMPTS {
             return reply;
         }
-        tokio::time::sleep(pause(tries)).await;
-        tries += 1;
+        tokio::time::sleep(backoff(attempts)).await;
+        attempts += 1;
     }
 }
 
 /// Writes an item unless it exists with the right length. Skips the existence check if `may_exist`
 /// is false.
-async fn ensure(caller: &mut Caller, key: u64, length_bytes: u64, looks: bool) -> Ensured {
-    let mut looks = looks;
-    let mut tries = 1;
+async fn ensure_item(
+    client: &mut BenchClient,
+    key: u64,
+    length_bytes: u64,
+    may_exist: bool,
+) -> LoadOutcome {
+    let mut may_exist = may_exist;
+    let mut attempts = 1;
     loop {
         let mut context = None;
-        if looks {
-            let found = look(caller, key).await;
-            match found.outcome {
-                Outcome::Ok if found.length_bytes == Some(length_bytes) => return Ensured::Kept,
+        if may_exist {
+            let existing = head_with_retry(client, key).await;
+            match existing.outcome {
+                Outcome::Ok if existing.length_bytes == Some(length_bytes) => {
+                    return LoadOutcome::Reused;
+                }
                 // Use the causal context to replace a wrong-length value, siblings or a tombstone.
-                outcome if outcome.is_answer() => context = found.context,
-                _ => return Ensured::Failed(found),
+                outcome if outcome.is_success() => context = existing.context,
+                _ => return LoadOutcome::Failed(existing),
             }
         }
-        let reply = caller.write(key, context).await;
+        let reply = client.write(key, context).await;
         match reply.outcome {
-            Outcome::Ok => return Ensured::Written,
-            outcome if passes(outcome) && tries < MAX_TRIES => {
+            Outcome::Ok => return LoadOutcome::Written,
+            outcome if is_retryable(outcome) && attempts < MAX_ATTEMPTS => {
                 // The failed write may still have been stored, so check before retrying.
-                looks = true;
-                tokio::time::sleep(pause(tries)).await;
-                tries += 1;
+                may_exist = true;
+                tokio::time::sleep(backoff(attempts)).await;
+                attempts += 1;
             }
-            _ => return Ensured::Failed(reply),
+            _ => return LoadOutcome::Failed(reply),
         }
     }
 }
 
-enum Ensured {
+enum LoadOutcome {
     Written,
-    Kept,
-    Failed(Reply),
+    Reused,
+    Failed(CallResult),
 }
 
 /// Takes keys from the shared counter and loads them until none are left.
-async fn write(
-    caller: &mut Caller,
-    plan: &LoadPlan,
-    shared: &Shared,
-    looks: bool,
+async fn load_keys(
+    client: &mut BenchClient,
+    plan: &BenchPlan,
+    progress: &LoadProgress,
+    may_exist: bool,
 ) -> Result<(), BenchError> {
-    while !shared.is_stopped.load(Ordering::Relaxed) {
-        let key = shared.next.fetch_add(1, Ordering::Relaxed);
-        if key >= plan.keys {
+    while !progress.is_stopped.load(Ordering::Relaxed) {
+        let key = progress.next_key.fetch_add(1, Ordering::Relaxed);
+        if key >= plan.key_count {
             break;
         }
-        match ensure(caller, key, plan.value_bytes as u64, looks).await {
-            Ensured::Written => shared.written.fetch_add(1, Ordering::Relaxed),
-            Ensured::Kept => shared.kept.fetch_add(1, Ordering::Relaxed),
-            Ensured::Failed(reply) => {
-                shared.is_stopped.store(true, Ordering::Relaxed);
+        match ensure_item(client, key, plan.value_bytes as u64, may_exist).await {
+            LoadOutcome::Written => progress.written.fetch_add(1, Ordering::Relaxed),
+            LoadOutcome::Reused => progress.reused.fetch_add(1, Ordering::Relaxed),
+            LoadOutcome::Failed(reply) => {
+                progress.is_stopped.store(true, Ordering::Relaxed);
                 return Err(BenchError::Load {
-                    loaded: shared.done(),
-                    keys: plan.keys,
-                    reason: reply.tell(),
+                    loaded: progress.completed(),
+                    keys: plan.key_count,
+                    reason: reply.error_message(),
                 });
             }
         };
@@ -164,27 +181,27 @@ async fn write(
 /// Loads all keys, periodically calling `on_progress` with the number completed. If `stop` resolves
 /// first, returns an error with the progress so far.
 pub async fn load(
-    plan: &LoadPlan,
-    tell: &mut dyn FnMut(u64),
+    plan: &BenchPlan,
+    on_progress: &mut dyn FnMut(u64),
     stop: impl Future<Output = ()>,
-) -> Result<Loaded, BenchError> {
-    let watch = Stopwatch::start();
+) -> Result<LoadSummary, BenchError> {
+    let stopwatch = Stopwatch::start();
     let names = names(plan);
     // Keys are written in order, so if the first is missing, the existence checks can be skipped.
-    let looks = match look(&mut open(plan, &names, 0).await?, 0).await {
+    let may_exist = match head_with_retry(&mut connect(plan, &names, 0).await?, 0).await {
         reply if reply.outcome == Outcome::Absent => false,
-        reply if reply.outcome.is_answer() => true,
-        reply => return Err(BenchError::Look(reply.tell())),
+        reply if reply.outcome.is_success() => true,
+        reply => return Err(BenchError::ProbeFailed(reply.error_message())),
     };
-    let shared = Arc::new(Shared::default());
-    let whole = Arc::new(plan.clone());
-    let mut crew = {
-        let shared = shared.clone();
-        crew::spawn(plan.threads, plan.connections, move |place| {
-            let (shared, names, plan) = (shared.clone(), names.clone(), whole.clone());
+    let progress = Arc::new(LoadProgress::default());
+    let shared_plan = Arc::new(plan.clone());
+    let mut workers = {
+        let progress = progress.clone();
+        workers::spawn(plan.threads, plan.connections, move |connection_index| {
+            let (progress, names, plan) = (progress.clone(), names.clone(), shared_plan.clone());
             async move {
-                let mut caller = open(&plan, &names, place).await?;
-                write(&mut caller, &plan, &shared, looks).await
+                let mut client = connect(&plan, &names, connection_index).await?;
+                load_keys(&mut client, &plan, &progress, may_exist).await
             }
         })
     };
@@ -192,31 +209,31 @@ pub async fn load(
     let mut is_stopped = false;
     loop {
         tokio::select! {
-            ended = crew::wait(&mut crew) => {
-                if ended.is_err() {
-                    shared.is_stopped.store(true, Ordering::Relaxed);
+            result = workers::join_all(&mut workers) => {
+                if result.is_err() {
+                    progress.is_stopped.store(true, Ordering::Relaxed);
                 }
-                ended?;
+                result?;
                 break;
             }
             () = &mut stop, if !is_stopped => {
                 is_stopped = true;
-                shared.is_stopped.store(true, Ordering::Relaxed);
+                progress.is_stopped.store(true, Ordering::Relaxed);
             }
-            () = tokio::time::sleep(TELL_EVERY) => tell(shared.done()),
+            () = tokio::time::sleep(PROGRESS_INTERVAL) => on_progress(progress.completed()),
         }
     }
-    tell(shared.done());
-    if is_stopped && shared.done() < plan.keys {
+    on_progress(progress.completed());
+    if is_stopped && progress.completed() < plan.key_count {
         return Err(BenchError::Load {
-            loaded: shared.done(),
-            keys: plan.keys,
+            loaded: progress.completed(),
+            keys: plan.key_count,
             reason: "told to stop".to_owned(),
         });
     }
-    Ok(Loaded {
-        written: shared.written.load(Ordering::Relaxed),
-        kept: shared.kept.load(Ordering::Relaxed),
-        took_s: watch.elapsed_ns() as f64 / 1e9,
+    Ok(LoadSummary {
+        written: progress.written.load(Ordering::Relaxed),
+        reused: progress.reused.load(Ordering::Relaxed),
+        elapsed_s: stopwatch.elapsed_ns() as f64 / 1e9,
     })
 }

@@ -20,91 +20,91 @@
 use std::time::Duration;
 
 use hyper::header::HeaderValue;
-use kinfold_client::Target;
+use kinfold_client::DialTarget;
 
 use self::keys::Distribution;
-use self::pacing::Arrivals;
+use self::pacing::ArrivalProcess;
 use self::workload::Workload;
 
 mod backlog;
-mod caller;
+mod client;
 mod connection;
-mod crew;
+mod key_format;
 pub mod keys;
 pub mod load;
-mod names;
 pub mod pacing;
 pub mod plot;
 mod process;
-pub mod record;
+pub mod recorder;
 pub mod report;
 pub mod run;
+mod workers;
 pub mod workload;
 
-pub use backlog::{Due, MAX_WAITING};
+pub use backlog::{MAX_BACKLOG, ScheduleStats};
 
 /// Maximum number of causal contexts cached across all connections. With their keys, they take
 /// about 60 MB.
-const MAX_CONTEXTS: usize = 1 << 18;
+const MAX_CACHED_CONTEXTS: usize = 1 << 18;
 
 /// Request rate of an open loop, which sends requests without waiting for earlier responses.
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub struct Rate {
+pub struct OpenLoopRate {
     pub per_second: f64,
-    pub arrivals: Arrivals,
+    pub arrivals: ArrivalProcess,
 }
 
 /// Settings of a benchmark run.
 #[derive(Clone, Debug)]
-pub struct LoadPlan {
+pub struct BenchPlan {
     /// Nodes to connect to. Connections are assigned round-robin.
-    pub servers: Vec<Target>,
+    pub servers: Vec<DialTarget>,
     /// Value of the `Authorization` header of every request.
-    pub key: Option<HeaderValue>,
+    pub authorization: Option<HeaderValue>,
     pub table: String,
     pub has_sort_keys: bool,
     /// Query string for item requests, either empty or starting with `?`.
     pub query: String,
     pub workload: Workload,
     /// Number of operations per request.
-    pub batch: u64,
+    pub batch_size: u64,
     pub distribution: Distribution,
     /// Number of items written by the load phase.
-    pub keys: u64,
+    pub key_count: u64,
     pub value_bytes: usize,
     pub connections: usize,
     pub threads: usize,
-    pub seconds: Duration,
+    pub duration: Duration,
     pub warmup: Duration,
     /// `None` selects a closed loop, in which each connection sends its next request as soon as it
     /// has a response.
-    pub rate: Option<Rate>,
+    pub rate: Option<OpenLoopRate>,
     /// Fraction of writes sent without a causal context, which creates siblings.
-    pub conflicts: f64,
+    pub blind_write_ratio: f64,
     /// Whether all connections share one causal context cache, like a single client.
     pub shares_contexts: bool,
     pub seed: u64,
     /// Unique id that keeps this run's inserted keys distinct from those of other runs.
-    pub run: String,
+    pub run_id: String,
     /// Timeout per request.
-    pub patience: Duration,
+    pub timeout: Duration,
     /// Local processes whose CPU time is reported.
     pub pids: Vec<u32>,
 }
 
-impl LoadPlan {
-    fn server(&self, place: usize) -> &Target {
-        &self.servers[place % self.servers.len()]
+impl BenchPlan {
+    fn server(&self, connection_index: usize) -> &DialTarget {
+        &self.servers[connection_index % self.servers.len()]
     }
 
     /// Returns the capacity of each causal context cache.
     fn context_slots(&self) -> usize {
-        if !self.workload.remembers_contexts() {
+        if !self.workload.caches_contexts() {
             return 0;
         }
-        let keepers = if self.shares_contexts { 1 } else { self.connections };
-        let keys = usize::try_from(self.keys).unwrap_or(usize::MAX);
-        (MAX_CONTEXTS / keepers).clamp(1, keys.max(1))
+        let cache_count = if self.shares_contexts { 1 } else { self.connections };
+        let keys = usize::try_from(self.key_count).unwrap_or(usize::MAX);
+        (MAX_CACHED_CONTEXTS / cache_count).clamp(1, keys.max(1))
     }
 }
 
@@ -116,7 +116,7 @@ pub enum BenchError {
     #[error(
         "the items cannot be looked at: {0}; `kinfold cluster status` shows the nodes, and a moment later it may go"
     )]
-    Look(String),
+    ProbeFailed(String),
     #[error("loading stopped at {loaded} of {keys} keys: {reason}; a later run goes on from there")]
     Load { loaded: u64, keys: u64, reason: String },
     #[error(
@@ -136,11 +136,11 @@ pub enum BenchError {
     )]
     NoSortKeys { table: String, workload: &'static str },
     #[error("--batch goes with --workload put and get")]
-    NoBatches,
+    BatchUnsupported,
     #[error("none of {operations} operations was carried out; the first said: {first}")]
-    NothingDone { operations: u64, first: String },
+    AllOperationsFailed { operations: u64, first: String },
     #[error("nothing was begun within the time; give more with --seconds, or a higher --rate")]
-    NothingBegun,
+    NoOperationsStarted,
     #[error(
         "the processor time of process {pid} cannot be read: {source}; --pids are of processes on this machine, as `pgrep kinfold` shows them, and only Linux tells"
     )]

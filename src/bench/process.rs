@@ -12,20 +12,20 @@ const USER_FIELD: usize = 11;
 const SYSTEM_FIELD: usize = 12;
 
 /// Returns this process's user plus system CPU time, or `None` if it is unavailable.
-pub fn own_cpu_s() -> Option<f64> {
-    cpu_s(std::process::id()).ok()
+pub fn own_cpu_seconds() -> Option<f64> {
+    cpu_seconds(std::process::id()).ok()
 }
 
 /// Returns the user plus system CPU time of a local process.
-pub fn cpu_s(pid: u32) -> io::Result<f64> {
+pub fn cpu_seconds(pid: u32) -> io::Result<f64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    let odd = || io::Error::new(io::ErrorKind::InvalidData, "an odd line in /proc");
+    let malformed = || io::Error::new(io::ErrorKind::InvalidData, "malformed stat file in /proc");
     // Split at the last parenthesis, because the command name may contain any character.
-    let (_, fields) = stat.rsplit_once(") ").ok_or_else(odd)?;
+    let (_, fields) = stat.rsplit_once(") ").ok_or_else(malformed)?;
     let fields: Vec<&str> = fields.split_whitespace().collect();
-    let ticks = |place: usize| -> Option<f64> { fields.get(place)?.parse().ok() };
+    let ticks = |index: usize| -> Option<f64> { fields.get(index)?.parse().ok() };
     let (user, system) = (ticks(USER_FIELD), ticks(SYSTEM_FIELD));
-    Ok((user.ok_or_else(odd)? + system.ok_or_else(odd)?) / TICKS_PER_SECOND)
+    Ok((user.ok_or_else(malformed)? + system.ok_or_else(malformed)?) / TICKS_PER_SECOND)
 }
 
 #[cfg(test)]
@@ -33,14 +33,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn work_shows() {
-        let before = own_cpu_s().expect("this process is there");
+    fn cpu_time_increases_with_work() {
+        let before = own_cpu_seconds().expect("read own CPU time");
         let mut sum = 0_u64;
-        while own_cpu_s().is_some_and(|now| now < before + 0.05) {
+        while own_cpu_seconds().is_some_and(|now| now < before + 0.05) {
             sum = (0..100_000).fold(sum, |sum, n| std::hint::black_box(sum ^ n));
         }
-        let after = cpu_s(std::process::id()).expect("this process is there");
+        let after = cpu_seconds(std::process::id()).expect("read own CPU time");
         assert!(after >= before + 0.05 - 1e-9, "{before} {after}");
-        assert!(cpu_s(u32::MAX).is_err(), "there is no such process");
+        assert!(cpu_seconds(u32::MAX).is_err(), "there is no such process");
     }
 }

@@ -5,30 +5,30 @@
 //! requests or load on only some nodes. The JSON keys are stable.
 
 use hdrhistogram::Histogram;
-use kinfold_client::Target;
+use kinfold_client::DialTarget;
 use serde_json::{Map, Value, json};
 
-use super::load::Loaded;
-use super::record::Outcome;
-use super::run::{Measured, Second};
+use super::load::LoadSummary;
+use super::recorder::Outcome;
+use super::run::{BenchResults, IntervalSample};
 use super::workload::Operation;
-use super::{LoadPlan, MAX_WAITING};
+use super::{BenchPlan, MAX_BACKLOG};
 
 /// Reported quantiles, as (text label, JSON key, quantile).
 const QUANTILES: [(&str, &str, f64); 4] =
     [("p50", "p50", 0.5), ("p90", "p90", 0.9), ("p99", "p99", 0.99), ("p99.9", "p999", 0.999)];
 /// CPU utilization of the client threads above which the report warns that the client is the
 /// bottleneck.
-const BUSY_SHARE: f64 = 0.85;
+const CLIENT_CPU_WARNING_RATIO: f64 = 0.85;
 /// The report warns if the p99 send delay of an open loop exceeds this.
-const LATE_US: u64 = 2_000;
+const SEND_DELAY_WARNING_US: u64 = 2_000;
 
 /// Formats a number with thousands separators.
-pub fn grouped(number: u64) -> String {
+pub fn format_thousands(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();
-    for (place, digit) in digits.chars().enumerate() {
-        if place > 0 && (digits.len() - place).is_multiple_of(3) {
+    for (index, digit) in digits.chars().enumerate() {
+        if index > 0 && (digits.len() - index).is_multiple_of(3) {
             text.push(',');
         }
         text.push(digit);
@@ -37,7 +37,7 @@ pub fn grouped(number: u64) -> String {
 }
 
 /// Formats microseconds with three significant digits and a suitable unit.
-pub fn duration(us: f64) -> String {
+pub fn format_duration(us: f64) -> String {
     let (value, unit) = if us < 999.5 {
         (us, "µs")
     } else if us < 999_500.0 {
@@ -55,77 +55,79 @@ pub fn duration(us: f64) -> String {
 }
 
 /// Formats a rate: with one decimal below 100, otherwise as an integer.
-fn rate(per_second: f64) -> String {
-    if per_second < 100.0 { format!("{per_second:.1}") } else { grouped(per_second.round() as u64) }
+fn format_rate(per_second: f64) -> String {
+    if per_second < 100.0 {
+        format!("{per_second:.1}")
+    } else {
+        format_thousands(per_second.round() as u64)
+    }
 }
 
 /// A human-readable benchmark report: heading, latency table and summary lines.
-pub struct Summary {
+pub struct TextReport {
     pub heading: String,
     pub header: Vec<&'static str>,
     pub rows: Vec<Vec<String>>,
     /// Number of leading columns that hold labels rather than numbers.
-    pub names: usize,
+    pub label_columns: usize,
     pub lines: Vec<String>,
 }
 
 /// Formats the run's settings as a two-line heading.
-fn heading(plan: &LoadPlan, measured: &Measured) -> String {
+fn heading(plan: &BenchPlan, results: &BenchResults) -> String {
     let nodes = plan.servers.len();
-    let pace = match plan.rate {
+    let loop_mode = match plan.rate {
         None => "closed loop".to_owned(),
-        Some(rate_asked) => format!(
+        Some(target_rate) => format!(
             "open loop, {} a second ({})",
-            rate(rate_asked.per_second),
-            rate_asked.arrivals.name()
+            format_rate(target_rate.per_second),
+            target_rate.arrivals.name()
         ),
     };
-    let keys = if plan.workload.needs_items(plan.conflicts) {
-        format!("{} keys, {}; ", grouped(plan.keys), plan.distribution.name())
+    let keys = if plan.workload.needs_loaded_items(plan.blind_write_ratio) {
+        format!("{} keys, {}; ", format_thousands(plan.key_count), plan.distribution.name())
     } else {
         String::new()
     };
-    let conflicts = if plan.conflicts > 0.0 {
-        format!("{} % of writes blind; ", plan.conflicts * 100.0)
+    let conflicts = if plan.blind_write_ratio > 0.0 {
+        format!("{} % of writes blind; ", plan.blind_write_ratio * 100.0)
     } else {
         String::new()
     };
     format!(
-        "{}, workload {}: {}, {:.1} s after {} s of warm-up{}\n{keys}{conflicts}{} bytes; {} connections to {nodes} node{}, {pace}; seed {}",
+        "{}, workload {}: {}, {:.1} s after {} s of warm-up{}\n{keys}{conflicts}{} bytes; {} connections to {nodes} node{}, {loop_mode}; seed {}",
         plan.table,
         plan.workload.name(),
         plan.workload.describe(),
-        measured.lasted_s,
+        results.duration_s,
         plan.warmup.as_secs_f64(),
-        if measured.ended_early { " (ended early)" } else { "" },
-        grouped(plan.value_bytes as u64),
-        grouped(plan.connections as u64),
+        if results.ended_early { " (ended early)" } else { "" },
+        format_thousands(plan.value_bytes as u64),
+        format_thousands(plan.connections as u64),
         if nodes == 1 { "" } else { "s" },
         plan.seed,
     )
 }
 
 /// Builds the human-readable report.
-pub fn tell(plan: &LoadPlan, measured: &Measured, members: usize) -> Summary {
+pub fn to_text(plan: &BenchPlan, results: &BenchResults, cluster_size: usize) -> TextReport {
     let mut rows = Vec::new();
     for operation in Operation::ALL {
         let mut name = operation.name();
         for outcome in Outcome::ALL {
-            let Some(latencies) = measured.record.latencies_us(operation, outcome) else {
+            let Some(latencies) = results.recorder.latencies_us(operation, outcome) else {
                 continue;
             };
             let mut row = vec![
                 name.to_owned(),
                 outcome.name().to_owned(),
-                grouped(latencies.len()),
-                rate(latencies.len() as f64 / measured.lasted_s),
+                format_thousands(latencies.len()),
+                format_rate(latencies.len() as f64 / results.duration_s),
             ];
-            row.extend(
-                QUANTILES
-                    .iter()
-                    .map(|(_, _, at)| duration(latencies.value_at_quantile(*at) as f64)),
-            );
-            row.push(duration(latencies.max() as f64));
+            row.extend(QUANTILES.iter().map(|(_, _, quantile)| {
+                format_duration(latencies.value_at_quantile(*quantile) as f64)
+            }));
+            row.push(format_duration(latencies.max() as f64));
             rows.push(row);
             // Print the operation name only in its first row.
             name = "";
@@ -134,332 +136,344 @@ pub fn tell(plan: &LoadPlan, measured: &Measured, members: usize) -> Summary {
     let mut header = vec!["operation", "answer", "count", "a second"];
     header.extend(QUANTILES.iter().map(|(name, _, _)| *name));
     header.push("max");
-    Summary {
-        heading: heading(plan, measured),
+    TextReport {
+        heading: heading(plan, results),
         header,
         rows,
-        names: 2,
-        lines: lines(plan, measured, members),
+        label_columns: 2,
+        lines: summary_lines(plan, results, cluster_size),
     }
 }
 
 /// Formats the lines below the latency table: throughput, CPU usage, failures and warnings.
-fn lines(plan: &LoadPlan, measured: &Measured, members: usize) -> Vec<String> {
-    let record = &measured.record;
-    let answered = record.steps(Outcome::is_answer);
-    let failed = record.steps(|outcome| !outcome.is_answer());
+fn summary_lines(plan: &BenchPlan, results: &BenchResults, cluster_size: usize) -> Vec<String> {
+    let recorder = &results.recorder;
+    let succeeded = recorder.operation_count(Outcome::is_success);
+    let failed = recorder.operation_count(|outcome| !outcome.is_success());
     let mut lines = vec![format!(
         "in all   {} operations a second answered, {} failed",
-        rate(answered as f64 / measured.lasted_s),
-        grouped(failed),
+        format_rate(succeeded as f64 / results.duration_s),
+        format_thousands(failed),
     )];
-    if let Some(due) = &measured.due {
+    if let Some(schedule) = &results.schedule_stats {
         lines.push(format!(
             "due      {} requests, of which {} were never sent",
-            grouped(due.requests),
-            grouped(due.crowded_out + due.left)
+            format_thousands(schedule.scheduled),
+            format_thousands(schedule.dropped + schedule.still_queued)
         ));
-        if let Some(late) = record.late_us() {
-            let at = |quantile| duration(late.value_at_quantile(quantile) as f64);
+        if let Some(send_delays) = recorder.send_delay_us() {
+            let delay_at =
+                |quantile| format_duration(send_delays.value_at_quantile(quantile) as f64);
             lines.push(format!(
                 "waited   {} (p50), {} (p99) from when they were due until they were sent; latencies include it",
-                at(0.5),
-                at(0.99)
+                delay_at(0.5),
+                delay_at(0.99)
             ));
         }
     }
-    let each = |cpu_s: f64| match answered + failed {
+    let cpu_per_operation = |cpu_s: f64| match succeeded + failed {
         0 => "no operation".to_owned(),
-        operations => format!("{} CPU an operation", duration(cpu_s * 1e6 / operations as f64)),
+        operations => {
+            format!("{} CPU an operation", format_duration(cpu_s * 1e6 / operations as f64))
+        }
     };
-    if let Some(client_cpu_s) = measured.client_cpu_s {
+    if let Some(client_cpu_s) = results.client_cpu_s {
         lines.push(format!(
             "client   {:.2} cores, in {} thread{}; {}",
-            cores(client_cpu_s, measured),
+            cores(client_cpu_s, results),
             plan.threads,
             if plan.threads == 1 { "" } else { "s" },
-            each(client_cpu_s),
+            cpu_per_operation(client_cpu_s),
         ));
     }
-    if !measured.servers_cpu_s.is_empty() {
-        let parts: Vec<String> = measured
+    if !results.servers_cpu_s.is_empty() {
+        let parts: Vec<String> = results
             .servers_cpu_s
             .iter()
             .map(|(pid, cpu_s)| match cpu_s {
-                Some(cpu_s) => format!("{pid}: {:.2} cores", cores(*cpu_s, measured)),
+                Some(cpu_s) => format!("{pid}: {:.2} cores", cores(*cpu_s, results)),
                 None => format!("{pid}: ended"),
             })
             .collect();
-        let whole = servers_cpu_s(measured).map_or_else(
+        let total = servers_cpu_s(results).map_or_else(
             || "not all are there any more".to_owned(),
-            |total_s| format!("{:.2} cores; {}", cores(total_s, measured), each(total_s)),
+            |total_s| {
+                format!("{:.2} cores; {}", cores(total_s, results), cpu_per_operation(total_s))
+            },
         );
-        lines.push(format!("servers  {whole} ({})", parts.join(", ")));
+        lines.push(format!("servers  {total} ({})", parts.join(", ")));
     }
-    if let Some(failure) = &record.first_failure {
+    if let Some(failure) = &recorder.first_failure {
         lines.push(format!("failure  the first said: {failure}"));
     }
-    lines.extend(notes(plan, measured, members).iter().map(|note| format!("note     {note}")));
+    lines.extend(
+        warnings(plan, results, cluster_size).iter().map(|warning| format!("note     {warning}")),
+    );
     lines
 }
 
 /// Returns the total CPU time of the monitored server processes, or `None` if any has exited.
-fn servers_cpu_s(measured: &Measured) -> Option<f64> {
-    measured.servers_cpu_s.iter().map(|(_, cpu_s)| *cpu_s).sum()
+fn servers_cpu_s(results: &BenchResults) -> Option<f64> {
+    results.servers_cpu_s.iter().map(|(_, cpu_s)| *cpu_s).sum()
 }
 
-fn cores(cpu_s: f64, measured: &Measured) -> f64 {
-    if measured.cpu_span_s > 0.0 { cpu_s / measured.cpu_span_s } else { 0.0 }
+fn cores(cpu_s: f64, results: &BenchResults) -> f64 {
+    if results.cpu_window_s > 0.0 { cpu_s / results.cpu_window_s } else { 0.0 }
 }
 
 /// Returns warnings about conditions that may distort the results, each with advice.
-fn notes(plan: &LoadPlan, measured: &Measured, members: usize) -> Vec<String> {
-    let record = &measured.record;
-    let mut notes = Vec::new();
-    let busy = measured.client_cpu_s.map_or(0.0, |client_cpu_s| cores(client_cpu_s, measured));
-    if busy > BUSY_SHARE * plan.threads as f64 {
-        notes.push(format!(
+fn warnings(plan: &BenchPlan, results: &BenchResults, cluster_size: usize) -> Vec<String> {
+    let recorder = &results.recorder;
+    let mut warnings = Vec::new();
+    let client_cores =
+        results.client_cpu_s.map_or(0.0, |client_cpu_s| cores(client_cpu_s, results));
+    if client_cores > CLIENT_CPU_WARNING_RATIO * plan.threads as f64 {
+        warnings.push(format!(
             "the client itself was busy all the time: give it --threads {}, or run it on a machine of its own",
             plan.threads * 2
         ));
     }
-    if plan.servers.len() < members {
-        notes.push(format!(
-            "only {} of {members} nodes were asked: name the others too with --server A,B,C",
+    if plan.servers.len() < cluster_size {
+        warnings.push(format!(
+            "only {} of {cluster_size} nodes were asked: name the others too with --server A,B,C",
             plan.servers.len()
         ));
     }
-    let siblings = record.steps(|outcome| outcome == Outcome::Siblings);
+    let siblings = recorder.operation_count(|outcome| outcome == Outcome::Siblings);
     if siblings > 0 {
-        let why = if plan.conflicts > 0.0 {
+        let cause = if plan.blind_write_ratio > 0.0 {
             "as --conflicts asks for"
-        } else if !plan.workload.remembers_contexts() {
+        } else if !plan.workload.caches_contexts() {
             "earlier runs left them, or two writes met; loading again resolves them"
         } else {
             "connections that write one item without having seen each other's writes make them; --contexts shared has all of them know what any knows"
         };
-        notes.push(format!(
-            "{} operations met siblings that nobody folded: {why}",
-            grouped(siblings)
+        warnings.push(format!(
+            "{} operations met siblings that nobody folded: {cause}",
+            format_thousands(siblings)
         ));
     }
-    if record.retry_after_s > 0 {
-        notes.push(format!(
+    if recorder.retry_after_s > 0 {
+        warnings.push(format!(
             "refusals said to wait {} s; the load does not heed it, as careless clients do not",
-            record.retry_after_s
+            recorder.retry_after_s
         ));
     }
-    let absent = record.steps(|outcome| outcome == Outcome::Absent);
+    let absent = recorder.operation_count(|outcome| outcome == Outcome::Absent);
     if absent > 0 {
-        notes.push(format!(
+        warnings.push(format!(
             "{} reads found nothing: were as many keys loaded as --keys says?",
-            grouped(absent)
+            format_thousands(absent)
         ));
     }
-    if let Some(due) = &measured.due {
-        if due.crowded_out > 0 {
-            notes.push(format!(
+    if let Some(schedule) = &results.schedule_stats {
+        if schedule.dropped > 0 {
+            warnings.push(format!(
                 "{} requests found {} waiting already and were not sent: the rate is more than the cluster and {} connections carry",
-                grouped(due.crowded_out),
-                grouped(MAX_WAITING as u64),
+                format_thousands(schedule.dropped),
+                format_thousands(MAX_BACKLOG as u64),
                 plan.connections
             ));
         }
-        let late_us = record.late_us().map_or(0, |late| late.value_at_quantile(0.99));
-        if late_us > LATE_US {
-            notes.push(
+        let p99_delay_us =
+            recorder.send_delay_us().map_or(0, |send_delays| send_delays.value_at_quantile(0.99));
+        if p99_delay_us > SEND_DELAY_WARNING_US {
+            warnings.push(
                 "requests waited to be sent: no connection was free, or this machine was too busy to send; try more --connections, or another machine"
                     .to_owned(),
             );
         }
     }
-    notes
+    warnings
 }
 
 /// Formats the progress line for one second of the run.
-pub fn tell_second(second: &Second) -> String {
-    let mut text = format!("{:>5.0} s  {:>9}/s", second.at_s.round(), rate(second.per_second()));
-    for (operation, quantiles) in &second.operations {
+pub fn format_sample(sample: &IntervalSample) -> String {
+    let mut text =
+        format!("{:>5.0} s  {:>9}/s", sample.at_s.round(), format_rate(sample.per_second()));
+    for (operation, quantiles) in &sample.operations {
         text.push_str(&format!(
             "   {} p50 {} p99 {}",
             operation.name(),
-            duration(quantiles.p50_us as f64),
-            duration(quantiles.p99_us as f64)
+            format_duration(quantiles.p50_us as f64),
+            format_duration(quantiles.p99_us as f64)
         ));
     }
-    if second.siblings > 0 {
-        text.push_str(&format!("   siblings {}", grouped(second.siblings)));
+    if sample.siblings > 0 {
+        text.push_str(&format!("   siblings {}", format_thousands(sample.siblings)));
     }
-    text.push_str(&format!("   failed {}", grouped(second.failed)));
+    text.push_str(&format!("   failed {}", format_thousands(sample.failed)));
     text
 }
 
 /// Formats the result of the load phase as text.
-pub fn tell_loaded(loaded: &Loaded) -> String {
-    let per_second = (loaded.written + loaded.kept) as f64 / loaded.took_s.max(1e-9);
+pub fn format_load_summary(load_summary: &LoadSummary) -> String {
+    let per_second =
+        (load_summary.written + load_summary.reused) as f64 / load_summary.elapsed_s.max(1e-9);
     format!(
         "loaded {} items in {:.1} s ({} a second); {} were there already",
-        grouped(loaded.written),
-        loaded.took_s,
-        rate(per_second),
-        grouped(loaded.kept)
+        format_thousands(load_summary.written),
+        load_summary.elapsed_s,
+        format_rate(per_second),
+        format_thousands(load_summary.reused)
     )
 }
 
 /// Formats the result of the load phase as JSON.
-pub fn loaded_to_json(loaded: &Loaded) -> Value {
+pub fn load_summary_to_json(load_summary: &LoadSummary) -> Value {
     json!({
-        "written": loaded.written,
-        "there_already": loaded.kept,
-        "seconds": loaded.took_s,
+        "written": load_summary.written,
+        "there_already": load_summary.reused,
+        "seconds": load_summary.elapsed_s,
     })
 }
 
 /// Formats the run's settings as JSON.
-pub fn config_to_json(plan: &LoadPlan) -> Value {
-    let servers: Vec<&str> = plan.servers.iter().map(Target::address).collect();
+pub fn config_to_json(plan: &BenchPlan) -> Value {
+    let servers: Vec<&str> = plan.servers.iter().map(DialTarget::address).collect();
     json!({
         "servers": servers,
         "table": plan.table,
         "workload": plan.workload.name(),
-        "batch": plan.batch,
+        "batch": plan.batch_size,
         "distribution": plan.distribution.name(),
-        "keys": plan.keys,
+        "keys": plan.key_count,
         "value_bytes": plan.value_bytes,
         "connections": plan.connections,
         "threads": plan.threads,
-        "seconds": plan.seconds.as_secs_f64(),
+        "seconds": plan.duration.as_secs_f64(),
         "warmup_seconds": plan.warmup.as_secs_f64(),
         "loop": if plan.rate.is_some() { "open" } else { "closed" },
         "rate": plan.rate.map(|rate| rate.per_second),
         "arrivals": plan.rate.map(|rate| rate.arrivals.name()),
-        "conflicts": plan.conflicts,
+        "conflicts": plan.blind_write_ratio,
         "contexts": if plan.shares_contexts { "shared" } else { "connection" },
         "query": plan.query,
         "seed": plan.seed,
-        "run": plan.run,
+        "run": plan.run_id,
     })
 }
 
 fn latencies_to_json(latencies: &Histogram<u64>) -> Value {
     let mut document = Map::new();
-    for (_, key, at) in QUANTILES {
-        document.insert(key.to_owned(), json!(latencies.value_at_quantile(at)));
+    for (_, key, quantile) in QUANTILES {
+        document.insert(key.to_owned(), json!(latencies.value_at_quantile(quantile)));
     }
     document.insert("max".to_owned(), json!(latencies.max()));
     document.insert("mean".to_owned(), json!(latencies.mean()));
     Value::Object(document)
 }
 
-fn operations_to_json(measured: &Measured) -> Value {
+fn operations_to_json(results: &BenchResults) -> Value {
     let mut operations = Map::new();
     for operation in Operation::ALL {
         let mut outcomes = Map::new();
         let mut count = 0;
         for outcome in Outcome::ALL {
-            let Some(latencies) = measured.record.latencies_us(operation, outcome) else {
+            let Some(latencies) = results.recorder.latencies_us(operation, outcome) else {
                 continue;
             };
             count += latencies.len();
-            let ended = json!({
+            let outcome_stats = json!({
                 "count": latencies.len(),
-                "per_second": latencies.len() as f64 / measured.lasted_s,
+                "per_second": latencies.len() as f64 / results.duration_s,
                 "latency_us": latencies_to_json(latencies),
             });
-            outcomes.insert(outcome.key().to_owned(), ended);
+            outcomes.insert(outcome.json_key().to_owned(), outcome_stats);
         }
         if count > 0 {
-            let whole = json!({
+            let total = json!({
                 "count": count,
-                "per_second": count as f64 / measured.lasted_s,
+                "per_second": count as f64 / results.duration_s,
                 "outcomes": outcomes,
             });
-            operations.insert(operation.key().to_owned(), whole);
+            operations.insert(operation.json_key().to_owned(), total);
         }
     }
     Value::Object(operations)
 }
 
-fn second_to_json(second: &Second) -> Value {
-    let operations: Map<String, Value> = second
+fn sample_to_json(sample: &IntervalSample) -> Value {
+    let operations: Map<String, Value> = sample
         .operations
         .iter()
         .map(|(operation, quantiles)| {
-            let figures = json!({
-                "ok": quantiles.count,
+            let stats = json!({
+                "ok": quantiles.record,
                 "p50_us": quantiles.p50_us,
                 "p99_us": quantiles.p99_us,
             });
-            (operation.key().to_owned(), figures)
+            (operation.json_key().to_owned(), stats)
         })
         .collect();
     json!({
-        "at_seconds": second.at_s,
-        "per_second": second.per_second(),
-        "answered": second.answered,
-        "siblings": second.siblings,
-        "failed": second.failed,
+        "at_seconds": sample.at_s,
+        "per_second": sample.per_second(),
+        "answered": sample.succeeded,
+        "siblings": sample.siblings,
+        "failed": sample.failed,
         "operations": operations,
     })
 }
 
 /// Builds the JSON report.
 pub fn to_json(
-    plan: &LoadPlan,
-    loaded: Option<&Loaded>,
-    measured: &Measured,
-    members: usize,
+    plan: &BenchPlan,
+    load_summary: Option<&LoadSummary>,
+    results: &BenchResults,
+    cluster_size: usize,
 ) -> Value {
-    let record = &measured.record;
-    let answered = record.steps(Outcome::is_answer);
-    let operations = record.steps(|_| true);
-    let each_us = |cpu_s: f64| (operations > 0).then(|| cpu_s * 1e6 / operations as f64);
-    let open_loop = measured.due.map(|due| {
+    let recorder = &results.recorder;
+    let succeeded = recorder.operation_count(Outcome::is_success);
+    let operations = recorder.operation_count(|_| true);
+    let cpu_us_per_operation =
+        |cpu_s: f64| (operations > 0).then(|| cpu_s * 1e6 / operations as f64);
+    let open_loop = results.schedule_stats.map(|schedule| {
         json!({
-            "due": due.requests,
+            "due": schedule.scheduled,
             "sent": operations,
-            "unsent": {"backlog_full": due.crowded_out, "not_before_the_end": due.left},
-            "waited_us": record.late_us().map(latencies_to_json),
+            "unsent": {"backlog_full": schedule.dropped, "not_before_the_end": schedule.still_queued},
+            "waited_us": recorder.send_delay_us().map(latencies_to_json),
         })
     });
-    let servers = (!measured.servers_cpu_s.is_empty()).then(|| {
-        let total_s = servers_cpu_s(measured);
-        let each: Vec<Value> = measured
+    let servers = (!results.servers_cpu_s.is_empty()).then(|| {
+        let total_s = servers_cpu_s(results);
+        let processes: Vec<Value> = results
             .servers_cpu_s
             .iter()
             .map(|(pid, cpu_s)| json!({"pid": pid, "cpu_seconds": cpu_s}))
             .collect();
         json!({
-            "processes": each,
+            "processes": processes,
             "cpu_seconds": total_s,
-            "cores": total_s.map(|total_s| cores(total_s, measured)),
-            "cpu_us_per_operation": total_s.and_then(each_us),
+            "cores": total_s.map(|total_s| cores(total_s, results)),
+            "cpu_us_per_operation": total_s.and_then(cpu_us_per_operation),
         })
     });
     json!({
         "config": config_to_json(plan),
-        "loaded": loaded.map(loaded_to_json),
-        "ended_early": measured.ended_early,
-        "seconds": measured.lasted_s,
+        "loaded": load_summary.map(load_summary_to_json),
+        "ended_early": results.ended_early,
+        "seconds": results.duration_s,
         "total": {
             "count": operations,
-            "answered": answered,
-            "failed": operations - answered,
-            "per_second": answered as f64 / measured.lasted_s,
-            "first_failure": record.first_failure,
-            "retry_after_seconds": record.retry_after_s,
+            "answered": succeeded,
+            "failed": operations - succeeded,
+            "per_second": succeeded as f64 / results.duration_s,
+            "first_failure": recorder.first_failure,
+            "retry_after_seconds": recorder.retry_after_s,
         },
-        "operations": operations_to_json(measured),
+        "operations": operations_to_json(results),
         "open_loop": open_loop,
-        "timeline": measured.timeline.iter().map(second_to_json).collect::<Vec<_>>(),
+        "timeline": results.timeline.iter().map(sample_to_json).collect::<Vec<_>>(),
         "client": {
             "threads": plan.threads,
-            "cpu_seconds": measured.client_cpu_s,
-            "cores": measured.client_cpu_s.map(|client_cpu_s| cores(client_cpu_s, measured)),
-            "cpu_us_per_operation": measured.client_cpu_s.and_then(each_us),
+            "cpu_seconds": results.client_cpu_s,
+            "cores": results.client_cpu_s.map(|client_cpu_s| cores(client_cpu_s, results)),
+            "cpu_us_per_operation": results.client_cpu_s.and_then(cpu_us_per_operation),
         },
         "servers": servers,
-        "notes": notes(plan, measured, members),
+        "notes": warnings(plan, results, cluster_size),
     })
 }
 

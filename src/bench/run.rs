@@ -12,183 +12,183 @@ use std::time::Duration;
 use hyper::header::HeaderValue;
 use tokio::sync::{Semaphore, watch};
 
-use super::backlog::{Backlog, Due};
-use super::caller::{Caller, Contexts, RECONNECT_PAUSE, Reply, Values};
-use super::names::Names;
-use super::pacing::Schedule;
-use super::process::{cpu_s, own_cpu_s};
-use super::record::{Outcome, Record};
-use super::workload::{Answered, Operation, Step, Steps};
-use super::{BenchError, LoadPlan, crew};
-use crate::clock::{Dice, Stopwatch};
+use super::backlog::{Backlog, ScheduleStats};
+use super::client::{BenchClient, CallResult, ContextCache, RECONNECT_DELAY, ValuePool};
+use super::key_format::KeyFormatter;
+use super::pacing::ArrivalSchedule;
+use super::process::{cpu_seconds, own_cpu_seconds};
+use super::recorder::{LatencyRecorder, Outcome};
+use super::workload::{InsertWatermark, Operation, WorkloadGenerator, WorkloadStep};
+use super::{BenchError, BenchPlan, workers};
+use crate::clock::{SeededRng, Stopwatch};
 
 const NS_PER_US: u64 = 1_000;
 const NS_PER_SECOND: u64 = 1_000_000_000;
 /// A final interval shorter than this counts towards the totals but is left out of the timeline,
 /// because its rate would be noisy.
-const SHORTEST_POINT_S: f64 = 0.5;
+const MIN_SAMPLE_SECONDS: f64 = 0.5;
 
 /// Throughput and latency during one second of a run.
 #[derive(Clone, Debug)]
-pub struct Second {
+pub struct IntervalSample {
     /// End of the interval, in seconds after the warm-up.
     pub at_s: f64,
     /// Measured length of the interval, in seconds.
-    pub lasted_s: f64,
+    pub duration_s: f64,
     /// Number of successful operations.
-    pub answered: u64,
+    pub succeeded: u64,
     pub siblings: u64,
     pub failed: u64,
     /// Count and latency quantiles of each operation type that succeeded.
-    pub operations: Vec<(Operation, Quantiles)>,
+    pub operations: Vec<(Operation, LatencyQuantiles)>,
 }
 
 /// Sample count, median and p99 latency of one operation type.
 #[derive(Clone, Copy, Debug)]
-pub struct Quantiles {
-    pub count: u64,
+pub struct LatencyQuantiles {
+    pub record: u64,
     pub p50_us: u64,
     pub p99_us: u64,
 }
 
-impl Second {
-    fn of(record: &Record, at_s: f64, lasted_s: f64) -> Second {
+impl IntervalSample {
+    fn from_recorder(recorder: &LatencyRecorder, at_s: f64, duration_s: f64) -> IntervalSample {
         let operations = Operation::ALL.into_iter().filter_map(|operation| {
-            let latencies = record.latencies_us(operation, Outcome::Ok)?;
-            let quantiles = Quantiles {
-                count: latencies.len(),
+            let latencies = recorder.latencies_us(operation, Outcome::Ok)?;
+            let quantiles = LatencyQuantiles {
+                record: latencies.len(),
                 p50_us: latencies.value_at_quantile(0.5),
                 p99_us: latencies.value_at_quantile(0.99),
             };
             Some((operation, quantiles))
         });
-        Second {
+        IntervalSample {
             at_s,
-            lasted_s,
-            answered: record.steps(Outcome::is_answer),
-            siblings: record.steps(|outcome| outcome == Outcome::Siblings),
-            failed: record.steps(|outcome| !outcome.is_answer()),
+            duration_s,
+            succeeded: recorder.operation_count(Outcome::is_success),
+            siblings: recorder.operation_count(|outcome| outcome == Outcome::Siblings),
+            failed: recorder.operation_count(|outcome| !outcome.is_success()),
             operations: operations.collect(),
         }
     }
 
     /// Returns the successful operations per second.
     pub fn per_second(&self) -> f64 {
-        self.answered as f64 / self.lasted_s
+        self.succeeded as f64 / self.duration_s
     }
 }
 
 /// A progress event of a benchmark run.
 #[derive(Clone, Copy, Debug)]
-pub enum Progress<'a> {
+pub enum BenchProgress<'a> {
     WarmingUp,
-    Second(&'a Second),
+    Sample(&'a IntervalSample),
 }
 
 /// Results of a benchmark run.
-pub struct Measured {
-    pub record: Record,
-    pub timeline: Vec<Second>,
+pub struct BenchResults {
+    pub recorder: LatencyRecorder,
+    pub timeline: Vec<IntervalSample>,
     /// Length of the measurement window in seconds: the requested duration, unless the run was
     /// stopped early.
-    pub lasted_s: f64,
+    pub duration_s: f64,
     pub ended_early: bool,
     /// Counts of scheduled and unsent requests. `None` for a closed loop.
-    pub due: Option<Due>,
+    pub schedule_stats: Option<ScheduleStats>,
     /// Length of the CPU measurement window in seconds, which lasts until the last response.
-    pub cpu_span_s: f64,
+    pub cpu_window_s: f64,
     /// CPU time of the load generator, or `None` if the system does not report it.
     pub client_cpu_s: Option<f64>,
     /// PID and CPU time of each monitored process. The time is `None` if the process has exited.
     pub servers_cpu_s: Vec<(u32, Option<f64>)>,
 }
 
-struct Shared {
-    plan: LoadPlan,
-    watch: Stopwatch,
+struct RunState {
+    plan: BenchPlan,
+    stopwatch: Stopwatch,
     /// End of the warm-up. Operations that started earlier are not recorded.
-    from_ns: AtomicU64,
+    measure_from_ns: AtomicU64,
     /// No operation starts after this time.
-    until_ns: AtomicU64,
-    next_insert: AtomicU64,
-    answered: Mutex<Answered>,
+    deadline_ns: AtomicU64,
+    next_insert_key: AtomicU64,
+    completed_inserts: Mutex<InsertWatermark>,
     /// Number of keys available to readers. All keys below it have been inserted.
-    items: AtomicU64,
+    item_count: AtomicU64,
     backlog: Backlog,
     /// One latency recorder per worker thread.
-    records: Vec<Mutex<Record>>,
-    opened: Semaphore,
+    recorders: Vec<Mutex<LatencyRecorder>>,
+    connected: Semaphore,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Shared {
-    fn new(plan: &LoadPlan) -> Arc<Self> {
-        Arc::new(Shared {
+impl RunState {
+    fn new(plan: &BenchPlan) -> Arc<Self> {
+        Arc::new(RunState {
             plan: plan.clone(),
-            watch: Stopwatch::start(),
-            from_ns: AtomicU64::new(u64::MAX),
-            until_ns: AtomicU64::new(u64::MAX),
-            next_insert: AtomicU64::new(plan.keys),
-            answered: Mutex::new(Answered::from(plan.keys)),
-            items: AtomicU64::new(plan.keys),
+            stopwatch: Stopwatch::start(),
+            measure_from_ns: AtomicU64::new(u64::MAX),
+            deadline_ns: AtomicU64::new(u64::MAX),
+            next_insert_key: AtomicU64::new(plan.key_count),
+            completed_inserts: Mutex::new(InsertWatermark::new(plan.key_count)),
+            item_count: AtomicU64::new(plan.key_count),
             backlog: Backlog::new(),
-            records: (0..plan.threads).map(|_| Mutex::default()).collect(),
-            opened: Semaphore::new(0),
+            recorders: (0..plan.threads).map(|_| Mutex::default()).collect(),
+            connected: Semaphore::new(0),
         })
     }
 
-    fn is_over(&self) -> bool {
-        self.watch.elapsed_ns() >= self.until_ns.load(Ordering::Relaxed)
+    fn is_past_deadline(&self) -> bool {
+        self.stopwatch.elapsed_ns() >= self.deadline_ns.load(Ordering::Relaxed)
     }
 
-    fn end_now(&self) {
-        let now_ns = self.watch.elapsed_ns();
-        self.until_ns.fetch_min(now_ns, Ordering::Relaxed);
+    fn stop(&self) {
+        let now_ns = self.stopwatch.elapsed_ns();
+        self.deadline_ns.fetch_min(now_ns, Ordering::Relaxed);
     }
 
     /// Drains and merges the samples that all threads have recorded since the last call.
-    fn harvest(&self, spare: &mut Record) -> Record {
-        let mut whole = Record::default();
-        for record in &self.records {
+    fn drain_recorders(&self, spare: &mut LatencyRecorder) -> LatencyRecorder {
+        let mut total = LatencyRecorder::default();
+        for recorder in &self.recorders {
             // Swap in an empty recorder, so that the worker is not blocked during the merge.
-            std::mem::swap(&mut *lock(record), spare);
-            whole.absorb(spare);
+            std::mem::swap(&mut *lock(recorder), spare);
+            total.merge(spare);
             spare.clear();
         }
-        whole
+        total
     }
 }
 
 /// Runs the workload on one connection.
 struct Worker {
-    shared: Arc<Shared>,
-    caller: Caller,
-    steps: Steps,
-    contexts: Arc<Mutex<Contexts>>,
+    shared: Arc<RunState>,
+    client: BenchClient,
+    generator: WorkloadGenerator,
+    contexts: Arc<Mutex<ContextCache>>,
     /// Index of this worker's thread in the list of recorders.
-    thread: usize,
+    thread_index: usize,
 }
 
 impl Worker {
     async fn closed_loop(&mut self) {
-        while !self.shared.is_over() {
-            let begun_ns = self.shared.watch.elapsed_ns();
-            self.step(begun_ns).await;
+        while !self.shared.is_past_deadline() {
+            let start_ns = self.shared.stopwatch.elapsed_ns();
+            self.step(start_ns).await;
         }
     }
 
     async fn open_loop(&mut self) {
         let shared = self.shared.clone();
-        while let Some(due_ns) = shared.backlog.take().await {
-            let from_ns = shared.from_ns.load(Ordering::Relaxed);
-            let now_ns = shared.watch.elapsed_ns();
-            if due_ns >= from_ns {
-                let late_ns = now_ns.saturating_sub(due_ns);
-                lock(&shared.records[self.thread]).count_late(late_ns / NS_PER_US);
-            } else if now_ns >= from_ns {
+        while let Some(due_ns) = shared.backlog.pop().await {
+            let measure_from_ns = shared.measure_from_ns.load(Ordering::Relaxed);
+            let now_ns = shared.stopwatch.elapsed_ns();
+            if due_ns >= measure_from_ns {
+                let delay_ns = now_ns.saturating_sub(due_ns);
+                lock(&shared.recorders[self.thread_index]).record_send_delay(delay_ns / NS_PER_US);
+            } else if now_ns >= measure_from_ns {
                 // Drop requests left over from the warm-up, which would delay the measured ones.
                 continue;
             }
@@ -198,149 +198,151 @@ impl Worker {
 
     /// Runs the next operation. Latency is measured from `start_ns`, which in an open loop is the
     /// scheduled send time.
-    async fn step(&mut self, begun_ns: u64) {
-        let items = self.shared.items.load(Ordering::Relaxed);
-        if self.shared.plan.batch > 1 {
-            return self.batch(items, begun_ns).await;
+    async fn step(&mut self, start_ns: u64) {
+        let items = self.shared.item_count.load(Ordering::Relaxed);
+        if self.shared.plan.batch_size > 1 {
+            return self.batch(items, start_ns).await;
         }
-        let step = self.steps.next(items);
+        let step = self.generator.next(items);
         let reply = match step.operation {
-            Operation::Read => self.read(step, begun_ns).await,
-            Operation::Update => self.update(step, begun_ns).await,
-            Operation::Insert => self.insert(begun_ns).await,
+            Operation::Read => self.read(step, start_ns).await,
+            Operation::Update => self.update(step, start_ns).await,
+            Operation::Insert => self.insert(start_ns).await,
             Operation::Scan => {
-                let reply = self.caller.list(step.key, step.items).await;
-                self.count(Operation::Scan, reply.outcome, begun_ns, &reply);
+                let reply = self.client.list(step.key, step.items).await;
+                self.record(Operation::Scan, reply.outcome, start_ns, &reply);
                 reply
             }
-            Operation::ReadModifyWrite => self.read_modify_write(step, begun_ns).await,
-            Operation::ReadForContext => unreachable!("it comes with updates only"),
+            Operation::ReadModifyWrite => self.read_modify_write(step, start_ns).await,
+            Operation::ReadForContext => {
+                unreachable!("context reads are only issued as part of an update")
+            }
         };
-        if reply.is_unconnected() {
-            tokio::time::sleep(RECONNECT_PAUSE).await;
+        if reply.is_connect_error() {
+            tokio::time::sleep(RECONNECT_DELAY).await;
         }
     }
 
     /// Reads or inserts one batch of items.
-    async fn batch(&mut self, items: u64, begun_ns: u64) {
+    async fn batch(&mut self, items: u64, start_ns: u64) {
         let shared = self.shared.clone();
-        let size = shared.plan.batch;
-        let writes = shared.plan.workload.writes();
-        let (operation, reply, done) = if writes {
-            let first = shared.next_insert.fetch_add(size, Ordering::Relaxed);
-            let reply = self.caller.batch(first..first + size, true).await;
+        let size = shared.plan.batch_size;
+        let is_write = shared.plan.workload.has_writes();
+        let (operation, reply, item_count) = if is_write {
+            let first = shared.next_insert_key.fetch_add(size, Ordering::Relaxed);
+            let reply = self.client.batch(first..first + size, true).await;
             (Operation::Insert, reply, size)
         } else {
             // A batch must not contain the same key twice.
-            let keys: BTreeSet<u64> = (0..size).map(|_| self.steps.next(items).key).collect();
-            let done = keys.len() as u64;
-            let reply = self.caller.batch(keys.into_iter(), false).await;
-            (Operation::Read, reply, done)
+            let keys: BTreeSet<u64> = (0..size).map(|_| self.generator.next(items).key).collect();
+            let item_count = keys.len() as u64;
+            let reply = self.client.batch(keys.into_iter(), false).await;
+            (Operation::Read, reply, item_count)
         };
-        self.count_many(operation, reply.outcome, begun_ns, &reply, done);
-        if reply.is_unconnected() {
-            tokio::time::sleep(RECONNECT_PAUSE).await;
+        self.record_n(operation, reply.outcome, start_ns, &reply, item_count);
+        if reply.is_connect_error() {
+            tokio::time::sleep(RECONNECT_DELAY).await;
         }
     }
 
-    fn count(&self, operation: Operation, outcome: Outcome, begun_ns: u64, reply: &Reply) {
-        self.count_many(operation, outcome, begun_ns, reply, 1);
+    fn record(&self, operation: Operation, outcome: Outcome, start_ns: u64, reply: &CallResult) {
+        self.record_n(operation, outcome, start_ns, reply, 1);
     }
 
-    fn count_many(
+    fn record_n(
         &self,
         operation: Operation,
         outcome: Outcome,
-        begun_ns: u64,
-        reply: &Reply,
-        many: u64,
+        start_ns: u64,
+        reply: &CallResult,
+        count: u64,
     ) {
-        if begun_ns < self.shared.from_ns.load(Ordering::Relaxed) {
+        if start_ns < self.shared.measure_from_ns.load(Ordering::Relaxed) {
             return;
         }
-        let took_ns = self.shared.watch.elapsed_ns().saturating_sub(begun_ns);
-        let mut record = lock(&self.shared.records[self.thread]);
-        record.count_many(operation, outcome, took_ns / NS_PER_US, many);
-        if !outcome.is_answer() {
-            record.retry_after_s = record.retry_after_s.max(reply.retry_after_s);
-            record.note_failure(|| reply.tell());
+        let latency_ns = self.shared.stopwatch.elapsed_ns().saturating_sub(start_ns);
+        let mut recorder = lock(&self.shared.recorders[self.thread_index]);
+        recorder.record_n(operation, outcome, latency_ns / NS_PER_US, count);
+        if !outcome.is_success() {
+            recorder.retry_after_s = recorder.retry_after_s.max(reply.retry_after_s);
+            recorder.record_failure(|| reply.error_message());
         }
     }
 
-    fn remember(&self, key: u64, context: Option<&HeaderValue>) {
+    fn cache_context(&self, key: u64, context: Option<&HeaderValue>) {
         if let Some(context) = context {
-            lock(&self.contexts).remember(key, context);
+            lock(&self.contexts).insert(key, context);
         }
     }
 
-    async fn read(&mut self, step: Step, begun_ns: u64) -> Reply {
-        let reply = self.caller.read(step.key).await;
-        self.count(Operation::Read, reply.outcome, begun_ns, &reply);
-        self.remember(step.key, reply.context.as_ref());
+    async fn read(&mut self, step: WorkloadStep, start_ns: u64) -> CallResult {
+        let reply = self.client.read(step.key).await;
+        self.record(Operation::Read, reply.outcome, start_ns, &reply);
+        self.cache_context(step.key, reply.context.as_ref());
         reply
     }
 
     /// Overwrites an item using its cached causal context. On a cache miss, reads the item first
     /// and records that read separately. A blind write evicts the context, so that the next update
     /// reads the siblings and resolves them.
-    async fn update(&mut self, step: Step, begun_ns: u64) -> Reply {
-        let mut begun_ns = begun_ns;
+    async fn update(&mut self, step: WorkloadStep, start_ns: u64) -> CallResult {
+        let mut start_ns = start_ns;
         let mut context = None;
         if step.is_blind {
-            lock(&self.contexts).forget(step.key);
+            lock(&self.contexts).remove(step.key);
         } else {
             context = lock(&self.contexts).get(step.key);
             if context.is_none() {
-                let sent_ns = self.shared.watch.elapsed_ns();
-                let found = self.caller.read(step.key).await;
-                self.count(Operation::ReadForContext, found.outcome, begun_ns, &found);
-                if !found.outcome.is_answer() {
-                    self.count(Operation::Update, found.outcome, begun_ns, &found);
-                    return found;
+                let sent_ns = self.shared.stopwatch.elapsed_ns();
+                let read_result = self.client.read(step.key).await;
+                self.record(Operation::ReadForContext, read_result.outcome, start_ns, &read_result);
+                if !read_result.outcome.is_success() {
+                    self.record(Operation::Update, read_result.outcome, start_ns, &read_result);
+                    return read_result;
                 }
                 // Exclude the read from the update's latency, but keep any queueing delay before
                 // it.
-                begun_ns += self.shared.watch.elapsed_ns() - sent_ns;
-                context = found.context;
+                start_ns += self.shared.stopwatch.elapsed_ns() - sent_ns;
+                context = read_result.context;
             }
         }
-        let reply = self.caller.write(step.key, context).await;
-        self.count(Operation::Update, reply.outcome, begun_ns, &reply);
+        let reply = self.client.write(step.key, context).await;
+        self.record(Operation::Update, reply.outcome, start_ns, &reply);
         match reply.outcome {
-            Outcome::Ok if !step.is_blind => self.remember(step.key, reply.context.as_ref()),
+            Outcome::Ok if !step.is_blind => self.cache_context(step.key, reply.context.as_ref()),
             Outcome::Ok => {}
             // The item may have siblings that the cached context does not cover.
-            _ => lock(&self.contexts).forget(step.key),
+            _ => lock(&self.contexts).remove(step.key),
         }
         reply
     }
 
-    async fn insert(&mut self, begun_ns: u64) -> Reply {
+    async fn insert(&mut self, start_ns: u64) -> CallResult {
         let shared = self.shared.clone();
-        let key = shared.next_insert.fetch_add(1, Ordering::Relaxed);
-        let reply = self.caller.write(key, None).await;
-        self.count(Operation::Insert, reply.outcome, begun_ns, &reply);
+        let key = shared.next_insert_key.fetch_add(1, Ordering::Relaxed);
+        let reply = self.client.write(key, None).await;
+        self.record(Operation::Insert, reply.outcome, start_ns, &reply);
         // Failed inserts also count as completed, or the watermark would never advance past them.
-        let items = lock(&shared.answered).take(key);
-        shared.items.fetch_max(items, Ordering::Relaxed);
+        let items = lock(&shared.completed_inserts).complete(key);
+        shared.item_count.fetch_max(items, Ordering::Relaxed);
         reply
     }
 
-    async fn read_modify_write(&mut self, step: Step, begun_ns: u64) -> Reply {
-        let found = self.caller.read(step.key).await;
-        if !found.outcome.is_answer() {
-            self.count(Operation::ReadModifyWrite, found.outcome, begun_ns, &found);
-            return found;
+    async fn read_modify_write(&mut self, step: WorkloadStep, start_ns: u64) -> CallResult {
+        let read_result = self.client.read(step.key).await;
+        if !read_result.outcome.is_success() {
+            self.record(Operation::ReadModifyWrite, read_result.outcome, start_ns, &read_result);
+            return read_result;
         }
-        let context = found.context.filter(|_| !step.is_blind);
-        let reply = self.caller.write(step.key, context).await;
+        let context = read_result.context.filter(|_| !step.is_blind);
+        let reply = self.client.write(step.key, context).await;
         // Record reads of siblings as a separate outcome, because they are larger and need
         // resolving.
-        let outcome = match (reply.outcome, found.outcome) {
+        let outcome = match (reply.outcome, read_result.outcome) {
             (Outcome::Ok, Outcome::Siblings) => Outcome::Siblings,
             (outcome, _) => outcome,
         };
-        self.count(Operation::ReadModifyWrite, outcome, begun_ns, &reply);
+        self.record(Operation::ReadModifyWrite, outcome, start_ns, &reply);
         reply
     }
 }
@@ -348,47 +350,54 @@ impl Worker {
 /// Spawns one worker per connection. Each connects, waits for the start signal and runs until the
 /// deadline.
 fn spawn_workers(
-    shared: &Arc<Shared>,
-    begins: &watch::Receiver<bool>,
+    shared: &Arc<RunState>,
+    started: &watch::Receiver<bool>,
 ) -> tokio::task::JoinSet<Result<(), BenchError>> {
     let plan = &shared.plan;
-    let names =
-        Arc::new(Names::new(&plan.table, plan.has_sort_keys, &plan.query, plan.keys, &plan.run));
-    let values = Values::new(plan.value_bytes, plan.seed);
-    let together = Arc::new(Mutex::new(Contexts::with_slots(plan.context_slots())));
-    let (shared, begins) = (shared.clone(), begins.clone());
-    crew::spawn(plan.threads, plan.connections, move |place| {
+    let formatter = Arc::new(KeyFormatter::new(
+        &plan.table,
+        plan.has_sort_keys,
+        &plan.query,
+        plan.key_count,
+        &plan.run_id,
+    ));
+    let values = ValuePool::new(plan.value_bytes, plan.seed);
+    let shared_contexts = Arc::new(Mutex::new(ContextCache::with_slots(plan.context_slots())));
+    let (shared, started) = (shared.clone(), started.clone());
+    workers::spawn(plan.threads, plan.connections, move |connection_index| {
         let shared = shared.clone();
-        let (names, values, together) = (names.clone(), values.clone(), together.clone());
-        let mut begins = begins.clone();
+        let (formatter, values, shared_contexts) =
+            (formatter.clone(), values.clone(), shared_contexts.clone());
+        let mut started = started.clone();
         async move {
             let plan = &shared.plan;
             // Mix the seed, so that runs with adjacent seeds do not share per-connection seeds.
-            let seed = Dice::from_seed(plan.seed ^ ((place as u64 + 1) << 32)).next_u64();
+            let seed =
+                SeededRng::from_seed(plan.seed ^ ((connection_index as u64 + 1) << 32)).next_u64();
             let contexts = if plan.shares_contexts {
-                together
+                shared_contexts
             } else {
-                Arc::new(Mutex::new(Contexts::with_slots(plan.context_slots())))
+                Arc::new(Mutex::new(ContextCache::with_slots(plan.context_slots())))
             };
-            let (node, key) = (plan.server(place), plan.key.clone());
-            let caller = Caller::open(node, key, names, values, plan.patience, seed)
+            let (node, key) = (plan.server(connection_index), plan.authorization.clone());
+            let client = BenchClient::open(node, key, formatter, values, plan.timeout, seed)
                 .await
                 .map_err(|error| BenchError::Unreachable(error.to_string()))?;
             let mut worker = Worker {
-                caller,
-                steps: Steps::new(
+                client,
+                generator: WorkloadGenerator::new(
                     plan.workload,
                     plan.distribution,
-                    plan.keys,
-                    plan.conflicts,
+                    plan.key_count,
+                    plan.blind_write_ratio,
                     seed,
                 ),
                 contexts,
-                thread: place % plan.threads,
+                thread_index: connection_index % plan.threads,
                 shared: shared.clone(),
             };
-            shared.opened.add_permits(1);
-            if begins.wait_for(|begins| *begins).await.is_err() {
+            shared.connected.add_permits(1);
+            if started.wait_for(|started| *started).await.is_err() {
                 // The run was aborted before it started.
                 return Ok(());
             }
@@ -402,66 +411,71 @@ fn spawn_workers(
 }
 
 /// Fails unless the CPU time of every given process can be read.
-pub fn see_processes(pids: &[u32]) -> Result<(), BenchError> {
-    pids.iter().try_for_each(|pid| match cpu_s(*pid) {
+pub fn check_pids(pids: &[u32]) -> Result<(), BenchError> {
+    pids.iter().try_for_each(|pid| match cpu_seconds(*pid) {
         Ok(_) => Ok(()),
         Err(source) => Err(BenchError::Pid { pid: *pid, source }),
     })
 }
 
 /// CPU times of the client and the monitored servers at one instant.
-struct Meters {
+struct CpuSnapshot {
     at_ns: u64,
-    own_s: Option<f64>,
+    client_cpu_s: Option<f64>,
     /// CPU time per monitored PID, in plan order. `None` if the process has exited.
-    servers_s: Vec<Option<f64>>,
+    servers_cpu_s: Vec<Option<f64>>,
 }
 
-impl Meters {
-    fn read(shared: &Shared) -> Meters {
-        let servers_s = shared.plan.pids.iter().map(|pid| cpu_s(*pid).ok());
-        Meters {
-            at_ns: shared.watch.elapsed_ns(),
-            own_s: own_cpu_s(),
-            servers_s: servers_s.collect(),
+impl CpuSnapshot {
+    fn read(shared: &RunState) -> CpuSnapshot {
+        let servers_cpu_s = shared.plan.pids.iter().map(|pid| cpu_seconds(*pid).ok());
+        CpuSnapshot {
+            at_ns: shared.stopwatch.elapsed_ns(),
+            client_cpu_s: own_cpu_seconds(),
+            servers_cpu_s: servers_cpu_s.collect(),
         }
     }
 }
 
-fn spent_s(begin_s: Option<f64>, end_s: Option<f64>) -> Option<f64> {
+fn cpu_delta_s(begin_s: Option<f64>, end_s: Option<f64>) -> Option<f64> {
     Some(end_s? - begin_s?)
 }
 
 /// Accumulates the totals and the per-second timeline of a run.
-struct Harvest {
-    whole: Record,
-    timeline: Vec<Second>,
-    spare: Record,
+struct SampleCollector {
+    total: LatencyRecorder,
+    timeline: Vec<IntervalSample>,
+    spare: LatencyRecorder,
     last_ns: u64,
 }
 
-impl Harvest {
-    fn begin(from_ns: u64) -> Self {
-        Harvest {
-            whole: Record::default(),
+impl SampleCollector {
+    fn new(measure_from_ns: u64) -> Self {
+        SampleCollector {
+            total: LatencyRecorder::default(),
             timeline: Vec::new(),
-            spare: Record::default(),
-            last_ns: from_ns,
+            spare: LatencyRecorder::default(),
+            last_ns: measure_from_ns,
         }
     }
 
-    fn take(&mut self, shared: &Shared, from_ns: u64, shortest_s: f64) -> Option<&Second> {
-        let now_ns = shared.watch.elapsed_ns();
-        let record = shared.harvest(&mut self.spare);
-        self.whole.absorb(&record);
+    fn take_sample(
+        &mut self,
+        shared: &RunState,
+        measure_from_ns: u64,
+        min_duration_s: f64,
+    ) -> Option<&IntervalSample> {
+        let now_ns = shared.stopwatch.elapsed_ns();
+        let recorder = shared.drain_recorders(&mut self.spare);
+        self.total.merge(&recorder);
         let seconds = |ns: u64| ns as f64 / NS_PER_SECOND as f64;
-        let lasted_s = seconds(now_ns.saturating_sub(self.last_ns));
+        let duration_s = seconds(now_ns.saturating_sub(self.last_ns));
         self.last_ns = now_ns;
-        if lasted_s < shortest_s {
+        if duration_s < min_duration_s {
             return None;
         }
-        let at_s = seconds(now_ns.saturating_sub(from_ns));
-        self.timeline.push(Second::of(&record, at_s, lasted_s));
+        let at_s = seconds(now_ns.saturating_sub(measure_from_ns));
+        self.timeline.push(IntervalSample::from_recorder(&recorder, at_s, duration_s));
         self.timeline.last()
     }
 }
@@ -469,31 +483,31 @@ impl Harvest {
 /// Runs the measurement phase and calls `on_progress` once per second. Ends early if `stop`
 /// resolves.
 pub async fn run(
-    plan: &LoadPlan,
-    tell: &mut dyn FnMut(Progress<'_>),
+    plan: &BenchPlan,
+    on_progress: &mut dyn FnMut(BenchProgress<'_>),
     stop: impl Future<Output = ()>,
-) -> Result<Measured, BenchError> {
-    let shared = Shared::new(plan);
-    let (begin, begins) = watch::channel(false);
-    let mut workers = spawn_workers(&shared, &begins);
-    let ended = measure(&shared, &begin, &mut workers, tell, stop).await;
-    if ended.is_err() {
+) -> Result<BenchResults, BenchError> {
+    let shared = RunState::new(plan);
+    let (start_signal, started) = watch::channel(false);
+    let mut workers = spawn_workers(&shared, &started);
+    let result = measure(&shared, &start_signal, &mut workers, on_progress, stop).await;
+    if result.is_err() {
         // Stop the remaining workers, whose results are no longer needed.
-        shared.end_now();
+        shared.stop();
     }
-    ended
+    result
 }
 
 /// Waits until every connection is open.
-async fn all_open(
-    shared: &Shared,
+async fn wait_for_connections(
+    shared: &RunState,
     workers: &mut tokio::task::JoinSet<Result<(), BenchError>>,
 ) -> Result<(), BenchError> {
     let connections = u32::try_from(shared.plan.connections).unwrap_or(u32::MAX);
     tokio::select! {
-        ended = crew::wait(workers) => ended.and(Err(BenchError::NothingBegun)),
-        opened = shared.opened.acquire_many(connections) => {
-            opened.expect("it is never closed").forget();
+        result = workers::join_all(workers) => result.and(Err(BenchError::NoOperationsStarted)),
+        connected = shared.connected.acquire_many(connections) => {
+            connected.expect("the semaphore is never closed").forget();
             Ok(())
         }
     }
@@ -501,85 +515,91 @@ async fn all_open(
 
 /// Spawns the thread that schedules open-loop requests. Returns `None` for a closed loop.
 fn spawn_pacer(
-    shared: &Arc<Shared>,
-    begun_ns: u64,
-    from_ns: u64,
-) -> Option<tokio::task::JoinHandle<Due>> {
+    shared: &Arc<RunState>,
+    start_ns: u64,
+    measure_from_ns: u64,
+) -> Option<tokio::task::JoinHandle<ScheduleStats>> {
     shared.plan.rate.map(|rate| {
         let shared = shared.clone();
-        let schedule = Schedule::new(rate.arrivals, rate.per_second, shared.plan.seed);
+        let schedule = ArrivalSchedule::new(rate.arrivals, rate.per_second, shared.plan.seed);
         tokio::task::spawn_blocking(move || {
-            let until_ns = || shared.until_ns.load(Ordering::Relaxed);
-            shared.backlog.fill(schedule, shared.watch, begun_ns, from_ns, &until_ns)
+            let deadline_ns = || shared.deadline_ns.load(Ordering::Relaxed);
+            shared.backlog.run_pacer(
+                schedule,
+                shared.stopwatch,
+                start_ns,
+                measure_from_ns,
+                &deadline_ns,
+            )
         })
     })
 }
 
 async fn measure(
-    shared: &Arc<Shared>,
-    begin: &watch::Sender<bool>,
+    shared: &Arc<RunState>,
+    start_signal: &watch::Sender<bool>,
     workers: &mut tokio::task::JoinSet<Result<(), BenchError>>,
-    tell: &mut dyn FnMut(Progress<'_>),
+    on_progress: &mut dyn FnMut(BenchProgress<'_>),
     stop: impl Future<Output = ()>,
-) -> Result<Measured, BenchError> {
+) -> Result<BenchResults, BenchError> {
     let plan = &shared.plan;
-    all_open(shared, workers).await?;
+    wait_for_connections(shared, workers).await?;
     let ns = |duration: Duration| u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
-    let begun_ns = shared.watch.elapsed_ns();
-    let from_ns = begun_ns.saturating_add(ns(plan.warmup));
-    let planned_ns = from_ns.saturating_add(ns(plan.seconds));
-    shared.from_ns.store(from_ns, Ordering::Relaxed);
-    shared.until_ns.store(planned_ns, Ordering::Relaxed);
-    begin.send_replace(true);
-    let pacer = spawn_pacer(shared, begun_ns, from_ns);
-    let mut meters = Meters::read(shared);
-    let mut harvest = Harvest::begin(from_ns);
+    let start_ns = shared.stopwatch.elapsed_ns();
+    let measure_from_ns = start_ns.saturating_add(ns(plan.warmup));
+    let planned_ns = measure_from_ns.saturating_add(ns(plan.duration));
+    shared.measure_from_ns.store(measure_from_ns, Ordering::Relaxed);
+    shared.deadline_ns.store(planned_ns, Ordering::Relaxed);
+    start_signal.send_replace(true);
+    let pacer = spawn_pacer(shared, start_ns, measure_from_ns);
+    let mut cpu_at_start = CpuSnapshot::read(shared);
+    let mut collector = SampleCollector::new(measure_from_ns);
     let mut stop = std::pin::pin!(stop);
     let mut ended_early = false;
-    let mut tick_ns = from_ns;
-    if begun_ns < from_ns {
-        tell(Progress::WarmingUp);
+    let mut tick_ns = measure_from_ns;
+    if start_ns < measure_from_ns {
+        on_progress(BenchProgress::WarmingUp);
     }
     loop {
-        let now_ns = shared.watch.elapsed_ns();
+        let now_ns = shared.stopwatch.elapsed_ns();
         tokio::select! {
-            ended = crew::wait(workers) => {
-                ended?;
+            result = workers::join_all(workers) => {
+                result?;
                 break;
             }
             () = &mut stop, if !ended_early => {
                 ended_early = true;
-                shared.end_now();
+                shared.stop();
             }
             () = tokio::time::sleep(Duration::from_nanos(tick_ns.saturating_sub(now_ns))) => {
-                if tick_ns == from_ns {
-                    meters = Meters::read(shared);
-                } else if let Some(second) = harvest.take(shared, from_ns, 0.0) {
-                    tell(Progress::Second(second));
+                if tick_ns == measure_from_ns {
+                    cpu_at_start = CpuSnapshot::read(shared);
+                } else if let Some(sample) = collector.take_sample(shared, measure_from_ns, 0.0) {
+                    on_progress(BenchProgress::Sample(sample));
                 }
                 tick_ns += NS_PER_SECOND;
             }
         }
     }
-    if let Some(second) = harvest.take(shared, from_ns, SHORTEST_POINT_S) {
-        tell(Progress::Second(second));
+    if let Some(sample) = collector.take_sample(shared, measure_from_ns, MIN_SAMPLE_SECONDS) {
+        on_progress(BenchProgress::Sample(sample));
     }
-    let due = match pacer {
+    let schedule_stats = match pacer {
         None => None,
         Some(pacer) => Some(pacer.await?),
     };
-    let until_ns = shared.until_ns.load(Ordering::Relaxed);
-    let end = Meters::read(shared);
-    let servers = meters.servers_s.iter().zip(&end.servers_s);
-    let servers_cpu_s = servers.map(|(begin_s, end_s)| spent_s(*begin_s, *end_s));
-    Ok(Measured {
-        record: harvest.whole,
-        timeline: harvest.timeline,
-        lasted_s: until_ns.saturating_sub(from_ns) as f64 / NS_PER_SECOND as f64,
+    let deadline_ns = shared.deadline_ns.load(Ordering::Relaxed);
+    let end = CpuSnapshot::read(shared);
+    let servers = cpu_at_start.servers_cpu_s.iter().zip(&end.servers_cpu_s);
+    let servers_cpu_s = servers.map(|(begin_s, end_s)| cpu_delta_s(*begin_s, *end_s));
+    Ok(BenchResults {
+        recorder: collector.total,
+        timeline: collector.timeline,
+        duration_s: deadline_ns.saturating_sub(measure_from_ns) as f64 / NS_PER_SECOND as f64,
         ended_early,
-        due,
-        cpu_span_s: end.at_ns.saturating_sub(meters.at_ns) as f64 / NS_PER_SECOND as f64,
-        client_cpu_s: spent_s(meters.own_s, end.own_s),
+        schedule_stats,
+        cpu_window_s: end.at_ns.saturating_sub(cpu_at_start.at_ns) as f64 / NS_PER_SECOND as f64,
+        client_cpu_s: cpu_delta_s(cpu_at_start.client_cpu_s, end.client_cpu_s),
         servers_cpu_s: plan.pids.iter().copied().zip(servers_cpu_s).collect(),
     })
 }

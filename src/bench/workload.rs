@@ -6,8 +6,8 @@
 
 use std::collections::BTreeSet;
 
-use super::keys::{Distribution, Keys, fraction};
-use crate::clock::Dice;
+use super::keys::{Distribution, KeySampler, random_fraction};
+use crate::clock::SeededRng;
 
 /// Operation types, each with its own latency statistics.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -51,7 +51,7 @@ impl Operation {
     }
 
     /// Returns the key used in JSON reports.
-    pub fn key(self) -> &'static str {
+    pub fn json_key(self) -> &'static str {
         match self {
             Operation::ReadModifyWrite => "read_modify_write",
             Operation::ReadForContext => "read_for_context",
@@ -76,11 +76,11 @@ pub enum Workload {
 }
 
 /// Maximum number of items per scan, as in YCSB.
-pub const MAX_SCAN: u64 = 100;
+pub const MAX_SCAN_LENGTH: u64 = 100;
 
 /// Fraction of each operation type in a workload.
 #[derive(Clone, Copy, PartialEq, Debug)]
-struct Mix {
+struct OperationMix {
     read: f64,
     update: f64,
     insert: f64,
@@ -122,7 +122,7 @@ impl Workload {
 
     /// Returns YCSB's key distribution for workloads A to F, and the uniform distribution for the
     /// others.
-    pub fn usual_distribution(self) -> Distribution {
+    pub fn default_distribution(self) -> Distribution {
         match self {
             Workload::A | Workload::B | Workload::C | Workload::E | Workload::F => {
                 Distribution::Zipfian
@@ -135,27 +135,27 @@ impl Workload {
     }
 
     /// Returns true if the workload has updates, which need cached causal contexts.
-    pub fn remembers_contexts(self) -> bool {
+    pub fn caches_contexts(self) -> bool {
         self.mix().update > 0.0
     }
 
     /// Returns true if the workload accesses existing items. Blind writes do, even in an
     /// insert-only workload.
-    pub fn needs_items(self, conflicts: f64) -> bool {
-        self.mix().insert < 1.0 || conflicts > 0.0
+    pub fn needs_loaded_items(self, blind_write_ratio: f64) -> bool {
+        self.mix().insert < 1.0 || blind_write_ratio > 0.0
     }
 
     /// Returns true if the workload includes writes.
-    pub fn writes(self) -> bool {
+    pub fn has_writes(self) -> bool {
         self.mix().read + self.mix().scan < 1.0
     }
 
     /// Returns true if the workload includes range queries, which need a table with sort keys.
-    pub fn scans(self) -> bool {
+    pub fn has_scans(self) -> bool {
         self.mix().scan > 0.0
     }
 
-    fn mix(self) -> Mix {
+    fn mix(self) -> OperationMix {
         let (read, update, insert, scan) = match self {
             Workload::A => (0.5, 0.5, 0.0, 0.0),
             Workload::B => (0.95, 0.05, 0.0, 0.0),
@@ -167,13 +167,13 @@ impl Workload {
             Workload::List => (0.0, 0.0, 0.0, 1.0),
             Workload::ReadModifyWrite => (0.0, 0.0, 0.0, 0.0),
         };
-        Mix { read, update, insert, scan }
+        OperationMix { read, update, insert, scan }
     }
 }
 
 /// One generated operation and its arguments.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Step {
+pub struct WorkloadStep {
     pub operation: Operation,
     /// Key to access. Unused for inserts, which take the next free key.
     pub key: u64,
@@ -184,96 +184,96 @@ pub struct Step {
 }
 
 /// Generates the sequence of operations for one connection.
-pub struct Steps {
-    mix: Mix,
+pub struct WorkloadGenerator {
+    mix: OperationMix,
     /// Whether every scan reads `MAX_SCAN_LENGTH` items instead of a random number.
-    scans_all: bool,
-    conflicts: f64,
-    keys: Option<Keys>,
-    dice: Dice,
+    fixed_scan_length: bool,
+    blind_write_ratio: f64,
+    keys: Option<KeySampler>,
+    rng: SeededRng,
 }
 
-impl Steps {
+impl WorkloadGenerator {
     /// Creates a generator over `items` keys. `blind_write_ratio` is the fraction of writes without
     /// a causal context. An insert chosen to be blind becomes an update.
     pub fn new(
         workload: Workload,
         distribution: Distribution,
         items: u64,
-        conflicts: f64,
+        blind_write_ratio: f64,
         seed: u64,
     ) -> Self {
-        Steps {
+        WorkloadGenerator {
             mix: workload.mix(),
-            scans_all: workload == Workload::List,
-            conflicts,
+            fixed_scan_length: workload == Workload::List,
+            blind_write_ratio,
             // An insert-only workload may start with no items.
-            keys: (items > 0).then(|| Keys::new(distribution, items)),
-            dice: Dice::from_seed(seed),
+            keys: (items > 0).then(|| KeySampler::new(distribution, items)),
+            rng: SeededRng::from_seed(seed),
         }
     }
 
     /// Generates the next operation, given that all keys below `items` exist.
-    pub fn next(&mut self, items: u64) -> Step {
-        let drawn = fraction(&mut self.dice);
+    pub fn next(&mut self, items: u64) -> WorkloadStep {
+        let sample = random_fraction(&mut self.rng);
         let mix = self.mix;
-        let mut operation = if drawn < mix.read {
+        let mut operation = if sample < mix.read {
             Operation::Read
-        } else if drawn < mix.read + mix.update {
+        } else if sample < mix.read + mix.update {
             Operation::Update
-        } else if drawn < mix.read + mix.update + mix.insert {
+        } else if sample < mix.read + mix.update + mix.insert {
             Operation::Insert
-        } else if drawn < mix.read + mix.update + mix.insert + mix.scan {
+        } else if sample < mix.read + mix.update + mix.insert + mix.scan {
             Operation::Scan
         } else {
             Operation::ReadModifyWrite
         };
         let is_blind = !matches!(operation, Operation::Read | Operation::Scan)
-            && fraction(&mut self.dice) < self.conflicts
+            && random_fraction(&mut self.rng) < self.blind_write_ratio
             && items > 0;
         if is_blind && operation == Operation::Insert {
             operation = Operation::Update;
         }
         let key = match (&mut self.keys, operation) {
             (Some(keys), operation) if operation != Operation::Insert => {
-                keys.draw(items, &mut self.dice)
+                keys.sample(items, &mut self.rng)
             }
             _ => 0,
         };
         let items = match operation {
-            Operation::Scan if self.scans_all => MAX_SCAN,
-            Operation::Scan => 1 + self.dice.next_u64() % MAX_SCAN,
+            Operation::Scan if self.fixed_scan_length => MAX_SCAN_LENGTH,
+            Operation::Scan => 1 + self.rng.next_u64() % MAX_SCAN_LENGTH,
             _ => 1,
         };
-        Step { operation, key, items, is_blind }
+        WorkloadStep { operation, key, items, is_blind }
     }
 }
 
 /// Tracks the contiguous prefix of completed inserts, so that readers never pick a key whose insert
 /// is still in flight. Memory is bounded by the inserts that complete out of order.
 #[derive(Debug, Default)]
-pub struct Answered {
+pub struct InsertWatermark {
     /// All inserts with a lower key have completed.
-    below: u64,
+    watermark: u64,
     /// Completed inserts above the watermark.
-    beyond: BTreeSet<u64>,
+    out_of_order: BTreeSet<u64>,
 }
 
-impl Answered {
+impl InsertWatermark {
     /// Starts with all keys below `watermark` completed.
-    pub fn from(below: u64) -> Self {
-        Answered { below, beyond: BTreeSet::new() }
+    pub fn new(watermark: u64) -> Self {
+        InsertWatermark { watermark, out_of_order: BTreeSet::new() }
     }
 
     /// Marks an insert as completed and returns the new watermark.
-    pub fn take(&mut self, key: u64) -> u64 {
-        if key >= self.below {
-            self.beyond.insert(key);
+    pub fn complete(&mut self, key: u64) -> u64 {
+        if key >= self.watermark {
+            self.out_of_order.insert(key);
         }
-        while self.beyond.remove(&self.below) {
-            self.below += 1;
+        while self.out_of_order.remove(&self.watermark) {
+            self.watermark += 1;
         }
-        self.below
+        self.watermark
     }
 }
 
@@ -283,7 +283,7 @@ mod tests {
     use proptest::prelude::*;
     use std::collections::BTreeMap;
 
-    const EVERY: [Workload; 10] = [
+    const ALL_WORKLOADS: [Workload; 10] = [
         Workload::A,
         Workload::B,
         Workload::C,
@@ -296,9 +296,15 @@ mod tests {
         Workload::ReadModifyWrite,
     ];
 
-    fn shares(workload: Workload, conflicts: f64) -> (BTreeMap<Operation, f64>, f64) {
+    fn measure_mix(workload: Workload, blind_write_ratio: f64) -> (BTreeMap<Operation, f64>, f64) {
         const STEPS: u32 = 100_000;
-        let mut steps = Steps::new(workload, workload.usual_distribution(), 1_000, conflicts, 11);
+        let mut steps = WorkloadGenerator::new(
+            workload,
+            workload.default_distribution(),
+            1_000,
+            blind_write_ratio,
+            11,
+        );
         let (mut counts, mut writes, mut blind) = (BTreeMap::new(), 0_u32, 0_u32);
         for _ in 0..STEPS {
             let step = steps.next(1_000);
@@ -310,13 +316,13 @@ mod tests {
                 blind += u32::from(step.is_blind);
             }
         }
-        let share = |count: u32| f64::from(count) / f64::from(STEPS);
-        let counts = counts.iter().map(|(op, count)| (*op, share(*count)));
+        let fraction = |count: u32| f64::from(count) / f64::from(STEPS);
+        let counts = counts.iter().map(|(op, count)| (*op, fraction(*count)));
         (counts.collect(), f64::from(blind) / f64::from(writes.max(1)))
     }
 
     #[test]
-    fn shares_are_those_of_ycsb() {
+    fn operation_mixes_match_ycsb() {
         use Operation::{Insert, Read, ReadModifyWrite, Scan, Update};
         for (workload, expected) in [
             (Workload::A, &[(Read, 0.5), (Update, 0.5)][..]),
@@ -330,34 +336,37 @@ mod tests {
             (Workload::Get, &[(Read, 1.0)]),
             (Workload::ReadModifyWrite, &[(ReadModifyWrite, 1.0)]),
         ] {
-            let (seen, blind) = shares(workload, 0.0);
-            assert_eq!(seen.len(), expected.len(), "{workload:?}: {seen:?}");
-            for (operation, share) in expected {
-                let seen = seen[operation];
-                assert!((seen - share).abs() < 0.01, "{workload:?} {operation:?} {seen}");
+            let (observed, blind) = measure_mix(workload, 0.0);
+            assert_eq!(observed.len(), expected.len(), "{workload:?}: {observed:?}");
+            for (operation, fraction) in expected {
+                let observed = observed[operation];
+                assert!(
+                    (observed - fraction).abs() < 0.01,
+                    "{workload:?} {operation:?} {observed}"
+                );
             }
             assert_eq!(blind, 0.0);
         }
     }
 
     #[test]
-    fn as_many_writes_are_blind_as_were_asked_for() {
-        for workload in EVERY.into_iter().filter(|workload| workload.writes()) {
-            let (_, blind) = shares(workload, 0.2);
+    fn blind_write_ratio_matches_setting() {
+        for workload in ALL_WORKLOADS.into_iter().filter(|workload| workload.has_writes()) {
+            let (_, blind) = measure_mix(workload, 0.2);
             assert!((blind - 0.2).abs() < 0.02, "{workload:?}: {blind}");
         }
-        let (seen, _) = shares(Workload::Put, 0.2);
-        assert!((seen[&Operation::Update] - 0.2).abs() < 0.02, "a blind insert is no conflict");
+        let (observed, _) = measure_mix(Workload::Put, 0.2);
+        assert!((observed[&Operation::Update] - 0.2).abs() < 0.02, "blind inserts become updates");
     }
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(100))]
 
         #[test]
-        fn a_seed_gives_the_same_steps(seed: u64, other: u64, which in 0..EVERY.len()) {
-            let workload = EVERY[which];
+        fn same_seed_generates_same_operations(seed: u64, other: u64, workload_index in 0..ALL_WORKLOADS.len()) {
+            let workload = ALL_WORKLOADS[workload_index];
             let steps = |seed| {
-                let mut steps = Steps::new(workload, Distribution::Uniform, 1 << 40, 0.3, seed);
+                let mut steps = WorkloadGenerator::new(workload, Distribution::Uniform, 1 << 40, 0.3, seed);
                 (0..50).map(|_| steps.next(1 << 40)).collect::<Vec<_>>()
             };
             prop_assert_eq!(steps(seed), steps(seed));
@@ -367,16 +376,16 @@ mod tests {
         }
 
         #[test]
-        fn what_is_answered_has_no_gap(order in Just((10_u64..60).collect::<Vec<_>>()).prop_shuffle()) {
-            let mut answered = Answered::from(10);
-            let mut seen = BTreeSet::new();
+        fn watermark_is_first_incomplete_insert(order in Just((10_u64..60).collect::<Vec<_>>()).prop_shuffle()) {
+            let mut inserts = InsertWatermark::new(10);
+            let mut observed = BTreeSet::new();
             for key in order {
-                let below = answered.take(key);
-                seen.insert(key);
-                let first_gap = (10..).find(|key| !seen.contains(key)).unwrap();
-                prop_assert_eq!(below, first_gap);
+                let watermark = inserts.complete(key);
+                observed.insert(key);
+                let first_gap = (10..).find(|key| !observed.contains(key)).unwrap();
+                prop_assert_eq!(watermark, first_gap);
             }
-            prop_assert!(answered.beyond.is_empty());
+            prop_assert!(inserts.out_of_order.is_empty());
         }
     }
 }

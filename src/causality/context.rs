@@ -15,60 +15,60 @@
 use serde::{Deserialize, Serialize};
 
 use super::dot::{Actor, Dot};
-use super::once::{MAX_KEYS, is_key};
-use super::sabotage::{Variant, broken};
-use super::sorted::SortedMap;
+use super::idempotency::{MAX_IDEMPOTENCY_KEYS, is_idempotency_key};
+use super::planted_bugs::{PlantedBug, is_planted};
+use super::sorted_map::SortedMap;
 
 /// One actor's entry in a causal context: the write counters that have been seen.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, Hash)]
-pub struct Seen {
+pub struct ActorCounters {
     /// All counters in `1..=contiguous` have been seen.
     pub contiguous: u64,
     /// Seen counters above `contiguous + 1`, in ascending order.
-    pub beyond: Vec<u64>,
+    pub dot_cloud: Vec<u64>,
     /// Timestamp of the actor's latest seen write, in microseconds since the Unix epoch.
     pub newest_us: u64,
 }
 
-impl Seen {
+impl ActorCounters {
     fn covers(&self, counter: u64) -> bool {
-        counter <= self.contiguous || self.beyond.binary_search(&counter).is_ok()
+        counter <= self.contiguous || self.dot_cloud.binary_search(&counter).is_ok()
     }
 
-    fn covers_all(&self, other: &Seen) -> bool {
+    fn covers_all(&self, other: &ActorCounters) -> bool {
         other.contiguous <= self.contiguous
-            && other.beyond.iter().all(|counter| self.covers(*counter))
+            && other.dot_cloud.iter().all(|counter| self.covers(*counter))
     }
 
     /// Returns the highest counter seen.
-    pub fn highest(&self) -> u64 {
-        self.beyond.last().copied().unwrap_or(self.contiguous)
+    pub fn max_counter(&self) -> u64 {
+        self.dot_cloud.last().copied().unwrap_or(self.contiguous)
     }
 
     fn add(&mut self, counter: u64) {
         if counter <= self.contiguous {
             return;
         }
-        if broken(Variant::VectorCoversCloud) {
+        if is_planted(PlantedBug::VectorCoversCloud) {
             self.contiguous = counter;
             return;
         }
-        if let Err(place) = self.beyond.binary_search(&counter) {
-            self.beyond.insert(place, counter);
+        if let Err(index) = self.dot_cloud.binary_search(&counter) {
+            self.dot_cloud.insert(index, counter);
             self.compact();
         }
     }
 
     /// Merges the counters of `other` into `self`. Returns whether `self` changed.
-    fn join(&mut self, other: &Seen) -> bool {
+    fn join(&mut self, other: &ActorCounters) -> bool {
         let mut changed = other.newest_us > self.newest_us || other.contiguous > self.contiguous;
         self.newest_us = self.newest_us.max(other.newest_us);
         self.contiguous = self.contiguous.max(other.contiguous);
-        for counter in &other.beyond {
+        for counter in &other.dot_cloud {
             if *counter > self.contiguous
-                && let Err(place) = self.beyond.binary_search(counter)
+                && let Err(index) = self.dot_cloud.binary_search(counter)
             {
-                self.beyond.insert(place, *counter);
+                self.dot_cloud.insert(index, *counter);
                 changed = true;
             }
         }
@@ -81,7 +81,7 @@ impl Seen {
     /// Moves counters that have become contiguous from the dot cloud into the version vector entry.
     fn compact(&mut self) {
         let mut keep_from = 0;
-        for &counter in &self.beyond {
+        for &counter in &self.dot_cloud {
             if counter > self.contiguous {
                 match self.contiguous.checked_add(1) {
                     Some(next) if next == counter => self.contiguous = counter,
@@ -90,25 +90,25 @@ impl Seen {
             }
             keep_from += 1;
         }
-        self.beyond.drain(..keep_from);
+        self.dot_cloud.drain(..keep_from);
     }
 
     /// Returns whether the entry is non-empty, sorted and compact. Decoders use this to validate
     /// untrusted input.
     fn is_well_formed(&self) -> bool {
-        let ascending = self.beyond.windows(2).all(|pair| pair[0] < pair[1]);
-        let apart = self
-            .beyond
+        let ascending = self.dot_cloud.windows(2).all(|pair| pair[0] < pair[1]);
+        let has_gap = self
+            .dot_cloud
             .first()
             .is_none_or(|&first| self.contiguous.checked_add(1).is_some_and(|next| next < first));
-        ascending && apart && self.highest() > 0
+        ascending && has_gap && self.max_counter() > 0
     }
 }
 
 /// A causal context: a set of dots, stored as a version vector with a dot cloud.
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize, Hash)]
 pub struct Context {
-    seen: SortedMap<Actor, Seen>,
+    actors: SortedMap<Actor, ActorCounters>,
 }
 
 impl Context {
@@ -119,65 +119,66 @@ impl Context {
 
     /// Returns whether the context covers no writes.
     pub fn is_empty(&self) -> bool {
-        self.seen.is_empty()
+        self.actors.is_empty()
     }
 
     /// Returns whether the context includes the write `dot`.
     pub fn covers(&self, dot: Dot) -> bool {
-        self.seen.get(&dot.actor).is_some_and(|seen| seen.covers(dot.counter))
+        self.actors.get(&dot.actor).is_some_and(|counters| counters.covers(dot.counter))
     }
 
     /// Returns whether this context covers every write in `other`, ignoring `dot`.
-    pub fn covers_all_but(&self, dot: Dot, other: &Context) -> bool {
-        other.seen.iter().all(|(actor, theirs)| {
-            let mine = self.seen.get(actor);
+    pub fn covers_all_except(&self, dot: Dot, other: &Context) -> bool {
+        other.actors.iter().all(|(actor, other_counters)| {
+            let own_counters = self.actors.get(actor);
             if *actor != dot.actor {
                 // Ignore a missing idempotency key: it identifies no version and may have been
                 // evicted.
-                return mine.map_or(is_key(*actor), |mine| mine.covers_all(theirs));
+                return own_counters.map_or(is_idempotency_key(*actor), |own_counters| {
+                    own_counters.covers_all(other_counters)
+                });
             }
-            let mut mine = mine.cloned().unwrap_or_default();
-            mine.add(dot.counter);
-            mine.covers_all(theirs)
+            let mut own_counters = own_counters.cloned().unwrap_or_default();
+            own_counters.add(dot.counter);
+            own_counters.covers_all(other_counters)
         })
     }
 
     /// Returns the entries that record idempotency keys. They sort before all node entries.
-    pub fn keys(&self) -> impl Iterator<Item = (Actor, &Seen)> {
-        self.iter().take_while(|(actor, _)| is_key(*actor))
+    pub fn idempotency_keys(&self) -> impl Iterator<Item = (Actor, &ActorCounters)> {
+        self.iter().take_while(|(actor, _)| is_idempotency_key(*actor))
     }
 
     /// Returns whether the context records any idempotency key.
-    pub fn has_keys(&self) -> bool {
-        self.keys().next().is_some()
+    pub fn has_idempotency_keys(&self) -> bool {
+        self.idempotency_keys().next().is_some()
     }
 
     /// Returns the idempotency key last used at `written_at_us`, or `None` unless exactly one
     /// matches.
-    pub fn only_key_of(&self, written_at_us: u64) -> Option<Actor> {
-        let mut keys = self
-            .seen
-            .iter()
-            .filter(|(actor, seen)| is_key(**actor) && seen.newest_us == written_at_us);
+    pub fn unique_idempotency_key_at(&self, written_at_us: u64) -> Option<Actor> {
+        let mut keys = self.actors.iter().filter(|(actor, counters)| {
+            is_idempotency_key(**actor) && counters.newest_us == written_at_us
+        });
         let (actor, _) = keys.next()?;
         keys.next().is_none().then_some(*actor)
     }
 
     /// Adds a write and its timestamp to the context.
     pub fn add(&mut self, dot: Dot, written_at_us: u64) {
-        let seen = self.seen.get_or_default(dot.actor);
-        seen.add(dot.counter);
-        seen.newest_us = seen.newest_us.max(written_at_us);
+        let counters = self.actors.get_or_default(dot.actor);
+        counters.add(dot.counter);
+        counters.newest_us = counters.newest_us.max(written_at_us);
     }
 
     /// Merges `other` into this context. Returns whether this context changed.
     pub fn join(&mut self, other: &Context) -> bool {
         let mut changed = false;
-        for (actor, theirs) in other.seen.iter() {
-            match self.seen.get_mut(actor) {
-                Some(mine) => changed |= mine.join(theirs),
+        for (actor, other_counters) in other.actors.iter() {
+            match self.actors.get_mut(actor) {
+                Some(own_counters) => changed |= own_counters.join(other_counters),
                 None => {
-                    self.seen.insert(*actor, theirs.clone());
+                    self.actors.insert(*actor, other_counters.clone());
                     changed = true;
                 }
             }
@@ -188,47 +189,47 @@ impl Context {
     /// Returns the context to report once the item has expired. It covers the same writes, but has
     /// a later timestamp so that it compares unequal.
     #[must_use]
-    pub fn ended(&self) -> Self {
+    pub fn after_expiry(&self) -> Self {
         let newest_us = self.newest_us();
-        let mut ended = self.clone();
+        let mut after_expiry = self.clone();
         // Idempotency keys are looked up by timestamp, so only a node's timestamp may change.
-        let nodes = ended.seen.iter().map(|(actor, _)| *actor);
-        let last = nodes.filter(|actor| !is_key(*actor)).max();
-        if let Some(seen) = last.and_then(|node| ended.seen.get_mut(&node)) {
-            seen.newest_us = newest_us.saturating_add(1);
+        let nodes = after_expiry.actors.iter().map(|(actor, _)| *actor);
+        let last = nodes.filter(|actor| !is_idempotency_key(*actor)).max();
+        if let Some(counters) = last.and_then(|node| after_expiry.actors.get_mut(&node)) {
+            counters.newest_us = newest_us.saturating_add(1);
         }
-        ended
+        after_expiry
     }
 
     /// Returns the actor's highest seen counter, or 0 for an unknown actor.
-    pub fn highest(&self, actor: Actor) -> u64 {
-        self.seen.get(&actor).map_or(0, Seen::highest)
+    pub fn max_counter(&self, actor: Actor) -> u64 {
+        self.actors.get(&actor).map_or(0, ActorCounters::max_counter)
     }
 
     /// Returns the timestamp of the actor's latest seen write, or 0 for an unknown actor.
-    pub fn newest_of(&self, actor: Actor) -> u64 {
-        self.seen.get(&actor).map_or(0, |seen| seen.newest_us)
+    pub fn last_write_us(&self, actor: Actor) -> u64 {
+        self.actors.get(&actor).map_or(0, |counters| counters.newest_us)
     }
 
     /// Returns the timestamp of the latest seen write, or 0 if the context is empty.
     pub fn newest_us(&self) -> u64 {
-        self.seen.values().map(|seen| seen.newest_us).max().unwrap_or(0)
+        self.actors.values().map(|counters| counters.newest_us).max().unwrap_or(0)
     }
 
     /// Iterates over the actors and their counters, ordered by actor.
-    pub fn iter(&self) -> impl Iterator<Item = (Actor, &Seen)> {
-        self.seen.iter().map(|(actor, seen)| (*actor, seen))
+    pub fn iter(&self) -> impl Iterator<Item = (Actor, &ActorCounters)> {
+        self.actors.iter().map(|(actor, counters)| (*actor, counters))
     }
 
     /// Returns the number of actors, including idempotency keys.
     pub fn len(&self) -> usize {
-        self.seen.len()
+        self.actors.len()
     }
 
     /// Returns an upper bound on the encoded size: at most 10 bytes per integer and 16 per actor.
-    pub fn room_bytes(&self) -> usize {
-        let seen = self.seen.values();
-        seen.fold(10, |room, seen| room + 46 + 10 * seen.beyond.len())
+    pub fn max_encoded_bytes(&self) -> usize {
+        let counters = self.actors.values();
+        counters.fold(10, |total, counters| total + 46 + 10 * counters.dot_cloud.len())
     }
 
     /// Drops all but the `max_actors` most recent actors, except those for which `is_live` is true.
@@ -236,19 +237,22 @@ impl Context {
     ///
     /// Actors are ranked by a monotonically increasing timestamp, then by id, so all replicas keep
     /// the same entries regardless of merge order.
-    pub fn truncate(&mut self, max_actors: usize, live: impl Fn(Actor) -> bool) {
-        if self.seen.len() <= max_actors && self.keys().count() <= MAX_KEYS {
+    pub fn truncate(&mut self, max_actors: usize, is_live: impl Fn(Actor) -> bool) {
+        if self.actors.len() <= max_actors
+            && self.idempotency_keys().count() <= MAX_IDEMPOTENCY_KEYS
+        {
             return;
         }
-        for (keys, most) in [(false, max_actors), (true, MAX_KEYS)] {
-            let actors = self.seen.iter().filter(|(actor, _)| is_key(**actor) == keys);
+        for (selects_keys, limit) in [(false, max_actors), (true, MAX_IDEMPOTENCY_KEYS)] {
+            let actors =
+                self.actors.iter().filter(|(actor, _)| is_idempotency_key(**actor) == selects_keys);
             let mut by_age: Vec<(u64, Actor)> =
-                actors.map(|(actor, seen)| (seen.newest_us, *actor)).collect();
+                actors.map(|(actor, counters)| (counters.newest_us, *actor)).collect();
             by_age.sort_unstable();
-            let excess = by_age.len().saturating_sub(most);
+            let excess = by_age.len().saturating_sub(limit);
             for (_, actor) in &by_age[..excess] {
-                if !live(*actor) {
-                    self.seen.remove(actor);
+                if !is_live(*actor) {
+                    self.actors.remove(actor);
                 }
             }
         }
@@ -258,28 +262,28 @@ impl Context {
     ///
     /// Use this only for context tokens. A client that keeps writing without reading accumulates
     /// one dot per write, and all but the last are long superseded.
-    pub fn shorten_clouds(&mut self, max_beyond: usize) {
-        for seen in self.seen.values_mut() {
-            let excess = seen.beyond.len().saturating_sub(max_beyond);
-            seen.beyond.drain(..excess);
+    pub fn truncate_dot_clouds(&mut self, max_dots: usize) {
+        for counters in self.actors.values_mut() {
+            let excess = counters.dot_cloud.len().saturating_sub(max_dots);
+            counters.dot_cloud.drain(..excess);
         }
     }
 
     /// Returns whether all entries satisfy their invariants. Decoders use this to validate
     /// untrusted input.
     pub fn is_well_formed(&self) -> bool {
-        self.seen.values().all(Seen::is_well_formed)
+        self.actors.values().all(ActorCounters::is_well_formed)
     }
 }
 
 impl std::fmt::Debug for Context {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("{")?;
-        for (index, (actor, seen)) in self.seen.iter().enumerate() {
+        for (index, (actor, counters)) in self.actors.iter().enumerate() {
             let comma = if index == 0 { "" } else { ", " };
-            write!(f, "{comma}{actor:?}:{}", seen.contiguous)?;
-            if !seen.beyond.is_empty() {
-                write!(f, "+{:?}", seen.beyond)?;
+            write!(f, "{comma}{actor:?}:{}", counters.contiguous)?;
+            if !counters.dot_cloud.is_empty() {
+                write!(f, "+{:?}", counters.dot_cloud)?;
             }
         }
         f.write_str("}")
@@ -305,14 +309,14 @@ mod tests {
     }
 
     /// Derives a timestamp from the dot, so that each dot always has the same one.
-    fn time(dot: &Dot) -> u64 {
+    fn timestamp(dot: &Dot) -> u64 {
         dot.counter * 10 + dot.actor.node.0
     }
 
     fn context(dots: &BTreeSet<Dot>) -> Context {
         let mut context = Context::new();
         for dot in dots {
-            context.add(*dot, time(dot));
+            context.add(*dot, timestamp(dot));
         }
         context
     }
@@ -325,19 +329,19 @@ mod tests {
 
     proptest! {
         #[test]
-        fn an_end_changes_a_context_and_what_it_covers_stays(dots in dots()) {
+        fn expiry_changes_context_but_not_covered_dots(dots in dots()) {
             let before = context(&dots);
-            let ended = before.ended();
-            let is_by_nodes = dots.iter().any(|dot| !is_key(dot.actor));
-            prop_assert_eq!(ended != before, is_by_nodes);
-            prop_assert!(ended.is_well_formed());
+            let expired = before.after_expiry();
+            let has_node_actor = dots.iter().any(|dot| !is_idempotency_key(dot.actor));
+            prop_assert_eq!(expired != before, has_node_actor);
+            prop_assert!(expired.is_well_formed());
             for dot in (0..4).flat_map(|actor| (1..9).map(move |counter| dot(actor, counter))) {
-                prop_assert_eq!(ended.covers(dot), before.covers(dot));
+                prop_assert_eq!(expired.covers(dot), before.covers(dot));
             }
         }
 
         #[test]
-        fn a_context_is_a_set_of_dots(a in dots(), b in dots()) {
+        fn context_behaves_like_set_of_dots(a in dots(), b in dots()) {
             let union: BTreeSet<Dot> = a.union(&b).copied().collect();
             let joined = joined(&context(&a), &context(&b));
             prop_assert_eq!(&joined, &context(&union));
@@ -352,9 +356,9 @@ mod tests {
 
         /// Truncating before a join, after it, or both gives the same result.
         #[test]
-        fn truncation_is_a_join(a in dots(), b in dots(), c in dots(), keep in 1usize..4) {
-            let cut = |mut context: Context| {
-                context.truncate(keep, |_| false);
+        fn truncation_commutes_with_join(a in dots(), b in dots(), c in dots(), max_actors in 1usize..4) {
+            let truncate = |mut context: Context| {
+                context.truncate(max_actors, |_| false);
                 context
             };
             // Replicas see prefixes of each actor's history, so a later time
@@ -363,24 +367,24 @@ mod tests {
                 dots.iter().flat_map(|d| (1..=d.counter).map(|n| dot(d.actor.node.0, n))).collect()
             };
             let (a, b, c) = (context(&prefix(&a)), context(&prefix(&b)), context(&prefix(&c)));
-            let once = cut(joined(&joined(&a, &b), &c));
-            let early = cut(joined(&cut(joined(&cut(a.clone()), &cut(b.clone()))), &cut(c.clone())));
-            let other = cut(joined(&cut(a), &cut(joined(&cut(c), &cut(b)))));
-            prop_assert_eq!(&once, &early);
-            prop_assert_eq!(&once, &other);
+            let truncated_last = truncate(joined(&joined(&a, &b), &c));
+            let truncated_early = truncate(joined(&truncate(joined(&truncate(a.clone()), &truncate(b.clone()))), &truncate(c.clone())));
+            let other = truncate(joined(&truncate(a), &truncate(joined(&truncate(c), &truncate(b)))));
+            prop_assert_eq!(&truncated_last, &truncated_early);
+            prop_assert_eq!(&truncated_last, &other);
         }
     }
 
     #[test]
-    fn truncation_keeps_the_living() {
+    fn truncation_keeps_live_actors() {
         let mut context = context(&BTreeSet::from([dot(0, 1), dot(1, 2), dot(2, 3), dot(3, 4)]));
         context.truncate(1, |actor| actor.node == NodeId(0));
-        let left: Vec<u64> = context.iter().map(|(actor, _)| actor.node.0).collect();
-        assert_eq!(left, [0, 3]);
+        let remaining: Vec<u64> = context.iter().map(|(actor, _)| actor.node.0).collect();
+        assert_eq!(remaining, [0, 3]);
     }
 
     #[test]
-    fn counters_at_the_edge_do_not_overflow() {
+    fn maximum_counters_do_not_overflow() {
         let mut context = Context::new();
         context.add(dot(0, u64::MAX), 1);
         context.add(dot(0, u64::MAX - 1), 1);

@@ -16,11 +16,11 @@ use super::siblings::SiblingSet;
 use super::time::Now;
 
 /// Sentinel expiry time of a value that never expires.
-pub const NEVER_US: u64 = u64::MAX;
+pub const NEVER_EXPIRES_US: u64 = u64::MAX;
 /// Minimum TTL that a table can set, in milliseconds.
-pub const MIN_EXPIRE_AFTER_MS: u64 = 1_000;
+pub const MIN_TTL_MS: u64 = 1_000;
 /// Maximum TTL, in milliseconds: 100 years. A larger value is most likely in the wrong unit.
-pub const MAX_EXPIRE_AFTER_MS: u64 = 36_525 * 24 * 3_600 * 1_000;
+pub const MAX_TTL_MS: u64 = 36_525 * 24 * 3_600 * 1_000;
 
 /// Expiry metadata stored with a version.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -29,88 +29,89 @@ pub struct Expiry {
     pub at_us: u64,
     /// When the item was created or re-created, in microseconds since the Unix epoch; 0 if the
     /// coordinator did not know the time. The write supersedes all values that had expired by then.
-    pub since_us: u64,
+    pub created_at_us: u64,
 }
 
 /// An item's two candidate expiry times, in microseconds since the Unix epoch. The table's conflict
 /// resolution decides which one applies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Ends {
+pub struct ItemExpiry {
     /// Latest expiry time among the item's values; `None` if it has no value or one that never
     /// expires.
-    pub last_us: Option<u64>,
+    pub latest_expiry_us: Option<u64>,
     /// Expiry time of the most recent write; `None` if that write is a tombstone or has no TTL.
-    pub written_last_us: Option<u64>,
+    pub last_write_expiry_us: Option<u64>,
 }
 
 /// The fields of one version that determine the item's expiry time.
 #[derive(Clone, Copy, Debug)]
-pub struct Ending {
+pub struct VersionExpiry {
     /// The version's timestamp and effective dot. The greatest pair wins under last-write-wins.
-    pub written: (u64, Dot),
+    pub write_order: (u64, Dot),
     /// Expiry time of the value, or [`NEVER_EXPIRES_US`]; `None` for a tombstone.
-    pub at_us: Option<u64>,
+    pub expires_at_us: Option<u64>,
 }
 
-impl Ends {
+impl ItemExpiry {
     /// Computes an item's expiry times from its versions.
-    pub fn of(versions: impl Iterator<Item = Ending>) -> Self {
-        let (mut last_us, mut last_write) = (None, None::<Ending>);
+    pub fn from_versions(versions: impl Iterator<Item = VersionExpiry>) -> Self {
+        let (mut latest_expiry_us, mut last_write) = (None, None::<VersionExpiry>);
         for version in versions {
-            last_us = last_us.max(version.at_us);
-            if last_write.is_none_or(|last| last.written < version.written) {
+            latest_expiry_us = latest_expiry_us.max(version.expires_at_us);
+            if last_write.is_none_or(|last| last.write_order < version.write_order) {
                 last_write = Some(version);
             }
         }
-        let ends = |at_us: &u64| *at_us != NEVER_US;
-        Ends {
-            last_us: last_us.filter(ends),
-            written_last_us: last_write.and_then(|last| last.at_us).filter(ends),
+        let is_finite = |at_us: &u64| *at_us != NEVER_EXPIRES_US;
+        ItemExpiry {
+            latest_expiry_us: latest_expiry_us.filter(is_finite),
+            last_write_expiry_us: last_write.and_then(|last| last.expires_at_us).filter(is_finite),
         }
     }
 
     /// Returns when the item becomes invisible to readers, or `None` if it never expires.
-    pub fn at_us(&self, last_write_wins: bool) -> Option<u64> {
-        let last_write_us = self.written_last_us.filter(|_| last_write_wins);
-        last_write_us.or(self.last_us)
+    pub fn expires_at_us(&self, last_write_wins: bool) -> Option<u64> {
+        let last_write_us = self.last_write_expiry_us.filter(|_| last_write_wins);
+        last_write_us.or(self.latest_expiry_us)
     }
 }
 
 /// Returns the expiry for the result of merging an item's siblings: the latest among them, or the
 /// winner's under last-write-wins. Returns `None` if the item is absent or no sibling has expiry
 /// metadata.
-pub fn folded(set: &SiblingSet, last_write_wins: bool) -> Option<Expiry> {
+pub fn merged_expiry(set: &SiblingSet, last_write_wins: bool) -> Option<Expiry> {
     let mut versions = set.siblings().map(|(_, version)| version);
     let has_expiry = versions.any(|version| version.expires.is_some());
-    let at_us = set.ends().at_us(last_write_wins).unwrap_or(NEVER_US);
-    let since_us = set.since_us();
-    (has_expiry && !set.is_absent()).then_some(Expiry { at_us, since_us })
+    let at_us = set.expiry().expires_at_us(last_write_wins).unwrap_or(NEVER_EXPIRES_US);
+    let created_at_us = set.created_at_us();
+    (has_expiry && !set.is_absent()).then_some(Expiry { at_us, created_at_us })
 }
 
 /// The median of the members' wall clocks, so that a single wrong clock cannot expire items.
 /// Between updates it advances with the local monotonic clock.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct SharedClock {
+pub struct ClusterClock {
     /// Offset from the monotonic clock, in microseconds; `None` until another member has reported
     /// its time.
-    base_us: Option<i64>,
+    offset_us: Option<i64>,
 }
 
-impl SharedClock {
+impl ClusterClock {
     /// Updates the offset. `None` keeps the previous one.
-    pub fn set(&mut self, base_us: Option<i64>) {
-        self.base_us = base_us.or(self.base_us);
+    pub fn set_offset(&mut self, offset_us: Option<i64>) {
+        self.offset_us = offset_us.or(self.offset_us);
     }
 
     /// Returns the cluster time in microseconds since the Unix epoch. Returns 0 while it is
     /// unknown, so that nothing expires.
-    pub fn at(&self, now: Now) -> u64 {
-        self.base_us.map_or(0, |base_us| monotonic_us(now).saturating_add(base_us).max(0) as u64)
+    pub fn time_us(&self, now: Now) -> u64 {
+        self.offset_us
+            .map_or(0, |offset_us| monotonic_us(now).saturating_add(offset_us).max(0) as u64)
     }
 }
 
 /// Returns the wall clock's offset from the monotonic clock, in microseconds.
-pub fn base_us(now: Now) -> i64 {
+pub fn wall_clock_offset_us(now: Now) -> i64 {
     (now.wall_us as i64).saturating_sub(monotonic_us(now))
 }
 
@@ -121,18 +122,18 @@ fn monotonic_us(now: Now) -> i64 {
 /// Parses a duration such as `30d`, `12h` or `1h 30m` into milliseconds. Units are case-insensitive
 /// and may be spelled out. Returns `None` for invalid input, including a bare `M`, which could mean
 /// minutes or months.
-pub fn span_ms(text: &str) -> Option<u64> {
+pub fn parse_duration_ms(text: &str) -> Option<u64> {
     let mut units = text.split(|char: char| !char.is_ascii_alphabetic());
     if units.any(|unit| unit == "M") {
         return None;
     }
-    let span = humantime::parse_duration(&text.trim().to_lowercase()).ok()?;
-    Some(u64::try_from(span.as_millis()).unwrap_or(u64::MAX))
+    let duration = humantime::parse_duration(&text.trim().to_lowercase()).ok()?;
+    Some(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
 }
 
 /// Formats a duration in the largest unit that divides it evenly. The inverse of
 /// [`parse_duration_ms`].
-pub fn span_text(ms: u64) -> String {
+pub fn format_duration(ms: u64) -> String {
     const UNITS: [(u64, &str); 4] =
         [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s")];
     let unit = UNITS.iter().find(|(unit_ms, _)| ms.is_multiple_of(*unit_ms));
@@ -151,64 +152,68 @@ mod tests {
     use crate::siblings::Version;
 
     #[test]
-    fn the_shared_clock_goes_on_while_nobody_is_heard() {
-        let mut clock = SharedClock::default();
+    fn cluster_clock_advances_without_peer_updates() {
+        let mut clock = ClusterClock::default();
         let mut now = Now { wall_us: 5_000_000, monotonic_ms: 1_000 };
-        assert_eq!(clock.at(now), 0, "nothing has ended while the time is not known");
-        clock.set(Some(base_us(now)));
-        assert_eq!(clock.at(now), 5_000_000);
+        assert_eq!(clock.time_us(now), 0, "nothing expires while the cluster time is unknown");
+        clock.set_offset(Some(wall_clock_offset_us(now)));
+        assert_eq!(clock.time_us(now), 5_000_000);
         now.monotonic_ms += 2_000;
         now.wall_us = 99_000_000_000;
-        clock.set(None);
-        assert_eq!(clock.at(now), 7_000_000, "a step of the own clock is none of this one");
+        clock.set_offset(None);
+        assert_eq!(
+            clock.time_us(now),
+            7_000_000,
+            "a local clock jump must not affect the cluster clock"
+        );
     }
 
     #[test]
-    fn spans_are_read_as_people_write_them() {
+    fn durations_parse_and_round_trip() {
         let day = 86_400_000;
         for text in ["1d", "1 day", "24h", "1D", " 1 Days ", "23h 60m", "86400s"] {
-            assert_eq!(span_ms(text), Some(day), "{text}");
+            assert_eq!(parse_duration_ms(text), Some(day), "{text}");
         }
         for text in ["", "30", "d", "1x", "-1d", "5M", "1h 5 M"] {
-            assert_eq!(span_ms(text), None, "{text}");
+            assert_eq!(parse_duration_ms(text), None, "{text}");
         }
         for ms in [1_000, 90_000, 3_600_000, 86_400_000 * 30, 1_500, 1_001] {
-            let text = span_text(ms);
-            assert_eq!(span_ms(&text), Some(ms), "{text}");
+            let text = format_duration(ms);
+            assert_eq!(parse_duration_ms(&text), Some(ms), "{text}");
         }
-        assert_eq!(span_text(86_400_000 * 30), "30d");
+        assert_eq!(format_duration(86_400_000 * 30), "30d");
     }
 
     #[test]
-    fn a_fold_ends_with_the_latest_of_its_inputs_unless_the_last_write_wins() {
+    fn merge_takes_latest_expiry_unless_last_write_wins() {
         let node = |number| Actor { node: NodeId(number), epoch: Epoch(1) };
-        let ends = |versions: &[(u64, bool, Option<u64>)], last_write_wins| {
+        let expiry_of = |versions: &[(u64, bool, Option<u64>)], last_write_wins| {
             let mut set = SiblingSet::new();
-            for ((written_at_us, is_there, ends_us), number) in versions.iter().zip(1..) {
-                let value = is_there.then(bytes::Bytes::new);
+            for ((written_at_us, has_value, expires_at_us), number) in versions.iter().zip(1..) {
+                let value = has_value.then(bytes::Bytes::new);
                 let version = Version {
-                    expires: ends_us.map(|at_us| Expiry { at_us, since_us: 0 }),
+                    expires: expires_at_us.map(|at_us| Expiry { at_us, created_at_us: 0 }),
                     ..Version::new(value, "".into(), *written_at_us)
                 };
                 let actor = node(number);
                 set.put(&Context::new(), Dot { actor, counter: 1 }, version);
             }
-            folded(&set, last_write_wins).map(|expiry| expiry.at_us)
+            merged_expiry(&set, last_write_wins).map(|expiry| expiry.at_us)
         };
         let (long, short) = ((1, true, Some(90)), (2, true, Some(10)));
-        assert_eq!(ends(&[long, short], false), Some(90));
-        assert_eq!(ends(&[long, short], true), Some(10));
+        assert_eq!(expiry_of(&[long, short], false), Some(90));
+        assert_eq!(expiry_of(&[long, short], true), Some(10));
         let (never, deleted) = ((2, true, None), (3, false, None));
-        assert_eq!(ends(&[long, never], false), Some(NEVER_US));
-        assert_eq!(ends(&[(1, true, None), never], false), None);
+        assert_eq!(expiry_of(&[long, never], false), Some(NEVER_EXPIRES_US));
+        assert_eq!(expiry_of(&[(1, true, None), never], false), None);
         // The older write expires later, but last-write-wins uses the newer write's expiry.
-        assert_eq!(ends(&[(1, true, None), short], true), Some(10));
-        assert_eq!(ends(&[(1, true, None), short], false), Some(NEVER_US));
+        assert_eq!(expiry_of(&[(1, true, None), short], true), Some(10));
+        assert_eq!(expiry_of(&[(1, true, None), short], false), Some(NEVER_EXPIRES_US));
         // On equal timestamps, the write with the greater dot wins.
-        assert_eq!(ends(&[(2, true, Some(90)), short], true), Some(10));
-        assert_eq!(ends(&[short, (2, true, Some(90))], true), Some(90));
+        assert_eq!(expiry_of(&[(2, true, Some(90)), short], true), Some(10));
+        assert_eq!(expiry_of(&[short, (2, true, Some(90))], true), Some(90));
         // A tombstone has no expiry time, but the values that it hides still expire.
-        assert_eq!(ends(&[long, deleted], true), Some(90));
-        assert_eq!(ends(&[deleted], true), None);
+        assert_eq!(expiry_of(&[long, deleted], true), Some(90));
+        assert_eq!(expiry_of(&[deleted], true), None);
     }
 }

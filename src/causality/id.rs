@@ -16,7 +16,7 @@ pub const MAX_PARTITION_KEY_BYTES: usize = 2048;
 pub const MAX_SORT_KEY_BYTES: usize = 1024;
 
 /// Encoded keys up to this size are built on the stack.
-const SHORT_KEY_BYTES: usize = 128;
+const STACK_KEY_BYTES: usize = 128;
 
 /// Hashes `parts` to a fixed-size id: the first 8 bytes of their MD5, big-endian.
 fn md5_u64(parts: &[&[u8]]) -> u64 {
@@ -25,9 +25,9 @@ fn md5_u64(parts: &[&[u8]]) -> u64 {
         hash.update(part);
     }
     let digest = hash.finalize();
-    let mut first = [0; 8];
-    first.copy_from_slice(&digest[..8]);
-    u64::from_be_bytes(first)
+    let mut prefix = [0; 8];
+    prefix.copy_from_slice(&digest[..8]);
+    u64::from_be_bytes(prefix)
 }
 
 /// A node's id: the hash of its configured name, so a wiped node keeps its id and dots stay small.
@@ -37,10 +37,10 @@ pub struct NodeId(pub u64);
 
 impl NodeId {
     /// Placeholder id. In a message sent to a bare address, it means whichever node listens there.
-    pub const NOBODY: NodeId = NodeId(0);
+    pub const UNSPECIFIED: NodeId = NodeId(0);
 
     /// Derives a node's id from its name.
-    pub fn of(name: &str) -> Self {
+    pub fn from_name(name: &str) -> Self {
         NodeId(md5_u64(&[b"node\0", name.as_bytes()]))
     }
 }
@@ -65,7 +65,7 @@ pub struct TableId(pub u64);
 
 impl TableId {
     /// Derives a table's id from its name and generation.
-    pub fn of(name: &str, generation: u64) -> Self {
+    pub fn from_name(name: &str, generation: u64) -> Self {
         TableId(md5_u64(&[b"table\0", name.as_bytes(), b"\0", &generation.to_be_bytes()]))
     }
 }
@@ -102,18 +102,18 @@ pub struct Partition(pub u32);
 /// The position of an item on the ring: the MD5 of table name, a zero byte and partition key, as
 /// 128 bits (Dynamo, section 4.2).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Position(pub u128);
+pub struct RingPosition(pub u128);
 
-impl Position {
+impl RingPosition {
     /// Hashes a table name and partition key to a ring position.
-    pub fn of(table: &str, partition_key: &[u8]) -> Self {
+    pub fn from_key(table: &str, partition_key: &[u8]) -> Self {
         let mut hash = Md5::new();
         hash.update(table.as_bytes());
         hash.update([0]);
         hash.update(partition_key);
         let mut bytes = [0; 16];
         bytes.copy_from_slice(&hash.finalize());
-        Position(u128::from_be_bytes(bytes))
+        RingPosition(u128::from_be_bytes(bytes))
     }
 
     /// Returns the partition that contains this position, given by its top bits.
@@ -126,13 +126,13 @@ impl Position {
     }
 }
 
-impl fmt::Debug for Position {
+impl fmt::Debug for RingPosition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:032x}", self.0)
     }
 }
 
-impl fmt::Display for Position {
+impl fmt::Display for RingPosition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:032x}", self.0)
     }
@@ -169,16 +169,16 @@ impl ItemKey {
         debug_assert!(sort_key.is_none_or(|key| (1..=MAX_SORT_KEY_BYTES).contains(&key.len())));
         let sort_key = sort_key.unwrap_or_default();
         let length = 8 + partition_key.len() + 2 + sort_key.len();
-        let mut short = [0; SHORT_KEY_BYTES];
-        if length <= SHORT_KEY_BYTES && !partition_key.contains(&0) {
+        let mut stack_buffer = [0; STACK_KEY_BYTES];
+        if length <= STACK_KEY_BYTES && !partition_key.contains(&0) {
             // Fast path: build a short key on the stack and copy it once.
-            let (table_id, rest) = short.split_at_mut(8);
+            let (table_id, rest) = stack_buffer.split_at_mut(8);
             table_id.copy_from_slice(&table.0.to_be_bytes());
             let (first, rest) = rest.split_at_mut(partition_key.len());
             first.copy_from_slice(partition_key);
             rest[1] = 1;
             rest[2..][..sort_key.len()].copy_from_slice(sort_key);
-            return ItemKey(short[..length].into());
+            return ItemKey(stack_buffer[..length].into());
         }
         let mut bytes = Vec::with_capacity(length);
         bytes.extend_from_slice(&table.0.to_be_bytes());
@@ -196,33 +196,33 @@ impl ItemKey {
     /// Returns the greatest key that sorts before `table`, as an exclusive start for scanning it.
     /// Returns `None` for table id 0.
     pub fn before_table(table: TableId) -> Option<Self> {
-        let lesser = TableId(table.0.checked_sub(1)?);
+        let previous_table = TableId(table.0.checked_sub(1)?);
         let last = [0xff; MAX_PARTITION_KEY_BYTES];
-        Some(ItemKey::new(lesser, &last, Some(&[0xff; MAX_SORT_KEY_BYTES])))
+        Some(ItemKey::new(previous_table, &last, Some(&[0xff; MAX_SORT_KEY_BYTES])))
     }
 
     /// Validates an encoded key. Returns `None` if it is malformed or exceeds the size limits.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let (partition_key, sort_key) = Self::lengths(bytes)?;
-        let allowed = (1..=MAX_PARTITION_KEY_BYTES).contains(&partition_key)
+        let (partition_key, sort_key) = Self::decoded_lengths(bytes)?;
+        let is_within_limits = (1..=MAX_PARTITION_KEY_BYTES).contains(&partition_key)
             && sort_key <= MAX_SORT_KEY_BYTES;
-        allowed.then(|| ItemKey(bytes.into()))
+        is_within_limits.then(|| ItemKey(bytes.into()))
     }
 
     /// Returns the unescaped lengths of the partition key and sort key, or `None` if the encoding
     /// is invalid. Hot path: runs for every message that carries a key.
-    fn lengths(bytes: &[u8]) -> Option<(usize, usize)> {
+    fn decoded_lengths(bytes: &[u8]) -> Option<(usize, usize)> {
         let mut rest = bytes.get(8..)?;
         let mut partition_key = 0;
         loop {
-            let zero = memchr::memchr(0, rest)?;
-            partition_key += zero;
-            match rest.get(zero + 1)? {
+            let zero_index = memchr::memchr(0, rest)?;
+            partition_key += zero_index;
+            match rest.get(zero_index + 1)? {
                 0xff => partition_key += 1,
-                1 => return Some((partition_key, rest.len() - zero - 2)),
+                1 => return Some((partition_key, rest.len() - zero_index - 2)),
                 _ => return None,
             }
-            rest = &rest[zero + 2..];
+            rest = &rest[zero_index + 2..];
         }
     }
 
@@ -240,33 +240,33 @@ impl ItemKey {
 
     /// Decodes the key into table id, partition key and sort key.
     pub fn parts(&self) -> (TableId, Vec<u8>, Option<Vec<u8>>) {
-        self.parts_checked().expect("an ItemKey is checked when it is made")
+        self.try_parts().expect("an ItemKey is validated on construction")
     }
 
-    fn parts_checked(&self) -> Option<(TableId, Vec<u8>, Option<Vec<u8>>)> {
+    fn try_parts(&self) -> Option<(TableId, Vec<u8>, Option<Vec<u8>>)> {
         if self.0.len() < 8 {
             return None;
         }
         let mut partition_key = Vec::new();
-        let mut at = 8;
+        let mut offset = 8;
         loop {
-            match (self.0.get(at)?, self.0.get(at + 1)) {
+            match (self.0.get(offset)?, self.0.get(offset + 1)) {
                 (0, Some(0xff)) => {
                     partition_key.push(0);
-                    at += 2;
+                    offset += 2;
                 }
                 (0, Some(1)) => {
-                    at += 2;
+                    offset += 2;
                     break;
                 }
                 (0, _) => return None,
                 (&byte, _) => {
                     partition_key.push(byte);
-                    at += 1;
+                    offset += 1;
                 }
             }
         }
-        let sort_key = &self.0[at..];
+        let sort_key = &self.0[offset..];
         let sort_key = (!sort_key.is_empty()).then(|| sort_key.to_vec());
         Some((self.table(), partition_key, sort_key))
     }
@@ -274,7 +274,7 @@ impl ItemKey {
 
 impl fmt::Debug for ItemKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.parts_checked() {
+        match self.try_parts() {
             Some((table, partition_key, sort_key)) => {
                 write!(f, "{table:?}/{}", partition_key.escape_ascii())?;
                 sort_key.map_or(Ok(()), |key| write!(f, "/{}", key.escape_ascii()))
@@ -303,36 +303,39 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn position_is_md5_of_table_zero_key() {
+    fn ring_position_is_md5_of_table_and_key() {
         // From `printf 'carts\0alice' | md5sum`.
-        assert_eq!(Position::of("carts", b"alice").to_string(), "54fb3cdc0463d0f967e84de1e79b75fb");
-        assert_eq!(Position(u128::MAX).partition(256), Partition(255));
-        assert_eq!(Position(1 << 120).partition(256), Partition(1));
-        assert_eq!(Position(u128::MAX).partition(1), Partition(0));
+        assert_eq!(
+            RingPosition::from_key("carts", b"alice").to_string(),
+            "54fb3cdc0463d0f967e84de1e79b75fb"
+        );
+        assert_eq!(RingPosition(u128::MAX).partition(256), Partition(255));
+        assert_eq!(RingPosition(1 << 120).partition(256), Partition(1));
+        assert_eq!(RingPosition(u128::MAX).partition(1), Partition(0));
     }
 
     #[test]
-    fn a_table_begins_after_what_comes_before_it() {
-        let before = ItemKey::before_table(TableId(7)).expect("there are lesser tables");
+    fn before_table_sorts_between_adjacent_tables() {
+        let before = ItemKey::before_table(TableId(7)).expect("the table id is not 0");
         assert_eq!(ItemKey::decode(before.as_bytes()), Some(before.clone()));
-        let least = ItemKey::new(TableId(7), &[0], None);
-        let lesser = ItemKey::new(TableId(6), &[0xff; 9], Some(&[0xff; 9]));
-        assert!(lesser < before && before < least);
+        let first_key = ItemKey::new(TableId(7), &[0], None);
+        let previous_table = ItemKey::new(TableId(6), &[0xff; 9], Some(&[0xff; 9]));
+        assert!(previous_table < before && before < first_key);
         assert_eq!(ItemKey::before_table(TableId(0)), None);
     }
 
     #[test]
-    fn names_of_every_length_are_put_together_alike() {
-        for length in 1..2 * SHORT_KEY_BYTES {
+    fn short_and_long_keys_round_trip() {
+        for length in 1..2 * STACK_KEY_BYTES {
             let plain = vec![7; length];
-            let mut zero_at_last = plain.clone();
-            zero_at_last.push(0);
-            for partition_key in [plain, zero_at_last] {
-                for sort_key in [None, Some(vec![9]), Some(vec![0; SHORT_KEY_BYTES / 2])] {
+            let mut with_trailing_zero = plain.clone();
+            with_trailing_zero.push(0);
+            for partition_key in [plain, with_trailing_zero] {
+                for sort_key in [None, Some(vec![9]), Some(vec![0; STACK_KEY_BYTES / 2])] {
                     let key = ItemKey::new(TableId(5), &partition_key, sort_key.as_deref());
                     let zeros = partition_key.iter().filter(|byte| **byte == 0).count();
-                    let sorted = sort_key.as_ref().map_or(0, Vec::len);
-                    let expected = 8 + partition_key.len() + zeros + 2 + sorted;
+                    let sort_key_len = sort_key.as_ref().map_or(0, Vec::len);
+                    let expected = 8 + partition_key.len() + zeros + 2 + sort_key_len;
                     assert_eq!(key.as_bytes().len(), expected);
                     assert_eq!(key.parts(), (TableId(5), partition_key.clone(), sort_key));
                 }
@@ -356,12 +359,12 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_decode_or_are_refused(
+        fn arbitrary_bytes_decode_or_are_rejected(
             bytes in prop::collection::vec(prop_oneof![any::<u8>(), 0u8..2, Just(0xff)], 0..40),
         ) {
             // Bytes that parse are a valid key unless the partition key is empty.
             let key = ItemKey(bytes[..].into());
-            let parts = key.parts_checked();
+            let parts = key.try_parts();
             let is_key = parts.is_some_and(|(_, partition_key, _)| !partition_key.is_empty());
             prop_assert_eq!(ItemKey::decode(&bytes), is_key.then_some(key));
         }

@@ -12,22 +12,22 @@
 
 pub mod context;
 pub mod dot;
+pub mod evicted_keys;
 pub mod expiry;
 pub mod format;
 pub mod id;
+pub mod idempotency;
 pub mod merkle;
 #[cfg(test)]
 mod model;
-pub mod older;
-pub mod once;
+#[cfg(test)]
+mod mutation_tests;
 pub mod pending;
+pub mod planted_bugs;
 pub mod range;
 pub mod replica;
-pub mod restored;
-#[cfg(test)]
-mod rows;
-pub mod sabotage;
+pub mod restore;
 pub mod samples;
 pub mod siblings;
-pub mod sorted;
+pub mod sorted_map;
 pub mod time;

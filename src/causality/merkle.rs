@@ -26,22 +26,22 @@ pub const MAX_WIDTH: u32 = 4096;
 /// holds about one item.
 pub const MIN_WIDTH: u32 = 16;
 /// Budget for the number of buckets across all partitions.
-const BUCKETS_IN_ALL: u32 = 1 << 20;
+const MAX_TOTAL_BUCKETS: u32 = 1 << 20;
 
 /// The hash of a Merkle tree node: the wrapping sum of the leaf hashes below it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
-pub struct Sum(pub u128);
+pub struct MerkleHash(pub u128);
 
 // Serialize as 16 fixed bytes: hashes are uniformly distributed, so varints would be longer.
-impl Serialize for Sum {
+impl Serialize for MerkleHash {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         self.0.to_be_bytes().serialize(serializer)
     }
 }
 
-impl<'de> Deserialize<'de> for Sum {
+impl<'de> Deserialize<'de> for MerkleHash {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        <[u8; 16]>::deserialize(deserializer).map(|bytes| Sum(u128::from_be_bytes(bytes)))
+        <[u8; 16]>::deserialize(deserializer).map(|bytes| MerkleHash(u128::from_be_bytes(bytes)))
     }
 }
 
@@ -49,7 +49,7 @@ impl<'de> Deserialize<'de> for Sum {
 /// [`FANOUT`].
 pub fn width(partitions: u32) -> u32 {
     let mut width = MAX_WIDTH;
-    while width > MIN_WIDTH && width.saturating_mul(partitions) > BUCKETS_IN_ALL {
+    while width > MIN_WIDTH && width.saturating_mul(partitions) > MAX_TOTAL_BUCKETS {
         width /= FANOUT;
     }
     width
@@ -71,34 +71,34 @@ pub fn bucket_of(key: &ItemKey, width: u32) -> u32 {
 }
 
 /// Hashes an item's key hash together with its state hash, which covers its context and dots.
-fn leaf(key: u128, state: StateHash) -> u128 {
+fn leaf_hash(key: u128, state: StateHash) -> u128 {
     digest(&[&key.to_be_bytes(), &state.0])
 }
 
 /// The Merkle tree of one partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Tree {
+pub struct MerkleTree {
     /// Node hashes in level order, root first. They share one allocation because an update touches
     /// every level and cache misses dominate its cost.
-    cells: Box<[u128]>,
+    hashes: Box<[u128]>,
     /// Number of levels below the root.
     depth: u32,
-    items: u64,
+    item_count: u64,
 }
 
 /// Returns the index of a level's first node in the level-order array.
-fn level_begin(level: u32) -> usize {
+fn level_offset(level: u32) -> usize {
     (FANOUT.pow(level) - 1) as usize / (FANOUT - 1) as usize
 }
 
-impl Tree {
+impl MerkleTree {
     /// Creates an empty tree with `width` buckets.
     pub fn new(width: u32) -> Self {
         debug_assert!(
             width.is_power_of_two() && width.trailing_zeros().is_multiple_of(4) && width > 0
         );
         let depth = width.trailing_zeros() / 4;
-        Tree { cells: vec![0; level_begin(depth + 1)].into(), depth, items: 0 }
+        MerkleTree { hashes: vec![0; level_offset(depth + 1)].into(), depth, item_count: 0 }
     }
 
     /// Returns the number of buckets.
@@ -107,13 +107,13 @@ impl Tree {
     }
 
     /// Returns the number of items in the tree.
-    pub fn items(&self) -> u64 {
-        self.items
+    pub fn item_count(&self) -> u64 {
+        self.item_count
     }
 
     /// Returns the root hash.
-    pub fn root(&self) -> Sum {
-        Sum(self.cells[0])
+    pub fn root(&self) -> MerkleHash {
+        MerkleHash(self.hashes[0])
     }
 
     /// Returns the level of the buckets. The root is level 0.
@@ -123,37 +123,37 @@ impl Tree {
 
     /// Returns the hashes of one level, from left to right.
     pub fn level(&self, level: u32) -> &[u128] {
-        &self.cells[level_begin(level)..level_begin(level + 1)]
+        &self.hashes[level_offset(level)..level_offset(level + 1)]
     }
 
     /// Returns the hashes of a node's children, or `None` if the node is a bucket or out of range.
-    pub fn children(&self, level: u32, index: u32) -> Option<Vec<Sum>> {
+    pub fn children(&self, level: u32, index: u32) -> Option<Vec<MerkleHash>> {
         if level >= self.depth {
             return None;
         }
-        let below = self.level(level + 1);
+        let child_level = self.level(level + 1);
         let first = index.checked_mul(FANOUT)? as usize;
-        let children = below.get(first..first + FANOUT as usize)?;
-        Some(children.iter().copied().map(Sum).collect())
+        let children = child_level.get(first..first + FANOUT as usize)?;
+        Some(children.iter().copied().map(MerkleHash).collect())
     }
 
     /// Updates the tree after an item's state hash changed. `None` means that the item is absent.
-    pub fn change(&mut self, key: &ItemKey, before: Option<StateHash>, after: Option<StateHash>) {
+    pub fn update(&mut self, key: &ItemKey, before: Option<StateHash>, after: Option<StateHash>) {
         let key = digest(&[key.as_bytes()]);
-        let hash = |state: Option<StateHash>| state.map_or(0, |state| leaf(key, state));
+        let hash = |state: Option<StateHash>| state.map_or(0, |state| leaf_hash(key, state));
         let difference = hash(after).wrapping_sub(hash(before));
         let mut index = (key % u128::from(self.width())) as usize;
         for level in (0..=self.depth).rev() {
-            let cell = &mut self.cells[level_begin(level) + index];
-            *cell = cell.wrapping_add(difference);
+            let node_hash = &mut self.hashes[level_offset(level) + index];
+            *node_hash = node_hash.wrapping_add(difference);
             index /= FANOUT as usize;
         }
         // A corrupt row may or may not have been counted, so the count can be wrong until the tree
         // is rebuilt.
-        self.items = match (before, after) {
-            (None, Some(_)) => self.items + 1,
-            (Some(_), None) => self.items.saturating_sub(1),
-            _ => self.items,
+        self.item_count = match (before, after) {
+            (None, Some(_)) => self.item_count + 1,
+            (Some(_), None) => self.item_count.saturating_sub(1),
+            _ => self.item_count,
         };
     }
 }
@@ -176,52 +176,52 @@ mod tests {
     }
 
     #[test]
-    fn widths_keep_the_trees_of_all_partitions_at_one_size() {
+    fn width_shrinks_as_partition_count_grows() {
         assert_eq!(width(1), 4096);
         assert_eq!(width(256), 4096);
         assert_eq!(width(512), 256);
         assert_eq!(width(4096), 256);
         assert_eq!(width(65_536), 16);
-        assert_eq!(Tree::new(4096).depth(), 3);
+        assert_eq!(MerkleTree::new(4096).depth(), 3);
     }
 
     #[test]
-    fn a_change_shows_on_one_path_from_root_to_bucket() {
-        let mut tree = Tree::new(256);
+    fn update_changes_one_path_from_root_to_bucket() {
+        let mut tree = MerkleTree::new(256);
         let empty = tree.clone();
-        tree.change(&key(7), None, state(1));
+        tree.update(&key(7), None, state(1));
         let bucket = bucket_of(&key(7), 256);
-        assert_eq!(tree.items(), 1);
+        assert_eq!(tree.item_count(), 1);
         for level in 0..=2 {
             let differing: Vec<usize> = (0..tree.level(level).len())
                 .filter(|&index| tree.level(level)[index] != empty.level(level)[index])
                 .collect();
             assert_eq!(differing, [(bucket / FANOUT.pow(2 - level)) as usize]);
         }
-        tree.change(&key(7), state(1), None);
+        tree.update(&key(7), state(1), None);
         assert_eq!(tree, empty);
     }
 
     proptest! {
         #[test]
-        fn the_tree_is_that_of_what_is_left_whatever_led_there(
+        fn tree_is_independent_of_update_history(
             changes in prop::collection::vec((0u16..40, 0u8..5), 0..200),
         ) {
-            let mut tree = Tree::new(16);
+            let mut tree = MerkleTree::new(16);
             let mut items = BTreeMap::new();
             for (number, to) in changes {
                 let from = items.insert(number, to).unwrap_or(0);
-                tree.change(&key(number), state(from), state(to));
+                tree.update(&key(number), state(from), state(to));
             }
-            let mut fresh = Tree::new(16);
+            let mut rebuilt = MerkleTree::new(16);
             for (number, to) in items.iter().rev() {
-                fresh.change(&key(*number), None, state(*to));
+                rebuilt.update(&key(*number), None, state(*to));
             }
-            prop_assert_eq!(&tree, &fresh);
-            prop_assert_eq!(tree.items(), items.values().filter(|to| **to > 0).count() as u64);
+            prop_assert_eq!(&tree, &rebuilt);
+            prop_assert_eq!(tree.item_count(), items.values().filter(|to| **to > 0).count() as u64);
             let children = tree.children(0, 0).expect("a root");
             let sum = children.iter().fold(0u128, |sum, child| sum.wrapping_add(child.0));
-            prop_assert_eq!(Sum(sum), tree.root());
+            prop_assert_eq!(MerkleHash(sum), tree.root());
         }
     }
 }

@@ -14,27 +14,28 @@ use super::context::Context;
 use super::dot::{Dot, Epoch};
 use super::id::NodeId;
 use super::replica::{
-    Draft, Minting, Mutation, Outcome, Row, SiblingLimits, apply, plan_fold, plan_write,
+    ClientWrite, MintParams, Mutation, MutationOutcome, Row, SiblingLimits, apply, plan_merge,
+    plan_write,
 };
 use super::siblings::SiblingSet;
 
-mod repeated;
+mod retries;
 
 const NODES: usize = 3;
 const CLIENTS: usize = 3;
 pub(super) const NO_LIMITS: SiblingLimits =
-    SiblingLimits { fold_above: None, max_siblings: usize::MAX, max_actors: usize::MAX };
+    SiblingLimits { merge_threshold: None, max_siblings: usize::MAX, max_actors: usize::MAX };
 
 /// Maps each write to its causal predecessors.
-type History = BTreeMap<Dot, BTreeSet<Dot>>;
+type CausalHistory = BTreeMap<Dot, BTreeSet<Dot>>;
 
-fn live(history: &History) -> BTreeSet<Dot> {
+fn live_dots(history: &CausalHistory) -> BTreeSet<Dot> {
     let seen: BTreeSet<Dot> = history.values().flatten().copied().collect();
     history.keys().filter(|dot| !seen.contains(dot)).copied().collect()
 }
 
 /// Returns the dots of all writes in the history and of their predecessors.
-fn seen(history: &History) -> BTreeSet<Dot> {
+fn seen_dots(history: &CausalHistory) -> BTreeSet<Dot> {
     history.values().flatten().chain(history.keys()).copied().collect()
 }
 
@@ -66,29 +67,29 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 
 /// The replicas of one item, in both the real representation and the reference model.
 #[derive(Default)]
-pub(super) struct World {
+pub(super) struct CausalityModel {
     pub(super) rows: [Row; NODES],
-    histories: [History; NODES],
+    histories: [CausalHistory; NODES],
     /// Each client's context token, and the writes that it should cover.
     tokens: [(Context, BTreeSet<Dot>); CLIENTS],
     deltas: Vec<(SiblingSet, Dot, BTreeSet<Dot>)>,
-    minted: BTreeSet<Dot>,
-    dice: u64,
+    issued_dots: BTreeSet<Dot>,
+    epoch_counter: u64,
 }
 
-impl World {
-    pub(super) fn minting(&mut self, node: usize) -> Minting {
-        self.dice += 1;
-        Minting {
+impl CausalityModel {
+    pub(super) fn mint_params(&mut self, node: usize) -> MintParams {
+        self.epoch_counter += 1;
+        MintParams {
             node: NodeId(node as u64 + 1),
             incarnation: 7,
             // The clock is frozen, but an item's write timestamps must still increase.
             now_us: 1_000,
-            fresh_epoch: Epoch(self.dice),
+            fresh_epoch: Epoch(self.epoch_counter),
         }
     }
 
-    fn change(&mut self, node: usize, mutation: Mutation) -> Outcome {
+    fn mutate(&mut self, node: usize, mutation: Mutation) -> MutationOutcome {
         let (row, outcome) = apply(Some(self.rows[node].clone()), mutation);
         if let Some(row) = row {
             self.rows[node] = row;
@@ -96,52 +97,56 @@ impl World {
         outcome
     }
 
-    pub(super) fn take(&mut self, step: &Step) -> Result<(), TestCaseError> {
+    pub(super) fn apply_step(&mut self, step: &Step) -> Result<(), TestCaseError> {
         match *step {
             Step::Write { client, node, blind, delete } => {
-                let (token, known) =
+                let (token, predecessors) =
                     if blind { Default::default() } else { self.tokens[client].clone() };
-                let minting = self.minting(node);
+                let mint_params = self.mint_params(node);
                 let newest_us = self.rows[node].set.newest_us().max(token.newest_us());
-                let draft = Draft {
-                    client: token.clone(),
+                let write = ClientWrite {
+                    client_context: token.clone(),
                     value: (!delete).then(|| Bytes::from_static(b"v")),
                     content_type: "text/plain".into(),
-                    once: None,
-                    ends_us: None,
+                    idempotency: None,
+                    expires_at_us: None,
                     now_us: 0,
                 };
                 let outcome =
-                    self.change(node, Mutation::Write { draft, minting, limits: NO_LIMITS });
-                let Outcome::Written(written) = outcome else {
+                    self.mutate(node, Mutation::Write { write, mint_params, limits: NO_LIMITS });
+                let MutationOutcome::Written(written) = outcome else {
                     return Err(TestCaseError::fail(format!("{outcome:?}")));
                 };
-                prop_assert!(self.minted.insert(written.dot), "{:?} minted twice", written.dot);
+                prop_assert!(
+                    self.issued_dots.insert(written.dot),
+                    "{:?} minted twice",
+                    written.dot
+                );
                 let (_, version) = written.delta.siblings().next().expect("a delta has its write");
                 prop_assert!(version.written_at_us > newest_us, "time ran backwards");
-                self.histories[node].insert(written.dot, known.clone());
-                let mut covered = known.clone();
+                self.histories[node].insert(written.dot, predecessors.clone());
+                let mut covered = predecessors.clone();
                 covered.insert(written.dot);
                 let mut token = token;
                 token.join(written.delta.context());
                 self.tokens[client] = (token, covered);
-                self.deltas.push((written.delta, written.dot, known));
+                self.deltas.push((written.delta, written.dot, predecessors));
             }
             Step::Read { client, node } => {
                 self.tokens[client] =
-                    (self.rows[node].set.context().clone(), seen(&self.histories[node]));
+                    (self.rows[node].set.context().clone(), seen_dots(&self.histories[node]));
             }
             Step::Deliver { delta, node } => {
                 if self.deltas.is_empty() {
                     return Ok(());
                 }
-                let (set, dot, known) = self.deltas[delta % self.deltas.len()].clone();
-                self.change(node, Mutation::Sync { set, max_actors: usize::MAX });
-                self.histories[node].insert(dot, known);
+                let (set, dot, predecessors) = self.deltas[delta % self.deltas.len()].clone();
+                self.mutate(node, Mutation::Sync { set, max_actors: usize::MAX });
+                self.histories[node].insert(dot, predecessors);
             }
             Step::Sync { from, to } => {
                 let set = self.rows[from].set.clone();
-                self.change(to, Mutation::Sync { set, max_actors: usize::MAX });
+                self.mutate(to, Mutation::Sync { set, max_actors: usize::MAX });
                 let history = self.histories[from].clone();
                 self.histories[to].extend(history);
             }
@@ -153,19 +158,23 @@ impl World {
         Ok(())
     }
 
-    fn check(&self) -> Result<(), TestCaseError> {
+    fn check_invariants(&self) -> Result<(), TestCaseError> {
         for (row, history) in self.rows.iter().zip(&self.histories) {
             let siblings: BTreeSet<Dot> = row.set.siblings().map(|(dot, _)| dot).collect();
-            prop_assert_eq!(&siblings, &live(history));
+            prop_assert_eq!(&siblings, &live_dots(history));
             prop_assert!(row.set.is_well_formed());
-            let covered = seen(history);
-            for dot in &self.minted {
+            let covered = seen_dots(history);
+            for dot in &self.issued_dots {
                 prop_assert_eq!(row.set.context().covers(*dot), covered.contains(dot));
             }
         }
         for (token, covered) in &self.tokens {
-            for dot in &self.minted {
-                prop_assert_eq!(token.covers(*dot), covered.contains(dot), "a token's reach");
+            for dot in &self.issued_dots {
+                prop_assert_eq!(
+                    token.covers(*dot),
+                    covered.contains(dot),
+                    "token coverage differs from the model"
+                );
             }
         }
         Ok(())
@@ -177,31 +186,31 @@ proptest! {
 
     #[test]
     fn sibling_sets_agree_with_full_histories(steps in steps()) {
-        let mut world = World::default();
+        let mut model = CausalityModel::default();
         for step in &steps {
-            world.take(step)?;
-            world.check()?;
+            model.apply_step(step)?;
+            model.check_invariants()?;
         }
         // Replicas converge once they have all received every write.
         for round in 0..NODES {
             for to in 0..NODES {
-                world.take(&Step::Sync { from: round, to })?;
+                model.apply_step(&Step::Sync { from: round, to })?;
             }
         }
-        world.take(&Step::Sync { from: NODES - 1, to: 0 })?;
-        world.take(&Step::Sync { from: NODES - 1, to: 1 })?;
-        world.check()?;
-        prop_assert_eq!(&world.rows[0].set, &world.rows[1].set);
-        prop_assert_eq!(world.rows[0].set.hash(), world.rows[2].set.hash());
+        model.apply_step(&Step::Sync { from: NODES - 1, to: 0 })?;
+        model.apply_step(&Step::Sync { from: NODES - 1, to: 1 })?;
+        model.check_invariants()?;
+        prop_assert_eq!(&model.rows[0].set, &model.rows[1].set);
+        prop_assert_eq!(model.rows[0].set.hash(), model.rows[2].set.hash());
     }
 
     #[test]
-    fn sync_is_a_join(steps in steps()) {
-        let mut world = World::default();
+    fn sync_is_commutative_associative_and_idempotent(steps in steps()) {
+        let mut model = CausalityModel::default();
         for step in &steps {
-            world.take(step)?;
+            model.apply_step(step)?;
         }
-        let [a, b, c] = world.rows.map(|row| row.set);
+        let [a, b, c] = model.rows.map(|row| row.set);
         let join = |left: &SiblingSet, right: &SiblingSet| {
             let mut joined = left.clone();
             joined.sync(right);
@@ -210,23 +219,23 @@ proptest! {
         prop_assert_eq!(join(&a, &b), join(&b, &a));
         prop_assert_eq!(join(&join(&a, &b), &c), join(&a, &join(&b, &c)));
         prop_assert_eq!(join(&a, &a), a.clone());
-        let mut again = join(&a, &b);
-        prop_assert!(!again.sync(&b), "what is known brings nothing");
+        let mut merged = join(&a, &b);
+        prop_assert!(!merged.sync(&b), "repeating a sync must change nothing");
     }
 
     #[test]
-    fn truncation_converges_and_keeps_the_living(steps in steps(), keep in 1usize..4) {
-        let mut world = World::default();
+    fn truncation_converges_and_keeps_live_versions(steps in steps(), max_actors in 1usize..4) {
+        let mut model = CausalityModel::default();
         for step in &steps {
-            world.take(step)?;
+            model.apply_step(step)?;
         }
         let sync = |into: &SiblingSet, from: &SiblingSet| {
             let mut joined = into.clone();
             joined.sync(from);
-            joined.truncate(keep);
+            joined.truncate(max_actors);
             joined
         };
-        let [a, b, c] = world.rows.map(|row| row.set);
+        let [a, b, c] = model.rows.map(|row| row.set);
         let untruncated = {
             let mut joined = a.clone();
             joined.sync(&b);
@@ -237,7 +246,7 @@ proptest! {
         for (dot, _) in untruncated.siblings() {
             prop_assert!(left.siblings().any(|(other, _)| other == dot), "lost {dot:?}");
         }
-        prop_assert!(left.context().len() <= keep.max(left.len()) + left.len());
+        prop_assert!(left.context().len() <= max_actors.max(left.len()) + left.len());
         // Further sync rounds converge, regardless of the earlier merge order.
         let mut states = [a, b, c];
         for _ in 0..3 {
@@ -255,69 +264,75 @@ proptest! {
 /// Two clients alternate PUTs through different coordinators, each reusing the token of its last
 /// PUT. With plain per-server version vectors this causes sibling explosion.
 #[test]
-fn interleaved_writers_never_make_more_than_two_siblings() {
-    let mut world = World::default();
+fn interleaved_writers_create_at_most_two_siblings() {
+    let mut model = CausalityModel::default();
     for round in 0..200 {
         let (client, node) = (round % 2, (round / 3) % NODES);
         let step = Step::Write { client, node, blind: false, delete: false };
-        world.take(&step).expect("a write");
-        let delta = world.deltas.len() - 1;
+        model.apply_step(&step).expect("a write");
+        let delta = model.deltas.len() - 1;
         for node in 0..NODES {
-            world.take(&Step::Deliver { delta, node }).expect("a delivery");
+            model.apply_step(&Step::Deliver { delta, node }).expect("a delivery");
         }
-        for row in &world.rows {
+        for row in &model.rows {
             assert!(row.set.len() <= 2, "{:?}", row.set);
         }
     }
-    world.check().expect("the model agrees");
+    model.check_invariants().expect("the model agrees");
 }
 
 /// A stored merge result supersedes only its inputs, and the writer's token covers only its own
 /// write.
 #[test]
-fn a_stored_fold_stands_for_its_inputs_only() {
-    let mut world = World::default();
+fn stored_merge_supersedes_only_its_inputs() {
+    let mut model = CausalityModel::default();
     for _ in 0..2 {
         let step = Step::Write { client: 0, node: 0, blind: true, delete: false };
-        world.take(&step).expect("a write");
+        model.apply_step(&step).expect("a write");
     }
     // This write goes to another node, so it is concurrent with the merge.
-    world.take(&Step::Write { client: 1, node: 1, blind: true, delete: false }).expect("a write");
-    let minting = world.minting(0);
-    let draft = Draft {
-        client: Context::new(),
+    model
+        .apply_step(&Step::Write { client: 1, node: 1, blind: true, delete: false })
+        .expect("a write");
+    let mint_params = model.mint_params(0);
+    let write = ClientWrite {
+        client_context: Context::new(),
         value: Some(Bytes::from_static(b"x")),
         content_type: "text/plain".into(),
-        once: None,
-        ends_us: None,
+        idempotency: None,
+        expires_at_us: None,
         now_us: 0,
     };
-    let (planned, written) = plan_write(world.rows[0].clone(), &draft, &minting);
+    let (planned, written) = plan_write(model.rows[0].clone(), &write, &mint_params);
     let newest_us = planned.set.siblings().map(|(_, version)| version.written_at_us).max();
-    let greatest =
+    let newest_dot =
         planned.set.siblings().max_by_key(|(dot, v)| (v.written_at_us, *dot)).map(|(dot, _)| dot);
-    let (folded, dot) = plan_fold(
+    let (merged, dot) = plan_merge(
         planned,
         (Some(Bytes::from_static(b"all")), "text/plain".into()),
         None,
-        &minting,
+        &mint_params,
         20,
     );
-    let only: Vec<_> = folded.set.siblings().collect();
-    assert_eq!(only.len(), 1);
-    assert_eq!(only[0].0, dot);
-    assert_eq!(Some(only[0].1.written_at_us), newest_us, "it is as old as its newest input");
-    assert_eq!(only[0].1.stands_for, greatest);
+    let siblings: Vec<_> = merged.set.siblings().collect();
+    assert_eq!(siblings.len(), 1);
+    assert_eq!(siblings[0].0, dot);
+    assert_eq!(
+        Some(siblings[0].1.written_at_us),
+        newest_us,
+        "the merge result has its newest input's timestamp"
+    );
+    assert_eq!(siblings[0].1.origin_dot, newest_dot);
     assert!(!written.delta.context().covers(dot), "the writer did not see the others");
-    let mut joined = folded.set.clone();
-    joined.sync(&world.rows[1].set);
+    let mut joined = merged.set.clone();
+    joined.sync(&model.rows[1].set);
     assert_eq!(joined.len(), 2, "a concurrent write survives");
 }
 
 /// A merge result inherits the dot of its newest input, not the greatest dot. Otherwise
 /// last-write-wins would not be associative.
 #[test]
-fn a_fold_stands_for_its_newest_input_not_for_the_greatest_dot() {
+fn merge_result_inherits_dot_of_newest_input() {
     let sibling = |node, written_at_us| {
         let actor = crate::dot::Actor { node: NodeId(node), epoch: Epoch(1) };
         let dot = Dot { actor, counter: 1 };
@@ -325,17 +340,17 @@ fn a_fold_stands_for_its_newest_input_not_for_the_greatest_dot() {
             value: Some(Bytes::from_static(b"v")),
             content_type: "text/plain".into(),
             written_at_us,
-            stands_for: None,
+            origin_dot: None,
             expires: None,
         };
         (dot, SiblingSet::delta(&Context::new(), dot, version))
     };
     let ((newest, left), (_, right)) = (sibling(1, 20), sibling(2, 10));
-    let mut row = Row { minted: None, set: left };
+    let mut row = Row { last_minted: None, set: left };
     row.set.sync(&right);
-    let minting = World::default().minting(3);
-    let (folded, _) = plan_fold(row, (None, "".into()), None, &minting, 20);
-    let (_, version) = folded.set.siblings().next().expect("one version");
-    assert_eq!(version.stands_for, Some(newest));
+    let mint_params = CausalityModel::default().mint_params(3);
+    let (merged, _) = plan_merge(row, (None, "".into()), None, &mint_params, 20);
+    let (_, version) = merged.set.siblings().next().expect("one version");
+    assert_eq!(version.origin_dot, Some(newest));
     assert_eq!(version.written_at_us, 20);
 }

@@ -9,34 +9,34 @@
 //! least twice as many slots as its peak size, which callers must bound.
 
 /// Initial number of slots. The slot count is always a power of two.
-const MIN_CELLS: usize = 16;
+const MIN_SLOTS: usize = 16;
 /// Multiplier for Fibonacci hashing: 2^64 divided by the golden ratio, which spreads consecutive
 /// keys far apart (Knuth, *The Art of Computer Programming*, 6.4).
-const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
+const HASH_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// A deterministic hash map from locally generated ids to in-flight work.
 #[derive(Debug)]
-pub struct Pending<K, V> {
+pub struct PendingMap<K, V> {
     /// The load factor is at most 0.5, which keeps probe sequences short.
-    cells: Box<[Option<(K, V)>]>,
+    slots: Box<[Option<(K, V)>]>,
     len: usize,
 }
 
-fn empty_cells<T>(count: usize) -> Box<[Option<T>]> {
+fn empty_slots<T>(count: usize) -> Box<[Option<T>]> {
     debug_assert!(count.is_power_of_two());
     std::iter::repeat_with(|| None).take(count).collect()
 }
 
-impl<K, V> Default for Pending<K, V> {
+impl<K, V> Default for PendingMap<K, V> {
     fn default() -> Self {
         Self::new()
     }
 }
 
-impl<K, V> Pending<K, V> {
+impl<K, V> PendingMap<K, V> {
     /// Creates an empty map.
     pub fn new() -> Self {
-        Pending { cells: empty_cells(MIN_CELLS), len: 0 }
+        PendingMap { slots: empty_slots(MIN_SLOTS), len: 0 }
     }
 
     /// Returns the number of entries.
@@ -51,7 +51,7 @@ impl<K, V> Pending<K, V> {
 
     /// Iterates over the entries in unspecified order.
     pub fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
-        self.cells.iter().flatten().map(|(key, value)| (key, value))
+        self.slots.iter().flatten().map(|(key, value)| (key, value))
     }
 
     /// Iterates over the values in unspecified order.
@@ -60,84 +60,84 @@ impl<K, V> Pending<K, V> {
     }
 }
 
-impl<K: Copy + Eq + Into<u64>, V> Pending<K, V> {
+impl<K: Copy + Eq + Into<u64>, V> PendingMap<K, V> {
     /// Returns the slot that the key hashes to.
-    fn home(&self, key: K) -> usize {
-        let bits = self.cells.len().trailing_zeros();
-        (key.into().wrapping_mul(SPREAD) >> (u64::BITS - bits)) as usize
+    fn home_slot(&self, key: K) -> usize {
+        let bits = self.slots.len().trailing_zeros();
+        (key.into().wrapping_mul(HASH_MULTIPLIER) >> (u64::BITS - bits)) as usize
     }
 
-    fn after(&self, place: usize) -> usize {
-        (place + 1) & (self.cells.len() - 1)
+    fn next_slot(&self, slot: usize) -> usize {
+        (slot + 1) & (self.slots.len() - 1)
     }
 
     /// Returns `Ok` with the key's slot, or `Err` with the empty slot where it would be inserted.
-    fn search(&self, key: K) -> Result<usize, usize> {
-        let mut place = self.home(key);
+    fn find_slot(&self, key: K) -> Result<usize, usize> {
+        let mut slot = self.home_slot(key);
         loop {
-            match &self.cells[place] {
-                Some((other, _)) if *other == key => return Ok(place),
-                Some(_) => place = self.after(place),
-                None => return Err(place),
+            match &self.slots[slot] {
+                Some((other, _)) if *other == key => return Ok(slot),
+                Some(_) => slot = self.next_slot(slot),
+                None => return Err(slot),
             }
         }
     }
 
     /// Returns the value for `key`, or `None` if it is absent.
     pub fn get(&self, key: &K) -> Option<&V> {
-        let place = self.search(*key).ok()?;
-        self.cells[place].as_ref().map(|(_, value)| value)
+        let slot = self.find_slot(*key).ok()?;
+        self.slots[slot].as_ref().map(|(_, value)| value)
     }
 
     /// Returns a mutable reference to the value for `key`, or `None` if it is absent.
     pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
-        let place = self.search(*key).ok()?;
-        self.cells[place].as_mut().map(|(_, value)| value)
+        let slot = self.find_slot(*key).ok()?;
+        self.slots[slot].as_mut().map(|(_, value)| value)
     }
 
     /// Inserts an entry and returns the previous value, if any.
     pub fn insert(&mut self, key: K, value: V) -> Option<V> {
-        let place = match self.search(key) {
-            Ok(place) => return self.cells[place].replace((key, value)).map(|(_, old)| old),
-            Err(place) if (self.len + 1) * 2 <= self.cells.len() => place,
+        let slot = match self.find_slot(key) {
+            Ok(slot) => return self.slots[slot].replace((key, value)).map(|(_, old)| old),
+            Err(slot) if (self.len + 1) * 2 <= self.slots.len() => slot,
             Err(_) => {
-                self.double();
-                match self.search(key) {
-                    Ok(place) | Err(place) => place,
+                self.grow();
+                match self.find_slot(key) {
+                    Ok(slot) | Err(slot) => slot,
                 }
             }
         };
-        self.cells[place] = Some((key, value));
+        self.slots[slot] = Some((key, value));
         self.len += 1;
         None
     }
 
-    fn double(&mut self) {
-        let more = empty_cells(self.cells.len() * 2);
-        for (key, value) in std::mem::replace(&mut self.cells, more).into_iter().flatten() {
-            match self.search(key) {
-                Ok(place) | Err(place) => self.cells[place] = Some((key, value)),
+    fn grow(&mut self) {
+        let new_slots = empty_slots(self.slots.len() * 2);
+        for (key, value) in std::mem::replace(&mut self.slots, new_slots).into_iter().flatten() {
+            match self.find_slot(key) {
+                Ok(slot) | Err(slot) => self.slots[slot] = Some((key, value)),
             }
         }
     }
 
     /// Removes an entry and returns its value, if any.
     pub fn remove(&mut self, key: &K) -> Option<V> {
-        let mut hole = self.search(*key).ok()?;
-        let (_, value) = self.cells[hole].take()?;
+        let mut hole = self.find_slot(*key).ok()?;
+        let (_, value) = self.slots[hole].take()?;
         self.len -= 1;
         // Backward-shift deletion: probing stops at an empty slot, so move displaced entries into
         // the hole.
-        let mask = self.cells.len() - 1;
-        let mut place = self.after(hole);
-        while let Some((key, _)) = &self.cells[place] {
-            let from_home = place.wrapping_sub(self.home(*key)) & mask;
-            let from_hole = place.wrapping_sub(hole) & mask;
-            if from_home >= from_hole {
-                self.cells.swap(hole, place);
-                hole = place;
+        let mask = self.slots.len() - 1;
+        let mut slot = self.next_slot(hole);
+        while let Some((key, _)) = &self.slots[slot] {
+            let probe_distance = slot.wrapping_sub(self.home_slot(*key)) & mask;
+            let distance_to_hole = slot.wrapping_sub(hole) & mask;
+            if probe_distance >= distance_to_hole {
+                self.slots.swap(hole, slot);
+                hole = slot;
             }
-            place = self.after(place);
+            slot = self.next_slot(slot);
         }
         Some(value)
     }
@@ -153,51 +153,51 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_a_map(steps in prop::collection::vec((0u8..8, 0u64..48, any::<u16>()), 0..300)) {
-            let (mut map, mut other) = (Pending::new(), BTreeMap::new());
-            for (what, key, value) in steps {
-                match what {
-                    0..4 => prop_assert_eq!(map.insert(key, value), other.insert(key, value)),
-                    4..7 => prop_assert_eq!(map.remove(&key), other.remove(&key)),
-                    _ => prop_assert_eq!(map.get_mut(&key), other.get_mut(&key)),
+        fn behaves_like_btree_map(steps in prop::collection::vec((0u8..8, 0u64..48, any::<u16>()), 0..300)) {
+            let (mut map, mut reference) = (PendingMap::new(), BTreeMap::new());
+            for (operation, key, value) in steps {
+                match operation {
+                    0..4 => prop_assert_eq!(map.insert(key, value), reference.insert(key, value)),
+                    4..7 => prop_assert_eq!(map.remove(&key), reference.remove(&key)),
+                    _ => prop_assert_eq!(map.get_mut(&key), reference.get_mut(&key)),
                 }
-                prop_assert_eq!(map.len(), other.len());
-                prop_assert_eq!(map.is_empty(), other.is_empty());
+                prop_assert_eq!(map.len(), reference.len());
+                prop_assert_eq!(map.is_empty(), reference.is_empty());
                 for key in 0..48 {
-                    prop_assert_eq!(map.get(&key), other.get(&key));
+                    prop_assert_eq!(map.get(&key), reference.get(&key));
                 }
                 let entries: BTreeMap<u64, u16> = map.iter().map(|(key, value)| (*key, *value)).collect();
-                prop_assert_eq!(&entries, &other);
-                prop_assert_eq!(map.values().count(), other.len());
+                prop_assert_eq!(&entries, &reference);
+                prop_assert_eq!(map.values().count(), reference.len());
             }
         }
     }
 
     /// Uses keys that all hash to the last slots, so that probing wraps around.
     #[test]
-    fn entries_that_are_in_each_others_way_are_found_until_they_go() {
-        let full = MIN_CELLS / 2;
-        let crowded: Vec<u64> = {
-            let map = Pending::<u64, ()>::new();
-            let last = |key: &u64| map.home(*key) >= MIN_CELLS - 2;
-            (0..).filter(last).take(full).collect()
+    fn colliding_keys_remain_reachable_after_removal() {
+        let capacity = MIN_SLOTS / 2;
+        let colliding_keys: Vec<u64> = {
+            let map = PendingMap::<u64, ()>::new();
+            let hashes_near_end = |key: &u64| map.home_slot(*key) >= MIN_SLOTS - 2;
+            (0..).filter(hashes_near_end).take(capacity).collect()
         };
-        for gone in 0..full {
-            let mut map = Pending::new();
-            for key in &crowded {
+        for removed in 0..capacity {
+            let mut map = PendingMap::new();
+            for key in &colliding_keys {
                 assert_eq!(map.insert(*key, *key), None);
             }
-            assert_eq!(map.cells.len(), MIN_CELLS, "all of them fit");
-            assert_eq!(map.remove(&crowded[gone]), Some(crowded[gone]));
-            for (place, key) in crowded.iter().enumerate() {
-                assert_eq!(map.get(key), (place != gone).then_some(key));
+            assert_eq!(map.slots.len(), MIN_SLOTS, "the map must not have grown");
+            assert_eq!(map.remove(&colliding_keys[removed]), Some(colliding_keys[removed]));
+            for (index, key) in colliding_keys.iter().enumerate() {
+                assert_eq!(map.get(key), (index != removed).then_some(key));
             }
         }
     }
 
     #[test]
-    fn numbers_that_follow_one_another_hardly_meet() {
-        let mut map = Pending::new();
+    fn consecutive_keys_rarely_collide() {
+        let mut map = PendingMap::new();
         for round in 0..64_u64 {
             // Fill the map to its maximum load, starting from an arbitrary key.
             let first = round.wrapping_mul(0x1234_5678_9abc_def1);
@@ -205,12 +205,12 @@ mod tests {
             for key in keys.clone() {
                 map.insert(key, ());
             }
-            let detours = keys.clone().map(|key| {
-                let place = map.search(key).expect("it was inserted");
-                place.wrapping_sub(map.home(key)) & (map.cells.len() - 1)
+            let probe_distances = keys.clone().map(|key| {
+                let slot = map.find_slot(key).expect("the key was inserted");
+                slot.wrapping_sub(map.home_slot(key)) & (map.slots.len() - 1)
             });
-            assert_eq!(map.cells.len(), 1024);
-            assert!(detours.sum::<usize>() < 512, "less than one step each");
+            assert_eq!(map.slots.len(), 1024);
+            assert!(probe_distances.sum::<usize>() < 512, "mean probe distance must be below 1");
             for key in keys {
                 map.remove(&key);
             }

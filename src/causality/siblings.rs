@@ -19,10 +19,10 @@ use sha2::{Digest, Sha256};
 
 use super::context::Context;
 use super::dot::{Actor, Dot};
-use super::expiry::{Ending, Ends, Expiry, NEVER_US};
-use super::once::{Once, is_key, is_mark};
-use super::sabotage::{Variant, broken};
-use super::sorted::SortedMap;
+use super::expiry::{Expiry, ItemExpiry, NEVER_EXPIRES_US, VersionExpiry};
+use super::idempotency::{IdempotencyRecord, is_idempotency_key, is_marker_dot};
+use super::planted_bugs::{PlantedBug, is_planted};
+use super::sorted_map::SortedMap;
 
 /// One version of an item. The type parameters allow borrowing the value and content type from an
 /// encoded row.
@@ -42,7 +42,7 @@ pub struct Version<Value = Bytes, Text = Arc<str>> {
     /// - For a client write with an idempotency key, the key's dot.
     /// - For an operation with an idempotency key, the key's marker dot if the module deduplicates
     ///   operations, and otherwise the version's own dot.
-    pub stands_for: Option<Dot>,
+    pub origin_dot: Option<Dot>,
     /// Expiry metadata, present if this version or a predecessor had a TTL.
     #[serde(
         skip_serializing_if = "crate::format::needs::<4, _>",
@@ -65,7 +65,7 @@ impl Version {
             value,
             content_type,
             written_at_us,
-            stands_for: None,
+            origin_dot: None,
             expires: None,
             #[cfg(feature = "next-release")]
             next_release: None,
@@ -74,24 +74,24 @@ impl Version {
 
     /// Returns the dot of the write's idempotency key, or `None` unless this is a client write that
     /// had one.
-    pub fn key(&self) -> Option<Dot> {
-        self.stands_for.filter(|dot| is_key(dot.actor) && !is_mark(*dot))
+    pub fn idempotency_dot(&self) -> Option<Dot> {
+        self.origin_dot.filter(|dot| is_idempotency_key(dot.actor) && !is_marker_dot(*dot))
     }
 
     /// Returns whether this version, stored under `dot`, is the result of merging siblings.
-    pub fn is_fold(&self, dot: Dot) -> bool {
-        self.folds_as(dot) != dot
+    pub fn is_merge_result(&self, dot: Dot) -> bool {
+        self.effective_dot(dot) != dot
     }
 
     /// Returns the dot that reconcilers see: the newest input's dot for a merge result, and
     /// otherwise the version's own `dot`.
-    pub fn folds_as(&self, dot: Dot) -> Dot {
-        folds_as(dot, self.stands_for)
+    pub fn effective_dot(&self, dot: Dot) -> Dot {
+        effective_dot(dot, self.origin_dot)
     }
 
     /// Returns the expiry time in microseconds since the Unix epoch, or [`NEVER_EXPIRES_US`].
-    pub fn ends_us(&self) -> u64 {
-        self.expires.map_or(NEVER_US, |expiry| expiry.at_us)
+    pub fn expires_at_us(&self) -> u64 {
+        self.expires.map_or(NEVER_EXPIRES_US, |expiry| expiry.at_us)
     }
 
     /// Returns whether this version is a delete.
@@ -101,8 +101,8 @@ impl Version {
 }
 
 /// Computes [`Version::effective_dot`] from a version's dot and origin dot.
-pub(crate) fn folds_as(dot: Dot, stands_for: Option<Dot>) -> Dot {
-    stands_for.filter(|dot| !is_key(dot.actor)).unwrap_or(dot)
+pub(crate) fn effective_dot(dot: Dot, origin_dot: Option<Dot>) -> Dot {
+    origin_dot.filter(|dot| !is_idempotency_key(dot.actor)).unwrap_or(dot)
 }
 
 /// A SHA-256 of an item's context and dots, truncated to 16 bytes.
@@ -115,7 +115,7 @@ pub struct StateHash(pub [u8; 16]);
 impl StateHash {
     /// The hash of an item that was never written. Precomputed, because every read miss and digest
     /// read uses it.
-    pub const OF_NOTHING: StateHash = StateHash([
+    pub const EMPTY: StateHash = StateHash([
         0x96, 0xa2, 0x96, 0xd2, 0x24, 0xf2, 0x85, 0xc6, 0x7b, 0xee, 0x93, 0xc3, 0x0f, 0x8a, 0x30,
         0x91,
     ]);
@@ -134,12 +134,12 @@ impl fmt::Display for StateHash {
 }
 
 /// States up to this encoded size, which is nearly all, are hashed without allocating.
-const SMALL_STATE_BYTES: usize = 512;
+const STACK_BUFFER_BYTES: usize = 512;
 
 /// Serializes only the dots of a sibling map.
-struct Dots<'a>(&'a SortedMap<Dot, Version>);
+struct SiblingDots<'a>(&'a SortedMap<Dot, Version>);
 
-impl Serialize for Dots<'_> {
+impl Serialize for SiblingDots<'_> {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_seq(self.0.keys())
     }
@@ -159,24 +159,24 @@ impl SiblingSet {
     }
 
     /// Creates the delta that replicates one write: only the new version and the client's context.
-    pub fn delta(client: &Context, dot: Dot, version: Version) -> Self {
-        let mut set = SiblingSet { context: client.clone(), siblings: SortedMap::new() };
-        set.insert_written(dot, version);
+    pub fn delta(client_context: &Context, dot: Dot, version: Version) -> Self {
+        let mut set = SiblingSet { context: client_context.clone(), siblings: SortedMap::new() };
+        set.insert_version(dot, version);
         set
     }
 
     /// Inserts a new version, and adds its dot and idempotency key to the context.
-    fn insert_written(&mut self, dot: Dot, version: Version) {
-        for name in [Some(dot), version.key()].into_iter().flatten() {
-            self.context.add(name, version.written_at_us);
+    fn insert_version(&mut self, dot: Dot, version: Version) {
+        for covered_dot in [Some(dot), version.idempotency_dot()].into_iter().flatten() {
+            self.context.add(covered_dot, version.written_at_us);
         }
         self.siblings.insert(dot, version);
     }
 
     /// Returns the dot of the live version written with this idempotency key, if any.
-    pub fn written_as(&self, key: Dot) -> Option<Dot> {
+    pub fn find_by_idempotency_dot(&self, key: Dot) -> Option<Dot> {
         let mut versions = self.siblings.iter();
-        versions.find(|(_, version)| version.key() == Some(key)).map(|(dot, _)| *dot)
+        versions.find(|(_, version)| version.idempotency_dot() == Some(key)).map(|(dot, _)| *dot)
     }
 
     /// Returns whether the replica has never seen a write to the item.
@@ -195,7 +195,7 @@ impl SiblingSet {
     }
 
     /// Removes the expiry time from all versions.
-    pub fn without_end(mut self) -> Self {
+    pub fn without_expiry(mut self) -> Self {
         let versions = self.siblings.values_mut();
         versions.for_each(|version| version.expires = None);
         self
@@ -224,41 +224,41 @@ impl SiblingSet {
 
     /// Returns the latest expiry time among the values, in microseconds since the Unix epoch.
     /// Returns `None` if there is no value or one never expires.
-    pub fn ends_us(&self) -> Option<u64> {
+    pub fn expires_at_us(&self) -> Option<u64> {
         let values = self.siblings.values().filter(|version| !version.is_tombstone());
-        let last_us = values.map(Version::ends_us).max();
-        last_us.filter(|last_us| *last_us != NEVER_US)
+        let last_us = values.map(Version::expires_at_us).max();
+        last_us.filter(|last_us| *last_us != NEVER_EXPIRES_US)
     }
 
     /// Returns the item's expiry times, with and without last-write-wins.
-    pub fn ends(&self) -> Ends {
-        Ends::of(self.siblings.iter().map(|(dot, version)| Ending {
-            written: (version.written_at_us, version.folds_as(*dot)),
-            at_us: version.value.as_ref().map(|_| version.ends_us()),
+    pub fn expiry(&self) -> ItemExpiry {
+        ItemExpiry::from_versions(self.siblings.iter().map(|(dot, version)| VersionExpiry {
+            write_order: (version.written_at_us, version.effective_dot(*dot)),
+            expires_at_us: version.value.as_ref().map(|_| version.expires_at_us()),
         }))
     }
 
     /// Returns whether the item has expired at `now_us`, or has already been removed after
     /// expiring.
-    pub fn has_ended(&self, now_us: u64) -> bool {
+    pub fn is_expired(&self, now_us: u64) -> bool {
         match self.siblings.len() {
             0 => !self.is_empty(),
-            _ => self.ends_us().is_some_and(|ends_us| ends_us <= now_us),
+            _ => self.expires_at_us().is_some_and(|expires_at_us| expires_at_us <= now_us),
         }
     }
 
     /// Returns when the item was created or re-created (see [`Expiry`]), or 0 if no version records
     /// it.
-    pub fn since_us(&self) -> u64 {
+    pub fn created_at_us(&self) -> u64 {
         let expiries = self.siblings.values().filter_map(|version| version.expires);
-        expiries.map(|expiry| expiry.since_us).max().unwrap_or(0)
+        expiries.map(|expiry| expiry.created_at_us).max().unwrap_or(0)
     }
 
     /// Returns a set with the same context and no versions. Merging it removes the current
     /// versions.
     pub fn without_versions(&self) -> Self {
         let mut context = self.context.clone();
-        if broken(Variant::RemovalCoversUnseen) {
+        if is_planted(PlantedBug::RemovalCoversUnseen) {
             for dot in self.siblings.keys() {
                 let counter = dot.counter + 1;
                 context.add(Dot { counter, ..*dot }, 0);
@@ -268,57 +268,58 @@ impl SiblingSet {
     }
 
     /// Returns an upper bound on the encoded size; see [`Context::max_encoded_bytes`].
-    pub fn room_bytes(&self) -> usize {
+    pub fn max_encoded_bytes(&self) -> usize {
         let siblings = self.siblings.values();
-        siblings.fold(self.context.room_bytes() + 10, |room, version| {
+        siblings.fold(self.context.max_encoded_bytes() + 10, |total, version| {
             let value = version.value.as_ref().map_or(0, Bytes::len);
             let expiry = if version.expires.is_some() { 20 } else { 0 };
-            room + 84 + expiry + value + version.content_type.len()
+            total + 84 + expiry + value + version.content_type.len()
         })
     }
 
     /// Returns when the item stops being readable, in microseconds since the Unix epoch: 0 if it is
     /// deleted, `None` if it never expires.
-    pub fn until_us(&self) -> Option<u64> {
+    pub fn visible_until_us(&self) -> Option<u64> {
         match self.is_absent() {
             true => Some(0),
-            false => self.ends_us(),
+            false => self.expires_at_us(),
         }
     }
 
     /// Returns the latest timestamp of any seen write.
     pub fn newest_us(&self) -> u64 {
-        let living = self.siblings.values().map(|version| version.written_at_us).max();
-        self.context.newest_us().max(living.unwrap_or(0))
+        let newest_sibling_us = self.siblings.values().map(|version| version.written_at_us).max();
+        self.context.newest_us().max(newest_sibling_us.unwrap_or(0))
     }
 
     /// Hashes the context and the dots of the live versions.
     pub fn hash(&self) -> StateHash {
-        let hashed = (&self.context, Dots(&self.siblings));
-        let mut small = [0; SMALL_STATE_BYTES];
-        let hash = match postcard::to_slice(&hashed, &mut small) {
+        let hash_input = (&self.context, SiblingDots(&self.siblings));
+        let mut stack_buffer = [0; STACK_BUFFER_BYTES];
+        let hash = match postcard::to_slice(&hash_input, &mut stack_buffer) {
             Ok(bytes) => Sha256::digest(bytes),
             Err(_) => {
-                let bytes = postcard::to_stdvec(&hashed)
+                let bytes = postcard::to_stdvec(&hash_input)
                     .expect("contexts and dots always encode into memory");
                 Sha256::digest(&bytes)
             }
         };
-        let mut first = [0; 16];
-        first.copy_from_slice(&hash[..16]);
-        StateHash(first)
+        let mut prefix = [0; 16];
+        prefix.copy_from_slice(&hash[..16]);
+        StateHash(prefix)
     }
 
     /// Adds a client's write, and removes the versions that `client_context` covers.
     ///
     /// `dot` must be newly minted.
-    pub fn put(&mut self, client: &Context, dot: Dot, version: Version) {
+    pub fn put(&mut self, client_context: &Context, dot: Dot, version: Version) {
         debug_assert!(!self.context.covers(dot), "a dot is minted once");
         self.siblings.retain(|dot, version| {
-            !client.covers(*dot) && !version.key().is_some_and(|key| client.covers(key))
+            !client_context.covers(*dot)
+                && !version.idempotency_dot().is_some_and(|key| client_context.covers(key))
         });
-        self.context.join(client);
-        self.insert_written(dot, version);
+        self.context.join(client_context);
+        self.insert_version(dot, version);
     }
 
     /// Replaces all versions with the result of a merge or an operation, stored under a new dot.
@@ -330,14 +331,14 @@ impl SiblingSet {
     }
 
     /// Adds an idempotency key to the context without adding a version.
-    pub fn remember(&mut self, once: Once, written_at_us: u64) {
-        self.context.add(once.dot(), written_at_us);
+    pub fn record_idempotency_key(&mut self, idempotency: IdempotencyRecord, written_at_us: u64) {
+        self.context.add(idempotency.dot(), written_at_us);
     }
 
     /// Tags the version at `dot` as the result of an operation that the module itself deduplicates.
-    pub(crate) fn mark(&mut self, dot: Dot, once: Once) {
+    pub(crate) fn set_marker_dot(&mut self, dot: Dot, idempotency: IdempotencyRecord) {
         if let Some(version) = self.siblings.get_mut(&dot) {
-            version.stands_for = Some(once.mark());
+            version.origin_dot = Some(idempotency.marker_dot());
         }
     }
 
@@ -346,44 +347,44 @@ impl SiblingSet {
     /// A version survives if both sides have it, or if one has it and the other has not seen it.
     /// Versions that expired before the item was re-created are dropped.
     pub fn sync(&mut self, other: &SiblingSet) -> bool {
-        let mut repeated = self.repeated_of(other);
-        repeated.append(&mut other.repeated_of(self));
-        let new: Vec<(Dot, Version)> = other
+        let mut duplicates = self.duplicate_operations_in(other);
+        duplicates.append(&mut other.duplicate_operations_in(self));
+        let added: Vec<(Dot, Version)> = other
             .siblings
             .iter()
             .filter(|(dot, version)| {
                 !self.siblings.contains_key(dot)
-                    && self.lets_live(**dot, version)
-                    && !repeated.contains(dot)
+                    && self.should_keep(**dot, version)
+                    && !duplicates.contains(dot)
             })
             .map(|(dot, version)| (*dot, version.clone()))
             .collect();
         let count_before = self.siblings.len();
         self.siblings.retain(|dot, version| {
             other.siblings.contains_key(dot)
-                || (other.lets_live(*dot, version) && !repeated.contains(dot))
-                || broken(Variant::SyncKeepsDominated)
+                || (other.should_keep(*dot, version) && !duplicates.contains(dot))
+                || is_planted(PlantedBug::SyncKeepsDominated)
         });
-        let changed = self.siblings.len() != count_before || !new.is_empty();
-        for (dot, version) in new {
+        let changed = self.siblings.len() != count_before || !added.is_empty();
+        for (dot, version) in added {
             self.siblings.insert(dot, version);
         }
-        let since_us = self.since_us();
-        if since_us > 0 && !broken(Variant::ExpiredComesBack) {
-            self.siblings.retain(|_, version| version.ends_us() > since_us);
+        let created_at_us = self.created_at_us();
+        if created_at_us > 0 && !is_planted(PlantedBug::ExpiredValueResurrected) {
+            self.siblings.retain(|_, version| version.expires_at_us() > created_at_us);
         }
         self.context.join(&other.context) || changed
     }
 
     /// Returns whether a version that only the other side has survives a merge with this set. Of
     /// two attempts of the same write, the lower dot survives.
-    fn lets_live(&self, dot: Dot, version: &Version) -> bool {
+    fn should_keep(&self, dot: Dot, version: &Version) -> bool {
         if self.context.covers(dot) {
             return false;
         }
-        match version.key() {
+        match version.idempotency_dot() {
             Some(key) if self.context.covers(key) => {
-                self.written_as(key).is_some_and(|other| dot < other)
+                self.find_by_idempotency_dot(key).is_some_and(|other| dot < other)
             }
             _ => true,
         }
@@ -394,50 +395,51 @@ impl SiblingSet {
     /// A version is a duplicate if this side has a later attempt or, for a module that deduplicates
     /// operations, has seen an attempt and deleted the item. It is kept if it contains other writes
     /// that this side has not seen.
-    fn repeated_of(&self, holder: &SiblingSet) -> Vec<Dot> {
-        if !self.context.has_keys() || !holder.context.has_keys() {
+    fn duplicate_operations_in(&self, other: &SiblingSet) -> Vec<Dot> {
+        if !self.context.has_idempotency_keys() || !other.context.has_idempotency_keys() {
             return Vec::new();
         }
-        let made = holder.siblings.iter().filter(|(dot, version)| {
-            let is_repeated = match version.stands_for.filter(|dot| is_mark(*dot)) {
-                Some(mark) => self.is_absent() && self.context.highest(mark.actor) > 0,
-                None => (holder.operation_key(**dot, version))
-                    .is_some_and(|key| self.context.newest_of(key) > version.written_at_us),
+        let duplicates = other.siblings.iter().filter(|(dot, version)| {
+            let is_duplicate = match version.origin_dot.filter(|dot| is_marker_dot(*dot)) {
+                Some(marker) => self.is_absent() && self.context.max_counter(marker.actor) > 0,
+                None => (other.operation_key(**dot, version))
+                    .is_some_and(|key| self.context.last_write_us(key) > version.written_at_us),
             };
-            is_repeated && self.holds_all_but(**dot, holder)
+            is_duplicate && self.dominates_except(**dot, other)
         });
-        made.map(|(dot, _)| *dot).collect()
+        duplicates.map(|(dot, _)| *dot).collect()
     }
 
     /// Returns whether this set has seen all of `other` except `dot`, has dropped all versions that
     /// `other` supersedes, and has no version that could itself be dropped as a duplicate.
-    fn holds_all_but(&self, dot: Dot, holder: &SiblingSet) -> bool {
-        let mut living = self.siblings.iter();
-        living.all(|(dot, version)| {
-            let is_last =
-                version.stands_for != Some(*dot) || self.operation_key(*dot, version).is_some();
-            is_last && (holder.siblings.contains_key(dot) || !holder.context.covers(*dot))
-        }) && self.context.covers_all_but(dot, &holder.context)
+    fn dominates_except(&self, dot: Dot, other: &SiblingSet) -> bool {
+        let mut versions = self.siblings.iter();
+        versions.all(|(dot, version)| {
+            let is_latest_attempt =
+                version.origin_dot != Some(*dot) || self.operation_key(*dot, version).is_some();
+            is_latest_attempt && (other.siblings.contains_key(dot) || !other.context.covers(*dot))
+        }) && self.context.covers_all_except(dot, &other.context)
     }
 
     /// Returns the idempotency key of the operation that produced this version, matched by
     /// timestamp. Returns `None` if there was none or the match is ambiguous.
     fn operation_key(&self, dot: Dot, version: &Version) -> Option<Actor> {
-        let is_keyed = version.stands_for == Some(dot);
-        is_keyed.then(|| self.context.only_key_of(version.written_at_us))?
+        let is_keyed = version.origin_dot == Some(dot);
+        is_keyed.then(|| self.context.unique_idempotency_key_at(version.written_at_us))?
     }
 
     /// Drops the oldest actors without a live version from the context; see [`Context::truncate`].
     pub fn truncate(&mut self, max_actors: usize) {
         let siblings = &self.siblings;
-        let lives = |actor: Actor| {
+        let is_live = |actor: Actor| {
             let first = Dot { actor, counter: 0 };
-            let next = siblings.first_from(&first);
-            let is_keys = |version: &Version| version.key().is_some_and(|key| key.actor == actor);
+            let next = siblings.lower_bound(&first);
+            let has_this_key =
+                |version: &Version| version.idempotency_dot().is_some_and(|key| key.actor == actor);
             next.is_some_and(|(dot, _)| dot.actor == actor)
-                || (is_key(actor) && siblings.values().any(is_keys))
+                || (is_idempotency_key(actor) && siblings.values().any(has_this_key))
         };
-        self.context.truncate(max_actors, lives);
+        self.context.truncate(max_actors, is_live);
     }
 
     /// Returns whether the context is valid and covers all siblings. Decoders use this to validate
@@ -466,7 +468,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_hash_of_nothing_is_what_hashing_gives() {
-        assert_eq!(SiblingSet::new().hash(), StateHash::OF_NOTHING);
+    fn empty_hash_constant_matches_computed_hash() {
+        assert_eq!(SiblingSet::new().hash(), StateHash::EMPTY);
     }
 }

@@ -11,11 +11,11 @@ pub struct Now {
 
 /// Gap between state machine steps that indicates a process pause. Steps normally run every 10 ms,
 /// or a few hundred under load. Requests received before a pause may have timed out at the client.
-pub const STANDSTILL_MS: u64 = 1_000;
+pub const PAUSE_THRESHOLD_MS: u64 = 1_000;
 
 impl Now {
     /// Returns whether the process was paused since the step at `last`.
-    pub fn follows_standstill(&self, last: Now) -> bool {
-        self.monotonic_ms >= last.monotonic_ms + STANDSTILL_MS
+    pub fn was_paused_since(&self, last: Now) -> bool {
+        self.monotonic_ms >= last.monotonic_ms + PAUSE_THRESHOLD_MS
     }
 }

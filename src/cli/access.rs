@@ -5,7 +5,7 @@
 //! files are not overwritten.
 
 mod certificates;
-mod closed;
+mod dev_security;
 mod files;
 
 use std::path::{Path, PathBuf};
@@ -18,20 +18,20 @@ use kinfold_client::{Client, Reply, Request};
 use serde_json::{Map, Value, json};
 
 use self::certificates::CertificatesArgs;
-pub use self::closed::{Closed, Secure};
-use super::Common;
+pub use self::dev_security::{DevCredentials, DevSecurityFiles};
+use super::GlobalArgs;
 use super::error::{CliError, expect_success};
-use super::output::{Output, cell, list};
-use crate::clock::{Clock, Dice, SystemClock};
+use super::output::{Output, array_field, cell};
+use crate::clock::{Clock, SeededRng, SystemClock};
 use crate::logging;
 use crate::protocol::access::Grant;
-use crate::secret::{MAX_LINES, Secrets};
-use crate::signing::{Nonce, Signed};
+use crate::secret::{MAX_SECRETS, Secrets};
+use crate::signing::{Nonce, SignableRequest};
 
 /// The HTTP path of the access key API.
-const KEYS: &str = "/v1/access/keys";
+const ACCESS_KEYS_PATH: &str = "/v1/access/keys";
 
-const GRANTS: &str = "\
+const GRANT_SYNTAX_HELP: &str = "\
 A grant is ACTIONS:TABLES or ACTIONS:TABLES/PREFIX, like read,write:carts or read:carts/t1%2F.
 Actions: read, write, define (tables and modules), operate (the cluster), observe (status,
 metrics, definitions), grant (keys). Tables: a name, how some begin (carts*), or *. A prefix is
@@ -42,12 +42,12 @@ pub enum AccessCommand {
     /// Generate the secret that all nodes of a cluster share
     Init(InitArgs),
     /// Create an access key and print it once
-    #[command(after_help = GRANTS)]
+    #[command(after_help = GRANT_SYNTAX_HELP)]
     Create(CreateArgs),
     /// List access keys
-    List(SignedArgs),
+    List(SigningArgs),
     /// Change the permissions or expiry time of an access key
-    #[command(after_help = GRANTS)]
+    #[command(after_help = GRANT_SYNTAX_HELP)]
     Grant(GrantArgs),
     /// Permanently revoke an access key and all keys created with it
     Revoke(RevokeArgs),
@@ -67,7 +67,7 @@ pub struct InitArgs {
 
 /// Options for authenticating with the cluster secret.
 #[derive(Args, Debug)]
-pub struct SignedArgs {
+pub struct SigningArgs {
     /// Sign the request with the cluster secret instead of sending an access key; needed to create
     /// the first key
     #[arg(long, value_name = "FILE")]
@@ -88,7 +88,7 @@ pub struct CreateArgs {
     #[arg(long)]
     aws: bool,
     #[command(flatten)]
-    signed: SignedArgs,
+    signed: SigningArgs,
 }
 
 #[derive(Args, Debug)]
@@ -102,7 +102,7 @@ pub struct GrantArgs {
     #[arg(long, value_name = "TIME")]
     expires: Option<String>,
     #[command(flatten)]
-    signed: SignedArgs,
+    signed: SigningArgs,
 }
 
 #[derive(Args, Debug)]
@@ -113,19 +113,19 @@ pub struct RevokeArgs {
     #[arg(long)]
     keep_made: bool,
     #[command(flatten)]
-    signed: SignedArgs,
+    signed: SigningArgs,
 }
 
 /// A client for the access key API. Authenticates with an access key or with the cluster secret.
-struct Keeper {
+struct AccessKeyClient {
     client: Client,
     secrets: Option<Secrets>,
 }
 
-impl Keeper {
-    fn new(common: &Common, signed: &SignedArgs) -> Result<Self, CliError> {
+impl AccessKeyClient {
+    fn new(common: &GlobalArgs, signed: &SigningArgs) -> Result<Self, CliError> {
         let secrets = signed.secret_file.as_deref().map(Secrets::read);
-        Ok(Keeper {
+        Ok(AccessKeyClient {
             // Requests signed with the cluster secret carry no access key.
             client: match secrets {
                 Some(_) => common.client_without_key()?,
@@ -136,11 +136,11 @@ impl Keeper {
     }
 
     /// Creates an access key and returns the response body.
-    async fn make(&self, key: &Value) -> Result<Value, CliError> {
-        Ok(self.ask(Method::POST, KEYS, key).await?.json()?)
+    async fn create_key(&self, key: &Value) -> Result<Value, CliError> {
+        Ok(self.send(Method::POST, ACCESS_KEYS_PATH, key).await?.json()?)
     }
 
-    async fn ask(&self, method: Method, path: &str, body: &Value) -> Result<Reply, CliError> {
+    async fn send(&self, method: Method, path: &str, body: &Value) -> Result<Reply, CliError> {
         let body = match body {
             Value::Null => String::new(),
             body => body.to_string(),
@@ -150,8 +150,8 @@ impl Keeper {
             request = request.content_type("application/json")?;
         }
         if let Some(secrets) = &self.secrets {
-            let nonce: Nonce = Dice::from_system().bytes();
-            let signed = Signed { method: method.as_str(), path, body: body.as_bytes() };
+            let nonce: Nonce = SeededRng::from_system().bytes();
+            let signed = SignableRequest { method: method.as_str(), path, body: body.as_bytes() };
             let now_us = SystemClock::new().now().wall_us;
             let signature = signed.sign(secrets, now_us, &nonce);
             request = request.header(AUTHORIZATION, &signature)?;
@@ -161,21 +161,22 @@ impl Keeper {
 
     /// Returns the API path of the access key with this name or id. Fails if no key or several keys
     /// match.
-    async fn find(&self, key: &str) -> Result<String, CliError> {
-        let all: Value = self.ask(Method::GET, KEYS, &Value::Null).await?.json()?;
-        let keys = list(&all, "keys");
-        let is_it = |known: &&Value| known["id"] == key || known["name"] == key;
-        let found: Vec<&Value> = keys.iter().filter(is_it).collect();
+    async fn resolve_key_path(&self, key: &str) -> Result<String, CliError> {
+        let listing: Value =
+            self.send(Method::GET, ACCESS_KEYS_PATH, &Value::Null).await?.json()?;
+        let keys = array_field(&listing, "keys");
+        let matches = |candidate: &&Value| candidate["id"] == key || candidate["name"] == key;
+        let found: Vec<&Value> = keys.iter().filter(matches).collect();
         match found[..] {
-            [one] => Ok(format!("{KEYS}/{}", segment(cell(&one["id"]).as_bytes()))),
-            [] => Err(CliError::Refused {
+            [entry] => Ok(format!("{ACCESS_KEYS_PATH}/{}", segment(cell(&entry["id"]).as_bytes()))),
+            [] => Err(CliError::Rejected {
                 status: StatusCode::NOT_FOUND,
                 code: "no_such_key".to_owned(),
                 detail: format!("no key is called {key:?}, or you may not decide about it"),
                 hint: "; `kinfold access list` shows those that you may".to_owned(),
             }),
             _ => {
-                let ids: Vec<String> = found.iter().map(|one| cell(&one["id"])).collect();
+                let ids: Vec<String> = found.iter().map(|entry| cell(&entry["id"])).collect();
                 Err(CliError::Usage(format!(
                     "several keys are called {key:?}; name one by its id: {}",
                     ids.join(", ")
@@ -185,25 +186,26 @@ impl Keeper {
     }
 }
 
-pub async fn run(common: &Common, command: AccessCommand) -> Result<(), CliError> {
+pub async fn run(common: &GlobalArgs, command: AccessCommand) -> Result<(), CliError> {
     let output = common.output();
     match command {
         AccessCommand::Init(args) => init(&output, &args),
         AccessCommand::Certificates(args) => certificates::run(&output, &args),
         AccessCommand::Create(args) => {
-            let keeper = Keeper::new(common, &args.signed)?;
-            create(&output, &keeper, &args).await
+            let key_client = AccessKeyClient::new(common, &args.signed)?;
+            create(&output, &key_client, &args).await
         }
         AccessCommand::List(args) => {
-            let keeper = Keeper::new(common, &args)?;
-            let all = keeper.ask(Method::GET, KEYS, &Value::Null).await?.json()?;
-            show_all(&output, &all)
+            let key_client = AccessKeyClient::new(common, &args)?;
+            let listing =
+                key_client.send(Method::GET, ACCESS_KEYS_PATH, &Value::Null).await?.json()?;
+            print_keys(&output, &listing)
         }
         AccessCommand::Grant(args) => {
-            let keeper = Keeper::new(common, &args.signed)?;
+            let key_client = AccessKeyClient::new(common, &args.signed)?;
             let mut body = Map::new();
             if !args.allow.is_empty() {
-                warn_of_prefixes(&args.allow);
+                warn_about_broad_prefixes(&args.allow);
                 body.insert("allow".into(), json!(args.allow));
             }
             if let Some(expires) = &args.expires {
@@ -213,35 +215,35 @@ pub async fn run(common: &Common, command: AccessCommand) -> Result<(), CliError
                 let text = "say what is to change with --allow or --expires".to_owned();
                 return Err(CliError::Usage(text));
             }
-            let path = keeper.find(&args.key).await?;
-            let changed = keeper.ask(Method::PATCH, &path, &body.into()).await?;
+            let path = key_client.resolve_key_path(&args.key).await?;
+            let changed = key_client.send(Method::PATCH, &path, &body.into()).await?;
             let changed: Value = changed.json()?;
-            warn_of_unconfirmed(&changed, "not every node knows of this yet");
-            show_all(&output, &json!({ "keys": [changed] }))
+            warn_about_unconfirmed_nodes(&changed, "not every node knows of this yet");
+            print_keys(&output, &json!({ "keys": [changed] }))
         }
         AccessCommand::Revoke(args) => {
-            let keeper = Keeper::new(common, &args.signed)?;
-            let mut path = keeper.find(&args.key).await?;
+            let key_client = AccessKeyClient::new(common, &args.signed)?;
+            let mut path = key_client.resolve_key_path(&args.key).await?;
             if args.keep_made {
                 path.push_str("?keep_made=true");
             }
-            let revoked = keeper.ask(Method::DELETE, &path, &Value::Null).await?;
+            let revoked = key_client.send(Method::DELETE, &path, &Value::Null).await?;
             let revoked: Value = revoked.json()?;
             if output.json {
                 return output.json(&revoked);
             }
-            warn_of_unconfirmed(&revoked, "some nodes may still take it");
+            warn_about_unconfirmed_nodes(&revoked, "some nodes may still take it");
             output.line(&format!("revoked: {}", cell(&revoked["revoked"])))
         }
     }
 }
 
 /// Prints a warning that lists the nodes that did not confirm an access key change in time.
-fn warn_of_unconfirmed(answer: &Value, what: &str) {
-    let names: Vec<String> = list(answer, "unconfirmed").iter().map(cell).collect();
+fn warn_about_unconfirmed_nodes(response: &Value, consequence: &str) {
+    let names: Vec<String> = array_field(response, "unconfirmed").iter().map(cell).collect();
     if !names.is_empty() {
-        logging::say(&format!(
-            "kinfold: warning: {what}: {} did not answer in time",
+        logging::print_to_stderr(&format!(
+            "kinfold: warning: {consequence}: {} did not answer in time",
             names.join(", ")
         ));
     }
@@ -249,10 +251,10 @@ fn warn_of_unconfirmed(answer: &Value, what: &str) {
 
 /// Warns about key prefixes that do not end in a separator: `t1` also matches `t10`, which is
 /// rarely intended.
-fn warn_of_prefixes(allow: &[String]) {
+fn warn_about_broad_prefixes(allow: &[String]) {
     for grant in allow {
         if grant.parse::<Grant>().is_ok_and(|grant| grant.ends_within_word()) {
-            logging::say(&format!(
+            logging::print_to_stderr(&format!(
                 "kinfold: warning: {grant} covers longer names, too, as t1 covers t10: end the \
                  prefix with what separates names in your keys, like t1%2F"
             ));
@@ -262,17 +264,17 @@ fn warn_of_prefixes(allow: &[String]) {
 
 /// Generates a random cluster secret.
 fn new_secret() -> Secrets {
-    Secrets::one(Dice::from_system().bytes())
+    Secrets::from_bytes(SeededRng::from_system().bytes())
 }
 
 fn init(output: &Output, args: &InitArgs) -> Result<(), CliError> {
-    let made = new_secret();
-    let line = format!("{}\n", made.line());
+    let secret = new_secret();
+    let line = format!("{}\n", secret.to_base64());
     if args.append {
         // The existing file must be valid and below the maximum number of secrets.
-        if Secrets::read(&args.file)?.fingerprints().len() >= MAX_LINES {
+        if Secrets::read(&args.file)?.fingerprints().len() >= MAX_SECRETS {
             let text = format!(
-                "{} has {MAX_LINES} lines already; delete the oldest first",
+                "{} has {MAX_SECRETS} lines already; delete the oldest first",
                 args.file.display()
             );
             return Err(CliError::Usage(text));
@@ -305,8 +307,12 @@ fn init(output: &Output, args: &InitArgs) -> Result<(), CliError> {
     ))
 }
 
-async fn create(output: &Output, keeper: &Keeper, args: &CreateArgs) -> Result<(), CliError> {
-    warn_of_prefixes(&args.allow);
+async fn create(
+    output: &Output,
+    key_client: &AccessKeyClient,
+    args: &CreateArgs,
+) -> Result<(), CliError> {
+    warn_about_broad_prefixes(&args.allow);
     let mut body = json!({"name": args.name, "allow": args.allow});
     if let Some(expires) = &args.expires {
         body["expires"] = json!(expires);
@@ -314,42 +320,42 @@ async fn create(output: &Output, keeper: &Keeper, args: &CreateArgs) -> Result<(
     if args.aws {
         body["aws"] = json!(true);
     }
-    let made = keeper.make(&body).await?;
+    let created = key_client.create_key(&body).await?;
     if output.json {
-        return output.json(&made);
+        return output.json(&created);
     }
-    warn_of_unconfirmed(&made, "not every node knows the key yet");
+    warn_about_unconfirmed_nodes(&created, "not every node knows the key yet");
     // Print the key on its own line, so that scripts can capture it.
-    output.line(&cell(&made["key"]))?;
+    output.line(&cell(&created["key"]))?;
     for name in ["aws_access_key_id", "aws_secret_access_key"] {
-        if let Some(value) = made[name].as_str() {
+        if let Some(value) = created[name].as_str() {
             output.line(&format!("{}={value}", name.to_ascii_uppercase()))?;
         }
     }
-    logging::say(&format!(
+    logging::print_to_stderr(&format!(
         "kinfold: this is shown once; its id is {}. Put it into a file for --key-file, or into \
          KINFOLD_KEY",
-        cell(&made["id"])
+        cell(&created["id"])
     ));
     Ok(())
 }
 
-fn show_all(output: &Output, all: &Value) -> Result<(), CliError> {
+fn print_keys(output: &Output, listing: &Value) -> Result<(), CliError> {
     if output.json {
-        return output.json(all);
+        return output.json(listing);
     }
     let row = |key: &Value| {
-        let allow: Vec<String> = list(key, "allow").iter().map(cell).collect();
+        let allow: Vec<String> = array_field(key, "allow").iter().map(cell).collect();
         let expires = match (key["expired"] == true, key["expires"].as_str()) {
             (true, _) => "expired".to_owned(),
             (_, Some(at)) => at.to_owned(),
             (_, None) => "never".to_owned(),
         };
-        let made = [&key["made_by"], &key["made_at"]].map(cell);
-        let [made_by, made_at] = made;
+        let created = [&key["made_by"], &key["made_at"]].map(cell);
+        let [made_by, made_at] = created;
         vec![cell(&key["id"]), cell(&key["name"]), allow.join(" "), expires, made_by, made_at]
     };
-    let rows = list(all, "keys").iter().map(row).collect();
+    let rows = array_field(listing, "keys").iter().map(row).collect();
     let header = ["id", "name", "allows", "expires", "made by", "made at"];
     output.table(&header, rows)
 }
@@ -360,11 +366,11 @@ pub fn read_key(source: &Path) -> Result<String, CliError> {
         true => std::io::read_to_string(std::io::stdin())
             .map_err(|source| CliError::Input { source })?,
         false => {
-            let file =
+            let file_error =
                 |source_error| CliError::File { path: source.to_owned(), source: source_error };
-            let bytes = std::fs::read(source).map_err(file)?;
+            let bytes = std::fs::read(source).map_err(file_error)?;
             let text = crate::text::as_utf8(&bytes).map_err(std::io::Error::other);
-            String::from_utf8_lossy(&text.map_err(file)?).into_owned()
+            String::from_utf8_lossy(&text.map_err(file_error)?).into_owned()
         }
     };
     Ok(text.trim().to_owned())

@@ -5,19 +5,19 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use kinfold_backup::cluster_client::ClusterClient;
 use kinfold_backup::run::BackupPlan;
-use kinfold_backup::source::Source;
 use kinfold_backup::{Progress, verify};
 use kinfold_client::Client;
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
 
-use super::Common;
+use super::GlobalArgs;
 use super::error::CliError;
 use super::output::Output;
 use crate::api::siblings::rfc3339;
 use crate::clock::{Clock, Stopwatch, SystemClock};
-use crate::protocol::expiry::span_ms;
+use crate::protocol::expiry::parse_duration_ms;
 
 const EXAMPLES: &str = "\
 The first run reads everything, the same command later what changed since. The file changes when
@@ -31,14 +31,14 @@ Examples:
 
 /// Timeout for one backup request. It is long because nodes serve backup reads at background
 /// priority.
-const PATIENCE: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Concurrent requests per endpoint, so that a node can read the next page while it sends the
 /// current one.
-const PER_ENDPOINT: usize = 2;
-const MAX_REQUESTS: usize = 8;
+const REQUESTS_PER_ENDPOINT: usize = 2;
+const MAX_CONCURRENT_REQUESTS: usize = 8;
 
 /// How far a backup's timestamp may be ahead of the local clock, in microseconds.
-const SAME_TIME_US: u64 = 60_000_000;
+const MAX_CLOCK_SKEW_US: u64 = 60_000_000;
 
 /// Create a backup file, or update one incrementally
 #[derive(Args, Debug)]
@@ -85,30 +85,30 @@ pub enum BackupCommand {
 }
 
 /// Parses the duration given for `flag`, such as `30d`, into milliseconds.
-fn span(flag: &str, text: &str) -> Result<u64, CliError> {
-    span_ms(text).ok_or_else(|| {
+fn parse_duration_flag(flag: &str, text: &str) -> Result<u64, CliError> {
+    parse_duration_ms(text).ok_or_else(|| {
         CliError::Usage(format!("{flag} is {text:?}; write a span with its unit, like 30d or 26h"))
     })
 }
 
 /// Creates one client per concurrent request. Each starts at a different endpoint to spread the
 /// load.
-pub fn sources(common: &Common) -> Result<Vec<Source>, CliError> {
+pub fn sources(common: &GlobalArgs) -> Result<Vec<ClusterClient>, CliError> {
     let endpoints: Vec<&str> = common.endpoint.split(',').collect();
-    let count = (endpoints.len() * PER_ENDPOINT).min(MAX_REQUESTS);
+    let count = (endpoints.len() * REQUESTS_PER_ENDPOINT).min(MAX_CONCURRENT_REQUESTS);
     let access = common.access()?;
-    let sources = (0..count).map(|turn| {
+    let sources = (0..count).map(|index| {
         let mut endpoints = endpoints.clone();
         let count = endpoints.len();
-        endpoints.rotate_left(turn % count);
-        let client = Client::with_access(&endpoints.join(","), PATIENCE, &access)?;
-        Ok(Source::new(client, Handle::current()))
+        endpoints.rotate_left(index % count);
+        let client = Client::with_access(&endpoints.join(","), REQUEST_TIMEOUT, &access)?;
+        Ok(ClusterClient::new(client, Handle::current()))
     });
     sources.collect()
 }
 
 /// Returns a callback that draws a progress spinner on stderr, unless `--json` is set.
-pub fn watcher(output: &Output) -> impl FnMut(&Progress) + Send + use<> {
+pub fn progress_reporter(output: &Output) -> impl FnMut(&Progress) + Send + use<> {
     let target = match output.json {
         true => ProgressDrawTarget::hidden(),
         false => ProgressDrawTarget::stderr(),
@@ -120,73 +120,75 @@ pub fn watcher(output: &Output) -> impl FnMut(&Progress) + Send + use<> {
         Err(_) => bar,
     };
     move |progress| {
-        bar.set_message(progress.what.clone());
+        bar.set_message(progress.stage.clone());
         bar.set_position(progress.items);
     }
 }
 
 /// Runs `work` on Tokio's blocking thread pool, propagating panics.
-pub async fn blocking<T: Send + 'static>(
+pub async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, kinfold_backup::BackupError> + Send + 'static,
 ) -> Result<T, CliError> {
     match tokio::task::spawn_blocking(work).await {
-        Ok(done) => Ok(done?),
+        Ok(result) => Ok(result?),
         Err(error) => std::panic::resume_unwind(error.into_panic()),
     }
 }
 
-pub async fn run(common: &Common, args: BackupArgs) -> Result<(), CliError> {
+pub async fn run(common: &GlobalArgs, args: BackupArgs) -> Result<(), CliError> {
     let output = common.output();
     let Some(file) = args.file else {
         let Some(BackupCommand::Verify { file, max_age }) = args.command else {
             return Err(CliError::Usage("name a file".to_owned()));
         };
-        return check(&output, file, max_age.as_deref()).await;
+        return verify_backup(&output, file, max_age.as_deref()).await;
     };
-    let keep_ms = args.keep.as_deref().map(|text| span("--keep", text)).transpose()?;
+    let keep_ms =
+        args.keep.as_deref().map(|text| parse_duration_flag("--keep", text)).transpose()?;
     let plan = BackupPlan {
         file: file.clone(),
         tables: args.table,
-        keep_us: keep_ms.map(|keep_ms| keep_ms.saturating_mul(1_000)),
+        retention_us: keep_ms.map(|keep_ms| keep_ms.saturating_mul(1_000)),
         full: args.full,
         r: args.r,
-        forget: args.forget,
+        tables_to_remove: args.forget,
     };
     let sources = sources(common)?;
-    let mut watch = watcher(&output);
-    let begun = Stopwatch::start();
-    let report = blocking(move || kinfold_backup::run::run(&plan, &sources, &mut watch)).await?;
-    let took_ms = begun.elapsed_ns() / 1_000_000;
+    let mut on_progress = progress_reporter(&output);
+    let stopwatch = Stopwatch::start();
+    let report =
+        run_blocking(move || kinfold_backup::run::run(&plan, &sources, &mut on_progress)).await?;
+    let elapsed_ms = stopwatch.elapsed_ns() / 1_000_000;
     if let Some(path) = &args.metrics {
-        let text = metrics(&file, report.finished_us / 1_000_000, report.items, took_ms);
-        write_whole(path, &text)?;
+        let text = format_metrics(&file, report.finished_us / 1_000_000, report.items, elapsed_ms);
+        write_atomically(path, &text)?;
     }
     if output.json {
         return output.json(&json!({
             "file": file,
-            "backup": report.backup,
+            "backup": report.run_number,
             "items": report.items,
-            "read": report.read,
-            "changed": report.changed,
-            "gone": report.gone,
+            "read": report.items_read,
+            "changed": report.items_changed,
+            "gone": report.items_deleted,
             "tables": report.tables,
-            "missing": report.missing,
+            "missing": report.dropped_tables,
             "resumed": report.resumed,
-            "took_ms": took_ms,
+            "took_ms": elapsed_ms,
         }));
     }
-    let seconds = took_ms as f64 / 1_000.0;
-    let went_on = if report.resumed { ", going on with an interrupted run" } else { "" };
+    let seconds = elapsed_ms as f64 / 1_000.0;
+    let resumed_suffix = if report.resumed { ", going on with an interrupted run" } else { "" };
     output.line(&format!(
-        "{}: {} of {}; {} read, {} new or changed, {} gone, in {seconds:.1} s{went_on}",
+        "{}: {} of {}; {} read, {} new or changed, {} gone, in {seconds:.1} s{resumed_suffix}",
         file.display(),
-        many(report.items, "item"),
-        many(report.tables.len() as u64, "table"),
-        report.read,
-        report.changed,
-        report.gone,
+        pluralize(report.items, "item"),
+        pluralize(report.tables.len() as u64, "table"),
+        report.items_read,
+        report.items_changed,
+        report.items_deleted,
     ))?;
-    for table in &report.missing {
+    for table in &report.dropped_tables {
         output.line(&format!(
             "the cluster has no table {table} any more; its items stay in the file until --forget \
              {table}"
@@ -196,19 +198,19 @@ pub async fn run(common: &Common, args: BackupArgs) -> Result<(), CliError> {
 }
 
 /// Formats a count with a singular or plural noun: `1 item`, `2 items`.
-pub fn many(count: u64, one: &str) -> String {
+pub fn pluralize(count: u64, noun: &str) -> String {
     match count {
-        1 => format!("1 {one}"),
-        count => format!("{count} {one}s"),
+        1 => format!("1 {noun}"),
+        count => format!("{count} {noun}s"),
     }
 }
 
 /// Formats a backup's metrics in the Prometheus text format.
-fn metrics(file: &Path, finished_s: u64, items: u64, took_ms: u64) -> String {
+fn format_metrics(file: &Path, finished_s: u64, items: u64, elapsed_ms: u64) -> String {
     let name = file.file_name().unwrap_or_default().to_string_lossy();
     let name = name.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
-    let seconds = took_ms as f64 / 1_000.0;
-    let all = [
+    let seconds = elapsed_ms as f64 / 1_000.0;
+    let gauges = [
         (
             "finished_seconds",
             "When the newest backup was finished, since the Unix epoch",
@@ -217,7 +219,7 @@ fn metrics(file: &Path, finished_s: u64, items: u64, took_ms: u64) -> String {
         ("items", "Items in the newest backup", items.to_string()),
         ("took_seconds", "How long it took", seconds.to_string()),
     ];
-    let lines = all.map(|(metric, help, value)| {
+    let lines = gauges.map(|(metric, help, value)| {
         let metric = format!("kinfold_backup_{metric}");
         format!(
             "# HELP {metric} {help}\n# TYPE {metric} gauge\n{metric}{{file=\"{name}\"}} {value}\n"
@@ -227,25 +229,29 @@ fn metrics(file: &Path, finished_s: u64, items: u64, took_ms: u64) -> String {
 }
 
 /// Replaces a file atomically, so that a concurrent reader never sees a partial write.
-fn write_whole(path: &Path, text: &str) -> Result<(), CliError> {
-    let mut beside = path.as_os_str().to_owned();
-    beside.push(".new");
-    let beside = PathBuf::from(beside);
-    let written = std::fs::write(&beside, text).and_then(|()| std::fs::rename(&beside, path));
+fn write_atomically(path: &Path, text: &str) -> Result<(), CliError> {
+    let mut temp_path = path.as_os_str().to_owned();
+    temp_path.push(".new");
+    let temp_path = PathBuf::from(temp_path);
+    let written = std::fs::write(&temp_path, text).and_then(|()| std::fs::rename(&temp_path, path));
     written.map_err(|source| CliError::File { path: path.to_owned(), source })
 }
 
-async fn check(output: &Output, file: PathBuf, max_age: Option<&str>) -> Result<(), CliError> {
-    let max_age_ms = max_age.map(|text| span("--max-age", text)).transpose()?;
-    let mut watch = watcher(output);
+async fn verify_backup(
+    output: &Output,
+    file: PathBuf,
+    max_age: Option<&str>,
+) -> Result<(), CliError> {
+    let max_age_ms = max_age.map(|text| parse_duration_flag("--max-age", text)).transpose()?;
+    let mut on_progress = progress_reporter(output);
     let path = file.clone();
-    let report = blocking(move || verify::verify(&path, &mut watch)).await?;
+    let report = run_blocking(move || verify::verify(&path, &mut on_progress)).await?;
     let now_us = SystemClock::new().now().wall_us;
     let age = Duration::from_secs(now_us.saturating_sub(report.finished_us) / 1_000_000);
-    let shown = |path: &Path| path.display().to_string();
+    let display_path = |path: &Path| path.display().to_string();
     if output.json {
-        let damaged = report.damaged.iter();
-        let damaged = damaged.map(|(name, why)| json!({"name": name, "why": why}));
+        let corrupt = report.corrupt_items.iter();
+        let corrupt = corrupt.map(|(name, reason)| json!({"name": name, "why": reason}));
         output.json(&json!({
             "file": file,
             "finished_at": report.finished_at,
@@ -253,44 +259,47 @@ async fn check(output: &Output, file: PathBuf, max_age: Option<&str>) -> Result<
             "backups": report.backups,
             "tables": report.tables,
             "items": report.items,
-            "earlier_items": report.earlier,
-            "damaged": damaged.collect::<Vec<Value>>(),
-            "damaged_count": report.damaged_count,
+            "earlier_items": report.archived_items,
+            "damaged": corrupt.collect::<Vec<Value>>(),
+            "damaged_count": report.corrupt_count,
         }))?;
     } else {
-        for (name, why) in &report.damaged {
-            output.line(&format!("damaged: {name}: {why}"))?;
+        for (name, reason) in &report.corrupt_items {
+            output.line(&format!("damaged: {name}: {reason}"))?;
         }
         output.line(&format!(
             "{}: {} of {}, and {} earlier ones; the newest of {} was finished at {}",
             file.display(),
-            many(report.items, "item"),
-            many(report.tables, "table"),
-            report.earlier,
-            many(report.backups, "backup"),
+            pluralize(report.items, "item"),
+            pluralize(report.tables, "table"),
+            report.archived_items,
+            pluralize(report.backups, "backup"),
             report.finished_at,
         ))?;
     }
-    if report.damaged_count > 0 {
-        return Err(CliError::DamagedFile { file: shown(&file), count: report.damaged_count });
+    if report.corrupt_count > 0 {
+        return Err(CliError::CorruptBackup {
+            file: display_path(&file),
+            count: report.corrupt_count,
+        });
     }
-    let (table, oldest_us) = match report.oldest {
+    let (table, oldest_us) = match report.stalest_table {
         Some((table, at_us)) => (format!(" of table {table}"), at_us),
         None => (String::new(), report.finished_us),
     };
     let age = Duration::from_secs(now_us.saturating_sub(oldest_us) / 1_000_000);
     // Reject a backup dated in the future: it would keep passing `--max-age` even if backups
     // stopped.
-    if max_age_ms.is_some() && oldest_us > now_us.saturating_add(SAME_TIME_US) {
-        return Err(CliError::BackupOfTomorrow {
-            file: shown(&file),
+    if max_age_ms.is_some() && oldest_us > now_us.saturating_add(MAX_CLOCK_SKEW_US) {
+        return Err(CliError::BackupInFuture {
+            file: display_path(&file),
             table,
             at: rfc3339(oldest_us),
         });
     }
     match max_age_ms {
-        Some(most_ms) if age.as_millis() > u128::from(most_ms) => Err(CliError::OldBackup {
-            file: shown(&file),
+        Some(limit_ms) if age.as_millis() > u128::from(limit_ms) => Err(CliError::StaleBackup {
+            file: display_path(&file),
             table,
             age: humantime::format_duration(age).to_string(),
             most: max_age.unwrap_or_default().to_owned(),

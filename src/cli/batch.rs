@@ -7,10 +7,10 @@ use kinfold_client::{Reply, Request, fitting};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use super::Common;
+use super::GlobalArgs;
 use super::error::{CliError, expect_success};
 use super::output::{Output, cell};
-use super::{item, shown};
+use super::{item, item_cells};
 use crate::text;
 
 const EXAMPLES: &str = "\
@@ -34,119 +34,124 @@ pub struct BatchArgs {
 }
 
 /// Reads a request file as UTF-8 text. The path `-` means stdin.
-pub fn read(file: &Path) -> Result<String, CliError> {
-    let is_input = file.as_os_str() == "-";
-    let bytes = item::read_input((!is_input).then_some(file))?;
-    let wrong = |error: &dyn std::fmt::Display| CliError::Usage(format!("the file: {error}"));
-    let bytes = text::as_utf8(&bytes).map_err(|error| wrong(&error))?;
-    let text = std::str::from_utf8(&bytes).map_err(|error| wrong(&error))?;
+pub fn read_request_file(file: &Path) -> Result<String, CliError> {
+    let is_stdin = file.as_os_str() == "-";
+    let bytes = item::read_input((!is_stdin).then_some(file))?;
+    let usage_error = |error: &dyn std::fmt::Display| CliError::Usage(format!("the file: {error}"));
+    let bytes = text::as_utf8(&bytes).map_err(|error| usage_error(&error))?;
+    let text = std::str::from_utf8(&bytes).map_err(|error| usage_error(&error))?;
     Ok(text.to_owned())
 }
 
 /// Parses requests given as NDJSON, as a JSON array, or as a `{"requests": [...]}` body. Fails if
 /// there are none.
-pub fn requests(text: &str) -> Result<Vec<&RawValue>, CliError> {
+pub fn parse_requests(text: &str) -> Result<Vec<&RawValue>, CliError> {
     #[derive(Deserialize)]
-    struct Body<'a> {
+    struct BatchBody<'a> {
         #[serde(borrow)]
         requests: Vec<&'a RawValue>,
     }
-    let wrong =
+    let usage_error =
         |error: serde_json::Error| CliError::Usage(format!("the file is not JSON: {error}"));
-    let mut all = Vec::new();
+    let mut parsed = Vec::new();
     for value in serde_json::Deserializer::from_str(text).into_iter::<&RawValue>() {
-        let value = value.map_err(wrong)?;
+        let value = value.map_err(usage_error)?;
         if value.get().starts_with('[') {
-            all.extend(serde_json::from_str::<Vec<&RawValue>>(value.get()).map_err(wrong)?);
-        } else if let Ok(body) = serde_json::from_str::<Body<'_>>(value.get()) {
-            all.extend(body.requests);
+            parsed
+                .extend(serde_json::from_str::<Vec<&RawValue>>(value.get()).map_err(usage_error)?);
+        } else if let Ok(body) = serde_json::from_str::<BatchBody<'_>>(value.get()) {
+            parsed.extend(body.requests);
         } else {
-            all.push(value);
+            parsed.push(value);
         }
     }
-    match all.is_empty() {
+    match parsed.is_empty() {
         true => Err(CliError::Usage("the file has no requests".to_owned())),
-        false => Ok(all),
+        false => Ok(parsed),
     }
 }
 
-pub async fn run(common: &Common, args: BatchArgs) -> Result<(), CliError> {
+pub async fn run(common: &GlobalArgs, args: BatchArgs) -> Result<(), CliError> {
     let output = common.output();
-    let text = read(&args.file)?;
-    let requests = requests(&text)?;
-    let client = common.client_for(args.timeout_ms)?;
-    let (mut answers, mut failed, mut done) = (Vec::new(), 0, 0);
-    while done < requests.len() {
-        let left = &requests[done..];
-        let now = &left[..fitting(left.iter().map(|request| request.get().len()))];
-        let texts: Vec<&str> = now.iter().map(|request| request.get()).collect();
+    let text = read_request_file(&args.file)?;
+    let requests = parse_requests(&text)?;
+    let client = common.client_with_timeout(args.timeout_ms)?;
+    let (mut responses, mut failed, mut sent) = (Vec::new(), 0, 0);
+    while sent < requests.len() {
+        let remaining = &requests[sent..];
+        let batch = &remaining[..fitting(remaining.iter().map(|request| request.get().len()))];
+        let texts: Vec<&str> = batch.iter().map(|request| request.get()).collect();
         let body = format!("{{\"requests\":[{}]}}", texts.join(","));
         let mut request = Request::post("/v1/batch", body).content_type("application/json")?;
         if let Some(timeout_ms) = args.timeout_ms {
             request = request.query("timeout_ms", &timeout_ms.to_string());
         }
         let reply = client.send(request).await?;
-        let (told, not_done) = match answers_of(reply) {
-            Ok(told) => told,
+        let (batch_responses, batch_failures) = match parse_batch_reply(reply) {
+            Ok(batch_responses) => batch_responses,
             Err(error) => {
                 // Print the responses of earlier batches before failing, because they cannot be
                 // retrieved again.
-                if done > 0 {
-                    show(&output, &answers, failed)?;
+                if sent > 0 {
+                    print_responses(&output, &responses, failed)?;
                 }
-                return Err(error.in_batch(done));
+                return Err(error.with_batch_offset(sent));
             }
         };
-        failed += not_done;
-        answers.extend(told);
-        done += now.len();
-        if done < requests.len() && !output.json {
-            output.note(&format!("{done} of {} requests sent", requests.len()))?;
+        failed += batch_failures;
+        responses.extend(batch_responses);
+        sent += batch.len();
+        if sent < requests.len() && !output.json {
+            output.info(&format!("{sent} of {} requests sent", requests.len()))?;
         }
     }
-    show(&output, &answers, failed)?;
+    print_responses(&output, &responses, failed)?;
     match failed {
         0 => Ok(()),
-        failed => Err(CliError::Incomplete { failed, requests: requests.len() }),
+        failed => Err(CliError::BatchIncomplete { failed, requests: requests.len() }),
     }
 }
 
 /// Returns the per-request responses and the number of failures. Fails if the batch was rejected as
 /// a whole.
-fn answers_of(reply: Reply) -> Result<(Vec<Box<RawValue>>, usize), CliError> {
+fn parse_batch_reply(reply: Reply) -> Result<(Vec<Box<RawValue>>, usize), CliError> {
     // A partly failed batch returns an error whose body still contains all responses.
     let reply = match reply.problem().code.as_str() {
         "batch_incomplete" => reply,
         _ => expect_success(reply)?,
     };
-    told(&reply)
+    decode_responses(&reply)
 }
 
 /// Decodes the per-request responses and the failure count from a response body.
-pub fn told(reply: &Reply) -> Result<(Vec<Box<RawValue>>, usize), CliError> {
+pub fn decode_responses(reply: &Reply) -> Result<(Vec<Box<RawValue>>, usize), CliError> {
     #[derive(Deserialize)]
-    struct Answers {
+    struct BatchResponse {
         answers: Vec<Box<RawValue>>,
         #[serde(default)]
         failed: usize,
     }
-    let Answers { answers, failed } = reply.json()?;
+    let BatchResponse { answers, failed } = reply.json()?;
     Ok((answers, failed))
 }
 
-pub fn show(output: &Output, answers: &[Box<RawValue>], failed: usize) -> Result<(), CliError> {
+pub fn print_responses(
+    output: &Output,
+    responses: &[Box<RawValue>],
+    failed: usize,
+) -> Result<(), CliError> {
     if output.json {
         // Print the raw JSON, because parsing would lose the precision of large numbers.
-        let texts: Vec<&str> = answers.iter().map(|answer| answer.get()).collect();
+        let texts: Vec<&str> = responses.iter().map(|response| response.get()).collect();
         return output.line(&format!("{{\"answers\":[{}],\"failed\":{failed}}}", texts.join(",")));
     }
-    let rows = answers.iter().enumerate().map(|(at, answer)| {
-        let answer = shown::item(answer.get());
-        let detail = match answer.get("code") {
-            Some(code) => format!("{}: {}", cell(code), cell(&answer["detail"])),
-            None => shown::value(&answer),
+    let rows = responses.iter().enumerate().map(|(index, response)| {
+        let response = item_cells::parse_item(response.get());
+        let detail = match response.get("code") {
+            Some(code) => format!("{}: {}", cell(code), cell(&response["detail"])),
+            None => item_cells::value_preview(&response),
         };
-        vec![at.to_string(), cell(&answer["status"]), detail]
+        vec![index.to_string(), cell(&response["status"]), detail]
     });
     output.table(&["request", "status", "answer"], rows.collect())
 }
@@ -156,18 +161,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_come_in_lines_in_a_list_or_as_the_body() {
-        let one = r#"{"get":{"table":"t","partition_key":"a"}}"#;
+    fn requests_parse_from_ndjson_array_or_body() {
+        let request = r#"{"get":{"table":"t","partition_key":"a"}}"#;
         for (text, expected) in [
-            (format!("{one}\n{one}\r\n"), 2),
-            (format!("[{one}, {one},\n{one}]"), 3),
-            (format!("{{\"requests\": [{one}]}}\n{one}"), 2),
+            (format!("{request}\n{request}\r\n"), 2),
+            (format!("[{request}, {request},\n{request}]"), 3),
+            (format!("{{\"requests\": [{request}]}}\n{request}"), 2),
         ] {
-            let found = requests(&text).expect("requests");
-            assert_eq!(found.len(), expected, "{text}");
-            assert!(found.iter().all(|found| found.get() == one));
+            let parsed = parse_requests(&text).expect("requests");
+            assert_eq!(parsed.len(), expected, "{text}");
+            assert!(parsed.iter().all(|parsed| parsed.get() == request));
         }
-        assert!(requests(" \n").is_err());
-        assert!(requests("{\"get\":").is_err());
+        assert!(parse_requests(" \n").is_err());
+        assert!(parse_requests("{\"get\":").is_err());
     }
 }

@@ -13,28 +13,28 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use kinfold_client::path::segment;
-use kinfold_client::{Access, Client, DEFAULT_TIMEOUT, Request, Target, servers};
+use kinfold_client::{Access, Client, DEFAULT_TIMEOUT, DialTarget, Request, servers};
 use serde_json::{Value, json};
 
-use super::Common;
+use super::GlobalArgs;
 use super::error::{CliError, expect_success};
 use super::item::QuorumArgs;
-use super::output::{Output, list};
+use super::output::{Output, array_field};
 use super::serve;
 use crate::bench::keys::Distribution;
-use crate::bench::load::{self, Loaded};
-use crate::bench::pacing::Arrivals;
-use crate::bench::record::Outcome;
-use crate::bench::run::{self, Measured, Progress};
+use crate::bench::load::{self, LoadSummary};
+use crate::bench::pacing::ArrivalProcess;
+use crate::bench::recorder::Outcome;
+use crate::bench::run::{self, BenchProgress, BenchResults};
 use crate::bench::workload::Workload;
-use crate::bench::{BenchError, LoadPlan, Rate, plot, report};
-use crate::clock::Dice;
+use crate::bench::{BenchError, BenchPlan, OpenLoopRate, plot, report};
+use crate::clock::SeededRng;
 
 /// The default client timeout. It is longer than a node's quorum timeout, so that the node's error
 /// response arrives first.
-const PATIENCE: Duration = Duration::from_secs(10);
+const DEFAULT_CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Added to `--timeout-ms` to get the client timeout.
-const MORE_PATIENCE: Duration = Duration::from_secs(5);
+const CLIENT_TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
 /// By default the load generator uses one thread per this many cores, leaving the rest to nodes on
 /// the same machine.
 const CORES_PER_THREAD: usize = 4;
@@ -48,7 +48,7 @@ const MAX_VALUE_BYTES: u64 = 16 << 20;
 /// counts.
 const MAX_KEYS: u64 = 1 << 40;
 /// Number of random bits in a benchmark run's id.
-const RUN_BITS: u32 = 32;
+const RUN_ID_BITS: u32 = 32;
 
 const EXAMPLES: &str = "\
 Workloads are those of YCSB: a half reads, half updates; b 95 % reads, 5 % updates; c reads;
@@ -232,58 +232,64 @@ fn rate(text: &str) -> Result<f64, String> {
 }
 
 impl BenchArgs {
-    fn plan(&self, servers: Vec<Target>, access: &Access, has_sort_keys: bool) -> LoadPlan {
+    fn plan(&self, servers: Vec<DialTarget>, access: &Access, has_sort_keys: bool) -> BenchPlan {
         let workload = Workload::from(self.workload);
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let threads = self.threads.map_or((cores / CORES_PER_THREAD).max(1), |n| n as usize);
-        let patience = match self.quorum.timeout_ms {
-            None => PATIENCE,
-            Some(timeout_ms) => Duration::from_millis(timeout_ms).saturating_add(MORE_PATIENCE),
+        let timeout = match self.quorum.timeout_ms {
+            None => DEFAULT_CLIENT_TIMEOUT,
+            Some(timeout_ms) => {
+                Duration::from_millis(timeout_ms).saturating_add(CLIENT_TIMEOUT_MARGIN)
+            }
         };
         let query = self.quorum.apply(Request::get("/"));
-        LoadPlan {
+        BenchPlan {
             servers,
-            key: access.authorization().cloned(),
+            authorization: access.authorization().cloned(),
             table: self.table.clone(),
             has_sort_keys,
             query: query.path()[1..].to_owned(),
             workload,
-            batch: self.batch,
+            batch_size: self.batch,
             distribution: self
                 .distribution
-                .map_or(workload.usual_distribution(), Distribution::from),
-            keys: self.keys,
+                .map_or(workload.default_distribution(), Distribution::from),
+            key_count: self.keys,
             value_bytes: self.value_bytes as usize,
             connections: self.connections as usize,
             threads: threads.min(self.connections as usize),
-            seconds: Duration::from_secs(self.seconds),
+            duration: Duration::from_secs(self.seconds),
             warmup: Duration::from_secs(self.warmup),
-            rate: self.rate.map(|per_second| Rate {
+            rate: self.rate.map(|per_second| OpenLoopRate {
                 per_second,
                 arrivals: match self.arrivals {
-                    ArrivalsArg::Poisson => Arrivals::Poisson,
-                    ArrivalsArg::Even => Arrivals::Even,
+                    ArrivalsArg::Poisson => ArrivalProcess::Poisson,
+                    ArrivalsArg::Even => ArrivalProcess::Even,
                 },
             }),
-            conflicts: self.conflicts,
+            blind_write_ratio: self.conflicts,
             shares_contexts: self.contexts == ContextsArg::Shared,
             seed: self.seed,
-            run: format!("{:08x}", Dice::from_system().next_u64() >> RUN_BITS),
-            patience,
+            run_id: format!("{:08x}", SeededRng::from_system().next_u64() >> RUN_ID_BITS),
+            timeout,
             pids: self.pids.clone(),
         }
     }
 }
 
 /// Information about the table and cluster, collected before the benchmark.
-struct Surveyed {
+struct ClusterInfo {
     has_sort_keys: bool,
     /// Number of cluster members that are up.
-    members: usize,
+    live_members: usize,
 }
 
 /// Checks that every endpoint serves the table and that the table accepts the benchmark's writes.
-async fn survey(args: &BenchArgs, endpoints: &str, access: &Access) -> Result<Surveyed, CliError> {
+async fn preflight_check(
+    args: &BenchArgs,
+    endpoints: &str,
+    access: &Access,
+) -> Result<ClusterInfo, CliError> {
     let path = format!("/v1/tables/{}", segment(args.table.as_bytes()));
     let mut definition = Value::Null;
     let client = |endpoints| Client::with_access(endpoints, DEFAULT_TIMEOUT, access);
@@ -313,14 +319,14 @@ async fn survey(args: &BenchArgs, endpoints: &str, access: &Access) -> Result<Su
     }
     let view: Value = expect_success(client.get("/v1/cluster").await?)?.json()?;
     let is_up = |member: &&Value| member["up"] == true && member["status"] == "up";
-    Ok(Surveyed {
+    Ok(ClusterInfo {
         has_sort_keys: definition["sort_keys"] == true,
-        members: list(&view, "members").iter().filter(is_up).count(),
+        live_members: array_field(&view, "members").iter().filter(is_up).count(),
     })
 }
 
 /// Runs `kinfold bench`.
-pub async fn run(common: &Common, args: BenchArgs) -> Result<(), CliError> {
+pub async fn run(common: &GlobalArgs, args: BenchArgs) -> Result<(), CliError> {
     let output = common.output();
     let endpoints = match args.server.is_empty() {
         true => common.endpoint.clone(),
@@ -330,66 +336,66 @@ pub async fn run(common: &Common, args: BenchArgs) -> Result<(), CliError> {
     let servers = servers(&endpoints, &access)?;
     let workload = Workload::from(args.workload);
     if args.batch > 1 && !matches!(workload, Workload::Put | Workload::Get) {
-        return Err(CliError::from(BenchError::NoBatches));
+        return Err(CliError::from(BenchError::BatchUnsupported));
     }
-    let surveyed = survey(&args, &endpoints, &access).await?;
-    if workload.scans() && !surveyed.has_sort_keys {
+    let cluster_info = preflight_check(&args, &endpoints, &access).await?;
+    if workload.has_scans() && !cluster_info.has_sort_keys {
         return Err(CliError::from(BenchError::NoSortKeys {
             table: args.table,
             workload: workload.name(),
         }));
     }
-    run::see_processes(&args.pids)?;
+    run::check_pids(&args.pids)?;
     // Open the plot file now, so that a bad path is reported before the measurement rather than
     // after it.
-    let picture = args.plot.as_deref().map(Picture::create).transpose()?;
-    let plan = args.plan(servers, &access, surveyed.has_sort_keys);
-    let needs_items = plan.workload.needs_items(plan.conflicts);
-    let loaded = if args.no_load || (!needs_items && !args.load_only) {
+    let plot_file = args.plot.as_deref().map(PlotFile::create).transpose()?;
+    let plan = args.plan(servers, &access, cluster_info.has_sort_keys);
+    let needs_items = plan.workload.needs_loaded_items(plan.blind_write_ratio);
+    let load_summary = if args.no_load || (!needs_items && !args.load_only) {
         None
     } else {
         Some(load(&plan, &output).await?)
     };
     if args.load_only {
-        return tell_loaded(&plan, loaded.as_ref(), &output);
+        return print_load_summary(&plan, load_summary.as_ref(), &output);
     }
     if args.no_load && needs_items && !load::is_loaded(&plan).await? {
         return Err(CliError::from(BenchError::NothingLoaded {
             table: plan.table,
-            keys: plan.keys,
+            keys: plan.key_count,
         }));
     }
-    let measured = measure(&plan, &output).await?;
-    let operations = measured.record.steps(|_| true);
+    let measurement = measure(&plan, &output).await?;
+    let operations = measurement.recorder.operation_count(|_| true);
     if operations == 0 {
-        return Err(CliError::from(BenchError::NothingBegun));
+        return Err(CliError::from(BenchError::NoOperationsStarted));
     }
-    if let Some(picture) = picture {
-        picture.write(&plot::draw(&plan, &measured))?;
+    if let Some(plot_file) = plot_file {
+        plot_file.write(&plot::draw(&plan, &measurement))?;
     }
-    print(&plan, loaded.as_ref(), &measured, surveyed.members, &output)?;
-    if measured.record.steps(Outcome::is_answer) == 0 {
-        return Err(CliError::from(BenchError::NothingDone {
+    print_results(&plan, load_summary.as_ref(), &measurement, cluster_info.live_members, &output)?;
+    if measurement.recorder.operation_count(Outcome::is_success) == 0 {
+        return Err(CliError::from(BenchError::AllOperationsFailed {
             operations,
-            first: measured.record.first_failure.unwrap_or_default(),
+            first: measurement.recorder.first_failure.unwrap_or_default(),
         }));
     }
     Ok(())
 }
 
 /// The output file for `--plot`.
-struct Picture<'a> {
+struct PlotFile<'a> {
     path: &'a Path,
     file: File,
 }
 
-impl<'a> Picture<'a> {
+impl<'a> PlotFile<'a> {
     fn create(path: &'a Path) -> Result<Self, CliError> {
         // Do not truncate yet, so that an earlier chart survives if this run fails.
         let mut options = File::options();
         let opened = options.write(true).create(true).truncate(false).open(path);
         let file = opened.map_err(|source| CliError::File { path: path.to_owned(), source })?;
-        Ok(Picture { path, file })
+        Ok(PlotFile { path, file })
     }
 
     fn write(mut self, text: &str) -> Result<(), CliError> {
@@ -402,7 +408,7 @@ impl<'a> Picture<'a> {
 
 /// Completes on a shutdown signal. If signal handlers cannot be installed, never completes, and
 /// signals terminate the process as usual.
-async fn stopped() {
+async fn wait_for_interrupt() {
     match serve::shutdown_signal().await {
         // The run waits for in-flight operations, unless a second signal arrives.
         Ok(()) => serve::exit_on_second_signal(),
@@ -410,63 +416,68 @@ async fn stopped() {
     }
 }
 
-async fn load(plan: &LoadPlan, output: &Output) -> Result<Loaded, CliError> {
+async fn load(plan: &BenchPlan, output: &Output) -> Result<LoadSummary, CliError> {
     let target =
         if output.json { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr() };
     let style =
         ProgressStyle::with_template("{bar:32} {human_pos} of {human_len} items, {eta} left");
-    let bar = ProgressBar::with_draw_target(Some(plan.keys), target);
+    let bar = ProgressBar::with_draw_target(Some(plan.key_count), target);
     let bar = match style {
         Ok(style) => bar.with_style(style),
         Err(_) => bar,
     };
-    let loaded = load::load(plan, &mut |done| bar.set_position(done), stopped()).await;
+    let load_summary =
+        load::load(plan, &mut |done| bar.set_position(done), wait_for_interrupt()).await;
     bar.finish_and_clear();
-    Ok(loaded?)
+    Ok(load_summary?)
 }
 
-fn tell_loaded(plan: &LoadPlan, loaded: Option<&Loaded>, output: &Output) -> Result<(), CliError> {
-    let Some(loaded) = loaded else {
+fn print_load_summary(
+    plan: &BenchPlan,
+    load_summary: Option<&LoadSummary>,
+    output: &Output,
+) -> Result<(), CliError> {
+    let Some(load_summary) = load_summary else {
         return Ok(());
     };
     if output.json {
         return output.json(&json!({
             "config": report::config_to_json(plan),
-            "loaded": report::loaded_to_json(loaded),
+            "loaded": report::load_summary_to_json(load_summary),
         }));
     }
-    output.line(&report::tell_loaded(loaded))
+    output.line(&report::format_load_summary(load_summary))
 }
 
-async fn measure(plan: &LoadPlan, output: &Output) -> Result<Measured, CliError> {
-    let shows = !output.json && std::io::stderr().is_terminal();
-    let mut tell = |progress: Progress<'_>| {
-        if !shows {
+async fn measure(plan: &BenchPlan, output: &Output) -> Result<BenchResults, CliError> {
+    let show_progress = !output.json && std::io::stderr().is_terminal();
+    let mut on_progress = |progress: BenchProgress<'_>| {
+        if !show_progress {
             return;
         }
         match progress {
-            Progress::WarmingUp => eprintln!("warming up for {} s", plan.warmup.as_secs()),
-            Progress::Second(second) => eprintln!("{}", report::tell_second(second)),
+            BenchProgress::WarmingUp => eprintln!("warming up for {} s", plan.warmup.as_secs()),
+            BenchProgress::Sample(second) => eprintln!("{}", report::format_sample(second)),
         }
     };
-    Ok(run::run(plan, &mut tell, stopped()).await?)
+    Ok(run::run(plan, &mut on_progress, wait_for_interrupt()).await?)
 }
 
-fn print(
-    plan: &LoadPlan,
-    loaded: Option<&Loaded>,
-    measured: &Measured,
-    members: usize,
+fn print_results(
+    plan: &BenchPlan,
+    load_summary: Option<&LoadSummary>,
+    measurement: &BenchResults,
+    live_members: usize,
     output: &Output,
 ) -> Result<(), CliError> {
     if output.json {
-        return output.json(&report::to_json(plan, loaded, measured, members));
+        return output.json(&report::to_json(plan, load_summary, measurement, live_members));
     }
-    let told = report::tell(plan, measured, members);
-    output.line(&told.heading)?;
-    if let Some(loaded) = loaded {
-        output.line(&report::tell_loaded(loaded))?;
+    let summary = report::to_text(plan, measurement, live_members);
+    output.line(&summary.heading)?;
+    if let Some(load_summary) = load_summary {
+        output.line(&report::format_load_summary(load_summary))?;
     }
-    output.figures(&told.header, told.rows, told.names)?;
-    told.lines.iter().try_for_each(|line| output.line(line))
+    output.numeric_table(&summary.header, summary.rows, summary.label_columns)?;
+    summary.lines.iter().try_for_each(|line| output.line(line))
 }

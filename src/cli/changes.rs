@@ -10,10 +10,10 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
-use super::Common;
-use super::error::{CliError, UNAVAILABLE, expect_success};
+use super::GlobalArgs;
+use super::error::{CliError, EXIT_UNAVAILABLE, expect_success};
+use super::item_cells::{self, field_preview, value_preview};
 use super::output::{Output, cell};
-use super::shown::{self, shown, value};
 
 const EXAMPLES: &str = "\
 The table keeps its changes for as long as its setting `changes` says. An item that changed twice
@@ -26,17 +26,17 @@ Examples:
   kinfold changes carts --start --json     everything that is kept, for a script";
 
 /// How long the node waits for a change before it returns an empty page.
-const WAIT: &str = "10s";
-const WAIT_MS: u64 = 10_000;
+const LONG_POLL_TIMEOUT: &str = "10s";
+const LONG_POLL_TIMEOUT_MS: u64 = 10_000;
 /// Delay before retrying when the cluster is unavailable.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of changes per response.
-const LIMIT: &str = "1000";
+const PAGE_SIZE: &str = "1000";
 
 /// One page of the change feed. Items stay raw JSON, because parsing would lose the precision of
 /// large numbers.
 #[derive(Deserialize)]
-struct Page {
+struct ChangesPage {
     items: Vec<Box<RawValue>>,
     cursor: String,
 }
@@ -57,34 +57,34 @@ pub struct ChangesArgs {
     cursor: Option<String>,
 }
 
-pub async fn run(common: &Common, args: ChangesArgs) -> Result<(), CliError> {
+pub async fn run(common: &GlobalArgs, args: ChangesArgs) -> Result<(), CliError> {
     let output = common.output();
-    let client = common.client_for(Some(WAIT_MS))?;
+    let client = common.client_with_timeout(Some(LONG_POLL_TIMEOUT_MS))?;
     let path = format!("/v1/tables/{}/changes", segment(args.table.as_bytes()));
     let mut cursor = match args.start {
         true => Some("start".to_owned()),
         false => args.cursor.clone(),
     };
     if cursor.is_none() {
-        output.note(match args.follow {
+        output.info(match args.follow {
             true => "waits for what changes from now on, until Ctrl-C; --start shows earlier changes, too",
             false => "nothing has changed since now: --start shows what is kept, --follow waits",
         })?;
     }
     loop {
-        let mut request = Request::get(&path).query("limit", LIMIT);
+        let mut request = Request::get(&path).query("limit", PAGE_SIZE);
         if let Some(cursor) = &cursor {
             request = request.query("cursor", cursor);
         }
         if args.follow {
-            request = request.query("wait", WAIT);
+            request = request.query("wait", LONG_POLL_TIMEOUT);
         }
         let reply = client.send(request).await.map_err(CliError::from);
-        let page: Page = match reply.and_then(expect_success) {
+        let page: ChangesPage = match reply.and_then(expect_success) {
             Ok(reply) => reply.json()?,
-            Err(error) if args.follow && error.exit_code() == UNAVAILABLE => {
-                output.note(&format!("{}; trying again", error.line()))?;
-                tokio::time::sleep(PAUSE).await;
+            Err(error) if args.follow && error.exit_code() == EXIT_UNAVAILABLE => {
+                output.info(&format!("{}; trying again", error.to_one_line()))?;
+                tokio::time::sleep(RETRY_INTERVAL).await;
                 continue;
             }
             Err(error) => return Err(error),
@@ -92,31 +92,33 @@ pub async fn run(common: &Common, args: ChangesArgs) -> Result<(), CliError> {
         for item in &page.items {
             match output.json {
                 true => output.line(item.get())?,
-                false => show(&output, &shown::item(item.get()))?,
+                false => print_change(&output, &item_cells::parse_item(item.get()))?,
             }
         }
-        let is_over = page.items.is_empty() && !args.follow;
-        if output.json && (is_over || !page.items.is_empty()) {
+        let is_caught_up = page.items.is_empty() && !args.follow;
+        if output.json && (is_caught_up || !page.items.is_empty()) {
             output.json(&json!({ "cursor": page.cursor }))?;
         }
-        if is_over {
-            return output.note(&format!("--cursor {} goes on from here", page.cursor));
+        if is_caught_up {
+            return output.info(&format!("--cursor {} goes on from here", page.cursor));
         }
         cursor = Some(page.cursor);
     }
 }
 
 /// Prints one change as a line. Changes are streamed, so they cannot be aligned in a table.
-fn show(output: &Output, item: &Value) -> Result<(), CliError> {
+fn print_change(output: &Output, item: &Value) -> Result<(), CliError> {
     let key = match item.get("sort_key").or(item.get("sort_key_base64")) {
-        Some(_) => format!("{}/{}", shown(item, "partition_key"), shown(item, "sort_key")),
-        None => shown(item, "partition_key"),
+        Some(_) => {
+            format!("{}/{}", field_preview(item, "partition_key"), field_preview(item, "sort_key"))
+        }
+        None => field_preview(item, "partition_key"),
     };
-    let is = |name: &str| item[name].as_bool().unwrap_or_default();
-    let now = match (is("deleted"), is("expired")) {
+    let flag = |name: &str| item[name].as_bool().unwrap_or_default();
+    let state = match (flag("deleted"), flag("expired")) {
         (true, true) => "expired".to_owned(),
         (true, false) => "deleted".to_owned(),
-        _ => value(item),
+        _ => value_preview(item),
     };
-    output.line(&format!("{}  {key}  {now}", cell(&item["written_at"])))
+    output.line(&format!("{}  {key}  {state}", cell(&item["written_at"])))
 }

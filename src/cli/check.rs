@@ -11,12 +11,12 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::{Value, json};
 
-use super::Common;
+use super::GlobalArgs;
 use super::error::CliError;
 use super::item;
 use super::output::Output;
 use crate::api::reconcilers::MAX_MODULE_BYTES;
-use crate::clock::{Clock, Dice, SystemClock};
+use crate::clock::{Clock, SeededRng, SystemClock};
 use crate::protocol::catalog::ModuleKind;
 use crate::reconcile::laws::{
     self, Counterexample, DEFAULT_CASES, Report, Samples, SamplesError, Settings, Verdict,
@@ -66,16 +66,16 @@ pub enum CheckError {
 }
 
 /// The report of a law check, with its arguments and duration.
-struct Checked<'a> {
+struct LawCheckResult<'a> {
     args: &'a CheckArgs,
     report: Report,
     kind: ModuleKind,
     digest: String,
-    took_us: u64,
+    elapsed_us: u64,
 }
 
 /// Runs the law check, blocking the current thread.
-pub fn run(common: &Common, args: &CheckArgs) -> Result<(), CliError> {
+pub fn run(common: &GlobalArgs, args: &CheckArgs) -> Result<(), CliError> {
     let output = common.output();
     let bytes = item::read_input(Some(&args.file))?;
     if bytes.len() as u64 > MAX_MODULE_BYTES {
@@ -87,40 +87,40 @@ pub fn run(common: &Common, args: &CheckArgs) -> Result<(), CliError> {
         )));
     }
     let samples = match &args.samples {
-        Some(folder) => Samples::from_dir(folder).map_err(CheckError::from)?,
+        Some(dir) => Samples::from_dir(dir).map_err(CheckError::from)?,
         None => Samples::Module,
     };
-    let seed = args.seed.unwrap_or_else(|| Dice::from_system().next_u64());
+    let seed = args.seed.unwrap_or_else(|| SeededRng::from_system().next_u64());
     let sandbox = Sandbox::new(SandboxLimits::default(), None).map_err(CheckError::from)?;
-    let loaded = sandbox
+    let prepared = sandbox
         .prepare(&bytes)
         .map_err(|source| CheckError::Invalid { file: args.file.clone(), source })?;
     let clock = SystemClock::new();
-    let begun_us = clock.now().wall_us;
+    let started_us = clock.now().wall_us;
     let bar = progress_bar(&output, args.cases);
     let report =
-        laws::check(&sandbox, &loaded, &samples, Settings::new(seed, args.cases), &mut |done| {
+        laws::check(&sandbox, &prepared, &samples, Settings::new(seed, args.cases), &mut |done| {
             bar.set_position(done);
             ControlFlow::Continue(())
         });
     bar.finish_and_clear();
-    let checked = Checked {
+    let result = LawCheckResult {
         args,
         report,
-        kind: loaded.kind(),
-        digest: loaded.digest().to_string(),
-        took_us: clock.now().wall_us.saturating_sub(begun_us),
+        kind: prepared.kind(),
+        digest: prepared.digest().to_string(),
+        elapsed_us: clock.now().wall_us.saturating_sub(started_us),
     };
     if output.json {
-        output.json(&checked.to_json())?;
+        output.json(&result.to_json())?;
     } else {
-        output.line(&checked.tell())?;
+        output.line(&result.format_report())?;
     }
     let module = args.file.display().to_string();
-    match checked.report.verdict {
+    match result.report.verdict {
         Verdict::NoCounterexample { .. } => Ok(()),
         Verdict::Unchecked { .. } => Err(CliError::Unchecked { module }),
-        Verdict::Violated(counterexample) => Err(CliError::Unlawful {
+        Verdict::Violated(counterexample) => Err(CliError::LawViolated {
             module,
             law: counterexample.law.name().to_owned(),
             advice: "mend the module and check it again with the same --seed",
@@ -142,13 +142,13 @@ fn progress_bar(output: &Output, cases: u64) -> ProgressBar {
     }
 }
 
-impl Checked<'_> {
+impl LawCheckResult<'_> {
     fn kind(&self) -> &'static str {
-        self.kind.in_words()
+        self.kind.display_name()
     }
 
     fn cases_per_second(&self) -> u64 {
-        self.report.tried * 1_000_000 / self.took_us.max(1)
+        self.report.tried * 1_000_000 / self.elapsed_us.max(1)
     }
 
     fn to_json(&self) -> Value {
@@ -161,7 +161,7 @@ impl Checked<'_> {
             "unresolved": report.unresolved,
             "refused": report.refused,
             "calls": report.calls,
-            "took_ms": self.took_us / 1000,
+            "took_ms": self.elapsed_us / 1000,
             "cases_per_second": self.cases_per_second(),
             "largest_output_bytes": report.largest_output_bytes,
             "notes": report.notes,
@@ -188,63 +188,63 @@ impl Checked<'_> {
             Verdict::Violated(counterexample) => {
                 document["verdict"] = json!("unlawful");
                 document["counterexample"] = counterexample.to_json();
-                document["text"] = json!(counterexample.tell(&self.command()));
+                document["text"] = json!(counterexample.tell(&self.rerun_command()));
             }
         }
         document
     }
 
     /// Returns the command line that repeats this check, without `--seed` and `--cases`.
-    fn command(&self) -> String {
+    fn rerun_command(&self) -> String {
         let mut command = format!("kinfold reconciler check {}", self.args.file.display());
-        if let Some(folder) = &self.args.samples {
-            command.push_str(&format!(" --samples {}", folder.display()));
+        if let Some(dir) = &self.args.samples {
+            command.push_str(&format!(" --samples {}", dir.display()));
         }
         command
     }
 
-    fn tell(&self) -> String {
+    fn format_report(&self) -> String {
         let report = &self.report;
         let file = self.args.file.display();
         let kind = self.kind();
         let verdict = match &report.verdict {
-            Verdict::Violated(counterexample) => return self.tell_violation(counterexample),
+            Verdict::Violated(counterexample) => return self.format_violation(counterexample),
             Verdict::NoCounterexample { cases } => {
                 format!("no counterexample in {cases} cases (seed {})", report.seed)
             }
             Verdict::Unchecked { reason } => format!("UNCHECKED: {reason} with --samples"),
         };
         let mut lines = vec![format!("{file}: {kind}, {verdict}")];
-        lines.extend(self.figures());
+        lines.extend(self.format_stats());
         lines.extend(report.notes.iter().map(|note| format!("  note: {note}")));
         lines.join("\n")
     }
 
-    fn tell_violation(&self, counterexample: &Counterexample) -> String {
-        let mut lines = vec![counterexample.tell(&self.command())];
-        lines.extend(self.figures());
+    fn format_violation(&self, counterexample: &Counterexample) -> String {
+        let mut lines = vec![counterexample.tell(&self.rerun_command())];
+        lines.extend(self.format_stats());
         lines.join("\n")
     }
 
     /// Formats the check's throughput and the peak resource use of a single module call.
-    fn figures(&self) -> Vec<String> {
+    fn format_stats(&self) -> Vec<String> {
         let report = &self.report;
         let mut lines = vec![format!(
             "  {} cases tried in {:.1} s ({} a second), {} calls",
-            grouped(report.tried),
-            self.took_us as f64 / 1e6,
-            grouped(self.cases_per_second()),
-            grouped(report.calls),
+            with_thousands_separators(report.tried),
+            self.elapsed_us as f64 / 1e6,
+            with_thousands_separators(self.cases_per_second()),
+            with_thousands_separators(report.calls),
         )];
         if let Some(usage) = &report.usage {
             lines.push(format!(
                 "  most of one call: fuel {} of {}, memory {} of {} KiB, output {} of {} bytes",
-                grouped(usage.fuel_peak),
-                grouped(usage.fuel_limit),
-                grouped(usage.memory_peak_bytes >> 10),
-                grouped(usage.memory_limit_bytes >> 10),
-                grouped(report.largest_output_bytes),
-                grouped(usage.output_limit_bytes),
+                with_thousands_separators(usage.fuel_peak),
+                with_thousands_separators(usage.fuel_limit),
+                with_thousands_separators(usage.memory_peak_bytes >> 10),
+                with_thousands_separators(usage.memory_limit_bytes >> 10),
+                with_thousands_separators(report.largest_output_bytes),
+                with_thousands_separators(usage.output_limit_bytes),
             ));
         }
         lines
@@ -252,11 +252,11 @@ impl Checked<'_> {
 }
 
 /// Formats a number with commas as thousands separators.
-fn grouped(number: u64) -> String {
+fn with_thousands_separators(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();
-    for (place, digit) in digits.chars().enumerate() {
-        if place > 0 && (digits.len() - place).is_multiple_of(3) {
+    for (index, digit) in digits.chars().enumerate() {
+        if index > 0 && (digits.len() - index).is_multiple_of(3) {
             text.push(',');
         }
         text.push(digit);
@@ -269,10 +269,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_grouped() {
+    fn numbers_get_thousands_separators() {
         for (number, text) in [(0, "0"), (999, "999"), (1_000, "1,000")] {
-            assert_eq!(grouped(number), text);
+            assert_eq!(with_thousands_separators(number), text);
         }
-        assert_eq!(grouped(4_000_000_000), "4,000,000,000");
+        assert_eq!(with_thousands_separators(4_000_000_000), "4,000,000,000");
     }
 }

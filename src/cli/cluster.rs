@@ -8,10 +8,10 @@ use kinfold_client::path::segment;
 use kinfold_client::{Client, Request};
 use serde_json::Value;
 
-use super::Common;
+use super::GlobalArgs;
 use super::error::{CliError, expect_success};
-use super::output::{Output, cell, list};
-use super::own_node;
+use super::local_node;
+use super::output::{Output, array_field, cell};
 use crate::logging;
 
 #[derive(Subcommand, Debug)]
@@ -77,17 +77,17 @@ The lost nodes must be off, and stay so; all others must be up. Partitions of st
 go on without them begin again with what the others have, and are named: their last writes may be
 lost. All versions of their items rise. The lost nodes are removed from the cluster.";
 
-pub async fn run(common: &Common, command: ClusterCommand) -> Result<(), CliError> {
+pub async fn run(common: &GlobalArgs, command: ClusterCommand) -> Result<(), CliError> {
     let output = common.output();
     let client = common.client()?;
     match command {
         ClusterCommand::Status => {
-            let answer = expect_success(client.get("/v1/cluster").await?)?.json()?;
-            status(&output, &answer)
+            let response = expect_success(client.get("/v1/cluster").await?)?.json()?;
+            print_status(&output, &response)
         }
         ClusterCommand::Ready => {
-            match own_node::config().filter(|_| !common.names_endpoint()) {
-                Some(own) => own_node::ask(&own).await?,
+            match local_node::config_from_env().filter(|_| !common.has_explicit_endpoint()) {
+                Some(local_config) => local_node::check_ready(&local_config).await?,
                 None => drop(expect_success(client.get("/readyz").await?)?),
             }
             output.line("ready")
@@ -98,27 +98,27 @@ pub async fn run(common: &Common, command: ClusterCommand) -> Result<(), CliErro
                 segment(table.as_bytes()),
                 segment(key.as_encoded_bytes())
             );
-            let answer = expect_success(client.get(&path).await?)?.json()?;
-            ring(&output, &answer)
+            let response = expect_success(client.get(&path).await?)?.json()?;
+            print_preference_list(&output, &response)
         }
         ClusterCommand::Leave => leave(common, &output, &client).await,
         ClusterCommand::Drain { end } => drain(common, &output, &client, end).await,
         ClusterCommand::Recover { lost } => {
             let path = format!("/v1/cluster/recover?lost={}", segment(lost.as_bytes()));
-            let answer = expect_success(client.send(Request::post(path, "")).await?)?.json()?;
-            recovered(&output, &answer)
+            let response = expect_success(client.send(Request::post(path, "")).await?)?.json()?;
+            print_recovery_result(&output, &response)
         }
         ClusterCommand::Remove { node } => {
             let path = format!("/v1/cluster/members/{}", segment(node.as_bytes()));
-            let answer = expect_success(client.send(Request::delete(path)).await?)?.json()?;
-            removed(&output, &answer)
+            let response = expect_success(client.send(Request::delete(path)).await?)?.json()?;
+            print_removal_result(&output, &response)
         }
     }
 }
 
 /// Fails if `--endpoint` lists several nodes, because the command would then act on an arbitrary
 /// one.
-fn require_one_node(common: &Common) -> Result<(), CliError> {
+fn require_one_node(common: &GlobalArgs) -> Result<(), CliError> {
     match common.endpoint.contains(',') {
         true => Err(CliError::Usage("name the one node that is meant with --endpoint".to_owned())),
         false => Ok(()),
@@ -126,22 +126,22 @@ fn require_one_node(common: &Common) -> Result<(), CliError> {
 }
 
 async fn drain(
-    common: &Common,
+    common: &GlobalArgs,
     output: &Output,
     client: &Client,
-    ends: bool,
+    stop_draining: bool,
 ) -> Result<(), CliError> {
     require_one_node(common)?;
-    let request = match ends {
+    let request = match stop_draining {
         true => Request::delete("/v1/cluster/drain"),
         false => Request::post("/v1/cluster/drain", ""),
     };
-    let answer: Value = expect_success(client.send(request).await?)?.json()?;
+    let response: Value = expect_success(client.send(request).await?)?.json()?;
     if output.json {
-        return output.json(&answer);
+        return output.json(&response);
     }
-    let node = cell(&answer["node"]);
-    output.line(&match ends {
+    let node = cell(&response["node"]);
+    output.line(&match stop_draining {
         true => format!("{node} has clients come again"),
         false => format!(
             "{node} sends clients to other nodes, and serves whoever still comes; stop it when your \
@@ -150,57 +150,58 @@ async fn drain(
     })
 }
 
-async fn leave(common: &Common, output: &Output, client: &Client) -> Result<(), CliError> {
+async fn leave(common: &GlobalArgs, output: &Output, client: &Client) -> Result<(), CliError> {
     require_one_node(common)?;
     let request = Request::post("/v1/cluster/leave", "");
-    let answer: Value = expect_success(client.send(request).await?)?.json()?;
+    let response: Value = expect_success(client.send(request).await?)?.json()?;
     if output.json {
-        return output.json(&answer);
+        return output.json(&response);
     }
     output.line(&format!(
         "{} is leaving: it serves until the others have its data, and says so when it may be \
          stopped; `kinfold cluster status` at another node shows it as leaving until then",
-        cell(&answer["node"])
+        cell(&response["node"])
     ))?;
-    for warning in list(&answer, "warnings") {
-        logging::say(&format!("kinfold: warning: {}", cell(warning)));
+    for warning in array_field(&response, "warnings") {
+        logging::print_to_stderr(&format!("kinfold: warning: {}", cell(warning)));
     }
     Ok(())
 }
 
-fn recovered(output: &Output, answer: &Value) -> Result<(), CliError> {
+fn print_recovery_result(output: &Output, response: &Value) -> Result<(), CliError> {
     if output.json {
-        return output.json(answer);
+        return output.json(response);
     }
-    let names: Vec<String> = list(answer, "lost").iter().map(cell).collect();
+    let names: Vec<String> = array_field(response, "lost").iter().map(cell).collect();
     output.line(&format!(
         "given up: {}; do not start them again before their data directories are empty",
         names.join(", ")
     ))?;
-    output.line(&cell(&answer["says"]))
+    output.line(&cell(&response["says"]))
 }
 
-fn removed(output: &Output, answer: &Value) -> Result<(), CliError> {
+fn print_removal_result(output: &Output, response: &Value) -> Result<(), CliError> {
     if output.json {
-        return output.json(answer);
+        return output.json(response);
     }
     output.line(&format!(
         "{} is removed: the others take over its share, `kinfold cluster status` shows how many \
          partitions still lack copies; do not start it again before its data directory is empty",
-        cell(&answer["node"])
+        cell(&response["node"])
     ))
 }
 
-fn status(output: &Output, answer: &Value) -> Result<(), CliError> {
+fn print_status(output: &Output, response: &Value) -> Result<(), CliError> {
     if output.json {
-        return output.json(answer);
+        return output.json(response);
     }
-    let rows = list(answer, "members")
+    let rows = array_field(response, "members")
         .iter()
         .map(|member| {
-            let offset =
-                member["clock_offset_us"].as_i64().map_or_else(|| "-".to_owned(), clock_offset);
-            let shown = [
+            let offset = member["clock_offset_us"]
+                .as_i64()
+                .map_or_else(|| "-".to_owned(), format_clock_offset);
+            let columns = [
                 "node",
                 "address",
                 "release",
@@ -211,7 +212,7 @@ fn status(output: &Output, answer: &Value) -> Result<(), CliError> {
                 "partitions",
                 "hints",
             ];
-            let cells = shown.iter().map(|key| cell(&member[key]));
+            let cells = columns.iter().map(|key| cell(&member[key]));
             cells.chain([offset]).collect()
         })
         .collect();
@@ -228,19 +229,19 @@ fn status(output: &Output, answer: &Value) -> Result<(), CliError> {
         "clock",
     ];
     output.table(&header, rows)?;
-    let (newest, read) = (&answer["layout_version"], &answer["layout_read"]);
-    let moving = match newest == read || read.is_null() {
+    let (newest, read) = (&response["layout_version"], &response["layout_read"]);
+    let transition_suffix = match newest == read || read.is_null() {
         true => String::new(),
         false => format!(" (reads still go by {})", cell(read)),
     };
     output.line(&format!(
-        "seen from {}, layout {}{moving}, {} under-replicated partitions, {} strays",
-        cell(&answer["node"]),
+        "seen from {}, layout {}{transition_suffix}, {} under-replicated partitions, {} strays",
+        cell(&response["node"]),
         cell(newest),
-        cell(&answer["under_replicated"]),
-        cell(&answer["strays"]),
+        cell(&response["under_replicated"]),
+        cell(&response["strays"]),
     ))?;
-    for transfer in list(answer, "transfers") {
+    for transfer in array_field(response, "transfers") {
         output.line(&format!(
             "{} is being filled from {}: {} of {} partitions",
             cell(&transfer["to"]),
@@ -249,10 +250,10 @@ fn status(output: &Output, answer: &Value) -> Result<(), CliError> {
             cell(&transfer["partitions"]),
         ))?;
     }
-    for line in list(&answer["strict"], "says") {
+    for line in array_field(&response["strict"], "says") {
         output.line(&cell(line))?;
     }
-    for line in access(list(answer, "members")) {
+    for line in security_summary(array_field(response, "members")) {
         output.line(&line)?;
     }
     Ok(())
@@ -261,63 +262,64 @@ fn status(output: &Output, answer: &Value) -> Result<(), CliError> {
 /// Returns one line per combination of authentication mode and secrets, or no lines if
 /// authentication is off everywhere. Differences matter: a single node without authentication
 /// exposes the whole cluster.
-fn access(members: &[Value]) -> Vec<String> {
-    let mut alike: BTreeMap<(String, String), Vec<String>> = BTreeMap::new();
+fn security_summary(members: &[Value]) -> Vec<String> {
+    let mut nodes_by_status: BTreeMap<(String, String), Vec<String>> = BTreeMap::new();
     for member in members {
-        let secrets: Vec<String> = list(member, "secrets").iter().map(cell).collect();
+        let secrets: Vec<String> = array_field(member, "secrets").iter().map(cell).collect();
         let secrets = match secrets.is_empty() {
             true => "no secret".to_owned(),
             false => format!("secrets {}", secrets.join(" and ")),
         };
         // Older releases do not report a mode, because they have no authentication.
         let mode = member["access"].as_str().unwrap_or("off");
-        let posture = (mode.to_owned(), secrets);
-        alike.entry(posture).or_default().push(cell(&member["node"]));
+        let security_status = (mode.to_owned(), secrets);
+        nodes_by_status.entry(security_status).or_default().push(cell(&member["node"]));
     }
-    let everywhere = alike.len() == 1;
-    let told = alike.iter().filter(|((mode, _), _)| !everywhere || mode != "off");
-    told.map(|((mode, secrets), nodes)| {
-        let nodes = match everywhere {
-            true => "all members".to_owned(),
-            false => nodes.join(", "),
-        };
-        format!("access mode {mode}: {nodes}, with {secrets}")
-    })
-    .collect()
+    let is_uniform = nodes_by_status.len() == 1;
+    let reported = nodes_by_status.iter().filter(|((mode, _), _)| !is_uniform || mode != "off");
+    reported
+        .map(|((mode, secrets), nodes)| {
+            let nodes = match is_uniform {
+                true => "all members".to_owned(),
+                false => nodes.join(", "),
+            };
+            format!("access mode {mode}: {nodes}, with {secrets}")
+        })
+        .collect()
 }
 
 /// Formats a clock offset in milliseconds, which is about the precision of the gossip measurement.
-fn clock_offset(microseconds: i64) -> String {
+fn format_clock_offset(microseconds: i64) -> String {
     format!("{:+.1}ms", microseconds as f64 / 1000.0)
 }
 
-fn ring(output: &Output, answer: &Value) -> Result<(), CliError> {
+fn print_preference_list(output: &Output, response: &Value) -> Result<(), CliError> {
     if output.json {
-        return output.json(answer);
+        return output.json(response);
     }
-    let rows = list(answer, "preference_list")
+    let rows = array_field(response, "preference_list")
         .iter()
         .enumerate()
-        .map(|(index, place)| {
-            let role = match place["primary"].as_bool() {
+        .map(|(index, replica)| {
+            let role = match replica["primary"].as_bool() {
                 Some(true) => "primary",
                 Some(false) => "fallback",
                 None => "-",
             };
             vec![
                 (index + 1).to_string(),
-                cell(&place["node"]),
-                cell(&place["address"]),
+                cell(&replica["node"]),
+                cell(&replica["address"]),
                 role.to_owned(),
-                cell(&place["up"]),
+                cell(&replica["up"]),
             ]
         })
         .collect();
     output.table(&["place", "node", "address", "role", "up"], rows)?;
     output.line(&format!(
         "partition {}, position {}",
-        cell(&answer["partition"]),
-        cell(&answer["position"])
+        cell(&response["partition"]),
+        cell(&response["position"])
     ))
 }
 
@@ -328,18 +330,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tells_members_apart_that_ask_for_keys_and_that_do_not() {
+    fn security_summary_groups_members_by_auth_mode() {
         let member = |node: &str, mode: &str, secrets: &[&str]| json!({"node": node, "access": mode, "secrets": secrets});
         let off = [member("a", "off", &[]), json!({"node": "b"})];
-        assert_eq!(access(&off), Vec::<String>::new());
-        let closed = [member("a", "enforce", &["1f"]), member("b", "enforce", &["1f"])];
+        assert_eq!(security_summary(&off), Vec::<String>::new());
+        let enforced = [member("a", "enforce", &["1f"]), member("b", "enforce", &["1f"])];
         let line = "access mode enforce: all members, with secrets 1f";
-        assert_eq!(access(&closed), [line]);
-        let half = [member("a", "enforce", &["1f", "2e"]), member("b", "off", &[])];
+        assert_eq!(security_summary(&enforced), [line]);
+        let mixed = [member("a", "enforce", &["1f", "2e"]), member("b", "off", &[])];
         let lines = [
             "access mode enforce: a, with secrets 1f and 2e",
             "access mode off: b, with no secret",
         ];
-        assert_eq!(access(&half), lines);
+        assert_eq!(security_summary(&mixed), lines);
     }
 }

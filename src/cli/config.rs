@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use super::Common;
+use super::GlobalArgs;
 use super::error::CliError;
 use super::output::{Output, cell};
 use super::serve::{NodeArgs, NodeConfigArgs};
-use crate::config::{Config, Origin, Setting};
+use crate::config::{Config, Setting, SettingSource};
 use crate::logging;
 use crate::reconcile::registry::is_built_in;
 
@@ -38,18 +38,18 @@ pub struct CheckArgs {
     node: NodeArgs,
 }
 
-pub fn run(common: &Common, command: ConfigCommand) -> Result<(), CliError> {
+pub fn run(common: &GlobalArgs, command: ConfigCommand) -> Result<(), CliError> {
     let output = common.output();
     match command {
         ConfigCommand::Check(args) => {
             check(&output, &NodeConfigArgs::new(args.file, args.node).load()?)
         }
-        ConfigCommand::Show(told) => show(&output, &told.load()?),
+        ConfigCommand::Show(config_args) => show(&output, &config_args.load()?),
     }
 }
 
 fn check(output: &Output, config: &Config) -> Result<(), CliError> {
-    crate::server::check(config)
+    crate::server::check_config_files(config)
         .map_err(|source| CliError::BadConfig { file: config.file.clone(), source })?;
     if output.json {
         return output.json(&json!({
@@ -60,15 +60,15 @@ fn check(output: &Output, config: &Config) -> Result<(), CliError> {
         }));
     }
     for warning in &config.warnings {
-        logging::say(&format!("kinfold: warning: {warning}"));
+        logging::print_to_stderr(&format!("kinfold: warning: {warning}"));
     }
-    if let Some(why) = crate::server::distrust(config) {
-        logging::say(&format!("kinfold: warning: {why}"));
+    if let Some(problem) = crate::server::certificate_problem(config) {
+        logging::print_to_stderr(&format!("kinfold: warning: {problem}"));
     }
     for (table, definition) in &config.tables {
-        let named = definition.reconciler.as_deref();
-        if let Some(name) = named.filter(|name| !is_built_in(name)) {
-            logging::say(&format!(
+        let reconciler = definition.reconciler.as_deref();
+        if let Some(name) = reconciler.filter(|name| !is_built_in(name)) {
+            logging::print_to_stderr(&format!(
                 "kinfold: warning: tables.{table} names the reconciler {name:?}, which does not come \
                  with kinfold: a node starts only where somebody has uploaded it before"
             ));
@@ -90,7 +90,7 @@ fn show(output: &Output, config: &Config) -> Result<(), CliError> {
             json!({
                 "key": setting.key,
                 "value": setting.value,
-                "from": from(setting, &config.file),
+                "from": describe_source(setting, &config.file),
             })
         });
         return output.json(&json!({"settings": settings.collect::<Vec<_>>()}));
@@ -101,17 +101,17 @@ fn show(output: &Output, config: &Config) -> Result<(), CliError> {
             Value::Array(_) => setting.value.to_string(),
             value => cell(value),
         };
-        vec![setting.key.clone(), value, from(setting, &config.file)]
+        vec![setting.key.clone(), value, describe_source(setting, &config.file)]
     });
     output.table(&["setting", "value", "from"], rows.collect())
 }
 
 /// Formats the source of a setting, in the same form as config errors.
-fn from(setting: &Setting, file: &str) -> String {
+fn describe_source(setting: &Setting, file: &str) -> String {
     match setting.origin {
-        Origin::Default => "default".to_owned(),
-        Origin::File(line) => format!("{file} line {line}"),
-        Origin::Override => {
+        SettingSource::Default => "default".to_owned(),
+        SettingSource::File(line) => format!("{file} line {line}"),
+        SettingSource::Override => {
             let key = setting.key.trim_start_matches("node.");
             format!("--{} or KINFOLD_{}", key.replace('_', "-"), key.to_uppercase())
         }

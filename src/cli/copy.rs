@@ -3,11 +3,11 @@
 use clap::Args;
 use clap::builder::PossibleValuesParser;
 use kinfold_backup::BackupError;
-use kinfold_backup::copy::{self, Copied, CopyPlan};
+use kinfold_backup::copy::{self, CopyPlan, CopyReport};
 use serde_json::{Value, json};
 
-use super::Common;
-use super::backup::{blocking, many, sources, watcher};
+use super::GlobalArgs;
+use super::backup::{pluralize, progress_reporter, run_blocking, sources};
 use super::error::CliError;
 use super::output::Output;
 
@@ -38,32 +38,32 @@ pub struct CopyArgs {
     switch: bool,
 }
 
-pub async fn run(common: &Common, args: CopyArgs) -> Result<(), CliError> {
+pub async fn run(common: &GlobalArgs, args: CopyArgs) -> Result<(), CliError> {
     let output = common.output();
     let plan = CopyPlan { from: args.old, to: args.new, switch: args.switch };
     let sources = sources(common)?;
-    let mut watch = watcher(&output);
-    let asked = plan.clone();
-    let copied = blocking(move || copy::copy(&asked, &sources, &mut watch)).await;
-    if let Err(CliError::Backup(error)) = &copied {
-        list_conflicts(&output, error)?;
+    let mut on_progress = progress_reporter(&output);
+    let task_plan = plan.clone();
+    let result = run_blocking(move || copy::copy(&task_plan, &sources, &mut on_progress)).await;
+    if let Err(CliError::Backup(error)) = &result {
+        print_conflicts(&output, error)?;
     }
-    show(&output, &plan, &copied?)
+    print_result(&output, &plan, &result?)
 }
 
 /// Prints the items that could not be copied because of conflicts.
-fn list_conflicts(output: &Output, error: &BackupError) -> Result<(), CliError> {
+fn print_conflicts(output: &Output, error: &BackupError) -> Result<(), CliError> {
     let BackupError::Conflicts { conflicts, more, .. } = error.cause() else {
         return Ok(());
     };
     if output.json {
-        let named = conflicts.iter();
-        let named = named.map(|(name, why)| json!({"name": name, "why": why}));
-        let named: Vec<Value> = named.collect();
-        return output.json(&json!({"conflicts": named, "more": more}));
+        let entries = conflicts.iter();
+        let entries = entries.map(|(name, reason)| json!({"name": name, "why": reason}));
+        let entries: Vec<Value> = entries.collect();
+        return output.json(&json!({"conflicts": entries, "more": more}));
     }
-    for (name, why) in conflicts {
-        output.line(&format!("{name}: {why}"))?;
+    for (name, reason) in conflicts {
+        output.line(&format!("{name}: {reason}"))?;
     }
     match more {
         0 => Ok(()),
@@ -71,27 +71,27 @@ fn list_conflicts(output: &Output, error: &BackupError) -> Result<(), CliError> 
     }
 }
 
-fn show(output: &Output, plan: &CopyPlan, copied: &Copied) -> Result<(), CliError> {
+fn print_result(output: &Output, plan: &CopyPlan, result: &CopyReport) -> Result<(), CliError> {
     let CopyPlan { from, to, .. } = plan;
     if output.json {
         return output.json(&json!({
             "from": from,
             "to": to,
-            "items": copied.items,
-            "sent": copied.sent,
-            "resumed": copied.resumed,
-            "switched": copied.switched,
-            "closed_ms": copied.closed.as_millis() as u64,
+            "items": result.items,
+            "sent": result.sent,
+            "resumed": result.resumed,
+            "switched": result.switched,
+            "closed_ms": result.write_downtime.as_millis() as u64,
         }));
     }
-    if copied.was_done {
+    if result.was_already_complete {
         return output.line(&format!("{to} has taken the place of {from} already"));
     }
-    let items = many(copied.items, "item");
-    output.line(&match copied.switched {
+    let items = pluralize(result.items, "item");
+    output.line(&match result.switched {
         true => format!(
             "{to} has the {items} of {from}, and has taken its place; neither took writes for {:.1} s",
-            copied.closed.as_secs_f64()
+            result.write_downtime.as_secs_f64()
         ),
         false => format!(
             "{to} has the {items} of {from}, and stays closed: the same command with --switch copies \

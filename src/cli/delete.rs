@@ -5,9 +5,9 @@ use std::ffi::OsString;
 use clap::Args;
 use kinfold_client::Request;
 
-use super::Common;
+use super::GlobalArgs;
 use super::error::CliError;
-use super::item::{ContextArgs, ItemName, MatchArgs, QuorumArgs, print_written};
+use super::item::{ContextArgs, IfMatchArgs, ItemName, QuorumArgs, print_write_result};
 
 const EXAMPLES: &str = "\
 Without a context, what a quorum read sees is deleted. A write that happens at the
@@ -29,20 +29,20 @@ pub struct DeleteArgs {
     /// Sort key, if the table has sort keys
     sort_key: Option<OsString>,
     #[command(flatten)]
-    matching: MatchArgs,
+    matching: IfMatchArgs,
     #[command(flatten)]
     context: ContextArgs,
     #[command(flatten)]
     quorum: QuorumArgs,
 }
 
-pub async fn run(common: &Common, args: DeleteArgs) -> Result<(), CliError> {
+pub async fn run(common: &GlobalArgs, args: DeleteArgs) -> Result<(), CliError> {
     let output = common.output();
     let name = ItemName { table: args.table, partition_key: args.key, sort_key: args.sort_key };
     let request = args.quorum.apply(Request::delete(name.path()));
     let request = args.context.apply(request)?;
-    let client = common.client_for(args.quorum.timeout_ms)?;
+    let client = common.client_with_timeout(args.quorum.timeout_ms)?;
     let reply = args.matching.send(&client, request, false).await?;
-    args.context.remember(&reply)?;
-    print_written(&output, &reply, &format!("deleted {}", name.shown()))
+    args.context.save(&reply)?;
+    print_write_result(&output, &reply, &format!("deleted {}", name.display()))
 }

@@ -1,7 +1,7 @@
 //! `kinfold dev`: runs a development cluster of up to three nodes in one process, and prints
 //! example requests.
 
-mod compiled;
+mod module_cache;
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -15,26 +15,26 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::Common;
-use super::access::{Closed, Secure};
+use super::GlobalArgs;
+use super::access::{DevCredentials, DevSecurityFiles};
 use super::error::CliError;
-use super::output::{Output, list};
+use super::output::{Output, array_field};
 use super::serve::{self, LogArgs};
 use crate::config::{Config, Durability, NodeSettings};
 
 /// The names of the development nodes, in port order.
-const NAMES: [&str; 3] = ["a", "b", "c"];
+const NODE_NAMES: [&str; 3] = ["a", "b", "c"];
 /// The default port of the first node.
 const DEFAULT_PORT_BASE: u16 = 8101;
 /// Time allowed for the cluster to become ready: a few gossip rounds, plus compiling the built-in
 /// modules on a slow machine.
-const READY_PATIENCE: Duration = Duration::from_secs(300);
+const READY_TIMEOUT: Duration = Duration::from_secs(300);
 /// Interval between readiness checks during startup.
-const READY_POLL: Duration = Duration::from_millis(5);
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The example tables, in config file syntax. `baskets` is the shopping cart of the Dynamo paper.
 /// Its module only merges on read, so users can observe the siblings and the merge.
-const TABLES: &str = r#"
+const EXAMPLE_TABLES: &str = r#"
 [tables.carts]
 reconciler = "or-cart"
 
@@ -65,7 +65,7 @@ expire_after = "30m"
 
 /// The example strict table. It is listed separately because its replica count follows the cluster,
 /// so it gets no `n`.
-const STRICT_TABLES: &str = r#"
+const EXAMPLE_STRICT_TABLES: &str = r#"
 [tables.accounts]
 consistency = "strict"
 "#;
@@ -87,7 +87,7 @@ Examples:
 #[command(after_help = EXAMPLES)]
 pub struct DevArgs {
     /// Number of nodes, from 1 to 3
-    #[arg(long, value_name = "COUNT", default_value_t = NAMES.len() as u16, value_parser = value_parser!(u16).range(1..=3))]
+    #[arg(long, value_name = "COUNT", default_value_t = NODE_NAMES.len() as u16, value_parser = value_parser!(u16).range(1..=3))]
     nodes: u16,
     /// Port of the first node; 0 picks free ports
     #[arg(long, value_name = "PORT", default_value_t = DEFAULT_PORT_BASE)]
@@ -106,47 +106,47 @@ pub struct DevArgs {
 }
 
 fn site(text: &str) -> Result<String, String> {
-    let parsed = text.parse::<crate::api::access::browsers::Site>();
-    parsed.map(|_| text.to_owned()).map_err(|why| why.to_string())
+    let parsed = text.parse::<crate::api::access::cors::WebOrigin>();
+    parsed.map(|_| text.to_owned()).map_err(|error| error.to_string())
 }
 
-pub async fn run(common: &Common, args: DevArgs) -> Result<(), CliError> {
+pub async fn run(common: &GlobalArgs, args: DevArgs) -> Result<(), CliError> {
     let output = common.output();
-    args.log.start("warn")?;
+    args.log.init_logging("warn")?;
     // The temporary directory is deleted when this variable is dropped, after the nodes have
     // stopped.
     let temporary;
     let data_dir = match &args.data_dir {
         Some(given) => given.as_path(),
         None => {
-            temporary = temporary_folder()?;
+            temporary = temporary_dir()?;
             temporary.path()
         }
     };
-    let names = &NAMES[..args.nodes.into()];
-    check_count(data_dir, names.len())?;
-    let bound = bind_all(args.port_base, args.nodes)?;
-    let addresses: Vec<SocketAddr> = bound.iter().map(Listener::address).collect();
+    let names = &NODE_NAMES[..args.nodes.into()];
+    check_node_count(data_dir, names.len())?;
+    let listeners = bind_all(args.port_base, args.nodes)?;
+    let addresses: Vec<SocketAddr> = listeners.iter().map(Listener::address).collect();
     let scheme = if args.secure { "https" } else { "http" };
     let endpoints: Vec<String> =
         addresses.iter().map(|address| format!("{scheme}://{address}")).collect();
-    let closed = match args.secure {
-        true => Some(Closed::make(&data_dir.join("access"))?),
+    let security_files = match args.secure {
+        true => Some(DevSecurityFiles::create(&data_dir.join("access"))?),
         false => None,
     };
 
     let (stop, stopped) = watch::channel(());
     let mut nodes = JoinSet::new();
-    for (name, listener) in names.iter().copied().zip(bound) {
-        let mut config = config(name, listener.address(), &addresses, data_dir)?;
-        if let Some(closed) = &closed {
-            closed.apply(&mut config);
+    for (name, listener) in names.iter().copied().zip(listeners) {
+        let mut config = node_config(name, listener.address(), &addresses, data_dir)?;
+        if let Some(security_files) = &security_files {
+            security_files.apply(&mut config);
         }
         config.access.origins.clone_from(&args.origin);
         if args.data_dir.is_none() {
             // Temporary data does not need an fsync before each acknowledgement.
             config.node.durability = Durability::Os;
-            compiled::share(&config.node.data_dir);
+            module_cache::link_into(&config.node.data_dir);
         }
         let mut stopped = stopped.clone();
         nodes.spawn(async move {
@@ -156,49 +156,51 @@ pub async fn run(common: &Common, args: DevArgs) -> Result<(), CliError> {
             };
             // Development nodes never reload their config.
             let (_, reloads) = watch::channel(config.clone());
-            let result = serve::host(config, listener, stopped, reloads).await;
+            let result = serve::run_node(config, listener, stopped, reloads).await;
             result.map_err(|source| CliError::Node { node: name.to_owned(), source })
         });
     }
     drop(stopped);
 
     let outcome = tokio::select! {
-        Some(ended) = nodes.join_next() => flatten(ended),
-        outcome = play(&output, &endpoints, data_dir, args.data_dir.is_some(), closed) => outcome,
+        Some(joined) = nodes.join_next() => flatten_join_result(joined),
+        outcome = announce_and_wait(&output, &endpoints, data_dir, args.data_dir.is_some(), security_files) => outcome,
     };
     // Stop all nodes after a shutdown signal or the failure of any node.
     serve::exit_on_second_signal();
     drop(stop);
-    let mut ends = Vec::new();
-    while let Some(ended) = nodes.join_next().await {
-        ends.push(flatten(ended));
+    let mut results = Vec::new();
+    while let Some(joined) = nodes.join_next().await {
+        results.push(flatten_join_result(joined));
     }
     outcome?;
-    ends.into_iter().collect()
+    results.into_iter().collect()
 }
 
-fn temporary_folder() -> Result<tempfile::TempDir, CliError> {
-    let folder = tempfile::Builder::new().prefix("kinfold-dev-").tempdir();
-    folder.map_err(|source| CliError::File { path: std::env::temp_dir(), source })
+fn temporary_dir() -> Result<tempfile::TempDir, CliError> {
+    let dir = tempfile::Builder::new().prefix("kinfold-dev-").tempdir();
+    dir.map_err(|source| CliError::File { path: std::env::temp_dir(), source })
 }
 
 /// Fails if `data_dir` belongs to a cluster with more nodes, because the started nodes would wait
 /// for the missing ones.
-fn check_count(data_dir: &Path, nodes: usize) -> Result<(), CliError> {
-    let mut others = NAMES[nodes..].iter();
+fn check_node_count(data_dir: &Path, nodes: usize) -> Result<(), CliError> {
+    let mut others = NODE_NAMES[nodes..].iter();
     match others.rposition(|name| data_dir.join(name).exists()) {
         None => Ok(()),
-        Some(more) => Err(CliError::Usage(format!(
+        Some(last_index) => Err(CliError::Usage(format!(
             "{} has the data of {count} nodes; start them with --nodes {count}, or choose another folder",
             data_dir.display(),
-            count = nodes + more + 1
+            count = nodes + last_index + 1
         ))),
     }
 }
 
 /// Returns the result of a node's task, converting a panic into an error.
-fn flatten(ended: Result<Result<(), CliError>, tokio::task::JoinError>) -> Result<(), CliError> {
-    ended.unwrap_or_else(|panic| {
+fn flatten_join_result(
+    joined: Result<Result<(), CliError>, tokio::task::JoinError>,
+) -> Result<(), CliError> {
+    joined.unwrap_or_else(|panic| {
         Err(CliError::Node { node: "of several".to_owned(), source: panic.into() })
     })
 }
@@ -217,7 +219,7 @@ fn bind_all(port_base: u16, count: u16) -> Result<Vec<Listener>, CliError> {
         .collect()
 }
 
-fn config(
+fn node_config(
     name: &str,
     address: SocketAddr,
     seeds: &[SocketAddr],
@@ -232,59 +234,67 @@ fn config(
     };
     // Set N to the node count. With more replicas than nodes, writes would wait for nodes that do
     // not exist.
-    let copies = format!("]\nn = {}\n", seeds.len());
-    Ok(Config::parse(&(TABLES.replace("]\n", &copies) + STRICT_TABLES), "dev", settings)?)
+    let replicas_setting = format!("]\nn = {}\n", seeds.len());
+    Ok(Config::parse(
+        &(EXAMPLE_TABLES.replace("]\n", &replicas_setting) + EXAMPLE_STRICT_TABLES),
+        "dev",
+        settings,
+    )?)
 }
 
 /// Waits until the nodes are ready, prints the endpoints and examples, and waits for a shutdown
 /// signal.
-async fn play(
+async fn announce_and_wait(
     output: &Output,
     endpoints: &[String],
     data_dir: &Path,
-    is_kept: bool,
-    closed: Option<Closed>,
+    is_persistent: bool,
+    security_files: Option<DevSecurityFiles>,
 ) -> Result<(), CliError> {
-    let getting_ready = async {
-        let secure = match closed {
-            Some(closed) => {
-                let opened = tokio::time::timeout(READY_PATIENCE, closed.open(endpoints)).await;
-                let late = |_| CliError::NotReady {
-                    seconds: READY_PATIENCE.as_secs(),
+    let startup = async {
+        let credentials = match security_files {
+            Some(security_files) => {
+                let opened = tokio::time::timeout(
+                    READY_TIMEOUT,
+                    security_files.create_credentials(endpoints),
+                )
+                .await;
+                let timed_out = |_| CliError::NotReady {
+                    seconds: READY_TIMEOUT.as_secs(),
                     detail: "no node made a key".to_owned(),
                 };
-                Some(opened.map_err(late)??)
+                Some(opened.map_err(timed_out)??)
             }
             None => None,
         };
-        let access = secure.as_ref().map(|secure| secure.access.clone());
-        all_ready(endpoints, &access.unwrap_or_default()).await?;
-        Ok::<_, CliError>(secure)
+        let access = credentials.as_ref().map(|credentials| credentials.access.clone());
+        wait_until_all_ready(endpoints, &access.unwrap_or_default()).await?;
+        Ok::<_, CliError>(credentials)
     };
-    let secure = tokio::select! {
-        ready = getting_ready => ready?,
+    let credentials = tokio::select! {
+        ready = startup => ready?,
         signal = serve::shutdown_signal() => return signal,
     };
     if output.json {
-        let nodes: Vec<_> = NAMES
+        let nodes: Vec<_> = NODE_NAMES
             .iter()
             .zip(endpoints)
             .map(|(name, endpoint)| json!({ "name": name, "endpoint": endpoint }))
             .collect();
-        let mut told = json!({ "nodes": nodes, "data_dir": data_dir.to_string_lossy() });
-        if let Some(Secure { curl, files, .. }) = &secure {
-            told["curl_config"] = json!(curl.to_string_lossy());
-            told["key_file"] = json!(files[0].to_string_lossy());
-            told["ca"] = json!(files[1].to_string_lossy());
+        let mut summary = json!({ "nodes": nodes, "data_dir": data_dir.to_string_lossy() });
+        if let Some(DevCredentials { curl_config, files, .. }) = &credentials {
+            summary["curl_config"] = json!(curl_config.to_string_lossy());
+            summary["key_file"] = json!(files[0].to_string_lossy());
+            summary["ca"] = json!(files[1].to_string_lossy());
         }
-        output.json(&told)?;
+        output.json(&summary)?;
     } else {
-        let mut tour = what_to_try(endpoints, data_dir, is_kept);
-        if let Some(Secure { curl, files, .. }) = &secure {
+        let mut examples = example_commands(endpoints, data_dir, is_persistent);
+        if let Some(DevCredentials { curl_config, files, .. }) = &credentials {
             // Pass the access key and CA in a curl config file, because other users can see
             // command-line arguments.
-            tour = tour.replace("curl ", &format!("curl -K {} ", curl.display()));
-            tour.push_str(&format!(
+            examples = examples.replace("curl ", &format!("curl -K {} ", curl_config.display()));
+            examples.push_str(&format!(
                 "\n# The same with this program.\nkinfold get profiles alice --endpoint {} --key-file {} \
                  --ca {}\n",
                 endpoints[0],
@@ -292,41 +302,41 @@ async fn play(
                 files[1].display()
             ));
         }
-        output.line(&tour)?;
+        output.line(&examples)?;
     }
     serve::shutdown_signal().await
 }
 
 /// Waits until every node is ready, sees all other nodes, and reports no under-replicated
 /// partitions.
-async fn all_ready(endpoints: &[String], access: &Access) -> Result<(), CliError> {
-    let mut last = String::new();
-    let waiting = async {
+async fn wait_until_all_ready(endpoints: &[String], access: &Access) -> Result<(), CliError> {
+    let mut last_reason = String::new();
+    let polling = async {
         for endpoint in endpoints {
             let client = Client::with_access(endpoint, DEFAULT_TIMEOUT, access)?;
-            while let Err(reason) = is_ready(&client, endpoints.len()).await {
-                last = format!("{endpoint}: {reason}");
-                tokio::time::sleep(READY_POLL).await;
+            while let Err(reason) = check_ready(&client, endpoints.len()).await {
+                last_reason = format!("{endpoint}: {reason}");
+                tokio::time::sleep(READY_POLL_INTERVAL).await;
             }
         }
         Ok(())
     };
-    let waited = tokio::time::timeout(READY_PATIENCE, waiting).await;
-    waited.unwrap_or_else(|_| {
-        Err(CliError::NotReady { seconds: READY_PATIENCE.as_secs(), detail: last })
+    let result = tokio::time::timeout(READY_TIMEOUT, polling).await;
+    result.unwrap_or_else(|_| {
+        Err(CliError::NotReady { seconds: READY_TIMEOUT.as_secs(), detail: last_reason })
     })
 }
 
 /// Checks that a node is ready and sees a fully replicated cluster of `count` nodes. The error is
 /// the reason why not.
-async fn is_ready(client: &Client, count: usize) -> Result<(), String> {
+async fn check_ready(client: &Client, count: usize) -> Result<(), String> {
     let readiness = client.get("/readyz").await.map_err(|error| error.to_string())?;
     if readiness.status != StatusCode::OK {
         return Err(readiness.problem().detail);
     }
     let cluster = client.get("/v1/cluster").await.map_err(|error| error.to_string())?;
     let view: Value = cluster.json().map_err(|error| error.to_string())?;
-    let up = list(&view, "members")
+    let up = array_field(&view, "members")
         .iter()
         .filter(|member| member["status"] == "up" && member["up"] == true)
         .count();
@@ -340,19 +350,19 @@ async fn is_ready(client: &Client, count: usize) -> Result<(), String> {
 }
 
 /// Returns the example commands printed at startup. Each is self-contained and can be repeated.
-fn what_to_try(endpoints: &[String], data_dir: &Path, is_kept: bool) -> String {
+fn example_commands(endpoints: &[String], data_dir: &Path, is_persistent: bool) -> String {
     // With fewer than three nodes, the examples reuse endpoints.
-    let [a, b, c] = [0, 1, 2].map(|turn| &endpoints[turn % endpoints.len()]);
+    let [a, b, c] = [0, 1, 2].map(|index| &endpoints[index % endpoints.len()]);
     let nodes = match endpoints.len() {
         1 => "one node is ready",
         2 => "two nodes are ready",
         _ => "three nodes are ready",
     };
-    let all = endpoints.join(" ");
-    let fate = if is_kept { "kept" } else { "removed at the end" };
+    let endpoint_list = endpoints.join(" ");
+    let retention = if is_persistent { "kept" } else { "removed at the end" };
     format!(
-        r#"kinfold: {nodes}: {all}
-data in {dir} ({fate}); Ctrl-C stops them
+        r#"kinfold: {nodes}: {endpoint_list}
+data in {dir} ({retention}); Ctrl-C stops them
 look at it in a browser: {a}/console
 
 # Write at one node. The Kinfold-Context that comes back stands for what this client has seen.

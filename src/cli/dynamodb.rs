@@ -12,19 +12,19 @@ use rustix::process::{Pid, test_kill_process};
 use serde_json::json;
 use tokio::sync::watch;
 
-use super::Common;
+use super::GlobalArgs;
 use super::error::CliError;
 use super::serve::{self, LogArgs};
 use crate::config::{Config, Durability, NodeSettings};
 
 /// Linux's tmpfs mount. It is only used if it has `MIN_TMPFS_FREE_BYTES` free, because containers
 /// default to 64 MiB.
-const MEMORY: &str = "/dev/shm";
-const ROOM_BYTES: u64 = 1 << 30;
+const TMPFS_DIR: &str = "/dev/shm";
+const MIN_TMPFS_FREE_BYTES: u64 = 1 << 30;
 /// Name prefix of temporary data directories. The PID namespace and PID follow it.
-const PREFIX: &str = "kinfold-dynamodb-";
+const TEMP_DIR_PREFIX: &str = "kinfold-dynamodb-";
 /// Use few partitions, because a scan queries each one and a stream has one shard per partition.
-const SETTINGS: &str = "[cluster]\npartitions = 4\n";
+const CLUSTER_CONFIG: &str = "[cluster]\npartitions = 4\n";
 
 const EXAMPLES: &str = "\
 Any credentials and any region will do. With --json one line of JSON says where it listens.
@@ -53,66 +53,67 @@ pub struct DynamoDbArgs {
 }
 
 /// Creates a temporary data directory, preferably on tmpfs.
-fn passing_folder() -> Result<tempfile::TempDir, CliError> {
-    let free = rustix::fs::statvfs(MEMORY).map_or(0, |it| it.f_bavail.saturating_mul(it.f_frsize));
-    let parent = if free >= ROOM_BYTES { MEMORY.into() } else { std::env::temp_dir() };
+fn create_temp_dir() -> Result<tempfile::TempDir, CliError> {
+    let free = rustix::fs::statvfs(TMPFS_DIR)
+        .map_or(0, |stat| stat.f_bavail.saturating_mul(stat.f_frsize));
+    let parent = if free >= MIN_TMPFS_FREE_BYTES { TMPFS_DIR.into() } else { std::env::temp_dir() };
     remove_orphans(&parent);
-    let name = format!("{PREFIX}{}-{}-", processes(), std::process::id());
-    let folder = tempfile::Builder::new().prefix(&name).tempdir_in(&parent);
-    folder.map_err(|source| CliError::File { path: parent, source })
+    let name = format!("{TEMP_DIR_PREFIX}{}-{}-", pid_namespace_id(), std::process::id());
+    let dir = tempfile::Builder::new().prefix(&name).tempdir_in(&parent);
+    dir.map_err(|source| CliError::File { path: parent, source })
 }
 
 /// Returns the inode of this process's PID namespace. It distinguishes containers that share the
 /// temporary directory.
-fn processes() -> u64 {
-    rustix::fs::stat("/proc/self/ns/pid").map_or(0, |found| found.st_ino)
+fn pid_namespace_id() -> u64 {
+    rustix::fs::stat("/proc/self/ns/pid").map_or(0, |stat| stat.st_ino)
 }
 
 /// Removes the temporary directories that killed processes left behind.
 fn remove_orphans(parent: &Path) {
-    let ours = format!("{PREFIX}{}-", processes());
+    let own_prefix = format!("{TEMP_DIR_PREFIX}{}-", pid_namespace_id());
     for entry in std::fs::read_dir(parent).into_iter().flatten().flatten() {
         let name = entry.file_name();
-        let id = name
+        let pid = name
             .to_str()
-            .and_then(|name| name.strip_prefix(&ours)?.split('-').next()?.parse().ok());
-        let is_gone = |id: Pid| test_kill_process(id) == Err(rustix::io::Errno::SRCH);
-        if id.and_then(Pid::from_raw).is_some_and(is_gone) {
+            .and_then(|name| name.strip_prefix(&own_prefix)?.split('-').next()?.parse().ok());
+        let has_exited = |pid: Pid| test_kill_process(pid) == Err(rustix::io::Errno::SRCH);
+        if pid.and_then(Pid::from_raw).is_some_and(has_exited) {
             // Ignore errors, because the directory may belong to another user.
-            let _left = std::fs::remove_dir_all(entry.path());
+            let _removed = std::fs::remove_dir_all(entry.path());
         }
     }
 }
 
-pub async fn run(common: &Common, args: DynamoDbArgs) -> Result<(), CliError> {
-    args.log.start("warn")?;
+pub async fn run(common: &GlobalArgs, args: DynamoDbArgs) -> Result<(), CliError> {
+    args.log.init_logging("warn")?;
     let listener = serve::bind(SocketAddr::new(args.host, args.port))?;
-    let passing = args.data_dir.is_none().then(passing_folder).transpose()?;
-    let mut near = listener.address();
-    if near.ip().is_unspecified() {
-        near.set_ip(Ipv4Addr::LOCALHOST.into());
+    let temp_dir = args.data_dir.is_none().then(create_temp_dir).transpose()?;
+    let mut local_addr = listener.address();
+    if local_addr.ip().is_unspecified() {
+        local_addr.set_ip(Ipv4Addr::LOCALHOST.into());
     }
     let settings = NodeSettings {
         name: Some("dynamodb".to_owned()),
         listen: Some(listener.address().to_string()),
-        advertise: Some(near.to_string()),
-        data_dir: args.data_dir.clone().or(passing.as_ref().map(|it| it.path().to_owned())),
+        advertise: Some(local_addr.to_string()),
+        data_dir: args.data_dir.clone().or(temp_dir.as_ref().map(|dir| dir.path().to_owned())),
         // Temporary data does not need an fsync before each acknowledgement.
-        durability: passing.as_ref().map(|_| Durability::Os),
+        durability: temp_dir.as_ref().map(|_| Durability::Os),
         ..NodeSettings::default()
     };
-    let mut config = Config::parse(SETTINGS, "dynamodb", settings)?;
+    let mut config = Config::parse(CLUSTER_CONFIG, "dynamodb", settings)?;
     config.node.has_built_ins = false;
-    let (output, endpoint) = (common.output(), format!("http://{near}"));
+    let (output, endpoint) = (common.output(), format!("http://{local_addr}"));
     // The endpoint can be announced already, because early requests wait until the node is ready.
     match (output.json, &args.data_dir) {
         (true, _) => output.json(&json!({ "endpoint": endpoint }))?,
-        (false, kept) => output.line(&format!(
+        (false, data_dir) => output.line(&format!(
             "kinfold: the DynamoDB API is at {endpoint}, with any credentials\n\
              tables are {}; Ctrl-C stops it\n\
              look at them in a browser: {endpoint}/console\n\n\
              export AWS_ENDPOINT_URL_DYNAMODB={endpoint} AWS_ENDPOINT_URL_DYNAMODB_STREAMS={endpoint}",
-            kept.as_ref().map_or("gone at the end".into(), |it| format!("kept in {}", it.display()))
+            data_dir.as_ref().map_or("gone at the end".into(), |dir| format!("kept in {}", dir.display()))
         ))?,
     }
     let stopped = async {
@@ -122,6 +123,6 @@ pub async fn run(common: &Common, args: DynamoDbArgs) -> Result<(), CliError> {
     };
     // This node never reloads its config.
     let (_, reloads) = watch::channel(config.clone());
-    let ended = serve::host(config, listener, stopped, reloads).await;
-    ended.map_err(|source| CliError::Node { node: "dynamodb".to_owned(), source })
+    let result = serve::run_node(config, listener, stopped, reloads).await;
+    result.map_err(|source| CliError::Node { node: "dynamodb".to_owned(), source })
 }

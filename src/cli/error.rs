@@ -8,8 +8,8 @@ use kinfold_backup::BackupError;
 use kinfold_client::{ClientError, Reply};
 
 use super::check::CheckError;
-use super::reconciler::simulate::TrialError;
-use super::reconciler::{BuildError, NewError};
+use super::reconciler::simulate::ModuleSimulationError;
+use super::reconciler::{BuildError, NewCrateError};
 use crate::bench::BenchError;
 use crate::config::ConfigError;
 use crate::logging::LoggingError;
@@ -17,7 +17,7 @@ use crate::node::AdminError;
 use crate::secret::SecretError;
 
 /// Exit code for a temporary failure: a retry may succeed.
-pub const UNAVAILABLE: u8 = 5;
+pub const EXIT_UNAVAILABLE: u8 = 5;
 /// Exit code of a dry run that found differences or failures.
 pub const EXIT_DIFFERS: u8 = 7;
 /// Exit code when the endpoint does not have the requested API route.
@@ -27,11 +27,11 @@ pub const EXIT_NO_SUCH_PATH: u8 = 8;
 #[derive(Debug, thiserror::Error)]
 pub enum CliError {
     /// The request got no response.
-    #[error("{}{}", .0, where_to_say_it(.0))]
+    #[error("{}{}", .0, endpoint_hint(.0))]
     Client(#[from] ClientError),
     /// The node returned an error response.
     #[error("{detail} ({code}){hint}")]
-    Refused {
+    Rejected {
         status: StatusCode,
         code: String,
         detail: String,
@@ -42,7 +42,7 @@ pub enum CliError {
     #[error(
         "{item} has {siblings} siblings that nobody folded{reason}; see them with --siblings and settle it: kinfold put {item_words} VALUE --context {context}"
     )]
-    Unresolved {
+    UnresolvedSiblings {
         item: String,
         item_words: String,
         siblings: String,
@@ -52,7 +52,7 @@ pub enum CliError {
     },
     /// A module violates a merge law. The counterexample has already been printed.
     #[error("{module} is not lawful: {law} does not hold; {advice}")]
-    Unlawful { module: String, law: String, advice: &'static str },
+    LawViolated { module: String, law: String, advice: &'static str },
     /// The law check could not run any cases for a module. The reason has already been printed.
     #[error(
         "nothing is known of {module}: give it samples of its own, or check it with --samples DIR"
@@ -60,31 +60,31 @@ pub enum CliError {
     Unchecked { module: String },
     /// A dry run found that the new module changes read results. The differences have already been
     /// printed.
-    #[error("not the same everywhere: of {tried} items tried in {table}, {what}")]
-    Differs { table: String, what: String, tried: u64 },
+    #[error("not the same everywhere: of {tried} items tried in {table}, {summary}")]
+    DryRunDiffers { table: String, summary: String, tried: u64 },
     /// A module cannot merge or read some stored items. These have already been listed.
     #[error(
         "{name} does not take {failed} of the {tried} items that it would have to fold or read; push \
          a version that does, or go back: kinfold reconciler rollback {name}"
     )]
-    Fails { name: String, failed: u64, tried: u64 },
+    DryRunFailed { name: String, failed: u64, tried: u64 },
     /// A module failed to merge an item's siblings. The siblings have already been printed.
     #[error("{module} does not fold these versions: {reason}")]
-    NotFolded { module: String, reason: String },
+    MergeFailed { module: String, reason: String },
     /// A streamed response ended before its final line.
     #[error(
         "the answer broke off before its end; is the node stopping? try again, or ask another one"
     )]
-    CutShort,
+    TruncatedResponse,
     /// Some requests of a batch failed. Their responses have already been printed.
     #[error(
         "{failed} of {requests} requests failed; each answer says why, and \"stored\" whether a \
          write can be sent again (--json shows it)"
     )]
-    Incomplete { failed: usize, requests: usize },
+    BatchIncomplete { failed: usize, requests: usize },
     /// A simulation violated an invariant.
     #[error("{failed} of {seeds} seeds failed; play the first one again: {first}")]
-    Invariant { failed: usize, seeds: u64, first: String },
+    InvariantViolated { failed: usize, seeds: u64, first: String },
     /// Some of the simulator's checks were not exercised by any seed of a large run.
     #[error(
         "these checks ran in none of {seeds} seeds, so the result does not cover them: {checks}"
@@ -94,30 +94,30 @@ pub enum CliError {
     Backup(#[from] BackupError),
     /// A backup file is corrupt. The details have already been printed.
     #[error("{file}: {count} damaged; make a new backup while the cluster is well")]
-    DamagedFile { file: String, count: u64 },
+    CorruptBackup { file: String, count: u64 },
     /// Part of a backup could not be restored. The reasons have already been printed.
     #[error(
         "{missing} of the backup could not be restored, for the reasons that the answer gives; all \
          else is there"
     )]
-    PartlyRestored { missing: String, may_pass: bool },
+    PartlyRestored { missing: String, is_retryable: bool },
     #[error("{file}: the newest backup{table} was finished {age} ago, more than {most}")]
-    OldBackup { file: String, table: String, age: String, most: String },
+    StaleBackup { file: String, table: String, age: String, most: String },
     #[error(
         "{file}: the newest backup{table} is of {at}, which is yet to come: a clock was wrong, then or \
          now; nobody can say how old it is until there is a new one"
     )]
-    BackupOfTomorrow { file: String, table: String, at: String },
+    BackupInFuture { file: String, table: String, at: String },
     #[error(transparent)]
     Bench(#[from] BenchError),
     #[error(transparent)]
     Check(#[from] CheckError),
     #[error(transparent)]
-    New(#[from] NewError),
+    New(#[from] NewCrateError),
     #[error(transparent)]
     Build(#[from] BuildError),
     #[error(transparent)]
-    Trial(#[from] TrialError),
+    DryRun(#[from] ModuleSimulationError),
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// A file that the config refers to is unusable.
@@ -157,8 +157,8 @@ fn causes(error: &anyhow::Error) -> String {
     for cause in error.chain() {
         let cause = cause.to_string();
         if !text.contains(&cause) {
-            let before = if text.is_empty() { "" } else { ": " };
-            text.push_str(before);
+            let separator = if text.is_empty() { "" } else { ": " };
+            text.push_str(separator);
             text.push_str(&cause);
         }
     }
@@ -171,8 +171,8 @@ impl CliError {
     /// route.
     pub fn exit_code(&self) -> u8 {
         match self {
-            CliError::Client(error) if error.is_unavailable() => UNAVAILABLE,
-            CliError::Backup(error) if error.is_unavailable() => UNAVAILABLE,
+            CliError::Client(error) if error.is_unavailable() => EXIT_UNAVAILABLE,
+            CliError::Backup(error) if error.is_unavailable() => EXIT_UNAVAILABLE,
             // The config file is invalid, so restarting would not help.
             CliError::Node { source, .. }
                 if matches!(source.downcast_ref(), Some(AdminError::InvalidTable(_))) =>
@@ -192,9 +192,9 @@ impl CliError {
             | CliError::Config(_)
             | CliError::BadConfig { .. }
             | CliError::Logging(_)
-            | CliError::New(NewError::Name { .. })
+            | CliError::New(NewCrateError::Name { .. })
             | CliError::Usage(_) => 2,
-            CliError::Refused { status, code, .. } => match *status {
+            CliError::Rejected { status, code, .. } => match *status {
                 // Scripts treat exit code 3 as "item not found". A 404 without a kinfold error code
                 // comes from some other server, so it gets its own exit code.
                 StatusCode::NOT_FOUND if is_path_unknown(code) => EXIT_NO_SUCH_PATH,
@@ -202,33 +202,37 @@ impl CliError {
                 StatusCode::CONFLICT | StatusCode::PRECONDITION_FAILED => 4,
                 StatusCode::TOO_MANY_REQUESTS
                 | StatusCode::SERVICE_UNAVAILABLE
-                | StatusCode::GATEWAY_TIMEOUT => UNAVAILABLE,
+                | StatusCode::GATEWAY_TIMEOUT => EXIT_UNAVAILABLE,
                 _ => 1,
             },
-            CliError::Bench(BenchError::Unreachable(_) | BenchError::Look(_)) => UNAVAILABLE,
+            CliError::Bench(BenchError::Unreachable(_) | BenchError::ProbeFailed(_)) => {
+                EXIT_UNAVAILABLE
+            }
             CliError::Bench(BenchError::NothingLoaded { .. }) => 3,
             CliError::Bench(
                 BenchError::OperationsOnly { .. }
                 | BenchError::NoSortKeys { .. }
-                | BenchError::NoBatches
+                | BenchError::BatchUnsupported
                 | BenchError::TooLarge { .. }
                 | BenchError::Pid { .. },
             ) => 2,
-            CliError::Unresolved { .. } => 4,
+            CliError::UnresolvedSiblings { .. } => 4,
             CliError::Unchecked { .. } => 6,
-            CliError::CutShort | CliError::PartlyRestored { may_pass: true, .. } => UNAVAILABLE,
-            CliError::Differs { .. } | CliError::Fails { .. } => EXIT_DIFFERS,
+            CliError::TruncatedResponse | CliError::PartlyRestored { is_retryable: true, .. } => {
+                EXIT_UNAVAILABLE
+            }
+            CliError::DryRunDiffers { .. } | CliError::DryRunFailed { .. } => EXIT_DIFFERS,
             _ => 1,
         }
     }
 
     /// Returns whether stdout was closed by its reader, as with `| head`.
-    pub fn is_closed_output(&self) -> bool {
+    pub fn is_broken_pipe(&self) -> bool {
         matches!(self, CliError::Output { source } if source.kind() == io::ErrorKind::BrokenPipe)
     }
 
     /// Formats the error as a single line. Messages from other libraries may span several.
-    pub fn line(&self) -> String {
+    pub fn to_one_line(&self) -> String {
         let text = self.to_string();
         text.split(['\n', '\r'])
             .map(str::trim)
@@ -238,13 +242,13 @@ impl CliError {
     }
 
     /// Builds an error from a JSON problem document, such as one embedded in a streamed response.
-    pub fn refused_late(problem: &serde_json::Value) -> CliError {
+    pub fn from_problem(problem: &serde_json::Value) -> CliError {
         let text = |key: &str| problem[key].as_str().unwrap_or_default().to_owned();
         let status = problem["status"]
             .as_u64()
             .and_then(|status| StatusCode::from_u16(u16::try_from(status).ok()?).ok());
         let code = text("code");
-        CliError::Refused {
+        CliError::Rejected {
             status: status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR),
             hint: hint(&code, None),
             code,
@@ -253,13 +257,13 @@ impl CliError {
     }
 
     /// Adds to a batch rejection how many requests were already sent in earlier batches.
-    pub fn in_batch(self, done: usize) -> CliError {
+    pub fn with_batch_offset(self, sent: usize) -> CliError {
         match self {
-            CliError::Refused { status, code, detail, hint } if done > 0 => CliError::Refused {
+            CliError::Rejected { status, code, detail, hint } if sent > 0 => CliError::Rejected {
                 status,
                 code,
                 detail: format!(
-                    "the first {done} requests were sent before this batch, whose requests count \
+                    "the first {sent} requests were sent before this batch, whose requests count \
                      from 0 again: {detail}"
                 ),
                 hint,
@@ -269,7 +273,7 @@ impl CliError {
     }
 
     /// Builds an error from an unsuccessful HTTP response.
-    pub fn refused(reply: &Reply) -> CliError {
+    pub fn from_reply(reply: &Reply) -> CliError {
         let problem = reply.problem();
         let code = if problem.code.is_empty() {
             format!("HTTP {}", reply.status.as_u16())
@@ -283,7 +287,7 @@ impl CliError {
                 let reason = reply.status.canonical_reason();
                 reason.unwrap_or("the node refused without a reason").to_owned()
             });
-        CliError::Refused {
+        CliError::Rejected {
             status: reply.status,
             hint: hint(&code, reply.header("retry-after")),
             detail: match &*code {
@@ -297,7 +301,7 @@ impl CliError {
 }
 
 /// Returns a message suffix that mentions `--endpoint` if the node was unreachable.
-fn where_to_say_it(error: &ClientError) -> &'static str {
+fn endpoint_hint(error: &ClientError) -> &'static str {
     match error {
         ClientError::Unreachable { .. } => " with --endpoint",
         _ => "",
@@ -352,5 +356,5 @@ fn hint(code: &str, retry_after: Option<&str>) -> String {
 
 /// Returns the response if its status is 2xx, and an error otherwise.
 pub fn expect_success(reply: Reply) -> Result<Reply, CliError> {
-    if reply.status.is_success() { Ok(reply) } else { Err(CliError::refused(&reply)) }
+    if reply.status.is_success() { Ok(reply) } else { Err(CliError::from_reply(&reply)) }
 }

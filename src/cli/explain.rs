@@ -4,11 +4,11 @@
 use serde_json::Value;
 
 use super::error::CliError;
-use super::output::{Output, cell, decode, list, preview};
+use super::output::{Output, array_field, cell, decode_base64, preview};
 
 /// Number of characters shown of a dot's node id and epoch. Enough to distinguish the siblings of
 /// one item.
-const SHORT_PART_CHARS: usize = 4;
+const DOT_PREFIX_CHARS: usize = 4;
 
 /// Abbreviates a dot (`node.epoch:counter`) for display. JSON output keeps the full dot.
 fn short_dot(dot: &Value) -> String {
@@ -16,7 +16,7 @@ fn short_dot(dot: &Value) -> String {
     let Some((actor, counter)) = text.rsplit_once(':') else {
         return text;
     };
-    let short = |part: &str| part.chars().take(SHORT_PART_CHARS).collect::<String>();
+    let short = |part: &str| part.chars().take(DOT_PREFIX_CHARS).collect::<String>();
     match actor.split_once('.') {
         Some((node, epoch)) => format!("{}.{}:{counter}", short(node), short(epoch)),
         None => text,
@@ -24,7 +24,7 @@ fn short_dot(dot: &Value) -> String {
 }
 
 fn names(value: &Value, key: &str) -> String {
-    let names: Vec<String> = list(value, key).iter().map(cell).collect();
+    let names: Vec<String> = array_field(value, key).iter().map(cell).collect();
     if names.is_empty() { "-".to_owned() } else { names.join(" ") }
 }
 
@@ -44,9 +44,10 @@ fn sibling_row(sibling: &Value) -> Vec<String> {
 }
 
 fn replica_row(replica: &Value) -> Vec<String> {
-    let saw = match replica["saw"].as_str() {
+    let contents = match replica["saw"].as_str() {
         Some("state") => {
-            let dots: Vec<String> = list(replica, "siblings").iter().map(short_dot).collect();
+            let dots: Vec<String> =
+                array_field(replica, "siblings").iter().map(short_dot).collect();
             dots.join(" ")
         }
         Some("nothing") => "never heard of it".to_owned(),
@@ -56,28 +57,28 @@ fn replica_row(replica: &Value) -> Vec<String> {
     vec![
         cell(&replica["node"]),
         if replica["primary"] == true { "primary".to_owned() } else { "fallback".to_owned() },
-        saw,
+        contents,
         replica["state"].as_str().map_or("-", |hash| &hash[..8.min(hash.len())]).to_owned(),
     ]
 }
 
 /// Prints a read explanation in human-readable form.
-pub fn show(output: &Output, explanation: &Value) -> Result<(), CliError> {
+pub fn print_explanation(output: &Output, explanation: &Value) -> Result<(), CliError> {
     output.line(&cell(&explanation["story"]))?;
-    let plain = match explanation["code"].as_str() {
+    let read_status = match explanation["code"].as_str() {
         Some(code) => format!("{} {code}", cell(&explanation["status"])),
         None => cell(&explanation["status"]),
     };
-    output.line(&format!("A plain read answers {plain}."))?;
+    output.line(&format!("A plain read answers {read_status}."))?;
     let siblings: Vec<Vec<String>> =
-        list(explanation, "siblings").iter().map(sibling_row).collect();
+        array_field(explanation, "siblings").iter().map(sibling_row).collect();
     if !siblings.is_empty() {
         output.line("")?;
         let header = ["sibling", "written through", "at", "bytes", "type", "held by"];
         output.table(&header, siblings)?;
     }
     let replicas: Vec<Vec<String>> =
-        list(explanation, "replicas").iter().map(replica_row).collect();
+        array_field(explanation, "replicas").iter().map(replica_row).collect();
     if !replicas.is_empty() {
         output.line("")?;
         output.table(&["replica", "place", "holds", "state"], replicas)?;
@@ -101,13 +102,13 @@ pub fn show(output: &Output, explanation: &Value) -> Result<(), CliError> {
     if value.is_null() && explanation["content_type"].is_null() {
         return Ok(());
     }
-    let shown = match value.as_str() {
+    let displayed = match value.as_str() {
         Some(text) if explanation["value_base64"] == true => {
-            preview(&decode(text).unwrap_or_default())
+            preview(&decode_base64(text).unwrap_or_default())
         }
         _ => value.to_string(),
     };
-    output.line(&format!("value   {shown}"))
+    output.line(&format!("value   {displayed}"))
 }
 
 #[cfg(test)]
@@ -116,7 +117,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn dots_are_short_enough_to_compare() {
+    fn dots_are_abbreviated() {
         let dot = json!("0123456789abcdef.fedcba9876543210:17");
         assert_eq!(short_dot(&dot), "0123.fedc:17");
         assert_eq!(short_dot(&json!("odd")), "odd");

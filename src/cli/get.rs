@@ -8,11 +8,11 @@ use hyper::StatusCode;
 use kinfold_client::{Reply, Request};
 use serde_json::{Value, json};
 
-use super::Common;
+use super::GlobalArgs;
 use super::error::{CliError, expect_success};
 use super::explain;
 use super::item::{self, ItemName, QuorumArgs};
-use super::output::{Output, cell, decode, list, preview};
+use super::output::{Output, array_field, cell, decode_base64, preview};
 
 const EXAMPLES: &str = "\
 The value's bytes go to standard output as they are. With --json: value (base64),
@@ -49,7 +49,7 @@ pub struct GetArgs {
     quorum: QuorumArgs,
 }
 
-pub async fn run(common: &Common, args: GetArgs) -> Result<(), CliError> {
+pub async fn run(common: &GlobalArgs, args: GetArgs) -> Result<(), CliError> {
     let output = common.output();
     let name = ItemName { table: args.table, partition_key: args.key, sort_key: args.sort_key };
     let mut request = args.quorum.apply(Request::get(name.path()));
@@ -59,14 +59,14 @@ pub async fn run(common: &Common, args: GetArgs) -> Result<(), CliError> {
     if args.explain {
         request = request.query("explain", "true");
     }
-    let client = common.client_for(args.quorum.timeout_ms)?;
+    let client = common.client_with_timeout(args.quorum.timeout_ms)?;
     let reply = client.send(request).await?;
     if args.explain {
         let explanation: Value = expect_success(reply)?.json()?;
         return if output.json {
             output.json(&explanation)
         } else {
-            explain::show(&output, &explanation)
+            explain::print_explanation(&output, &explanation)
         };
     }
     if let Some(path) = &args.context_file {
@@ -77,17 +77,17 @@ pub async fn run(common: &Common, args: GetArgs) -> Result<(), CliError> {
         if output.json || output.terminal {
             print_siblings(&output, &reply)?;
         }
-        return Err(unresolved(&name, &reply));
+        return Err(unresolved_siblings_error(&name, &reply));
     }
     let reply = expect_success(reply)?;
     if args.siblings { print_siblings(&output, &reply) } else { item::print_value(&output, &reply) }
 }
 
 /// Builds the error for unmerged siblings, including the command that resolves them.
-pub fn unresolved(name: &ItemName, reply: &Reply) -> CliError {
-    CliError::Unresolved {
-        item: name.shown(),
-        item_words: name.words(),
+pub fn unresolved_siblings_error(name: &ItemName, reply: &Reply) -> CliError {
+    CliError::UnresolvedSiblings {
+        item: name.display(),
+        item_words: name.as_arguments(),
         siblings: reply.header("kinfold-siblings").unwrap_or("several").to_owned(),
         reason: reply
             .header("kinfold-reconcile-error")
@@ -97,14 +97,14 @@ pub fn unresolved(name: &ItemName, reply: &Reply) -> CliError {
 }
 
 fn print_siblings(output: &Output, reply: &Reply) -> Result<(), CliError> {
-    let answer: Value = reply.json()?;
+    let response: Value = reply.json()?;
     if output.json {
-        return output.json(&answer);
+        return output.json(&response);
     }
-    let rows = list(&answer, "siblings")
+    let rows = array_field(&response, "siblings")
         .iter()
         .map(|sibling| {
-            let (bytes, shown) = match sibling["value"].as_str().map(decode) {
+            let (bytes, displayed) = match sibling["value"].as_str().map(decode_base64) {
                 Some(Some(value)) => (value.len().to_string(), preview(&value)),
                 Some(None) => ("?".to_owned(), "not base64".to_owned()),
                 None => ("-".to_owned(), "deleted".to_owned()),
@@ -114,10 +114,10 @@ fn print_siblings(output: &Output, reply: &Reply) -> Result<(), CliError> {
                 cell(&sibling["written_at"]),
                 cell(&sibling["content_type"]),
                 bytes,
-                shown,
+                displayed,
             ]
         })
         .collect();
     output.table(&["dot", "written at", "type", "bytes", "value"], rows)?;
-    output.note(&format!("context: {}", cell(&json!(reply.context()))))
+    output.info(&format!("context: {}", cell(&json!(reply.context()))))
 }

@@ -14,7 +14,7 @@ use serde::Serialize;
 use serde_json::value::RawValue;
 
 use super::error::{CliError, expect_success};
-use super::output::{Output, encode};
+use super::output::{Output, encode_base64};
 use crate::text;
 
 /// Maximum size of a value read from a file or stdin, in bytes. Larger than any table accepts, but
@@ -38,12 +38,12 @@ impl ItemName {
     }
 
     /// Formats the item name for messages, as in `carts/alice`.
-    pub fn shown(&self) -> String {
+    pub fn display(&self) -> String {
         self.joined("/")
     }
 
     /// Formats the item name as command arguments, as in `carts alice`.
-    pub fn words(&self) -> String {
+    pub fn as_arguments(&self) -> String {
         self.joined(" ")
     }
 
@@ -59,7 +59,7 @@ impl ItemName {
 
 /// Whether fallback nodes count towards a quorum.
 #[derive(Clone, Copy, Debug, ValueEnum)]
-pub enum Quorum {
+pub enum QuorumMode {
     Sloppy,
     Strict,
 }
@@ -75,7 +75,7 @@ pub struct QuorumArgs {
     w: Option<String>,
     /// Count fallback nodes towards the quorum (sloppy), or only primaries (strict)
     #[arg(long, value_enum)]
-    quorum: Option<Quorum>,
+    quorum: Option<QuorumMode>,
     /// Server-side timeout, in milliseconds
     #[arg(long, value_name = "MS")]
     pub timeout_ms: Option<u64>,
@@ -86,34 +86,34 @@ impl QuorumArgs {
         if let Some(w) = &self.w {
             request = request.query("w", w);
         }
-        ask_for(request, self.r.as_deref(), self.quorum, self.timeout_ms)
+        with_read_quorum(request, self.r.as_deref(), self.quorum, self.timeout_ms)
     }
 }
 
 /// Quorum and timeout options for read-only commands.
 #[derive(Args, Debug)]
-pub struct ReadArgs {
+pub struct ReadQuorumArgs {
     /// Read quorum: a number of replicas, quorum or all
     #[arg(long, value_name = "R")]
     r: Option<String>,
     /// Count fallback nodes towards the quorum (sloppy), or only primaries (strict)
     #[arg(long, value_enum)]
-    quorum: Option<Quorum>,
+    quorum: Option<QuorumMode>,
     /// Server-side timeout, in milliseconds
     #[arg(long, value_name = "MS")]
     pub timeout_ms: Option<u64>,
 }
 
-impl ReadArgs {
+impl ReadQuorumArgs {
     pub fn apply(&self, request: Request) -> Request {
-        ask_for(request, self.r.as_deref(), self.quorum, self.timeout_ms)
+        with_read_quorum(request, self.r.as_deref(), self.quorum, self.timeout_ms)
     }
 }
 
-fn ask_for(
+fn with_read_quorum(
     mut request: Request,
     r: Option<&str>,
-    quorum: Option<Quorum>,
+    quorum: Option<QuorumMode>,
     timeout_ms: Option<u64>,
 ) -> Request {
     if let Some(r) = r {
@@ -121,8 +121,8 @@ fn ask_for(
     }
     if let Some(quorum) = quorum {
         let text = match quorum {
-            Quorum::Sloppy => "sloppy",
-            Quorum::Strict => "strict",
+            QuorumMode::Sloppy => "sloppy",
+            QuorumMode::Strict => "strict",
         };
         request = request.query("quorum", text);
     }
@@ -150,8 +150,8 @@ impl ContextArgs {
         match (&self.context, &self.context_file) {
             (Some(token), _) => Ok(request.context(token)?),
             (None, Some(path)) => {
-                let failed = |source| CliError::File { path: path.clone(), source };
-                let token = read_context(path).map_err(failed)?;
+                let file_error = |source| CliError::File { path: path.clone(), source };
+                let token = read_context(path).map_err(file_error)?;
                 Ok(request.context(&token)?)
             }
             (None, None) => Ok(request),
@@ -160,7 +160,7 @@ impl ContextArgs {
 
     /// Adds the causal context to a request, tolerating a missing context file because this may be
     /// the item's first write.
-    pub fn apply_if_any(&self, request: Request) -> Result<Request, CliError> {
+    pub fn apply_if_exists(&self, request: Request) -> Result<Request, CliError> {
         match self.apply(request.clone()) {
             Err(CliError::File { source, .. }) if source.kind() == ErrorKind::NotFound => {
                 Ok(request)
@@ -169,21 +169,21 @@ impl ContextArgs {
         }
     }
 
-    pub fn remember(&self, reply: &Reply) -> Result<(), CliError> {
+    pub fn save(&self, reply: &Reply) -> Result<(), CliError> {
         self.context_file.as_deref().map_or(Ok(()), |path| write_context(path, reply))
     }
 }
 
 /// Options for a conditional write to a strict table.
 #[derive(Args, Debug)]
-pub struct MatchArgs {
+pub struct IfMatchArgs {
     /// Write only if the item has this ETag, as shown by `get --json`; * matches any existing item.
     /// Strict tables only
     #[arg(long, value_name = "TAG")]
     if_match: Option<String>,
 }
 
-impl MatchArgs {
+impl IfMatchArgs {
     /// Sends a write with its precondition, if any. A conditional write is retried until its
     /// outcome is known, because rerunning the command would fail on the first attempt's own write.
     pub async fn send(
@@ -193,7 +193,7 @@ impl MatchArgs {
         if_absent: bool,
     ) -> Result<Reply, CliError> {
         let request = match &self.if_match {
-            Some(tag) => request.header(IF_MATCH, tag)?,
+            Some(etag) => request.header(IF_MATCH, etag)?,
             None if if_absent => request.header(IF_NONE_MATCH, "*")?,
             None => return expect_success(client.send(request).await?),
         };
@@ -252,11 +252,11 @@ pub fn guess_content_type(value: &[u8]) -> &'static str {
 /// Returns a value with its guessed content type. JSON in UTF-16 or with a byte order mark is
 /// converted to plain UTF-8.
 pub fn with_content_type(value: Vec<u8>) -> (Vec<u8>, &'static str) {
-    if text::is_marked(&value)
-        && let Ok(plain) = text::as_utf8(&value)
-        && guess_content_type(&plain) == "application/json"
+    if text::has_bom(&value)
+        && let Ok(utf8) = text::as_utf8(&value)
+        && guess_content_type(&utf8) == "application/json"
     {
-        return (plain.into_owned(), "application/json");
+        return (utf8.into_owned(), "application/json");
     }
     let content_type = guess_content_type(&value);
     (value, content_type)
@@ -264,7 +264,7 @@ pub fn with_content_type(value: Vec<u8>) -> (Vec<u8>, &'static str) {
 
 /// The `--json` output for a response that contains a value.
 #[derive(Serialize)]
-struct InJson<'a> {
+struct ValueJson<'a> {
     value: String,
     /// The value as embedded JSON if it is JSON, so that scripts need not decode base64.
     json: Option<&'a RawValue>,
@@ -278,15 +278,15 @@ struct InJson<'a> {
     expires: Option<&'a str>,
 }
 
-fn value_in_json(reply: &Reply) -> String {
+fn format_value_json(reply: &Reply) -> String {
     let content_type = reply.header("content-type").unwrap_or_default();
     let is_json = content_type.starts_with("application/json");
     // The output must be one line. Replacing line breaks is safe, because JSON only allows them
     // between tokens.
     let text = is_json.then(|| std::str::from_utf8(&reply.body).ok());
     let text = text.flatten().map(|text| text.replace(['\r', '\n'], " "));
-    let shown = InJson {
-        value: encode(&reply.body),
+    let document = ValueJson {
+        value: encode_base64(&reply.body),
         json: text.as_deref().and_then(|text| serde_json::from_str(text).ok()),
         content_type,
         context: reply.context(),
@@ -296,7 +296,7 @@ fn value_in_json(reply: &Reply) -> String {
         reconciler: reply.header("kinfold-reconciler"),
         expires: reply.header("kinfold-expires"),
     };
-    serde_json::to_string(&shown).expect("it is text")
+    serde_json::to_string(&document).expect("the output is serializable")
 }
 
 /// Returns the item version from a response, or `None` for an eventual table.
@@ -306,9 +306,9 @@ fn version(reply: &Reply) -> Option<u64> {
 
 /// Prints the result of a write. `message` is the human-readable form, such as `stored
 /// carts/alice`.
-pub fn print_written(output: &Output, reply: &Reply, done: &str) -> Result<(), CliError> {
+pub fn print_write_result(output: &Output, reply: &Reply, message: &str) -> Result<(), CliError> {
     #[derive(Serialize)]
-    struct Written<'a> {
+    struct WriteResultJson<'a> {
         context: Option<&'a str>,
         #[serde(skip_serializing_if = "Option::is_none")]
         etag: Option<&'a str>,
@@ -317,24 +317,25 @@ pub fn print_written(output: &Output, reply: &Reply, done: &str) -> Result<(), C
     }
     let version = version(reply);
     if output.json {
-        let written = Written { context: reply.context(), etag: reply.header("etag"), version };
-        return output.line(&serde_json::to_string(&written).expect("it is text"));
+        let written =
+            WriteResultJson { context: reply.context(), etag: reply.header("etag"), version };
+        return output.line(&serde_json::to_string(&written).expect("the output is serializable"));
     }
     match version {
-        Some(version) => output.note(&format!("{done}, version {version}")),
-        None => output.note(done),
+        Some(version) => output.info(&format!("{message}, version {version}")),
+        None => output.info(message),
     }
 }
 
 /// Adds the `expires` (TTL) parameter to a write request, if given.
-pub fn expiring(request: Request, end: Option<&str>) -> Request {
-    match end {
-        Some(end) => request.query("expires", end),
+pub fn with_expiry(request: Request, expires: Option<&str>) -> Request {
+    match expires {
+        Some(expires) => request.query("expires", expires),
         None => request,
     }
 }
 
 /// Prints a response's value, as raw bytes or as JSON with metadata.
 pub fn print_value(output: &Output, reply: &Reply) -> Result<(), CliError> {
-    if output.json { output.line(&value_in_json(reply)) } else { output.bytes(&reply.body) }
+    if output.json { output.line(&format_value_json(reply)) } else { output.bytes(&reply.body) }
 }

@@ -11,11 +11,11 @@ use serde::Deserialize;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use super::Common;
-use super::error::{CliError, UNAVAILABLE, expect_success};
-use super::item::ReadArgs;
+use super::GlobalArgs;
+use super::error::{CliError, EXIT_UNAVAILABLE, expect_success};
+use super::item::ReadQuorumArgs;
+use super::item_cells::{field_preview, parse_item, value_preview};
 use super::output::{Output, cell};
-use super::shown::{item, shown, value};
 use crate::logging;
 
 const EXAMPLES: &str = "\
@@ -29,13 +29,13 @@ Examples:
   kinfold list profiles --all --json > profiles.ndjson";
 
 /// How long a stream may be silent. A page takes about a second, and longer under backpressure.
-const PATIENCE: Duration = Duration::from_secs(60);
+const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Rows per printed table with `--all`. Equal to a node's page size.
-const ROWS: usize = 1_000;
+const ROWS_PER_TABLE: usize = 1_000;
 
 /// One page of a scan response, with the items as raw JSON.
 #[derive(Deserialize)]
-struct Page {
+struct ListPage {
     items: Vec<Box<RawValue>>,
     cursor: Option<String>,
 }
@@ -81,7 +81,7 @@ pub struct ListArgs {
     #[arg(long)]
     background: bool,
     #[command(flatten)]
-    quorum: ReadArgs,
+    quorum: ReadQuorumArgs,
 }
 
 impl ListArgs {
@@ -92,8 +92,8 @@ impl ListArgs {
             path.push_str(&segment(key.as_encoded_bytes()));
         }
         let mut request = self.quorum.apply(Request::get(path));
-        let of_keys = [("prefix", &self.prefix), ("start", &self.start), ("end", &self.end)];
-        for (name, value) in of_keys {
+        let key_params = [("prefix", &self.prefix), ("start", &self.start), ("end", &self.end)];
+        for (name, value) in key_params {
             if let Some(value) = value {
                 request = request.query_bytes(name, value.as_encoded_bytes());
             }
@@ -113,9 +113,9 @@ impl ListArgs {
             request = request.query("reverse", "false");
         }
         let limit = limit.map(|limit| limit.to_string());
-        let texts =
+        let text_params =
             [("segment", self.segment.as_deref()), ("limit", limit.as_deref()), ("cursor", cursor)];
-        for (name, value) in texts {
+        for (name, value) in text_params {
             if let Some(value) = value {
                 request = request.query(name, value);
             }
@@ -124,11 +124,11 @@ impl ListArgs {
     }
 }
 
-pub async fn run(common: &Common, args: ListArgs) -> Result<(), CliError> {
+pub async fn run(common: &GlobalArgs, args: ListArgs) -> Result<(), CliError> {
     let output = common.output();
-    let client = common.client_for(args.quorum.timeout_ms)?;
+    let client = common.client_with_timeout(args.quorum.timeout_ms)?;
     if args.all {
-        return all(&output, &client, &args).await;
+        return stream_all(&output, &client, &args).await;
     }
     let request = args.request(args.cursor.as_deref(), args.limit);
     let reply = expect_success(client.send(request).await?)?;
@@ -136,22 +136,22 @@ pub async fn run(common: &Common, args: ListArgs) -> Result<(), CliError> {
         // Print the raw JSON, because parsing would lose the precision of large numbers.
         return output.bytes(&reply.body);
     }
-    let page: Page = reply.json()?;
+    let page: ListPage = reply.json()?;
     match &page.items[..] {
-        [] => output.note("no items here")?,
+        [] => output.info("no items here")?,
         items => {
-            let items: Vec<Value> = items.iter().map(|json| item(json.get())).collect();
-            show(&output, &items)?;
+            let items: Vec<Value> = items.iter().map(|json| parse_item(json.get())).collect();
+            print_items(&output, &items)?;
         }
     }
     match page.cursor {
         Some(cursor) => {
-            let more = format!("more may follow: --all, or --cursor {cursor}");
+            let hint = format!("more may follow: --all, or --cursor {cursor}");
             // If stdout is redirected, warn on stderr that the list is incomplete.
             match output.terminal {
-                true => output.note(&more),
+                true => output.info(&hint),
                 false => {
-                    logging::say(&format!("kinfold: {more}"));
+                    logging::print_to_stderr(&format!("kinfold: {hint}"));
                     Ok(())
                 }
             }
@@ -161,89 +161,96 @@ pub async fn run(common: &Common, args: ListArgs) -> Result<(), CliError> {
 }
 
 /// Streams and prints all items. If the stream ends early, resumes from the last cursor.
-async fn all(output: &Output, client: &Client, args: &ListArgs) -> Result<(), CliError> {
+async fn stream_all(output: &Output, client: &Client, args: &ListArgs) -> Result<(), CliError> {
     let mut cursor = args.cursor.clone();
-    let mut left = args.limit;
-    let mut tries = 0;
+    let mut remaining = args.limit;
+    let mut attempts = 0;
     loop {
         let request =
-            args.request(cursor.as_deref(), left).header(ACCEPT, "application/x-ndjson")?;
-        let mut printer = Printer::new(output, left);
-        let reply = client.lines(request, PATIENCE, |line| printer.take(line)).await;
+            args.request(cursor.as_deref(), remaining).header(ACCEPT, "application/x-ndjson")?;
+        let mut printer = StreamPrinter::new(output, remaining);
+        let reply =
+            client.lines(request, STREAM_IDLE_TIMEOUT, |line| printer.handle_line(line)).await;
         // Completed pages are valid even if the stream then failed.
         printer.flush();
-        let Printer { left: still, failed, ended, cursor: reached, .. } = printer;
-        if let Some(error) = failed {
+        let StreamPrinter {
+            remaining: still_remaining,
+            output_error,
+            ended,
+            cursor: last_cursor,
+            ..
+        } = printer;
+        if let Some(error) = output_error {
             return Err(error);
         }
-        left = still;
-        if reached.is_some() {
-            (cursor, tries) = (reached, 0);
+        remaining = still_remaining;
+        if last_cursor.is_some() {
+            (cursor, attempts) = (last_cursor, 0);
         }
-        if ended || left == Some(0) {
+        if ended || remaining == Some(0) {
             return Ok(());
         }
-        tries += 1;
+        attempts += 1;
         let ended = reply.map_err(CliError::from).and_then(expect_success);
         match ended {
-            Err(error) if tries == MAX_TRIES || error.exit_code() != UNAVAILABLE => {
+            Err(error) if attempts == MAX_TRIES || error.exit_code() != EXIT_UNAVAILABLE => {
                 return Err(error);
             }
-            Ok(_) if tries == MAX_TRIES => return Err(CliError::CutShort),
+            Ok(_) if attempts == MAX_TRIES => return Err(CliError::TruncatedResponse),
             _ => tokio::time::sleep(Duration::from_secs(1)).await,
         }
     }
 }
 
 /// Prints the items of an NDJSON scan stream and tracks its cursor.
-struct Printer<'a> {
+struct StreamPrinter<'a> {
     output: &'a Output,
     rows: Vec<Value>,
-    left: Option<u64>,
+    remaining: Option<u64>,
     /// The cursor after the last printed item.
     cursor: Option<String>,
     ended: bool,
-    failed: Option<CliError>,
+    output_error: Option<CliError>,
     /// Items whose page cursor has not arrived yet. They are held back so that a retry does not
     /// print duplicates.
-    page: Vec<Vec<u8>>,
+    pending_items: Vec<Vec<u8>>,
 }
 
-impl<'a> Printer<'a> {
-    fn new(output: &'a Output, left: Option<u64>) -> Self {
-        Printer {
+impl<'a> StreamPrinter<'a> {
+    fn new(output: &'a Output, remaining: Option<u64>) -> Self {
+        StreamPrinter {
             output,
             rows: Vec::new(),
-            left,
+            remaining,
             cursor: None,
             ended: false,
-            failed: None,
-            page: Vec::new(),
+            output_error: None,
+            pending_items: Vec::new(),
         }
     }
 
-    fn take(&mut self, line: &[u8]) {
+    fn handle_line(&mut self, line: &[u8]) {
         // Only the last line of a page starts with `cursor`; item lines start with their key.
         if !line.starts_with(b"{\"cursor\"") {
-            return self.page.push(line.to_owned());
+            return self.pending_items.push(line.to_owned());
         }
-        let mark: Value = serde_json::from_slice(line).unwrap_or_default();
-        self.cursor = mark["cursor"].as_str().map(str::to_owned);
+        let cursor_line: Value = serde_json::from_slice(line).unwrap_or_default();
+        self.cursor = cursor_line["cursor"].as_str().map(str::to_owned);
         self.ended = self.cursor.is_none();
-        let page = std::mem::take(&mut self.page);
-        if let Some(left) = &mut self.left {
-            *left = left.saturating_sub(page.len() as u64);
+        let page = std::mem::take(&mut self.pending_items);
+        if let Some(remaining) = &mut self.remaining {
+            *remaining = remaining.saturating_sub(page.len() as u64);
         }
         for line in page {
-            if self.failed.is_some() {
+            if self.output_error.is_some() {
                 return;
             }
             if self.output.json {
                 let line = [&line[..], b"\n"].concat();
-                self.failed = self.output.bytes(&line).err();
+                self.output_error = self.output.bytes(&line).err();
             } else {
-                self.rows.push(item(&String::from_utf8_lossy(&line)));
-                if self.rows.len() >= ROWS {
+                self.rows.push(parse_item(&String::from_utf8_lossy(&line)));
+                if self.rows.len() >= ROWS_PER_TABLE {
                     self.flush();
                 }
             }
@@ -252,18 +259,18 @@ impl<'a> Printer<'a> {
 
     fn flush(&mut self) {
         let rows = std::mem::take(&mut self.rows);
-        if !rows.is_empty() && self.failed.is_none() {
-            self.failed = show(self.output, &rows).err();
+        if !rows.is_empty() && self.output_error.is_none() {
+            self.output_error = print_items(self.output, &rows).err();
         }
     }
 }
 
 /// Prints items as a table.
-fn show(output: &Output, items: &[Value]) -> Result<(), CliError> {
+fn print_items(output: &Output, items: &[Value]) -> Result<(), CliError> {
     let has_sort_keys = items
         .iter()
         .any(|item| item.get("sort_key").is_some() || item.get("sort_key_base64").is_some());
-    let has_ends = items.iter().any(|item| item.get("expires").is_some());
+    let has_expiry = items.iter().any(|item| item.get("expires").is_some());
     let has_values = items.iter().any(|item| item.get("written_at").is_some());
     let mut header = vec!["key"];
     header.extend(has_sort_keys.then_some("sort key"));
@@ -271,19 +278,19 @@ fn show(output: &Output, items: &[Value]) -> Result<(), CliError> {
         true => header.extend(["written at", "type", "value"]),
         false => header.push("etag"),
     }
-    header.extend(has_ends.then_some("expires"));
+    header.extend(has_expiry.then_some("expires"));
     let rows = items.iter().map(|item| {
-        let mut row = vec![shown(item, "partition_key")];
-        row.extend(has_sort_keys.then(|| shown(item, "sort_key")));
+        let mut row = vec![field_preview(item, "partition_key")];
+        row.extend(has_sort_keys.then(|| field_preview(item, "sort_key")));
         match has_values {
             true => {
                 row.push(cell(&item["written_at"]));
                 row.push(cell(&item["content_type"]));
-                row.push(value(item));
+                row.push(value_preview(item));
             }
             false => row.push(cell(&item["etag"])),
         }
-        row.extend(has_ends.then(|| cell(&item["expires"])));
+        row.extend(has_expiry.then(|| cell(&item["expires"])));
         row
     });
     output.table(&header, rows.collect())

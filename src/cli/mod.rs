@@ -29,33 +29,33 @@ mod copy;
 mod delete;
 mod dev;
 mod dynamodb;
+mod env_vars;
 mod error;
 mod explain;
 mod get;
 mod huge_pages;
+mod import_export;
 mod item;
+mod item_cells;
 mod list;
+mod local_node;
 mod manual;
-mod moving;
 mod op;
 mod output;
-mod own_node;
 mod put;
 mod reconciler;
 mod restore;
 mod serve;
-mod shown;
 mod simulate;
 mod table;
 #[cfg(test)]
 mod tests;
 mod transact;
-mod variables;
 
 /// The default endpoint of all commands: the first node of `kinfold dev`.
 const DEFAULT_ENDPOINT: &str = "http://127.0.0.1:8101";
 /// Time that background tasks get to finish after a command returns.
-const LINGER: Duration = Duration::from_secs(2);
+const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 const AFTER_HELP: &str = "\
 Examples:
@@ -83,14 +83,14 @@ Exit codes:
 #[command(name = "kinfold", version, after_help = AFTER_HELP, propagate_version = true)]
 pub struct Cli {
     #[command(flatten)]
-    common: Common,
+    common: GlobalArgs,
     #[command(subcommand)]
     command: Command,
 }
 
 /// Options shared by all commands.
 #[derive(Args, Debug, Clone)]
-struct Common {
+struct GlobalArgs {
     /// URL of a node, or several URLs separated by commas
     #[arg(
         long,
@@ -122,16 +122,16 @@ struct Common {
 }
 
 /// Environment variable that holds the default access key.
-const KEY_VARIABLE: &str = "KINFOLD_KEY";
+const ACCESS_KEY_ENV_VAR: &str = "KINFOLD_KEY";
 
-impl Common {
+impl GlobalArgs {
     /// Returns whether the user specified an endpoint instead of using the default.
-    fn names_endpoint(&self) -> bool {
+    fn has_explicit_endpoint(&self) -> bool {
         self.endpoint != DEFAULT_ENDPOINT || std::env::var_os("KINFOLD_ENDPOINT").is_some()
     }
 
     /// Returns client settings with the CA certificates from `--ca` and no access key.
-    fn authorities(&self) -> Result<Access, CliError> {
+    fn tls_access(&self) -> Result<Access, CliError> {
         let access = Access::default();
         match &self.ca {
             Some(ca) => Ok(access.with_authorities(ca)?),
@@ -141,7 +141,7 @@ impl Common {
 
     /// Returns client settings with the user's access key and CA certificates.
     fn access(&self) -> Result<Access, CliError> {
-        let access = self.authorities()?;
+        let access = self.tls_access()?;
         let key = match (&self.key_file, self.key.as_deref()) {
             (Some(file), _) => Some(access::read_key(file)?),
             (None, Some("-")) => Some(access::read_key(Path::new("-"))?),
@@ -151,7 +151,7 @@ impl Common {
                             file for --key-file, or into KINFOLD_KEY";
                 return Err(CliError::Usage(text.to_owned()));
             }
-            (None, None) => std::env::var(KEY_VARIABLE).ok(),
+            (None, None) => std::env::var(ACCESS_KEY_ENV_VAR).ok(),
         };
         match key.filter(|key| !key.trim().is_empty()) {
             Some(key) => Ok(access.with_key(&key)?),
@@ -160,21 +160,21 @@ impl Common {
     }
 
     fn client(&self) -> Result<Client, CliError> {
-        self.client_for(None)
+        self.client_with_timeout(None)
     }
 
     /// Returns a client that sends no access key, for requests signed with the cluster secret.
     fn client_without_key(&self) -> Result<Client, CliError> {
-        let access = self.authorities()?;
+        let access = self.tls_access()?;
         Ok(Client::with_access(&self.endpoint, DEFAULT_TIMEOUT, &access)?)
     }
 
     /// Returns a client whose timeout is longer than the server-side timeout `timeout_ms`.
-    fn client_for(&self, timeout_ms: Option<u64>) -> Result<Client, CliError> {
-        let asked = Duration::from_millis(timeout_ms.unwrap_or(0));
+    fn client_with_timeout(&self, timeout_ms: Option<u64>) -> Result<Client, CliError> {
+        let server_timeout = Duration::from_millis(timeout_ms.unwrap_or(0));
         // Let the server time out first, because its error response explains what failed.
-        let patience = asked.saturating_add(Duration::from_secs(5));
-        Ok(Client::with_access(&self.endpoint, DEFAULT_TIMEOUT.max(patience), &self.access()?)?)
+        let timeout = server_timeout.saturating_add(Duration::from_secs(5));
+        Ok(Client::with_access(&self.endpoint, DEFAULT_TIMEOUT.max(timeout), &self.access()?)?)
     }
 
     fn output(&self) -> Output {
@@ -211,9 +211,9 @@ enum Command {
     /// Restore tables from a backup
     Restore(restore::RestoreArgs),
     /// Import items from DynamoDB export, CSV or NDJSON files
-    Import(moving::import::ImportArgs),
+    Import(import_export::import::ImportArgs),
     /// Export a table to DynamoDB export, CSV or NDJSON files
-    Export(moving::export::ExportArgs),
+    Export(import_export::export::ExportArgs),
     /// Manage tables
     #[command(subcommand)]
     Table(table::TableCommand),
@@ -243,22 +243,22 @@ enum Command {
 pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     let cli = match Cli::try_parse_from(arguments) {
         Ok(cli) => cli,
-        Err(error) => return refuse(&error),
+        Err(error) => return report_parse_error(&error),
     };
     let result = dispatch(cli);
     logging::flush();
     match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) if error.is_closed_output() => ExitCode::SUCCESS,
+        Err(error) if error.is_broken_pipe() => ExitCode::SUCCESS,
         Err(error) => {
-            logging::say(&format!("kinfold: {}", error.line()));
+            logging::print_to_stderr(&format!("kinfold: {}", error.to_one_line()));
             ExitCode::from(error.exit_code())
         }
     }
 }
 
 /// Handles a clap error by printing the help, the version, or a one-line usage error.
-fn refuse(error: &clap::Error) -> ExitCode {
+fn report_parse_error(error: &clap::Error) -> ExitCode {
     use clap::error::ErrorKind;
     let is_help = matches!(
         error.kind(),
@@ -270,7 +270,7 @@ fn refuse(error: &clap::Error) -> ExitCode {
         // Ignore a failure to print, because there is nowhere to report it.
         let _ = error.print();
     } else {
-        logging::say(&format!("kinfold: {}", usage_line(error)));
+        logging::print_to_stderr(&format!("kinfold: {}", usage_line(error)));
     }
     ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(1))
 }
@@ -278,33 +278,34 @@ fn refuse(error: &clap::Error) -> ExitCode {
 /// Condenses a clap error and its tip into one line, dropping the usage section.
 fn usage_line(error: &clap::Error) -> String {
     let text = error.to_string();
-    let said = text
+    let message = text
         .split("\n\n")
         .filter(|part| !part.starts_with("Usage:") && !part.starts_with("For more information"))
         .map(|part| part.split_whitespace().collect::<Vec<_>>().join(" "))
         .collect::<Vec<_>>()
         .join("; ");
-    let said = said.strip_prefix("error: ").unwrap_or(&said);
-    format!("{said}; see --help")
+    let message = message.strip_prefix("error: ").unwrap_or(&message);
+    format!("{message}; see --help")
 }
 
 fn dispatch(cli: Cli) -> Result<(), CliError> {
-    let serves = matches!(cli.command, Command::Serve(_) | Command::Dev(_) | Command::Dynamodb(_));
-    if !serves {
-        huge_pages::refuse();
+    let runs_node =
+        matches!(cli.command, Command::Serve(_) | Command::Dev(_) | Command::Dynamodb(_));
+    if !runs_node {
+        huge_pages::disable();
         // Commands that run a node write these warnings to the node's log instead.
-        for warning in variables::warnings() {
-            logging::say(&format!("kinfold: warning: {warning}"));
+        for warning in env_vars::warnings() {
+            logging::print_to_stderr(&format!("kinfold: warning: {warning}"));
         }
     }
     // Backup and restore do blocking reads on several threads.
-    let reads_much = matches!(cli.command, Command::Backup(_) | Command::Restore(_));
-    if reads_much {
-        scheduling::stand_back();
+    let is_backup_or_restore = matches!(cli.command, Command::Backup(_) | Command::Restore(_));
+    if is_backup_or_restore {
+        scheduling::use_idle_priority();
     }
     // A table copy keeps normal priority, because clients wait for its final phase.
-    let copies = matches!(cli.command, Command::Table(table::TableCommand::Copy(_)));
-    let mut builder = if serves || reads_much || copies {
+    let is_table_copy = matches!(cli.command, Command::Table(table::TableCommand::Copy(_)));
+    let mut builder = if runs_node || is_backup_or_restore || is_table_copy {
         tokio::runtime::Builder::new_multi_thread()
     } else {
         // A command that sends a single request needs no further threads.
@@ -312,7 +313,7 @@ fn dispatch(cli: Cli) -> Result<(), CliError> {
     };
     let runtime = builder.enable_all().build().map_err(|source| CliError::Runtime { source })?;
     let result = runtime.block_on(execute(cli));
-    runtime.shutdown_timeout(LINGER);
+    runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
     result
 }
 
@@ -332,8 +333,8 @@ async fn execute(cli: Cli) -> Result<(), CliError> {
         Command::Changes(args) => changes::run(common, args).await,
         Command::Backup(args) => backup::run(common, args).await,
         Command::Restore(args) => restore::run(common, args).await,
-        Command::Import(args) => moving::import::run(common, args).await,
-        Command::Export(args) => moving::export::run(common, args).await,
+        Command::Import(args) => import_export::import::run(common, args).await,
+        Command::Export(args) => import_export::export::run(common, args).await,
         Command::Table(command) => table::run(common, command).await,
         Command::Reconciler(command) => reconciler::run(common, command).await,
         Command::Cluster(command) => cluster::run(common, command).await,

@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use clap::Args;
 use kinfold_client::Request;
 
-use super::Common;
+use super::GlobalArgs;
 use super::error::{CliError, expect_success};
 use super::item::{self, ItemName, QuorumArgs};
 use crate::text;
@@ -40,7 +40,7 @@ pub struct OpArgs {
     quorum: QuorumArgs,
 }
 
-pub async fn run(common: &Common, args: OpArgs) -> Result<(), CliError> {
+pub async fn run(common: &GlobalArgs, args: OpArgs) -> Result<(), CliError> {
     let output = common.output();
     let mut rest = args.rest;
     let operation = match rest.pop() {
@@ -50,7 +50,7 @@ pub async fn run(common: &Common, args: OpArgs) -> Result<(), CliError> {
     };
     // Some editors add a byte-order mark.
     let operation = match text::as_utf8(&operation) {
-        Ok(plain) => plain.into_owned(),
+        Ok(utf8) => utf8.into_owned(),
         Err(error) => return Err(CliError::Usage(format!("the operation: {error}"))),
     };
     if let Err(error) = serde_json::from_slice::<serde::de::IgnoredAny>(&operation) {
@@ -59,8 +59,8 @@ pub async fn run(common: &Common, args: OpArgs) -> Result<(), CliError> {
     let name = ItemName { table: args.table, partition_key: args.key, sort_key: rest.pop() };
     let path = format!("{}/operations", name.path());
     let request = Request::post(path, operation).content_type("application/json")?;
-    let request = item::expiring(request, args.expires.as_deref());
-    let client = common.client_for(args.quorum.timeout_ms)?;
+    let request = item::with_expiry(request, args.expires.as_deref());
+    let client = common.client_with_timeout(args.quorum.timeout_ms)?;
     let reply = expect_success(client.send(args.quorum.apply(request)).await?)?;
     item::print_value(&output, &reply)
 }

@@ -15,13 +15,13 @@ const PREVIEW_CHARS: usize = 48;
 
 /// Minimum terminal width for wrapping table cells. Below it, overlong lines are more readable than
 /// very narrow columns.
-const MIN_WIDTH: u16 = 20;
+const MIN_TERMINAL_WIDTH: u16 = 20;
 
 /// Words up to this many characters are never wrapped, so that names and addresses can be copied
 /// from a table.
-const MAX_WHOLE_WORD: u16 = 24;
+const MAX_UNBROKEN_WORD_CHARS: u16 = 24;
 /// Padding per table column, in characters.
-const PADDING: u16 = 2;
+const COLUMN_PADDING: u16 = 2;
 
 /// Returns the length of the longest word in a cell, in characters.
 fn longest_word(cell: &str) -> u16 {
@@ -43,9 +43,9 @@ impl Output {
     /// Prints raw bytes. On a terminal, adds a trailing newline if it is missing.
     pub fn bytes(&self, bytes: &[u8]) -> Result<(), CliError> {
         let mut out = std::io::stdout().lock();
-        let ends = !self.terminal || bytes.ends_with(b"\n");
+        let skip_newline = !self.terminal || bytes.ends_with(b"\n");
         out.write_all(bytes)
-            .and_then(|()| if ends { Ok(()) } else { out.write_all(b"\n") })
+            .and_then(|()| if skip_newline { Ok(()) } else { out.write_all(b"\n") })
             .and_then(|()| out.flush())
             .map_err(|source| CliError::Output { source })
     }
@@ -59,7 +59,7 @@ impl Output {
     }
 
     /// Prints an informational line, but only on a terminal and without `--json`.
-    pub fn note(&self, text: &str) -> Result<(), CliError> {
+    pub fn info(&self, text: &str) -> Result<(), CliError> {
         if self.terminal && !self.json {
             self.line(text)?;
         }
@@ -73,24 +73,24 @@ impl Output {
 
     /// Prints a table, fitted to the terminal width where possible.
     pub fn table(&self, header: &[&str], rows: Vec<Vec<String>>) -> Result<(), CliError> {
-        let words = |column: usize| {
+        let longest_in_column = |column: usize| {
             let cells = rows.iter().filter_map(|row| row.get(column));
             let cells = cells.map(String::as_str).chain([header[column]]);
             cells.map(longest_word).max().unwrap_or_default()
         };
-        let longest: Vec<u16> = (0..header.len()).map(words).collect();
-        let mut table = self.drawn(header, rows);
+        let longest: Vec<u16> = (0..header.len()).map(longest_in_column).collect();
+        let mut table = self.build_table(header, rows);
         // Some terminals report a width of 0.
         let width = table.width().unwrap_or_default();
-        let least = |longest: &u16| longest.min(&MAX_WHOLE_WORD) + PADDING;
-        let needed: u16 = longest.iter().map(|longest| least(longest) + 1).sum();
+        let min_width = |longest: &u16| longest.min(&MAX_UNBROKEN_WORD_CHARS) + COLUMN_PADDING;
+        let needed: u16 = longest.iter().map(|longest| min_width(longest) + 1).sum();
         if self.terminal && needed >= width {
             // The table does not fit. Wrapped lines are easier to read without borders.
             table.load_style(presets::NOTHING);
-        } else if self.terminal && width >= MIN_WIDTH {
+        } else if self.terminal && width >= MIN_TERMINAL_WIDTH {
             for (column, longest) in table.column_iter_mut().zip(longest) {
-                let least = Width::Fixed(least(&longest));
-                column.set_constraint(ColumnConstraint::LowerBoundary(least));
+                let min_width = Width::Fixed(min_width(&longest));
+                column.set_constraint(ColumnConstraint::LowerBoundary(min_width));
             }
             table.set_content_arrangement(ContentArrangement::Dynamic);
         }
@@ -99,20 +99,20 @@ impl Output {
 
     /// Prints a table of numbers, right-aligned except for the first `label_columns` columns. Cells
     /// are never wrapped.
-    pub fn figures(
+    pub fn numeric_table(
         &self,
         header: &[&str],
         rows: Vec<Vec<String>>,
-        names: usize,
+        label_columns: usize,
     ) -> Result<(), CliError> {
-        let mut table = self.drawn(header, rows);
-        for column in table.column_iter_mut().skip(names) {
+        let mut table = self.build_table(header, rows);
+        for column in table.column_iter_mut().skip(label_columns) {
             column.set_cell_alignment(CellAlignment::Right);
         }
         self.line(&table.trim_fmt())
     }
 
-    fn drawn(&self, header: &[&str], rows: Vec<Vec<String>>) -> Table {
+    fn build_table(&self, header: &[&str], rows: Vec<Vec<String>>) -> Table {
         let mut table = Table::new();
         if self.terminal {
             table.load_style(presets::UTF8_FULL_CONDENSED);
@@ -144,7 +144,7 @@ pub fn preview(bytes: &[u8]) -> String {
     let printable = std::str::from_utf8(bytes)
         .ok()
         .filter(|text| !text.chars().any(|c| c.is_control() && !c.is_whitespace()));
-    let (shown, is_whole) = match printable {
+    let (displayed, is_complete) = match printable {
         Some(text) => {
             let flat: String = text
                 .chars()
@@ -154,25 +154,25 @@ pub fn preview(bytes: &[u8]) -> String {
             (flat, text.chars().count() <= PREVIEW_CHARS)
         }
         None => {
-            let most = PREVIEW_CHARS / 2 - 1;
-            let hex: String = bytes.iter().take(most).map(|b| format!("{b:02x}")).collect();
-            (format!("0x{hex}"), bytes.len() <= most)
+            let max_bytes = PREVIEW_CHARS / 2 - 1;
+            let hex: String = bytes.iter().take(max_bytes).map(|b| format!("{b:02x}")).collect();
+            (format!("0x{hex}"), bytes.len() <= max_bytes)
         }
     };
-    if is_whole { shown } else { shown + "…" }
+    if is_complete { displayed } else { displayed + "…" }
 }
 
 /// Encodes bytes as standard base64, as used in JSON output and the HTTP API.
-pub fn encode(bytes: &[u8]) -> String {
+pub fn encode_base64(bytes: &[u8]) -> String {
     STANDARD.encode(bytes)
 }
 
 /// Decodes standard base64. Returns `None` if `text` is invalid.
-pub fn decode(text: &str) -> Option<Vec<u8>> {
+pub fn decode_base64(text: &str) -> Option<Vec<u8>> {
     STANDARD.decode(text).ok()
 }
 
 /// Returns the array in field `key` of a JSON response, or an empty slice if there is none.
-pub fn list<'a>(answer: &'a Value, key: &str) -> &'a [Value] {
-    answer[key].as_array().map_or(&[], Vec::as_slice)
+pub fn array_field<'a>(response: &'a Value, key: &str) -> &'a [Value] {
+    response[key].as_array().map_or(&[], Vec::as_slice)
 }

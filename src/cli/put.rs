@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use clap::Args;
 use kinfold_client::Request;
 
-use super::Common;
+use super::GlobalArgs;
 use super::error::CliError;
-use super::item::{self, ContextArgs, ItemName, MatchArgs, QuorumArgs};
+use super::item::{self, ContextArgs, IfMatchArgs, ItemName, QuorumArgs};
 
 const EXAMPLES: &str = "\
 With --json: context, which covers what the write had seen and the write itself; in strict
@@ -49,7 +49,7 @@ pub struct PutArgs {
     #[arg(long, value_name = "SPAN | TIME")]
     expires: Option<String>,
     #[command(flatten)]
-    matching: MatchArgs,
+    matching: IfMatchArgs,
     /// Write only if the item does not exist. Strict tables only
     #[arg(long, conflicts_with = "if_match")]
     if_absent: bool,
@@ -83,19 +83,19 @@ impl PutArgs {
     }
 }
 
-pub async fn run(common: &Common, mut args: PutArgs) -> Result<(), CliError> {
+pub async fn run(common: &GlobalArgs, mut args: PutArgs) -> Result<(), CliError> {
     let output = common.output();
     let (sort_key, value) = args.sort_key_and_value()?;
     let name = ItemName { table: args.table, partition_key: args.key, sort_key };
     let (value, content_type) = match &args.content_type {
-        Some(said) => (value, said.as_str()),
+        Some(explicit) => (value, explicit.as_str()),
         None => item::with_content_type(value),
     };
     let request = Request::put(name.path(), value.clone()).content_type(content_type)?;
-    let request = item::expiring(request, args.expires.as_deref());
-    let request = args.context.apply_if_any(args.quorum.apply(request))?;
-    let client = common.client_for(args.quorum.timeout_ms)?;
+    let request = item::with_expiry(request, args.expires.as_deref());
+    let request = args.context.apply_if_exists(args.quorum.apply(request))?;
+    let client = common.client_with_timeout(args.quorum.timeout_ms)?;
     let reply = args.matching.send(&client, request, args.if_absent).await?;
-    args.context.remember(&reply)?;
-    item::print_written(&output, &reply, &format!("stored {}", name.shown()))
+    args.context.save(&reply)?;
+    item::print_write_result(&output, &reply, &format!("stored {}", name.display()))
 }

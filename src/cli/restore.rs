@@ -5,14 +5,14 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::Args;
-use kinfold_backup::live::{self, Deed, Done};
-use kinfold_backup::restore::{self, Failed, Report, RestorePlan};
+use kinfold_backup::live_restore::{self, ItemRestoreResult, RestoreAction};
+use kinfold_backup::restore::{self, RestorePlan, RestoreReport, TableRestoreFailure};
 use serde_json::{Value, json};
 
-use super::Common;
-use super::backup::{blocking, many, sources, watcher};
+use super::GlobalArgs;
+use super::backup::{pluralize, progress_reporter, run_blocking, sources};
 use super::error::CliError;
-use super::output::{Output, decode};
+use super::output::{Output, decode_base64};
 use crate::api::expires;
 
 const EXAMPLES: &str = "\
@@ -74,121 +74,122 @@ pub struct RestoreArgs {
     skip_damaged: bool,
 }
 
-pub async fn run(common: &Common, args: RestoreArgs) -> Result<(), CliError> {
+pub async fn run(common: &GlobalArgs, args: RestoreArgs) -> Result<(), CliError> {
     if let Some(into) = args.into.clone() {
-        return write(common, args, into).await;
+        return restore_into_live_table(common, args, into).await;
     }
     let output = common.output();
     let plan = RestorePlan {
         file: args.file.clone(),
         table: args.table.zip(args.new_name),
         only_keys: args.keys,
-        at_us: point(args.at.as_deref())?,
+        at_us: parse_restore_time(args.at.as_deref())?,
         never_expires: args.expires.is_some(),
-        skip_damaged: args.skip_damaged,
+        skip_corrupt: args.skip_damaged,
         dry_run: args.dry_run,
     };
-    let is_dry = plan.dry_run;
+    let is_dry_run = plan.dry_run;
     let sources = sources(common)?;
-    let mut watch = watcher(&output);
-    let report = blocking(move || restore::restore(&plan, &sources, &mut watch)).await?;
+    let mut on_progress = progress_reporter(&output);
+    let report = run_blocking(move || restore::restore(&plan, &sources, &mut on_progress)).await?;
     if output.json {
         let tables = report.tables.iter().map(|table| {
             json!({
-                "table": table.table,
-                "as": table.name,
+                "table": table.source_name,
+                "as": table.target_name,
                 "items": table.items,
-                "expired": table.expired,
+                "expired": table.expired_items,
                 "backup_finished_at": table.finished_at,
-                "n": table.fewer_copies.map(|(_, n)| n),
+                "n": table.reduced_replication.map(|(_, n)| n),
             })
         });
-        let damaged = report.damaged.iter();
-        let damaged = damaged.map(|(name, why)| json!({"name": name, "why": why}));
-        let refused = report.tables.iter().flat_map(|table| &table.refused);
-        let refused = refused.map(|(name, why)| json!({"name": name, "why": why}));
-        let failed = report.failed.iter();
-        let failed = failed.map(|failed| json!({"table": failed.name, "why": failed.why}));
+        let corrupt = report.corrupt_items.iter();
+        let corrupt = corrupt.map(|(name, reason)| json!({"name": name, "why": reason}));
+        let rejected = report.tables.iter().flat_map(|table| &table.rejected_items);
+        let rejected = rejected.map(|(name, reason)| json!({"name": name, "why": reason}));
+        let failed = report.failed_tables.iter();
+        let failed = failed.map(|failed| json!({"table": failed.name, "why": failed.reason}));
         output.json(&json!({
             "backup_finished_at": report.finished_at,
             "tables": tables.collect::<Vec<Value>>(),
-            "gone": report.gone,
-            "damaged": damaged.collect::<Vec<Value>>(),
-            "refused": refused.collect::<Vec<Value>>(),
+            "gone": report.dropped_tables,
+            "damaged": corrupt.collect::<Vec<Value>>(),
+            "refused": rejected.collect::<Vec<Value>>(),
             "failed": failed.collect::<Vec<Value>>(),
-            "keys": report.keys,
-            "keys_refused": report.keys_refused,
-            "dry_run": is_dry,
+            "keys": report.restored_access_keys,
+            "keys_refused": report.access_key_error,
+            "dry_run": is_dry_run,
         }))?;
     } else {
-        show(&output, &report, is_dry)?;
+        print_report(&output, &report, is_dry_run)?;
     }
-    whole(&report)
+    check_complete(&report)
 }
 
 /// Returns an error if any table or item failed to restore. The details have already been printed.
-fn whole(report: &Report) -> Result<(), CliError> {
-    let refused: usize = report.tables.iter().map(|table| table.refused.len()).sum();
-    let missing = [(report.failed.len(), "table"), (refused, "item")];
+fn check_complete(report: &RestoreReport) -> Result<(), CliError> {
+    let rejected: usize = report.tables.iter().map(|table| table.rejected_items.len()).sum();
+    let missing = [(report.failed_tables.len(), "table"), (rejected, "item")];
     let missing = missing.iter().filter(|(count, _)| *count > 0);
-    let missing: Vec<String> = missing.map(|(count, one)| many(*count as u64, one)).collect();
+    let missing: Vec<String> =
+        missing.map(|(count, noun)| pluralize(*count as u64, noun)).collect();
     if missing.is_empty() {
         return Ok(());
     }
     Err(CliError::PartlyRestored {
         missing: missing.join(" and "),
-        may_pass: report.failed.iter().any(|failed| failed.may_pass),
+        is_retryable: report.failed_tables.iter().any(|failed| failed.is_retryable),
     })
 }
 
 /// Prints a restore report in human-readable form.
-fn show(output: &Output, report: &Report, is_dry: bool) -> Result<(), CliError> {
-    for (name, why) in &report.damaged {
-        output.line(&format!("left out: {name}: {why}"))?;
+fn print_report(output: &Output, report: &RestoreReport, is_dry_run: bool) -> Result<(), CliError> {
+    for (name, reason) in &report.corrupt_items {
+        output.line(&format!("left out: {name}: {reason}"))?;
     }
     for table in &report.tables {
-        let expired = match table.expired {
+        let expired = match table.expired_items {
             0 => String::new(),
             expired => format!("; {expired} had expired since, and stayed away"),
         };
         output.line(&format!(
             "{}: {}{}, from the backup of {}{expired}",
-            table.name,
-            many(table.items, "item"),
-            if is_dry { " would be restored" } else { "" },
+            table.target_name,
+            pluralize(table.items, "item"),
+            if is_dry_run { " would be restored" } else { "" },
             table.finished_at
         ))?;
-        if let Some((had, has)) = table.fewer_copies {
+        if let Some((original_n, current_n)) = table.reduced_replication {
             output.line(&format!(
-                "{0}: n is {has} here and was {had}, since the cluster is too small to serve it \
-                 otherwise; `kinfold table set {0} --n {had}` when there are more nodes",
-                table.name
+                "{0}: n is {current_n} here and was {original_n}, since the cluster is too small to serve it \
+                 otherwise; `kinfold table set {0} --n {original_n}` when there are more nodes",
+                table.target_name
             ))?;
         }
     }
-    for (name, why) in report.tables.iter().flat_map(|table| &table.refused) {
-        output.line(&format!("left out: {name}: {why}"))?;
+    for (name, reason) in report.tables.iter().flat_map(|table| &table.rejected_items) {
+        output.line(&format!("left out: {name}: {reason}"))?;
     }
-    for Failed { name, why, is_closed, .. } in &report.failed {
-        let next = match is_closed {
+    for TableRestoreFailure { name, reason, is_closed, .. } in &report.failed_tables {
+        let remedy = match is_closed {
             true => "it stays closed, and the same command goes on with it".to_owned(),
             false => format!("--table {name} --as {name} tries it alone"),
         };
-        output.line(&format!("not restored: {name}: {why}; {next}"))?;
+        output.line(&format!("not restored: {name}: {reason}; {remedy}"))?;
     }
-    for table in &report.gone {
+    for table in &report.dropped_tables {
         output.line(&format!(
             "left out: {table}, which was gone when the backup was made; --table {table} --as \
              {table} brings it back"
         ))?;
     }
-    if report.keys > 0 {
-        let keys = many(report.keys as u64, "access key");
+    if report.restored_access_keys > 0 {
+        let keys = pluralize(report.restored_access_keys as u64, "access key");
         output.line(&format!("{keys} restored"))?;
     }
-    if let Some(why) = &report.keys_refused {
+    if let Some(reason) = &report.access_key_error {
         output.line(&format!(
-            "some access keys were not made again: {why}; --keys brings them once that is settled, \
+            "some access keys were not made again: {reason}; --keys brings them once that is settled, \
              and `kinfold access create` makes new ones"
         ))?;
     }
@@ -196,9 +197,9 @@ fn show(output: &Output, report: &Report, is_dry: bool) -> Result<(), CliError> 
 }
 
 /// Parses the `--at` timestamp into microseconds since the Unix epoch.
-fn point(text: Option<&str>) -> Result<Option<u64>, CliError> {
+fn parse_restore_time(text: Option<&str>) -> Result<Option<u64>, CliError> {
     let point = text.map(|text| {
-        expires::point(text.trim()).ok_or_else(|| {
+        expires::parse_timestamp(text.trim()).ok_or_else(|| {
             CliError::Usage(format!("--at is {text:?}; write a time like 2026-12-18T03:00:00Z"))
         })
     });
@@ -206,15 +207,19 @@ fn point(text: Option<&str>) -> Result<Option<u64>, CliError> {
 }
 
 /// Restores the items of one partition key into a live table.
-async fn write(common: &Common, args: RestoreArgs, into: String) -> Result<(), CliError> {
+async fn restore_into_live_table(
+    common: &GlobalArgs,
+    args: RestoreArgs,
+    target_table: String,
+) -> Result<(), CliError> {
     let output = common.output();
-    let given = args.key_base64.as_deref();
-    let given = given.map(|text| {
-        decode(text).ok_or_else(|| CliError::Usage("--key-base64 is no base64".to_owned()))
+    let decoded_key = args.key_base64.as_deref();
+    let decoded_key = decoded_key.map(|text| {
+        decode_base64(text).ok_or_else(|| CliError::Usage("--key-base64 is no base64".to_owned()))
     });
     // Here the global `--key` option is the partition key. In all other commands it refers to the
     // access key.
-    let partition_key = match (given.transpose()?, &common.key) {
+    let partition_key = match (decoded_key.transpose()?, &common.key) {
         (Some(key), None) => key,
         (None, Some(key)) => key.clone().into_bytes(),
         _ => {
@@ -222,43 +227,45 @@ async fn write(common: &Common, args: RestoreArgs, into: String) -> Result<(), C
             return Err(CliError::Usage(text.to_owned()));
         }
     };
-    let common = Common { key: None, ..common.clone() };
-    let plan = live::LiveRestorePlan {
+    let common = GlobalArgs { key: None, ..common.clone() };
+    let plan = live_restore::LiveRestorePlan {
         file: args.file,
         table: args.table.unwrap_or_default(),
         partition_key,
         sort_key: args.sort_key.map(OsString::into_encoded_bytes),
-        into,
-        at_us: point(args.at.as_deref())?,
+        target_table,
+        at_us: parse_restore_time(args.at.as_deref())?,
         never_expires: args.expires.is_some(),
-        skip_damaged: args.skip_damaged,
+        skip_corrupt: args.skip_damaged,
         dry_run: args.dry_run,
     };
-    let is_dry = plan.dry_run;
+    let is_dry_run = plan.dry_run;
     let sources = sources(&common)?;
-    let mut watch = watcher(&output);
-    let done = blocking(move || live::write(&plan, &sources, &mut watch)).await?;
+    let mut on_progress = progress_reporter(&output);
+    let results =
+        run_blocking(move || live_restore::restore_items(&plan, &sources, &mut on_progress))
+            .await?;
     if output.json {
-        let items = done.iter().map(|Done { name, deed }| {
-            json!({"item": name, "done": deed_of(deed, false), "dry_run": is_dry})
+        let items = results.iter().map(|ItemRestoreResult { name, action }| {
+            json!({"item": name, "done": describe_action(action, false), "dry_run": is_dry_run})
         });
         return output.json(&json!({"items": items.collect::<Vec<Value>>()}));
     }
-    for Done { name, deed } in &done {
-        output.line(&format!("{name}: {}", deed_of(deed, is_dry)))?;
+    for ItemRestoreResult { name, action } in &results {
+        output.line(&format!("{name}: {}", describe_action(action, is_dry_run)))?;
     }
     Ok(())
 }
 
 /// Describes what the restore did with an item, or would do in a dry run.
-fn deed_of(deed: &Deed, is_dry: bool) -> String {
-    let would = if is_dry { "would be " } else { "" };
-    match deed {
-        Deed::Same => "is the same now".to_owned(),
-        Deed::Written(1) => format!("{would}written"),
-        Deed::Written(values) => format!("{would}written, with {values} siblings"),
-        Deed::Operated(operations) => format!("{would}changed by {operations}"),
-        Deed::Expired => "has expired since, and stays away; see --expires".to_owned(),
-        Deed::Damaged(why) => format!("left out: {why}"),
+fn describe_action(action: &RestoreAction, is_dry_run: bool) -> String {
+    let would = if is_dry_run { "would be " } else { "" };
+    match action {
+        RestoreAction::Unchanged => "is the same now".to_owned(),
+        RestoreAction::Written(1) => format!("{would}written"),
+        RestoreAction::Written(values) => format!("{would}written, with {values} siblings"),
+        RestoreAction::OperationsApplied(operations) => format!("{would}changed by {operations}"),
+        RestoreAction::Expired => "has expired since, and stays away; see --expires".to_owned(),
+        RestoreAction::Corrupt(reason) => format!("left out: {reason}"),
     }
 }

@@ -12,16 +12,16 @@ use kinfold_net::Listener;
 use serde_json::json;
 use tokio::sync::watch;
 
-use super::Common;
+use super::GlobalArgs;
+use super::env_vars;
 use super::error::CliError;
 use super::output::Output;
-use super::variables;
 use crate::config::{self, Config, ConfigError, Durability, NodeSettings};
 use crate::logging::{self, LogFormat};
 use crate::server::supervisor;
 
 /// The default log filter of a node.
-const DEFAULT_FILTER: &str = "info";
+const DEFAULT_LOG_FILTER: &str = "info";
 
 const EXAMPLES: &str = "\
 Flags win over KINFOLD_… variables, and both over the file. SIGTERM and Ctrl-C finish what is in
@@ -42,7 +42,7 @@ pub struct ServeArgs {
     #[arg(long, value_name = "NAME")]
     as_new_cluster: Option<String>,
     #[command(flatten)]
-    told: NodeConfigArgs,
+    config_args: NodeConfigArgs,
     /// Format of the log on standard error
     #[arg(long, env = "KINFOLD_LOG_FORMAT", value_enum, default_value = "text")]
     log_format: LogFormat,
@@ -82,14 +82,14 @@ pub struct LogArgs {
 }
 
 impl LogArgs {
-    pub fn start(&self, default: &str) -> Result<(), CliError> {
-        start_log(Some(self.log.as_deref().unwrap_or(default)), self.log_format)
+    pub fn init_logging(&self, default: &str) -> Result<(), CliError> {
+        init_logging(Some(self.log.as_deref().unwrap_or(default)), self.log_format)
     }
 }
 
-fn start_log(filter: Option<&str>, format: LogFormat) -> Result<(), CliError> {
-    logging::init(filter.unwrap_or(DEFAULT_FILTER), format)?;
-    for warning in variables::warnings() {
+fn init_logging(filter: Option<&str>, format: LogFormat) -> Result<(), CliError> {
+    logging::init(filter.unwrap_or(DEFAULT_LOG_FILTER), format)?;
+    for warning in env_vars::warnings() {
         tracing::warn!("{warning}");
     }
     Ok(())
@@ -156,13 +156,13 @@ impl From<NodeArgs> for NodeSettings {
     }
 }
 
-pub async fn run(common: &Common, args: ServeArgs) -> Result<(), CliError> {
-    let mut config = args.told.load()?;
+pub async fn run(common: &GlobalArgs, args: ServeArgs) -> Result<(), CliError> {
+    let mut config = args.config_args.load()?;
     config.node.as_new_cluster = args.as_new_cluster.map(Into::into);
-    config.node.tells_founding = true;
-    start_log(config.node.log.as_deref(), args.log_format)?;
+    config.node.warn_on_bootstrap = true;
+    init_logging(config.node.log.as_deref(), args.log_format)?;
     // Report unusable files as config errors, because restarting would not fix them.
-    crate::server::check(&config)
+    crate::server::check_config_files(&config)
         .map_err(|source| CliError::BadConfig { file: config.file.clone(), source })?;
     raise_file_limit();
     let listener = bind(config.node.listen)?;
@@ -173,35 +173,33 @@ pub async fn run(common: &Common, args: ServeArgs) -> Result<(), CliError> {
         // Dropping the sender also signals shutdown.
         let _ = stopped.await;
     };
-    let (changed, reloads) = watch::channel(config.clone());
-    let reloading = tokio::spawn(reload_on_hangup(args.told, changed));
-    let mut node = std::pin::pin!(host(config, listener, stopped, reloads));
-    let mut signal = std::pin::pin!(told_to_stop(ends_with_its_terminal()));
-    let failed = |source| CliError::Node { node: name.to_string(), source };
+    let (config_sender, reloads) = watch::channel(config.clone());
+    let reload_task = tokio::spawn(reload_on_hangup(args.config_args, config_sender));
+    let mut node = std::pin::pin!(run_node(config, listener, stopped, reloads));
+    let mut signal = std::pin::pin!(listen_for_shutdown(exits_on_hangup()));
+    let node_error = |source| CliError::Node { node: name.to_string(), source };
     tokio::select! {
-        result = &mut node => return result.map_err(failed),
+        result = &mut node => return result.map_err(node_error),
         signal = &mut signal => signal?,
     }
-    reloading.abort();
+    reload_task.abort();
     exit_on_second_signal();
     drop(stop);
-    node.await.map_err(failed)
+    node.await.map_err(node_error)
 }
 
 fn announce(output: &Output, config: &Config, bound: SocketAddr) -> Result<(), CliError> {
     if output.json {
         // Scripts that listen on port 0 read the actual endpoint from this line.
-        let told = output.json(&json!({
+        let printed = output.json(&json!({
             "name": &*config.node.name,
             "endpoint": format!("http://{bound}"),
         }));
-        match told {
-            Err(error) if error.is_closed_output() => {
-                tracing::warn!(
-                    "nobody reads the standard output of this node; it serves all the same"
-                );
+        match printed {
+            Err(error) if error.is_broken_pipe() => {
+                tracing::warn!("standard output is closed; continuing to serve");
             }
-            told => told?,
+            printed => printed?,
         }
     }
     for warning in &config.warnings {
@@ -225,7 +223,7 @@ fn raise_file_limit() {
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
     if let Err(error) = setrlimit(Resource::Nofile, limit) {
-        tracing::debug!(%error, "the limit on open files stays");
+        tracing::debug!(%error, "failed to raise the open file limit");
     }
 }
 
@@ -250,7 +248,7 @@ pub fn bind(address: SocketAddr) -> Result<Listener, CliError> {
 
 /// Runs a node on `listener` until `shutdown` completes, then drains it. Reloaded configs arrive
 /// through `reloads`.
-pub async fn host(
+pub async fn run_node(
     config: Config,
     listener: Listener,
     shutdown: impl Future<Output = ()> + Send + 'static,
@@ -261,72 +259,76 @@ pub async fn host(
 
 /// Returns whether SIGHUP means that the controlling terminal has closed, rather than a reload
 /// request.
-fn ends_with_its_terminal() -> bool {
+fn exits_on_hangup() -> bool {
     // A process started with `nohup` must survive the closing of its terminal.
-    std::fs::File::open("/dev/tty").is_ok() && !is_ignored(libc::SIGHUP)
+    std::fs::File::open("/dev/tty").is_ok() && !is_signal_ignored(libc::SIGHUP)
 }
 
 /// Reloads the config on each SIGHUP, unless SIGHUP means exit. An invalid config is logged and
 /// ignored.
-async fn reload_on_hangup(told: NodeConfigArgs, changed: watch::Sender<Config>) {
+async fn reload_on_hangup(config_args: NodeConfigArgs, config_sender: watch::Sender<Config>) {
     use tokio::signal::unix::{SignalKind, signal};
-    if ends_with_its_terminal() {
+    if exits_on_hangup() {
         return;
     }
     let Ok(mut hangups) = signal(SignalKind::hangup()) else {
         return;
     };
     while hangups.recv().await.is_some() {
-        supervisor::tell_reloading();
-        match told.load() {
+        supervisor::notify_reloading();
+        match config_args.load() {
             Ok(newer) => {
                 let filter = newer.node.log.clone();
-                let filter = filter.as_deref().unwrap_or(DEFAULT_FILTER);
-                if let Err(error) = logging::refilter(filter) {
-                    tracing::error!(%error, "the log stays as it is");
+                let filter = filter.as_deref().unwrap_or(DEFAULT_LOG_FILTER);
+                if let Err(error) = logging::reload_filter(filter) {
+                    tracing::error!(%error, "failed to update the log filter");
                 }
-                let mut later = Vec::new();
-                changed.send_modify(|config| later = config.take_over(newer));
-                tell_of_reload(&later);
+                let mut needs_restart = Vec::new();
+                config_sender.send_modify(|config| needs_restart = config.apply_reload(newer));
+                log_reload(&needs_restart);
             }
-            Err(error) => tracing::error!("what was read before still counts: {error}"),
+            Err(error) => {
+                tracing::error!("config reload failed, keeping the previous config: {error}")
+            }
         }
-        supervisor::tell_reloaded();
+        supervisor::notify_reloaded();
     }
 }
 
 /// Logs a config reload, listing changed settings that need a restart or are fixed at bootstrap.
-fn tell_of_reload(changed: &[String]) {
-    let (fixed, later): (Vec<&str>, Vec<&str>) =
-        changed.iter().map(String::as_str).partition(|key| config::FIXED_AT_BIRTH.contains(key));
-    match later.is_empty() {
-        true => tracing::info!("the config was read again"),
+fn log_reload(changed_keys: &[String]) {
+    let (bootstrap_only, needs_restart): (Vec<&str>, Vec<&str>) = changed_keys
+        .iter()
+        .map(String::as_str)
+        .partition(|key| config::BOOTSTRAP_ONLY_KEYS.contains(key));
+    match needs_restart.is_empty() {
+        true => tracing::info!("config reloaded"),
         false => tracing::warn!(
-            "the config was read again; these count after a restart: {}",
-            later.join(", ")
+            "config reloaded; these changes take effect after a restart: {}",
+            needs_restart.join(", ")
         ),
     }
-    if !fixed.is_empty() {
+    if !bootstrap_only.is_empty() {
         tracing::warn!(
-            "the cluster keeps what it was born with, and these changes count for nothing: {}",
-            fixed.join(", ")
+            "these settings are fixed at bootstrap, so changing them has no effect: {}",
+            bootstrap_only.join(", ")
         );
     }
 }
 
 /// Completes on SIGINT, SIGTERM or, unless it is ignored, SIGHUP.
 pub async fn shutdown_signal() -> Result<(), CliError> {
-    told_to_stop(!is_ignored(libc::SIGHUP)).await
+    listen_for_shutdown(!is_signal_ignored(libc::SIGHUP)).await
 }
 
 /// Returns a future that completes on a shutdown signal. The handlers are installed immediately,
 /// not on the first poll.
-fn told_to_stop(hears_hangups: bool) -> impl Future<Output = Result<(), CliError>> {
+fn listen_for_shutdown(include_sighup: bool) -> impl Future<Output = Result<(), CliError>> {
     use tokio::signal::unix::{SignalKind, signal};
     let listen = |kind| signal(kind).map_err(|source| CliError::Signals { source });
     let interrupt = listen(SignalKind::interrupt());
     let terminate = listen(SignalKind::terminate());
-    let hangup = hears_hangups.then(|| listen(SignalKind::hangup()));
+    let hangup = include_sighup.then(|| listen(SignalKind::hangup()));
     async move {
         let (mut interrupt, mut terminate) = (interrupt?, terminate?);
         let mut hangup = hangup.transpose()?;
@@ -341,20 +343,20 @@ fn told_to_stop(hears_hangups: bool) -> impl Future<Output = Result<(), CliError
             _ = terminate.recv() => {}
             _ = hung_up => {}
         }
-        tracing::info!("stopping: what is in flight is finished first");
+        tracing::info!("stopping: finishing in-flight requests first");
         Ok(())
     }
 }
 
 /// Returns whether the disposition of `signal` is `SIG_IGN`.
 #[allow(unsafe_code)]
-fn is_ignored(signal: libc::c_int) -> bool {
-    let mut present = std::mem::MaybeUninit::<libc::sigaction>::zeroed();
+fn is_signal_ignored(signal: libc::c_int) -> bool {
+    let mut action = std::mem::MaybeUninit::<libc::sigaction>::zeroed();
     // SAFETY: with a null new action, `sigaction` only writes the current action into a correctly
     // sized buffer. If it writes nothing, the zeroed struct is still valid.
     unsafe {
-        let found = libc::sigaction(signal, std::ptr::null(), present.as_mut_ptr()) == 0;
-        found && present.assume_init().sa_sigaction == libc::SIG_IGN
+        let succeeded = libc::sigaction(signal, std::ptr::null(), action.as_mut_ptr()) == 0;
+        succeeded && action.assume_init().sa_sigaction == libc::SIG_IGN
     }
 }
 
@@ -362,10 +364,10 @@ fn is_ignored(signal: libc::c_int) -> bool {
 /// requests.
 pub fn exit_on_second_signal() {
     // Ignore SIGHUP here, because a closing terminal may send it several times.
-    let told = told_to_stop(false);
+    let second_signal = listen_for_shutdown(false);
     tokio::spawn(async {
-        if told.await.is_ok() {
-            logging::say("kinfold: stopped at once, as asked twice");
+        if second_signal.await.is_ok() {
+            logging::print_to_stderr("kinfold: stopped at once, as asked twice");
             std::process::exit(130);
         }
     });

@@ -15,23 +15,23 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 
-use super::Common;
+use super::GlobalArgs;
 use super::error::CliError;
 use super::output::Output;
-use crate::clock::{Clock, Dice, SystemClock};
+use crate::clock::{Clock, SeededRng, SystemClock};
 use crate::simulation::coverage::format_counts;
-use crate::simulation::detection::Detection;
-use crate::simulation::explore::{self, Played};
+use crate::simulation::detection::FailureDetectorStats;
+use crate::simulation::explore::{self, RunResult};
 use crate::simulation::faults::{FaultSet, UnknownFault};
 use crate::simulation::plan::{SimulationPlan, Tempo};
 
 /// How long to search for failing seeds by default.
-const DEFAULT_FOR: Duration = Duration::from_secs(60);
+const DEFAULT_SEARCH_DURATION: Duration = Duration::from_secs(60);
 /// Maximum number of seeds simulated in parallel. Larger machines are assumed to be shared with
 /// other work.
 const MAX_THREADS: usize = 64;
 /// Exclusive upper bound for the first random seed, which keeps seeds easy to type.
-const RANDOM_SEEDS: u64 = 1 << 32;
+const MAX_RANDOM_SEED: u64 = 1 << 32;
 /// With at least this many seeds, a check that never ran fails the command. The rarest check runs
 /// in about one seed in twenty, so a smaller sample may miss it by chance.
 const FULL_COVERAGE_SEEDS: u64 = 200;
@@ -121,12 +121,12 @@ impl SimulateArgs {
             TempoArg::Both if seed.is_multiple_of(2) => Tempo::Hectic,
             TempoArg::Both => Tempo::Calm,
         };
-        let mut plan = SimulationPlan::of_seed(seed, tempo);
+        let mut plan = SimulationPlan::from_seed(seed, tempo);
         if self.strict {
             plan = plan.with_strict();
         }
         if let Some(minutes) = self.minutes {
-            plan.lasts_ms = (minutes * MS_PER_MINUTE) as u64;
+            plan.duration_ms = (minutes * MS_PER_MINUTE) as u64;
         }
         if let Some(nodes) = self.nodes {
             plan.settings.nodes = nodes as usize;
@@ -146,12 +146,12 @@ impl SimulateArgs {
 
     /// Returns the seeds to run. Without `--seed` or `--seeds`, the range starts at a random seed
     /// and is open-ended.
-    fn range(&self) -> Range<u64> {
+    fn seed_range(&self) -> Range<u64> {
         match (self.seed, &self.seeds) {
             (Some(seed), _) => seed..seed.saturating_add(1),
             (None, Some(range)) => range.clone(),
             (None, None) => {
-                let first = Dice::from_system().next_u64() % RANDOM_SEEDS;
+                let first = SeededRng::from_system().next_u64() % MAX_RANDOM_SEED;
                 first..u64::MAX
             }
         }
@@ -160,111 +160,114 @@ impl SimulateArgs {
 
 /// Results aggregated over all simulation runs.
 #[derive(Default)]
-struct Total {
+struct SimulationTotals {
     seeds: u64,
-    figures: Played,
-    failed: Vec<(u64, Played)>,
+    stats: RunResult,
+    failed: Vec<(u64, RunResult)>,
 }
 
 /// Runs `kinfold simulate`.
-pub fn run(common: &Common, args: &SimulateArgs) -> Result<(), CliError> {
+pub fn run(common: &GlobalArgs, args: &SimulateArgs) -> Result<(), CliError> {
     let output = common.output();
     if args.minutes.is_some_and(|minutes| !(0.0..1e9).contains(&minutes)) {
         return Err(CliError::Usage("--minutes is a time, not below zero".to_owned()));
     }
-    explore::quiet_panics();
+    explore::capture_panics();
     let clock = SystemClock::new();
-    let range = args.range();
-    let endless = args.seed.is_none() && args.seeds.is_none();
-    let until_ms = match args.time {
+    let range = args.seed_range();
+    let is_open_ended = args.seed.is_none() && args.seeds.is_none();
+    let time_limit_ms = match args.time {
         Some(time) => Some(time),
-        None => endless.then_some(DEFAULT_FOR),
+        None => is_open_ended.then_some(DEFAULT_SEARCH_DURATION),
     }
     .map(|time| time.as_millis() as u64);
-    let total = explore_all(args, &range, until_ms, &clock);
-    let real_ms = clock.now().monotonic_ms.max(1);
+    let total = run_seeds(args, &range, time_limit_ms, &clock);
+    let elapsed_real_ms = clock.now().monotonic_ms.max(1);
     if std::io::stderr().is_terminal() {
         eprint!("\x1b[K");
     }
-    let failures: Vec<Failure> = total
+    let failures: Vec<FailedSeed> = total
         .failed
         .iter()
-        .map(|(seed, played)| Failure::of(*seed, args.plan(*seed), played))
+        .map(|(seed, result)| FailedSeed::shrink(*seed, args.plan(*seed), result))
         .collect();
-    report(&output, &total, &failures, real_ms)?;
+    print_report(&output, &total, &failures, elapsed_real_ms)?;
     if args.trace {
         for failure in &failures {
-            failure.tell(&output)?;
+            failure.print_trace(&output)?;
         }
     }
     if let Some(first) = failures.first() {
-        return Err(CliError::Invariant {
+        return Err(CliError::InvariantViolated {
             failed: failures.len(),
             seeds: total.seeds,
             first: first.command.clone(),
         });
     }
-    let never_ran = total.figures.coverage.never_ran();
+    let never_ran = total.stats.coverage.never_ran();
     if args.expects_every_check(total.seeds) && !never_ran.is_empty() {
         return Err(CliError::ChecksNeverRan { checks: never_ran.join(", "), seeds: total.seeds });
     }
     Ok(())
 }
 
-fn explore_all(
+fn run_seeds(
     args: &SimulateArgs,
     range: &Range<u64>,
-    until_ms: Option<u64>,
+    time_limit_ms: Option<u64>,
     clock: &SystemClock,
-) -> Total {
+) -> SimulationTotals {
     let next = AtomicU64::new(range.start);
     let stop = AtomicBool::new(false);
-    let total = Mutex::new(Total::default());
+    let total = Mutex::new(SimulationTotals::default());
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let most = usize::try_from(range.end - range.start).unwrap_or(usize::MAX);
-    let threads = args.threads.unwrap_or(cores).clamp(1, MAX_THREADS).min(most);
-    let work = || {
+    let seed_count = usize::try_from(range.end - range.start).unwrap_or(usize::MAX);
+    let threads = args.threads.unwrap_or(cores).clamp(1, MAX_THREADS).min(seed_count);
+    let worker = || {
         loop {
             let elapsed_ms = clock.now().monotonic_ms;
-            if stop.load(Ordering::Relaxed) || until_ms.is_some_and(|until| elapsed_ms >= until) {
+            if stop.load(Ordering::Relaxed)
+                || time_limit_ms.is_some_and(|until| elapsed_ms >= until)
+            {
                 return;
             }
             let seed = next.fetch_add(1, Ordering::Relaxed);
             if seed >= range.end {
                 return;
             }
-            let played = explore::play(seed, args.plan(seed));
-            let mut total = total.lock().expect("no run panics with it");
+            let result = explore::run_seed(seed, args.plan(seed));
+            let mut total = total.lock().expect("no thread panics while holding the lock");
             total.seeds += 1;
-            total.figures.join(&played);
-            if played.violation.is_some() {
+            total.stats.merge(&result);
+            if result.violation.is_some() {
                 // Failed runs are shrunk and reported after the search.
-                total.failed.push((seed, played));
+                total.failed.push((seed, result));
                 if total.failed.len() >= explore::MAX_FAILURES {
                     stop.store(true, Ordering::Relaxed);
                 }
             }
-            progress(&total, elapsed_ms, until_ms);
+            print_progress(&total, elapsed_ms, time_limit_ms);
         }
     };
     std::thread::scope(|scope| {
         for _ in 1..threads {
-            scope.spawn(work);
+            scope.spawn(worker);
         }
-        work();
+        worker();
     });
-    total.into_inner().expect("no run panics with it")
+    total.into_inner().expect("no thread panics while holding the lock")
 }
 
 /// Updates the progress line on stderr, if it is a terminal.
-fn progress(total: &Total, elapsed_ms: u64, until_ms: Option<u64>) {
+fn print_progress(total: &SimulationTotals, elapsed_ms: u64, time_limit_ms: Option<u64>) {
     if !std::io::stderr().is_terminal() {
         return;
     }
-    let hours = total.figures.simulated_ms as f64 / MS_PER_HOUR;
-    let of = until_ms.map_or(String::new(), |until_ms| format!(" of {}", until_ms / 1000));
+    let hours = total.stats.simulated_ms as f64 / MS_PER_HOUR;
+    let limit_suffix = time_limit_ms
+        .map_or(String::new(), |time_limit_ms| format!(" of {}", time_limit_ms / 1000));
     eprint!(
-        "\r{} s{of}: {} seeds, {hours:.1} simulated hours, {} failed\x1b[K\r",
+        "\r{} s{limit_suffix}: {} seeds, {hours:.1} simulated hours, {} failed\x1b[K\r",
         elapsed_ms / 1000,
         total.seeds,
         total.failed.len()
@@ -274,37 +277,37 @@ fn progress(total: &Total, elapsed_ms: u64, until_ms: Option<u64>) {
 }
 
 /// A failing seed, with its shrunk plan and the command that reproduces it.
-struct Failure {
+struct FailedSeed {
     seed: u64,
     plan: SimulationPlan,
-    what: String,
+    description: String,
     command: String,
 }
 
-impl Failure {
-    fn of(seed: u64, plan: SimulationPlan, played: &Played) -> Self {
-        let violation = played.violation.as_ref().expect("it failed");
+impl FailedSeed {
+    fn shrink(seed: u64, plan: SimulationPlan, result: &RunResult) -> Self {
+        let violation = result.violation.as_ref().expect("a failed run has a violation");
         let plan = explore::shrink(seed, plan, violation);
-        let again = explore::play(seed, plan);
-        let what = again.violation.as_ref().unwrap_or(violation).to_string();
-        Failure { seed, plan, what, command: explore::command(seed, &plan) }
+        let rerun = explore::run_seed(seed, plan);
+        let description = rerun.violation.as_ref().unwrap_or(violation).to_string();
+        FailedSeed { seed, plan, description, command: explore::replay_command(seed, &plan) }
     }
 
-    fn tell(&self, output: &Output) -> Result<(), CliError> {
-        let plan = SimulationPlan { story: true, ..self.plan };
+    fn print_trace(&self, output: &Output) -> Result<(), CliError> {
+        let plan = SimulationPlan { tracing: true, ..self.plan };
         if output.json {
             return Ok(());
         }
-        output.line(&format!("\nseed {}: {}", self.seed, self.what))?;
-        for line in explore::play(self.seed, plan).story {
+        output.line(&format!("\nseed {}: {}", self.seed, self.description))?;
+        for line in explore::run_seed(self.seed, plan).trace {
             output.line(&format!("  {line}"))?;
         }
         Ok(())
     }
 }
 
-fn spread(times_ms: &[u64]) -> Value {
-    let percentile = |percent| Detection::percentile_ms(times_ms, percent);
+fn percentiles_json(times_ms: &[u64]) -> Value {
+    let percentile = |percent| FailureDetectorStats::percentile_ms(times_ms, percent);
     json!({
         "count": times_ms.len(),
         "p50_ms": percentile(50),
@@ -313,51 +316,51 @@ fn spread(times_ms: &[u64]) -> Value {
 }
 
 /// Formats the count, median and p99 of failure detection times.
-fn seconds(times_ms: &[u64]) -> String {
+fn format_detection_times(times_ms: &[u64]) -> String {
     let percentile = |percent| {
-        let ms = Detection::percentile_ms(times_ms, percent).unwrap_or(0);
+        let ms = FailureDetectorStats::percentile_ms(times_ms, percent).unwrap_or(0);
         ms as f64 / 1000.0
     };
-    let (half, most) = (percentile(50), percentile(99));
-    format!("{} times, median {half:.2} s, p99 {most:.2} s", times_ms.len())
+    let (p50, p99) = (percentile(50), percentile(99));
+    format!("{} times, median {p50:.2} s, p99 {p99:.2} s", times_ms.len())
 }
 
-fn report(
+fn print_report(
     output: &Output,
-    total: &Total,
-    failures: &[Failure],
-    real_ms: u64,
+    total: &SimulationTotals,
+    failures: &[FailedSeed],
+    elapsed_real_ms: u64,
 ) -> Result<(), CliError> {
-    let figures = &total.figures;
-    let simulated_hours = figures.simulated_ms as f64 / MS_PER_HOUR;
-    let hours_per_hour = figures.simulated_ms as f64 / real_ms as f64;
+    let stats = &total.stats;
+    let simulated_hours = stats.simulated_ms as f64 / MS_PER_HOUR;
+    let hours_per_hour = stats.simulated_ms as f64 / elapsed_real_ms as f64;
     let faults: BTreeMap<&str, u64> =
-        figures.faults.iter().map(|(kind, count)| (kind.name(), *count)).collect();
-    let (detection, coverage) = (&figures.detection, &figures.coverage);
+        stats.faults.iter().map(|(kind, count)| (kind.name(), *count)).collect();
+    let (detection, coverage) = (&stats.detection, &stats.coverage);
     if output.json {
         let failed: Vec<Value> = failures
             .iter()
             .map(|failure| {
-                json!({"seed": failure.seed, "what": failure.what, "command": failure.command})
+                json!({"seed": failure.seed, "what": failure.description, "command": failure.command})
             })
             .collect();
         return output.json(&json!({
             "seeds": total.seeds,
             "simulated_hours": simulated_hours,
             "simulated_hours_per_hour": hours_per_hour,
-            "events": figures.events,
-            "operations": figures.operations,
-            "acknowledged": figures.acknowledged,
-            "unavailable": figures.unavailable,
-            "strict_answers": figures.strict_answers,
+            "events": stats.events,
+            "operations": stats.operations,
+            "acknowledged": stats.acknowledged_writes,
+            "unavailable": stats.unavailable,
+            "strict_answers": stats.strict_responses,
             "faults": faults,
             "checks": coverage.checks().collect::<BTreeMap<_, _>>(),
             "exemptions": coverage.exemptions().collect::<BTreeMap<_, _>>(),
             "detection": {
-                "killed": spread(&detection.killed_ms),
-                "silent": spread(&detection.silent_ms),
+                "killed": percentiles_json(&detection.kill_detection_ms),
+                "silent": percentiles_json(&detection.silent_detection_ms),
                 "false_positives": detection.false_positives,
-                "excused": detection.excused,
+                "excused": detection.excused_suspicions,
                 "short_pauses": detection.short_pauses,
             },
             "failed": failed,
@@ -365,11 +368,11 @@ fn report(
     }
     output.line(&format!(
         "{} seeds, {simulated_hours:.2} simulated hours ({hours_per_hour:.0} an hour), {} events",
-        total.seeds, figures.events
+        total.seeds, stats.events
     ))?;
     output.line(&format!(
         "{} operations: {} writes acknowledged, {} refused; {} answers of strict tables",
-        figures.operations, figures.acknowledged, figures.unavailable, figures.strict_answers
+        stats.operations, stats.acknowledged_writes, stats.unavailable, stats.strict_responses
     ))?;
     let counts: Vec<String> =
         faults.iter().map(|(name, count)| format!("{name} {count}")).collect();
@@ -380,15 +383,15 @@ fn report(
     output.line(&format!("seeds that hit a documented limit: {exemptions}"))?;
     output.line(&format!(
         "killed processes noticed {}; silent machines {}",
-        seconds(&detection.killed_ms),
-        seconds(&detection.silent_ms)
+        format_detection_times(&detection.kill_detection_ms),
+        format_detection_times(&detection.silent_detection_ms)
     ))?;
     output.line(&format!(
         "{} nodes wrongly taken for down, {} because of a fault; {} pauses of up to 2 s",
-        detection.false_positives, detection.excused, detection.short_pauses
+        detection.false_positives, detection.excused_suspicions, detection.short_pauses
     ))?;
     for failure in failures {
-        output.line(&format!("seed {} failed: {}", failure.seed, failure.what))?;
+        output.line(&format!("seed {} failed: {}", failure.seed, failure.description))?;
         output.line(&format!("  {}", failure.command))?;
     }
     Ok(())

@@ -11,13 +11,13 @@ use kinfold_client::path::segment;
 use kinfold_client::{Client, Reply, Request};
 use serde_json::{Map, Value};
 
-use super::Common;
+use super::GlobalArgs;
 use super::error::{CliError, expect_success};
 use super::item;
 use super::output::{self, Output, cell};
-use super::reconciler::{PATIENCE_MS, expect_changed};
+use super::reconciler::{MODULE_CHANGE_TIMEOUT_MS, expect_change_applied};
 use crate::protocol::catalog::consistency;
-use crate::protocol::catalog::settings::{COPY_OF, Kind, SETTINGS, SettingInfo};
+use crate::protocol::catalog::settings::{COPY_SOURCE_PREFIX, SETTINGS, SettingInfo, SettingType};
 use crate::{logging, text};
 
 const SET_EXAMPLES: &str = "\
@@ -55,7 +55,7 @@ pub enum TableCommand {
 pub struct SetArgs {
     name: String,
     #[command(flatten)]
-    named: Named,
+    settings: SettingFlags,
     /// Repeat the table's name to confirm a change that may alter or break reads of its items
     #[arg(long, value_name = "TABLE")]
     confirm: Option<String>,
@@ -72,11 +72,11 @@ fn names() -> impl Iterator<Item = &'static str> {
 /// The table settings given as flags, as a PATCH body. One flag is generated for each entry of
 /// [`SETTINGS`].
 #[derive(Clone, Debug, Default)]
-struct Named(Map<String, Value>);
+struct SettingFlags(Map<String, Value>);
 
-impl Args for Named {
+impl Args for SettingFlags {
     fn augment_args(command: Command) -> Command {
-        command.args(SETTINGS.iter().map(flag))
+        command.args(SETTINGS.iter().map(setting_flag))
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -84,18 +84,18 @@ impl Args for Named {
     }
 }
 
-impl FromArgMatches for Named {
+impl FromArgMatches for SettingFlags {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let given = names().filter_map(|name| {
             let value = matches.get_one::<Value>(name)?;
             Some((name.to_owned(), value.clone()))
         });
-        let mut named: Map<String, Value> = given.collect();
-        if named.contains_key("reconciler") {
+        let mut settings: Map<String, Value> = given.collect();
+        if settings.contains_key("reconciler") {
             // Setting a reconciler without a digest clears any pinned version.
-            named.entry("reconciler_digest").or_insert(Value::Null);
+            settings.entry("reconciler_digest").or_insert(Value::Null);
         }
-        Ok(Named(named))
+        Ok(SettingFlags(settings))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -106,48 +106,53 @@ impl FromArgMatches for Named {
 
 /// Builds the flag for a table setting. Range checks are left to the node, which may run a
 /// different release.
-fn flag(setting: &SettingInfo) -> Arg {
+fn setting_flag(setting: &SettingInfo) -> Arg {
     let flag = Arg::new(setting.name)
         .long(setting.name.replace('_', "-"))
         .help(setting.help)
         .value_name(setting.name.to_uppercase());
     let text = StringValueParser::new();
     match setting.kind {
-        Kind::Number { .. } => {
+        SettingType::Number { .. } => {
             flag.value_name("COUNT").value_parser(value_parser!(u32).map(Value::from))
         }
-        Kind::Copies => flag.value_parser(text.map(number_or_text)),
-        Kind::Bytes { .. } => flag.value_name("SIZE").value_parser(text.map(number_or_text)),
-        Kind::Flag => flag
+        SettingType::Quorum => flag.value_parser(text.map(number_or_text)),
+        SettingType::Bytes { .. } => flag.value_name("SIZE").value_parser(text.map(number_or_text)),
+        SettingType::Flag => flag
             .value_name("BOOL")
             .num_args(0..=1)
             .default_missing_value("true")
             .value_parser(BoolValueParser::new().map(Value::from)),
-        Kind::Word(words) => flag.value_parser(PossibleValuesParser::new(words).map(Value::from)),
-        Kind::Span(..) => flag.value_name("SPAN").value_parser(text.map(Value::from)),
-        Kind::Text => flag.value_name("NAME").value_parser(text.map(Value::from)),
-        Kind::Limits => flag.value_name("NAME=RATE,…").value_parser(text.map(Value::from)),
-        Kind::Indexes => flag
+        SettingType::Choice(words) => {
+            flag.value_parser(PossibleValuesParser::new(words).map(Value::from))
+        }
+        SettingType::Duration(..) => flag.value_name("SPAN").value_parser(text.map(Value::from)),
+        SettingType::Text => flag.value_name("NAME").value_parser(text.map(Value::from)),
+        SettingType::Limits => flag.value_name("NAME=RATE,…").value_parser(text.map(Value::from)),
+        SettingType::Indexes => flag
             .value_name("NAME=/FIELD[+/FIELD],…")
-            .value_parser(text.try_map(|text| indexes(&text))),
-        Kind::Schema => {
+            .value_parser(text.try_map(|text| parse_indexes(&text))),
+        SettingType::Schema => {
             flag.hide(true).value_parser(text.try_map(|text| serde_json::from_str::<Value>(&text)))
         }
-        Kind::Digest => flag.value_name("DIGEST").value_parser(text.map(Value::from)),
+        SettingType::Digest => flag.value_name("DIGEST").value_parser(text.map(Value::from)),
     }
 }
 
 /// Applies `changes` to the current definition, giving a complete definition for a PUT. Needed for
 /// new tables and for nodes without PATCH.
-fn whole(mut present: Map<String, Value>, changes: Map<String, Value>) -> Map<String, Value> {
-    present.retain(|key, _| names().any(|name| name == key));
-    present.extend(changes);
-    present.retain(|_, value| !value.is_null());
-    present
+fn merge_definition(
+    mut current: Map<String, Value>,
+    changes: Map<String, Value>,
+) -> Map<String, Value> {
+    current.retain(|key, _| names().any(|name| name == key));
+    current.extend(changes);
+    current.retain(|_, value| !value.is_null());
+    current
 }
 
 /// Parses `--indexes`, given as JSON or in the short form `name=/field+/field,…`.
-fn indexes(text: &str) -> Result<Value, String> {
+fn parse_indexes(text: &str) -> Result<Value, String> {
     if text.trim_start().starts_with('{') {
         return serde_json::from_str(text).map_err(|error| format!("that is no JSON: {error}"));
     }
@@ -169,17 +174,17 @@ fn number_or_text(text: String) -> Value {
     text.parse::<u64>().map_or_else(|_| Value::from(text), Value::from)
 }
 
-pub async fn run(common: &Common, command: TableCommand) -> Result<(), CliError> {
+pub async fn run(common: &GlobalArgs, command: TableCommand) -> Result<(), CliError> {
     let output = common.output();
     let client = match &command {
-        TableCommand::Set(_) => common.client_for(Some(PATIENCE_MS))?,
+        TableCommand::Set(_) => common.client_with_timeout(Some(MODULE_CHANGE_TIMEOUT_MS))?,
         _ => common.client()?,
     };
     match command {
         TableCommand::List => list(&output, &client).await,
         TableCommand::Show { name } => {
-            let reply = expect_success(client.get(&path(&name)).await?)?;
-            show(&output, &reply.json()?)
+            let reply = expect_success(client.get(&table_path(&name)).await?)?;
+            print_definition(&output, &reply.json()?)
         }
         TableCommand::Set(args) => set(&output, &client, &args).await,
         TableCommand::Copy(args) => super::copy::run(common, args).await,
@@ -187,51 +192,61 @@ pub async fn run(common: &Common, command: TableCommand) -> Result<(), CliError>
             "deleting {name} deletes every item in it on every node; add --yes to go on"
         ))),
         TableCommand::Delete { name, yes: true } => {
-            let request = Request::delete(path(&name)).query("confirm", &name);
+            let request = Request::delete(table_path(&name)).query("confirm", &name);
             expect_success(client.send(request).await?)?;
             if output.json {
                 output.json(&serde_json::json!({ "deleted": name }))
             } else {
-                output.note(&format!("deleted {name}"))
+                output.info(&format!("deleted {name}"))
             }
         }
     }
 }
 
-fn path(name: &str) -> String {
+fn table_path(name: &str) -> String {
     format!("/v1/tables/{}", segment(name.as_bytes()))
 }
 
 async fn list(output: &Output, client: &Client) -> Result<(), CliError> {
-    let answer: Value = expect_success(client.get("/v1/tables").await?)?.json()?;
+    let response: Value = expect_success(client.get("/v1/tables").await?)?.json()?;
     if output.json {
-        return output.json(&answer);
+        return output.json(&response);
     }
-    let tables = output::list(&answer, "tables");
+    let tables = output::array_field(&response, "tables");
     if tables.is_empty() {
-        return output.note("there are no tables; `kinfold table set NAME` makes one");
+        return output.info("there are no tables; `kinfold table set NAME` makes one");
     }
-    let mut shown =
-        vec!["name", "n", "r", "w", "reconciler", "quorum", "sort_keys", consistency::NAME];
+    let mut columns = vec![
+        "name",
+        "n",
+        "r",
+        "w",
+        "reconciler",
+        "quorum",
+        "sort_keys",
+        consistency::CONSISTENCY_SETTING,
+    ];
     let mut header =
         vec!["table", "n", "r", "w", "reconciler", "quorum", "sort keys", "consistency"];
     // Only show these columns if some table uses them. They explain why a table rejects writes.
     for (key, title) in [("restoring", "closed for"), ("moved_to", "moved to")] {
         if tables.iter().any(|table| !table[key].is_null()) {
-            shown.push(key);
+            columns.push(key);
             header.push(title);
         }
     }
-    let rows =
-        tables.iter().map(|table| shown.iter().map(|key| of_table(table, key)).collect()).collect();
+    let rows = tables
+        .iter()
+        .map(|table| columns.iter().map(|key| format_setting(table, key)).collect())
+        .collect();
     output.table(&header, rows)
 }
 
 /// Formats a table setting for display. Nodes omit `consistency` for eventual tables.
-fn of_table(table: &Value, key: &str) -> String {
+fn format_setting(table: &Value, key: &str) -> String {
     match &table[key] {
-        Value::Null if key == consistency::NAME => "eventual".to_owned(),
-        Value::String(run) if run.starts_with(COPY_OF) => {
+        Value::Null if key == consistency::CONSISTENCY_SETTING => "eventual".to_owned(),
+        Value::String(run) if run.starts_with(COPY_SOURCE_PREFIX) => {
             // Drop the run id that follows the comma.
             run.split(',').next().unwrap_or_default().to_owned()
         }
@@ -239,22 +254,22 @@ fn of_table(table: &Value, key: &str) -> String {
     }
 }
 
-fn show(output: &Output, table: &Value) -> Result<(), CliError> {
+fn print_definition(output: &Output, table: &Value) -> Result<(), CliError> {
     if output.json {
         return output.json(table);
     }
-    let is_strict = table[consistency::NAME] == "strict";
+    let is_strict = table[consistency::CONSISTENCY_SETTING] == "strict";
     let rows = names()
-        .filter(|name| !is_strict || !consistency::OF_EVENTUAL.contains(name))
-        .map(|name| vec![name.to_owned(), of_table(table, name)])
+        .filter(|name| !is_strict || !consistency::EVENTUAL_ONLY_SETTINGS.contains(name))
+        .map(|name| vec![name.to_owned(), format_setting(table, name)])
         .collect();
     output.table(&["key", "value"], rows)
 }
 
 async fn set(output: &Output, client: &Client, args: &SetArgs) -> Result<(), CliError> {
-    let ask = async |method, definition: Map<String, Value>| {
+    let send = async |method, definition: Map<String, Value>| {
         let body = Value::Object(definition).to_string();
-        let mut request = Request::new(method, path(&args.name)).body(body);
+        let mut request = Request::new(method, table_path(&args.name)).body(body);
         if let Some(confirm) = &args.confirm {
             request = request.query("confirm", confirm);
         }
@@ -262,35 +277,35 @@ async fn set(output: &Output, client: &Client, args: &SetArgs) -> Result<(), Cli
         Ok::<Reply, CliError>(client.send(request).await?)
     };
     let reply = match &args.file {
-        Some(file) => ask(Method::PUT, read_definition(file)?).await?,
+        Some(file) => send(Method::PUT, read_definition(file)?).await?,
         None => {
-            let changed = ask(Method::PATCH, args.named.0.clone()).await?;
-            match changed.status {
-                StatusCode::NOT_FOUND if changed.problem().code == "no_such_table" => {
-                    ask(Method::PUT, whole(Map::new(), args.named.0.clone())).await?
+            let patched = send(Method::PATCH, args.settings.0.clone()).await?;
+            match patched.status {
+                StatusCode::NOT_FOUND if patched.problem().code == "no_such_table" => {
+                    send(Method::PUT, merge_definition(Map::new(), args.settings.0.clone())).await?
                 }
                 // Release 0.1 does not support PATCH, so fall back to GET and PUT.
                 StatusCode::METHOD_NOT_ALLOWED => {
-                    let present = client.get(&path(&args.name)).await?;
-                    let present = match present.status {
+                    let current = client.get(&table_path(&args.name)).await?;
+                    let current = match current.status {
                         StatusCode::NOT_FOUND => Map::new(),
-                        _ => expect_success(present)?.json()?,
+                        _ => expect_success(current)?.json()?,
                     };
-                    ask(Method::PUT, whole(present, args.named.0.clone())).await?
+                    send(Method::PUT, merge_definition(current, args.settings.0.clone())).await?
                 }
-                _ => changed,
+                _ => patched,
             }
         }
     };
-    let answer: Value = expect_changed(output, reply)?.json()?;
+    let response: Value = expect_change_applied(output, reply)?.json()?;
     if output.json {
-        return output.json(&answer);
+        return output.json(&response);
     }
     if output.terminal {
-        show(output, &answer)?;
+        print_definition(output, &response)?;
     }
-    for warning in output::list(&answer, "warnings") {
-        logging::say(&format!("kinfold: warning: {}", cell(warning)));
+    for warning in output::array_field(&response, "warnings") {
+        logging::print_to_stderr(&format!("kinfold: warning: {}", cell(warning)));
     }
     Ok(())
 }
@@ -298,17 +313,17 @@ async fn set(output: &Output, client: &Client, args: &SetArgs) -> Result<(), Cli
 /// Reads a complete table definition from a JSON file, or from stdin if the path is `-`.
 fn read_definition(file: &Path) -> Result<Map<String, Value>, CliError> {
     let bytes = item::read_input((file.as_os_str() != "-").then_some(file))?;
-    let refuse = |reason: &dyn std::fmt::Display| {
+    let invalid_json = |reason: &dyn std::fmt::Display| {
         CliError::Usage(format!("{} is not JSON: {reason}", file.display()))
     };
-    let text = text::as_utf8(&bytes).map_err(|error| refuse(&error))?;
+    let text = text::as_utf8(&bytes).map_err(|error| invalid_json(&error))?;
     match serde_json::from_slice(&text) {
         Ok(Value::Object(definition)) => Ok(definition),
         Ok(_) => {
             let text = format!("{} is no JSON object", file.display());
             Err(CliError::Usage(text))
         }
-        Err(error) => Err(refuse(&error)),
+        Err(error) => Err(invalid_json(&error)),
     }
 }
 
@@ -324,50 +339,50 @@ mod tests {
         set: SetArgs,
     }
 
-    fn changes(flags: &[&str]) -> Map<String, Value> {
+    fn parse_flags(flags: &[&str]) -> Map<String, Value> {
         let arguments = ["set", "carts"].iter().chain(flags);
-        Wrapper::parse_from(arguments).set.named.0
+        Wrapper::parse_from(arguments).set.settings.0
     }
 
     #[test]
-    fn flags_change_what_they_name_and_nothing_else() {
+    fn patch_contains_only_given_flags() {
         assert_eq!(
-            Value::Object(changes(&["--r", "quorum", "--w", "3", "--sort-keys"])),
+            Value::Object(parse_flags(&["--r", "quorum", "--w", "3", "--sort-keys"])),
             json!({"r": "quorum", "w": 3, "sort_keys": true})
         );
         assert_eq!(
-            Value::Object(changes(&["--reconciler", "or-set", "--max-value-bytes", "2MiB"])),
+            Value::Object(parse_flags(&["--reconciler", "or-set", "--max-value-bytes", "2MiB"])),
             json!({"reconciler": "or-set", "reconciler_digest": null, "max_value_bytes": "2MiB"})
         );
         let pinned = ["--reconciler", "or-set", "--reconciler-digest", "sha256:0"];
-        assert_eq!(changes(&pinned)["reconciler_digest"], "sha256:0");
-        assert!(changes(&[]).is_empty());
+        assert_eq!(parse_flags(&pinned)["reconciler_digest"], "sha256:0");
+        assert!(parse_flags(&[]).is_empty());
     }
 
     #[test]
-    fn a_file_takes_the_place_of_the_flags_of_settings() {
+    fn file_conflicts_with_setting_flags() {
         for (flag, value) in [("--n", "3"), ("--check-values", "true")] {
             let arguments = ["set", "carts", "--file", "carts.json", flag, value];
-            let refused = Wrapper::try_parse_from(arguments).map(|_| ());
-            let refused = refused.expect_err("both").to_string();
-            assert!(refused.contains(&format!("cannot be used with '{flag} ")), "{refused}");
+            let rejected = Wrapper::try_parse_from(arguments).map(|_| ());
+            let rejected = rejected.expect_err("the flags conflict").to_string();
+            assert!(rejected.contains(&format!("cannot be used with '{flag} ")), "{rejected}");
         }
     }
 
     #[test]
-    fn a_whole_definition_is_what_there_is_with_the_changes() {
-        let Value::Object(present) = json!({"name": "carts", "n": 3, "r": 2, "reconciler": "lww",
+    fn merged_definition_applies_changes_to_current() {
+        let Value::Object(current) = json!({"name": "carts", "n": 3, "r": 2, "reconciler": "lww",
             "reconciler_digest": "sha256:0", "quorum": "strict", "folds_with": null})
         else {
             panic!("definitions are objects")
         };
         assert_eq!(
-            Value::Object(whole(present.clone(), changes(&["--r", "quorum"]))),
+            Value::Object(merge_definition(current.clone(), parse_flags(&["--r", "quorum"]))),
             json!({"n": 3, "r": "quorum", "reconciler": "lww", "reconciler_digest": "sha256:0",
                 "quorum": "strict"})
         );
         assert_eq!(
-            Value::Object(whole(present, changes(&["--reconciler", "none"]))),
+            Value::Object(merge_definition(current, parse_flags(&["--reconciler", "none"]))),
             json!({"n": 3, "r": 2, "reconciler": "none", "quorum": "strict"})
         );
     }

@@ -10,12 +10,12 @@ use super::*;
 
 /// Starts a server that sends one canned response per connection. Its thread returns the request
 /// line and body of each request.
-fn server(answers: &'static [&'static str]) -> (String, JoinHandle<Vec<(String, String)>>) {
+fn mock_server(responses: &'static [&'static str]) -> (String, JoinHandle<Vec<(String, String)>>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let handle = std::thread::spawn(move || {
-        let mut asked = Vec::new();
-        for answer in answers {
+        let mut requests = Vec::new();
+        for response in responses {
             let (mut stream, _) = listener.accept().unwrap();
             let mut head = Vec::new();
             let mut byte = [0];
@@ -31,8 +31,8 @@ fn server(answers: &'static [&'static str]) -> (String, JoinHandle<Vec<(String, 
             let mut body = vec![0; length];
             stream.read_exact(&mut body).unwrap();
             let line = head.lines().next().unwrap().to_owned();
-            asked.push((line, String::from_utf8(body).unwrap()));
-            let (head, body) = answer.split_once("\n\n").unwrap_or((answer, ""));
+            requests.push((line, String::from_utf8(body).unwrap()));
+            let (head, body) = response.split_once("\n\n").unwrap_or((response, ""));
             write!(
                 stream,
                 "HTTP/1.1 {}\r\nx-request-id: 1\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}",
@@ -41,35 +41,35 @@ fn server(answers: &'static [&'static str]) -> (String, JoinHandle<Vec<(String, 
             )
             .unwrap();
         }
-        asked
+        requests
     });
     (url, handle)
 }
 
 /// Runs a command line. On failure, returns the exit code and the error message.
-fn outcome(url: &str, words: &[&str]) -> Result<(), (u8, String)> {
-    let words = ["kinfold", "--endpoint", url].into_iter().chain(words.iter().copied());
-    let cli = Cli::try_parse_from(words).map_err(|error| {
+fn run_cli(url: &str, args: &[&str]) -> Result<(), (u8, String)> {
+    let args = ["kinfold", "--endpoint", url].into_iter().chain(args.iter().copied());
+    let cli = Cli::try_parse_from(args).map_err(|error| {
         let code = u8::try_from(error.exit_code()).unwrap();
         let line = usage_line(&error);
         assert_eq!(line.lines().count(), 1, "{line}");
         (code, line)
     })?;
     dispatch(cli).map_err(|error| {
-        let line = error.line();
+        let line = error.to_one_line();
         assert_eq!(line.lines().count(), 1, "{line}");
         (error.exit_code(), line)
     })
 }
 
 #[test]
-fn the_arguments_are_well_formed() {
+fn clap_definition_is_valid() {
     Cli::command().debug_assert();
 }
 
 #[test]
-fn failures_have_their_exit_codes_and_say_what_to_do() {
-    for (answer, words, code, part) in [
+fn errors_have_exit_code_and_remedy() {
+    for (response, args, code, expected_text) in [
         (
             "404 Not Found\ncontent-type: application/problem+json\n\n{\"code\":\"not_found\",\"detail\":\"nothing is here\"}",
             &["get", "t", "k"][..],
@@ -126,28 +126,28 @@ fn failures_have_their_exit_codes_and_say_what_to_do() {
         ),
         ("502 Bad Gateway\n\n<html>", &["cluster", "status"], 1, "Bad Gateway (HTTP 502)"),
     ] {
-        let (url, handle) = server(Vec::leak(vec![answer]));
-        let (got, line) = outcome(&url, words).unwrap_err();
-        assert_eq!(got, code, "{line}");
-        assert!(line.contains(part), "{line}");
+        let (url, handle) = mock_server(Vec::leak(vec![response]));
+        let (actual_code, line) = run_cli(&url, args).unwrap_err();
+        assert_eq!(actual_code, code, "{line}");
+        assert!(line.contains(expected_text), "{line}");
         handle.join().unwrap();
     }
 }
 
 #[test]
-fn no_node_is_exit_code_5() {
+fn unreachable_node_exits_with_5() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     drop(listener);
-    let (code, line) = outcome(&url, &["get", "t", "k"]).unwrap_err();
+    let (code, line) = run_cli(&url, &["get", "t", "k"]).unwrap_err();
     assert_eq!(code, 5, "{line}");
     assert!(line.contains("kinfold dev"), "{line}");
 }
 
 #[test]
-fn wrong_usage_is_exit_code_2() {
+fn invalid_usage_exits_with_2() {
     let url = "http://127.0.0.1:1";
-    for words in [
+    for args in [
         &["put", "t", "k"][..],
         &["put", "t", "k", "s", "v", "extra"],
         &["put", "t", "k", "v", "--if-absent", "--if-match", "*"],
@@ -163,14 +163,14 @@ fn wrong_usage_is_exit_code_2() {
         &["get", "t", "k", "--sibling"],
         &["--endpoint", "ftp://x", "cluster", "status"],
     ] {
-        let (code, line) = outcome(url, words).unwrap_err();
-        assert_eq!(code, 2, "{words:?}: {line}");
+        let (code, line) = run_cli(url, args).unwrap_err();
+        assert_eq!(code, 2, "{args:?}: {line}");
     }
 }
 
 #[test]
-fn items_are_asked_for_as_their_words_say() {
-    let (url, handle) = server(&[
+fn item_commands_send_expected_requests() {
+    let (url, handle) = mock_server(&[
         "204 No Content\nkinfold-context: abc",
         "200 OK\ncontent-type: application/json\n\n{}",
         "204 No Content",
@@ -179,13 +179,13 @@ fn items_are_asked_for_as_their_words_say() {
     let context = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(context.path(), "old\n").unwrap();
     let file = context.path().to_str().unwrap();
-    outcome(&url, &["put", "t", "a/b", "s", "val", "--w", "all", "--context-file", file]).unwrap();
+    run_cli(&url, &["put", "t", "a/b", "s", "val", "--w", "all", "--context-file", file]).unwrap();
     assert_eq!(std::fs::read_to_string(file).unwrap(), "abc\n");
-    outcome(&url, &["get", "t", "é", "--json", "--r", "1", "--quorum", "strict"]).unwrap();
-    outcome(&url, &["delete", "t", "k", "s", "--timeout-ms", "10"]).unwrap();
-    outcome(&url, &["op", "t", "k", "{\"add\":1}"]).unwrap();
-    let asked = handle.join().unwrap();
-    let lines: Vec<&str> = asked.iter().map(|(line, _)| line.as_str()).collect();
+    run_cli(&url, &["get", "t", "é", "--json", "--r", "1", "--quorum", "strict"]).unwrap();
+    run_cli(&url, &["delete", "t", "k", "s", "--timeout-ms", "10"]).unwrap();
+    run_cli(&url, &["op", "t", "k", "{\"add\":1}"]).unwrap();
+    let requests = handle.join().unwrap();
+    let lines: Vec<&str> = requests.iter().map(|(line, _)| line.as_str()).collect();
     assert_eq!(
         lines,
         [
@@ -195,54 +195,54 @@ fn items_are_asked_for_as_their_words_say() {
             "POST /v1/tables/t/items/k/operations HTTP/1.1",
         ]
     );
-    assert_eq!(asked[0].1, "val");
-    assert_eq!(asked[3].1, "{\"add\":1}");
+    assert_eq!(requests[0].1, "val");
+    assert_eq!(requests[3].1, "{\"add\":1}");
 }
 
 #[test]
-fn a_change_of_a_table_names_what_the_flags_name() {
-    let (url, handle) = server(&["200 OK\n\n{}", "204 No Content"]);
-    outcome(&url, &["table", "set", "t", "--w", "all"]).unwrap();
-    outcome(&url, &["table", "delete", "t", "--yes"]).unwrap();
-    let asked = handle.join().unwrap();
-    assert_eq!(asked[0].0, "PATCH /v1/tables/t HTTP/1.1");
-    let sent: serde_json::Value = serde_json::from_str(&asked[0].1).unwrap();
+fn table_set_patches_only_given_flags() {
+    let (url, handle) = mock_server(&["200 OK\n\n{}", "204 No Content"]);
+    run_cli(&url, &["table", "set", "t", "--w", "all"]).unwrap();
+    run_cli(&url, &["table", "delete", "t", "--yes"]).unwrap();
+    let requests = handle.join().unwrap();
+    assert_eq!(requests[0].0, "PATCH /v1/tables/t HTTP/1.1");
+    let sent: serde_json::Value = serde_json::from_str(&requests[0].1).unwrap();
     assert_eq!(sent, serde_json::json!({"w": "all"}));
-    assert_eq!(asked[1].0, "DELETE /v1/tables/t?confirm=t HTTP/1.1");
+    assert_eq!(requests[1].0, "DELETE /v1/tables/t?confirm=t HTTP/1.1");
 }
 
 #[test]
-fn a_table_that_is_not_there_is_made() {
+fn table_set_creates_missing_table() {
     let (url, handle) =
-        server(&["404 Not Found\n\n{\"code\":\"no_such_table\"}", "201 Created\n\n{}"]);
-    outcome(&url, &["table", "set", "t", "--reconciler", "lww"]).unwrap();
-    let asked = handle.join().unwrap();
-    assert_eq!(asked[1].0, "PUT /v1/tables/t HTTP/1.1");
-    let sent: serde_json::Value = serde_json::from_str(&asked[1].1).unwrap();
+        mock_server(&["404 Not Found\n\n{\"code\":\"no_such_table\"}", "201 Created\n\n{}"]);
+    run_cli(&url, &["table", "set", "t", "--reconciler", "lww"]).unwrap();
+    let requests = handle.join().unwrap();
+    assert_eq!(requests[1].0, "PUT /v1/tables/t HTTP/1.1");
+    let sent: serde_json::Value = serde_json::from_str(&requests[1].1).unwrap();
     assert_eq!(sent, serde_json::json!({"reconciler": "lww"}));
 }
 
 #[test]
-fn a_node_of_the_first_release_is_sent_whole_definitions() {
-    let (url, handle) = server(&[
+fn table_set_falls_back_to_put_without_patch_support() {
+    let (url, handle) = mock_server(&[
         "405 Method Not Allowed\n\n{\"code\":\"method_not_allowed\"}",
         "200 OK\n\n{\"name\":\"t\",\"n\":3,\"r\":2,\"reconciler\":null}",
         "200 OK\n\n{}",
     ]);
-    outcome(&url, &["table", "set", "t", "--w", "all"]).unwrap();
-    let asked = handle.join().unwrap();
-    assert_eq!(asked[2].0, "PUT /v1/tables/t HTTP/1.1");
-    let sent: serde_json::Value = serde_json::from_str(&asked[2].1).unwrap();
+    run_cli(&url, &["table", "set", "t", "--w", "all"]).unwrap();
+    let requests = handle.join().unwrap();
+    assert_eq!(requests[2].0, "PUT /v1/tables/t HTTP/1.1");
+    let sent: serde_json::Value = serde_json::from_str(&requests[2].1).unwrap();
     assert_eq!(sent, serde_json::json!({"n": 3, "r": 2, "w": "all"}));
 }
 
 #[test]
 fn modules_are_checked_without_a_server() {
-    let check = |file: &str, more: &[&str]| {
+    let check = |file: &str, extra_args: &[&str]| {
         let file = format!("{}/reconcilers/prebuilt/{file}", env!("CARGO_MANIFEST_DIR"));
-        let words: Vec<&str> =
-            ["reconciler", "check", &file].into_iter().chain(more.iter().copied()).collect();
-        outcome("http://127.0.0.1:1", &words)
+        let args: Vec<&str> =
+            ["reconciler", "check", &file].into_iter().chain(extra_args.iter().copied()).collect();
+        run_cli("http://127.0.0.1:1", &args)
     };
     check("or-cart.wasm", &["--cases", "20", "--seed", "1"]).unwrap();
     let (code, line) = check("test/imports.wasm", &[]).unwrap_err();

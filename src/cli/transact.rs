@@ -6,7 +6,7 @@ use clap::Args;
 use kinfold_client::Request;
 
 use super::error::{CliError, expect_success};
-use super::{Common, batch};
+use super::{GlobalArgs, batch};
 
 const EXAMPLES: &str = "\
 The file has requests as the HTTP API takes them: one a line, in a list, or as the body
@@ -29,20 +29,21 @@ pub struct TransactArgs {
     timeout_ms: Option<u64>,
 }
 
-pub async fn run(common: &Common, args: TransactArgs) -> Result<(), CliError> {
+pub async fn run(common: &GlobalArgs, args: TransactArgs) -> Result<(), CliError> {
     let output = common.output();
-    let text = batch::read(&args.file)?;
-    let texts: Vec<&str> = batch::requests(&text)?.iter().map(|one| one.get()).collect();
+    let text = batch::read_request_file(&args.file)?;
+    let texts: Vec<&str> =
+        batch::parse_requests(&text)?.iter().map(|request| request.get()).collect();
     let body = format!("{{\"requests\":[{}]}}", texts.join(","));
     let mut request = Request::post("/v1/transaction", body).content_type("application/json")?;
     if let Some(timeout_ms) = args.timeout_ms {
         request = request.query("timeout_ms", &timeout_ms.to_string());
     }
-    let reply = common.client_for(args.timeout_ms)?.send(request).await?;
-    let is_refused = reply.problem().code == "transaction_refused";
-    if reply.status.is_success() || is_refused {
-        let (answers, failed) = batch::told(&reply)?;
-        batch::show(&output, &answers, failed)?;
+    let reply = common.client_with_timeout(args.timeout_ms)?.send(request).await?;
+    let is_rejected = reply.problem().code == "transaction_refused";
+    if reply.status.is_success() || is_rejected {
+        let (responses, failed) = batch::decode_responses(&reply)?;
+        batch::print_responses(&output, &responses, failed)?;
     }
     expect_success(reply).map(|_| ())
 }

@@ -37,33 +37,35 @@ mod change;
 pub mod consistency;
 mod digest;
 mod entry;
+mod entry_digests;
 mod history;
 mod indexes;
 mod keys;
 mod modules;
-mod parts;
+mod setting_serde;
 pub mod settings;
 pub mod table_changes;
 mod table_entry;
 pub mod table_spec;
 #[cfg(test)]
 mod tests;
-mod written;
 
-pub use api::{STREAM_MS, TableApi};
-pub use change::{Applied, CatalogChange, ChangeRefused, Stamp};
+pub use api::{STREAM_RETENTION_MS, TableApi};
+pub use change::{CatalogChange, CatalogChangeError, ChangeOrigin, ChangeOutcome};
 pub use consistency::Consistency;
 pub use digest::{Digest, DigestError};
-pub use entry::{Entry, Setting, Settings};
-pub use history::{Deed, History, HistoryEntry, MAX_HISTORY};
-pub use indexes::{Births, IndexDefinition, Indexes, MAX_INDEXES};
-pub(crate) use keys::Keys;
+pub use entry::{CatalogEntry, Setting, Settings};
+pub use entry_digests::EntryDigest;
+pub use history::{DeployAction, HistoryEntry, MAX_HISTORY_ENTRIES, ReconcilerHistory};
+pub use indexes::{CreationVersions, IndexDefinition, Indexes, MAX_INDEXES};
+pub(crate) use keys::AccessKeys;
 pub use keys::{MAX_KEYS, MAX_REVOKED_KEYS};
-pub use modules::{Lawfulness, ModuleInfo, ModuleKind, ReconcilerDefinition, SINCE_STRICT_TYPES};
-pub use parts::PartDigest;
+pub use modules::{
+    LawCheckResult, ModuleInfo, ModuleKind, ReconcilerDefinition, STRICT_TYPES_FORMAT_VERSION,
+};
 pub use settings::{DEFAULT_MAX_ACTORS, TableDefinition};
 pub(crate) use table_entry::TableEntry;
-use table_entry::first_life;
+use table_entry::first_generation;
 
 /// Maximum number of tables. The catalog may be sent in one message, and each table takes a few
 /// hundred bytes.
@@ -77,12 +79,12 @@ pub const MAX_RECONCILERS: usize = 1024;
 pub const MAX_MODULE_VERSIONS: usize = 64;
 /// Number of other module versions to try when the current one rejects an item's siblings.
 /// Operators usually roll back one or two versions, and each attempt costs another merge.
-pub const MAX_OTHER_MODULES: usize = 3;
+pub const MAX_FALLBACK_MODULES: usize = 3;
 /// Maximum length of a table or reconciler name, in bytes.
 pub const MAX_NAME_BYTES: usize = 128;
 /// Number of earlier generations of a table name that the catalog reports as dropped. Nodes delete
 /// the rows of a dropped table promptly.
-const MAX_ENDED_LIVES: u64 = 64;
+const MAX_DROPPED_GENERATIONS: u64 = 64;
 
 /// A read or write quorum: a fixed count, a majority of N, or all N replicas.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -119,9 +121,9 @@ pub struct Register<T> {
 impl<T: Serialize> Register<T> {
     /// Returns the sort key for resolving conflicts: the higher generation wins, then a deletion,
     /// then the higher version, and finally the greater digest as a deterministic tie-breaker.
-    fn rank(&self) -> (u64, bool, u64, [u8; 32]) {
+    fn precedence(&self) -> (u64, bool, u64, [u8; 32]) {
         // Hash the oldest encoding, so that all releases pick the same winner.
-        let bytes = format::encode(&self.value, format::FIRST).unwrap_or_default();
+        let bytes = format::encode(&self.value, format::FIRST_VERSION).unwrap_or_default();
         (self.generation, self.value.is_none(), self.version, Digest::of(&bytes).0)
     }
 }
@@ -130,23 +132,23 @@ impl<T: Serialize> Register<T> {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Catalog {
     /// The minimum format version required of members; see [`Catalog::min_format_version`].
-    pub(crate) oldest: u32,
+    pub(crate) min_format_version: u32,
     pub(crate) tables: BTreeMap<Arc<str>, TableEntry>,
     pub(crate) reconcilers: BTreeMap<Arc<str>, Register<ReconcilerDefinition>>,
     /// The upload and rollback history of each reconciler.
-    pub(crate) histories: BTreeMap<Arc<str>, History>,
+    pub(crate) histories: BTreeMap<Arc<str>, ReconcilerHistory>,
     /// The access keys.
-    pub(crate) keys: Keys,
+    pub(crate) keys: AccessKeys,
 }
 
 impl Default for Catalog {
     fn default() -> Self {
         Catalog {
-            oldest: format::FIRST,
+            min_format_version: format::FIRST_VERSION,
             tables: BTreeMap::new(),
             reconcilers: BTreeMap::new(),
             histories: BTreeMap::new(),
-            keys: Keys::default(),
+            keys: AccessKeys::default(),
         }
     }
 }
@@ -161,28 +163,28 @@ pub struct Table {
     pub module: Option<ModuleInfo>,
     /// Up to [`MAX_FALLBACK_MODULES`] other versions of the module, most recently current first.
     /// They may accept siblings that the current version rejects.
-    pub other_modules: Arc<[Digest]>,
+    pub fallback_modules: Arc<[Digest]>,
     /// Whether the table refers to a reconciler that was deleted.
-    pub is_orphaned: bool,
+    pub reconciler_deleted: bool,
     /// The table versions that created its indexes and enabled its change history. `None` if it
     /// never had either.
-    pub births: Option<Births>,
+    pub creation_versions: Option<CreationVersions>,
 }
 
 impl Table {
     /// Returns the sibling limits for writes. A module that violates the merge laws merges only on
     /// read, never the stored siblings.
     pub fn limits(&self) -> SiblingLimits {
-        let fold_above = self.module.as_ref().and_then(|module| {
-            let unlawful = matches!(module.lawfulness, Lawfulness::Unlawful { .. });
-            let default = if module.folds_eagerly() { 1 } else { 16 };
+        let merge_threshold = self.module.as_ref().and_then(|module| {
+            let unlawful = matches!(module.lawfulness, LawCheckResult::Unlawful { .. });
+            let default = if module.merges_eagerly() { 1 } else { 16 };
             let fold_above = self.definition.fold_above.unwrap_or(default);
             // Cap the merge threshold, so that a write that can be merged is never rejected for too
             // many siblings.
             (!unlawful).then(|| fold_above.min(self.definition.max_siblings) as usize)
         });
         SiblingLimits {
-            fold_above,
+            merge_threshold,
             max_siblings: self.definition.max_siblings as usize,
             max_actors: self.definition.max_actors as usize,
         }
@@ -195,11 +197,11 @@ impl Table {
     }
 
     /// Returns whether the item has expired at `now_us` and is therefore hidden from clients.
-    pub fn has_ended(&self, set: &SiblingSet, now_us: u64) -> bool {
+    pub fn has_expired(&self, set: &SiblingSet, now_us: u64) -> bool {
         // The reconciler affects the expiry time only if there are several siblings.
-        let is_decided = set.len() > 1 && self.last_write_wins();
-        let ends_us = is_decided.then(|| set.ends().at_us(true)).flatten();
-        set.has_ended(now_us) || ends_us.is_some_and(|ends_us| ends_us <= now_us)
+        let has_lww_winner = set.len() > 1 && self.last_write_wins();
+        let expires_at_us = has_lww_winner.then(|| set.expiry().expires_at_us(true)).flatten();
+        set.is_expired(now_us) || expires_at_us.is_some_and(|expires_at_us| expires_at_us <= now_us)
     }
 
     /// Returns whether the table's module is a data type, so that clients send operations instead
@@ -209,15 +211,16 @@ impl Table {
     }
 }
 
-fn merge<T: Serialize + Clone + PartialEq>(
-    mine: &mut BTreeMap<Arc<str>, Register<T>>,
-    theirs: &BTreeMap<Arc<str>, Register<T>>,
+fn merge_registers<T: Serialize + Clone + PartialEq>(
+    local: &mut BTreeMap<Arc<str>, Register<T>>,
+    remote: &BTreeMap<Arc<str>, Register<T>>,
 ) -> bool {
     let mut changed = false;
-    for (name, register) in theirs {
-        let yields = mine.get(name).is_none_or(|known| known.rank() < register.rank());
-        if yields {
-            mine.insert(name.clone(), register.clone());
+    for (name, register) in remote {
+        let remote_wins =
+            local.get(name).is_none_or(|existing| existing.precedence() < register.precedence());
+        if remote_wins {
+            local.insert(name.clone(), register.clone());
             changed = true;
         }
     }
@@ -226,7 +229,7 @@ fn merge<T: Serialize + Clone + PartialEq>(
 
 /// Sets a register. Starts a new generation if the name is deleted or unknown, and otherwise
 /// increments the version.
-fn set<T>(registers: &mut BTreeMap<Arc<str>, Register<T>>, name: &str, value: T) {
+fn set_register<T>(registers: &mut BTreeMap<Arc<str>, Register<T>>, name: &str, value: T) {
     let (generation, version) = match registers.get(name) {
         None => (1, 1),
         Some(Register { generation, value: None, .. }) => (generation + 1, 1),
@@ -236,7 +239,7 @@ fn set<T>(registers: &mut BTreeMap<Arc<str>, Register<T>>, name: &str, value: T)
 }
 
 /// Marks a register as deleted. Returns false if it had no value.
-fn delete<T>(registers: &mut BTreeMap<Arc<str>, Register<T>>, name: &str) -> bool {
+fn delete_register<T>(registers: &mut BTreeMap<Arc<str>, Register<T>>, name: &str) -> bool {
     match registers.get_mut(name) {
         Some(register) if register.value.is_some() => {
             register.value = None;
@@ -250,35 +253,35 @@ fn delete<T>(registers: &mut BTreeMap<Arc<str>, Register<T>>, name: &str) -> boo
 impl Catalog {
     /// Merges `other` into this catalog. Returns whether anything changed.
     pub fn merge(&mut self, other: &Catalog) -> bool {
-        let mut tables = false;
-        for (name, theirs) in &other.tables {
+        let mut tables_changed = false;
+        for (name, remote) in &other.tables {
             match self.tables.get_mut(name) {
-                Some(mine) => tables |= mine.merge(theirs),
+                Some(local) => tables_changed |= local.merge(remote),
                 None => {
-                    self.tables.insert(name.clone(), theirs.clone());
-                    tables = true;
+                    self.tables.insert(name.clone(), remote.clone());
+                    tables_changed = true;
                 }
             }
         }
-        let reconcilers = merge(&mut self.reconcilers, &other.reconcilers);
-        let histories = self.merge_histories(other);
-        let keys = self.keys.merge(&other.keys);
-        let raised = self.raise(other.oldest);
-        tables || reconcilers || histories || keys || raised
+        let reconcilers_changed = merge_registers(&mut self.reconcilers, &other.reconcilers);
+        let histories_changed = self.merge_histories(other);
+        let keys_changed = self.keys.merge(&other.keys);
+        let raised = self.require_format_version(other.min_format_version);
+        tables_changed || reconcilers_changed || histories_changed || keys_changed || raised
     }
 
     /// Returns the minimum format version that a member must support. It rises when a feature
     /// unknown to older releases is first used, and never falls.
-    pub fn oldest(&self) -> u32 {
-        self.oldest
+    pub fn min_format_version(&self) -> u32 {
+        self.min_format_version
     }
 
     /// Raises the minimum format version to at least `format_version`. Returns whether it
     /// increased.
-    fn raise(&mut self, since: u32) -> bool {
-        let before = self.oldest;
-        self.oldest = before.max(since);
-        self.oldest != before
+    fn require_format_version(&mut self, format_version: u32) -> bool {
+        let before = self.min_format_version;
+        self.min_format_version = before.max(format_version);
+        self.min_format_version != before
     }
 
     /// Returns a table's definition, or `None` if the table does not exist.
@@ -287,7 +290,7 @@ impl Catalog {
     }
 
     /// Returns whether an operator or a config file has set `setting` on `table`.
-    pub fn is_decided(&self, table: &str, setting: &str) -> bool {
+    pub fn is_setting_defined(&self, table: &str, setting: &str) -> bool {
         let entry = self.tables.get(table).map(TableEntry::entry);
         let settings = entry.and_then(|entry| entry.settings.as_ref());
         settings.is_some_and(|settings| settings.contains_key(setting))
@@ -295,15 +298,16 @@ impl Catalog {
 
     /// Returns whether any strict table exists. A cluster with strict tables never dissolves to
     /// join another cluster, because its acknowledged results must stay valid.
-    pub fn has_strict(&self) -> bool {
+    pub fn has_strict_tables(&self) -> bool {
         self.tables().any(|(_, definition)| definition.is_strict())
     }
 
     /// Returns whether a table that is being restored is the first generation of its name.
-    pub fn is_first_of_its_name(&self, table: &str) -> bool {
+    pub fn is_first_generation(&self, table: &str) -> bool {
         self.tables.get(table).is_some_and(|table| {
             let definition = table.definition();
-            definition.is_some_and(|it| first_life(it) == table.entry().generation)
+            definition
+                .is_some_and(|definition| first_generation(definition) == table.entry().generation)
         })
     }
 
@@ -314,31 +318,38 @@ impl Catalog {
     }
 
     /// Returns the current or last generation of a table name, or 0 if it never existed.
-    pub fn life(&self, table: &str) -> u64 {
+    pub fn generation(&self, table: &str) -> u64 {
         let entry = self.tables.get(table);
         entry.map_or(0, |table| table.entry().generation)
     }
 
     /// Returns the generation that a table of this name would get if it were created now.
-    pub fn next_life(&self, table: &str, definition: &TableDefinition) -> u64 {
-        match self.life(table) {
-            0 => first_life(definition),
+    pub fn next_generation(&self, table: &str, definition: &TableDefinition) -> u64 {
+        match self.generation(table) {
+            0 => first_generation(definition),
             last => last + 1,
         }
     }
 
     /// Adopts a table generation that was decided elsewhere, unless this catalog already has it or
     /// a later one. A `definition` of `None` means that the table was dropped.
-    pub fn learn_table(&mut self, name: &str, life: u64, definition: Option<TableDefinition>) {
-        if life > self.life(name) {
-            self.raise(definition.as_ref().map_or(0, TableDefinition::since));
-            let decided = TableEntry::new(life, 1, definition);
-            self.tables.insert(name.into(), decided);
+    pub fn adopt_table(
+        &mut self,
+        name: &str,
+        generation: u64,
+        definition: Option<TableDefinition>,
+    ) {
+        if generation > self.generation(name) {
+            self.require_format_version(
+                definition.as_ref().map_or(0, TableDefinition::min_format_version),
+            );
+            let entry = TableEntry::new(generation, 1, definition);
+            self.tables.insert(name.into(), entry);
         }
     }
 
     /// Returns the names of all tables, including dropped ones.
-    pub fn names(&self) -> impl Iterator<Item = &Arc<str>> {
+    pub fn table_names(&self) -> impl Iterator<Item = &Arc<str>> {
         self.tables.keys()
     }
 
@@ -367,14 +378,14 @@ impl Catalog {
     pub fn change_table(
         &mut self,
         name: &str,
-        seen: Option<&TableDefinition>,
+        base: Option<&TableDefinition>,
         definition: TableDefinition,
     ) {
-        self.raise_for(&definition);
+        self.require_format_version_for(&definition);
         match self.tables.get_mut(name) {
-            Some(entry) => entry.set(seen, &definition),
+            Some(entry) => entry.set(base, &definition),
             None => {
-                let entry = TableEntry::new(first_life(&definition), 1, Some(definition));
+                let entry = TableEntry::new(first_generation(&definition), 1, Some(definition));
                 self.tables.insert(name.into(), entry);
             }
         }
@@ -384,9 +395,9 @@ impl Catalog {
     /// so it loses to any change made on another node.
     pub fn propose_table(&mut self, name: &str, definition: TableDefinition) {
         if !self.tables.contains_key(name) {
-            self.raise_for(&definition);
-            let first = TableEntry::new(1, 0, Some(definition));
-            self.tables.insert(name.into(), first);
+            self.require_format_version_for(&definition);
+            let proposal = TableEntry::new(1, 0, Some(definition));
+            self.tables.insert(name.into(), proposal);
         }
     }
 
@@ -407,38 +418,40 @@ impl Catalog {
         &mut self,
         name: &str,
         module: ModuleInfo,
-        stays: Option<Digest>,
+        keep_current: Option<Digest>,
     ) -> bool {
         let mut modules = self.reconciler(name).map_or_else(Vec::new, |r| r.modules.clone());
         let (added, kind) = (module.digest, module.kind);
-        let current = stays.unwrap_or(added);
-        let known = modules.iter().position(|known| known.digest == added);
-        match known.map(|place| modules.remove(place)) {
+        let current = keep_current.unwrap_or(added);
+        let existing = modules.iter().position(|existing| existing.digest == added);
+        match existing.map(|index| modules.remove(index)) {
             // A built-in module stays marked as built in, even if a client uploads the same bytes.
-            Some(known) if known.lawfulness == Lawfulness::BuiltIn => modules.push(known),
+            Some(existing) if existing.lawfulness == LawCheckResult::BuiltIn => {
+                modules.push(existing)
+            }
             _ => modules.push(module),
         }
         while modules.len() > MAX_MODULE_VERSIONS {
-            let is_wanted = |module: &ModuleInfo| {
+            let must_keep = |module: &ModuleInfo| {
                 [current, added].contains(&module.digest)
-                    || module.lawfulness == Lawfulness::BuiltIn
+                    || module.lawfulness == LawCheckResult::BuiltIn
                     || self.is_pinned(name, module.digest)
             };
-            match modules.iter().position(|module| !is_wanted(module)) {
+            match modules.iter().position(|module| !must_keep(module)) {
                 Some(oldest) => modules.remove(oldest),
                 None => return false,
             };
         }
-        set(&mut self.reconcilers, name, ReconcilerDefinition { current, modules });
-        if kind.novelty().is_some() {
-            self.raise(SINCE_STRICT_TYPES);
+        set_register(&mut self.reconcilers, name, ReconcilerDefinition { current, modules });
+        if kind.gated_feature().is_some() {
+            self.require_format_version(STRICT_TYPES_FORMAT_VERSION);
         }
         true
     }
 
     /// Deletes a reconciler. Returns false if it did not exist.
     pub fn delete_reconciler(&mut self, name: &str) -> bool {
-        delete(&mut self.reconcilers, name)
+        delete_register(&mut self.reconcilers, name)
     }
 
     /// Returns whether any table pins this version of the reconciler.
@@ -449,7 +462,7 @@ impl Catalog {
     }
 
     /// Returns the names of the tables that use `reconciler`.
-    pub fn tables_of(&self, reconciler: &str) -> impl Iterator<Item = &Arc<str>> {
+    pub fn tables_using(&self, reconciler: &str) -> impl Iterator<Item = &Arc<str>> {
         self.tables()
             .filter(move |(_, table)| table.reconciler.as_deref() == Some(reconciler))
             .map(|(name, _)| name)
@@ -459,12 +472,12 @@ impl Catalog {
     /// Does nothing if the name is in use; a deleted name is reused.
     pub fn propose_reconciler(&mut self, name: &str, module: ModuleInfo) {
         let definition = ReconcilerDefinition { current: module.digest, modules: vec![module] };
-        let known = self.reconcilers.get(name);
-        if known.is_some_and(|known| known.value.is_some()) {
+        let existing = self.reconcilers.get(name);
+        if existing.is_some_and(|existing| existing.value.is_some()) {
             return;
         }
         let proposal = Register {
-            generation: known.map_or(0, |deleted| deleted.generation) + 1,
+            generation: existing.map_or(0, |deleted| deleted.generation) + 1,
             version: 0,
             value: Some(definition),
         };
@@ -481,17 +494,22 @@ impl Catalog {
             return false;
         }
         let modules = definition.modules.clone();
-        set(&mut self.reconcilers, name, ReconcilerDefinition { current: digest, modules });
+        set_register(
+            &mut self.reconcilers,
+            name,
+            ReconcilerDefinition { current: digest, modules },
+        );
         true
     }
 
     /// Returns the ids of dropped tables, including earlier generations of recreated names, up to
     /// `MAX_DROPPED_GENERATIONS` per name.
-    pub fn ended_tables(&self) -> impl Iterator<Item = TableId> + '_ {
+    pub fn dropped_table_ids(&self) -> impl Iterator<Item = TableId> + '_ {
         self.tables.iter().flat_map(|(name, entry)| {
-            let lives = entry.entry().generation + u64::from(entry.definition().is_none());
-            let ended = lives.saturating_sub(MAX_ENDED_LIVES).max(1)..lives;
-            ended.map(move |generation| TableId::of(name, generation))
+            let end_generation = entry.entry().generation + u64::from(entry.definition().is_none());
+            let dropped =
+                end_generation.saturating_sub(MAX_DROPPED_GENERATIONS).max(1)..end_generation;
+            dropped.map(move |generation| TableId::from_name(name, generation))
         })
     }
 
@@ -503,20 +521,21 @@ impl Catalog {
                 continue;
             };
             let module = definition.reconciler.as_ref().and_then(|reconciler| {
-                let known = self.reconciler(reconciler)?;
-                known.module(definition.reconciler_digest.unwrap_or(known.current)).cloned()
+                let versions = self.reconciler(reconciler)?;
+                versions.module(definition.reconciler_digest.unwrap_or(versions.current)).cloned()
             });
-            let others = definition.reconciler.as_deref().zip(module.as_ref());
-            let others = others.map(|(reconciler, module)| self.others(reconciler, module));
+            let fallbacks = definition.reconciler.as_deref().zip(module.as_ref());
+            let fallbacks =
+                fallbacks.map(|(reconciler, module)| self.fallback_digests(reconciler, module));
             let table = Table {
-                id: TableId::of(name, entry.entry().generation),
+                id: TableId::from_name(name, entry.entry().generation),
                 name: name.clone(),
-                other_modules: others.unwrap_or_default().into(),
-                is_orphaned: definition.reconciler.as_ref().is_some_and(|reconciler| {
+                fallback_modules: fallbacks.unwrap_or_default().into(),
+                reconciler_deleted: definition.reconciler.as_ref().is_some_and(|reconciler| {
                     let register = self.reconcilers.get(reconciler);
                     register.is_some_and(|register| register.value.is_none())
                 }),
-                births: Births::of(entry.entry(), definition),
+                creation_versions: CreationVersions::from_entry(entry.entry(), definition),
                 definition: definition.clone(),
                 module,
             };
@@ -527,21 +546,21 @@ impl Catalog {
 
     /// Returns other versions of the reconciler that have the same kind as `module`, most recently
     /// current first.
-    fn others(&self, reconciler: &str, module: &ModuleInfo) -> Vec<Digest> {
-        let Some(known) = self.reconciler(reconciler) else {
+    fn fallback_digests(&self, reconciler: &str, module: &ModuleInfo) -> Vec<Digest> {
+        let Some(definition) = self.reconciler(reconciler) else {
             return Vec::new();
         };
         let was_current = self.history(reconciler).rev().map(|entry| entry.digest);
-        let newest_first = known.modules.iter().rev().map(|module| module.digest);
-        let mut others = Vec::new();
+        let newest_first = definition.modules.iter().rev().map(|module| module.digest);
+        let mut fallbacks = Vec::new();
         for digest in was_current.chain(newest_first) {
-            let other = known.module(digest).filter(|other| other.kind == module.kind);
-            if other.is_some() && digest != module.digest && !others.contains(&digest) {
-                others.push(digest);
+            let other = definition.module(digest).filter(|other| other.kind == module.kind);
+            if other.is_some() && digest != module.digest && !fallbacks.contains(&digest) {
+                fallbacks.push(digest);
             }
         }
-        others.truncate(MAX_OTHER_MODULES);
-        others
+        fallbacks.truncate(MAX_FALLBACK_MODULES);
+        fallbacks
     }
 
     /// Returns the digests of all module versions that the catalog references and nodes must keep.

@@ -26,10 +26,10 @@ use super::id::NodeId;
 const PHI_THRESHOLD_DEVIATIONS: f64 = 5.612;
 /// Number of heartbeat intervals kept per peer: enough for a stable mean, and few enough to adapt
 /// to network changes within minutes.
-pub const WINDOW: usize = 64;
+pub const HEARTBEAT_WINDOW_SIZE: usize = 64;
 /// A heartbeat gap of this length is always tolerated, since garbage collection, a slow disk or a
 /// VM migration can cause it. This is Akka's default.
-pub const FORGIVEN_PAUSE_MS: u64 = 3_000;
+pub const ACCEPTABLE_PAUSE_MS: u64 = 3_000;
 /// Lower bound on the standard deviation of heartbeat intervals, so that very regular past arrivals
 /// do not make the detector oversensitive.
 const MIN_DEVIATION_MS: f64 = 100.0;
@@ -37,23 +37,23 @@ const MIN_DEVIATION_MS: f64 = 100.0;
 /// sample.
 const MAX_INTERVAL_MS: u64 = 10_000;
 /// A gap between ticks longer than this means that this process was paused.
-const OWN_PAUSE_MS: u64 = 1_000;
+const LOCAL_PAUSE_THRESHOLD_MS: u64 = 1_000;
 /// Time to wait for a probe response before sending the next probe.
 pub const PROBE_TIMEOUT_MS: u64 = 500;
 /// How long a suspected peer may ignore probes before it is marked down. This exceeds typical
 /// process pauses, so a two-second pause never marks a peer down, however many requests time out.
 /// Other replicas cover for the peer in the meantime.
-pub const SUSPECTED_FOR_MS: u64 = 2_500;
+pub const SUSPICION_TIMEOUT_MS: u64 = 2_500;
 /// Initial delay between probes of a down peer. It doubles after each probe, up to
 /// `MAX_PROBE_BACKOFF_MS`.
-pub const PROBE_SHORTEST_MS: u64 = 100;
+pub const MIN_PROBE_BACKOFF_MS: u64 = 100;
 /// Maximum delay between probes of a down peer: recovery is detected within a second, for one small
 /// message per second.
-pub const PROBE_LONGEST_MS: u64 = 1_000;
+pub const MAX_PROBE_BACKOFF_MS: u64 = 1_000;
 
 /// A change in a peer's liveness as seen by this node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Liveness {
+pub enum LivenessEvent {
     /// A message arrived from a new or down peer. Work that was waiting for the peer can start.
     CameUp(NodeId),
     /// The peer was marked down and should receive no requests.
@@ -62,35 +62,35 @@ pub enum Liveness {
 
 /// A phi accrual failure detector with active probing.
 #[derive(Debug)]
-pub struct Detector {
+pub struct FailureDetector {
     /// The heartbeat interval assumed for a peer without samples.
     expected_interval_ms: u64,
-    peers: BTreeMap<NodeId, Peer>,
+    peers: BTreeMap<NodeId, PeerState>,
     /// Liveness events not yet taken. `push_event` keeps only the latest per peer.
-    events: Vec<Liveness>,
-    ticked_ms: Option<u64>,
+    events: Vec<LivenessEvent>,
+    last_tick_ms: Option<u64>,
 }
 
 #[derive(Debug)]
-struct Peer {
-    state: Health,
+struct PeerState {
+    state: PeerHealth,
     /// Whether a message has arrived directly from the peer since this process started.
-    heard: bool,
+    has_direct_contact: bool,
     /// Time of the last message from the peer, or of its last heartbeat relayed by another member.
-    sign_ms: u64,
+    last_seen_ms: u64,
     /// Arrival time of the last heartbeat. `None` after a gap that must not be sampled.
-    heartbeat_ms: Option<u64>,
+    last_heartbeat_ms: Option<u64>,
     /// Sliding window of recent heartbeat intervals.
     intervals_ms: VecDeque<u64>,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Health {
+enum PeerHealth {
     Up,
     /// A request failed, and the peer is being probed. Holds the times of the first and latest
     /// probes.
     Suspect {
-        probes_ms: Option<(u64, u64)>,
+        probe_times_ms: Option<(u64, u64)>,
     },
     Down {
         next_probe_ms: u64,
@@ -98,74 +98,75 @@ enum Health {
     },
 }
 
-impl Peer {
+impl PeerState {
     fn new(now_ms: u64) -> Self {
-        Peer {
-            state: Health::Up,
-            heard: false,
-            sign_ms: now_ms,
-            heartbeat_ms: None,
+        PeerState {
+            state: PeerHealth::Up,
+            has_direct_contact: false,
+            last_seen_ms: now_ms,
+            last_heartbeat_ms: None,
             intervals_ms: VecDeque::new(),
         }
     }
 
     /// Returns the length of silence at which phi reaches its threshold.
-    fn longest_silence_ms(&self, expected_interval_ms: u64) -> u64 {
+    fn silence_threshold_ms(&self, expected_interval_ms: u64) -> u64 {
         let (mean, variance) = if self.intervals_ms.is_empty() {
             (expected_interval_ms as f64, 0.0)
         } else {
             let count = self.intervals_ms.len() as f64;
             let mean = self.intervals_ms.iter().sum::<u64>() as f64 / count;
-            let spread = |interval: &u64| (*interval as f64 - mean) * (*interval as f64 - mean);
-            let squares: f64 = self.intervals_ms.iter().map(spread).sum();
+            let squared_deviation =
+                |interval: &u64| (*interval as f64 - mean) * (*interval as f64 - mean);
+            let squares: f64 = self.intervals_ms.iter().map(squared_deviation).sum();
             (mean, squares / count)
         };
         // Use a deviation of at least a quarter of the mean: gossip partners are random, so a few
         // samples underestimate the variance.
         let deviation = variance.sqrt().max(MIN_DEVIATION_MS).max(mean / 4.0);
-        FORGIVEN_PAUSE_MS + (mean + PHI_THRESHOLD_DEVIATIONS * deviation) as u64
+        ACCEPTABLE_PAUSE_MS + (mean + PHI_THRESHOLD_DEVIATIONS * deviation) as u64
     }
 }
 
-impl Detector {
+impl FailureDetector {
     /// Creates a detector that expects a heartbeat about every `expected_interval_ms`.
     pub fn new(expected_interval_ms: u64) -> Self {
-        Detector {
+        FailureDetector {
             expected_interval_ms,
             peers: BTreeMap::new(),
             events: Vec::new(),
-            ticked_ms: None,
+            last_tick_ms: None,
         }
     }
 
     /// Starts tracking a member from the persisted member list. It counts as up and as last seen at
     /// `now_ms`.
-    pub fn expect(&mut self, peer: NodeId, now_ms: u64) {
-        self.peers.entry(peer).or_insert_with(|| Peer::new(now_ms));
+    pub fn add_peer(&mut self, peer: NodeId, now_ms: u64) {
+        self.peers.entry(peer).or_insert_with(|| PeerState::new(now_ms));
     }
 
     /// Marks a peer as up, because a message arrived directly from it.
-    pub fn on_heard(&mut self, peer: NodeId, now_ms: u64) {
-        let known = self.peers.entry(peer).or_insert_with(|| Peer::new(now_ms));
-        known.sign_ms = known.sign_ms.max(now_ms);
-        let was_down = matches!(known.state, Health::Down { .. });
-        known.state = Health::Up;
-        if was_down || !known.heard {
-            known.heard = true;
-            self.push(Liveness::CameUp(peer));
+    pub fn on_message_from(&mut self, peer: NodeId, now_ms: u64) {
+        let entry = self.peers.entry(peer).or_insert_with(|| PeerState::new(now_ms));
+        entry.last_seen_ms = entry.last_seen_ms.max(now_ms);
+        let was_down = matches!(entry.state, PeerHealth::Down { .. });
+        entry.state = PeerHealth::Up;
+        if was_down || !entry.has_direct_contact {
+            entry.has_direct_contact = true;
+            self.push_event(LivenessEvent::CameUp(peer));
         }
     }
 
     /// Records that a peer's heartbeat advanced, as reported directly or through gossip. An unknown
     /// peer starts as up; the first request to it will verify that.
     pub fn on_heartbeat(&mut self, peer: NodeId, now_ms: u64) {
-        let known = self.peers.entry(peer).or_insert_with(|| Peer::new(now_ms));
-        known.sign_ms = known.sign_ms.max(now_ms);
-        if let Some(before_ms) = known.heartbeat_ms.replace(now_ms) {
-            let interval_ms = now_ms.saturating_sub(before_ms).min(MAX_INTERVAL_MS);
-            known.intervals_ms.push_back(interval_ms);
-            if known.intervals_ms.len() > WINDOW {
-                known.intervals_ms.pop_front();
+        let entry = self.peers.entry(peer).or_insert_with(|| PeerState::new(now_ms));
+        entry.last_seen_ms = entry.last_seen_ms.max(now_ms);
+        if let Some(previous_ms) = entry.last_heartbeat_ms.replace(now_ms) {
+            let interval_ms = now_ms.saturating_sub(previous_ms).min(MAX_INTERVAL_MS);
+            entry.intervals_ms.push_back(interval_ms);
+            if entry.intervals_ms.len() > HEARTBEAT_WINDOW_SIZE {
+                entry.intervals_ms.pop_front();
             }
         }
     }
@@ -174,85 +175,84 @@ impl Detector {
     /// a probe, and a failure after the probe marks the peer down. A full local send queue is not a
     /// peer failure.
     pub fn on_failure(&mut self, peer: NodeId, now_ms: u64) {
-        let known = self.peers.entry(peer).or_insert_with(|| Peer::new(now_ms));
-        match known.state {
-            Health::Up => known.state = Health::Suspect { probes_ms: None },
-            Health::Suspect { probes_ms: None } | Health::Down { .. } => {}
-            Health::Suspect { probes_ms: Some(_) } => self.take_down(peer, now_ms),
+        let entry = self.peers.entry(peer).or_insert_with(|| PeerState::new(now_ms));
+        match entry.state {
+            PeerHealth::Up => entry.state = PeerHealth::Suspect { probe_times_ms: None },
+            PeerHealth::Suspect { probe_times_ms: None } | PeerHealth::Down { .. } => {}
+            PeerHealth::Suspect { probe_times_ms: Some(_) } => self.mark_down(peer, now_ms),
         }
     }
 
     /// Records a request timeout. Timeouts only trigger probes, however many there are, because one
     /// process pause times out all requests in flight together.
     pub fn on_timeout(&mut self, peer: NodeId, now_ms: u64) {
-        let known = self.peers.entry(peer).or_insert_with(|| Peer::new(now_ms));
-        if matches!(known.state, Health::Up) {
-            known.state = Health::Suspect { probes_ms: None };
+        let entry = self.peers.entry(peer).or_insert_with(|| PeerState::new(now_ms));
+        if matches!(entry.state, PeerHealth::Up) {
+            entry.state = PeerHealth::Suspect { probe_times_ms: None };
         }
     }
 
     /// Returns whether requests should be sent to the peer. An unknown peer counts as up.
     pub fn is_up(&self, peer: NodeId) -> bool {
-        let state = self.peers.get(&peer).map(|known| known.state);
-        !matches!(state, Some(Health::Down { .. }))
+        let state = self.peers.get(&peer).map(|entry| entry.state);
+        !matches!(state, Some(PeerHealth::Down { .. }))
     }
 
     /// Returns whether the peer is down or has let a probe time out. It may only be slow and still
     /// count as up, but callers with a choice should prefer another node.
-    pub fn is_silent(&self, peer: NodeId, now_ms: u64) -> bool {
-        match self.peers.get(&peer).map(|known| known.state) {
-            Some(Health::Suspect { probes_ms }) => {
-                probes_ms.is_some_and(|(first_ms, _)| now_ms >= first_ms + PROBE_TIMEOUT_MS)
+    pub fn is_unresponsive(&self, peer: NodeId, now_ms: u64) -> bool {
+        match self.peers.get(&peer).map(|entry| entry.state) {
+            Some(PeerHealth::Suspect { probe_times_ms }) => {
+                probe_times_ms.is_some_and(|(first_ms, _)| now_ms >= first_ms + PROBE_TIMEOUT_MS)
             }
-            Some(Health::Down { .. }) => true,
-            Some(Health::Up) | None => false,
+            Some(PeerHealth::Down { .. }) => true,
+            Some(PeerHealth::Up) | None => false,
         }
     }
 
     /// Returns whether a message has arrived from any peer since this process started.
-    pub fn has_heard(&self) -> bool {
-        self.peers.values().any(|peer| peer.heard)
+    pub fn has_any_contact(&self) -> bool {
+        self.peers.values().any(|peer| peer.has_direct_contact)
     }
 
     /// Returns the latest time at which any peer was seen alive, or `None` if there are no peers.
-    pub fn last_sign_ms(&self) -> Option<u64> {
-        self.peers.values().map(|peer| peer.sign_ms).max()
+    pub fn last_seen_any_ms(&self) -> Option<u64> {
+        self.peers.values().map(|peer| peer.last_seen_ms).max()
     }
 
     /// Marks peers down after too long a silence or suspicion. Call every few tens of milliseconds.
     pub fn tick(&mut self, now_ms: u64) {
-        let slept_ms = now_ms.saturating_sub(self.ticked_ms.unwrap_or(now_ms));
-        self.ticked_ms = Some(now_ms);
-        if slept_ms > OWN_PAUSE_MS {
+        let tick_gap_ms = now_ms.saturating_sub(self.last_tick_ms.unwrap_or(now_ms));
+        self.last_tick_ms = Some(now_ms);
+        if tick_gap_ms > LOCAL_PAUSE_THRESHOLD_MS {
             // This process was paused, and the peers' messages may still be buffered, so do not
             // count the gap against them.
             for peer in self.peers.values_mut() {
-                peer.sign_ms += slept_ms;
-                peer.heartbeat_ms = None;
-                if let Health::Suspect { probes_ms } = &mut peer.state {
-                    *probes_ms = None;
+                peer.last_seen_ms += tick_gap_ms;
+                peer.last_heartbeat_ms = None;
+                if let PeerHealth::Suspect { probe_times_ms } = &mut peer.state {
+                    *probe_times_ms = None;
                 }
             }
         }
         let expected_ms = self.expected_interval_ms;
-        let lost: Vec<NodeId> = self
+        let failed_peers: Vec<NodeId> = self
             .peers
             .iter()
             .filter(|(_, peer)| match peer.state {
-                Health::Up => {
+                PeerHealth::Up => {
                     // Compute the phi threshold only if the silence exceeds the acceptable pause.
-                    let silence_ms = now_ms.saturating_sub(peer.sign_ms);
-                    silence_ms > FORGIVEN_PAUSE_MS
-                        && silence_ms > peer.longest_silence_ms(expected_ms)
+                    let silence_ms = now_ms.saturating_sub(peer.last_seen_ms);
+                    silence_ms > ACCEPTABLE_PAUSE_MS
+                        && silence_ms > peer.silence_threshold_ms(expected_ms)
                 }
-                Health::Suspect { probes_ms } => {
-                    probes_ms.is_some_and(|(first_ms, _)| now_ms >= first_ms + SUSPECTED_FOR_MS)
-                }
-                Health::Down { .. } => false,
+                PeerHealth::Suspect { probe_times_ms } => probe_times_ms
+                    .is_some_and(|(first_ms, _)| now_ms >= first_ms + SUSPICION_TIMEOUT_MS),
+                PeerHealth::Down { .. } => false,
             })
             .map(|(&node, _)| node)
             .collect();
-        lost.into_iter().for_each(|node| self.take_down(node, now_ms));
+        failed_peers.into_iter().for_each(|node| self.mark_down(node, now_ms));
     }
 
     /// Returns the peers to probe now, and assumes that the caller sends the probes. Any response
@@ -261,17 +261,17 @@ impl Detector {
         let mut due = Vec::new();
         for (&node, peer) in &mut self.peers {
             match &mut peer.state {
-                Health::Suspect { probes_ms }
-                    if probes_ms
+                PeerHealth::Suspect { probe_times_ms }
+                    if probe_times_ms
                         .is_none_or(|(_, last_ms)| now_ms >= last_ms + PROBE_TIMEOUT_MS) =>
                 {
-                    let first_ms = probes_ms.map_or(now_ms, |(first_ms, _)| first_ms);
-                    *probes_ms = Some((first_ms, now_ms));
+                    let first_ms = probe_times_ms.map_or(now_ms, |(first_ms, _)| first_ms);
+                    *probe_times_ms = Some((first_ms, now_ms));
                     due.push(node);
                 }
-                Health::Down { next_probe_ms, backoff_ms } if *next_probe_ms <= now_ms => {
+                PeerHealth::Down { next_probe_ms, backoff_ms } if *next_probe_ms <= now_ms => {
                     *next_probe_ms = now_ms + *backoff_ms;
-                    *backoff_ms = (*backoff_ms * 2).min(PROBE_LONGEST_MS);
+                    *backoff_ms = (*backoff_ms * 2).min(MAX_PROBE_BACKOFF_MS);
                     due.push(node);
                 }
                 _ => {}
@@ -281,29 +281,30 @@ impl Detector {
     }
 
     /// Returns the liveness events since the last call, in order.
-    pub fn events(&mut self) -> Vec<Liveness> {
+    pub fn take_events(&mut self) -> Vec<LivenessEvent> {
         std::mem::take(&mut self.events)
     }
 
     /// Stops tracking a peer that is no longer a member.
-    pub fn forget(&mut self, peer: NodeId) {
+    pub fn remove_peer(&mut self, peer: NodeId) {
         self.peers.remove(&peer);
     }
 
-    fn take_down(&mut self, peer: NodeId, now_ms: u64) {
-        if let Some(known) = self.peers.get_mut(&peer) {
-            known.state = Health::Down { next_probe_ms: now_ms, backoff_ms: PROBE_SHORTEST_MS };
+    fn mark_down(&mut self, peer: NodeId, now_ms: u64) {
+        if let Some(entry) = self.peers.get_mut(&peer) {
+            entry.state =
+                PeerHealth::Down { next_probe_ms: now_ms, backoff_ms: MIN_PROBE_BACKOFF_MS };
             // Do not sample the outage as a heartbeat interval.
-            known.heartbeat_ms = None;
-            self.push(Liveness::WentDown(peer));
+            entry.last_heartbeat_ms = None;
+            self.push_event(LivenessEvent::WentDown(peer));
         }
     }
 
     /// Queues an event, replacing any earlier one for the same peer. This bounds the queue even if
     /// it is never drained.
-    fn push(&mut self, event: Liveness) {
-        let node_of = |event: &Liveness| match *event {
-            Liveness::CameUp(node) | Liveness::WentDown(node) => node,
+    fn push_event(&mut self, event: LivenessEvent) {
+        let node_of = |event: &LivenessEvent| match *event {
+            LivenessEvent::CameUp(node) | LivenessEvent::WentDown(node) => node,
         };
         let node = node_of(&event);
         self.events.retain(|earlier| node_of(earlier) != node);
@@ -319,12 +320,12 @@ mod tests {
 
     /// Returns a detector that was ticked every 50 ms and got a heartbeat every second until
     /// `until_ms`.
-    fn beating(until_ms: u64) -> Detector {
-        let mut detector = Detector::new(1_000);
+    fn detector_with_heartbeats(until_ms: u64) -> FailureDetector {
+        let mut detector = FailureDetector::new(1_000);
         for now_ms in (0..=until_ms).step_by(50) {
             if now_ms.is_multiple_of(1_000) {
                 detector.on_heartbeat(PEER, now_ms);
-                detector.on_heard(PEER, now_ms);
+                detector.on_message_from(PEER, now_ms);
             }
             detector.tick(now_ms);
             assert!(detector.is_up(PEER));
@@ -334,7 +335,7 @@ mod tests {
 
     /// Ticks the detector and returns when the peer was marked down, or `None` if it is still up at
     /// `until_ms`.
-    fn falls(detector: &mut Detector, from_ms: u64, until_ms: u64) -> Option<u64> {
+    fn tick_until_down(detector: &mut FailureDetector, from_ms: u64, until_ms: u64) -> Option<u64> {
         (from_ms..until_ms).step_by(50).find(|&now_ms| {
             detector.tick(now_ms);
             !detector.is_up(PEER)
@@ -342,33 +343,33 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_is_forgiven_and_silence_is_not() {
-        let mut detector = beating(60_000);
-        assert_eq!(detector.events(), [Liveness::CameUp(PEER)]);
-        assert_eq!(falls(&mut detector, 60_000, 62_900), None);
-        let down_ms = falls(&mut detector, 62_900, 90_000).expect("silence is noticed");
+    fn short_pause_is_tolerated_but_long_silence_marks_peer_down() {
+        let mut detector = detector_with_heartbeats(60_000);
+        assert_eq!(detector.take_events(), [LivenessEvent::CameUp(PEER)]);
+        assert_eq!(tick_until_down(&mut detector, 60_000, 62_900), None);
+        let down_ms = tick_until_down(&mut detector, 62_900, 90_000).expect("silence is noticed");
         assert!((64_000..67_000).contains(&down_ms), "{down_ms}");
-        assert_eq!(detector.events(), [Liveness::WentDown(PEER)]);
+        assert_eq!(detector.take_events(), [LivenessEvent::WentDown(PEER)]);
         // A relayed heartbeat does not mark the peer up. Direct messages do, and emit one event.
         detector.on_heartbeat(PEER, 70_000);
         assert!(!detector.is_up(PEER));
-        detector.on_heard(PEER, 70_000);
-        detector.on_heard(PEER, 70_001);
+        detector.on_message_from(PEER, 70_000);
+        detector.on_message_from(PEER, 70_001);
         assert!(detector.is_up(PEER));
-        assert_eq!(detector.events(), [Liveness::CameUp(PEER)]);
+        assert_eq!(detector.take_events(), [LivenessEvent::CameUp(PEER)]);
     }
 
     #[test]
-    fn own_sleep_takes_nobody_down() {
-        let mut detector = beating(10_000);
+    fn local_pause_does_not_mark_peer_down() {
+        let mut detector = detector_with_heartbeats(10_000);
         detector.tick(60_000);
         assert!(detector.is_up(PEER));
-        assert!(falls(&mut detector, 60_050, 80_000).is_some());
+        assert!(tick_until_down(&mut detector, 60_050, 80_000).is_some());
     }
 
     #[test]
-    fn a_failed_request_and_a_failed_probe_take_it_down() {
-        let mut detector = beating(1_000);
+    fn failed_request_and_failed_probe_mark_peer_down() {
+        let mut detector = detector_with_heartbeats(1_000);
         detector.on_failure(PEER, 1_000);
         detector.on_failure(PEER, 1_000);
         assert!(detector.is_up(PEER), "the probe decides");
@@ -379,38 +380,38 @@ mod tests {
     }
 
     #[test]
-    fn an_answered_probe_clears_it_and_an_unanswered_one_does_not() {
-        let mut detector = beating(1_000);
+    fn probe_response_clears_suspicion_and_timeout_confirms_it() {
+        let mut detector = detector_with_heartbeats(1_000);
         detector.on_failure(PEER, 1_000);
         detector.due_probes(1_000);
-        detector.on_heard(PEER, 1_005);
-        assert_eq!(falls(&mut detector, 1_010, 2_000), None);
+        detector.on_message_from(PEER, 1_005);
+        assert_eq!(tick_until_down(&mut detector, 1_010, 2_000), None);
         detector.on_failure(PEER, 2_000);
         detector.due_probes(2_000);
         assert_eq!(detector.due_probes(2_450), []);
-        assert!(!detector.is_silent(PEER, 2_450));
-        assert_eq!(detector.due_probes(2_500), [PEER], "one may have been lost");
-        assert!(detector.is_silent(PEER, 2_500) && detector.is_up(PEER));
-        assert_eq!(falls(&mut detector, 2_000, 6_000), Some(4_500));
+        assert!(!detector.is_unresponsive(PEER, 2_450));
+        assert_eq!(detector.due_probes(2_500), [PEER], "the probe is retried");
+        assert!(detector.is_unresponsive(PEER, 2_500) && detector.is_up(PEER));
+        assert_eq!(tick_until_down(&mut detector, 2_000, 6_000), Some(4_500));
     }
 
     /// A peer pauses for two seconds and many requests to it time out, but it is never marked down.
     #[test]
-    fn requests_that_a_pause_makes_late_take_nobody_down() {
-        let mut detector = beating(1_000);
-        for late_ms in [1_500, 1_550, 1_600, 2_900] {
-            detector.on_timeout(PEER, late_ms);
-            detector.due_probes(late_ms);
-            detector.tick(late_ms);
+    fn timeouts_during_short_pause_do_not_mark_peer_down() {
+        let mut detector = detector_with_heartbeats(1_000);
+        for timeout_at_ms in [1_500, 1_550, 1_600, 2_900] {
+            detector.on_timeout(PEER, timeout_at_ms);
+            detector.due_probes(timeout_at_ms);
+            detector.tick(timeout_at_ms);
         }
         assert!(detector.is_up(PEER));
-        detector.on_heard(PEER, 3_000);
-        assert_eq!(falls(&mut detector, 3_000, 5_500), None);
+        detector.on_message_from(PEER, 3_000);
+        assert_eq!(tick_until_down(&mut detector, 3_000, 5_500), None);
     }
 
     #[test]
     fn probes_back_off_to_one_a_second() {
-        let mut detector = beating(1_000);
+        let mut detector = detector_with_heartbeats(1_000);
         detector.on_failure(PEER, 1_000);
         detector.due_probes(1_000);
         detector.on_failure(PEER, 1_000);
@@ -419,6 +420,6 @@ mod tests {
             .filter(|&now_ms| !detector.due_probes(now_ms).is_empty())
             .collect();
         assert_eq!(probes[..5], [1_000, 1_100, 1_300, 1_700, 2_500]);
-        assert!(probes[4..].windows(2).all(|pair| pair[1] - pair[0] == PROBE_LONGEST_MS));
+        assert!(probes[4..].windows(2).all(|pair| pair[1] - pair[0] == MAX_PROBE_BACKOFF_MS));
     }
 }

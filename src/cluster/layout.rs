@@ -30,11 +30,11 @@ use serde::{Deserialize, Serialize};
 
 use super::id::{NodeId, Partition};
 
-mod leads;
+mod first_replicas;
+mod move_reduction;
 #[cfg(test)]
 mod oracle;
-mod polish;
-mod repair;
+mod rebalance;
 mod shares;
 #[cfg(test)]
 mod tests;
@@ -48,7 +48,7 @@ pub const MAX_NODES: usize = u16::MAX as usize;
 
 /// A member that is eligible to hold data.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Candidate {
+pub struct PlacementCandidate {
     /// The member's id.
     pub node: NodeId,
     /// Relative capacity in thousandths. A member with weight 0 gets no data.
@@ -62,7 +62,7 @@ pub struct Candidate {
 /// It is encoded as a table of node ids plus one index per replica: about 900 bytes for 256
 /// partitions on 10 nodes, and 13,000 bytes for 4,096 partitions on 100 nodes.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "Unchecked", into = "Unchecked")]
+#[serde(try_from = "UnvalidatedLayout", into = "UnvalidatedLayout")]
 pub struct Layout {
     version: u64,
     partitions: u32,
@@ -82,12 +82,12 @@ impl Layout {
     ///
     /// Panics if `partitions` is not a power of two up to `MAX_PARTITIONS`, or `replicas` is not in
     /// `1..=MAX_REPLICAS`. Config validation rules both out.
-    pub fn founding(partitions: u32, replicas: u32, founder: Candidate) -> Layout {
+    pub fn bootstrap(partitions: u32, replicas: u32, bootstrap_node: PlacementCandidate) -> Layout {
         let layout = Layout {
             version: 1,
             partitions,
             replicas,
-            nodes: vec![founder.node],
+            nodes: vec![bootstrap_node.node],
             holders: vec![0; partitions as usize],
         };
         layout.validate().expect("partitions and replicas were checked with the configuration");
@@ -106,35 +106,36 @@ impl Layout {
     ///
     /// If no member is eligible, the assignment is unchanged: leaving data on a departing node is
     /// better than leaving it unassigned.
-    pub fn next(&self, members: &[Candidate]) -> Layout {
+    pub fn next(&self, members: &[PlacementCandidate]) -> Layout {
         let mut next = self.clone();
         next.version += 1;
-        let Some(plan) = shares::IdealLayout::new(self.partitions, self.replicas, members) else {
+        let Some(plan) = shares::PlacementPlan::new(self.partitions, self.replicas, members) else {
             return next;
         };
         // Map the current holders to the plan's node indexes, marking those that left the cluster.
-        let number = |node| plan.nodes.binary_search(node).map_or(repair::NOBODY, |at| at as u16);
-        let numbers: Vec<u16> = self.nodes.iter().map(number).collect();
-        let present: Vec<u16> =
-            self.holders.iter().map(|&holder| numbers[holder as usize]).collect();
-        let holders = repair::place(&plan, &present);
+        let plan_index =
+            |node| plan.nodes.binary_search(node).map_or(rebalance::NO_NODE, |index| index as u16);
+        let index_map: Vec<u16> = self.nodes.iter().map(plan_index).collect();
+        let current_holders: Vec<u16> =
+            self.holders.iter().map(|&holder| index_map[holder as usize]).collect();
+        let holders = rebalance::assign_replicas(&plan, &current_holders);
 
         // Omit nodes that got no replica, because their weight is tiny or there are more nodes than
         // replicas.
         let mut used = vec![false; plan.nodes.len()];
         holders.iter().for_each(|&holder| used[holder as usize] = true);
-        let mut numbers = vec![0; plan.nodes.len()];
+        let mut index_map = vec![0; plan.nodes.len()];
         next.nodes.clear();
         for (index, &node) in plan.nodes.iter().enumerate().filter(|(index, _)| used[*index]) {
-            numbers[index] = next.nodes.len() as u16;
+            index_map[index] = next.nodes.len() as u16;
             next.nodes.push(node);
         }
-        next.holders = holders.iter().map(|&holder| numbers[holder as usize]).collect();
+        next.holders = holders.iter().map(|&holder| index_map[holder as usize]).collect();
         next
     }
 
     /// Returns whether both layouts assign the same nodes to every partition, ignoring the version.
-    pub fn same_places(&self, other: &Layout) -> bool {
+    pub fn has_same_assignment(&self, other: &Layout) -> bool {
         (self.partitions, self.replicas) == (other.partitions, other.replicas)
             && self.nodes == other.nodes
             && self.holders == other.holders
@@ -195,47 +196,47 @@ impl Layout {
 
     /// Returns a partition's replicas as indexes into `nodes()`.
     pub fn holder_indices(&self, partition: Partition) -> &[u16] {
-        let each = self.each();
-        &self.holders[partition.0 as usize * each..][..each]
+        let replicas_per_partition = self.replicas_per_partition();
+        &self.holders[partition.0 as usize * replicas_per_partition..][..replicas_per_partition]
     }
 
-    fn each(&self) -> usize {
+    fn replicas_per_partition(&self) -> usize {
         self.holders.len() / self.partitions as usize
     }
 
     fn validate(&self) -> Result<(), LayoutError> {
         if !self.partitions.is_power_of_two() || self.partitions > MAX_PARTITIONS {
-            return Err(LayoutError::Partitions(self.partitions));
+            return Err(LayoutError::InvalidPartitionCount(self.partitions));
         }
         if !(1..=MAX_REPLICAS).contains(&self.replicas) {
-            return Err(LayoutError::Replicas(self.replicas));
+            return Err(LayoutError::InvalidReplicaCount(self.replicas));
         }
         if self.nodes.is_empty() || self.nodes.len() > MAX_NODES {
-            return Err(LayoutError::Nodes);
+            return Err(LayoutError::InvalidNodeList);
         }
         if !self.nodes.is_sorted_by(|a, b| a < b) {
-            return Err(LayoutError::Nodes);
+            return Err(LayoutError::InvalidNodeList);
         }
         // Each partition must have min(nodes, replicas) holders; fewer would mean a lost replica.
         // This also holds if no member was eligible, because the layout then keeps its previous
         // nodes.
-        let each = self.holders.len() / self.partitions as usize;
-        if each * self.partitions as usize != self.holders.len()
-            || each != self.nodes.len().min(self.replicas as usize)
+        let replicas_per_partition = self.holders.len() / self.partitions as usize;
+        if replicas_per_partition * self.partitions as usize != self.holders.len()
+            || replicas_per_partition != self.nodes.len().min(self.replicas as usize)
         {
-            return Err(LayoutError::Holders(Partition(0)));
+            return Err(LayoutError::InvalidHolders(Partition(0)));
         }
         let mut used = vec![false; self.nodes.len()];
-        for (number, holders) in self.holders.chunks_exact(each).enumerate() {
-            for (place, &holder) in holders.iter().enumerate() {
-                if holder as usize >= self.nodes.len() || holders[..place].contains(&holder) {
-                    return Err(LayoutError::Holders(Partition(number as u32)));
+        for (number, holders) in self.holders.chunks_exact(replicas_per_partition).enumerate() {
+            for (position, &holder) in holders.iter().enumerate() {
+                if holder as usize >= self.nodes.len() || holders[..position].contains(&holder) {
+                    return Err(LayoutError::InvalidHolders(Partition(number as u32)));
                 }
                 used[holder as usize] = true;
             }
         }
         if used.contains(&false) {
-            return Err(LayoutError::Nodes);
+            return Err(LayoutError::InvalidNodeList);
         }
         Ok(())
     }
@@ -257,8 +258,12 @@ impl fmt::Debug for Layout {
 /// Returns each member's unrounded fair share in partitions, sorted by id. Members with weight 0
 /// are omitted.
 #[cfg(test)]
-fn fair_shares(partitions: u32, replicas: u32, members: &[Candidate]) -> Vec<(NodeId, f64)> {
-    let Some(plan) = shares::IdealLayout::new(partitions, replicas, members) else {
+fn fair_shares(
+    partitions: u32,
+    replicas: u32,
+    members: &[PlacementCandidate],
+) -> Vec<(NodeId, f64)> {
+    let Some(plan) = shares::PlacementPlan::new(partitions, replicas, members) else {
         return Vec::new();
     };
     let unit = f64::from(1u32 << shares::FRACTION_BITS);
@@ -267,7 +272,7 @@ fn fair_shares(partitions: u32, replicas: u32, members: &[Candidate]) -> Vec<(No
 
 /// The serialized form of a layout, before validation.
 #[derive(Serialize, Deserialize)]
-struct Unchecked {
+struct UnvalidatedLayout {
     version: u64,
     partitions: u32,
     replicas: u32,
@@ -275,18 +280,18 @@ struct Unchecked {
     holders: Vec<u16>,
 }
 
-impl From<Layout> for Unchecked {
-    fn from(layout: Layout) -> Unchecked {
+impl From<Layout> for UnvalidatedLayout {
+    fn from(layout: Layout) -> UnvalidatedLayout {
         let Layout { version, partitions, replicas, nodes, holders } = layout;
-        Unchecked { version, partitions, replicas, nodes, holders }
+        UnvalidatedLayout { version, partitions, replicas, nodes, holders }
     }
 }
 
-impl TryFrom<Unchecked> for Layout {
+impl TryFrom<UnvalidatedLayout> for Layout {
     type Error = LayoutError;
 
-    fn try_from(unchecked: Unchecked) -> Result<Layout, LayoutError> {
-        let Unchecked { version, partitions, replicas, nodes, holders } = unchecked;
+    fn try_from(unchecked: UnvalidatedLayout) -> Result<Layout, LayoutError> {
+        let UnvalidatedLayout { version, partitions, replicas, nodes, holders } = unchecked;
         let layout = Layout { version, partitions, replicas, nodes, holders };
         layout.validate()?;
         Ok(layout)
@@ -298,25 +303,29 @@ impl TryFrom<Unchecked> for Layout {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LayoutError {
     /// The partition count is not a power of two, or exceeds `MAX_PARTITIONS`.
-    Partitions(u32),
+    InvalidPartitionCount(u32),
     /// The replica count is zero or exceeds `MAX_REPLICAS`.
-    Replicas(u32),
+    InvalidReplicaCount(u32),
     /// The node list is empty, too long or unsorted, or has a node without replicas.
-    Nodes,
+    InvalidNodeList,
     /// The first partition with the wrong number of replicas, a duplicate replica, or a node index
     /// out of range.
-    Holders(Partition),
+    InvalidHolders(Partition),
 }
 
 impl fmt::Display for LayoutError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            LayoutError::Partitions(number) => {
+            LayoutError::InvalidPartitionCount(number) => {
                 write!(f, "a layout cannot have {number} partitions")
             }
-            LayoutError::Replicas(number) => write!(f, "a layout cannot have {number} replicas"),
-            LayoutError::Nodes => write!(f, "the nodes of a layout must ascend and hold something"),
-            LayoutError::Holders(partition) => {
+            LayoutError::InvalidReplicaCount(number) => {
+                write!(f, "a layout cannot have {number} replicas")
+            }
+            LayoutError::InvalidNodeList => {
+                write!(f, "layout nodes must be sorted and hold replicas")
+            }
+            LayoutError::InvalidHolders(partition) => {
                 write!(f, "partition {} of the layout has wrong holders", partition.0)
             }
         }

@@ -20,4 +20,4 @@ pub mod membership;
 pub mod preference;
 pub mod ring;
 
-use kinfold_causality::{expiry, id, replica, sabotage, siblings, time};
+use kinfold_causality::{expiry, id, planted_bugs, replica, siblings, time};

@@ -32,14 +32,14 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::access::Posture;
-use super::catalog::{Catalog, CatalogChange, ChangeRefused};
-use super::detector::Detector;
+use super::access::SecurityStatus;
+use super::catalog::{Catalog, CatalogChange, CatalogChangeError};
+use super::detector::FailureDetector;
 use super::id::{ClusterId, NodeId};
 use super::layout::Layout;
 
 pub mod admission;
-mod birth;
+mod bootstrap;
 mod clock;
 mod departure;
 mod fault;
@@ -48,29 +48,32 @@ mod history;
 pub mod lease;
 mod member;
 mod merge;
+mod peer_reports;
 mod placement;
 mod readiness;
 #[cfg(test)]
 mod tests;
-mod witness;
 
-use birth::Birth;
+use bootstrap::BootstrapState;
 use clock::ClockFilter;
-pub use fault::{Fault, LeaveRefused, NotReady, RemoveRefused};
-pub use gossip::{Answered, GossipMessage, News, Summary, Wants};
-use history::History;
+pub use fault::{LeaveError, MembershipFault, NotReadyReason, RemoveError};
+pub use gossip::{DigestAck, GossipDelta, GossipDigest, GossipMessage, RequestedState};
+use history::LayoutHistory;
 pub use history::MAX_LAYOUTS;
-pub use member::{Identity, MAX_MEMBERS, Member, Pace, Pulse, Status, tag_of};
+pub use member::{
+    GossipTiming, HeartbeatState, MAX_MEMBERS, Member, MemberStatus, NodeIdentity,
+    layout_fingerprint,
+};
 
 /// Maximum number of configured seeds that a node contacts. One response is enough.
 pub const MAX_SEEDS: usize = 32;
 /// Maximum number of distinct faults reported. Later ones are ignored, because remote nodes can
 /// trigger them and each uses memory.
-pub const MAX_FAULTS: usize = 64;
+pub const MAX_REPORTED_FAULTS: usize = 64;
 
 /// The membership state that a node persists across restarts.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub struct Persisted {
+pub struct MembershipRecord {
     /// The node that wrote this record. Any other node must reject it.
     pub node: NodeId,
     pub incarnation: u64,
@@ -82,15 +85,15 @@ pub struct Persisted {
     pub catalog: Catalog,
 }
 
-impl Persisted {
+impl MembershipRecord {
     /// Marks this node as having lost data. It is then rebuilt like a wiped node, and its replicas
     /// do not count toward quorums until that finishes.
-    pub fn lost_items(&mut self) {
+    pub fn mark_data_lost(&mut self) {
         let node = self.node;
-        let mine = self.members.iter_mut().filter(|member| member.node == node);
-        for member in mine {
+        let own_entries = self.members.iter_mut().filter(|member| member.node == node);
+        for member in own_entries {
             member.layout_synced = 0;
-            member.synced_tag = 0;
+            member.synced_fingerprint = 0;
         }
     }
 }
@@ -99,13 +102,13 @@ impl Persisted {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct CatalogDigest {
     /// The digest that nodes running 0.1 compare.
-    whole: u64,
-    parts: u64,
+    legacy: u64,
+    current: u64,
 }
 
 impl CatalogDigest {
     fn of(catalog: &Catalog) -> Self {
-        CatalogDigest { whole: catalog.digest(), parts: catalog.whole_digest() }
+        CatalogDigest { legacy: catalog.legacy_digest(), current: catalog.root_digest() }
     }
 }
 
@@ -114,7 +117,7 @@ pub type Address = Arc<str>;
 
 /// An effect that membership emits for the enclosing state machine to execute.
 #[derive(Debug)]
-pub enum Gossip {
+pub enum MembershipEffect {
     Send {
         to: NodeId,
         address: Address,
@@ -122,7 +125,7 @@ pub enum Gossip {
     },
     /// Send a message to an address whose node id is unknown, such as a seed. Call `on_undelivered`
     /// if that fails.
-    Contact {
+    SendToAddress {
         address: Address,
         message: GossipMessage,
     },
@@ -139,44 +142,44 @@ pub enum Gossip {
     /// new incarnation before it allocates another dot.
     RenewIncarnation,
     /// Log a fault for the operator. Each distinct fault is reported once.
-    Fault(Fault),
+    Fault(MembershipFault),
 }
 
 /// One node's membership state machine.
 #[derive(Debug)]
 pub struct Membership {
-    identity: Identity,
-    pace: Pace,
+    identity: NodeIdentity,
+    timing: GossipTiming,
     cluster: Option<ClusterId>,
-    birth: Birth,
+    bootstrap: BootstrapState,
     /// All members, including this node.
     members: BTreeMap<NodeId, Member>,
-    history: History,
+    history: LayoutHistory,
     /// Whether this process started with an empty data directory.
-    came_empty: bool,
+    started_empty: bool,
     /// Whether this node has reported itself ready for clients since it started.
-    has_invited: bool,
+    has_been_ready: bool,
     /// The first gossip round that announces this node's departure. Cleared once a member responds
     /// to that round or a later one.
-    farewell: Option<u64>,
+    leave_announcement_round: Option<u64>,
     catalog: Catalog,
     catalog_digest: CatalogDigest,
-    detector: Detector,
+    detector: FailureDetector,
     clocks: BTreeMap<NodeId, ClockFilter>,
     /// Each member's previous incarnation and the last heartbeat seen from it.
-    lives_before: BTreeMap<NodeId, (u64, u64)>,
-    gossip: gossip::Rounds,
-    placement: placement::Quiet,
+    previous_incarnations: BTreeMap<NodeId, (u64, u64)>,
+    gossip: gossip::GossipSchedule,
+    placement: placement::ProposalDebouncer,
     /// Counts the changes that must be persisted. `requested_revision` is its value at the last
     /// `Persist` effect.
     revision: u64,
-    asked_revision: u64,
-    faults: BTreeSet<Fault>,
+    requested_revision: u64,
+    faults: BTreeSet<MembershipFault>,
     /// The fault, if any, that prevents this node from serving.
-    fatal: Option<Fault>,
+    fatal_fault: Option<MembershipFault>,
     /// Number of times since startup that another node has claimed this node's identity.
-    impostures: u32,
-    out: Vec<Gossip>,
+    identity_conflicts: u32,
+    effects: Vec<MembershipEffect>,
 }
 
 impl Membership {
@@ -184,80 +187,85 @@ impl Membership {
     /// store `to_record()` before the first tick; otherwise the next start could reuse this
     /// incarnation.
     pub fn new(
-        identity: Identity,
-        pace: Pace,
-        persisted: Option<Persisted>,
-        start_dice: u64,
+        identity: NodeIdentity,
+        timing: GossipTiming,
+        persisted: Option<MembershipRecord>,
+        round_seed: u64,
     ) -> Self {
         let node = identity.node;
-        let foreign = persisted.as_ref().is_some_and(|memory| memory.node != node);
-        let memory = persisted.filter(|_| !foreign);
-        let incarnation = memory.as_ref().map_or(1, |memory| memory.incarnation + 1);
-        let (cluster, entries, layouts, catalog) = match memory {
-            Some(memory) => (memory.cluster, memory.members, memory.layouts, memory.catalog),
+        let is_foreign = persisted.as_ref().is_some_and(|record| record.node != node);
+        let record = persisted.filter(|_| !is_foreign);
+        let incarnation = record.as_ref().map_or(1, |record| record.incarnation + 1);
+        let (cluster, entries, layouts, catalog) = match record {
+            Some(record) => (record.cluster, record.members, record.layouts, record.catalog),
             None => (None, Vec::new(), Vec::new(), Catalog::default()),
         };
         let mut members: BTreeMap<NodeId, Member> =
             entries.into_iter().map(|member| (member.node, member)).collect();
-        let before = members.remove(&node);
-        let read = before.as_ref().map_or(0, |entry| entry.layout_read);
-        let history = History::remembered(layouts, read);
-        let seen = history.newest().map_or(0, |placed| placed.stamp.0);
-        let me = Member::starting(&identity, incarnation, seen, before.as_ref());
-        let removed = me.status == Status::Removed;
+        let previous_entry = members.remove(&node);
+        let read_version = previous_entry.as_ref().map_or(0, |entry| entry.layout_read);
+        let history = LayoutHistory::from_persisted(layouts, read_version);
+        let seen_version = history.newest().map_or(0, |entry| entry.id.0);
+        let me = Member::at_startup(&identity, incarnation, seen_version, previous_entry.as_ref());
+        let removed = me.status == MemberStatus::Removed;
         members.insert(node, me);
         let catalog_digest = CatalogDigest::of(&catalog);
         let mut membership = Membership {
-            birth: Birth::new(&identity),
-            detector: Detector::new(pace.gossip_interval_ms),
-            gossip: gossip::Rounds::new(start_dice),
+            bootstrap: BootstrapState::new(&identity),
+            detector: FailureDetector::new(timing.gossip_interval_ms),
+            gossip: gossip::GossipSchedule::new(round_seed),
             identity,
-            pace,
-            came_empty: cluster.is_none(),
-            has_invited: false,
+            timing,
+            started_empty: cluster.is_none(),
+            has_been_ready: false,
             cluster,
             members,
             history,
-            farewell: None,
+            leave_announcement_round: None,
             catalog,
             catalog_digest,
             clocks: BTreeMap::new(),
-            lives_before: BTreeMap::new(),
-            placement: placement::Quiet::default(),
+            previous_incarnations: BTreeMap::new(),
+            placement: placement::ProposalDebouncer::default(),
             revision: 1,
-            asked_revision: 1,
+            requested_revision: 1,
             faults: BTreeSet::new(),
-            fatal: None,
-            impostures: 0,
-            out: Vec::new(),
+            fatal_fault: None,
+            identity_conflicts: 0,
+            effects: Vec::new(),
         };
-        if foreign {
-            membership.become_unfit(Fault::ForeignMemory);
+        if is_foreign {
+            membership.set_fatal_fault(MembershipFault::ForeignDataDir);
         } else if removed {
-            membership.become_unfit(Fault::Removed);
+            membership.set_fatal_fault(MembershipFault::Removed);
         }
-        membership.settle_layouts();
+        membership.advance_layouts();
         membership
     }
 
     /// Drives failure detection, bootstrap, layout proposals and gossip. Call every few tens of
     /// milliseconds. `now_ms` is the monotonic clock and `now_us` the wall clock.
-    pub fn tick(&mut self, now_ms: u64, now_us: u64, dice: &mut dyn FnMut() -> u64) -> Vec<Gossip> {
+    pub fn tick(
+        &mut self,
+        now_ms: u64,
+        now_us: u64,
+        rng: &mut dyn FnMut() -> u64,
+    ) -> Vec<MembershipEffect> {
         if self.may_gossip() {
             self.detector.tick(now_ms);
-            self.notice_pause(now_ms);
+            self.detect_local_pause(now_ms);
             if self.cluster.is_none() {
-                self.seek(now_ms, now_us, dice);
-            } else if self.birth.is_durable() {
-                self.propose(now_ms);
-                self.gossip(now_ms, now_us, dice);
+                self.discover_cluster(now_ms, now_us, rng);
+            } else if self.bootstrap.is_durable() {
+                self.propose_layout_if_due(now_ms);
+                self.run_gossip_round(now_ms, now_us, rng);
             } else {
-                self.insist(now_ms);
+                self.retry_persist(now_ms);
             }
-            self.settle_layouts();
+            self.advance_layouts();
         }
-        self.note_invitation(now_ms);
-        self.take()
+        self.record_readiness(now_ms);
+        self.take_effects()
     }
 
     /// Handles a gossip message from a peer.
@@ -267,35 +275,35 @@ impl Membership {
         message: GossipMessage,
         now_ms: u64,
         now_us: u64,
-    ) -> Vec<Gossip> {
+    ) -> Vec<MembershipEffect> {
         if self.may_gossip() {
             match message {
-                GossipMessage::Summary(summary) => self.on_summary(from, *summary, now_ms, now_us),
-                GossipMessage::News(news) => self.on_news(from, *news, now_ms, now_us),
+                GossipMessage::Digest(summary) => self.on_digest(from, *summary, now_ms, now_us),
+                GossipMessage::Delta(news) => self.on_delta(from, *news, now_ms, now_us),
             }
-            self.settle_layouts();
+            self.advance_layouts();
         }
-        self.take()
+        self.take_effects()
     }
 
     /// Notifies the failure detector that a message of any kind arrived from `from`.
-    pub fn on_heard(&mut self, from: NodeId, now_ms: u64) {
-        if self.is_another(from) {
-            self.detector.on_heard(from, now_ms);
+    pub fn on_message_from(&mut self, from: NodeId, now_ms: u64) {
+        if self.is_peer(from) {
+            self.detector.on_message_from(from, now_ms);
         }
     }
 
     /// Returns whether `node` is another member that has not been removed.
-    fn is_another(&self, node: NodeId) -> bool {
-        let belongs = |member: &Member| member.status != Status::Removed;
-        node != self.identity.node && self.members.get(&node).is_some_and(belongs)
+    fn is_peer(&self, node: NodeId) -> bool {
+        let is_member = |member: &Member| member.status != MemberStatus::Removed;
+        node != self.identity.node && self.members.get(&node).is_some_and(is_member)
     }
 
     /// Handles an undeliverable message. `round` is set if it was a gossip digest, and `to` is
     /// meaningless for `SendToAddress`. Do not call this for a full send queue, which is not a peer
     /// failure.
     pub fn on_undelivered(&mut self, to: NodeId, round: Option<u64>, now_ms: u64) {
-        if round.is_some_and(|round| self.birth.on_unreachable(round)) {
+        if round.is_some_and(|round| self.bootstrap.on_unreachable(round)) {
             return;
         }
         self.on_disconnected(to, now_ms);
@@ -310,31 +318,32 @@ impl Membership {
 
     /// Reports a broken connection to the failure detector.
     pub fn on_disconnected(&mut self, peer: NodeId, now_ms: u64) {
-        if self.is_another(peer) {
+        if self.is_peer(peer) {
             self.detector.on_failure(peer, now_ms);
         }
     }
 
     /// Handles the completion of the `Persist` effect for `revision`.
-    pub fn on_persisted(&mut self, revision: u64, now_ms: u64) -> Vec<Gossip> {
-        if self.birth.on_durable(revision, now_ms) {
+    pub fn on_persisted(&mut self, revision: u64, now_ms: u64) -> Vec<MembershipEffect> {
+        if self.bootstrap.on_durable(revision, now_ms) {
             // Announce the new cluster to the waiting nodes on the next tick.
-            self.gossip.hurry();
-            self.gossip.greet_seeds();
-            self.out.extend([Gossip::MembersChanged, Gossip::LayoutChanged]);
+            self.gossip.expedite();
+            self.gossip.contact_all_seeds();
+            self.effects
+                .extend([MembershipEffect::MembersChanged, MembershipEffect::LayoutChanged]);
         }
-        self.announce_reading(revision);
-        self.settle_layouts();
-        self.take()
+        self.announce_read_layout(revision);
+        self.advance_layouts();
+        self.take_effects()
     }
 
     /// Returns the state that must survive a restart.
-    pub fn persisted(&self) -> Persisted {
-        Persisted {
+    pub fn to_record(&self) -> MembershipRecord {
+        MembershipRecord {
             node: self.identity.node,
             incarnation: self.me().incarnation,
             cluster: self.cluster,
-            members: self.members.values().map(|m| self.as_remembered(m)).collect(),
+            members: self.members.values().map(|member| self.persisted_entry(member)).collect(),
             layouts: self.layouts(),
             catalog: self.catalog.clone(),
         }
@@ -342,10 +351,10 @@ impl Membership {
 
     /// Returns a member's entry as it is persisted. The local entry includes the new read layout,
     /// which is gossiped only once it is durable.
-    fn as_remembered(&self, member: &Member) -> Member {
+    fn persisted_entry(&self, member: &Member) -> Member {
         let mut entry = member.clone();
         if entry.node == self.identity.node {
-            entry.layout_read = self.history.read();
+            entry.layout_read = self.history.read_version();
         }
         entry
     }
@@ -364,23 +373,23 @@ impl Membership {
     /// Returns the cluster id, or `None` until this node has joined a cluster or durably
     /// bootstrapped one.
     pub fn cluster(&self) -> Option<ClusterId> {
-        self.cluster.filter(|_| self.birth.is_durable())
+        self.cluster.filter(|_| self.bootstrap.is_durable())
     }
 
     /// Returns whether this process bootstrapped its cluster.
-    pub fn has_founded(&self) -> bool {
-        self.birth.has_founded
+    pub fn has_bootstrapped(&self) -> bool {
+        self.bootstrap.has_bootstrapped
     }
 
     /// Returns the newest layout, or `None` until this node is in a cluster.
     pub fn layout(&self) -> Option<&Layout> {
-        self.history.newest().map(|placed| &placed.layout)
+        self.history.newest().map(|entry| &entry.layout)
     }
 
     /// Returns the retained layouts in ascending version order.
     fn layouts(&self) -> Vec<Layout> {
-        let all = self.history.all();
-        all.map(|placed| placed.layout.clone()).collect()
+        let entries = self.history.iter();
+        entries.map(|entry| entry.layout.clone()).collect()
     }
 
     /// Returns the local copy of the catalog.
@@ -392,23 +401,24 @@ impl Membership {
     pub fn change_catalog<R>(
         &mut self,
         change: impl FnOnce(&mut Catalog) -> R,
-    ) -> (R, Vec<Gossip>) {
+    ) -> (R, Vec<MembershipEffect>) {
         let result = change(&mut self.catalog);
-        self.catalog_may_have_changed();
-        (result, self.take())
+        self.refresh_catalog_digest();
+        (result, self.take_effects())
     }
 
     /// Returns the members that do not support format `version`. Members that are down are
     /// included, because they must be able to decode the catalog when they return.
-    pub fn older_than(&self, version: u32) -> impl Iterator<Item = &Member> {
+    pub fn members_below_format(&self, version: u32) -> impl Iterator<Item = &Member> {
         let members = self.members.values();
-        members
-            .filter(move |member| member.status != Status::Removed && member.wire_version < version)
+        members.filter(move |member| {
+            member.status != MemberStatus::Removed && member.wire_version < version
+        })
     }
 
     /// Returns whether every member supports format `version`.
-    pub fn all_speak(&self, version: u32) -> bool {
-        self.older_than(version).next().is_none()
+    pub fn all_support_format(&self, version: u32) -> bool {
+        self.members_below_format(version).next().is_none()
     }
 
     /// Checks that every member supports the features that `change` uses.
@@ -416,24 +426,28 @@ impl Membership {
     /// # Errors
     ///
     /// Returns an error that names the members to upgrade first.
-    pub fn all_know(&self, change: &CatalogChange) -> Result<(), ChangeRefused> {
+    pub fn check_members_support(&self, change: &CatalogChange) -> Result<(), CatalogChangeError> {
         // Earlier releases are missing some built-in modules, and would store plain values in
         // tables that use them.
-        let of_module = match change {
-            CatalogChange::SetTable { definition, .. } => self.catalog().novelty_of(definition),
+        let module_requirement = match change {
+            CatalogChange::SetTable { definition, .. } => {
+                self.catalog().gated_feature_of(definition)
+            }
             _ => None,
         };
-        let of_module = of_module.map(|what| (what.into(), super::catalog::SINCE_STRICT_TYPES));
-        let needed = of_module.into_iter().chain(change.needed());
-        let Some((what, since)) = needed.max_by_key(|(_, since)| *since) else {
+        let module_requirement = module_requirement
+            .map(|feature| (feature.into(), super::catalog::STRICT_TYPES_FORMAT_VERSION));
+        let requirements = module_requirement.into_iter().chain(change.required_format());
+        let Some((feature, min_version)) = requirements.max_by_key(|(_, min_version)| *min_version)
+        else {
             return Ok(());
         };
-        let members = self.older_than(since);
+        let members = self.members_below_format(min_version);
         let nodes: Vec<Arc<str>> = members.map(|member| member.name.clone()).collect();
         if nodes.is_empty() {
             return Ok(());
         }
-        Err(ChangeRefused::NodesTooOld { what, since, nodes })
+        Err(CatalogChangeError::NodesTooOld { feature, min_version, nodes })
     }
 
     /// Returns all members in id order, including this node and removed members.
@@ -464,64 +478,64 @@ impl Membership {
 
     /// Returns whether callers should prefer another node over `node`; see
     /// [`FailureDetector::is_unresponsive`].
-    pub fn is_silent(&self, node: NodeId, now_ms: u64) -> bool {
-        !self.is_up(node) || self.detector.is_silent(node, now_ms)
+    pub fn is_unresponsive(&self, node: NodeId, now_ms: u64) -> bool {
+        !self.is_up(node) || self.detector.is_unresponsive(node, now_ms)
     }
 
     /// Returns whether `node` is a former member that was removed.
     pub fn is_removed(&self, node: NodeId) -> bool {
         let member = self.members.get(&node);
-        member.is_some_and(|member| member.status == Status::Removed)
+        member.is_some_and(|member| member.status == MemberStatus::Removed)
     }
 
     /// Returns whether this node may gossip. A removed node keeps gossiping while it runs, because
     /// some members may not have learned of its removal yet.
     fn may_gossip(&self) -> bool {
-        matches!(self.fatal, None | Some(Fault::Removed))
+        matches!(self.fatal_fault, None | Some(MembershipFault::Removed))
     }
 
     /// Returns false after a fatal fault. The node then does not belong to the cluster, and must
     /// not serve even its stored data to peers.
-    pub fn is_fit(&self) -> bool {
-        self.fatal.is_none()
+    pub fn can_participate(&self) -> bool {
+        self.fatal_fault.is_none()
     }
 
     /// Returns the failure detector.
-    pub fn detector(&self) -> &Detector {
+    pub fn detector(&self) -> &FailureDetector {
         &self.detector
     }
 
     /// Returns the failure detector, for scheduling probes and reporting failures.
-    pub fn detector_mut(&mut self) -> &mut Detector {
+    pub fn detector_mut(&mut self) -> &mut FailureDetector {
         &mut self.detector
     }
 
     /// Returns the time since any peer was last seen alive, or `None` if there are no peers.
     /// Returns `u64::MAX` until the first gossip response after startup.
-    pub fn silent_ms(&self, now_ms: u64) -> Option<u64> {
-        self.others().next()?;
+    pub fn isolated_for_ms(&self, now_ms: u64) -> Option<u64> {
+        self.peers().next()?;
         if self.clocks.is_empty() {
             return Some(u64::MAX);
         }
-        let last_ms = self.detector.last_sign_ms()?;
+        let last_ms = self.detector.last_seen_any_ms()?;
         Some(now_ms.saturating_sub(last_ms))
     }
 
     /// Updates this node's security status and gossips it.
-    pub fn set_posture(&mut self, posture: Posture) {
+    pub fn set_security_status(&mut self, security_status: SecurityStatus) {
         let me = self.me_mut();
-        if me.posture != posture {
-            me.posture = posture;
+        if me.security_status != security_status {
+            me.security_status = security_status;
             me.heartbeat += 1;
-            self.gossip.hurry();
+            self.gossip.expedite();
         }
     }
 
     /// Returns the other members, excluding removed ones.
-    fn others(&self) -> impl Iterator<Item = &Member> {
-        self.members
-            .values()
-            .filter(|member| member.node != self.identity.node && member.status != Status::Removed)
+    fn peers(&self) -> impl Iterator<Item = &Member> {
+        self.members.values().filter(|member| {
+            member.node != self.identity.node && member.status != MemberStatus::Removed
+        })
     }
 
     fn me_mut(&mut self) -> &mut Member {
@@ -533,53 +547,53 @@ impl Membership {
     /// Schedules a member list change to be persisted and gossiped promptly.
     fn members_changed(&mut self) {
         self.revision += 1;
-        self.placement.disturb();
-        self.history.unsettle();
-        self.gossip.hurry();
-        self.out.push(Gossip::MembersChanged);
+        self.placement.on_members_changed();
+        self.history.mark_dirty();
+        self.gossip.expedite();
+        self.effects.push(MembershipEffect::MembersChanged);
     }
 
-    fn catalog_may_have_changed(&mut self) {
+    fn refresh_catalog_digest(&mut self) {
         let digest = CatalogDigest::of(&self.catalog);
         if digest != self.catalog_digest {
             self.catalog_digest = digest;
             self.revision += 1;
-            self.gossip.hurry();
-            self.out.push(Gossip::CatalogChanged);
+            self.gossip.expedite();
+            self.effects.push(MembershipEffect::CatalogChanged);
         }
     }
 
-    fn become_unfit(&mut self, fault: Fault) {
-        self.fatal = Some(fault.clone());
-        self.fault(fault);
+    fn set_fatal_fault(&mut self, fault: MembershipFault) {
+        self.fatal_fault = Some(fault.clone());
+        self.report_fault(fault);
     }
 
-    fn fault(&mut self, fault: Fault) {
-        if self.faults.len() < MAX_FAULTS && self.faults.insert(fault.clone()) {
-            self.out.push(Gossip::Fault(fault));
+    fn report_fault(&mut self, fault: MembershipFault) {
+        if self.faults.len() < MAX_REPORTED_FAULTS && self.faults.insert(fault.clone()) {
+            self.effects.push(MembershipEffect::Fault(fault));
         }
     }
 
     /// Drains the pending effects, deduplicating change notifications, and adds a `Persist` effect
     /// if needed.
-    fn take(&mut self) -> Vec<Gossip> {
+    fn take_effects(&mut self) -> Vec<MembershipEffect> {
         let mut seen = [false; 4];
-        let mut out = std::mem::take(&mut self.out);
-        out.retain(|gossip| {
-            let kind = match gossip {
-                Gossip::MembersChanged => 0,
-                Gossip::LayoutChanged => 1,
-                Gossip::CatalogChanged => 2,
-                Gossip::RenewIncarnation => 3,
+        let mut effects = std::mem::take(&mut self.effects);
+        effects.retain(|effect| {
+            let kind = match effect {
+                MembershipEffect::MembersChanged => 0,
+                MembershipEffect::LayoutChanged => 1,
+                MembershipEffect::CatalogChanged => 2,
+                MembershipEffect::RenewIncarnation => 3,
                 _ => return true,
             };
             !std::mem::replace(&mut seen[kind], true)
         });
-        if self.revision > self.asked_revision {
-            self.asked_revision = self.revision;
+        if self.revision > self.requested_revision {
+            self.requested_revision = self.revision;
             // Put `Persist` before all messages, for runtimes that execute effects in order.
-            out.insert(0, Gossip::Persist { revision: self.revision });
+            effects.insert(0, MembershipEffect::Persist { revision: self.revision });
         }
-        out
+        effects
     }
 }

@@ -21,11 +21,11 @@ use super::layout::Layout;
 ///
 /// Panics if the partition is out of range.
 pub fn walk(layout: &Layout, partition: Partition) -> impl Iterator<Item = NodeId> + '_ {
-    let mut named = vec![false; layout.nodes().len()];
+    let mut seen = vec![false; layout.nodes().len()];
     let clockwise = (partition.0..layout.partitions()).chain(0..partition.0);
     clockwise
         .flat_map(|partition| layout.holder_indices(Partition(partition)))
-        .filter(move |&&index| !std::mem::replace(&mut named[index as usize], true))
+        .filter(move |&&index| !std::mem::replace(&mut seen[index as usize], true))
         .map(|&index| layout.nodes()[index as usize])
         // Stop once every node has been returned, instead of walking the entire ring.
         .take(layout.nodes().len())
@@ -37,21 +37,21 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::layout::Candidate;
+    use crate::layout::PlacementCandidate;
 
     fn layout(nodes: usize) -> Layout {
-        let members: Vec<Candidate> = (0..nodes)
-            .map(|number| Candidate {
-                node: NodeId::of(&format!("n{number}")),
+        let members: Vec<PlacementCandidate> = (0..nodes)
+            .map(|number| PlacementCandidate {
+                node: NodeId::from_name(&format!("n{number}")),
                 weight_milli: 1000 + 500 * (number as u32 % 3),
                 zone: Arc::from(format!("z{}", number % 4)),
             })
             .collect();
-        Layout::founding(64, 3, members[0].clone()).next(&members)
+        Layout::bootstrap(64, 3, members[0].clone()).next(&members)
     }
 
     #[test]
-    fn names_holders_then_goes_clockwise_naming_each_node_once() {
+    fn lists_replicas_then_clockwise_successors_without_duplicates() {
         let layout = layout(12);
         for partition in (0..64).map(Partition) {
             let nodes: Vec<NodeId> = walk(&layout, partition).collect();

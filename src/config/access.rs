@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Fault, fault, units};
-use crate::api::access::browsers::Site;
-use crate::protocol::access::Mode;
+use super::{InvalidSetting, invalid_setting, units};
+use crate::api::access::cors::WebOrigin;
+use crate::protocol::access::AuthMode;
 
 /// Maximum number of entries in `origins` and in `hosts`. Every browser request is matched against
 /// them.
-const MAX_NAMES: usize = 64;
+const MAX_ALLOWLIST_ENTRIES: usize = 64;
 /// Minimum for `stale_after`. A shorter timeout could elapse between two gossip rounds.
 const MIN_STALE_AFTER: Duration = Duration::from_secs(10);
 
@@ -27,7 +27,7 @@ pub struct AccessConfig {
     pub secret_file: Option<PathBuf>,
     /// How unauthenticated clients and peers are treated. Required with `secret_file`, and not used
     /// without it.
-    pub mode: Option<Mode>,
+    pub mode: Option<AuthMode>,
     /// How long a node may be out of contact with its peers before it stops accepting access keys.
     /// `None` means no limit.
     #[serde(deserialize_with = "duration", serialize_with = "units::as_text_or_none")]
@@ -64,7 +64,7 @@ pub struct TlsConfig {
 
 impl AccessConfig {
     /// Returns the authentication mode, which is off by default.
-    pub fn mode(&self) -> Mode {
+    pub fn mode(&self) -> AuthMode {
         self.mode.unwrap_or_default()
     }
 
@@ -74,25 +74,25 @@ impl AccessConfig {
     }
 
     /// Returns the parsed CORS origins.
-    pub fn sites(&self) -> Vec<Site> {
-        let sites = self.origins.iter();
-        sites.filter_map(|site| site.parse().ok()).collect()
+    pub fn allowed_origins(&self) -> Vec<WebOrigin> {
+        let allowed_origins = self.origins.iter();
+        allowed_origins.filter_map(|origin| origin.parse().ok()).collect()
     }
 
-    pub(super) fn check(&self) -> Result<(), Fault> {
-        let wrong = |key: &str, reason: String| Err(fault(&["access", key], reason));
+    pub(super) fn check(&self) -> Result<(), InvalidSetting> {
+        let invalid = |key: &str, reason: String| Err(invalid_setting(&["access", key], reason));
         match (&self.secret_file, self.mode) {
-            (Some(_), None) => wrong(
+            (Some(_), None) => invalid(
                 "mode",
                 "is needed beside secret_file: \"warn\" to serve everyone and count those without \
                  a key, \"enforce\" to refuse them"
                     .to_owned(),
             ),
-            (Some(_), Some(Mode::Off)) => wrong(
+            (Some(_), Some(AuthMode::Off)) => invalid(
                 "mode",
                 "is \"off\" beside a secret: leave secret_file out, or choose \"warn\"".to_owned(),
             ),
-            (None, Some(mode @ (Mode::Warn | Mode::Enforce))) => wrong(
+            (None, Some(mode @ (AuthMode::Warn | AuthMode::Enforce))) => invalid(
                 "secret_file",
                 format!(
                     "is needed for mode = \"{mode}\"; `kinfold access init` makes one for all nodes"
@@ -101,25 +101,27 @@ impl AccessConfig {
             _ => Ok(()),
         }?;
         if self.stale_after.is_some_and(|after| after < MIN_STALE_AFTER) {
-            let least = humantime::format_duration(MIN_STALE_AFTER);
-            return wrong("stale_after", format!("must be at least {least}"));
+            let minimum = humantime::format_duration(MIN_STALE_AFTER);
+            return invalid("stale_after", format!("must be at least {minimum}"));
         }
         for (key, names) in [("origins", &self.origins), ("hosts", &self.hosts)] {
-            if names.len() > MAX_NAMES {
-                return wrong(key, format!("names at most {MAX_NAMES}"));
+            if names.len() > MAX_ALLOWLIST_ENTRIES {
+                return invalid(key, format!("names at most {MAX_ALLOWLIST_ENTRIES}"));
             }
         }
-        if let Some((site, error)) =
-            self.origins.iter().find_map(|site| Some((site, site.parse::<Site>().err()?)))
+        if let Some((origin, error)) = self
+            .origins
+            .iter()
+            .find_map(|origin| Some((origin, origin.parse::<WebOrigin>().err()?)))
         {
-            return wrong("origins", format!("{site:?} is no site: {error}"));
+            return invalid("origins", format!("{origin:?} is no site: {error}"));
         }
         let is_host = |host: &&String| {
             let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
             !host.is_empty() && host.bytes().all(allowed)
         };
         match self.hosts.iter().find(|host| !is_host(host)) {
-            Some(host) => wrong(
+            Some(host) => invalid(
                 "hosts",
                 format!("{host:?} is no host name, like \"kinfold.internal\", without a port"),
             ),
@@ -129,18 +131,18 @@ impl AccessConfig {
 }
 
 impl TlsConfig {
-    pub(super) fn check(&self) -> Result<(), Fault> {
-        let needed = |key: &str, by: &str| {
+    pub(super) fn check(&self) -> Result<(), InvalidSetting> {
+        let missing = |key: &str, required_by: &str| {
             let reason = format!(
-                "is needed beside {by}; `kinfold access certificates` makes what a cluster needs"
+                "is needed beside {required_by}; `kinfold access certificates` makes what a cluster needs"
             );
-            Err(fault(&["tls", key], reason))
+            Err(invalid_setting(&["tls", key], reason))
         };
         match (&self.certificate, &self.key) {
-            (Some(_), None) => needed("key", "certificate"),
-            (None, Some(_)) => needed("certificate", "key"),
-            (None, None) if self.required => needed("certificate", "required"),
-            (None, None) if self.authorities.is_some() => needed("certificate", "authorities"),
+            (Some(_), None) => missing("key", "certificate"),
+            (None, Some(_)) => missing("certificate", "key"),
+            (None, None) if self.required => missing("certificate", "required"),
+            (None, None) if self.authorities.is_some() => missing("certificate", "authorities"),
             _ => Ok(()),
         }
     }

@@ -17,7 +17,7 @@ pub fn text(path: &Path) -> io::Result<String> {
 }
 
 /// Returns the keys that the config file sets explicitly for each table.
-pub fn named_settings(document: &toml::Table) -> BTreeMap<Arc<str>, BTreeSet<String>> {
+pub fn explicit_table_settings(document: &toml::Table) -> BTreeMap<Arc<str>, BTreeSet<String>> {
     let tables = document.get("tables").and_then(toml::Value::as_table);
     let tables = tables.into_iter().flatten();
     let settings = tables.filter_map(|(name, section)| {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Fault, fault, units};
+use super::{InvalidSetting, invalid_setting, units};
 
 /// The `[sandbox]` section of the config.
 #[derive(Clone, PartialEq, Eq, Debug, Deserialize, Serialize)]
@@ -42,18 +42,21 @@ impl Default for SandboxConfig {
 }
 
 impl SandboxConfig {
-    pub(super) fn check(&self) -> Result<(), Fault> {
-        let at_least = |key: &str, value: u64, least: u64| {
-            (value >= least)
-                .then_some(())
-                .ok_or_else(|| fault(&["sandbox", key], format!("must be at least {least}")))
+    pub(super) fn check(&self) -> Result<(), InvalidSetting> {
+        let at_least = |key: &str, value: u64, minimum: u64| {
+            (value >= minimum).then_some(()).ok_or_else(|| {
+                invalid_setting(&["sandbox", key], format!("must be at least {minimum}"))
+            })
         };
         at_least("fuel", self.fuel, 1)?;
         // Every module needs at least one 64 KiB WebAssembly page.
         at_least("memory", self.memory_bytes, 1 << 16)?;
         at_least("queue", u64::from(self.queue), 1)?;
         if self.deadline < Duration::from_millis(1) {
-            return Err(fault(&["sandbox", "deadline"], "under 1ms, in which no module ends"));
+            return Err(invalid_setting(
+                &["sandbox", "deadline"],
+                "under 1ms, in which no module ends",
+            ));
         }
         Ok(())
     }

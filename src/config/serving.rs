@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Fault, fault, units};
+use super::{InvalidSetting, invalid_setting, units};
 use crate::api::IDLE_TIMEOUT;
 
 /// Maximum value of `serving.threads`.
@@ -16,7 +16,7 @@ pub const MAX_STOP_DELAY: Duration = Duration::from_secs(300);
 
 /// Minimum and maximum `idle_timeout`. A client needs time to send its request, and dead
 /// connections should not linger for hours.
-const IDLE_TIMEOUTS: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(3600)];
+const IDLE_TIMEOUT_BOUNDS: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(3600)];
 
 /// The `[serving]` section of the config.
 #[derive(Clone, PartialEq, Eq, Debug, Deserialize, Serialize)]
@@ -61,21 +61,21 @@ pub enum Scheduling {
 }
 
 impl ServingConfig {
-    pub(super) fn check(&self) -> Result<(), Fault> {
-        let wrong = |key: &str, reason: String| Err(fault(&["serving", key], reason));
+    pub(super) fn check(&self) -> Result<(), InvalidSetting> {
+        let invalid = |key: &str, reason: String| Err(invalid_setting(&["serving", key], reason));
         if self.threads > MAX_SERVING_THREADS {
-            return wrong("threads", format!("must be at most {MAX_SERVING_THREADS}"));
+            return invalid("threads", format!("must be at most {MAX_SERVING_THREADS}"));
         }
-        let text = humantime::format_duration;
+        let format_duration = humantime::format_duration;
         if self.stop_delay > MAX_STOP_DELAY {
-            let most = text(MAX_STOP_DELAY);
-            return wrong("stop_delay", format!("must be at most {most}"));
+            let maximum = format_duration(MAX_STOP_DELAY);
+            return invalid("stop_delay", format!("must be at most {maximum}"));
         }
-        let [shortest, longest] = IDLE_TIMEOUTS;
+        let [shortest, longest] = IDLE_TIMEOUT_BOUNDS;
         if !(shortest..=longest).contains(&self.idle_timeout) {
-            let (shortest, longest) = (text(shortest), text(longest));
+            let (shortest, longest) = (format_duration(shortest), format_duration(longest));
             let reason = format!("must be from {shortest} to {longest}");
-            return wrong("idle_timeout", reason);
+            return invalid("idle_timeout", reason);
         }
         Ok(())
     }

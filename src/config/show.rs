@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
-use super::locate::Lines;
+use super::locate::KeyLocations;
 use super::{Config, NodeSettings};
 
 /// The source of a setting's value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Origin {
+pub enum SettingSource {
     /// The built-in default.
     #[default]
     Default,
@@ -30,16 +30,16 @@ pub struct Setting {
     pub key: String,
     /// The effective value, or null if the setting is unset.
     pub value: Value,
-    pub origin: Origin,
+    pub origin: SettingSource,
 }
 
 /// Returns the source of each key that is set in `text` or in `overrides`.
-pub(super) fn origins(text: &str, overrides: &NodeSettings) -> BTreeMap<String, Origin> {
-    let lines = Lines::of(text);
-    let mut origins: BTreeMap<String, Origin> = lines.keys().collect();
-    if let Value::Object(said) = as_json(overrides) {
-        let said = said.into_iter().filter(|(_, value)| !value.is_null());
-        origins.extend(said.map(|(key, _)| (format!("node.{key}"), Origin::Override)));
+pub(super) fn origins(text: &str, overrides: &NodeSettings) -> BTreeMap<String, SettingSource> {
+    let lines = KeyLocations::parse(text);
+    let mut origins: BTreeMap<String, SettingSource> = lines.keys().collect();
+    if let Value::Object(overridden) = as_json(overrides) {
+        let overridden = overridden.into_iter().filter(|(_, value)| !value.is_null());
+        origins.extend(overridden.map(|(key, _)| (format!("node.{key}"), SettingSource::Override)));
     }
     origins
 }
@@ -88,23 +88,23 @@ impl Config {
         }
         for (name, definition) in &self.tables {
             let mut values = definition.to_json();
-            let named = self.named.get(name);
-            values.retain(|key, _| named.is_some_and(|named| named.contains(key)));
+            let explicit = self.explicit_table_settings.get(name);
+            values.retain(|key, _| explicit.is_some_and(|explicit| explicit.contains(key)));
             add(&format!("tables.{name}"), values);
         }
         settings
     }
 
     /// Returns whether `key`, such as `cluster.partitions`, was set explicitly.
-    pub fn says(&self, key: &str) -> bool {
+    pub fn is_set(&self, key: &str) -> bool {
         self.origins.contains_key(key)
     }
 
     /// Copies the reloadable settings from `newer`. Returns the other changed keys, which only take
     /// effect after a restart.
-    pub fn take_over(&mut self, newer: Config) -> Vec<String> {
+    pub fn apply_reload(&mut self, newer: Config) -> Vec<String> {
         let settings = newer.settings().into_iter();
-        let mut wanted: BTreeMap<String, Value> =
+        let mut pending: BTreeMap<String, Value> =
             settings.map(|setting| (setting.key, setting.value)).collect();
         self.node.log = newer.node.log;
         self.cluster.exchange_interval = newer.cluster.exchange_interval;
@@ -112,15 +112,15 @@ impl Config {
         self.cluster.background_percent = newer.cluster.background_percent;
         self.serving.stop_delay = newer.serving.stop_delay;
         self.tables = newer.tables;
-        self.named = newer.named;
+        self.explicit_table_settings = newer.explicit_table_settings;
         self.warnings = newer.warnings;
         self.origins = newer.origins;
         for setting in self.settings() {
-            if wanted.get(&setting.key) == Some(&setting.value) {
-                wanted.remove(&setting.key);
+            if pending.get(&setting.key) == Some(&setting.value) {
+                pending.remove(&setting.key);
             }
         }
-        wanted.into_keys().collect()
+        pending.into_keys().collect()
     }
 }
 
@@ -130,11 +130,11 @@ mod tests {
 
     fn parse(text: &str) -> Config {
         let overrides = NodeSettings { zone: Some("z".to_owned()), ..NodeSettings::default() };
-        Config::parse(text, "node.toml", overrides).expect("it fits")
+        Config::parse(text, "node.toml", overrides).expect("a valid config")
     }
 
     #[test]
-    fn a_setting_says_where_it_is_from() {
+    fn settings_report_their_source() {
         let config = parse("[node]\nname = 'a'\n[sandbox]\nmemory = '64MiB'\n[tables.t]\nn = 1\n");
         let settings = config.settings();
         let find = |key: &str| {
@@ -142,26 +142,26 @@ mod tests {
             let setting = setting.expect(key);
             (setting.value.clone(), setting.origin)
         };
-        assert_eq!(find("node.name"), (json!("a"), Origin::File(2)));
-        assert_eq!(find("node.zone"), (json!("z"), Origin::Override));
-        assert_eq!(find("node.advertise"), (Value::Null, Origin::Default));
-        assert_eq!(find("cluster.reap_after"), (json!("1h"), Origin::Default));
-        assert_eq!(find("sandbox.memory"), (json!("64MiB"), Origin::File(4)));
-        assert_eq!(find("tables.t.n"), (json!(1), Origin::File(6)));
-        let defaults = settings.iter().filter(|one| one.key.starts_with("tables."));
+        assert_eq!(find("node.name"), (json!("a"), SettingSource::File(2)));
+        assert_eq!(find("node.zone"), (json!("z"), SettingSource::Override));
+        assert_eq!(find("node.advertise"), (Value::Null, SettingSource::Default));
+        assert_eq!(find("cluster.reap_after"), (json!("1h"), SettingSource::Default));
+        assert_eq!(find("sandbox.memory"), (json!("64MiB"), SettingSource::File(4)));
+        assert_eq!(find("tables.t.n"), (json!(1), SettingSource::File(6)));
+        let defaults = settings.iter().filter(|setting| setting.key.starts_with("tables."));
         assert_eq!(defaults.count(), 1, "tables' defaults are not shown");
     }
 
     #[test]
-    fn what_can_change_at_once_is_taken_over() {
+    fn reload_applies_only_reloadable_settings() {
         let mut config = parse("[node]\nname = 'a'\n");
         let newer = "[node]\nname = 'b'\nlog = 'debug'\n[serving]\nstop_delay = '5s'\nthreads = 3\n\
                      [tables.t]\nn = 1\n";
-        let later = config.take_over(parse(newer));
-        assert_eq!(later, ["node.data_dir", "node.name", "serving.threads"]);
+        let needs_restart = config.apply_reload(parse(newer));
+        assert_eq!(needs_restart, ["node.data_dir", "node.name", "serving.threads"]);
         assert_eq!(&*config.node.name, "a");
         assert_eq!(config.serving.stop_delay.as_secs(), 5);
         assert_eq!(config.tables.len(), 1);
-        assert_eq!(config.take_over(config.clone()), [""; 0]);
+        assert_eq!(config.apply_reload(config.clone()), [""; 0]);
     }
 }

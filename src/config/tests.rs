@@ -7,14 +7,14 @@ fn parse(text: &str) -> Result<Config, ConfigError> {
     Config::parse(text, "node.toml", NodeSettings::default())
 }
 
-fn refusal(text: &str) -> String {
-    let message = parse(text).expect_err("the config is wrong").to_string();
+fn parse_error(text: &str) -> String {
+    let message = parse(text).expect_err("the config is invalid").to_string();
     assert_eq!(message.lines().count(), 1, "one line: {message}");
     message
 }
 
 /// The example from the configuration documentation, verbatim.
-const EXAMPLE: &str = r#"
+const EXAMPLE_CONFIG: &str = r#"
 [node]
 name = "a"                      # required, unique in the cluster
 listen = "127.0.0.1:8101"
@@ -44,8 +44,8 @@ quorum = "sloppy"
 "#;
 
 #[test]
-fn the_example_of_the_page_parses() {
-    let config = parse(EXAMPLE).unwrap();
+fn documented_example_parses() {
+    let config = parse(EXAMPLE_CONFIG).unwrap();
     assert_eq!(&*config.node.name, "a");
     assert_eq!(config.node.listen, "127.0.0.1:8101".parse().unwrap());
     assert_eq!(config.node.advertise.as_deref(), Some("127.0.0.1:8101"));
@@ -64,14 +64,14 @@ fn the_example_of_the_page_parses() {
 }
 
 #[test]
-fn the_sandbox_defaults_are_the_sandboxs_own() {
-    let said = SandboxConfig::default();
-    let own = crate::reconcile::wasm::SandboxLimits::default();
-    assert_eq!(said.fuel, own.fuel);
-    assert_eq!(said.memory_bytes, own.memory_bytes as u64);
-    assert_eq!(said.deadline.as_millis(), u128::from(own.deadline_ms));
-    assert_eq!(said.workers as usize, own.workers);
-    assert_eq!(said.queue as usize, own.queue);
+fn sandbox_config_defaults_match_sandbox_limits() {
+    let config = SandboxConfig::default();
+    let limits = crate::reconcile::wasm::SandboxLimits::default();
+    assert_eq!(config.fuel, limits.fuel);
+    assert_eq!(config.memory_bytes, limits.memory_bytes as u64);
+    assert_eq!(config.deadline.as_millis(), u128::from(limits.deadline_ms));
+    assert_eq!(config.workers as usize, limits.workers);
+    assert_eq!(config.queue as usize, limits.queue);
 }
 
 #[test]
@@ -86,19 +86,19 @@ fn everything_but_the_name_has_a_default() {
     assert_eq!(&*config.node.advertised(bound), "127.0.0.1:4242");
     assert_eq!(config.node.seeds_or_self(bound).len(), 1);
 
-    let message = refusal("[node]\nlisten = '127.0.0.1:1'");
+    let message = parse_error("[node]\nlisten = '127.0.0.1:1'");
     assert!(message.contains("node.name"), "{message}");
     assert!(message.contains("--name"), "{message}");
 }
 
 #[test]
-fn settings_override_the_file_and_stand_without_one() {
+fn overrides_take_precedence_and_work_without_file() {
     let overrides = NodeSettings {
         name: Some("b".to_owned()),
         durability: Some(Durability::Os),
         ..NodeSettings::default()
     };
-    let config = Config::parse(EXAMPLE, "node.toml", overrides.clone()).unwrap();
+    let config = Config::parse(EXAMPLE_CONFIG, "node.toml", overrides.clone()).unwrap();
     assert_eq!(&*config.node.name, "b");
     assert_eq!(config.node.durability, Durability::Os);
     assert_eq!(&*config.node.zone, "z1");
@@ -107,10 +107,10 @@ fn settings_override_the_file_and_stand_without_one() {
 }
 
 #[test]
-fn a_wrong_setting_is_blamed_on_its_flag_not_on_the_file() {
+fn invalid_override_error_names_the_flag() {
     let overrides =
         NodeSettings { listen: Some("localhost".to_owned()), ..NodeSettings::default() };
-    let message = Config::parse(EXAMPLE, "node.toml", overrides).unwrap_err().to_string();
+    let message = Config::parse(EXAMPLE_CONFIG, "node.toml", overrides).unwrap_err().to_string();
     assert!(message.starts_with("--listen or KINFOLD_LISTEN: node.listen: "), "{message}");
 }
 
@@ -123,14 +123,14 @@ fn unknown_keys_are_errors_with_key_and_line() {
         ("node.name = 'a'\ntables.t = { n = 3,\n  q = 3 }\n", 3, "tables.t.q"),
         ("node.name = 'a'\n[sandbox]\nfule = 1\n", 3, "sandbox.fule"),
     ] {
-        let message = refusal(text);
+        let message = parse_error(text);
         assert!(message.starts_with(&format!("node.toml line {line}: {key}: ")), "{message}");
         assert!(message.contains("unknown field"), "{message}");
     }
 }
 
 #[test]
-fn wrong_values_are_errors_with_key_and_line() {
+fn invalid_values_report_key_and_line() {
     for (text, line, key, reason) in [
         (
             "[cluster]\ngossip_interval = '1 fortnight'",
@@ -188,7 +188,7 @@ fn wrong_values_are_errors_with_key_and_line() {
         } else {
             (format!("node.name = 'a'\n{text}"), line + 1)
         };
-        let message = refusal(&text);
+        let message = parse_error(&text);
         assert!(message.starts_with(&format!("node.toml line {line}: {key}")), "{message}");
         assert!(message.contains(reason), "{message}");
     }
@@ -213,7 +213,7 @@ fn sizes_and_durations_take_units() {
 }
 
 #[test]
-fn what_other_programs_make_of_a_text_is_pointed_out() {
+fn tilde_path_and_curly_quotes_get_hints() {
     let config = parse("node.name = 'a'\nnode.data_dir = '~/kinfold'").unwrap();
     assert!(config.warnings[0].contains("~"), "{:?}", config.warnings);
     let error = parse("# a node\n[node]\nname = “a”\n").unwrap_err().to_string();
@@ -221,7 +221,7 @@ fn what_other_programs_make_of_a_text_is_pointed_out() {
 }
 
 #[test]
-fn a_month_is_pointed_out_where_a_minute_was_meant() {
+fn month_unit_in_duration_causes_warning() {
     let config = parse("node = { name = '1M' }\ncluster.exchange_interval = '1M'").unwrap();
     assert_eq!(config.warnings.len(), 1);
     let warning = &config.warnings[0];
@@ -231,18 +231,18 @@ fn a_month_is_pointed_out_where_a_minute_was_meant() {
 }
 
 #[test]
-fn what_the_file_names_is_told_from_defaults() {
+fn explicit_table_settings_are_tracked() {
     let config = parse("node.name = 'a'\n[tables.t]\nw = 'quorum'\n[tables.u]").unwrap();
-    let named: Vec<_> = config.named["t"].iter().collect();
-    assert_eq!(named, ["w"]);
-    assert!(config.named["u"].is_empty());
+    let explicit: Vec<_> = config.explicit_table_settings["t"].iter().collect();
+    assert_eq!(explicit, ["w"]);
+    assert!(config.explicit_table_settings["u"].is_empty());
 }
 
 #[test]
-fn a_file_may_have_been_saved_by_any_editor() {
+fn config_file_accepts_bom_crlf_and_utf16() {
     let text = "[node]\nname = \"a\"\nzone = \"Zurich\"\n".to_owned();
     let units = || std::iter::once(0xfeff).chain(text.encode_utf16());
-    let saved: [Vec<u8>; 4] = [
+    let encodings: [Vec<u8>; 4] = [
         text.clone().into_bytes(),
         format!("\u{feff}{}", text.replace('\n', "\r\n")).into_bytes(),
         units().flat_map(u16::to_le_bytes).collect(),
@@ -250,7 +250,7 @@ fn a_file_may_have_been_saved_by_any_editor() {
     ];
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("node.toml");
-    for bytes in saved {
+    for bytes in encodings {
         std::fs::write(&path, bytes).unwrap();
         let config = Config::load(Some(&path), NodeSettings::default()).unwrap();
         assert_eq!((&*config.node.name, &*config.node.zone), ("a", "Zurich"));
@@ -261,7 +261,7 @@ fn a_file_may_have_been_saved_by_any_editor() {
 }
 
 #[test]
-fn a_file_that_cannot_be_read_is_named() {
+fn unreadable_file_error_includes_path() {
     let message = Config::load(Some(Path::new("/nowhere/node.toml")), NodeSettings::default())
         .unwrap_err()
         .to_string();

@@ -10,8 +10,8 @@ use serde::ser::Serializer;
 /// Deserializes a duration such as `"500ms"` or `"1h 30m"`. Rejects a bare number, because its unit
 /// would be ambiguous.
 pub fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
-    struct Text;
-    impl Visitor<'_> for Text {
+    struct DurationVisitor;
+    impl Visitor<'_> for DurationVisitor {
         type Value = Duration;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -26,7 +26,7 @@ pub fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, 
             })
         }
     }
-    deserializer.deserialize_any(Text)
+    deserializer.deserialize_any(DurationVisitor)
 }
 
 /// Serializes a duration as text with units, such as `"1h 30m"`.
@@ -47,20 +47,20 @@ pub fn as_text_or_none<S: Serializer>(
 
 /// Serializes a byte count with the largest binary unit that divides it exactly.
 pub fn as_size<S: Serializer>(bytes: &u64, serializer: S) -> Result<S::Ok, S::Error> {
-    let whole = [(1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB"), (1, "B")];
-    let unit = whole.iter().find(|(unit, _)| bytes.is_multiple_of(*unit));
+    let units = [(1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB"), (1, "B")];
+    let unit = units.iter().find(|(unit, _)| bytes.is_multiple_of(*unit));
     let (unit, name) = unit.unwrap_or(&(1, "B"));
     serializer.collect_str(&format_args!("{}{name}", bytes / unit))
 }
 
 /// The config sections that contain duration settings.
-const WITH_DURATIONS: [&str; 4] = ["access", "cluster", "sandbox", "serving"];
+const SECTIONS_WITH_DURATIONS: [&str; 4] = ["access", "cluster", "sandbox", "serving"];
 
 /// Returns a warning for each duration with the unit `M`, which means months but is usually
 /// intended as minutes.
 pub fn warnings(document: &toml::Table) -> Vec<String> {
     let mut warnings = Vec::new();
-    for section in WITH_DURATIONS {
+    for section in SECTIONS_WITH_DURATIONS {
         let keys = document.get(section).and_then(toml::Value::as_table);
         for (key, value) in keys.into_iter().flatten() {
             let text = value.as_str().filter(|text| text.contains('M'));
@@ -79,8 +79,8 @@ pub fn warnings(document: &toml::Table) -> Vec<String> {
 
 /// Deserializes a size from text such as `"64MiB"` or from a number of bytes.
 pub fn size<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
-    struct Size;
-    impl Visitor<'_> for Size {
+    struct SizeVisitor;
+    impl Visitor<'_> for SizeVisitor {
         type Value = u64;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -101,5 +101,5 @@ pub fn size<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error>
             })
         }
     }
-    deserializer.deserialize_any(Size)
+    deserializer.deserialize_any(SizeVisitor)
 }

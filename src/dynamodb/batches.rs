@@ -5,26 +5,26 @@
 //! request returns an error.
 
 use kinfold_attributes::{json, size_of_item};
-use kinfold_protocol::strict::request::{Ask, Refusal, Response};
+use kinfold_protocol::strict::request::{Rejection, RequestKind, Response};
 use serde_json::value::RawValue;
 
-use crate::context::Context;
-use crate::cost::Bill;
-use crate::error::{self, Error, Kind, Result};
-use crate::keys::{Place, has_twice};
-use crate::members::{Bounds, Members, shortened, table_name};
-use crate::reads::{Showing, attributes, found};
-use crate::reply::Reply;
-use crate::writes::{Verb, Wish, metrics_of, wants_metrics};
+use crate::context::RequestContext;
+use crate::cost::ConsumedCapacity;
+use crate::error::{self, Error, ErrorKind, Result};
+use crate::keys::{ItemLocation, has_duplicates};
+use crate::params::{ParamValidator, Params, parse_table_name, truncate_list};
+use crate::reads::{ReadOptions, decode_attributes, item_from_response};
+use crate::reply::JsonObject;
+use crate::writes::{WriteKind, WriteRequest, collection_metrics_by_table, wants_metrics};
 
 /// Maximum number of keys in a `BatchGetItem` request.
-const MAX_GETS: usize = 100;
-const MAX_WRITES: usize = 25;
+const MAX_BATCH_GETS: usize = 100;
+const MAX_BATCH_WRITES: usize = 25;
 /// Maximum total size of the items in a `BatchGetItem` response, in bytes.
-const MAX_ANSWER_BYTES: usize = 16 << 20;
+const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
 /// Returns the `RequestItems` parameter. Fails if it names no table.
-fn tables<'j>(request: &Members<'j>, operation: &str) -> Result<Members<'j>> {
+fn request_items<'j>(request: &Params<'j>, operation: &str) -> Result<Params<'j>> {
     let tables = request.object("RequestItems")?.unwrap_or_default();
     let is_empty = tables.names().next().is_none();
     match is_empty {
@@ -34,182 +34,227 @@ fn tables<'j>(request: &Members<'j>, operation: &str) -> Result<Members<'j>> {
 }
 
 /// Returns whether `error` is transient, so that the client can retry the item.
-fn is_passing(error: &Error) -> bool {
-    matches!(error.kind, Kind::Throttling | Kind::Internal | Kind::Conflict)
+fn is_retryable(error: &Error) -> bool {
+    matches!(
+        error.kind,
+        ErrorKind::Throttling | ErrorKind::Internal | ErrorKind::TransactionConflict
+    )
 }
 
 /// The part of a `BatchGetItem` request that addresses one table.
-struct Gets<'j> {
+struct TableGetRequests<'j> {
     /// The table name or ARN, exactly as given in the request.
-    named: String,
-    request: Members<'j>,
-    showing: Showing,
+    table_ref: String,
+    request: Params<'j>,
+    read_options: ReadOptions,
     keys: Vec<&'j RawValue>,
 }
 
-fn read_gets<'j>(request: &Members<'j>, mut bounds: Bounds) -> Result<Vec<Gets<'j>>> {
-    let tables = tables(request, "BatchGetItem")?;
-    let mut all = Vec::new();
-    for named in tables.names() {
-        table_name(named, "requestItems")?;
-        let request = tables.object(named)?.unwrap_or_default();
+fn parse_gets<'j>(
+    request: &Params<'j>,
+    mut validator: ParamValidator,
+) -> Result<Vec<TableGetRequests<'j>>> {
+    let tables = request_items(request, "BatchGetItem")?;
+    let mut by_table = Vec::new();
+    for table_ref in tables.names() {
+        parse_table_name(table_ref, "requestItems")?;
+        let request = tables.object(table_ref)?.unwrap_or_default();
         let keys: Vec<&RawValue> = request.get("Keys")?.unwrap_or_default();
-        let place = format!("RequestItems.{named}.member.Keys");
+        let param_path = format!("RequestItems.{table_ref}.member.Keys");
         match keys.len() {
-            0 => bounds.add_unshown(&place, error::below("length", 1)),
-            1..=MAX_GETS => {}
-            _ => bounds.add_unshown(&place, error::above("length", MAX_GETS)),
+            0 => validator
+                .add_violation_without_value(&param_path, error::below_minimum("length", 1)),
+            1..=MAX_BATCH_GETS => {}
+            _ => validator.add_violation_without_value(
+                &param_path,
+                error::above_maximum("length", MAX_BATCH_GETS),
+            ),
         }
-        all.push(Gets { named: named.to_owned(), showing: Showing::of(&request)?, request, keys });
+        by_table.push(TableGetRequests {
+            table_ref: table_ref.to_owned(),
+            read_options: ReadOptions::from_request(&request)?,
+            request,
+            keys,
+        });
     }
-    bounds.done()?;
-    match all.iter().map(|gets| gets.keys.len()).sum() {
-        0..=MAX_GETS => Ok(all),
+    validator.finish()?;
+    match by_table.iter().map(|gets| gets.keys.len()).sum() {
+        0..=MAX_BATCH_GETS => Ok(by_table),
         _ => Err(error::too_many_items("BatchGetItem")),
     }
 }
 
-pub async fn get(context: &Context<'_>, request: &Members<'_>) -> Result<Reply> {
-    let mut bounds = Bounds::default();
-    let mut bill = Bill::of(&mut bounds, request)?;
-    let all = read_gets(request, bounds)?;
-    let mut places: Vec<Place> = Vec::new();
-    for gets in &all {
-        let table = table_name(&gets.named, "requestItems")?;
+pub async fn batch_get_item(
+    context: &RequestContext<'_>,
+    request: &Params<'_>,
+) -> Result<JsonObject> {
+    let mut validator = ParamValidator::default();
+    let mut capacity = ConsumedCapacity::from_request(&mut validator, request)?;
+    let by_table = parse_gets(request, validator)?;
+    let mut locations: Vec<ItemLocation> = Vec::new();
+    for gets in &by_table {
+        let table = parse_table_name(&gets.table_ref, "requestItems")?;
         for key in &gets.keys {
-            places.push(context.readable(&table, &json::read_item(key.get().as_bytes())?)?);
+            locations.push(context.prepare_read(&table, &json::parse_item(key.get().as_bytes())?)?);
         }
     }
-    if has_twice(places.iter()) {
-        return Err(error::key_twice());
+    if has_duplicates(locations.iter()) {
+        return Err(error::duplicate_keys());
     }
-    let told = context.node.stricts(places.iter().map(|it| it.ask(Ask::Get)).collect());
-    let mut told = places.iter().zip(told.await);
-    let (mut responses, mut unprocessed) = (Reply::default(), Reply::default());
+    let results = context.node.execute_strict_batch(
+        locations.iter().map(|location| location.request(RequestKind::Get)).collect(),
+    );
+    let mut results = locations.iter().zip(results.await);
+    let (mut responses, mut unprocessed) = (JsonObject::default(), JsonObject::default());
     let (mut bytes, mut failures) = (0, Vec::new());
-    for gets in all {
-        let (mut items, mut left) = (Vec::new(), Vec::new());
-        for (key, (place, response)) in gets.keys.iter().zip(told.by_ref()) {
-            match found(response) {
+    for gets in by_table {
+        let (mut items, mut unprocessed_keys) = (Vec::new(), Vec::new());
+        for (key, (location, response)) in gets.keys.iter().zip(results.by_ref()) {
+            match item_from_response(response) {
                 Ok(item) => {
-                    bytes +=
-                        item.as_ref().map(attributes).transpose()?.as_ref().map_or(0, size_of_item);
+                    bytes += item
+                        .as_ref()
+                        .map(decode_attributes)
+                        .transpose()?
+                        .as_ref()
+                        .map_or(0, size_of_item);
                     match bytes {
-                        0..=MAX_ANSWER_BYTES => {
-                            items.extend(gets.showing.show(
+                        0..=MAX_RESPONSE_BYTES => {
+                            items.extend(gets.read_options.render_item(
                                 context,
-                                &mut bill,
-                                place,
+                                &mut capacity,
+                                location,
                                 item.as_ref(),
                             )?);
                         }
-                        _ => left.push(key.get().to_owned()),
+                        _ => unprocessed_keys.push(key.get().to_owned()),
                     }
                 }
                 Err(error) => {
-                    left.push(key.get().to_owned());
+                    unprocessed_keys.push(key.get().to_owned());
                     failures.push(error);
                 }
             }
         }
-        responses = responses.with_list(&gets.named, items);
-        if !left.is_empty() {
-            let kept = [
+        responses = responses.with_list(&gets.table_ref, items);
+        if !unprocessed_keys.is_empty() {
+            let echoed_params = [
                 "AttributesToGet",
                 "ConsistentRead",
                 "ExpressionAttributeNames",
                 "ProjectionExpression",
             ];
-            let keep = |again: Reply, name| again.with_json(name, gets.request.json(name));
-            let again = kept.into_iter().fold(Reply::default(), keep);
-            unprocessed = unprocessed.with_object(&gets.named, again.with_list("Keys", left));
+            let echo_param = |retry_request: JsonObject, name| {
+                retry_request.with_json(name, gets.request.raw_json(name))
+            };
+            let retry_request = echoed_params.into_iter().fold(JsonObject::default(), echo_param);
+            unprocessed = unprocessed
+                .with_object(&gets.table_ref, retry_request.with_list("Keys", unprocessed_keys));
         }
     }
-    give_up(failures, places.len())?;
-    let reply = Reply::default().with_object("Responses", responses);
-    Ok(bill.list_in(reply.with_object("UnprocessedKeys", unprocessed)))
+    check_failures(failures, locations.len())?;
+    let reply = JsonObject::default().with_object("Responses", responses);
+    Ok(capacity.add_list_to_response(reply.with_object("UnprocessedKeys", unprocessed)))
 }
 
 /// Returns an error if all `item_count` items failed or if any failure is not retryable.
-fn give_up(failures: Vec<Error>, items: usize) -> Result<()> {
-    let is_all = failures.len() == items;
-    let fatal = failures.into_iter().find(|error| is_all || !is_passing(error));
+fn check_failures(failures: Vec<Error>, item_count: usize) -> Result<()> {
+    let all_failed = failures.len() == item_count;
+    let fatal = failures.into_iter().find(|error| all_failed || !is_retryable(error));
     fatal.map_or(Ok(()), Err)
 }
 
 /// Parses the requests of a `BatchWriteItem`, grouped by table name or ARN.
-fn read_writes<'j>(
-    request: &Members<'j>,
-    mut bounds: Bounds,
+fn parse_writes<'j>(
+    request: &Params<'j>,
+    mut validator: ParamValidator,
 ) -> Result<Vec<(String, Vec<&'j RawValue>)>> {
-    let tables = tables(request, "BatchWriteItem")?;
-    let mut all = Vec::new();
-    for named in tables.names() {
-        table_name(named, "requestItems")?;
-        let requests: Vec<&RawValue> = tables.get(named)?.unwrap_or_default();
-        if !(1..=MAX_WRITES).contains(&requests.len()) {
-            let shown = format!("{{{named}={}}}", shortened(tables.json(named).unwrap_or("[]")));
-            let (most, least) = (error::above("length", MAX_WRITES), error::below("length", 1));
-            bounds.add(Some(shown), "requestItems", error::map_value(most.message, least.message));
+    let tables = request_items(request, "BatchWriteItem")?;
+    let mut by_table = Vec::new();
+    for table_ref in tables.names() {
+        parse_table_name(table_ref, "requestItems")?;
+        let requests: Vec<&RawValue> = tables.get(table_ref)?.unwrap_or_default();
+        if !(1..=MAX_BATCH_WRITES).contains(&requests.len()) {
+            let displayed = format!(
+                "{{{table_ref}={}}}",
+                truncate_list(tables.raw_json(table_ref).unwrap_or("[]"))
+            );
+            let (too_long, too_short) = (
+                error::above_maximum("length", MAX_BATCH_WRITES),
+                error::below_minimum("length", 1),
+            );
+            validator.add_violation(
+                Some(displayed),
+                "requestItems",
+                error::map_value_constraint(too_long.message, too_short.message),
+            );
         }
-        all.push((named.to_owned(), requests));
+        by_table.push((table_ref.to_owned(), requests));
     }
-    bounds.done()?;
-    match all.iter().map(|(_, requests)| requests.len()).sum() {
-        0..=MAX_WRITES => Ok(all),
+    validator.finish()?;
+    match by_table.iter().map(|(_, requests)| requests.len()).sum() {
+        0..=MAX_BATCH_WRITES => Ok(by_table),
         _ => Err(error::too_many_items("BatchWriteItem")),
     }
 }
 
-fn wish(table: &str, request: &RawValue) -> Result<Wish> {
-    let request = Members::parse(request.get().as_bytes())?;
-    let (verb, request, member) =
+fn parse_write_request(table: &str, request: &RawValue) -> Result<WriteRequest> {
+    let request = Params::parse(request.get().as_bytes())?;
+    let (verb, request, param) =
         match (request.object("PutRequest")?, request.object("DeleteRequest")?) {
-            (Some(put), None) => (Verb::Put, put, "Item"),
-            (None, Some(delete)) => (Verb::Delete, delete, "Key"),
-            _ => return Err(error::one_action("PutRequest and DeleteRequest")),
+            (Some(put), None) => (WriteKind::Put, put, "Item"),
+            (None, Some(delete)) => (WriteKind::Delete, delete, "Key"),
+            _ => return Err(error::exactly_one_action("PutRequest and DeleteRequest")),
         };
-    let attributes = request.item(member)?.ok_or_else(|| error::required(member))?;
-    Wish::plain(&table_name(table, "requestItems")?, verb, attributes)
+    let attributes = request.item(param)?.ok_or_else(|| error::required(param))?;
+    WriteRequest::unconditional(&parse_table_name(table, "requestItems")?, verb, attributes)
 }
 
-pub async fn write(context: &Context<'_>, request: &Members<'_>) -> Result<Reply> {
-    let mut bounds = Bounds::default();
-    let mut bill = Bill::of(&mut bounds, request)?;
-    let wants_metrics = wants_metrics(&mut bounds, request)?;
-    let all = read_writes(request, bounds)?;
-    let wishes = all.iter().flat_map(|(table, all)| all.iter().map(|it| wish(table, it)));
-    let wishes = wishes.collect::<Result<Vec<Wish>>>()?;
-    let writes = wishes.into_iter().map(|wish| context.prepare(wish, &bill));
+pub async fn batch_write_item(
+    context: &RequestContext<'_>,
+    request: &Params<'_>,
+) -> Result<JsonObject> {
+    let mut validator = ParamValidator::default();
+    let mut capacity = ConsumedCapacity::from_request(&mut validator, request)?;
+    let wants_metrics = wants_metrics(&mut validator, request)?;
+    let entries = parse_writes(request, validator)?;
+    let write_requests = entries
+        .iter()
+        .flat_map(|(table, entries)| entries.iter().map(|entry| parse_write_request(table, entry)));
+    let write_requests = write_requests.collect::<Result<Vec<WriteRequest>>>()?;
+    let writes = write_requests
+        .into_iter()
+        .map(|write_request| context.prepare_write(write_request, &capacity));
     let writes = writes.collect::<Result<Vec<_>>>()?;
-    if has_twice(writes.iter().map(|write| &write.place)) {
-        return Err(error::key_twice());
+    if has_duplicates(writes.iter().map(|write| &write.location)) {
+        return Err(error::duplicate_keys());
     }
     let invocation = context.invocation();
-    let questions = writes.iter().map(|it| it.question(context, invocation.as_ref()));
-    let told = context.node.stricts(questions.collect()).await;
+    let strict_requests =
+        writes.iter().map(|entry| entry.to_strict_request(context, invocation.as_ref()));
+    let results = context.node.execute_strict_batch(strict_requests.collect()).await;
     // A write with an unknown outcome must not be reported as unprocessed. Fail the call instead:
     // the SDK's retry is deduplicated and returns the outcome.
-    if told.contains(&Response::Refused(Refusal::QuorumUnmet { may_be_done: true })) {
+    if results.contains(&Response::Rejected(Rejection::QuorumUnmet { may_have_applied: true })) {
         return Err(error::outcome_unknown());
     }
-    let mut told = writes.iter().zip(told);
-    let (mut unprocessed, mut failures) = (Reply::default(), Vec::new());
-    for (named, requests) in all {
-        let mut left = Vec::new();
+    let mut results = writes.iter().zip(results);
+    let (mut unprocessed, mut failures) = (JsonObject::default(), Vec::new());
+    for (table_ref, requests) in entries {
+        let mut unprocessed_requests = Vec::new();
         for request in requests {
-            let (write, response) = told.next().expect("each request is answered");
-            if let Err(error) = write.outcome(context, response, &mut bill).await {
-                left.push(request.get().to_owned());
+            let (write, response) = results.next().expect("one response per request");
+            if let Err(error) = write.handle_response(context, response, &mut capacity).await {
+                unprocessed_requests.push(request.get().to_owned());
                 failures.push(error);
             }
         }
-        if !left.is_empty() {
-            unprocessed = unprocessed.with_list(&named, left);
+        if !unprocessed_requests.is_empty() {
+            unprocessed = unprocessed.with_list(&table_ref, unprocessed_requests);
         }
     }
-    give_up(failures, writes.len())?;
-    let metrics = wants_metrics.then(|| metrics_of(&writes)).flatten();
-    let reply = Reply::default().with_object("UnprocessedItems", unprocessed);
-    Ok(bill.list_in(reply.with_json("ItemCollectionMetrics", metrics)))
+    check_failures(failures, writes.len())?;
+    let metrics = wants_metrics.then(|| collection_metrics_by_table(&writes)).flatten();
+    let reply = JsonObject::default().with_object("UnprocessedItems", unprocessed);
+    Ok(capacity.add_list_to_response(reply.with_json("ItemCollectionMetrics", metrics)))
 }

@@ -7,20 +7,20 @@ use std::fmt::Display;
 
 use hyper::StatusCode;
 use kinfold_api::problem::Problem;
-use kinfold_attributes::Fault;
-use kinfold_protocol::strict::request::Refusal;
+use kinfold_attributes::AttributeError;
+use kinfold_protocol::strict::request::Rejection;
 
-use crate::reply::Reply;
+use crate::reply::JsonObject;
 
 pub type Result<T> = std::result::Result<T, Error>;
 
 /// The DynamoDB exception types.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Kind {
+pub enum ErrorKind {
     Validation,
     /// A validation error that depends on the table schema or the stored item. In a transaction it
     /// becomes a cancellation reason.
-    Misfit,
+    ItemValidation,
     Serialization,
     UnknownOperation,
     MissingToken,
@@ -33,55 +33,55 @@ pub enum Kind {
     InUse,
     LimitExceeded,
     ConditionFailed,
-    Duplicate,
-    Canceled,
-    Conflict,
+    DuplicateItem,
+    TransactionCanceled,
+    TransactionConflict,
     TokenMismatch,
     ExpiredIterator,
-    Trimmed,
+    TrimmedData,
     Throttling,
     Internal,
 }
 
 #[derive(Debug)]
 pub struct Error {
-    pub kind: Kind,
+    pub kind: ErrorKind,
     pub message: String,
     /// Additional fields of the JSON error body.
-    pub more: Reply,
+    pub extra_fields: JsonObject,
 }
 
-impl Kind {
+impl ErrorKind {
     /// Returns the exception name that SDKs use to identify the error.
-    pub fn name(self) -> &'static str {
+    pub fn exception_name(self) -> &'static str {
         match self {
-            Kind::Validation | Kind::Misfit => "ValidationException",
-            Kind::Serialization => "SerializationException",
-            Kind::UnknownOperation => "UnknownOperationException",
-            Kind::MissingToken => "MissingAuthenticationTokenException",
-            Kind::IncompleteSignature => "IncompleteSignatureException",
-            Kind::InvalidSignature => "InvalidSignatureException",
-            Kind::UnrecognizedClient => "UnrecognizedClientException",
-            Kind::AccessDenied => "AccessDeniedException",
-            Kind::TooLarge => "RequestEntityTooLargeException",
-            Kind::NotFound => "ResourceNotFoundException",
-            Kind::InUse => "ResourceInUseException",
-            Kind::LimitExceeded => "LimitExceededException",
-            Kind::ConditionFailed => "ConditionalCheckFailedException",
-            Kind::Duplicate => "DuplicateItemException",
-            Kind::Canceled => "TransactionCanceledException",
-            Kind::Conflict => "TransactionConflictException",
-            Kind::TokenMismatch => "IdempotentParameterMismatchException",
-            Kind::ExpiredIterator => "ExpiredIteratorException",
-            Kind::Trimmed => "TrimmedDataAccessException",
-            Kind::Throttling => "ThrottlingException",
-            Kind::Internal => "InternalServerError",
+            ErrorKind::Validation | ErrorKind::ItemValidation => "ValidationException",
+            ErrorKind::Serialization => "SerializationException",
+            ErrorKind::UnknownOperation => "UnknownOperationException",
+            ErrorKind::MissingToken => "MissingAuthenticationTokenException",
+            ErrorKind::IncompleteSignature => "IncompleteSignatureException",
+            ErrorKind::InvalidSignature => "InvalidSignatureException",
+            ErrorKind::UnrecognizedClient => "UnrecognizedClientException",
+            ErrorKind::AccessDenied => "AccessDeniedException",
+            ErrorKind::TooLarge => "RequestEntityTooLargeException",
+            ErrorKind::NotFound => "ResourceNotFoundException",
+            ErrorKind::InUse => "ResourceInUseException",
+            ErrorKind::LimitExceeded => "LimitExceededException",
+            ErrorKind::ConditionFailed => "ConditionalCheckFailedException",
+            ErrorKind::DuplicateItem => "DuplicateItemException",
+            ErrorKind::TransactionCanceled => "TransactionCanceledException",
+            ErrorKind::TransactionConflict => "TransactionConflictException",
+            ErrorKind::TokenMismatch => "IdempotentParameterMismatchException",
+            ErrorKind::ExpiredIterator => "ExpiredIteratorException",
+            ErrorKind::TrimmedData => "TrimmedDataAccessException",
+            ErrorKind::Throttling => "ThrottlingException",
+            ErrorKind::Internal => "InternalServerError",
         }
     }
 
     /// Returns whether this is an authentication or authorization error.
-    pub fn is_of_access(self) -> bool {
-        use Kind::*;
+    pub fn is_auth_error(self) -> bool {
+        use ErrorKind::*;
         matches!(
             self,
             MissingToken
@@ -92,48 +92,50 @@ impl Kind {
         )
     }
 
-    fn prefix(self) -> &'static str {
+    fn namespace(self) -> &'static str {
         match self {
-            Kind::Validation | Kind::Misfit => "com.amazon.coral.validate",
-            Kind::Serialization | Kind::UnknownOperation => "com.amazon.coral.service",
-            _ if self.is_of_access() => "com.amazon.coral.service",
+            ErrorKind::Validation | ErrorKind::ItemValidation => "com.amazon.coral.validate",
+            ErrorKind::Serialization | ErrorKind::UnknownOperation => "com.amazon.coral.service",
+            _ if self.is_auth_error() => "com.amazon.coral.service",
             _ => "com.amazonaws.dynamodb.v20120810",
         }
     }
 
     pub fn status(self) -> StatusCode {
         match self {
-            Kind::Internal => StatusCode::INTERNAL_SERVER_ERROR,
-            Kind::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
+            ErrorKind::Internal => StatusCode::INTERNAL_SERVER_ERROR,
+            ErrorKind::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
             _ => StatusCode::BAD_REQUEST,
         }
     }
 
     /// Returns the error code reported for a single action of a transaction or PartiQL batch.
-    pub fn code(self) -> &'static str {
+    pub fn reason_code(self) -> &'static str {
         match self {
-            Kind::Validation | Kind::Misfit | Kind::Serialization => "ValidationError",
-            Kind::Throttling => "ThrottlingError",
-            other => other.name().trim_end_matches("Exception"),
+            ErrorKind::Validation | ErrorKind::ItemValidation | ErrorKind::Serialization => {
+                "ValidationError"
+            }
+            ErrorKind::Throttling => "ThrottlingError",
+            other => other.exception_name().trim_end_matches("Exception"),
         }
     }
 }
 
 impl Error {
     /// Converts the error into its JSON response body.
-    pub fn reply(self) -> Reply {
-        let member = match self.kind {
-            Kind::Canceled | Kind::Serialization => "Message",
+    pub fn into_body(self) -> JsonObject {
+        let message_field = match self.kind {
+            ErrorKind::TransactionCanceled | ErrorKind::Serialization => "Message",
             _ => "message",
         };
-        let name = format!("{}#{}", self.kind.prefix(), self.kind.name());
-        self.more.with("__type", name).with(member, self.message)
+        let name = format!("{}#{}", self.kind.namespace(), self.kind.exception_name());
+        self.extra_fields.with("__type", name).with(message_field, self.message)
     }
 
     /// Adds a field with an already serialized JSON value to the error body.
-    pub fn showing(self, name: &str, json: Option<&str>) -> Self {
-        let more = self.more.with_json(name, json);
-        Error { more, ..self }
+    pub fn with_json_field(self, name: &str, json: Option<&str>) -> Self {
+        let extra_fields = self.extra_fields.with_json(name, json);
+        Error { extra_fields, ..self }
     }
 }
 
@@ -143,7 +145,7 @@ macro_rules! errors {
     ($($name:ident($($part:ident),*) $kind:ident $text:literal;)*) => {$(
         pub fn $name($($part: impl Display),*) -> Error {
             let message = std::fmt::format(format_args!($text $(, $part = $part)*));
-            Error { kind: Kind::$kind, message, more: Reply::default() }
+            Error { kind: ErrorKind::$kind, message, extra_fields: JsonObject::default() }
         }
     )*};
 }
@@ -155,7 +157,7 @@ errors! {
     body_too_large() TooLarge "The request is larger than 16 MB";
     signed_twice() InvalidSignature "Found both 'X-Amz-Algorithm' as a query-string param and 'Authorization' as HTTP header.";
     unsigned() MissingToken "Request is missing Authentication Token";
-    signature_lacks(part) IncompleteSignature "Authorization header requires '{part}' parameter.";
+    signature_missing_part(part) IncompleteSignature "Authorization header requires '{part}' parameter.";
     signature_expired(signed, now) InvalidSignature "Signature expired: {signed} is more than 15 min. away from {now}";
     host_unsigned() InvalidSignature "'Host' must be a 'SignedHeader' in the AWS Authorization.";
     wrong_scope(wanted) InvalidSignature "Credential should be scoped to {wanted}.";
@@ -166,14 +168,14 @@ errors! {
     internal(why) Internal "{why}";
 
     // Request parameter errors.
-    out_of_bounds(count, errors, all) Validation "{count} validation {errors} detected: {all}";
-    breaks(value, place, constraint) Validation "Value {value}at '{place}' failed to satisfy constraint: {constraint}";
+    validation_errors(count, errors, all) Validation "{count} validation {errors} detected: {all}";
+    constraint_violation(value, place, constraint) Validation "Value {value}at '{place}' failed to satisfy constraint: {constraint}";
     is_null() Validation "Member must not be null";
-    not_among(words) Validation "Member must satisfy enum value set: [{words}]";
-    below(what, least) Validation "Member must have {what} greater than or equal to {least}";
-    above(what, most) Validation "Member must have {what} less than or equal to {most}";
-    bad_letters() Validation "Member must satisfy regular expression pattern: [a-zA-Z0-9_.-]+";
-    map_value(most, least) Validation "Map value must satisfy constraint: [{most}, {least}]";
+    not_in_enum(words) Validation "Member must satisfy enum value set: [{words}]";
+    below_minimum(what, least) Validation "Member must have {what} greater than or equal to {least}";
+    above_maximum(what, most) Validation "Member must have {what} less than or equal to {most}";
+    invalid_name_characters() Validation "Member must satisfy regular expression pattern: [a-zA-Z0-9_.-]+";
+    map_value_constraint(most, least) Validation "Map value must satisfy constraint: [{most}, {least}]";
     required(member) Validation "The parameter '{member}' is required but was not present in the request";
     invalid(why) Validation "One or more parameter values were invalid: {why}";
 
@@ -184,7 +186,7 @@ errors! {
     empty_set(of) Validation "One or more parameter values were invalid: An {of} set  may not be empty";
     empty_binary_set() Validation "One or more parameter values were invalid: Binary sets should not be empty";
     duplicates(members) Validation "One or more parameter values were invalid: Input collection [{members}] contains duplicates.";
-    no_number(text) Validation "The parameter cannot be converted to a numeric value: {text}";
+    invalid_number(text) Validation "The parameter cannot be converted to a numeric value: {text}";
     too_many_digits() Validation "Attempting to store more than 38 significant digits in a Number";
     overflow() Validation "Number overflow. Attempting to store a number with magnitude larger than supported range";
     underflow() Validation "Number underflow. Attempting to store a number with magnitude smaller than supported range";
@@ -193,15 +195,15 @@ errors! {
     item_too_large() Validation "Item size has exceeded the maximum allowed size";
 
     // Expression errors. `member` is the request parameter that contains the expression.
-    mixed(legacy, modern) Validation "Can not use both expression and non-expression parameters in the same request: Non-expression parameters: {{{legacy}}} Expression parameters: {{{modern}}}";
-    names_alone() Validation "ExpressionAttributeNames can only be specified when using expressions";
-    values_alone(members, are) Validation "ExpressionAttributeValues can only be specified when using expressions: {members} {are} null";
+    mixed_legacy_and_expressions(legacy, modern) Validation "Can not use both expression and non-expression parameters in the same request: Non-expression parameters: {{{legacy}}} Expression parameters: {{{modern}}}";
+    names_without_expression() Validation "ExpressionAttributeNames can only be specified when using expressions";
+    values_without_expression(members, are) Validation "ExpressionAttributeValues can only be specified when using expressions: {members} {are} null";
     no_placeholders(member) Validation "{member} must not be empty";
     bad_placeholder(member, key) Validation "{member} contains invalid key: Syntax error; key: \"{key}\"";
     empty_name(key) Validation "ExpressionAttributeNames contains invalid value: Empty attribute name for key {key}";
     bad_value(why, key) Validation "ExpressionAttributeValues contains invalid value: {why} for key {key}";
-    unused(member, keys) Validation "Value provided in {member} unused in expressions: keys: {{{keys}}}";
-    in_expression(member, why) Validation "Invalid {member}: {why}";
+    unused_placeholders(member, keys) Validation "Value provided in {member} unused in expressions: keys: {{{keys}}}";
+    invalid_expression(member, why) Validation "Invalid {member}: {why}";
     empty_expression() Validation "The expression can not be empty;";
     expression_too_long(bytes) Validation "Expression size has exceeded the maximum allowed size; expression size: {bytes}";
     substitutions_too_long() Validation "The combined length of all substitution variables has exceeded 2 MB";
@@ -210,7 +212,7 @@ errors! {
     reserved(word) Validation "Attribute name is a reserved keyword; reserved keyword: {word}";
     undefined_name(name) Validation "An expression attribute name used in the document path is not defined; attribute name: {name}";
     undefined_value(name) Validation "An expression attribute value used in expression is not defined; attribute value: {name}";
-    redundant_brackets() Validation "The expression has redundant parentheses;";
+    redundant_parentheses() Validation "The expression has redundant parentheses;";
     unknown_function(name) Validation "Invalid function name; function: {name}";
     misplaced_function(name) Validation "The function is not allowed to be used this way in an expression; function: {name}";
     operand_count(name, count) Validation "Incorrect number of operands for operator or function; operator or function: {name}, number of operands: {count}";
@@ -220,76 +222,76 @@ errors! {
     unknown_type(name) Validation "Invalid attribute type name found; type: {name}, valid types: {{B,NULL,SS,BOOL,L,BS,N,NS,S,M}}";
     bounds_reversed() Validation "The BETWEEN operator requires upper bound to be greater than or equal to lower bound;";
     bounds_differ() Validation "The BETWEEN operator requires same data type for lower and upper bounds;";
-    too_many_choices(count) Validation "The IN operator is provided with too many operands; number of operands: {count}";
-    section_twice(name) Validation "The \"{name}\" section can only be used once in an update expression;";
-    paths_meet(how, one, other) Validation "Two document paths {how} with each other; must remove or rewrite one of these paths; path one: {one}, path two: {other}";
+    too_many_in_operands(count) Validation "The IN operator is provided with too many operands; number of operands: {count}";
+    duplicate_clause(name) Validation "The \"{name}\" section can only be used once in an update expression;";
+    paths_overlap(how, one, other) Validation "Two document paths {how} with each other; must remove or rewrite one of these paths; path one: {one}, path two: {other}";
     path_too_deep(levels) Validation "The document path has too many nesting levels; nesting levels: {levels}";
     argument_count(operator) Validation "One or more parameter values were invalid: Invalid number of argument(s) for the {operator} ComparisonOperator";
     argument_type(operator, actual) Validation "One or more parameter values were invalid: ComparisonOperator {operator} is not valid for {actual} AttributeValue type";
     expected_mixed(attribute) Validation "One or more parameter values were invalid: Value or Exists cannot be used with ComparisonOperator and AttributeValueList for Attribute: {attribute}";
     expected_value(must, exists, attribute) Validation "One or more parameter values were invalid: Value {must} when Exists is {exists} for Attribute: {attribute}";
-    action_lacks_value() Validation "One or more parameter values were invalid: Only DELETE action is allowed when no attribute value is specified";
+    action_missing_value() Validation "One or more parameter values were invalid: Only DELETE action is allowed when no attribute value is specified";
     action_type(action, actual) Validation "One or more parameter values were invalid: {action} action with value is not supported for the type {actual}";
-    attribute_twice(name) Validation "One or more parameter values were invalid: Duplicate value in attribute name: {name}";
+    duplicate_attribute(name) Validation "One or more parameter values were invalid: Duplicate value in attribute name: {name}";
 
     // Item operation errors.
     bad_return_values() Validation "ReturnValues can only be ALL_OLD or NONE";
     no_table() NotFound "Requested resource not found";
-    not_yet(why) NotFound "Requested resource not found: {why}";
-    key_mismatch() Misfit "The provided key element does not match the schema";
-    key_missing(name) Misfit "One or more parameter values were invalid: Missing the key {name} in the item";
-    key_type(name, expected, actual) Misfit "One or more parameter values were invalid: Type mismatch for key {name} expected: {expected} actual: {actual}";
+    table_unavailable(why) NotFound "Requested resource not found: {why}";
+    key_mismatch() ItemValidation "The provided key element does not match the schema";
+    key_missing(name) ItemValidation "One or more parameter values were invalid: Missing the key {name} in the item";
+    key_type(name, expected, actual) ItemValidation "One or more parameter values were invalid: Type mismatch for key {name} expected: {expected} actual: {actual}";
     key_empty(of, name) Validation "One or more parameter values are not valid. The AttributeValue for a key attribute cannot contain an empty {of} value. Key: {name}";
     partition_key_too_long() Validation "One or more parameter values were invalid: Size of hashkey has exceeded the maximum size limit of2048 bytes";
     sort_key_too_long() Validation "One or more parameter values were invalid: Aggregated size of all range keys has exceeded the size limit of 1024 bytes";
     key_updated(name) Validation "One or more parameter values were invalid: Cannot update attribute {name}. This attribute is part of the key";
-    index_key_type(name, expected, actual, index) Misfit "One or more parameter values were invalid: Type mismatch for Index Key {name} Expected: {expected} Actual: {actual} IndexName: {index}";
+    index_key_type(name, expected, actual, index) ItemValidation "One or more parameter values were invalid: Type mismatch for Index Key {name} Expected: {expected} Actual: {actual} IndexName: {index}";
     index_key_empty(of, index, name) Validation "One or more parameter values are not valid. A value specified for a secondary index key is not supported. The AttributeValue for a key attribute cannot contain an empty {of} value. IndexName: {index}, IndexKey: {name}";
     index_key_too_long(name, bytes, most, index) Validation "One or more parameter values were invalid: Size limit exceeded for Index Key {name} Actual Size: {bytes} bytes Max Size: {most} bytes IndexName: {index}";
     condition_failed() ConditionFailed "The conditional request failed";
-    grew_too_large() Misfit "Item size to update has exceeded the maximum allowed size";
-    missing_operand() Misfit "The provided expression refers to an attribute that does not exist in the item";
-    wrong_operand() Misfit "An operand in the update expression has an incorrect data type";
-    no_such_place() Misfit "The document path provided in the update expression is invalid for update";
-    conflict() Conflict "Transaction is ongoing for the item";
-    no_majority() Internal "No majority of the item's nodes answered in time, and nothing was changed; try again";
+    grew_too_large() ItemValidation "Item size to update has exceeded the maximum allowed size";
+    missing_operand() ItemValidation "The provided expression refers to an attribute that does not exist in the item";
+    wrong_operand() ItemValidation "An operand in the update expression has an incorrect data type";
+    invalid_update_path() ItemValidation "The document path provided in the update expression is invalid for update";
+    conflict() TransactionConflict "Transaction is ongoing for the item";
+    no_quorum() Internal "No majority of the item's nodes answered in time, and nothing was changed; try again";
     outcome_unknown() Internal "No majority of the item's nodes answered in time; the write may still be carried out, so read the item before you write again";
-    report_lost() Internal "The write was carried out, but its first answer was lost, and what it returns was too long to be kept; do not send it anew";
+    response_lost() Internal "The write was carried out, but its first answer was lost, and what it returns was too long to be kept; do not send it anew";
 
     // Batch and transaction errors.
     no_request_items(operation) Validation "The requestItems parameter is required for {operation}";
     too_many_items(operation) Validation "Too many items requested for the {operation} call";
-    key_twice() Validation "Provided list of item keys contains duplicates";
-    one_action(actions) Validation "Each request must contain exactly one of {actions}";
-    item_twice() Validation "Transaction request cannot include multiple operations on one item";
+    duplicate_keys() Validation "Provided list of item keys contains duplicates";
+    exactly_one_action(actions) Validation "Each request must contain exactly one of {actions}";
+    duplicate_transaction_item() Validation "Transaction request cannot include multiple operations on one item";
     transaction_too_large() Validation "Transaction request cannot be larger than 4 MB";
-    canceled(codes) Canceled "Transaction cancelled, please refer cancellation reasons for specific reasons [{codes}]";
+    canceled(codes) TransactionCanceled "Transaction cancelled, please refer cancellation reasons for specific reasons [{codes}]";
     token_mismatch() TokenMismatch "Request parameters do not match the earlier request with the same ClientRequestToken";
 
     // `Query` and `Scan` errors.
     no_key_condition() Validation "Either the KeyConditions or KeyConditionExpression parameter must be specified in the request.";
     key_operator(operator) Validation "Invalid operator used in KeyConditionExpression: {operator}";
-    key_condition_twice() Validation "KeyConditionExpressions must only contain one condition per key";
-    key_condition_lacks(name) Validation "Query condition missed key schema element: {name}";
+    duplicate_key_condition() Validation "KeyConditionExpressions must only contain one condition per key";
+    key_condition_missing(name) Validation "Query condition missed key schema element: {name}";
     key_condition_unsupported() Validation "Query key condition not supported";
     key_condition_type() Validation "One or more parameter values were invalid: Condition parameter type does not match schema type";
     key_in_filter(name) Validation "Filter Expression can only contain non-primary key attributes: Primary key attribute: {name}";
     no_index(name) Validation "The table does not have the specified index: {name}";
-    index_filling(name) Validation "Cannot read from backfilling global secondary index: {name}";
-    strong_read_of_index() Validation "Consistent reads are not supported on global secondary indexes";
+    index_backfilling(name) Validation "Cannot read from backfilling global secondary index: {name}";
+    consistent_read_on_global_index() Validation "Consistent reads are not supported on global secondary indexes";
     select_with_projection(select) Validation "Cannot specify the AttributesToGet or ProjectionExpression when choosing to get {select}";
-    select_lacks_projection() Validation "Must specify the AttributesToGet or ProjectionExpression when choosing to get SPECIFIC_ATTRIBUTES";
+    select_missing_projection() Validation "Must specify the AttributesToGet or ProjectionExpression when choosing to get SPECIFIC_ATTRIBUTES";
     select_needs_index() Validation "ALL_PROJECTED_ATTRIBUTES can be used only when Querying using an IndexName";
-    select_beyond_index(name) Validation "One or more parameter values were invalid: Select type ALL_ATTRIBUTES is not supported for global secondary index {name} because its projection type is not ALL";
-    bad_start(why) Validation "The provided starting key is invalid: {why}";
-    start_outside() Validation "The provided starting key is outside query boundaries based on provided conditions";
+    select_not_projected(name) Validation "One or more parameter values were invalid: Select type ALL_ATTRIBUTES is not supported for global secondary index {name} because its projection type is not ALL";
+    invalid_start_key(why) Validation "The provided starting key is invalid: {why}";
+    start_key_out_of_range() Validation "The provided starting key is outside query boundaries based on provided conditions";
     start_in_other_segment() Validation "The provided starting key is invalid: Invalid ExclusiveStartKey. Please use ExclusiveStartKey with correct Segment.";
     no_total_segments() Validation "The TotalSegments parameter is required but was not present in the request when Segment parameter is present";
     no_segment() Validation "The Segment parameter is required but was not present in the request when parameter TotalSegments is present";
-    segment_beyond(segment, total) Validation "The Segment parameter is zero-based and must be less than parameter TotalSegments: Segment: {segment} is not less than TotalSegments: {total}";
+    segment_out_of_range(segment, total) Validation "The Segment parameter is zero-based and must be less than parameter TotalSegments: Segment: {segment} is not less than TotalSegments: {total}";
 
     // Table operation errors.
-    no_table_called(name) NotFound "Requested resource not found: Table: {name} not found";
+    table_not_found(name) NotFound "Requested resource not found: Table: {name} not found";
     table_exists(name) InUse "Table already exists: {name}";
     name_taken(name) InUse "Table already exists: {name} is a table of kinfold's own API; choose another name";
     limit_exceeded(why) LimitExceeded "{why}";
@@ -301,27 +303,27 @@ errors! {
     redefined(name) Validation "One or more parameter values were invalid: The attribute {name} is defined twice, or with another type than it has";
     no_throughput() Validation "One or more parameter values were invalid: ReadCapacityUnits and WriteCapacityUnits must both be specified when BillingMode is PROVISIONED";
     no_index_throughput(name) Validation "One or more parameter values were invalid: ProvisionedThroughput must be specified for index: {name}";
-    needless_throughput() Validation "One or more parameter values were invalid: Neither ReadCapacityUnits nor WriteCapacityUnits can be specified when BillingMode is PAY_PER_REQUEST";
+    unexpected_throughput() Validation "One or more parameter values were invalid: Neither ReadCapacityUnits nor WriteCapacityUnits can be specified when BillingMode is PAY_PER_REQUEST";
     same_throughput() Validation "The provisioned throughput for the table will not change. The requested value equals the current value.";
     no_indexes(member) Validation "One or more parameter values were invalid: List of {member} is empty";
     local_needs_sort_key() Validation "One or more parameter values were invalid: Table KeySchema does not have a range key, which is required when specifying a LocalSecondaryIndex";
-    local_lacks_sort_key(name) Validation "One or more parameter values were invalid: Index KeySchema does not have a range key for index: {name}";
-    local_elsewhere(name) Validation "One or more parameter values were invalid: Index KeySchema does not have the same leading hash key as table KeySchema for index: {name}";
-    index_twice(name) Validation "One or more parameter values were invalid: Duplicate index name: {name}";
+    local_index_missing_sort_key(name) Validation "One or more parameter values were invalid: Index KeySchema does not have a range key for index: {name}";
+    local_index_partition_key_mismatch(name) Validation "One or more parameter values were invalid: Index KeySchema does not have the same leading hash key as table KeySchema for index: {name}";
+    duplicate_index(name) Validation "One or more parameter values were invalid: Duplicate index name: {name}";
     index_exists() Validation "One or more parameter values were invalid: Attempting to create an index which already exists";
-    no_index_called(name) NotFound "Requested resource not found: Index: {name} not found";
+    index_not_found(name) NotFound "Requested resource not found: Index: {name} not found";
     too_many(what, most) Validation "One or more parameter values were invalid: Number of {what} exceeds per-table limit of {most}";
-    one_index_a_call() LimitExceeded "Subscriber limit exceeded: Only 1 online index can be created or deleted simultaneously per table";
+    multiple_index_updates() LimitExceeded "Subscriber limit exceeded: Only 1 online index can be created or deleted simultaneously per table";
     bad_projection(of, are) Validation "One or more parameter values were invalid: ProjectionType is {of}, but NonKeyAttributes is {are}";
     nothing_to_update() Validation "At least one of ProvisionedThroughput, BillingMode, UpdateStreamEnabled, GlobalSecondaryIndexUpdates or SSESpecification or ReplicaUpdates is required";
     no_replicas() Validation "kinfold has no global tables; leave out ReplicaUpdates, and spread the cluster's nodes over zones instead";
-    protected() Validation "Resource cannot be deleted as it is currently protected against deletion. Disable deletion protection first.";
-    stream_is(so) Validation "Table already has {so} stream";
-    stream_lacks_view() Validation "One or more parameter values were invalid: StreamViewType must be specified if, and only if, StreamEnabled is true";
-    expiry_is(so) Validation "TimeToLive is already {so}";
-    expiry_by_other() Validation "TimeToLive is active on a different AttributeName";
+    deletion_protected() Validation "Resource cannot be deleted as it is currently protected against deletion. Disable deletion protection first.";
+    stream_unchanged(so) Validation "Table already has {so} stream";
+    stream_view_type_mismatch() Validation "One or more parameter values were invalid: StreamViewType must be specified if, and only if, StreamEnabled is true";
+    ttl_unchanged(so) Validation "TimeToLive is already {so}";
+    ttl_attribute_mismatch() Validation "TimeToLive is active on a different AttributeName";
     bad_arn(arn) Validation "Invalid TableArn: Invalid ResourceArn provided as input {arn}";
-    no_tags_of(arn) AccessDenied "Not authorized to perform: dynamodb:ListTagsOfResource on resource: {arn}";
+    list_tags_denied(arn) AccessDenied "Not authorized to perform: dynamodb:ListTagsOfResource on resource: {arn}";
 
     // DynamoDB Streams errors.
     no_stream(arn) NotFound "Requested resource not found: Stream: {arn} not found";
@@ -329,63 +331,67 @@ errors! {
     bad_sequence_number() Validation "Invalid SequenceNumber: AT_SEQUENCE_NUMBER and AFTER_SEQUENCE_NUMBER need one of this shard, and the other types take none";
     bad_iterator() Validation "Invalid ShardIterator";
     iterator_expired() ExpiredIterator "Iterator expired. It was created more than 15 minutes ago; get another one with GetShardIterator";
-    trimmed() Trimmed "The operation attempted to read past the oldest stream record in a shard";
+    trimmed() TrimmedData "The operation attempted to read past the oldest stream record in a shard";
 
     // PartiQL errors.
     bad_statement(why) Validation "Statement wasn't well formed, can't be processed: {why}";
     parameter_count() Validation "Number of parameters in request and statement don't match.";
     bad_set() Validation "A set has one member at least, and all are strings, or numbers, or binaries, each of them once";
-    where_lacks_key() Validation "Where clause does not contain a mandatory equality on all key attributes";
+    where_missing_key() Validation "Where clause does not contain a mandatory equality on all key attributes";
     bad_order() Validation "ORDER BY takes the sort key, in a statement whose WHERE clause names the partition key";
     bad_next_token() Validation "NextToken does not match request";
     reads_and_writes() Validation "Read and write requests together in the same call are not supported";
-    check_alone() Validation "EXISTS can only be used in ExecuteTransaction write requests.";
-    duplicate_item() Duplicate "Duplicate primary key exists in table";
+    exists_outside_transaction() Validation "EXISTS can only be used in ExecuteTransaction write requests.";
+    duplicate_item() DuplicateItem "Duplicate primary key exists in table";
 }
 
-impl From<Fault> for Error {
-    fn from(fault: Fault) -> Self {
+impl From<AttributeError> for Error {
+    fn from(fault: AttributeError) -> Self {
         match fault {
-            Fault::Malformed(why) => malformed(why),
-            Fault::NoType => no_type(),
-            Fault::SeveralTypes => several_types(),
-            Fault::NullIsFalse => null_is_false(),
-            Fault::EmptySet(of) if of == "BS" => empty_binary_set(),
-            Fault::EmptySet(of) => empty_set(if of == "SS" { "string" } else { "number" }),
-            Fault::Duplicates(_, members) => duplicates(members),
-            Fault::NoNumber(text) => no_number(text),
-            Fault::TooManyDigits => too_many_digits(),
-            Fault::Overflow => overflow(),
-            Fault::Underflow => underflow(),
-            Fault::TooDeep => too_deep(),
-            Fault::BadName => bad_name(),
-            Fault::GrewTooLarge => grew_too_large(),
-            Fault::MissingOperand => missing_operand(),
-            Fault::WrongOperand => wrong_operand(),
-            Fault::NoSuchPlace => no_such_place(),
-            Fault::IndexKeyType { index, attribute, expected, actual } => {
+            AttributeError::Malformed(reason) => malformed(reason),
+            AttributeError::NoType => no_type(),
+            AttributeError::SeveralTypes => several_types(),
+            AttributeError::NullIsFalse => null_is_false(),
+            AttributeError::EmptySet(set_type) if set_type == "BS" => empty_binary_set(),
+            AttributeError::EmptySet(set_type) => {
+                empty_set(if set_type == "SS" { "string" } else { "number" })
+            }
+            AttributeError::Duplicates(_, members) => duplicates(members),
+            AttributeError::NoNumber(text) => invalid_number(text),
+            AttributeError::TooManyDigits => too_many_digits(),
+            AttributeError::Overflow => overflow(),
+            AttributeError::Underflow => underflow(),
+            AttributeError::TooDeep => too_deep(),
+            AttributeError::BadName => bad_name(),
+            AttributeError::GrewTooLarge => grew_too_large(),
+            AttributeError::MissingOperand => missing_operand(),
+            AttributeError::WrongOperand => wrong_operand(),
+            AttributeError::NoSuchPlace => invalid_update_path(),
+            AttributeError::IndexKeyType { index, attribute, expected, actual } => {
                 index_key_type(attribute, expected, actual, index)
             }
-            Fault::IndexKeyEmpty { index, attribute, is_binary } => {
+            AttributeError::IndexKeyEmpty { index, attribute, is_binary } => {
                 index_key_empty(if is_binary { "binary" } else { "string" }, index, attribute)
             }
-            Fault::IndexKeyTooLong { index, attribute, bytes, most } => {
+            AttributeError::IndexKeyTooLong { index, attribute, bytes, most } => {
                 index_key_too_long(attribute, bytes, most, index)
             }
         }
     }
 }
 
-impl From<Refusal> for Error {
-    fn from(refusal: Refusal) -> Self {
-        match refusal {
-            Refusal::QuorumUnmet { may_be_done: false } => no_majority(),
-            Refusal::QuorumUnmet { may_be_done: true } => outcome_unknown(),
-            Refusal::Overloaded => throttled(refusal),
-            Refusal::Busy => conflict(),
-            Refusal::TableGone => no_table(),
-            Refusal::ChangesGone => trimmed(),
-            Refusal::ValueRefused(why) => Error { kind: Kind::Misfit, ..invalid(why) },
+impl From<Rejection> for Error {
+    fn from(rejection: Rejection) -> Self {
+        match rejection {
+            Rejection::QuorumUnmet { may_have_applied: false } => no_quorum(),
+            Rejection::QuorumUnmet { may_have_applied: true } => outcome_unknown(),
+            Rejection::Overloaded => throttled(rejection),
+            Rejection::TransactionConflict => conflict(),
+            Rejection::TableDropped => no_table(),
+            Rejection::CursorExpired => trimmed(),
+            Rejection::ValueRejected(reason) => {
+                Error { kind: ErrorKind::ItemValidation, ..invalid(reason) }
+            }
             other => internal(other),
         }
     }
@@ -393,18 +399,18 @@ impl From<Refusal> for Error {
 
 impl From<Problem> for Error {
     fn from(problem: Problem) -> Self {
-        let ((status, code, _), why) = (problem.code().row(), problem.detail());
+        let ((status, code, _), detail) = (problem.code().status_code_title(), problem.detail());
         match (status.as_u16(), code) {
             (401, _) => {
-                Error { message: format!("{} {why}", unknown_key().message), ..unknown_key() }
+                Error { message: format!("{} {detail}", unknown_key().message), ..unknown_key() }
             }
-            (403, _) => denied(why),
+            (403, _) => denied(detail),
             (413, _) => body_too_large(),
-            (429, _) | (_, "overloaded") => throttled(why),
+            (429, _) | (_, "overloaded") => throttled(detail),
             (_, "no_such_table") => no_table(),
-            (_, "invalid_table") => limit_exceeded(why),
-            (400..500, _) => invalid(why),
-            _ => internal(why),
+            (_, "invalid_table") => limit_exceeded(detail),
+            (400..500, _) => invalid(detail),
+            _ => internal(detail),
         }
     }
 }

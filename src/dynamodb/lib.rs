@@ -29,9 +29,9 @@ mod cost;
 mod error;
 mod expression;
 mod keys;
-mod members;
 mod operations;
 mod pages;
+mod params;
 mod partiql;
 mod query;
 mod reads;
@@ -48,52 +48,52 @@ mod writes;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use kinfold_api::dynamodb::DynamoDb;
+use kinfold_api::dynamodb::DynamoDbHandler;
 use kinfold_node::Node;
 
-use self::tables::counts::Counts;
+use self::tables::counts::TableStatsCache;
 
 /// Per-node state of the DynamoDB API, shared by all requests.
-struct Service {
+struct DynamoDbService {
     node: Arc<Node>,
-    counts: Counts,
-    ids: wire::RequestIds,
-    signing_keys: signature::SigningKeys,
+    item_counts: TableStatsCache,
+    request_ids: wire::RequestIdGenerator,
+    signing_keys: signature::SigningKeyCache,
     /// Whether the node has been ready at least once since startup.
     is_started: AtomicBool,
     /// How long a request waits for the node to become ready at startup, in milliseconds.
-    start_ms: u64,
+    startup_wait_ms: u64,
 }
 
 /// Starts the background TTL task and returns the node's DynamoDB request handler.
-pub fn start(node: &Arc<Node>) -> DynamoDb {
-    tokio::spawn(tables::expiry::follow(Arc::downgrade(node)));
-    serve(node, context::PATIENCE_MS)
+pub fn start(node: &Arc<Node>) -> DynamoDbHandler {
+    tokio::spawn(tables::expiry::run_ttl_backfill(Arc::downgrade(node)));
+    build_handler(node, context::REQUEST_TIMEOUT_MS)
 }
 
 /// Returns the handler for a placeholder node, which never becomes ready and is replaced by the
 /// real node. Each request is rejected after 500 ms, so that the SDK's retry has a chance to reach
 /// the real node.
-pub fn in_waiting_room(node: &Arc<Node>) -> DynamoDb {
-    serve(node, 500)
+pub fn start_placeholder(node: &Arc<Node>) -> DynamoDbHandler {
+    build_handler(node, 500)
 }
 
-fn serve(node: &Arc<Node>, start_ms: u64) -> DynamoDb {
-    let service = Arc::new(Service {
-        start_ms,
-        ids: wire::RequestIds::new(node),
+fn build_handler(node: &Arc<Node>, startup_wait_ms: u64) -> DynamoDbHandler {
+    let service = Arc::new(DynamoDbService {
+        startup_wait_ms,
+        request_ids: wire::RequestIdGenerator::new(node),
         node: node.clone(),
-        counts: Counts::default(),
-        signing_keys: signature::SigningKeys::default(),
+        item_counts: TableStatsCache::default(),
+        signing_keys: signature::SigningKeyCache::default(),
         is_started: AtomicBool::new(false),
     });
     Arc::new(move |gate, call| {
         let service = service.clone();
-        Box::pin(async move { wire::answer(&service, gate, call).await })
+        Box::pin(async move { wire::handle_request(&service, gate, call).await })
     })
 }
 
 /// Returns the DynamoDB error message for an invalid attribute value.
-pub fn in_words(fault: kinfold_attributes::Fault) -> String {
+pub fn error_message(fault: kinfold_attributes::AttributeError) -> String {
     error::Error::from(fault).message
 }

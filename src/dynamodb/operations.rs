@@ -3,73 +3,73 @@
 
 use std::pin::Pin;
 
-use crate::context::Context;
+use crate::context::RequestContext;
 use crate::error::Result;
-use crate::members::Members;
-use crate::reply::Reply;
+use crate::params::Params;
+use crate::reply::JsonObject;
 use crate::tables::{create, describe, expiry, tags, update};
 use crate::{batches, partiql, query, reads, streams, transactions, writes};
 
-type Answering<'a> = Pin<Box<dyn Future<Output = Result<Reply>> + Send + 'a>>;
+type ResponseFuture<'a> = Pin<Box<dyn Future<Output = Result<JsonObject>> + Send + 'a>>;
 
 pub struct Operation {
     /// The operation name, as used in `X-Amz-Target` and in metric labels.
     pub name: &'static str,
-    pub answer: for<'a> fn(&'a Context<'a>, &'a Members<'a>) -> Answering<'a>,
+    pub handler: for<'a> fn(&'a RequestContext<'a>, &'a Params<'a>) -> ResponseFuture<'a>,
 }
 
 macro_rules! operations {
-    ($($name:ident $answer:path,)*) => {&[$(Operation {
+    ($($name:ident $handler:path,)*) => {&[$(Operation {
         name: stringify!($name),
-        answer: |context, request| Box::pin($answer(context, request)),
+        handler: |context, request| Box::pin($handler(context, request)),
     }),*]};
 }
 
 /// The item and table operations. Lookup is linear, so the most frequent ones come first.
-const OF_TABLES: &[Operation] = operations![
+const DYNAMODB_OPERATIONS: &[Operation] = operations![
     GetItem reads::get_item,
     PutItem writes::put_item,
     UpdateItem writes::update_item,
     Query query::query,
     DeleteItem writes::delete_item,
     Scan query::scan,
-    BatchGetItem batches::get,
-    BatchWriteItem batches::write,
-    TransactGetItems transactions::get_items,
-    TransactWriteItems transactions::write_items,
-    ExecuteStatement partiql::statement,
-    BatchExecuteStatement partiql::batch,
-    ExecuteTransaction partiql::transaction,
-    CreateTable create::table,
-    UpdateTable update::table,
-    DeleteTable update::delete,
-    DescribeTable describe::table,
-    ListTables describe::list,
-    DescribeContinuousBackups describe::backups,
-    DescribeLimits describe::limits,
-    DescribeEndpoints describe::endpoints,
-    UpdateTimeToLive expiry::update,
-    DescribeTimeToLive expiry::describe,
-    TagResource tags::add,
-    UntagResource tags::remove,
-    ListTagsOfResource tags::list,
+    BatchGetItem batches::batch_get_item,
+    BatchWriteItem batches::batch_write_item,
+    TransactGetItems transactions::transact_get_items,
+    TransactWriteItems transactions::transact_write_items,
+    ExecuteStatement partiql::execute_statement,
+    BatchExecuteStatement partiql::batch_execute_statement,
+    ExecuteTransaction partiql::execute_transaction,
+    CreateTable create::create_table,
+    UpdateTable update::update_table,
+    DeleteTable update::delete_table,
+    DescribeTable describe::describe_table,
+    ListTables describe::list_tables,
+    DescribeContinuousBackups describe::describe_continuous_backups,
+    DescribeLimits describe::describe_limits,
+    DescribeEndpoints describe::describe_endpoints,
+    UpdateTimeToLive expiry::update_time_to_live,
+    DescribeTimeToLive expiry::describe_time_to_live,
+    TagResource tags::tag_resource,
+    UntagResource tags::untag_resource,
+    ListTagsOfResource tags::list_tags_of_resource,
 ];
 
-const OF_STREAMS: &[Operation] = operations![
-    GetRecords streams::records,
-    GetShardIterator streams::iterator,
-    DescribeStream streams::describe,
-    ListStreams streams::list,
+const STREAMS_OPERATIONS: &[Operation] = operations![
+    GetRecords streams::get_records,
+    GetShardIterator streams::get_shard_iterator,
+    DescribeStream streams::describe_stream,
+    ListStreams streams::list_streams,
 ];
 
 impl Operation {
     /// Returns the operation named by an `X-Amz-Target` header, or `None` if it is not supported.
-    pub fn of(target: &str) -> Option<&'static Self> {
-        let (all, name) = match target.split_once('.')? {
-            ("DynamoDB_20120810", name) => (OF_TABLES, name),
-            ("DynamoDBStreams_20120810", name) => (OF_STREAMS, name),
+    pub fn from_target(target: &str) -> Option<&'static Self> {
+        let (operations, name) = match target.split_once('.')? {
+            ("DynamoDB_20120810", name) => (DYNAMODB_OPERATIONS, name),
+            ("DynamoDBStreams_20120810", name) => (STREAMS_OPERATIONS, name),
             _ => return None,
         };
-        all.iter().find(|operation| operation.name == name)
+        operations.iter().find(|operation| operation.name == name)
     }
 }

@@ -9,70 +9,72 @@
 use std::ops::{Bound, RangeInclusive};
 use std::time::Duration;
 
-use kinfold_attributes::schema::{Index, Keys, partition_key, sort_key};
+use kinfold_attributes::schema::{Index, KeySchema, encode_partition_key, encode_sort_key};
 use kinfold_attributes::{Attributes, Value, json, size_of_item};
 use kinfold_node::Node;
-use kinfold_protocol::groups::derivations;
-use kinfold_protocol::id::{ItemKey, Position};
-use kinfold_protocol::range::{KeyRange, SortKeys};
-use kinfold_protocol::strict::derived::field::Field;
-use kinfold_protocol::strict::derived::index::{self as kept, Entry, Lookup};
-use kinfold_protocol::strict::request::{Ask, Item, Listed, Listing, Part, Response, Version};
+use kinfold_protocol::id::{ItemKey, RingPosition};
+use kinfold_protocol::range::{KeyRange, SortKeyBounds};
+use kinfold_protocol::strict::derived::field::IndexedValue;
+use kinfold_protocol::strict::derived::index::{self as stored_index, IndexEntry, IndexLookup};
+use kinfold_protocol::strict::request::{
+    Item, RangeScan, RangeScanPage, RequestKind, Response, ScanProjection, Version,
+};
+use kinfold_protocol::strict_tables::derivations;
 
 use tokio::time::Instant;
 
-use crate::context::{Known, question, refused};
+use crate::context::{DynamoTable, response_error, strict_request};
 use crate::error::{self, Result};
-use crate::keys::{Place, check_length, only};
-use crate::reads::{attributes, found};
+use crate::keys::{ItemLocation, check_key_length, key_attributes};
+use crate::reads::{decode_attributes, item_from_response};
 
 /// A page ends once its items reach this size, in bytes.
-pub const MAX_BYTES: usize = 1 << 20;
+pub const MAX_PAGE_BYTES: usize = 1 << 20;
 /// A page that has read at least one item ends after this long, so that the client does not time
 /// out.
-const MAX_PAGE: Duration = Duration::from_secs(2);
+const MAX_PAGE_DURATION: Duration = Duration::from_secs(2);
 /// Bytes of rows requested per round, summed over all partitions. This is about one page in JSON
 /// form.
-const ROUND_BYTES: u32 = 2 << 20;
+const MAX_BYTES_PER_ROUND: u32 = 2 << 20;
 /// Maximum number of partitions scanned in parallel. Parallelism grows up to this limit while
 /// partitions return few rows.
-const MAX_TOGETHER: u32 = 64;
+const MAX_PARALLEL_PARTITIONS: u32 = 64;
 /// Number of items fetched at once for index entries. At the maximum item size, a batch is 25 MB.
-const AT_ONCE: usize = 64;
+const ITEM_FETCH_BATCH_SIZE: usize = 64;
 /// Resolution of the hash ring positions that are used to divide a scan into segments.
-const STEPS: u32 = 1 << 31;
+const RING_POSITIONS: u32 = 1 << 31;
 
 /// The table or secondary index that a query or scan reads.
 #[derive(Clone, Debug)]
-pub struct Source {
-    pub table: Known,
+pub struct ScanTarget {
+    pub table: DynamoTable,
     /// The index's schema definition and storage layout, or `None` when reading the table itself.
-    index: Option<(Index, kept::Index)>,
+    index: Option<(Index, stored_index::SecondaryIndex)>,
 }
 
 /// A parsed key condition: one partition key, with an optional sort key prefix or range.
 #[derive(Clone, Debug)]
-pub struct Wanted {
+pub struct KeyCondition {
     pub partition: Value,
     pub prefix: Option<Value>,
-    pub low: Bound<Value>,
-    pub high: Bound<Value>,
+    pub lower_bound: Bound<Value>,
+    pub upper_bound: Bound<Value>,
 }
 
 /// The state of a query or scan that is read page by page.
 #[derive(Clone, Debug)]
-pub struct Reading<'s> {
-    source: &'s Source,
+pub struct Paginator<'s> {
+    target: &'s ScanTarget,
     partitions: RangeInclusive<u32>,
     range: KeyRange,
     /// The exclusive start row within the first remaining partition.
-    after: Option<ItemKey>,
+    start_after: Option<ItemKey>,
     /// The segment index and total segment count of a parallel scan.
     segment: Option<(u64, u64)>,
     pub reverse: bool,
     pub limit: usize,
     /// Whether an index read returns all attributes instead of only the projected ones.
-    pub is_whole: bool,
+    pub fetch_all_attributes: bool,
     /// Whether to read at background priority, behind client requests.
     pub background: bool,
 }
@@ -83,55 +85,62 @@ pub struct Page {
     pub items: Vec<(Attributes, Option<u64>)>,
     pub bytes: usize,
     /// The key attributes of the last item read, for `LastEvaluatedKey`.
-    pub last: Option<Attributes>,
+    pub last_key: Option<Attributes>,
     /// Whether the page stopped at a limit, so that more items may follow.
-    pub is_cut: bool,
+    pub has_more: bool,
 }
 
-impl Wanted {
+impl KeyCondition {
     /// Returns a condition that matches all items with this partition key.
-    pub fn all(partition: Value) -> Self {
-        Wanted { partition, prefix: None, low: Bound::Unbounded, high: Bound::Unbounded }
+    pub fn for_partition_key(partition: Value) -> Self {
+        KeyCondition {
+            partition,
+            prefix: None,
+            lower_bound: Bound::Unbounded,
+            upper_bound: Bound::Unbounded,
+        }
     }
 
     /// Converts the sort key bounds into an inclusive start and an exclusive end. `successor`
     /// returns the next greater key.
-    fn limits<T>(
+    fn half_open_bounds<T>(
         &self,
-        key: impl Fn(&Value) -> Option<T>,
-        next: impl Fn(T) -> T,
+        encode: impl Fn(&Value) -> Option<T>,
+        successor: impl Fn(T) -> T,
     ) -> [Option<T>; 2] {
-        [(&self.low, false), (&self.high, true)].map(|(bound, is_high)| match (bound, is_high) {
-            (Bound::Unbounded, _) => None,
-            (Bound::Included(value), false) | (Bound::Excluded(value), true) => key(value),
-            (Bound::Included(value), true) | (Bound::Excluded(value), false) => {
-                key(value).map(&next)
+        [(&self.lower_bound, false), (&self.upper_bound, true)].map(|(bound, is_high)| {
+            match (bound, is_high) {
+                (Bound::Unbounded, _) => None,
+                (Bound::Included(value), false) | (Bound::Excluded(value), true) => encode(value),
+                (Bound::Included(value), true) | (Bound::Excluded(value), false) => {
+                    encode(value).map(&successor)
+                }
             }
         })
     }
 }
 
-impl Source {
+impl ScanTarget {
     /// Returns a target that reads the table itself rather than an index.
-    pub fn of(table: Known) -> Self {
-        Source { table, index: None }
+    pub fn from_table(table: DynamoTable) -> Self {
+        ScanTarget { table, index: None }
     }
 
     /// Returns a target for the table or the named index. Fails if the index does not exist or is
     /// still backfilling.
-    pub async fn open(node: &Node, table: Known, index: Option<&str>) -> Result<Self> {
+    pub async fn open(node: &Node, table: DynamoTable, index: Option<&str>) -> Result<Self> {
         let Some(name) = index else {
-            return Ok(Source::of(table));
+            return Ok(ScanTarget::from_table(table));
         };
         let index = table.shape().indexes.iter().find(|index| index.name == name);
         let index = index.cloned().zip(derivations::index(&table, name));
-        let (index, kept) = index.ok_or_else(|| error::no_index(name))?;
-        let index = match node.index_progress(&table, &kept).await {
-            Ok(None) => Some((index, kept)),
-            Ok(Some(_)) => return Err(error::index_filling(name)),
-            Err(refusal) => return Err(error::internal(refusal)),
+        let (index, stored_index) = index.ok_or_else(|| error::no_index(name))?;
+        let index = match node.backfill_progress(&table, &stored_index).await {
+            Ok(None) => Some((index, stored_index)),
+            Ok(Some(_)) => return Err(error::index_backfilling(name)),
+            Err(rejection) => return Err(error::internal(rejection)),
         };
-        Ok(Source { table, index })
+        Ok(ScanTarget { table, index })
     }
 
     pub fn index(&self) -> Option<&Index> {
@@ -139,154 +148,173 @@ impl Source {
     }
 
     /// Returns the index if it is a global secondary index, otherwise `None`.
-    pub fn global(&self) -> Option<&Index> {
+    pub fn global_index(&self) -> Option<&Index> {
         self.index().filter(|index| !index.is_local)
     }
 
     /// Returns the key schema of the index or table being read.
-    pub fn keys(&self) -> &Keys {
+    pub fn keys(&self) -> &KeySchema {
         self.index().map_or(&self.table.shape().keys, |index| &index.keys)
     }
 
     /// Returns the attributes that determine an item's position in the results: the index key and
     /// the primary key.
-    fn key_of(&self, item: &Attributes) -> Attributes {
-        only(item, self.keys().iter().chain(self.table.shape().keys.iter()))
+    fn pagination_key(&self, item: &Attributes) -> Attributes {
+        key_attributes(item, self.keys().iter().chain(self.table.shape().keys.iter()))
     }
 
     /// Returns a row's position on the hash ring, below [`RING_POSITIONS`]. `key` is the primary
     /// key of the row's item.
-    fn step_of(&self, row: &ItemKey, key: &ItemKey) -> u64 {
-        u64::from(match self.global() {
-            Some(_) => kept::home(row, STEPS).0,
-            None => Position::of(&self.table.name, &key.parts().1).partition(STEPS).0,
+    fn ring_position(&self, row: &ItemKey, key: &ItemKey) -> u64 {
+        u64::from(match self.global_index() {
+            Some(_) => stored_index::entry_partition(row, RING_POSITIONS).0,
+            None => {
+                RingPosition::from_key(&self.table.name, &key.parts().1).partition(RING_POSITIONS).0
+            }
         })
     }
 
     /// Returns a paginator over the items that match a key condition.
-    pub fn query(&self, node: &Node, wanted: &Wanted) -> Reading<'_> {
-        let (table, partition_key) = (&self.table, partition_key(&wanted.partition));
+    pub fn query(&self, node: &Node, key_condition: &KeyCondition) -> Paginator<'_> {
+        let (table, partition_key) = (&self.table, encode_partition_key(&key_condition.partition));
         let mut partition = node.partition(&table.name, &partition_key);
         let range = match &self.index {
             None => {
-                let [start, end] =
-                    wanted.limits(|it| Some(sort_key(it)), |it| [it, vec![0]].concat());
-                let prefix = wanted.prefix.as_ref().map(sort_key).unwrap_or_default();
-                KeyRange::of_partition_key(
+                let [start, end] = key_condition.half_open_bounds(
+                    |key| Some(encode_sort_key(key)),
+                    |key| [key, vec![0]].concat(),
+                );
+                let prefix = key_condition.prefix.as_ref().map(encode_sort_key).unwrap_or_default();
+                KeyRange::for_partition_key(
                     table.id,
                     &partition_key,
-                    &SortKeys { prefix, start, end },
+                    &SortKeyBounds { prefix, start, end },
                 )
             }
-            Some((index, kept)) => {
-                let field = |value: &Value| Field::of_attribute(value).ok();
-                let [start, end] = wanted.limits(field, |field| field.next());
-                let lookup = Lookup {
+            Some((index, stored_index)) => {
+                let field = |value: &Value| IndexedValue::from_attribute(value).ok();
+                let [start, end] = key_condition.half_open_bounds(field, |field| field.successor());
+                let lookup = IndexLookup {
                     partition_key,
-                    value: field(&wanted.partition).filter(|_| !index.is_local),
-                    prefix: wanted.prefix.as_ref().and_then(field),
+                    value: field(&key_condition.partition).filter(|_| !index.is_local),
+                    prefix: key_condition.prefix.as_ref().and_then(field),
                     start,
                     end,
                 };
                 if !index.is_local {
-                    partition = kept.home(&lookup, node.partition_count());
+                    partition = stored_index.lookup_partition(&lookup, node.partition_count());
                 }
-                kept.range(table.id, &lookup)
+                stored_index.range(table.id, &lookup)
             }
         };
-        Reading { partitions: partition.0..=partition.0, range, ..self.scan(node, None) }
+        Paginator { partitions: partition.0..=partition.0, range, ..self.scan(node, None) }
     }
 
     /// Returns a paginator over all items, or over one segment of a parallel scan. A segment is a
     /// range of the hash ring, so membership changes do not affect it.
-    pub fn scan(&self, node: &Node, segment: Option<(u64, u64)>) -> Reading<'_> {
-        let (count, (nth, total)) =
+    pub fn scan(&self, node: &Node, segment: Option<(u64, u64)>) -> Paginator<'_> {
+        let (count, (segment_index, total)) =
             (u64::from(node.partition_count().max(1)), segment.unwrap_or((0, 1)));
-        let last = ((nth + 1) * count).div_ceil(total) - 1;
-        Reading {
-            source: self,
-            partitions: (nth * count / total) as u32..=last as u32,
+        let last = ((segment_index + 1) * count).div_ceil(total) - 1;
+        Paginator {
+            target: self,
+            partitions: (segment_index * count / total) as u32..=last as u32,
             range: match &self.index {
-                Some((_, kept)) => kept.shelf.range(self.table.id),
-                None => KeyRange::of_table(self.table.id),
+                Some((_, stored_index)) => stored_index.key_prefix.range(self.table.id),
+                None => KeyRange::for_table(self.table.id),
             },
-            after: None,
+            start_after: None,
             segment,
             reverse: false,
             limit: usize::MAX,
-            is_whole: false,
+            fetch_all_attributes: false,
             background: false,
         }
     }
 }
 
-impl Reading<'_> {
+impl Paginator<'_> {
     /// Resumes after `key` (`ExclusiveStartKey`), which need not exist. Fails if the key is invalid
     /// or outside the range or segment.
-    pub fn begin_after(&mut self, node: &Node, key: &Attributes) -> Result<()> {
-        let source = self.source;
-        let place = Place::of_item(node, &source.table, key).ok();
-        let mut keys = source.keys().iter().zip([false, true]);
-        let fits = keys.all(|(it, sorts)| {
-            it.of(key).is_some_and(|value| check_length(it, value, sorts).is_ok())
+    pub fn seek_after(&mut self, node: &Node, key: &Attributes) -> Result<()> {
+        let target = self.target;
+        let location = ItemLocation::from_item(node, &target.table, key).ok();
+        let mut keys = target.keys().iter().zip([false, true]);
+        let is_valid = keys.all(|(attribute, is_sort_key)| {
+            attribute
+                .value_in(key)
+                .is_some_and(|value| check_key_length(attribute, value, is_sort_key).is_ok())
         });
-        let bad = || error::bad_start(error::key_mismatch().message);
-        let place = place.filter(|_| fits && source.key_of(key) == *key).ok_or_else(bad)?;
-        let row = match &source.index {
-            None => place.key.clone(),
-            Some((_, kept)) => {
+        let invalid_key = || error::invalid_start_key(error::key_mismatch().message);
+        let location = location
+            .filter(|_| is_valid && target.pagination_key(key) == *key)
+            .ok_or_else(invalid_key)?;
+        let row = match &target.index {
+            None => location.key.clone(),
+            Some((_, stored_index)) => {
                 let item = Item {
                     version: Version(0),
-                    value: json::write_item(key).into(),
+                    value: json::serialize_item(key).into(),
                     content_type: json::CONTENT_TYPE.into(),
-                    ends_us: None,
+                    expires_at_us: None,
                     written_us: 0,
                     state: None,
                 };
-                kept.key(&place.key, &item).ok().flatten().ok_or_else(bad)?
+                stored_index
+                    .entry_key(&location.key, &item)
+                    .ok()
+                    .flatten()
+                    .ok_or_else(invalid_key)?
             }
         };
-        let step = source.step_of(&row, &place.key);
-        let partition = (step * u64::from(node.partition_count()) / u64::from(STEPS)) as u32;
+        let position = target.ring_position(&row, &location.key);
+        let partition =
+            (position * u64::from(node.partition_count()) / u64::from(RING_POSITIONS)) as u32;
         match (self.range.contains(&row), self.partitions.contains(&partition)) {
-            (false, _) => return Err(error::start_outside()),
+            (false, _) => return Err(error::start_key_out_of_range()),
             (true, false) => return Err(error::start_in_other_segment()),
             (true, true) => {}
         }
         self.partitions = partition..=*self.partitions.end();
-        self.after = Some(row);
+        self.start_after = Some(row);
         Ok(())
     }
 
     /// Reads the next page and advances the paginator.
-    pub async fn page(&mut self, node: &Node) -> Result<Page> {
-        let (begun, mut page, mut together) = (Instant::now(), Page::default(), 4);
+    pub async fn next_page(&mut self, node: &Node) -> Result<Page> {
+        let (started_at, mut page, mut parallelism) = (Instant::now(), Page::default(), 4);
         while !self.partitions.is_empty() {
-            let asked = self.partitions.clone().take(together as usize);
-            let left = self.limit - page.items.len();
-            let questions =
-                asked.map(|it| self.source.table.about(it, self.list(it, left, together)));
-            let told = node.stricts(questions.collect()).await;
-            together = (together * 4).min(MAX_TOGETHER);
-            for response in told {
-                let Response::Listed(Listed { items, reached }) = response else {
-                    return Err(refused(response));
+            let partitions = self.partitions.clone().take(parallelism as usize);
+            let remaining = self.limit - page.items.len();
+            let requests = partitions.map(|partition| {
+                self.target.table.partition_request(
+                    partition,
+                    self.scan_request(partition, remaining, parallelism),
+                )
+            });
+            let responses = node.execute_strict_batch(requests.collect()).await;
+            parallelism = (parallelism * 4).min(MAX_PARALLEL_PARTITIONS);
+            for response in responses {
+                let Response::ScanPage(RangeScanPage { items, resume_after }) = response else {
+                    return Err(response_error(response));
                 };
                 let mut rows = &items[..];
                 while !rows.is_empty() {
-                    let count = rows.len().min(AT_ONCE).min(self.limit - page.items.len());
-                    self.take(node, &rows[..count], &mut page).await?;
+                    let count =
+                        rows.len().min(ITEM_FETCH_BATCH_SIZE).min(self.limit - page.items.len());
+                    self.fill_page(node, &rows[..count], &mut page).await?;
                     rows = &rows[count..];
-                    page.is_cut |= page.last.is_some() && begun.elapsed() > MAX_PAGE;
-                    if page.is_cut {
+                    page.has_more |=
+                        page.last_key.is_some() && started_at.elapsed() > MAX_PAGE_DURATION;
+                    if page.has_more {
                         return Ok(page);
                     }
                 }
-                self.after = reached;
-                if self.after.is_some() {
+                self.start_after = resume_after;
+                if self.start_after.is_some() {
                     // This partition has more rows. Discard the responses of later partitions to
                     // keep the results in order.
-                    together = 1;
+                    parallelism = 1;
                     break;
                 }
                 self.partitions.next();
@@ -297,39 +325,46 @@ impl Reading<'_> {
 
     /// Builds the scan request for the rest of `partition`. The byte budget is split among the
     /// `parallelism` partitions of this round.
-    fn list(&self, partition: u32, left: usize, together: u32) -> Ask {
-        let together = together.min(self.partitions.end() - self.partitions.start() + 1);
-        let after = self.after.iter().filter(|_| partition == *self.partitions.start());
-        Ask::List(Listing {
-            range: after.fold(self.range.clone(), |range, key| range.beyond(key, self.reverse)),
+    fn scan_request(&self, partition: u32, remaining: usize, parallelism: u32) -> RequestKind {
+        let parallelism = parallelism.min(self.partitions.end() - self.partitions.start() + 1);
+        let after = self.start_after.iter().filter(|_| partition == *self.partitions.start());
+        RequestKind::Scan(RangeScan {
+            range: after
+                .fold(self.range.clone(), |range, key| range.advance_past(key, self.reverse)),
             reverse: self.reverse,
-            limit: left.min(1 << 16) as u32,
-            max_bytes: ROUND_BYTES / together,
-            part: Part::Values,
+            limit: remaining.min(1 << 16) as u32,
+            max_bytes: MAX_BYTES_PER_ROUND / parallelism,
+            projection: ScanProjection::Values,
             background: self.background,
         })
     }
 
     /// Appends the items of `rows` to `page`, stopping when the page is full.
-    async fn take(&mut self, node: &Node, rows: &[(ItemKey, Item)], page: &mut Page) -> Result<()> {
-        let source = self.source;
-        for ((row, _), found) in rows.iter().zip(self.items_of(node, rows).await?) {
-            self.after = Some(row.clone());
-            let Some((key, stored)) = found else { continue };
-            let mut item = attributes(&stored)?;
-            page.last = Some(source.key_of(&item));
-            let is_other =
-                |(nth, total)| source.step_of(row, &key) * total / u64::from(STEPS) != nth;
-            if self.segment.is_some_and(is_other) {
+    async fn fill_page(
+        &mut self,
+        node: &Node,
+        rows: &[(ItemKey, Item)],
+        page: &mut Page,
+    ) -> Result<()> {
+        let target = self.target;
+        for ((row, _), resolved) in rows.iter().zip(self.resolve_items(node, rows).await?) {
+            self.start_after = Some(row.clone());
+            let Some((key, stored)) = resolved else { continue };
+            let mut item = decode_attributes(&stored)?;
+            page.last_key = Some(target.pagination_key(&item));
+            let is_in_other_segment = |(segment_index, total)| {
+                target.ring_position(row, &key) * total / u64::from(RING_POSITIONS) != segment_index
+            };
+            if self.segment.is_some_and(is_in_other_segment) {
                 continue;
             }
-            if let (Some(index), false) = (source.index(), self.is_whole) {
-                item.retain(|name, _| source.table.shape().shows(index, name));
+            if let (Some(index), false) = (target.index(), self.fetch_all_attributes) {
+                item.retain(|name, _| target.table.shape().is_projected(index, name));
             }
             page.bytes += size_of_item(&item);
-            page.items.push((item, stored.ends_us));
-            page.is_cut = page.items.len() >= self.limit || page.bytes >= MAX_BYTES;
-            if page.is_cut {
+            page.items.push((item, stored.expires_at_us));
+            page.has_more = page.items.len() >= self.limit || page.bytes >= MAX_PAGE_BYTES;
+            if page.has_more {
                 break;
             }
         }
@@ -337,33 +372,37 @@ impl Reading<'_> {
     }
 
     /// Resolves each row to its primary key and item. A stale index entry yields `None`.
-    async fn items_of(
+    async fn resolve_items(
         &self,
         node: &Node,
         rows: &[(ItemKey, Item)],
     ) -> Result<Vec<Option<(ItemKey, Item)>>> {
-        let Some((_, kept)) = &self.source.index else {
+        let Some((_, stored_index)) = &self.target.index else {
             return Ok(rows.iter().cloned().map(Some).collect());
         };
-        let entries: Vec<Option<Entry>> =
-            rows.iter().map(|(_, row)| Entry::read(&row.value)).collect();
+        let entries: Vec<Option<IndexEntry>> =
+            rows.iter().map(|(_, row)| IndexEntry::decode(&row.value)).collect();
         let gets = entries.iter().flatten().filter(|entry| entry.item.is_none()).map(|entry| {
-            let partition = node.partition(&self.source.table.name, &entry.key.parts().1);
-            question(partition, entry.key.clone(), Ask::Get)
+            let partition = node.partition(&self.target.table.name, &entry.key.parts().1);
+            strict_request(partition, entry.key.clone(), RequestKind::Get)
         });
-        let mut got = node.stricts(gets.collect()).await.into_iter().map(found);
-        let item_of = |((row, _), entry): (&(ItemKey, Item), Option<Entry>)| {
-            let Some(Entry { key, item }) = entry else {
+        let mut fetched =
+            node.execute_strict_batch(gets.collect()).await.into_iter().map(item_from_response);
+        let resolve = |((row, _), entry): (&(ItemKey, Item), Option<IndexEntry>)| {
+            let Some(IndexEntry { key, item }) = entry else {
                 return Ok(None);
             };
-            let is_its =
-                |item: &Item| kept.key(&key, item).is_ok_and(|it| it.as_ref() == Some(row));
+            let matches_entry = |item: &Item| {
+                stored_index
+                    .entry_key(&key, item)
+                    .is_ok_and(|index_key| index_key.as_ref() == Some(row))
+            };
             let item = match item {
-                None => got.next().transpose()?.flatten().filter(is_its),
-                copy => copy,
+                None => fetched.next().transpose()?.flatten().filter(matches_entry),
+                embedded => embedded,
             };
             Ok(item.map(|item| (key, item)))
         };
-        rows.iter().zip(entries).map(item_of).collect()
+        rows.iter().zip(entries).map(resolve).collect()
     }
 }

@@ -5,70 +5,70 @@
 
 use std::ops::Bound::{Excluded, Included};
 
-use kinfold_api::access::shares::usage;
+use kinfold_api::access::rate_limits::usage;
 use kinfold_attributes::condition::{Comparison, Condition, Operand};
-use kinfold_attributes::schema::{Keys, partition_key};
+use kinfold_attributes::schema::{KeySchema, encode_partition_key};
 use kinfold_attributes::{Attributes, Value};
 use kinfold_protocol::access::Action;
 
-use crate::context::Context;
-use crate::cost::Bill;
+use crate::context::RequestContext;
+use crate::cost::ConsumedCapacity;
 use crate::error::{self, Result};
-use crate::expression::Expressions;
-use crate::keys::check_length;
-use crate::members::{Bounds, Members};
-use crate::pages::{Page, Reading, Source, Wanted};
-use crate::reads::Showing;
-use crate::reply::Reply;
+use crate::expression::RequestExpressions;
+use crate::keys::check_key_length;
+use crate::pages::{KeyCondition, Page, Paginator, ScanTarget};
+use crate::params::{ParamValidator, Params};
+use crate::reads::ReadOptions;
+use crate::reply::JsonObject;
 
-const SELECTS: [&str; 4] =
+const SELECT_VALUES: [&str; 4] =
     ["SPECIFIC_ATTRIBUTES", "COUNT", "ALL_ATTRIBUTES", "ALL_PROJECTED_ATTRIBUTES"];
 /// Maximum `TotalSegments` of a parallel scan.
 const MAX_SEGMENTS: i64 = 1_000_000;
 
 /// The parameters common to `Query`, `Scan` and PartiQL `SELECT`.
 #[derive(Debug, Default)]
-pub struct Listing {
+pub struct ScanParams {
     pub table: String,
     pub index: Option<String>,
     pub select: Option<&'static str>,
     pub limit: Option<u64>,
-    pub start: Option<Attributes>,
+    pub exclusive_start_key: Option<Attributes>,
     pub filter: Option<Condition>,
-    pub showing: Showing,
-    pub bill: Bill,
+    pub read_options: ReadOptions,
+    pub capacity: ConsumedCapacity,
 }
 
-impl Listing {
+impl ScanParams {
     /// Reads the parameters that `Query` and `Scan` share, except for the expressions.
-    fn of(request: &Members<'_>, bounds: &mut Bounds) -> Result<Self> {
-        let (table, index) = (request.table()?, request.text("IndexName")?);
-        index.iter().for_each(|name| bounds.name("indexName", name));
-        Ok(Listing {
+    fn from_request(request: &Params<'_>, validator: &mut ParamValidator) -> Result<Self> {
+        let (table, index) = (request.table_name()?, request.string("IndexName")?);
+        index.iter().for_each(|name| validator.check_name("indexName", name));
+        Ok(ScanParams {
             table,
             index,
-            select: bounds.word(request, "Select", &SELECTS)?,
-            bill: Bill::of(bounds, request)?,
-            ..Listing::default()
+            select: validator.enum_value(request, "Select", &SELECT_VALUES)?,
+            capacity: ConsumedCapacity::from_request(validator, request)?,
+            ..ScanParams::default()
         })
     }
 
     /// Reads the start key, filter and projection, and checks them against `Select`.
     /// `legacy_filter` names the legacy filter parameter.
-    fn complete(
+    fn parse_expressions(
         &mut self,
-        request: &Members<'_>,
-        expressions: &mut Expressions<'_, '_>,
-        filter: &str,
+        request: &Params<'_>,
+        expressions: &mut RequestExpressions<'_, '_>,
+        legacy_filter: &str,
     ) -> Result<()> {
-        self.start = request.item("ExclusiveStartKey")?;
-        self.filter = expressions.condition("FilterExpression", filter)?;
-        self.showing = Showing {
+        self.exclusive_start_key = request.item("ExclusiveStartKey")?;
+        self.filter = expressions.condition("FilterExpression", legacy_filter)?;
+        self.read_options = ReadOptions {
             projection: expressions.projection()?,
-            is_strong: request.get("ConsistentRead")?.unwrap_or(false),
+            is_consistent: request.get("ConsistentRead")?.unwrap_or(false),
         };
-        match (self.select, &self.showing.projection) {
-            (Some("SPECIFIC_ATTRIBUTES"), None) => Err(error::select_lacks_projection()),
+        match (self.select, &self.read_options.projection) {
+            (Some("SPECIFIC_ATTRIBUTES"), None) => Err(error::select_missing_projection()),
             (Some("SPECIFIC_ATTRIBUTES") | None, _) => Ok(()),
             (Some(select), Some(_)) => Err(error::select_with_projection(select)),
             (Some("ALL_PROJECTED_ATTRIBUTES"), _) if self.index.is_none() => {
@@ -80,188 +80,229 @@ impl Listing {
 
     /// Looks up the table or index to read. Fails if the request uses an option that a global index
     /// does not support.
-    pub async fn source(&self, context: &Context<'_>) -> Result<Source> {
+    pub async fn resolve_target(&self, context: &RequestContext<'_>) -> Result<ScanTarget> {
         let table = context.table(&self.table, Action::Read)?;
-        let source = Source::open(context.node, table, self.index.as_deref()).await?;
-        match source.global() {
-            Some(_) if self.showing.is_strong => Err(error::strong_read_of_index()),
-            Some(index) if self.select == Some("ALL_ATTRIBUTES") && index.shows.is_some() => {
-                Err(error::select_beyond_index(&index.name))
+        let target = ScanTarget::open(context.node, table, self.index.as_deref()).await?;
+        match target.global_index() {
+            Some(_) if self.read_options.is_consistent => {
+                Err(error::consistent_read_on_global_index())
             }
-            _ => Ok(source),
+            Some(index) if self.select == Some("ALL_ATTRIBUTES") && index.shows.is_some() => {
+                Err(error::select_not_projected(&index.name))
+            }
+            _ => Ok(target),
         }
     }
 
     /// Authorizes and reads one page, and records its rate limit usage and consumed capacity.
     /// `partition` is the partition key of a query, or `None` for a scan.
-    pub async fn read(
+    pub async fn read_page(
         &mut self,
-        context: &Context<'_>,
-        (source, partition): (&Source, Option<&Value>),
-        mut reading: Reading<'_>,
+        context: &RequestContext<'_>,
+        (target, partition): (&ScanTarget, Option<&Value>),
+        mut paginator: Paginator<'_>,
     ) -> Result<Page> {
-        let table = &source.table;
-        match partition.filter(|_| source.global().is_none()) {
-            Some(value) => context.may_at(Action::Read, table, &partition_key(value))?,
-            None => context.may(Action::Read, &table.name)?,
+        let table = &target.table;
+        match partition.filter(|_| target.global_index().is_none()) {
+            Some(value) => context.authorize_partition_key(
+                Action::Read,
+                table,
+                &encode_partition_key(value),
+            )?,
+            None => context.authorize_table(Action::Read, &table.name)?,
         }
-        if let Some(key) = self.start.take() {
-            reading.begin_after(context.node, &key)?;
+        if let Some(key) = self.exclusive_start_key.take() {
+            paginator.seek_after(context.node, &key)?;
         }
-        reading.limit = self.limit.map_or(usize::MAX, |limit| limit as usize);
+        paginator.limit = self.limit.map_or(usize::MAX, |limit| limit as usize);
         // A local index can fetch non-projected attributes from its table.
-        let asks_for_more =
-            self.select == Some("ALL_ATTRIBUTES") || self.showing.projection.is_some();
-        reading.is_whole = source.global().is_none() && asks_for_more;
-        context.admit(table, usage::READ)?;
-        let page = reading.page(context.node).await?;
-        context.charge(table, usage::of_page(page.items.len(), page.bytes));
-        self.bill.read(table, source.index(), page.bytes, self.showing.is_strong);
+        let needs_unprojected =
+            self.select == Some("ALL_ATTRIBUTES") || self.read_options.projection.is_some();
+        paginator.fetch_all_attributes = target.global_index().is_none() && needs_unprojected;
+        context.check_rate_limits(table, usage::SINGLE_READ)?;
+        let page = paginator.next_page(context.node).await?;
+        context.charge_rate_limits(table, usage::for_page(page.items.len(), page.bytes));
+        self.capacity.record_read(
+            table,
+            target.index(),
+            page.bytes,
+            self.read_options.is_consistent,
+        );
         Ok(page)
     }
 
     /// Returns the items of `page` that match the filter expression.
-    pub fn passing<'p>(&'p self, page: &'p Page) -> impl Iterator<Item = &'p Attributes> {
+    pub fn filtered_items<'p>(&'p self, page: &'p Page) -> impl Iterator<Item = &'p Attributes> {
         let items = page.items.iter().map(|(item, _)| item);
-        items.filter(|item| self.filter.as_ref().is_none_or(|filter| filter.holds(item)))
+        items.filter(|item| self.filter.as_ref().is_none_or(|filter| filter.evaluate(item)))
     }
 
-    fn reply(&self, page: &Page) -> Reply {
-        let items: Vec<&Attributes> = self.passing(page).collect();
-        let mut reply = Reply::of("Count", items.len()).with("ScannedCount", page.items.len());
+    fn build_response(&self, page: &Page) -> JsonObject {
+        let items: Vec<&Attributes> = self.filtered_items(page).collect();
+        let mut reply =
+            JsonObject::from_field("Count", items.len()).with("ScannedCount", page.items.len());
         if self.select != Some("COUNT") {
-            reply = reply.with_list("Items", items.iter().map(|it| self.showing.projected(it)));
+            reply = reply.with_list(
+                "Items",
+                items.iter().map(|item| self.read_options.project_to_json(item)),
+            );
         }
-        let last = page.last.as_ref().filter(|_| page.is_cut);
-        self.bill.add_to(reply.with_item("LastEvaluatedKey", last))
+        let last = page.last_key.as_ref().filter(|_| page.has_more);
+        self.capacity.add_to_response(reply.with_item("LastEvaluatedKey", last))
     }
 }
 
 /// Parses one predicate of a key condition into its attribute name and value range. The `partition`
 /// field of the returned [`KeyCondition`] holds the predicate's first operand.
-pub fn key_part(part: &Condition) -> Result<(&str, Wanted)> {
+pub fn parse_key_predicate(predicate: &Condition) -> Result<(&str, KeyCondition)> {
     use Comparison::*;
     use Operand::{Path, Value};
-    let (path, comparison, value, high) = match part {
+    let (path, comparison, value, high) = match predicate {
         Condition::Compare(Path(path), comparison, Value(value)) => {
             (path, *comparison, value, None)
         }
         Condition::Compare(Value(value), comparison, Path(path)) if *comparison != BeginsWith => {
-            let pairs = [(Less, Greater), (AtMost, AtLeast), (Greater, Less), (AtLeast, AtMost)];
-            let turned = pairs.into_iter().find(|(one, _)| one == comparison);
-            (path, turned.map_or(*comparison, |(_, other)| other), value, None)
+            let pairs = [
+                (Less, Greater),
+                (LessOrEqual, GreaterOrEqual),
+                (Greater, Less),
+                (GreaterOrEqual, LessOrEqual),
+            ];
+            let mirrored = pairs.into_iter().find(|(from, _)| from == comparison);
+            (path, mirrored.map_or(*comparison, |(_, to)| to), value, None)
         }
-        Condition::Between(Path(path), Value(low), Value(high)) => (path, AtLeast, low, Some(high)),
+        Condition::Between(Path(path), Value(low), Value(high)) => {
+            (path, GreaterOrEqual, low, Some(high))
+        }
         Condition::Any(_) => return Err(error::key_operator("OR")),
         Condition::Not(_) => return Err(error::key_operator("NOT")),
         Condition::In(..) => return Err(error::key_operator("IN")),
         Condition::Exists(_) => return Err(error::key_operator("attribute_exists")),
         _ => return Err(error::key_condition_unsupported()),
     };
-    let (mut wanted, value) = (Wanted::all(value.clone()), value.clone());
+    let (mut key_condition, value) =
+        (KeyCondition::for_partition_key(value.clone()), value.clone());
     match comparison {
-        _ if !path.steps.is_empty() => return Err(error::key_condition_unsupported()),
-        Equal => (wanted.low, wanted.high) = (Included(value.clone()), Included(value)),
-        Less => wanted.high = Excluded(value),
-        AtMost => wanted.high = Included(value),
-        Greater => wanted.low = Excluded(value),
-        AtLeast => wanted.low = Included(value),
-        BeginsWith => wanted.prefix = Some(value),
-        Unequal => return Err(error::key_operator("<>")),
+        _ if !path.segments.is_empty() => return Err(error::key_condition_unsupported()),
+        Equal => {
+            (key_condition.lower_bound, key_condition.upper_bound) =
+                (Included(value.clone()), Included(value))
+        }
+        Less => key_condition.upper_bound = Excluded(value),
+        LessOrEqual => key_condition.upper_bound = Included(value),
+        Greater => key_condition.lower_bound = Excluded(value),
+        GreaterOrEqual => key_condition.lower_bound = Included(value),
+        BeginsWith => key_condition.prefix = Some(value),
+        NotEqual => return Err(error::key_operator("<>")),
         Contains => return Err(error::key_operator("contains")),
         HasType => return Err(error::key_operator("attribute_type")),
     }
-    wanted.high = high.cloned().map_or(wanted.high, Included);
-    Ok((&path.attribute, wanted))
+    key_condition.upper_bound = high.cloned().map_or(key_condition.upper_bound, Included);
+    Ok((&path.attribute, key_condition))
 }
 
 /// Returns whether a key predicate matches exactly one value.
-pub fn is_equality(part: &Wanted) -> bool {
-    matches!(&part.low, Included(_)) && part.low == part.high
+pub fn is_equality(part: &KeyCondition) -> bool {
+    matches!(&part.lower_bound, Included(_)) && part.lower_bound == part.upper_bound
 }
 
 /// Validates key predicates against the key schema and combines them into one key condition.
-pub fn wanted(mut parts: Vec<(&str, Wanted)>, keys: &Keys) -> Result<Wanted> {
-    let mut found = Vec::new();
-    for (key, sorts) in keys.iter().zip([false, true]) {
-        let Some(place) = parts.iter().position(|(name, _)| *name == key.name) else {
-            match sorts && parts.is_empty() {
+pub fn build_key_condition(
+    mut predicates: Vec<(&str, KeyCondition)>,
+    keys: &KeySchema,
+) -> Result<KeyCondition> {
+    let mut matched = Vec::new();
+    for (key, is_sort_key) in keys.iter().zip([false, true]) {
+        let Some(index) = predicates.iter().position(|(name, _)| *name == key.name) else {
+            match is_sort_key && predicates.is_empty() {
                 true => break,
-                false => return Err(error::key_condition_lacks(&key.name)),
+                false => return Err(error::key_condition_missing(&key.name)),
             }
         };
-        let (_, part) = parts.remove(place);
-        if part.partition.type_name() != key.type_name {
+        let (_, predicate) = predicates.remove(index);
+        if predicate.partition.type_name() != key.type_name {
             return Err(error::key_condition_type());
         }
-        check_length(key, &part.partition, sorts)?;
-        if let Included(high) = &part.high {
-            check_length(key, high, sorts)?;
+        check_key_length(key, &predicate.partition, is_sort_key)?;
+        if let Included(high) = &predicate.upper_bound {
+            check_key_length(key, high, is_sort_key)?;
         }
-        found.push(part);
+        matched.push(predicate);
     }
-    match (&found[..], parts.is_empty()) {
-        ([first], true) if is_equality(first) => Ok(Wanted::all(first.partition.clone())),
+    match (&matched[..], predicates.is_empty()) {
+        ([first], true) if is_equality(first) => {
+            Ok(KeyCondition::for_partition_key(first.partition.clone()))
+        }
         ([first, second], true) if is_equality(first) => {
-            Ok(Wanted { partition: first.partition.clone(), ..second.clone() })
+            Ok(KeyCondition { partition: first.partition.clone(), ..second.clone() })
         }
         _ => Err(error::key_condition_unsupported()),
     }
 }
 
-pub async fn query(context: &Context<'_>, request: &Members<'_>) -> Result<Reply> {
-    let mut bounds = Bounds::default();
-    let mut listing = Listing::of(request, &mut bounds)?;
+pub async fn query(context: &RequestContext<'_>, request: &Params<'_>) -> Result<JsonObject> {
+    let mut validator = ParamValidator::default();
+    let mut scan_params = ScanParams::from_request(request, &mut validator)?;
     let limit: Option<i64> = request.get("Limit")?;
     if limit.is_some_and(|limit| limit < 1) {
-        bounds.add_unshown("Limit", error::below("value", 1));
+        validator.add_violation_without_value("Limit", error::below_minimum("value", 1));
     }
-    bounds.done()?;
-    listing.limit = limit.map(i64::unsigned_abs);
-    let legacy = ["AttributesToGet", "QueryFilter", "ConditionalOperator", "KeyConditions"];
-    let modern = ["ProjectionExpression", "FilterExpression", "KeyConditionExpression"];
-    let mut expressions = Expressions::of(request, &legacy, &modern)?;
+    validator.finish()?;
+    scan_params.limit = limit.map(i64::unsigned_abs);
+    let legacy_params = ["AttributesToGet", "QueryFilter", "ConditionalOperator", "KeyConditions"];
+    let expression_params = ["ProjectionExpression", "FilterExpression", "KeyConditionExpression"];
+    let mut expressions =
+        RequestExpressions::from_request(request, &legacy_params, &expression_params)?;
     let condition = expressions.condition("KeyConditionExpression", "KeyConditions")?;
     let condition = condition.ok_or_else(error::no_key_condition)?;
-    listing.complete(request, &mut expressions, "QueryFilter")?;
-    expressions.done()?;
-    let parts = condition.parts().into_iter().map(key_part).collect::<Result<Vec<_>>>()?;
-    if parts.iter().skip(1).any(|(name, _)| *name == parts[0].0)
-        || matches!(&parts[..], [_, (one, _), (other, _)] if one == other)
+    scan_params.parse_expressions(request, &mut expressions, "QueryFilter")?;
+    expressions.check_all_used()?;
+    let predicates =
+        condition.conjuncts().into_iter().map(parse_key_predicate).collect::<Result<Vec<_>>>()?;
+    if predicates.iter().skip(1).any(|(name, _)| *name == predicates[0].0)
+        || matches!(&predicates[..], [_, (second, _), (third, _)] if second == third)
     {
-        return Err(error::key_condition_twice());
+        return Err(error::duplicate_key_condition());
     }
-    let source = listing.source(context).await?;
-    let wanted = wanted(parts, source.keys())?;
-    let filtered = listing.filter.as_ref().map(Condition::paths).unwrap_or_default();
-    if let Some(key) = filtered.iter().find(|path| source.keys().has(&path.attribute)) {
+    let target = scan_params.resolve_target(context).await?;
+    let key_condition = build_key_condition(predicates, target.keys())?;
+    let filter_paths = scan_params.filter.as_ref().map(Condition::paths).unwrap_or_default();
+    if let Some(key) = filter_paths.iter().find(|path| target.keys().contains(&path.attribute)) {
         return Err(error::key_in_filter(&key.attribute));
     }
-    let mut reading = source.query(context.node, &wanted);
-    reading.reverse = request.get("ScanIndexForward")? == Some(false);
-    let page = listing.read(context, (&source, Some(&wanted.partition)), reading).await?;
-    Ok(listing.reply(&page))
+    let mut paginator = target.query(context.node, &key_condition);
+    paginator.reverse = request.get("ScanIndexForward")? == Some(false);
+    let page = scan_params
+        .read_page(context, (&target, Some(&key_condition.partition)), paginator)
+        .await?;
+    Ok(scan_params.build_response(&page))
 }
 
-pub async fn scan(context: &Context<'_>, request: &Members<'_>) -> Result<Reply> {
-    let mut bounds = Bounds::default();
-    let mut listing = Listing::of(request, &mut bounds)?;
-    listing.limit = bounds.number(request, "Limit", 1..=i64::MAX)?;
-    let total = bounds.number(request, "TotalSegments", 1..=MAX_SEGMENTS)?;
-    let nth = bounds.number(request, "Segment", 0..=MAX_SEGMENTS - 1)?;
-    bounds.done()?;
-    let segment = match (nth, total) {
+pub async fn scan(context: &RequestContext<'_>, request: &Params<'_>) -> Result<JsonObject> {
+    let mut validator = ParamValidator::default();
+    let mut scan_params = ScanParams::from_request(request, &mut validator)?;
+    scan_params.limit = validator.integer(request, "Limit", 1..=i64::MAX)?;
+    let total = validator.integer(request, "TotalSegments", 1..=MAX_SEGMENTS)?;
+    let segment_index = validator.integer(request, "Segment", 0..=MAX_SEGMENTS - 1)?;
+    validator.finish()?;
+    let segment = match (segment_index, total) {
         (Some(_), None) => return Err(error::no_total_segments()),
         (None, Some(_)) => return Err(error::no_segment()),
-        (Some(nth), Some(total)) if nth >= total => return Err(error::segment_beyond(nth, total)),
-        (nth, total) => nth.zip(total),
+        (Some(segment_index), Some(total)) if segment_index >= total => {
+            return Err(error::segment_out_of_range(segment_index, total));
+        }
+        (segment_index, total) => segment_index.zip(total),
     };
-    let legacy = ["AttributesToGet", "ScanFilter", "ConditionalOperator"];
-    let mut expressions =
-        Expressions::of(request, &legacy, &["ProjectionExpression", "FilterExpression"])?;
-    listing.complete(request, &mut expressions, "ScanFilter")?;
-    expressions.done()?;
-    let source = listing.source(context).await?;
-    let page = listing.read(context, (&source, None), source.scan(context.node, segment)).await?;
-    Ok(listing.reply(&page))
+    let legacy_params = ["AttributesToGet", "ScanFilter", "ConditionalOperator"];
+    let mut expressions = RequestExpressions::from_request(
+        request,
+        &legacy_params,
+        &["ProjectionExpression", "FilterExpression"],
+    )?;
+    scan_params.parse_expressions(request, &mut expressions, "ScanFilter")?;
+    expressions.check_all_used()?;
+    let target = scan_params.resolve_target(context).await?;
+    let page =
+        scan_params.read_page(context, (&target, None), target.scan(context.node, segment)).await?;
+    Ok(scan_params.build_response(&page))
 }

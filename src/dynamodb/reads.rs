@@ -3,104 +3,117 @@
 //! Guarantees: every read is linearizable. `ConsistentRead` only affects the reported consumed
 //! capacity.
 
-use kinfold_api::access::shares::usage;
+use kinfold_api::access::rate_limits::usage;
 use kinfold_attributes::path::{Path, project};
 use kinfold_attributes::{Attributes, json, size_of_item};
 use kinfold_protocol::access::Action;
-use kinfold_protocol::strict::request::{Ask, Item, Response};
+use kinfold_protocol::strict::request::{Item, RequestKind, Response};
 
-use crate::context::{Context, refused};
-use crate::cost::Bill;
+use crate::context::{RequestContext, response_error};
+use crate::cost::ConsumedCapacity;
 use crate::error::{self, Result};
-use crate::expression::Expressions;
-use crate::keys::Place;
-use crate::members::{Bounds, Members};
-use crate::reply::Reply;
+use crate::expression::RequestExpressions;
+use crate::keys::ItemLocation;
+use crate::params::{ParamValidator, Params};
+use crate::reply::JsonObject;
 
 /// The projection and `ConsistentRead` setting of a read.
 #[derive(Clone, Debug, Default)]
-pub struct Showing {
+pub struct ReadOptions {
     pub projection: Option<Vec<Path>>,
-    pub is_strong: bool,
+    pub is_consistent: bool,
 }
 
-impl Showing {
-    pub fn of(request: &Members<'_>) -> Result<Self> {
-        let mut expressions =
-            Expressions::of(request, &["AttributesToGet"], &["ProjectionExpression"])?;
+impl ReadOptions {
+    pub fn from_request(request: &Params<'_>) -> Result<Self> {
+        let mut expressions = RequestExpressions::from_request(
+            request,
+            &["AttributesToGet"],
+            &["ProjectionExpression"],
+        )?;
         let projection = expressions.projection()?;
-        expressions.done()?;
-        Ok(Showing { projection, is_strong: request.get("ConsistentRead")?.unwrap_or(false) })
+        expressions.check_all_used()?;
+        Ok(ReadOptions {
+            projection,
+            is_consistent: request.get("ConsistentRead")?.unwrap_or(false),
+        })
     }
 
     /// Returns the projected JSON of an item, or `None` if it was not found. Records the read's
     /// rate limit usage and consumed capacity.
-    pub fn show(
+    pub fn render_item(
         &self,
-        context: &Context<'_>,
-        bill: &mut Bill,
-        place: &Place,
+        context: &RequestContext<'_>,
+        capacity: &mut ConsumedCapacity,
+        location: &ItemLocation,
         found: Option<&Item>,
     ) -> Result<Option<String>> {
         let stored = found.map(|item| &item.value[..]);
-        context.charge(&place.table, usage::of_page(1, stored.map_or(0, <[u8]>::len)));
-        if self.projection.is_none() && !bill.is_wanted() {
+        context
+            .charge_rate_limits(&location.table, usage::for_page(1, stored.map_or(0, <[u8]>::len)));
+        if self.projection.is_none() && !capacity.is_requested() {
             let json = stored.map(str::from_utf8).transpose().map_err(error::internal)?;
             return Ok(json.map(str::to_owned));
         }
-        let item = found.map(attributes).transpose()?;
-        bill.read(&place.table, None, item.as_ref().map_or(0, size_of_item), self.is_strong);
-        Ok(item.map(|item| self.projected(&item)))
+        let item = found.map(decode_attributes).transpose()?;
+        capacity.record_read(
+            &location.table,
+            None,
+            item.as_ref().map_or(0, size_of_item),
+            self.is_consistent,
+        );
+        Ok(item.map(|item| self.project_to_json(&item)))
     }
 
     /// Applies the projection to `item` and serializes the result.
-    pub fn projected(&self, item: &Attributes) -> String {
+    pub fn project_to_json(&self, item: &Attributes) -> String {
         match &self.projection {
-            Some(paths) => json::write_item(&project(item, paths)),
-            None => json::write_item(item),
+            Some(paths) => json::serialize_item(&project(item, paths)),
+            None => json::serialize_item(item),
         }
     }
 }
 
 /// Decodes the attributes of a stored item.
-pub fn attributes(item: &Item) -> Result<Attributes> {
-    let unreadable = |why| error::internal(format_args!("a stored item cannot be read: {why:?}"));
-    json::read_item(&item.value).map_err(unreadable)
+pub fn decode_attributes(item: &Item) -> Result<Attributes> {
+    let unreadable =
+        |cause| error::internal(format_args!("a stored item cannot be read: {cause:?}"));
+    json::parse_item(&item.value).map_err(unreadable)
 }
 
 /// Extracts the item from a read response. Returns `None` if the item does not exist.
-pub fn found(response: Response) -> Result<Option<Item>> {
+pub fn item_from_response(response: Response) -> Result<Option<Item>> {
     match response {
         Response::Item(item) => Ok(item),
-        other => Err(refused(other)),
+        other => Err(response_error(other)),
     }
 }
 
-impl Context<'_> {
+impl RequestContext<'_> {
     /// Locates an item and checks the caller's read permission and rate limits.
-    pub fn readable(&self, table: &str, key: &Attributes) -> Result<Place> {
+    pub fn prepare_read(&self, table: &str, key: &Attributes) -> Result<ItemLocation> {
         let table = self.table(table, Action::Read)?;
-        let place = Place::of_key(self.node, &table, key)?;
-        self.may_at(Action::Read, &table, &place.partition_key)?;
-        self.admit(&table, usage::READ)?;
-        Ok(place)
+        let location = ItemLocation::from_key(self.node, &table, key)?;
+        self.authorize_partition_key(Action::Read, &table, &location.partition_key)?;
+        self.check_rate_limits(&table, usage::SINGLE_READ)?;
+        Ok(location)
     }
 
-    pub async fn get(&self, place: &Place) -> Result<Option<Item>> {
-        found(self.node.strict(place.ask(Ask::Get)).await)
+    pub async fn read_item(&self, location: &ItemLocation) -> Result<Option<Item>> {
+        item_from_response(self.node.execute_strict(location.request(RequestKind::Get)).await)
     }
 }
 
-pub async fn get_item(context: &Context<'_>, request: &Members<'_>) -> Result<Reply> {
-    let table = request.table()?;
-    let mut bounds = Bounds::default();
-    bounds.require(request, "Key");
-    let mut bill = Bill::of(&mut bounds, request)?;
-    bounds.done()?;
+pub async fn get_item(context: &RequestContext<'_>, request: &Params<'_>) -> Result<JsonObject> {
+    let table = request.table_name()?;
+    let mut validator = ParamValidator::default();
+    validator.require(request, "Key");
+    let mut capacity = ConsumedCapacity::from_request(&mut validator, request)?;
+    validator.finish()?;
     let key = request.item("Key")?.unwrap_or_default();
-    let showing = Showing::of(request)?;
-    let place = context.readable(&table, &key)?;
-    let found = context.get(&place).await?;
-    let shown = showing.show(context, &mut bill, &place, found.as_ref())?;
-    Ok(bill.add_to(Reply::default().with_json("Item", shown)))
+    let read_options = ReadOptions::from_request(request)?;
+    let location = context.prepare_read(&table, &key)?;
+    let found = context.read_item(&location).await?;
+    let item_json = read_options.render_item(context, &mut capacity, &location, found.as_ref())?;
+    Ok(capacity.add_to_response(JsonObject::default().with_json("Item", item_json)))
 }

@@ -5,17 +5,17 @@ use serde::Serialize;
 
 /// A JSON object builder. Holds the serialized fields without the enclosing braces.
 #[derive(Clone, Debug, Default)]
-pub struct Reply(String);
+pub struct JsonObject(String);
 
-impl Reply {
+impl JsonObject {
     /// Creates an object with a single field.
-    pub fn of(name: &str, value: impl Serialize) -> Self {
-        Reply::default().with(name, value)
+    pub fn from_field(name: &str, value: impl Serialize) -> Self {
+        JsonObject::default().with(name, value)
     }
 
     /// Adds a field unless its value is null, because SDKs expect absent values to be omitted.
     pub fn with(self, name: &str, value: impl Serialize) -> Self {
-        let json = serde_json::to_string(&value).expect("its keys are texts");
+        let json = serde_json::to_string(&value).expect("map keys are strings");
         self.with_json(name, Some(&*json).filter(|json| *json != "null"))
     }
 
@@ -31,32 +31,32 @@ impl Reply {
     }
 
     pub fn with_item(self, name: &str, item: Option<&Attributes>) -> Self {
-        self.with_json(name, item.map(json::write_item))
+        self.with_json(name, item.map(json::serialize_item))
     }
 
-    pub fn with_object(self, name: &str, object: Reply) -> Self {
-        self.with_json(name, Some(object.json()))
+    pub fn with_object(self, name: &str, object: JsonObject) -> Self {
+        self.with_json(name, Some(object.into_json()))
     }
 
     /// Adds an array field whose elements are already serialized.
-    pub fn with_list(self, name: &str, all: impl IntoIterator<Item = String>) -> Self {
-        let all: Vec<String> = all.into_iter().collect();
-        self.with_json(name, Some(format!("[{}]", all.join(","))))
+    pub fn with_list(self, name: &str, elements: impl IntoIterator<Item = String>) -> Self {
+        let elements: Vec<String> = elements.into_iter().collect();
+        self.with_json(name, Some(format!("[{}]", elements.join(","))))
     }
 
-    pub fn json(mut self) -> String {
+    pub fn into_json(mut self) -> String {
         self.0.insert(0, '{');
         self.0 + "}"
     }
 }
 
 /// Converts microseconds since the Unix epoch into DynamoDB's timestamp format, fractional seconds.
-pub fn seconds(at_us: u64) -> f64 {
+pub fn epoch_seconds(at_us: u64) -> f64 {
     (at_us / 1_000) as f64 / 1e3
 }
 
 /// Formats microseconds since the Unix epoch as RFC 3339, with millisecond precision.
-pub fn date(at_us: u64) -> String {
+pub fn format_rfc3339(at_us: u64) -> String {
     let at = std::time::UNIX_EPOCH + std::time::Duration::from_micros(at_us);
     humantime::format_rfc3339_millis(at).to_string()
 }

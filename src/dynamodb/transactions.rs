@@ -10,69 +10,73 @@
 use bytes::Bytes;
 use kinfold_attributes::Attributes;
 use kinfold_protocol::id::{ItemKey, TableId};
-use kinfold_protocol::strict::request::{Ask, Condition, Ends, Refusal, Response};
-use kinfold_protocol::strict::transactions::{MAX_PARTS, Part, Transaction};
+use kinfold_protocol::strict::request::{
+    Condition, ExpiryPolicy, Rejection, RequestKind, Response,
+};
+use kinfold_protocol::strict::transactions::{MAX_TRANSACTION_ITEMS, Transaction, TransactionPart};
 
-use crate::context::{Context, hash, question, refused};
-use crate::cost::Bill;
-use crate::error::{self, Error, Kind, Result};
-use crate::keys::{Place, has_twice};
-use crate::members::{Bounds, Members};
-use crate::reads::{Showing, found};
-use crate::reply::Reply;
-use crate::writes::{Verb, Wish, Write, metrics_of, wants_metrics};
+use crate::context::{RequestContext, hash_parts, response_error, strict_request};
+use crate::cost::ConsumedCapacity;
+use crate::error::{self, Error, ErrorKind, Result};
+use crate::keys::{ItemLocation, has_duplicates};
+use crate::params::{ParamValidator, Params};
+use crate::reads::{ReadOptions, item_from_response};
+use crate::reply::JsonObject;
+use crate::writes::{
+    PreparedWrite, WriteKind, WriteRequest, collection_metrics_by_table, wants_metrics,
+};
 
 /// Maximum total size of the items in a transaction, in bytes.
-const MAX_BYTES: usize = 4 << 20;
+const MAX_TRANSACTION_BYTES: usize = 4 << 20;
 /// How long a transaction's idempotency token is retained, in microseconds.
-const TOKEN_US: u64 = 10 * 60 * 1_000_000;
+const IDEMPOTENCY_TOKEN_TTL_US: u64 = 10 * 60 * 1_000_000;
 /// The action types of `TransactWriteItems`, by parameter name.
-const ACTIONS: [(&str, Verb); 4] = [
-    ("ConditionCheck", Verb::Check),
-    ("Put", Verb::Put),
-    ("Update", Verb::Update),
-    ("Delete", Verb::Delete),
+const WRITE_ACTIONS: [(&str, WriteKind); 4] = [
+    ("ConditionCheck", WriteKind::ConditionCheck),
+    ("Put", WriteKind::Put),
+    ("Update", WriteKind::Update),
+    ("Delete", WriteKind::Delete),
 ];
 
 /// Identifies a transaction, so that its retries can be deduplicated.
-pub struct Token {
-    name: [u8; 32],
+pub struct IdempotencyToken {
+    id: [u8; 32],
     /// Hash of the transaction's actions. Detects reuse of the token for a different request.
-    request: [u8; 32],
+    request_hash: [u8; 32],
 }
 
-impl Token {
+impl IdempotencyToken {
     /// Derives the token from `ClientRequestToken`, or else from the SDK invocation id. Returns
     /// `None` if the request has neither. `actions` names the parameter that lists the actions.
-    pub fn of(
-        context: &Context<'_>,
-        bounds: &mut Bounds,
-        request: &Members<'_>,
+    pub fn from_request(
+        context: &RequestContext<'_>,
+        validator: &mut ParamValidator,
+        request: &Params<'_>,
         actions: &str,
     ) -> Result<Option<Self>> {
-        let name = match request.has("ClientRequestToken") {
+        let id = match request.has("ClientRequestToken") {
             true => {
-                let token = bounds.text(request, "ClientRequestToken", 1..=36)?;
-                Some(hash(&[&context.account(), token.as_bytes()]))
+                let token = validator.required_string(request, "ClientRequestToken", 1..=36)?;
+                Some(hash_parts(&[&context.account_id(), token.as_bytes()]))
             }
             false => context.invocation().map(|invocation| invocation.hash),
         };
         // Normalize the JSON before hashing, because a retry may order its fields differently.
         let actions: Option<serde_json::Value> = request.get(actions)?;
-        let request = hash(&[actions.unwrap_or_default().to_string().as_bytes()]);
-        Ok(name.map(|name| Token { name, request }))
+        let request_hash = hash_parts(&[actions.unwrap_or_default().to_string().as_bytes()]);
+        Ok(id.map(|id| IdempotencyToken { id, request_hash }))
     }
 
-    fn part(&self, context: &Context<'_>) -> Part {
-        Part {
-            partition: context.node.partition("", &self.name),
+    fn put_if_absent(&self, context: &RequestContext<'_>) -> TransactionPart {
+        TransactionPart {
+            partition: context.node.partition("", &self.id),
             // The empty table name is reserved for system tables. Number 1 registers table names,
             // and number 2 stores these tokens.
-            key: ItemKey::new(TableId::of("", 2), &self.name, None),
-            ask: Ask::Put {
-                value: Bytes::copy_from_slice(&self.request),
+            key: ItemKey::new(TableId::from_name("", 2), &self.id, None),
+            kind: RequestKind::Put {
+                value: Bytes::copy_from_slice(&self.request_hash),
                 content_type: "application/octet-stream".into(),
-                ends: Ends::After(TOKEN_US),
+                expiry: ExpiryPolicy::After(IDEMPOTENCY_TOKEN_TTL_US),
                 condition: Condition::Absent,
             },
         }
@@ -80,194 +84,225 @@ impl Token {
 
     /// Returns whether a transaction with this token has committed. Fails if that transaction had
     /// different actions.
-    async fn is_spent(&self, context: &Context<'_>) -> Result<bool> {
-        let Part { partition, key, .. } = self.part(context);
-        match found(context.node.strict(question(partition, key, Ask::Get)).await)? {
-            Some(item) if item.value != self.request[..] => Err(error::token_mismatch()),
+    async fn is_committed(&self, context: &RequestContext<'_>) -> Result<bool> {
+        let TransactionPart { partition, key, .. } = self.put_if_absent(context);
+        match item_from_response(
+            context.node.execute_strict(strict_request(partition, key, RequestKind::Get)).await,
+        )? {
+            Some(item) if item.value != self.request_hash[..] => Err(error::token_mismatch()),
             item => Ok(item.is_some()),
         }
     }
 }
 
 /// Builds a `TransactionCanceledException` with one cancellation reason per action.
-fn canceled(outcomes: impl IntoIterator<Item = Option<Error>>) -> Error {
+fn cancellation_error(outcomes: impl IntoIterator<Item = Option<Error>>) -> Error {
     let (mut codes, mut reasons) = (Vec::new(), Vec::new());
     for outcome in outcomes {
         let (code, reason) = match outcome {
-            None => ("None", Reply::default()),
-            Some(error) => (error.kind.code(), error.more.with("Message", error.message)),
+            None => ("None", JsonObject::default()),
+            Some(error) => {
+                (error.kind.reason_code(), error.extra_fields.with("Message", error.message))
+            }
         };
         codes.push(code);
-        reasons.push(reason.with("Code", code).json());
+        reasons.push(reason.with("Code", code).into_json());
     }
     let reasons = format!("[{}]", reasons.join(","));
-    error::canceled(codes.join(", ")).showing("CancellationReasons", Some(&reasons))
+    error::canceled(codes.join(", ")).with_json_field("CancellationReasons", Some(&reasons))
 }
 
 /// Collects the prepared actions. A schema mismatch in any of them cancels the transaction; other
 /// errors are returned unchanged.
-fn all_fit<T>(actions: impl Iterator<Item = Result<T>>) -> Result<Vec<T>> {
-    let mut all = Vec::new();
+fn collect_or_cancel<T>(actions: impl Iterator<Item = Result<T>>) -> Result<Vec<T>> {
+    let mut results = Vec::new();
     for action in actions {
-        all.push(match action {
-            Err(error) if error.kind != Kind::Misfit => return Err(error),
+        results.push(match action {
+            Err(error) if error.kind != ErrorKind::ItemValidation => return Err(error),
             action => action,
         });
     }
-    match all.iter().all(Result::is_ok) {
-        true => all.into_iter().collect(),
-        false => Err(canceled(all.into_iter().map(Result::err))),
+    match results.iter().all(Result::is_ok) {
+        true => results.into_iter().collect(),
+        false => Err(cancellation_error(results.into_iter().map(Result::err))),
     }
 }
 
 /// Executes a transaction whose first `action_count` parts are the client's actions. Returns
 /// whether it committed, and the response for each part.
 async fn transact(
-    context: &Context<'_>,
-    parts: Vec<Part>,
-    actions: usize,
+    context: &RequestContext<'_>,
+    parts: Vec<TransactionPart>,
+    action_count: usize,
 ) -> Result<(bool, Vec<Option<Response>>)> {
     let (partition, key) = (parts[0].partition, parts[0].key.clone());
-    let ask = Ask::Transact(Box::new(Transaction { parts }));
-    match context.node.strict(question(partition, key, ask)).await {
-        Response::Transacted { is_done, answers } => Ok((is_done, answers)),
-        Response::Refused(Refusal::Busy) => {
-            Ok((false, vec![Some(Response::Refused(Refusal::Busy)); actions]))
-        }
-        other => Err(refused(other)),
+    let kind = RequestKind::Transact(Box::new(Transaction { parts }));
+    match context.node.execute_strict(strict_request(partition, key, kind)).await {
+        Response::Transaction { is_committed, responses } => Ok((is_committed, responses)),
+        Response::Rejected(Rejection::TransactionConflict) => Ok((
+            false,
+            vec![Some(Response::Rejected(Rejection::TransactionConflict)); action_count],
+        )),
+        other => Err(response_error(other)),
     }
 }
 
-fn part(place: &Place, ask: Ask) -> Part {
-    Part { partition: place.partition, key: place.key.clone(), ask }
+fn transaction_part(location: &ItemLocation, kind: RequestKind) -> TransactionPart {
+    TransactionPart { partition: location.partition, key: location.key.clone(), kind }
 }
 
 /// Applies all writes in one transaction. `map_error` can replace an action's error, given the
 /// action's index.
-pub async fn write_all(
-    context: &Context<'_>,
-    wishes: Vec<Wish>,
-    (token, bill): (Option<Token>, &mut Bill),
-    reason: impl Fn(usize, Error) -> Error,
-) -> Result<Vec<Write>> {
-    if wishes.iter().map(Wish::size).sum::<usize>() > MAX_BYTES {
+pub async fn write_atomically(
+    context: &RequestContext<'_>,
+    write_requests: Vec<WriteRequest>,
+    (token, capacity): (Option<IdempotencyToken>, &mut ConsumedCapacity),
+    map_error: impl Fn(usize, Error) -> Error,
+) -> Result<Vec<PreparedWrite>> {
+    if write_requests.iter().map(WriteRequest::size).sum::<usize>() > MAX_TRANSACTION_BYTES {
         return Err(error::transaction_too_large());
     }
-    let writes = all_fit(wishes.into_iter().map(|wish| context.prepare(wish, bill)))?;
-    if has_twice(writes.iter().map(|write| &write.place)) {
-        return Err(error::item_twice());
+    let writes = collect_or_cancel(
+        write_requests
+            .into_iter()
+            .map(|write_request| context.prepare_write(write_request, capacity)),
+    )?;
+    if has_duplicates(writes.iter().map(|write| &write.location)) {
+        return Err(error::duplicate_transaction_item());
     }
-    let now_us = context.node.shared_us();
-    let parts = writes.iter().map(|write| part(&write.place, write.ask(now_us)));
-    let parts = parts.chain(token.as_ref().map(|token| token.part(context)));
-    let (is_done, mut answers) = transact(context, parts.collect(), writes.len()).await?;
-    if let (false, Some(token)) = (is_done, token)
-        && token.is_spent(context).await?
+    let now_us = context.node.cluster_time_us();
+    let parts =
+        writes.iter().map(|write| transaction_part(&write.location, write.request_kind(now_us)));
+    let parts = parts.chain(token.as_ref().map(|token| token.put_if_absent(context)));
+    let (is_committed, mut responses) = transact(context, parts.collect(), writes.len()).await?;
+    if let (false, Some(token)) = (is_committed, token)
+        && token.is_committed(context).await?
     {
-        bill.again(writes.iter().map(|write| &write.place.table));
+        capacity.record_replayed_transaction(writes.iter().map(|write| &write.location.table));
         return Ok(writes);
     }
-    let of_token = answers.split_off(writes.len());
+    let token_responses = responses.split_off(writes.len());
     let mut outcomes = Vec::new();
-    for (place, (write, answer)) in writes.iter().zip(answers).enumerate() {
-        let outcome = match answer {
-            Some(answer) => write.outcome(context, answer, bill).await.err(),
+    for (index, (write, response)) in writes.iter().zip(responses).enumerate() {
+        let outcome = match response {
+            Some(response) => write.handle_response(context, response, capacity).await.err(),
             None => None,
         };
         outcomes.push(match outcome {
-            Some(error) if matches!(error.kind, Kind::Internal | Kind::NotFound) => {
+            Some(error) if matches!(error.kind, ErrorKind::Internal | ErrorKind::NotFound) => {
                 return Err(error);
             }
-            outcome => outcome.map(|error| reason(place, error)),
+            outcome => outcome.map(|error| map_error(index, error)),
         });
     }
-    match (is_done, outcomes.iter().any(Option::is_some)) {
+    match (is_committed, outcomes.iter().any(Option::is_some)) {
         (true, _) => Ok(writes),
-        (false, true) => Err(canceled(outcomes)),
-        (false, false) => {
-            Err(of_token.into_iter().flatten().next().map_or_else(error::no_majority, refused))
-        }
+        (false, true) => Err(cancellation_error(outcomes)),
+        (false, false) => Err(token_responses
+            .into_iter()
+            .flatten()
+            .next()
+            .map_or_else(error::no_quorum, response_error)),
     }
 }
 
 /// Reads the items in a read-only transaction. Returns the JSON of each item, or `None` for a
 /// missing one.
-pub async fn read_all(
-    context: &Context<'_>,
-    gets: &[(String, Attributes, Showing)],
-    bill: &mut Bill,
+pub async fn read_snapshot(
+    context: &RequestContext<'_>,
+    gets: &[(String, Attributes, ReadOptions)],
+    capacity: &mut ConsumedCapacity,
 ) -> Result<Vec<Option<String>>> {
-    let places = all_fit(gets.iter().map(|(table, key, _)| context.readable(table, key)))?;
-    if has_twice(places.iter()) {
-        return Err(error::item_twice());
+    let locations =
+        collect_or_cancel(gets.iter().map(|(table, key, _)| context.prepare_read(table, key)))?;
+    if has_duplicates(locations.iter()) {
+        return Err(error::duplicate_transaction_item());
     }
-    let parts = places.iter().map(|place| part(place, Ask::Get));
-    let (is_done, answers) = transact(context, parts.collect(), places.len()).await?;
-    if !is_done {
-        return Err(canceled(answers.into_iter().map(|answer| answer.map(refused))));
+    let parts = locations.iter().map(|location| transaction_part(location, RequestKind::Get));
+    let (is_committed, responses) = transact(context, parts.collect(), locations.len()).await?;
+    if !is_committed {
+        return Err(cancellation_error(
+            responses.into_iter().map(|response| response.map(response_error)),
+        ));
     }
-    let all = gets.iter().zip(&places).zip(answers.into_iter().flatten());
-    all.map(|(((.., showing), place), answer)| {
-        showing.show(context, bill, place, found(answer)?.as_ref())
-    })
-    .collect()
+    let results = gets.iter().zip(&locations).zip(responses.into_iter().flatten());
+    results
+        .map(|(((.., read_options), location), response)| {
+            read_options.render_item(
+                context,
+                capacity,
+                location,
+                item_from_response(response)?.as_ref(),
+            )
+        })
+        .collect()
 }
 
 /// Parses a transaction's action list and its `ReturnConsumedCapacity` setting.
-pub fn actions<'j>(
-    bounds: &mut Bounds,
-    request: &Members<'j>,
-    member: &str,
-) -> Result<(Vec<Members<'j>>, Bill)> {
-    let actions = bounds.list(request, member, 1..=MAX_PARTS as i64)?;
-    Ok((actions, Bill::of(bounds, request)?))
+pub fn parse_actions<'j>(
+    validator: &mut ParamValidator,
+    request: &Params<'j>,
+    param: &str,
+) -> Result<(Vec<Params<'j>>, ConsumedCapacity)> {
+    let actions = validator.required_list(request, param, 1..=MAX_TRANSACTION_ITEMS as i64)?;
+    Ok((actions, ConsumedCapacity::from_request(validator, request)?))
 }
 
 /// Builds a transaction response that lists `items` in request order.
-pub fn responses(items: Vec<Option<String>>, bill: &Bill) -> Reply {
-    let items = items.into_iter().map(|item| Reply::default().with_json("Item", item).json());
-    bill.list_in(Reply::default().with_list("Responses", items))
+pub fn build_response(items: Vec<Option<String>>, capacity: &ConsumedCapacity) -> JsonObject {
+    let items =
+        items.into_iter().map(|item| JsonObject::default().with_json("Item", item).into_json());
+    capacity.add_list_to_response(JsonObject::default().with_list("Responses", items))
 }
 
-fn wish(action: &Members<'_>) -> Result<Wish> {
-    let mut given = ACTIONS.into_iter().filter(|(name, _)| action.has(name));
-    let (Some((name, verb)), None) = (given.next(), given.next()) else {
-        return Err(error::one_action("ConditionCheck, Put, Update and Delete"));
+fn parse_write_action(action: &Params<'_>) -> Result<WriteRequest> {
+    let mut present = WRITE_ACTIONS.into_iter().filter(|(name, _)| action.has(name));
+    let (Some((name, verb)), None) = (present.next(), present.next()) else {
+        return Err(error::exactly_one_action("ConditionCheck, Put, Update and Delete"));
     };
-    let (action, mut bounds) = (action.object(name)?.unwrap_or_default(), Bounds::default());
+    let (action, mut validator) =
+        (action.object(name)?.unwrap_or_default(), ParamValidator::default());
     match verb {
-        Verb::Check => bounds.require(&action, "ConditionExpression"),
-        Verb::Update => bounds.require(&action, "UpdateExpression"),
-        Verb::Put | Verb::Delete => {}
+        WriteKind::ConditionCheck => validator.require(&action, "ConditionExpression"),
+        WriteKind::Update => validator.require(&action, "UpdateExpression"),
+        WriteKind::Put | WriteKind::Delete => {}
     }
-    Wish::of(&action.table()?, verb, &action, bounds)
+    WriteRequest::from_request(&action.table_name()?, verb, &action, validator)
 }
 
-pub async fn write_items(context: &Context<'_>, request: &Members<'_>) -> Result<Reply> {
-    let mut bounds = Bounds::default();
-    let (actions, bill) = actions(&mut bounds, request, "TransactItems")?;
-    let wants_metrics = wants_metrics(&mut bounds, request)?;
-    let token = Token::of(context, &mut bounds, request, "TransactItems")?;
-    bounds.done()?;
-    let wishes = actions.iter().map(wish).collect::<Result<_>>()?;
-    let mut bill = bill.of_transaction(true);
-    let writes = write_all(context, wishes, (token, &mut bill), |_, error| error).await?;
-    let metrics = wants_metrics.then(|| metrics_of(&writes)).flatten();
-    Ok(bill.list_in(Reply::default().with_json("ItemCollectionMetrics", metrics)))
+pub async fn transact_write_items(
+    context: &RequestContext<'_>,
+    request: &Params<'_>,
+) -> Result<JsonObject> {
+    let mut validator = ParamValidator::default();
+    let (actions, capacity) = parse_actions(&mut validator, request, "TransactItems")?;
+    let wants_metrics = wants_metrics(&mut validator, request)?;
+    let token = IdempotencyToken::from_request(context, &mut validator, request, "TransactItems")?;
+    validator.finish()?;
+    let write_requests = actions.iter().map(parse_write_action).collect::<Result<_>>()?;
+    let mut capacity = capacity.for_transaction(true);
+    let writes =
+        write_atomically(context, write_requests, (token, &mut capacity), |_, error| error).await?;
+    let metrics = wants_metrics.then(|| collection_metrics_by_table(&writes)).flatten();
+    Ok(capacity
+        .add_list_to_response(JsonObject::default().with_json("ItemCollectionMetrics", metrics)))
 }
 
-pub async fn get_items(context: &Context<'_>, request: &Members<'_>) -> Result<Reply> {
-    let mut bounds = Bounds::default();
-    let (actions, bill) = actions(&mut bounds, request, "TransactItems")?;
-    bounds.done()?;
-    let get = |action: &Members<'_>| {
+pub async fn transact_get_items(
+    context: &RequestContext<'_>,
+    request: &Params<'_>,
+) -> Result<JsonObject> {
+    let mut validator = ParamValidator::default();
+    let (actions, capacity) = parse_actions(&mut validator, request, "TransactItems")?;
+    validator.finish()?;
+    let get = |action: &Params<'_>| {
         let get = action.object("Get")?.ok_or_else(|| error::required("Get"))?;
         let key = get.item("Key")?.ok_or_else(|| error::required("Key"))?;
-        let showing = Showing { is_strong: true, ..Showing::of(&get)? };
-        Ok((get.table()?, key, showing))
+        let read_options = ReadOptions { is_consistent: true, ..ReadOptions::from_request(&get)? };
+        Ok((get.table_name()?, key, read_options))
     };
     let gets = actions.iter().map(get).collect::<Result<Vec<_>>>()?;
-    let mut bill = bill.of_transaction(false);
-    let items = read_all(context, &gets, &mut bill).await?;
-    Ok(responses(items, &bill))
+    let mut capacity = capacity.for_transaction(false);
+    let items = read_snapshot(context, &gets, &mut capacity).await?;
+    Ok(build_response(items, &capacity))
 }

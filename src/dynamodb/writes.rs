@@ -4,126 +4,140 @@
 //! Guarantees: all validation that does not need the stored item happens before the write is sent
 //! to the Raft leader. An SDK retry gets the original result, even after a leader change.
 
-use kinfold_api::access::shares::usage;
+use kinfold_api::access::rate_limits::usage;
 use kinfold_attributes::condition::Condition;
-use kinfold_attributes::edit::{Action, Edit, Report, Returns};
+use kinfold_attributes::item_write::{ItemWrite, ReturnValues, WriteAction, WriteReport};
 use kinfold_attributes::update::Update;
-use kinfold_attributes::{Attributes, Fault, MAX_ITEM_BYTES, json, size_of_item};
-use kinfold_protocol::access::Action as Right;
-use kinfold_protocol::groups::StrictItem;
+use kinfold_attributes::{AttributeError, Attributes, MAX_ITEM_BYTES, json, size_of_item};
+use kinfold_protocol::access::Action as Permission;
 use kinfold_protocol::strict::request::{
-    self as strict, Ask, Attempt, Ends, Item, Name, Response, Verdict, Version,
+    self as strict, ExpiryPolicy, Item, RequestAttempt, RequestKind, Response, StrictRequestId,
+    Version, WriteOutcome,
 };
+use kinfold_protocol::strict_tables::StrictItemRequest;
 
-use crate::context::{Context, Invocation, hash, refused};
-use crate::cost::Bill;
+use crate::context::{RequestContext, SdkInvocation, hash_parts, response_error};
+use crate::cost::ConsumedCapacity;
 use crate::error::{self, Result};
-use crate::expression::Expressions;
-use crate::keys::{Place, only};
-use crate::members::{Bounds, Members};
-use crate::reads::attributes;
-use crate::reply::Reply;
+use crate::expression::RequestExpressions;
+use crate::keys::{ItemLocation, key_attributes};
+use crate::params::{ParamValidator, Params};
+use crate::reads::decode_attributes;
+use crate::reply::JsonObject;
 
 /// The allowed values of the `ReturnValues` parameter.
-const RETURNS: [(&str, Returns); 5] = [
-    ("ALL_NEW", Returns::AllNew),
-    ("UPDATED_OLD", Returns::UpdatedOld),
-    ("ALL_OLD", Returns::AllOld),
-    ("NONE", Returns::Nothing),
-    ("UPDATED_NEW", Returns::UpdatedNew),
+const RETURN_VALUES: [(&str, ReturnValues); 5] = [
+    ("ALL_NEW", ReturnValues::AllNew),
+    ("UPDATED_OLD", ReturnValues::UpdatedOld),
+    ("ALL_OLD", ReturnValues::AllOld),
+    ("NONE", ReturnValues::Nothing),
+    ("UPDATED_NEW", ReturnValues::UpdatedNew),
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Verb {
+pub enum WriteKind {
     Put,
     Update,
     Delete,
-    Check,
+    ConditionCheck,
 }
 
 /// A parsed write that has not been validated against its table yet.
 #[derive(Debug)]
-pub struct Wish {
+pub struct WriteRequest {
     pub table: String,
-    pub verb: Verb,
+    pub kind: WriteKind,
     /// The full item for a put, or the primary key for other writes.
     pub attributes: Attributes,
     pub update: Update,
     pub condition: Option<Condition>,
-    pub returns: Returns,
+    pub return_values: ReturnValues,
     /// Whether to return the current item if the condition fails
     /// (`ReturnValuesOnConditionCheckFailure`).
-    pub shows_obstacle: bool,
+    pub return_item_on_failure: bool,
 }
 
 /// A validated and authorized write, ready to be sent to the item's Raft leader.
 #[derive(Debug)]
-pub struct Write {
-    pub place: Place,
-    edit: Edit,
-    shows_obstacle: bool,
+pub struct PreparedWrite {
+    pub location: ItemLocation,
+    edit: ItemWrite,
+    return_item_on_failure: bool,
     /// The partition key attribute for `ItemCollectionMetrics`. `None` unless the table has local
     /// indexes.
-    collection: Option<Attributes>,
+    collection_key: Option<Attributes>,
 }
 
 /// Returns whether `ReturnItemCollectionMetrics` is `SIZE`.
-pub fn wants_metrics(bounds: &mut Bounds, request: &Members<'_>) -> Result<bool> {
-    Ok(bounds.word(request, "ReturnItemCollectionMetrics", &["SIZE", "NONE"])? == Some("SIZE"))
+pub fn wants_metrics(validator: &mut ParamValidator, request: &Params<'_>) -> Result<bool> {
+    Ok(validator.enum_value(request, "ReturnItemCollectionMetrics", &["SIZE", "NONE"])?
+        == Some("SIZE"))
 }
 
 /// Returns whether `ReturnValuesOnConditionCheckFailure` is `ALL_OLD`.
-pub fn wants_obstacle(bounds: &mut Bounds, request: &Members<'_>) -> Result<bool> {
-    let member = "ReturnValuesOnConditionCheckFailure";
-    Ok(bounds.word(request, member, &["ALL_OLD", "NONE"])? == Some("ALL_OLD"))
+pub fn wants_item_on_failure(validator: &mut ParamValidator, request: &Params<'_>) -> Result<bool> {
+    let param = "ReturnValuesOnConditionCheckFailure";
+    Ok(validator.enum_value(request, param, &["ALL_OLD", "NONE"])? == Some("ALL_OLD"))
 }
 
-impl Wish {
+impl WriteRequest {
     /// Creates a write with no condition and no return values. Fails if the item of a put is too
     /// large.
-    pub fn plain(table: &str, verb: Verb, attributes: Attributes) -> Result<Self> {
-        if verb == Verb::Put && size_of_item(&attributes) > MAX_ITEM_BYTES {
+    pub fn unconditional(table: &str, kind: WriteKind, attributes: Attributes) -> Result<Self> {
+        if kind == WriteKind::Put && size_of_item(&attributes) > MAX_ITEM_BYTES {
             return Err(error::item_too_large());
         }
-        Ok(Wish {
+        Ok(WriteRequest {
             table: table.to_owned(),
-            verb,
+            kind,
             attributes,
             update: Update::default(),
             condition: None,
-            returns: Returns::Nothing,
-            shows_obstacle: false,
+            return_values: ReturnValues::Nothing,
+            return_item_on_failure: false,
         })
     }
 
     /// Parses a write request or a transaction action. `validator` holds the violations already
     /// found in its other parameters.
-    pub fn of(table: &str, verb: Verb, request: &Members<'_>, mut bounds: Bounds) -> Result<Self> {
-        let member = if verb == Verb::Put { "Item" } else { "Key" };
-        bounds.require(request, member);
-        let word = bounds.word(request, "ReturnValues", &RETURNS.map(|(word, _)| word))?;
-        let returns = RETURNS.into_iter().find(|(known, _)| Some(*known) == word);
-        let returns = returns.unwrap_or_default().1;
-        let shows_obstacle = wants_obstacle(&mut bounds, request)?;
-        bounds.done()?;
-        let attributes = request.item(member)?.unwrap_or_default();
+    pub fn from_request(
+        table: &str,
+        kind: WriteKind,
+        request: &Params<'_>,
+        mut validator: ParamValidator,
+    ) -> Result<Self> {
+        let param = if kind == WriteKind::Put { "Item" } else { "Key" };
+        validator.require(request, param);
+        let return_name = validator.enum_value(
+            request,
+            "ReturnValues",
+            &RETURN_VALUES.map(|(return_name, _)| return_name),
+        )?;
+        let return_values = RETURN_VALUES.into_iter().find(|(name, _)| Some(*name) == return_name);
+        let return_values = return_values.unwrap_or_default().1;
+        let return_item_on_failure = wants_item_on_failure(&mut validator, request)?;
+        validator.finish()?;
+        let attributes = request.item(param)?.unwrap_or_default();
         // The first entry of each parameter list below only applies to updates.
-        let first = usize::from(verb != Verb::Update);
-        let legacy = &["AttributeUpdates", "Expected", "ConditionalOperator"][first..];
-        let modern = &["UpdateExpression", "ConditionExpression"][first..];
-        let mut expressions = Expressions::of(request, legacy, modern)?;
-        let update = (verb == Verb::Update).then(|| expressions.update()).transpose()?;
+        let first = usize::from(kind != WriteKind::Update);
+        let legacy_params = &["AttributeUpdates", "Expected", "ConditionalOperator"][first..];
+        let expression_params = &["UpdateExpression", "ConditionExpression"][first..];
+        let mut expressions =
+            RequestExpressions::from_request(request, legacy_params, expression_params)?;
+        let update = (kind == WriteKind::Update).then(|| expressions.update()).transpose()?;
         let condition = expressions.condition("ConditionExpression", "Expected")?;
-        expressions.done()?;
-        if verb != Verb::Update && !matches!(returns, Returns::Nothing | Returns::AllOld) {
+        expressions.check_all_used()?;
+        if kind != WriteKind::Update
+            && !matches!(return_values, ReturnValues::Nothing | ReturnValues::AllOld)
+        {
             return Err(error::bad_return_values());
         }
-        Ok(Wish {
+        Ok(WriteRequest {
             update: update.unwrap_or_default(),
             condition,
-            returns,
-            shows_obstacle,
-            ..Wish::plain(table, verb, attributes)?
+            return_values,
+            return_item_on_failure,
+            ..WriteRequest::unconditional(table, kind, attributes)?
         })
     }
 
@@ -133,182 +147,227 @@ impl Wish {
     }
 }
 
-impl Context<'_> {
+impl RequestContext<'_> {
     /// Validates a write against the table schema, and checks the caller's permissions and rate
     /// limits.
-    pub fn prepare(&self, wish: Wish, bill: &Bill) -> Result<Write> {
-        let needed = if wish.verb == Verb::Check { Right::Read } else { Right::Write };
-        let table = self.table(&wish.table, needed)?;
-        let shape = table.shape();
-        let place = match wish.verb {
-            Verb::Put => Place::of_item(self.node, &table, &wish.attributes)?,
-            _ => Place::of_key(self.node, &table, &wish.attributes)?,
+    pub fn prepare_write(
+        &self,
+        request: WriteRequest,
+        capacity: &ConsumedCapacity,
+    ) -> Result<PreparedWrite> {
+        let permission = if request.kind == WriteKind::ConditionCheck {
+            Permission::Read
+        } else {
+            Permission::Write
         };
-        self.may_at(needed, &table, &place.partition_key)?;
-        if wish.condition.is_some() || wish.returns != Returns::Nothing {
-            self.may_at(Right::Read, &table, &place.partition_key)?;
+        let table = self.table(&request.table, permission)?;
+        let shape = table.shape();
+        let location = match request.kind {
+            WriteKind::Put => ItemLocation::from_item(self.node, &table, &request.attributes)?,
+            _ => ItemLocation::from_key(self.node, &table, &request.attributes)?,
+        };
+        self.authorize_partition_key(permission, &table, &location.partition_key)?;
+        if request.condition.is_some() || request.return_values != ReturnValues::Nothing {
+            self.authorize_partition_key(Permission::Read, &table, &location.partition_key)?;
         }
-        let mut changed = wish.update.0.iter().map(|(path, _)| &path.attribute);
-        if let Some(key) = changed.find(|name| shape.keys.has(name)) {
+        let mut changed = request.update.0.iter().map(|(path, _)| &path.attribute);
+        if let Some(key) = changed.find(|name| shape.keys.contains(name)) {
             return Err(error::key_updated(key));
         }
-        shape.check_indexes(&wish.attributes, None)?;
-        self.admit(&table, usage::of_write(wish.size()))?;
+        shape.validate_index_keys(&request.attributes, None)?;
+        self.check_rate_limits(&table, usage::for_write(request.size()))?;
         let has_collections = shape.indexes.iter().any(|index| index.is_local);
-        let collection = has_collections.then(|| only(&wish.attributes, [&shape.keys.partition]));
-        let action = match wish.verb {
-            Verb::Put => Action::Put(wish.attributes),
-            Verb::Update => Action::Update(wish.attributes, wish.update),
-            Verb::Delete => Action::Delete,
-            Verb::Check => Action::Check,
+        let collection_key =
+            has_collections.then(|| key_attributes(&request.attributes, [&shape.keys.partition]));
+        let action = match request.kind {
+            WriteKind::Put => WriteAction::Put(request.attributes),
+            WriteKind::Update => WriteAction::Update(request.attributes, request.update),
+            WriteKind::Delete => WriteAction::Delete,
+            WriteKind::ConditionCheck => WriteAction::ConditionCheck,
         };
-        let edit = Edit {
-            shape: shape.clone(),
-            condition: wish.condition,
+        let edit = ItemWrite {
+            schema: shape.clone(),
+            condition: request.condition,
             action,
-            returns: wish.returns,
-            counts: bill.is_wanted(),
+            return_values: request.return_values,
+            returns_capacity: capacity.is_requested(),
         };
-        Ok(Write { place, edit, shows_obstacle: wish.shows_obstacle, collection })
+        Ok(PreparedWrite {
+            location,
+            edit,
+            return_item_on_failure: request.return_item_on_failure,
+            collection_key,
+        })
     }
 
     /// Executes one write. Returns the JSON of the attributes selected by `ReturnValues`, if any.
-    pub async fn write(&self, write: &Write, bill: &mut Bill) -> Result<Option<String>> {
-        let question = write.question(self, self.invocation().as_ref());
-        let response = self.node.strict(question).await;
-        write.outcome(self, response, bill).await
+    pub async fn execute_write(
+        &self,
+        write: &PreparedWrite,
+        capacity: &mut ConsumedCapacity,
+    ) -> Result<Option<String>> {
+        let request = write.to_strict_request(self, self.invocation().as_ref());
+        let response = self.node.execute_strict(request).await;
+        write.handle_response(self, response, capacity).await
     }
 }
 
-impl Write {
+impl PreparedWrite {
     /// Returns the request to send to the leader. An unconditional put or delete that reports
     /// nothing avoids an edit, so the leader need not parse the stored item.
-    pub fn ask(&self, now_us: u64) -> Ask {
-        let is_plain = self.edit.condition.is_none() && !self.edit.is_reported();
+    pub fn request_kind(&self, now_us: u64) -> RequestKind {
+        let is_plain = self.edit.condition.is_none() && !self.edit.needs_report();
         let condition = strict::Condition::None;
         match &self.edit.action {
-            Action::Put(item) if is_plain => Ask::Put {
-                value: json::write_item(item).into(),
+            WriteAction::Put(item) if is_plain => RequestKind::Put {
+                value: json::serialize_item(item).into(),
                 content_type: json::CONTENT_TYPE.into(),
-                ends: (self.edit.shape.end_of(item, now_us)).map_or(Ends::Never, Ends::At),
+                expiry: (self.edit.schema.expiry_time_us(item, now_us))
+                    .map_or(ExpiryPolicy::Never, ExpiryPolicy::At),
                 condition,
             },
-            Action::Delete if is_plain => Ask::Delete { condition },
-            _ => Ask::Edit(self.edit.write().into()),
+            WriteAction::Delete if is_plain => RequestKind::Delete { condition },
+            _ => RequestKind::DynamoDbWrite(self.edit.encode().into()),
         }
     }
 
     /// Builds the request for the item's Raft group. Its request id is derived from the SDK
     /// invocation, so that retries are deduplicated.
-    pub fn question(&self, context: &Context<'_>, invocation: Option<&Invocation>) -> StrictItem {
-        let now_us = context.node.shared_us();
+    pub fn to_strict_request(
+        &self,
+        context: &RequestContext<'_>,
+        invocation: Option<&SdkInvocation>,
+    ) -> StrictItemRequest {
+        let now_us = context.node.cluster_time_us();
         let attempt = invocation.map(|invocation| {
-            let name = hash(&[&invocation.hash, self.place.key.as_bytes()]);
-            Attempt {
-                name: Name(std::array::from_fn(|place| name[place])),
+            let request_id = hash_parts(&[&invocation.hash, self.location.key.as_bytes()]);
+            RequestAttempt {
+                request_id: StrictRequestId(std::array::from_fn(|index| request_id[index])),
                 // The request id already hashes the whole request, so a constant digest is enough.
                 digest: 1,
-                sent_us: if invocation.is_first { now_us } else { 0 },
-                is_first: invocation.is_first,
+                sent_us: if invocation.is_first_attempt { now_us } else { 0 },
+                is_first: invocation.is_first_attempt,
             }
         });
-        StrictItem { attempt, ..self.place.ask(self.ask(now_us)) }
+        StrictItemRequest { attempt, ..self.location.request(self.request_kind(now_us)) }
     }
 
     /// Converts the leader's response into returned attributes or a DynamoDB error, and records the
     /// consumed capacity.
-    pub async fn outcome(
+    pub async fn handle_response(
         &self,
-        context: &Context<'_>,
+        context: &RequestContext<'_>,
         response: Response,
-        bill: &mut Bill,
+        capacity: &mut ConsumedCapacity,
     ) -> Result<Option<String>> {
-        let Response::Written { verdict, present } = response else {
-            return Err(refused(response));
+        let Response::Written { outcome, returned_item: current } = response else {
+            return Err(response_error(response));
         };
-        let report = match (verdict, present) {
-            (Verdict::Unmet { version }, mut present) => {
-                if let (true, None, Some(version)) = (self.shows_obstacle, &present, version) {
-                    present = self.still(context, version).await?;
+        let report = match (outcome, current) {
+            (WriteOutcome::ConditionFailed { version }, mut current) => {
+                if let (true, None, Some(version)) =
+                    (self.return_item_on_failure, &current, version)
+                {
+                    current = self.read_if_version(context, version).await?;
                 }
-                let shown = present.as_ref().filter(|_| self.shows_obstacle);
-                let shown = shown.and_then(|item| str::from_utf8(&item.value).ok());
-                return Err(error::condition_failed().showing("Item", shown));
+                let returned = current.as_ref().filter(|_| self.return_item_on_failure);
+                let returned = returned.and_then(|item| str::from_utf8(&item.value).ok());
+                return Err(error::condition_failed().with_json_field("Item", returned));
             }
-            (Verdict::NotOperated { why, .. }, _) => {
-                let kind = error::Kind::Misfit;
-                return Err(error::Error { kind, ..Fault::read(&why).into() });
+            (WriteOutcome::OperationRejected { reason, .. }, _) => {
+                let kind = error::ErrorKind::ItemValidation;
+                return Err(error::Error { kind, ..AttributeError::decode(&reason).into() });
             }
-            (Verdict::Operated { value, .. }, _) | (_, Some(Item { value, .. })) => {
-                Report::read(&value)
+            (WriteOutcome::OperationApplied { value, .. }, _) | (_, Some(Item { value, .. })) => {
+                WriteReport::decode(&value)
             }
-            (Verdict::Done { version }, None) if self.edit.returns != Returns::Nothing => {
-                Some(self.report_anew(context, version).await?)
+            (WriteOutcome::Done { version }, None)
+                if self.edit.return_values != ReturnValues::Nothing =>
+            {
+                Some(self.rebuild_report(context, version).await?)
             }
-            (Verdict::Done { .. } | Verdict::NotFound, None) => None,
+            (WriteOutcome::Done { .. } | WriteOutcome::NotFound, None) => None,
         };
         let report = report.unwrap_or_default();
-        bill.write(&self.place.table, &report.cost);
+        capacity.record_write(&self.location.table, &report.consumed_capacity);
         Ok(report.attributes)
     }
 
     /// Reads the item. Returns `None` unless it is still at `version`.
-    async fn still(&self, context: &Context<'_>, version: Version) -> Result<Option<Item>> {
-        let item = context.get(&self.place).await?;
+    async fn read_if_version(
+        &self,
+        context: &RequestContext<'_>,
+        version: Version,
+    ) -> Result<Option<Item>> {
+        let item = context.read_item(&self.location).await?;
         Ok(item.filter(|item| item.version == version))
     }
 
     /// Reconstructs the return values of a retried write from the current item, for results too
     /// large for the deduplication table. Fails if the item has changed or old values were
     /// requested.
-    async fn report_anew(&self, context: &Context<'_>, version: Version) -> Result<Report> {
-        let item = self.still(context, version).await?;
-        let new = item.as_ref().map(attributes).transpose()?;
-        let shown = self.edit.shown(None, new.as_ref());
-        Ok(Report { attributes: Some(shown.ok_or_else(error::report_lost)?), ..Report::default() })
+    async fn rebuild_report(
+        &self,
+        context: &RequestContext<'_>,
+        version: Version,
+    ) -> Result<WriteReport> {
+        let item = self.read_if_version(context, version).await?;
+        let new = item.as_ref().map(decode_attributes).transpose()?;
+        let returned = self.edit.returned_attributes(None, new.as_ref());
+        Ok(WriteReport {
+            attributes: Some(returned.ok_or_else(error::response_lost)?),
+            ..WriteReport::default()
+        })
     }
 
     /// Returns the write's `ItemCollectionMetrics`, or `None` if the table has no local index.
     /// Collection sizes are unlimited and not tracked, so the estimate is always the lowest range
     /// that AWS reports.
-    pub fn metrics(&self) -> Option<String> {
-        let metrics =
-            Reply::default().with_item("ItemCollectionKey", Some(self.collection.as_ref()?));
-        Some(metrics.with("SizeEstimateRangeGB", [0.0, 1.0]).json())
+    pub fn collection_metrics(&self) -> Option<String> {
+        let metrics = JsonObject::default()
+            .with_item("ItemCollectionKey", Some(self.collection_key.as_ref()?));
+        Some(metrics.with("SizeEstimateRangeGB", [0.0, 1.0]).into_json())
     }
 }
 
 /// Returns the `ItemCollectionMetrics` of `writes`, grouped by table. Returns `None` if no table
 /// has a local index.
-pub fn metrics_of(writes: &[Write]) -> Option<String> {
+pub fn collection_metrics_by_table(writes: &[PreparedWrite]) -> Option<String> {
     let mut tables = std::collections::BTreeMap::<&str, std::collections::BTreeSet<String>>::new();
-    for (write, metrics) in writes.iter().filter_map(|it| Some((it, it.metrics()?))) {
-        tables.entry(&write.place.table.name).or_default().insert(metrics);
+    for (write, metrics) in
+        writes.iter().filter_map(|write| Some((write, write.collection_metrics()?)))
+    {
+        tables.entry(&write.location.table.name).or_default().insert(metrics);
     }
-    let add = |reply: Reply, (table, all)| reply.with_list(table, all);
-    (!tables.is_empty()).then(|| tables.into_iter().fold(Reply::default(), add).json())
+    let add = |reply: JsonObject, (table, entries)| reply.with_list(table, entries);
+    (!tables.is_empty()).then(|| tables.into_iter().fold(JsonObject::default(), add).into_json())
 }
 
-async fn single(context: &Context<'_>, request: &Members<'_>, verb: Verb) -> Result<Reply> {
-    let table = request.table()?;
-    let mut bounds = Bounds::default();
-    let mut bill = Bill::of(&mut bounds, request)?;
-    let wants_metrics = wants_metrics(&mut bounds, request)?;
-    let write = context.prepare(Wish::of(&table, verb, request, bounds)?, &bill)?;
-    let shown = context.write(&write, &mut bill).await?;
-    let metrics = wants_metrics.then(|| write.metrics()).flatten();
-    let reply = Reply::default().with_json("Attributes", shown);
-    Ok(bill.add_to(reply.with_json("ItemCollectionMetrics", metrics)))
+async fn write_single_item(
+    context: &RequestContext<'_>,
+    request: &Params<'_>,
+    kind: WriteKind,
+) -> Result<JsonObject> {
+    let table = request.table_name()?;
+    let mut validator = ParamValidator::default();
+    let mut capacity = ConsumedCapacity::from_request(&mut validator, request)?;
+    let wants_metrics = wants_metrics(&mut validator, request)?;
+    let write = context
+        .prepare_write(WriteRequest::from_request(&table, kind, request, validator)?, &capacity)?;
+    let returned = context.execute_write(&write, &mut capacity).await?;
+    let metrics = wants_metrics.then(|| write.collection_metrics()).flatten();
+    let reply = JsonObject::default().with_json("Attributes", returned);
+    Ok(capacity.add_to_response(reply.with_json("ItemCollectionMetrics", metrics)))
 }
 
-pub async fn put_item(context: &Context<'_>, request: &Members<'_>) -> Result<Reply> {
-    single(context, request, Verb::Put).await
+pub async fn put_item(context: &RequestContext<'_>, request: &Params<'_>) -> Result<JsonObject> {
+    write_single_item(context, request, WriteKind::Put).await
 }
 
-pub async fn update_item(context: &Context<'_>, request: &Members<'_>) -> Result<Reply> {
-    single(context, request, Verb::Update).await
+pub async fn update_item(context: &RequestContext<'_>, request: &Params<'_>) -> Result<JsonObject> {
+    write_single_item(context, request, WriteKind::Update).await
 }
 
-pub async fn delete_item(context: &Context<'_>, request: &Members<'_>) -> Result<Reply> {
-    single(context, request, Verb::Delete).await
+pub async fn delete_item(context: &RequestContext<'_>, request: &Params<'_>) -> Result<JsonObject> {
+    write_single_item(context, request, WriteKind::Delete).await
 }

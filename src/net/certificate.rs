@@ -9,23 +9,23 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer;
 
+use crate::crypto_provider;
 use crate::pem::{self, PemError};
-use crate::provider;
 
 /// A reloadable certificate and private key, read from two PEM files. A reload affects all clones.
 #[derive(Clone, Debug)]
 pub struct Certificate {
     certificate: PathBuf,
     key: PathBuf,
-    present: Arc<RwLock<Present>>,
+    current: Arc<RwLock<LoadedCertificate>>,
 }
 
 #[derive(Clone, Debug)]
-struct Present {
+struct LoadedCertificate {
     /// Hash of both PEM files, used to skip reloads when they have not changed.
-    mark: u64,
+    content_hash: u64,
     config: Arc<ServerConfig>,
-    expires_s: i64,
+    expires_at_s: i64,
     /// The certificate chain, leaf first.
     chain: Arc<[CertificateDer<'static>]>,
 }
@@ -34,7 +34,7 @@ impl Certificate {
     /// Loads the certificate chain and private key from PEM files.
     pub fn read(certificate: &Path, key: &Path) -> Result<Self, PemError> {
         Ok(Certificate {
-            present: Arc::new(RwLock::new(parse(certificate, key, hold(certificate, key)?)?)),
+            current: Arc::new(RwLock::new(parse(certificate, key, read_files(certificate, key)?)?)),
             certificate: certificate.to_owned(),
             key: key.to_owned(),
         })
@@ -44,57 +44,66 @@ impl Certificate {
     /// invalid, or if they are unchanged, which preserves TLS session resumption. Also rejects a
     /// certificate that has expired by Unix time `now_s` if the current one expires later.
     pub fn reload(&self, now_s: i64) -> Result<(), PemError> {
-        let held = hold(&self.certificate, &self.key)?;
-        if self.present().mark != mark(&held) {
-            let new = parse(&self.certificate, &self.key, held)?;
-            if new.expires_s <= now_s && new.expires_s < self.expires_s() {
-                return Err(PemError::unfit(&self.certificate, "it has expired"));
+        let pem_files = read_files(&self.certificate, &self.key)?;
+        if self.current().content_hash != content_hash(&pem_files) {
+            let new = parse(&self.certificate, &self.key, pem_files)?;
+            if new.expires_at_s <= now_s && new.expires_at_s < self.expires_at_s() {
+                return Err(PemError::invalid(&self.certificate, "it has expired"));
             }
-            *self.present.write().unwrap_or_else(PoisonError::into_inner) = new;
+            *self.current.write().unwrap_or_else(PoisonError::into_inner) = new;
         }
         Ok(())
     }
 
     /// Returns the certificate's expiry time, in seconds since the Unix epoch.
-    pub fn expires_s(&self) -> i64 {
-        self.present().expires_s
+    pub fn expires_at_s(&self) -> i64 {
+        self.current().expires_at_s
     }
 
     pub(crate) fn chain(&self) -> Arc<[CertificateDer<'static>]> {
-        self.present().chain
+        self.current().chain
     }
 
     pub(crate) fn acceptor(&self) -> TlsAcceptor {
-        self.present().config.into()
+        self.current().config.into()
     }
 
-    fn present(&self) -> Present {
-        let present = self.present.read().unwrap_or_else(PoisonError::into_inner);
-        present.clone()
+    fn current(&self) -> LoadedCertificate {
+        let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
+        current.clone()
     }
 }
 
-fn hold(certificate: &Path, key: &Path) -> Result<[Vec<u8>; 2], PemError> {
+fn read_files(certificate: &Path, key: &Path) -> Result<[Vec<u8>; 2], PemError> {
     Ok([pem::read(certificate)?, pem::read(key)?])
 }
 
-fn mark([certificate, key]: &[Vec<u8>; 2]) -> u64 {
-    pem::mark(&[certificate, key])
+fn content_hash([certificate, key]: &[Vec<u8>; 2]) -> u64 {
+    pem::content_hash(&[certificate, key])
 }
 
-fn parse(certificate: &Path, key: &Path, held: [Vec<u8>; 2]) -> Result<Present, PemError> {
-    let chain = pem::certificates(certificate, &held[0])?;
-    let unfit = |error: &dyn std::fmt::Display| PemError::unfit(certificate, error);
-    let (_, own) = X509Certificate::from_der(&chain[0]).map_err(|error| unfit(&error))?;
-    let expires_s = own.validity().not_after.timestamp();
-    let config = ServerConfig::builder_with_provider(provider())
+fn parse(
+    certificate: &Path,
+    key: &Path,
+    pem_files: [Vec<u8>; 2],
+) -> Result<LoadedCertificate, PemError> {
+    let chain = pem::certificates(certificate, &pem_files[0])?;
+    let invalid = |error: &dyn std::fmt::Display| PemError::invalid(certificate, error);
+    let (_, leaf) = X509Certificate::from_der(&chain[0]).map_err(|error| invalid(&error))?;
+    let expires_at_s = leaf.validity().not_after.timestamp();
+    let config = ServerConfig::builder_with_provider(crypto_provider())
         .with_safe_default_protocol_versions()
-        .map_err(|error| unfit(&error))?
+        .map_err(|error| invalid(&error))?
         .with_no_client_auth()
-        .with_single_cert(chain.clone(), pem::private_key(key, &held[1])?);
-    let mut config = config.map_err(|error| unfit(&error))?;
+        .with_single_cert(chain.clone(), pem::private_key(key, &pem_files[1])?);
+    let mut config = config.map_err(|error| invalid(&error))?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    Ok(Present { mark: mark(&held), config: Arc::new(config), expires_s, chain: chain.into() })
+    Ok(LoadedCertificate {
+        content_hash: content_hash(&pem_files),
+        config: Arc::new(config),
+        expires_at_s,
+        chain: chain.into(),
+    })
 }
 
 #[cfg(test)]
@@ -102,37 +111,38 @@ mod tests {
     use super::*;
 
     fn write(files: &[PathBuf; 2], host: &str) {
-        let made = rcgen::generate_simple_self_signed([host.to_owned()]).expect("a certificate");
-        std::fs::write(&files[0], made.cert.pem()).expect("written");
-        std::fs::write(&files[1], made.signing_key.serialize_pem()).expect("written");
+        let generated =
+            rcgen::generate_simple_self_signed([host.to_owned()]).expect("a certificate");
+        std::fs::write(&files[0], generated.cert.pem()).expect("written");
+        std::fs::write(&files[1], generated.signing_key.serialize_pem()).expect("written");
     }
 
     /// Compares `ServerConfig` pointers, because the TLS session cache lives in the config.
     #[test]
-    fn files_are_taken_anew_when_they_changed_and_can_be_used() {
+    fn reload_applies_only_changed_valid_files() {
         let dir = tempfile::tempdir().expect("a folder");
-        let files = ["pem", "key"].map(|end| dir.path().join(end));
+        let files = ["pem", "key"].map(|extension| dir.path().join(extension));
         write(&files, "a.example");
         let certificate = Certificate::read(&files[0], &files[1]).expect("a certificate");
-        let first = certificate.present().config;
-        let is_first = || Arc::ptr_eq(&first, &certificate.present().config);
-        certificate.reload(0).expect("as it was");
-        assert!(is_first());
+        let first = certificate.current().config;
+        let is_unchanged = || Arc::ptr_eq(&first, &certificate.current().config);
+        certificate.reload(0).expect("reload unchanged files");
+        assert!(is_unchanged());
         std::fs::write(&files[1], "no key").expect("written");
         certificate.reload(0).expect_err("there is no key");
-        assert!(is_first());
+        assert!(is_unchanged());
         write(&files, "b.example");
         certificate.reload(0).expect("a new one");
-        assert!(!is_first());
+        assert!(!is_unchanged());
     }
 
     #[test]
-    fn one_that_has_expired_does_not_replace_a_good_one() {
+    fn expired_certificate_does_not_replace_valid_one() {
         let dir = tempfile::tempdir().expect("a folder");
-        let files = ["pem", "key"].map(|end| dir.path().join(end));
+        let files = ["pem", "key"].map(|extension| dir.path().join(extension));
         write(&files, "a.example");
         let certificate = Certificate::read(&files[0], &files[1]).expect("a certificate");
-        let expires_s = certificate.expires_s();
+        let expires_at_s = certificate.expires_at_s();
         let mut old = rcgen::CertificateParams::new(["a.example".to_owned()]).expect("a name");
         old.not_after = rcgen::date_time_ymd(2020, 1, 1);
         let key = rcgen::KeyPair::generate().expect("a key");
@@ -140,7 +150,7 @@ mod tests {
         std::fs::write(&files[0], old.pem()).expect("written");
         std::fs::write(&files[1], key.serialize_pem()).expect("written");
         let now_s = 1_800_000_000;
-        certificate.reload(now_s).expect_err("it ended in 2020");
-        assert_eq!(certificate.expires_s(), expires_s);
+        certificate.reload(now_s).expect_err("the certificate expired in 2020");
+        assert_eq!(certificate.expires_at_s(), expires_at_s);
     }
 }

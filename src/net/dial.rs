@@ -6,21 +6,21 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::tls::{BadHost, Certified};
-use crate::{Authorities, Stream};
+use crate::tls::{InvalidHostName, TlsClient};
+use crate::{Stream, TrustStore};
 
 /// An address to connect to, with optional TLS verification settings.
 #[derive(Clone, Debug)]
-pub struct Target {
+pub struct DialTarget {
     /// The server's address as `host:port`.
     address: String,
-    certified: Option<Certified>,
+    tls_client: Option<TlsClient>,
 }
 
-impl Target {
+impl DialTarget {
     /// Creates a plaintext TCP target for `host:port`.
     pub fn plain(address: impl Into<String>) -> Self {
-        Target { address: address.into(), certified: None }
+        DialTarget { address: address.into(), tls_client: None }
     }
 
     /// Creates a TLS target for `host:port`. No application data is sent until the server has
@@ -29,9 +29,12 @@ impl Target {
     pub fn tls(
         address: impl Into<String>,
         host: &str,
-        authorities: Option<Authorities>,
-    ) -> Result<Self, BadHost> {
-        Ok(Target { address: address.into(), certified: Some(Certified::new(host, authorities)?) })
+        authorities: Option<TrustStore>,
+    ) -> Result<Self, InvalidHostName> {
+        Ok(DialTarget {
+            address: address.into(),
+            tls_client: Some(TlsClient::new(host, authorities)?),
+        })
     }
 
     /// Returns the address as `host:port`.
@@ -40,16 +43,18 @@ impl Target {
     }
 
     /// Connects to the target. Fails with [`io::ErrorKind::TimedOut`] after `connect_timeout`.
-    pub async fn dial(&self, patience: Duration) -> io::Result<Stream> {
-        let dialling = async {
+    pub async fn dial(&self, connect_timeout: Duration) -> io::Result<Stream> {
+        let connect = async {
             let stream = TcpStream::connect(&self.address).await?;
             stream.set_nodelay(true)?;
-            match &self.certified {
+            match &self.tls_client {
                 None => Ok(Stream::plain(stream)),
-                Some(certified) => certified.greet(stream).await,
+                Some(tls_client) => tls_client.handshake(stream).await,
             }
         };
-        timeout(patience, dialling).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
+        timeout(connect_timeout, connect)
+            .await
+            .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
     }
 }
 
@@ -64,52 +69,55 @@ mod tests {
         Listener::bind(([127, 0, 0, 1], 0).into()).expect("a free port")
     }
 
-    const PATIENCE: Duration = Duration::from_secs(60);
+    const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 
     #[tokio::test]
-    async fn what_is_dialled_is_accepted_at_the_address_it_got() {
+    async fn listener_accepts_connection_at_bound_address() {
         let listener = listener();
-        let target = Target::plain(listener.address().to_string());
+        let target = DialTarget::plain(listener.address().to_string());
         assert_eq!(target.address(), listener.address().to_string());
         // A connection opened while no acceptor exists is picked up by the next acceptor.
         drop(listener.acceptor(None).expect("a runtime"));
-        let mut near = target.dial(PATIENCE).await.expect("it listens");
+        let mut client = target.dial(CONNECT_TIMEOUT).await.expect("it listens");
         let acceptor = listener.acceptor(None).expect("a runtime");
-        let (far, _) = acceptor.accept().await.expect("a connection");
-        let mut far = far.greet().await.expect("it is plain");
-        near.write_all(b"ab").await.expect("sent");
-        let mut taken = [0; 2];
-        far.read_exact(&mut taken).await.expect("it comes");
-        assert_eq!(&taken, b"ab");
+        let (server, _) = acceptor.accept().await.expect("a connection");
+        let mut server = server.handshake().await.expect("it is plain");
+        client.write_all(b"ab").await.expect("sent");
+        let mut received = [0; 2];
+        server.read_exact(&mut received).await.expect("read succeeds");
+        assert_eq!(&received, b"ab");
     }
 
     #[tokio::test]
-    async fn tls_sends_a_greeting_and_nothing_else_before_it_sees_a_certificate() {
+    async fn tls_dial_starts_with_handshake_and_rejects_plaintext_server() {
         let listener = listener();
         let address = listener.address().to_string();
-        let target = Target::tls(&address, "127.0.0.1", None).expect("a host");
+        let target = DialTarget::tls(&address, "127.0.0.1", None).expect("a host");
         let acceptor = listener.acceptor(None).expect("a runtime");
-        let answering = async {
+        let server = async {
             let (stream, _) = acceptor.accept().await.expect("a connection");
-            let mut stream = stream.greet().await.expect("it is plain");
-            let mut greeting = [0; 1];
-            stream.read_exact(&mut greeting).await.expect("a greeting");
+            let mut stream = stream.handshake().await.expect("it is plain");
+            let mut first_byte = [0; 1];
+            stream.read_exact(&mut first_byte).await.expect("read ClientHello");
             stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.ok();
-            greeting
+            first_byte
         };
-        let (dialled, greeting) = tokio::join!(target.dial(PATIENCE), answering);
-        dialled.expect_err("that is no certificate");
+        let (dial_result, first_byte) = tokio::join!(target.dial(CONNECT_TIMEOUT), server);
+        dial_result.expect_err("the server does not speak TLS");
         // 22 is the content type of a TLS handshake record (RFC 8446, 5.1).
-        assert_eq!(greeting, [22]);
+        assert_eq!(first_byte, [22]);
     }
 
     #[tokio::test]
-    async fn dialling_ends() {
+    async fn dial_times_out() {
         let listener = listener();
         let address = listener.address().to_string();
         // The TCP connection succeeds, but the server never completes the TLS handshake.
-        let target = Target::tls(&address, "127.0.0.1", None).expect("a host");
+        let target = DialTarget::tls(&address, "127.0.0.1", None).expect("a host");
         let error = target.dial(Duration::from_millis(20)).await;
-        assert_eq!(error.expect_err("nobody greets").kind(), io::ErrorKind::TimedOut);
+        assert_eq!(
+            error.expect_err("the handshake never completes").kind(),
+            io::ErrorKind::TimedOut
+        );
     }
 }

@@ -6,32 +6,31 @@
 //! Guarantees: every socket has `TCP_NODELAY` set, because requests, responses and frames are each
 //! written in one piece. Every connection attempt is bounded by the caller's timeout.
 
-mod authorities;
 mod certificate;
 mod dial;
 mod listen;
 mod pem;
 mod stream;
 mod tls;
+mod trust_store;
 
 use std::sync::Arc;
 
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 
-pub use authorities::Authorities;
 pub use certificate::Certificate;
-pub use dial::Target;
-pub use listen::{Acceptor, Arriving, Listener};
+pub use dial::DialTarget;
+pub use listen::{Acceptor, IncomingConnection, Listener};
 pub use pem::PemError;
-pub use stream::{Dated, Stream};
-pub use tls::{BadHost, Binding};
+pub use stream::{ReceiveAge, Stream};
+pub use tls::{ChannelBinding, InvalidHostName};
+pub use trust_store::TrustStore;
 
 /// Returns the rustls crypto provider (ring).
-fn provider() -> Arc<CryptoProvider> {
+fn crypto_provider() -> Arc<CryptoProvider> {
     #[expect(
         deprecated,
-        reason = "the other provider takes minutes to compile; what it has beyond this one are \
-                  algorithms against quantum computers"
+        reason = "the alternative provider takes minutes to compile and only adds post-quantum algorithms"
     )]
     Arc::new(ring::default_provider())
 }

@@ -31,11 +31,11 @@ impl Listener {
 
     /// Stops listening permanently. Otherwise new connections would wait in the backlog and be
     /// reset without a response when the process exits.
-    pub fn end(&self) {
+    pub fn shutdown(&self) {
         let socket = socket2::SockRef::from(&self.socket);
         if let Err(error) = socket.shutdown(Shutdown::Read) {
             // Only Linux supports `shutdown` on a listening socket.
-            tracing::debug!(%error, "connections wait until this process ends");
+            tracing::debug!(%error, "failed to shut down listener; new connections will wait until exit");
         }
     }
 
@@ -58,16 +58,16 @@ pub struct Acceptor {
 impl Acceptor {
     /// Returns the next connection and its remote address. Cancel-safe: dropping the future loses
     /// no connection.
-    pub async fn accept(&self) -> io::Result<(Arriving, SocketAddr)> {
+    pub async fn accept(&self) -> io::Result<(IncomingConnection, SocketAddr)> {
         loop {
-            let (stream, from) = self.socket.accept().await?;
+            let (stream, remote_address) = self.socket.accept().await?;
             match stream.set_nodelay(true) {
                 Ok(()) => {
                     let certificate = self.certificate.clone();
-                    let arriving = Arriving { stream, certificate };
-                    return Ok((arriving, from));
+                    let incoming = IncomingConnection { stream, certificate };
+                    return Ok((incoming, remote_address));
                 }
-                Err(error) => tracing::debug!(%error, "a connection was gone at once"),
+                Err(error) => tracing::debug!(%error, "connection closed immediately after accept"),
             }
         }
     }
@@ -75,25 +75,27 @@ impl Acceptor {
 
 /// An accepted connection from which nothing has been read yet.
 #[derive(Debug)]
-pub struct Arriving {
+pub struct IncomingConnection {
     stream: TcpStream,
     certificate: Option<Certificate>,
 }
 
 /// The first byte of a TLS connection: the handshake record type (RFC 8446, 5.1). No HTTP method
 /// starts with this byte.
-const HANDSHAKE: u8 = 22;
+const TLS_HANDSHAKE_RECORD: u8 = 22;
 
-impl Arriving {
+impl IncomingConnection {
     /// Peeks at the client's first byte and performs a TLS handshake if it indicates TLS. The
     /// client sends first in both TLS and plain HTTP.
-    pub async fn greet(self) -> io::Result<Stream> {
+    pub async fn handshake(self) -> io::Result<Stream> {
         let Some(certificate) = &self.certificate else {
             return Ok(Stream::plain(self.stream));
         };
-        let mut first = [0; 1];
-        match self.stream.peek(&mut first).await? {
-            1 if first[0] == HANDSHAKE => tls::welcome(certificate, self.stream).await,
+        let mut first_byte = [0; 1];
+        match self.stream.peek(&mut first_byte).await? {
+            1 if first_byte[0] == TLS_HANDSHAKE_RECORD => {
+                tls::accept(certificate, self.stream).await
+            }
             _ => Ok(Stream::plain(self.stream)),
         }
     }

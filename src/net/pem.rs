@@ -16,15 +16,15 @@ const MAX_FILE_BYTES: u64 = 1 << 20;
 pub enum PemError {
     #[error("{}: {source}", path.display())]
     Unreadable { path: PathBuf, source: io::Error },
-    #[error("{} has no {what} in PEM: -----BEGIN …", path.display())]
-    Lacks { path: PathBuf, what: &'static str },
+    #[error("{} has no {section} in PEM: -----BEGIN …", path.display())]
+    MissingSection { path: PathBuf, section: &'static str },
     #[error("{}: {reason}", path.display())]
-    Unfit { path: PathBuf, reason: String },
+    Invalid { path: PathBuf, reason: String },
 }
 
 impl PemError {
-    pub(crate) fn unfit(path: &Path, reason: impl Display) -> Self {
-        PemError::Unfit { path: path.to_owned(), reason: reason.to_string() }
+    pub(crate) fn invalid(path: &Path, reason: impl Display) -> Self {
+        PemError::Invalid { path: path.to_owned(), reason: reason.to_string() }
     }
 }
 
@@ -32,7 +32,7 @@ impl PemError {
 pub fn read(path: &Path) -> Result<Vec<u8>, PemError> {
     let unreadable = |source| PemError::Unreadable { path: path.to_owned(), source };
     if std::fs::metadata(path).map_err(unreadable)?.len() > MAX_FILE_BYTES {
-        return Err(PemError::unfit(path, "it is too long for certificates"));
+        return Err(PemError::invalid(path, "it is too long for certificates"));
     }
     let mut bytes = std::fs::read(path).map_err(unreadable)?;
     // A byte-order mark, which some editors write, would hide the first line.
@@ -43,24 +43,27 @@ pub fn read(path: &Path) -> Result<Vec<u8>, PemError> {
 }
 
 /// Hashes file contents to detect changes without keeping a copy of the private key.
-pub fn mark(held: &[&[u8]]) -> u64 {
+pub fn content_hash(contents: &[&[u8]]) -> u64 {
     let mut hasher = DefaultHasher::new();
-    held.hash(&mut hasher);
+    contents.hash(&mut hasher);
     hasher.finish()
 }
 
 /// Parses the certificates in a PEM file. Fails if there are none.
-pub fn certificates(path: &Path, held: &[u8]) -> Result<Vec<CertificateDer<'static>>, PemError> {
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(held).collect();
-    let found = found.map_err(|error| PemError::unfit(path, error))?;
-    match found.is_empty() {
-        true => Err(PemError::Lacks { path: path.to_owned(), what: "certificate" }),
-        false => Ok(found),
+pub fn certificates(
+    path: &Path,
+    contents: &[u8],
+) -> Result<Vec<CertificateDer<'static>>, PemError> {
+    let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(contents).collect();
+    let parsed = parsed.map_err(|error| PemError::invalid(path, error))?;
+    match parsed.is_empty() {
+        true => Err(PemError::MissingSection { path: path.to_owned(), section: "certificate" }),
+        false => Ok(parsed),
     }
 }
 
 /// Parses the private key in a PEM file.
-pub fn private_key(path: &Path, held: &[u8]) -> Result<PrivateKeyDer<'static>, PemError> {
-    let key = PrivateKeyDer::from_pem_slice(held);
-    key.map_err(|_| PemError::Lacks { path: path.to_owned(), what: "private key" })
+pub fn private_key(path: &Path, contents: &[u8]) -> Result<PrivateKeyDer<'static>, PemError> {
+    let key = PrivateKeyDer::from_pem_slice(contents);
+    key.map_err(|_| PemError::MissingSection { path: path.to_owned(), section: "private key" })
 }

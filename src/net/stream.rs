@@ -8,57 +8,60 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 
-use crate::Binding;
+use crate::ChannelBinding;
 
 /// An inbound or outbound connection, over plain TCP or TLS.
 #[derive(Debug)]
-pub struct Stream(Layer);
+pub struct Stream(StreamKind);
 
 #[derive(Debug)]
-enum Layer {
+enum StreamKind {
     Plain(TcpStream),
     /// Boxed, because a TLS stream is twenty times the size of a plain one and a node may have
     /// thousands of plain connections.
-    Tls(Box<(TlsStream<TcpStream>, Binding)>),
+    Tls(Box<(TlsStream<TcpStream>, ChannelBinding)>),
 }
 
 impl Stream {
     pub(crate) fn plain(stream: TcpStream) -> Self {
-        Stream(Layer::Plain(stream))
+        Stream(StreamKind::Plain(stream))
     }
 
-    pub(crate) fn tls(stream: impl Into<TlsStream<TcpStream>>, binding: Binding) -> Self {
-        Stream(Layer::Tls(Box::new((stream.into(), binding))))
+    pub(crate) fn tls(
+        stream: impl Into<TlsStream<TcpStream>>,
+        channel_binding: ChannelBinding,
+    ) -> Self {
+        Stream(StreamKind::Tls(Box::new((stream.into(), channel_binding))))
     }
 
     /// Returns the TLS channel binding, or `None` for a plaintext connection.
-    pub fn binding(&self) -> Option<Binding> {
+    pub fn channel_binding(&self) -> Option<ChannelBinding> {
         match &self.0 {
-            Layer::Plain(_) => None,
-            Layer::Tls(session) => Some(session.1),
+            StreamKind::Plain(_) => None,
+            StreamKind::Tls(session) => Some(session.1),
         }
     }
 }
 
 /// A connection that can report how long ago it last received data.
-pub trait Dated {
+pub trait ReceiveAge {
     /// Returns the milliseconds since the kernel last received data, a lower bound on how long
     /// unread data has been queued. Returns `None` if the OS does not report this.
-    fn waited_ms(&self) -> Option<u64>;
+    fn last_receive_age_ms(&self) -> Option<u64>;
 }
 
-impl Dated for Stream {
-    fn waited_ms(&self) -> Option<u64> {
-        waited_ms(match &self.0 {
-            Layer::Plain(stream) => stream,
-            Layer::Tls(session) => session.0.get_ref().0,
+impl ReceiveAge for Stream {
+    fn last_receive_age_ms(&self) -> Option<u64> {
+        last_receive_age_ms(match &self.0 {
+            StreamKind::Plain(stream) => stream,
+            StreamKind::Tls(session) => session.0.get_ref().0,
         })
     }
 }
 
 #[cfg(target_os = "linux")]
 #[allow(unsafe_code)]
-fn waited_ms(stream: &TcpStream) -> Option<u64> {
+fn last_receive_age_ms(stream: &TcpStream) -> Option<u64> {
     use std::os::fd::AsRawFd;
     // SAFETY: `tcp_info` contains only integers, so all zeros is a valid value.
     let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
@@ -79,7 +82,7 @@ fn waited_ms(stream: &TcpStream) -> Option<u64> {
 
 /// Returns `None`: only Linux reports when a socket last received data.
 #[cfg(not(target_os = "linux"))]
-fn waited_ms(_: &TcpStream) -> Option<u64> {
+fn last_receive_age_ms(_: &TcpStream) -> Option<u64> {
     None
 }
 
@@ -87,8 +90,8 @@ fn waited_ms(_: &TcpStream) -> Option<u64> {
 macro_rules! with_layer {
     ($stream:expr, $layer:ident => $done:expr) => {
         match &mut $stream.get_mut().0 {
-            Layer::Plain($layer) => $done,
-            Layer::Tls(session) => {
+            StreamKind::Plain($layer) => $done,
+            StreamKind::Tls(session) => {
                 let $layer = &mut session.0;
                 $done
             }
@@ -121,16 +124,16 @@ impl AsyncWrite for Stream {
     fn poll_write_vectored(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
-        pieces: &[IoSlice<'_>],
+        buffers: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        with_layer!(self, layer => Pin::new(layer).poll_write_vectored(context, pieces))
+        with_layer!(self, layer => Pin::new(layer).poll_write_vectored(context, buffers))
     }
 
     #[inline]
     fn is_write_vectored(&self) -> bool {
         match &self.0 {
-            Layer::Plain(layer) => layer.is_write_vectored(),
-            Layer::Tls(session) => session.0.is_write_vectored(),
+            StreamKind::Plain(layer) => layer.is_write_vectored(),
+            StreamKind::Tls(session) => session.0.is_write_vectored(),
         }
     }
 

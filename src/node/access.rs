@@ -5,39 +5,39 @@
 use std::time::Duration;
 
 use super::{Node, lock};
-use crate::protocol::access::Posture;
-use crate::protocol::access::limits::{Spent, Wanted};
+use crate::protocol::access::SecurityStatus;
+use crate::protocol::access::limits::{BucketCharge, LimitExceeded};
 
 impl Node {
     /// Returns the time since any peer was last heard from, or `None` in a single-node cluster.
-    pub fn silent_for(&self) -> Option<Duration> {
-        let now_ms = self.ports.clock.now().monotonic_ms;
-        let silent_ms = self.machine.lock().membership().silent_ms(now_ms)?;
+    pub fn time_since_peer_contact(&self) -> Option<Duration> {
+        let now_ms = self.services.clock.now().monotonic_ms;
+        let silent_ms = self.machine.lock().membership().isolated_for_ms(now_ms)?;
         Some(Duration::from_millis(silent_ms))
     }
 
     /// Returns whether the node has been down and has not heard from a peer since. Its access keys
     /// may be stale until then.
     pub fn is_catching_up(&self) -> bool {
-        let now_ms = self.ports.clock.now().monotonic_ms;
+        let now_ms = self.services.clock.now().monotonic_ms;
         self.machine.lock().membership().is_catching_up(now_ms)
     }
 
     /// Charges a request to its rate limits. If one is exceeded, returns its index and charges
     /// nothing.
-    pub fn admit_usage(&self, wanted: &[Wanted]) -> Result<(), (usize, Spent)> {
-        let now_ms = self.ports.clock.now().monotonic_ms;
-        lock(&self.shares).admit(wanted, now_ms)
+    pub fn admit_usage(&self, charges: &[BucketCharge]) -> Result<(), (usize, LimitExceeded)> {
+        let now_ms = self.services.clock.now().monotonic_ms;
+        lock(&self.rate_limits).admit(charges, now_ms)
     }
 
     /// Charges the rate limits for usage beyond what was charged at admission.
-    pub fn charge_usage(&self, wanted: &[Wanted]) {
-        let now_ms = self.ports.clock.now().monotonic_ms;
-        lock(&self.shares).charge(wanted, now_ms);
+    pub fn charge_usage(&self, charges: &[BucketCharge]) {
+        let now_ms = self.services.clock.now().monotonic_ms;
+        lock(&self.rate_limits).charge(charges, now_ms);
     }
 
     /// Sets the security status that this node gossips to its peers.
-    pub fn set_posture(&self, posture: Posture) {
-        self.machine.lock().set_posture(posture);
+    pub fn set_security_status(&self, status: SecurityStatus) {
+        self.machine.lock().set_security_status(status);
     }
 }

@@ -16,65 +16,68 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use super::names::Named;
-use super::{AdminError, Node, changes, lock};
+use super::table_names::ReservationOutcome;
+use super::{AdminError, Node, cluster_events, lock};
 use crate::format::record;
-use crate::protocol::catalog::{CatalogChange, ChangeRefused, TableDefinition};
+use crate::protocol::catalog::{CatalogChange, CatalogChangeError, TableDefinition};
 use crate::protocol::effect::{StoreError, StoreRequest};
 use crate::protocol::id::TableId;
-use crate::table_changes::{self, Settings};
+use crate::table_changes::{self, SettingsPatch};
 use crate::table_spec;
 
 /// Name of the metadata record that holds the table definitions last applied from the config file.
 const CONFIG_RECORD: &str = "config-tables";
 /// Interval between readiness checks before the config file's edits are applied.
-const READY_POLL: Duration = Duration::from_millis(50);
+const READINESS_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Interval between retries of edits that are waiting for other nodes.
-const WAIT_POLL: Duration = Duration::from_secs(5);
+const DEFERRED_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout for reserving the names of new tables. The first strict table must wait until all nodes
 /// have bootstrapped the Raft groups.
-const NAME_TIMEOUT_MS: u64 = 10_000;
+const NAME_RESERVATION_TIMEOUT_MS: u64 = 10_000;
 
 /// Table definitions by table name, in their persisted form.
-type Definitions = record::ConfigTables;
+type TableDefinitions = record::ConfigTables;
 
 /// The table definitions in a config file.
 #[derive(Clone, Debug, Default)]
 pub struct ConfigTables {
     /// The config file's name, for log messages.
     pub file: String,
-    pub tables: Definitions,
+    pub tables: TableDefinitions,
     /// Per table, the settings that the file specifies explicitly. All others are defaults.
-    pub named: BTreeMap<String, BTreeSet<String>>,
+    pub explicit_settings: BTreeMap<String, BTreeSet<String>>,
 }
 
-impl From<Definitions> for ConfigTables {
-    fn from(tables: Definitions) -> Self {
+impl From<TableDefinitions> for ConfigTables {
+    fn from(tables: TableDefinitions) -> Self {
         ConfigTables { tables, ..ConfigTables::default() }
     }
 }
 
 /// The planned effect of a config file edit on one table.
-enum Edit {
+enum TableEdit {
     /// The catalog needs no update for this table.
-    Nothing,
+    Unchanged,
     Set(Box<TableDefinition>),
     /// The table is new, and its name could not be reserved yet.
-    Wait(AdminError),
+    Deferred(AdminError),
 }
 
 impl ConfigTables {
     /// Returns the table's settings that differ from the previously applied definition.
-    fn edits(&self, name: &str, said: Option<&TableDefinition>) -> Settings {
-        let now = &self.tables[name];
-        match said {
-            Some(said) => table_changes::edits(said, now),
+    fn edited_settings(&self, name: &str, applied: Option<&TableDefinition>) -> SettingsPatch {
+        let current = &self.tables[name];
+        match applied {
+            Some(applied) => table_changes::diff(applied, current),
             // The table is new in the file, so treat only its explicit settings as edits.
             None => {
-                let mut settings = now.to_json();
-                let named = self.named.get(name);
-                settings.retain(|key, _| named.is_some_and(|named| named.contains(key)));
+                let mut settings = current.to_json();
+                let explicit_settings = self.explicit_settings.get(name);
+                settings.retain(|key, _| {
+                    explicit_settings
+                        .is_some_and(|explicit_settings| explicit_settings.contains(key))
+                });
                 settings
             }
         }
@@ -83,76 +86,78 @@ impl ConfigTables {
 
 /// Applies the config file's edits once the node is ready, and retries deferred ones. `applied`
 /// holds the definitions that have already taken effect.
-async fn keep_editing(
+async fn apply_edits_when_ready(
     node: Weak<Node>,
     config: ConfigTables,
-    mut said: Definitions,
-    is_first: bool,
+    mut applied: TableDefinitions,
+    is_first_read: bool,
 ) {
-    let mut told = false;
-    let mut again_ms = 0;
+    let mut has_warned = false;
+    let mut retry_at_ms = 0;
     loop {
         let Some(node) = node.upgrade() else { return };
-        let mut pause = READY_POLL;
+        let mut delay = READINESS_POLL_INTERVAL;
         let is_ready = node.machine.lock().readiness().is_ok();
-        let is_early = node.has_silent_seeds();
-        if is_ready && (!is_early || node.now_ms() >= again_ms) {
-            let (now, waits) = node.known_to_all(&config);
-            let mut waits = waits.map(|refused| refused.to_string());
-            let edited = node.make_edits(&now, said.clone(), is_first, &mut waits);
-            let edited = edited.await;
+        let has_unreachable_seeds = node.has_unreachable_seeds();
+        if is_ready && (!has_unreachable_seeds || node.now_ms() >= retry_at_ms) {
+            let (supported, deferral_reason) = node.supported_by_all_nodes(&config);
+            let mut deferral_reason = deferral_reason.map(|rejected| rejected.to_string());
+            let result =
+                node.apply_edits(&supported, applied.clone(), is_first_read, &mut deferral_reason);
+            let result = result.await;
             // Keep polling quickly while seed nodes are unreachable, so that the tables are created
             // as soon as they respond.
-            let waits_for_seeds = is_early && waits.is_some() && edited.is_ok();
+            let waits_for_seeds =
+                has_unreachable_seeds && deferral_reason.is_some() && result.is_ok();
             if !waits_for_seeds {
-                node.makes_tables.store(false, Ordering::Relaxed);
+                node.is_creating_config_tables.store(false, Ordering::Relaxed);
             }
-            match edited {
-                Ok(now_said) => said = now_said,
+            match result {
+                Ok(newly_applied) => applied = newly_applied,
                 Err(error) => {
                     tracing::error!(%error, file = config.file, "the tables of the config file were not applied");
                     return;
                 }
             }
-            let Some(why) = waits else { return };
-            if !std::mem::replace(&mut told, true) {
-                tracing::warn!(file = config.file, "a setting of the config file waits: {why}");
+            let Some(cause) = deferral_reason else { return };
+            if !std::mem::replace(&mut has_warned, true) {
+                tracing::warn!(file = config.file, "a setting of the config file waits: {cause}");
             }
-            again_ms = node.now_ms() + WAIT_POLL.as_millis() as u64;
+            retry_at_ms = node.now_ms() + DEFERRED_RETRY_INTERVAL.as_millis() as u64;
             if !waits_for_seeds {
-                pause = WAIT_POLL;
+                delay = DEFERRED_RETRY_INTERVAL;
             }
         }
         drop(node);
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(delay).await;
     }
 }
 
 impl Node {
     /// Returns whether any seed node has not responded yet, which can delay the creation of strict
     /// tables.
-    fn has_silent_seeds(&self) -> bool {
-        !self.machine.lock().membership().silent_seeds().is_empty()
+    fn has_unreachable_seeds(&self) -> bool {
+        !self.machine.lock().membership().unresponsive_seeds().is_empty()
     }
 
     /// Returns whether readiness must wait for the config file's tables. False if they are blocked
     /// on seed nodes, which may be started only after this node is ready.
-    pub(super) fn is_making_tables(&self) -> bool {
-        let waits = || {
-            let has_tried = lock(&self.unmade_table).is_some();
-            has_tried && self.has_silent_seeds()
+    pub(super) fn is_creating_tables(&self) -> bool {
+        let is_blocked_on_seeds = || {
+            let has_tried = lock(&self.pending_config_table).is_some();
+            has_tried && self.has_unreachable_seeds()
         };
-        self.makes_tables.load(Ordering::Relaxed) && !waits()
+        self.is_creating_config_tables.load(Ordering::Relaxed) && !is_blocked_on_seeds()
     }
 
     /// Succeeds if an unknown table can safely be reported as nonexistent. Otherwise returns the
     /// reason that the catalog may be incomplete.
-    pub fn knows_all_tables(&self) -> Result<(), String> {
+    pub fn check_catalog_complete(&self) -> Result<(), String> {
         self.readiness()?;
         let catalog = self.catalog();
         let is_missing = |name| catalog.table(name).is_none() && !catalog.is_deleted(name);
-        match &*lock(&self.unmade_table) {
-            Some((name, why)) if is_missing(name) => Err(why.clone()),
+        match &*lock(&self.pending_config_table) {
+            Some((name, cause)) if is_missing(name) => Err(cause.clone()),
             _ => Ok(()),
         }
     }
@@ -163,25 +168,25 @@ impl Node {
         config: impl Into<ConfigTables>,
     ) -> Result<(), AdminError> {
         let config = config.into();
-        let said = self.said_before()?;
-        if said.as_ref() == Some(&config.tables) {
+        let applied = self.load_applied_config()?;
+        if applied.as_ref() == Some(&config.tables) {
             return Ok(());
         }
         self.check_config(&config)?;
-        let all_needed = config.tables.iter().filter(|(_, table)| table.reads_need_all());
-        for (table, definition) in all_needed {
+        let read_all_tables =
+            config.tables.iter().filter(|(_, table)| table.reads_need_all_replicas());
+        for (table, definition) in read_all_tables {
             tracing::warn!(
                 %table, n = definition.n,
-                "reads of this table need all copies of an item: while a node restarts, those of \
-                 which it has one are answered 503; with n = 3 they are not"
+                "reads of this table need all replicas, so some fail with 503 while a node restarts; n = 3 avoids this"
             );
         }
-        let is_first = said.is_none();
-        let said = match said {
-            Some(said) => said,
-            None => self.propose(&config).await?,
+        let is_first_read = applied.is_none();
+        let applied = match applied {
+            Some(applied) => applied,
+            None => self.propose_config_tables(&config).await?,
         };
-        if said == config.tables {
+        if applied == config.tables {
             return Ok(());
         }
         let catalog = self.catalog();
@@ -189,52 +194,55 @@ impl Node {
             definition.is_strict() && catalog.table(name).is_none()
         };
         // Delay readiness until the strict tables exist, so that the first clients find them.
-        let makes_tables = is_first && config.tables.iter().any(is_missing);
-        self.makes_tables.store(makes_tables, Ordering::Relaxed);
-        let node = Arc::downgrade(&self.arc());
-        self.runtime.spawn(keep_editing(node, config, said, is_first));
+        let is_creating_tables = is_first_read && config.tables.iter().any(is_missing);
+        self.is_creating_config_tables.store(is_creating_tables, Ordering::Relaxed);
+        let node = Arc::downgrade(&self.to_arc());
+        self.runtime.spawn(apply_edits_when_ready(node, config, applied, is_first_read));
         Ok(())
     }
 
     /// Returns the part of the config that all nodes' releases support, and the reason for
     /// deferring the rest. A strict table is deferred entirely, because it would otherwise be
     /// created permanently as another kind of table.
-    fn known_to_all(&self, config: &ConfigTables) -> (ConfigTables, Option<ChangeRefused>) {
-        let (mut now, mut waits) = (config.clone(), None);
-        now.tables.retain(|name, definition| {
+    fn supported_by_all_nodes(
+        &self,
+        config: &ConfigTables,
+    ) -> (ConfigTables, Option<CatalogChangeError>) {
+        let (mut supported, mut deferral_reason) = (config.clone(), None);
+        supported.tables.retain(|name, definition| {
             let change = CatalogChange::SetTable {
                 name: name.as_str().into(),
                 definition: definition.clone(),
-                seen: None,
+                base: None,
             };
-            if let Err(refused) = self.machine.lock().membership().all_know(&change) {
-                waits = Some(refused);
+            if let Err(rejected) = self.machine.lock().membership().check_members_support(&change) {
+                deferral_reason = Some(rejected);
                 if definition.is_strict() {
                     return false;
                 }
-                *definition = table_spec::as_first_known(definition);
+                *definition = table_spec::without_newer_settings(definition);
             }
             true
         });
-        (now, waits)
+        (supported, deferral_reason)
     }
 
     /// Loads the definitions last applied from the config file, or `None` if the node has never
     /// read it.
-    fn said_before(&self) -> Result<Option<Definitions>, AdminError> {
-        let Some(bytes) = self.ports.store.meta(CONFIG_RECORD)? else {
+    fn load_applied_config(&self) -> Result<Option<TableDefinitions>, AdminError> {
+        let Some(bytes) = self.services.store.read_metadata(CONFIG_RECORD)? else {
             return Ok(None);
         };
-        let said = record::read_config_tables(&bytes).map_err(|error| {
+        let applied = record::read_config_tables(&bytes).map_err(|error| {
             StoreError::Corrupt(format!("the record of the config file's tables: {error}"))
         })?;
-        Ok(Some(said))
+        Ok(Some(applied))
     }
 
-    async fn note_said(&self, tables: &Definitions) -> Result<(), AdminError> {
+    async fn save_applied_config(&self, tables: &TableDefinitions) -> Result<(), AdminError> {
         let bytes = record::write_config_tables(tables);
         let request = StoreRequest::PutMeta { name: CONFIG_RECORD, bytes: bytes.into() };
-        self.ask_store(request).await?;
+        self.call_store(request).await?;
         Ok(())
     }
 
@@ -245,10 +253,10 @@ impl Node {
             let change = CatalogChange::SetTable {
                 name: name.as_str().into(),
                 definition: definition.clone(),
-                seen: None,
+                base: None,
             };
-            catalog.needs(&change).map_err(|refused| match refused {
-                ChangeRefused::InvalidTable(text) => {
+            catalog.validate_change(&change).map_err(|rejected| match rejected {
+                CatalogChangeError::InvalidTable(text) => {
                     AdminError::InvalidTable(format!("[tables.{name}]: {text}"))
                 }
                 other => other.into(),
@@ -260,59 +268,67 @@ impl Node {
     /// On the first read of the config file, creates the tables that the cluster does not have, and
     /// returns the proposed definitions. Strict tables and newer settings follow as edits, because
     /// the node may be joining a 0.1 cluster.
-    async fn propose(&self, config: &ConfigTables) -> Result<Definitions, AdminError> {
-        let _turn = self.changing.lock().await;
+    async fn propose_config_tables(
+        &self,
+        config: &ConfigTables,
+    ) -> Result<TableDefinitions, AdminError> {
+        let _admin_guard = self.admin_lock.lock().await;
         let tables = config.tables.iter();
-        let tables: Definitions = tables
+        let tables: TableDefinitions = tables
             .filter(|(_, definition)| !definition.is_strict())
-            .map(|(name, definition)| (name.clone(), table_spec::as_first_known(definition)))
+            .map(|(name, definition)| {
+                (name.clone(), table_spec::without_newer_settings(definition))
+            })
             .collect();
-        let said = tables.clone();
-        self.change(move |catalog| {
+        let applied = tables.clone();
+        self.update_local_catalog(move |catalog| {
             for (name, definition) in tables {
                 catalog.propose_table(&name, definition);
             }
         })
         .await?;
-        self.note_said(&said).await?;
-        Ok(said)
+        self.save_applied_config(&applied).await?;
+        Ok(applied)
     }
 
     /// Applies the config file's edits and returns the definitions now in effect. On the first
     /// read, existing cluster settings take precedence. Sets `deferral_reason` if an edit must be
     /// retried.
-    async fn make_edits(
+    async fn apply_edits(
         &self,
         config: &ConfigTables,
-        said: Definitions,
-        is_first: bool,
-        waits: &mut Option<String>,
-    ) -> Result<Definitions, AdminError> {
+        applied: TableDefinitions,
+        is_first_read: bool,
+        deferral_reason: &mut Option<String>,
+    ) -> Result<TableDefinitions, AdminError> {
         // Block concurrent table changes through this node's API.
-        let _editing = self.editing.clone().lock_owned().await;
-        let _turn = self.changing.lock().await;
-        let mut now_said = config.tables.clone();
-        let mut set = Vec::new();
-        let until_ms = self.now_ms() + NAME_TIMEOUT_MS;
+        let _edit_guard = self.table_edit_lock.clone().lock_owned().await;
+        let _admin_guard = self.admin_lock.lock().await;
+        let mut newly_applied = config.tables.clone();
+        let mut updates = Vec::new();
+        let deadline_ms = self.now_ms() + NAME_RESERVATION_TIMEOUT_MS;
         for name in config.tables.keys() {
-            let mut edited = self.edit(config, name, said.get(name), is_first).await;
-            if let Ok(Edit::Set(definition)) = &edited {
-                edited = match self.may_make(name, definition, until_ms).await {
-                    Ok(true) => edited,
+            let mut result =
+                self.plan_table_edit(config, name, applied.get(name), is_first_read).await;
+            if let Ok(TableEdit::Set(definition)) = &result {
+                result = match self.reserve_name_if_new(name, definition, deadline_ms).await {
+                    Ok(true) => result,
                     // Another node created the table first, so plan the edit again against its
                     // definition.
-                    Ok(false) => self.edit(config, name, said.get(name), is_first).await,
-                    Err(error) => Ok(Edit::Wait(error)),
+                    Ok(false) => {
+                        self.plan_table_edit(config, name, applied.get(name), is_first_read).await
+                    }
+                    Err(error) => Ok(TableEdit::Deferred(error)),
                 };
             }
-            match edited {
-                Ok(Edit::Nothing) => {}
-                Ok(Edit::Set(definition)) => set.push((name.clone(), *definition)),
-                Ok(Edit::Wait(why)) => {
-                    let why = format!("the table {name} is not made yet: {why}");
-                    *lock(&self.unmade_table) = Some((name.clone(), why.clone()));
-                    *waits = Some(why);
-                    now_said.remove(name);
+            match result {
+                Ok(TableEdit::Unchanged) => {}
+                Ok(TableEdit::Set(definition)) => updates.push((name.clone(), *definition)),
+                Ok(TableEdit::Deferred(cause)) => {
+                    let cause = format!("the table {name} is not made yet: {cause}");
+                    *lock(&self.pending_config_table) = Some((name.clone(), cause.clone()));
+                    *deferral_reason = Some(cause);
+                    newly_applied.remove(name);
                 }
                 Err(reason) => {
                     tracing::error!(
@@ -324,86 +340,88 @@ impl Node {
                     );
                     // Keep the old definition as applied, so that the edit is retried at the next
                     // startup.
-                    match said.get(name) {
-                        Some(said) => now_said.insert(name.clone(), said.clone()),
-                        None => now_said.remove(name),
+                    match applied.get(name) {
+                        Some(applied) => newly_applied.insert(name.clone(), applied.clone()),
+                        None => newly_applied.remove(name),
                     };
                 }
             }
         }
-        if !set.is_empty() {
+        if !updates.is_empty() {
             let catalog = self.catalog();
-            for (name, definition) in &set {
+            for (name, definition) in &updates {
                 let change = CatalogChange::SetTable {
                     name: name.as_str().into(),
                     definition: definition.clone(),
-                    seen: None,
+                    base: None,
                 };
-                let change = changes::tell_request(&catalog, &change);
+                let change = cluster_events::describe_catalog_change(&catalog, &change);
                 tracing::info!(by = config.file, "the config file changes {change}");
             }
-            self.change(move |catalog| {
-                for (name, definition) in set {
+            self.update_local_catalog(move |catalog| {
+                for (name, definition) in updates {
                     catalog.set_table(&name, definition);
                 }
             })
             .await?;
         }
-        self.note_said(&now_said).await?;
-        Ok(now_said)
+        self.save_applied_config(&newly_applied).await?;
+        Ok(newly_applied)
     }
 
     /// Reserves the table's name unless the table exists. Returns false if another node has just
     /// created it.
-    async fn may_make(
+    async fn reserve_name_if_new(
         &self,
         name: &str,
         definition: &TableDefinition,
-        until_ms: u64,
+        deadline_ms: u64,
     ) -> Result<bool, AdminError> {
         if self.catalog().table(name).is_some() {
             return Ok(true);
         }
-        let named = self.take_name(name, definition, until_ms).await?;
-        Ok(!matches!(named, Named::Theirs))
+        let reservation = self.reserve_name(name, definition, deadline_ms).await?;
+        Ok(!matches!(reservation, ReservationOutcome::TableExists))
     }
 
     /// Computes a table's definition after the config file's edits, or the reason that they cannot
     /// be applied.
-    async fn edit(
+    async fn plan_table_edit(
         &self,
         config: &ConfigTables,
         name: &str,
-        said: Option<&TableDefinition>,
-        is_first: bool,
-    ) -> Result<Edit, String> {
-        let mut edits = config.edits(name, said);
+        applied: Option<&TableDefinition>,
+        is_first_read: bool,
+    ) -> Result<TableEdit, String> {
+        let mut edits = config.edited_settings(name, applied);
         let catalog = self.catalog();
-        if is_first {
+        if is_first_read {
             // A proposed table that is missing from the catalog has been dropped, so ignore its
             // settings.
-            let is_gone = catalog.table(name).is_none();
-            edits.retain(|setting, _| !is_gone && !catalog.is_decided(name, setting));
+            let is_deleted = catalog.table(name).is_none();
+            edits.retain(|setting, _| !is_deleted && !catalog.is_setting_defined(name, setting));
         }
-        if edits.is_empty() && said.is_some() {
-            return Ok(Edit::Nothing);
+        if edits.is_empty() && applied.is_some() {
+            return Ok(TableEdit::Unchanged);
         }
-        if is_first && said.is_none() && catalog.is_deleted(name) {
+        if is_first_read && applied.is_none() && catalog.is_deleted(name) {
             // Do not recreate a table that an operator dropped before this node joined.
-            return Ok(Edit::Nothing);
+            return Ok(TableEdit::Unchanged);
         }
-        let Some(present) = catalog.table(name) else {
-            return Ok(Edit::Set(Box::new(config.tables[name].clone())));
+        let Some(current) = catalog.table(name) else {
+            return Ok(TableEdit::Set(Box::new(config.tables[name].clone())));
         };
-        let definition = table_changes::apply(present, edits).map_err(|error| error.to_string())?;
-        if definition == *present {
-            return Ok(Edit::Nothing);
+        let definition = table_changes::apply(current, edits).map_err(|error| error.to_string())?;
+        if definition == *current {
+            return Ok(TableEdit::Unchanged);
         }
-        if definition.sort_keys != present.sort_keys {
+        if definition.sort_keys != current.sort_keys {
             return Err("sort_keys is fixed when a table is made".to_owned());
         }
         let table = self.tables().get(name).map(|table| table.id);
-        if changes::makes_unreadable(&catalog, present, &definition) && self.holds(table).await {
+        if cluster_events::makes_unreadable(&catalog, current, &definition)
+            && self.table_may_have_items(table).await
+        {
             return Err(format!(
                 "the items of the table could not be read any more; `kinfold table set {name} \
                  --reconciler … --confirm {name}` does it all the same"
@@ -412,22 +430,24 @@ impl Node {
         let change = CatalogChange::SetTable {
             name: name.into(),
             definition: definition.clone(),
-            seen: None,
+            base: None,
         };
-        match self.try_change(&change, name).await {
-            Err(AdminError::WouldHarm { found, .. }) => {
+        match self.preflight_catalog_change(&change, name).await {
+            Err(AdminError::BreakingChange { summary, .. }) => {
                 return Err(format!(
-                    "{found}; `kinfold table set {name} … --confirm {name}` does it all the same"
+                    "{summary}; `kinfold table set {name} … --confirm {name}` does it all the same"
                 ));
             }
             // Apply a config file edit even if its dry run could not be completed.
-            Err(error) => tracing::warn!(table = name, %error, "an edit is made untried"),
+            Err(error) => {
+                tracing::warn!(table = name, %error, "applying an edit without a dry run")
+            }
             Ok(()) => {}
         }
-        Ok(Edit::Set(Box::new(definition)))
+        Ok(TableEdit::Set(Box::new(definition)))
     }
 
-    async fn holds(&self, table: Option<TableId>) -> bool {
+    async fn table_may_have_items(&self, table: Option<TableId>) -> bool {
         match table {
             Some(table) => self.may_hold_items(table).await,
             None => false,

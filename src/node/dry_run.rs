@@ -11,8 +11,8 @@
 //! Not covered: conflicts that were already merged at write time, and items missing from the
 //! replicas that were read.
 
-pub mod tally;
-mod trial;
+pub mod comparison;
+mod preflight;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,82 +21,82 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use self::tally::{Pair, Tally};
-use super::{AdminError, Modules, Node};
+use self::comparison::{DryRunResults, ModuleComparator};
+use super::{AdminError, ModuleRegistry, Node};
 use crate::clock::Clock;
-use crate::protocol::catalog::{Digest, Lawfulness, ModuleInfo, Table};
-use crate::protocol::effect::{Page, PageAsk, PageItem, Place};
+use crate::protocol::catalog::{Digest, LawCheckResult, ModuleInfo, Table};
+use crate::protocol::effect::{PageItem, ScanPage, ScanPageRequest, ScanPosition};
 use crate::protocol::id::{ItemKey, NodeId, Partition};
-use crate::protocol::message::{Refusal, Response};
+use crate::protocol::message::{Rejection, Response};
 use crate::protocol::siblings::SiblingSet;
-use crate::reconcile::patience::{self, MAX_CHECK_TIME};
+use crate::reconcile::cancellation::{self, LAW_CHECK_TIMEOUT};
 use std::sync::atomic::Ordering;
 
 /// Default number of items tested by a dry run.
-pub const DEFAULT_LIMIT: u64 = 1_000;
+pub const DEFAULT_ITEM_LIMIT: u64 = 1_000;
 /// Maximum number of items tested by a dry run. About 32 bytes of cost samples are kept per item.
-pub const MAX_LIMIT: u64 = 100_000;
+pub const MAX_ITEM_LIMIT: u64 = 100_000;
 /// Time limit of a dry run. Throttling takes up half of it.
 pub const MAX_DURATION: Duration = Duration::from_secs(600);
 /// Maximum number of items per page scanned by a dry run.
-const PAGE_ITEMS: u32 = 512;
+const SCAN_PAGE_SIZE: u32 = 512;
 /// Total number of failed page reads retried per dry run: enough for a restarting node, but bounded
 /// if a node stays down.
 const MAX_RETRIES: u32 = 20;
 /// Delay before a failed page read is retried.
-const PAGE_RETRY: Duration = Duration::from_millis(200);
+const PAGE_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Maximum throttling delay between two page reads.
-const MAX_PAGE_REST: Duration = Duration::from_millis(100);
+const MAX_PAGE_DELAY: Duration = Duration::from_millis(100);
 /// Work time that accumulates before the merge thread sleeps. Much shorter sleeps are imprecise.
-const REST_EVERY: Duration = Duration::from_millis(2);
+const MIN_THROTTLE_SLEEP: Duration = Duration::from_millis(2);
 
 /// The module that a dry run tests.
 #[derive(Clone, Debug)]
-pub enum Candidate {
+pub enum CandidateModule {
     /// A module that is already in the catalog.
-    Known(ModuleInfo),
+    Registered(ModuleInfo),
     /// A module sent in the dry run request.
-    Bytes(Bytes),
+    Uploaded(Bytes),
 }
 
 /// The parameters of a dry run.
 #[derive(Clone, Debug)]
 pub struct DryRunPlan {
     pub table: Arc<Table>,
-    pub candidate: Candidate,
+    pub candidate: CandidateModule,
     /// Maximum number of items to test, 1..=[`MAX_ITEM_LIMIT`].
     pub limit: u64,
     /// Maximum number of examples per outcome, 1..=[`comparison::MAX_REQUESTED_EXAMPLES`].
-    pub examples: usize,
+    pub max_examples: usize,
 }
 
 /// The progress of a running dry run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Progress {
+pub struct DryRunProgress {
     /// Whether the candidate's merge laws are being checked, which happens before any item is
     /// tested.
     pub checking_laws: bool,
     pub partitions_done: u64,
     pub partitions: u64,
     /// Number of items scanned so far.
-    pub items: u64,
+    pub items_scanned: u64,
     /// Number of scanned items that were selected for testing.
-    pub found: u64,
-    pub tried: u64,
+    pub items_selected: u64,
+    pub items_tested: u64,
 }
 
 /// The reason that a dry run stopped before scanning the entire table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Stopped {
+pub enum StopReason {
     /// The requested number of items has been tested.
-    Limit,
+    ItemLimit,
     /// The dry run reached its time limit.
-    Time,
+    Timeout,
 }
 
 /// The result of a dry run.
 #[derive(Clone, Debug)]
-pub struct Report {
+pub struct DryRunReport {
     pub table: Arc<Table>,
     /// The tested module with the result of its law check, or `None` if the table was tested
     /// without a module.
@@ -113,67 +113,67 @@ pub struct Report {
     /// The numbers of partitions and items read from each replica.
     pub replicas: BTreeMap<NodeId, (u64, u64)>,
     /// Total number of items scanned.
-    pub items: u64,
-    pub tally: Tally,
-    pub stopped: Option<Stopped>,
+    pub items_scanned: u64,
+    pub results: DryRunResults,
+    pub stop_reason: Option<StopReason>,
     pub elapsed_ms: u64,
 }
 
-impl Report {
+impl DryRunReport {
     /// Returns whether the dry run scanned all stored items.
     pub fn is_complete(&self) -> bool {
-        self.stopped.is_none() && self.partitions_unread == 0
+        self.stop_reason.is_none() && self.partitions_unread == 0
     }
 }
 
 /// Handle to a dry run in progress. Dropping it cancels the run.
-pub struct Running {
-    pub progress: watch::Receiver<Progress>,
-    pub report: oneshot::Receiver<Result<Report, AdminError>>,
+pub struct DryRunHandle {
+    pub progress: watch::Receiver<DryRunProgress>,
+    pub report: oneshot::Receiver<Result<DryRunReport, AdminError>>,
 }
 
 /// Rows read from one replica, passed to the merge thread.
-struct Batch {
-    from: NodeId,
+struct RowBatch {
+    replica: NodeId,
     rows: Vec<(ItemKey, SiblingSet)>,
 }
 
 /// A dry run whose modules have been compiled.
-struct Ready {
-    pair: Pair,
+struct PreparedDryRun {
+    comparator: ModuleComparator,
     candidate: ModuleInfo,
     seed: Option<u64>,
     /// Held until the dry run ends, so that only one runs at a time.
     permit: tokio::sync::OwnedSemaphorePermit,
 }
 
-fn busy() -> AdminError {
+fn busy_error() -> AdminError {
     AdminError::Busy("another dry run is under way on this node; wait for it, or ask another node")
 }
 
 impl Node {
     /// Starts a dry run. Fails immediately if the module is invalid or another dry run is in
     /// progress.
-    pub async fn dry_run(&self, plan: DryRunPlan) -> Result<Running, AdminError> {
-        self.readiness().map_err(|why| AdminError::Refused(Refusal::NotReady(why)))?;
-        let permit = self.dry_runs.clone().try_acquire_owned();
-        let permit = permit.map_err(|_| busy())?;
-        let modules = self.ports.modules.clone();
-        let DryRunPlan { table, candidate, limit, examples } = plan;
-        debug_assert!((1..=MAX_LIMIT).contains(&limit));
-        let is_upload = matches!(candidate, Candidate::Bytes(_));
-        let for_thread = table.clone();
-        let seed = is_upload.then(|| self.ports.clock.now().wall_us);
-        let preparing = self.runtime.spawn_blocking(move || {
-            let mut ready = prepare(&*modules, for_thread, candidate, seed, permit)?;
-            ready.pair.examples = examples;
-            Ok::<_, AdminError>(ready)
+    pub async fn dry_run(&self, plan: DryRunPlan) -> Result<DryRunHandle, AdminError> {
+        self.readiness().map_err(|reason| AdminError::Rejected(Rejection::NotReady(reason)))?;
+        let permit = self.dry_run_permits.clone().try_acquire_owned();
+        let permit = permit.map_err(|_| busy_error())?;
+        let modules = self.services.modules.clone();
+        let DryRunPlan { table, candidate, limit, max_examples } = plan;
+        debug_assert!((1..=MAX_ITEM_LIMIT).contains(&limit));
+        let is_upload = matches!(candidate, CandidateModule::Uploaded(_));
+        let task_table = table.clone();
+        let seed = is_upload.then(|| self.services.clock.now().wall_us);
+        let prepare_task = self.runtime.spawn_blocking(move || {
+            let mut prepared = prepare(&*modules, task_table, candidate, seed, permit)?;
+            prepared.comparator.max_examples = max_examples;
+            Ok::<_, AdminError>(prepared)
         });
-        let ready = super::admin::joined(preparing.await)??;
-        let (progress, shown) = watch::channel(Progress::default());
-        let (report, awaited) = oneshot::channel();
-        let node = self.arc();
-        let looking = Looking {
+        let prepared = super::admin::map_join_error(prepare_task.await)??;
+        let (progress, progress_receiver) = watch::channel(DryRunProgress::default());
+        let (report, report_receiver) = oneshot::channel();
+        let node = self.to_arc();
+        let scanner = DryRunScanner {
             node: node.clone(),
             table,
             limit,
@@ -185,88 +185,90 @@ impl Node {
             let mut report = report;
             // If the client disconnects, the scan is dropped, which closes the merge thread's
             // queue.
-            let done = tokio::select! {
-                done = looking.run(ready) => done,
+            let result = tokio::select! {
+                result = scanner.run(prepared) => result,
                 () = report.closed() => return,
             };
-            if report.send(done).is_err() {
-                tracing::debug!("whoever wanted a dry run has gone");
+            if report.send(result).is_err() {
+                tracing::debug!("client disconnected before the dry run finished");
             }
         });
-        Ok(Running { progress: shown, report: awaited })
+        Ok(DryRunHandle { progress: progress_receiver, report: report_receiver })
     }
 
     /// Returns the number of partitions, or 0 if no layout is known yet.
     pub fn partition_count(&self) -> u32 {
         let machine = self.machine.lock();
-        let ring = machine.reading_ring();
+        let ring = machine.read_ring();
         ring.map_or(0, |ring| ring.layout().partitions())
     }
 }
 
 /// Loads the bytes of a module from the catalog. Fails if it has not been replicated to this node
 /// yet.
-fn stored(modules: &dyn Modules, digest: Digest) -> Result<Bytes, AdminError> {
+fn load_module_bytes(modules: &dyn ModuleRegistry, digest: Digest) -> Result<Bytes, AdminError> {
     modules.bytes(digest)?.ok_or_else(|| {
-        AdminError::Refused(Refusal::NotReady(format!(
+        AdminError::Rejected(Rejection::NotReady(format!(
             "the module {digest} has not arrived here yet; ask again, or ask another node"
         )))
     })
 }
 
-fn invalid(error: crate::reconcile::trial::TrialError) -> AdminError {
+fn invalid_module_error(error: crate::reconcile::dry_run::DryRunError) -> AdminError {
     AdminError::InvalidModule(error.to_string())
 }
 
 /// Returns a copy of the table that uses `module` as its reconciler.
-fn folded_with(table: &Table, module: ModuleInfo) -> Arc<Table> {
+fn table_with_module(table: &Table, module: ModuleInfo) -> Arc<Table> {
     let mut table = table.clone();
-    let named = table.definition.reconciler.take();
-    table.definition.reconciler = Some(named.unwrap_or_else(|| "the candidate".into()));
+    let reconciler_name = table.definition.reconciler.take();
+    table.definition.reconciler = Some(reconciler_name.unwrap_or_else(|| "the candidate".into()));
     table.module = Some(module);
-    table.is_orphaned = false;
+    table.reconciler_deleted = false;
     Arc::new(table)
 }
 
 /// Compiles the candidate and the current module in a new sandbox. Blocks.
 fn prepare(
-    modules: &dyn Modules,
+    modules: &dyn ModuleRegistry,
     table: Arc<Table>,
-    candidate: Candidate,
+    candidate: CandidateModule,
     seed: Option<u64>,
     permit: tokio::sync::OwnedSemaphorePermit,
-) -> Result<Ready, AdminError> {
-    let mut trial = modules.new_trial()?;
+) -> Result<PreparedDryRun, AdminError> {
+    let mut sandbox = modules.new_dry_run_sandbox()?;
     let candidate = match candidate {
-        Candidate::Bytes(bytes) => trial.prepare(&bytes).map_err(invalid)?,
-        Candidate::Known(info) => {
-            let bytes = stored(modules, info.digest)?;
-            trial.prepare(&bytes).map_err(invalid)?;
+        CandidateModule::Uploaded(bytes) => {
+            sandbox.prepare(&bytes).map_err(invalid_module_error)?
+        }
+        CandidateModule::Registered(info) => {
+            let bytes = load_module_bytes(modules, info.digest)?;
+            sandbox.prepare(&bytes).map_err(invalid_module_error)?;
             info
         }
     };
-    if let Some(why) = candidate.is_useless(&table.definition) {
+    if let Some(reason) = candidate.incompatibility(&table.definition) {
         let advice = match table.definition.is_strict() {
             true => "a strict table takes data types, whose operations are carried out one by one",
             false => "try it on a strict table",
         };
         return Err(AdminError::InvalidModule(format!(
-            "{} cannot use this module, which {why}; {advice}",
+            "{} cannot use this module, which {reason}; {advice}",
             table.name
         )));
     }
-    let present = table.module.as_ref().map(|module| module.digest);
-    if let Some(digest) = present.filter(|digest| *digest != candidate.digest) {
-        let bytes = stored(modules, digest)?;
-        trial.prepare(&bytes).map_err(invalid)?;
+    let current_digest = table.module.as_ref().map(|module| module.digest);
+    if let Some(digest) = current_digest.filter(|digest| *digest != candidate.digest) {
+        let bytes = load_module_bytes(modules, digest)?;
+        sandbox.prepare(&bytes).map_err(invalid_module_error)?;
     }
-    Ok(Ready {
-        pair: Pair {
-            trial,
-            candidate: folded_with(&table, candidate.clone()),
-            present: table,
-            tries_values: false,
-            examples: tally::MAX_EXAMPLES,
+    Ok(PreparedDryRun {
+        comparator: ModuleComparator {
+            sandbox,
+            candidate: table_with_module(&table, candidate.clone()),
+            current: table,
+            test_single_values: false,
+            max_examples: comparison::DEFAULT_EXAMPLE_COUNT,
         },
         candidate,
         seed,
@@ -276,99 +278,98 @@ fn prepare(
 
 /// Limits a thread to a 50% duty cycle by sleeping as long as it has worked.
 #[derive(Default)]
-struct Rest {
-    owed: Duration,
+struct DutyCycleThrottle {
+    pending_sleep: Duration,
 }
 
-impl Rest {
-    fn after(&mut self, worked: Duration) {
-        self.owed += worked;
-        if self.owed >= REST_EVERY {
-            std::thread::sleep(self.owed);
-            self.owed = Duration::ZERO;
+impl DutyCycleThrottle {
+    fn record_work(&mut self, work_time: Duration) {
+        self.pending_sleep += work_time;
+        if self.pending_sleep >= MIN_THROTTLE_SLEEP {
+            std::thread::sleep(self.pending_sleep);
+            self.pending_sleep = Duration::ZERO;
         }
     }
 }
 
-fn since(clock: &dyn Clock, begun_us: u64) -> Duration {
-    Duration::from_micros(clock.now().wall_us.saturating_sub(begun_us))
+fn elapsed_since(clock: &dyn Clock, start_us: u64) -> Duration {
+    Duration::from_micros(clock.now().wall_us.saturating_sub(start_us))
 }
 
 /// Tests batches of items until the queue closes or the deadline passes. Must run on a blocking
 /// thread.
-fn fold_all(
-    ready: Ready,
+fn merge_batches(
+    prepared: PreparedDryRun,
     clock: &dyn Clock,
-    progress: &Arc<watch::Sender<Progress>>,
-    mut batches: mpsc::Receiver<Batch>,
+    progress: &Arc<watch::Sender<DryRunProgress>>,
+    mut batches: mpsc::Receiver<RowBatch>,
     deadline_ms: u64,
-) -> (Tally, Lawfulness) {
-    let Ready { pair, candidate, seed, permit } = ready;
-    let mut rest = Rest::default();
-    let mut tally = Tally::default();
+) -> (DryRunResults, LawCheckResult) {
+    let PreparedDryRun { comparator, candidate, seed, permit } = prepared;
+    let mut throttle = DutyCycleThrottle::default();
+    let mut results = DryRunResults::default();
     let mut lawfulness = candidate.lawfulness;
     if let Some(seed) = seed {
-        let begun_us = clock.now().wall_us;
+        let start_us = clock.now().wall_us;
         progress.send_modify(|progress| progress.checking_laws = true);
-        let asker = progress.clone();
-        let is_wanted = move || !asker.is_closed();
-        lawfulness = patience::while_wanted(MAX_CHECK_TIME, is_wanted, || {
-            pair.trial.judge(candidate.digest, seed)
+        let sender = progress.clone();
+        let is_wanted = move || !sender.is_closed();
+        lawfulness = cancellation::run_cancellable(LAW_CHECK_TIMEOUT, is_wanted, || {
+            comparator.sandbox.check_laws(candidate.digest, seed)
         });
         progress.send_modify(|progress| progress.checking_laws = false);
-        rest.after(since(clock, begun_us).min(MAX_PAGE_REST));
+        throttle.record_work(elapsed_since(clock, start_us).min(MAX_PAGE_DELAY));
     }
-    'batches: while let Some(Batch { from, rows }) = batches.blocking_recv() {
+    'batches: while let Some(RowBatch { replica, rows }) = batches.blocking_recv() {
         for (key, set) in &rows {
             if progress.is_closed() || clock.now().monotonic_ms >= deadline_ms {
                 break 'batches;
             }
-            let begun_us = clock.now().wall_us;
-            pair.try_item(key, set, from, &mut tally);
-            progress.send_modify(|progress| progress.tried = tally.tried());
-            rest.after(since(clock, begun_us));
+            let start_us = clock.now().wall_us;
+            comparator.compare_item(key, set, replica, &mut results);
+            progress.send_modify(|progress| progress.items_tested = results.items_tested());
+            throttle.record_work(elapsed_since(clock, start_us));
         }
     }
     drop(permit);
-    (tally, lawfulness)
+    (results, lawfulness)
 }
 
 /// Returns the sibling sets that are worth testing: conflicts, or all items of a data type.
-fn sets_of(items: Vec<PageItem>, keeps_states: bool) -> Vec<(ItemKey, SiblingSet)> {
+fn testable_sibling_sets(items: Vec<PageItem>, is_data_type: bool) -> Vec<(ItemKey, SiblingSet)> {
     let sets = items.into_iter().filter_map(|item| match item.response {
         Response::Siblings { set, .. } => Some((item.key, set)),
         _ => None,
     });
     // A single plain value is never passed to the merge module.
-    let is_wanted = |(_, set): &(ItemKey, SiblingSet)| keeps_states || set.len() > 1;
+    let is_wanted = |(_, set): &(ItemKey, SiblingSet)| is_data_type || set.len() > 1;
     sets.filter(is_wanted).collect()
 }
 
 /// Scans the table's partitions for a dry run and feeds the merge thread.
-struct Looking {
+struct DryRunScanner {
     node: Arc<Node>,
     table: Arc<Table>,
     limit: u64,
     is_upload: bool,
-    progress: Arc<watch::Sender<Progress>>,
+    progress: Arc<watch::Sender<DryRunProgress>>,
     retries_left: u32,
 }
 
-impl Looking {
-    async fn run(mut self, ready: Ready) -> Result<Report, AdminError> {
-        let begun_ms = self.node.ports.clock.now().monotonic_ms;
-        let deadline_ms = begun_ms + MAX_DURATION.as_millis() as u64;
-        let mut candidate = ready.candidate.clone();
-        let keeps_states = candidate.kind.takes_operations() || self.table.is_data_type();
+impl DryRunScanner {
+    async fn run(mut self, prepared: PreparedDryRun) -> Result<DryRunReport, AdminError> {
+        let start_ms = self.node.services.clock.now().monotonic_ms;
+        let deadline_ms = start_ms + MAX_DURATION.as_millis() as u64;
+        let mut candidate = prepared.candidate.clone();
+        let is_data_type = candidate.kind.takes_operations() || self.table.is_data_type();
         // Buffer one batch while another is being merged.
-        let (give, batches) = mpsc::channel(1);
-        let (clock, progress) = (self.node.ports.clock.clone(), self.progress.clone());
-        let folding = self
-            .node
-            .runtime
-            .spawn_blocking(move || fold_all(ready, &*clock, &progress, batches, deadline_ms));
+        let (batch_sender, batches) = mpsc::channel(1);
+        let (clock, progress) = (self.node.services.clock.clone(), self.progress.clone());
+        let merge_task = self.node.runtime.spawn_blocking(move || {
+            merge_batches(prepared, &*clock, &progress, batches, deadline_ms)
+        });
         let partitions = self.node.partition_count();
-        let mut report = Report {
+        let mut report = DryRunReport {
             table: self.table.clone(),
             candidate: None,
             is_upload: self.is_upload,
@@ -378,128 +379,141 @@ impl Looking {
             partitions_read: 0,
             partitions_unread: 0,
             replicas: BTreeMap::new(),
-            items: 0,
-            tally: Tally::default(),
-            stopped: None,
+            items_scanned: 0,
+            results: DryRunResults::default(),
+            stop_reason: None,
             elapsed_ms: 0,
         };
-        self.tell(&report, 0);
-        let mut found = 0;
+        self.publish_progress(&report, 0);
+        let mut items_selected = 0;
         for partition in (0..partitions).map(Partition) {
-            if report.stopped.is_none() {
-                self.look(partition, keeps_states, &mut report, &mut found, &give, deadline_ms)
-                    .await?;
+            if report.stop_reason.is_none() {
+                self.scan_partition(
+                    partition,
+                    is_data_type,
+                    &mut report,
+                    &mut items_selected,
+                    &batch_sender,
+                    deadline_ms,
+                )
+                .await?;
             }
         }
-        drop(give);
-        let (tally, lawfulness) = super::admin::joined(folding.await)?;
-        if tally.tried() < found {
-            report.stopped = Some(Stopped::Time);
+        drop(batch_sender);
+        let (results, lawfulness) = super::admin::map_join_error(merge_task.await)?;
+        if results.items_tested() < items_selected {
+            report.stop_reason = Some(StopReason::Timeout);
         }
         candidate.lawfulness = lawfulness;
         report.candidate = Some(candidate);
-        report.tally = tally;
-        let now_ms = self.node.ports.clock.now().monotonic_ms;
-        report.elapsed_ms = now_ms.saturating_sub(begun_ms);
+        report.results = results;
+        let now_ms = self.node.services.clock.now().monotonic_ms;
+        report.elapsed_ms = now_ms.saturating_sub(start_ms);
         Ok(report)
     }
 
-    fn tell(&self, report: &Report, found: u64) {
+    fn publish_progress(&self, report: &DryRunReport, items_selected: u64) {
         self.progress.send_modify(|progress| {
             progress.partitions = report.partitions;
             progress.partitions_done = report.partitions_read + report.partitions_unread;
-            progress.items = report.items;
-            progress.found = found;
+            progress.items_scanned = report.items_scanned;
+            progress.items_selected = items_selected;
         });
     }
 
     /// Scans one partition page by page and sends its items to the merge thread.
-    async fn look(
+    async fn scan_partition(
         &mut self,
         partition: Partition,
-        keeps_states: bool,
-        report: &mut Report,
-        found: &mut u64,
-        give: &mpsc::Sender<Batch>,
+        is_data_type: bool,
+        report: &mut DryRunReport,
+        items_selected: &mut u64,
+        batch_sender: &mpsc::Sender<RowBatch>,
         deadline_ms: u64,
     ) -> Result<(), AdminError> {
-        let clock = self.node.ports.clock.clone();
-        let mut place = Place { partition, after: None };
-        let mut last_from = None;
+        let clock = self.node.services.clock.clone();
+        let mut cursor = ScanPosition { partition, after: None };
+        let mut last_replica = None;
         loop {
             if clock.now().monotonic_ms >= deadline_ms {
-                report.stopped = Some(Stopped::Time);
+                report.stop_reason = Some(StopReason::Timeout);
                 return Ok(());
             }
-            if *found >= self.limit {
+            if *items_selected >= self.limit {
                 // Report the limit as reached, although there may be no further items.
-                report.stopped = Some(Stopped::Limit);
+                report.stop_reason = Some(StopReason::ItemLimit);
                 return Ok(());
             }
-            let begun_us = clock.now().wall_us;
-            let Some(page) = self.page(&place, partition).await? else {
+            let start_us = clock.now().wall_us;
+            let Some(page) = self.read_page(&cursor, partition).await? else {
                 report.partitions_unread += 1;
-                self.tell(report, *found);
+                self.publish_progress(report, *items_selected);
                 return Ok(());
             };
-            let (scanned, from) = (page.items.len() as u64, page.from.unwrap_or(NodeId::NOBODY));
-            let mut rows = sets_of(page.items, keeps_states);
-            let (partitions, items) = report.replicas.entry(from).or_default();
+            let (scanned, replica) =
+                (page.items.len() as u64, page.source_node.unwrap_or(NodeId::UNSPECIFIED));
+            let mut rows = testable_sibling_sets(page.items, is_data_type);
+            let (partitions, items) = report.replicas.entry(replica).or_default();
             *items += scanned;
-            if last_from != Some(from) {
+            if last_replica != Some(replica) {
                 *partitions += 1;
-                last_from = Some(from);
+                last_replica = Some(replica);
             }
-            report.items += scanned;
-            let room = usize::try_from(self.limit - *found).unwrap_or(usize::MAX);
-            let is_cut = rows.len() > room;
-            rows.truncate(room);
-            *found += rows.len() as u64;
-            if !rows.is_empty() && give.send(Batch { from, rows }).await.is_err() {
+            report.items_scanned += scanned;
+            let remaining = usize::try_from(self.limit - *items_selected).unwrap_or(usize::MAX);
+            let is_truncated = rows.len() > remaining;
+            rows.truncate(remaining);
+            *items_selected += rows.len() as u64;
+            if !rows.is_empty() && batch_sender.send(RowBatch { replica, rows }).await.is_err() {
                 // The merge thread has exited because it reached the deadline.
-                report.stopped = Some(Stopped::Time);
+                report.stop_reason = Some(StopReason::Timeout);
                 return Ok(());
             }
-            if is_cut {
-                report.stopped = Some(Stopped::Limit);
+            if is_truncated {
+                report.stop_reason = Some(StopReason::ItemLimit);
                 return Ok(());
             }
             // Throttle the scan too, to leave disk and network capacity for clients.
-            tokio::time::sleep(since(&*clock, begun_us).min(MAX_PAGE_REST)).await;
+            tokio::time::sleep(elapsed_since(&*clock, start_us).min(MAX_PAGE_DELAY)).await;
             let Some(next) = page.next else {
                 report.partitions_read += 1;
-                self.tell(report, *found);
+                self.publish_progress(report, *items_selected);
                 return Ok(());
             };
-            place = next;
-            self.tell(report, *found);
+            cursor = next;
+            self.publish_progress(report, *items_selected);
         }
     }
 
     /// Reads one page, retrying on failure. Returns `None` once the retry budget is exhausted.
-    async fn page(
+    async fn read_page(
         &mut self,
-        place: &Place,
+        cursor: &ScanPosition,
         partition: Partition,
-    ) -> Result<Option<Page>, AdminError> {
+    ) -> Result<Option<ScanPage>, AdminError> {
         loop {
             if self.node.draining.load(Ordering::Relaxed) {
-                let refusal = Refusal::NotReady("it is shutting down".to_owned());
-                return Err(AdminError::Refused(refusal));
+                let rejection = Rejection::NotReady("it is shutting down".to_owned());
+                return Err(AdminError::Rejected(rejection));
             }
-            let only = Some(partition);
-            let ask = self.node.raw_page(self.table.id, place.clone(), only, PAGE_ITEMS);
-            let ask = PageAsk { deleted: true, ..ask };
-            match self.node.page(ask).await {
+            let last_partition = Some(partition);
+            let request = self.node.raw_scan_request(
+                self.table.id,
+                cursor.clone(),
+                last_partition,
+                SCAN_PAGE_SIZE,
+            );
+            let request = ScanPageRequest { include_deleted: true, ..request };
+            match self.node.scan_page(request).await {
                 Ok(page) => return Ok(Some(page)),
-                Err(Refusal::NoSuchTable) => return Err(AdminError::NoSuchTable),
+                Err(Rejection::NoSuchTable) => return Err(AdminError::NoSuchTable),
                 Err(error) => {
-                    tracing::debug!(partition = partition.0, %error, "no page of a table");
-                    let Some(left) = self.retries_left.checked_sub(1) else {
+                    tracing::debug!(partition = partition.0, %error, "dry run failed to read a page");
+                    let Some(remaining) = self.retries_left.checked_sub(1) else {
                         return Ok(None);
                     };
-                    self.retries_left = left;
-                    tokio::time::sleep(PAGE_RETRY).await;
+                    self.retries_left = remaining;
+                    tokio::time::sleep(PAGE_RETRY_DELAY).await;
                 }
             }
         }

@@ -1,27 +1,29 @@
 //! Reads the history of a strict table: every write with its old and new item. Polls the Raft
 //! groups in the same way as the change feed.
 
-mod records;
+mod backup;
 
 use super::Node;
-use super::following::shown;
+use super::change_feed::to_page_item;
 use crate::protocol::catalog::Table;
-use crate::protocol::changes::{ChangesAsk, Cursor};
+use crate::protocol::changes::{ChangeFeedCursor, ChangeFeedRequest};
 use crate::protocol::effect::PageItem;
-use crate::protocol::message::Refusal;
-use crate::protocol::strict::derived::Shelf;
-use crate::protocol::strict::derived::history::Record;
-use crate::protocol::strict::request::{Ask, Changed, Left, Name};
+use crate::protocol::message::Rejection;
+use crate::protocol::strict::derived::KeyPrefix;
+use crate::protocol::strict::derived::history::HistoryRecord;
+use crate::protocol::strict::request::{
+    ChangedItem, ItemAfterChange, RequestKind, StrictRequestId,
+};
 
 /// One write in a table's history, with the item before and after it.
 #[derive(Debug)]
-pub struct Recorded {
+pub struct HistoryEvent {
     /// The item after the write.
     pub new: PageItem,
     /// The item before the write, or `None` if it did not exist.
     pub old: Option<PageItem>,
     /// The id of the transaction that made the write, if any.
-    pub transaction: Option<Name>,
+    pub transaction: Option<StrictRequestId>,
 }
 
 impl Node {
@@ -30,33 +32,38 @@ impl Node {
     pub async fn history(
         &self,
         table: &Table,
-        shelf: Shelf,
-        ask: ChangesAsk,
-    ) -> Result<(Vec<Recorded>, Cursor), Refusal> {
-        let asking = |following| Ask::History(shelf, following);
-        let (rows, cursor, _) = self.follow_groups(table, ask, &asking).await?;
-        let records: Option<Vec<Recorded>> = rows.into_iter().map(recorded).collect();
-        Ok((records.ok_or(Refusal::ChangesGone)?, cursor))
+        prefix: KeyPrefix,
+        request: ChangeFeedRequest,
+    ) -> Result<(Vec<HistoryEvent>, ChangeFeedCursor), Rejection> {
+        let build_request = |feed_request| RequestKind::ReadHistory(prefix, feed_request);
+        let (rows, cursor, _) = self.long_poll_groups(table, request, &build_request).await?;
+        let records: Option<Vec<HistoryEvent>> = rows.into_iter().map(decode_record).collect();
+        Ok((records.ok_or(Rejection::CursorExpired)?, cursor))
     }
 }
 
 /// Returns the encoded history record in a row, or `None` if the row was deleted or has expired.
-fn row(changed: &Changed) -> Option<&[u8]> {
-    match &changed.left {
-        Left::Item(item) => Some(&item.value),
-        Left::Nothing | Left::Ended => None,
+fn record_bytes(change: &ChangedItem) -> Option<&[u8]> {
+    match &change.new_state {
+        ItemAfterChange::Item(item) => Some(&item.value),
+        ItemAfterChange::Deleted | ItemAfterChange::Expired => None,
     }
 }
 
 /// Decodes a history record. Returns `None` if it is missing or this release cannot read it.
-fn recorded(row: Changed) -> Option<Recorded> {
-    let record = Record::read(self::row(&row)?)?;
-    let show = |left| {
-        shown(Changed { key: record.key.clone(), at: record.version, at_us: row.at_us, left })
+fn decode_record(row: ChangedItem) -> Option<HistoryEvent> {
+    let record = HistoryRecord::decode(self::record_bytes(&row)?)?;
+    let page_item = |item_state| {
+        to_page_item(ChangedItem {
+            key: record.key.clone(),
+            version: record.version,
+            changed_at_us: row.changed_at_us,
+            new_state: item_state,
+        })
     };
-    Some(Recorded {
-        new: show(record.new),
-        old: record.old.map(|old| show(Left::Item(Box::new(old)))),
+    Some(HistoryEvent {
+        new: page_item(record.new),
+        old: record.old.map(|old| page_item(ItemAfterChange::Item(Box::new(old)))),
         transaction: record.transaction,
     })
 }

@@ -3,39 +3,39 @@
 
 use super::Node;
 use crate::protocol::catalog::Catalog;
-use crate::protocol::membership::admission::{Past, Testimony};
-use crate::protocol::membership::{Fault, Status};
+use crate::protocol::membership::admission::{PeerReport, StoredIdentity};
+use crate::protocol::membership::{MemberStatus, MembershipFault};
 
 impl Node {
     /// Returns this node's knowledge of the member `name`, for a peer that is starting under that
     /// name.
-    pub fn testify(&self, name: &str) -> Testimony {
-        self.machine.lock().testify(name)
+    pub fn peer_report(&self, name: &str) -> PeerReport {
+        self.machine.lock().peer_report(name)
     }
 
     /// Prevents this node from participating in the cluster because of `fault`.
-    pub fn keep_out(&self, fault: Fault) {
-        self.machine.lock().keep_out(fault);
+    pub fn deny_admission(&self, fault: MembershipFault) {
+        self.machine.lock().exclude_from_cluster(fault);
     }
 
     /// Returns the node's current identity, with the incarnation and lease that were stored at
     /// startup.
-    pub fn past(&self, at_start: Option<&Past>) -> Past {
+    pub fn identity_record(&self, startup_record: Option<&StoredIdentity>) -> StoredIdentity {
         let machine = self.machine.lock();
         let membership = machine.membership();
-        let me = membership.me();
-        let others = membership
-            .members()
-            .filter(|member| member.node != me.node && member.status != Status::Removed);
-        Past {
-            node: me.node,
+        let local_member = membership.me();
+        let peers = membership.members().filter(|member| {
+            member.node != local_member.node && member.status != MemberStatus::Removed
+        });
+        StoredIdentity {
+            node: local_member.node,
             cluster: membership.cluster(),
-            status: me.status,
+            status: local_member.status,
             address: None,
-            born: me.born,
-            incarnation: at_start.map_or(0, |past| past.incarnation),
-            others: others.map(|member| member.address.clone()).collect(),
-            lease: at_start.and_then(|past| past.lease),
+            join_incarnation: local_member.join_incarnation,
+            incarnation: startup_record.map_or(0, |record| record.incarnation),
+            peer_addresses: peers.map(|member| member.address.clone()).collect(),
+            lease: startup_record.and_then(|record| record.lease),
         }
     }
 
@@ -47,22 +47,22 @@ impl Node {
 
     /// Imports the tables and reconcilers whose names this cluster has never used. Deleted ones are
     /// not recreated.
-    pub fn bring_along(&self, catalog: &Catalog) {
+    pub fn import_catalog(&self, catalog: &Catalog) {
         let effects = {
             let mut machine = self.machine.lock();
-            let now = self.ports.clock.now();
-            let bring = |here: &mut Catalog| {
+            let now = self.services.clock.now();
+            let import = |local: &mut Catalog| {
                 for (name, reconciler) in catalog.reconcilers() {
                     if let Some(module) = reconciler.module(reconciler.current) {
-                        here.propose_reconciler(name, module.clone());
+                        local.propose_reconciler(name, module.clone());
                     }
                 }
                 for (name, definition) in catalog.tables() {
-                    here.propose_table(name, definition.clone());
+                    local.propose_table(name, definition.clone());
                 }
             };
-            machine.change_catalog(now, bring).1
+            machine.change_catalog(now, import).1
         };
-        self.perform(effects);
+        self.run_effects(effects);
     }
 }

@@ -4,68 +4,77 @@
 //! Guarantees: an item returned with its value matches the queried fields. An index can be queried
 //! only once its backfill is complete.
 
-mod building;
-mod comparing;
+mod backfill;
+mod verification;
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
 
-pub(crate) use self::building::build;
-pub(crate) use self::comparing::compare;
-use super::strict_pages::{MAX_PAGE_BYTES, shown};
+pub(crate) use self::backfill::run_index_backfill;
+pub(crate) use self::verification::run_index_verification;
+use super::strict_scans::{MAX_PAGE_BYTES, to_page_item};
 use super::{Node, lock};
 use crate::protocol::catalog::{MAX_INDEXES, MAX_TABLES, Table};
-use crate::protocol::effect::{Page, PageAsk, PageItem, Place};
-use crate::protocol::groups::StrictItem;
+use crate::protocol::effect::{PageItem, ScanPage, ScanPageRequest, ScanPosition};
 use crate::protocol::id::{ItemKey, Partition, TableId};
-use crate::protocol::message::{Refusal, Response};
+use crate::protocol::message::{Rejection, Response};
 use crate::protocol::scan::KeyRange;
 use crate::protocol::siblings::StateHash;
-use crate::protocol::strict::derived::index::{Entry, Index};
-use crate::protocol::strict::derived::{Chore, Shelf};
+use crate::protocol::strict::derived::index::{IndexEntry, SecondaryIndex};
+use crate::protocol::strict::derived::{IndexTask, KeyPrefix};
 use crate::protocol::strict::request::{
-    Ask, Item, Listed, Listing, Part, Response as Told, size_bytes,
+    Item, RangeScan, RangeScanPage, RequestKind, Response as StrictResponse, ScanProjection,
+    size_bytes,
 };
+use crate::protocol::strict_tables::StrictItemRequest;
 
 /// Memory limit for one batch of item reads, assuming that every item has the table's maximum size.
 const MAX_READ_BYTES: u64 = 128 << 20;
 /// Maximum number of concurrent internal scans. Each uses a page's worth of the capacity shared
 /// with client requests.
-const LISTS: usize = 8;
+const MAX_CONCURRENT_SCANS: usize = 8;
 /// Timeout of background requests for index maintenance.
-const UPKEEP_MS: u64 = 10_000;
+const BACKGROUND_TIMEOUT_MS: u64 = 10_000;
 
 /// Cache of the secondary indexes whose backfill is known to be complete.
 #[derive(Default)]
-pub(crate) struct Complete(Mutex<BTreeSet<Shelf>>);
+pub(crate) struct CompleteIndexes(Mutex<BTreeSet<KeyPrefix>>);
 
 /// Returns the number of items to read per batch, based on the table's maximum value size.
-fn at_once(table: &Table) -> usize {
+fn read_batch_size(table: &Table) -> usize {
     (MAX_READ_BYTES / table.definition.max_value_bytes.max(1)).clamp(1, 512) as usize
 }
 
-fn question(partition: Partition, key: ItemKey, ask: Ask) -> StrictItem {
-    StrictItem { partition, key, ask, attempt: None, timeout_ms: UPKEEP_MS }
+fn background_request(partition: Partition, key: ItemKey, kind: RequestKind) -> StrictItemRequest {
+    StrictItemRequest { partition, key, kind, attempt: None, timeout_ms: BACKGROUND_TIMEOUT_MS }
 }
 
 /// Builds a request to a Raft group that concerns an entire table rather than one item.
-pub(crate) fn about(table: TableId, partition: Partition, ask: Ask) -> StrictItem {
+pub(crate) fn table_request(
+    table: TableId,
+    partition: Partition,
+    kind: RequestKind,
+) -> StrictItemRequest {
     // Placeholder key: only its table id is used.
-    question(partition, ItemKey::new(table, &[0], None), ask)
+    background_request(partition, ItemKey::new(table, &[0], None), kind)
 }
 
-fn chore(chore: Chore) -> Ask {
-    Ask::Chore(Box::new(chore))
+fn maintenance_request(operation: IndexTask) -> RequestKind {
+    RequestKind::IndexTask(Box::new(operation))
 }
 
 /// Builds a low-priority range scan for background work.
-pub(crate) fn upkeep(range: KeyRange, limit: usize, part: Part) -> Ask {
-    Ask::List(Listing {
+pub(crate) fn background_scan(
+    range: KeyRange,
+    limit: usize,
+    projection: ScanProjection,
+) -> RequestKind {
+    RequestKind::Scan(RangeScan {
         range,
         reverse: false,
         limit: limit as u32,
         max_bytes: MAX_PAGE_BYTES,
-        part,
+        projection,
         background: true,
     })
 }
@@ -73,55 +82,69 @@ pub(crate) fn upkeep(range: KeyRange, limit: usize, part: Part) -> Ask {
 impl Node {
     /// Sends the requests concurrently and applies `extract` to each response. Fails with the first
     /// rejection.
-    pub(crate) async fn ask_all<T>(
+    pub(crate) async fn request_all<T>(
         &self,
-        questions: impl Iterator<Item = StrictItem>,
-        read: impl Fn(Told) -> Option<T>,
-    ) -> Result<Vec<T>, Refusal> {
-        let told = self.stricts(questions.collect()).await.into_iter();
-        told.map(|told| match told {
-            Told::Refused(refusal) => Err(self.in_words_of_pages(refusal)),
-            told => read(told).ok_or(Refusal::Overloaded),
-        })
-        .collect()
+        requests: impl Iterator<Item = StrictItemRequest>,
+        extract: impl Fn(StrictResponse) -> Option<T>,
+    ) -> Result<Vec<T>, Rejection> {
+        let response = self.execute_strict_batch(requests.collect()).await.into_iter();
+        response
+            .map(|response| match response {
+                StrictResponse::Rejected(rejection) => Err(self.to_scan_rejection(rejection)),
+                response => extract(response).ok_or(Rejection::Overloaded),
+            })
+            .collect()
     }
 
-    pub(crate) async fn lists(&self, questions: Vec<StrictItem>) -> Result<Vec<Listed>, Refusal> {
-        let read = |told| match told {
-            Told::Listed(listed) => Some(listed),
+    pub(crate) async fn scan_all(
+        &self,
+        requests: Vec<StrictItemRequest>,
+    ) -> Result<Vec<RangeScanPage>, Rejection> {
+        let extract = |response| match response {
+            StrictResponse::ScanPage(page) => Some(page),
             _ => None,
         };
-        let mut questions = questions.into_iter();
-        let mut lists = Vec::with_capacity(questions.len());
-        while questions.len() > 0 {
-            let turn: Vec<StrictItem> = questions.by_ref().take(LISTS).collect();
-            lists.extend(self.ask_all(turn.into_iter(), read).await?);
+        let mut requests = requests.into_iter();
+        let mut pages = Vec::with_capacity(requests.len());
+        while requests.len() > 0 {
+            let batch: Vec<StrictItemRequest> =
+                requests.by_ref().take(MAX_CONCURRENT_SCANS).collect();
+            pages.extend(self.request_all(batch.into_iter(), extract).await?);
         }
-        Ok(lists)
+        Ok(pages)
     }
 
-    async fn gets(&self, questions: Vec<StrictItem>) -> Result<Vec<Option<Item>>, Refusal> {
-        let read = |told| match told {
-            Told::Item(item) => Some(item),
+    async fn get_all(
+        &self,
+        requests: Vec<StrictItemRequest>,
+    ) -> Result<Vec<Option<Item>>, Rejection> {
+        let extract = |response| match response {
+            StrictResponse::Item(item) => Some(item),
             _ => None,
         };
-        self.ask_all(questions.into_iter(), read).await
+        self.request_all(requests.into_iter(), extract).await
     }
 
     /// Makes the Raft groups apply the table's current index and history definitions, optionally
     /// marking the index `built` as complete. Returns each group's complete indexes.
-    async fn adopt(
+    async fn sync_derivation(
         &self,
         table: &Table,
         groups: Vec<Partition>,
-        built: Option<Shelf>,
-    ) -> Result<Vec<Vec<Shelf>>, Refusal> {
-        let ask = |group| about(table.id, group, chore(Chore::Adopt { built }));
-        let read = |told| match told {
-            Told::Built(built) => Some(built),
+        built_index: Option<KeyPrefix>,
+    ) -> Result<Vec<Vec<KeyPrefix>>, Rejection> {
+        let build_request = |group| {
+            table_request(
+                table.id,
+                group,
+                maintenance_request(IndexTask::SetDerivation { built_index }),
+            )
+        };
+        let extract = |response| match response {
+            StrictResponse::BuiltIndexes(built) => Some(built),
             _ => None,
         };
-        self.ask_all(groups.into_iter().map(ask), read).await
+        self.request_all(groups.into_iter().map(build_request), extract).await
     }
 
     pub(crate) fn all_groups(&self) -> Vec<Partition> {
@@ -129,105 +152,112 @@ impl Node {
     }
 
     /// Builds a request for an item, addressed to the partition that stores its key.
-    fn about_item(&self, table: &Table, key: &ItemKey, ask: Ask) -> StrictItem {
+    fn item_request(&self, table: &Table, key: &ItemKey, kind: RequestKind) -> StrictItemRequest {
         let (_, partition_key, _) = key.parts();
-        question(self.partition(&table.name, &partition_key), key.clone(), ask)
+        background_request(self.partition(&table.name, &partition_key), key.clone(), kind)
     }
 
     /// Returns the number of partitions in which the index is backfilled, or `None` if it is
     /// complete in all of them.
-    pub async fn index_progress(
+    pub async fn backfill_progress(
         &self,
         table: &Table,
-        index: &Index,
-    ) -> Result<Option<u32>, Refusal> {
-        if index.is_born_with_table || lock(&self.complete.0).contains(&index.shelf) {
+        index: &SecondaryIndex,
+    ) -> Result<Option<u32>, Rejection> {
+        if index.created_with_table || lock(&self.complete_indexes.0).contains(&index.key_prefix) {
             return Ok(None);
         }
-        let groups = self.adopt(table, self.all_groups(), None).await?;
-        let built = groups.iter().filter(|built| built.contains(&index.shelf));
+        let groups = self.sync_derivation(table, self.all_groups(), None).await?;
+        let built = groups.iter().filter(|built| built.contains(&index.key_prefix));
         let built = built.count();
         if built < groups.len() || built == 0 {
             return Ok(Some(built as u32));
         }
-        let mut complete = lock(&self.complete.0);
+        let mut complete = lock(&self.complete_indexes.0);
         if complete.len() >= MAX_TABLES * MAX_INDEXES {
             // A full cache must contain dropped indexes, so clear it to bound its size.
             complete.clear();
         }
-        complete.insert(index.shelf);
+        complete.insert(index.key_prefix);
         Ok(None)
     }
 
     /// Scans a range of a secondary index in one partition, and returns a page of the matching
     /// items.
-    pub async fn index_page(
+    pub async fn query_index(
         &self,
         table: &Table,
-        index: &Index,
-        ask: PageAsk,
-    ) -> Result<Page, Refusal> {
-        let (partition, timeout_ms) = (ask.place.partition, ask.timeout_ms);
-        let in_time = |question| StrictItem { timeout_ms, ..question };
-        let rest = |range: KeyRange, key| range.beyond(key, ask.reverse);
-        let listing = Listing {
-            range: ask.place.after.iter().fold(ask.range.clone(), rest),
-            reverse: ask.reverse,
-            limit: ask.limit,
+        index: &SecondaryIndex,
+        request: ScanPageRequest,
+    ) -> Result<ScanPage, Rejection> {
+        let (partition, timeout_ms) = (request.position.partition, request.timeout_ms);
+        let with_timeout = |strict_request| StrictItemRequest { timeout_ms, ..strict_request };
+        let range_after = |range: KeyRange, key| range.advance_past(key, request.reverse);
+        let scan = RangeScan {
+            range: request.position.after.iter().fold(request.range.clone(), range_after),
+            reverse: request.reverse,
+            limit: request.limit,
             max_bytes: MAX_PAGE_BYTES,
-            part: Part::Values,
-            background: ask.background,
+            projection: ScanProjection::Values,
+            background: request.background,
         };
-        let list = in_time(about(table.id, partition, Ask::List(listing)));
-        let Listed { items: rows, mut reached } = self.lists(vec![list]).await?.remove(0);
-        let read = |(row, entry): (ItemKey, Item)| Some((row, Entry::read(&entry.value)?));
-        let entries: Vec<(ItemKey, Entry)> = rows.into_iter().filter_map(read).collect();
+        let scan_request =
+            with_timeout(table_request(table.id, partition, RequestKind::Scan(scan)));
+        let RangeScanPage { items: rows, mut resume_after } =
+            self.scan_all(vec![scan_request]).await?.remove(0);
+        let decode_entry =
+            |(row, entry): (ItemKey, Item)| Some((row, IndexEntry::decode(&entry.value)?));
+        let entries: Vec<(ItemKey, IndexEntry)> =
+            rows.into_iter().filter_map(decode_entry).collect();
         let (mut items, mut bytes) = (Vec::new(), 0);
-        'page: for entries in entries.chunks(at_once(table)) {
-            let is_read = |entry: &Entry| entry.item.is_none() && !ask.brief;
-            let lacking = entries.iter().filter(|(_, entry)| is_read(entry));
-            let gets =
-                lacking.map(|(_, entry)| in_time(self.about_item(table, &entry.key, Ask::Get)));
-            let mut got = self.gets(gets.collect()).await?.into_iter();
+        'page: for entries in entries.chunks(read_batch_size(table)) {
+            let needs_fetch = |entry: &IndexEntry| entry.item.is_none() && !request.hash_only;
+            let to_fetch = entries.iter().filter(|(_, entry)| needs_fetch(entry));
+            let gets = to_fetch.map(|(_, entry)| {
+                with_timeout(self.item_request(table, &entry.key, RequestKind::Get))
+            });
+            let mut fetched = self.get_all(gets.collect()).await?.into_iter();
             for (row, entry) in entries {
-                let item = match is_read(entry) {
-                    true => got.next().flatten(),
+                let item = match needs_fetch(entry) {
+                    true => fetched.next().flatten(),
                     false => entry.item.clone(),
                 };
                 // Recheck the index key: the item may have changed since the entry was read, or the
                 // entry's deletion may be in flight.
-                let is_its = |item: &Item| {
-                    index.key(&entry.key, item).is_ok_and(|it| it.as_ref() == Some(row))
+                let matches_entry = |item: &Item| {
+                    index
+                        .entry_key(&entry.key, item)
+                        .is_ok_and(|index_key| index_key.as_ref() == Some(row))
                 };
                 match item {
-                    Some(item) if !is_read(entry) || is_its(&item) => {
+                    Some(item) if !needs_fetch(entry) || matches_entry(&item) => {
                         bytes += size_bytes(row, &item);
-                        items.push(shown(&ask, entry.key.clone(), item));
+                        items.push(to_page_item(&request, entry.key.clone(), item));
                     }
-                    None if ask.brief => items.push(key_alone(entry.key.clone())),
+                    None if request.hash_only => items.push(key_only_item(entry.key.clone())),
                     _ => {}
                 }
                 if bytes >= MAX_PAGE_BYTES as usize {
-                    reached = Some(row.clone());
+                    resume_after = Some(row.clone());
                     break 'page;
                 }
             }
         }
-        Ok(Page {
+        Ok(ScanPage {
             items,
-            next: reached.map(|key| Place { partition, after: Some(key) }),
-            rows: entries.len() as u64,
-            from: None,
+            next: resume_after.map(|key| ScanPosition { partition, after: Some(key) }),
+            rows_scanned: entries.len() as u64,
+            source_node: None,
         })
     }
 }
 
 /// Returns a page item that carries only a key.
-fn key_alone(key: ItemKey) -> PageItem {
+fn key_only_item(key: ItemKey) -> PageItem {
     PageItem {
         key,
         written_at_us: 0,
-        state: StateHash::OF_NOTHING,
+        state: StateHash::EMPTY,
         response: Response::Absent { context: None },
         expired: false,
     }

@@ -25,27 +25,27 @@ use kinfold_transport as transport;
 
 mod access;
 mod admin;
-pub mod changes;
+mod change_feed;
+pub mod cluster_events;
 mod config_tables;
 pub mod dry_run;
-mod following;
-mod held_modules;
+mod emptiness_check;
 mod history;
-mod holdings;
 mod identity;
 mod indexes;
+mod item_watch;
+mod lifecycle;
+mod local_modules;
 mod machine_lock;
 pub mod metrics;
-pub mod names;
 mod no_modules;
-mod recovering;
+mod recovery;
 mod requests;
-mod stopping;
 mod strict;
-mod strict_pages;
+mod strict_scans;
+pub mod table_names;
 mod tasks;
 mod views;
-mod watching;
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, HashMap};
@@ -56,51 +56,54 @@ use bytes::Bytes;
 use tokio::runtime::RuntimeFlavor;
 use tokio::sync::oneshot;
 
-pub use admin::{AdminError, Upload, UploadTerms};
+pub use admin::{AdminError, UploadOptions, UploadResult};
 pub use config_tables::ConfigTables;
-pub use history::Recorded;
+pub use history::HistoryEvent;
 use machine_lock::MachineLock;
 pub use no_modules::NoModules;
-pub use recovering::Recovered;
-pub use strict::{Lacking, StrictView};
+pub use recovery::RecoveryResult;
+pub use strict::{DegradedPartitions, StrictTablesStatus};
 use tasks::Inbox;
-pub use views::{ClusterView, MemberView, OwnersView, PreferenceView, RingView, TransferView};
+pub use views::{
+    ClusterView, KeyPlacementView, MemberView, PartitionMapView, PreferenceListEntry, TransferView,
+};
 
 use crate::clock::Clock;
 use crate::metrics::Metrics;
-use crate::protocol::access::limits::{Shares, Usage};
-use crate::protocol::catalog::{Applied, Catalog, Digest, ModuleInfo};
-use crate::protocol::changes::Changes;
+use crate::protocol::access::limits::{TokenBuckets, Usage};
+use crate::protocol::catalog::{Catalog, ChangeOutcome, Digest, ModuleInfo};
+use crate::protocol::changes::ChangeFeedPage;
 use crate::protocol::effect::{
-    Effect, GuestCost, Input, Page, RequestId, StoreError, StoreReply, StoreRequest, Sums,
+    BucketHashes, Effect, Input, ModuleCost, RequestId, ScanPage, StoreError, StoreReply,
+    StoreRequest,
 };
-use crate::protocol::id::{ClusterId, Partition, Position, TableId};
+use crate::protocol::id::{ClusterId, Partition, RingPosition, TableId};
 pub use crate::protocol::machine::Tables;
-use crate::protocol::machine::{Machine, PublishRefused};
-use crate::protocol::message::{Message, Refusal, Response};
-use crate::protocol::pending::Pending;
+use crate::protocol::machine::{Machine, PublishError};
+use crate::protocol::message::{Message, Rejection, Response};
+use crate::protocol::pending::PendingMap;
 use crate::protocol::strict::request::Response as StrictResponse;
-use crate::reconcile::Guests;
-pub use crate::reconcile::ModuleFigures;
-pub use crate::reconcile::quarantine::{LastFailure, Trouble};
-use crate::reconcile::trial::Trial;
+use crate::reconcile::ModuleRunner;
+pub use crate::reconcile::ModuleStats;
+use crate::reconcile::dry_run::DryRunSandbox;
+pub use crate::reconcile::quarantine::{LastFailure, ModuleHealth};
 use crate::store::Store;
 use crate::transport::Transport;
 
 /// Maximum capacity at which a thread's effect and input buffers are reused. Larger buffers left by
 /// a burst are freed.
-const KEEP_ROOM: usize = 256;
+const MAX_REUSED_BUFFER_CAPACITY: usize = 256;
 
 /// Per-thread buffers for stepping the state machine, empty between calls. Reusing them avoids
 /// allocating several kilobytes per input.
 #[derive(Default)]
-struct Hands {
+struct StepBuffers {
     effects: Vec<Effect>,
-    known: Vec<Input>,
+    inline_replies: Vec<Input>,
 }
 
 thread_local! {
-    static HANDS: Cell<Hands> = Cell::default();
+    static STEP_BUFFERS: Cell<StepBuffers> = Cell::default();
 }
 
 /// The reason that a WebAssembly module was rejected or could not be stored.
@@ -109,92 +112,92 @@ pub enum ModuleError {
     #[error("{0}")]
     Invalid(String),
     #[error("{text}")]
-    Unlawful { text: String, counterexample: serde_json::Value },
+    LawViolation { text: String, counterexample: serde_json::Value },
     #[error("the module could not be stored: {0}")]
     Storage(String),
 }
 
 /// Stores, validates and loads a node's WebAssembly modules. All methods may block.
-pub trait Modules: Send + Sync + 'static {
+pub trait ModuleRegistry: Send + Sync + 'static {
     /// Returns the digests of the modules that are ready to run on this node.
-    fn held(&self) -> Vec<Digest>;
+    fn loaded_digests(&self) -> Vec<Digest>;
     /// Returns a module's bytes as uploaded, or `None` if it is not stored on this node.
     fn bytes(&self, digest: Digest) -> Result<Option<Bytes>, ModuleError>;
     /// Stores a module under its digest and prepares it for execution.
-    fn keep(&self, digest: Digest, bytes: &Bytes) -> Result<(), ModuleError>;
+    fn install(&self, digest: Digest, bytes: &Bytes) -> Result<(), ModuleError>;
     /// Unloads a compiled module to free memory. Its bytes remain stored.
     fn unload(&self, digest: Digest);
     /// Returns whether a loaded module deduplicates retried operations.
-    fn counts_once(&self, digest: Digest) -> bool;
+    fn is_idempotent(&self, digest: Digest) -> bool;
     /// Validates a module and returns its metadata. Rejects a module that fails the merge law
     /// check, unless `accept_unlawful` is set.
     fn inspect(&self, bytes: &Bytes, accept_unlawful: bool) -> Result<ModuleInfo, ModuleError>;
     /// Creates a sandbox for dry runs, isolated from those that serve requests.
-    fn new_trial(&self) -> Result<Trial, ModuleError>;
+    fn new_dry_run_sandbox(&self) -> Result<DryRunSandbox, ModuleError>;
     /// Returns a module's execution statistics.
-    fn health(&self, digest: Digest) -> ModuleFigures;
+    fn stats(&self, digest: Digest) -> ModuleStats;
     /// Returns the execution statistics of all modules.
-    fn all_health(&self) -> BTreeMap<Digest, ModuleFigures>;
+    fn all_stats(&self) -> BTreeMap<Digest, ModuleStats>;
 }
 
 /// The I/O services injected into a node.
-pub struct Ports {
+pub struct NodeServices {
     pub clock: Arc<dyn Clock>,
     pub store: Arc<dyn Store>,
-    pub guests: Arc<dyn Guests>,
-    pub modules: Arc<dyn Modules>,
+    pub module_runner: Arc<dyn ModuleRunner>,
+    pub modules: Arc<dyn ModuleRegistry>,
     pub metrics: Arc<Metrics>,
 }
 
 /// Response channels of in-flight requests, by request id.
-type Waiting<T> = Mutex<HashMap<RequestId, oneshot::Sender<T>>>;
+type ResponseChannels<T> = Mutex<HashMap<RequestId, oneshot::Sender<T>>>;
 
 /// A running node: the protocol state machine, its I/O services and its in-flight requests.
 pub struct Node {
     /// Weak self-reference, for callbacks that run on store and module threads.
-    this: Weak<Node>,
+    weak_self: Weak<Node>,
     name: Arc<str>,
     machine: MachineLock,
-    ports: Ports,
+    services: NodeServices,
     /// The node's start time, in microseconds since the Unix epoch.
     started_us: u64,
     /// Token buckets for the cluster-wide rate limits.
-    shares: Mutex<Shares>,
+    rate_limits: Mutex<TokenBuckets>,
     /// Set by [`Node::start`], because the transport can be created only after the node that it
     /// delivers to.
     transport: OnceLock<Arc<dyn Transport>>,
     inbox: Arc<Inbox>,
     /// Response channels of in-flight item requests on eventual tables.
-    waiting: Mutex<Pending<RequestId, oneshot::Sender<Response>>>,
+    pending_items: Mutex<PendingMap<RequestId, oneshot::Sender<Response>>>,
     /// Response channels of catalog changes that are waiting for a quorum.
-    publishing: Waiting<Result<Applied, PublishRefused>>,
+    pending_catalog_changes: ResponseChannels<Result<ChangeOutcome, PublishError>>,
     /// Response channels of in-flight scan requests.
-    pages: Waiting<Result<Page, Refusal>>,
-    changes: Waiting<Result<Changes, Refusal>>,
-    sums: Waiting<Result<Sums, Refusal>>,
+    pending_scans: ResponseChannels<Result<ScanPage, Rejection>>,
+    pending_feed_reads: ResponseChannels<Result<ChangeFeedPage, Rejection>>,
+    pending_checksums: ResponseChannels<Result<BucketHashes, Rejection>>,
     /// Response channels of in-flight requests on strict tables.
-    strict: Mutex<Pending<RequestId, oneshot::Sender<StrictResponse>>>,
-    watchers: watching::Watchers,
-    followers: following::Followers,
-    complete: indexes::Complete,
+    pending_strict: Mutex<PendingMap<RequestId, oneshot::Sender<StrictResponse>>>,
+    item_watchers: item_watch::ItemWatchers,
+    feed_subscribers: change_feed::FeedSubscribers,
+    complete_indexes: indexes::CompleteIndexes,
     /// Limits the node to one dry run at a time.
-    dry_runs: Arc<tokio::sync::Semaphore>,
+    dry_run_permits: Arc<tokio::sync::Semaphore>,
     /// Serializes the checks that test a catalog change on sampled items before applying it.
-    trying: tokio::sync::Mutex<()>,
-    next_request: AtomicU64,
+    preflight_lock: tokio::sync::Mutex<()>,
+    next_request_id: AtomicU64,
     /// The partition count, cached because every request needs it and it never changes within a
     /// cluster.
-    partitions: OnceLock<u32>,
+    cached_partition_count: OnceLock<u32>,
     tables: RwLock<Arc<Tables>>,
     catalog: RwLock<Arc<Catalog>>,
     draining: AtomicBool,
     /// Whether the config file defines tables that are still being created.
-    makes_tables: AtomicBool,
+    is_creating_config_tables: AtomicBool,
     /// The name of a table from the config file that could not be created yet, and the reason.
-    unmade_table: Mutex<Option<(String, String)>>,
+    pending_config_table: Mutex<Option<(String, String)>>,
     /// Whether clients are directed to other nodes because shutdown is imminent. Requests are still
     /// served.
-    stops_soon: AtomicBool,
+    shutdown_announced: AtomicBool,
     /// Whether an operator has drained the node, which directs clients to other nodes.
     is_drained: AtomicBool,
     /// Handle for spawning tasks from store and sandbox threads, which are outside the Tokio
@@ -203,19 +206,19 @@ pub struct Node {
     /// Whether the Tokio runtime is single-threaded. If so, client requests are queued and
     /// processed in batches, which saves about 10% CPU through cache locality. With several
     /// threads, batching would make the others wait.
-    has_one_thread: bool,
+    is_single_threaded: bool,
     /// Serializes read-modify-write changes to the catalog and membership.
-    changing: tokio::sync::Mutex<()>,
+    admin_lock: tokio::sync::Mutex<()>,
     /// Held from reading a table definition until its partial update is applied. Acquire before
     /// `admin_lock`.
-    editing: Arc<tokio::sync::Mutex<()>>,
+    table_edit_lock: Arc<tokio::sync::Mutex<()>>,
     /// The membership as last logged, used to log only the differences.
-    told_members: Mutex<changes::Members>,
+    logged_members: Mutex<cluster_events::MemberDescriptions>,
 }
 
 /// Returns the response for a request rejected during shutdown.
-fn shuts_down() -> Response {
-    Response::Refused(Refusal::NotReady("it is shutting down".to_owned()))
+fn shutting_down_response() -> Response {
+    Response::Rejected(Rejection::NotReady("it is shutting down".to_owned()))
 }
 
 /// Locks a mutex, ignoring poisoning. Only the state machine can be left inconsistent by a panic,
@@ -225,54 +228,54 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// Completes an in-flight request. The response is discarded if the caller has stopped waiting.
-fn tell<T>(waiting: &Waiting<T>, request: RequestId, answer: T) {
-    if let Some(caller) = lock(waiting).remove(&request) {
-        let _gone = caller.send(answer);
+fn send_response<T>(channels: &ResponseChannels<T>, request: RequestId, response: T) {
+    if let Some(caller) = lock(channels).remove(&request) {
+        let _ignored = caller.send(response);
     }
 }
 
 impl Node {
     /// Creates a node on the current Tokio runtime. It stays idle until [`Node::start`] is called.
-    pub fn new(name: Arc<str>, machine: Machine, ports: Ports) -> Arc<Self> {
+    pub fn new(name: Arc<str>, machine: Machine, services: NodeServices) -> Arc<Self> {
         let tables = machine.tables().clone();
         let catalog = Arc::new(machine.catalog().clone());
-        let told_members = changes::members(&machine);
+        let logged_members = cluster_events::describe_members(&machine);
         let runtime = tokio::runtime::Handle::current();
-        let has_one_thread = runtime.runtime_flavor() == RuntimeFlavor::CurrentThread;
-        Arc::new_cyclic(|this| Node {
-            this: this.clone(),
+        let is_single_threaded = runtime.runtime_flavor() == RuntimeFlavor::CurrentThread;
+        Arc::new_cyclic(|weak_self| Node {
+            weak_self: weak_self.clone(),
             name,
             machine: MachineLock::new(machine),
-            started_us: ports.clock.now().wall_us,
-            ports,
-            shares: Mutex::default(),
+            started_us: services.clock.now().wall_us,
+            services,
+            rate_limits: Mutex::default(),
             transport: OnceLock::new(),
             inbox: Arc::default(),
-            waiting: Mutex::default(),
-            publishing: Mutex::default(),
-            pages: Mutex::default(),
-            changes: Mutex::default(),
-            sums: Mutex::default(),
-            strict: Mutex::default(),
-            watchers: watching::Watchers::default(),
-            followers: following::Followers::default(),
-            complete: indexes::Complete::default(),
-            dry_runs: Arc::new(tokio::sync::Semaphore::new(1)),
-            trying: tokio::sync::Mutex::default(),
-            next_request: AtomicU64::new(1),
-            partitions: OnceLock::new(),
+            pending_items: Mutex::default(),
+            pending_catalog_changes: Mutex::default(),
+            pending_scans: Mutex::default(),
+            pending_feed_reads: Mutex::default(),
+            pending_checksums: Mutex::default(),
+            pending_strict: Mutex::default(),
+            item_watchers: item_watch::ItemWatchers::default(),
+            feed_subscribers: change_feed::FeedSubscribers::default(),
+            complete_indexes: indexes::CompleteIndexes::default(),
+            dry_run_permits: Arc::new(tokio::sync::Semaphore::new(1)),
+            preflight_lock: tokio::sync::Mutex::default(),
+            next_request_id: AtomicU64::new(1),
+            cached_partition_count: OnceLock::new(),
             tables: RwLock::new(tables),
             catalog: RwLock::new(catalog),
             draining: AtomicBool::new(false),
-            makes_tables: AtomicBool::new(false),
-            unmade_table: Mutex::default(),
-            stops_soon: AtomicBool::new(false),
+            is_creating_config_tables: AtomicBool::new(false),
+            pending_config_table: Mutex::default(),
+            shutdown_announced: AtomicBool::new(false),
             is_drained: AtomicBool::new(false),
             runtime,
-            has_one_thread,
-            changing: tokio::sync::Mutex::default(),
-            editing: Arc::default(),
-            told_members: Mutex::new(told_members),
+            is_single_threaded,
+            admin_lock: tokio::sync::Mutex::default(),
+            table_edit_lock: Arc::default(),
+            logged_members: Mutex::new(logged_members),
         })
     }
 
@@ -283,33 +286,33 @@ impl Node {
     pub fn start(
         &self,
         transport: Arc<dyn Transport>,
-        first: Vec<Effect>,
-        joined: impl Fn(ClusterId) + Send + 'static,
+        initial_effects: Vec<Effect>,
+        on_join: impl Fn(ClusterId) + Send + 'static,
     ) {
-        transport.require(self.catalog().oldest());
-        let fresh = self.transport.set(transport).is_ok();
-        assert!(fresh, "a node is started once");
-        self.perform(first);
-        let held = self.ports.modules.held();
-        self.hold_modules(held);
-        tasks::start(self.inbox.clone(), self.this.clone(), joined);
+        transport.set_min_format_version(self.catalog().min_format_version());
+        let is_first_start = self.transport.set(transport).is_ok();
+        assert!(is_first_start, "a node is started once");
+        self.run_effects(initial_effects);
+        let loaded_digests = self.services.modules.loaded_digests();
+        self.announce_loaded_modules(loaded_digests);
+        tasks::start(self.inbox.clone(), self.weak_self.clone(), on_join);
     }
 
     /// Logs the node's readiness whenever it changes, so that operators can see why a node is not
     /// ready.
-    fn tell_readiness(&self, last: &mut Option<String>) {
-        let reason = self.fitness().err();
-        if reason != *last {
+    fn log_readiness_change(&self, last_reason: &mut Option<String>) {
+        let reason = self.serving_health().err();
+        if reason != *last_reason {
             match &reason {
-                Some(why) => tracing::info!(node = %self.name, "not ready: {why}"),
+                Some(cause) => tracing::info!(node = %self.name, "not ready: {cause}"),
                 None => tracing::info!(node = %self.name, "ready"),
             }
-            *last = reason;
+            *last_reason = reason;
         }
     }
 
-    fn arc(&self) -> Arc<Node> {
-        self.this.upgrade().expect("whoever calls holds the node")
+    fn to_arc(&self) -> Arc<Node> {
+        self.weak_self.upgrade().expect("the caller holds a reference to the node")
     }
 
     /// Steps the state machine with one input and executes its effects, including those triggered
@@ -322,159 +325,169 @@ impl Node {
     pub fn step_all(&self, inputs: impl IntoIterator<Item = Input>) {
         // Take the buffers out of the thread-local, so that a reentrant call gets its own empty
         // ones.
-        let mut hands = HANDS.take();
+        let mut buffers = STEP_BUFFERS.take();
         {
             let mut machine = self.machine.lock();
             // Read the clock under the lock, so that the state machine never sees time go
             // backwards.
-            let now = self.ports.clock.now();
-            machine.step_all(now, inputs, &mut hands.effects);
+            let now = self.services.clock.now();
+            machine.step_all(now, inputs, &mut buffers.effects);
         }
-        self.go_on(&mut hands);
-        if hands.effects.capacity() <= KEEP_ROOM && hands.known.capacity() <= KEEP_ROOM {
-            HANDS.set(hands);
+        self.run_until_idle(&mut buffers);
+        if buffers.effects.capacity() <= MAX_REUSED_BUFFER_CAPACITY
+            && buffers.inline_replies.capacity() <= MAX_REUSED_BUFFER_CAPACITY
+        {
+            STEP_BUFFERS.set(buffers);
         }
     }
 
     /// Steps the state machine with the inputs queued in the inbox, followed by `inputs`, which is
     /// drained.
-    pub fn step_with_waiting(&self, inputs: &mut Vec<Input>) {
-        self.inbox.take_before(inputs);
+    pub fn step_with_inbox(&self, inputs: &mut Vec<Input>) {
+        self.inbox.drain_to_front(inputs);
         if !inputs.is_empty() {
             self.step_all(inputs.drain(..));
         }
     }
 
     /// Executes effects, and any further effects triggered by inline store reads.
-    fn perform(&self, effects: Vec<Effect>) {
-        let known = Vec::new();
-        self.go_on(&mut Hands { effects, known });
+    fn run_effects(&self, effects: Vec<Effect>) {
+        let inline_replies = Vec::new();
+        self.run_until_idle(&mut StepBuffers { effects, inline_replies });
     }
 
-    fn go_on(&self, Hands { effects, known }: &mut Hands) {
-        self.carry_out(effects, known);
-        while !known.is_empty() {
+    fn run_until_idle(&self, StepBuffers { effects, inline_replies }: &mut StepBuffers) {
+        self.execute_effects(effects, inline_replies);
+        while !inline_replies.is_empty() {
             let mut machine = self.machine.lock();
             // Inline replies reuse the state machine's current time instead of reading the clock
             // again.
             let now = machine.now();
-            machine.step_all(now, known.drain(..), effects);
+            machine.step_all(now, inline_replies.drain(..), effects);
             drop(machine);
-            self.carry_out(effects, known);
+            self.execute_effects(effects, inline_replies);
         }
     }
 
     /// Queues an input for batch processing by the inbox task. Stepping directly on a store thread
     /// would block it on the state machine lock and wake another thread for each resulting message.
-    fn step_soon(&self, input: Input) {
-        self.inbox.put(input);
+    fn enqueue_input(&self, input: Input) {
+        self.inbox.push(input);
     }
 
     /// Executes and drains `effects`, collecting the replies of inline store reads in
     /// `inline_replies`.
-    fn carry_out(&self, effects: &mut Vec<Effect>, known: &mut Vec<Input>) {
+    fn execute_effects(&self, effects: &mut Vec<Effect>, inline_replies: &mut Vec<Input>) {
         for effect in effects.drain(..) {
             match effect {
                 Effect::Send { to, address, message } => {
                     self.transport().send(to, &address, message);
                 }
-                Effect::Contact { address, message } => {
-                    self.transport().contact(&address, message);
+                Effect::SendToSeed { address, message } => {
+                    self.transport().send_to_address(&address, message);
                 }
                 Effect::Store { job, request } => {
-                    self.watchers.on_store(&request);
-                    self.followers.on_store(&request);
-                    let stops = self.draining.load(Ordering::Relaxed);
-                    let tell = move |reply: &Result<StoreReply, StoreError>| {
+                    self.item_watchers.on_store_request(&request);
+                    self.feed_subscribers.on_store_request(&request);
+                    let is_stopping = self.draining.load(Ordering::Relaxed);
+                    let log_error = move |reply: &Result<StoreReply, StoreError>| {
                         // Do not log overload or disk-full errors per request. The store logs a
                         // full disk once.
                         if let Err(error) = reply
                             && !matches!(error, StoreError::Overloaded | StoreError::Full)
                             // Errors are expected during shutdown, when the store is closed.
                             // Acknowledged writes are unaffected.
-                            && !stops
+                            && !is_stopping
                         {
-                            tracing::error!(%error, "the store could not do what was asked");
+                            tracing::error!(%error, "store request failed");
                         }
                     };
-                    if let Some(reply) = self.ports.store.read_now(&request) {
-                        tell(&reply);
-                        known.push(Input::Stored { job, reply });
+                    if let Some(reply) = self.services.store.try_read_inline(&request) {
+                        log_error(&reply);
+                        inline_replies.push(Input::StoreResult { job, reply });
                         continue;
                     }
-                    let node = self.arc();
+                    let node = self.to_arc();
                     let done = move |reply: Result<StoreReply, StoreError>| {
-                        tell(&reply);
-                        node.step_soon(Input::Stored { job, reply });
+                        log_error(&reply);
+                        node.enqueue_input(Input::StoreResult { job, reply });
                     };
-                    self.ports.store.submit(request, Box::new(done));
+                    self.services.store.submit(request, Box::new(done));
                 }
-                Effect::Guest { job, request } => {
-                    let node = self.arc();
-                    let begun_us = self.ports.clock.now().wall_us;
+                Effect::RunModule { job, request } => {
+                    let node = self.to_arc();
+                    let start_us = self.services.clock.now().wall_us;
                     let done = move |reply, fuel| {
-                        let time_us = node.ports.clock.now().wall_us.saturating_sub(begun_us);
-                        node.ports.metrics.fold_finished(time_us as f64 / 1e6);
-                        let cost = GuestCost { fuel, time_us };
-                        node.step_soon(Input::Guest { job, reply, cost });
+                        let time_us = node.services.clock.now().wall_us.saturating_sub(start_us);
+                        node.services.metrics.record_module_latency(time_us as f64 / 1e6);
+                        let cost = ModuleCost { fuel, time_us };
+                        node.enqueue_input(Input::ModuleResult { job, reply, cost });
                     };
-                    self.ports.guests.submit(request, Box::new(done));
+                    self.services.module_runner.submit(request, Box::new(done));
                 }
                 Effect::Respond { request, response } => {
-                    if let Some(client) = lock(&self.waiting).remove(&request) {
+                    if let Some(client) = lock(&self.pending_items).remove(&request) {
                         // The send fails only if the client has disconnected.
-                        let _gone = client.send(response);
+                        let _ignored = client.send(response);
                     }
                 }
-                Effect::Page { request, page } => tell(&self.pages, request, page),
-                Effect::Changes { request, changes } => tell(&self.changes, request, changes),
-                Effect::Sums { request, sums } => tell(&self.sums, request, sums),
-                Effect::Strict { request, response } => self.tell_strict(request, *response),
+                Effect::ScanPage { request, page } => {
+                    send_response(&self.pending_scans, request, page)
+                }
+                Effect::Changes { request, changes } => {
+                    send_response(&self.pending_feed_reads, request, changes)
+                }
+                Effect::BucketHashes { request, hashes } => {
+                    send_response(&self.pending_checksums, request, hashes)
+                }
+                Effect::Strict { request, response } => {
+                    self.send_strict_response(request, *response)
+                }
                 Effect::ServeModule { to, address, digest } => {
-                    let node = self.arc();
+                    let node = self.to_arc();
                     self.runtime.spawn_blocking(move || {
-                        let bytes = node.ports.modules.bytes(digest).unwrap_or_else(|error| {
+                        let bytes = node.services.modules.bytes(digest).unwrap_or_else(|error| {
                             tracing::warn!(%digest, %error, "a module cannot be read");
                             None
                         });
-                        let message = Message::Module { digest, bytes };
+                        let message = Message::FetchModuleResponse { digest, bytes };
                         node.transport().send(to, &address, message);
                     });
                 }
-                Effect::KeepModule { digest, bytes } => {
-                    let node = self.arc();
+                Effect::SaveModule { digest, bytes } => {
+                    let node = self.to_arc();
                     self.runtime.spawn_blocking(move || {
-                        match node.ports.modules.keep(digest, &bytes) {
+                        match node.services.modules.install(digest, &bytes) {
                             Ok(()) => {
-                                tracing::info!(%digest, "a module arrived");
-                                node.hold_modules(vec![digest]);
+                                tracing::info!(%digest, "installed a module from a peer");
+                                node.announce_loaded_modules(vec![digest]);
                             }
                             Err(error) => {
-                                tracing::warn!(%digest, %error, "a module was not kept");
-                                node.step(Input::ModuleNotKept { digest });
+                                tracing::warn!(%digest, %error, "failed to install a module");
+                                node.step(Input::ModuleSaveFailed { digest });
                             }
                         }
                     });
                 }
-                Effect::UsedElsewhere { used } => {
-                    let now_ms = self.ports.clock.now().monotonic_ms;
-                    lock(&self.shares).hear(&used, now_ms);
+                Effect::RemoteUsage { usage } => {
+                    let now_ms = self.services.clock.now().monotonic_ms;
+                    lock(&self.rate_limits).apply_usage_report(&usage, now_ms);
                 }
                 Effect::CatalogChanged => self.refresh_catalog(),
                 Effect::MembersChanged => self.log_members(),
                 Effect::RenewIncarnation { incarnation } => {
                     tracing::warn!(
-                        "peers remember deeds of this node that it does not: its data directory \
-                         was restored or replaced, or its disk was full. Nothing is to be done: they \
-                         fill it"
+                        "data directory is older than its peers expect (restored, replaced or disk was full); resyncing, no action needed"
                     );
-                    if let Err(error) = self.ports.store.renew_incarnation(incarnation) {
+                    if let Err(error) = self.services.store.renew_incarnation(incarnation) {
                         tracing::error!(%error, "the fresh incarnation could not be stored");
                     }
                 }
-                Effect::ForgetModule { digest } => self.ports.modules.unload(digest),
-                Effect::Published { request, outcome } => tell(&self.publishing, request, outcome),
-                Effect::Fault { text } => tracing::error!(node = %self.name, "{text}"),
+                Effect::EvictModule { digest } => self.services.modules.unload(digest),
+                Effect::CatalogChangeResult { request, outcome } => {
+                    send_response(&self.pending_catalog_changes, request, outcome)
+                }
+                Effect::ReportFault { text } => tracing::error!(node = %self.name, "{text}"),
             }
         }
     }
@@ -484,10 +497,10 @@ impl Node {
     }
 
     fn log_members(&self) {
-        let members = changes::members(&self.machine.lock());
-        let mut told = lock(&self.told_members);
-        changes::log_members(&told, &members);
-        *told = members;
+        let members = cluster_events::describe_members(&self.machine.lock());
+        let mut logged = lock(&self.logged_members);
+        cluster_events::log_member_changes(&logged, &members);
+        *logged = members;
     }
 
     fn refresh_catalog(&self) {
@@ -495,9 +508,9 @@ impl Node {
             let machine = self.machine.lock();
             (machine.tables().clone(), Arc::new(machine.catalog().clone()))
         };
-        self.transport().require(catalog.oldest());
-        changes::log_catalog(&self.catalog(), &catalog);
-        self.look_for_modules(&catalog);
+        self.transport().set_min_format_version(catalog.min_format_version());
+        cluster_events::log_catalog_changes(&self.catalog(), &catalog);
+        self.load_local_modules(&catalog);
         *self.tables.write().unwrap_or_else(PoisonError::into_inner) = tables;
         *self.catalog.write().unwrap_or_else(PoisonError::into_inner) = catalog;
     }
@@ -520,51 +533,51 @@ impl Node {
     /// Returns the partition for a partition key of `table`. Until a layout is known, returns a
     /// placeholder; the request is then rejected as not ready.
     pub fn partition(&self, table: &str, partition_key: &[u8]) -> Partition {
-        let known = self.partitions.get().copied();
-        let partitions = known.or_else(|| {
+        let cached = self.cached_partition_count.get().copied();
+        let partitions = cached.or_else(|| {
             let machine = self.machine.lock();
             let partitions = machine.ring()?.layout().partitions();
             // Cache the count only once the node is ready. Before that it may still join a
             // different cluster.
             if machine.readiness().is_ok() {
-                self.partitions.get_or_init(|| partitions);
+                self.cached_partition_count.get_or_init(|| partitions);
             }
             Some(partitions)
         });
         partitions.map_or_else(Partition::default, |partitions| {
-            Position::of(table, partition_key).partition(partitions)
+            RingPosition::from_key(table, partition_key).partition(partitions)
         })
     }
 
     /// Adds a request's reads and writes to the table's metrics.
-    pub fn table_used(&self, table: TableId, name: &Arc<str>, used: Usage) {
-        self.ports.metrics.table_used(table, name, used);
+    pub fn record_table_usage(&self, table: TableId, name: &Arc<str>, usage: Usage) {
+        self.services.metrics.record_table_usage(table, name, usage);
     }
 
     /// Returns whether the node is in a cluster and has all its data. False while it is being
     /// rebuilt from peers.
-    pub fn is_filled(&self) -> bool {
+    pub fn is_rebuilt(&self) -> bool {
         let machine = self.machine.lock();
-        machine.membership().cluster().is_some() && machine.membership().is_filled()
+        machine.membership().cluster().is_some() && machine.membership().is_synced_for_reads()
     }
 
     /// Returns whether this node has bootstrapped its cluster since the process started.
-    pub fn has_founded(&self) -> bool {
-        self.machine.lock().membership().has_founded()
+    pub fn has_bootstrapped(&self) -> bool {
+        self.machine.lock().membership().has_bootstrapped()
     }
 
     /// Returns the number of in-flight requests, including forwarded ones.
-    pub fn waiting(&self) -> usize {
-        let unanswered = self.machine.lock().unanswered();
-        unanswered.max(lock(&self.waiting).len() + lock(&self.strict).len())
+    pub fn in_flight_requests(&self) -> usize {
+        let unanswered = self.machine.lock().pending_request_count();
+        unanswered.max(lock(&self.pending_items).len() + lock(&self.pending_strict).len())
     }
 
     /// Submits a store request directly, bypassing the state machine, and awaits the reply.
-    async fn ask_store(&self, request: StoreRequest) -> Result<StoreReply, StoreError> {
+    async fn call_store(&self, request: StoreRequest) -> Result<StoreReply, StoreError> {
         let (done, reply) = oneshot::channel();
         // The store executes the request even if this future is dropped.
-        let tell = Box::new(move |result| drop(done.send(result)));
-        self.ports.store.submit(request, tell);
+        let callback = Box::new(move |result| drop(done.send(result)));
+        self.services.store.submit(request, callback);
         reply.await.unwrap_or_else(|_| Err(StoreError::Io("the store was closed".to_owned())))
     }
 }

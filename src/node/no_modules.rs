@@ -5,21 +5,21 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::protocol::catalog::{Digest, ModuleInfo};
-use crate::protocol::effect::{GuestReply, GuestRequest};
-use crate::reconcile::trial::Trial;
-use crate::reconcile::{self, Guests};
-use crate::{ModuleError, ModuleFigures, Modules};
+use crate::protocol::effect::{ModuleRequest, ModuleResponse};
+use crate::reconcile::dry_run::DryRunSandbox;
+use crate::reconcile::{self, ModuleRunner};
+use crate::{ModuleError, ModuleRegistry, ModuleStats};
 
 /// A module registry and runner that has no modules and rejects uploads.
 pub struct NoModules;
 
-fn nothing_here<T>() -> Result<T, ModuleError> {
-    let why = "the node takes no part in the cluster; its /readyz says why";
-    Err(ModuleError::Invalid(why.to_owned()))
+fn unavailable<T>() -> Result<T, ModuleError> {
+    let reason = "the node takes no part in the cluster; its /readyz says why";
+    Err(ModuleError::Invalid(reason.to_owned()))
 }
 
-impl Modules for NoModules {
-    fn held(&self) -> Vec<Digest> {
+impl ModuleRegistry for NoModules {
+    fn loaded_digests(&self) -> Vec<Digest> {
         Vec::new()
     }
 
@@ -27,35 +27,35 @@ impl Modules for NoModules {
         Ok(None)
     }
 
-    fn keep(&self, _: Digest, _: &Bytes) -> Result<(), ModuleError> {
-        nothing_here()
+    fn install(&self, _: Digest, _: &Bytes) -> Result<(), ModuleError> {
+        unavailable()
     }
 
     fn unload(&self, _: Digest) {}
 
-    fn counts_once(&self, _: Digest) -> bool {
+    fn is_idempotent(&self, _: Digest) -> bool {
         false
     }
 
     fn inspect(&self, _: &Bytes, _: bool) -> Result<ModuleInfo, ModuleError> {
-        nothing_here()
+        unavailable()
     }
 
-    fn new_trial(&self) -> Result<Trial, ModuleError> {
-        nothing_here()
+    fn new_dry_run_sandbox(&self) -> Result<DryRunSandbox, ModuleError> {
+        unavailable()
     }
 
-    fn health(&self, _: Digest) -> ModuleFigures {
-        ModuleFigures::default()
+    fn stats(&self, _: Digest) -> ModuleStats {
+        ModuleStats::default()
     }
 
-    fn all_health(&self) -> BTreeMap<Digest, ModuleFigures> {
+    fn all_stats(&self) -> BTreeMap<Digest, ModuleStats> {
         BTreeMap::new()
     }
 }
 
-impl Guests for NoModules {
-    fn submit(&self, _: GuestRequest, done: reconcile::Done) {
-        done(GuestReply::Missing, 0);
+impl ModuleRunner for NoModules {
+    fn submit(&self, _: ModuleRequest, done: reconcile::ModuleCallback) {
+        done(ModuleResponse::Missing, 0);
     }
 }

@@ -7,156 +7,167 @@ use std::sync::atomic::Ordering;
 
 use tokio::sync::oneshot;
 
-use super::{Node, Waiting, lock, shuts_down};
+use super::{Node, ResponseChannels, lock, shutting_down_response};
 use crate::format;
-use crate::protocol::changes::{Changes, ChangesAsk};
-use crate::protocol::effect::{Input, Page, PageAsk, RequestId, Sums, SumsAsk};
-use crate::protocol::message::{ItemRequest, Refusal, Response};
-use crate::protocol::pending::Pending;
+use crate::protocol::changes::{ChangeFeedPage, ChangeFeedRequest};
+use crate::protocol::effect::{
+    BucketHashRequest, BucketHashes, Input, RequestId, ScanPage, ScanPageRequest,
+};
+use crate::protocol::message::{ItemRequest, Rejection, Response};
+use crate::protocol::pending::PendingMap;
 
 /// The wire format version that introduced scans and batches.
-const MANY_SINCE: u32 = 4;
+const SCAN_FORMAT_VERSION: u32 = 4;
 
 impl Node {
     /// Starts an item request immediately. The returned future holds only the response channel,
     /// which keeps callers' futures small.
-    pub fn item(&self, item: ItemRequest) -> impl Future<Output = Response> + use<> {
-        let answer = (!self.draining.load(Ordering::Relaxed)).then(|| {
-            let (asked, answer) = self.expect(item, &mut lock(&self.waiting));
-            self.begin(asked);
-            answer
+    pub fn execute_item(&self, item: ItemRequest) -> impl Future<Output = Response> + use<> {
+        let pending_response = (!self.draining.load(Ordering::Relaxed)).then(|| {
+            let (input, pending_response) =
+                self.register_request(item, &mut lock(&self.pending_items));
+            self.submit_input(input);
+            pending_response
         });
         async move {
-            match answer {
-                Some(answer) => answer.await,
-                None => shuts_down(),
+            match pending_response {
+                Some(pending_response) => pending_response.await,
+                None => shutting_down_response(),
             }
         }
     }
 
     /// Passes a client request to the state machine: batched on a single-threaded runtime, directly
     /// otherwise.
-    pub(super) fn begin(&self, asked: Input) {
-        match self.has_one_thread {
-            true => self.step_soon(asked),
-            false => self.step(asked),
+    pub(super) fn submit_input(&self, input: Input) {
+        match self.is_single_threaded {
+            true => self.enqueue_input(input),
+            false => self.step(input),
         }
     }
 
     /// Executes item requests as a batch that shares network messages and commits. Returns the
     /// responses in request order.
-    pub async fn items(&self, items: Vec<ItemRequest>) -> Vec<Response> {
+    pub async fn execute_items(&self, items: Vec<ItemRequest>) -> Vec<Response> {
         if self.draining.load(Ordering::Relaxed) {
-            return items.iter().map(|_| shuts_down()).collect();
+            return items.iter().map(|_| shutting_down_response()).collect();
         }
-        let (asked, answers): (Vec<Input>, Vec<_>) = {
-            let waiting = &mut lock(&self.waiting);
+        let (input, pending_responses): (Vec<Input>, Vec<_>) = {
+            let pending = &mut lock(&self.pending_items);
             let items = items.into_iter();
-            items.map(|item| self.expect(item, waiting)).unzip()
+            items.map(|item| self.register_request(item, pending)).unzip()
         };
-        self.step_all(asked);
-        let mut told = Vec::with_capacity(answers.len());
-        for answer in answers {
-            told.push(answer.await);
+        self.step_all(input);
+        let mut responses = Vec::with_capacity(pending_responses.len());
+        for pending_response in pending_responses {
+            responses.push(pending_response.await);
         }
-        told
+        responses
     }
 
     /// Assigns a request id, and returns the state machine input and a future for the response.
-    fn expect(
+    fn register_request(
         &self,
         item: ItemRequest,
-        waiting: &mut Pending<RequestId, oneshot::Sender<Response>>,
+        pending: &mut PendingMap<RequestId, oneshot::Sender<Response>>,
     ) -> (Input, impl Future<Output = Response> + use<>) {
-        let request = RequestId(self.next_request.fetch_add(1, Ordering::Relaxed));
-        let (is_write, needed) = (!item.ask.is_read(), item.w);
+        let request = RequestId(self.next_request_id.fetch_add(1, Ordering::Relaxed));
+        let (is_write, needed) = (!item.operation.is_read(), item.w);
         let (client, response) = oneshot::channel();
-        waiting.insert(request, client);
-        let answer = async move {
+        pending.insert(request, client);
+        let pending_response = async move {
             match response.await {
                 Ok(response) => response,
                 // The node is shutting down, so the write's outcome is unknown.
-                Err(_) if is_write => {
-                    Response::Refused(Refusal::QuorumUnmet { needed, got: 0, may_be_stored: true })
-                }
-                Err(_) => shuts_down(),
+                Err(_) if is_write => Response::Rejected(Rejection::QuorumUnmet {
+                    needed,
+                    got: 0,
+                    may_be_stored: true,
+                }),
+                Err(_) => shutting_down_response(),
             }
         };
-        (Input::Client { request, item }, answer)
+        (Input::Client { request, item }, pending_response)
     }
 
     /// Fails if any member's release predates scans and batches. `feature` names the operation in
     /// the error.
-    pub fn offers(&self, what: &str) -> Result<(), Refusal> {
+    pub fn require_scan_support(&self, feature: &str) -> Result<(), Rejection> {
         let machine = self.machine.lock();
-        let older = machine.membership().older_than(MANY_SINCE);
-        let names: Vec<&str> = older.map(|member| &*member.name).collect();
+        let outdated = machine.membership().members_below_format(SCAN_FORMAT_VERSION);
+        let names: Vec<&str> = outdated.map(|member| &*member.name).collect();
         if names.is_empty() {
             return Ok(());
         }
-        Err(Refusal::NotReady(format!(
-            "{what} need kinfold {} on every node; upgrade {} first",
-            format::release(MANY_SINCE),
+        Err(Rejection::NotReady(format!(
+            "{feature} need kinfold {} on every node; upgrade {} first",
+            format::release_name(SCAN_FORMAT_VERSION),
             names.join(", ")
         )))
     }
 
     /// Returns the cluster time derived from all members' clocks, in microseconds since the Unix
     /// epoch. Uses local time until peers have been heard from.
-    pub fn shared_us(&self) -> u64 {
-        let now = self.ports.clock.now();
-        self.machine.lock().shared_us(now)
+    pub fn cluster_time_us(&self) -> u64 {
+        let now = self.services.clock.now();
+        self.machine.lock().cluster_time_us(now)
     }
 
     /// Reads one page of a table's change feed and records the consumer's lag.
-    pub async fn changes(&self, ask: ChangesAsk) -> Result<Changes, Refusal> {
-        let table = ask.table;
+    pub async fn read_changes(
+        &self,
+        query: ChangeFeedRequest,
+    ) -> Result<ChangeFeedPage, Rejection> {
+        let table = query.table;
         let changes = match self.strict_table(table) {
-            Some(strict) => self.strict_changes(&strict, ask).await?,
+            Some(strict) => self.strict_changes(&strict, query).await?,
             None => {
-                let input = |request| Input::Changes { request, ask };
-                self.ask(&self.changes, input).await?
+                let input = |request| Input::Changes { request, params: query };
+                self.call_machine(&self.pending_feed_reads, input).await?
             }
         };
-        let behind_us = match changes.items.last().filter(|_| changes.more) {
-            Some(last) => self.ports.clock.now().wall_us.saturating_sub(last.written_at_us),
+        let lag_us = match changes.items.last().filter(|_| changes.has_more) {
+            Some(last) => self.services.clock.now().wall_us.saturating_sub(last.written_at_us),
             None => 0,
         };
-        let metrics = &self.ports.metrics;
-        metrics.changes_behind(table, behind_us / 1_000_000);
+        let metrics = &self.services.metrics;
+        metrics.record_change_feed_lag(table, lag_us / 1_000_000);
         Ok(changes)
     }
 
     /// Returns the checksums of a partition's rows.
-    pub async fn sums(&self, ask: SumsAsk) -> Result<Sums, Refusal> {
-        let input = |request| Input::Sums { request, ask };
-        self.ask(&self.sums, input).await
+    pub async fn partition_checksums(
+        &self,
+        query: BucketHashRequest,
+    ) -> Result<BucketHashes, Rejection> {
+        let input = |request| Input::BucketHashes { request, params: query };
+        self.call_machine(&self.pending_checksums, input).await
     }
 
     /// Scans one page of an eventual or strict table.
-    pub async fn page(&self, ask: PageAsk) -> Result<Page, Refusal> {
-        if let Some(strict) = self.strict_table(ask.table) {
-            return self.strict_page(&strict, ask).await;
+    pub async fn scan_page(&self, query: ScanPageRequest) -> Result<ScanPage, Rejection> {
+        if let Some(strict) = self.strict_table(query.table) {
+            return self.scan_strict_page(&strict, query).await;
         }
-        let input = |request| Input::Page { request, ask };
-        self.ask(&self.pages, input).await
+        let input = |request| Input::ScanPage { request, params: query };
+        self.call_machine(&self.pending_scans, input).await
     }
 
     /// Registers a response channel in `channels`, submits the request to the state machine and
     /// awaits the response.
-    async fn ask<T>(
+    async fn call_machine<T>(
         &self,
-        asking: &Waiting<Result<T, Refusal>>,
+        channels: &ResponseChannels<Result<T, Rejection>>,
         input: impl FnOnce(RequestId) -> Input,
-    ) -> Result<T, Refusal> {
-        let shuts_down = || Refusal::NotReady("it is shutting down".to_owned());
+    ) -> Result<T, Rejection> {
+        let shutting_down = || Rejection::NotReady("it is shutting down".to_owned());
         if self.draining.load(Ordering::Relaxed) {
-            return Err(shuts_down());
+            return Err(shutting_down());
         }
-        let request = RequestId(self.next_request.fetch_add(1, Ordering::Relaxed));
-        let (asker, answer) = oneshot::channel();
-        lock(asking).insert(request, asker);
+        let request = RequestId(self.next_request_id.fetch_add(1, Ordering::Relaxed));
+        let (sender, receiver) = oneshot::channel();
+        lock(channels).insert(request, sender);
         self.step(input(request));
-        answer.await.unwrap_or_else(|_| Err(shuts_down()))
+        receiver.await.unwrap_or_else(|_| Err(shutting_down()))
     }
 }

@@ -12,118 +12,124 @@ use tokio::sync::oneshot;
 
 use super::{Node, lock};
 use crate::protocol::effect::{Input, RequestId};
-use crate::protocol::groups::StrictItem;
-use crate::protocol::groups::StrictLook;
 use crate::protocol::id::NodeId;
-use crate::protocol::strict::groups::Poor;
-use crate::protocol::strict::request::{Refusal, Response};
+use crate::protocol::strict::groups::UnderReplicated;
+use crate::protocol::strict::request::{Rejection, Response};
+use crate::protocol::strict_tables::StrictItemRequest;
+use crate::protocol::strict_tables::StrictStatusQuery;
 
 /// Maximum wait for Raft leadership transfers at shutdown. Far more than they need, but short
 /// compared with the grace period for in-flight requests.
-const HAND_OVER: Duration = Duration::from_secs(2);
+const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between checks for the completion of a status query or leadership transfer.
-const LOOK: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Safety timeout for a cluster-wide status query. The state machine normally completes it within a
 /// second.
-const LOOK_AROUND: Duration = Duration::from_secs(3);
+const STATUS_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Cluster-wide availability and replication status of strict tables.
 #[derive(Clone, Debug, Default)]
-pub struct StrictView {
+pub struct StrictTablesStatus {
     /// The reason that strict tables are not ready yet, or `None` if they are.
     pub not_ready: Option<String>,
     /// The partitions that clients can neither read nor write.
-    pub unusable: Lacking,
+    pub unavailable: DegradedPartitions,
     /// The partitions with too few healthy replicas, including the unavailable ones.
-    pub short: Lacking,
+    pub under_replicated: DegradedPartitions,
 }
 
 /// Partitions with missing replicas, and the nodes responsible.
 #[derive(Clone, Debug, Default)]
-pub struct Lacking {
+pub struct DegradedPartitions {
     pub partitions: Vec<u32>,
     /// Names of the replica nodes that are down.
-    pub away: BTreeSet<Arc<str>>,
+    pub down_nodes: BTreeSet<Arc<str>>,
     /// Names of the replica nodes that are up, but have lost their data or are still receiving a
     /// snapshot.
-    pub empty: BTreeSet<Arc<str>>,
+    pub nodes_without_data: BTreeSet<Arc<str>>,
 }
 
-impl Lacking {
-    fn add(&mut self, poor: &Poor, name_of: impl Fn(&NodeId) -> Arc<str>) {
-        self.partitions.push(poor.partition.0);
-        self.away.extend(poor.away.iter().map(&name_of));
-        self.empty.extend(poor.empty.iter().map(&name_of));
+impl DegradedPartitions {
+    fn add(&mut self, group: &UnderReplicated, name_of: impl Fn(&NodeId) -> Arc<str>) {
+        self.partitions.push(group.partition.0);
+        self.down_nodes.extend(group.down_nodes.iter().map(&name_of));
+        self.nodes_without_data.extend(group.incomplete_nodes.iter().map(&name_of));
     }
 }
 
-fn shuts_down() -> Response {
-    Response::Refused(Refusal::NotReady("it is shutting down".to_owned()))
+fn shutting_down_response() -> Response {
+    Response::Rejected(Rejection::NotReady("it is shutting down".to_owned()))
 }
 
 impl Node {
     /// Starts a request on a strict table immediately, and returns a future for its response.
-    pub fn strict(&self, item: StrictItem) -> impl Future<Output = Response> + use<> {
-        let answer = (!self.draining.load(Ordering::Relaxed)).then(|| {
-            let (asked, answer) = self.expect_strict(item);
-            self.begin(asked);
-            answer
+    pub fn execute_strict(
+        &self,
+        item: StrictItemRequest,
+    ) -> impl Future<Output = Response> + use<> {
+        let pending_response = (!self.draining.load(Ordering::Relaxed)).then(|| {
+            let (input, pending_response) = self.register_strict_request(item);
+            self.submit_input(input);
+            pending_response
         });
         async move {
-            match answer {
-                Some(answer) => answer.await,
-                None => shuts_down(),
+            match pending_response {
+                Some(pending_response) => pending_response.await,
+                None => shutting_down_response(),
             }
         }
     }
 
     /// Executes strict requests as a batch that shares network messages and commits. Returns the
     /// responses in request order.
-    pub async fn stricts(&self, items: Vec<StrictItem>) -> Vec<Response> {
+    pub async fn execute_strict_batch(&self, items: Vec<StrictItemRequest>) -> Vec<Response> {
         if self.draining.load(Ordering::Relaxed) {
-            return items.iter().map(|_| shuts_down()).collect();
+            return items.iter().map(|_| shutting_down_response()).collect();
         }
         let items = items.into_iter();
-        let (asked, answers): (Vec<Input>, Vec<_>) =
-            items.map(|item| self.expect_strict(item)).unzip();
-        if !asked.is_empty() {
-            self.step_all(asked);
+        let (input, pending_responses): (Vec<Input>, Vec<_>) =
+            items.map(|item| self.register_strict_request(item)).unzip();
+        if !input.is_empty() {
+            self.step_all(input);
         }
-        let mut told = Vec::with_capacity(answers.len());
-        for answer in answers {
-            told.push(answer.await);
+        let mut responses = Vec::with_capacity(pending_responses.len());
+        for pending_response in pending_responses {
+            responses.push(pending_response.await);
         }
-        told
+        responses
     }
 
     /// Assigns a request id, and returns the state machine input and a future for the response.
-    fn expect_strict(&self, item: StrictItem) -> (Input, impl Future<Output = Response> + use<>) {
-        let is_read = item.ask.is_read();
-        let request = RequestId(self.next_request.fetch_add(1, Ordering::Relaxed));
+    fn register_strict_request(
+        &self,
+        item: StrictItemRequest,
+    ) -> (Input, impl Future<Output = Response> + use<>) {
+        let is_read = item.kind.is_read();
+        let request = RequestId(self.next_request_id.fetch_add(1, Ordering::Relaxed));
         let (client, response) = oneshot::channel();
-        lock(&self.strict).insert(request, client);
-        let answer = async move {
+        lock(&self.pending_strict).insert(request, client);
+        let pending_response = async move {
             match response.await {
                 Ok(response) => response,
-                Err(_) if is_read => shuts_down(),
-                Err(_) => Response::Refused(Refusal::QuorumUnmet { may_be_done: true }),
+                Err(_) if is_read => shutting_down_response(),
+                Err(_) => Response::Rejected(Rejection::QuorumUnmet { may_have_applied: true }),
             }
         };
         let item = Box::new(item);
-        (Input::Strict { request, item }, answer)
+        (Input::Strict { request, item }, pending_response)
     }
 
     /// Completes a strict request. The response is discarded if the client has disconnected.
-    pub(super) fn tell_strict(&self, request: RequestId, response: Response) {
-        if let Some(client) = lock(&self.strict).remove(&request) {
-            let _gone = client.send(response);
+    pub(super) fn send_strict_response(&self, request: RequestId, response: Response) {
+        if let Some(client) = lock(&self.pending_strict).remove(&request) {
+            let _ignored = client.send(response);
         }
     }
 
     /// Returns the effective replication factor of strict tables, limited by the node count, and
     /// the configured one.
-    pub fn strict_copies(&self) -> (u32, u32) {
+    pub fn strict_replica_counts(&self) -> (u32, u32) {
         let machine = self.machine.lock();
         let Some(layout) = machine.membership().layout() else {
             return (1, 1);
@@ -134,62 +140,65 @@ impl Node {
 
     /// Queries all nodes for the health of their Raft groups. Returns `None` if there are no strict
     /// tables or the query times out.
-    pub async fn strict_view(&self) -> Option<StrictView> {
-        let (look, effects) = self.machine.lock().look_at_strict(self.ports.clock.now());
-        self.perform(effects);
-        let look = match look {
-            StrictLook::Nothing => return None,
-            StrictLook::NotReady(why) => {
-                let not_ready = Some(why);
-                return Some(StrictView { not_ready, ..StrictView::default() });
+    pub async fn strict_status(&self) -> Option<StrictTablesStatus> {
+        let (query, effects) =
+            self.machine.lock().start_strict_status_query(self.services.clock.now());
+        self.run_effects(effects);
+        let query = match query {
+            StrictStatusQuery::NoStrictTables => return None,
+            StrictStatusQuery::NotReady(reason) => {
+                let not_ready = Some(reason);
+                return Some(StrictTablesStatus { not_ready, ..StrictTablesStatus::default() });
             }
-            StrictLook::Asked(look) => look,
+            StrictStatusQuery::Pending(query) => query,
         };
-        let seen = async {
+        let completion = async {
             loop {
-                if let Some(view) = self.strict_seen(look) {
-                    return view;
+                if let Some(status) = self.status_query_result(query) {
+                    return status;
                 }
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
         // The query completes quickly unless the node is shutting down.
-        tokio::time::timeout(LOOK_AROUND, seen).await.ok()
+        tokio::time::timeout(STATUS_QUERY_TIMEOUT, completion).await.ok()
     }
 
     /// Returns the result of a status query with node names resolved, or `None` while it is in
     /// progress.
-    fn strict_seen(&self, look: u64) -> Option<StrictView> {
+    fn status_query_result(&self, query: u64) -> Option<StrictTablesStatus> {
         let machine = self.machine.lock();
         let name_of = |node: &NodeId| {
             let member = machine.membership().member(*node);
             member.map_or_else(|| Arc::from(node.to_string()), |member| member.name.clone())
         };
-        let mut view = StrictView::default();
-        for poor in machine.strict_seen(look)? {
-            view.short.add(poor, name_of);
-            if !poor.is_usable {
-                view.unusable.add(poor, name_of);
+        let mut status = StrictTablesStatus::default();
+        for group in machine.strict_status_result(query)? {
+            status.under_replicated.add(group, name_of);
+            if !group.is_available {
+                status.unavailable.add(group, name_of);
             }
         }
-        Some(view)
+        Some(status)
     }
 
     /// Transfers leadership of this node's Raft groups before shutdown, so that clients need not
     /// wait for elections (Ongaro's thesis, §3.10).
-    pub async fn hand_over(&self) {
+    pub async fn transfer_leadership(&self) {
         let effects = {
             let mut machine = self.machine.lock();
-            machine.hand_over(self.ports.clock.now())
+            machine.transfer_leadership(self.services.clock.now())
         };
-        self.perform(effects);
-        let handed_over = async {
-            while !self.machine.lock().has_handed_over() {
-                tokio::time::sleep(LOOK).await;
+        self.run_effects(effects);
+        let transfers_done = async {
+            while !self.machine.lock().has_transferred_leadership() {
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        if tokio::time::timeout(HAND_OVER, handed_over).await.is_err() {
-            tracing::warn!("no other node took over strict tables within {HAND_OVER:?}");
+        if tokio::time::timeout(LEADERSHIP_TRANSFER_TIMEOUT, transfers_done).await.is_err() {
+            tracing::warn!(
+                "no other node took over strict tables within {LEADERSHIP_TRANSFER_TIMEOUT:?}"
+            );
         }
     }
 }

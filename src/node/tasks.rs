@@ -10,64 +10,64 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::MissedTickBehavior;
 
-use super::{Node, changes, indexes, lock};
+use super::{Node, cluster_events, indexes, lock};
 use crate::clock::Stopwatch;
 use crate::protocol::effect::Input;
 use crate::protocol::id::{ClusterId, NodeId};
-use crate::protocol::time::STANDSTILL_MS;
+use crate::protocol::time::PAUSE_THRESHOLD_MS;
 
 /// Interval between state machine ticks. The shortest timer is the 50 ms delay of hedged requests,
 /// and an idle tick costs about a microsecond.
-const TICK: Duration = Duration::from_millis(10);
+const TICK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Interval at which changes in peer liveness are logged.
-const LOOK_MS: u64 = 1_000;
+const LIVENESS_LOG_INTERVAL_MS: u64 = 1_000;
 
 /// Interval at which rate limit usage is sent to peers. In between, each peer can admit the same
 /// amount again.
-const TELL_USED_MS: u64 = 1_000;
+const USAGE_BROADCAST_INTERVAL_MS: u64 = 1_000;
 
 /// Queue of inputs for the state machine from clients and other threads. It is bounded indirectly,
 /// by admission control and by the store's and sandbox's queues.
 #[derive(Default)]
 pub(super) struct Inbox {
-    waiting: Mutex<Waiting>,
+    queue: Mutex<InputQueue>,
     arrived: Notify,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct InputQueue {
     inputs: Vec<Input>,
     /// Time since the oldest queued input arrived.
-    since: Option<Stopwatch>,
+    oldest_age: Option<Stopwatch>,
 }
 
 impl Inbox {
     /// Appends an input, and wakes the inbox task if the queue was empty.
-    pub fn put(&self, input: Input) {
-        let mut waiting = lock(&self.waiting);
-        let is_first = waiting.inputs.is_empty();
-        if is_first {
-            waiting.since = Some(Stopwatch::start());
+    pub fn push(&self, input: Input) {
+        let mut queue = lock(&self.queue);
+        let was_empty = queue.inputs.is_empty();
+        if was_empty {
+            queue.oldest_age = Some(Stopwatch::start());
         }
-        waiting.inputs.push(input);
-        drop(waiting);
-        if is_first {
+        queue.inputs.push(input);
+        drop(queue);
+        if was_empty {
             self.arrived.notify_one();
         }
     }
 
     /// Moves all queued inputs to the front of `inputs`.
-    pub fn take_before(&self, inputs: &mut Vec<Input>) {
-        let mut waiting = lock(&self.waiting);
-        let since = waiting.since.take();
-        if since.is_some_and(|since| since.elapsed_ms() >= STANDSTILL_MS) {
+    pub fn drain_to_front(&self, inputs: &mut Vec<Input>) {
+        let mut queue = lock(&self.queue);
+        let oldest_age = queue.oldest_age.take();
+        if oldest_age.is_some_and(|oldest_age| oldest_age.elapsed_ms() >= PAUSE_THRESHOLD_MS) {
             // The process was paused, so expire the queued requests: their clients may have timed
             // out.
-            waiting.inputs.iter_mut().for_each(Input::expire);
+            queue.inputs.iter_mut().for_each(Input::expire);
         }
-        waiting.inputs.append(inputs);
-        std::mem::swap(&mut waiting.inputs, inputs);
+        queue.inputs.append(inputs);
+        std::mem::swap(&mut queue.inputs, inputs);
     }
 }
 
@@ -76,19 +76,19 @@ impl Inbox {
 pub(super) fn start(
     inbox: Arc<Inbox>,
     node: Weak<Node>,
-    joined: impl Fn(ClusterId) + Send + 'static,
+    on_join: impl Fn(ClusterId) + Send + 'static,
 ) {
-    tokio::spawn(indexes::build(node.clone()));
-    tokio::spawn(indexes::compare(node.clone()));
-    let taking = node.clone();
-    tokio::spawn(keep_up(move || take_in(inbox.clone(), taking.clone())));
+    tokio::spawn(indexes::run_index_backfill(node.clone()));
+    tokio::spawn(indexes::run_index_verification(node.clone()));
+    let inbox_node = node.clone();
+    tokio::spawn(restart_on_panic(move || process_inbox(inbox.clone(), inbox_node.clone())));
     // The mutex only lets a restarted tick task reuse the callback; it is never contended.
-    let joined = Arc::new(Mutex::new(joined));
-    tokio::spawn(keep_up(move || tick(node.clone(), joined.clone())));
+    let on_join = Arc::new(Mutex::new(on_join));
+    tokio::spawn(restart_on_panic(move || run_ticker(node.clone(), on_join.clone())));
 }
 
 /// Runs a task and restarts it after each panic, until it completes or is cancelled.
-async fn keep_up<T>(task: impl Fn() -> T)
+async fn restart_on_panic<T>(task: impl Fn() -> T)
 where
     T: Future<Output = ()> + Send + 'static,
 {
@@ -105,50 +105,50 @@ where
 }
 
 /// Feeds queued inputs to the state machine in batches, until the node is dropped.
-async fn take_in(inbox: Arc<Inbox>, node: Weak<Node>) {
+async fn process_inbox(inbox: Arc<Inbox>, node: Weak<Node>) {
     let mut inputs = Vec::new();
     loop {
         inbox.arrived.notified().await;
         let Some(node) = node.upgrade() else { return };
-        node.step_with_waiting(&mut inputs);
+        node.step_with_inbox(&mut inputs);
     }
 }
 
 /// Drives the state machine's timers, usage broadcasts and status logging, until the node is
 /// dropped.
-async fn tick(node: Weak<Node>, joined: Arc<Mutex<impl Fn(ClusterId)>>) {
-    let mut told = false;
-    let mut told_used_ms = 0;
-    let mut looked_ms = 0;
-    let mut reached = changes::Reach::new();
+async fn run_ticker(node: Weak<Node>, on_join: Arc<Mutex<impl Fn(ClusterId)>>) {
+    let mut has_reported_join = false;
+    let mut last_usage_broadcast_ms = 0;
+    let mut last_liveness_check_ms = 0;
+    let mut previous_liveness = cluster_events::PeerLiveness::new();
     let mut reason = None;
-    let mut ticks = tokio::time::interval(TICK);
+    let mut ticks = tokio::time::interval(TICK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
         let Some(node) = node.upgrade() else { return };
         node.step(Input::Tick);
         let now_ms = node.machine.lock().now().monotonic_ms;
-        if now_ms >= told_used_ms + TELL_USED_MS {
-            told_used_ms = now_ms;
-            let used = lock(&node.shares).tell();
-            if !used.is_empty() {
-                node.step(Input::Used { used });
+        if now_ms >= last_usage_broadcast_ms + USAGE_BROADCAST_INTERVAL_MS {
+            last_usage_broadcast_ms = now_ms;
+            let usage = lock(&node.rate_limits).take_usage_report();
+            if !usage.is_empty() {
+                node.step(Input::LocalUsage { usage });
             }
         }
-        if now_ms >= looked_ms + LOOK_MS {
-            looked_ms = now_ms;
-            let reach = changes::reach(&node.machine.lock());
-            changes::log_reach(&reached, &reach);
-            reached = reach;
+        if now_ms >= last_liveness_check_ms + LIVENESS_LOG_INTERVAL_MS {
+            last_liveness_check_ms = now_ms;
+            let liveness = cluster_events::peer_liveness(&node.machine.lock());
+            cluster_events::log_liveness_changes(&previous_liveness, &liveness);
+            previous_liveness = liveness;
         }
-        node.tell_readiness(&mut reason);
-        if !told {
+        node.log_readiness_change(&mut reason);
+        if !has_reported_join {
             let cluster = node.machine.lock().membership().cluster();
             if let Some(cluster) = cluster {
                 tracing::info!(node = %node.name, %cluster, "in a cluster");
-                lock(&joined)(cluster);
-                told = true;
+                lock(&on_join)(cluster);
+                has_reported_join = true;
             }
         }
     }
@@ -157,13 +157,13 @@ async fn tick(node: Weak<Node>, joined: Arc<Mutex<impl Fn(ClusterId)>>) {
 impl Node {
     /// Returns whether this node is ready and has the lowest id among the live nodes. That node
     /// runs cluster-wide maintenance of strict tables.
-    pub fn is_first_up(&self) -> bool {
+    pub fn is_maintenance_leader(&self) -> bool {
         let machine = self.machine.lock();
-        let me = machine.membership().me().node;
-        let is_first = |node: NodeId| node >= me || !machine.is_up(node);
+        let local_id = machine.membership().me().node;
+        let is_first = |node: NodeId| node >= local_id || !machine.is_up(node);
         machine.has_strict_groups()
             && machine.readiness().is_ok()
-            && machine.membership().members().all(|it| is_first(it.node))
+            && machine.membership().members().all(|member| is_first(member.node))
     }
 }
 
@@ -178,39 +178,39 @@ mod tests {
     use tokio::time::timeout;
 
     use super::*;
-    use crate::clock::{Clock, Dice, ManualClock};
+    use crate::clock::{Clock, ManualClock, SeededRng};
     use crate::metrics::Metrics;
     use crate::protocol::catalog::{QuorumSize, TableDefinition};
     use crate::protocol::context::Context;
     use crate::protocol::effect::{Address, RequestId};
-    use crate::protocol::groups::StrictItem;
     use crate::protocol::id::{ItemKey, NodeId, Partition, TableId};
     use crate::protocol::machine::Machine;
-    use crate::protocol::membership::{Identity, Pace};
-    use crate::protocol::message::{Ask, ItemRequest, Message, Response};
+    use crate::protocol::membership::{GossipTiming, NodeIdentity};
+    use crate::protocol::message::{ItemOperation, ItemRequest, Message, Response};
+    use crate::protocol::strict_tables::StrictItemRequest;
     use crate::store::memory::MemoryStore;
     use crate::transport::Transport;
-    use crate::{NoModules, Ports};
+    use crate::{NoModules, NodeServices};
 
     /// A transport that discards all messages.
-    struct Alone;
+    struct NullTransport;
 
-    impl Transport for Alone {
+    impl Transport for NullTransport {
         fn send(&self, _: NodeId, _: &Address, _: Message) {}
 
-        fn contact(&self, _: &Address, _: Message) {}
+        fn send_to_address(&self, _: &Address, _: Message) {}
     }
 
     /// A clock that advances on every read, and panics once when `should_panic` is set.
     #[derive(Default)]
-    struct Breaking {
+    struct PanickingClock {
         clock: ManualClock,
-        breaks: AtomicBool,
+        should_panic: AtomicBool,
     }
 
-    impl Clock for Breaking {
+    impl Clock for PanickingClock {
         fn now(&self) -> crate::clock::Now {
-            assert!(!self.breaks.swap(false, Ordering::SeqCst), "it was to break");
+            assert!(!self.should_panic.swap(false, Ordering::SeqCst), "injected clock panic");
             self.clock.advance_ms(10);
             self.clock.now()
         }
@@ -218,10 +218,10 @@ mod tests {
 
     /// Starts a node. Once `rng_should_panic` is set, the next step that draws a random number
     /// panics.
-    fn node(clock: Arc<Breaking>, dice_break: Arc<AtomicBool>) -> Arc<Node> {
-        let identity = Identity {
+    fn start_node(clock: Arc<PanickingClock>, rng_should_panic: Arc<AtomicBool>) -> Arc<Node> {
+        let identity = NodeIdentity {
             name: "n1".into(),
-            node: NodeId::of("n1"),
+            node: NodeId::from_name("n1"),
             address: "127.0.0.1:1".into(),
             weight_milli: 1000,
             zone: "z".into(),
@@ -230,42 +230,42 @@ mod tests {
             partitions: 16,
             replicas: 1,
         };
-        let mut dice = Dice::from_seed(1);
+        let mut rng = SeededRng::from_seed(1);
         clock.clock.advance_ms(1_700_000_000_000);
-        let (machine, first) = Machine::new(
+        let (machine, initial_effects) = Machine::new(
             identity,
-            Pace::default(),
+            GossipTiming::default(),
             None,
             7,
             clock.now(),
             Box::new(move || {
-                assert!(!dice_break.swap(false, Ordering::SeqCst), "planted panic");
-                dice.next_u64()
+                assert!(!rng_should_panic.swap(false, Ordering::SeqCst), "planted panic");
+                rng.next_u64()
             }),
         );
-        let ports = Ports {
+        let services = NodeServices {
             clock,
             store: Arc::new(MemoryStore::new(7)),
-            guests: Arc::new(NoModules),
+            module_runner: Arc::new(NoModules),
             modules: Arc::new(NoModules),
             metrics: Arc::new(Metrics::new()),
         };
-        let node = Node::new("n1".into(), machine, ports);
-        node.start(Arc::new(Alone), first, |_| {});
+        let node = Node::new("n1".into(), machine, services);
+        node.start(Arc::new(NullTransport), initial_effects, |_| {});
         node
     }
 
-    const PATIENCE: Duration = Duration::from_secs(60);
+    const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
     /// Polls `condition` once per tick until it is true. Panics on timeout.
-    async fn until(holds: impl Fn() -> bool) {
+    async fn wait_until(condition: impl Fn() -> bool) {
         for _ in 0..10_000 {
-            if holds() {
+            if condition() {
                 return;
             }
-            tokio::time::sleep(TICK).await;
+            tokio::time::sleep(TICK_INTERVAL).await;
         }
-        panic!("it never came about");
+        panic!("timed out waiting for the condition");
     }
 
     async fn put(node: &Node) -> Response {
@@ -274,36 +274,36 @@ mod tests {
             table,
             partition: node.partition("carts", b"ann"),
             key: ItemKey::new(table, b"ann", None),
-            ask: Ask::Put {
-                client: Context::new(),
+            operation: ItemOperation::Put {
+                client_context: Context::new(),
                 value: Bytes::from_static(b"milk"),
                 content_type: "text/plain".into(),
-                representation: false,
+                return_item: false,
             },
             r: 1,
             w: 1,
-            strict: false,
+            strict_quorum: false,
             timeout_ms: 60_000,
-            once: None,
-            ends_us: None,
+            idempotency: None,
+            expires_at_us: None,
         };
-        node.item(request).await
+        node.execute_item(request).await
     }
 
     /// Environment variable that selects the task in which the test's child process panics.
-    const PANIC_IN: &str = "KINFOLD_TEST_PANIC_IN";
+    const PANIC_TASK_ENV_VAR: &str = "KINFOLD_TEST_PANIC_IN";
 
     /// Makes a step panic in the given task. Returns only if the process survives that.
     async fn panic_in(task: &str) {
         crate::logging::init("error", crate::logging::LogFormat::Text).expect("a log");
-        let breaks = Arc::new(AtomicBool::new(false));
-        let node = node(Arc::default(), breaks.clone());
-        until(|| node.readiness().is_ok()).await;
-        breaks.store(true, Ordering::SeqCst);
-        let item = StrictItem {
+        let should_panic = Arc::new(AtomicBool::new(false));
+        let node = start_node(Arc::default(), should_panic.clone());
+        wait_until(|| node.readiness().is_ok()).await;
+        should_panic.store(true, Ordering::SeqCst);
+        let item = StrictItemRequest {
             partition: Partition(0),
             key: ItemKey::new(TableId(1), b"ann", None),
-            ask: crate::protocol::strict::request::Ask::Get,
+            kind: crate::protocol::strict::request::RequestKind::Get,
             attempt: None,
             timeout_ms: 1_000,
         };
@@ -315,21 +315,21 @@ mod tests {
                     || node.step(Input::Strict { request: RequestId(0), item: Box::new(item) });
                 assert!(catch_unwind(AssertUnwindSafe(step)).is_err());
             }
-            "inbox" => drop(node.strict(item)),
+            "inbox" => drop(node.execute_strict(item)),
             _ => {}
         }
-        until(|| !breaks.load(Ordering::SeqCst)).await;
+        wait_until(|| !should_panic.load(Ordering::SeqCst)).await;
     }
 
     #[tokio::test]
     async fn panic_inside_a_step_stops_the_process() {
-        if let Ok(task) = std::env::var(PANIC_IN) {
+        if let Ok(task) = std::env::var(PANIC_TASK_ENV_VAR) {
             return panic_in(&task).await;
         }
         for task in ["handler", "inbox", "tick"] {
             let child = Command::new(std::env::current_exe().expect("the test binary"))
                 .args(["--exact", "tasks::tests::panic_inside_a_step_stops_the_process"])
-                .env(PANIC_IN, task)
+                .env(PANIC_TASK_ENV_VAR, task)
                 .output()
                 .expect("the child starts");
             let log = String::from_utf8_lossy(&child.stderr);
@@ -341,9 +341,9 @@ mod tests {
 
     #[tokio::test]
     async fn panic_outside_a_step_ends_neither_task() {
-        let clock = Arc::new(Breaking::default());
-        let node = node(clock.clone(), Arc::default());
-        until(|| node.readiness().is_ok()).await;
+        let clock = Arc::new(PanickingClock::default());
+        let node = start_node(clock.clone(), Arc::default());
+        wait_until(|| node.readiness().is_ok()).await;
         let definition = TableDefinition {
             n: 1,
             r: QuorumSize::Count(1),
@@ -352,24 +352,24 @@ mod tests {
         };
         let tables = BTreeMap::from([("carts".to_owned(), definition)]);
         node.apply_config_tables(tables).await.expect("a table");
-        until(|| node.tables().contains_key("carts")).await;
-        let has_broken = || !clock.breaks.load(Ordering::SeqCst);
+        wait_until(|| node.tables().contains_key("carts")).await;
+        let has_panicked = || !clock.should_panic.load(Ordering::SeqCst);
         // The next clock read, which panics, is usually for the request and sometimes for a tick.
         for _ in 0..20 {
-            clock.breaks.store(true, Ordering::SeqCst);
-            let asking = {
+            clock.should_panic.store(true, Ordering::SeqCst);
+            let request_task = {
                 let node = node.clone();
                 tokio::spawn(async move { put(&node).await })
             };
-            until(has_broken).await;
-            asking.abort();
-            let wrote = timeout(PATIENCE, put(&node)).await;
-            let wrote = wrote.expect("requests are still taken in");
-            assert!(matches!(wrote, Response::Written { .. }), "{wrote:?}");
+            wait_until(has_panicked).await;
+            request_task.abort();
+            let response = timeout(RESPONSE_TIMEOUT, put(&node)).await;
+            let response = response.expect("requests are still processed");
+            assert!(matches!(response, Response::Written { .. }), "{response:?}");
         }
-        clock.breaks.store(true, Ordering::SeqCst);
-        until(has_broken).await;
-        let then = clock.clock.now().monotonic_ms;
-        until(|| clock.clock.now().monotonic_ms > then).await;
+        clock.should_panic.store(true, Ordering::SeqCst);
+        wait_until(has_panicked).await;
+        let before_ms = clock.clock.now().monotonic_ms;
+        wait_until(|| clock.clock.now().monotonic_ms > before_ms).await;
     }
 }

@@ -6,14 +6,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{ModuleFigures, Node, Trouble};
-use crate::format::release;
+use super::{ModuleHealth, ModuleStats, Node};
+use crate::format::release_name;
 use crate::logging;
-use crate::metrics::{self, Family, NodeState, Samples};
-use crate::protocol::access::Posture;
+use crate::metrics::{self, MetricFamily, MetricSamples, NodeState};
+use crate::protocol::access::SecurityStatus;
 use crate::protocol::catalog::Digest;
-use crate::protocol::id::{ItemKey, NodeId, Partition, Position, TableId};
-use crate::protocol::membership::Status;
+use crate::protocol::id::{ItemKey, NodeId, Partition, RingPosition, TableId};
+use crate::protocol::membership::MemberStatus;
 
 /// Cluster status, as returned by `GET /v1/cluster`.
 #[derive(Clone, Debug)]
@@ -23,14 +23,14 @@ pub struct ClusterView {
     pub layout_version: u64,
     /// Version of the layout used for reads. It lags the latest layout while data is being
     /// rebalanced.
-    pub layout_read: u64,
+    pub read_layout_version: u64,
     pub members: Vec<MemberView>,
     /// Number of partitions in the read layout with fewer live replicas than the replication
     /// factor, or than the member count if that is lower.
     pub under_replicated: u64,
     /// Number of items stored on this node for partitions that it is not a primary of, including
     /// those held as a fallback.
-    pub strays: u64,
+    pub misplaced_items: u64,
     /// The partition transfers to this node that are in progress.
     pub transfers: Vec<TransferView>,
 }
@@ -62,22 +62,22 @@ pub struct MemberView {
     /// The member's clock minus this node's, estimated from gossip. `None` before the first round.
     pub clock_offset_us: Option<i64>,
     /// The authentication settings that the member reports.
-    pub posture: Posture,
+    pub security_status: SecurityStatus,
 }
 
 /// The ring position and replicas of a key, as returned by `GET
 /// /v1/cluster/ring/{table}/{partition_key}`.
 #[derive(Clone, Debug)]
-pub struct RingView {
-    pub position: Position,
+pub struct KeyPlacementView {
+    pub position: RingPosition,
     pub partition: Partition,
     /// The key's preference list. The first `n` nodes are primaries.
-    pub preference: Vec<PreferenceView>,
+    pub preference: Vec<PreferenceListEntry>,
 }
 
 /// The assignment of partitions to nodes, as returned by `GET /v1/cluster/ring`.
 #[derive(Clone, Debug)]
-pub struct OwnersView {
+pub struct PartitionMapView {
     /// Name of the node that produced this view.
     pub node: Arc<str>,
     pub cluster: Option<String>,
@@ -86,12 +86,12 @@ pub struct OwnersView {
     /// The name and address of each node in the layout.
     pub nodes: Vec<(Arc<str>, Arc<str>)>,
     /// The primaries of each partition in preference order, as indexes into `nodes`.
-    pub owners: Vec<Vec<u32>>,
+    pub primaries: Vec<Vec<u32>>,
 }
 
 /// One node in a key's preference list.
 #[derive(Clone, Debug)]
-pub struct PreferenceView {
+pub struct PreferenceListEntry {
     pub node: Arc<str>,
     pub address: Arc<str>,
     pub up: bool,
@@ -101,53 +101,54 @@ pub struct PreferenceView {
 impl Node {
     /// Returns the approximate total size of an item's siblings if it is large and stored on this
     /// node, otherwise 0.
-    pub fn weight(&self, key: &ItemKey) -> u64 {
-        self.ports.store.weight(key)
+    pub fn large_item_bytes(&self, key: &ItemKey) -> u64 {
+        self.services.store.large_row_bytes(key)
     }
 
     /// Returns the size of the table's largest item on this node, or 0 if it has no large items.
-    pub fn heaviest(&self, table: TableId) -> u64 {
-        self.ports.store.heaviest(table)
+    pub fn max_large_item_bytes(&self, table: TableId) -> u64 {
+        self.services.store.largest_row_bytes(table)
     }
 
     /// Returns this node's view of the cluster.
     pub fn cluster_view(&self) -> ClusterView {
         let machine = self.machine.lock();
         let membership = machine.membership();
-        let me = membership.me().node;
+        let local_id = membership.me().node;
         let layout = membership.layout();
         let mut members: Vec<MemberView> = membership
             .members()
-            .filter(|member| member.status != Status::Removed)
+            .filter(|member| member.status != MemberStatus::Removed)
             .map(|member| MemberView {
                 node: member.name.clone(),
                 address: member.address.clone(),
-                release: release(member.wire_version),
+                release: release_name(member.wire_version),
                 status: member.status.as_str(),
                 up: machine.is_up(member.node),
                 zone: member.zone.clone(),
                 weight: f64::from(member.weight_milli) / 1000.0,
                 partitions: layout
                     .map_or(0, |layout| layout.partitions_of(member.node).count() as u64),
-                hints: machine.hints_held(member.node),
-                clock_offset_us: if member.node == me {
+                hints: machine.hint_count(member.node),
+                clock_offset_us: if member.node == local_id {
                     Some(0)
                 } else {
                     membership.clock_offset_us(member.node, machine.now())
                 },
-                posture: member.posture,
+                security_status: member.security_status,
             })
             .collect();
         members.sort_by(|left, right| left.node.cmp(&right.node));
-        let under_replicated = membership.reading().map_or(0, |layout| {
-            let wanted = members.len().min(layout.replicas() as usize);
+        let under_replicated = membership.read_layout().map_or(0, |layout| {
+            let target_replicas = members.len().min(layout.replicas() as usize);
             (0..layout.partitions())
                 .filter(|&partition| {
                     // This node does not count as a live replica while it is being rebuilt.
                     let live = layout.holders(Partition(partition)).filter(|&node| {
-                        machine.is_up(node) && (node != me || membership.is_filled())
+                        machine.is_up(node)
+                            && (node != local_id || membership.is_synced_for_reads())
                     });
-                    live.count() < wanted
+                    live.count() < target_replicas
                 })
                 .count() as u64
         });
@@ -169,17 +170,17 @@ impl Node {
             node: self.name.clone(),
             cluster: membership.cluster().map(|cluster| cluster.to_string()),
             layout_version: layout.map_or(0, |layout| layout.version()),
-            layout_read: membership.reading().map_or(0, |layout| layout.version()),
+            read_layout_version: membership.read_layout().map_or(0, |layout| layout.version()),
             members,
             under_replicated,
-            strays: machine.strays(),
+            misplaced_items: machine.misplaced_item_count(),
             transfers,
         }
     }
 
     /// Returns the partition count and replication factor, both fixed at bootstrap. Returns `None`
     /// until a layout is known.
-    pub fn shape(&self) -> Option<(u32, u32)> {
+    pub fn partition_and_replica_counts(&self) -> Option<(u32, u32)> {
         let machine = self.machine.lock();
         let layout = machine.membership().layout()?;
         Some((layout.partitions(), layout.replicas()))
@@ -187,83 +188,86 @@ impl Node {
 
     /// Returns a key's partition and preference list, or `None` if the table does not exist or no
     /// layout is known.
-    pub fn ring_view(&self, table: &str, partition_key: &[u8]) -> Option<RingView> {
+    pub fn ring_view(&self, table: &str, partition_key: &[u8]) -> Option<KeyPlacementView> {
         let machine = self.machine.lock();
         let definition = machine.tables().get(table)?.definition.clone();
-        let ring = machine.reading_ring()?;
-        let position = Position::of(table, partition_key);
+        let ring = machine.read_ring()?;
+        let position = RingPosition::from_key(table, partition_key);
         let partition = ring.partition(position);
         let membership = machine.membership();
         let preference = ring
             .preference(partition)
             .iter()
             .enumerate()
-            .map(|(place, &node)| {
+            .map(|(rank, &node)| {
                 let member = membership.member(node);
-                PreferenceView {
+                PreferenceListEntry {
                     node: member.map_or_else(|| node.to_string().into(), |m| m.name.clone()),
                     address: member.map_or_else(|| "".into(), |m| m.address.clone()),
                     up: machine.is_up(node),
-                    primary: place < definition.n as usize,
+                    primary: rank < definition.n as usize,
                 }
             })
             .collect();
-        Some(RingView { position, partition, preference })
+        Some(KeyPlacementView { position, partition, preference })
     }
 
     /// Returns the primaries of every partition, or `None` until a layout is known.
-    pub fn owners_view(&self) -> Option<OwnersView> {
+    pub fn partition_map_view(&self) -> Option<PartitionMapView> {
         let (cluster, layout, nodes) = {
             let machine = self.machine.lock();
-            let layout = machine.reading_ring()?.layout().clone();
+            let layout = machine.read_ring()?.layout().clone();
             let membership = machine.membership();
-            let named = |node: &NodeId| match membership.member(*node) {
+            let name_and_address = |node: &NodeId| match membership.member(*node) {
                 Some(member) => (member.name.clone(), member.address.clone()),
                 None => (Arc::from(node.to_string()), Arc::from("")),
             };
-            let nodes = layout.nodes().iter().map(named).collect();
+            let nodes = layout.nodes().iter().map(name_and_address).collect();
             let cluster = membership.cluster().map(|cluster| cluster.to_string());
             (cluster, layout, nodes)
         };
-        let owners = |partition| layout.holder_indices(Partition(partition));
-        Some(OwnersView {
+        let primaries = |partition| layout.holder_indices(Partition(partition));
+        Some(PartitionMapView {
             node: self.name.clone(),
             cluster,
             layout: layout.version(),
             nodes,
-            owners: (0..layout.partitions())
-                .map(|partition| owners(partition).iter().map(|&at| at.into()).collect())
+            primaries: (0..layout.partitions())
+                .map(|partition| primaries(partition).iter().map(|&index| index.into()).collect())
                 .collect(),
         })
     }
 
     /// Returns a module's bytes, or `None` if it is missing or unreadable on this node.
     pub fn module_bytes(&self, digest: Digest) -> Option<Bytes> {
-        self.ports.modules.bytes(digest).unwrap_or_else(|error| {
+        self.services.modules.bytes(digest).unwrap_or_else(|error| {
             tracing::warn!(%digest, %error, "a module cannot be read");
             None
         })
     }
 
     /// Returns a module's execution statistics on this node.
-    pub fn module_health(&self, digest: Digest) -> ModuleFigures {
-        self.ports.modules.health(digest)
+    pub fn module_stats(&self, digest: Digest) -> ModuleStats {
+        self.services.modules.stats(digest)
     }
 
     /// Returns the failure and quarantine state of each module that has failed on this node.
-    pub fn troubles(&self) -> BTreeMap<Digest, Trouble> {
-        self.ports.guests.troubles()
+    pub fn module_failures(&self) -> BTreeMap<Digest, ModuleHealth> {
+        self.services.module_runner.module_health()
     }
 
     /// Renders the response body of `/metrics`.
     pub fn metrics_text(&self) -> String {
         let counters = self.machine.lock().counters();
         let cluster = self.cluster_view();
-        let of_members =
-            |name, help, samples| Family { name, help, samples: Samples::Gauge(samples) };
+        let member_gauge = |name, help, samples| MetricFamily {
+            name,
+            help,
+            samples: MetricSamples::Gauge(samples),
+        };
         let members = cluster.members.iter();
         let access = members.clone().map(|member| {
-            let mode = member.posture.mode.to_string();
+            let mode = member.security_status.mode.to_string();
             let labels = vec![("node", member.node.to_string()), ("mode", mode)];
             (labels, 1.0)
         });
@@ -271,36 +275,40 @@ impl Node {
             let labels = vec![("node", member.node.to_string())];
             (labels, f64::from(u8::from(member.up)))
         });
-        let seen = [
-            of_members(
+        let member_families = [
+            member_gauge(
                 "kinfold_member_access",
                 "What becomes of those without a key at each member",
                 access.collect(),
             ),
-            of_members(
+            member_gauge(
                 "kinfold_member_up",
                 "Whether each member seems to be up from here",
                 up.collect(),
             ),
         ];
-        let mut families = metrics::of_node(&NodeState {
+        let mut families = metrics::node_metrics(&NodeState {
             cluster,
-            is_ready: self.invitation().is_ok(),
-            started_s: self.started_us as f64 / 1e6,
+            is_ready: self.load_balancer_readiness().is_ok(),
+            start_time_s: self.started_us as f64 / 1e6,
         });
-        families.extend(metrics::of_process());
-        families.extend(self.ports.metrics.of_tables(self.tables().values()));
-        families.extend(metrics::of_machine(&counters));
-        families.extend(metrics::of_store(&self.ports.store.figures()));
-        let health = self.ports.modules.all_health();
-        families.extend(metrics::of_modules(&health));
-        families.extend(metrics::of_reconcilers(&self.catalog(), &health, &self.troubles()));
-        families.push(Family {
+        families.extend(metrics::process_metrics());
+        families.extend(self.services.metrics.table_metrics(self.tables().values()));
+        families.extend(metrics::protocol_metrics(&counters));
+        families.extend(metrics::store_metrics(&self.services.store.stats()));
+        let module_stats = self.services.modules.all_stats();
+        families.extend(metrics::module_metrics(&module_stats));
+        families.extend(metrics::reconciler_metrics(
+            &self.catalog(),
+            &module_stats,
+            &self.module_failures(),
+        ));
+        families.push(MetricFamily {
             name: "kinfold_log_lines_dropped",
-            help: "Lines of this process's log that nobody read in time",
-            samples: Samples::Counter(vec![(Vec::new(), logging::dropped_lines())]),
+            help: "Log lines dropped because the output was too slow",
+            samples: MetricSamples::Counter(vec![(Vec::new(), logging::dropped_lines())]),
         });
-        families.extend(seen);
-        self.ports.metrics.text(&families)
+        families.extend(member_families);
+        self.services.metrics.render(&families)
     }
 }

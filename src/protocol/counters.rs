@@ -3,7 +3,7 @@
 
 /// The Prometheus type of a metric.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Kind {
+pub enum MetricKind {
     /// A monotonically increasing total.
     Counter,
     /// A current value that can rise and fall.
@@ -12,8 +12,8 @@ pub enum Kind {
 
 /// One sample of the `/metrics` output.
 #[derive(Clone, Copy, Debug)]
-pub struct Measure {
-    pub kind: Kind,
+pub struct MetricSample {
+    pub kind: MetricKind,
     pub name: &'static str,
     pub help: &'static str,
     /// Label name and value. Samples of the same metric are adjacent.
@@ -40,9 +40,9 @@ macro_rules! counters {
 
         impl Counters {
             /// Returns the samples to export in `/metrics`.
-            pub fn measures(&self) -> Vec<Measure> {
-                vec![$(Measure {
-                    kind: Kind::$kind,
+            pub fn measures(&self) -> Vec<MetricSample> {
+                vec![$(MetricSample {
+                    kind: MetricKind::$kind,
                     name: $name,
                     help: $help,
                     label: None$(.or(Some(($label, $which))))?,
@@ -59,13 +59,13 @@ counters! {
             "Quorums asked for, by outcome";
         Counter quorum_unmet, "kinfold_quorums" { "outcome": "unmet" },
             "Quorums asked for, by outcome";
-        Counter folds_of_reads, "kinfold_folds" { "for": "read" },
+        Counter read_merges, "kinfold_folds" { "for": "read" },
             "Folds asked for, by what for";
-        Counter folds_of_writes, "kinfold_folds" { "for": "write" },
+        Counter write_merges, "kinfold_folds" { "for": "write" },
             "Folds asked for, by what for";
-        Counter failed_folds, "kinfold_fold_failures",
+        Counter failed_merges, "kinfold_fold_failures",
             "Folds that a module, its absence or a full queue made fail";
-        Counter swap_conflicts, "kinfold_swap_conflicts",
+        Counter cas_conflicts, "kinfold_swap_conflicts",
             "Folds and operations made again because their item changed meanwhile";
         Counter forwarded, "kinfold_forwarded",
             "Requests handed to a coordinator";
@@ -73,13 +73,13 @@ counters! {
             "Requests that found a replica slow";
         Counter read_repairs, "kinfold_read_repairs",
             "Replicas that were sent the join after a read";
-        Counter hints_noted, "kinfold_hints_stored",
+        Counter hints_stored, "kinfold_hints_stored",
             "Writes held here for a primary";
         Counter hints_delivered, "kinfold_hints_delivered",
             "Held writes that their primary has stored";
         Gauge hints_waiting_s, "kinfold_hints_waiting_seconds",
             "For how long this node has held writes for others without a break";
-        Gauge exchange_age_s, "kinfold_exchange_age_seconds",
+        Gauge anti_entropy_age_s, "kinfold_exchange_age_seconds",
             "How long ago this node last compared partitions with another owner";
         Gauge hints_held, "kinfold_hints_held",
             "Writes held now, about";
@@ -91,38 +91,38 @@ counters! {
             "Of those, partitions that differed";
         Counter rows_received, "kinfold_exchange_rows" { "direction": "received" },
             "Rows that exchange, transfers and strays brought here or took from here";
-        Counter rows_given, "kinfold_exchange_rows" { "direction": "given" },
+        Counter rows_sent, "kinfold_exchange_rows" { "direction": "given" },
             "Rows that exchange, transfers and strays brought here or took from here";
         Counter sessions_failed, "kinfold_exchange_failures",
             "Exchanges with a peer that did not end well, and are made again";
-        Counter partitions_derived, "kinfold_partitions_derived",
+        Counter partitions_scrubbed, "kinfold_partitions_derived",
             "Partitions whose rows were read whole to check them";
         Counter trees_corrected, "kinfold_trees_corrected",
             "Of those, partitions whose rows were not as the writes had left them";
-        Counter rows_given_up, "kinfold_rows_given_up",
+        Counter rows_unrecoverable, "kinfold_rows_given_up",
             "Damaged rows that no other owner had either, forgotten";
-        Counter strays_moved, "kinfold_strays_moved",
+        Counter misplaced_rows_moved, "kinfold_strays_moved",
             "Rows handed over to their owners and forgotten here";
-        Counter tombstones_reaped, "kinfold_tombstones_reaped",
+        Counter tombstones_purged, "kinfold_tombstones_reaped",
             "Deletions forgotten, since nothing can contradict them any more";
         Counter expired_removed, "kinfold_expired_items_removed",
             "Expired items that this node had removed by their owners";
-        Gauge expired_waiting, "kinfold_expired_items_waiting",
+        Gauge expiry_backlog, "kinfold_expired_items_waiting",
             "Expired items that nobody sees any more and this node is to remove";
-        Gauge expired_behind_s, "kinfold_expired_items_behind_seconds",
+        Gauge expiry_lag_s, "kinfold_expired_items_behind_seconds",
             "How long ago the first of the waiting items expired";
         Gauge groups_without_leader, "kinfold_groups_without_leader",
             "Partitions of strict tables that this node holds and nobody can use";
         Counter strict_rows_differing, "kinfold_strict_rows_differing",
             "Rows of strict tables that another node was found to have differently, or not at all";
-        Gauge requests_in_hand, "kinfold_coordinated_in_flight",
+        Gauge requests_in_flight, "kinfold_coordinated_in_flight",
             "Requests that this node coordinates now";
     }
     Hidden {
         /// When this node last compared Merkle roots with a peer, on the monotonic clock.
-        compared_ms,
-        sessions_begun,
+        last_compared_ms,
+        sessions_started,
         /// Approximate bytes transferred by the anti-entropy sessions that this node initiated.
-        exchange_bytes,
+        anti_entropy_bytes,
     }
 }

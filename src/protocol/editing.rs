@@ -12,26 +12,26 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::context::{Context, Seen};
+use super::context::{ActorCounters, Context};
 use super::dot::{Actor, Dot};
-use super::message::Refusal;
-use super::once::{Once, is_key};
+use super::idempotency::{IdempotencyRecord, is_idempotency_key};
+use super::message::Rejection;
 
 /// A client's edit of a CRDT, based on a version that it has read.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Edit {
+pub struct DocumentEdit {
     pub body: Bytes,
     /// Whether the body is the full modified document instead of an operation.
-    pub is_whole: bool,
+    pub is_full_document: bool,
     /// The causal context of the version that the client edited.
-    pub client: Context,
+    pub client_context: Context,
     /// Whether to respond with only a context, because the client continues from its local copy.
-    pub is_brief: bool,
+    pub minimal_response: bool,
 }
 
 /// An inclusive range of one actor's write counters.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash)]
-pub struct Span {
+pub struct DotRange {
     pub actor: Actor,
     pub first: u64,
     pub last: u64,
@@ -39,73 +39,84 @@ pub struct Span {
 
 /// The metadata that a module needs to reconstruct an edit's base version.
 #[derive(Clone, PartialEq, Eq, Debug, Hash)]
-pub struct Basis {
-    pub is_whole: bool,
+pub struct EditBase {
+    pub is_full_document: bool,
     /// The item's writes that the client had not seen, in ascending order.
-    pub unseen: Vec<Span>,
+    pub unseen_writes: Vec<DotRange>,
 }
 
 /// Returns the context's entries for nodes, skipping idempotency keys.
-fn nodes(context: &Context) -> impl Iterator<Item = (Actor, &Seen)> {
-    context.iter().filter(|(actor, _)| !is_key(*actor))
+fn node_entries(context: &Context) -> impl Iterator<Item = (Actor, &ActorCounters)> {
+    context.iter().filter(|(actor, _)| !is_idempotency_key(*actor))
 }
 
-impl Edit {
+impl DocumentEdit {
     /// Compares the client's context with the item's to find the writes that the client has not
     /// seen.
     ///
     /// Writes of actors truncated from the item's context count as seen. They predate the oldest
     /// remaining actor's, so the edit is rejected unless the client has seen those. It is also
     /// rejected if the item is missing a write that the client saw.
-    pub(crate) fn basis(&self, item: &Context, max_actors: usize) -> Result<Basis, Refusal> {
-        let oldest = nodes(item).min_by_key(|(_, seen)| seen.newest_us);
-        let oldest = oldest.filter(|_| nodes(item).count() >= max_actors);
-        if oldest.is_some_and(|(actor, seen)| self.client.highest(actor) < seen.highest()) {
-            return Err(Refusal::BadOperation(
+    pub(crate) fn resolve_base(
+        &self,
+        item: &Context,
+        max_actors: usize,
+    ) -> Result<EditBase, Rejection> {
+        let oldest = node_entries(item).min_by_key(|(_, seen)| seen.newest_us);
+        let oldest = oldest.filter(|_| node_entries(item).count() >= max_actors);
+        if oldest.is_some_and(|(actor, seen)| {
+            self.client_context.max_counter(actor) < seen.max_counter()
+        }) {
+            return Err(Rejection::BadOperation(
                 "the Kinfold-Context is missing, or older than what the item remembers (max_actors): \
                  read the item again, and change what you get"
                     .to_owned(),
             ));
         }
-        let is_lacking = |(actor, seen): (Actor, &Seen)| {
-            let is_forgotten = oldest.is_some_and(|(_, it)| seen.newest_us <= it.newest_us);
-            item.highest(actor) < seen.highest() && !is_forgotten
+        let is_missing = |(actor, seen): (Actor, &ActorCounters)| {
+            let is_truncated = oldest.is_some_and(|(_, entry)| seen.newest_us <= entry.newest_us);
+            item.max_counter(actor) < seen.max_counter() && !is_truncated
         };
-        if nodes(&self.client).any(is_lacking) {
-            return Err(Refusal::NotReady(
+        if node_entries(&self.client_context).any(is_missing) {
+            return Err(Rejection::NotReady(
                 "the nodes that answered do not have the version that the Kinfold-Context names: send \
                  this again in a moment, or read the item again, and change what you get"
                     .to_owned(),
             ));
         }
-        let unseen = nodes(item).flat_map(|(actor, seen)| self.unseen(actor, seen));
-        Ok(Basis { is_whole: self.is_whole, unseen: unseen.collect() })
+        let unseen_writes =
+            node_entries(item).flat_map(|(actor, seen)| self.unseen_writes(actor, seen));
+        Ok(EditBase {
+            is_full_document: self.is_full_document,
+            unseen_writes: unseen_writes.collect(),
+        })
     }
 
     /// Returns the ranges of one actor's writes that the client has not seen.
-    fn unseen(&self, actor: Actor, item: &Seen) -> Vec<Span> {
-        let own = nodes(&self.client).find(|(known, _)| *known == actor);
-        let (upto, single) = own.map_or((0, &[][..]), |(_, it)| (it.contiguous, &it.beyond[..]));
+    fn unseen_writes(&self, actor: Actor, item: &ActorCounters) -> Vec<DotRange> {
+        let client_entry = node_entries(&self.client_context).find(|(other, _)| *other == actor);
+        let (contiguous, dot_cloud) = client_entry
+            .map_or((0, &[][..]), |(_, entry)| (entry.contiguous, &entry.dot_cloud[..]));
         // If the actor was once truncated from the context, only its later writes are known.
-        let known_from = match item.contiguous {
-            0 => item.beyond.first().copied().unwrap_or(1),
+        let first_known = match item.contiguous {
+            0 => item.dot_cloud.first().copied().unwrap_or(1),
             _ => 1,
         };
-        let (mut spans, mut first) = (Vec::new(), known_from.max(upto.saturating_add(1)));
-        for seen in single.iter().copied().chain([item.highest().saturating_add(1)]) {
+        let (mut ranges, mut first) = (Vec::new(), first_known.max(contiguous.saturating_add(1)));
+        for seen in dot_cloud.iter().copied().chain([item.max_counter().saturating_add(1)]) {
             if first < seen {
                 let last = seen - 1;
-                spans.push(Span { actor, first, last });
+                ranges.push(DotRange { actor, first, last });
             }
             first = first.max(seen.saturating_add(1));
         }
-        spans
+        ranges
     }
 
     /// Returns the context of the client's local copy after this edit, given the edit's dot and
     /// timestamp.
     pub(crate) fn context_after(&self, (dot, written_at_us): (Dot, u64)) -> Context {
-        let mut context = self.client.clone();
+        let mut context = self.client_context.clone();
         context.add(dot, written_at_us);
         context
     }
@@ -113,12 +124,16 @@ impl Edit {
     /// Returns the client's context for a deduplicated retry. The original dot can be recovered
     /// only while it is its actor's latest write; otherwise the context is empty and the client
     /// must read again.
-    pub(crate) fn context_after_repeat(&self, once: Once, item: &Context) -> Context {
-        let written_at_us = item.newest_of(once.dot().actor);
-        let mut writers = nodes(item).filter(|(_, seen)| seen.newest_us == written_at_us);
+    pub(crate) fn context_after_retry(
+        &self,
+        idempotency: IdempotencyRecord,
+        item: &Context,
+    ) -> Context {
+        let written_at_us = item.last_write_us(idempotency.dot().actor);
+        let mut writers = node_entries(item).filter(|(_, seen)| seen.newest_us == written_at_us);
         match (writers.next(), writers.next()) {
             (Some((actor, seen)), None) => {
-                let counter = seen.highest();
+                let counter = seen.max_counter();
                 self.context_after((Dot { actor, counter }, written_at_us))
             }
             _ => Context::new(),
@@ -149,54 +164,64 @@ mod tests {
         context
     }
 
-    fn edit(client: &[(u64, &[u64])]) -> Edit {
-        Edit { body: Bytes::new(), is_whole: true, client: context(client), is_brief: true }
+    fn edit(client: &[(u64, &[u64])]) -> DocumentEdit {
+        DocumentEdit {
+            body: Bytes::new(),
+            is_full_document: true,
+            client_context: context(client),
+            minimal_response: true,
+        }
     }
 
-    fn unseen(edit: &Edit, item: &Context, max_actors: usize) -> Vec<(u64, u64, u64)> {
-        let spans = edit.basis(item, max_actors).expect("it is taken").unseen;
-        let plain = |span: Span| (span.actor.node.0, span.first, span.last);
-        spans.into_iter().map(plain).collect()
+    fn unseen_writes(
+        edit: &DocumentEdit,
+        item: &Context,
+        max_actors: usize,
+    ) -> Vec<(u64, u64, u64)> {
+        let ranges =
+            edit.resolve_base(item, max_actors).expect("the edit is accepted").unseen_writes;
+        let to_tuple = |range: DotRange| (range.actor.node.0, range.first, range.last);
+        ranges.into_iter().map(to_tuple).collect()
     }
 
     #[test]
-    fn the_module_is_told_the_gaps_in_what_the_client_saw() {
+    fn edit_base_lists_writes_unseen_by_client() {
         let item = context(&[(1, &[1, 2, 3, 4, 5, 6, 7]), (2, &[1, 2])]);
         let client = edit(&[(1, &[1, 2, 5, 6])]);
-        assert_eq!(unseen(&client, &item, 20), [(1, 3, 4), (1, 7, 7), (2, 1, 2)]);
-        assert_eq!(unseen(&edit(&[]), &item, 20), [(1, 1, 7), (2, 1, 2)]);
+        assert_eq!(unseen_writes(&client, &item, 20), [(1, 3, 4), (1, 7, 7), (2, 1, 2)]);
+        assert_eq!(unseen_writes(&edit(&[]), &item, 20), [(1, 1, 7), (2, 1, 2)]);
         let client = edit(&[(1, &[1, 2, 3, 4, 5, 6, 7]), (2, &[1, 2])]);
-        assert_eq!(unseen(&client, &item, 20), []);
+        assert_eq!(unseen_writes(&client, &item, 20), []);
     }
 
     #[test]
-    fn an_edit_waits_for_a_node_that_lacks_its_version() {
+    fn edit_is_not_ready_if_replica_misses_base_version() {
         let item = context(&[(1, &[1, 2])]);
         for client in [edit(&[(1, &[1, 2, 3])]), edit(&[(2, &[1])])] {
-            assert!(matches!(client.basis(&item, 20), Err(Refusal::NotReady(_))));
+            assert!(matches!(client.resolve_base(&item, 20), Err(Rejection::NotReady(_))));
         }
     }
 
     #[test]
-    fn forgotten_writes_count_as_seen_only_for_clients_that_are_new_enough() {
+    fn truncated_writes_count_as_seen_only_for_recent_clients() {
         // Node 1 is truncated from the context. Node 4 was truncated, and then wrote again.
         let item = context(&[(2, &[1, 2]), (3, &[1]), (4, &[8, 9])]);
         let client = edit(&[(1, &[1]), (2, &[1, 2]), (4, &[8])]);
-        assert_eq!(unseen(&client, &item, 3), [(3, 1, 1), (4, 9, 9)]);
+        assert_eq!(unseen_writes(&client, &item, 3), [(3, 1, 1), (4, 9, 9)]);
         for client in [edit(&[(1, &[1]), (2, &[1])]), edit(&[])] {
-            let refused = client.basis(&item, 3);
-            assert!(matches!(refused, Err(Refusal::BadOperation(_))));
+            let result = client.resolve_base(&item, 3);
+            assert!(matches!(result, Err(Rejection::BadOperation(_))));
         }
     }
 
     #[test]
-    fn a_repeat_is_told_its_own_copy_or_nothing() {
-        let (once, client) = (Once::of_numbers(7, 7), edit(&[(1, &[1])]));
+    fn retry_returns_original_or_empty_context() {
+        let (idempotency, client) = (IdempotencyRecord::from_hashes(7, 7), edit(&[(1, &[1])]));
         let mut item = context(&[(1, &[1, 2, 3]), (2, &[1])]);
-        item.add(once.dot(), 103);
-        let own = context(&[(1, &[1, 3])]);
-        assert_eq!(client.context_after_repeat(once, &item), own);
+        item.add(idempotency.dot(), 103);
+        let expected = context(&[(1, &[1, 3])]);
+        assert_eq!(client.context_after_retry(idempotency, &item), expected);
         item.add(dot(1, 4), 300);
-        assert_eq!(client.context_after_repeat(once, &item), Context::new());
+        assert_eq!(client.context_after_retry(idempotency, &item), Context::new());
     }
 }

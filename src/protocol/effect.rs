@@ -8,32 +8,37 @@
 //! change. Other results arrive in any order. Network messages can be lost, delayed, duplicated or
 //! reordered.
 
-mod asking;
-mod extent;
-mod guests;
+mod module_calls;
+mod reply_size;
+mod store_requests;
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-pub use self::guests::{GuestCost, GuestReply, GuestRequest, GuestSibling, Operation, View};
-use super::access::limits::{ShareId, Usage};
-use super::catalog::{Applied, CatalogChange, Digest};
-use super::changes::{self, Agreed, Changes, ChangesAsk, Logged, Reached, Retention};
-use super::cluster::publisher::PublishRefused;
-use super::format::row::Damage;
-use super::groups::StrictItem;
+pub use self::module_calls::{
+    ModuleCost, ModuleRequest, ModuleResponse, ModuleSibling, Operation, RenderedView,
+};
+use super::access::limits::{BucketId, Usage};
+use super::catalog::{CatalogChange, ChangeOutcome, Digest};
+use super::changes::{
+    self, ChangeFeedPage, ChangeFeedRequest, ChangeLogEntry, ChangeLogPosition, ChangeRetention,
+    LogSyncPoint,
+};
+use super::cluster::publisher::PublishError;
+use super::format::row::RowDecodeError;
 use super::id::{ItemKey, NodeId, Partition, TableId};
-use super::merkle::Sum;
-use super::message::{ItemRequest, Message, Refusal, Response};
-use super::once::Once;
-use super::replica::{Mutation, Outcome, Row};
-use super::scan::{self, Buckets, KeyRange, Scan};
+use super::idempotency::IdempotencyRecord;
+use super::merkle::MerkleHash;
+use super::message::{ItemRequest, Message, Rejection, Response};
+use super::replica::{Mutation, MutationOutcome, Row};
+use super::scan::{self, BucketFilter, KeyRange, StoreScan};
 use super::siblings::{SiblingSet, StateHash};
 use super::strict;
-use super::strict::storage::{StrictReply, StrictRequest};
-use super::trees::Class;
+use super::strict::storage::{StrictStoreReply, StrictStoreRequest};
+use super::strict_tables::StrictItemRequest;
+use super::trees::ReplicationFactor;
 
 /// Correlates a store or module effect with its result.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -70,29 +75,29 @@ pub enum Input {
     /// The connection to a peer failed. Messages in flight may or may not have arrived.
     Disconnected { peer: NodeId },
     /// The store completed a request.
-    Stored { job: JobId, reply: Stored },
+    StoreResult { job: JobId, reply: StoreResult },
     /// A WASM module call completed.
-    Guest { job: JobId, reply: GuestReply, cost: GuestCost },
+    ModuleResult { job: JobId, reply: ModuleResponse, cost: ModuleCost },
     /// These modules are durable and ready to run on this node.
-    ModulesHeld { digests: Vec<Digest> },
+    ModulesLoaded { digests: Vec<Digest> },
     /// These modules deduplicate retried operations. The runtime sends this before `ModulesLoaded`.
-    ModulesCountOnce { digests: Vec<Digest> },
+    DeduplicatingModules { digests: Vec<Digest> },
     /// A periodic tick that fires due timers.
     Tick,
     /// Rate limit usage by local clients since the last report, to broadcast to the other members.
-    Used { used: Vec<(ShareId, Usage)> },
+    LocalUsage { usage: Vec<(BucketId, Usage)> },
     /// An operator requests a catalog change, to be made durable on a majority.
-    Publish { request: RequestId, change: CatalogChange, timeout_ms: u64 },
+    PublishCatalogChange { request: RequestId, change: CatalogChange, timeout_ms: u64 },
     /// A fetched module could not be written to disk, and must be fetched again.
-    ModuleNotKept { digest: Digest },
+    ModuleSaveFailed { digest: Digest },
     /// A request for one page of a table scan.
-    Page { request: RequestId, ask: PageAsk },
+    ScanPage { request: RequestId, params: ScanPageRequest },
     /// A request for the Merkle bucket hashes of a partition.
-    Sums { request: RequestId, ask: SumsAsk },
+    BucketHashes { request: RequestId, params: BucketHashRequest },
     /// A request for one page of a table's change feed.
-    Changes { request: RequestId, ask: ChangesAsk },
+    Changes { request: RequestId, params: ChangeFeedRequest },
     /// A client request for an item in a strict table.
-    Strict { request: RequestId, item: Box<StrictItem> },
+    Strict { request: RequestId, item: Box<StrictItemRequest> },
 }
 
 impl Input {
@@ -112,17 +117,17 @@ pub enum Effect {
     /// Sends a message to a peer at its last known address.
     Send { to: NodeId, address: Address, message: Message },
     /// Sends a message to a seed whose node id is unknown.
-    Contact { address: Address, message: Message },
+    SendToSeed { address: Address, message: Message },
     /// Submits a request to the local store.
     Store { job: JobId, request: StoreRequest },
     /// Calls a WASM module.
-    Guest { job: JobId, request: GuestRequest },
+    RunModule { job: JobId, request: ModuleRequest },
     /// Responds to a client.
     Respond { request: RequestId, response: Response },
     /// Sends a module's bytes to the peer that requested them, if this node has them.
     ServeModule { to: NodeId, address: Address, digest: Digest },
     /// Writes a fetched module to disk.
-    KeepModule { digest: Digest, bytes: Bytes },
+    SaveModule { digest: Digest, bytes: Bytes },
     /// Tables or reconcilers changed, so the runtime must refresh its caches.
     CatalogChanged,
     /// Members joined, left or changed their address.
@@ -130,26 +135,26 @@ pub enum Effect {
     /// Persists a new store incarnation, because gossip showed that this node has lost state.
     RenewIncarnation { incarnation: u64 },
     /// Reports a problem to the operator.
-    Fault { text: String },
+    ReportFault { text: String },
     /// Returns the result of a catalog change to the operator.
-    Published { request: RequestId, outcome: Result<Applied, PublishRefused> },
+    CatalogChangeResult { request: RequestId, outcome: Result<ChangeOutcome, PublishError> },
     /// Allows the runtime to unload a module that no reconciler uses.
-    ForgetModule { digest: Digest },
+    EvictModule { digest: Digest },
     /// Reports the rate limit usage of another node's clients.
-    UsedElsewhere { used: Vec<(ShareId, Usage)> },
+    RemoteUsage { usage: Vec<(BucketId, Usage)> },
     /// Responds to a scan request.
-    Page { request: RequestId, page: Result<Page, Refusal> },
+    ScanPage { request: RequestId, page: Result<ScanPage, Rejection> },
     /// Responds to a request for Merkle bucket hashes.
-    Sums { request: RequestId, sums: Result<Sums, Refusal> },
+    BucketHashes { request: RequestId, hashes: Result<BucketHashes, Rejection> },
     /// Responds to a change feed request.
-    Changes { request: RequestId, changes: Result<Changes, Refusal> },
+    Changes { request: RequestId, changes: Result<ChangeFeedPage, Rejection> },
     /// Responds to a client request on a strict table.
     Strict { request: RequestId, response: Box<strict::request::Response> },
 }
 
 /// A request for the Merkle bucket hashes of a partition, used by incremental backups.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct SumsAsk {
+pub struct BucketHashRequest {
     /// Selects the Merkle tree, which also covers other tables with the same replication factor.
     pub table: TableId,
     pub partition: Partition,
@@ -160,15 +165,15 @@ pub struct SumsAsk {
 
 /// The hash of each bucket in a partition's Merkle tree.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Sums {
-    pub sums: Vec<Sum>,
+pub struct BucketHashes {
+    pub hashes: Vec<MerkleHash>,
     /// Buckets whose hashes differ between primaries.
-    pub unsure: BTreeSet<u32>,
+    pub divergent_buckets: BTreeSet<u32>,
 }
 
 /// A position in a table scan, which proceeds by partition and then by key.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Place {
+pub struct ScanPosition {
     pub partition: Partition,
     /// Exclusive start key in scan order; `None` for the start of the partition.
     pub after: Option<ItemKey>,
@@ -176,15 +181,15 @@ pub struct Place {
 
 /// A request for one page of a table scan or range query.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct PageAsk {
+pub struct ScanPageRequest {
     pub table: TableId,
-    pub place: Place,
+    pub position: ScanPosition,
     /// The last partition to scan, inclusive.
-    pub last: Partition,
+    pub last_partition: Partition,
     /// The key range to scan in each partition.
     pub range: KeyRange,
     /// Restricts the scan to these Merkle buckets; `None` scans all.
-    pub buckets: Option<Buckets>,
+    pub buckets: Option<BucketFilter>,
     /// Whether to scan each partition in descending key order.
     pub reverse: bool,
     /// Maximum number of items on the page; at least 1.
@@ -192,13 +197,13 @@ pub struct PageAsk {
     /// Whether to return siblings without merging them.
     pub raw: bool,
     /// Whether to return only state hashes. Requires `raw` in eventual tables.
-    pub brief: bool,
+    pub hash_only: bool,
     /// Whether to include deleted and expired items. Requires `raw`.
-    pub deleted: bool,
+    pub include_deleted: bool,
     /// Read quorum per partition, in `1..=n`.
     pub r: u32,
     /// Whether to exclude fallback nodes.
-    pub strict: bool,
+    pub strict_quorum: bool,
     /// Whether the scan has lower priority than client requests.
     pub background: bool,
     pub timeout_ms: u64,
@@ -206,14 +211,14 @@ pub struct PageAsk {
 
 /// One page of scan results.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Page {
+pub struct ScanPage {
     pub items: Vec<PageItem>,
     /// The start of the next page; `None` if the scan is complete.
-    pub next: Option<Place>,
+    pub next: Option<ScanPosition>,
     /// Number of rows scanned, including tombstones.
-    pub rows: u64,
+    pub rows_scanned: u64,
     /// The last node that the page was read from.
-    pub from: Option<NodeId>,
+    pub source_node: Option<NodeId>,
 }
 
 /// An item in a scan or change feed page.
@@ -258,7 +263,7 @@ pub enum StoreRequest {
     /// Stores hints for an existing item.
     AddHints { partition: Partition, key: ItemKey, hints: Vec<NodeId> },
     /// Reads up to `limit` hints for `target`, oldest first, with their rows.
-    Hints { target: NodeId, limit: usize },
+    ReadHints { target: NodeId, limit: usize },
     /// Deletes delivered hints. All must be in one store file ([`HintId::file`]), so that the
     /// request is a single ordered transaction.
     ///
@@ -276,56 +281,61 @@ pub enum StoreRequest {
     /// Ordered with writes: the result reflects exactly the partition's previously completed
     /// writes. Rows are read in full to detect corruption. Large rows reduce the batch, but it is
     /// empty only at the end.
-    Derive { partition: Partition, after: Option<ItemKey>, limit: usize },
+    ScanLeaves { partition: Partition, after: Option<ItemKey>, limit: usize },
     /// Returns the Merkle leaves in these buckets of a tree with `width` buckets, in key order,
     /// skipping corrupt rows.
     ///
     /// There is no pagination, so `limit` only bounds memory and should not be reached. The store
     /// scans all keys of the partition, which takes about 3 ms of CPU time for 4,096 items and 300
     /// ms for 400,000, or three times that in a debug build.
-    Leaves { partition: Partition, buckets: Vec<u32>, width: u32, limit: usize },
+    ReadBucketLeaves { partition: Partition, buckets: Vec<u32>, width: u32, limit: usize },
     /// Reads these rows, skipping missing and corrupt ones, until their values exceed `max_bytes`.
     ReadMany { partition: Partition, keys: Vec<ItemKey>, max_bytes: usize },
     /// Scans the rows of a partition in key order.
-    Scan { partition: Partition, scan: Scan },
+    Scan { partition: Partition, scan: StoreScan },
     /// Deletes rows whose state hash still matches, after a handoff or for tombstone GC. If `hints`
     /// is set, also deletes the hints of rows that were deleted or absent.
-    Forget { partition: Partition, items: Vec<(ItemKey, StateHash)>, hints: bool },
+    DeleteRows { partition: Partition, items: Vec<(ItemKey, StateHash)>, hints: bool },
     /// Deletes these rows and their hints if they are still corrupt. Used after repair from all
     /// primaries has been tried.
-    ForgetDamaged { partition: Partition, keys: Vec<ItemKey> },
+    DeleteCorruptRows { partition: Partition, keys: Vec<ItemKey> },
     /// Counts the hints for items in this partition. Ordered with writes.
-    CountHintsOf { partition: Partition },
+    CountPartitionHints { partition: Partition },
     /// Reads only a row's state hash, for a digest read. Still verifies the row's checksum.
-    ReadState { partition: Partition, key: ItemKey },
+    ReadStateHash { partition: Partition, key: ItemKey },
     /// Sets which tables have a change log, and prunes a batch of old entries. Later changes are
     /// logged in the same commit as their row.
-    KeepChanges(Retention),
+    SetChangeRetention(ChangeRetention),
     /// Reads the change log of some partitions of a table, starting after a position.
-    Changes {
-        ask: changes::Ask,
+    ReadChanges {
+        params: changes::ChangeLogRead,
         /// The table's replication factor. Sync points are shared by all tables with the same one.
-        class: Class,
+        class: ReplicationFactor,
         /// Limit on the total value size. At least one item is returned if there is any.
         max_bytes: usize,
     },
     /// Records a peer's change log positions at which its replicas equalled the local ones.
-    NoteAgreed {
+    RecordSyncPoints {
         /// The id of the peer's change log.
-        log: u64,
+        peer_log_id: u64,
         /// The time bucket. The store keeps only the last few sync points per period.
         period: u64,
-        agreed: Vec<Agreed>,
+        sync_points: Vec<LogSyncPoint>,
     },
     /// Reads a row to detect a retry. If the idempotency key was used before, the returned context
     /// includes it, even if it was [evicted](super::evicted_keys). Otherwise `hash_only` returns
     /// only the state hash.
-    Recall { partition: Partition, key: ItemKey, once: Once, brief: bool },
+    ReadForDedup {
+        partition: Partition,
+        key: ItemKey,
+        idempotency: IdempotencyRecord,
+        hash_only: bool,
+    },
     /// Deletes a batch of expired [evicted idempotency keys](super::evicted_keys), and returns the
     /// number of store files that have more. `starts_period` begins the next retention period.
-    AgeKeys { turn: bool },
+    ExpireIdempotencyKeys { starts_period: bool },
     /// Reads or writes the Raft state and items of strict tables.
-    Strict(StrictRequest),
+    Strict(StrictStoreRequest),
 }
 
 /// The store's response to a successful request.
@@ -335,14 +345,14 @@ pub enum StoreReply {
     Row(Option<(Row, StateHash)>),
     /// The mutation's outcome and the resulting Merkle leaf change. The latter is `None` if the
     /// state hash is unchanged, even if the last minted dot changed.
-    Updated(Outcome, Option<LeafChange>),
+    Updated(MutationOutcome, Option<LeafChange>),
     Hints(Vec<Hint>),
     HintCounts(Vec<(NodeId, u64)>),
     /// A count of hints or store files.
     Count(u64),
     /// Merkle leaves in key order. `done` is true if there are no more.
     Leaves {
-        leaves: Vec<Leaf>,
+        leaves: Vec<MerkleLeaf>,
         done: bool,
     },
     /// Rows in key order or request order. `done` is true if there are no more.
@@ -351,33 +361,33 @@ pub enum StoreReply {
         done: bool,
     },
     /// A contiguous batch of scanned rows.
-    Stretch(scan::Rows),
+    ScanBatch(scan::ScanResponse),
     /// The Merkle leaf changes for the rows that were deleted.
-    Dropped(Vec<LeafChange>),
+    RowsDeleted(Vec<LeafChange>),
     Done,
     /// A row's state hash, or `None` if there is no row.
-    State(Option<StateHash>),
+    StateHash(Option<StateHash>),
     /// The current change log position. Earlier replies cover all changes up to it.
-    Kept(Reached),
+    RetentionApplied(ChangeLogPosition),
     /// A batch of changes, or `None` if the changes after the requested position are not retained.
-    Changes(Option<changes::Stretch>),
+    Changes(Option<changes::ChangeBatch>),
     /// The reply to a strict table request.
-    Strict(StrictReply),
+    Strict(StrictStoreReply),
 }
 
 /// The result of a request to the store.
-pub type Stored = Result<StoreReply, StoreError>;
+pub type StoreResult = Result<StoreReply, StoreError>;
 
 /// The metadata of one row in a Merkle tree.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Leaf {
+pub struct MerkleLeaf {
     pub key: ItemKey,
     /// The row's state hash; `None` if the row is corrupt.
     pub hash: Option<StateHash>,
     /// If the item has only tombstones, its deletion time in microseconds since the Unix epoch.
-    pub deleted_us: Option<u64>,
+    pub deleted_at_us: Option<u64>,
     /// The item's expiry times.
-    pub ends: super::expiry::Ends,
+    pub expiry: super::expiry::ItemExpiry,
 }
 
 /// A change to a row's state hash, for updating the Merkle tree. The changes of an item can be
@@ -391,9 +401,9 @@ pub struct LeafChange {
     /// The new state hash; `None` if the row was deleted.
     pub after: Option<StateHash>,
     /// Whether a corrupt row was replaced, which invalidates its previous Merkle leaf.
-    pub mended: bool,
+    pub repaired: bool,
     /// The change log entry, if the table has a change feed.
-    pub logged: Option<Logged>,
+    pub log_entry: Option<ChangeLogEntry>,
 }
 
 /// A failed store request. Must never be treated as an absent row.
@@ -411,10 +421,10 @@ pub enum StoreError {
 
 impl StoreError {
     /// Returns the error for a row that exists but cannot be decoded.
-    pub fn unreadable(key: &ItemKey, damage: &Damage) -> Self {
-        let text = format!("{key:?}: {damage}");
+    pub fn unreadable(key: &ItemKey, error: &RowDecodeError) -> Self {
+        let text = format!("{key:?}: {error}");
         // A row from a newer release is intact. Reporting it as corrupt would let repair overwrite
         // it.
-        if damage.is_newer() { StoreError::Io(text) } else { StoreError::Corrupt(text) }
+        if error.is_newer_format() { StoreError::Io(text) } else { StoreError::Corrupt(text) }
     }
 }

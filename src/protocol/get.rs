@@ -9,51 +9,53 @@
 //! absent item, and neither does an empty fallback. Replicas that agree cause no writes.
 
 use super::id::NodeId;
-use super::message::ReadAnswer;
-use super::sabotage::{Variant, broken};
+use super::message::ReadResponse;
+use super::planted_bugs::{PlantedBug, is_planted};
 use super::siblings::{SiblingSet, StateHash};
 
 /// The progress of a quorum read on one replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Known {
-    Nothing,
+enum ReplicaReadStatus {
+    NotRequested,
     /// A request for the hash or the full state is in flight.
-    Asked { hash_only: bool },
+    Requested {
+        hash_only: bool,
+    },
     /// The replica returned this state hash.
-    Hash(StateHash),
+    HashReceived(StateHash),
     /// The replica returned its full state, which has this hash and has been joined.
-    Joined(StateHash),
+    StateMerged(StateHash),
     /// The replica's hash matched no joined state, so its full state was requested.
-    AskedAgain(StateHash),
+    FullStateRequested(StateHash),
     /// The node is a fallback that does not have the item.
-    Empty,
+    EmptyFallback,
     /// The node could not be reached, or could not read its store.
     Failed,
 }
 
 struct Replica {
     node: NodeId,
-    primary: bool,
+    is_primary: bool,
     /// Whether the failure detector considered the node up when the read started.
-    up: bool,
-    known: Known,
+    is_up: bool,
+    status: ReplicaReadStatus,
 }
 
 /// An action that the coordinator of a quorum read must perform.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum GetAction {
     /// Request a replica's state, or only its hash.
-    Ask { node: NodeId, hash_only: bool },
+    ReadReplica { node: NodeId, hash_only: bool },
     /// The quorum is met: respond with this state and its hash.
-    Answer { set: SiblingSet, hash: StateHash },
+    Respond { set: SiblingSet, hash: StateHash },
     /// Fail the read, because fewer than R replicas responded.
-    Unmet { got: u32 },
+    QuorumUnmet { responses: u32 },
     /// Read repair: send the joined state to a stale primary.
     Repair { node: NodeId, set: SiblingSet },
 }
 
 /// The coordinator's state for one quorum read.
-pub struct Get {
+pub struct QuorumRead {
     replicas: Vec<Replica>,
     r: usize,
     n: usize,
@@ -61,11 +63,11 @@ pub struct Get {
     /// Cached hash of `joined`, since hashing costs more than joining equal states. Undefined while
     /// `joined` is empty.
     joined_hash: StateHash,
-    answered: bool,
+    has_responded: bool,
     finished: bool,
 }
 
-impl Get {
+impl QuorumRead {
     /// Starts a read. The first `n` nodes of `preference` are the primaries. The full state is read
     /// locally if possible, which saves a transfer. `is_up` queries the failure detector.
     pub fn new(
@@ -76,51 +78,54 @@ impl Get {
         me: NodeId,
         is_up: impl Fn(NodeId) -> bool,
     ) -> (Self, Vec<GetAction>) {
-        let usable = if strict { n.min(preference.len()) } else { preference.len() };
-        let mut replicas: Vec<Replica> = preference[..usable]
+        let candidate_count = if strict { n.min(preference.len()) } else { preference.len() };
+        let mut replicas: Vec<Replica> = preference[..candidate_count]
             .iter()
             .enumerate()
-            .map(|(place, &node)| Replica {
+            .map(|(index, &node)| Replica {
                 node,
-                primary: place < n,
-                up: node == me || is_up(node),
-                known: Known::Nothing,
+                is_primary: index < n,
+                is_up: node == me || is_up(node),
+                status: ReplicaReadStatus::NotRequested,
             })
             .collect();
-        let live = replicas.iter().filter(|replica| replica.up).count();
-        if live < replicas.len() {
+        let live_count = replicas.iter().filter(|replica| replica.is_up).count();
+        if live_count < replicas.len() {
             // Try nodes that seem down last, but do try them: the failure detector may be stale.
-            replicas.sort_by_key(|replica| !replica.up);
+            replicas.sort_by_key(|replica| !replica.is_up);
         }
-        let mut get = Get {
+        let mut get = QuorumRead {
             replicas,
             r,
             n,
             joined: SiblingSet::new(),
             joined_hash: StateHash([0; 16]),
-            answered: false,
+            has_responded: false,
             finished: false,
         };
-        let ask = get.n.min(live.max(get.r)).min(get.replicas.len());
-        let first = get.replicas[..ask].iter().position(|replica| replica.node == me).unwrap_or(0);
-        let mut actions = Vec::with_capacity(ask);
-        for place in 0..ask {
-            get.ask(place, place != first, &mut actions);
+        let initial_count = get.n.min(live_count.max(get.r)).min(get.replicas.len());
+        let full_read_index = get.replicas[..initial_count]
+            .iter()
+            .position(|replica| replica.node == me)
+            .unwrap_or(0);
+        let mut actions = Vec::with_capacity(initial_count);
+        for index in 0..initial_count {
+            get.read_replica(index, index != full_read_index, &mut actions);
         }
         // With fewer than R candidates, the read may already have failed.
-        if ask < r {
+        if initial_count < r {
             get.advance(&mut actions);
         }
         (get, actions)
     }
 
-    fn ask(&mut self, place: usize, hash_only: bool, actions: &mut Vec<GetAction>) {
-        let replica = &mut self.replicas[place];
-        replica.known = match replica.known {
-            Known::Hash(hash) => Known::AskedAgain(hash),
-            _ => Known::Asked { hash_only },
+    fn read_replica(&mut self, index: usize, hash_only: bool, actions: &mut Vec<GetAction>) {
+        let replica = &mut self.replicas[index];
+        replica.status = match replica.status {
+            ReplicaReadStatus::HashReceived(hash) => ReplicaReadStatus::FullStateRequested(hash),
+            _ => ReplicaReadStatus::Requested { hash_only },
         };
-        actions.push(GetAction::Ask { node: replica.node, hash_only });
+        actions.push(GetAction::ReadReplica { node: replica.node, hash_only });
     }
 
     /// Returns whether the read, including read repair, is finished.
@@ -129,46 +134,56 @@ impl Get {
     }
 
     /// Handles a replica's response.
-    pub fn on_answer(&mut self, node: NodeId, answer: ReadAnswer) -> Vec<GetAction> {
-        let hash = match &answer {
-            ReadAnswer::State(set) => set.hash(),
-            ReadAnswer::Hash { hash, .. } => *hash,
+    pub fn on_response(&mut self, node: NodeId, response: ReadResponse) -> Vec<GetAction> {
+        let hash = match &response {
+            ReadResponse::State(set) => set.hash(),
+            ReadResponse::Hash { hash, .. } => *hash,
         };
-        self.on_hashed_answer(node, answer, hash)
+        self.on_response_with_hash(node, response, hash)
     }
 
     /// Handles a response whose state hash is already known, as it is for a row from the local
     /// store.
-    pub fn on_hashed_answer(
+    pub fn on_response_with_hash(
         &mut self,
         node: NodeId,
-        answer: ReadAnswer,
+        response: ReadResponse,
         hash: StateHash,
     ) -> Vec<GetAction> {
         debug_assert!(
-            !matches!(&answer, ReadAnswer::State(set) if set.hash() != hash),
-            "it is the hash of this very state"
+            !matches!(&response, ReadResponse::State(set) if set.hash() != hash),
+            "the hash must match the state"
         );
         let mut actions = Vec::new();
         let Some(replica) = self.replicas.iter_mut().find(|replica| replica.node == node) else {
             return actions;
         };
-        match (answer, replica.known) {
+        match (response, replica.status) {
             // Ignore duplicate and late responses.
-            (_, Known::Nothing | Known::Joined(_) | Known::Empty)
-            | (ReadAnswer::Hash { .. }, Known::Hash(_) | Known::AskedAgain(_)) => return actions,
-            (ReadAnswer::State(set), _)
-                if set.is_empty() && !replica.primary && !broken(Variant::EmptyFallbackCounts) =>
+            (
+                _,
+                ReplicaReadStatus::NotRequested
+                | ReplicaReadStatus::StateMerged(_)
+                | ReplicaReadStatus::EmptyFallback,
+            )
+            | (
+                ReadResponse::Hash { .. },
+                ReplicaReadStatus::HashReceived(_) | ReplicaReadStatus::FullStateRequested(_),
+            ) => return actions,
+            (ReadResponse::State(set), _)
+                if set.is_empty()
+                    && !replica.is_primary
+                    && !is_planted(PlantedBug::EmptyFallbackCounts) =>
             {
-                replica.known = Known::Empty;
+                replica.status = ReplicaReadStatus::EmptyFallback;
             }
-            (ReadAnswer::Hash { is_empty: true, .. }, _)
-                if !replica.primary && !broken(Variant::EmptyFallbackCounts) =>
+            (ReadResponse::Hash { is_empty: true, .. }, _)
+                if !replica.is_primary && !is_planted(PlantedBug::EmptyFallbackCounts) =>
             {
-                replica.known = Known::Empty;
+                replica.status = ReplicaReadStatus::EmptyFallback;
             }
-            (ReadAnswer::State(set), _) => {
-                replica.known = Known::Joined(hash);
+            (ReadResponse::State(set), _) => {
+                replica.status = ReplicaReadStatus::StateMerged(hash);
                 if self.joined.is_empty() {
                     self.joined = set;
                     self.joined_hash = hash;
@@ -176,7 +191,9 @@ impl Get {
                     self.joined_hash = self.joined.hash();
                 }
             }
-            (ReadAnswer::Hash { .. }, _) => replica.known = Known::Hash(hash),
+            (ReadResponse::Hash { .. }, _) => {
+                replica.status = ReplicaReadStatus::HashReceived(hash)
+            }
         }
         self.advance(&mut actions);
         actions
@@ -186,9 +203,12 @@ impl Get {
     pub fn on_failure(&mut self, node: NodeId) -> Vec<GetAction> {
         let mut actions = Vec::new();
         if let Some(replica) = self.replicas.iter_mut().find(|replica| replica.node == node)
-            && matches!(replica.known, Known::Asked { .. } | Known::AskedAgain(_))
+            && matches!(
+                replica.status,
+                ReplicaReadStatus::Requested { .. } | ReplicaReadStatus::FullStateRequested(_)
+            )
         {
-            replica.known = Known::Failed;
+            replica.status = ReplicaReadStatus::Failed;
             self.advance(&mut actions);
         }
         actions
@@ -198,17 +218,22 @@ impl Get {
     /// from a replica that returned a hash.
     pub fn on_hedge(&mut self) -> Vec<GetAction> {
         let mut actions = Vec::new();
-        if self.answered || self.finished {
+        if self.has_responded || self.finished {
             return actions;
         }
-        if !self.replicas.iter().any(|replica| matches!(replica.known, Known::Joined(_)))
-            && let Some(place) =
-                self.replicas.iter().position(|replica| matches!(replica.known, Known::Hash(_)))
+        if !self
+            .replicas
+            .iter()
+            .any(|replica| matches!(replica.status, ReplicaReadStatus::StateMerged(_)))
+            && let Some(index) = self
+                .replicas
+                .iter()
+                .position(|replica| matches!(replica.status, ReplicaReadStatus::HashReceived(_)))
         {
-            self.ask(place, false, &mut actions);
+            self.read_replica(index, false, &mut actions);
         }
-        if let Some(place) = self.idle() {
-            self.ask(place, false, &mut actions);
+        if let Some(index) = self.next_unqueried() {
+            self.read_replica(index, false, &mut actions);
         }
         actions
     }
@@ -218,87 +243,102 @@ impl Get {
     pub fn on_timeout(&mut self) -> Vec<GetAction> {
         let mut actions = Vec::new();
         for replica in &mut self.replicas {
-            if matches!(replica.known, Known::Asked { .. } | Known::AskedAgain(_)) {
-                replica.known = Known::Failed;
+            if matches!(
+                replica.status,
+                ReplicaReadStatus::Requested { .. } | ReplicaReadStatus::FullStateRequested(_)
+            ) {
+                replica.status = ReplicaReadStatus::Failed;
             }
         }
-        if !self.answered && !self.finished {
-            self.answered = true;
-            actions.push(GetAction::Unmet { got: self.counted() as u32 });
+        if !self.has_responded && !self.finished {
+            self.has_responded = true;
+            actions.push(GetAction::QuorumUnmet { responses: self.quorum_count() as u32 });
         }
         self.finish(&mut actions);
         actions
     }
 
-    fn idle(&self) -> Option<usize> {
-        self.replicas.iter().position(|replica| replica.known == Known::Nothing)
+    fn next_unqueried(&self) -> Option<usize> {
+        self.replicas.iter().position(|replica| replica.status == ReplicaReadStatus::NotRequested)
     }
 
     /// Returns whether a state with this hash has been joined.
     fn has_joined(&self, hash: StateHash) -> bool {
-        self.replicas.iter().any(|replica| replica.known == Known::Joined(hash))
+        self.replicas.iter().any(|replica| replica.status == ReplicaReadStatus::StateMerged(hash))
     }
 
     /// Returns the number of replicas whose state is included in the join.
-    fn counted(&self) -> usize {
-        let counts = |replica: &&Replica| match replica.known {
-            Known::Joined(_) => true,
-            Known::Hash(hash) => self.has_joined(hash) || broken(Variant::StrangeHashCounts),
+    fn quorum_count(&self) -> usize {
+        let counts_for_quorum = |replica: &&Replica| match replica.status {
+            ReplicaReadStatus::StateMerged(_) => true,
+            ReplicaReadStatus::HashReceived(hash) => {
+                self.has_joined(hash) || is_planted(PlantedBug::MismatchedDigestCounts)
+            }
             _ => false,
         };
-        self.replicas.iter().filter(counts).count()
+        self.replicas.iter().filter(counts_for_quorum).count()
     }
 
     fn outstanding(&self) -> usize {
-        let open = |replica: &&Replica| {
-            matches!(replica.known, Known::Asked { .. } | Known::AskedAgain(_))
+        let is_in_flight = |replica: &&Replica| {
+            matches!(
+                replica.status,
+                ReplicaReadStatus::Requested { .. } | ReplicaReadStatus::FullStateRequested(_)
+            )
         };
-        self.replicas.iter().filter(open).count()
+        self.replicas.iter().filter(is_in_flight).count()
     }
 
     /// Returns the number of replicas whose hash matches no joined state yet. Hashes often arrive
     /// before the full state; once it arrives, each of these replicas either counts or is read in
     /// full.
-    fn waiting(&self) -> usize {
-        let waits = |replica: &&Replica| match replica.known {
-            Known::Hash(hash) => !self.has_joined(hash) && !broken(Variant::StrangeHashCounts),
+    fn unmatched_hash_count(&self) -> usize {
+        let is_unmatched = |replica: &&Replica| match replica.status {
+            ReplicaReadStatus::HashReceived(hash) => {
+                !self.has_joined(hash) && !is_planted(PlantedBug::MismatchedDigestCounts)
+            }
             _ => false,
         };
-        self.replicas.iter().filter(waits).count()
+        self.replicas.iter().filter(is_unmatched).count()
     }
 
     fn advance(&mut self, actions: &mut Vec<GetAction>) {
         if self.finished {
             return;
         }
-        let joined_any =
-            self.replicas.iter().any(|replica| matches!(replica.known, Known::Joined(_)));
-        let state_coming = self.replicas.iter().any(|replica| {
-            matches!(replica.known, Known::Asked { hash_only: false } | Known::AskedAgain(_))
+        let joined_any = self
+            .replicas
+            .iter()
+            .any(|replica| matches!(replica.status, ReplicaReadStatus::StateMerged(_)));
+        let is_state_in_flight = self.replicas.iter().any(|replica| {
+            matches!(
+                replica.status,
+                ReplicaReadStatus::Requested { hash_only: false }
+                    | ReplicaReadStatus::FullStateRequested(_)
+            )
         });
         // On a digest mismatch, fetch that replica's full state. If there is no full state yet,
         // fetch just one.
-        if joined_any || !state_coming {
-            for place in 0..self.replicas.len() {
-                if let Known::Hash(hash) = self.replicas[place].known
+        if joined_any || !is_state_in_flight {
+            for index in 0..self.replicas.len() {
+                if let ReplicaReadStatus::HashReceived(hash) = self.replicas[index].status
                     && !self.has_joined(hash)
                 {
-                    self.ask(place, false, actions);
+                    self.read_replica(index, false, actions);
                     if !joined_any {
                         break;
                     }
                 }
             }
         }
-        if !self.answered {
-            if self.counted() >= self.r {
-                self.answered = true;
-                let hash =
-                    if self.joined.is_empty() { StateHash::OF_NOTHING } else { self.joined_hash };
+        if !self.has_responded {
+            if self.quorum_count() >= self.r {
+                self.has_responded = true;
+                let hash = if self.joined.is_empty() { StateHash::EMPTY } else { self.joined_hash };
                 let set = self.joined.clone();
-                actions.push(GetAction::Answer { set, hash });
+                actions.push(GetAction::Respond { set, hash });
             } else {
-                self.widen(actions);
+                self.query_more_replicas(actions);
             }
         }
         if self.outstanding() == 0 {
@@ -307,17 +347,17 @@ impl Get {
     }
 
     /// Queries more nodes until R is attainable. Fails the read if none are left or in flight.
-    fn widen(&mut self, actions: &mut Vec<GetAction>) {
+    fn query_more_replicas(&mut self, actions: &mut Vec<GetAction>) {
         loop {
-            if self.counted() + self.outstanding() + self.waiting() >= self.r {
+            if self.quorum_count() + self.outstanding() + self.unmatched_hash_count() >= self.r {
                 return;
             }
-            let Some(place) = self.idle() else { break };
-            self.ask(place, false, actions);
+            let Some(index) = self.next_unqueried() else { break };
+            self.read_replica(index, false, actions);
         }
         if self.outstanding() == 0 {
-            self.answered = true;
-            actions.push(GetAction::Unmet { got: self.counted() as u32 });
+            self.has_responded = true;
+            actions.push(GetAction::QuorumUnmet { responses: self.quorum_count() as u32 });
         }
     }
 
@@ -330,9 +370,11 @@ impl Get {
             return;
         }
         let joined = self.joined_hash;
-        for replica in self.replicas.iter().filter(|replica| replica.primary) {
-            let differs = match replica.known {
-                Known::Joined(hash) | Known::Hash(hash) => hash != joined,
+        for replica in self.replicas.iter().filter(|replica| replica.is_primary) {
+            let differs = match replica.status {
+                ReplicaReadStatus::StateMerged(hash) | ReplicaReadStatus::HashReceived(hash) => {
+                    hash != joined
+                }
                 _ => false,
             };
             if differs {
@@ -357,7 +399,7 @@ mod tests {
                 value: Some(bytes::Bytes::from_static(b"v")),
                 content_type: "text/plain".into(),
                 written_at_us: counter,
-                stands_for: None,
+                origin_dot: None,
                 expires: None,
             };
             set.put(&Context::new(), Dot { actor, counter }, version);
@@ -365,125 +407,130 @@ mod tests {
         set
     }
 
-    fn hash(set: &SiblingSet) -> ReadAnswer {
-        ReadAnswer::Hash { hash: set.hash(), is_empty: set.is_empty() }
+    fn hash(set: &SiblingSet) -> ReadResponse {
+        ReadResponse::Hash { hash: set.hash(), is_empty: set.is_empty() }
     }
 
-    fn answer(set: &SiblingSet) -> GetAction {
-        GetAction::Answer { set: set.clone(), hash: set.hash() }
+    fn respond(set: &SiblingSet) -> GetAction {
+        GetAction::Respond { set: set.clone(), hash: set.hash() }
     }
 
-    fn ask(node: u64, hash_only: bool) -> GetAction {
-        GetAction::Ask { node: NodeId(node), hash_only }
+    fn read_replica(node: u64, hash_only: bool) -> GetAction {
+        GetAction::ReadReplica { node: NodeId(node), hash_only }
     }
 
     /// Starts a read coordinated by node 1, the first of three primaries.
-    fn get(nodes: u64, r: usize, strict: bool, down: &[u64]) -> (Get, Vec<GetAction>) {
+    fn start_read(
+        nodes: u64,
+        r: usize,
+        strict: bool,
+        down: &[u64],
+    ) -> (QuorumRead, Vec<GetAction>) {
         let preference: Vec<NodeId> = (1..=nodes).map(NodeId).collect();
-        Get::new(&preference, 3, r, strict, NodeId(1), |node| !down.contains(&node.0))
+        QuorumRead::new(&preference, 3, r, strict, NodeId(1), |node| !down.contains(&node.0))
     }
 
     #[test]
-    fn one_state_and_equal_hashes_are_enough_and_repair_nothing() {
+    fn matching_hashes_meet_quorum_without_read_repair() {
         let set = state(&[1]);
-        let (mut get, actions) = get(3, 2, false, &[]);
-        assert_eq!(actions, [ask(1, false), ask(2, true), ask(3, true)]);
-        assert_eq!(get.on_answer(NodeId(2), hash(&set)), []);
-        assert_eq!(get.on_answer(NodeId(1), ReadAnswer::State(set.clone())), [answer(&set)]);
-        assert_eq!(get.on_answer(NodeId(3), hash(&set)), []);
+        let (mut get, actions) = start_read(3, 2, false, &[]);
+        assert_eq!(actions, [read_replica(1, false), read_replica(2, true), read_replica(3, true)]);
+        assert_eq!(get.on_response(NodeId(2), hash(&set)), []);
+        assert_eq!(get.on_response(NodeId(1), ReadResponse::State(set.clone())), [respond(&set)]);
+        assert_eq!(get.on_response(NodeId(3), hash(&set)), []);
         assert!(get.is_finished());
     }
 
     #[test]
-    fn a_differing_hash_is_not_counted_before_its_state_is_joined() {
+    fn mismatched_hash_counts_only_after_full_read() {
         let (old, new) = (state(&[1]), state(&[1, 2]));
-        let (mut get, _) = get(3, 2, false, &[]);
-        assert_eq!(get.on_answer(NodeId(1), ReadAnswer::State(old.clone())), []);
-        assert_eq!(get.on_answer(NodeId(2), hash(&new)), [ask(2, false)]);
-        assert_eq!(get.on_answer(NodeId(2), ReadAnswer::State(new.clone())), [answer(&new)]);
+        let (mut get, _) = start_read(3, 2, false, &[]);
+        assert_eq!(get.on_response(NodeId(1), ReadResponse::State(old.clone())), []);
+        assert_eq!(get.on_response(NodeId(2), hash(&new)), [read_replica(2, false)]);
+        assert_eq!(get.on_response(NodeId(2), ReadResponse::State(new.clone())), [respond(&new)]);
         // The last response triggers read repair of both stale replicas.
         let repair = |node| GetAction::Repair { node: NodeId(node), set: new.clone() };
-        assert_eq!(get.on_answer(NodeId(3), hash(&old)), [repair(1), repair(3)]);
+        assert_eq!(get.on_response(NodeId(3), hash(&old)), [repair(1), repair(3)]);
     }
 
     #[test]
-    fn hashes_alone_are_no_answer() {
+    fn hashes_alone_do_not_meet_quorum() {
         let set = state(&[1]);
-        let (mut get, _) = get(3, 2, false, &[]);
-        assert_eq!(get.on_answer(NodeId(2), hash(&set)), []);
-        assert_eq!(get.on_answer(NodeId(3), hash(&set)), []);
+        let (mut get, _) = start_read(3, 2, false, &[]);
+        assert_eq!(get.on_response(NodeId(2), hash(&set)), []);
+        assert_eq!(get.on_response(NodeId(3), hash(&set)), []);
         // The full read fails, so the state is requested from another replica.
-        assert_eq!(get.on_failure(NodeId(1)), [ask(2, false)]);
-        assert_eq!(get.on_answer(NodeId(2), ReadAnswer::State(set.clone())), [answer(&set)]);
+        assert_eq!(get.on_failure(NodeId(1)), [read_replica(2, false)]);
+        assert_eq!(get.on_response(NodeId(2), ReadResponse::State(set.clone())), [respond(&set)]);
     }
 
     #[test]
-    fn a_fallback_that_holds_nothing_does_not_count() {
-        let (mut get, actions) = get(5, 2, false, &[2, 3]);
-        assert_eq!(actions, [ask(1, false), ask(4, true), ask(5, true)]);
-        let nothing = SiblingSet::new();
-        assert_eq!(get.on_answer(NodeId(1), ReadAnswer::State(nothing.clone())), []);
-        assert_eq!(get.on_answer(NodeId(4), hash(&nothing)), []);
+    fn empty_fallback_does_not_count_towards_quorum() {
+        let (mut get, actions) = start_read(5, 2, false, &[2, 3]);
+        assert_eq!(actions, [read_replica(1, false), read_replica(4, true), read_replica(5, true)]);
+        let empty = SiblingSet::new();
+        assert_eq!(get.on_response(NodeId(1), ReadResponse::State(empty.clone())), []);
+        assert_eq!(get.on_response(NodeId(4), hash(&empty)), []);
         // An empty full state does not count either, so the primaries that seem down are tried.
-        let actions = get.on_answer(NodeId(5), ReadAnswer::State(nothing));
-        assert_eq!(actions, [ask(2, false)]);
-        assert_eq!(get.on_failure(NodeId(2)), [ask(3, false)]);
-        assert_eq!(get.on_failure(NodeId(3)), [GetAction::Unmet { got: 1 }]);
+        let actions = get.on_response(NodeId(5), ReadResponse::State(empty));
+        assert_eq!(actions, [read_replica(2, false)]);
+        assert_eq!(get.on_failure(NodeId(2)), [read_replica(3, false)]);
+        assert_eq!(get.on_failure(NodeId(3)), [GetAction::QuorumUnmet { responses: 1 }]);
     }
 
     #[test]
-    fn a_fallback_that_holds_something_counts() {
+    fn fallback_with_data_counts_towards_quorum() {
         let set = state(&[1]);
-        let (mut get, _) = get(4, 2, false, &[2]);
-        get.on_answer(NodeId(1), ReadAnswer::State(set.clone()));
-        assert_eq!(get.on_answer(NodeId(4), hash(&set)), [answer(&set)]);
+        let (mut get, _) = start_read(4, 2, false, &[2]);
+        get.on_response(NodeId(1), ReadResponse::State(set.clone()));
+        assert_eq!(get.on_response(NodeId(4), hash(&set)), [respond(&set)]);
     }
 
     #[test]
-    fn a_failed_read_is_never_absent() {
-        let (mut get, _) = get(3, 3, false, &[]);
-        let nothing = SiblingSet::new();
-        get.on_answer(NodeId(1), ReadAnswer::State(nothing.clone()));
-        get.on_answer(NodeId(2), hash(&nothing));
-        assert_eq!(get.on_failure(NodeId(3)), [GetAction::Unmet { got: 2 }]);
+    fn failed_read_is_not_treated_as_absent() {
+        let (mut get, _) = start_read(3, 3, false, &[]);
+        let empty = SiblingSet::new();
+        get.on_response(NodeId(1), ReadResponse::State(empty.clone()));
+        get.on_response(NodeId(2), hash(&empty));
+        assert_eq!(get.on_failure(NodeId(3)), [GetAction::QuorumUnmet { responses: 2 }]);
     }
 
     #[test]
-    fn strict_asks_primaries_only() {
-        let (mut get, actions) = get(5, 2, true, &[2]);
-        assert_eq!(actions, [ask(1, false), ask(3, true)]);
-        assert_eq!(get.on_failure(NodeId(3)), [ask(2, false)]);
+    fn strict_quorum_reads_only_primaries() {
+        let (mut get, actions) = start_read(5, 2, true, &[2]);
+        assert_eq!(actions, [read_replica(1, false), read_replica(3, true)]);
+        assert_eq!(get.on_failure(NodeId(3)), [read_replica(2, false)]);
         assert_eq!(get.on_failure(NodeId(2)), []);
     }
 
     #[test]
-    fn hashes_that_come_before_the_state_make_nobody_else_be_asked() {
+    fn early_hashes_do_not_trigger_extra_reads() {
         let set = state(&[1]);
-        let (mut get, actions) = get(5, 2, false, &[]);
-        assert_eq!(actions, [ask(1, false), ask(2, true), ask(3, true)]);
-        assert_eq!(get.on_answer(NodeId(2), hash(&set)), []);
-        assert_eq!(get.on_answer(NodeId(3), hash(&set)), []);
+        let (mut get, actions) = start_read(5, 2, false, &[]);
+        assert_eq!(actions, [read_replica(1, false), read_replica(2, true), read_replica(3, true)]);
+        assert_eq!(get.on_response(NodeId(2), hash(&set)), []);
+        assert_eq!(get.on_response(NodeId(3), hash(&set)), []);
         // When the full read fails, it is retried on a replica that sent a hash, not on a new node.
-        assert_eq!(get.on_failure(NodeId(1)), [ask(2, false)]);
-        assert_eq!(get.on_answer(NodeId(2), ReadAnswer::State(set.clone())), [answer(&set)]);
+        assert_eq!(get.on_failure(NodeId(1)), [read_replica(2, false)]);
+        assert_eq!(get.on_response(NodeId(2), ReadResponse::State(set.clone())), [respond(&set)]);
     }
 
     #[test]
-    fn a_hedge_asks_for_a_state_where_none_came() {
+    fn hedge_requests_full_state_if_none_arrived() {
         let set = state(&[1]);
-        let (mut get, _) = get(4, 2, false, &[]);
-        assert_eq!(get.on_answer(NodeId(2), hash(&set)), []);
-        assert_eq!(get.on_hedge(), [ask(2, false), ask(4, false)]);
-        assert_eq!(get.on_answer(NodeId(2), ReadAnswer::State(set.clone())), []);
-        assert_eq!(get.on_answer(NodeId(3), hash(&set)), [answer(&set)]);
+        let (mut get, _) = start_read(4, 2, false, &[]);
+        assert_eq!(get.on_response(NodeId(2), hash(&set)), []);
+        assert_eq!(get.on_hedge(), [read_replica(2, false), read_replica(4, false)]);
+        assert_eq!(get.on_response(NodeId(2), ReadResponse::State(set.clone())), []);
+        assert_eq!(get.on_response(NodeId(3), hash(&set)), [respond(&set)]);
     }
 
     #[test]
-    fn time_ends_it_with_what_is_known() {
-        let (mut get, _) = get(3, 3, false, &[]);
-        get.on_answer(NodeId(1), ReadAnswer::State(state(&[1])));
-        assert_eq!(get.on_timeout(), [GetAction::Unmet { got: 1 }]);
+    fn timeout_fails_read_and_ignores_late_responses() {
+        let (mut get, _) = start_read(3, 3, false, &[]);
+        get.on_response(NodeId(1), ReadResponse::State(state(&[1])));
+        assert_eq!(get.on_timeout(), [GetAction::QuorumUnmet { responses: 1 }]);
         assert!(get.is_finished());
-        assert_eq!(get.on_answer(NodeId(2), hash(&state(&[1]))), []);
+        assert_eq!(get.on_response(NodeId(2), hash(&state(&[1]))), []);
     }
 }

@@ -11,7 +11,7 @@ use super::id::{ItemKey, NodeId, Partition};
 use super::siblings::StateHash;
 
 /// Maximum hints per batch: up to 64 MiB with 1 MiB values, and typically tens of kilobytes.
-pub const HINT_BATCH: usize = 64;
+pub const HINT_BATCH_SIZE: usize = 64;
 /// Interval between checks for hints whose target is up.
 pub const HINT_INTERVAL_MS: u64 = 1_000;
 /// Time after which an unfinished batch counts as failed.
@@ -21,7 +21,7 @@ pub const HINT_BACKOFF_MAX_MS: u64 = 30_000;
 
 /// A hint that was delivered and can be deleted.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Delivered {
+pub struct DeliveredHint {
     pub id: HintId,
     pub partition: Partition,
     pub key: ItemKey,
@@ -30,20 +30,20 @@ pub struct Delivered {
 }
 
 #[derive(Default)]
-struct Target {
+struct HintTarget {
     /// Estimated number of stored hints for the target. The store is authoritative.
-    held: u64,
+    hint_count: u64,
     not_before_ms: u64,
     failures: u32,
     /// When the target's last batch started.
-    begun_ms: u64,
-    batch: Option<Batch>,
+    started_ms: u64,
+    batch: Option<HintBatch>,
 }
 
-struct Batch {
-    awaited: BTreeSet<HintId>,
-    delivered: Vec<Delivered>,
-    due_ms: u64,
+struct HintBatch {
+    unacknowledged: BTreeSet<HintId>,
+    delivered: Vec<DeliveredHint>,
+    deadline_ms: u64,
     failed: bool,
     /// The store is reading the batch, and nothing has been sent yet.
     loading: bool,
@@ -51,38 +51,38 @@ struct Batch {
 
 /// Tracks hint counts, in-flight batches and backoff per target node.
 #[derive(Default)]
-pub struct Deliveries {
-    targets: BTreeMap<NodeId, Target>,
+pub struct HintScheduler {
+    targets: BTreeMap<NodeId, HintTarget>,
 }
 
-impl Deliveries {
+impl HintScheduler {
     /// Initializes the hint counts from the store at startup.
     pub fn on_counts(&mut self, counts: &[(NodeId, u64)]) {
         for (node, count) in counts {
-            self.targets.entry(*node).or_default().held = *count;
+            self.targets.entry(*node).or_default().hint_count = *count;
         }
     }
 
     /// Records one new hint for each of `nodes`.
     pub fn on_added(&mut self, nodes: &[NodeId]) {
         for node in nodes {
-            self.targets.entry(*node).or_default().held += 1;
+            self.targets.entry(*node).or_default().hint_count += 1;
         }
     }
 
     /// Estimates the number of hints for `node`. A rewritten hint counts twice until it is
     /// delivered.
-    pub fn held(&self, node: NodeId) -> u64 {
-        self.targets.get(&node).map_or(0, |target| target.held)
+    pub fn hint_count(&self, node: NodeId) -> u64 {
+        self.targets.get(&node).map_or(0, |target| target.hint_count)
     }
 
     /// Estimates the total number of stored hints.
     pub fn total(&self) -> u64 {
-        self.targets.values().map(|target| target.held).sum()
+        self.targets.values().map(|target| target.hint_count).sum()
     }
 
     /// Resets the backoff of a target that has recovered.
-    pub fn on_up(&mut self, node: NodeId) {
+    pub fn on_node_up(&mut self, node: NodeId) {
         if let Some(target) = self.targets.get_mut(&node) {
             target.not_before_ms = 0;
             target.failures = 0;
@@ -91,28 +91,33 @@ impl Deliveries {
 
     /// Starts a batch for up to `max_targets` live targets, and returns the nodes whose hints must
     /// be loaded.
-    pub fn due(&mut self, now_ms: u64, most: usize, is_up: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
+    pub fn start_due_batches(
+        &mut self,
+        now_ms: u64,
+        max_targets: usize,
+        is_up: impl Fn(NodeId) -> bool,
+    ) -> Vec<NodeId> {
         let mut due: Vec<(u64, NodeId)> = self
             .targets
             .iter()
             .filter(|(node, target)| {
-                target.held > 0
+                target.hint_count > 0
                     && target.batch.is_none()
                     && now_ms >= target.not_before_ms
                     && is_up(**node)
             })
-            .map(|(node, target)| (target.begun_ms, *node))
+            .map(|(node, target)| (target.started_ms, *node))
             .collect();
         // Serve the least recently served target first, to prevent starvation.
         due.sort_unstable();
-        due.truncate(most);
+        due.truncate(max_targets);
         for (_, node) in &due {
             if let Some(target) = self.targets.get_mut(node) {
-                target.begun_ms = now_ms;
-                target.batch = Some(Batch {
-                    awaited: BTreeSet::new(),
+                target.started_ms = now_ms;
+                target.batch = Some(HintBatch {
+                    unacknowledged: BTreeSet::new(),
                     delivered: Vec::new(),
-                    due_ms: now_ms + HINT_TIMEOUT_MS,
+                    deadline_ms: now_ms + HINT_TIMEOUT_MS,
                     failed: false,
                     loading: true,
                 });
@@ -123,12 +128,12 @@ impl Deliveries {
 
     /// Registers a batch loaded from the store. Returns the hints whose row no longer exists, which
     /// can be deleted without delivery.
-    pub fn on_loaded(&mut self, node: NodeId, hints: &[Hint]) -> Vec<Delivered> {
+    pub fn on_loaded(&mut self, node: NodeId, hints: &[Hint]) -> Vec<DeliveredHint> {
         let Some(target) = self.targets.get_mut(&node) else {
             return Vec::new();
         };
         if hints.is_empty() {
-            target.held = 0;
+            target.hint_count = 0;
             target.batch = None;
             return Vec::new();
         }
@@ -136,12 +141,12 @@ impl Deliveries {
             return Vec::new();
         };
         batch.loading = false;
-        let mut gone = Vec::new();
+        let mut obsolete = Vec::new();
         for hint in hints {
             if hint.row.is_some() {
-                batch.awaited.insert(hint.id);
+                batch.unacknowledged.insert(hint.id);
             } else {
-                gone.push(Delivered {
+                obsolete.push(DeliveredHint {
                     id: hint.id,
                     partition: hint.partition,
                     key: hint.key.clone(),
@@ -150,13 +155,13 @@ impl Deliveries {
             }
         }
         // `take_finished_batches` also completes a batch that has nothing to send.
-        gone
+        obsolete
     }
 
     /// Records the target's acknowledgement of a hint.
-    pub fn on_delivered(&mut self, node: NodeId, delivered: Delivered) {
+    pub fn on_delivered(&mut self, node: NodeId, delivered: DeliveredHint) {
         if let Some(batch) = self.targets.get_mut(&node).and_then(|target| target.batch.as_mut())
-            && batch.awaited.remove(&delivered.id)
+            && batch.unacknowledged.remove(&delivered.id)
         {
             batch.delivered.push(delivered);
         }
@@ -169,39 +174,40 @@ impl Deliveries {
             batch.failed = true;
             match hint {
                 Some(id) => {
-                    batch.awaited.remove(&id);
+                    batch.unacknowledged.remove(&id);
                 }
                 None => {
                     batch.loading = false;
-                    batch.awaited.clear();
+                    batch.unacknowledged.clear();
                 }
             }
         }
     }
 
     /// Removes finished and timed-out batches. Returns the start time and delivered hints of each.
-    pub fn take_done(&mut self, now_ms: u64) -> Vec<(u64, Vec<Delivered>)> {
+    pub fn take_finished_batches(&mut self, now_ms: u64) -> Vec<(u64, Vec<DeliveredHint>)> {
         let mut done = Vec::new();
         for target in self.targets.values_mut() {
-            let over = target.batch.as_ref().is_some_and(|batch| {
-                now_ms >= batch.due_ms || (!batch.loading && batch.awaited.is_empty())
+            let is_finished = target.batch.as_ref().is_some_and(|batch| {
+                now_ms >= batch.deadline_ms || (!batch.loading && batch.unacknowledged.is_empty())
             });
-            if !over {
+            if !is_finished {
                 continue;
             }
             let Some(batch) = target.batch.take() else {
                 continue;
             };
-            if batch.failed || !batch.awaited.is_empty() || batch.loading {
-                let pause_ms = HINT_INTERVAL_MS << target.failures.min(5);
-                target.not_before_ms = now_ms + pause_ms.min(HINT_BACKOFF_MAX_MS);
+            if batch.failed || !batch.unacknowledged.is_empty() || batch.loading {
+                let backoff_ms = HINT_INTERVAL_MS << target.failures.min(5);
+                target.not_before_ms = now_ms + backoff_ms.min(HINT_BACKOFF_MAX_MS);
                 target.failures += 1;
             } else {
                 target.failures = 0;
             }
-            target.held = target.held.saturating_sub(batch.delivered.len() as u64).max(1);
+            target.hint_count =
+                target.hint_count.saturating_sub(batch.delivered.len() as u64).max(1);
             if !batch.delivered.is_empty() {
-                done.push((target.begun_ms, batch.delivered));
+                done.push((target.started_ms, batch.delivered));
             }
         }
         done
@@ -213,15 +219,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn targets_take_turns_where_not_all_may_begin() {
-        let nodes = ["x", "y", "z"].map(NodeId::of);
-        let mut deliveries = Deliveries::default();
-        deliveries.on_counts(&nodes.map(|node| (node, 1_000)));
-        let mut turns = Vec::new();
+    fn targets_are_served_round_robin() {
+        let nodes = ["x", "y", "z"].map(NodeId::from_name);
+        let mut scheduler = HintScheduler::default();
+        scheduler.on_counts(&nodes.map(|node| (node, 1_000)));
+        let mut scheduled = Vec::new();
         for now_ms in 1..=6 {
-            let due = deliveries.due(now_ms, 1, |_| true);
+            let due = scheduler.start_due_batches(now_ms, 1, |_| true);
             assert_eq!(due.len(), 1);
-            turns.extend(&due);
+            scheduled.extend(&due);
             // Each batch ends before the next one may begin.
             let hint = Hint {
                 id: HintId { file: 0, sequence: now_ms as i64 },
@@ -229,13 +235,13 @@ mod tests {
                 key: ItemKey::new(super::super::id::TableId(1), b"k", None),
                 row: None,
             };
-            deliveries.on_loaded(due[0], &[hint]);
-            deliveries.take_done(now_ms);
+            scheduler.on_loaded(due[0], &[hint]);
+            scheduler.take_finished_batches(now_ms);
         }
-        let mut all = nodes.to_vec();
-        all.sort_unstable();
-        turns[..3].sort_unstable();
-        turns[3..].sort_unstable();
-        assert_eq!((&turns[..3], &turns[3..]), (&all[..], &all[..]));
+        let mut expected = nodes.to_vec();
+        expected.sort_unstable();
+        scheduled[..3].sort_unstable();
+        scheduled[3..].sort_unstable();
+        assert_eq!((&scheduled[..3], &scheduled[3..]), (&expected[..], &expected[..]));
     }
 }

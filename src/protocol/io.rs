@@ -8,70 +8,70 @@
 //! dispatched in FIFO order.
 
 #[cfg(test)]
-pub(super) mod alone;
+pub(super) mod test_node;
 
 use std::collections::VecDeque;
 use std::ops::{Deref, DerefMut};
 
-use super::changes::Agreed;
-use super::cluster::Cluster;
+use super::anti_entropy::{RootComparison, SyncTarget};
+use super::changes::LogSyncPoint;
+use super::cluster::ClusterView;
 use super::counters::Counters;
 use super::dot::Epoch;
 use super::effect::RequestId;
-use super::effect::{Effect, GuestRequest, JobId, StoreRequest, Stored};
-use super::exchange::{Difference, RootVerdict};
-use super::expiry::SharedClock;
-use super::hint::Delivered;
+use super::effect::{Effect, JobId, ModuleRequest, StoreRequest, StoreResult};
+use super::expiry::ClusterClock;
+use super::hint::DeliveredHint;
 use super::id::{ItemKey, NodeId, Partition};
-use super::item::SlotId;
-use super::message::{Message, MessageId, Refusal, Response};
-use super::pending::Pending;
-use super::questions::{Asker, Listed};
-use super::repair::Upkeep;
-use super::repair::budget::Budget;
-use super::repair::intake::Bringer;
-use super::repair::rounds::SessionId;
-use super::replica::Minting;
-use super::sabotage::{Variant, broken};
+use super::item::PendingRequestId;
+use super::message::{Message, MessageId, Rejection, Response};
+use super::pending::PendingMap;
+use super::planted_bugs::{PlantedBug, is_planted};
+use super::repair::RepairSettings;
+use super::repair::anti_entropy_rounds::SessionId;
+use super::repair::budget::BackgroundBudget;
+use super::repair::ingest::RowSource;
+use super::replica::MintParams;
+use super::rpc::{RegisteredRpc, RpcCaller};
 use super::siblings::SiblingSet;
 use super::time::Now;
-use super::trees::Class;
+use super::trees::ReplicationFactor;
 
 /// The random number generator that the runtime injects.
-pub type Dice = Box<dyn FnMut() -> u64 + Send>;
+pub type RandomSource = Box<dyn FnMut() -> u64 + Send>;
 
 /// The purpose of an outstanding request to a peer, used to route its response.
 #[derive(Clone, Debug)]
-pub(super) enum Asked {
+pub(super) enum PendingRpc {
     /// A replica read for a client request.
-    Read(SlotId),
+    Read(PendingRequestId),
     /// A replica write for a client request.
-    Write(SlotId),
+    Write(PendingRequestId),
     /// A client request that was forwarded to another coordinator.
-    Forward(SlotId),
+    Forward(PendingRequestId),
     /// A hint delivery.
-    Hint(Delivered),
+    Hint(DeliveredHint),
     /// A read repair write. The response is ignored, but a failure indicates the peer's health.
-    Nothing,
+    ReadRepair,
     /// A generic peer request; see [`rpc`](super::rpc).
-    Question(Asker),
+    PeerRequest(RpcCaller),
 }
 
 /// The purpose of an outstanding store or module request, used to route its result.
 #[derive(Clone, Debug)]
 pub(super) enum Job {
     /// Reads the local row for a client request.
-    SlotRead(SlotId),
+    CoordinatorRead(PendingRequestId),
     /// Updates the local row for a client request.
-    SlotStore(SlotId),
+    CoordinatorWrite(PendingRequestId),
     /// Calls a module for a client request.
-    SlotGuest(SlotId),
+    CoordinatorModuleCall(PendingRequestId),
     /// Merges the siblings of an item in a scan page: page id and item index.
-    PageGuest(u64, usize),
+    ScanMerge(u64, usize),
     /// Merges the siblings of an item in a change feed page: consumer id and item index.
-    ChangeGuest(u64, usize),
+    ChangeFeedMerge(u64, usize),
     /// Stores a hint for a primary that did not acknowledge a write.
-    SlotHint(NodeId),
+    CoordinatorHint(NodeId),
     PeerRead {
         from: NodeId,
         id: MessageId,
@@ -84,85 +84,85 @@ pub(super) enum Job {
         hint_for: Option<NodeId>,
     },
     /// Read-repairs the local row.
-    RepairHere,
+    LocalReadRepair,
     /// Scans a partition's rows to build its Merkle trees.
-    Derive(Partition),
-    ForgetDamaged,
+    BuildMerkleTree(Partition),
+    DeleteCorruptRows,
     /// Deletes the rows of dropped tables.
-    ForgetEnded,
+    PurgeDroppedTables,
     /// Reads leaves or rows for an anti-entropy session.
     Session(SessionId),
     /// Stores a row received from a peer.
-    Mend(Bringer),
+    IngestRow(RowSource),
     /// Reads rows or leaves to serve a peer's request.
-    Answer(u64),
+    ServePeerRequest(u64),
     /// A step in handing off misplaced rows.
-    Sweep(u64),
+    MisplacedHandoff(u64),
     /// Reads or deletes a batch of expired items.
-    Expiring(u64),
+    ExpiryBatch(u64),
     HintBatch(NodeId),
     HintDrop,
     HintCount,
     /// Persists this revision of the membership record.
-    Persist {
+    PersistMembership {
         revision: u64,
     },
     Lease,
     /// Updates the store's change log retention.
-    Keep,
+    SetChangeRetention,
     /// Records a peer's change log positions, for change feed failover.
-    Agreed,
+    RecordSyncPoints,
     /// Deletes expired idempotency keys.
-    AgeKeys,
+    ExpireIdempotencyKeys,
     /// A store request from the Raft groups, with their own job id.
     Strict(u64),
     /// A module call from the Raft groups, with their own job id.
-    StrictGuest(u64),
+    StrictModuleCall(u64),
 }
 
 /// An event that one component of the node queues for another.
 #[derive(Debug)]
-pub(super) enum Errand {
+pub(super) enum InternalEvent {
     /// A request could not be sent, because the recipient's address is unknown.
     Unsendable(MessageId),
     /// A message from this node to itself, which lets it be queried like any other replica.
-    ToMyself(Message),
+    Loopback(Message),
     /// A queued request has acquired its item lock.
-    Resume(SlotId),
+    Resume(PendingRequestId),
     /// A peer did not respond before the request's deadline.
-    Silent(NodeId),
+    PeerTimedOut(NodeId),
     /// The store has new hints for these nodes.
-    HintsNoted(Vec<NodeId>),
+    HintsStored(Vec<NodeId>),
     /// A row in this partition was unreadable or may have been repaired, so its Merkle trees must
     /// be rebuilt soon.
-    Suspect(Partition),
+    ScrubPartition(Partition),
     /// A full scan of the partition found these corrupt rows.
-    Damaged(Partition, Vec<ItemKey>),
+    CorruptRowsFound(Partition, Vec<ItemKey>),
     /// Rows received from a peer must be stored.
-    TakeIn(Bringer, Partition, Vec<(ItemKey, SiblingSet)>),
+    IngestRows(RowSource, Partition, Vec<(ItemKey, SiblingSet)>),
     /// The queued rows from this source are no longer needed.
-    ForgetBrought(Bringer),
+    CancelIngest(RowSource),
     /// The result of storing a row that a peer sent.
-    TakenIn(Bringer, Stored),
+    RowIngested(RowSource, StoreResult),
     /// A rebuild needs these Merkle trees compared with the peer's, at high priority.
-    Compare(NodeId, Vec<(Partition, Class)>),
+    CompareTrees(NodeId, Vec<(Partition, ReplicationFactor)>),
     /// A tree is in sync with the peer as of this time, or `None` if the sync failed.
-    Compared(Difference, Option<u64>),
+    TreeSyncFinished(SyncTarget, Option<u64>),
     /// Anti-entropy found sync points between the local change log and the peer's log with this id.
-    Agreed(u64, Vec<Agreed>),
+    RecordSyncPoints(u64, Vec<LogSyncPoint>),
 }
 
 /// How long the disk counts as full after a write failed for lack of space. Gives peers time to
 /// resend the missed writes.
-const FULL_MS: u64 = 30_000;
+const DISK_FULL_COOLDOWN_MS: u64 = 30_000;
 
 /// The mutable node-wide state that all components share.
-pub(super) struct Desk {
+pub(super) struct NodeState {
     pub me: NodeId,
     pub now: Now,
     /// The cluster clock, which determines item expiry.
-    pub clock: SharedClock,
-    pub dice: Dice,
+    pub clock: ClusterClock,
+    pub rng: RandomSource,
     /// The store's incarnation mixed with a per-process random number. When it changes, writes
     /// start new actor epochs.
     pub incarnation: u64,
@@ -170,44 +170,46 @@ pub(super) struct Desk {
     /// elsewhere.
     pub draining: bool,
     /// When a write last failed because the disk was full.
-    pub full_ms: Option<u64>,
-    pub upkeep: Upkeep,
+    pub disk_full_at_ms: Option<u64>,
+    pub repair_settings: RepairSettings,
     /// The time budget that throttles background work.
-    pub budget: Budget,
+    pub budget: BackgroundBudget,
     pub counters: Counters,
     pub effects: Vec<Effect>,
-    errands: VecDeque<Errand>,
-    asked: Pending<MessageId, (NodeId, Asked)>,
-    jobs: Pending<JobId, Job>,
+    internal_events: VecDeque<InternalEvent>,
+    pending_rpcs: PendingMap<MessageId, (NodeId, PendingRpc)>,
+    jobs: PendingMap<JobId, Job>,
     last_id: u64,
 }
 
-impl Desk {
+impl NodeState {
     /// Creates the state of a starting node.
-    pub fn new(me: NodeId, now: Now, incarnation: u64, first_id: u64, dice: Dice) -> Self {
-        Desk {
+    pub fn new(me: NodeId, now: Now, incarnation: u64, first_id: u64, rng: RandomSource) -> Self {
+        NodeState {
             me,
             now,
-            clock: SharedClock::default(),
-            dice,
+            clock: ClusterClock::default(),
+            rng,
             incarnation,
             draining: false,
-            full_ms: None,
-            upkeep: Upkeep::default(),
-            budget: Budget::default(),
+            disk_full_at_ms: None,
+            repair_settings: RepairSettings::default(),
+            budget: BackgroundBudget::default(),
             counters: Counters::default(),
             effects: Vec::new(),
-            errands: VecDeque::new(),
-            asked: Pending::new(),
-            jobs: Pending::new(),
+            internal_events: VecDeque::new(),
+            pending_rpcs: PendingMap::new(),
+            jobs: PendingMap::new(),
             last_id: first_id,
         }
     }
 
     /// Returns whether a write recently failed because the disk was full. Other primaries resend
     /// the missed writes once there is space.
-    pub fn is_full(&self) -> bool {
-        self.full_ms.is_some_and(|full_ms| self.now.monotonic_ms < full_ms + FULL_MS)
+    pub fn is_disk_full(&self) -> bool {
+        self.disk_full_at_ms.is_some_and(|disk_full_at_ms| {
+            self.now.monotonic_ms < disk_full_at_ms + DISK_FULL_COOLDOWN_MS
+        })
     }
 
     /// Allocates an id that is unique within this process.
@@ -218,20 +220,20 @@ impl Desk {
 
     /// Returns the cluster time that determines expiry, in microseconds since the Unix epoch, or 0
     /// if it is unknown.
-    pub fn shared_us(&self) -> u64 {
-        match broken(Variant::OwnClockExpires) {
+    pub fn cluster_time_us(&self) -> u64 {
+        match is_planted(PlantedBug::ExpiryByLocalClock) {
             true => self.now.wall_us,
-            false => self.clock.at(self.now),
+            false => self.clock.time_us(self.now),
         }
     }
 
     /// Returns the parameters for minting a dot, including a new random epoch.
-    pub fn fresh_minting(&mut self) -> Minting {
-        Minting {
+    pub fn mint_params(&mut self) -> MintParams {
+        MintParams {
             node: self.me,
             incarnation: self.incarnation,
             now_us: self.now.wall_us,
-            fresh_epoch: Epoch((self.dice)()),
+            fresh_epoch: Epoch((self.rng)()),
         }
     }
 
@@ -243,15 +245,15 @@ impl Desk {
     }
 
     /// Submits a module request whose result is routed by `job`.
-    pub fn run_guest(&mut self, job: Job, request: GuestRequest) {
+    pub fn run_module(&mut self, job: Job, request: ModuleRequest) {
         let id = JobId(self.next_id());
         self.jobs.insert(id, job);
-        self.effects.push(Effect::Guest { job: id, request });
+        self.effects.push(Effect::RunModule { job: id, request });
     }
 
     /// Returns whether any pending job matches `predicate`.
-    pub fn is_under_way(&self, is_it: impl Fn(&Job) -> bool) -> bool {
-        self.jobs.values().any(is_it)
+    pub fn has_pending_job(&self, predicate: impl Fn(&Job) -> bool) -> bool {
+        self.jobs.values().any(predicate)
     }
 
     /// Removes and returns the pending job with this id, if any.
@@ -261,39 +263,39 @@ impl Desk {
 
     /// Removes a pending peer request and returns its target and purpose, or `None` if the id is
     /// unknown.
-    pub fn take_asked(&mut self, id: MessageId) -> Option<(NodeId, Asked)> {
-        self.asked.remove(&id)
+    pub fn take_pending_rpc(&mut self, id: MessageId) -> Option<(NodeId, PendingRpc)> {
+        self.pending_rpcs.remove(&id)
     }
 
     /// Returns the target of a peer request, or `None` if it is no longer pending.
-    pub fn awaited_node(&self, id: MessageId) -> Option<NodeId> {
-        self.asked.get(&id).map(|(node, _)| *node)
+    pub fn pending_rpc_target(&self, id: MessageId) -> Option<NodeId> {
+        self.pending_rpcs.get(&id).map(|(node, _)| *node)
     }
 
     /// Returns the sorted ids of all pending requests to `peer`.
-    pub fn awaited_from(&self, peer: NodeId) -> Vec<MessageId> {
-        let from_it = |(_, (node, _)): &(&MessageId, &(NodeId, Asked))| *node == peer;
+    pub fn pending_rpcs_to(&self, peer: NodeId) -> Vec<MessageId> {
+        let is_to_peer = |(_, (node, _)): &(&MessageId, &(NodeId, PendingRpc))| *node == peer;
         let mut ids: Vec<MessageId> =
-            self.asked.iter().filter(from_it).map(|(id, _)| *id).collect();
+            self.pending_rpcs.iter().filter(is_to_peer).map(|(id, _)| *id).collect();
         ids.sort_unstable();
         ids
     }
 
     /// Records the time of a Merkle root comparison, unless none of the trees could be compared.
-    pub fn note_compared(&mut self, verdicts: &[RootVerdict]) {
-        if verdicts.iter().any(|one| *one != RootVerdict::Unknown) {
-            self.counters.compared_ms = self.now.monotonic_ms;
+    pub fn record_root_comparison(&mut self, comparisons: &[RootComparison]) {
+        if comparisons.iter().any(|comparison| *comparison != RootComparison::Unknown) {
+            self.counters.last_compared_ms = self.now.monotonic_ms;
         }
     }
 
     /// Queues an event for another component, to be dispatched before this step ends.
-    pub fn errand(&mut self, errand: Errand) {
-        self.errands.push_back(errand);
+    pub fn queue_event(&mut self, event: InternalEvent) {
+        self.internal_events.push_back(event);
     }
 
     /// Dequeues the oldest internal event, if any.
-    pub fn next_errand(&mut self) -> Option<Errand> {
-        self.errands.pop_front()
+    pub fn next_internal_event(&mut self) -> Option<InternalEvent> {
+        self.internal_events.pop_front()
     }
 
     /// Responds to a client.
@@ -304,20 +306,20 @@ impl Desk {
 
 /// The context for a call to a component: mutable node state and a read-only cluster view.
 pub(super) struct Io<'a> {
-    desk: &'a mut Desk,
-    pub cluster: &'a Cluster,
+    node_state: &'a mut NodeState,
+    pub cluster: &'a ClusterView,
 }
 
 impl<'a> Io<'a> {
     /// Borrows the node state and cluster view for one call.
-    pub fn new(desk: &'a mut Desk, cluster: &'a Cluster) -> Self {
-        Io { desk, cluster }
+    pub fn new(node_state: &'a mut NodeState, cluster: &'a ClusterView) -> Self {
+        Io { node_state, cluster }
     }
 
     /// Sends a message. Returns false if the recipient's address is unknown.
     pub fn send(&mut self, to: NodeId, message: Message) -> bool {
         if to == self.me {
-            self.errand(Errand::ToMyself(message));
+            self.queue_event(InternalEvent::Loopback(message));
             return true;
         }
         let Some(address) = self.cluster.membership.address(to).cloned() else {
@@ -328,16 +330,16 @@ impl<'a> Io<'a> {
     }
 
     /// Sends a message with a new id, and registers `caller` to receive the response.
-    pub fn ask(
+    pub fn send_rpc(
         &mut self,
         node: NodeId,
-        of: Asked,
+        caller: PendingRpc,
         message: impl FnOnce(MessageId) -> Message,
     ) -> MessageId {
         let id = MessageId(self.next_id());
-        self.asked.insert(id, (node, of));
+        self.pending_rpcs.insert(id, (node, caller));
         if !self.send(node, message(id)) {
-            self.errand(Errand::Unsendable(id));
+            self.queue_event(InternalEvent::Unsendable(id));
         }
         id
     }
@@ -345,32 +347,40 @@ impl<'a> Io<'a> {
 
 impl Io<'_> {
     /// Sends a typed request to a peer or to this node, on behalf of `caller`.
-    pub fn question<Q: Listed>(&mut self, node: NodeId, of: Q::Asker, question: Q) -> MessageId {
-        let (question, asker) = question.listed(of);
-        self.ask(node, Asked::Question(asker), |id| Message::Ask { id, question: question.into() })
+    pub fn send_request<Q: RegisteredRpc>(
+        &mut self,
+        node: NodeId,
+        caller: Q::Caller,
+        request: Q,
+    ) -> MessageId {
+        let (request, rpc_caller) = request.wrap_request(caller);
+        self.send_rpc(node, PendingRpc::PeerRequest(rpc_caller), |id| Message::PeerRequest {
+            id,
+            request: request.into(),
+        })
     }
 
     /// Sends the response to a typed peer request.
-    pub fn answer<Q: Listed>(
+    pub fn send_response<Q: RegisteredRpc>(
         &mut self,
         (node, id): (NodeId, MessageId),
-        answer: Result<Q::Answer, Refusal>,
+        response: Result<Q::Response, Rejection>,
     ) {
-        let answer = Q::listed_answer(answer);
-        self.send(node, Message::Answer { id, answer });
+        let response = Q::wrap_response(response);
+        self.send(node, Message::PeerResponse { id, response });
     }
 }
 
 impl Deref for Io<'_> {
-    type Target = Desk;
+    type Target = NodeState;
 
-    fn deref(&self) -> &Desk {
-        self.desk
+    fn deref(&self) -> &NodeState {
+        self.node_state
     }
 }
 
 impl DerefMut for Io<'_> {
-    fn deref_mut(&mut self) -> &mut Desk {
-        self.desk
+    fn deref_mut(&mut self) -> &mut NodeState {
+        self.node_state
     }
 }

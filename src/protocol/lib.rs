@@ -85,33 +85,33 @@
 //! | the node state machine and its components | [`machine`] |
 //! | planted bugs for testing | [`planted_bugs`] |
 
+pub mod anti_entropy;
 pub mod changes;
 mod cluster;
 mod counters;
 pub mod editing;
 pub mod effect;
-pub mod exchange;
 pub mod format;
 pub mod get;
-pub mod groups;
 pub mod hint;
 mod io;
 mod item;
-pub use item::show::told;
+pub mod strict_tables;
+pub use item::rendering::render_with_module;
 pub mod machine;
 pub mod message;
 mod pages;
 pub mod put;
-pub mod questions;
 mod repair;
 pub mod replica;
+pub mod rpc;
 pub mod scan;
 pub mod trees;
 
 pub use kinfold_causality::samples;
 pub use kinfold_causality::{
-    context, dot, expiry, id, merkle, older, once, pending, range, restored, sabotage, siblings,
-    sorted, time,
+    context, dot, evicted_keys, expiry, id, idempotency, merkle, pending, planted_bugs, range,
+    restore, siblings, sorted_map, time,
 };
 pub use kinfold_cluster::{access, catalog, detector, layout, membership, preference, ring};
 pub use kinfold_strict as strict;

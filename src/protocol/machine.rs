@@ -19,86 +19,88 @@
 //! | `strict_tables` | drives the Raft groups |
 //! | `cluster` | membership, layouts, catalog changes and modules |
 
+mod admin;
+mod job_results;
 mod messages;
-mod stored;
 #[cfg(test)]
 mod tests;
-mod views;
 
 use std::sync::Arc;
 
-use super::access::limits::{ShareId, Usage};
-use super::cluster::lease::Leasing;
-use super::cluster::modules::Modules;
-use super::cluster::publisher::{Office, Publisher};
-use super::cluster::{Cluster, Reclassed};
-use super::detector::Liveness;
+use super::access::limits::{BucketId, Usage};
+use super::cluster::lease::HeartbeatLeaseRenewer;
+use super::cluster::modules::ModuleTracker;
+use super::cluster::publisher::{CatalogPublisher, PublisherContext};
+use super::cluster::{ClusterView, ReplicationChange};
+use super::detector::LivenessEvent;
 use super::effect::{Effect, Input};
-use super::groups::Strict;
 use super::id::NodeId;
-use super::io::{Desk, Errand};
-use super::item::Items;
-use super::membership::{Gossip, Identity, Membership, Pace, Persisted, Status};
-use super::message::{Ask, Message, MessageId};
-use super::pages::change_readers::ChangeReaders;
-use super::pages::page::Pages;
-use super::pages::sums::SumReaders;
+use super::io::{InternalEvent, NodeState};
+use super::item::ItemCoordinator;
+use super::membership::{
+    GossipTiming, MemberStatus, Membership, MembershipEffect, MembershipRecord, NodeIdentity,
+};
+use super::message::{ItemOperation, Message, MessageId};
+use super::pages::bucket_hashes::BucketHashQueries;
+use super::pages::change_feed::ChangeFeedCoordinator;
+use super::pages::page::ScanCoordinator;
+use super::planted_bugs::{PlantedBug, is_planted};
+use super::repair::anti_entropy_rounds::AntiEntropy;
 use super::repair::change_log::ChangeLog;
 use super::repair::expired_items::ExpiredItems;
-use super::repair::hints::Hints;
-use super::repair::intake::{Bringer, Intake};
-use super::repair::old_keys::OldKeys;
-use super::repair::reaper::Reaper;
-use super::repair::refill::Refill;
-use super::repair::rounds::Exchange;
-use super::repair::strays::{self, Sweep};
-use super::repair::tree_builder::TreeBuilder;
-use super::replica::peer_requests::PeerRequests;
-use super::sabotage::{Variant, broken};
+use super::repair::hints::HintedHandoff;
+use super::repair::idempotency_expiry::IdempotencyKeyExpiry;
+use super::repair::ingest::{IngestQueue, RowSource};
+use super::repair::misplaced::{self, MisplacedHandoff};
+use super::repair::rebuild::Rebuild;
+use super::repair::tombstone_gc::TombstoneGc;
+use super::repair::tree_builder::MerkleTreeBuilder;
+use super::replica::peer_requests::PeerRequestHandler;
+use super::strict_tables::StrictTables;
 use super::time::Now;
-use super::trees::NO_CLASS;
+use super::trees::UNKNOWN_REPLICATION_FACTOR;
 
 pub use super::cluster::Tables;
-pub use super::cluster::modules::KEEP_IDLE_MS;
-pub use super::cluster::publisher::PublishRefused;
+pub use super::cluster::modules::MODULE_IDLE_TIMEOUT_MS;
+pub use super::cluster::publisher::PublishError;
 pub use super::cluster::record::MEMBERSHIP_RECORD;
-pub use super::counters::{Counters, Kind};
-pub use super::io::Dice;
-pub use super::item::show::{folded_type, guest_siblings};
-pub use super::repair::refill::Transfer;
-pub use super::repair::{DEFAULT_BACKGROUND_PERCENT, Upkeep};
+pub use super::counters::{Counters, MetricKind};
+pub use super::io::RandomSource;
+pub use super::item::rendering::{merged_content_type, module_siblings};
+pub use super::repair::rebuild::TransferProgress;
+pub use super::repair::{DEFAULT_BACKGROUND_PERCENT, RepairSettings};
 
 /// Builds the context for a component call, borrowing only the node state and the cluster view.
 macro_rules! io {
     ($machine:ident) => {
-        &mut $crate::io::Io::new(&mut $machine.desk, &$machine.cluster)
+        &mut $crate::io::Io::new(&mut $machine.node_state, &$machine.cluster)
     };
 }
 pub(super) use io;
 
 /// The protocol state machine of one node.
 pub struct Machine {
-    pub(super) desk: Desk,
-    pub(super) cluster: Cluster,
-    pub(super) items: Items,
-    pub(super) pages: Pages,
-    pub(super) sum_readers: SumReaders,
-    pub(super) change_readers: ChangeReaders,
-    pub(super) peer_requests: PeerRequests,
-    hints: Hints,
-    pub(super) tree_builder: TreeBuilder,
-    pub(super) exchange: Exchange,
-    refill: Refill,
-    pub(super) intake: Intake,
-    pub(super) sweep: Sweep,
-    pub(super) reaper: Reaper,
+    pub(super) node_state: NodeState,
+    pub(super) cluster: ClusterView,
+    pub(super) coordinator: ItemCoordinator,
+    pub(super) scans: ScanCoordinator,
+    pub(super) bucket_hashes: BucketHashQueries,
+    pub(super) change_feed: ChangeFeedCoordinator,
+    pub(super) peer_requests: PeerRequestHandler,
+    hints: HintedHandoff,
+    pub(super) tree_builder: MerkleTreeBuilder,
+    pub(super) anti_entropy: AntiEntropy,
+    rebuild: Rebuild,
+    pub(super) ingest: IngestQueue,
+    pub(super) misplaced_handoff: MisplacedHandoff,
+    pub(super) tombstone_gc: TombstoneGc,
     pub(super) expired_items: ExpiredItems,
     pub(super) change_log: ChangeLog,
-    old_keys: OldKeys,
-    modules: Modules,
-    publisher: Publisher,
-    leasing: Leasing,
-    strict: Strict,
+    idempotency_expiry: IdempotencyKeyExpiry,
+    modules: ModuleTracker,
+    publisher: CatalogPublisher,
+    heartbeat_lease: HeartbeatLeaseRenewer,
+    strict: StrictTables,
 }
 
 impl Machine {
@@ -106,64 +108,64 @@ impl Machine {
     ///
     /// `incarnation` is the store's incarnation. The runtime must execute the returned effects.
     pub fn new(
-        identity: Identity,
-        pace: Pace,
-        persisted: Option<Persisted>,
+        identity: NodeIdentity,
+        timing: GossipTiming,
+        persisted: Option<MembershipRecord>,
         incarnation: u64,
         now: Now,
-        mut dice: Dice,
+        mut rng: RandomSource,
     ) -> (Self, Vec<Effect>) {
-        let membership = Membership::new(identity, pace, persisted, dice());
+        let membership = Membership::new(identity, timing, persisted, rng());
         let me = membership.me().node;
         // Start ids at a random value, so that a late response to the previous process matches no
         // new request.
-        let first_id = dice() >> 1;
+        let first_id = rng() >> 1;
         // A restored disk is indistinguishable from a restart without contacting peers, which may
         // be unreachable. Use new actor epochs in every process, so that no dot is reused.
-        let incarnation = match broken(Variant::LifeGoesOn) {
+        let incarnation = match is_planted(PlantedBug::IncarnationReused) {
             true => incarnation,
-            false => incarnation ^ dice(),
+            false => incarnation ^ rng(),
         };
         let mut machine = Machine {
-            desk: Desk::new(me, now, incarnation, first_id, dice),
-            cluster: Cluster::new(membership),
-            items: Items::default(),
-            pages: Pages::default(),
-            sum_readers: SumReaders::default(),
-            change_readers: ChangeReaders::default(),
-            peer_requests: PeerRequests::new(now.monotonic_ms),
-            hints: Hints::default(),
-            tree_builder: TreeBuilder::default(),
-            exchange: Exchange::default(),
-            refill: Refill::default(),
-            intake: Intake::default(),
-            sweep: Sweep::default(),
-            reaper: Reaper::default(),
+            node_state: NodeState::new(me, now, incarnation, first_id, rng),
+            cluster: ClusterView::new(membership),
+            coordinator: ItemCoordinator::default(),
+            scans: ScanCoordinator::default(),
+            bucket_hashes: BucketHashQueries::default(),
+            change_feed: ChangeFeedCoordinator::default(),
+            peer_requests: PeerRequestHandler::new(now.monotonic_ms),
+            hints: HintedHandoff::default(),
+            tree_builder: MerkleTreeBuilder::default(),
+            anti_entropy: AntiEntropy::default(),
+            rebuild: Rebuild::default(),
+            ingest: IngestQueue::default(),
+            misplaced_handoff: MisplacedHandoff::default(),
+            tombstone_gc: TombstoneGc::default(),
             expired_items: ExpiredItems::default(),
             change_log: ChangeLog::default(),
-            old_keys: OldKeys::default(),
-            modules: Modules::default(),
-            publisher: Publisher::default(),
-            leasing: Leasing::default(),
-            strict: Strict::default(),
+            idempotency_expiry: IdempotencyKeyExpiry::default(),
+            modules: ModuleTracker::default(),
+            publisher: CatalogPublisher::default(),
+            heartbeat_lease: HeartbeatLeaseRenewer::default(),
+            strict: StrictTables::default(),
         };
-        machine.desk.effects.push(Effect::CatalogChanged);
+        machine.node_state.effects.push(Effect::CatalogChanged);
         // Enable the change log before any row is written.
         machine.change_log.tick(io!(machine));
-        machine.hints.count(io!(machine));
+        machine.hints.request_counts(io!(machine));
         let revision = machine.cluster.membership.revision();
-        io!(machine).persist(revision);
+        io!(machine).persist_membership(revision);
         machine.tick();
-        machine.run_errands();
-        let effects = std::mem::take(&mut machine.desk.effects);
+        machine.dispatch_internal_events();
+        let effects = std::mem::take(&mut machine.node_state.effects);
         (machine, effects)
     }
 
     /// Processes one input and returns its effects.
     pub fn step(&mut self, now: Now, input: Input) -> Vec<Effect> {
-        self.take_in(now, input);
-        self.pause();
-        std::mem::take(&mut self.desk.effects)
+        self.handle_input(now, input);
+        self.flush_batch();
+        std::mem::take(&mut self.node_state.effects)
     }
 
     /// Processes a batch of inputs in order, and appends their effects to `effects`.
@@ -173,284 +175,302 @@ impl Machine {
         inputs: impl IntoIterator<Item = Input>,
         effects: &mut Vec<Effect>,
     ) {
-        std::mem::swap(&mut self.desk.effects, effects);
+        std::mem::swap(&mut self.node_state.effects, effects);
         for input in inputs {
-            self.take_in(now, input);
+            self.handle_input(now, input);
         }
-        self.pause();
-        std::mem::swap(&mut self.desk.effects, effects);
+        self.flush_batch();
+        std::mem::swap(&mut self.node_state.effects, effects);
     }
 
     /// Starts one ReadIndex round for all strict reads in the input batch.
-    fn pause(&mut self) {
-        if self.strict.has_gathered() {
-            self.strict.pause(io!(self));
+    fn flush_batch(&mut self) {
+        if self.strict.has_batched_reads() {
+            self.strict.flush_batch(io!(self));
         }
     }
 
-    fn take_in(&mut self, now: Now, input: Input) {
-        debug_assert!(now.monotonic_ms >= self.desk.now.monotonic_ms, "monotonic time went back");
-        let stood_still = now.follows_standstill(self.desk.now);
-        self.desk.now = now;
-        if stood_still {
-            self.items.on_standstill(io!(self));
+    fn handle_input(&mut self, now: Now, input: Input) {
+        debug_assert!(
+            now.monotonic_ms >= self.node_state.now.monotonic_ms,
+            "monotonic time went back"
+        );
+        let was_paused = now.was_paused_since(self.node_state.now);
+        self.node_state.now = now;
+        if was_paused {
+            self.coordinator.on_process_pause(io!(self));
         }
         match input {
             Input::Client { request, item } => {
-                match item.ask {
-                    Ask::Restore { .. } => self.desk.budget.on_request(),
-                    _ => self.desk.budget.on_client(),
+                match item.operation {
+                    ItemOperation::Restore { .. } => self.node_state.budget.on_request(),
+                    _ => self.node_state.budget.on_client_request(),
                 }
-                self.items.on_client(io!(self), request, item);
+                self.coordinator.on_client(io!(self), request, item);
             }
             Input::Peer { from, message } => self.on_message(from, message),
             Input::Undelivered { to, message, overloaded } => {
                 self.on_undelivered(to, &message, overloaded)
             }
             Input::Disconnected { peer } => self.on_disconnected(peer),
-            Input::Stored { job, reply } => self.on_stored(job, reply),
-            Input::Guest { job, reply, cost } => self.on_guest(job, reply, cost),
-            Input::ModulesCountOnce { digests } => self.cluster.count_once(digests),
-            Input::ModulesHeld { digests } => {
-                self.modules.on_held(digests);
-                self.publish(Publisher::on_modules_held);
+            Input::StoreResult { job, reply } => self.on_store_result(job, reply),
+            Input::ModuleResult { job, reply, cost } => self.on_module_response(job, reply, cost),
+            Input::DeduplicatingModules { digests } => {
+                self.cluster.add_deduplicating_modules(digests)
+            }
+            Input::ModulesLoaded { digests } => {
+                self.modules.on_loaded(digests);
+                self.with_publisher(CatalogPublisher::on_modules_loaded);
                 self.fetch_modules();
             }
             Input::Tick => self.tick(),
-            Input::Publish { request, change, timeout_ms } => self.publish(|publisher, office| {
-                publisher.on_publish(office, request, change, timeout_ms);
-            }),
-            Input::ModuleNotKept { digest } => self.modules.on_not_kept(digest),
-            Input::Used { used } => self.tell_used(&used),
-            Input::Page { request, ask } => {
-                if !ask.background {
-                    self.desk.budget.on_client();
+            Input::PublishCatalogChange { request, change, timeout_ms } => {
+                self.with_publisher(|publisher, ctx| {
+                    publisher.on_publish(ctx, request, change, timeout_ms);
+                })
+            }
+            Input::ModuleSaveFailed { digest } => self.modules.on_save_failed(digest),
+            Input::LocalUsage { usage } => self.broadcast_usage(&usage),
+            Input::ScanPage { request, params } => {
+                if !params.background {
+                    self.node_state.budget.on_client_request();
                 }
-                self.pages.on_page(io!(self), request, ask);
+                self.scans.on_request(io!(self), request, params);
             }
-            Input::Sums { request, ask } => {
+            Input::BucketHashes { request, params } => {
                 let trees = self.tree_builder.trees();
-                self.sum_readers.on_sums(io!(self), trees, request, &ask);
+                self.bucket_hashes.on_request(io!(self), trees, request, &params);
             }
-            Input::Changes { request, ask } => {
-                self.desk.budget.on_client();
-                self.change_readers.on_changes(io!(self), request, ask);
+            Input::Changes { request, params } => {
+                self.node_state.budget.on_client_request();
+                self.change_feed.on_request(io!(self), request, params);
             }
             Input::Strict { request, item } => {
-                self.desk.budget.on_client();
+                self.node_state.budget.on_client_request();
                 self.strict.on_client(io!(self), request, *item);
             }
         }
-        self.run_errands();
+        self.dispatch_internal_events();
     }
 
     /// Sends this node's rate limit usage to all live members.
-    fn tell_used(&mut self, used: &[(ShareId, Usage)]) {
-        let me = self.desk.me;
+    fn broadcast_usage(&mut self, usage: &[(BucketId, Usage)]) {
+        let me = self.node_state.me;
         let members = self.cluster.membership.members();
-        let others: Vec<NodeId> = members
+        let live_peers: Vec<NodeId> = members
             .map(|member| member.node)
             .filter(|node| *node != me && self.cluster.is_up(*node))
             .collect();
-        for node in others {
-            let id = MessageId(self.desk.next_id());
-            let used = used.to_vec();
-            io!(self).send(node, Message::Used { id, used });
+        for node in live_peers {
+            let id = MessageId(self.node_state.next_id());
+            let usage = usage.to_vec();
+            io!(self).send(node, Message::RateLimitUsage { id, usage });
         }
     }
 
     /// Runs the periodic work of all components.
     fn tick(&mut self) {
-        let Now { monotonic_ms: now_ms, wall_us } = self.desk.now;
-        let dice = &mut self.desk.dice;
-        let gossip = self.cluster.membership.tick(now_ms, wall_us, dice);
-        self.on_gossip(gossip);
-        let clocks = self.cluster.membership.shared_clock_us(self.desk.now);
-        self.desk.clock.set(clocks);
-        self.notice_liveness();
-        self.leasing.tick(io!(self));
-        if !self.cluster.membership.is_fit() {
+        let Now { monotonic_ms: now_ms, wall_us } = self.node_state.now;
+        let rng = &mut self.node_state.rng;
+        let gossip = self.cluster.membership.tick(now_ms, wall_us, rng);
+        self.execute_gossip_effects(gossip);
+        let clock_offset_us = self.cluster.membership.median_clock_offset_us(self.node_state.now);
+        self.node_state.clock.set_offset(clock_offset_us);
+        self.handle_liveness_changes();
+        self.heartbeat_lease.tick(io!(self));
+        if !self.cluster.membership.can_participate() {
             // This node is excluded from the cluster, so skip all other work.
             return;
         }
         for node in self.cluster.membership.detector_mut().due_probes(now_ms) {
-            let id = MessageId(self.desk.next_id());
+            let id = MessageId(self.node_state.next_id());
             io!(self).send(node, Message::Probe { id });
         }
         if self.hints.tick(io!(self)) {
             self.fetch_modules();
-            let needed = self.publisher.needed();
-            self.modules.forget_idle(io!(self), needed);
+            let needed = self.publisher.needed_modules();
+            self.modules.evict_idle(io!(self), needed);
         }
-        self.desk.budget.on_tick();
+        self.node_state.budget.on_tick();
         self.tree_builder.tick(io!(self));
-        self.intake.tick(io!(self));
+        self.ingest.tick(io!(self));
         self.peer_requests.tick(io!(self));
-        self.exchange.tick(io!(self), self.tree_builder.trees());
-        self.fill();
+        self.anti_entropy.tick(io!(self), self.tree_builder.trees());
+        self.advance_rebuild();
         let (hints, cluster) = (&self.hints, &self.cluster);
-        let hints_wait = || {
+        let has_pending_hints = || {
             let mut members = cluster.membership.members();
-            members.any(|member| hints.held(member.node) > 0 && cluster.is_up(member.node))
+            members.any(|member| hints.count_for(member.node) > 0 && cluster.is_up(member.node))
         };
-        self.sweep.tick(io!(self), self.tree_builder.trees(), hints_wait);
-        self.reaper.tick(io!(self));
+        self.misplaced_handoff.tick(io!(self), self.tree_builder.trees(), has_pending_hints);
+        self.tombstone_gc.tick(io!(self));
         self.expired_items.tick(io!(self));
-        self.pages.tick(io!(self));
-        self.sum_readers.tick(io!(self));
-        self.change_readers.tick(io!(self));
+        self.scans.tick(io!(self));
+        self.bucket_hashes.tick(io!(self));
+        self.change_feed.tick(io!(self));
         self.change_log.tick(io!(self));
-        self.old_keys.tick(io!(self));
-        self.publish(Publisher::tick);
-        self.depart();
+        self.idempotency_expiry.tick(io!(self));
+        self.with_publisher(CatalogPublisher::tick);
+        self.try_finish_decommission();
         self.strict.tick(io!(self));
-        self.items.tick(io!(self));
+        self.coordinator.tick(io!(self));
     }
 
     /// Dispatches queued internal events until none remain.
-    fn run_errands(&mut self) {
-        while let Some(errand) = self.desk.next_errand() {
-            self.run(errand);
+    fn dispatch_internal_events(&mut self) {
+        while let Some(event) = self.node_state.next_internal_event() {
+            self.dispatch(event);
         }
     }
 
-    fn run(&mut self, errand: Errand) {
+    fn dispatch(&mut self, event: InternalEvent) {
         let trees = self.tree_builder.trees();
-        match errand {
-            Errand::Unsendable(id) => self.on_lost(id, true),
-            Errand::ToMyself(message) => self.on_question(self.desk.me, message),
-            Errand::Resume(slot) => self.items.resume(io!(self), slot),
-            Errand::Silent(node) => {
-                let now_ms = self.desk.now.monotonic_ms;
+        match event {
+            InternalEvent::Unsendable(id) => self.on_lost(id, true),
+            InternalEvent::Loopback(message) => self.on_rpc_message(self.node_state.me, message),
+            InternalEvent::Resume(request_id) => self.coordinator.resume(io!(self), request_id),
+            InternalEvent::PeerTimedOut(node) => {
+                let now_ms = self.node_state.now.monotonic_ms;
                 self.cluster.membership.on_timeout(node, now_ms);
             }
-            Errand::HintsNoted(targets) => self.hints.on_noted(io!(self), &targets),
-            Errand::Suspect(partition) => self.tree_builder.suspect(partition),
-            Errand::Damaged(partition, rows) => {
-                self.refill.on_damaged(io!(self), partition, rows);
+            InternalEvent::HintsStored(targets) => self.hints.on_hints_stored(io!(self), &targets),
+            InternalEvent::ScrubPartition(partition) => self.tree_builder.schedule_scrub(partition),
+            InternalEvent::CorruptRowsFound(partition, rows) => {
+                self.rebuild.on_corrupt_rows(io!(self), partition, rows);
             }
-            Errand::TakeIn(by, partition, rows) => {
-                self.intake.take_in(io!(self), by, partition, rows);
+            InternalEvent::IngestRows(source, partition, rows) => {
+                self.ingest.enqueue(io!(self), source, partition, rows);
             }
-            Errand::ForgetBrought(by) => self.intake.forget(by),
-            Errand::TakenIn(Bringer::Session(id), stored) => {
+            InternalEvent::CancelIngest(source) => self.ingest.discard_from(source),
+            InternalEvent::RowIngested(RowSource::Session(id), stored) => {
                 let stored = stored.is_ok();
-                self.exchange.on_taken_in(io!(self), trees, id, stored);
+                self.anti_entropy.on_row_ingested(io!(self), trees, id, stored);
             }
-            Errand::TakenIn(Bringer::Question(number), stored) => {
-                self.peer_requests.on_taken_in(io!(self), number, stored);
+            InternalEvent::RowIngested(RowSource::PeerRequest(request_id), stored) => {
+                self.peer_requests.on_row_ingested(io!(self), request_id, stored);
             }
-            Errand::Compare(peer, of) => {
-                self.exchange.ask_roots(io!(self), trees, peer, &of, true);
+            InternalEvent::CompareTrees(peer, tree_ids) => {
+                self.anti_entropy.send_roots(io!(self), trees, peer, &tree_ids, true);
             }
-            Errand::Compared(difference, begun_ms) => {
-                self.refill.on_compared(io!(self), difference, begun_ms);
+            InternalEvent::TreeSyncFinished(target, started_ms) => {
+                self.rebuild.on_compared(io!(self), target, started_ms);
             }
-            Errand::Agreed(log, agreed) => self.change_log.on_agreed(io!(self), log, agreed),
+            InternalEvent::RecordSyncPoints(log, sync_points) => {
+                self.change_log.record_sync_points(io!(self), log, sync_points)
+            }
         }
     }
 
     /// Executes the effects of the membership protocol.
-    fn on_gossip(&mut self, gossip: Vec<Gossip>) {
+    fn execute_gossip_effects(&mut self, gossip: Vec<MembershipEffect>) {
         for event in gossip {
             match event {
-                Gossip::Send { to, address, message } => {
-                    self.desk.effects.push(Effect::Send { to, address, message: message.into() })
-                }
-                Gossip::Contact { address, message } => {
+                MembershipEffect::Send { to, address, message } => self
+                    .node_state
+                    .effects
+                    .push(Effect::Send { to, address, message: message.into() }),
+                MembershipEffect::SendToAddress { address, message } => {
                     let message = message.into();
-                    self.desk.effects.push(Effect::Contact { address, message });
+                    self.node_state.effects.push(Effect::SendToSeed { address, message });
                 }
-                Gossip::Persist { revision } => io!(self).persist(revision),
-                Gossip::LayoutChanged => self.cluster.on_layout_changed(),
-                Gossip::CatalogChanged => self.on_catalog_changed(),
-                Gossip::MembersChanged => self.desk.effects.push(Effect::MembersChanged),
-                Gossip::RenewIncarnation => {
+                MembershipEffect::Persist { revision } => io!(self).persist_membership(revision),
+                MembershipEffect::LayoutChanged => self.cluster.on_layout_changed(),
+                MembershipEffect::CatalogChanged => self.on_catalog_changed(),
+                MembershipEffect::MembersChanged => {
+                    self.node_state.effects.push(Effect::MembersChanged)
+                }
+                MembershipEffect::RenewIncarnation => {
                     // Gossip shows that this node has lost state, so its stored write counters are
                     // unsafe to continue.
-                    let incarnation = (self.desk.dice)();
-                    self.desk.incarnation = incarnation;
+                    let incarnation = (self.node_state.rng)();
+                    self.node_state.incarnation = incarnation;
                     let renew = Effect::RenewIncarnation { incarnation };
-                    self.desk.effects.push(renew);
-                    self.strict.on_renewed(io!(self));
+                    self.node_state.effects.push(renew);
+                    self.strict.on_incarnation_renewed(io!(self));
                 }
-                Gossip::Fault(fault) => {
-                    self.desk.effects.push(Effect::Fault { text: fault.to_string() })
+                MembershipEffect::Fault(fault) => {
+                    self.node_state.effects.push(Effect::ReportFault { text: fault.to_string() })
                 }
             }
         }
     }
 
     fn on_catalog_changed(&mut self) {
-        let reclassed = self.cluster.on_catalog_changed();
+        let change = self.cluster.on_catalog_changed();
         // Rows can arrive before their table's definition. The Merkle trees hold such rows under
         // `NO_CLASS`.
-        let has_unknown = || self.tree_builder.trees().has_class(NO_CLASS);
-        if reclassed == Reclassed::Changed || reclassed == Reclassed::Grown && has_unknown() {
-            self.tree_builder.forget_all();
+        let has_unknown_table_rows =
+            || self.tree_builder.trees().has_replication_factor(UNKNOWN_REPLICATION_FACTOR);
+        if change == ReplicationChange::TablesAltered
+            || change == ReplicationChange::TablesAdded && has_unknown_table_rows()
+        {
+            self.tree_builder.invalidate_all();
         }
-        self.change_log.on_tables(io!(self));
-        self.strict.on_tables(io!(self));
-        self.desk.effects.push(Effect::CatalogChanged);
+        self.change_log.on_tables_changed(io!(self));
+        self.strict.on_tables_changed(io!(self));
+        self.node_state.effects.push(Effect::CatalogChanged);
         self.fetch_modules();
     }
 
     fn fetch_modules(&mut self) {
-        let offered = self.publisher.offered();
-        self.modules.fetch(io!(self), offered);
+        let offered = self.publisher.offered_modules();
+        self.modules.fetch_missing(io!(self), offered);
     }
 
     /// Calls the catalog publisher, and then executes the resulting gossip effects.
-    fn publish(&mut self, step: impl FnOnce(&mut Publisher, &mut Office<'_>)) {
+    fn with_publisher(
+        &mut self,
+        step: impl FnOnce(&mut CatalogPublisher, &mut PublisherContext<'_>),
+    ) {
         let mut gossip = Vec::new();
-        let mut office = Office {
-            desk: &mut self.desk,
+        let mut ctx = PublisherContext {
+            node_state: &mut self.node_state,
             cluster: &mut self.cluster,
             modules: &self.modules,
             gossip: &mut gossip,
         };
-        step(&mut self.publisher, &mut office);
-        self.on_gossip(gossip);
+        step(&mut self.publisher, &mut ctx);
+        self.execute_gossip_effects(gossip);
     }
 
     /// Notifies hinted handoff of recovered peers, and the Raft groups of failed ones.
-    fn notice_liveness(&mut self) {
-        for event in self.cluster.membership.detector_mut().events() {
+    fn handle_liveness_changes(&mut self) {
+        for event in self.cluster.membership.detector_mut().take_events() {
             match event {
-                Liveness::CameUp(node) => self.hints.on_up(node),
-                Liveness::WentDown(node) => self.strict.on_away(io!(self), node),
+                LivenessEvent::CameUp(node) => self.hints.on_node_up(node),
+                LivenessEvent::WentDown(node) => self.strict.on_peer_down(io!(self), node),
             }
         }
     }
 
     /// Advances the data transfer to this node, and gossips its completion.
-    fn fill(&mut self) {
-        let filled = self.refill.tick(io!(self), self.tree_builder.trees());
-        if let Some(lacking) = self.refill.take_lacking() {
-            self.cluster.set_lacking(lacking);
+    fn advance_rebuild(&mut self) {
+        let synced_layout = self.rebuild.tick(io!(self), self.tree_builder.trees());
+        if let Some(incomplete) = self.rebuild.take_incomplete_partitions() {
+            self.cluster.set_incomplete_partitions(incomplete);
         }
-        if let Some(filled) = filled {
+        if let Some(synced_layout) = synced_layout {
             let membership = &mut self.cluster.membership;
-            let gossip = membership.on_synced(filled.version, filled.digest);
-            self.on_gossip(gossip);
+            let gossip = membership.on_synced(synced_layout.version, synced_layout.digest);
+            self.execute_gossip_effects(gossip);
         }
     }
 
     /// Leaves the cluster if this node is decommissioning and has handed off all its data.
-    fn depart(&mut self) {
+    fn try_finish_decommission(&mut self) {
         let membership = &self.cluster.membership;
-        if membership.me().status != Status::Leaving {
+        if membership.me().status != MemberStatus::Leaving {
             return;
         }
-        let no_hints = membership
-            .members()
-            .all(|member| member.status == Status::Removed || self.hints.held(member.node) == 0);
+        let no_hints = membership.members().all(|member| {
+            member.status == MemberStatus::Removed || self.hints.count_for(member.node) == 0
+        });
         let trees = self.tree_builder.trees();
-        let holds_nothing = no_hints
-            && trees.all_known()
-            && strays::count(&self.cluster, trees) == 0
+        let is_drained = no_hints
+            && trees.all_built()
+            && misplaced::count_misplaced_items(&self.cluster, trees) == 0
             && self.strict.may_leave();
-        let gossip = self.cluster.membership.try_depart(holds_nothing);
-        self.on_gossip(gossip);
+        let gossip = self.cluster.membership.try_finish_leaving(is_drained);
+        self.execute_gossip_effects(gossip);
     }
 }

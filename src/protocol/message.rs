@@ -12,18 +12,18 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::access::limits::{ShareId, Usage};
+use super::access::limits::{BucketId, Usage};
 use super::catalog::{Catalog, Digest};
 use super::context::Context;
 use super::dot::Dot;
-use super::editing::Edit;
-use super::effect::{Address, GuestCost, StoreError};
+use super::editing::DocumentEdit;
+use super::effect::{Address, ModuleCost, StoreError};
 use super::id::{ClusterId, ItemKey, NodeId, Partition, TableId};
-use super::membership::{GossipMessage, News, Summary};
-use super::once::Once;
-use super::questions::{Answer, Question};
-use super::replica::MAX_SET_BYTES;
-use super::sabotage::{Variant, broken};
+use super::idempotency::IdempotencyRecord;
+use super::membership::{GossipDelta, GossipDigest, GossipMessage};
+use super::planted_bugs::{PlantedBug, is_planted};
+use super::replica::MAX_SIBLING_SET_BYTES;
+use super::rpc::{PeerRequest, PeerResponse};
 use super::siblings::{SiblingSet, StateHash};
 use super::strict::groups;
 use crate::format;
@@ -44,13 +44,13 @@ pub struct ItemRequest {
     pub table: TableId,
     pub partition: Partition,
     pub key: ItemKey,
-    pub ask: Ask,
+    pub operation: ItemOperation,
     /// Read quorum, in `1..=n`.
     pub r: u32,
     /// Write quorum, in `1..=n`.
     pub w: u32,
     /// Whether only primaries count towards the quorum, instead of a sloppy quorum with fallbacks.
-    pub strict: bool,
+    pub strict_quorum: bool,
     /// Time remaining until the client's deadline; 0 once it has passed.
     pub timeout_ms: u64,
     /// The idempotency key that deduplicates retries of a write.
@@ -58,29 +58,29 @@ pub struct ItemRequest {
         skip_serializing_if = "format::needs::<4, _>",
         deserialize_with = "format::since::<4, _, _>"
     )]
-    pub once: Option<Once>,
+    pub idempotency: Option<IdempotencyRecord>,
     /// Expiry time of the written value in microseconds since the Unix epoch, or
     /// [`NEVER_EXPIRES_US`](super::expiry::NEVER_EXPIRES_US). `None` uses the table's TTL.
     #[serde(
         skip_serializing_if = "format::needs::<4, _>",
         deserialize_with = "format::since::<4, _, _>"
     )]
-    pub ends_us: Option<u64>,
+    pub expires_at_us: Option<u64>,
 }
 
 /// The operation that a client requests on an item.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Ask {
+pub enum ItemOperation {
     /// Reads the item. With `raw`, returns the siblings unmerged even if the table has a
     /// reconciler.
     Get { raw: bool },
     /// Writes a value. With `return_item`, responds with a read of the item after the write.
-    Put { client: Context, value: Bytes, content_type: Arc<str>, representation: bool },
+    Put { client_context: Context, value: Bytes, content_type: Arc<str>, return_item: bool },
     /// Deletes the versions that the context covers or, without a context, the versions that a
     /// quorum read finds.
-    Delete { client: Option<Context> },
+    Delete { client_context: Option<Context> },
     /// Applies a CRDT operation.
-    Operate { operation: Bytes },
+    ApplyOperation { operation: Bytes },
     /// Reads the item, and reports each replica's state and the merge outcome.
     Explain,
     /// Stores an item from a backup; see [`restored`](super::restore). Idempotent.
@@ -89,24 +89,24 @@ pub enum Ask {
         set: SiblingSet,
     },
     /// Edits a CRDT relative to a version that the client has read.
-    Edit(#[serde(serialize_with = "format::only_since::<5, _, _>")] Edit),
+    Edit(#[serde(serialize_with = "format::only_since::<5, _, _>")] DocumentEdit),
 }
 
-impl Ask {
+impl ItemOperation {
     /// Returns the payload size, which stays in memory until the request finishes.
     pub fn size_bytes(&self) -> usize {
         match self {
-            Ask::Put { value, .. } => value.len(),
-            Ask::Operate { operation } => operation.len(),
-            Ask::Edit(edit) => edit.body.len(),
-            Ask::Restore { set } => set.room_bytes(),
-            Ask::Get { .. } | Ask::Delete { .. } | Ask::Explain => 0,
+            ItemOperation::Put { value, .. } => value.len(),
+            ItemOperation::ApplyOperation { operation } => operation.len(),
+            ItemOperation::Edit(edit) => edit.body.len(),
+            ItemOperation::Restore { set } => set.max_encoded_bytes(),
+            ItemOperation::Get { .. } | ItemOperation::Delete { .. } | ItemOperation::Explain => 0,
         }
     }
 
     /// Returns whether the operation is read-only.
     pub fn is_read(&self) -> bool {
-        matches!(self, Ask::Get { .. } | Ask::Explain)
+        matches!(self, ItemOperation::Get { .. } | ItemOperation::Explain)
     }
 }
 
@@ -130,7 +130,7 @@ pub enum Response {
     Written {
         context: Context,
     },
-    Refused(Refusal),
+    Rejected(Rejection),
     /// The response to an explain request.
     Explained(Box<Explanation>),
 }
@@ -140,50 +140,50 @@ pub enum Response {
 pub struct Explanation {
     /// The response that a plain read would have given.
     #[serde(deserialize_with = "crate::strict::well_formed::nested")]
-    pub told: Response,
+    pub response: Response,
     /// The join of the replicas' states. Empty if the item does not exist or the quorum was not
     /// met.
     pub set: SiblingSet,
     /// The replicas that the coordinator queried, in request order.
-    pub witnesses: Vec<Witness>,
+    pub replicas: Vec<ReplicaReport>,
     /// The name and module digest of the table's reconciler on the coordinator.
     pub module: Option<(Arc<str>, Digest)>,
     /// The result of the module call; `None` if there was none.
-    pub fold: Option<FoldReport>,
+    pub merge: Option<MergeReport>,
 }
 
 /// One replica's contribution to an explained read.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Witness {
+pub struct ReplicaReport {
     pub node: NodeId,
     /// Whether the node is a primary of the item, not a fallback.
-    pub primary: bool,
-    pub saw: Saw,
+    pub is_primary: bool,
+    pub observation: ReplicaObservation,
 }
 
 /// The result from one replica at the time the read completed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Saw {
+pub enum ReplicaObservation {
     /// The replica had not responded when the quorum was met or the read timed out.
-    Silent,
+    NoResponse,
     /// The replica was unreachable or failed to read its store.
     Failed,
     /// The replica has never stored the item.
-    Nothing,
+    Empty,
     /// The replica's state hash and the dots of its siblings.
     State { hash: StateHash, siblings: Vec<Dot> },
 }
 
 /// The outcome and cost of a read's module call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct FoldReport {
-    pub outcome: FoldOutcome,
-    pub cost: GuestCost,
+pub struct MergeReport {
+    pub outcome: MergeOutcome,
+    pub cost: ModuleCost,
 }
 
 /// The outcome of merging siblings through a module.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum FoldOutcome {
+pub enum MergeOutcome {
     /// The module returned or rendered a value.
     Done,
     /// The module resolved the siblings to a delete.
@@ -212,13 +212,13 @@ pub struct ValueResponse {
     /// The item's state hash, used for the ETag.
     pub hash: StateHash,
     /// The name and digest of the module that merged the siblings, if any.
-    pub folded_by: Option<(Arc<str>, Digest)>,
+    pub merged_by: Option<(Arc<str>, Digest)>,
     /// Expiry time in microseconds since the Unix epoch; `None` if the value never expires.
     #[serde(
         skip_serializing_if = "format::before::<4, _>",
         deserialize_with = "format::since::<4, _, _>"
     )]
-    pub ends_us: Option<u64>,
+    pub expires_at_us: Option<u64>,
     /// Timestamp of the item's latest write, in microseconds since the Unix epoch; `None` in
     /// responses from release 0.1.
     #[serde(
@@ -230,7 +230,7 @@ pub struct ValueResponse {
 
 /// The reason why a request failed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
-pub enum Refusal {
+pub enum Rejection {
     #[error("no table has this name; PUT /v1/tables/{{table}} makes one")]
     NoSuchTable,
     #[error(
@@ -245,7 +245,7 @@ pub enum Refusal {
     #[error(
         "the item would have {siblings} siblings, more than the table's max_siblings, or than \
          {} MiB in all; GET it and PUT the merged value with the context that came with it",
-        MAX_SET_BYTES >> 20
+        MAX_SIBLING_SET_BYTES >> 20
     )]
     TooManySiblings { siblings: u32 },
     #[error("the reconciler refuses the operation: {0}")]
@@ -258,7 +258,7 @@ pub enum Refusal {
     Quarantined(String),
     /// The module rejected the value. Never sent to release 0.1, which has no value validation.
     #[error("the table's reconciler refuses the value, and nothing was written: {0}")]
-    ValueRefused(String),
+    ValueRejected(String),
     /// The idempotency key was used for a different request. Never sent to release 0.1, which has
     /// no such keys.
     #[error(
@@ -272,20 +272,20 @@ pub enum Refusal {
         "what follows the cursor is not kept any more; take a fresh cursor by a request without \
          one, list the table, then follow from that cursor"
     )]
-    ChangesGone,
+    CursorExpired,
     /// The read met its quorum, but the merge timed out. Returned only to local clients, so release
     /// 0.2 never has to decode it.
     #[error(
         "the replicas answered, but the table's reconciler is still folding the item's siblings; try \
          again in a moment, or give the request more time with timeout_ms"
     )]
-    StillFolding,
+    MergeTimedOut,
 }
 
-impl Refusal {
+impl Rejection {
     /// Returns the rejection for a request to which only `got` of the `needed` replicas responded.
-    pub fn unmet(needed: u32, got: u32, may_be_stored: bool) -> Self {
-        Refusal::QuorumUnmet { needed, got, may_be_stored }
+    pub fn quorum_unmet(needed: u32, got: u32, may_be_stored: bool) -> Self {
+        Rejection::QuorumUnmet { needed, got, may_be_stored }
     }
 }
 
@@ -307,12 +307,12 @@ pub enum Message {
             skip_serializing_if = "format::before::<5, _>",
             deserialize_with = "format::since::<5, _, _>"
         )]
-        once: Option<Once>,
+        idempotency: Option<IdempotencyRecord>,
     },
     /// Sent by a replica in response to `Read`.
-    ReadAnswer {
+    ReadResponse {
         id: MessageId,
-        answer: Result<ReadAnswer, Refusal>,
+        response: Result<ReadResponse, Rejection>,
     },
     /// Sent for replication, read repair and hinted handoff. The receiver durably merges `set`, a
     /// delta or a full state, into its replica.
@@ -325,9 +325,9 @@ pub enum Message {
         hint_for: Option<NodeId>,
     },
     /// Sent by a replica once a `Write` is durable or has failed.
-    WriteAnswer {
+    WriteResponse {
         id: MessageId,
-        answer: Result<(), Refusal>,
+        response: Result<(), Rejection>,
     },
     /// Sent to a replica of the item by a node that cannot coordinate a client's write.
     Forward {
@@ -335,7 +335,7 @@ pub enum Message {
         item: Box<ItemRequest>,
     },
     /// Sent by the coordinator of a `Forward`, with the response for the client.
-    ForwardAnswer {
+    ForwardResponse {
         id: MessageId,
         response: Box<Response>,
     },
@@ -344,68 +344,68 @@ pub enum Message {
     Probe {
         id: MessageId,
     },
-    ProbeAnswer {
+    ProbeResponse {
         id: MessageId,
     },
     /// Sent by a member to start a gossip round, with a digest of its state. A node without a
     /// cluster sends it to its seeds.
-    GossipSummary(Box<Summary>),
+    GossipSummary(Box<GossipDigest>),
     /// Sent in the second and third steps of a gossip round, with the state that the other side is
     /// missing.
-    GossipNews(Box<News>),
+    GossipUpdate(Box<GossipDelta>),
     /// Sent by a node that is missing a module, to a peer that may have it.
     FetchModule {
         digest: Digest,
     },
     /// Sent in response to `FetchModule`. `bytes` is `None` if the peer does not have the module.
-    Module {
+    FetchModuleResponse {
         digest: Digest,
         bytes: Option<Bytes>,
     },
     /// Sent by a component to a peer, or to its own node, with a feature-specific request. Releases
     /// before 0.3 get a legacy encoding.
-    Ask {
+    PeerRequest {
         #[serde(serialize_with = "format::only_since::<5, _, _>")]
         id: MessageId,
-        question: Box<Question>,
+        request: Box<PeerRequest>,
     },
     /// Sent in response to the `PeerRequest` with this id.
-    Answer {
+    PeerResponse {
         #[serde(serialize_with = "format::only_since::<5, _, _>")]
         id: MessageId,
-        answer: Answer,
+        response: PeerResponse,
     },
     /// Sent to all members in phase 1 of a catalog change. The receiver fetches missing modules
     /// from the sender, and returns `CatalogAck` once they are durable.
-    Offer {
+    OfferModules {
         id: MessageId,
         digests: Vec<Digest>,
     },
     /// Sent to all members in phase 2 of a catalog change. The receiver merges these entries, and
     /// returns `CatalogAck` once they are durable.
-    Adopt {
+    CatalogUpdate {
         id: MessageId,
         catalog: Box<Catalog>,
     },
     /// Sent by a member to acknowledge the `OfferModules` or `CatalogUpdate` with this id.
-    Accepted {
+    CatalogAck {
         id: MessageId,
     },
     /// Sent by an older release that could not decode the message with this id. That message had no
     /// effect.
-    NotUnderstood {
+    UnsupportedMessage {
         #[serde(serialize_with = "format::only_since::<4, _, _>")]
         id: MessageId,
         /// The variant tag of the undecodable message.
         kind: u32,
         /// Advice for the operator, which the receiver logs.
-        why: String,
+        reason: String,
     },
     /// Sent to all live members with the sender's rate limit usage since its last report.
-    Used {
+    RateLimitUsage {
         #[serde(serialize_with = "format::only_since::<4, _, _>")]
         id: MessageId,
-        used: Vec<(ShareId, Usage)>,
+        usage: Vec<(BucketId, Usage)>,
     },
     /// Sent between the Raft groups of two nodes.
     Strict {
@@ -418,52 +418,52 @@ pub enum Message {
 impl Message {
     /// Returns the id of a request whose loss must be reported to the waiting component. Returns
     /// `None` for other messages, whose senders handle retries themselves.
-    pub(super) fn awaits(&self) -> Option<MessageId> {
+    pub(super) fn pending_request_id(&self) -> Option<MessageId> {
         match self {
             Message::Read { id, .. }
             | Message::Write { id, .. }
             | Message::Forward { id, .. }
-            | Message::Ask { id, .. } => Some(*id),
-            Message::ReadAnswer { .. }
-            | Message::WriteAnswer { .. }
-            | Message::ForwardAnswer { .. }
+            | Message::PeerRequest { id, .. } => Some(*id),
+            Message::ReadResponse { .. }
+            | Message::WriteResponse { .. }
+            | Message::ForwardResponse { .. }
             | Message::Probe { .. }
-            | Message::ProbeAnswer { .. }
+            | Message::ProbeResponse { .. }
             | Message::GossipSummary(_)
-            | Message::GossipNews(_)
+            | Message::GossipUpdate(_)
             | Message::FetchModule { .. }
-            | Message::Module { .. }
-            | Message::Answer { .. }
-            | Message::Offer { .. }
-            | Message::Adopt { .. }
-            | Message::Accepted { .. }
-            | Message::NotUnderstood { .. }
-            | Message::Used { .. }
+            | Message::FetchModuleResponse { .. }
+            | Message::PeerResponse { .. }
+            | Message::OfferModules { .. }
+            | Message::CatalogUpdate { .. }
+            | Message::CatalogAck { .. }
+            | Message::UnsupportedMessage { .. }
+            | Message::RateLimitUsage { .. }
             | Message::Strict { .. } => None,
         }
     }
 
     /// Returns the time until the client's deadline, or `None` if the message has no deadline.
-    pub fn time_left_ms(&self) -> Option<u64> {
+    pub fn remaining_timeout_ms(&self) -> Option<u64> {
         match self {
             Message::Forward { item, .. } => Some(item.timeout_ms),
             // Never expire the entire Raft batch: its other messages stay useful however late they
             // are.
-            Message::Strict { message, .. } => message.is_awaited().then_some(u64::MAX),
+            Message::Strict { message, .. } => message.has_client_requests().then_some(u64::MAX),
             _ => None,
         }
     }
 
     /// Subtracts queueing or transit time from the timeouts of the client requests in the message.
-    pub fn spend(&mut self, by_ms: u64) {
-        if broken(Variant::TimeStandsStill) {
+    pub fn deduct_elapsed(&mut self, elapsed_ms: u64) {
+        if is_planted(PlantedBug::TransitTimeIgnored) {
             return;
         }
         match self {
             Message::Forward { item, .. } => {
-                item.timeout_ms = item.timeout_ms.saturating_sub(by_ms);
+                item.timeout_ms = item.timeout_ms.saturating_sub(elapsed_ms);
             }
-            Message::Strict { message, .. } => message.spend(by_ms),
+            Message::Strict { message, .. } => message.reduce_timeouts(elapsed_ms),
             _ => {}
         }
     }
@@ -472,15 +472,15 @@ impl Message {
 impl From<GossipMessage> for Message {
     fn from(message: GossipMessage) -> Self {
         match message {
-            GossipMessage::Summary(summary) => Message::GossipSummary(summary),
-            GossipMessage::News(news) => Message::GossipNews(news),
+            GossipMessage::Digest(summary) => Message::GossipSummary(summary),
+            GossipMessage::Delta(update) => Message::GossipUpdate(update),
         }
     }
 }
 
 /// A replica's response to a `Read`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum ReadAnswer {
+pub enum ReadResponse {
     /// The full state; empty if the replica has never stored the item.
     State(SiblingSet),
     /// The hash of the state, and whether the state is empty.
@@ -489,7 +489,7 @@ pub enum ReadAnswer {
 
 /// The identity and advertised address that a node sends in a handshake.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Introduction {
+pub struct HandshakeIdentity {
     pub node: NodeId,
     pub name: Arc<str>,
     pub address: Address,

@@ -13,76 +13,77 @@
 //! durable hint on a node that stored it.
 
 use super::id::NodeId;
-use super::sabotage::{Variant, broken};
+use super::planted_bugs::{PlantedBug, is_planted};
 
 /// Maximum number of replica sets: one per active layout.
-pub const MAX_GROUPS: usize = 8;
-const _: () = assert!(MAX_GROUPS >= super::membership::MAX_LAYOUTS);
+pub const MAX_REPLICA_SETS: usize = 8;
+const _: () = assert!(MAX_REPLICA_SETS >= super::membership::MAX_LAYOUTS);
 
 /// A bit mask of replica sets, one bit per active layout.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug)]
-struct Groups(u8);
+struct ReplicaSetMask(u8);
 
-impl Groups {
+impl ReplicaSetMask {
     fn all(count: usize) -> Self {
-        Groups((0..count).fold(0, |bits, group| bits | 1 << group))
+        ReplicaSetMask((0..count).fold(0, |bits, set_index| bits | 1 << set_index))
     }
 
-    fn with(self, group: usize) -> Self {
-        Groups(self.0 | 1 << group)
+    fn with(self, set_index: usize) -> Self {
+        ReplicaSetMask(self.0 | 1 << set_index)
     }
 
-    fn and(self, other: Groups) -> Self {
-        Groups(self.0 | other.0)
+    fn union(self, other: ReplicaSetMask) -> Self {
+        ReplicaSetMask(self.0 | other.0)
     }
 
-    fn has(self, group: usize) -> bool {
-        self.0 & (1 << group) != 0
+    fn contains(self, set_index: usize) -> bool {
+        self.0 & (1 << set_index) != 0
     }
 }
 
 /// The progress of replicating a write to one primary.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-enum Place {
+enum ReplicaWriteStatus {
     /// Sent to the primary, but not acknowledged. If `hedged`, also sent to a fallback.
     Sent { hedged: bool },
     /// The primary acknowledged the write.
     Acked,
     /// Sent to this fallback with a hint, but not acknowledged.
-    Standing(NodeId),
+    SentToFallback(NodeId),
     /// A fallback stored the write with a hint.
-    Hinted,
+    HintedOnFallback,
     /// The coordinator stores the hint.
-    HintedHere,
+    HintedLocally,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-struct Copy {
+struct ReplicaWrite {
     primary: NodeId,
     /// The replica sets that this primary belongs to.
-    groups: Groups,
-    place: Place,
+    replica_sets: ReplicaSetMask,
+    status: ReplicaWriteStatus,
     /// The fallback that also got the write because the primary was slow.
-    hedge: Option<NodeId>,
+    hedge_fallback: Option<NodeId>,
 }
 
 /// Returns one entry per distinct primary in the replica sets, with a placeholder status.
-fn copies_for(groups: &[Vec<NodeId>]) -> Vec<Copy> {
-    let mut copies: Vec<Copy> = Vec::with_capacity(groups.first().map_or(0, Vec::len));
-    for (group, primaries) in groups.iter().enumerate() {
+fn replica_writes_for(replica_sets: &[Vec<NodeId>]) -> Vec<ReplicaWrite> {
+    let mut replicas: Vec<ReplicaWrite> =
+        Vec::with_capacity(replica_sets.first().map_or(0, Vec::len));
+    for (set_index, primaries) in replica_sets.iter().enumerate() {
         for &primary in primaries {
-            match copies.iter_mut().find(|copy| copy.primary == primary) {
-                Some(copy) => copy.groups = copy.groups.with(group),
-                None => copies.push(Copy {
+            match replicas.iter_mut().find(|replica| replica.primary == primary) {
+                Some(replica) => replica.replica_sets = replica.replica_sets.with(set_index),
+                None => replicas.push(ReplicaWrite {
                     primary,
-                    groups: Groups::default().with(group),
-                    place: Place::HintedHere,
-                    hedge: None,
+                    replica_sets: ReplicaSetMask::default().with(set_index),
+                    status: ReplicaWriteStatus::HintedLocally,
+                    hedge_fallback: None,
                 }),
             }
         }
     }
-    copies
+    replicas
 }
 
 /// An action that the coordinator of a quorum write must perform.
@@ -91,105 +92,105 @@ pub enum PutAction {
     /// Send the write to `node`, with a hint if it is a fallback for `hint_for`.
     Store { node: NodeId, hint_for: Option<NodeId> },
     /// Store a hint for this primary on the coordinator.
-    HintHere { primary: NodeId },
+    StoreLocalHint { primary: NodeId },
     /// Acknowledge the write to the client, because every replica set has its quorum.
-    Answer,
+    RespondSuccess,
     /// Fail the write, because a quorum is unreachable or timed out. `acks` is the lowest count
     /// among the replica sets.
-    Unmet { got: u32 },
+    QuorumUnmet { acks: u32 },
 }
 
 /// The coordinator's state for one quorum write.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub struct Put {
-    copies: Vec<Copy>,
+pub struct QuorumWrite {
+    replicas: Vec<ReplicaWrite>,
     /// The quorum size of each replica set.
-    needs: Vec<usize>,
+    required_acks: Vec<usize>,
     /// Unused fallbacks that seem up, in preference order.
     fallbacks: std::collections::VecDeque<NodeId>,
     /// The fallbacks in use, and the replica sets that they count towards.
-    standing: Vec<(NodeId, Groups)>,
+    active_fallbacks: Vec<(NodeId, ReplicaSetMask)>,
     /// The nodes that acknowledged the write, and the replica sets that they count towards.
-    acked: Vec<(NodeId, Groups)>,
+    acked: Vec<(NodeId, ReplicaSetMask)>,
     /// Nodes that have not responded yet.
-    awaited: Vec<NodeId>,
-    strict: bool,
-    answered: bool,
+    pending_nodes: Vec<NodeId>,
+    strict_quorum: bool,
+    has_responded: bool,
     finished: bool,
 }
 
-impl Put {
+impl QuorumWrite {
     /// Plans a write coordinated by `me`. Also returns the primaries for which a hint must be
     /// stored in the same transaction as the local write.
     ///
     /// `replica_sets` lists the primaries of each active layout, newest first.
     /// `fallback_candidates` is in preference order; any primaries in it are skipped.
     pub fn new(
-        groups: &[Vec<NodeId>],
-        others: impl IntoIterator<Item = NodeId>,
+        replica_sets: &[Vec<NodeId>],
+        fallback_candidates: impl IntoIterator<Item = NodeId>,
         w: usize,
-        strict: bool,
+        strict_quorum: bool,
         me: NodeId,
         is_up: impl Fn(NodeId) -> bool,
     ) -> (Self, Vec<NodeId>) {
-        assert!(groups.len() <= MAX_GROUPS, "there are as many as layouts");
-        let copies = copies_for(groups);
+        assert!(replica_sets.len() <= MAX_REPLICA_SETS, "more replica sets than layouts");
+        let replicas = replica_writes_for(replica_sets);
         let mut fallbacks = std::collections::VecDeque::new();
-        for node in others {
-            let is_primary = copies.iter().any(|copy| copy.primary == node);
+        for node in fallback_candidates {
+            let is_primary = replicas.iter().any(|replica| replica.primary == node);
             if !is_primary && !fallbacks.contains(&node) && (node == me || is_up(node)) {
                 fallbacks.push_back(node);
             }
         }
         // An older layout may have fewer than W nodes. The newest layout still requires the full W.
-        let need = |(group, primaries): (usize, &Vec<NodeId>)| match group {
+        let required = |(set_index, primaries): (usize, &Vec<NodeId>)| match set_index {
             0 => w,
             _ => w.min(primaries.len()),
         };
-        let mut put = Put {
-            needs: groups.iter().enumerate().map(need).collect(),
+        let mut put = QuorumWrite {
+            required_acks: replica_sets.iter().enumerate().map(required).collect(),
             fallbacks,
-            standing: Vec::new(),
-            acked: Vec::with_capacity(copies.len()),
-            awaited: Vec::with_capacity(copies.len()),
-            strict,
-            answered: false,
+            active_fallbacks: Vec::new(),
+            acked: Vec::with_capacity(replicas.len()),
+            pending_nodes: Vec::with_capacity(replicas.len()),
+            strict_quorum,
+            has_responded: false,
             finished: false,
-            copies,
+            replicas,
         };
-        let own = put.copies.iter().find(|copy| copy.primary == me);
-        let counts_in = match own {
-            _ if !strict => Groups::all(groups.len()),
-            Some(copy) => copy.groups,
-            None => Groups::default(),
+        let local_replica = put.replicas.iter().find(|replica| replica.primary == me);
+        let quorum_membership = match local_replica {
+            _ if !strict_quorum => ReplicaSetMask::all(replica_sets.len()),
+            Some(replica) => replica.replica_sets,
+            None => ReplicaSetMask::default(),
         };
-        put.acked.push((me, counts_in));
-        let hints_here = put.place_copies(me, is_up);
-        (put, hints_here)
+        put.acked.push((me, quorum_membership));
+        let local_hints = put.assign_targets(me, is_up);
+        (put, local_hints)
     }
 
     /// Assigns a fallback to each primary that is down. Returns the primaries that need a hint on
     /// the coordinator.
-    fn place_copies(&mut self, me: NodeId, is_up: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
-        let is_primary = self.copies.iter().any(|copy| copy.primary == me);
-        let mut hints_here = Vec::new();
-        let mut stands_in = false;
-        for place in 0..self.copies.len() {
-            let primary = self.copies[place].primary;
-            self.copies[place].place = if primary == me {
-                Place::Acked
+    fn assign_targets(&mut self, me: NodeId, is_up: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
+        let is_primary = self.replicas.iter().any(|replica| replica.primary == me);
+        let mut local_hints = Vec::new();
+        let mut is_fallback = false;
+        for index in 0..self.replicas.len() {
+            let primary = self.replicas[index].primary;
+            self.replicas[index].status = if primary == me {
+                ReplicaWriteStatus::Acked
             } else if is_up(primary) {
-                Place::Sent { hedged: false }
+                ReplicaWriteStatus::Sent { hedged: false }
             } else {
                 match self.fallbacks.pop_front() {
                     Some(node) if node != me => {
-                        self.stand_in(node, place);
-                        Place::Standing(node)
+                        self.assign_fallback(node, index);
+                        ReplicaWriteStatus::SentToFallback(node)
                     }
                     other => {
-                        stands_in |= other.is_some();
-                        hints_here.push(primary);
-                        Place::HintedHere
+                        is_fallback |= other.is_some();
+                        local_hints.push(primary);
+                        ReplicaWriteStatus::HintedLocally
                     }
                 }
             };
@@ -197,44 +198,49 @@ impl Put {
         self.fallbacks.retain(|&node| node != me);
         // If the primaries have recovered in the meantime, the coordinator is neither primary nor
         // fallback. Store a hint for each primary, so that hinted handoff removes its row.
-        if !is_primary && !stands_in && hints_here.is_empty() {
-            hints_here.extend(self.copies.iter().map(|copy| copy.primary));
+        if !is_primary && !is_fallback && local_hints.is_empty() {
+            local_hints.extend(self.replicas.iter().map(|replica| replica.primary));
         }
-        hints_here
+        local_hints
     }
 
     /// Makes `node` count towards the replica sets of the primary at `index`.
-    fn stand_in(&mut self, node: NodeId, place: usize) {
-        self.standing.push((node, self.copies[place].groups));
+    fn assign_fallback(&mut self, node: NodeId, index: usize) {
+        self.active_fallbacks.push((node, self.replicas[index].replica_sets));
     }
 
     /// Starts replication once the local write is durable.
     pub fn on_stored(&mut self) -> Vec<PutAction> {
         let mut actions = Vec::new();
-        for copy in &self.copies {
-            match copy.place {
-                Place::Sent { .. } => {
-                    self.awaited.push(copy.primary);
-                    actions.push(PutAction::Store { node: copy.primary, hint_for: None });
+        for replica in &self.replicas {
+            match replica.status {
+                ReplicaWriteStatus::Sent { .. } => {
+                    self.pending_nodes.push(replica.primary);
+                    actions.push(PutAction::Store { node: replica.primary, hint_for: None });
                 }
-                Place::Standing(node) => {
-                    self.awaited.push(node);
-                    actions.push(PutAction::Store { node, hint_for: Some(copy.primary) });
+                ReplicaWriteStatus::SentToFallback(node) => {
+                    self.pending_nodes.push(node);
+                    actions.push(PutAction::Store { node, hint_for: Some(replica.primary) });
                 }
-                Place::Acked | Place::Hinted | Place::HintedHere => {}
+                ReplicaWriteStatus::Acked
+                | ReplicaWriteStatus::HintedOnFallback
+                | ReplicaWriteStatus::HintedLocally => {}
             }
         }
         // Too few nodes seem up for a quorum. Also try the primaries that seem down: the failure
         // detector may be stale, and an extra write is harmless.
-        if self.is_hopeless() {
-            for copy in &self.copies {
-                if !matches!(copy.place, Place::Acked | Place::Sent { .. }) {
-                    self.awaited.push(copy.primary);
-                    actions.push(PutAction::Store { node: copy.primary, hint_for: None });
+        if self.is_quorum_unreachable() {
+            for replica in &self.replicas {
+                if !matches!(
+                    replica.status,
+                    ReplicaWriteStatus::Acked | ReplicaWriteStatus::Sent { .. }
+                ) {
+                    self.pending_nodes.push(replica.primary);
+                    actions.push(PutAction::Store { node: replica.primary, hint_for: None });
                 }
             }
         }
-        self.settle(&mut actions);
+        self.check_quorum(&mut actions);
         actions
     }
 
@@ -246,69 +252,73 @@ impl Put {
     /// Handles a node's acknowledgement that the write is durable.
     pub fn on_ack(&mut self, node: NodeId) -> Vec<PutAction> {
         let mut actions = Vec::new();
-        self.awaited.retain(|&awaited| awaited != node);
-        for copy in &mut self.copies {
-            if copy.primary == node {
-                copy.place = Place::Acked;
-            } else if copy.place == Place::Standing(node) {
-                copy.place = Place::Hinted;
-            } else if copy.hedge == Some(node) && copy.place == (Place::Sent { hedged: true }) {
+        self.pending_nodes.retain(|&pending| pending != node);
+        for replica in &mut self.replicas {
+            if replica.primary == node {
+                replica.status = ReplicaWriteStatus::Acked;
+            } else if replica.status == ReplicaWriteStatus::SentToFallback(node) {
+                replica.status = ReplicaWriteStatus::HintedOnFallback;
+            } else if replica.hedge_fallback == Some(node)
+                && replica.status == (ReplicaWriteStatus::Sent { hedged: true })
+            {
                 // The primary has not responded, but its fallback has stored a hint.
-                copy.place = Place::Hinted;
+                replica.status = ReplicaWriteStatus::HintedOnFallback;
             }
         }
         if !self.acked.iter().any(|(acked, _)| *acked == node) {
-            self.acked.push((node, self.counts_in(node)));
+            self.acked.push((node, self.quorum_membership(node)));
         }
-        self.settle(&mut actions);
+        self.check_quorum(&mut actions);
         actions
     }
 
     /// Handles a node that was unreachable or failed to store the write.
     pub fn on_failure(&mut self, node: NodeId) -> Vec<PutAction> {
         let mut actions = Vec::new();
-        if !self.awaited.contains(&node) {
+        if !self.pending_nodes.contains(&node) {
             return actions;
         }
-        self.awaited.retain(|&awaited| awaited != node);
-        for place in 0..self.copies.len() {
-            let copy = &self.copies[place];
-            let lost = match copy.place {
-                Place::Sent { hedged } => {
-                    if copy.primary == node && hedged {
+        self.pending_nodes.retain(|&pending| pending != node);
+        for index in 0..self.replicas.len() {
+            let replica = &self.replicas[index];
+            let needs_fallback = match replica.status {
+                ReplicaWriteStatus::Sent { hedged } => {
+                    if replica.primary == node && hedged {
                         // The write was already hedged to a fallback.
-                        let hedge = copy.hedge.expect("a hedged copy names its fallback");
-                        self.copies[place].place = Place::Standing(hedge);
+                        let hedge_fallback =
+                            replica.hedge_fallback.expect("a hedged write has a fallback");
+                        self.replicas[index].status =
+                            ReplicaWriteStatus::SentToFallback(hedge_fallback);
                         // The fallback may have failed before the primary did.
-                        !self.awaited.contains(&hedge)
+                        !self.pending_nodes.contains(&hedge_fallback)
                     } else {
-                        copy.primary == node
+                        replica.primary == node
                     }
                 }
-                Place::Standing(standing) => standing == node,
+                ReplicaWriteStatus::SentToFallback(fallback) => fallback == node,
                 _ => false,
             };
-            if lost {
-                self.replace(place, &mut actions);
+            if needs_fallback {
+                self.fail_over(index, &mut actions);
             }
         }
-        self.settle(&mut actions);
+        self.check_quorum(&mut actions);
         actions
     }
 
     /// Sends a failed replica write to the next fallback, or stores a local hint if none is left.
-    fn replace(&mut self, place: usize, actions: &mut Vec<PutAction>) {
-        let primary = self.copies[place].primary;
+    fn fail_over(&mut self, index: usize, actions: &mut Vec<PutAction>) {
+        let primary = self.replicas[index].primary;
         match self.fallbacks.pop_front() {
             Some(node) => {
-                self.stand_in(node, place);
-                self.copies[place].place = Place::Standing(node);
-                self.awaited.push(node);
+                self.assign_fallback(node, index);
+                self.replicas[index].status = ReplicaWriteStatus::SentToFallback(node);
+                self.pending_nodes.push(node);
                 actions.push(PutAction::Store { node, hint_for: Some(primary) });
             }
             None => {
-                self.copies[place].place = Place::HintedHere;
-                actions.push(PutAction::HintHere { primary });
+                self.replicas[index].status = ReplicaWriteStatus::HintedLocally;
+                actions.push(PutAction::StoreLocalHint { primary });
             }
         }
     }
@@ -319,17 +329,17 @@ impl Put {
         if self.finished {
             return actions;
         }
-        for place in 0..self.copies.len() {
-            if self.copies[place].place == (Place::Sent { hedged: false }) {
+        for index in 0..self.replicas.len() {
+            if self.replicas[index].status == (ReplicaWriteStatus::Sent { hedged: false }) {
                 let Some(node) = self.fallbacks.pop_front() else {
                     break;
                 };
-                self.stand_in(node, place);
-                let copy = &mut self.copies[place];
-                copy.place = Place::Sent { hedged: true };
-                copy.hedge = Some(node);
-                self.awaited.push(node);
-                actions.push(PutAction::Store { node, hint_for: Some(copy.primary) });
+                self.assign_fallback(node, index);
+                let replica = &mut self.replicas[index];
+                replica.status = ReplicaWriteStatus::Sent { hedged: true };
+                replica.hedge_fallback = Some(node);
+                self.pending_nodes.push(node);
+                actions.push(PutAction::Store { node, hint_for: Some(replica.primary) });
             }
         }
         actions
@@ -342,63 +352,74 @@ impl Put {
         if self.finished {
             return actions;
         }
-        for copy in &mut self.copies {
-            if matches!(copy.place, Place::Sent { .. } | Place::Standing(_)) {
-                copy.place = Place::HintedHere;
-                if broken(Variant::SlowPrimaryUnhinted) {
+        for replica in &mut self.replicas {
+            if matches!(
+                replica.status,
+                ReplicaWriteStatus::Sent { .. } | ReplicaWriteStatus::SentToFallback(_)
+            ) {
+                replica.status = ReplicaWriteStatus::HintedLocally;
+                if is_planted(PlantedBug::SlowPrimaryUnhinted) {
                     continue;
                 }
-                actions.push(PutAction::HintHere { primary: copy.primary });
+                actions.push(PutAction::StoreLocalHint { primary: replica.primary });
             }
         }
-        self.awaited.clear();
-        self.settle(&mut actions);
+        self.pending_nodes.clear();
+        self.check_quorum(&mut actions);
         actions
     }
 
     /// Returns the replica sets that an acknowledgement from `node` counts towards.
-    fn counts_in(&self, node: NodeId) -> Groups {
-        if let Some(copy) = self.copies.iter().find(|copy| copy.primary == node) {
-            return copy.groups;
+    fn quorum_membership(&self, node: NodeId) -> ReplicaSetMask {
+        if let Some(replica) = self.replicas.iter().find(|replica| replica.primary == node) {
+            return replica.replica_sets;
         }
-        let standing = self.standing.iter().filter(|(other, _)| *other == node);
-        match self.strict && !broken(Variant::StrictCountsAnyone) {
-            true => Groups::default(),
-            false => standing.fold(Groups::default(), |all, (_, groups)| all.and(*groups)),
+        let active_fallbacks = self.active_fallbacks.iter().filter(|(other, _)| *other == node);
+        match self.strict_quorum && !is_planted(PlantedBug::StrictQuorumCountsFallbacks) {
+            true => ReplicaSetMask::default(),
+            false => active_fallbacks
+                .fold(ReplicaSetMask::default(), |all, (_, replica_sets)| all.union(*replica_sets)),
         }
     }
 
     /// Returns the numbers of received and outstanding acknowledgements for a replica set.
-    fn count(&self, group: usize) -> (usize, usize) {
-        let has = |(_, groups): &&(NodeId, Groups)| groups.has(group);
-        let may = |node: &&NodeId| self.counts_in(**node).has(group);
-        (self.acked.iter().filter(has).count(), self.awaited.iter().filter(may).count())
+    fn ack_counts(&self, set_index: usize) -> (usize, usize) {
+        let is_in_set =
+            |(_, replica_sets): &&(NodeId, ReplicaSetMask)| replica_sets.contains(set_index);
+        let would_count = |node: &&NodeId| self.quorum_membership(**node).contains(set_index);
+        (
+            self.acked.iter().filter(is_in_set).count(),
+            self.pending_nodes.iter().filter(would_count).count(),
+        )
     }
 
     /// Returns whether a replica set would miss its quorum even if all outstanding writes
     /// succeeded.
-    fn is_hopeless(&self) -> bool {
-        self.needs.iter().enumerate().any(|(group, &need)| {
-            let (have, may) = self.count(group);
-            have + may < need
+    fn is_quorum_unreachable(&self) -> bool {
+        self.required_acks.iter().enumerate().any(|(set_index, &required)| {
+            let (ack_count, pending) = self.ack_counts(set_index);
+            ack_count + pending < required
         })
     }
 
-    fn settle(&mut self, actions: &mut Vec<PutAction>) {
-        if !self.answered {
-            let early = usize::from(broken(Variant::AnsweredOneEarly));
-            let has_enough = |(group, need): (usize, &usize)| self.count(group).0 + early >= *need;
-            if self.needs.iter().enumerate().all(has_enough) {
-                self.answered = true;
-                actions.push(PutAction::Answer);
-            } else if self.is_hopeless() {
-                self.answered = true;
-                let have = (0..self.needs.len()).map(|group| self.count(group).0);
-                let got = have.min().unwrap_or(0) as u32;
-                actions.push(PutAction::Unmet { got });
+    fn check_quorum(&mut self, actions: &mut Vec<PutAction>) {
+        if !self.has_responded {
+            let planted_extra_ack = usize::from(is_planted(PlantedBug::WriteQuorumOffByOne));
+            let has_quorum = |(set_index, required): (usize, &usize)| {
+                self.ack_counts(set_index).0 + planted_extra_ack >= *required
+            };
+            if self.required_acks.iter().enumerate().all(has_quorum) {
+                self.has_responded = true;
+                actions.push(PutAction::RespondSuccess);
+            } else if self.is_quorum_unreachable() {
+                self.has_responded = true;
+                let ack_count =
+                    (0..self.required_acks.len()).map(|set_index| self.ack_counts(set_index).0);
+                let acks = ack_count.min().unwrap_or(0) as u32;
+                actions.push(PutAction::QuorumUnmet { acks });
             }
         }
-        self.finished = self.awaited.is_empty();
+        self.finished = self.pending_nodes.is_empty();
     }
 }
 

@@ -15,18 +15,18 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::changes::Reached;
-use super::effect::{Leaf, LeafChange};
-use super::exchange::LogReached;
+use super::anti_entropy::PartitionLogPositions;
+use super::changes::ChangeLogPosition;
+use super::effect::{LeafChange, MerkleLeaf};
 use super::id::{ItemKey, Partition, TableId};
-use super::merkle::{self, Sum, Tree};
+use super::merkle::{self, MerkleHash, MerkleTree};
 
 /// The number of replicas (N) of a table, also called its class. Tables with the same N share
 /// Merkle trees.
-pub type Class = u8;
+pub type ReplicationFactor = u8;
 
 /// Placeholder replication factor for items of an unknown table. Such items have no primaries.
-pub const NO_CLASS: Class = 0;
+pub const UNKNOWN_REPLICATION_FACTOR: ReplicationFactor = 0;
 
 /// Maximum leaves computed per store request. A request blocks the writer of the partition's file
 /// for about a millisecond.
@@ -36,84 +36,89 @@ pub const LEAVES_PER_REQUEST: usize = 256;
 pub const LEAVES_PER_SECOND: u64 = 12_800;
 /// Capacity of the token bucket for leaves: 100 ms worth, which limits the burst after an idle
 /// period.
-const MAX_ALLOWANCE: i64 = LEAVES_PER_SECOND as i64 / 10;
+const MAX_LEAF_TOKENS: i64 = LEAVES_PER_SECOND as i64 / 10;
 
 /// A Merkle tree build in progress for one partition.
-struct Derivation {
+struct TreeBuild {
     partition: Partition,
     /// The last key scanned. The partial trees cover all rows up to and including it.
     cursor: Option<ItemKey>,
-    trees: BTreeMap<Class, Tree>,
-    damaged: u64,
+    trees: BTreeMap<ReplicationFactor, MerkleTree>,
+    corrupt_rows: u64,
     /// Whether replication factors changed during the build, so that its result must be discarded.
-    void: bool,
+    invalidated: bool,
 }
 
 /// The result of building a partition's Merkle trees.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Derived {
+pub struct TreeBuildResult {
     pub partition: Partition,
     /// Number of unreadable rows.
-    pub damaged: u64,
+    pub corrupt_rows: u64,
     /// Whether the previous trees differed from the stored rows.
-    pub differed: bool,
+    pub had_diverged: bool,
 }
 
 /// The Merkle trees of one node.
 #[derive(Default)]
-pub struct Trees {
+pub struct MerkleTrees {
     width: u32,
     partitions: u32,
     /// The non-empty trees of each fully scanned partition, by replication factor.
-    known: BTreeMap<Partition, BTreeMap<Class, Tree>>,
-    deriving: Option<Derivation>,
+    built_trees: BTreeMap<Partition, BTreeMap<ReplicationFactor, MerkleTree>>,
+    current_build: Option<TreeBuild>,
     /// Whether a request for leaves is outstanding at the store.
-    asked: bool,
+    request_in_flight: bool,
     /// Partitions to scan ahead of the regular round.
-    urgent: VecDeque<Partition>,
+    scrub_queue: VecDeque<Partition>,
     /// The next partition to scan in the current round.
-    next: u32,
-    round_begun_ms: u64,
+    next_partition: u32,
+    round_started_ms: u64,
     /// Token bucket that rate-limits leaves. Goes negative when a reply has more leaves than there
     /// were tokens.
-    allowance: i64,
-    allowed_ms: u64,
+    leaf_tokens: i64,
+    tokens_updated_ms: u64,
     /// The change log position that the trees reflect; empty until the store reports it.
     /// `last_sequence` overrides it for partitions with later changes.
-    reached: Reached,
-    changed: BTreeMap<Partition, u64>,
+    log_position: ChangeLogPosition,
+    last_sequence: BTreeMap<Partition, u64>,
 }
 
-impl Trees {
+impl MerkleTrees {
     /// Sets the ring's partition count. No trees are built until it is set.
     pub fn set_partitions(&mut self, partitions: u32) {
         if self.partitions == partitions {
             return;
         }
-        *self = Trees {
+        *self = MerkleTrees {
             width: merkle::width(partitions),
             partitions,
-            allowance: MAX_ALLOWANCE,
-            reached: std::mem::take(&mut self.reached),
-            changed: std::mem::take(&mut self.changed),
-            ..Trees::default()
+            leaf_tokens: MAX_LEAF_TOKENS,
+            log_position: std::mem::take(&mut self.log_position),
+            last_sequence: std::mem::take(&mut self.last_sequence),
+            ..MerkleTrees::default()
         };
     }
 
     /// Records the change log position reported by the store.
-    pub fn set_reached(&mut self, reached: Reached) {
-        self.reached = reached;
+    pub fn set_log_position(&mut self, log_position: ChangeLogPosition) {
+        self.log_position = log_position;
     }
 
     /// Returns the sequence number of the last change in each partition's trees, or `None` if the
     /// store has no change log. The trees include all earlier changes and no later ones.
-    pub fn reached(&self, partitions: impl Iterator<Item = Partition>) -> Option<LogReached> {
+    pub fn log_positions(
+        &self,
+        partitions: impl Iterator<Item = Partition>,
+    ) -> Option<PartitionLogPositions> {
         let sequences = partitions.map(|partition| {
-            let changed = self.changed.get(&partition).copied();
-            self.reached.of(partition).max(changed.unwrap_or_default())
+            let last_sequence = self.last_sequence.get(&partition).copied();
+            self.log_position.sequence_for(partition).max(last_sequence.unwrap_or_default())
         });
-        (!self.reached.after.is_empty())
-            .then(|| LogReached { log: self.reached.log, sequences: sequences.collect() })
+        (!self.log_position.sequences.is_empty()).then(|| PartitionLogPositions {
+            log_id: self.log_position.log_id,
+            sequences: sequences.collect(),
+        })
     }
 
     /// Returns the number of buckets per tree.
@@ -123,41 +128,45 @@ impl Trees {
 
     /// Discards all trees so that they are rebuilt. Called when tables are created or dropped or
     /// change their replication factor, which can move items to another tree.
-    pub fn forget_all(&mut self) {
-        self.known.clear();
-        self.urgent.clear();
-        self.next = 0;
-        if let Some(deriving) = &mut self.deriving {
-            deriving.void = true;
+    pub fn invalidate_all(&mut self) {
+        self.built_trees.clear();
+        self.scrub_queue.clear();
+        self.next_partition = 0;
+        if let Some(current_build) = &mut self.current_build {
+            current_build.invalidated = true;
         }
     }
 
     /// Returns whether any built or partially built tree has items with this replication factor.
-    pub fn has_class(&self, class: Class) -> bool {
-        let deriving = self.deriving.iter().map(|deriving| &deriving.trees);
-        self.known.values().chain(deriving).any(|trees| trees.contains_key(&class))
+    pub fn has_replication_factor(&self, class: ReplicationFactor) -> bool {
+        let current_build = self.current_build.iter().map(|current_build| &current_build.trees);
+        self.built_trees.values().chain(current_build).any(|trees| trees.contains_key(&class))
     }
 
     /// Returns whether the partition's trees are built.
-    pub fn is_known(&self, partition: Partition) -> bool {
-        self.known.contains_key(&partition)
+    pub fn is_built(&self, partition: Partition) -> bool {
+        self.built_trees.contains_key(&partition)
     }
 
     /// Returns the number of partitions whose trees are built.
-    pub fn known(&self) -> usize {
-        self.known.len()
+    pub fn built_count(&self) -> usize {
+        self.built_trees.len()
     }
 
     /// Returns whether the trees of all partitions are built.
-    pub fn all_known(&self) -> bool {
-        self.partitions > 0 && self.known.len() == self.partitions as usize
+    pub fn all_built(&self) -> bool {
+        self.partitions > 0 && self.built_trees.len() == self.partitions as usize
     }
 
     /// Returns a tree's root hash and item count, or `None` if the partition's trees are not built.
-    pub fn root(&self, partition: Partition, class: Class) -> Option<(Sum, u64)> {
-        let trees = self.known.get(&partition)?;
+    pub fn root(
+        &self,
+        partition: Partition,
+        class: ReplicationFactor,
+    ) -> Option<(MerkleHash, u64)> {
+        let trees = self.built_trees.get(&partition)?;
         let tree = trees.get(&class);
-        Some(tree.map_or((Sum::default(), 0), |tree| (tree.root(), tree.items())))
+        Some(tree.map_or((MerkleHash::default(), 0), |tree| (tree.root(), tree.item_count())))
     }
 
     /// Returns the hashes of a tree node's children, with zero for empty subtrees. Returns `None`
@@ -165,34 +174,38 @@ impl Trees {
     pub fn children(
         &self,
         partition: Partition,
-        class: Class,
+        class: ReplicationFactor,
         level: u32,
         index: u32,
-    ) -> Option<Vec<Sum>> {
-        match self.known.get(&partition)?.get(&class) {
+    ) -> Option<Vec<MerkleHash>> {
+        match self.built_trees.get(&partition)?.get(&class) {
             Some(tree) => tree.children(level, index),
             // An empty tree has the same shape as any other, so the node that the peer requested
             // must still be in range.
             None => {
-                let is_node = level < self.depth() && index < merkle::FANOUT.pow(level);
-                is_node.then(|| vec![Sum::default(); merkle::FANOUT as usize])
+                let node_exists = level < self.depth() && index < merkle::FANOUT.pow(level);
+                node_exists.then(|| vec![MerkleHash::default(); merkle::FANOUT as usize])
             }
         }
     }
 
     /// Returns the hashes of all buckets, or `None` if the partition's trees are not built.
-    pub fn buckets(&self, partition: Partition, class: Class) -> Option<Vec<Sum>> {
-        let tree = self.known.get(&partition)?.get(&class);
+    pub fn buckets(
+        &self,
+        partition: Partition,
+        class: ReplicationFactor,
+    ) -> Option<Vec<MerkleHash>> {
+        let tree = self.built_trees.get(&partition)?.get(&class);
         Some(match tree {
-            Some(tree) => tree.level(self.depth()).iter().copied().map(Sum).collect(),
-            None => vec![Sum::default(); self.width as usize],
+            Some(tree) => tree.level(self.depth()).iter().copied().map(MerkleHash).collect(),
+            None => vec![MerkleHash::default(); self.width as usize],
         })
     }
 
     /// Marks a partition as built and empty.
     #[cfg(test)]
-    pub fn suppose_known(&mut self, partition: Partition) {
-        self.known.insert(partition, BTreeMap::new());
+    pub fn mark_built(&mut self, partition: Partition) {
+        self.built_trees.insert(partition, BTreeMap::new());
     }
 
     /// Returns the tree depth, which is the level of the buckets.
@@ -201,42 +214,44 @@ impl Trees {
     }
 
     /// Returns the partition, replication factor and item count of each non-empty tree.
-    pub fn present(&self) -> impl Iterator<Item = (Partition, Class, u64)> + '_ {
-        self.known.iter().flat_map(|(partition, trees)| {
+    pub fn non_empty_trees(
+        &self,
+    ) -> impl Iterator<Item = (Partition, ReplicationFactor, u64)> + '_ {
+        self.built_trees.iter().flat_map(|(partition, trees)| {
             trees
                 .iter()
-                .filter(|(_, tree)| tree.items() > 0)
-                .map(|(class, tree)| (*partition, *class, tree.items()))
+                .filter(|(_, tree)| tree.item_count() > 0)
+                .map(|(class, tree)| (*partition, *class, tree.item_count()))
         })
     }
 
     /// Applies a row change to the built tree, and to a build in progress that has already passed
     /// the key.
-    pub fn on_change(&mut self, change: &LeafChange, class: Class) {
+    pub fn on_change(&mut self, change: &LeafChange, class: ReplicationFactor) {
         let width = self.width;
-        if let Some(logged) = change.logged {
-            self.changed.insert(change.partition, logged.sequence);
+        if let Some(logged) = change.log_entry {
+            self.last_sequence.insert(change.partition, logged.sequence);
         }
-        if let Some(deriving) = &mut self.deriving
-            && deriving.partition == change.partition
-            && deriving.cursor.as_ref().is_some_and(|cursor| change.key <= *cursor)
+        if let Some(current_build) = &mut self.current_build
+            && current_build.partition == change.partition
+            && current_build.cursor.as_ref().is_some_and(|cursor| change.key <= *cursor)
         {
-            count(&mut deriving.trees, width, change, class);
+            apply_change(&mut current_build.trees, width, change, class);
         }
-        if let Some(trees) = self.known.get_mut(&change.partition) {
-            count(trees, width, change, class);
+        if let Some(trees) = self.built_trees.get_mut(&change.partition) {
+            apply_change(trees, width, change, class);
         }
-        if change.mended {
-            self.suspect(change.partition);
+        if change.repaired {
+            self.schedule_scrub(change.partition);
         }
     }
 
     /// Schedules an early scan of a partition that may have corrupt rows.
-    pub fn suspect(&mut self, partition: Partition) {
+    pub fn schedule_scrub(&mut self, partition: Partition) {
         // Queue the partition even if it is being scanned: the scan may have passed the corrupt row
         // already.
-        if partition.0 < self.partitions && !self.urgent.contains(&partition) {
-            self.urgent.push_back(partition);
+        if partition.0 < self.partitions && !self.scrub_queue.contains(&partition) {
+            self.scrub_queue.push_back(partition);
         }
     }
 
@@ -246,114 +261,120 @@ impl Trees {
     pub fn next_request(
         &mut self,
         now_ms: u64,
-        every_ms: u64,
+        scrub_interval_ms: u64,
     ) -> Option<(Partition, Option<ItemKey>)> {
-        if self.partitions == 0 || self.asked {
+        if self.partitions == 0 || self.request_in_flight {
             return None;
         }
-        let passed_ms = now_ms.saturating_sub(self.allowed_ms);
-        self.allowed_ms = now_ms;
-        let earned = passed_ms.saturating_mul(LEAVES_PER_SECOND) / 1000;
-        self.allowance = self
-            .allowance
-            .saturating_add(i64::try_from(earned).unwrap_or(i64::MAX))
-            .min(MAX_ALLOWANCE);
-        if self.allowance <= 0 {
+        let elapsed_ms = now_ms.saturating_sub(self.tokens_updated_ms);
+        self.tokens_updated_ms = now_ms;
+        let new_tokens = elapsed_ms.saturating_mul(LEAVES_PER_SECOND) / 1000;
+        self.leaf_tokens = self
+            .leaf_tokens
+            .saturating_add(i64::try_from(new_tokens).unwrap_or(i64::MAX))
+            .min(MAX_LEAF_TOKENS);
+        if self.leaf_tokens <= 0 {
             return None;
         }
-        if self.deriving.as_ref().is_some_and(|deriving| deriving.void) {
-            self.deriving = None;
+        if self.current_build.as_ref().is_some_and(|current_build| current_build.invalidated) {
+            self.current_build = None;
         }
-        if self.deriving.is_none() {
-            let partition = self.choose(now_ms, every_ms)?;
-            self.deriving = Some(Derivation {
+        if self.current_build.is_none() {
+            let partition = self.choose_partition(now_ms, scrub_interval_ms)?;
+            self.current_build = Some(TreeBuild {
                 partition,
                 cursor: None,
                 trees: BTreeMap::new(),
-                damaged: 0,
-                void: false,
+                corrupt_rows: 0,
+                invalidated: false,
             });
         }
-        self.asked = true;
-        let deriving = self.deriving.as_ref()?;
-        Some((deriving.partition, deriving.cursor.clone()))
+        self.request_in_flight = true;
+        let current_build = self.current_build.as_ref()?;
+        Some((current_build.partition, current_build.cursor.clone()))
     }
 
-    fn choose(&mut self, now_ms: u64, every_ms: u64) -> Option<Partition> {
-        if let Some(partition) = self.urgent.pop_front() {
+    fn choose_partition(&mut self, now_ms: u64, scrub_interval_ms: u64) -> Option<Partition> {
+        if let Some(partition) = self.scrub_queue.pop_front() {
             return Some(partition);
         }
-        if self.next >= self.partitions {
-            if now_ms < self.round_begun_ms.saturating_add(every_ms) {
+        if self.next_partition >= self.partitions {
+            if now_ms < self.round_started_ms.saturating_add(scrub_interval_ms) {
                 return None;
             }
-            self.next = 0;
+            self.next_partition = 0;
         }
-        if self.next == 0 {
-            self.round_begun_ms = now_ms;
+        if self.next_partition == 0 {
+            self.round_started_ms = now_ms;
         }
-        self.next += 1;
-        Some(Partition(self.next - 1))
+        self.next_partition += 1;
+        Some(Partition(self.next_partition - 1))
     }
 
     /// Abandons the current build after a store error, and queues the partition for a retry.
-    pub fn on_failed(&mut self) {
-        self.asked = false;
-        if let Some(deriving) = self.deriving.take() {
-            self.suspect(deriving.partition);
+    pub fn on_scan_failed(&mut self) {
+        self.request_in_flight = false;
+        if let Some(current_build) = self.current_build.take() {
+            self.schedule_scrub(current_build.partition);
         }
         // Drain the token bucket, so that a failing store is not retried in a busy loop.
-        self.allowance = self.allowance.min(0);
+        self.leaf_tokens = self.leaf_tokens.min(0);
     }
 
     /// Adds scanned leaves to the current build. Returns the result once the partition is complete,
     /// and `None` until then.
     pub fn on_leaves(
         &mut self,
-        leaves: &[Leaf],
+        leaves: &[MerkleLeaf],
         done: bool,
-        class_of: impl Fn(TableId) -> Class,
-    ) -> Option<Derived> {
-        self.asked = false;
-        self.allowance -= leaves.len() as i64;
+        class_of: impl Fn(TableId) -> ReplicationFactor,
+    ) -> Option<TreeBuildResult> {
+        self.request_in_flight = false;
+        self.leaf_tokens -= leaves.len() as i64;
         let width = self.width;
-        let deriving = self.deriving.as_mut()?;
+        let current_build = self.current_build.as_mut()?;
         for leaf in leaves {
             match leaf.hash {
                 Some(hash) => {
                     let class = class_of(leaf.key.table());
-                    let tree = deriving.trees.entry(class).or_insert_with(|| Tree::new(width));
-                    tree.change(&leaf.key, None, Some(hash));
+                    let tree =
+                        current_build.trees.entry(class).or_insert_with(|| MerkleTree::new(width));
+                    tree.update(&leaf.key, None, Some(hash));
                 }
-                None => deriving.damaged += 1,
+                None => current_build.corrupt_rows += 1,
             }
-            deriving.cursor = Some(leaf.key.clone());
+            current_build.cursor = Some(leaf.key.clone());
         }
-        if !done || deriving.void {
+        if !done || current_build.invalidated {
             return None;
         }
-        let Derivation { partition, trees, damaged, .. } = self.deriving.take()?;
-        let before = self.known.insert(partition, trees);
-        let differed = before.is_some_and(|before| {
-            let now = &self.known[&partition];
-            let roots = |trees: &BTreeMap<Class, Tree>| {
+        let TreeBuild { partition, trees, corrupt_rows, .. } = self.current_build.take()?;
+        let old_trees = self.built_trees.insert(partition, trees);
+        let had_diverged = old_trees.is_some_and(|old_trees| {
+            let new_trees = &self.built_trees[&partition];
+            let roots = |trees: &BTreeMap<ReplicationFactor, MerkleTree>| {
                 trees
                     .iter()
-                    .filter(|(_, tree)| tree.root() != Sum::default())
+                    .filter(|(_, tree)| tree.root() != MerkleHash::default())
                     .map(|(class, tree)| (*class, tree.root()))
                     .collect::<Vec<_>>()
             };
-            roots(&before) != roots(now)
+            roots(&old_trees) != roots(new_trees)
         });
-        Some(Derived { partition, damaged, differed })
+        Some(TreeBuildResult { partition, corrupt_rows, had_diverged })
     }
 }
 
-fn count(trees: &mut BTreeMap<Class, Tree>, width: u32, change: &LeafChange, class: Class) {
-    let tree = trees.entry(class).or_insert_with(|| Tree::new(width));
-    tree.change(&change.key, change.before, change.after);
+fn apply_change(
+    trees: &mut BTreeMap<ReplicationFactor, MerkleTree>,
+    width: u32,
+    change: &LeafChange,
+    class: ReplicationFactor,
+) {
+    let tree = trees.entry(class).or_insert_with(|| MerkleTree::new(width));
+    tree.update(&change.key, change.before, change.after);
     // Drop empty trees, so that empty partitions use no memory.
-    if tree.items() == 0 && tree.root() == Sum::default() {
+    if tree.item_count() == 0 && tree.root() == MerkleHash::default() {
         trees.remove(&class);
     }
 }
@@ -365,7 +386,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::expiry::Ends;
+    use crate::expiry::ItemExpiry;
     use crate::siblings::StateHash;
 
     const PARTITION: Partition = Partition(0);
@@ -374,126 +395,126 @@ mod tests {
         ItemKey::new(TableId(u64::from(number % 3)), &[number], None)
     }
 
-    fn class_of(table: TableId) -> Class {
-        table.0 as Class
+    fn class_of(table: TableId) -> ReplicationFactor {
+        table.0 as ReplicationFactor
     }
 
-    fn state(to: u8) -> Option<StateHash> {
-        (to > 0).then_some(StateHash([to; 16]))
+    fn state(value: u8) -> Option<StateHash> {
+        (value > 0).then_some(StateHash([value; 16]))
     }
 
     #[derive(Clone, Debug)]
-    enum Act {
-        Change(u8, u8),
-        Derive(usize),
+    enum TreeOperation {
+        ChangeRow(u8, u8),
+        ScanLeaves(usize),
     }
 
-    fn acts() -> impl Strategy<Value = Vec<Act>> {
-        let act = prop_oneof![
-            3 => (0u8..24, 0u8..4).prop_map(|(number, to)| Act::Change(number, to)),
-            1 => (1usize..6).prop_map(Act::Derive),
+    fn operations() -> impl Strategy<Value = Vec<TreeOperation>> {
+        let operation = prop_oneof![
+            3 => (0u8..24, 0u8..4).prop_map(|(number, value)| TreeOperation::ChangeRow(number, value)),
+            1 => (1usize..6).prop_map(TreeOperation::ScanLeaves),
         ];
-        prop::collection::vec(act, 0..120)
+        prop::collection::vec(operation, 0..120)
     }
 
     #[test]
-    fn leaves_keep_to_their_pace_however_slowly_they_come() {
+    fn leaf_rate_limit_holds_at_any_store_latency() {
         // Each case is a store latency and a polling interval.
-        for (answer_ms, tick_ms) in [(0, 10), (1, 1), (3, 3), (25, 10)] {
-            let mut trees = Trees::default();
+        for (latency_ms, tick_ms) in [(0, 10), (1, 1), (3, 3), (25, 10)] {
+            let mut trees = MerkleTrees::default();
             trees.set_partitions(1 << 20);
-            let (mut now_ms, mut given) = (0, 0);
+            let (mut now_ms, mut leaf_count) = (0, 0);
             while now_ms < 10_000 {
                 if trees.next_request(now_ms, 0).is_none() {
                     now_ms += tick_ms;
                     continue;
                 }
-                now_ms += answer_ms;
-                let leaves: Vec<Leaf> = (0..LEAVES_PER_REQUEST)
-                    .map(|number| Leaf {
+                now_ms += latency_ms;
+                let leaves: Vec<MerkleLeaf> = (0..LEAVES_PER_REQUEST)
+                    .map(|number| MerkleLeaf {
                         key: key(number as u8),
                         hash: state(1),
-                        deleted_us: None,
-                        ends: Ends::default(),
+                        deleted_at_us: None,
+                        expiry: ItemExpiry::default(),
                     })
                     .collect();
                 trees.on_leaves(&leaves, true, class_of);
-                given += leaves.len() as u64;
+                leaf_count += leaves.len() as u64;
             }
-            let allowed = 10 * LEAVES_PER_SECOND + 2 * MAX_ALLOWANCE as u64;
-            assert!(given <= allowed, "{given} leaves at {answer_ms} ms each");
-            assert!(2 * given > allowed, "only {given} leaves");
+            let allowed = 10 * LEAVES_PER_SECOND + 2 * MAX_LEAF_TOKENS as u64;
+            assert!(leaf_count <= allowed, "{leaf_count} leaves at {latency_ms} ms each");
+            assert!(2 * leaf_count > allowed, "only {leaf_count} leaves");
         }
     }
 
     proptest! {
         /// Any interleaving of row changes and scans yields Merkle trees that match the rows.
         #[test]
-        fn what_is_known_is_what_is_stored(acts in acts()) {
-            let mut trees = Trees::default();
+        fn trees_match_stored_rows(operations in operations()) {
+            let mut trees = MerkleTrees::default();
             trees.set_partitions(1);
             let mut rows: BTreeMap<ItemKey, u8> = BTreeMap::new();
             let mut now_ms = 0;
-            let ends = [Act::Derive(100), Act::Derive(100)];
-            for act in acts.into_iter().chain(ends) {
-                match act {
-                    Act::Change(number, to) => {
+            let final_scans = [TreeOperation::ScanLeaves(100), TreeOperation::ScanLeaves(100)];
+            for operation in operations.into_iter().chain(final_scans) {
+                match operation {
+                    TreeOperation::ChangeRow(number, value) => {
                         let before = rows.remove(&key(number)).unwrap_or(0);
-                        if to > 0 {
-                            rows.insert(key(number), to);
+                        if value > 0 {
+                            rows.insert(key(number), value);
                         }
                         let change = LeafChange {
                             partition: PARTITION,
                             key: key(number),
                             before: state(before),
-                            after: state(to),
-                            mended: false,
-                            logged: None,
+                            after: state(value),
+                            repaired: false,
+                            log_entry: None,
                         };
                         trees.on_change(&change, class_of(key(number).table()));
                     }
-                    Act::Derive(limit) => {
+                    TreeOperation::ScanLeaves(limit) => {
                         now_ms += 1000;
                         let Some((partition, after)) = trees.next_request(now_ms, 0) else {
                             continue;
                         };
                         prop_assert_eq!(partition, PARTITION);
-                        let rest: Vec<Leaf> = rows
+                        let remaining: Vec<MerkleLeaf> = rows
                             .iter()
                             .filter(|(key, _)| after.as_ref().is_none_or(|after| *key > after))
-                            .map(|(key, to)| Leaf {
+                            .map(|(key, value)| MerkleLeaf {
                                 key: key.clone(),
-                                hash: state(*to),
-                                deleted_us: None,
-                                ends: Ends::default(),
+                                hash: state(*value),
+                                deleted_at_us: None,
+                                expiry: ItemExpiry::default(),
                             })
                             .collect();
-                        let done = rest.len() <= limit;
-                        let given = &rest[..rest.len().min(limit)];
-                        let found = trees.on_leaves(given, done, class_of);
-                        prop_assert!(found.is_none_or(|found| !found.differed));
+                        let done = remaining.len() <= limit;
+                        let batch = &remaining[..remaining.len().min(limit)];
+                        let result = trees.on_leaves(batch, done, class_of);
+                        prop_assert!(result.is_none_or(|result| !result.had_diverged));
                     }
                 }
-                if trees.is_known(PARTITION) {
+                if trees.is_built(PARTITION) {
                     for class in 0..3 {
-                        let mut expected = Tree::new(trees.width());
-                        for (key, to) in &rows {
+                        let mut expected = MerkleTree::new(trees.width());
+                        for (key, value) in &rows {
                             if class_of(key.table()) == class {
-                                expected.change(key, None, state(*to));
+                                expected.update(key, None, state(*value));
                             }
                         }
-                        let root = Some((expected.root(), expected.items()));
+                        let root = Some((expected.root(), expected.item_count()));
                         prop_assert_eq!(trees.root(PARTITION, class), root);
                     }
                 }
             }
-            prop_assert!(trees.is_known(PARTITION));
+            prop_assert!(trees.is_built(PARTITION));
         }
     }
 
     #[test]
-    fn nodes_that_no_tree_has_are_refused_also_where_there_are_no_items() {
-        let mut trees = Trees::default();
+    fn empty_tree_rejects_out_of_range_nodes() {
+        let mut trees = MerkleTrees::default();
         trees.set_partitions(1);
         trees.next_request(0, 0);
         trees.on_leaves(&[], true, class_of);
@@ -511,33 +532,39 @@ mod tests {
     }
 
     #[test]
-    fn a_store_that_fails_is_asked_again_later() {
-        let mut trees = Trees::default();
+    fn failed_scan_is_retried_after_delay() {
+        let mut trees = MerkleTrees::default();
         trees.set_partitions(2);
         assert_eq!(trees.next_request(0, 1000), Some((Partition(0), None)));
         assert_eq!(trees.next_request(0, 1000), None, "one at a time");
-        trees.on_failed();
-        assert_eq!(trees.next_request(0, 1000), None, "not at once");
+        trees.on_scan_failed();
+        assert_eq!(trees.next_request(0, 1000), None, "the retry is delayed");
         assert_eq!(trees.next_request(100, 1000), Some((Partition(0), None)));
         trees.on_leaves(&[], true, class_of);
         assert_eq!(trees.next_request(200, 1000), Some((Partition(1), None)));
         trees.on_leaves(&[], true, class_of);
-        assert!(trees.all_known());
+        assert!(trees.all_built());
         assert_eq!(trees.next_request(500, 1000), None, "the round is over");
         assert_eq!(trees.next_request(1200, 1000), Some((Partition(0), None)));
     }
 
     #[test]
-    fn rot_shows_when_the_rows_are_looked_at() {
-        let mut trees = Trees::default();
+    fn scrub_detects_corrupt_row() {
+        let mut trees = MerkleTrees::default();
         trees.set_partitions(1);
-        let leaf = |hash| Leaf { key: key(1), hash, deleted_us: None, ends: Ends::default() };
+        let leaf = |hash| MerkleLeaf {
+            key: key(1),
+            hash,
+            deleted_at_us: None,
+            expiry: ItemExpiry::default(),
+        };
         trees.next_request(0, 0);
         trees.on_leaves(&[leaf(state(1))], true, class_of);
         trees.next_request(1000, 0);
-        let found = trees.on_leaves(&[leaf(None)], true, class_of);
-        let expected = Derived { partition: PARTITION, damaged: 1, differed: true };
-        assert_eq!(found, Some(expected));
-        assert_eq!(trees.root(PARTITION, 1), Some((Sum::default(), 0)));
+        let result = trees.on_leaves(&[leaf(None)], true, class_of);
+        let expected =
+            TreeBuildResult { partition: PARTITION, corrupt_rows: 1, had_diverged: true };
+        assert_eq!(result, Some(expected));
+        assert_eq!(trees.root(PARTITION, 1), Some((MerkleHash::default(), 0)));
     }
 }

@@ -15,11 +15,11 @@ pub use kinfold_laws::{
     Settings, Sibling, Verdict,
 };
 
-use super::patience;
-use super::wasm::{Call, Failure, Loaded, Outcome, Sandbox};
-use crate::protocol::catalog::{Lawfulness, ModuleKind};
+use super::cancellation;
+use super::wasm::{CallContext, CallError, LoadedModule, MergeOutcome, Sandbox};
+use crate::protocol::catalog::{LawCheckResult, ModuleKind};
 use crate::protocol::dot::{self, Actor};
-use crate::protocol::effect::{GuestSibling, Operation};
+use crate::protocol::effect::{ModuleSibling, Operation};
 use crate::protocol::id::{ItemKey, TableId};
 use crate::protocol::siblings::Version;
 
@@ -37,11 +37,11 @@ const MAX_CHECK_FUEL: u64 = 20_000_000_000;
 pub const MAX_OUTPUT_BYTES: u64 = 1 << 20;
 
 /// Converts a law check's verdict to the form stored in the catalog.
-pub fn lawfulness(verdict: &Verdict) -> Lawfulness {
+pub fn lawfulness(verdict: &Verdict) -> LawCheckResult {
     match verdict {
-        Verdict::NoCounterexample { cases } => Lawfulness::NoCounterexample { cases: *cases },
-        Verdict::Unchecked { .. } => Lawfulness::Unchecked,
-        Verdict::Violated(counterexample) => Lawfulness::Unlawful {
+        Verdict::NoCounterexample { cases } => LawCheckResult::NoCounterexample { cases: *cases },
+        Verdict::Unchecked { .. } => LawCheckResult::Unchecked,
+        Verdict::Violated(counterexample) => LawCheckResult::Unlawful {
             law: counterexample.law.name().into(),
             counterexample: counterexample.to_string().into(),
         },
@@ -52,28 +52,32 @@ pub fn lawfulness(verdict: &Verdict) -> Lawfulness {
 /// of completed cases; the callback can stop the search.
 pub fn check(
     sandbox: &Sandbox,
-    loaded: &Loaded,
+    loaded: &LoadedModule,
     samples: &Samples,
     settings: Settings,
     progress: &mut dyn FnMut(u64) -> ControlFlow<()>,
 ) -> Report {
-    let portions = settings.cases.div_ceil(DEFAULT_CASES).max(1);
-    let module = Module {
+    let fuel_multiplier = settings.cases.div_ceil(DEFAULT_CASES).max(1);
+    let module = SandboxedModule {
         sandbox,
         loaded,
-        fuel_before: loaded.figures().fuel,
-        max_fuel: MAX_CHECK_FUEL.saturating_mul(portions),
+        fuel_before: loaded.stats().fuel,
+        max_fuel: MAX_CHECK_FUEL.saturating_mul(fuel_multiplier),
     };
     kinfold_laws::check(&module, samples, settings, progress)
 }
 
 /// Checks the merge laws on the given siblings only.
-pub fn check_siblings(sandbox: &Sandbox, loaded: &Loaded, siblings: &[Sibling]) -> Verdict {
-    let module =
-        Module { sandbox, loaded, fuel_before: loaded.figures().fuel, max_fuel: MAX_CHECK_FUEL };
+pub fn check_siblings(sandbox: &Sandbox, loaded: &LoadedModule, siblings: &[Sibling]) -> Verdict {
+    let module = SandboxedModule {
+        sandbox,
+        loaded,
+        fuel_before: loaded.stats().fuel,
+        max_fuel: MAX_CHECK_FUEL,
+    };
     match kinfold_laws::check_siblings(&module, siblings.to_vec()) {
         Ok(()) => Verdict::NoCounterexample { cases: 1 },
-        Err(found) => Verdict::Violated(found),
+        Err(counterexample) => Verdict::Violated(counterexample),
     }
 }
 
@@ -81,63 +85,65 @@ pub fn check_siblings(sandbox: &Sandbox, loaded: &Loaded, siblings: &[Sibling]) 
 /// unchanged.
 pub fn fold(
     sandbox: &Sandbox,
-    loaded: &Loaded,
+    loaded: &LoadedModule,
     siblings: &[Sibling],
-) -> Result<Option<Vec<u8>>, Failure> {
+) -> Result<Option<Vec<u8>>, CallError> {
     if let [only] = siblings {
         return Ok(only.value.clone());
     }
     let item = Item { table: "t".to_owned(), partition_key: b"k".to_vec(), sort_key: None };
-    let siblings: Vec<GuestSibling> = siblings.iter().map(guest_sibling).collect();
-    match sandbox.fold(loaded, &call(&item), &siblings)? {
-        Outcome::Merged(value) => Ok(Some(value)),
-        Outcome::Deleted => Ok(None),
-        Outcome::Unresolved => Err(Failure::Refused("it declines to decide".to_owned())),
+    let siblings: Vec<ModuleSibling> = siblings.iter().map(to_module_sibling).collect();
+    match sandbox.fold(loaded, &call_context(&item), &siblings)? {
+        MergeOutcome::Merged(value) => Ok(Some(value)),
+        MergeOutcome::Deleted => Ok(None),
+        MergeOutcome::Unresolved => Err(CallError::Rejected("it declines to decide".to_owned())),
     }
 }
 
 /// Adapts a sandboxed module to the law checker's `Subject` trait.
-struct Module<'a> {
+struct SandboxedModule<'a> {
     sandbox: &'a Sandbox,
-    loaded: &'a Loaded,
+    loaded: &'a LoadedModule,
     fuel_before: u64,
     max_fuel: u64,
 }
 
-fn failure(failure: Failure) -> kinfold_laws::Failure {
-    use kinfold_laws::Failure as Of;
+fn to_law_failure(failure: CallError) -> kinfold_laws::Failure {
+    use kinfold_laws::Failure as LawFailure;
     let text = failure.to_string();
     match failure {
-        Failure::Refused(reason) => Of::Refused(reason),
-        Failure::Trapped(_) | Failure::Malformed(_) => Of::Trapped(text),
-        Failure::OutOfFuel { .. } => Of::Limit(Limit::Fuel, text),
-        Failure::OutOfMemory { .. } => Of::Limit(Limit::Memory, text),
-        Failure::OutOfStack => Of::Limit(Limit::Stack, text),
-        Failure::OutputTooLarge { .. } => Of::Limit(Limit::Output, text),
+        CallError::Rejected(reason) => LawFailure::Refused(reason),
+        CallError::Trapped(_) | CallError::Malformed(_) => LawFailure::Trapped(text),
+        CallError::OutOfFuel { .. } => LawFailure::Limit(Limit::Fuel, text),
+        CallError::OutOfMemory { .. } => LawFailure::Limit(Limit::Memory, text),
+        CallError::OutOfStack => LawFailure::Limit(Limit::Stack, text),
+        CallError::OutputTooLarge { .. } => LawFailure::Limit(Limit::Output, text),
         // These failures depend on the host's speed and load, so they are not law violations.
-        Failure::OutOfTime { .. } | Failure::Busy => Of::Unavailable(text),
+        CallError::OutOfTime { .. } | CallError::Busy => LawFailure::Unavailable(text),
     }
 }
 
 /// Returns an error if the check has timed out or been cancelled.
-fn is_wanted() -> Result<(), kinfold_laws::Failure> {
-    match patience::is_over() {
-        true => Err(kinfold_laws::Failure::Unavailable("the check is over".to_owned())),
+fn check_cancelled() -> Result<(), kinfold_laws::Failure> {
+    match cancellation::is_cancelled() {
+        true => Err(kinfold_laws::Failure::Unavailable(
+            "the check timed out or was cancelled".to_owned(),
+        )),
         false => Ok(()),
     }
 }
 
 /// Converts a law checker's dot, padding or truncating its actor id to the store's 16 bytes.
-fn guest_dot(dot: &Dot) -> dot::Dot {
+fn to_store_dot(dot: &Dot) -> dot::Dot {
     let mut actor = [0; 16];
     let length = dot.actor.len().min(16);
     actor[..length].copy_from_slice(&dot.actor[..length]);
     dot::Dot { actor: Actor::from_bytes(actor), counter: dot.counter }
 }
 
-fn guest_sibling(sibling: &Sibling) -> GuestSibling {
-    GuestSibling {
-        dot: guest_dot(&sibling.dot),
+fn to_module_sibling(sibling: &Sibling) -> ModuleSibling {
+    ModuleSibling {
+        dot: to_store_dot(&sibling.dot),
         version: Version::new(
             sibling.value.as_deref().map(Bytes::copy_from_slice),
             sibling.content_type.as_str().into(),
@@ -146,17 +152,17 @@ fn guest_sibling(sibling: &Sibling) -> GuestSibling {
     }
 }
 
-fn call(item: &Item) -> Call<'_> {
-    let table = TableId::of(&item.table, 1);
+fn call_context(item: &Item) -> CallContext<'_> {
+    let table = TableId::from_name(&item.table, 1);
     let key = ItemKey::new(table, &item.partition_key, item.sort_key.as_deref());
-    Call::new(&item.table, &key, MAX_OUTPUT_BYTES)
+    CallContext::new(&item.table, &key, MAX_OUTPUT_BYTES)
 }
 
-impl Subject for Module<'_> {
+impl Subject for SandboxedModule<'_> {
     fn kind(&self) -> Kind {
         match self.loaded.kind() {
             ModuleKind::Reconciler => Kind::Reconciler,
-            ModuleKind::DataType | ModuleKind::EditedType => Kind::DataType,
+            ModuleKind::DataType | ModuleKind::EditableType => Kind::DataType,
             ModuleKind::StrictType => Kind::Strict,
         }
     }
@@ -168,19 +174,22 @@ impl Subject for Module<'_> {
     ) -> Result<Option<Vec<Vec<u8>>>, kinfold_laws::Failure> {
         let samples = match self.kind() {
             Kind::Reconciler => self.sandbox.samples(self.loaded, seed, count),
-            Kind::DataType | Kind::Strict => self.sandbox.operations(self.loaded, seed, count),
+            Kind::DataType | Kind::Strict => {
+                self.sandbox.sample_operations(self.loaded, seed, count)
+            }
         };
-        samples.map_err(failure)
+        samples.map_err(to_law_failure)
     }
 
     fn fold(&self, item: &Item, siblings: &[&Sibling]) -> Answer {
-        is_wanted()?;
-        let siblings: Vec<GuestSibling> = siblings.iter().map(|one| guest_sibling(one)).collect();
-        match self.sandbox.fold(self.loaded, &call(item), &siblings) {
-            Ok(Outcome::Merged(value)) => Ok(kinfold_laws::Outcome::Merged(value)),
-            Ok(Outcome::Deleted) => Ok(kinfold_laws::Outcome::Deleted),
-            Ok(Outcome::Unresolved) => Ok(kinfold_laws::Outcome::Unresolved),
-            Err(error) => Err(failure(error)),
+        check_cancelled()?;
+        let siblings: Vec<ModuleSibling> =
+            siblings.iter().map(|sibling| to_module_sibling(sibling)).collect();
+        match self.sandbox.fold(self.loaded, &call_context(item), &siblings) {
+            Ok(MergeOutcome::Merged(value)) => Ok(kinfold_laws::Outcome::Merged(value)),
+            Ok(MergeOutcome::Deleted) => Ok(kinfold_laws::Outcome::Deleted),
+            Ok(MergeOutcome::Unresolved) => Ok(kinfold_laws::Outcome::Unresolved),
+            Err(error) => Err(to_law_failure(error)),
         }
     }
 
@@ -191,39 +200,41 @@ impl Subject for Module<'_> {
         operation: &[u8],
         event: &Event,
     ) -> Result<Vec<u8>, kinfold_laws::Failure> {
-        is_wanted()?;
+        check_cancelled()?;
         let operation = Operation {
-            basis: None,
+            edit_base: None,
             body: Bytes::copy_from_slice(operation),
-            dot: guest_dot(&event.dot),
+            dot: to_store_dot(&event.dot),
             written_at_us: event.written_at_us,
-            name: None,
+            operation_id: None,
         };
-        let applied = self.sandbox.apply(self.loaded, &call(item), state, &operation);
-        if let Err(Failure::Refused(_)) = &applied {
+        let applied = self.sandbox.apply(self.loaded, &call_context(item), state, &operation);
+        if let Err(CallError::Rejected(_)) = &applied {
             // Validate the rejected operation, as a node does, so that the check covers that call
             // too.
-            self.sandbox.fault_of(self.loaded, &operation.body).map_err(failure)?;
+            self.sandbox
+                .validate_operation(self.loaded, &operation.body)
+                .map_err(to_law_failure)?;
         }
-        applied.map(Vec::from).map_err(failure)
+        applied.map(Vec::from).map_err(to_law_failure)
     }
 
     fn render(&self, state: &[u8]) -> Result<View, kinfold_laws::Failure> {
-        is_wanted()?;
+        check_cancelled()?;
         let view = self.sandbox.render(self.loaded, state, MAX_OUTPUT_BYTES);
-        let view = view.map_err(failure)?;
+        let view = view.map_err(to_law_failure)?;
         Ok(View { body: view.body.into(), content_type: view.content_type.to_string() })
     }
 
     fn calls_equal(&self, one: &[u8], other: &[u8]) -> Result<bool, kinfold_laws::Failure> {
-        is_wanted()?;
-        let said = self.sandbox.calls_equal(self.loaded, one, other);
-        said.map_err(failure)
+        check_cancelled()?;
+        let result = self.sandbox.values_equal(self.loaded, one, other);
+        result.map_err(to_law_failure)
     }
 
     fn usage(&self) -> Option<Usage> {
         let limits = self.sandbox.limits();
-        let (fuel_peak, memory_peak_bytes) = self.loaded.peaks();
+        let (fuel_peak, memory_peak_bytes) = self.loaded.peak_usage();
         Some(Usage {
             fuel_peak,
             fuel_limit: limits.fuel,
@@ -234,6 +245,6 @@ impl Subject for Module<'_> {
     }
 
     fn is_spent(&self) -> bool {
-        self.loaded.figures().fuel - self.fuel_before > self.max_fuel || patience::is_over()
+        self.loaded.stats().fuel - self.fuel_before > self.max_fuel || cancellation::is_cancelled()
     }
 }

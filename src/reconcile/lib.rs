@@ -20,52 +20,52 @@
 //! request to the same module gives the same response on every node unless it hits the wall-clock
 //! timeout, and that a module failure affects only its own request.
 
-use kinfold_base::{clock, held};
+use kinfold_base::{clock, shared_file};
 use kinfold_protocol as protocol;
 
 use std::collections::BTreeMap;
 
 use crate::protocol::catalog::Digest;
-use crate::protocol::effect::{GuestReply, GuestRequest};
-use quarantine::Trouble;
+use crate::protocol::effect::{ModuleRequest, ModuleResponse};
+use quarantine::ModuleHealth;
 
-pub mod amendments;
-pub mod editions;
+pub mod built_in_updates;
+pub mod cancellation;
+pub mod dry_run;
+pub mod extra_validation;
 pub mod laws;
 pub mod native;
-pub mod patience;
 pub mod quarantine;
 pub mod registry;
-pub mod sharing;
-pub mod stand_ins;
-pub mod trial;
+pub mod single_flight;
+pub mod version_fallback;
 pub mod wasm;
 
 /// Receives a module's response and the fuel that it consumed. Called on a sandbox worker thread.
-pub type Done = Box<dyn FnOnce(GuestReply, u64) + Send>;
+pub type ModuleCallback = Box<dyn FnOnce(ModuleResponse, u64) + Send>;
 
 /// Executes requests to WebAssembly modules.
-pub trait Guests: Send + Sync + 'static {
+pub trait ModuleRunner: Send + Sync + 'static {
     /// Runs a request off the threads that serve clients. Responds immediately with
     /// [`ModuleResponse::Overloaded`] if the queue is full.
-    fn submit(&self, request: GuestRequest, done: Done);
+    fn submit(&self, request: ModuleRequest, callback: ModuleCallback);
 
     /// Returns the failure and quarantine status of each module that has failed.
-    fn troubles(&self) -> BTreeMap<Digest, Trouble> {
+    fn module_health(&self) -> BTreeMap<Digest, ModuleHealth> {
         BTreeMap::new()
     }
 }
 
 /// A module's execution statistics on this node since it was loaded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct ModuleFigures {
+pub struct ModuleStats {
     /// The number of executed requests. Each merges siblings, applies an operation, renders a
     /// state, or does several of these.
     pub folds: u64,
     /// The number of requests in which the module failed or rejected a value.
     pub failures: u64,
     /// The number of `failures` in which the module rejected a value.
-    pub refusals: u64,
+    pub rejections: u64,
     /// Total fuel consumed, at about one unit per WebAssembly instruction.
     pub fuel: u64,
 }

@@ -13,22 +13,22 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::{Done, Guests};
+use super::{ModuleCallback, ModuleRunner};
 use crate::protocol::catalog::Digest;
-use crate::protocol::effect::{GuestReply, GuestRequest, Operation, View};
+use crate::protocol::effect::{ModuleRequest, ModuleResponse, Operation, RenderedView};
 
 /// The module digest that selects the native counter.
-pub const COUNTER: Digest = Digest([0x63; 32]);
+pub const COUNTER_DIGEST: Digest = Digest([0x63; 32]);
 
 /// A module runner with two native reconcilers: a set of lines and a counter.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct NativeGuests;
+pub struct NativeModuleRunner;
 
-impl NativeGuests {
+impl NativeModuleRunner {
     /// Executes a request synchronously.
-    pub fn answer(request: &GuestRequest) -> GuestReply {
-        if request.digest == COUNTER {
-            return count(request);
+    pub fn execute(request: &ModuleRequest) -> ModuleResponse {
+        if request.digest == COUNTER_DIGEST {
+            return execute_counter(request);
         }
         let mut state = match &request.siblings[..] {
             [only] => only.version.value.clone(),
@@ -45,57 +45,57 @@ impl NativeGuests {
         let size = state.as_ref().map_or(0, Bytes::len) as u64;
         if size > request.max_output_bytes {
             let limit = request.max_output_bytes;
-            return GuestReply::Failed(format!("gave more than {limit} bytes of output"));
+            return ModuleResponse::Failed(format!("gave more than {limit} bytes of output"));
         }
         let view = state
             .as_ref()
             .filter(|_| request.render)
-            .map(|state| View { body: state.clone(), content_type: "text/plain".into() });
-        GuestReply::Done { value: state, view }
+            .map(|state| RenderedView { body: state.clone(), content_type: "text/plain".into() });
+        ModuleResponse::Done { value: state, view }
     }
 }
 
-impl Guests for NativeGuests {
-    fn submit(&self, request: GuestRequest, done: Done) {
-        done(Self::answer(&request), 0);
+impl ModuleRunner for NativeModuleRunner {
+    fn submit(&self, request: ModuleRequest, callback: ModuleCallback) {
+        callback(Self::execute(&request), 0);
     }
 }
 
 /// A counter's state: the contribution of each actor.
-type Sums = BTreeMap<String, Sum>;
+type CounterState = BTreeMap<String, ActorTotal>;
 
 /// One actor's contribution to a counter. An actor's operations on an item are sequential, so a
 /// later total supersedes an earlier one.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct Sum {
+struct ActorTotal {
     /// The dot counter of the actor's latest operation.
     counter: u64,
     sum: i64,
     /// The amount added under each idempotency key. Simulations are too short to need eviction.
-    named: BTreeMap<u64, i64>,
+    amounts_by_key: BTreeMap<u64, i64>,
 }
 
-fn count(request: &GuestRequest) -> GuestReply {
-    let mut sums = Sums::new();
+fn execute_counter(request: &ModuleRequest) -> ModuleResponse {
+    let mut sums = CounterState::new();
     let values = request.siblings.iter().filter_map(|sibling| sibling.version.value.as_ref());
     let mut has_state = false;
     for value in values {
         has_state = true;
-        let Some(theirs) = parse(value) else {
-            return GuestReply::Failed("a state is no counter".to_owned());
+        let Some(sibling_state) = parse(value) else {
+            return ModuleResponse::Failed("invalid counter state".to_owned());
         };
-        for (actor, entry) in theirs {
-            let mine = sums.entry(actor).or_default();
-            *mine = entry.max(std::mem::take(mine));
+        for (actor, entry) in sibling_state {
+            let merged = sums.entry(actor).or_default();
+            *merged = entry.max(std::mem::take(merged));
         }
     }
     if let Some(operation) = &request.operation {
         has_state = true;
         let text = String::from_utf8_lossy(&operation.body);
         let Ok(amount) = text.trim().parse::<i64>() else {
-            return GuestReply::BadOperation {
-                why: "not a whole number".to_owned(),
-                is_wrong: false,
+            return ModuleResponse::BadOperation {
+                reason: "not a whole number".to_owned(),
+                is_always_invalid: false,
             };
         };
         let actor = format!("{:?}", operation.dot.actor);
@@ -103,17 +103,17 @@ fn count(request: &GuestRequest) -> GuestReply {
     }
     if !has_state {
         let (value, view) = (None, None);
-        return GuestReply::Done { value, view };
+        return ModuleResponse::Done { value, view };
     }
-    let line = |(actor, entry): (&String, &Sum)| {
-        let names = entry.named.iter();
+    let line = |(actor, entry): (&String, &ActorTotal)| {
+        let names = entry.amounts_by_key.iter();
         let names: String = names.map(|(name, amount)| format!(" {name} {amount}")).collect();
         format!("{actor} {} {}{names}\n", entry.counter, entry.sum)
     };
     let state: String = sums.iter().map(line).collect();
-    GuestReply::Done {
+    ModuleResponse::Done {
         value: Some(state.into()),
-        view: request.render.then(|| View {
+        view: request.render.then(|| RenderedView {
             body: total(&sums).to_string().into(),
             content_type: "text/plain".into(),
         }),
@@ -122,45 +122,48 @@ fn count(request: &GuestRequest) -> GuestReply {
 
 /// Applies an operation like `pn-counter` does. A known idempotency key is ignored. If several
 /// actors applied the same key, all but the lowest actor retract their amount.
-fn add(sums: &mut Sums, actor: String, operation: &Operation, amount: i64) {
-    let knows = |sum: &Sum| operation.name.is_some_and(|name| sum.named.contains_key(&name));
-    if sums.values().any(knows) {
+fn add(sums: &mut CounterState, actor: String, operation: &Operation, amount: i64) {
+    let already_applied = |sum: &ActorTotal| {
+        operation.operation_id.is_some_and(|name| sum.amounts_by_key.contains_key(&name))
+    };
+    if sums.values().any(already_applied) {
         return;
     }
-    let lower = sums.range::<String, _>(..&actor);
-    let lower: BTreeSet<u64> = lower.flat_map(|(_, sum)| sum.named.keys().copied()).collect();
+    let lower_actor_keys = sums.range::<String, _>(..&actor);
+    let lower_actor_keys: BTreeSet<u64> =
+        lower_actor_keys.flat_map(|(_, sum)| sum.amounts_by_key.keys().copied()).collect();
     let entry = sums.entry(actor).or_default();
-    let yielded = entry.named.extract_if(.., |name, _| lower.contains(name));
-    let yielded: i64 = yielded.map(|(_, amount)| amount).sum();
+    let retracted = entry.amounts_by_key.extract_if(.., |name, _| lower_actor_keys.contains(name));
+    let retracted: i64 = retracted.map(|(_, amount)| amount).sum();
     entry.counter = operation.dot.counter;
-    entry.sum = entry.sum.saturating_add(amount - yielded);
-    entry.named.extend(operation.name.map(|name| (name, amount)));
+    entry.sum = entry.sum.saturating_add(amount - retracted);
+    entry.amounts_by_key.extend(operation.operation_id.map(|name| (name, amount)));
 }
 
 /// Returns the sum over all actors, counting each idempotency key once.
-fn total(sums: &Sums) -> i64 {
-    let mut known = BTreeSet::new();
-    let names = sums.values().flat_map(|sum| &sum.named);
-    let again = names.filter(|(name, _)| !known.insert(**name));
-    let again: i64 = again.map(|(_, amount)| *amount).sum();
-    sums.values().map(|sum| sum.sum).sum::<i64>() - again
+fn total(sums: &CounterState) -> i64 {
+    let mut seen_keys = BTreeSet::new();
+    let names = sums.values().flat_map(|sum| &sum.amounts_by_key);
+    let duplicates = names.filter(|(name, _)| !seen_keys.insert(**name));
+    let duplicates: i64 = duplicates.map(|(_, amount)| *amount).sum();
+    sums.values().map(|sum| sum.sum).sum::<i64>() - duplicates
 }
 
 /// Parses a counter's state. Returns `None` if it is malformed.
-fn parse(state: &[u8]) -> Option<Sums> {
+fn parse(state: &[u8]) -> Option<CounterState> {
     let text = std::str::from_utf8(state).ok()?;
     text.lines()
         .map(|line| {
             let mut words = line.split(' ');
             let actor = words.next()?.to_owned();
-            let mut entry = Sum {
+            let mut entry = ActorTotal {
                 counter: words.next()?.parse().ok()?,
                 sum: words.next()?.parse().ok()?,
-                named: BTreeMap::new(),
+                amounts_by_key: BTreeMap::new(),
             };
             while let Some(name) = words.next() {
                 let amount = words.next()?.parse().ok()?;
-                entry.named.insert(name.parse().ok()?, amount);
+                entry.amounts_by_key.insert(name.parse().ok()?, amount);
             }
             Some((actor, entry))
         })
@@ -193,46 +196,46 @@ mod tests {
     use super::*;
     use crate::protocol::catalog::Digest;
     use crate::protocol::dot::{Actor, Dot, Epoch};
-    use crate::protocol::effect::GuestSibling;
+    use crate::protocol::effect::ModuleSibling;
     use crate::protocol::id::{ItemKey, NodeId, TableId};
     use crate::protocol::siblings::Version;
 
-    struct Native;
+    struct NativeSubject;
 
     fn dot(node: u64) -> Dot {
         let actor = Actor { node: NodeId(node), epoch: Epoch(1) };
         Dot { actor, counter: 1 }
     }
 
-    fn sibling(number: u64, value: Option<Bytes>) -> GuestSibling {
-        GuestSibling {
+    fn sibling(number: u64, value: Option<Bytes>) -> ModuleSibling {
+        ModuleSibling {
             dot: dot(number),
             version: Version {
                 value,
                 content_type: "".into(),
                 written_at_us: 1,
-                stands_for: None,
+                origin_dot: None,
                 expires: None,
             },
         }
     }
 
-    fn request(siblings: &[GuestSibling]) -> GuestRequest {
-        GuestRequest {
+    fn request(siblings: &[ModuleSibling]) -> ModuleRequest {
+        ModuleRequest {
             digest: Digest::of(b"native"),
             table: "t".into(),
             key: ItemKey::new(TableId(1), b"k", None),
             siblings: siblings.to_vec(),
             operation: None,
-            check: false,
+            validate_only: false,
             render: false,
             max_output_bytes: 1 << 20,
-            others: Arc::default(),
-            is_stand_in: false,
+            other_versions: Arc::default(),
+            is_substitute: false,
         }
     }
 
-    impl Subject for Native {
+    impl Subject for NativeSubject {
         fn kind(&self) -> Kind {
             Kind::Reconciler
         }
@@ -241,28 +244,32 @@ mod tests {
             Ok(Some(samples.map(|text| text.as_bytes().to_vec()).to_vec()))
         }
         fn fold(&self, _item: &Item, siblings: &[&Sibling]) -> Answer {
-            let mut siblings: Vec<GuestSibling> = (1..)
+            let mut siblings: Vec<ModuleSibling> = (1..)
                 .zip(siblings)
-                .map(|(number, one)| sibling(number, one.value.clone().map(Bytes::from)))
+                .map(|(number, input)| sibling(number, input.value.clone().map(Bytes::from)))
                 .collect();
             // The runner returns a single sibling unchanged, so duplicate it to force a real merge.
             if let [only] = &siblings[..] {
                 siblings.push(only.clone());
             }
-            match NativeGuests::answer(&request(&siblings)) {
-                GuestReply::Done { value: Some(value), .. } => Ok(Outcome::Merged(value.to_vec())),
-                GuestReply::Done { value: None, .. } => Ok(Outcome::Deleted),
+            match NativeModuleRunner::execute(&request(&siblings)) {
+                ModuleResponse::Done { value: Some(value), .. } => {
+                    Ok(Outcome::Merged(value.to_vec()))
+                }
+                ModuleResponse::Done { value: None, .. } => Ok(Outcome::Deleted),
                 other => Err(Failure::Refused(format!("{other:?}"))),
             }
         }
     }
 
     #[test]
-    fn the_union_of_lines_is_lawful() {
-        let report =
-            kinfold_laws::check(&Native, &Samples::Module, Settings::new(7, 300), &mut |_| {
-                ControlFlow::Continue(())
-            });
+    fn line_union_satisfies_merge_laws() {
+        let report = kinfold_laws::check(
+            &NativeSubject,
+            &Samples::Module,
+            Settings::new(7, 300),
+            &mut |_| ControlFlow::Continue(()),
+        );
         match report.verdict {
             Verdict::NoCounterexample { cases } => assert!(cases > 200, "{cases}"),
             other => panic!("{other:?}"),
@@ -270,20 +277,20 @@ mod tests {
     }
 
     #[test]
-    fn counters_add_up_across_actors_and_count_nothing_twice() {
-        let add = |siblings: &[GuestSibling], number: u64, amount: &'static str| {
-            let mut asked = request(siblings);
-            asked.digest = COUNTER;
-            asked.render = true;
-            asked.operation = Some(Operation {
-                basis: None,
+    fn counter_sums_actors_without_double_counting() {
+        let add = |siblings: &[ModuleSibling], number: u64, amount: &'static str| {
+            let mut module_request = request(siblings);
+            module_request.digest = COUNTER_DIGEST;
+            module_request.render = true;
+            module_request.operation = Some(Operation {
+                edit_base: None,
                 body: Bytes::from_static(amount.as_bytes()),
                 dot: dot(number),
                 written_at_us: 1,
-                name: None,
+                operation_id: None,
             });
-            match NativeGuests::answer(&asked) {
-                GuestReply::Done { value: Some(state), view: Some(view) } => {
+            match NativeModuleRunner::execute(&module_request) {
+                ModuleResponse::Done { value: Some(state), view: Some(view) } => {
                     (state, String::from_utf8_lossy(&view.body).into_owned())
                 }
                 other => panic!("{other:?}"),
@@ -300,17 +307,18 @@ mod tests {
 
     #[test]
     fn operations_add_lines() {
-        let mut asked = request(&[]);
-        asked.operation = Some(Operation {
-            basis: None,
+        let mut module_request = request(&[]);
+        module_request.operation = Some(Operation {
+            edit_base: None,
             body: Bytes::from_static(b"b\na"),
             dot: dot(1),
             written_at_us: 1,
-            name: None,
+            operation_id: None,
         });
-        asked.render = true;
-        let GuestReply::Done { value, view } = NativeGuests::answer(&asked) else {
-            panic!("no answer");
+        module_request.render = true;
+        let ModuleResponse::Done { value, view } = NativeModuleRunner::execute(&module_request)
+        else {
+            panic!("expected a successful response");
         };
         assert_eq!(value.as_deref(), Some(&b"a\nb\n"[..]));
         assert_eq!(view.map(|view| view.body), value);

@@ -24,10 +24,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::{Done, Guests, sharing};
+use super::{ModuleCallback, ModuleRunner, single_flight};
 use crate::clock::Clock;
 use crate::protocol::catalog::Digest;
-use crate::protocol::effect::{GuestReply, GuestRequest};
+use crate::protocol::effect::{ModuleRequest, ModuleResponse};
 use crate::protocol::id::ItemKey;
 use crate::protocol::time::Now;
 
@@ -36,135 +36,135 @@ mod tests;
 
 /// Maximum number of circuit breakers, equal to the sandbox's limit on loaded modules. A module
 /// counts separately for each table. The least recently used breaker is evicted.
-pub const MAX_MODULES: usize = 1_024;
+pub const MAX_TRACKED_MODULES: usize = 1_024;
 /// The size of the sliding window: the number of most recent items over which a module's failure
 /// rate is computed.
-pub const JUDGED_ITEMS: usize = 64;
+pub const WINDOW_ITEMS: usize = 64;
 /// How long an item's outcome stays in the sliding window.
-pub const JUDGED_MS: u64 = 300_000;
+pub const WINDOW_MS: u64 = 300_000;
 /// Minimum number of items whose latest request failed before a module is quarantined. They must
 /// also make up at least half of the sliding window.
-pub const QUARANTINE_ITEMS: usize = 8;
+pub const QUARANTINE_THRESHOLD_ITEMS: usize = 8;
 /// Maximum number of failing items tracked per module. The oldest is evicted.
 pub const MAX_FAILING_ITEMS: usize = 256;
 /// The number of failures after which an item's previously failed inputs are subject to backoff.
-pub const TRIES: u32 = 2;
+pub const SAME_INPUT_FAILURE_LIMIT: u32 = 2;
 /// The number of consecutive failures after which an item backs off even for new sibling sets.
-pub const STRIKES: u32 = 6;
+pub const ITEM_FAILURE_LIMIT: u32 = 6;
 /// Maximum number of failed input hashes stored per item.
-const MAX_SETS: usize = 4;
+const MAX_FAILED_INPUTS: usize = 4;
 /// Initial backoff for a failing item. It doubles with each failure, up to [`MAX_ITEM_BACKOFF_MS`].
-pub const ITEM_WAIT_MS: u64 = 1_000;
-pub const MAX_ITEM_WAIT_MS: u64 = 30_000;
+pub const ITEM_BACKOFF_MS: u64 = 1_000;
+pub const MAX_ITEM_BACKOFF_MS: u64 = 30_000;
 /// Delay before the first probe of a quarantined module. It doubles with each failed probe, up to
 /// [`MAX_PROBE_BACKOFF_MS`].
-pub const PROBE_WAIT_MS: u64 = 1_000;
-pub const MAX_PROBE_WAIT_MS: u64 = 60_000;
+pub const PROBE_BACKOFF_MS: u64 = 1_000;
+pub const MAX_PROBE_BACKOFF_MS: u64 = 60_000;
 /// Extra delay before an item that is known to fail may serve as the probe, so that other items get
 /// priority.
-const PROBE_PATIENCE_MS: u64 = 2_000;
+const FAILING_ITEM_PROBE_DELAY_MS: u64 = 2_000;
 /// How long a probe may be in flight before another is admitted.
-const PROBE_LOST_MS: u64 = 30_000;
+const PROBE_TIMEOUT_MS: u64 = 30_000;
 /// The number of consecutive successful probes that lifts a quarantine.
-pub const PROBES: u32 = 3;
+pub const REQUIRED_PROBE_SUCCESSES: u32 = 3;
 
 /// The kind of module call. Each kind has its own circuit breaker.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum Lane {
-    Fold,
-    Operate,
-    Check,
+enum CallKind {
+    Merge,
+    ApplyOperation,
+    ValidateWrite,
 }
 
 /// The properties of a module request on which quarantine decisions are based.
 #[derive(Clone, Debug)]
-pub struct Case {
+pub struct RequestSummary {
     digest: Digest,
-    lane: Lane,
+    call_kind: CallKind,
     table: Arc<str>,
     key: ItemKey,
-    item: u64,
+    item_hash: u64,
     /// A hash of the siblings and the operation.
-    set: u64,
-    siblings: usize,
+    input_hash: u64,
+    sibling_count: usize,
 }
 
-impl Case {
+impl RequestSummary {
     /// Summarizes a request. This is cheap, because sibling values are not hashed.
-    pub fn of(request: &GuestRequest) -> Self {
-        let mut set = DefaultHasher::new();
+    pub fn from_request(request: &ModuleRequest) -> Self {
+        let mut input_hash = DefaultHasher::new();
         for sibling in &request.siblings {
             // A dot uniquely identifies a version of an item, so the value need not be hashed.
             let size = sibling.version.value.as_ref().map(|value| value.len());
-            (sibling.dot, size).hash(&mut set);
+            (sibling.dot, size).hash(&mut input_hash);
         }
         let operation = request.operation.as_ref();
-        operation.map(|it| (&it.body, &it.basis)).hash(&mut set);
-        Case {
+        operation.map(|op| (&op.body, &op.edit_base)).hash(&mut input_hash);
+        RequestSummary {
             digest: request.digest,
-            lane: match operation {
-                _ if request.check => Lane::Check,
-                None => Lane::Fold,
-                Some(_) => Lane::Operate,
+            call_kind: match operation {
+                _ if request.validate_only => CallKind::ValidateWrite,
+                None => CallKind::Merge,
+                Some(_) => CallKind::ApplyOperation,
             },
             table: request.table.clone(),
             key: request.key.clone(),
-            item: sharing::item_of(request),
-            set: set.finish(),
-            siblings: request.siblings.len(),
+            item_hash: single_flight::hash_item(request),
+            input_hash: input_hash.finish(),
+            sibling_count: request.siblings.len(),
         }
     }
 
-    fn place(&self) -> Place {
-        (self.digest, self.lane, self.table.clone())
+    fn breaker_key(&self) -> BreakerKey {
+        (self.digest, self.call_kind, self.table.clone())
     }
 }
 
 /// An item whose siblings make the module fail.
 #[derive(Debug)]
-struct Failing {
+struct FailingItem {
     failures: u32,
-    sets: VecDeque<u64>,
+    failed_inputs: VecDeque<u64>,
     /// The smallest number of siblings with which the item has failed.
-    fewest: usize,
-    wait_until_ms: u64,
-    last_ms: u64,
+    min_sibling_count: usize,
+    backoff_until_ms: u64,
+    updated_at_ms: u64,
     error: String,
     /// True if the module rejected the item's values, false if it trapped or exceeded a limit.
-    is_refused: bool,
+    is_rejected: bool,
 }
 
 #[derive(Debug)]
 struct Quarantine {
     since_us: u64,
     failed_probes: u32,
-    good_probes: u32,
+    successful_probes: u32,
     next_probe_ms: u64,
     /// The start time of the probe in flight, if any.
-    probing_ms: Option<u64>,
+    probe_started_ms: Option<u64>,
 }
 
 impl Quarantine {
-    fn begin(now: Now) -> Self {
+    fn new(now: Now) -> Self {
         Quarantine {
             since_us: now.wall_us,
             failed_probes: 0,
-            good_probes: 0,
-            next_probe_ms: now.monotonic_ms + PROBE_WAIT_MS,
-            probing_ms: None,
+            successful_probes: 0,
+            next_probe_ms: now.monotonic_ms + PROBE_BACKOFF_MS,
+            probe_started_ms: None,
         }
     }
 }
 
 #[derive(Debug, Default)]
-struct Record {
+struct CircuitBreaker {
     /// The sliding window of `(item hash, succeeded, time in ms)`, oldest first.
-    judged: VecDeque<(u64, bool, u64)>,
-    failing: BTreeMap<u64, Failing>,
+    recent_outcomes: VecDeque<(u64, bool, u64)>,
+    failing_items: BTreeMap<u64, FailingItem>,
     quarantine: Option<Quarantine>,
     last_failure: Option<LastFailure>,
-    spared: u64,
-    last_ms: u64,
+    short_circuited: u64,
+    updated_at_ms: u64,
 }
 
 /// A module's last failure, and the item that it failed on.
@@ -178,7 +178,7 @@ pub struct LastFailure {
 
 /// A module's failure and quarantine status on this node.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Trouble {
+pub struct ModuleHealth {
     /// When the module was quarantined, in microseconds since the Unix epoch; `None` if it is not
     /// quarantined.
     pub quarantined_since_us: Option<u64>,
@@ -186,306 +186,332 @@ pub struct Trouble {
     /// The number of items in backoff because their siblings make the module fail.
     pub failing_items: u64,
     /// The number of requests that failed fast without running the module.
-    pub spared: u64,
+    pub short_circuited: u64,
     /// The last failure of each item that this module version rejects but another version accepts.
-    pub regressed: Vec<LastFailure>,
+    pub regressed_items: Vec<LastFailure>,
 }
 
 /// A circuit breaker's decision on whether to run a request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Admission {
     Run {
-        probe: bool,
+        is_probe: bool,
     },
     /// Fail fast with this response, without running the module.
-    Spare(GuestReply),
+    ShortCircuit(ModuleResponse),
 }
 
 /// The outcome of a request that the circuit breaker admitted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Fared<'a> {
-    Well,
+pub enum CallOutcome<'a> {
+    Succeeded,
     /// The module rejected the item's values.
-    Refused(&'a str),
-    Badly(&'a str),
+    Rejected(&'a str),
+    Failed(&'a str),
     /// The module did not run, for example because the queue was full.
-    Not,
+    NotRun,
 }
 
-impl<'a> Fared<'a> {
+impl<'a> CallOutcome<'a> {
     /// Classifies a module's response.
-    pub fn of(reply: &'a GuestReply) -> Self {
+    pub fn from_response(reply: &'a ModuleResponse) -> Self {
         match reply {
-            GuestReply::Done { .. } | GuestReply::Unresolved | GuestReply::BadOperation { .. } => {
-                Fared::Well
-            }
-            GuestReply::Refused(reason) => Fared::Refused(reason),
-            GuestReply::Failed(reason) => Fared::Badly(reason),
-            GuestReply::Missing | GuestReply::Overloaded | GuestReply::Quarantined(_) => Fared::Not,
+            ModuleResponse::Done { .. }
+            | ModuleResponse::Unresolved
+            | ModuleResponse::BadOperation { .. } => CallOutcome::Succeeded,
+            ModuleResponse::Rejected(reason) => CallOutcome::Rejected(reason),
+            ModuleResponse::Failed(reason) => CallOutcome::Failed(reason),
+            ModuleResponse::Missing
+            | ModuleResponse::Overloaded
+            | ModuleResponse::Quarantined(_) => CallOutcome::NotRun,
         }
     }
 }
 
 /// Identifies a circuit breaker by module, call kind and table, so that bad values in one table
 /// cannot block merges in another.
-type Place = (Digest, Lane, Arc<str>);
+type BreakerKey = (Digest, CallKind, Arc<str>);
 
 /// The circuit breakers of all modules on this node.
 #[derive(Debug, Default)]
-pub struct Ward {
-    records: BTreeMap<Place, Record>,
+pub struct QuarantineTracker {
+    breakers: BTreeMap<BreakerKey, CircuitBreaker>,
 }
 
 /// Computes an exponential backoff, capped at `max_ms`.
-fn wait_ms(first_ms: u64, times: u32, most_ms: u64) -> u64 {
-    first_ms.saturating_mul(1 << times.min(32)).min(most_ms)
+fn backoff_ms(initial_ms: u64, doublings: u32, max_ms: u64) -> u64 {
+    initial_ms.saturating_mul(1 << doublings.min(32)).min(max_ms)
 }
 
-impl Record {
-    fn judge(&mut self, item: u64, well: bool, now_ms: u64) {
-        self.judged.retain(|(known, _, at_ms)| {
-            *known != item && now_ms.saturating_sub(*at_ms) < JUDGED_MS
+impl CircuitBreaker {
+    fn record_outcome(&mut self, item_hash: u64, succeeded: bool, now_ms: u64) {
+        self.recent_outcomes.retain(|(hash, _, at_ms)| {
+            *hash != item_hash && now_ms.saturating_sub(*at_ms) < WINDOW_MS
         });
-        self.judged.push_back((item, well, now_ms));
-        if self.judged.len() > JUDGED_ITEMS {
-            self.judged.pop_front();
+        self.recent_outcomes.push_back((item_hash, succeeded, now_ms));
+        if self.recent_outcomes.len() > WINDOW_ITEMS {
+            self.recent_outcomes.pop_front();
         }
     }
 
-    fn fails_widely(&self) -> bool {
-        let failing = self.judged.iter().filter(|(_, well, _)| !well).count();
-        failing >= QUARANTINE_ITEMS && 2 * failing >= self.judged.len()
+    fn exceeds_failure_threshold(&self) -> bool {
+        let failing = self.recent_outcomes.iter().filter(|(_, succeeded, _)| !succeeded).count();
+        failing >= QUARANTINE_THRESHOLD_ITEMS && 2 * failing >= self.recent_outcomes.len()
     }
 
     fn last_error(&self) -> &str {
         let last = self.last_failure.as_ref();
-        last.map_or("it fails", |last| &last.error)
+        last.map_or("unknown error", |last| &last.error)
     }
 }
 
-impl Ward {
+impl QuarantineTracker {
     /// Decides whether to run a request or to fail it fast.
-    pub fn admit(&mut self, case: &Case, now: Now) -> Admission {
+    pub fn admit(&mut self, summary: &RequestSummary, now: Now) -> Admission {
         let now_ms = now.monotonic_ms;
-        let Some(record) = self.records.get_mut(&case.place()) else {
-            return Admission::Run { probe: false };
+        let Some(breaker) = self.breakers.get_mut(&summary.breaker_key()) else {
+            return Admission::Run { is_probe: false };
         };
-        let failing = record.failing.get(&case.item);
-        if let Some(failing) = failing.filter(|failing| now_ms < failing.wait_until_ms) {
-            let same = failing.failures >= TRIES && failing.sets.contains(&case.set);
-            let any = failing.failures >= STRIKES && case.siblings >= failing.fewest;
-            if same || any {
-                record.spared += 1;
+        let failing = breaker.failing_items.get(&summary.item_hash);
+        if let Some(failing) = failing.filter(|failing| now_ms < failing.backoff_until_ms) {
+            let same_input_blocked = failing.failures >= SAME_INPUT_FAILURE_LIMIT
+                && failing.failed_inputs.contains(&summary.input_hash);
+            let item_blocked = failing.failures >= ITEM_FAILURE_LIMIT
+                && summary.sibling_count >= failing.min_sibling_count;
+            if same_input_blocked || item_blocked {
+                breaker.short_circuited += 1;
                 let text = format!("{}; it is tried again after a while", failing.error);
-                return Admission::Spare(match failing.is_refused {
-                    true => GuestReply::Refused(text),
-                    false => GuestReply::Failed(text),
+                return Admission::ShortCircuit(match failing.is_rejected {
+                    true => ModuleResponse::Rejected(text),
+                    false => ModuleResponse::Failed(text),
                 });
             }
         }
         let is_failing = failing.is_some();
-        let reason = record.last_error().to_owned();
-        let Some(quarantine) = &mut record.quarantine else {
-            return Admission::Run { probe: false };
+        let reason = breaker.last_error().to_owned();
+        let Some(quarantine) = &mut breaker.quarantine else {
+            return Admission::Run { is_probe: false };
         };
-        let patience_ms = if is_failing { PROBE_PATIENCE_MS } else { 0 };
-        let due = now_ms >= quarantine.next_probe_ms + patience_ms;
-        let alone = quarantine.probing_ms.is_none_or(|begun_ms| now_ms >= begun_ms + PROBE_LOST_MS);
-        if due && alone {
-            quarantine.probing_ms = Some(now_ms);
-            return Admission::Run { probe: true };
+        let extra_delay_ms = if is_failing { FAILING_ITEM_PROBE_DELAY_MS } else { 0 };
+        let due = now_ms >= quarantine.next_probe_ms + extra_delay_ms;
+        let no_probe_in_flight = quarantine
+            .probe_started_ms
+            .is_none_or(|started_ms| now_ms >= started_ms + PROBE_TIMEOUT_MS);
+        if due && no_probe_in_flight {
+            quarantine.probe_started_ms = Some(now_ms);
+            return Admission::Run { is_probe: true };
         }
-        record.spared += 1;
-        Admission::Spare(GuestReply::Quarantined(format!(
+        breaker.short_circuited += 1;
+        Admission::ShortCircuit(ModuleResponse::Quarantined(format!(
             "it fails on many items, last with: {reason}"
         )))
     }
 
     /// Records the outcome of an admitted request, and starts or lifts the quarantine if needed.
-    pub fn report(&mut self, case: &Case, probe: bool, fared: Fared<'_>, now: Now) {
+    pub fn report(
+        &mut self,
+        summary: &RequestSummary,
+        is_probe: bool,
+        outcome: CallOutcome<'_>,
+        now: Now,
+    ) {
         let now_ms = now.monotonic_ms;
-        let place = case.place();
-        let fared = match fared {
+        let breaker_key = summary.breaker_key();
+        let outcome = match outcome {
             // A rejected write is never stored, so it must not cause a backoff for the next write.
-            Fared::Refused(_) if case.lane == Lane::Check => Fared::Well,
+            CallOutcome::Rejected(_) if summary.call_kind == CallKind::ValidateWrite => {
+                CallOutcome::Succeeded
+            }
             other => other,
         };
-        if fared == Fared::Not {
-            let record = self.records.get_mut(&place);
-            if let Some(quarantine) = record.and_then(|record| record.quarantine.as_mut())
-                && probe
+        if outcome == CallOutcome::NotRun {
+            let breaker = self.breakers.get_mut(&breaker_key);
+            if let Some(quarantine) = breaker.and_then(|breaker| breaker.quarantine.as_mut())
+                && is_probe
             {
-                quarantine.probing_ms = None;
+                quarantine.probe_started_ms = None;
             }
             return;
         }
-        let record = self.records.entry(place).or_default();
-        record.last_ms = now_ms;
-        match fared {
-            Fared::Well => {
-                record.failing.remove(&case.item);
-                record.judge(case.item, true, now_ms);
+        let breaker = self.breakers.entry(breaker_key).or_default();
+        breaker.updated_at_ms = now_ms;
+        match outcome {
+            CallOutcome::Succeeded => {
+                breaker.failing_items.remove(&summary.item_hash);
+                breaker.record_outcome(summary.item_hash, true, now_ms);
             }
-            Fared::Refused(reason) => {
-                record.note_failure(case, reason, true, now);
-                record.judge(case.item, true, now_ms);
+            CallOutcome::Rejected(reason) => {
+                breaker.record_failure(summary, reason, true, now);
+                breaker.record_outcome(summary.item_hash, true, now_ms);
             }
-            Fared::Badly(error) => {
-                record.note_failure(case, error, false, now);
-                record.judge(case.item, false, now_ms);
+            CallOutcome::Failed(error) => {
+                breaker.record_failure(summary, error, false, now);
+                breaker.record_outcome(summary.item_hash, false, now_ms);
             }
-            Fared::Not => unreachable!("dealt with above"),
+            CallOutcome::NotRun => unreachable!("handled above"),
         }
-        let well = !matches!(fared, Fared::Badly(_));
-        let fails_widely = !well && record.fails_widely();
-        match &mut record.quarantine {
-            Some(quarantine) if probe && well => {
-                quarantine.probing_ms = None;
-                quarantine.good_probes += 1;
+        let succeeded = !matches!(outcome, CallOutcome::Failed(_));
+        let exceeds_failure_threshold = !succeeded && breaker.exceeds_failure_threshold();
+        match &mut breaker.quarantine {
+            Some(quarantine) if is_probe && succeeded => {
+                quarantine.probe_started_ms = None;
+                quarantine.successful_probes += 1;
                 // After a successful probe, admit the next one immediately.
                 quarantine.next_probe_ms = now_ms;
-                if quarantine.good_probes >= PROBES {
-                    record.quarantine = None;
-                    record.judged.clear();
-                    tracing::info!(digest = %case.digest, "a module is out of quarantine");
+                if quarantine.successful_probes >= REQUIRED_PROBE_SUCCESSES {
+                    breaker.quarantine = None;
+                    breaker.recent_outcomes.clear();
+                    tracing::info!(digest = %summary.digest, "module quarantine lifted");
                 }
             }
-            Some(quarantine) if probe => {
-                quarantine.probing_ms = None;
-                quarantine.good_probes = 0;
+            Some(quarantine) if is_probe => {
+                quarantine.probe_started_ms = None;
+                quarantine.successful_probes = 0;
                 quarantine.failed_probes += 1;
-                let times = quarantine.failed_probes;
+                let doublings = quarantine.failed_probes;
                 quarantine.next_probe_ms =
-                    now_ms + wait_ms(PROBE_WAIT_MS, times, MAX_PROBE_WAIT_MS);
+                    now_ms + backoff_ms(PROBE_BACKOFF_MS, doublings, MAX_PROBE_BACKOFF_MS);
             }
             Some(_) => {}
-            None if fails_widely => {
+            None if exceeds_failure_threshold => {
                 tracing::warn!(
-                    digest = %case.digest, table = %case.table, error = record.last_error(),
-                    "a module fails on many items of a table and is quarantined for it"
+                    digest = %summary.digest, table = %summary.table, error = breaker.last_error(),
+                    "module failed on many items and is quarantined for this table"
                 );
-                record.quarantine = Some(Quarantine::begin(now));
+                breaker.quarantine = Some(Quarantine::new(now));
             }
             None => {}
         }
-        self.forget_the_quiet();
+        self.evict_idle_breakers();
     }
 
-    fn forget_the_quiet(&mut self) {
-        while self.records.len() > MAX_MODULES {
-            let quiet = self.records.iter().min_by_key(|(_, record)| record.last_ms);
-            let Some(place) = quiet.map(|(place, _)| place.clone()) else {
+    fn evict_idle_breakers(&mut self) {
+        while self.breakers.len() > MAX_TRACKED_MODULES {
+            let oldest = self.breakers.iter().min_by_key(|(_, breaker)| breaker.updated_at_ms);
+            let Some(breaker_key) = oldest.map(|(breaker_key, _)| breaker_key.clone()) else {
                 return;
             };
-            self.records.remove(&place);
+            self.breakers.remove(&breaker_key);
         }
     }
 
     /// Returns the status of every module that has failed, including those that have recovered.
-    pub fn troubles(&self) -> BTreeMap<Digest, Trouble> {
-        let mut troubles = BTreeMap::<Digest, Trouble>::new();
-        for ((digest, ..), record) in &self.records {
-            if record.last_failure.is_none() {
+    pub fn module_health(&self) -> BTreeMap<Digest, ModuleHealth> {
+        let mut module_health = BTreeMap::<Digest, ModuleHealth>::new();
+        for ((digest, ..), breaker) in &self.breakers {
+            if breaker.last_failure.is_none() {
                 continue;
             }
-            let trouble = troubles.entry(*digest).or_default();
-            let since_us = record.quarantine.as_ref().map(|one| one.since_us);
-            trouble.quarantined_since_us = match (trouble.quarantined_since_us, since_us) {
-                (Some(one), Some(other)) => Some(one.min(other)),
-                (one, other) => one.or(other),
+            let health = module_health.entry(*digest).or_default();
+            let since_us = breaker.quarantine.as_ref().map(|entry| entry.since_us);
+            health.quarantined_since_us = match (health.quarantined_since_us, since_us) {
+                (Some(entry), Some(other)) => Some(entry.min(other)),
+                (entry, other) => entry.or(other),
             };
-            let newest = |failure: &Option<LastFailure>| failure.as_ref().map(|one| one.at_us);
-            if newest(&record.last_failure) > newest(&trouble.last_failure) {
-                trouble.last_failure.clone_from(&record.last_failure);
+            let failure_time =
+                |failure: &Option<LastFailure>| failure.as_ref().map(|entry| entry.at_us);
+            if failure_time(&breaker.last_failure) > failure_time(&health.last_failure) {
+                health.last_failure.clone_from(&breaker.last_failure);
             }
-            trouble.failing_items += record.failing.len() as u64;
-            trouble.spared += record.spared;
+            health.failing_items += breaker.failing_items.len() as u64;
+            health.short_circuited += breaker.short_circuited;
         }
-        troubles
+        module_health
     }
 }
 
-impl Record {
-    fn note_failure(&mut self, case: &Case, error: &str, is_refused: bool, now: Now) {
+impl CircuitBreaker {
+    fn record_failure(
+        &mut self,
+        summary: &RequestSummary,
+        error: &str,
+        is_rejected: bool,
+        now: Now,
+    ) {
         let now_ms = now.monotonic_ms;
         self.last_failure = Some(LastFailure {
             error: error.to_owned(),
             at_us: now.wall_us,
-            table: case.table.clone(),
-            key: case.key.clone(),
+            table: summary.table.clone(),
+            key: summary.key.clone(),
         });
-        let failing = self.failing.entry(case.item).or_insert_with(|| Failing {
+        let failing = self.failing_items.entry(summary.item_hash).or_insert_with(|| FailingItem {
             failures: 0,
-            sets: VecDeque::new(),
-            fewest: case.siblings,
-            wait_until_ms: 0,
-            last_ms: now_ms,
+            failed_inputs: VecDeque::new(),
+            min_sibling_count: summary.sibling_count,
+            backoff_until_ms: 0,
+            updated_at_ms: now_ms,
             error: String::new(),
-            is_refused,
+            is_rejected,
         });
-        failing.is_refused = is_refused;
+        failing.is_rejected = is_rejected;
         failing.failures += 1;
-        failing.fewest = failing.fewest.min(case.siblings);
-        failing.last_ms = now_ms;
+        failing.min_sibling_count = failing.min_sibling_count.min(summary.sibling_count);
+        failing.updated_at_ms = now_ms;
         error.clone_into(&mut failing.error);
-        failing.wait_until_ms =
-            now_ms + wait_ms(ITEM_WAIT_MS, failing.failures - 1, MAX_ITEM_WAIT_MS);
-        if !failing.sets.contains(&case.set) {
-            failing.sets.push_back(case.set);
-            if failing.sets.len() > MAX_SETS {
-                failing.sets.pop_front();
+        failing.backoff_until_ms =
+            now_ms + backoff_ms(ITEM_BACKOFF_MS, failing.failures - 1, MAX_ITEM_BACKOFF_MS);
+        if !failing.failed_inputs.contains(&summary.input_hash) {
+            failing.failed_inputs.push_back(summary.input_hash);
+            if failing.failed_inputs.len() > MAX_FAILED_INPUTS {
+                failing.failed_inputs.pop_front();
             }
         }
-        while self.failing.len() > MAX_FAILING_ITEMS {
-            let oldest = self.failing.iter().min_by_key(|(_, one)| one.last_ms);
-            let Some(item) = oldest.map(|(item, _)| *item) else {
+        while self.failing_items.len() > MAX_FAILING_ITEMS {
+            let oldest = self.failing_items.iter().min_by_key(|(_, entry)| entry.updated_at_ms);
+            let Some(item_hash) = oldest.map(|(item_hash, _)| *item_hash) else {
                 return;
             };
-            self.failing.remove(&item);
+            self.failing_items.remove(&item_hash);
         }
     }
 }
 
 /// Wraps a module runner with per-item backoff and per-module quarantine.
-pub struct Guarded {
-    guests: Arc<dyn Guests>,
+pub struct QuarantineRunner {
+    inner: Arc<dyn ModuleRunner>,
     clock: Arc<dyn Clock>,
-    ward: Arc<Mutex<Ward>>,
+    tracker: Arc<Mutex<QuarantineTracker>>,
 }
 
-fn lock(ward: &Mutex<Ward>) -> MutexGuard<'_, Ward> {
-    ward.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(tracker: &Mutex<QuarantineTracker>) -> MutexGuard<'_, QuarantineTracker> {
+    tracker.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Guarded {
+impl QuarantineRunner {
     /// Creates a runner that forwards admitted requests to `inner`.
-    pub fn new(guests: Arc<dyn Guests>, clock: Arc<dyn Clock>) -> Self {
-        Guarded { guests, clock, ward: Arc::default() }
+    pub fn new(inner: Arc<dyn ModuleRunner>, clock: Arc<dyn Clock>) -> Self {
+        QuarantineRunner { inner, clock, tracker: Arc::default() }
     }
 }
 
-impl Guests for Guarded {
-    fn submit(&self, request: GuestRequest, done: Done) {
-        if request.is_stand_in {
+impl ModuleRunner for QuarantineRunner {
+    fn submit(&self, request: ModuleRequest, callback: ModuleCallback) {
+        if request.is_substitute {
             // Fallback requests bypass the circuit breaker: failing on another version's state does
             // not make this module unhealthy.
-            return self.guests.submit(request, done);
+            return self.inner.submit(request, callback);
         }
-        let case = Case::of(&request);
-        let admission = lock(&self.ward).admit(&case, self.clock.now());
-        let probe = match admission {
-            Admission::Run { probe } => probe,
-            Admission::Spare(reply) => return done(reply, 0),
+        let summary = RequestSummary::from_request(&request);
+        let admission = lock(&self.tracker).admit(&summary, self.clock.now());
+        let is_probe = match admission {
+            Admission::Run { is_probe } => is_probe,
+            Admission::ShortCircuit(reply) => return callback(reply, 0),
         };
-        let (ward, clock) = (self.ward.clone(), self.clock.clone());
-        let report = move |reply: GuestReply, fuel| {
-            lock(&ward).report(&case, probe, Fared::of(&reply), clock.now());
-            done(reply, fuel);
+        let (tracker, clock) = (self.tracker.clone(), self.clock.clone());
+        let report = move |reply: ModuleResponse, fuel| {
+            lock(&tracker).report(
+                &summary,
+                is_probe,
+                CallOutcome::from_response(&reply),
+                clock.now(),
+            );
+            callback(reply, fuel);
         };
-        self.guests.submit(request, Box::new(report));
+        self.inner.submit(request, Box::new(report));
     }
 
-    fn troubles(&self) -> BTreeMap<Digest, Trouble> {
-        lock(&self.ward).troubles()
+    fn module_health(&self) -> BTreeMap<Digest, ModuleHealth> {
+        lock(&self.tracker).module_health()
     }
 }

@@ -14,11 +14,11 @@ use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 
+use super::cancellation;
 use super::laws::{self, Counterexample, Samples, Settings, Verdict};
-use super::patience;
-use super::wasm::{InvalidModule, Loaded, MAX_MODULE_BYTES, Sandbox};
-use crate::held::sync_folder;
-use crate::protocol::catalog::{Digest, Lawfulness, ModuleInfo};
+use super::wasm::{InvalidModule, LoadedModule, MAX_MODULE_BYTES, Sandbox};
+use crate::protocol::catalog::{Digest, LawCheckResult, ModuleInfo};
+use crate::shared_file::sync_dir;
 
 /// Embeds the built-in modules from the given directory as `(name, bytes)` pairs. To add one, list
 /// its name here and put its source in `reconcilers/built-in/`.
@@ -38,7 +38,7 @@ macro_rules! embedded {
 static BUILT_INS: &[(&str, &[u8])] = embedded!("released/");
 
 /// The latest builds of the built-in modules, which run in place of the released binaries.
-pub(super) static NEWEST: &[(&str, &[u8])] = embedded!("");
+pub(super) static LATEST_BUILT_INS: &[(&str, &[u8])] = embedded!("");
 
 /// The digests of `BUILT_INS`, in the same order.
 static BUILT_IN_DIGESTS: LazyLock<Vec<Digest>> =
@@ -56,31 +56,31 @@ pub fn is_built_in(name: &str) -> bool {
 
 /// Returns the binary of the built-in module with this digest, or `None` if there is none.
 fn built_in(digest: Digest) -> Option<&'static [u8]> {
-    let index = BUILT_IN_DIGESTS.iter().position(|known| *known == digest)?;
+    let index = BUILT_IN_DIGESTS.iter().position(|candidate| *candidate == digest)?;
     Some(BUILT_INS[index].1)
 }
 
 /// An error reading or storing a module binary.
 #[derive(Debug, thiserror::Error)]
 pub enum RegistryError {
-    #[error("the modules' folder fails at {path}")]
+    #[error("I/O error in the module directory at {path}")]
     Io { path: PathBuf, source: io::Error },
     /// The binary was corrupted on disk or in transit.
-    #[error("the bytes are not those of {expected}: they have {found}")]
-    Damaged { expected: Digest, found: Digest },
+    #[error("module digest mismatch: expected {expected}, got {actual}")]
+    DigestMismatch { expected: Digest, actual: Digest },
     #[error("the module has {size} bytes, more than the {limit} that are taken")]
     TooLarge { size: u64, limit: u64 },
 }
 
 /// The reason for rejecting an uploaded module.
 #[derive(Debug, thiserror::Error)]
-pub enum InspectError {
+pub enum UploadError {
     /// The upload is not a valid module (HTTP 422 `invalid_module`).
     #[error(transparent)]
     Invalid(#[from] InvalidModule),
     /// The module's merge function violates a merge law (HTTP 422 `law_violated`).
     #[error("the module is not lawful; {0}")]
-    Unlawful(Box<Counterexample>),
+    LawViolation(Box<Counterexample>),
 }
 
 /// An error loading a stored module into the sandbox.
@@ -91,28 +91,28 @@ pub enum LoadError {
     #[error(transparent)]
     Invalid(#[from] InvalidModule),
     #[error("{0} is not on this node")]
-    Absent(Digest),
+    NotFound(Digest),
 }
 
 /// The metadata and law check result of an accepted upload.
 #[derive(Clone, Debug)]
-pub struct Inspection {
+pub struct ValidatedUpload {
     pub info: ModuleInfo,
     pub verdict: Verdict,
 }
 
 /// This node's content-addressed store of module binaries.
 pub struct Registry {
-    folder: PathBuf,
+    dir: PathBuf,
     sandbox: Arc<Sandbox>,
 }
 
 impl Registry {
     /// Opens the registry in `dir`, creating the directory if needed.
-    pub fn open(folder: PathBuf, sandbox: Arc<Sandbox>) -> Result<Self, RegistryError> {
-        fs::create_dir_all(&folder)
-            .map_err(|source| RegistryError::Io { path: folder.clone(), source })?;
-        Ok(Registry { folder, sandbox })
+    pub fn open(dir: PathBuf, sandbox: Arc<Sandbox>) -> Result<Self, RegistryError> {
+        fs::create_dir_all(&dir)
+            .map_err(|source| RegistryError::Io { path: dir.clone(), source })?;
+        Ok(Registry { dir, sandbox })
     }
 
     /// Returns the sandbox that runs the modules.
@@ -122,11 +122,11 @@ impl Registry {
 
     fn path(&self, digest: Digest) -> PathBuf {
         let hex = digest.to_string().replace("sha256:", "");
-        self.folder.join(format!("{hex}.wasm"))
+        self.dir.join(format!("{hex}.wasm"))
     }
 
     /// Returns true if the module is built in or has a file. Does not verify the file.
-    pub fn has(&self, digest: Digest) -> bool {
+    pub fn contains(&self, digest: Digest) -> bool {
         built_in(digest).is_some() || self.path(digest).is_file()
     }
 
@@ -142,34 +142,34 @@ impl Registry {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(source) => return Err(RegistryError::Io { path, source }),
         };
-        check(digest, &bytes)?;
+        verify_digest(digest, &bytes)?;
         Ok(Some(bytes.into()))
     }
 
     /// Verifies a module's binary and stores it durably. Blocks on disk I/O.
-    pub fn keep(&self, digest: Digest, bytes: &[u8]) -> Result<(), RegistryError> {
+    pub fn store(&self, digest: Digest, bytes: &[u8]) -> Result<(), RegistryError> {
         if bytes.len() as u64 > MAX_MODULE_BYTES {
             return Err(RegistryError::TooLarge {
                 size: bytes.len() as u64,
                 limit: MAX_MODULE_BYTES,
             });
         }
-        check(digest, bytes)?;
+        verify_digest(digest, bytes)?;
         if matches!(self.bytes(digest), Ok(Some(_))) {
             return Ok(());
         }
         let path = self.path(digest);
-        self.write(&path, bytes).map_err(|source| RegistryError::Io { path, source })
+        self.write_atomically(&path, bytes).map_err(|source| RegistryError::Io { path, source })
     }
 
     /// Writes a temporary file, fsyncs it, renames it and fsyncs the directory. After a crash, the
     /// file is either complete or absent.
-    fn write(&self, path: &PathBuf, bytes: &[u8]) -> io::Result<()> {
-        let mut file = tempfile::NamedTempFile::new_in(&self.folder)?;
+    fn write_atomically(&self, path: &PathBuf, bytes: &[u8]) -> io::Result<()> {
+        let mut file = tempfile::NamedTempFile::new_in(&self.dir)?;
         file.write_all(bytes)?;
         file.as_file().sync_all()?;
         file.persist(path).map_err(|error| error.error)?;
-        let synced = sync_folder(&self.folder);
+        let synced = sync_dir(&self.dir);
         if synced.is_err() {
             // Remove the file, or a retry would assume that it is already durable.
             fs::remove_file(path)?;
@@ -178,11 +178,11 @@ impl Registry {
     }
 
     /// Loads a module into the sandbox. Blocks during compilation.
-    pub fn load(&self, digest: Digest) -> Result<Arc<Loaded>, LoadError> {
-        if let Some(loaded) = self.sandbox.loaded(digest) {
+    pub fn load(&self, digest: Digest) -> Result<Arc<LoadedModule>, LoadError> {
+        if let Some(loaded) = self.sandbox.get_module(digest) {
             return Ok(loaded);
         }
-        let bytes = self.bytes(digest)?.ok_or(LoadError::Absent(digest))?;
+        let bytes = self.bytes(digest)?.ok_or(LoadError::NotFound(digest))?;
         Ok(self.sandbox.load(&bytes)?)
     }
 
@@ -190,12 +190,12 @@ impl Registry {
     /// anything. May block for several seconds.
     ///
     /// `seed` determines the test cases and is included in any counterexample.
-    pub fn inspect(
+    pub fn validate_upload(
         &self,
         bytes: &[u8],
         accept_unlawful: bool,
         seed: u64,
-    ) -> Result<Inspection, InspectError> {
+    ) -> Result<ValidatedUpload, UploadError> {
         let loaded = self.sandbox.prepare(bytes)?;
         let report = laws::check(
             &self.sandbox,
@@ -204,22 +204,21 @@ impl Registry {
             Settings::new(seed, laws::DEFAULT_CASES),
             &mut |_| ControlFlow::Continue(()),
         );
-        if patience::is_over() {
+        if cancellation::is_cancelled() {
             tracing::warn!(
                 digest = %loaded.digest(), cases = report.tried,
-                "the law check of a module was cut short, because it took too long or because \
-                 its client has gone"
+                "module law check was cut short by a timeout or client disconnect"
             );
         }
         for note in &report.notes {
-            tracing::info!(digest = %loaded.digest(), note, "the law check has a note");
+            tracing::info!(digest = %loaded.digest(), note, "note from module law check");
         }
         let verdict = report.verdict;
         if let (Verdict::Violated(counterexample), false) = (&verdict, accept_unlawful) {
-            return Err(InspectError::Unlawful(counterexample.clone()));
+            return Err(UploadError::LawViolation(counterexample.clone()));
         }
         let info = describe(&loaded, laws::lawfulness(&verdict));
-        Ok(Inspection { info, verdict })
+        Ok(ValidatedUpload { info, verdict })
     }
 
     /// Loads the built-in modules and returns their metadata.
@@ -228,14 +227,14 @@ impl Registry {
     pub fn load_built_ins(&self) -> Result<Vec<(&'static str, ModuleInfo)>, LoadError> {
         let load = |(name, bytes): &(&'static str, &[u8])| {
             let loaded = self.load(Digest::of(bytes))?;
-            Ok((*name, describe(&loaded, Lawfulness::BuiltIn)))
+            Ok((*name, describe(&loaded, LawCheckResult::BuiltIn)))
         };
         BUILT_INS.iter().map(load).collect()
     }
 }
 
 /// Builds a module's metadata from its own description and the law check result.
-pub(super) fn describe(loaded: &Loaded, lawfulness: Lawfulness) -> ModuleInfo {
+pub(super) fn describe(loaded: &LoadedModule, lawfulness: LawCheckResult) -> ModuleInfo {
     let description = loaded.description();
     ModuleInfo {
         digest: loaded.digest(),
@@ -249,10 +248,10 @@ pub(super) fn describe(loaded: &Loaded, lawfulness: Lawfulness) -> ModuleInfo {
     }
 }
 
-fn check(expected: Digest, bytes: &[u8]) -> Result<(), RegistryError> {
-    let found = Digest::of(bytes);
-    if found != expected {
-        return Err(RegistryError::Damaged { expected, found });
+fn verify_digest(expected: Digest, bytes: &[u8]) -> Result<(), RegistryError> {
+    let actual = Digest::of(bytes);
+    if actual != expected {
+        return Err(RegistryError::DigestMismatch { expected, actual });
     }
     Ok(())
 }
@@ -261,79 +260,81 @@ fn check(expected: Digest, bytes: &[u8]) -> Result<(), RegistryError> {
 mod tests {
     use super::super::wasm::SandboxLimits;
     use super::*;
-    use crate::protocol::catalog::{Lawfulness, ModuleKind};
+    use crate::protocol::catalog::{LawCheckResult, ModuleKind};
 
-    const MISBEHAVE: &[u8] = include_bytes!("../../reconcilers/prebuilt/test/misbehave.wasm");
+    const MISBEHAVING_MODULE: &[u8] =
+        include_bytes!("../../reconcilers/prebuilt/test/misbehave.wasm");
 
-    fn registry(folder: &tempfile::TempDir) -> Arc<Registry> {
+    fn registry(dir: &tempfile::TempDir) -> Arc<Registry> {
         let sandbox = Sandbox::new(SandboxLimits::default(), None).expect("a sandbox");
-        let registry = Registry::open(folder.path().join("modules"), Arc::new(sandbox));
+        let registry = Registry::open(dir.path().join("modules"), Arc::new(sandbox));
         Arc::new(registry.expect("a registry"))
     }
 
     #[test]
-    fn bytes_come_back_whole_or_not_at_all() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let registry = registry(&folder);
-        let digest = Digest::of(MISBEHAVE);
-        assert!(!registry.has(digest));
+    fn corrupt_module_is_detected_by_digest() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let registry = registry(&dir);
+        let digest = Digest::of(MISBEHAVING_MODULE);
+        assert!(!registry.contains(digest));
         assert!(matches!(registry.bytes(digest), Ok(None)));
-        assert!(matches!(registry.load(digest), Err(LoadError::Absent(_))));
+        assert!(matches!(registry.load(digest), Err(LoadError::NotFound(_))));
 
-        let foreign = registry.keep(digest, b"something else");
-        assert!(matches!(foreign, Err(RegistryError::Damaged { .. })));
-        assert!(!registry.has(digest));
+        let mismatch = registry.store(digest, b"something else");
+        assert!(matches!(mismatch, Err(RegistryError::DigestMismatch { .. })));
+        assert!(!registry.contains(digest));
 
-        registry.keep(digest, MISBEHAVE).expect("kept");
-        assert!(registry.has(digest));
-        assert_eq!(registry.bytes(digest).expect("read").as_deref(), Some(MISBEHAVE));
+        registry.store(digest, MISBEHAVING_MODULE).expect("kept");
+        assert!(registry.contains(digest));
+        assert_eq!(registry.bytes(digest).expect("read").as_deref(), Some(MISBEHAVING_MODULE));
         registry.load(digest).expect("runs");
 
         let path = registry.path(digest);
-        let mut damaged = MISBEHAVE.to_vec();
-        damaged[100] ^= 1;
-        fs::write(&path, damaged).expect("damaged");
-        assert!(matches!(registry.bytes(digest), Err(RegistryError::Damaged { .. })));
+        let mut corrupt = MISBEHAVING_MODULE.to_vec();
+        corrupt[100] ^= 1;
+        fs::write(&path, corrupt).expect("damaged");
+        assert!(matches!(registry.bytes(digest), Err(RegistryError::DigestMismatch { .. })));
         // Storing a good copy, such as one from a peer, repairs the file.
-        registry.keep(digest, MISBEHAVE).expect("kept");
-        assert_eq!(registry.bytes(digest).expect("read").as_deref(), Some(MISBEHAVE));
+        registry.store(digest, MISBEHAVING_MODULE).expect("kept");
+        assert_eq!(registry.bytes(digest).expect("read").as_deref(), Some(MISBEHAVING_MODULE));
     }
 
     #[test]
     fn built_ins_need_no_file() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let registry = registry(&folder);
+        let dir = tempfile::tempdir().expect("a folder");
+        let registry = registry(&dir);
         for (_, bytes) in built_ins() {
             let digest = Digest::of(bytes);
             registry.load(digest).expect("it is built in");
-            assert!(registry.sandbox().loaded(digest).is_some());
+            assert!(registry.sandbox().get_module(digest).is_some());
         }
         let unknown = registry.load(Digest::of(b"unknown"));
-        assert!(matches!(unknown, Err(LoadError::Absent(_))));
+        assert!(matches!(unknown, Err(LoadError::NotFound(_))));
     }
 
     #[test]
     #[ignore = "full tier"]
-    fn an_upload_is_checked_and_described() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let registry = registry(&folder);
+    fn upload_validation_checks_laws_and_returns_metadata() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let registry = registry(&dir);
         let (_, or_cart) =
             built_ins().iter().find(|(name, _)| *name == "or-cart").expect("or-cart");
-        let info = registry.inspect(or_cart, false, 1).expect("lawful").info;
+        let info = registry.validate_upload(or_cart, false, 1).expect("lawful").info;
         assert_eq!(info.kind, ModuleKind::DataType);
-        assert!(info.eager && info.built_in && info.folds_eagerly());
-        assert!(matches!(info.lawfulness, Lawfulness::NoCounterexample { .. }));
+        assert!(info.eager && info.built_in && info.merges_eagerly());
+        assert!(matches!(info.lawfulness, LawCheckResult::NoCounterexample { .. }));
 
-        let refused = registry.inspect(MISBEHAVE, false, 1).expect_err("refused");
-        assert!(matches!(refused, InspectError::Unlawful(_)), "{refused}");
-        let admitted = registry.inspect(MISBEHAVE, true, 1).expect("admitted").info;
-        assert!(matches!(admitted.lawfulness, Lawfulness::Unlawful { .. }));
+        let rejected = registry.validate_upload(MISBEHAVING_MODULE, false, 1).expect_err("refused");
+        assert!(matches!(rejected, UploadError::LawViolation(_)), "{rejected}");
+        let admitted =
+            registry.validate_upload(MISBEHAVING_MODULE, true, 1).expect("admitted").info;
+        assert!(matches!(admitted.lawfulness, LawCheckResult::Unlawful { .. }));
         assert!(!admitted.built_in);
         // The C module satisfies the merge laws, and accepts any bytes as a value.
-        let in_c = include_bytes!("../../reconcilers/prebuilt/test/c-bitmap.wasm");
-        let info = registry.inspect(in_c, false, 1).expect("lawful").info;
-        assert!(matches!(info.lawfulness, Lawfulness::NoCounterexample { .. }));
-        let garbage = registry.inspect(b"garbage", true, 1);
-        assert!(matches!(garbage, Err(InspectError::Invalid(_))));
+        let c_module = include_bytes!("../../reconcilers/prebuilt/test/c-bitmap.wasm");
+        let info = registry.validate_upload(c_module, false, 1).expect("lawful").info;
+        assert!(matches!(info.lawfulness, LawCheckResult::NoCounterexample { .. }));
+        let garbage = registry.validate_upload(b"garbage", true, 1);
+        assert!(matches!(garbage, Err(UploadError::Invalid(_))));
     }
 }

@@ -15,24 +15,24 @@
 //! that merge.
 
 mod abi;
-mod compiled;
-mod contract;
+mod code_cache;
+mod debug_output;
 mod engine;
 mod epochs;
 mod failure;
-mod lanes;
 mod limits;
 mod module;
-mod run;
+mod sandbox;
+mod scheduler;
 #[cfg(test)]
 mod tests;
-mod words;
+mod wit_metadata;
 mod workers;
 
-pub use abi::{Description, Outcome};
-pub use failure::{Failure, InvalidModule, MAX_REASON_CHARS, limit_named};
+pub use abi::{MergeOutcome, ModuleDescription};
+pub use debug_output::take_debug_output;
+pub use failure::{CallError, InvalidModule, MAX_REASON_CHARS, exceeded_limit};
 pub use limits::{MAX_WORKERS, SandboxLimits};
-pub use module::{Loaded, MAX_MODULE_BYTES};
-pub use run::{Call, MAX_LOADED_MODULES, Sandbox, SandboxError, fuel_burnt};
-pub use words::take_words;
-pub use workers::{Workers, run as run_now};
+pub use module::{LoadedModule, MAX_MODULE_BYTES};
+pub use sandbox::{CallContext, MAX_LOADED_MODULES, Sandbox, SandboxError, thread_fuel_consumed};
+pub use workers::{WorkerPool, run_blocking};

@@ -20,182 +20,187 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use super::placeholder::{AdmissionStatus, PeerConnectionPolicy, PlaceholderNode};
 use super::secrets::NodeSecrets;
-use super::waiting_room::{Peers, Presence, WaitingRoom};
-use crate::clock::{Clock, Dice};
+use crate::clock::{Clock, SeededRng};
 use crate::config::Config;
 use crate::format;
 use crate::node::Node;
 use crate::protocol::effect::Address;
 use crate::protocol::id::{ClusterId, NodeId};
 use crate::protocol::machine::{MEMBERSHIP_RECORD, Machine};
-use crate::protocol::membership::admission::{Applicant, Life, Past, Replies, Reply, Verdict};
-use crate::protocol::membership::lease::{LEASE_RECORD, Lease};
-use crate::protocol::membership::{Fault, Identity, Persisted, Status};
+use crate::protocol::membership::admission::{
+    AdmissionCheck, AdmissionDecision, ProcessInstance, QueryOutcome, QueryOutcomes, StoredIdentity,
+};
+use crate::protocol::membership::lease::{HeartbeatLease, LEASE_RECORD};
+use crate::protocol::membership::{MemberStatus, MembershipFault, MembershipRecord, NodeIdentity};
 use crate::store::sqlite;
-use crate::transport::http::{self, ask};
+use crate::transport::http::{self, peer_report};
 
 /// Store metadata key for the path and inode at which the data directory was created.
-pub const PLACE_RECORD: &str = "place";
+pub const DIR_LOCATION_RECORD: &str = "place";
 /// Store metadata key for the format version of the release that created the data directory.
 /// Release 0.1 did not write it.
-pub const BORN_RECORD: &str = "born";
+pub const INITIAL_FORMAT_RECORD: &str = "born";
 /// Store metadata key for whether the node abandons its single-node cluster to join the cluster of
 /// its seeds. The seed list at bootstrap determines the value. Releases up to 0.2 did not write it.
-pub const YIELDS_RECORD: &str = "yields";
-const YIELDS: &str = "yes";
+pub const JOINS_SEED_CLUSTER_RECORD: &str = "yields";
+const JOINS_SEED_CLUSTER_YES: &str = "yes";
 /// Store metadata key for the cluster that `--as-new-cluster` forked from a copied data directory.
-pub const APART_RECORD: &str = "apart";
+pub const FORKED_CLUSTER_RECORD: &str = "apart";
 /// Name prefix of directories that hold the data of an abandoned cluster until its items are
 /// imported into the current cluster.
-pub const LEFT: &str = "left-cluster-";
+pub const ABANDONED_CLUSTER_DIR_PREFIX: &str = "left-cluster-";
 /// Delay before querying peers again after a temporary rejection.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between the admission checks of a running node, unless the gossip interval is shorter.
 /// A changed decision must be noticed within seconds, but each check opens a connection.
-const LOOK: Duration = Duration::from_secs(1);
+const MAX_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Number of periodic checks that skip a peer running release 0.1 after it was queried.
-const SPARED_LOOKS: u32 = 60;
+const LEGACY_PEER_SKIP_ROUNDS: u32 = 60;
 
 /// A cluster that was created from a copied data directory with `--as-new-cluster`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Apart {
+pub struct ForkedCluster {
     pub cluster: ClusterId,
     pub name: String,
 }
 
-impl Entry {
+impl StartupState {
     /// Returns the value to store under [`JOINS_SEED_CLUSTER_RECORD`].
-    pub fn yields(&self) -> &'static str {
-        if self.is_own { "no" } else { YIELDS }
+    pub fn joins_seed_cluster(&self) -> &'static str {
+        if self.keeps_own_cluster { "no" } else { JOINS_SEED_CLUSTER_YES }
     }
 }
 
 /// The result of a successful admission check, from which the node starts.
-pub struct Entry {
+pub struct StartupState {
     /// Membership state that overrides the record in the store, if set.
-    pub memory: Option<Persisted>,
+    pub membership: Option<MembershipRecord>,
     /// The configured seeds, with aliases of this node replaced by its advertised address.
     pub seeds: Vec<Address>,
     /// Whether the data directory is older than the state that peers last saw from this node.
-    pub behind: bool,
-    pub apart: Option<Apart>,
+    pub is_stale: bool,
+    pub fork: Option<ForkedCluster>,
     /// Whether the node stays in its own cluster instead of joining the cluster of its seeds; see
     /// [`AdmissionCheck::is_standalone`].
-    pub is_own: bool,
+    pub keeps_own_cluster: bool,
     /// The membership state and lease that the data directory held during the admission check.
-    pub past: Option<Past>,
-    pub place: String,
+    pub local_history: Option<StoredIdentity>,
+    pub original_location: String,
     /// Controls the peer connections accepted during admission. They wait until this channel
     /// provides a transport or closes them.
-    pub peers: watch::Sender<Peers>,
+    pub peers: watch::Sender<PeerConnectionPolicy>,
     /// Whether kinfold 0.1 created the data directory.
-    pub is_of_first: bool,
+    pub created_by_v0_1: bool,
 }
 
 /// Metadata read from the data directory before the store is opened.
-struct Found {
-    memory: Option<Persisted>,
-    lease: Option<Lease>,
-    apart: Option<Apart>,
+struct DataDirState {
+    membership: Option<MembershipRecord>,
+    lease: Option<HeartbeatLease>,
+    fork: Option<ForkedCluster>,
     /// Whether the node abandons its single-node cluster to join the cluster of its seeds. `None`
     /// if not recorded.
-    yields: Option<bool>,
+    joins_seed_cluster: Option<bool>,
     /// The path and inode at which the data directory was created, if recorded.
-    place: Option<String>,
-    here: String,
-    is_of_first: bool,
+    original_location: Option<String>,
+    current_location: String,
+    created_by_v0_1: bool,
     /// Whether a full disk prevented the node from saving its metadata before it stopped.
-    was_full: bool,
+    disk_was_full: bool,
 }
 
 /// Checks with peers whether this node may join the cluster, at startup and periodically
 /// afterwards.
-pub struct Admission {
+pub struct AdmissionController {
     config: Config,
     secrets: Arc<NodeSecrets>,
-    identity: Identity,
-    wire: http::Identity,
+    identity: NodeIdentity,
+    peer_identity: http::TransportIdentity,
     clock: Arc<dyn Clock>,
-    life: Life,
+    incarnation: ProcessInstance,
     /// The decision of a periodic check, to be applied once the running node has stopped.
-    decided: Option<Verdict>,
+    pending_decision: Option<AdmissionDecision>,
     /// Whether to keep the strict tables of a stale data directory, because it holds their only
     /// replica or a full disk explains the staleness.
-    keeps_strict: bool,
+    keeps_strict_data: bool,
 }
 
 /// Returns `path#inode` for a directory. A copy differs in at least one of the two.
-fn place_of(dir: &Path) -> String {
+fn dir_location(dir: &Path) -> String {
     let path = dir.canonicalize().or_else(|_| std::path::absolute(dir));
     let path = path.unwrap_or_else(|_| dir.to_owned());
-    let inode = std::fs::metadata(dir).map_or(0, |found| found.ino());
+    let inode = std::fs::metadata(dir).map_or(0, |metadata| metadata.ino());
     format!("{}#{inode}", path.display())
 }
 
-fn look(dir: &Path) -> anyhow::Result<Found> {
-    let records = sqlite::records(dir)?;
-    let memory = records.get(MEMBERSHIP_RECORD).map(|bytes| {
-        Machine::read_record(bytes)
+fn read_data_dir(dir: &Path) -> anyhow::Result<DataDirState> {
+    let records = sqlite::peek_metadata(dir)?;
+    let membership = records.get(MEMBERSHIP_RECORD).map(|bytes| {
+        Machine::decode_membership_record(bytes)
             .with_context(|| format!("the membership record in {} cannot be used", dir.display()))
     });
     let text = |name| records.get(name).and_then(|bytes| std::str::from_utf8(bytes).ok());
-    Ok(Found {
-        memory: memory.transpose()?,
-        lease: records.get(LEASE_RECORD).and_then(|bytes| Lease::from_bytes(bytes)),
-        apart: text(APART_RECORD).and_then(|text| serde_json::from_str(text).ok()),
-        yields: text(YIELDS_RECORD).map(|text| text == YIELDS),
-        place: text(PLACE_RECORD).map(str::to_owned),
-        here: place_of(dir),
-        was_full: sqlite::lacks_records(dir),
-        is_of_first: !records.is_empty() && !records.contains_key(BORN_RECORD),
+    Ok(DataDirState {
+        membership: membership.transpose()?,
+        lease: records.get(LEASE_RECORD).and_then(|bytes| HeartbeatLease::from_bytes(bytes)),
+        fork: text(FORKED_CLUSTER_RECORD).and_then(|text| serde_json::from_str(text).ok()),
+        joins_seed_cluster: text(JOINS_SEED_CLUSTER_RECORD)
+            .map(|text| text == JOINS_SEED_CLUSTER_YES),
+        original_location: text(DIR_LOCATION_RECORD).map(str::to_owned),
+        current_location: dir_location(dir),
+        disk_was_full: sqlite::has_disk_full_marker(dir),
+        created_by_v0_1: !records.is_empty() && !records.contains_key(INITIAL_FORMAT_RECORD),
     })
 }
 
-impl Found {
+impl DataDirState {
     /// Turns a copied data directory into a new cluster. Returns false if it was already forked
     /// under `name`.
-    fn set_apart(&mut self, name: &str) -> anyhow::Result<bool> {
-        let cluster = self.memory.as_ref().and_then(|memory| memory.cluster);
-        let is_done = |apart: &Apart| apart.name == name && Some(apart.cluster) == cluster;
-        if self.apart.as_ref().is_some_and(is_done) {
+    fn fork_cluster(&mut self, name: &str) -> anyhow::Result<bool> {
+        let cluster = self.membership.as_ref().and_then(|membership| membership.cluster);
+        let is_done = |fork: &ForkedCluster| fork.name == name && Some(fork.cluster) == cluster;
+        if self.fork.as_ref().is_some_and(is_done) {
             return Ok(false);
         }
-        let made = self.memory.as_mut().is_some_and(|memory| memory.set_apart(name));
+        let forked =
+            self.membership.as_mut().is_some_and(|membership| membership.fork_cluster(name));
         anyhow::ensure!(
-            made,
+            forked,
             "--as-new-cluster {name} is for a copy of a node's directory, and this one has no \
              cluster in it; leave the option out, or check data_dir"
         );
-        let cluster = self.memory.as_ref().and_then(|memory| memory.cluster);
-        self.apart = cluster.map(|cluster| Apart { cluster, name: name.to_owned() });
+        let cluster = self.membership.as_ref().and_then(|membership| membership.cluster);
+        self.fork = cluster.map(|cluster| ForkedCluster { cluster, name: name.to_owned() });
         Ok(true)
     }
 
     /// Returns whether the node stays in its stored cluster instead of joining the cluster of its
     /// seeds. True if the cluster was bootstrapped without other seeds, or has had other members or
     /// strict tables. Also true if nothing was recorded, because merging clusters cannot be undone.
-    fn is_own(&self) -> bool {
-        let memory = self.memory.as_ref();
-        let had_others = memory.is_some_and(|memory| memory.members.len() > 1);
-        let has_strict = memory.is_some_and(|memory| memory.catalog.has_strict());
-        had_others || has_strict || self.yields != Some(true)
+    fn keeps_own_cluster(&self) -> bool {
+        let membership = self.membership.as_ref();
+        let had_others = membership.is_some_and(|membership| membership.members.len() > 1);
+        let has_strict =
+            membership.is_some_and(|membership| membership.catalog.has_strict_tables());
+        had_others || has_strict || self.joins_seed_cluster != Some(true)
     }
 
     /// Returns whether the cluster's replication factor is 1.
-    fn has_only_copy(&self) -> bool {
-        let layout = self.memory.as_ref().and_then(|it| it.layouts.last());
+    fn has_single_replica(&self) -> bool {
+        let layout = self.membership.as_ref().and_then(|membership| membership.layouts.last());
         layout.is_some_and(|layout| layout.replicas() == 1)
     }
 
-    fn is_apart(&self) -> bool {
-        let cluster = self.memory.as_ref().and_then(|memory| memory.cluster);
-        self.apart.as_ref().is_some_and(|apart| Some(apart.cluster) == cluster)
+    fn is_forked(&self) -> bool {
+        let cluster = self.membership.as_ref().and_then(|membership| membership.cluster);
+        self.fork.as_ref().is_some_and(|fork| Some(fork.cluster) == cluster)
     }
 }
 
-impl Admission {
+impl AdmissionController {
     /// Creates the admission check for a node that listens on `bound`.
     pub fn new(
         config: &Config,
@@ -204,9 +209,9 @@ impl Admission {
         clock: Arc<dyn Clock>,
     ) -> Self {
         let address = config.node.advertised(bound);
-        let identity = Identity {
+        let identity = NodeIdentity {
             name: config.node.name.clone(),
-            node: NodeId::of(&config.node.name),
+            node: NodeId::from_name(&config.node.name),
             address: address.clone(),
             weight_milli: (config.node.weight * 1000.0).round() as u32,
             zone: config.node.zone.clone(),
@@ -215,20 +220,20 @@ impl Admission {
             partitions: config.cluster.partitions,
             replicas: config.cluster.replicas,
         };
-        let life = Life {
-            id: Dice::from_system().next_u64(),
+        let incarnation = ProcessInstance {
+            id: SeededRng::from_system().next_u64(),
             moved: false,
             began_us: clock.now().wall_us,
         };
-        Admission {
+        AdmissionController {
             config: config.clone(),
-            wire: secrets.identity(&config.node.name, &address),
+            peer_identity: secrets.identity(&config.node.name, &address),
             secrets,
             identity,
             clock,
-            life,
-            decided: None,
-            keeps_strict: false,
+            incarnation,
+            pending_decision: None,
+            keeps_strict_data: false,
         }
     }
 
@@ -238,203 +243,242 @@ impl Admission {
     }
 
     /// Returns the identity that the node presents to peers before it has joined a cluster.
-    pub fn wire(&self) -> &http::Identity {
-        &self.wire
+    pub fn peer_identity(&self) -> &http::TransportIdentity {
+        &self.peer_identity
     }
 
     /// Returns the node's identity with its seed list replaced by `seeds`.
-    pub fn identity(&self, seeds: &[Address]) -> Identity {
-        Identity { seeds: seeds.to_vec(), ..self.identity.clone() }
+    pub fn identity(&self, seeds: &[Address]) -> NodeIdentity {
+        NodeIdentity { seeds: seeds.to_vec(), ..self.identity.clone() }
     }
 
     /// Returns the status that this node reports to the admission checks of its peers.
-    pub fn presence(&self, entry: &Entry) -> Presence {
-        Presence { life: self.life, waits_for: None, stays: entry.apart.is_some() || entry.is_own }
+    pub fn presence(&self, startup_state: &StartupState) -> AdmissionStatus {
+        AdmissionStatus {
+            incarnation: self.incarnation,
+            expected_cluster: None,
+            keeps_own_cluster: startup_state.fork.is_some() || startup_state.keeps_own_cluster,
+        }
     }
 
     fn applicant<'a>(
         &'a self,
-        past: Option<&'a Past>,
-        (is_apart, is_own): (bool, bool),
-        serves: bool,
-    ) -> Applicant<'a> {
-        Applicant {
+        local_history: Option<&'a StoredIdentity>,
+        (is_forked, keeps_own_cluster): (bool, bool),
+        is_serving: bool,
+    ) -> AdmissionCheck<'a> {
+        AdmissionCheck {
             identity: &self.identity,
-            life: self.life,
-            past,
-            is_apart,
-            is_own,
-            reap_after_us: self.config.cluster.reap_after.as_micros() as u64,
+            process: self.incarnation,
+            stored: local_history,
+            is_forked,
+            is_standalone: keeps_own_cluster,
+            tombstone_grace_us: self.config.cluster.reap_after.as_micros() as u64,
             now_us: self.clock.now().wall_us,
-            serves,
+            is_serving,
         }
     }
 
     /// Waits until the node may join the cluster. Never returns if the rejection is permanent.
-    pub async fn admit(&mut self, listener: &Listener) -> anyhow::Result<Entry> {
+    pub async fn admit(&mut self, listener: &Listener) -> anyhow::Result<StartupState> {
         let dir = self.config.node.data_dir.clone();
-        let mut found = tokio::task::spawn_blocking(move || look(&dir)).await??;
-        let moved = found.place.as_ref().is_some_and(|place| *place != found.here);
-        self.life.moved = moved;
-        self.keeps_strict |= found.was_full || found.has_only_copy();
+        let mut dir_state = tokio::task::spawn_blocking(move || read_data_dir(&dir)).await??;
+        let moved = dir_state
+            .original_location
+            .as_ref()
+            .is_some_and(|original_location| *original_location != dir_state.current_location);
+        self.incarnation.moved = moved;
+        self.keeps_strict_data |= dir_state.disk_was_full || dir_state.has_single_replica();
         let mut is_new = false;
         if let Some(name) = self.config.node.as_new_cluster.clone() {
-            is_new = found.set_apart(&name)?;
+            is_new = dir_state.fork_cluster(&name)?;
         }
-        let past = found.memory.as_ref().map(|memory| Past::of(memory, found.lease));
-        let gone = found.memory.clone().filter(|memory| {
-            let is_removed = |past: &Past| past.status == Status::Removed;
-            memory.node == self.identity.node && past.as_ref().is_some_and(is_removed)
+        let local_history = dir_state
+            .membership
+            .as_ref()
+            .map(|membership| StoredIdentity::from_record(membership, dir_state.lease));
+        let removed_membership = dir_state.membership.clone().filter(|membership| {
+            let is_removed =
+                |local_history: &StoredIdentity| local_history.status == MemberStatus::Removed;
+            membership.node == self.identity.node && local_history.as_ref().is_some_and(is_removed)
         });
-        let is_gone = gone.is_some();
-        let waits_for = past.as_ref().and_then(|past| past.cluster);
-        let waiting_room = self.open_waiting_room(&found, waits_for, gone, listener)?;
+        let was_removed = removed_membership.is_some();
+        let expected_cluster =
+            local_history.as_ref().and_then(|local_history| local_history.cluster);
+        let placeholder =
+            self.start_placeholder(&dir_state, expected_cluster, removed_membership, listener)?;
         // A node that has left or was removed already reports that as its status.
-        let tell = |fault: Fault| {
-            if !is_gone {
-                waiting_room.say(fault);
+        let report = |fault: MembershipFault| {
+            if !was_removed {
+                placeholder.report_rejection(fault);
             }
         };
-        let is_alone = (found.is_apart(), found.is_own());
-        let (verdict, replies) = self.until_admitted(past.as_ref(), is_alone, tell).await;
-        let is_apart = found.is_apart();
-        let peers = waiting_room.close().await?;
+        let standalone_flags = (dir_state.is_forked(), dir_state.keeps_own_cluster());
+        let (decision, responses) =
+            self.wait_until_admitted(local_history.as_ref(), standalone_flags, report).await;
+        let is_forked = dir_state.is_forked();
+        let peers = placeholder.close().await?;
         let applicant = self.applicant(None, (false, false), false);
-        let aliases: Vec<Address> = applicant.aliases(&replies).cloned().collect();
-        let seeds = self.without(&aliases);
-        let has_cluster = past.as_ref().is_some_and(|past| past.cluster.is_some());
+        let aliases: Vec<Address> = applicant.aliases(&responses).cloned().collect();
+        let seeds = self.resolve_seed_aliases(&aliases);
+        let has_cluster =
+            local_history.as_ref().is_some_and(|local_history| local_history.cluster.is_some());
         let has_seeds = seeds.iter().any(|seed| *seed != self.identity.address);
-        let mut entry = Entry {
-            is_own: if has_cluster { found.is_own() } else { !has_seeds },
-            memory: found.memory.take().filter(|_| is_new),
+        let mut startup_state = StartupState {
+            keeps_own_cluster: if has_cluster { dir_state.keeps_own_cluster() } else { !has_seeds },
+            membership: dir_state.membership.take().filter(|_| is_new),
             seeds,
-            behind: verdict == Verdict::Enter { behind: true },
-            apart: found.apart.take().filter(|_| is_apart),
-            past,
-            place: found.place.take().unwrap_or(found.here),
+            is_stale: decision == AdmissionDecision::Start { is_stale: true },
+            fork: dir_state.fork.take().filter(|_| is_forked),
+            local_history,
+            original_location: dir_state
+                .original_location
+                .take()
+                .unwrap_or(dir_state.current_location),
             peers,
-            is_of_first: found.is_of_first,
+            created_by_v0_1: dir_state.created_by_v0_1,
         };
-        self.carry_out(verdict, &mut entry).await?;
-        if let Some(past) = entry.past.as_mut().filter(|_| entry.behind) {
+        self.apply_decision(decision, &mut startup_state).await?;
+        if let Some(local_history) =
+            startup_state.local_history.as_mut().filter(|_| startup_state.is_stale)
+        {
             // The stale lease has been handled. Clear it so that later checks do not report it
             // again.
-            past.lease = None;
+            local_history.lease = None;
         }
-        Ok(entry)
+        Ok(startup_state)
     }
 
-    fn open_waiting_room(
+    fn start_placeholder(
         &self,
-        found: &Found,
-        waits_for: Option<ClusterId>,
-        gone: Option<Persisted>,
+        dir_state: &DataDirState,
+        expected_cluster: Option<ClusterId>,
+        removed_membership: Option<MembershipRecord>,
         listener: &Listener,
-    ) -> anyhow::Result<WaitingRoom> {
-        let presence =
-            Presence { life: self.life, waits_for, stays: found.is_apart() || found.is_own() };
-        WaitingRoom::open(
+    ) -> anyhow::Result<PlaceholderNode> {
+        let presence = AdmissionStatus {
+            incarnation: self.incarnation,
+            expected_cluster,
+            keeps_own_cluster: dir_state.is_forked() || dir_state.keeps_own_cluster(),
+        };
+        PlaceholderNode::open(
             &self.identity,
-            gone,
+            removed_membership,
             presence,
             listener,
             self.clock.clone(),
             &self.secrets,
-            found.is_of_first,
+            dir_state.created_by_v0_1,
         )
     }
 
     /// Queries peers until the node is admitted, and returns the decision and their responses. Logs
     /// and reports each new rejection reason.
-    async fn until_admitted(
+    async fn wait_until_admitted(
         &mut self,
-        past: Option<&Past>,
-        is_alone: (bool, bool),
-        tell: impl Fn(Fault),
-    ) -> (Verdict, Replies) {
-        let mut replies = Replies::new();
-        let mut told = None;
+        local_history: Option<&StoredIdentity>,
+        standalone_flags: (bool, bool),
+        report: impl Fn(MembershipFault),
+    ) -> (AdmissionDecision, QueryOutcomes) {
+        let mut responses = QueryOutcomes::new();
+        let mut last_reported = None;
         loop {
-            let decided = self.decided.take();
-            let applicant = self.applicant(past, is_alone, false);
-            let verdict = match decided {
-                Some(verdict) => verdict,
-                None => consult(&self.wire, &applicant, applicant.first(), &mut replies).await,
+            let pending_decision = self.pending_decision.take();
+            let applicant = self.applicant(local_history, standalone_flags, false);
+            let decision = match pending_decision {
+                Some(decision) => decision,
+                None => {
+                    query_peers(
+                        &self.peer_identity,
+                        &applicant,
+                        applicant.initial_addresses(),
+                        &mut responses,
+                    )
+                    .await
+                }
             };
-            let (fault, may_pass) = match verdict {
-                Verdict::Wait(fault) => (fault, true),
-                Verdict::Refuse(fault) => (fault, false),
-                verdict => return (verdict, replies),
+            let (fault, is_temporary) = match decision {
+                AdmissionDecision::Wait(fault) => (fault, true),
+                AdmissionDecision::Reject(fault) => (fault, false),
+                decision => return (decision, responses),
             };
-            if told.as_ref() != Some(&fault) {
+            if last_reported.as_ref() != Some(&fault) {
                 tracing::error!(node = %self.identity.name, "{fault}");
-                tell(fault.clone());
-                told = Some(fault);
+                report(fault.clone());
+                last_reported = Some(fault);
             }
-            if !may_pass {
+            if !is_temporary {
                 std::future::pending::<()>().await;
             }
-            tokio::time::sleep(AGAIN).await;
-            replies.clear();
+            tokio::time::sleep(RETRY_INTERVAL).await;
+            responses.clear();
         }
     }
 
     /// Returns the seeds, with each alias of this node replaced by its advertised address.
-    fn without(&self, aliases: &[Address]) -> Vec<Address> {
-        let mine = |seed: &Address| match aliases.contains(seed) {
+    fn resolve_seed_aliases(&self, aliases: &[Address]) -> Vec<Address> {
+        let canonicalize = |seed: &Address| match aliases.contains(seed) {
             true => self.identity.address.clone(),
             false => seed.clone(),
         };
-        self.identity.seeds.iter().map(mine).collect()
+        self.identity.seeds.iter().map(canonicalize).collect()
     }
 
     /// Applies an admission decision, moving any data that the node must not start with into a
     /// subdirectory.
-    async fn carry_out(&self, verdict: Verdict, entry: &mut Entry) -> anyhow::Result<()> {
+    async fn apply_decision(
+        &self,
+        decision: AdmissionDecision,
+        startup_state: &mut StartupState,
+    ) -> anyhow::Result<()> {
         let node = &self.identity.name;
-        match verdict {
-            Verdict::Enter { behind: true } => {
+        match decision {
+            AdmissionDecision::Start { is_stale: true } => {
                 tracing::warn!(
                     %node,
-                    "the others remember deeds of this node that its data directory does not: it is \
-                     an older copy, or its disk was full. Nothing is to be done: they fill it before \
-                     it counts"
+                    "data directory is older than its peers expect (it is an older copy, or the disk was full); rebuilding from peers, no action needed"
                 );
-                if !self.keeps_strict {
-                    self.set_strict_aside().await?;
+                if !self.keeps_strict_data {
+                    self.quarantine_strict_data().await?;
                 }
             }
-            Verdict::Renew { behind_us } => {
+            AdmissionDecision::DiscardAndRebuild { staleness_us } => {
                 let dir = self.config.node.data_dir.clone();
-                let memory = tokio::task::spawn_blocking(move || look(&dir)).await??.memory;
-                let aside = self.set_aside(&format!("outdated-{:016x}", self.life.id)).await?;
-                if self.keeps_strict {
-                    let (dir, aside) = (self.config.node.data_dir.clone(), aside.clone());
-                    tokio::task::spawn_blocking(move || sqlite::take_strict_back(&dir, &aside))
-                        .await??;
+                let membership =
+                    tokio::task::spawn_blocking(move || read_data_dir(&dir)).await??.membership;
+                let quarantine_dir =
+                    self.quarantine_data(&format!("outdated-{:016x}", self.incarnation.id)).await?;
+                if self.keeps_strict_data {
+                    let (dir, quarantine_dir) =
+                        (self.config.node.data_dir.clone(), quarantine_dir.clone());
+                    tokio::task::spawn_blocking(move || {
+                        sqlite::restore_strict_store(&dir, &quarantine_dir)
+                    })
+                    .await??;
                 }
                 tracing::error!(
                     %node,
-                    hours = behind_us / 3_600_000_000,
-                    aside = %aside.display(),
-                    "the data directory is a copy from before deletions that may have been \
-                     forgotten. Its items are set aside, and the others fill the node; delete them \
-                     when it is whole again"
+                    hours = staleness_us / 3_600_000_000,
+                    aside = %quarantine_dir.display(),
+                    "data directory predates tombstones that may have been purged. Its items are set aside and the node is rebuilding from peers; delete them when the rebuild has finished"
                 );
-                entry.memory = memory;
-                entry.behind = true;
+                startup_state.membership = membership;
+                startup_state.is_stale = true;
             }
-            Verdict::Join { address, theirs } => {
+            AdmissionDecision::Join { address, peer_cluster: theirs } => {
                 // The node joins the cluster of its seeds as a new member.
-                entry.is_own = false;
-                let ours = entry.past.take().and_then(|past| past.cluster);
+                startup_state.keeps_own_cluster = false;
+                let ours = startup_state
+                    .local_history
+                    .take()
+                    .and_then(|local_history| local_history.cluster);
                 let ours = ours.map_or_else(String::new, |ours| ours.to_string());
-                let aside = self.set_aside(&format!("{LEFT}{ours}")).await?;
+                let quarantine_dir =
+                    self.quarantine_data(&format!("{ABANDONED_CLUSTER_DIR_PREFIX}{ours}")).await?;
                 tracing::warn!(
                     %node, %address, %theirs, %ours,
-                    aside = %aside.display(),
-                    "this node was alone in a cluster of its own, and its seed belongs to another: \
-                     it joins that one, and brings along what it took"
+                    aside = %quarantine_dir.display(),
+                    "this node formed a single-node cluster, but its seed belongs to another cluster; joining that cluster and importing the local items"
                 );
             }
             _ => {}
@@ -442,22 +486,22 @@ impl Admission {
         Ok(())
     }
 
-    async fn set_aside(&self, name: &str) -> anyhow::Result<PathBuf> {
+    async fn quarantine_data(&self, name: &str) -> anyhow::Result<PathBuf> {
         let (dir, name) = (self.config.node.data_dir.clone(), name.to_owned());
-        Ok(tokio::task::spawn_blocking(move || sqlite::set_aside(&dir, &name)).await??)
+        Ok(tokio::task::spawn_blocking(move || sqlite::archive_store(&dir, &name)).await??)
     }
 
     /// Moves the strict-table data away, so that the node rejoins its Raft groups as a new member.
     /// With stale data it would vote as if it had never seen writes that it has acknowledged.
-    async fn set_strict_aside(&self) -> anyhow::Result<()> {
+    async fn quarantine_strict_data(&self) -> anyhow::Result<()> {
         let dir = self.config.node.data_dir.clone();
-        let name = format!("outdated-strict-{:016x}", self.life.id);
-        let aside = tokio::task::spawn_blocking(move || sqlite::set_strict_aside(&dir, &name));
-        if let Some(aside) = aside.await?? {
+        let name = format!("outdated-strict-{:016x}", self.incarnation.id);
+        let quarantine_dir =
+            tokio::task::spawn_blocking(move || sqlite::archive_strict_store(&dir, &name));
+        if let Some(quarantine_dir) = quarantine_dir.await?? {
             tracing::warn!(
-                node = %self.identity.name, aside = %aside.display(),
-                "its older copy of strict tables is set aside; delete it when `kinfold cluster \
-                 status` says that they lack nothing"
+                node = %self.identity.name, aside = %quarantine_dir.display(),
+                "the older copy of strict tables is set aside; delete it when `kinfold cluster status` shows that they are fully replicated"
             );
         }
         Ok(())
@@ -465,53 +509,59 @@ impl Admission {
 
     /// Repeats the admission check periodically. Returns when the running node must stop and be
     /// admitted again.
-    pub async fn watch(&mut self, node: &Node, entry: &Entry) {
-        let mut dice = Dice::from_system();
-        let pace = self.config.cluster.gossip_interval.min(LOOK);
+    pub async fn monitor(&mut self, node: &Node, startup_state: &StartupState) {
+        let mut rng = SeededRng::from_system();
+        let interval = self.config.cluster.gossip_interval.min(MAX_RECHECK_INTERVAL);
         // Release 0.1 logs each query as a new peer connection, so such peers are queried rarely.
-        let mut spared: BTreeMap<Address, u32> = BTreeMap::new();
+        let mut skipped_peers: BTreeMap<Address, u32> = BTreeMap::new();
         loop {
-            tokio::time::sleep(pace).await;
+            tokio::time::sleep(interval).await;
             if node.is_strict_outdated() {
-                self.keeps_strict = false;
-                self.decided = Some(Verdict::Enter { behind: true });
+                self.keeps_strict_data = false;
+                self.pending_decision = Some(AdmissionDecision::Start { is_stale: true });
                 return;
             }
-            let past = node.past(entry.past.as_ref());
-            let identity = self.identity(&entry.seeds);
-            let is_own = entry.is_own || node.has_strict_groups();
-            let applicant = Applicant {
+            let local_history = node.identity_record(startup_state.local_history.as_ref());
+            let identity = self.identity(&startup_state.seeds);
+            let keeps_own_cluster = startup_state.keeps_own_cluster || node.has_strict_groups();
+            let applicant = AdmissionCheck {
                 identity: &identity,
-                ..self.applicant(Some(&past), (entry.apart.is_some(), is_own), true)
+                ..self.applicant(
+                    Some(&local_history),
+                    (startup_state.fork.is_some(), keeps_own_cluster),
+                    true,
+                )
             };
-            spared.values_mut().for_each(|looks| *looks -= 1);
-            spared.retain(|_, looks| *looks > 0);
-            let mut ask = applicant.first();
-            ask.retain(|address| !spared.contains_key(address));
-            if past.cluster.is_some() && !past.others.is_empty() {
+            skipped_peers.values_mut().for_each(|rounds| *rounds -= 1);
+            skipped_peers.retain(|_, rounds| *rounds > 0);
+            let mut addresses = applicant.initial_addresses();
+            addresses.retain(|address| !skipped_peers.contains_key(address));
+            if local_history.cluster.is_some() && !local_history.peer_addresses.is_empty() {
                 // Query one random peer per round, which covers all peers over time.
-                let chosen = dice.next_u64() as usize % ask.len().max(1);
-                ask = ask.into_iter().skip(chosen).take(1).collect();
+                let chosen = rng.next_u64() as usize % addresses.len().max(1);
+                addresses = addresses.into_iter().skip(chosen).take(1).collect();
             }
-            let mut replies = Replies::new();
-            let mut verdict = consult(&self.wire, &applicant, ask, &mut replies).await;
-            if verdict != (Verdict::Enter { behind: false }) {
+            let mut responses = QueryOutcomes::new();
+            let mut decision =
+                query_peers(&self.peer_identity, &applicant, addresses, &mut responses).await;
+            if decision != (AdmissionDecision::Start { is_stale: false }) {
                 // A single peer may be wrong, so query all the others before stopping this node.
-                let mut rest = applicant.first();
-                rest.retain(|address| !replies.contains_key(address));
-                verdict = consult(&self.wire, &applicant, rest, &mut replies).await;
+                let mut rest = applicant.initial_addresses();
+                rest.retain(|address| !responses.contains_key(address));
+                decision = query_peers(&self.peer_identity, &applicant, rest, &mut responses).await;
             }
-            let is_of_first =
-                |reply: &Reply| matches!(reply, Reply::Says(said) if said.life.is_none());
-            let of_first = replies.iter().filter(|(_, reply)| is_of_first(reply));
-            spared.extend(of_first.map(|(address, _)| (address.clone(), SPARED_LOOKS)));
-            let is_itself = applicant.aliases(&replies).next().is_some();
-            if past.cluster.is_none() && is_itself {
+            let runs_v0_1 = |reply: &QueryOutcome| matches!(reply, QueryOutcome::Report(report) if report.life.is_none());
+            let legacy_peers = responses.iter().filter(|(_, reply)| runs_v0_1(reply));
+            skipped_peers.extend(
+                legacy_peers.map(|(address, _)| (address.clone(), LEGACY_PEER_SKIP_ROUNDS)),
+            );
+            let seed_is_self = applicant.aliases(&responses).next().is_some();
+            if local_history.cluster.is_none() && seed_is_self {
                 tracing::info!("a seed leads back to this node");
                 return;
             }
-            if verdict != (Verdict::Enter { behind: false }) {
-                self.decided = Some(verdict);
+            if decision != (AdmissionDecision::Start { is_stale: false }) {
+                self.pending_decision = Some(decision);
                 return;
             }
         }
@@ -520,23 +570,25 @@ impl Admission {
 
 /// Queries peers until there is an admission decision. Terminates because no peer is queried twice
 /// and the number of queried peers is bounded.
-async fn consult(
-    wire: &http::Identity,
-    applicant: &Applicant<'_>,
-    mut ask: Vec<Address>,
-    replies: &mut Replies,
-) -> Verdict {
+async fn query_peers(
+    peer_identity: &http::TransportIdentity,
+    applicant: &AdmissionCheck<'_>,
+    mut addresses: Vec<Address>,
+    responses: &mut QueryOutcomes,
+) -> AdmissionDecision {
     loop {
-        let mut asking = JoinSet::new();
-        for address in ask {
-            let wire = wire.clone();
-            asking.spawn(async move { (address.clone(), ask::ask(&wire, &address).await) });
+        let mut queries = JoinSet::new();
+        for address in addresses {
+            let peer_identity = peer_identity.clone();
+            queries.spawn(async move {
+                (address.clone(), peer_report::request_peer_report(&peer_identity, &address).await)
+            });
         }
-        let heard: BTreeMap<_, _> = asking.join_all().await.into_iter().collect();
-        replies.extend(heard);
-        match applicant.judge(replies) {
-            Verdict::Ask(more) => ask = more,
-            verdict => return verdict,
+        let received: BTreeMap<_, _> = queries.join_all().await.into_iter().collect();
+        responses.extend(received);
+        match applicant.evaluate(responses) {
+            AdmissionDecision::QueryMore(more) => addresses = more,
+            decision => return decision,
         }
     }
 }

@@ -9,8 +9,8 @@
 //!
 //! All connections run on a dedicated runtime ([`ServerRuntime`]).
 
-mod patience;
-mod pulse;
+mod client_stream;
+mod pause_detector;
 
 use std::convert::Infallible;
 use std::future::{Future, poll_fn};
@@ -28,19 +28,19 @@ use hyper::header::{CONNECTION, HeaderValue};
 use hyper::service::service_fn;
 use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
-use kinfold_net::{Acceptor, Arriving, Binding, Dated, Stream};
+use kinfold_net::{Acceptor, ChannelBinding, IncomingConnection, ReceiveAge, Stream};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::{Semaphore, oneshot, watch};
 
 use crate::api::Api;
 use crate::config::ServingConfig;
-use crate::metrics::max_files;
+use crate::metrics::max_open_files;
 use crate::transport::http;
 
-pub use self::patience::MAX_STALL;
-use self::patience::{Door, Hand, Impatient};
-pub use self::pulse::Pulse;
+pub use self::client_stream::MAX_WRITE_STALL;
+use self::client_stream::{ClientStream, ConnectionState, ReadGate};
+pub use self::pause_detector::PauseDetector;
 use super::scheduling;
 use super::secrets::NodeSecrets;
 
@@ -48,25 +48,25 @@ use super::secrets::NodeSecrets;
 pub const MAX_CONNECTIONS: usize = 16_384;
 /// Maximum number of connections over the limit that are accepted only to send 503. Each closes
 /// after one request or after [`OVERFLOW_REQUEST_TIMEOUT`].
-const MAX_TURNED_AWAY: usize = 256;
+const MAX_OVERFLOW_CONNECTIONS: usize = 256;
 /// Time that a connection over the limit gets to send its request.
-const TURN_AWAY_TIMEOUT: Duration = Duration::from_secs(2);
+const OVERFLOW_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time allowed for detecting TLS and completing the handshake. Equal to the default timeout for
 /// reading request headers.
-const GREETING_TIMEOUT: Duration = Duration::from_secs(75);
+const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(75);
 /// The error body sent on a plaintext connection when TLS is required.
-const NO_TLS: &str = "{\"type\":\"urn:kinfold:problem:tls_required\",\
+const TLS_REQUIRED_BODY: &str = "{\"type\":\"urn:kinfold:problem:tls_required\",\
     \"title\":\"TLS is required\",\"status\":400,\"code\":\"tls_required\",\
     \"detail\":\"this node speaks TLS only: ask for https://\"}\n";
 /// File descriptors reserved for SQLite databases and their WALs, modules, and peer connections.
-const OWN_FILES: usize = 256;
+const RESERVED_FILE_DESCRIPTORS: usize = 256;
 /// Delay after a failed `accept`, which usually means that file descriptors ran out. Retrying
 /// immediately would spin the CPU.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// How long idle connections stay open after shutdown begins. A request that is already in transit
 /// gets a rejection with `Connection: close`. Closing immediately would leave its client unsure
 /// whether the write was stored.
-pub const LINGER: Duration = Duration::from_millis(250);
+pub const SHUTDOWN_LINGER: Duration = Duration::from_millis(250);
 
 /// The name of the threads that serve clients and peers.
 const THREAD_NAME: &str = "serving";
@@ -76,48 +76,48 @@ const THREAD_NAME: &str = "serving";
 ///
 /// The runtime uses few threads: a request consists of about a dozen small steps, and moving a step
 /// to another thread costs more than running it.
-pub struct Serving {
+pub struct ServerRuntime {
     handle: Handle,
-    threads: Threads,
+    flavor: RuntimeFlavor,
 }
 
-enum Threads {
+enum RuntimeFlavor {
     /// A current-thread runtime, which avoids work-stealing overhead. Its thread exits when the
     /// sender is dropped.
-    One { _until: oneshot::Sender<()> },
+    SingleThread { _shutdown: oneshot::Sender<()> },
     /// A multi-threaded runtime, or `None` once it is shutting down.
-    Many(Option<Runtime>),
+    MultiThread(Option<Runtime>),
 }
 
-impl Serving {
+impl ServerRuntime {
     /// Starts the runtime. The store and module threads that it spawns inherit its scheduling
     /// policy.
-    pub fn new(wanted: &ServingConfig) -> io::Result<Self> {
-        let scheduling = wanted.scheduling;
-        if wanted.thread_count() > 1 {
+    pub fn new(config: &ServingConfig) -> io::Result<Self> {
+        let scheduling = config.scheduling;
+        if config.thread_count() > 1 {
             let runtime = Builder::new_multi_thread()
-                .worker_threads(wanted.thread_count())
+                .worker_threads(config.thread_count())
                 .thread_name(THREAD_NAME)
                 .on_thread_start(move || scheduling::apply(scheduling))
                 .enable_all()
                 .build()?;
-            return Ok(Serving {
+            return Ok(ServerRuntime {
                 handle: runtime.handle().clone(),
-                threads: Threads::Many(Some(runtime)),
+                flavor: RuntimeFlavor::MultiThread(Some(runtime)),
             });
         }
         let runtime =
             Builder::new_current_thread().thread_name(THREAD_NAME).enable_all().build()?;
         let handle = runtime.handle().clone();
-        let (until, ended) = oneshot::channel::<()>();
+        let (shutdown_tx, shutdown_rx) = oneshot::channel::<()>();
         thread::Builder::new().name(THREAD_NAME.into()).spawn(move || {
             scheduling::apply(scheduling);
-            if runtime.block_on(ended).is_ok() {
-                unreachable!("nobody sends anything");
+            if runtime.block_on(shutdown_rx).is_ok() {
+                unreachable!("the shutdown sender is only ever dropped");
             }
             runtime.shutdown_background();
         })?;
-        Ok(Serving { handle, threads: Threads::One { _until: until } })
+        Ok(ServerRuntime { handle, flavor: RuntimeFlavor::SingleThread { _shutdown: shutdown_tx } })
     }
 
     /// Returns the handle for spawning tasks on this runtime.
@@ -126,9 +126,9 @@ impl Serving {
     }
 }
 
-impl Drop for Serving {
+impl Drop for ServerRuntime {
     fn drop(&mut self) {
-        if let Threads::Many(runtime) = &mut self.threads
+        if let RuntimeFlavor::MultiThread(runtime) = &mut self.flavor
             && let Some(runtime) = runtime.take()
         {
             runtime.shutdown_background();
@@ -137,8 +137,9 @@ impl Drop for Serving {
 }
 
 /// Returns the number of connections to allow, given the process's open file limit.
-fn room_with(max_files: usize) -> usize {
-    let for_clients = max_files.saturating_sub(OWN_FILES + MAX_TURNED_AWAY);
+fn connection_limit(max_files: usize) -> usize {
+    let for_clients =
+        max_files.saturating_sub(RESERVED_FILE_DESCRIPTORS + MAX_OVERFLOW_CONNECTIONS);
     // Allow some connections even if the file limit is lower than the reserved descriptors.
     for_clients.max(max_files / 4 + 1).min(MAX_CONNECTIONS)
 }
@@ -152,91 +153,98 @@ pub async fn serve(
     shutdown: impl Future<Output = ()>,
 ) {
     // If the file limit is unknown, rely on the accept backoff when descriptors run out.
-    let count = max_files().map_or(MAX_CONNECTIONS, |files| room_with(files as usize));
+    let count = max_open_files().map_or(MAX_CONNECTIONS, |files| connection_limit(files as usize));
     if count < MAX_CONNECTIONS {
         tracing::info!(connections = count, "the limit on open files bounds connections");
     }
-    let room = Arc::new(Semaphore::new(count));
-    let doorstep = Arc::new(Semaphore::new(MAX_TURNED_AWAY));
-    let pulse = Arc::new(Pulse::new());
-    let mut beating = pin!(pulse.go_on());
+    let permits = Arc::new(Semaphore::new(count));
+    let overflow_permits = Arc::new(Semaphore::new(MAX_OVERFLOW_CONNECTIONS));
+    let pause_detector = Arc::new(PauseDetector::new());
+    let mut detector_task = pin!(pause_detector.run());
     let mut shutdown = pin!(shutdown);
     loop {
         let accepted = tokio::select! {
             accepted = acceptor.accept() => accepted,
             () = &mut shutdown => return,
-            () = &mut beating => unreachable!("it beats for ever"),
+            () = &mut detector_task => unreachable!("the pause detector never returns"),
         };
-        let (stream, from) = match accepted {
+        let (stream, remote_addr) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::warn!(%error, "a connection could not be accepted");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tracing::warn!(%error, "failed to accept a connection");
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
                 continue;
             }
         };
-        if let Ok(permit) = room.clone().try_acquire_owned() {
+        if let Ok(permit) = permits.clone().try_acquire_owned() {
             let (api, secrets, stopped) = (api.clone(), secrets.clone(), stopped.clone());
-            let pulse = pulse.clone();
-            let connected = api.metrics().connected();
+            let pause_detector = pause_detector.clone();
+            let connected = api.metrics().track_connection();
             tokio::spawn(async move {
-                if let Some(stream) = greet(stream, &secrets).await {
-                    let binding = stream.binding();
-                    attend(stream, Some(from), (binding, pulse), api, stopped).await;
+                if let Some(stream) = negotiate_tls(stream, &secrets).await {
+                    let binding = stream.channel_binding();
+                    serve_connection(
+                        stream,
+                        Some(remote_addr),
+                        (binding, pause_detector),
+                        api,
+                        stopped,
+                    )
+                    .await;
                 }
                 drop((permit, connected));
             });
-        } else if let Ok(permit) = doorstep.clone().try_acquire_owned() {
+        } else if let Ok(permit) = overflow_permits.clone().try_acquire_owned() {
             let (api, secrets) = (api.clone(), secrets.clone());
             tokio::spawn(async move {
-                if let Some(stream) = greet(stream, &secrets).await {
-                    turn_away(stream, from, api).await;
+                if let Some(stream) = negotiate_tls(stream, &secrets).await {
+                    serve_overflow_connection(stream, remote_addr, api).await;
                 }
                 drop(permit);
             });
         } else {
-            tracing::debug!("a connection was closed unread: too many are being turned away");
+            tracing::debug!("closed a connection unread: too many connections over the limit");
         }
     }
 }
 
 /// Performs the TLS handshake if the client starts one. Returns `None` if the handshake fails, or
 /// if the connection is plaintext and TLS is required.
-async fn greet(arriving: Arriving, secrets: &NodeSecrets) -> Option<Stream> {
-    let mut stream = match tokio::time::timeout(GREETING_TIMEOUT, arriving.greet()).await {
+async fn negotiate_tls(incoming: IncomingConnection, secrets: &NodeSecrets) -> Option<Stream> {
+    let mut stream = match tokio::time::timeout(TLS_HANDSHAKE_TIMEOUT, incoming.handshake()).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => {
-            tracing::debug!(%error, "a connection was not encrypted");
+            tracing::debug!(%error, "TLS handshake failed");
             return None;
         }
         Err(_) => return None,
     };
-    if stream.binding().is_some() || !secrets.on_plain() {
+    if stream.channel_binding().is_some() || !secrets.record_plaintext_connection() {
         return Some(stream);
     }
     // Send the rejection in plaintext. Ignore write errors, because the client may have
     // disconnected.
-    let answer = format!(
+    let response = format!(
         "HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Type: \
-         application/problem+json\r\nContent-Length: {}\r\n\r\n{NO_TLS}",
-        NO_TLS.len()
+         application/problem+json\r\nContent-Length: {}\r\n\r\n{TLS_REQUIRED_BODY}",
+        TLS_REQUIRED_BODY.len()
     );
-    let _told = stream.write_all(answer.as_bytes()).await;
-    let _ended = stream.shutdown().await;
+    let _written = stream.write_all(response.as_bytes()).await;
+    let _closed = stream.shutdown().await;
     None
 }
 
 /// Waits until the server begins to shut down.
-async fn told_to_stop(stopped: &mut watch::Receiver<bool>) {
+async fn wait_for_shutdown(stopped: &mut watch::Receiver<bool>) {
     // A dropped sender also counts as shutdown.
-    let _gone = stopped.wait_for(|stop| *stop).await.map(drop);
+    let _result = stopped.wait_for(|stop| *stop).await.map(drop);
 }
 
 /// State shared by all requests on one connection.
-struct Attended<A> {
+struct ConnectionContext<A> {
     api: A,
     stopping: watch::Receiver<bool>,
-    hand: Arc<Hand>,
+    state: Arc<ConnectionState>,
 }
 
 /// Runs `work` and returns its result, or `None` if shutdown begins first. Neither receiver may
@@ -244,107 +252,118 @@ struct Attended<A> {
 ///
 /// The waker is registered with the channel only once. Later polls just compare the channel's
 /// version, which is cheaper than `select!`.
-async fn unless_told<T>(
+async fn run_until_shutdown<T>(
     mut work: Pin<&mut impl Future<Output = T>>,
     stopping: &watch::Receiver<bool>,
     stopped: &mut watch::Receiver<bool>,
 ) -> Option<T> {
-    let mut told = pin!(told_to_stop(stopped));
-    let mut asked_by: Option<Waker> = None;
+    let mut shutdown = pin!(wait_for_shutdown(stopped));
+    let mut registered_waker: Option<Waker> = None;
     poll_fn(|context| {
-        if let Poll::Ready(ended) = work.as_mut().poll(context) {
-            return Poll::Ready(Some(ended));
+        if let Poll::Ready(result) = work.as_mut().poll(context) {
+            return Poll::Ready(Some(result));
         }
         let waker = context.waker();
-        let is_asked = asked_by.as_ref().is_some_and(|by| by.will_wake(waker));
+        let is_registered =
+            registered_waker.as_ref().is_some_and(|registered| registered.will_wake(waker));
         // Poll the receiver only if the waker or the value changed, or the sender was dropped.
-        if is_asked && matches!(stopping.has_changed(), Ok(false)) {
+        if is_registered && matches!(stopping.has_changed(), Ok(false)) {
             return Poll::Pending;
         }
-        asked_by = Some(waker.clone());
+        registered_waker = Some(waker.clone());
         // Bypass Tokio's cooperative budget. A task with no budget left would get `Pending` without
         // registering its waker, and would miss the shutdown signal.
-        pin!(tokio::task::coop::unconstrained(told.as_mut())).poll(context).map(|()| None)
+        pin!(tokio::task::coop::unconstrained(shutdown.as_mut())).poll(context).map(|()| None)
     })
     .await
 }
 
 /// Serves HTTP on one connection until the client disconnects or `stopped` becomes true. `binding`
 /// is the TLS channel binding, if any.
-pub async fn attend<S>(
+pub async fn serve_connection<S>(
     stream: S,
-    from: Option<SocketAddr>,
-    (binding, pulse): (Option<Binding>, Arc<Pulse>),
+    remote_addr: Option<SocketAddr>,
+    (binding, pause_detector): (Option<ChannelBinding>, Arc<PauseDetector>),
     api: Arc<Api>,
     mut stopped: watch::Receiver<bool>,
 ) where
-    S: AsyncRead + AsyncWrite + Dated + Unpin + Send + 'static,
+    S: AsyncRead + AsyncWrite + ReceiveAge + Unpin + Send + 'static,
 {
-    let door = Door::new(api.gate().clone(), pulse);
-    let attended = Arc::new(Attended { api, stopping: stopped.clone(), hand: door.hand.clone() });
-    let asked = attended.clone();
-    let stream = Impatient::new(stream).with(door);
+    let read_gate = ReadGate::new(api.limiter().clone(), pause_detector);
+    let ctx = Arc::new(ConnectionContext {
+        api,
+        stopping: stopped.clone(),
+        state: read_gate.state.clone(),
+    });
+    let service_ctx = ctx.clone();
+    let stream = ClientStream::new(stream).with_read_gate(read_gate);
     // Peer authentication is bound to this connection.
-    let connection = Arc::new(http::Connection::new(binding));
+    let connection = Arc::new(http::ConnectionAuth::new(binding));
     let service = service_fn(move |mut request: Request<Incoming>| {
         if request.uri().path() == http::PEER_PATH {
             request.extensions_mut().insert(connection.clone());
         }
-        let attended = asked.clone();
-        let hand = &attended.hand;
-        hand.is_busy.store(true, Ordering::Relaxed);
-        let is_late = hand.has_waited.swap(false, Ordering::Relaxed) && !request.method().is_safe();
+        let ctx = service_ctx.clone();
+        let state = &ctx.state;
+        state.has_active_request.store(true, Ordering::Relaxed);
+        let is_stale =
+            state.request_is_stale.swap(false, Ordering::Relaxed) && !request.method().is_safe();
         async move {
-            let mut response = match is_late {
-                true => attended.api.refuse_late(request),
-                false => attended.api.handle(request, from).await,
+            let mut response = match is_stale {
+                true => ctx.api.reject_stale_request(request),
+                false => ctx.api.handle(request, remote_addr).await,
             };
-            let stays = response.status() == StatusCode::SWITCHING_PROTOCOLS;
+            let is_upgrade = response.status() == StatusCode::SWITCHING_PROTOCOLS;
             // Close keep-alive connections, so that their clients reconnect to another node.
-            let ends = is_late || *attended.stopping.borrow() || attended.api.sends_away();
-            if ends && !stays {
+            let should_close = is_stale || *ctx.stopping.borrow() || ctx.api.is_draining();
+            if should_close && !is_upgrade {
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
             // An upgraded peer connection is exempt from client backpressure.
-            attended.hand.is_peers.store(stays, Ordering::Relaxed);
-            attended.hand.is_busy.store(stays, Ordering::Relaxed);
+            ctx.state.is_peer.store(is_upgrade, Ordering::Relaxed);
+            ctx.state.has_active_request.store(is_upgrade, Ordering::Relaxed);
             Ok::<_, Infallible>(response)
         }
     });
-    let connection =
-        attended.api.connection().serve_connection(TokioIo::new(stream), service).with_upgrades();
+    let connection = ctx
+        .api
+        .connection_builder()
+        .serve_connection(TokioIo::new(stream), service)
+        .with_upgrades();
     let mut connection = std::pin::pin!(connection);
-    let ended = match unless_told(connection.as_mut(), &attended.stopping, &mut stopped).await {
-        Some(ended) => ended,
-        None => match tokio::time::timeout(LINGER, connection.as_mut()).await {
-            Ok(ended) => ended,
+    let result = match run_until_shutdown(connection.as_mut(), &ctx.stopping, &mut stopped).await {
+        Some(result) => result,
+        None => match tokio::time::timeout(SHUTDOWN_LINGER, connection.as_mut()).await {
+            Ok(result) => result,
             Err(_) => {
                 connection.as_mut().graceful_shutdown();
                 connection.await
             }
         },
     };
-    if let Err(error) = ended {
-        tracing::debug!(%error, "a connection ended early");
+    if let Err(error) = result {
+        tracing::debug!(%error, "connection closed with an error");
     }
 }
 
 /// Handles a single request on a connection over the limit. Clients get 503; peers and health
 /// probes are served.
-async fn turn_away(stream: Stream, from: SocketAddr, api: Arc<Api>) {
-    let connection = Arc::new(http::Connection::new(stream.binding()));
-    let builder = api.connection();
+async fn serve_overflow_connection(stream: Stream, remote_addr: SocketAddr, api: Arc<Api>) {
+    let connection = Arc::new(http::ConnectionAuth::new(stream.channel_binding()));
+    let builder = api.connection_builder();
     let service = service_fn(move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(connection.clone());
         let api = api.clone();
-        async move { Ok::<_, Infallible>(api.turn_away(request, Some(from)).await) }
+        async move {
+            Ok::<_, Infallible>(api.handle_over_connection_limit(request, Some(remote_addr)).await)
+        }
     });
     let connection =
-        builder.serve_connection(TokioIo::new(Impatient::new(stream)), service).with_upgrades();
-    match tokio::time::timeout(TURN_AWAY_TIMEOUT, connection).await {
+        builder.serve_connection(TokioIo::new(ClientStream::new(stream)), service).with_upgrades();
+    match tokio::time::timeout(OVERFLOW_REQUEST_TIMEOUT, connection).await {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::debug!(%error, "a connection ended early"),
-        Err(_) => tracing::debug!("one that there was no room for said nothing"),
+        Ok(Err(error)) => tracing::debug!(%error, "connection closed with an error"),
+        Err(_) => tracing::debug!("a connection over the limit timed out"),
     }
 }
 
@@ -353,50 +372,53 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_bound_connections() {
-        assert_eq!(room_with(1 << 20), MAX_CONNECTIONS);
-        assert_eq!(room_with(1024), 1024 - OWN_FILES - MAX_TURNED_AWAY);
-        assert!((1..256).contains(&room_with(256)));
-        assert!(room_with(0) >= 1);
+    fn open_file_limit_bounds_connections() {
+        assert_eq!(connection_limit(1 << 20), MAX_CONNECTIONS);
+        assert_eq!(
+            connection_limit(1024),
+            1024 - RESERVED_FILE_DESCRIPTORS - MAX_OVERFLOW_CONNECTIONS
+        );
+        assert!((1..256).contains(&connection_limit(256)));
+        assert!(connection_limit(0) >= 1);
     }
 
     #[tokio::test]
-    async fn the_word_to_stop_is_heard_whatever_happens_meanwhile() {
-        for word in [Some(true), None] {
+    async fn busy_connection_sees_shutdown_signal() {
+        for signal in [Some(true), None] {
             let (stop, mut stopped) = watch::channel(false);
             let stopping = stopped.clone();
-            let mut left = 5;
+            let mut remaining_wakes = 5;
             let busy = pin!(poll_fn(|context| {
-                if left > 0 {
-                    left -= 1;
+                if remaining_wakes > 0 {
+                    remaining_wakes -= 1;
                     context.waker().wake_by_ref();
                 }
                 Poll::<()>::Pending
             }));
-            let served = unless_told(busy, &stopping, &mut stopped);
-            let telling = async move {
+            let connection = run_until_shutdown(busy, &stopping, &mut stopped);
+            let send_signal = async move {
                 for _ in 0..10 {
                     tokio::task::yield_now().await;
                 }
-                if let Some(word) = word {
-                    stop.send(word).expect("it is heard");
+                if let Some(signal) = signal {
+                    stop.send(signal).expect("the receiver is alive");
                     std::future::pending::<()>().await;
                 }
             };
-            let heard = async {
+            let outcome = async {
                 tokio::select! {
                     biased;
-                    heard = served => heard,
-                    () = async { telling.await; std::future::pending().await } => unreachable!(),
+                    outcome = connection => outcome,
+                    () = async { send_signal.await; std::future::pending().await } => unreachable!(),
                 }
             };
-            let heard = tokio::time::timeout(Duration::from_secs(60), heard).await;
-            assert_eq!(heard.expect("it is heard"), None, "{word:?}");
+            let outcome = tokio::time::timeout(Duration::from_secs(60), outcome).await;
+            assert_eq!(outcome.expect("shutdown is noticed"), None, "{signal:?}");
         }
         // A task that has exhausted its cooperative budget must still see the signal.
         let (stop, mut stopped) = watch::channel(false);
         let stopping = stopped.clone();
-        let heard = tokio::spawn(async move {
+        let outcome = tokio::spawn(async move {
             let busy = pin!(poll_fn(|context| {
                 while tokio::task::coop::has_budget_remaining() {
                     let used = pin!(tokio::task::coop::consume_budget()).poll(context);
@@ -404,17 +426,17 @@ mod tests {
                 }
                 Poll::<()>::Pending
             }));
-            unless_told(busy, &stopping, &mut stopped).await
+            run_until_shutdown(busy, &stopping, &mut stopped).await
         });
         for _ in 0..10 {
             tokio::task::yield_now().await;
         }
-        stop.send(true).expect("it is heard");
-        let heard = tokio::time::timeout(Duration::from_secs(60), heard).await;
-        assert_eq!(heard.expect("it is heard").expect("it ends"), None);
+        stop.send(true).expect("the receiver is alive");
+        let outcome = tokio::time::timeout(Duration::from_secs(60), outcome).await;
+        assert_eq!(outcome.expect("shutdown is noticed").expect("the task finishes"), None);
         let (_stop, mut stopped) = watch::channel(false);
         let stopping = stopped.clone();
         let done = pin!(std::future::ready(7));
-        assert_eq!(unless_told(done, &stopping, &mut stopped).await, Some(7));
+        assert_eq!(run_until_shutdown(done, &stopping, &mut stopped).await, Some(7));
     }
 }

@@ -14,39 +14,38 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 
-use super::admission::LEFT;
-use crate::clock::Dice;
+use super::admission::ABANDONED_CLUSTER_DIR_PREFIX;
+use crate::clock::SeededRng;
 use crate::node::Node;
 use crate::protocol::catalog::{Catalog, Table};
 use crate::protocol::context::Context;
 use crate::protocol::id::{ItemKey, Partition};
+use crate::protocol::idempotency::IdempotencyRecord;
 use crate::protocol::machine::{MEMBERSHIP_RECORD, Machine};
-use crate::protocol::message::{Ask, ItemRequest, Refusal, Response};
-use crate::protocol::once::Once;
+use crate::protocol::message::{ItemOperation, ItemRequest, Rejection, Response};
 use crate::store::Store;
-use crate::store::sqlite::{Options, SqliteStore};
+use crate::store::sqlite::{SqliteStore, StoreOptions};
 
 /// Prefix added to the directory name of an abandoned store once its import has finished.
-const DONE: &str = "done-";
+const IMPORTED_DIR_PREFIX: &str = "done-";
 /// Timeout for writing one imported value, in milliseconds.
-const TIMEOUT_MS: u64 = 10_000;
+const WRITE_TIMEOUT_MS: u64 = 10_000;
 /// Delay before retrying when the node is not ready or a quorum is unavailable.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Imports every abandoned store found in `data_dir`.
-pub async fn all(node: Arc<Node>, data_dir: PathBuf) {
+pub async fn import_abandoned_stores(node: Arc<Node>, data_dir: PathBuf) {
     let entries = std::fs::read_dir(&data_dir).into_iter().flatten().flatten();
-    let is_left = |path: &PathBuf| {
+    let is_abandoned = |path: &PathBuf| {
         let name = path.file_name().and_then(|name| name.to_str());
-        name.is_some_and(|name| name.starts_with(LEFT))
+        name.is_some_and(|name| name.starts_with(ABANDONED_CLUSTER_DIR_PREFIX))
     };
-    let left: Vec<PathBuf> = entries.map(|entry| entry.path()).filter(is_left).collect();
-    for path in left {
-        if let Err(error) = one(&node, &path).await {
+    let abandoned: Vec<PathBuf> = entries.map(|entry| entry.path()).filter(is_abandoned).collect();
+    for path in abandoned {
+        if let Err(error) = import_store(&node, &path).await {
             tracing::error!(
                 path = %path.display(), %error,
-                "what this node took in a cluster of its own was not brought along; it is tried \
-                 again at the next start"
+                "failed to import the items of this node's former single-node cluster; will retry at the next start"
             );
         }
     }
@@ -54,114 +53,122 @@ pub async fn all(node: Arc<Node>, data_dir: PathBuf) {
 
 /// A table of the abandoned cluster, and the compatible table of the current cluster if there is
 /// one.
-struct Moved {
-    was: Arc<Table>,
-    is: Option<Arc<Table>>,
+struct TableMapping {
+    source: Arc<Table>,
+    destination: Option<Arc<Table>>,
 }
 
-fn tables(then: &Catalog, now: &crate::node::Tables) -> Vec<Moved> {
-    let counterpart = |was: &Arc<Table>| {
-        let is = now.get(&was.name).cloned();
-        is.filter(|is| {
+fn map_tables(old_catalog: &Catalog, current_tables: &crate::node::Tables) -> Vec<TableMapping> {
+    let counterpart = |source: &Arc<Table>| {
+        let destination = current_tables.get(&source.name).cloned();
+        destination.filter(|destination| {
             let kind = |table: &Table| {
                 let definition = &table.definition;
                 let reconciler = definition.reconciler.clone();
                 (definition.sort_keys, reconciler, definition.consistency)
             };
-            kind(was) == kind(is)
+            kind(source) == kind(destination)
         })
     };
-    let then = then.resolve().into_values();
-    then.map(|was| Moved { is: counterpart(&was), was }).collect()
+    let old_catalog = old_catalog.resolve().into_values();
+    old_catalog.map(|source| TableMapping { destination: counterpart(&source), source }).collect()
 }
 
-async fn one(node: &Arc<Node>, path: &Path) -> anyhow::Result<()> {
+async fn import_store(node: &Arc<Node>, path: &Path) -> anyhow::Result<()> {
     while node.readiness().is_err() {
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
-    let options = Options::new(path, Dice::from_system().next_u64());
+    let options = StoreOptions::new(path, SeededRng::from_system().next_u64());
     let store = tokio::task::spawn_blocking(move || SqliteStore::open(options)).await??;
-    let record = store.meta(MEMBERSHIP_RECORD)?.context("it has no records")?;
-    let memory = Machine::read_record(&record)?;
-    let partitions = memory.layouts.last().map_or(0, |layout| layout.partitions());
-    node.bring_along(&memory.catalog);
-    let tables = tables(&memory.catalog, &node.tables());
-    let (mut brought, mut stay) = (0_u64, 0_u64);
+    let record =
+        store.read_metadata(MEMBERSHIP_RECORD)?.context("the store has no membership record")?;
+    let membership = Machine::decode_membership_record(&record)?;
+    let partitions = membership.layouts.last().map_or(0, |layout| layout.partitions());
+    node.import_catalog(&membership.catalog);
+    let tables = map_tables(&membership.catalog, &node.tables());
+    let (mut imported, mut skipped) = (0_u64, 0_u64);
     for partition in (0..partitions).map(Partition) {
-        let from = store.clone();
-        let rows = tokio::task::spawn_blocking(move || from.scan(partition)).await??;
+        let reader = store.clone();
+        let rows = tokio::task::spawn_blocking(move || reader.scan(partition)).await??;
         for (key, row) in rows {
             let values = row.set.siblings().filter(|(_, version)| !version.is_tombstone());
-            let moved = tables.iter().find(|moved| moved.was.id == key.table());
+            let mapping = tables.iter().find(|mapping| mapping.source.id == key.table());
             for (_, version) in values {
                 let Some(value) = version.value.clone() else {
                     continue;
                 };
-                let ask = Ask::Put {
-                    client: Context::new(),
+                let operation = ItemOperation::Put {
+                    client_context: Context::new(),
                     value,
                     content_type: version.content_type.clone(),
-                    representation: false,
+                    return_item: false,
                 };
-                let table = moved.and_then(|moved| moved.is.as_deref());
+                let table = mapping.and_then(|mapping| mapping.destination.as_deref());
                 match table {
-                    Some(table) if write(node, table, &key, &ask).await => brought += 1,
-                    _ => stay += 1,
+                    Some(table) if write_with_retry(node, table, &key, &operation).await => {
+                        imported += 1
+                    }
+                    _ => skipped += 1,
                 }
             }
         }
     }
     tokio::task::spawn_blocking(move || store.close()).await?;
     let name = path.file_name().and_then(|name| name.to_str());
-    let done = path.with_file_name(format!("{DONE}{}", name.unwrap_or_default()));
-    std::fs::rename(path, &done)?;
-    if stay > 0 {
+    let imported_dir =
+        path.with_file_name(format!("{IMPORTED_DIR_PREFIX}{}", name.unwrap_or_default()));
+    std::fs::rename(path, &imported_dir)?;
+    if skipped > 0 {
         tracing::warn!(
-            values = stay, path = %done.display(),
-            "values stay where they are: this cluster has deleted their tables or made them \
-             differently, or refuses the values"
+            values = skipped, path = %imported_dir.display(),
+            "some values were not imported: this cluster dropped their tables, defines them differently, or rejected the values"
         );
     }
     tracing::info!(
-        values = brought, path = %done.display(),
-        "what this node took in a cluster of its own is here; the folder may be deleted"
+        values = imported, path = %imported_dir.display(),
+        "imported the items of this node's former single-node cluster; the directory can be deleted"
     );
     Ok(())
 }
 
 /// Writes one value, retrying transient failures. Returns false if the write is rejected
 /// permanently.
-async fn write(node: &Arc<Node>, table: &Table, key: &ItemKey, ask: &Ask) -> bool {
+async fn write_with_retry(
+    node: &Arc<Node>,
+    table: &Table,
+    key: &ItemKey,
+    operation: &ItemOperation,
+) -> bool {
     let (_, partition_key, sort_key) = key.parts();
     let definition = &table.definition;
     // Use the value as the idempotency key, so that retries of a write that may have been stored
     // are deduplicated.
-    let name: &[u8] = match ask {
-        Ask::Put { value, .. } => value,
+    let idempotency_key: &[u8] = match operation {
+        ItemOperation::Put { value, .. } => value,
         _ => b"",
     };
-    let once = Some(Once::new(key, name, &[name]));
+    let idempotency = Some(IdempotencyRecord::new(key, idempotency_key, &[idempotency_key]));
     loop {
         let response = node
-            .item(ItemRequest {
+            .execute_item(ItemRequest {
                 table: table.id,
                 partition: node.partition(&table.name, &partition_key),
                 key: ItemKey::new(table.id, &partition_key, sort_key.as_deref()),
-                ask: ask.clone(),
+                operation: operation.clone(),
                 r: definition.r.resolve(definition.n).unwrap_or(1),
                 w: definition.w.resolve(definition.n).unwrap_or(1),
-                strict: definition.strict,
-                timeout_ms: TIMEOUT_MS,
-                once,
-                ends_us: None,
+                strict_quorum: definition.strict,
+                timeout_ms: WRITE_TIMEOUT_MS,
+                idempotency,
+                expires_at_us: None,
             })
             .await;
         match response {
-            Response::Refused(
-                Refusal::QuorumUnmet { .. } | Refusal::Overloaded | Refusal::NotReady(_),
-            ) => tokio::time::sleep(AGAIN).await,
-            Response::Refused(refusal) => {
-                tracing::warn!(table = %table.name, ?key, %refusal, "a value stays where it is");
+            Response::Rejected(
+                Rejection::QuorumUnmet { .. } | Rejection::Overloaded | Rejection::NotReady(_),
+            ) => tokio::time::sleep(RETRY_INTERVAL).await,
+            Response::Rejected(rejection) => {
+                tracing::warn!(table = %table.name, ?key, refusal = %rejection, "failed to import a value");
                 return false;
             }
             _ => return true,

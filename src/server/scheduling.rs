@@ -14,8 +14,8 @@ pub fn apply(scheduling: Scheduling) {
         // Keep the inherited policy, which the operator may have chosen deliberately.
         Scheduling::Normal => {}
         Scheduling::Batch => {
-            if let Err(error) = set(libc::SCHED_BATCH) {
-                tracing::info!(%error, "threads are scheduled as usual, at some processor time more");
+            if let Err(error) = set_policy(libc::SCHED_BATCH) {
+                tracing::info!(%error, "failed to set SCHED_BATCH; using the default policy, which costs slightly more CPU time");
             }
         }
     }
@@ -25,17 +25,17 @@ pub fn apply(scheduling: Scheduling) {
 /// may share a machine with a node. Keeps a non-default policy, such as one set with chrt(1).
 #[cfg(target_os = "linux")]
 #[allow(unsafe_code)]
-pub fn stand_back() {
+pub fn use_idle_priority() {
     // SAFETY: `sched_getscheduler` only takes and returns integers. PID 0 is the calling thread.
-    let is_usual = unsafe { libc::sched_getscheduler(0) } == libc::SCHED_OTHER;
-    if is_usual && let Err(error) = set(libc::SCHED_IDLE) {
-        tracing::debug!(%error, "this program is scheduled as usual");
+    let is_default_policy = unsafe { libc::sched_getscheduler(0) } == libc::SCHED_OTHER;
+    if is_default_policy && let Err(error) = set_policy(libc::SCHED_IDLE) {
+        tracing::debug!(%error, "failed to set SCHED_IDLE; using the default policy");
     }
 }
 
 #[cfg(target_os = "linux")]
 #[allow(unsafe_code)]
-fn set(policy: libc::c_int) -> std::io::Result<()> {
+fn set_policy(policy: libc::c_int) -> std::io::Result<()> {
     // SAFETY: `sched_param` contains only integers, so all zeros is a valid value. It means
     // priority 0, the only priority these policies allow.
     let parameters: libc::sched_param = unsafe { std::mem::zeroed() };
@@ -52,4 +52,4 @@ pub fn apply(_: Scheduling) {}
 
 /// Does nothing: idle scheduling is only supported on Linux.
 #[cfg(not(target_os = "linux"))]
-pub fn stand_back() {}
+pub fn use_idle_priority() {}

@@ -15,7 +15,7 @@ type LogFile = (u64, u32);
 #[derive(Debug, Default)]
 pub(super) struct StoreAudit {
     /// Creation time of each client write's dot.
-    minted_ms: BTreeMap<Dot, u64>,
+    dot_created_ms: BTreeMap<Dot, u64>,
     /// Values written by a coordinator whose estimate of cluster time was behind.
     slow_clock_values: BTreeSet<Bytes>,
     /// The highest sequence number that each change log ever assigned, across rollbacks.
@@ -29,12 +29,12 @@ pub(super) struct StoreAudit {
 impl StoreAudit {
     /// Records that a store executed a write, or recognised a retry of it, under this dot.
     pub fn record_write(&mut self, dot: Dot, now_ms: u64) {
-        self.minted_ms.entry(dot).or_insert(now_ms);
+        self.dot_created_ms.entry(dot).or_insert(now_ms);
     }
 
     /// Returns whether a dot was minted at or after this time.
     pub fn is_minted_since(&self, dot: Dot, since_ms: u64) -> bool {
-        self.minted_ms.get(&dot).is_some_and(|ms| *ms >= since_ms)
+        self.dot_created_ms.get(&dot).is_some_and(|ms| *ms >= since_ms)
     }
 
     /// Records that a coordinator whose cluster clock was behind wrote this value.

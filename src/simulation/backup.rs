@@ -6,150 +6,159 @@
 
 use std::collections::BTreeMap;
 
-use super::history::History;
-use super::lists::on_page;
+use super::history::ItemHistory;
 use super::plan::SimulationPlan;
-use super::{Violation, World};
-use crate::clock::Dice;
+use super::scans::check_page;
+use super::{Simulation, Violation};
+use crate::clock::SeededRng;
 use crate::protocol::catalog::{CatalogChange, TableDefinition};
-use crate::protocol::effect::{PageAsk, Place, RequestId};
+use crate::protocol::effect::{RequestId, ScanPageRequest, ScanPosition};
 use crate::protocol::id::{ItemKey, Partition};
-use crate::protocol::message::{Ask, ItemRequest, Response};
-use crate::protocol::restored::restored;
+use crate::protocol::message::{ItemOperation, ItemRequest, Response};
+use crate::protocol::restore::restored;
 use crate::protocol::scan::KeyRange;
 use crate::protocol::siblings::SiblingSet;
 
 /// The table to back up, chosen because it has the most keys.
 const TABLE: &str = "cold";
-const RESTORED: &str = "restored";
-const RUN: &str = "run";
+const RESTORED_TABLE: &str = "restored";
+const RESTORE_RUN_ID: &str = "run";
 /// Time allowed for a healthy cluster to complete a backup or propagate a catalog change.
-const DONE_WITHIN_MS: u64 = 60_000;
+const STEP_TIMEOUT_MS: u64 = 60_000;
 
 /// A simulated client that takes backups continuously.
-pub struct Backup {
-    dice: Dice,
-    asked: Option<(RequestId, PageAsk, u64)>,
-    place: Place,
-    taken: BTreeMap<ItemKey, SiblingSet>,
+pub struct BackupClient {
+    rng: SeededRng,
+    pending_request: Option<(RequestId, ScanPageRequest, u64)>,
+    cursor: ScanPosition,
+    partial_backup: BTreeMap<ItemKey, SiblingSet>,
     /// The most recent complete backup.
-    whole: Option<BTreeMap<ItemKey, SiblingSet>>,
+    completed_backup: Option<BTreeMap<ItemKey, SiblingSet>>,
 }
 
-impl Backup {
+impl BackupClient {
     /// Creates a backup client whose random choices derive from `seed`.
     pub fn new(seed: u64) -> Self {
-        Backup {
-            dice: Dice::from_seed(seed ^ 0x6261_636b_7570_7321),
-            asked: None,
-            place: Place::default(),
-            taken: BTreeMap::new(),
-            whole: None,
+        BackupClient {
+            rng: SeededRng::from_seed(seed ^ 0x6261_636b_7570_7321),
+            pending_request: None,
+            cursor: ScanPosition::default(),
+            partial_backup: BTreeMap::new(),
+            completed_backup: None,
         }
     }
 
     /// Checks the pending page if it has arrived, then requests the next one.
-    pub fn step(&mut self, world: &mut World, plan: &SimulationPlan, items: &[History]) {
-        if let Some((id, ask, asked_ms)) = self.asked.take() {
-            match world.pages.remove(&id) {
+    pub fn step(&mut self, sim: &mut Simulation, plan: &SimulationPlan, items: &[ItemHistory]) {
+        if let Some((id, scan, sent_at_ms)) = self.pending_request.take() {
+            match sim.pages.remove(&id) {
                 // Wait only until a timeout, because a crashed node never responds.
-                None if world.now_ms < asked_ms + 2 * ask.timeout_ms => {
-                    self.asked = Some((id, ask, asked_ms));
+                None if sim.now_ms < sent_at_ms + 2 * scan.timeout_ms => {
+                    self.pending_request = Some((id, scan, sent_at_ms));
                     return;
                 }
                 Some(Ok(page)) => {
-                    on_page(world, plan, items, &ask, &page, asked_ms);
+                    check_page(sim, plan, items, &scan, &page, sent_at_ms);
                     for item in page.items {
                         if let Response::Siblings { set, .. } = item.response {
-                            self.taken.insert(item.key, set);
+                            self.partial_backup.insert(item.key, set);
                         }
                     }
                     if page.next.is_none() {
-                        self.whole = Some(std::mem::take(&mut self.taken));
+                        self.completed_backup = Some(std::mem::take(&mut self.partial_backup));
                     }
-                    self.place = page.next.unwrap_or_default();
+                    self.cursor = page.next.unwrap_or_default();
                 }
                 // Retry the page on a random node.
                 Some(Err(_)) | None => {}
             }
         }
-        let mut below = |bound: u64| self.dice.next_u64() % bound;
-        let node = below(world.len() as u64) as usize;
-        let Some(table) = world.table_id(TABLE).filter(|_| world.is_up(node)) else {
+        let mut random_below = |bound: u64| self.rng.next_u64() % bound;
+        let node = random_below(sim.len() as u64) as usize;
+        let Some(table) = sim.table_id(TABLE).filter(|_| sim.is_up(node)) else {
             return;
         };
-        let ask = PageAsk {
+        let scan = ScanPageRequest {
             table,
-            place: self.place.clone(),
-            last: Partition(u32::MAX),
-            range: KeyRange::of_table(table),
+            position: self.cursor.clone(),
+            last_partition: Partition(u32::MAX),
+            range: KeyRange::for_table(table),
             buckets: None,
             reverse: false,
-            limit: 1 + below(6) as u32,
+            limit: 1 + random_below(6) as u32,
             raw: true,
-            brief: false,
-            deleted: false,
+            hash_only: false,
+            include_deleted: false,
             r: 2,
-            strict: true,
+            strict_quorum: true,
             background: true,
             timeout_ms: 1_000,
         };
-        let id = world.list(node, ask.clone());
-        self.asked = Some((id, ask, world.now_ms));
+        let id = sim.request_page(node, scan.clone());
+        self.pending_request = Some((id, scan, sim.now_ms));
     }
 
     /// Restores the latest backup into a new table of the healed cluster and checks that they are
     /// equal.
     pub fn check(
         mut self,
-        world: &mut World,
+        sim: &mut Simulation,
         plan: &SimulationPlan,
-        items: &[History],
+        items: &[ItemHistory],
     ) -> Result<(), Violation> {
-        let until_ms = world.now_ms + DONE_WITHIN_MS;
-        while self.whole.is_none() && world.now_ms < until_ms {
-            self.step(world, plan, items);
-            world.run(world.settings.tick_ms);
+        let deadline_ms = sim.now_ms + STEP_TIMEOUT_MS;
+        while self.completed_backup.is_none() && sim.now_ms < deadline_ms {
+            self.step(sim, plan, items);
+            sim.run(sim.settings.tick_ms);
         }
-        let violation = |world: &World, item: Option<&ItemKey>, what: String| Violation {
+        let violation = |sim: &Simulation, item: Option<&ItemKey>, message: String| Violation {
             invariant: 1,
             item: item.cloned(),
-            at_ms: world.now_ms,
-            what,
+            at_ms: sim.now_ms,
+            message,
         };
-        let Some(whole) = self.whole else {
-            return Err(violation(world, None, "no backup comes to its end".to_owned()));
+        let Some(completed_backup) = self.completed_backup else {
+            return Err(violation(sim, None, "no backup completed".to_owned()));
         };
-        if !make_table(world) {
-            return Err(violation(world, None, "no table can be made".to_owned()));
+        if !create_restore_table(sim) {
+            return Err(violation(
+                sim,
+                None,
+                "failed to create the table for the restore".to_owned(),
+            ));
         }
         // Send every item twice, through different nodes, as a retrying client would.
-        for turn in 0..2 {
-            for (key, set) in &whole {
-                let set = restored(set, RUN);
-                let told = ask(world, turn, key, |request| ItemRequest {
-                    ask: Ask::Restore { set },
+        for attempt in 0..2 {
+            for (key, set) in &completed_backup {
+                let set = restored(set, RESTORE_RUN_ID);
+                let response = request_restored_item(sim, attempt, key, |request| ItemRequest {
+                    operation: ItemOperation::Restore { set },
                     ..request
                 });
-                if !matches!(told, Some(Response::Written { .. })) {
-                    let what = format!("an item is not restored: {told:?}");
-                    return Err(violation(world, Some(key), what));
+                if !matches!(response, Some(Response::Written { .. })) {
+                    let message = format!("an item is not restored: {response:?}");
+                    return Err(violation(sim, Some(key), message));
                 }
             }
         }
         for history in items.iter().filter(|history| history.table.name == TABLE) {
             let key = &history.item;
-            let told = ask(world, 0, key, |request| ItemRequest { r: 3, ..request });
-            let is_same = match (&told, whole.get(key)) {
-                (Some(Response::Siblings { set, .. }), Some(kept)) => *set == restored(kept, RUN),
+            let response =
+                request_restored_item(sim, 0, key, |request| ItemRequest { r: 3, ..request });
+            let is_same = match (&response, completed_backup.get(key)) {
+                (Some(Response::Siblings { set, .. }), Some(backed_up)) => {
+                    *set == restored(backed_up, RESTORE_RUN_ID)
+                }
                 (Some(Response::Absent { context: None }), None) => true,
                 _ => false,
             };
             if !is_same {
                 let name = history.name();
-                let what =
-                    format!("{name} was restored as {told:?}, and kept as {:?}", whole.get(key));
-                return Err(violation(world, Some(key), what));
+                let message = format!(
+                    "{name} was restored as {response:?}, but backed up as {:?}",
+                    completed_backup.get(key)
+                );
+                return Err(violation(sim, Some(key), message));
             }
         }
         Ok(())
@@ -158,57 +167,60 @@ impl Backup {
 
 /// Creates the target table of the restore. Returns false if it does not reach all running nodes in
 /// time.
-fn make_table(world: &mut World) -> bool {
+fn create_restore_table(sim: &mut Simulation) -> bool {
     let change = CatalogChange::SetTable {
-        name: RESTORED.into(),
-        definition: TableDefinition { restoring: Some(RUN.into()), ..TableDefinition::default() },
-        seen: None,
+        name: RESTORED_TABLE.into(),
+        definition: TableDefinition {
+            restoring: Some(RESTORE_RUN_ID.into()),
+            ..TableDefinition::default()
+        },
+        base: None,
     };
-    let node = world.members()[0];
-    world.publish(node, change, 10_000);
-    world.run_until(DONE_WITHIN_MS, |world| {
-        let mut machines = world.nodes.iter().filter_map(|sim| sim.machine.as_ref());
-        machines.all(|machine| machine.tables().contains_key(RESTORED))
+    let node = sim.members()[0];
+    sim.publish(node, change, 10_000);
+    sim.run_until(STEP_TIMEOUT_MS, |sim| {
+        let mut machines = sim.nodes.iter().filter_map(|sim_node| sim_node.machine.as_ref());
+        machines.all(|machine| machine.tables().contains_key(RESTORED_TABLE))
     })
 }
 
 /// Sends a request for `key` to the restored table and waits. Returns `None` on timeout.
-fn ask(
-    world: &mut World,
+fn request_restored_item(
+    sim: &mut Simulation,
     choice: usize,
     key: &ItemKey,
     request: impl FnOnce(ItemRequest) -> ItemRequest,
 ) -> Option<Response> {
-    let members = world.members();
+    let members = sim.members();
     let (_, partition_key, _) = key.parts();
     let node = members[choice % members.len()];
-    let id = world.ask(node, RESTORED, &partition_key, request);
-    world.run_until(DONE_WITHIN_MS, |world| world.responses.contains_key(&id));
-    world.responses.remove(&id)
+    let id = sim.send_request(node, RESTORED_TABLE, &partition_key, request);
+    sim.run_until(STEP_TIMEOUT_MS, |sim| sim.responses.contains_key(&id));
+    sim.responses.remove(&id)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::explore::play;
+    use super::super::explore::run_seed;
     use super::super::plan::Tempo;
     use super::*;
 
     /// Enough seeds to cover every fault kind within a few seconds.
-    const SEEDS: u64 = 24;
+    const SEED_COUNT: u64 = 24;
 
     #[test]
     #[ignore = "full tier"]
-    fn the_ledger_holds_across_backup_and_restore() {
-        for seed in 0..SEEDS {
-            let mut plan = SimulationPlan::of_seed(seed, Tempo::Hectic);
-            plan.backs_up = true;
+    fn backup_and_restore_preserve_acknowledged_writes() {
+        for seed in 0..SEED_COUNT {
+            let mut plan = SimulationPlan::from_seed(seed, Tempo::Hectic);
+            plan.runs_backups = true;
             // Version 0.1 nodes do not support scans, and other tests cover expiry during a backup.
-            plan.settings.mixes_releases = false;
-            plan.expires = false;
+            plan.settings.mixed_versions = false;
+            plan.uses_ttl = false;
             // With late retries, the history cannot determine which attempt a backup should
             // contain.
-            plan.sends_late = false;
-            assert_eq!(play(seed, plan).violation, None, "seed {seed}, {}", plan.faults);
+            plan.late_retries = false;
+            assert_eq!(run_seed(seed, plan).violation, None, "seed {seed}, {}", plan.faults);
         }
     }
 }

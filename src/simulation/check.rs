@@ -11,240 +11,249 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::coverage::{Check, Exemption};
-use super::history::{History, LateRetry, Seen, Write};
-use super::plan::{AMNESIC, HINTS_ARE_LOST_BY, SimulationPlan};
-use super::tables::Kind;
-use super::workload::Run;
-use super::{NO_UPKEEP, Violation, World, expiry};
+use super::history::{ClientWrite, ItemHistory, LateRetry, WriteSet};
+use super::plan::{HINT_LOSS_FAULTS, SILENT_ROLLBACK_FAULTS, SimulationPlan};
+use super::tables::WorkloadKind;
+use super::workload::WorkloadRun;
+use super::{NO_REPAIR, Simulation, Violation, expiry};
 use crate::protocol::catalog::DEFAULT_MAX_ACTORS;
 use crate::protocol::dot::Dot;
-use crate::protocol::machine::{DEFAULT_BACKGROUND_PERCENT, Upkeep};
-use crate::protocol::message::{Ask, ItemRequest, Response};
-use crate::protocol::once::{MAX_KEYS, is_key};
+use crate::protocol::idempotency::{MAX_IDEMPOTENCY_KEYS, is_idempotency_key};
+use crate::protocol::machine::{DEFAULT_BACKGROUND_PERCENT, RepairSettings};
+use crate::protocol::message::{ItemOperation, ItemRequest, Response};
 use crate::protocol::siblings::SiblingSet;
 
 use super::faults::FaultKind;
 
 /// Time allowed for a healed cluster until every node is ready and sees all others as up.
-const SETTLES_WITHIN_MS: u64 = 120_000;
+const STABILIZE_TIMEOUT_MS: u64 = 120_000;
 /// Time allowed for hinted handoff. Exceeds the longest backoff after a failed delivery.
-const HINTS_WITHIN_MS: u64 = 240_000;
+const HANDOFF_TIMEOUT_MS: u64 = 240_000;
 /// Time allowed for the Merkle trees to converge: several anti-entropy intervals.
-const AGREES_WITHIN_MS: u64 = 240_000;
+const CONVERGENCE_TIMEOUT_MS: u64 = 240_000;
 /// Time to wait after a read for its read repair to finish.
-const REPAIRS_WITHIN_MS: u64 = 100;
+const READ_REPAIR_WAIT_MS: u64 = 100;
 
 /// Default number of actors at which causal contexts are truncated.
 const MAX_ACTORS: usize = DEFAULT_MAX_ACTORS as usize;
 
 /// Returns whether a Raft member may have lost votes or log entries without detecting it.
-pub(super) fn members_may_forget(run: &Run) -> bool {
-    let has_struck = |kind| run.nemesis.counts.contains_key(kind);
-    AMNESIC.iter().any(has_struck)
+pub(super) fn raft_state_may_be_lost(run: &WorkloadRun) -> bool {
+    let was_injected = |kind| run.nemesis.counts.contains_key(kind);
+    SILENT_ROLLBACK_FAULTS.iter().any(was_injected)
 }
 
-fn violation(run: &Run, invariant: u8, item: Option<usize>, what: String) -> Violation {
+fn violation(run: &WorkloadRun, invariant: u8, item: Option<usize>, message: String) -> Violation {
     Violation {
         invariant,
         item: item.map(|item| run.items[item].item.clone()),
-        at_ms: run.world.now_ms,
-        what,
+        at_ms: run.sim.now_ms,
+        message,
     }
 }
 
 /// Runs until every node is ready, all hints are delivered and the replicas have converged. Set
 /// `raft_state_lost` if faults may have erased Raft votes or log entries.
-pub(super) fn settle(world: &mut World, may_forget: bool) -> Result<(), Violation> {
-    let violation = |world: &World, invariant, what| Violation {
+pub(super) fn wait_for_convergence(
+    sim: &mut Simulation,
+    raft_state_lost: bool,
+) -> Result<(), Violation> {
+    let violation = |sim: &Simulation, invariant, message| Violation {
         invariant,
         item: None,
-        at_ms: world.now_ms,
-        what,
+        at_ms: sim.now_ms,
+        message,
     };
-    if !world.run_until(SETTLES_WITHIN_MS, World::is_settled) {
-        let why = world.unrest().unwrap_or_default();
-        let what = format!("the cluster did not settle after it was healed: {why}");
-        return Err(violation(world, 0, what));
+    if !sim.run_until(STABILIZE_TIMEOUT_MS, Simulation::is_stable) {
+        let reason = sim.instability_reason().unwrap_or_default();
+        let message = format!("the cluster did not settle after it was healed: {reason}");
+        return Err(violation(sim, 0, message));
     }
-    if !world.run_until(HINTS_WITHIN_MS, |world| world.hints() == 0) {
-        let what = format!("{} hints were not delivered", world.hints());
-        return Err(violation(world, 2, what));
+    if !sim.run_until(HANDOFF_TIMEOUT_MS, |sim| sim.pending_hints() == 0) {
+        let message = format!("{} hints were not delivered", sim.pending_hints());
+        return Err(violation(sim, 2, message));
     }
-    let whole = world.make_strict_whole(may_forget);
-    whole.map_err(|what| violation(world, 0, what))?;
+    let replicated = sim.wait_for_full_replication(raft_state_lost);
+    replicated.map_err(|message| violation(sim, 0, message))?;
     // Disable tombstone GC from here on, because it would remove state that the checks need.
-    let upkeep = world.settings.upkeep;
-    world.set_upkeep(Upkeep {
-        reap_after_ms: 1 << 40,
+    let repair_settings = sim.settings.repair;
+    sim.set_repair_settings(RepairSettings {
+        tombstone_grace_ms: 1 << 40,
         background_percent: DEFAULT_BACKGROUND_PERCENT,
-        ..upkeep
+        ..repair_settings
     });
-    let agreed = world
-        .run_until(AGREES_WITHIN_MS, |world| world.is_settled() && world.disagreement().is_none());
-    if !agreed {
-        let why = world.disagreement();
-        let what = format!("the replicas do not agree: {}", why.unwrap_or_default());
-        return Err(violation(world, 2, what));
+    let converged = sim.run_until(CONVERGENCE_TIMEOUT_MS, |sim| {
+        sim.is_stable() && sim.divergence_reason().is_none()
+    });
+    if !converged {
+        let reason = sim.divergence_reason();
+        let message = format!("the replicas do not agree: {}", reason.unwrap_or_default());
+        return Err(violation(sim, 2, message));
     }
     Ok(())
 }
 
 /// Adds the replica states of the first diverged item to a violation.
-pub(super) fn name_difference(run: &Run, mut violation: Violation) -> Violation {
-    let world = &run.world;
-    let held = |history: &History| -> Vec<SiblingSet> {
-        let at = |node| world.stored(node, history.table.name, &history.key);
-        let sets = world.members().into_iter().map(at);
+pub(super) fn describe_divergence(run: &WorkloadRun, mut violation: Violation) -> Violation {
+    let sim = &run.sim;
+    let replica_states = |history: &ItemHistory| -> Vec<SiblingSet> {
+        let state_on = |node| sim.stored_state(node, history.table.name, &history.key);
+        let sets = sim.members().into_iter().map(state_on);
         sets.filter(|set| !set.is_empty()).collect()
     };
     let differs = |sets: &Vec<SiblingSet>| sets.windows(2).any(|pair| pair[0] != pair[1]);
-    let mut all = run.items.iter().map(|history| (history, held(history)));
-    if let Some((history, sets)) = all.find(|(_, sets)| differs(sets)) {
+    let mut items = run.items.iter().map(|history| (history, replica_states(history)));
+    if let Some((history, sets)) = items.find(|(_, sets)| differs(sets)) {
         violation.item = Some(history.item.clone());
-        violation.what += &format!("; of {}/{:?}: {sets:?}", history.table.name, history.key);
+        violation.message += &format!("; of {}/{:?}: {sets:?}", history.table.name, history.key);
     }
     violation
 }
 
 /// Reads an item with `r = n`, which triggers read repair of stale replicas.
-fn read_all(run: &mut Run, item: usize, node: usize) -> Result<SiblingSet, Violation> {
+fn read_from_all_replicas(
+    run: &mut WorkloadRun,
+    item: usize,
+    node: usize,
+) -> Result<SiblingSet, Violation> {
     let history = &run.items[item];
-    let n = history.table.n.min(run.world.members().len() as u32);
-    let id = run.world.ask(node, history.table.name, &history.key, |request| ItemRequest {
-        ask: Ask::Get { raw: true },
+    let n = history.table.n.min(run.sim.members().len() as u32);
+    let id = run.sim.send_request(node, history.table.name, &history.key, |request| ItemRequest {
+        operation: ItemOperation::Get { raw: true },
         r: n,
-        strict: true,
+        strict_quorum: true,
         timeout_ms: 10_000,
         ..request
     });
-    run.world.run_until(11_000, |world| world.responses.contains_key(&id));
-    run.world.run(REPAIRS_WITHIN_MS);
-    match run.world.responses.remove(&id) {
+    run.sim.run_until(11_000, |sim| sim.responses.contains_key(&id));
+    run.sim.run(READ_REPAIR_WAIT_MS);
+    match run.sim.responses.remove(&id) {
         Some(Response::Siblings { set, .. }) => Ok(set),
         Some(Response::Absent { context: None }) => Ok(SiblingSet::new()),
         // The item has expired, so use the merged stored rows for the checks.
-        Some(Response::Absent { .. }) if run.plan.expires => {
+        Some(Response::Absent { .. }) if run.plan.uses_ttl => {
             let history = &run.items[item];
-            let mut joined = SiblingSet::new();
-            for node in run.world.members() {
-                joined.sync(&run.world.stored(node, history.table.name, &history.key));
+            let mut merged = SiblingSet::new();
+            for node in run.sim.members() {
+                merged.sync(&run.sim.stored_state(node, history.table.name, &history.key));
             }
-            Ok(joined)
+            Ok(merged)
         }
         other => {
-            let what = format!("a read of a healed cluster gave {other:?}");
-            Err(violation(run, 0, Some(item), what))
+            let message = format!("a read of a healed cluster gave {other:?}");
+            Err(violation(run, 0, Some(item), message))
         }
     }
 }
 
 /// Returns the member at index `choice`, modulo the member count.
-fn some_member(run: &Run, choice: usize) -> usize {
-    let members = run.world.members();
+fn pick_member(run: &WorkloadRun, choice: usize) -> usize {
+    let members = run.sim.members();
     members[choice % members.len()]
 }
 
 /// Reads every item from all its replicas, rotating through the coordinators.
-pub(super) fn read_everything(run: &mut Run) -> Result<(), Violation> {
+pub(super) fn read_all_items(run: &mut WorkloadRun) -> Result<(), Violation> {
     for item in 0..run.items.len() {
-        read_all(run, item, some_member(run, item))?;
+        read_from_all_replicas(run, item, pick_member(run, item))?;
     }
     Ok(())
 }
 
 /// Checks convergence (invariant 2): every primary stores exactly `set`, and other nodes store
 /// nothing.
-fn check_replicas(run: &Run, item: usize, set: &SiblingSet) -> Result<(), Violation> {
+fn check_replicas(run: &WorkloadRun, item: usize, set: &SiblingSet) -> Result<(), Violation> {
     let history = &run.items[item];
-    let preference = run.world.preference(history.table.name, &history.key);
+    let preference = run.sim.preference_list(history.table.name, &history.key);
     let n = (history.table.n as usize).min(preference.len());
-    for node in run.world.members() {
-        let stored = run.world.stored(node, history.table.name, &history.key);
-        let is_primary = preference[..n].contains(&run.world.node_id(node));
+    for node in run.sim.members() {
+        let stored = run.sim.stored_state(node, history.table.name, &history.key);
+        let is_primary = preference[..n].contains(&run.sim.node_id(node));
         let expected = if is_primary { set.clone() } else { SiblingSet::new() };
         if stored != expected {
             let name = history.name();
-            let what = format!("{name} on n{node} is {stored:?}, not {expected:?}");
-            return Err(violation(run, 2, Some(item), what));
+            let message = format!("{name} on n{node} is {stored:?}, not {expected:?}");
+            return Err(violation(run, 2, Some(item), message));
         }
     }
     Ok(())
 }
 
 /// Checks all invariants at the end of a run.
-pub fn check(run: &mut Run) -> Result<(), Violation> {
-    if let Some(violation) = &run.world.violation {
+pub fn check(run: &mut WorkloadRun) -> Result<(), Violation> {
+    if let Some(violation) = &run.sim.violation {
         return Err(violation.clone());
     }
-    let may_forget = members_may_forget(run);
-    settle(&mut run.world, may_forget).map_err(|violation| name_difference(run, violation))?;
-    run.give_up();
-    if run.plan.expires && run.plan.settings.upkeep != NO_UPKEEP {
-        expiry::wait_removed(&mut run.world, &run.items)?;
+    let raft_state_lost = raft_state_may_be_lost(run);
+    wait_for_convergence(&mut run.sim, raft_state_lost)
+        .map_err(|violation| describe_divergence(run, violation))?;
+    run.abandon_pending_requests();
+    if run.plan.uses_ttl && run.plan.settings.repair != NO_REPAIR {
+        expiry::wait_for_expired_removal(&mut run.sim, &run.items)?;
     }
     let items = run.items.len();
-    if !run.plan.faults.has_any(&HINTS_ARE_LOST_BY) {
+    if !run.plan.faults.contains_any(&HINT_LOSS_FAULTS) {
         // No hints were lost, so every primary must have the merged state even before read repair.
-        run.world.run(2_000);
-        if run.plan.settings.upkeep == NO_UPKEEP {
+        run.sim.run(2_000);
+        if run.plan.settings.repair == NO_REPAIR {
             // Count this as coverage of hinted handoff only if anti-entropy could not have done the
             // repair.
-            run.world.coverage.record(Check::HintedHandoff);
+            run.sim.coverage.record(Check::HintedHandoff);
         }
         for item in 0..items {
             let history = &run.items[item];
-            let mut joined = SiblingSet::new();
-            for node in 0..run.world.len() {
-                joined.sync(&run.world.stored(node, history.table.name, &history.key));
+            let mut merged = SiblingSet::new();
+            for node in 0..run.sim.len() {
+                merged.sync(&run.sim.stored_state(node, history.table.name, &history.key));
             }
-            if history.table.kind != (Kind::Register { forgets: true }) {
-                check_replicas(run, item, &joined)?;
+            if history.table.kind != (WorkloadKind::Register { truncates_context: true }) {
+                check_replicas(run, item, &merged)?;
             }
         }
     }
-    read_everything(run)?;
+    read_all_items(run)?;
     // Invariant 6: reading converged data causes no writes.
-    let writes = run.world.row_writes;
+    let writes = run.sim.row_writes;
     for item in 0..items {
-        let set = read_all(run, item, some_member(run, item + 1))?;
-        run.world.coverage.record(Check::Convergence);
+        let set = read_from_all_replicas(run, item, pick_member(run, item + 1))?;
+        run.sim.coverage.record(Check::Convergence);
         check_replicas(run, item, &set)?;
-        let checked = match run.items[item].table.kind {
-            kind @ Kind::Register { .. } => {
-                let forgets = forgets(kind, &set);
-                let (world, history) = (&mut run.world, &run.items[item]);
-                match check_register(world, history, &set, forgets) {
-                    Ok(()) if !forgets => check_ended(world, history, &set),
-                    checked => checked,
+        let result = match run.items[item].table.kind {
+            kind @ WorkloadKind::Register { .. } => {
+                let may_be_truncated = context_may_be_truncated(kind, &set);
+                let (sim, history) = (&mut run.sim, &run.items[item]);
+                match check_register(sim, history, &set, may_be_truncated) {
+                    Ok(()) if !may_be_truncated => check_no_resurrection(sim, history, &set),
+                    result => result,
                 }
             }
-            Kind::Lines | Kind::Set => {
-                run.world.coverage.record(Check::Sets);
-                check_lines(&run.items[item], &set)
+            WorkloadKind::Lines | WorkloadKind::Set => {
+                run.sim.coverage.record(Check::Sets);
+                check_set(&run.items[item], &set)
             }
-            Kind::Counter => {
-                run.world.coverage.record(Check::Counters);
+            WorkloadKind::Counter => {
+                run.sim.coverage.record(Check::Counters);
                 check_counter(run, item)
             }
         };
-        checked.map_err(|(invariant, what)| {
+        result.map_err(|(invariant, message)| {
             let name = run.items[item].name();
-            violation(run, invariant, Some(item), format!("{name}: {what}"))
+            violation(run, invariant, Some(item), format!("{name}: {message}"))
         })?;
     }
-    run.world.coverage.record(Check::ReadOnlyReads);
-    if run.world.row_writes != writes {
-        let what = "reads of converged data wrote something".to_owned();
-        return Err(violation(run, 6, None, what));
+    run.sim.coverage.record(Check::ReadOnlyReads);
+    if run.sim.row_writes != writes {
+        let message = "reads of converged data wrote something".to_owned();
+        return Err(violation(run, 6, None, message));
     }
     check_strict(run)?;
     if let Some(backup) = run.backup.take() {
-        backup.check(&mut run.world, &run.plan, &run.items)?;
+        backup.check(&mut run.sim, &run.plan, &run.items)?;
     }
-    if let Some(follower) = run.follower.take() {
-        follower.check(&mut run.world, &run.plan, &run.items)?;
+    if let Some(consumer) = run.change_consumer.take() {
+        consumer.check(&mut run.sim, &run.plan, &run.items)?;
     }
-    match &run.world.violation {
+    match &run.sim.violation {
         Some(violation) => Err(violation.clone()),
         None => Ok(()),
     }
@@ -252,97 +261,108 @@ pub fn check(run: &mut Run) -> Result<(), Violation> {
 
 /// Checks the guarantees of the strict table, if the run has one, except those that the injected
 /// faults void.
-fn check_strict(run: &mut Run) -> Result<(), Violation> {
+fn check_strict(run: &mut WorkloadRun) -> Result<(), Violation> {
     let counts = &run.nemesis.counts;
-    let struck = |kinds: &[FaultKind]| kinds.iter().any(|kind| counts.contains_key(kind));
-    let has_order = !members_may_forget(run);
-    if run.world.strict_set_aside > 0 && has_order && !struck(&[FaultKind::Snapshot]) {
-        let what = "a node that had lost nothing set its strict items aside".to_owned();
-        return Err(violation(run, 0, None, what));
+    let any_injected = |kinds: &[FaultKind]| kinds.iter().any(|kind| counts.contains_key(kind));
+    let expect_linearizable = !raft_state_may_be_lost(run);
+    if run.sim.strict_store_resets > 0
+        && expect_linearizable
+        && !any_injected(&[FaultKind::SnapshotRollback])
+    {
+        let message = "a node discarded its strict table data without any data loss".to_owned();
+        return Err(violation(run, 0, None, message));
     }
-    let is_off = struck(&[FaultKind::ClockStep, FaultKind::ClockDrift]);
-    let has_time = !is_off || run.plan.settings.wrong_clocks == 1;
+    let has_clock_faults = any_injected(&[FaultKind::ClockStep, FaultKind::ClockDrift]);
+    let clocks_are_accurate = !has_clock_faults || run.plan.settings.max_wrong_clocks == 1;
     match &mut run.strict {
-        Some(clients) => clients.check(&mut run.world, has_order, has_time),
+        Some(clients) => clients.check(&mut run.sim, expect_linearizable, clocks_are_accurate),
         None => Ok(()),
     }
 }
 
-type Checked = Result<(), (u8, String)>;
+type CheckResult = Result<(), (u8, String)>;
 
 /// Checks a register for lost writes (invariant 1), resurrected writes (3) and phantom values (4).
 fn check_register(
-    world: &mut World,
-    history: &History,
+    sim: &mut Simulation,
+    history: &ItemHistory,
     set: &SiblingSet,
-    forgets: bool,
-) -> Checked {
-    let mut shown = BTreeMap::new();
+    may_be_truncated: bool,
+) -> CheckResult {
+    let mut visible = BTreeMap::new();
     for (dot, version) in set.siblings() {
         let Some(value) = &version.value else {
             continue;
         };
-        match history.write_of(value) {
-            Some(number) => shown.insert(number, dot),
-            None => return Err((4, format!("nobody wrote {}", value.escape_ascii()))),
+        match history.write_index_of(value) {
+            Some(write_index) => visible.insert(write_index, dot),
+            None => return Err((4, format!("no client wrote {}", value.escape_ascii()))),
         };
     }
     // A write may be superseded by any later write whose context covers it, even an unacknowledged
     // one.
-    let (mut may_be_over, mut must_be_over) = (Seen::default(), Seen::default());
+    let (mut maybe_superseded, mut definitely_superseded) =
+        (WriteSet::default(), WriteSet::default());
     for write in &history.writes {
-        may_be_over.join(&write.seen);
-        if write.acknowledged && write.survives {
-            must_be_over.join(&write.seen);
+        maybe_superseded.union_with(&write.observed_writes);
+        if write.acknowledged && write.must_survive {
+            definitely_superseded.union_with(&write.observed_writes);
         }
     }
-    for (number, write) in history.writes.iter().enumerate() {
+    for (write_index, write) in history.writes.iter().enumerate() {
         let Some(value) = &write.value else { continue };
         let value = value.escape_ascii();
-        let is_stored = write.acknowledged && write.survives && write.lasts(world.now_ms);
-        if is_stored && !may_be_over.contains(number) {
-            world.coverage.record(Check::Durability);
-            if !shown.contains_key(&number) {
-                let what = format!("the acknowledged write {value} is lost: {set:?}");
-                return Err((1, what));
+        let must_be_durable =
+            write.acknowledged && write.must_survive && write.is_definitely_live(sim.now_ms);
+        if must_be_durable && !maybe_superseded.contains(write_index) {
+            sim.coverage.record(Check::Durability);
+            if !visible.contains_key(&write_index) {
+                let message = format!("the acknowledged write {value} is lost: {set:?}");
+                return Err((1, message));
             }
         }
-        if forgets || !must_be_over.contains(number) {
+        if may_be_truncated || !definitely_superseded.contains(write_index) {
             continue;
         }
-        world.coverage.record(Check::Superseded);
-        let Some(&dot) = shown.get(&number) else {
+        sim.coverage.record(Check::Superseded);
+        let Some(&dot) = visible.get(&write_index) else {
             continue;
         };
         // `docs/guarantees.md` documents this limit: the retry was executed as a new write.
-        let retry = minting_retry(world, write, dot);
+        let retry = retry_that_created(sim, write, dot);
         if !(retry.is_some_and(|retry| retry.has_new_primaries) && has_evicted_keys(set)) {
             return Err((3, format!("the superseded write {value} is back: {set:?}")));
         }
-        world.coverage.exempt(Exemption::RetryAtNewPrimaries);
+        sim.coverage.exempt(Exemption::RetryAtNewPrimaries);
     }
     Ok(())
 }
 
 /// Returns the write's late retry if it created the version with this dot, otherwise `None`.
-fn minting_retry(world: &World, write: &Write, dot: Dot) -> Option<LateRetry> {
+fn retry_that_created(sim: &Simulation, write: &ClientWrite, dot: Dot) -> Option<LateRetry> {
     let retry = write.late_retry;
-    retry.filter(|retry| world.audit.is_minted_since(dot, retry.sent_ms))
+    retry.filter(|retry| sim.audit.is_minted_since(dot, retry.sent_ms))
 }
 
 /// Checks that values that expired before the item was recreated do not reappear (invariant 3).
-fn check_ended(world: &mut World, history: &History, set: &SiblingSet) -> Checked {
-    let Some(recreation) = expiry::last_recreation(&world.audit, history) else {
+fn check_no_resurrection(
+    sim: &mut Simulation,
+    history: &ItemHistory,
+    set: &SiblingSet,
+) -> CheckResult {
+    let Some(recreation) = expiry::last_recreation(&sim.audit, history) else {
         return Ok(());
     };
-    world.coverage.record(Check::TtlNoResurrection);
+    sim.coverage.record(Check::TtlNoResurrection);
     for (dot, version) in set.siblings() {
         let Some(value) = &version.value else {
             continue;
         };
-        let earlier = history.write_of(value).filter(|write| *write < recreation);
+        let earlier = history.write_index_of(value).filter(|write| *write < recreation);
         // If only the late retry was executed, the write effectively happened after the recreation.
-        if earlier.is_some_and(|it| minting_retry(world, &history.writes[it], dot).is_none()) {
+        if earlier
+            .is_some_and(|index| retry_that_created(sim, &history.writes[index], dot).is_none())
+        {
             let value = value.escape_ascii();
             return Err((3, format!("the expired value {value} is back: {set:?}")));
         }
@@ -352,7 +372,7 @@ fn check_ended(world: &mut World, history: &History, set: &SiblingSet) -> Checke
 
 /// Checks that a set of lines has every acknowledged line (invariant 1) and no line that was never
 /// added (4).
-fn check_lines(history: &History, set: &SiblingSet) -> Checked {
+fn check_set(history: &ItemHistory, set: &SiblingSet) -> CheckResult {
     let lines: BTreeSet<String> = set
         .siblings()
         .filter_map(|(_, version)| version.value.as_ref())
@@ -367,35 +387,38 @@ fn check_lines(history: &History, set: &SiblingSet) -> Checked {
     if let Some(lost) = history.lines_acknowledged.difference(&lines).next() {
         return Err((1, format!("the acknowledged line {lost} is lost: {set:?}")));
     }
-    match lines.difference(&history.lines_asked).next() {
-        Some(strange) => Err((4, format!("nobody wrote the line {strange}"))),
+    match lines.difference(&history.lines_sent).next() {
+        Some(phantom) => Err((4, format!("no client wrote the line {phantom}"))),
         None => Ok(()),
     }
 }
 
 /// Checks that a counter is within the bounds set by its acknowledged and indeterminate increments
 /// (invariants 1 and 4).
-fn check_counter(run: &mut Run, item: usize) -> Checked {
-    let node = some_member(run, 0);
+fn check_counter(run: &mut WorkloadRun, item: usize) -> CheckResult {
+    let node = pick_member(run, 0);
     let history = &run.items[item];
-    let id = run.world.ask(node, history.table.name, &history.key, |request| ItemRequest {
-        ask: Ask::Get { raw: false },
+    let id = run.sim.send_request(node, history.table.name, &history.key, |request| ItemRequest {
+        operation: ItemOperation::Get { raw: false },
         ..request
     });
-    run.world.run(1_500);
-    let (least, most) = (history.sum + history.less, history.sum + history.more);
-    let shown = match run.world.responses.remove(&id) {
+    run.sim.run(1_500);
+    let (lower_bound, upper_bound) = (
+        history.acknowledged_sum + history.indeterminate_min,
+        history.acknowledged_sum + history.indeterminate_max,
+    );
+    let actual = match run.sim.responses.remove(&id) {
         Some(Response::Value(value)) => String::from_utf8_lossy(&value.value).parse::<i64>().ok(),
         Some(Response::Absent { .. }) => Some(0),
         _ => None,
     };
-    match shown {
+    match actual {
         None => Err((0, "a counter of a healed cluster has no value".to_owned())),
-        Some(shown) if shown < least => {
-            Err((1, format!("the counter shows {shown}, at least {least} were added")))
+        Some(actual) if actual < lower_bound => {
+            Err((1, format!("the counter shows {actual}, at least {lower_bound} were added")))
         }
-        Some(shown) if shown > most => {
-            Err((4, format!("the counter shows {shown}, at most {most} were added")))
+        Some(actual) if actual > upper_bound => {
+            Err((4, format!("the counter shows {actual}, at most {upper_bound} were added")))
         }
         Some(_) => Ok(()),
     }
@@ -403,57 +426,59 @@ fn check_counter(run: &mut Run, item: usize) -> Checked {
 
 /// Returns true if `dot` stands for an idempotency key that newer keys may have evicted from the
 /// context.
-fn is_forgotten(dot: Dot, set: &SiblingSet) -> bool {
-    is_key(dot.actor) && has_evicted_keys(set)
+fn may_be_evicted(dot: Dot, set: &SiblingSet) -> bool {
+    is_idempotency_key(dot.actor) && has_evicted_keys(set)
 }
 
 /// Returns whether an item's context is full of idempotency keys, so that it may have dropped some.
 fn has_evicted_keys(set: &SiblingSet) -> bool {
-    let keys = set.context().iter().filter(|(actor, _)| is_key(*actor));
-    keys.count() >= MAX_KEYS
+    let keys = set.context().iter().filter(|(actor, _)| is_idempotency_key(*actor));
+    keys.count() >= MAX_IDEMPOTENCY_KEYS
 }
 
 /// Checks the siblings that a register read returned. Each must have been written by a client
 /// (invariant 4). With strict quorums and R + W > N, they must cover every write acknowledged
 /// before the read, unless disks are rolled back or membership changes.
-pub(super) fn on_shown(
-    world: &mut World,
+pub(super) fn check_read(
+    sim: &mut Simulation,
     plan: &SimulationPlan,
-    history: &History,
+    history: &ItemHistory,
     set: &SiblingSet,
     r: u32,
     strict: bool,
-    asked_ms: u64,
+    sent_at_ms: u64,
 ) {
     for (_, version) in set.siblings() {
         if let Some(value) = &version.value
-            && history.write_of(value).is_none()
+            && history.write_index_of(value).is_none()
         {
             let value = value.escape_ascii().to_string();
-            world.violated(4, Some(&history.item), || format!("nobody wrote {value}"));
+            sim.report_violation(4, Some(&history.item), || format!("no client wrote {value}"));
         }
     }
-    if strict && !forgets(history.table.kind, set) {
+    if strict && !context_may_be_truncated(history.table.kind, set) {
         let n = history.table.n.min(plan.settings.nodes as u32);
-        let strict = history.strict.iter();
-        for promised in strict.filter(|promised| plan.promises_reads(promised.w)) {
-            let value = history.writes[promised.write].value.as_ref();
-            let dot = value.and_then(|value| world.dots.get(value)).copied();
-            let Some(dot) = dot.filter(|dot| !is_forgotten(*dot, set)) else {
+        let strict = history.quorum_writes.iter();
+        for quorum_write in
+            strict.filter(|quorum_write| plan.guarantees_quorum_reads(quorum_write.w))
+        {
+            let value = history.writes[quorum_write.write].value.as_ref();
+            let dot = value.and_then(|value| sim.dot_by_value.get(value)).copied();
+            let Some(dot) = dot.filter(|dot| !may_be_evicted(*dot, set)) else {
                 continue;
             };
-            let before = promised.at_ms < asked_ms;
-            if !before || promised.w + r <= n {
+            let acked_before_read = quorum_write.acked_at_ms < sent_at_ms;
+            if !acked_before_read || quorum_write.w + r <= n {
                 continue;
             }
-            world.coverage.record(Check::QuorumReads);
+            sim.coverage.record(Check::QuorumReads);
             if !set.context().covers(dot) {
-                world.violated(1, Some(&history.item), || {
-                    let w = promised.w;
+                sim.report_violation(1, Some(&history.item), || {
+                    let w = quorum_write.w;
                     format!(
-                        "a strict read (r={r}) asked at {asked_ms} ms did not see the strict \
+                        "a strict read (r={r}) asked at {sent_at_ms} ms did not see the strict \
                          write of {dot:?} (w={w}), acknowledged at {} ms: {set:?}",
-                        promised.at_ms
+                        quorum_write.acked_at_ms
                     )
                 });
             }
@@ -463,23 +488,26 @@ pub(super) fn on_shown(
 
 /// Checks a read that reported an item as never written. That violates invariant 8 if all primaries
 /// had acknowledged a write before the read.
-pub(super) fn on_absent(
-    world: &mut World,
+pub(super) fn check_absent_read(
+    sim: &mut Simulation,
     plan: &SimulationPlan,
-    history: &History,
-    asked_ms: u64,
+    history: &ItemHistory,
+    sent_at_ms: u64,
 ) {
     let n = history.table.n.min(plan.settings.nodes as u32);
-    if !plan.promises_reads(n) {
+    if !plan.guarantees_quorum_reads(n) {
         return;
     }
-    world.coverage.record(Check::AbsentReads);
-    let known = history.strict.iter().find(|promised| promised.w == n && promised.at_ms < asked_ms);
-    if let Some(promised) = known {
-        let at_ms = promised.at_ms;
-        world.violated(8, Some(&history.item), || {
+    sim.coverage.record(Check::AbsentReads);
+    let fully_acked = history
+        .quorum_writes
+        .iter()
+        .find(|quorum_write| quorum_write.w == n && quorum_write.acked_at_ms < sent_at_ms);
+    if let Some(quorum_write) = fully_acked {
+        let at_ms = quorum_write.acked_at_ms;
+        sim.report_violation(8, Some(&history.item), || {
             format!(
-                "a read asked at {asked_ms} ms says that nothing was ever there, after all \
+                "a read sent at {sent_at_ms} ms reported the item as never written, after all \
                  primaries acknowledged a write at {at_ms} ms"
             )
         });
@@ -488,9 +516,9 @@ pub(super) fn on_absent(
 
 /// Returns true if the causal context may have been truncated, which can resurrect superseded
 /// versions. That happens with a low actor limit or when the item reaches the default limit.
-fn forgets(kind: Kind, set: &SiblingSet) -> bool {
-    kind == (Kind::Register { forgets: true }) || {
-        let actors = set.context().iter().filter(|(actor, _)| !is_key(*actor));
+fn context_may_be_truncated(kind: WorkloadKind, set: &SiblingSet) -> bool {
+    kind == (WorkloadKind::Register { truncates_context: true }) || {
+        let actors = set.context().iter().filter(|(actor, _)| !is_idempotency_key(*actor));
         actors.count() >= MAX_ACTORS
     }
 }

@@ -7,7 +7,7 @@ use crate::protocol::time::Now;
 
 /// Wall clock time at the start of a run, in microseconds since the Unix epoch. Large enough that a
 /// clock can be an hour behind.
-pub(super) const BEGINNING_US: u64 = 1_000_000_000_000_000;
+pub(super) const START_TIME_US: u64 = 1_000_000_000_000_000;
 
 /// Offset and drift of one node's clock.
 #[derive(Clone, Copy, Debug, Default)]
@@ -19,11 +19,11 @@ pub(super) struct NodeClock {
 }
 
 impl NodeClock {
-    pub fn now(&self, world_ms: u64) -> Now {
-        let gained_ms = world_ms * u64::from(self.drift_ppm) / 1_000_000;
-        let monotonic_ms = world_ms + gained_ms;
+    pub fn now(&self, sim_time_ms: u64) -> Now {
+        let drift_ms = sim_time_ms * u64::from(self.drift_ppm) / 1_000_000;
+        let monotonic_ms = sim_time_ms + drift_ms;
         Now {
-            wall_us: (BEGINNING_US + monotonic_ms * 1000).saturating_add_signed(self.offset_us),
+            wall_us: (START_TIME_US + monotonic_ms * 1000).saturating_add_signed(self.offset_us),
             monotonic_ms,
         }
     }

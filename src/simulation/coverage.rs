@@ -150,7 +150,7 @@ impl Coverage {
     }
 
     /// Adds the counts of other runs.
-    pub fn join(&mut self, other: &Coverage) {
+    pub fn merge(&mut self, other: &Coverage) {
         for (check, runs) in &other.checks {
             *self.checks.entry(*check).or_default() += runs;
         }
@@ -202,8 +202,8 @@ mod tests {
         run.record(Check::Lists);
         run.record(Check::Lists);
         let mut total = Coverage::default();
-        total.join(&run);
-        total.join(&run);
+        total.merge(&run);
+        total.merge(&run);
         assert_eq!(total.runs(Check::Lists), 2);
         let missing = total.never_ran();
         assert_eq!(missing.len(), Check::ALL.len() - 1);

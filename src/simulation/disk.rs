@@ -16,24 +16,24 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 
 use super::coverage::Check;
-use super::{Event, World};
+use super::{SimEvent, Simulation};
 use crate::protocol::catalog::Digest;
 use crate::protocol::dot::Dot;
 use crate::protocol::effect::{JobId, StoreError, StoreReply, StoreRequest};
 use crate::protocol::id::{ItemKey, Partition};
 use crate::protocol::membership::lease::LEASE_RECORD;
-use crate::protocol::replica::{Mutation, Outcome};
-use crate::protocol::sabotage::{Variant, broken};
+use crate::protocol::planted_bugs::{PlantedBug, is_planted};
+use crate::protocol::replica::{Mutation, MutationOutcome};
 use crate::protocol::siblings::SiblingSet;
-use crate::protocol::strict::storage::StrictRequest;
+use crate::protocol::strict::storage::StrictStoreRequest;
 use crate::store::Store;
-use crate::store::memory::{FILES, MemoryStore, STRICT_FILE, Snapshot, file_of};
+use crate::store::memory::{FILE_COUNT, MemoryStore, STRICT_FILE, StoreSnapshot, file_of};
 
 /// Without fsync, a file is written back after about one in this many commits.
-const SYNCED_ONE_IN: u64 = 16;
+const WRITEBACK_ONE_IN: u64 = 16;
 
 /// Maximum number of old disk images kept for rollback faults.
-const MAX_COPIES: usize = 4;
+const MAX_DISK_BACKUPS: usize = 4;
 
 /// Durability mode, which determines the data lost in a power failure.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -47,106 +47,106 @@ pub enum Durability {
 }
 
 /// A node's simulated disk, with its write queue and active faults.
-pub(super) struct Disk {
+pub(super) struct SimDisk {
     pub store: Arc<MemoryStore>,
     /// Digests of the modules stored on this disk.
-    pub shelf: BTreeSet<Digest>,
+    pub stored_modules: BTreeSet<Digest>,
     /// Writes waiting to be committed, oldest first.
     pub queue: VecDeque<(JobId, StoreRequest)>,
     /// Arrival time of the latest scheduled reply, used to keep replies in order.
-    answered_ms: u64,
+    last_reply_ms: u64,
     /// Whether writes fail because the disk is full.
     pub full: bool,
     /// Whether a metadata write has failed on a full disk since the last successful lease write.
     pub was_full: bool,
     /// Percentage of reads that fail with an I/O error.
-    pub failing_reads: u64,
+    pub read_error_percent: u64,
     /// Factor by which I/O latency is multiplied.
-    pub slowness: u64,
+    pub slowdown: u64,
     /// The state that would survive a power failure. Tracked under [`Durability::Os`] or while
     /// fsync is ignored.
-    synced: Option<Snapshot>,
+    synced_state: Option<StoreSnapshot>,
     /// Whether the disk acknowledges fsync without persisting the data.
-    lies: bool,
+    ignores_fsync: bool,
     /// The row most recently written to each file, which a torn write corrupts.
-    written: BTreeMap<u32, (Partition, ItemKey)>,
+    last_written_rows: BTreeMap<u32, (Partition, ItemKey)>,
     /// Old disk images, oldest first.
-    copies: VecDeque<Snapshot>,
+    backups: VecDeque<StoreSnapshot>,
 }
 
-impl Disk {
+impl SimDisk {
     pub fn new(incarnation: u64) -> Self {
-        Disk {
+        SimDisk {
             store: Arc::new(MemoryStore::new(incarnation)),
-            shelf: BTreeSet::new(),
+            stored_modules: BTreeSet::new(),
             queue: VecDeque::new(),
-            answered_ms: 0,
+            last_reply_ms: 0,
             full: false,
             was_full: false,
-            failing_reads: 0,
-            slowness: 1,
-            synced: None,
-            lies: false,
-            written: BTreeMap::new(),
-            copies: VecDeque::new(),
+            read_error_percent: 0,
+            slowdown: 1,
+            synced_state: None,
+            ignores_fsync: false,
+            last_written_rows: BTreeMap::new(),
+            backups: VecDeque::new(),
         }
     }
 
     /// Saves an image of the disk for a later rollback.
     pub fn back_up(&mut self) {
-        if self.copies.len() == MAX_COPIES {
-            self.copies.pop_front();
+        if self.backups.len() == MAX_DISK_BACKUPS {
+            self.backups.pop_front();
         }
-        self.copies.push_back(self.store.snapshot());
+        self.backups.push_back(self.store.snapshot());
     }
 
     /// Returns true if a disk image has been saved.
     pub fn can_restore(&self) -> bool {
-        !self.copies.is_empty()
+        !self.backups.is_empty()
     }
 
     /// Rolls the disk back to a saved image, including its incarnation and membership state. Panics
     /// if there is none.
     pub fn restore(&mut self, choice: usize) {
-        let copy = self.copies[choice % self.copies.len()].clone();
+        let copy = self.backups[choice % self.backups.len()].clone();
         self.store.restore(copy);
     }
 
     /// Discards unsynced writes and starts a new store incarnation, as after a detected unclean
     /// shutdown.
     pub fn lose_unsynced(&mut self, incarnation: u64) {
-        if let Some(synced) = &self.synced {
-            let mut left = synced.clone();
+        if let Some(synced_state) = &self.synced_state {
+            let mut snapshot = synced_state.clone();
             // Strict tables fsync every commit, so their file loses nothing.
-            left.take_file(STRICT_FILE, &self.store.snapshot());
-            self.store.restore(left);
+            snapshot.restore_file(STRICT_FILE, &self.store.snapshot());
+            self.store.restore(snapshot);
         }
-        self.store.renew_incarnation(incarnation).expect("memory does not fail");
+        self.store.renew_incarnation(incarnation).expect("the in-memory store cannot fail");
     }
 
     /// Replaces this disk's strict table data with the data of `other`.
-    pub fn take_strict(&mut self, other: &MemoryStore) {
-        let mut left = self.store.snapshot();
-        left.take_file(STRICT_FILE, &other.snapshot());
-        self.store.restore(left);
+    pub fn replace_strict_file(&mut self, other: &MemoryStore) {
+        let mut snapshot = self.store.snapshot();
+        snapshot.restore_file(STRICT_FILE, &other.snapshot());
+        self.store.restore(snapshot);
     }
 
     /// Makes the disk acknowledge fsync without persisting anything.
-    pub fn lie(&mut self) {
-        self.lies = true;
-        self.synced = Some(self.store.snapshot());
+    pub fn ignore_fsync(&mut self) {
+        self.ignores_fsync = true;
+        self.synced_state = Some(self.store.snapshot());
     }
 
     /// Simulates a power failure on a disk that ignores fsync. Unsynced writes are lost without the
     /// store noticing. If `torn` names a file, its most recently written row is corrupted.
-    pub fn come_to_light(&mut self, torn: Option<u32>) {
-        self.lies = false;
-        if let Some(synced) = self.synced.take() {
-            self.store.restore(synced);
+    pub fn lose_write_cache(&mut self, torn: Option<u32>) {
+        self.ignores_fsync = false;
+        if let Some(synced_state) = self.synced_state.take() {
+            self.store.restore(synced_state);
         }
-        let row = torn.and_then(|file| self.written.get(&file));
+        let row = torn.and_then(|file| self.last_written_rows.get(&file));
         if let Some((partition, key)) = row {
-            self.store.damage(*partition, key);
+            self.store.corrupt_row(*partition, key);
         }
     }
 
@@ -155,10 +155,10 @@ impl Disk {
         match request {
             StoreRequest::Update { partition, .. }
             | StoreRequest::AddHints { partition, .. }
-            | StoreRequest::Forget { partition, .. }
-            | StoreRequest::ForgetDamaged { partition, .. }
-            | StoreRequest::CountHintsOf { partition }
-            | StoreRequest::Derive { partition, .. } => file_of(*partition),
+            | StoreRequest::DeleteRows { partition, .. }
+            | StoreRequest::DeleteCorruptRows { partition, .. }
+            | StoreRequest::CountPartitionHints { partition }
+            | StoreRequest::ScanLeaves { partition, .. } => file_of(*partition),
             StoreRequest::DropHints { hints } => {
                 hints.first().map_or(0, |(_, partition, ..)| file_of(*partition))
             }
@@ -169,232 +169,253 @@ impl Disk {
 
     /// Removes the oldest queued write of the file that `choice` selects. Returns `None` if the
     /// queue is empty.
-    fn next(&mut self, choice: u64) -> Option<(JobId, StoreRequest)> {
+    fn pop_write(&mut self, choice: u64) -> Option<(JobId, StoreRequest)> {
         let mut files: Vec<u32> = Vec::new();
         for (_, request) in &self.queue {
-            let file = Disk::file_of(request);
+            let file = SimDisk::file_of(request);
             if !files.contains(&file) {
                 files.push(file);
             }
         }
         let file = *files.get((choice % files.len().max(1) as u64) as usize)?;
-        let place = self.queue.iter().position(|(_, request)| Disk::file_of(request) == file)?;
-        self.queue.remove(place)
+        let index = self.queue.iter().position(|(_, request)| SimDisk::file_of(request) == file)?;
+        self.queue.remove(index)
     }
 }
 
-impl World {
+impl Simulation {
     /// Schedules a store request to execute after a random I/O delay.
-    pub(super) fn ask_store(&mut self, node: usize, job: JobId, request: StoreRequest) {
-        if let Some(ledger) = &mut self.scene.ledger {
-            ledger.stores(&request);
+    pub(super) fn submit_to_store(&mut self, node: usize, job: JobId, request: StoreRequest) {
+        if let Some(ledger) = &mut self.scenario.ledger {
+            ledger.on_store_request(&request);
         }
-        self.check_patience(&request);
+        self.check_write_deadline(&request);
         self.record_slow_clock(node, &request);
-        let life = self.nodes[node].life;
-        let slowness = self.nodes[node].disk.slowness * self.slowness(node);
-        let in_ms = self.below(self.settings.commit_max_ms + 1) * slowness;
+        let incarnation = self.nodes[node].incarnation;
+        let slowdown = self.nodes[node].disk.slowdown * self.slowdown(node);
+        let delay_ms = self.random_below(self.settings.commit_max_ms + 1) * slowdown;
         let event = match request {
             StoreRequest::Read { .. }
-            | StoreRequest::ReadState { .. }
-            | StoreRequest::Recall { .. }
-            | StoreRequest::Hints { .. }
+            | StoreRequest::ReadStateHash { .. }
+            | StoreRequest::ReadForDedup { .. }
+            | StoreRequest::ReadHints { .. }
             | StoreRequest::CountHints
-            | StoreRequest::Leaves { .. }
+            | StoreRequest::ReadBucketLeaves { .. }
             | StoreRequest::ReadMany { .. }
             | StoreRequest::Scan { .. }
-            | StoreRequest::Changes { .. }
+            | StoreRequest::ReadChanges { .. }
             | StoreRequest::Strict(
-                StrictRequest::Read { .. }
-                | StrictRequest::Entries { .. }
-                | StrictRequest::Page { .. }
-                | StrictRequest::Keys { .. }
-                | StrictRequest::Damaged { .. }
-                | StrictRequest::List { .. }
-                | StrictRequest::Changes { .. },
-            ) => Event::ReadNow { node, life, job, request: Box::new(request) },
+                StrictStoreRequest::Read { .. }
+                | StrictStoreRequest::ReadEntries { .. }
+                | StrictStoreRequest::ReadSnapshotPage { .. }
+                | StrictStoreRequest::ListKeys { .. }
+                | StrictStoreRequest::FindCorruptRows { .. }
+                | StrictStoreRequest::Scan { .. }
+                | StrictStoreRequest::ReadChanges { .. },
+            ) => SimEvent::StoreRead { node, incarnation, job, request: Box::new(request) },
             change => {
                 self.nodes[node].disk.queue.push_back((job, change));
-                Event::Commit { node, life }
+                SimEvent::Commit { node, incarnation }
             }
         };
-        self.plan(in_ms, event);
+        self.schedule(delay_ms, event);
     }
 
     /// Commits the oldest queued write of a random file.
     pub(super) fn commit(&mut self, node: usize) {
-        let choice = self.dice.next_u64();
-        if let Some((job, request)) = self.nodes[node].disk.next(choice) {
+        let choice = self.rng.next_u64();
+        if let Some((job, request)) = self.nodes[node].disk.pop_write(choice) {
             // These requests go through the write queue but modify nothing, so they succeed on a
             // full disk.
-            let looks =
-                matches!(request, StoreRequest::Derive { .. } | StoreRequest::CountHintsOf { .. });
+            let is_read_only = matches!(
+                request,
+                StoreRequest::ScanLeaves { .. } | StoreRequest::CountPartitionHints { .. }
+            );
             let record = match &request {
                 StoreRequest::PutMeta { name, .. } => Some(*name),
                 _ => None,
             };
-            let reply = if self.nodes[node].disk.full && !looks {
+            let reply = if self.nodes[node].disk.full && !is_read_only {
                 Err(StoreError::Full)
             } else {
-                self.change(node, request)
+                self.execute_write(node, request)
             };
             if let Some(name) = record {
-                self.on_recorded(node, name);
+                self.on_metadata_write(node, name);
             }
-            self.answer_from_store(node, job, reply);
-            self.sync_sometimes(node);
+            self.schedule_store_reply(node, job, reply);
+            self.simulate_writeback(node);
         }
     }
 
     /// Updates the disk's state after an attempted metadata write. If strict tables exist, metadata
     /// is fsynced in every durability mode.
-    pub(super) fn on_recorded(&mut self, node: usize, name: &str) {
+    pub(super) fn on_metadata_write(&mut self, node: usize, name: &str) {
         let disk = &mut self.nodes[node].disk;
         disk.was_full = disk.full || disk.was_full && name != LEASE_RECORD;
-        let is_synced = !self.strict_places.is_empty() && !disk.lies;
-        if let Some(synced) = disk.synced.as_mut().filter(|_| is_synced) {
-            synced.take_file(0, &disk.store.snapshot());
+        let is_synced = !self.strict_items.is_empty() && !disk.ignores_fsync;
+        if let Some(synced_state) = disk.synced_state.as_mut().filter(|_| is_synced) {
+            synced_state.restore_file(0, &disk.store.snapshot());
         }
     }
 
     /// Occasionally flushes a random file, as the OS would, if commits are not fsynced.
-    fn sync_sometimes(&mut self, node: usize) {
-        let waits_for_none = self.settings.durability == Durability::Os;
-        if !waits_for_none && !self.nodes[node].disk.lies {
+    fn simulate_writeback(&mut self, node: usize) {
+        let skips_fsync = self.settings.durability == Durability::Os;
+        if !skips_fsync && !self.nodes[node].disk.ignores_fsync {
             return;
         }
-        let (happens, file) = (self.below(SYNCED_ONE_IN) == 0, self.below(FILES.into()));
+        let (should_flush, file) =
+            (self.random_below(WRITEBACK_ONE_IN) == 0, self.random_below(FILE_COUNT.into()));
         let disk = &mut self.nodes[node].disk;
-        let now = disk.store.snapshot();
-        match &mut disk.synced {
-            None => disk.synced = Some(now),
-            Some(synced) if happens => synced.take_file(file as u32, &now),
+        let current = disk.store.snapshot();
+        match &mut disk.synced_state {
+            None => disk.synced_state = Some(current),
+            Some(synced_state) if should_flush => synced_state.restore_file(file as u32, &current),
             Some(_) => {}
         }
     }
 
     /// Simulates a power failure during I/O: a random prefix of each file's queued writes is
     /// committed, and none is acknowledged.
-    pub(super) fn tear(&mut self, node: usize) {
-        self.nodes[node].disk.slowness = 1;
+    pub(super) fn tear_writes(&mut self, node: usize) {
+        self.nodes[node].disk.slowdown = 1;
         if self.nodes[node].disk.full {
             return;
         }
         let waiting = std::mem::take(&mut self.nodes[node].disk.queue);
-        let mut left: BTreeMap<u32, u64> = BTreeMap::new();
+        let mut durable_counts: BTreeMap<u32, u64> = BTreeMap::new();
         for (_, request) in waiting {
-            let file = Disk::file_of(&request);
+            let file = SimDisk::file_of(&request);
             // Queues are usually short, so about half of the time a file commits all its queued
             // writes.
-            let durable = left.entry(file).or_insert_with(|| self.below(4) * self.below(4));
+            let durable = durable_counts
+                .entry(file)
+                .or_insert_with(|| self.random_below(4) * self.random_below(4));
             if *durable == 0 {
                 if let StoreRequest::Update { partition, key, .. } = &request
-                    && broken(Variant::RowInTwoBatches)
+                    && is_planted(PlantedBug::NonAtomicRowUpdate)
                 {
-                    self.nodes[node].disk.store.take_away(*partition, key);
+                    self.nodes[node].disk.store.remove_row(*partition, key);
                 }
                 continue;
             }
             *durable -= 1;
             // Discard the reply, because the process has crashed.
-            drop(self.change(node, request));
+            drop(self.execute_write(node, request));
         }
     }
 
     /// Executes a store read, or fails it with the disk's read error probability.
-    pub(super) fn read(&mut self, node: usize, job: JobId, request: StoreRequest) {
-        let failing = self.nodes[node].disk.failing_reads;
-        let reply = if failing > 0 && self.below(100) < failing {
+    pub(super) fn execute_read(&mut self, node: usize, job: JobId, request: StoreRequest) {
+        let error_percent = self.nodes[node].disk.read_error_percent;
+        let reply = if error_percent > 0 && self.random_below(100) < error_percent {
             Err(StoreError::Io("a simulated failure to read".to_owned()))
         } else {
-            ask_now(&*self.nodes[node].disk.store, request)
+            execute_sync(&*self.nodes[node].disk.store, request)
         };
-        self.answer_from_store(node, job, reply);
+        self.schedule_store_reply(node, job, reply);
     }
 
     /// Delivers a store reply after a delay, so that a crash can fall between commit and
     /// acknowledgement.
-    fn answer_from_store(
+    fn schedule_store_reply(
         &mut self,
         node: usize,
         job: JobId,
         reply: Result<StoreReply, StoreError>,
     ) {
-        let in_ms = self.below(2) * self.slowness(node);
-        let at_ms = (self.now_ms + in_ms).max(self.nodes[node].disk.answered_ms);
-        let life = self.nodes[node].life;
-        self.nodes[node].disk.answered_ms = at_ms;
-        self.plan(at_ms - self.now_ms, Event::Stored { node, life, job, reply: Box::new(reply) });
+        let delay_ms = self.random_below(2) * self.slowdown(node);
+        let at_ms = (self.now_ms + delay_ms).max(self.nodes[node].disk.last_reply_ms);
+        let incarnation = self.nodes[node].incarnation;
+        self.nodes[node].disk.last_reply_ms = at_ms;
+        self.schedule(
+            at_ms - self.now_ms,
+            SimEvent::StoreCompleted { node, incarnation, job, reply: Box::new(reply) },
+        );
     }
 
     /// Applies a write to the store and checks the dots that it stores.
-    fn change(&mut self, node: usize, request: StoreRequest) -> Result<StoreReply, StoreError> {
-        if let StoreRequest::KeepChanges(retention) = &request
-            && retention.begins
+    fn execute_write(
+        &mut self,
+        node: usize,
+        request: StoreRequest,
+    ) -> Result<StoreReply, StoreError> {
+        if let StoreRequest::SetChangeRetention(retention) = &request
+            && retention.advances_sequence
         {
             let incarnation = self.nodes[node].disk.store.incarnation();
             self.audit.record_log_start(incarnation, retention.now_us);
         }
         let StoreRequest::Update { partition, key, mutation, .. } = &request else {
-            return ask_now(&*self.nodes[node].disk.store, request);
+            return execute_sync(&*self.nodes[node].disk.store, request);
         };
         let (file, key) = (file_of(*partition), key.clone());
-        let written = &mut self.nodes[node].disk.written;
+        let written = &mut self.nodes[node].disk.last_written_rows;
         written.insert(file, (*partition, key.clone()));
-        let mut brought: Vec<(Dot, Option<Bytes>)> = Vec::new();
-        let mut seen_us = None;
+        let mut incoming_versions: Vec<(Dot, Option<Bytes>)> = Vec::new();
+        let mut context_newest_us = None;
         match mutation {
-            Mutation::Write { draft, .. } => seen_us = Some(draft.client.newest_us()),
+            Mutation::Write { write, .. } => {
+                context_newest_us = Some(write.client_context.newest_us())
+            }
             Mutation::Sync { set, .. }
-            | Mutation::Mend { set, .. }
+            | Mutation::Repair { set, .. }
             | Mutation::Replace { row: crate::protocol::replica::Row { set, .. }, .. }
-            | Mutation::Join { made: crate::protocol::replica::Row { set, .. }, .. } => {
-                brought.extend(values(set))
+            | Mutation::Join { planned: crate::protocol::replica::Row { set, .. }, .. } => {
+                incoming_versions.extend(dotted_values(set))
             }
         }
         // A primary that missed a tombstone GC sends the leftover context back by anti-entropy. Do
         // not count that as a row write.
-        let is_rest = matches!(mutation, Mutation::Mend { set, .. } if set.is_absent());
-        let reply = ask_now(&*self.nodes[node].disk.store, request);
+        let is_leftover_context =
+            matches!(mutation, Mutation::Repair { set, .. } if set.is_absent());
+        let reply = execute_sync(&*self.nodes[node].disk.store, request);
         if let Ok(StoreReply::Updated(outcome, leaf)) = &reply {
-            if let Some(logged) = leaf.as_ref().and_then(|leaf| leaf.logged) {
+            if let Some(logged) = leaf.as_ref().and_then(|leaf| leaf.log_entry) {
                 let log = (self.nodes[node].disk.store.incarnation(), file);
                 self.audit.record_change(log, logged.sequence, &key);
             }
             match outcome {
-                Outcome::Written(written) => {
+                MutationOutcome::Written(written) => {
                     self.row_writes += 1;
                     self.audit.record_write(written.dot, self.now_ms);
-                    brought.extend(values(&written.delta));
-                    if let Some(ledger) = &mut self.scene.ledger {
-                        ledger.stored(node, self.now_ms, &key, &written.delta);
+                    incoming_versions.extend(dotted_values(&written.delta));
+                    if let Some(ledger) = &mut self.scenario.ledger {
+                        ledger.on_write_stored(node, self.now_ms, &key, &written.delta);
                     }
                     // For a deduplicated retry, the original version may already be superseded.
-                    let own = written.delta.siblings().find(|(dot, _)| *dot == written.dot);
-                    if own.is_some_and(|(_, it)| Some(it.written_at_us) <= seen_us) {
-                        self.violated(3, Some(&key), || {
-                            "a write is not later than what it saw".to_owned()
+                    let new_version = written.delta.siblings().find(|(dot, _)| *dot == written.dot);
+                    if new_version.is_some_and(|(_, version)| {
+                        Some(version.written_at_us) <= context_newest_us
+                    }) {
+                        self.report_violation(3, Some(&key), || {
+                            "a write's timestamp is not after its causal context".to_owned()
                         });
                     }
-                    self.check_written_once(&key, &brought);
+                    self.check_written_once(&key, &incoming_versions);
                 }
-                Outcome::Synced { changed: true } | Outcome::Replaced => {
-                    self.row_writes += u64::from(!is_rest);
+                MutationOutcome::Synced { changed: true } | MutationOutcome::Replaced => {
+                    self.row_writes += u64::from(!is_leftover_context);
                 }
                 // Nothing was stored, so there are no dots to check.
-                Outcome::Synced { changed: false }
-                | Outcome::WantsFold(_)
-                | Outcome::KeyReused
-                | Outcome::TooManySiblings(_)
-                | Outcome::Conflict(_) => brought.clear(),
+                MutationOutcome::Synced { changed: false }
+                | MutationOutcome::NeedsMerge(_)
+                | MutationOutcome::KeyReused
+                | MutationOutcome::TooManySiblings(_)
+                | MutationOutcome::Conflict(_) => incoming_versions.clear(),
             }
-            let name = self.name(node);
-            self.tell(Some(&key), || format!("{name} stores: {}", super::trace::outcome(outcome)));
-            for (dot, value) in brought {
+            let name = self.trace_name(node);
+            self.trace_event(Some(&key), || {
+                format!("{name} stores: {}", super::trace::describe_outcome(outcome))
+            });
+            for (dot, value) in incoming_versions {
                 self.coverage.record(Check::UniqueDots);
-                let known = self.minted.entry(dot).or_insert_with(|| value.clone());
-                if *known != value {
-                    self.violated(5, Some(&key), || format!("{dot:?} names two writes"));
+                let existing = self.value_by_dot.entry(dot).or_insert_with(|| value.clone());
+                if *existing != value {
+                    self.report_violation(5, Some(&key), || {
+                        format!("{dot:?} was assigned to two writes")
+                    });
                 }
             }
         }
@@ -403,50 +424,56 @@ impl World {
 
     /// Checks that each client write has exactly one dot. A write executed twice would reappear
     /// after its first copy is superseded.
-    fn check_written_once(&mut self, key: &ItemKey, brought: &[(Dot, Option<Bytes>)]) {
-        let is_register = self.registers.contains(&key.table());
-        for (dot, value) in brought.iter().filter(|_| is_register) {
+    fn check_written_once(&mut self, key: &ItemKey, incoming_versions: &[(Dot, Option<Bytes>)]) {
+        let is_register = self.register_tables.contains(&key.table());
+        for (dot, value) in incoming_versions.iter().filter(|_| is_register) {
             let Some(value) = value else { continue };
-            let known = *self.dots.entry(value.clone()).or_insert(*dot);
-            if known != *dot {
-                self.violated(3, Some(key), || {
+            let existing = *self.dot_by_value.entry(value.clone()).or_insert(*dot);
+            if existing != *dot {
+                self.report_violation(3, Some(key), || {
                     let value = value.escape_ascii();
-                    format!("the write {value} was carried out twice, as {known:?} and {dot:?}")
+                    format!("the write {value} was executed twice, as {existing:?} and {dot:?}")
                 });
             }
         }
     }
 }
 
-fn values(set: &SiblingSet) -> impl Iterator<Item = (Dot, Option<Bytes>)> + '_ {
+fn dotted_values(set: &SiblingSet) -> impl Iterator<Item = (Dot, Option<Bytes>)> + '_ {
     set.siblings()
         // Two coordinators may have accepted the same write, so identify it by its idempotency key
         // if it has one.
-        .map(|(dot, version)| (version.key().unwrap_or(dot), version.value.clone()))
+        .map(|(dot, version)| (version.idempotency_dot().unwrap_or(dot), version.value.clone()))
 }
 
-pub(super) fn ask_now(store: &dyn Store, request: StoreRequest) -> Result<StoreReply, StoreError> {
+pub(super) fn execute_sync(
+    store: &dyn Store,
+    request: StoreRequest,
+) -> Result<StoreReply, StoreError> {
     let slot = Arc::new(Mutex::new(None));
-    let place = slot.clone();
-    store.submit(request, Box::new(move |reply| *place.lock().expect("no panic") = Some(reply)));
-    slot.lock().expect("no panic").take().expect("memory answers at once")
+    let callback_slot = slot.clone();
+    store.submit(
+        request,
+        Box::new(move |reply| *callback_slot.lock().expect("no panic") = Some(reply)),
+    );
+    slot.lock().expect("no panic").take().expect("the in-memory store replies synchronously")
 }
 
 /// Reads an item's sibling set directly from a store. Fails if the row is corrupt.
-pub(super) fn set_of(
+pub(super) fn read_sibling_set(
     store: &MemoryStore,
     partition: Partition,
     key: &ItemKey,
 ) -> Result<SiblingSet, StoreError> {
     let key = key.clone();
-    match ask_now(store, StoreRequest::Read { partition, key })? {
+    match execute_sync(store, StoreRequest::Read { partition, key })? {
         StoreReply::Row(row) => Ok(row.map(|(row, _)| row.set).unwrap_or_default()),
         other => panic!("a read gave {other:?}"),
     }
 }
 
-pub(super) fn held_hints(store: &MemoryStore) -> Result<u64, StoreError> {
-    match ask_now(store, StoreRequest::CountHints)? {
+pub(super) fn count_hints(store: &MemoryStore) -> Result<u64, StoreError> {
+    match execute_sync(store, StoreRequest::CountHints)? {
         StoreReply::HintCounts(counts) => Ok(counts.iter().map(|(_, count)| count).sum()),
         other => panic!("counting hints gave {other:?}"),
     }

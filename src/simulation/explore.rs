@@ -9,13 +9,13 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use super::Violation;
 use super::check::check;
 use super::coverage::Coverage;
-use super::detection::Detection;
+use super::detection::FailureDetectorStats;
 use super::faults::FaultKind;
 use super::plan::{SimulationPlan, Tempo};
-use super::workload::Run;
+use super::workload::WorkloadRun;
 
 /// Maximum number of reruns while shrinking a failure.
-const MAX_ATTEMPTS: u32 = 60;
+const MAX_SHRINK_ATTEMPTS: u32 = 60;
 
 /// Number of failing seeds after which a search stops, since they usually share one cause.
 pub const MAX_FAILURES: usize = 5;
@@ -26,7 +26,7 @@ thread_local! {
 }
 
 /// Installs a panic hook that records panics for [`run_seed`] to report instead of printing them.
-pub fn quiet_panics() {
+pub fn capture_panics() {
     std::panic::set_hook(Box::new(|info| {
         let text = info.to_string();
         LAST_PANIC.with(|last| *last.borrow_mut() = Some(text));
@@ -35,52 +35,52 @@ pub fn quiet_panics() {
 
 /// Outcome and statistics of a simulation run.
 #[derive(Clone, Debug, Default)]
-pub struct Played {
+pub struct RunResult {
     pub violation: Option<Violation>,
     /// The events leading up to the violation, if the plan enables tracing.
-    pub story: Vec<String>,
+    pub trace: Vec<String>,
     pub simulated_ms: u64,
     pub events: u64,
     pub operations: u64,
-    pub acknowledged: u64,
+    pub acknowledged_writes: u64,
     pub unavailable: u64,
     /// Number of strict table requests that got a definite result.
-    pub strict_answers: u64,
+    pub strict_responses: u64,
     pub faults: BTreeMap<FaultKind, u64>,
-    pub detection: Detection,
+    pub detection: FailureDetectorStats,
     /// The checks that were evaluated, and the exemptions that were needed.
     pub coverage: Coverage,
     pub trace_hash: u64,
 }
 
-impl Played {
+impl RunResult {
     /// Adds the statistics of another run.
-    pub fn join(&mut self, other: &Played) {
+    pub fn merge(&mut self, other: &RunResult) {
         self.simulated_ms += other.simulated_ms;
         self.events += other.events;
         self.operations += other.operations;
-        self.acknowledged += other.acknowledged;
+        self.acknowledged_writes += other.acknowledged_writes;
         self.unavailable += other.unavailable;
-        self.strict_answers += other.strict_answers;
+        self.strict_responses += other.strict_responses;
         for (kind, count) in &other.faults {
             *self.faults.entry(*kind).or_default() += count;
         }
-        self.detection.join(&other.detection);
-        self.coverage.join(&other.coverage);
+        self.detection.merge(&other.detection);
+        self.coverage.merge(&other.coverage);
     }
 }
 
 /// Runs the simulation for one seed and checks all invariants.
-pub fn play(seed: u64, plan: SimulationPlan) -> Played {
+pub fn run_seed(seed: u64, plan: SimulationPlan) -> RunResult {
     // Unwind safety: after a panic, `run` is only read to build the report.
     let mut run = None;
-    let outcome = catch_unwind(AssertUnwindSafe(|| match Run::new(seed, plan) {
-        Ok(formed) => {
-            let run = run.insert(formed);
-            run.play();
+    let outcome = catch_unwind(AssertUnwindSafe(|| match WorkloadRun::new(seed, plan) {
+        Ok(started) => {
+            let run = run.insert(started);
+            run.run_workload();
             check(run)
         }
-        Err(what) => Err(Violation { invariant: 0, item: None, at_ms: 0, what }),
+        Err(message) => Err(Violation { invariant: 0, item: None, at_ms: 0, message }),
     }));
     let violation = match outcome {
         Ok(Ok(())) => None,
@@ -88,30 +88,30 @@ pub fn play(seed: u64, plan: SimulationPlan) -> Played {
         Err(panic) => Some(Violation {
             invariant: 0,
             item: None,
-            at_ms: run.as_ref().map_or(0, |run| run.world.now_ms),
-            what: format!("panic: {}", panic_text(&*panic)),
+            at_ms: run.as_ref().map_or(0, |run| run.sim.now_ms),
+            message: format!("panic: {}", panic_text(&*panic)),
         }),
     };
     let Some(run) = run else {
-        return Played { violation, ..Played::default() };
+        return RunResult { violation, ..RunResult::default() };
     };
-    let story = match &violation {
-        Some(violation) => run.world.story(violation.item.as_ref()),
+    let trace = match &violation {
+        Some(violation) => run.sim.trace_lines(violation.item.as_ref()),
         None => Vec::new(),
     };
-    Played {
+    RunResult {
         violation,
-        story,
-        simulated_ms: run.world.now_ms,
-        events: run.world.happened,
+        trace,
+        simulated_ms: run.sim.now_ms,
+        events: run.sim.events_processed,
         operations: run.operations,
-        acknowledged: run.acknowledged,
+        acknowledged_writes: run.acknowledged,
         unavailable: run.unavailable,
-        strict_answers: run.strict.as_ref().map_or(0, |clients| clients.answered),
+        strict_responses: run.strict.as_ref().map_or(0, |clients| clients.completed_requests),
         faults: run.nemesis.counts.clone(),
-        trace_hash: run.world.trace_hash(),
-        detection: run.world.detection,
-        coverage: run.world.coverage,
+        trace_hash: run.sim.trace_hash(),
+        detection: run.sim.detection,
+        coverage: run.sim.coverage,
     }
 }
 
@@ -123,7 +123,7 @@ fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
         .downcast_ref::<&str>()
         .map(|text| (*text).to_owned())
         .or_else(|| panic.downcast_ref::<String>().cloned())
-        .unwrap_or_else(|| "without a word".to_owned())
+        .unwrap_or_else(|| "no message".to_owned())
 }
 
 /// Searches for a shorter plan with fewer fault kinds that violates the same invariant. Returns
@@ -132,38 +132,39 @@ pub fn shrink(seed: u64, plan: SimulationPlan, violation: &Violation) -> Simulat
     let mut attempts = 0;
     let mut fails = |plan: SimulationPlan| {
         attempts += 1;
-        attempts <= MAX_ATTEMPTS
-            && play(seed, plan)
+        attempts <= MAX_SHRINK_ATTEMPTS
+            && run_seed(seed, plan)
                 .violation
-                .is_some_and(|found| found.invariant == violation.invariant)
+                .is_some_and(|new_violation| new_violation.invariant == violation.invariant)
     };
-    let mut least = plan;
+    let mut smallest = plan;
     // First try ending the run at the time of the violation.
-    let shorter = SimulationPlan { lasts_ms: plan.lasts_ms.min(violation.at_ms), ..plan };
+    let shorter = SimulationPlan { duration_ms: plan.duration_ms.min(violation.at_ms), ..plan };
     if fails(shorter) {
-        least = shorter;
+        smallest = shorter;
     }
     for _ in 0..2 {
-        for kind in least.faults.kinds() {
-            let fewer = SimulationPlan { faults: least.faults.without(kind), ..least };
-            if fails(fewer) {
-                least = fewer;
+        for kind in smallest.faults.kinds() {
+            let fewer_faults = SimulationPlan { faults: smallest.faults.without(kind), ..smallest };
+            if fails(fewer_faults) {
+                smallest = fewer_faults;
             }
         }
-        let mut step_ms = least.lasts_ms / 2;
-        while step_ms > 0 && step_ms >= plan.lasts_ms / 64 {
-            let shorter = SimulationPlan { lasts_ms: least.lasts_ms - step_ms, ..least };
+        let mut step_ms = smallest.duration_ms / 2;
+        while step_ms > 0 && step_ms >= plan.duration_ms / 64 {
+            let shorter =
+                SimulationPlan { duration_ms: smallest.duration_ms - step_ms, ..smallest };
             if fails(shorter) {
-                least = shorter;
+                smallest = shorter;
             }
-            step_ms = (step_ms / 2).min(least.lasts_ms / 2);
+            step_ms = (step_ms / 2).min(smallest.duration_ms / 2);
         }
     }
-    least
+    smallest
 }
 
 /// Returns the command line that reproduces this run.
-pub fn command(seed: u64, plan: &SimulationPlan) -> String {
+pub fn replay_command(seed: u64, plan: &SimulationPlan) -> String {
     let tempo = match plan.tempo {
         Tempo::Hectic => "hectic",
         Tempo::Calm => "calm",
@@ -172,7 +173,7 @@ pub fn command(seed: u64, plan: &SimulationPlan) -> String {
     format!(
         "kinfold simulate --seed {seed} --tempo {tempo}{strict} --nodes {} --minutes {} --faults {} --trace",
         plan.settings.nodes,
-        plan.lasts_ms as f64 / 60_000.0,
+        plan.duration_ms as f64 / 60_000.0,
         plan.faults
     )
 }

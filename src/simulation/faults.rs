@@ -10,276 +10,288 @@
 //! To add a fault, extend [`FaultKind`] and its `name`, inject it in the `injection` module and, if
 //! it has a duration, undo it in `Nemesis::heal`.
 
-mod strikes;
+mod injection;
 
 use std::collections::BTreeMap;
 
 use super::clocks::NodeClock;
-use super::guests::Modules;
-pub use super::kinds::{FaultKind, FaultSet, UnknownFault};
-use super::members::Standing;
-use super::{World, detection};
-use crate::clock::Dice;
-use crate::store::memory::{FILES, Snapshot};
+pub use super::fault_kinds::{FaultKind, FaultSet, UnknownFault};
+use super::members::NodeRole;
+use super::module_runner::ModuleBehavior;
+use super::{Simulation, detection};
+use crate::clock::SeededRng;
+use crate::store::memory::{FILE_COUNT, StoreSnapshot};
 
 /// Maximum number of concurrent faults. With more, the cluster makes no progress and the run tests
 /// nothing.
-const MAX_AT_ONCE: usize = 4;
+const MAX_ACTIVE_FAULTS: usize = 4;
 /// Maximum injected wall clock offset, in seconds.
-const CLOCK_OFF_S: i64 = 3_600;
+const MAX_CLOCK_OFFSET_S: i64 = 3_600;
 /// Maximum injected clock drift: ten times the drift of a bad quartz oscillator.
 const MAX_DRIFT_PPM: u32 = 1_000;
 /// Maximum number of random draws to find a fault kind that the run enables.
-const DRAWS: u32 = 4;
+const MAX_FAULT_DRAWS: u32 = 4;
 /// Maximum duration of a fault, as a multiple of the mean interval between faults.
-const LASTS_PACES: u64 = 15;
+const MAX_DURATION_INTERVALS: u64 = 15;
 
 /// The action that ends an injected fault.
 #[derive(Clone, Debug)]
-enum Cure {
-    KindNetwork(FaultKind),
-    Mend(Vec<(usize, usize)>),
-    Free(Vec<(usize, usize)>),
-    RightSecret,
-    QuickNode(usize),
-    QuickDisk(usize),
+enum HealAction {
+    ResetNetwork(FaultKind),
+    RestoreLinks(Vec<(usize, usize)>),
+    UnclogLinks(Vec<(usize, usize)>),
+    RestoreSecret,
+    RestoreNodeSpeed(usize),
+    RestoreDiskSpeed(usize),
     Resume(usize),
-    Start(usize),
-    Room(usize),
-    ReadableDisk(usize),
-    WorkingModules(usize),
+    Restart(usize),
+    FreeDiskSpace(usize),
+    StopReadErrors(usize),
+    RestoreModules(usize),
     /// Cuts the power of a node whose disk has been ignoring fsync.
-    Truth(usize),
+    LoseWriteCache(usize),
 }
 
 /// Injects and heals the faults of a run, like Jepsen's nemesis.
 pub struct Nemesis {
-    dice: Dice,
+    rng: SeededRng,
     kinds: FaultSet,
     /// Mean interval between faults. Fault durations scale with it.
-    pace_ms: u64,
-    next_ms: u64,
+    fault_interval_ms: u64,
+    next_fault_ms: u64,
     /// Heal actions of the active faults, ordered by due time.
-    cures: BTreeMap<(u64, u64), Cure>,
-    struck: u64,
+    scheduled_heals: BTreeMap<(u64, u64), HealAction>,
+    heal_sequence: u64,
     /// Number of faults injected, by kind.
     pub counts: BTreeMap<FaultKind, u64>,
     /// Whether a disk has lost data. No new fault is injected until it is rebuilt.
-    destroyed: bool,
+    has_data_loss: bool,
     /// The simulation's count of strict store resets at the previous step.
-    set_aside: u64,
+    seen_strict_resets: u64,
     /// Number of nodes that may still be added.
-    joiners: usize,
+    joins_left: usize,
     /// A disk snapshot of a running node: the node, the earliest restore time and the contents.
-    snapshot: Option<(usize, u64, Snapshot)>,
+    snapshot: Option<(usize, u64, StoreSnapshot)>,
 }
 
 impl Nemesis {
-    pub fn new(seed: u64, kinds: FaultSet, pace_ms: u64, world: &mut World) -> Self {
+    pub fn new(seed: u64, kinds: FaultSet, fault_interval_ms: u64, sim: &mut Simulation) -> Self {
         let mut nemesis = Nemesis {
-            dice: Dice::from_seed(seed ^ 0x6e65_6d65_7369_7321),
+            rng: SeededRng::from_seed(seed ^ 0x6e65_6d65_7369_7321),
             kinds,
-            pace_ms,
-            next_ms: world.now_ms,
-            cures: BTreeMap::new(),
-            struck: 0,
+            fault_interval_ms,
+            next_fault_ms: sim.now_ms,
+            scheduled_heals: BTreeMap::new(),
+            heal_sequence: 0,
             counts: BTreeMap::new(),
-            destroyed: false,
-            set_aside: 0,
-            joiners: 2,
+            has_data_loss: false,
+            seen_strict_resets: 0,
+            joins_left: 2,
             snapshot: None,
         };
         // A wipe counts too, because an isolated node with an empty disk may bootstrap a second
         // cluster.
-        let mistakes = [FaultKind::Twin, FaultKind::Founding, FaultKind::Wipe];
-        world.may_be_mistaken = kinds.has_any(&mistakes);
-        if kinds.has(FaultKind::ClockDrift) {
-            for node in 0..world.len() {
-                let offset_us = match node < world.settings.wrong_clocks {
-                    true => nemesis.clock_error_us(),
+        let identity_faults =
+            [FaultKind::ClonedNode, FaultKind::IsolatedBootstrap, FaultKind::Wipe];
+        sim.rechecks_admission = kinds.contains_any(&identity_faults);
+        if kinds.contains(FaultKind::ClockDrift) {
+            for node in 0..sim.len() {
+                let offset_us = match node < sim.settings.max_wrong_clocks {
+                    true => nemesis.random_clock_offset_us(),
                     false => 0,
                 };
-                let drift_ppm = nemesis.below(u64::from(MAX_DRIFT_PPM) + 1) as u32;
-                world.nodes[node].clock = NodeClock { offset_us, drift_ppm };
-                nemesis.count(FaultKind::ClockDrift);
+                let drift_ppm = nemesis.random_below(u64::from(MAX_DRIFT_PPM) + 1) as u32;
+                sim.nodes[node].clock = NodeClock { offset_us, drift_ppm };
+                nemesis.count_fault(FaultKind::ClockDrift);
             }
         }
         nemesis
     }
 
-    fn below(&mut self, bound: u64) -> u64 {
-        self.dice.next_u64() % bound.max(1)
+    fn random_below(&mut self, bound: u64) -> u64 {
+        self.rng.next_u64() % bound.max(1)
     }
 
-    fn node(&mut self, world: &World) -> usize {
-        self.below(world.len() as u64) as usize
+    fn random_node(&mut self, sim: &Simulation) -> usize {
+        self.random_below(sim.len() as u64) as usize
     }
 
-    fn clock_error_us(&mut self) -> i64 {
-        let span = 2 * CLOCK_OFF_S * 1_000_000 + 1;
-        self.below(span as u64) as i64 - CLOCK_OFF_S * 1_000_000
+    fn random_clock_offset_us(&mut self) -> i64 {
+        let range = 2 * MAX_CLOCK_OFFSET_S * 1_000_000 + 1;
+        self.random_below(range as u64) as i64 - MAX_CLOCK_OFFSET_S * 1_000_000
     }
 
-    fn count(&mut self, kind: FaultKind) {
+    fn count_fault(&mut self, kind: FaultKind) {
         *self.counts.entry(kind).or_default() += 1;
     }
 
     /// Returns true if a disk has lost data and no faults are active, so that it should be rebuilt
     /// now.
-    pub fn wants_refill(&self) -> bool {
-        self.destroyed && self.cures.is_empty()
+    pub fn needs_rebuild(&self) -> bool {
+        self.has_data_loss && self.scheduled_heals.is_empty()
     }
 
     /// Records that all lost data has been rebuilt, which allows new faults.
-    pub fn refilled(&mut self) {
-        self.destroyed = false;
+    pub fn mark_rebuilt(&mut self) {
+        self.has_data_loss = false;
     }
 
     /// Heals the faults that are due to end, and injects the next fault if it is due.
-    pub fn act(&mut self, world: &mut World) {
-        while let Some(entry) = self.cures.first_entry() {
-            if entry.key().0 > world.now_ms {
+    pub fn step(&mut self, sim: &mut Simulation) {
+        while let Some(entry) = self.scheduled_heals.first_entry() {
+            if entry.key().0 > sim.now_ms {
                 break;
             }
-            let cure = entry.remove();
-            self.end(world, cure);
+            let heal_action = entry.remove();
+            self.heal(sim, heal_action);
         }
-        self.destroyed |= world.strict_set_aside > self.set_aside;
-        self.set_aside = world.strict_set_aside;
-        if world.now_ms < self.next_ms {
+        self.has_data_loss |= sim.strict_store_resets > self.seen_strict_resets;
+        self.seen_strict_resets = sim.strict_store_resets;
+        if sim.now_ms < self.next_fault_ms {
             return;
         }
-        self.next_ms = world.now_ms + 1 + self.below(2 * self.pace_ms);
-        let Some(kind) = self.draw() else { return };
-        if self.cures.len() < MAX_AT_ONCE && !self.destroyed {
-            self.strike(world, kind);
+        self.next_fault_ms = sim.now_ms + 1 + self.random_below(2 * self.fault_interval_ms);
+        let Some(kind) = self.choose_fault() else { return };
+        if self.scheduled_heals.len() < MAX_ACTIVE_FAULTS && !self.has_data_loss {
+            self.inject(sim, kind);
         }
     }
 
     /// Picks an enabled fault kind, or `None` if all draws miss. Drawing from all kinds means that
     /// disabling one kind barely changes the rest of the schedule. `WrongSecret` is a form of
     /// partition and alternates with `Partition`.
-    fn draw(&mut self) -> Option<FaultKind> {
-        let is_strangers_turn = self.struck % 2 == 1 || !self.kinds.has(FaultKind::Partition);
-        (0..DRAWS).find_map(|_| {
-            let choice = self.below(FaultKind::WrongSecret as u64) as usize;
+    fn choose_fault(&mut self) -> Option<FaultKind> {
+        let use_wrong_secret =
+            self.heal_sequence % 2 == 1 || !self.kinds.contains(FaultKind::Partition);
+        (0..MAX_FAULT_DRAWS).find_map(|_| {
+            let choice = self.random_below(FaultKind::WrongSecret as u64) as usize;
             let kind = match FaultKind::ALL[choice] {
-                FaultKind::Partition if is_strangers_turn => FaultKind::WrongSecret,
+                FaultKind::Partition if use_wrong_secret => FaultKind::WrongSecret,
                 kind => kind,
             };
-            let is_there = |kind: &FaultKind| self.kinds.has(*kind);
-            let drawn = Some(kind).filter(is_there);
-            drawn.or(Some(FaultKind::ALL[choice]).filter(is_there))
+            let is_enabled = |kind: &FaultKind| self.kinds.contains(*kind);
+            let drawn = Some(kind).filter(is_enabled);
+            drawn.or(Some(FaultKind::ALL[choice]).filter(is_enabled))
         })
     }
 
     /// Heals all active faults.
-    pub fn end_all(&mut self, world: &mut World) {
-        for (_, cure) in std::mem::take(&mut self.cures) {
-            self.end(world, cure);
+    pub fn heal_all(&mut self, sim: &mut Simulation) {
+        for (_, heal_action) in std::mem::take(&mut self.scheduled_heals) {
+            self.heal(sim, heal_action);
         }
     }
 
-    fn until(&mut self, world: &mut World, kind: FaultKind, cure: Cure) {
-        let lasts_ms = match kind {
+    fn schedule_random_heal(
+        &mut self,
+        sim: &mut Simulation,
+        kind: FaultKind,
+        heal_action: HealAction,
+    ) {
+        let duration_ms = match kind {
             // Keep most pauses short enough that the failure detector should tolerate them.
-            FaultKind::Pause if self.below(3) > 0 => {
-                self.below(detection::FORGIVEN_PAUSE_MS.min(2 * self.pace_ms)) + 1
+            FaultKind::Pause if self.random_below(3) > 0 => {
+                self.random_below(detection::TOLERATED_PAUSE_MS.min(2 * self.fault_interval_ms)) + 1
             }
-            _ => self.pace_ms / 2 + self.below(LASTS_PACES * self.pace_ms),
+            _ => {
+                self.fault_interval_ms / 2
+                    + self.random_below(MAX_DURATION_INTERVALS * self.fault_interval_ms)
+            }
         };
-        if let Cure::Resume(node) = cure {
-            if lasts_ms <= detection::FORGIVEN_PAUSE_MS {
-                world.detection.short_pauses += 1;
+        if let HealAction::Resume(node) = heal_action {
+            if duration_ms <= detection::TOLERATED_PAUSE_MS {
+                sim.detection.short_pauses += 1;
             } else {
-                world.trouble_node(node);
+                sim.record_node_fault(node);
             }
         }
-        self.ends_in(world, lasts_ms, cure);
+        self.schedule_heal(sim, duration_ms, heal_action);
     }
 
-    fn ends_in(&mut self, world: &World, in_ms: u64, cure: Cure) {
-        self.struck += 1;
-        self.cures.insert((world.now_ms + in_ms, self.struck), cure);
+    fn schedule_heal(&mut self, sim: &Simulation, delay_ms: u64, heal_action: HealAction) {
+        self.heal_sequence += 1;
+        self.scheduled_heals.insert((sim.now_ms + delay_ms, self.heal_sequence), heal_action);
     }
 
-    fn end(&mut self, world: &mut World, cure: Cure) {
-        world.tell(None, || format!("over: {cure:?}"));
-        match cure {
-            Cure::KindNetwork(FaultKind::Delay) => {
-                world.network.delay_max_ms = None;
-                world.trouble_all();
+    fn heal(&mut self, sim: &mut Simulation, heal_action: HealAction) {
+        sim.trace_event(None, || format!("heal: {heal_action:?}"));
+        match heal_action {
+            HealAction::ResetNetwork(FaultKind::Delay) => {
+                sim.network.delay_max_ms = None;
+                sim.record_cluster_fault();
             }
-            Cure::KindNetwork(FaultKind::Loss) => {
-                world.network.extra_loss = 0;
-                world.trouble_all();
+            HealAction::ResetNetwork(FaultKind::Loss) => {
+                sim.network.extra_loss = 0;
+                sim.record_cluster_fault();
             }
-            Cure::KindNetwork(_) => world.network.extra_duplication = 0,
-            Cure::Mend(links) => {
+            HealAction::ResetNetwork(_) => sim.network.extra_duplication = 0,
+            HealAction::RestoreLinks(links) => {
                 for (from, to) in links {
-                    world.network.mend(from, to);
-                    world.trouble(from, to);
+                    sim.network.restore_link(from, to);
+                    sim.record_link_fault(from, to);
                 }
             }
-            Cure::Free(links) => {
+            HealAction::UnclogLinks(links) => {
                 for (from, to) in links {
-                    let frames = world.network.free(from, to);
-                    world.release(frames);
-                    world.trouble(from, to);
+                    let frames = sim.network.unclog(from, to);
+                    sim.release_frames(frames);
+                    sim.record_link_fault(from, to);
                 }
             }
-            Cure::QuickNode(node) => {
-                world.nodes[node].slowness = 1;
-                world.trouble_node(node);
+            HealAction::RestoreNodeSpeed(node) => {
+                sim.nodes[node].slowdown = 1;
+                sim.record_node_fault(node);
             }
-            Cure::QuickDisk(node) => world.nodes[node].disk.slowness = 1,
-            Cure::RightSecret => world.network.strangers.clear(),
-            Cure::Resume(node) => world.resume(node),
-            Cure::Start(node) => {
-                let doomed = world.nodes[node].doomed.take();
-                if doomed.is_some_and(|doom| doom.torn) {
-                    world.nodes[node].disk.slowness = 1;
+            HealAction::RestoreDiskSpeed(node) => sim.nodes[node].disk.slowdown = 1,
+            HealAction::RestoreSecret => sim.network.wrong_secret_nodes.clear(),
+            HealAction::Resume(node) => sim.resume(node),
+            HealAction::Restart(node) => {
+                let scheduled_crash = sim.nodes[node].scheduled_crash.take();
+                if scheduled_crash.is_some_and(|crash| crash.tears_writes) {
+                    sim.nodes[node].disk.slowdown = 1;
                 }
-                let returns =
-                    matches!(world.nodes[node].standing, Standing::Member | Standing::Leaving);
-                if returns && !world.is_up(node) {
-                    world.start(node);
+                let should_restart =
+                    matches!(sim.nodes[node].role, NodeRole::Member | NodeRole::Leaving);
+                if should_restart && !sim.is_up(node) {
+                    sim.start(node);
                 }
             }
-            Cure::Room(node) => world.nodes[node].disk.full = false,
-            Cure::ReadableDisk(node) => world.nodes[node].disk.failing_reads = 0,
-            Cure::WorkingModules(node) => world.nodes[node].modules = Modules::Work,
-            Cure::Truth(node) => {
-                if world.is_up(node) {
-                    world.end(node, true);
+            HealAction::FreeDiskSpace(node) => sim.nodes[node].disk.full = false,
+            HealAction::StopReadErrors(node) => sim.nodes[node].disk.read_error_percent = 0,
+            HealAction::RestoreModules(node) => {
+                sim.nodes[node].module_behavior = ModuleBehavior::Normal
+            }
+            HealAction::LoseWriteCache(node) => {
+                if sim.is_up(node) {
+                    sim.terminate(node, true);
                 }
-                let torn = self.below(2 * u64::from(FILES)) as u32;
-                let torn = Some(torn).filter(|file| *file < FILES);
-                world.nodes[node].disk.come_to_light(torn);
-                let lasts_ms = 1 + self.below(2 * self.pace_ms);
-                self.ends_in(world, lasts_ms, Cure::Start(node));
+                let torn = self.random_below(2 * u64::from(FILE_COUNT)) as u32;
+                let torn = Some(torn).filter(|file| *file < FILE_COUNT);
+                sim.nodes[node].disk.lose_write_cache(torn);
+                let duration_ms = 1 + self.random_below(2 * self.fault_interval_ms);
+                self.schedule_heal(sim, duration_ms, HealAction::Restart(node));
             }
         }
     }
 }
 
-impl World {
+impl Simulation {
     /// Pauses a node's process and buffers its events.
     pub(super) fn pause(&mut self, node: usize) {
-        self.nodes[node].paused = Some(Vec::new());
-        self.nodes[node].paused_ms = self.now_ms;
+        self.nodes[node].paused_events = Some(Vec::new());
+        self.nodes[node].paused_at_ms = self.now_ms;
     }
 
     /// Resumes a paused node and immediately processes its buffered events.
     pub(super) fn resume(&mut self, node: usize) {
-        let Some(held) = self.nodes[node].paused.take() else {
+        let Some(buffered) = self.nodes[node].paused_events.take() else {
             return;
         };
-        if self.now_ms > self.nodes[node].paused_ms + detection::FORGIVEN_PAUSE_MS {
-            self.trouble_node(node);
+        if self.now_ms > self.nodes[node].paused_at_ms + detection::TOLERATED_PAUSE_MS {
+            self.record_node_fault(node);
         }
-        for event in held {
-            self.happen(event);
+        for event in buffered {
+            self.dispatch(event);
         }
     }
 }

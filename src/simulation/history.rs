@@ -4,53 +4,53 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::World;
+use super::Simulation;
 use super::tables::{SimTable, TABLES};
 use crate::protocol::id::ItemKey;
 use crate::protocol::siblings::SiblingSet;
 
 /// A bit set of indices into an item's write history.
 #[derive(Clone, Debug, Default)]
-pub struct Seen(Vec<u64>);
+pub struct WriteSet(Vec<u64>);
 
-impl Seen {
-    pub fn insert(&mut self, number: usize) {
-        let word = number / 64;
+impl WriteSet {
+    pub fn insert(&mut self, index: usize) {
+        let word = index / 64;
         if self.0.len() <= word {
             self.0.resize(word + 1, 0);
         }
-        self.0[word] |= 1 << (number % 64);
+        self.0[word] |= 1 << (index % 64);
     }
 
-    pub fn contains(&self, number: usize) -> bool {
-        let word = self.0.get(number / 64);
-        word.is_some_and(|word| word & (1 << (number % 64)) != 0)
+    pub fn contains(&self, index: usize) -> bool {
+        let word = self.0.get(index / 64);
+        word.is_some_and(|word| word & (1 << (index % 64)) != 0)
     }
 
-    pub fn join(&mut self, other: &Seen) {
+    pub fn union_with(&mut self, other: &WriteSet) {
         if self.0.len() < other.0.len() {
             self.0.resize(other.0.len(), 0);
         }
-        for (mine, theirs) in self.0.iter_mut().zip(&other.0) {
-            *mine |= theirs;
+        for (word, other_word) in self.0.iter_mut().zip(&other.0) {
+            *word |= other_word;
         }
     }
 }
 
 /// A write and its outcome, from the client's point of view.
 #[derive(Clone, Debug)]
-pub struct Write {
+pub struct ClientWrite {
     /// The written value, or `None` for a delete.
     pub value: Option<Bytes>,
     /// Earlier writes of the item that the client had observed, which this write supersedes.
-    pub seen: Seen,
+    pub observed_writes: WriteSet,
     /// Whether the client received an acknowledgement.
     pub acknowledged: bool,
     /// Whether enough replicas acknowledged the write that it must survive the plan's faults.
-    pub survives: bool,
-    pub asked_ms: u64,
+    pub must_survive: bool,
+    pub sent_at_ms: u64,
     /// Expiry time in simulation time, if the write has a TTL.
-    pub ends_ms: Option<u64>,
+    pub expires_at_ms: Option<u64>,
     /// The client's retry after many other writes, if it sent one.
     pub late_retry: Option<LateRetry>,
 }
@@ -67,62 +67,62 @@ pub struct LateRetry {
 
 /// A write acknowledged by a strict quorum, that is, by primaries only.
 #[derive(Clone, Copy, Debug)]
-pub struct Strict {
+pub struct StrictQuorumWrite {
     pub write: usize,
     pub w: u32,
-    pub at_ms: u64,
+    pub acked_at_ms: u64,
 }
 
 /// A counter increment that the client sent twice and that must be applied at most once.
 #[derive(Clone, Copy, Debug)]
-struct Twice {
+struct DuplicatedIncrement {
     amount: i64,
-    is_added: bool,
+    is_acknowledged: bool,
 }
 
 /// All client operations on one item.
 #[derive(Clone, Debug)]
-pub struct History {
+pub struct ItemHistory {
     pub table: SimTable,
     pub key: Vec<u8>,
     pub item: ItemKey,
-    pub writes: Vec<Write>,
+    pub writes: Vec<ClientWrite>,
     by_value: BTreeMap<Bytes, usize>,
-    pub strict: Vec<Strict>,
-    pub lines_asked: BTreeSet<String>,
+    pub quorum_writes: Vec<StrictQuorumWrite>,
+    pub lines_sent: BTreeSet<String>,
     pub lines_acknowledged: BTreeSet<String>,
     /// Increments that were sent twice, by operation id.
-    twice: BTreeMap<u64, Twice>,
+    duplicated: BTreeMap<u64, DuplicatedIncrement>,
     /// Sum of the acknowledged counter increments.
-    pub sum: i64,
+    pub acknowledged_sum: i64,
     /// Sum of the negative increments whose outcome is unknown.
-    pub less: i64,
-    pub more: i64,
+    pub indeterminate_min: i64,
+    pub indeterminate_max: i64,
 }
 
-impl History {
+impl ItemHistory {
     /// Creates an empty history for each item of the workload.
-    pub fn of_all(world: &World) -> Vec<History> {
+    pub fn for_all_items(sim: &Simulation) -> Vec<ItemHistory> {
         let mut items = Vec::new();
         for table in TABLES {
-            let Some(id) = world.table_id(table.name) else {
+            let Some(id) = sim.table_id(table.name) else {
                 continue;
             };
-            for number in 0..table.keys {
-                let key = format!("k{number}").into_bytes();
-                items.push(History {
+            for index in 0..table.key_count {
+                let key = format!("k{index}").into_bytes();
+                items.push(ItemHistory {
                     table,
                     item: ItemKey::new(id, &key, None),
                     key,
                     writes: Vec::new(),
                     by_value: BTreeMap::new(),
-                    strict: Vec::new(),
-                    lines_asked: BTreeSet::new(),
+                    quorum_writes: Vec::new(),
+                    lines_sent: BTreeSet::new(),
                     lines_acknowledged: BTreeSet::new(),
-                    twice: BTreeMap::new(),
-                    sum: 0,
-                    less: 0,
-                    more: 0,
+                    duplicated: BTreeMap::new(),
+                    acknowledged_sum: 0,
+                    indeterminate_min: 0,
+                    indeterminate_max: 0,
                 });
             }
         }
@@ -135,64 +135,71 @@ impl History {
     }
 
     /// Records a write that is about to be sent and returns its index.
-    pub fn add_write(&mut self, write: Write) -> usize {
-        let number = self.writes.len();
+    pub fn add_write(&mut self, write: ClientWrite) -> usize {
+        let index = self.writes.len();
         if let Some(value) = &write.value {
-            self.by_value.insert(value.clone(), number);
+            self.by_value.insert(value.clone(), index);
         }
         self.writes.push(write);
-        number
+        index
     }
 
     /// Returns the index of the write with this value, or `None` if no client wrote it.
-    pub fn write_of(&self, value: &Bytes) -> Option<usize> {
+    pub fn write_index_of(&self, value: &Bytes) -> Option<usize> {
         self.by_value.get(value).copied()
     }
 
     /// Returns the writes that a client observes by reading `set`: its siblings and everything that
     /// their writers had observed. The set's causal context may cover more.
-    pub fn seen_in(&self, set: &SiblingSet) -> Seen {
-        let mut seen = Seen::default();
+    pub fn writes_observed_in(&self, set: &SiblingSet) -> WriteSet {
+        let mut observed_writes = WriteSet::default();
         for (_, version) in set.siblings() {
-            let number = version.value.as_ref().and_then(|value| self.write_of(value));
-            if let Some(number) = number {
-                seen.insert(number);
-                seen.join(&self.writes[number].seen);
+            let index = version.value.as_ref().and_then(|value| self.write_index_of(value));
+            if let Some(index) = index {
+                observed_writes.insert(index);
+                observed_writes.union_with(&self.writes[index].observed_writes);
             }
         }
-        seen
+        observed_writes
     }
 
     /// Records that a strict quorum of `w` primaries acknowledged a write.
-    pub fn note_strict(&mut self, write: usize, w: u32, at_ms: u64) {
-        self.strict.push(Strict { write, w, at_ms });
+    pub fn record_quorum_write(&mut self, write: usize, w: u32, acked_at_ms: u64) {
+        self.quorum_writes.push(StrictQuorumWrite { write, w, acked_at_ms });
     }
 
     /// Records an acknowledged or indeterminate counter increment. Attempts with the same
     /// `duplicate_id` count as one increment.
-    pub fn on_addition(&mut self, amount: i64, twice: Option<u64>, is_added: bool) {
-        match twice {
+    pub fn record_increment(
+        &mut self,
+        amount: i64,
+        duplicate_id: Option<u64>,
+        is_acknowledged: bool,
+    ) {
+        match duplicate_id {
             Some(operation) => {
-                let known =
-                    self.twice.entry(operation).or_insert(Twice { amount, is_added: false });
-                known.is_added |= is_added;
+                let increment = self
+                    .duplicated
+                    .entry(operation)
+                    .or_insert(DuplicatedIncrement { amount, is_acknowledged: false });
+                increment.is_acknowledged |= is_acknowledged;
             }
-            None if is_added => self.sum += amount,
-            None => self.unknown(amount),
+            None if is_acknowledged => self.acknowledged_sum += amount,
+            None => self.record_indeterminate(amount),
         }
     }
 
     /// Adds each duplicated increment to the totals once. Call this after all attempts have
     /// finished.
-    pub fn count_twice(&mut self) {
-        for (_, twice) in std::mem::take(&mut self.twice) {
-            self.on_addition(twice.amount, None, twice.is_added);
+    pub fn finalize_duplicates(&mut self) {
+        for (_, duplicated) in std::mem::take(&mut self.duplicated) {
+            self.record_increment(duplicated.amount, None, duplicated.is_acknowledged);
         }
     }
 
     /// Widens the counter's bounds by an increment whose outcome is unknown.
-    fn unknown(&mut self, amount: i64) {
-        self.less += amount.min(0);
-        self.more += amount.max(0);
+    fn record_indeterminate(&mut self, amount: i64) {
+        self.indeterminate_min += amount.min(0);
+        self.indeterminate_max += amount.max(0);
     }
 }

@@ -24,34 +24,35 @@ use kinfold_protocol::{self as protocol, format};
 use kinfold_reconcile as reconcile;
 use kinfold_store as store;
 
-mod asking;
+mod admission;
 mod audit;
 pub mod backup;
-mod change_readers;
+mod change_feed;
 mod check;
+mod client_requests;
 mod clocks;
 pub mod coverage;
 pub mod detection;
 mod disk;
+mod event_loop;
 mod expiry;
 pub mod explore;
+mod fault_kinds;
 pub mod faults;
-mod guests;
 pub mod history;
-mod identity;
-mod kinds;
-mod lists;
 pub mod members;
 #[cfg(test)]
 mod model;
-#[cfg(test)]
-mod mutants;
+mod module_runner;
+pub mod module_simulation;
 mod network;
 pub mod plan;
-mod play;
+#[cfg(test)]
+mod planted_bugs;
 mod publish;
 #[cfg(test)]
 mod repair;
+mod scans;
 pub mod seeds;
 pub mod settings;
 mod strict;
@@ -59,7 +60,6 @@ pub mod tables;
 mod trace;
 #[cfg(test)]
 mod transcripts;
-pub mod trial;
 mod violation;
 pub mod workload;
 
@@ -68,181 +68,182 @@ use std::hash::{DefaultHasher, Hasher};
 
 use bytes::Bytes;
 
-use self::asking::Patience;
 use self::audit::StoreAudit;
+use self::client_requests::WriteDeadlines;
 use self::clocks::NodeClock;
 use self::coverage::Coverage;
-use self::detection::{Detection, End};
-use self::disk::{Disk, set_of};
-use self::guests::{Modules, Scene};
-use self::members::Standing;
+use self::detection::{CrashRecord, FailureDetectorStats};
+use self::disk::{SimDisk, read_sibling_set};
+use self::event_loop::ScheduledCrash;
+use self::members::NodeRole;
+use self::module_runner::{ModuleBehavior, Scenario};
 use self::network::{Frame, Network};
-use self::play::Doom;
-pub use self::settings::{CALM_UPKEEP, HECTIC_UPKEEP, NO_UPKEEP, Settings};
+pub use self::settings::{FAST_REPAIR, NO_REPAIR, NORMAL_REPAIR, SimSettings};
 pub use self::tables::{RAW_TABLE, UNION_TABLE};
 use self::trace::Tracer;
 pub use self::violation::Violation;
-use crate::clock::Dice;
-use crate::protocol::catalog::{Applied, Digest};
-use crate::protocol::changes::Changes;
+use crate::clock::SeededRng;
+use crate::protocol::catalog::{ChangeOutcome, Digest};
+use crate::protocol::changes::ChangeFeedPage;
 use crate::protocol::dot::Dot;
 use crate::protocol::effect::{
-    Address, GuestReply, Input, JobId, Page, RequestId, StoreError, StoreReply, StoreRequest,
+    Address, Input, JobId, ModuleResponse, RequestId, ScanPage, StoreError, StoreReply,
+    StoreRequest,
 };
-use crate::protocol::id::{ItemKey, NodeId, Partition, Position, TableId};
-use crate::protocol::machine::{Machine, PublishRefused};
-use crate::protocol::membership::{Identity, Pace};
-use crate::protocol::message::{ItemRequest, Message, Refusal, Response};
+use crate::protocol::id::{ItemKey, NodeId, Partition, RingPosition, TableId};
+use crate::protocol::machine::{Machine, PublishError};
+use crate::protocol::membership::{GossipTiming, NodeIdentity};
+use crate::protocol::message::{ItemRequest, Message, Rejection, Response};
 use crate::protocol::siblings::SiblingSet;
 use crate::protocol::strict::request::Response as StrictResponse;
 use crate::protocol::time::Now;
 use crate::store::Store;
 
 /// An entry in the simulation's event queue.
-enum Event {
+enum SimEvent {
     Tick {
         node: usize,
-        life: u64,
+        incarnation: u64,
     },
     Deliver(Frame),
     Undelivered {
         node: usize,
-        life: u64,
+        incarnation: u64,
         to: NodeId,
         message: Box<Message>,
         /// Whether delivery failed because the negotiated wire version cannot encode the message.
-        unsaid: bool,
+        unsupported_by_peer: bool,
     },
     /// The connection to a crashed peer is reset.
     Disconnected {
         node: usize,
-        life: u64,
+        incarnation: u64,
         peer: NodeId,
     },
     /// A node's store commits its next queued write.
     Commit {
         node: usize,
-        life: u64,
+        incarnation: u64,
     },
     /// A node's store executes a read.
-    ReadNow {
+    StoreRead {
         node: usize,
-        life: u64,
+        incarnation: u64,
         job: JobId,
         request: Box<StoreRequest>,
     },
-    Stored {
+    StoreCompleted {
         node: usize,
-        life: u64,
+        incarnation: u64,
         job: JobId,
         reply: Box<Result<StoreReply, StoreError>>,
     },
-    Guest {
+    ModuleCompleted {
         node: usize,
-        life: u64,
+        incarnation: u64,
         job: JobId,
-        reply: GuestReply,
+        reply: ModuleResponse,
     },
     /// A node that was not admitted to the cluster tries to start again.
-    Knock {
+    RetryAdmission {
         node: usize,
-        life: u64,
+        incarnation: u64,
     },
     /// A resumed node receives a client request that arrived while it was paused.
-    Asked {
+    ClientRequest {
         node: usize,
-        life: u64,
+        incarnation: u64,
         request: RequestId,
         item: Box<ItemRequest>,
-        asked_ms: u64,
+        sent_at_ms: u64,
     },
     /// A client request for a strict table reaches a node.
-    AskedStrict {
+    StrictClientRequest {
         node: usize,
-        life: u64,
+        incarnation: u64,
         input: Box<Input>,
-        asked_ms: u64,
+        sent_at_ms: u64,
     },
     /// A node finishes writing a received module to disk.
-    Kept {
+    ModulePersisted {
         node: usize,
-        life: u64,
+        incarnation: u64,
         digest: Digest,
     },
 }
 
 /// The durable and volatile state of one simulated node.
 struct SimNode {
-    identity: Identity,
-    disk: Disk,
+    identity: NodeIdentity,
+    disk: SimDisk,
     clock: NodeClock,
-    modules: Modules,
+    module_behavior: ModuleBehavior,
     /// The node's state machine, or `None` while the node is down.
     machine: Option<Machine>,
     /// Incremented at each start. Events addressed to earlier incarnations are dropped.
-    life: u64,
+    incarnation: u64,
     started_ms: u64,
     /// When and how the node last crashed.
-    end: Option<End>,
+    last_crash: Option<CrashRecord>,
     /// Factor by which all of the node's delays are multiplied.
-    slowness: u64,
+    slowdown: u64,
     /// Events buffered while the node is paused. `None` if it is not paused.
-    paused: Option<Vec<Event>>,
+    paused_events: Option<Vec<SimEvent>>,
     /// Start time of the node's latest pause.
-    paused_ms: u64,
+    paused_at_ms: u64,
     /// A pending crash that interrupts the node in the middle of a future event.
-    doomed: Option<Doom>,
-    standing: Standing,
+    scheduled_crash: Option<ScheduledCrash>,
+    role: NodeRole,
 }
 
 /// A simulated cluster: its nodes, network, event queue and observers.
-pub struct World {
-    settings: Settings,
+pub struct Simulation {
+    settings: SimSettings,
     pub now_ms: u64,
     /// Pending events, ordered by virtual time and then by scheduling order.
-    events: BTreeMap<(u64, u64), Event>,
-    planned: u64,
+    events: BTreeMap<(u64, u64), SimEvent>,
+    event_sequence: u64,
     /// Number of events processed so far.
-    pub happened: u64,
-    dice: Dice,
+    pub events_processed: u64,
+    rng: SeededRng,
     nodes: Vec<SimNode>,
     by_address: BTreeMap<Address, usize>,
     network: Network,
     /// Responses to item requests that the test has not consumed yet.
     pub responses: BTreeMap<RequestId, Response>,
     /// Results of catalog changes that the test has not consumed yet.
-    pub outcomes: BTreeMap<RequestId, Result<Applied, PublishRefused>>,
+    pub publish_outcomes: BTreeMap<RequestId, Result<ChangeOutcome, PublishError>>,
     /// Scan responses that the test has not consumed yet.
-    pages: BTreeMap<RequestId, Result<Page, Refusal>>,
+    pages: BTreeMap<RequestId, Result<ScanPage, Rejection>>,
     /// Change feed responses that the test has not consumed yet.
-    changes: BTreeMap<RequestId, Result<Changes, Refusal>>,
+    changes: BTreeMap<RequestId, Result<ChangeFeedPage, Rejection>>,
     /// Strict table responses that the test has not consumed yet.
     strict_responses: BTreeMap<RequestId, StrictResponse>,
     /// Partition and key of each item in the strict table. Empty if the run has no strict table.
-    strict_places: Vec<(Partition, ItemKey)>,
+    strict_items: Vec<(Partition, ItemKey)>,
     /// Number of times that a node discarded its outdated strict table data.
-    strict_set_aside: u64,
+    strict_store_resets: u64,
     next_request: u64,
-    patience: Patience,
+    write_deadlines: WriteDeadlines,
     /// The value written under each dot, for checking that dots are unique.
-    pub minted: BTreeMap<Dot, Option<Bytes>>,
+    pub value_by_dot: BTreeMap<Dot, Option<Bytes>>,
     /// Tables in which clients write each value only once, so that a value identifies its write.
-    registers: BTreeSet<TableId>,
-    dots: BTreeMap<Bytes, Dot>,
+    register_tables: BTreeSet<TableId>,
+    dot_by_value: BTreeMap<Bytes, Dot>,
     /// Total number of row changes across all stores.
     pub row_writes: u64,
     /// The first invariant violation, which ends the run.
     pub violation: Option<Violation>,
-    pub detection: Detection,
+    pub detection: FailureDetectorStats,
     /// The checks that this run evaluated, and the exemptions that it needed.
     coverage: Coverage,
     audit: StoreAudit,
     /// Whether running nodes periodically repeat their admission check. Set if faults can give a
     /// node a wrong identity.
-    may_be_mistaken: bool,
-    scene: Scene,
+    rechecks_admission: bool,
+    scenario: Scenario,
     tracer: Option<Tracer>,
-    trace: DefaultHasher,
+    trace_hasher: DefaultHasher,
 }
 
 fn address(node: usize) -> Address {
@@ -250,97 +251,97 @@ fn address(node: usize) -> Address {
 }
 
 /// Number of nodes that every node lists as gossip seeds.
-const SEEDS: usize = 3;
+const SEED_NODE_COUNT: usize = 3;
 
-impl World {
+impl Simulation {
     /// Creates a cluster and starts all its nodes.
-    pub fn new(seed: u64, settings: Settings) -> Self {
-        let scene = match settings.follows {
-            true => Scene::followed(),
-            false => Scene::default(),
+    pub fn new(seed: u64, settings: SimSettings) -> Self {
+        let scenario = match settings.change_feeds {
+            true => Scenario::with_change_feeds(),
+            false => Scenario::default(),
         };
-        World::of(seed, settings, scene)
+        Simulation::with_scenario(seed, settings, scenario)
     }
 
     /// Creates and starts a cluster with custom tables and modules.
-    fn of(seed: u64, settings: Settings, scene: Scene) -> Self {
-        let mut world = World {
+    fn with_scenario(seed: u64, settings: SimSettings, scenario: Scenario) -> Self {
+        let mut sim = Simulation {
             settings,
             now_ms: 0,
             events: BTreeMap::new(),
-            planned: 0,
-            happened: 0,
-            dice: Dice::from_seed(seed),
+            event_sequence: 0,
+            events_processed: 0,
+            rng: SeededRng::from_seed(seed),
             nodes: Vec::new(),
             by_address: BTreeMap::new(),
             network: Network::default(),
             responses: BTreeMap::new(),
-            outcomes: BTreeMap::new(),
+            publish_outcomes: BTreeMap::new(),
             pages: BTreeMap::new(),
             changes: BTreeMap::new(),
             strict_responses: BTreeMap::new(),
-            strict_places: Vec::new(),
-            strict_set_aside: 0,
+            strict_items: Vec::new(),
+            strict_store_resets: 0,
             next_request: 0,
-            patience: Patience::default(),
-            minted: BTreeMap::new(),
-            registers: BTreeSet::new(),
-            dots: BTreeMap::new(),
+            write_deadlines: WriteDeadlines::default(),
+            value_by_dot: BTreeMap::new(),
+            register_tables: BTreeSet::new(),
+            dot_by_value: BTreeMap::new(),
             row_writes: 0,
             violation: None,
-            detection: Detection::default(),
+            detection: FailureDetectorStats::default(),
             coverage: Coverage::default(),
             audit: StoreAudit::default(),
-            may_be_mistaken: false,
-            scene,
+            rechecks_admission: false,
+            scenario,
             tracer: None,
-            trace: DefaultHasher::new(),
+            trace_hasher: DefaultHasher::new(),
         };
         for _ in 0..settings.nodes {
-            world.add();
+            sim.add_node();
         }
         for node in 0..settings.nodes {
-            world.start(node);
+            sim.start(node);
         }
-        world
+        sim
     }
 
     /// Starts recording a per-item event trace.
-    pub fn keep_story(&mut self) {
+    pub fn enable_tracing(&mut self) {
         self.tracer = Some(Tracer::default());
     }
 
     /// Adds a stopped node and returns its index. When started, it joins through the seed nodes.
-    pub fn add(&mut self) -> usize {
+    pub fn add_node(&mut self) -> usize {
         let node = self.nodes.len();
         let name = format!("n{node}");
-        let identity = Identity {
-            node: NodeId::of(&name),
+        let identity = NodeIdentity {
+            node: NodeId::from_name(&name),
             name: name.into(),
             address: address(node),
             weight_milli: 1000,
             zone: "z".into(),
             wire_version: format::NEWEST,
-            seeds: (0..self.settings.nodes.min(SEEDS)).map(address).collect(),
+            seeds: (0..self.settings.nodes.min(SEED_NODE_COUNT)).map(address).collect(),
             partitions: self.settings.partitions,
             replicas: 3,
         };
         self.by_address.insert(address(node), node);
-        let disk = Disk::new(self.dice.next_u64());
+        let disk = SimDisk::new(self.rng.next_u64());
         self.nodes.push(SimNode {
             identity,
             disk,
             clock: NodeClock::default(),
-            modules: Modules::default(),
+            module_behavior: ModuleBehavior::default(),
             machine: None,
-            life: 0,
+            incarnation: 0,
             started_ms: 0,
-            end: None,
-            slowness: 1,
-            paused: None,
-            paused_ms: 0,
-            doomed: None,
-            standing: Standing::Member,
+            last_crash: None,
+            slowdown: 1,
+            paused_events: None,
+            paused_at_ms: 0,
+            scheduled_crash: None,
+            role: NodeRole::Member,
         });
         node
     }
@@ -349,43 +350,48 @@ impl World {
         self.nodes[node].clock.now(self.now_ms)
     }
 
-    fn below(&mut self, bound: u64) -> u64 {
-        self.dice.next_u64() % bound.max(1)
+    fn random_below(&mut self, bound: u64) -> u64 {
+        self.rng.next_u64() % bound.max(1)
     }
 
     /// Returns the factor by which a node's delays are multiplied.
-    fn slowness(&self, node: usize) -> u64 {
-        self.nodes[node].slowness
+    fn slowdown(&self, node: usize) -> u64 {
+        self.nodes[node].slowdown
     }
 
-    fn plan(&mut self, in_ms: u64, event: Event) {
-        self.planned += 1;
-        self.events.insert((self.now_ms + in_ms, self.planned), event);
+    fn schedule(&mut self, delay_ms: u64, event: SimEvent) {
+        self.event_sequence += 1;
+        self.events.insert((self.now_ms + delay_ms, self.event_sequence), event);
     }
 
     /// Records an invariant violation. Only the first is kept, because later ones are usually its
     /// consequences.
-    fn violated(&mut self, invariant: u8, item: Option<&ItemKey>, what: impl FnOnce() -> String) {
+    fn report_violation(
+        &mut self,
+        invariant: u8,
+        item: Option<&ItemKey>,
+        message: impl FnOnce() -> String,
+    ) {
         if self.violation.is_none() {
-            let what = what();
-            self.tell(item, || format!("VIOLATED: {what}"));
+            let message = message();
+            self.trace_event(item, || format!("VIOLATED: {message}"));
             self.violation =
-                Some(Violation { invariant, item: item.cloned(), at_ms: self.now_ms, what });
+                Some(Violation { invariant, item: item.cloned(), at_ms: self.now_ms, message });
         }
     }
 
     /// Appends an event to the trace, if tracing is enabled.
-    fn tell(&mut self, item: Option<&ItemKey>, text: impl FnOnce() -> String) {
+    fn trace_event(&mut self, item: Option<&ItemKey>, text: impl FnOnce() -> String) {
         if let Some(tracer) = &mut self.tracer {
-            tracer.tell(self.now_ms, item, text());
+            tracer.record(self.now_ms, item, text());
         }
     }
 
     /// Returns the most recent trace lines for an item and for the cluster. Empty if tracing is
     /// disabled.
-    pub fn story(&self, item: Option<&ItemKey>) -> Vec<String> {
+    pub fn trace_lines(&self, item: Option<&ItemKey>) -> Vec<String> {
         let tracer = self.tracer.as_ref();
-        tracer.map_or_else(Vec::new, |tracer| tracer.story(item))
+        tracer.map_or_else(Vec::new, |tracer| tracer.trace_lines(item))
     }
 
     /// Starts a new incarnation of a node from its stored state, if it passes the admission check.
@@ -394,9 +400,9 @@ impl World {
         let Some(persisted) = self.admit(node) else {
             return;
         };
-        let seed = self.dice.next_u64();
+        let seed = self.rng.next_u64();
         let now = self.now(node);
-        let pace = Pace::new(self.settings.gossip_interval_ms);
+        let pace = GossipTiming::new(self.settings.gossip_interval_ms);
         // Add the current members to the seed list, as an operator would, because the original
         // seeds may have left.
         let members: Vec<_> = self.members().into_iter().map(address).collect();
@@ -404,65 +410,68 @@ impl World {
         let missing = members.into_iter().filter(|seed| !seeds.contains(seed));
         let missing: Vec<_> = missing.collect();
         seeds.extend(missing);
-        let sim = &mut self.nodes[node];
-        sim.life += 1;
-        sim.started_ms = self.now_ms;
+        let sim_node = &mut self.nodes[node];
+        sim_node.incarnation += 1;
+        sim_node.started_ms = self.now_ms;
         // Every third incarnation uses the 0.1 wire version, so that restarts exercise upgrades,
         // downgrades and mixed-version clusters.
-        let is_first = (node as u64 + sim.life).is_multiple_of(3);
-        sim.identity.wire_version =
-            if self.settings.mixes_releases && is_first { format::FIRST } else { format::NEWEST };
-        let life = sim.life;
-        let mut dice = Dice::from_seed(seed);
+        let runs_old_version = (node as u64 + sim_node.incarnation).is_multiple_of(3);
+        sim_node.identity.wire_version = if self.settings.mixed_versions && runs_old_version {
+            format::FIRST_VERSION
+        } else {
+            format::NEWEST
+        };
+        let incarnation = sim_node.incarnation;
+        let mut rng = SeededRng::from_seed(seed);
         let (mut machine, mut effects) = Machine::new(
-            sim.identity.clone(),
+            sim_node.identity.clone(),
             pace,
             persisted,
-            sim.disk.store.incarnation(),
+            sim_node.disk.store.incarnation(),
             now,
-            Box::new(move || dice.next_u64()),
+            Box::new(move || rng.next_u64()),
         );
-        machine.set_upkeep(self.settings.upkeep);
-        let kept = sim.disk.store.strict().expect("memory is readable");
-        effects.extend(machine.keep_strict(kept));
+        machine.set_repair_settings(self.settings.repair);
+        let strict_state = sim_node.disk.store.load_strict_state().expect("memory is readable");
+        effects.extend(machine.load_raft_state(strict_state));
         // Every node's config file defines the same tables.
-        let propose = self.scene.tables.clone();
-        let (_, more) = machine.change_catalog(now, |catalog| propose(catalog));
-        effects.extend(more);
-        let sim = &mut self.nodes[node];
-        self.registers = tables::registers(machine.tables());
-        sim.machine = Some(machine);
-        self.note_start(node);
-        self.trouble_node(node);
-        self.forget_opinions(node);
-        let name = self.name(node);
-        self.tell(None, || format!("{name} starts"));
+        let propose = self.scenario.tables.clone();
+        let (_, catalog_effects) = machine.change_catalog(now, |catalog| propose(catalog));
+        effects.extend(catalog_effects);
+        let sim_node = &mut self.nodes[node];
+        self.register_tables = tables::register_table_ids(machine.tables());
+        sim_node.machine = Some(machine);
+        self.persist_incarnation(node);
+        self.record_node_fault(node);
+        self.reset_liveness_view(node);
+        let name = self.trace_name(node);
+        self.trace_event(None, || format!("{name} starts"));
         let tick_ms = self.settings.tick_ms;
-        self.plan(tick_ms, Event::Tick { node, life });
-        self.carry_out(node, effects);
-        self.show_shelf(node);
+        self.schedule(tick_ms, SimEvent::Tick { node, incarnation });
+        self.execute_effects(node, effects);
+        self.report_stored_modules(node);
     }
 
     /// Crashes a node immediately. Uncommitted writes are lost.
     pub fn crash(&mut self, node: usize) {
-        self.end(node, false);
+        self.terminate(node, false);
     }
 
     /// Terminates a node's process. If `silent`, its host drops packets instead of refusing
     /// connections.
-    fn end(&mut self, node: usize, silent: bool) {
+    fn terminate(&mut self, node: usize, silent: bool) {
         let at_ms = self.now_ms;
-        let sim = &mut self.nodes[node];
-        sim.machine = None;
-        sim.disk.queue.clear();
-        sim.paused = None;
-        sim.doomed = None;
-        sim.end = Some(End { at_ms, silent });
-        self.note(&[1, node as u8]);
-        let name = self.name(node);
-        self.tell(None, || {
-            let how = if silent { " in silence" } else { "" };
-            format!("{name} ends{how}")
+        let sim_node = &mut self.nodes[node];
+        sim_node.machine = None;
+        sim_node.disk.queue.clear();
+        sim_node.paused_events = None;
+        sim_node.scheduled_crash = None;
+        sim_node.last_crash = Some(CrashRecord { at_ms, silent });
+        self.hash_event(&[1, node as u8]);
+        let name = self.trace_name(node);
+        self.trace_event(None, || {
+            let suffix = if silent { " silently" } else { "" };
+            format!("{name} crashes{suffix}")
         });
         if !silent {
             self.break_connections(node);
@@ -472,8 +481,8 @@ impl World {
     /// Erases a node's disk. The node must be down.
     pub fn wipe(&mut self, node: usize) {
         assert!(self.nodes[node].machine.is_none(), "the node is up");
-        let incarnation = self.dice.next_u64();
-        self.nodes[node].disk = Disk::new(incarnation);
+        let incarnation = self.rng.next_u64();
+        self.nodes[node].disk = SimDisk::new(incarnation);
     }
 
     /// Returns true if the node is running or paused.
@@ -482,30 +491,31 @@ impl World {
     }
 
     /// Cuts a link in one direction.
-    pub fn cut(&mut self, from: usize, to: usize) {
+    pub fn cut_link(&mut self, from: usize, to: usize) {
         self.network.cut(from, to);
     }
 
     /// Restores all cut links. Does not restart nodes or stop random message loss.
-    pub fn mend(&mut self) {
-        self.network.mend_all();
+    pub fn restore_links(&mut self) {
+        self.network.restore_all_links();
     }
 
     /// Restores all cut links, disables background message loss and duplication, and restarts
     /// crashed nodes.
     pub fn heal(&mut self) {
-        self.network.mend_all();
-        self.settings.loss = 0;
-        self.settings.duplication = 0;
+        self.network.restore_all_links();
+        self.settings.loss_percent = 0;
+        self.settings.duplication_percent = 0;
         self.start_all();
     }
 
     /// Cancels scheduled crashes and starts every member that is down.
     fn start_all(&mut self) {
         for node in 0..self.nodes.len() {
-            self.nodes[node].doomed = None;
-            let returns = matches!(self.nodes[node].standing, Standing::Member | Standing::Leaving);
-            if returns && !self.is_up(node) {
+            self.nodes[node].scheduled_crash = None;
+            let should_restart =
+                matches!(self.nodes[node].role, NodeRole::Member | NodeRole::Leaving);
+            if should_restart && !self.is_up(node) {
                 self.start(node);
             }
         }
@@ -522,7 +532,7 @@ impl World {
     }
 
     /// Returns a node's name for the trace, or an empty string if tracing is disabled.
-    fn name(&self, node: usize) -> String {
+    fn trace_name(&self, node: usize) -> String {
         if self.tracer.is_some() { format!("n{node}") } else { String::new() }
     }
 
@@ -532,21 +542,21 @@ impl World {
     }
 
     /// Returns an item's sibling set in a node's store. Empty if the row is missing or unreadable.
-    pub fn stored(&self, node: usize, table: &str, key: &[u8]) -> SiblingSet {
-        let machine = self.nodes.iter().find_map(|sim| sim.machine.as_ref());
-        let found = machine.and_then(|machine| {
+    pub fn stored_state(&self, node: usize, table: &str, key: &[u8]) -> SiblingSet {
+        let machine = self.nodes.iter().find_map(|sim_node| sim_node.machine.as_ref());
+        let state = machine.and_then(|machine| {
             let ring = machine.ring()?;
             let id = machine.tables().get(table)?.id;
-            let partition = ring.partition(Position::of(table, key));
+            let partition = ring.partition(RingPosition::from_key(table, key));
             let key = ItemKey::new(id, key, None);
-            set_of(&self.nodes[node].disk.store, partition, &key).ok()
+            read_sibling_set(&self.nodes[node].disk.store, partition, &key).ok()
         });
-        found.unwrap_or_default()
+        state.unwrap_or_default()
     }
 
     /// Processes events until virtual time has advanced by `duration_ms`.
-    pub fn run(&mut self, for_ms: u64) {
-        let until_ms = self.now_ms + for_ms;
+    pub fn run(&mut self, duration_ms: u64) {
+        let until_ms = self.now_ms + duration_ms;
         while let Some(entry) = self.events.first_entry() {
             let at_ms = entry.key().0;
             if at_ms > until_ms {
@@ -554,14 +564,14 @@ impl World {
             }
             let event = entry.remove();
             self.now_ms = at_ms;
-            self.happen(event);
+            self.dispatch(event);
         }
         self.now_ms = until_ms;
     }
 
     /// Runs until `done` returns true. Returns false on timeout.
-    pub fn run_until(&mut self, at_most_ms: u64, done: impl Fn(&World) -> bool) -> bool {
-        let until_ms = self.now_ms + at_most_ms;
+    pub fn run_until(&mut self, timeout_ms: u64, done: impl Fn(&Simulation) -> bool) -> bool {
+        let until_ms = self.now_ms + timeout_ms;
         while self.now_ms < until_ms {
             if done(self) {
                 return true;
@@ -571,13 +581,13 @@ impl World {
         done(self)
     }
 
-    fn note(&mut self, bytes: &[u8]) {
-        self.trace.write_u64(self.now_ms);
-        self.trace.write(bytes);
+    fn hash_event(&mut self, bytes: &[u8]) {
+        self.trace_hasher.write_u64(self.now_ms);
+        self.trace_hasher.write(bytes);
     }
 
     /// Returns a hash of all messages and responses so far, for checking determinism.
     pub fn trace_hash(&self) -> u64 {
-        self.trace.finish()
+        self.trace_hasher.finish()
     }
 }

@@ -53,19 +53,19 @@
 //! [`QuorumWrite`]: crate::protocol::put::QuorumWrite
 
 mod actions;
-mod expiring;
+mod expiry;
 mod ghost;
 mod node;
-mod reaping;
 mod state;
 mod tests;
+mod tombstone_gc;
 mod writes;
 
 use stateright::Property;
 
-use self::ghost::Known;
-use self::node::{FALLBACK, NODES, Node, PRIMARIES};
-use self::state::{Action, State};
+use self::ghost::WriteMask;
+use self::node::{FALLBACK, ModelNode, NODES, PRIMARIES};
+use self::state::{ModelAction, ModelState};
 use crate::protocol::context::Context;
 use crate::protocol::siblings::SiblingSet;
 
@@ -77,53 +77,53 @@ pub(super) fn depth_covering(actions: usize) -> usize {
 
 /// Limits on the model checker's state space. All models use n = 3 and w = 2.
 #[derive(Clone, Debug)]
-pub struct Bounds {
+pub struct ModelBounds {
     /// Total number of client writes.
     pub writes: u32,
     /// Maximum number of writes being replicated concurrently.
-    pub puts: usize,
+    pub concurrent_puts: usize,
     /// Number of clients that keep a causal context across their writes.
     pub sessions: usize,
     /// Whether session clients also read, from any node at any time.
     pub reads: bool,
     /// Whether an additional client writes without a causal context.
-    pub blind: bool,
+    pub blind_writes: bool,
     /// Nodes that may coordinate writes.
     pub coordinators: &'static [usize],
     /// Sets of peers that a coordinator may consider down.
-    pub down: &'static [&'static [usize]],
+    pub down_sets: &'static [&'static [usize]],
     /// Maximum number of messages in flight.
     pub in_flight: usize,
     /// Maximum number of duplicated messages.
-    pub repeats: u32,
+    pub duplicates: u32,
     /// Maximum number of lost messages. Any message may also be delayed indefinitely.
     pub losses: u32,
     /// Whether a replica's acknowledgement may be lost.
     pub lost_acks: bool,
     /// Whether coordinators may time out.
-    pub give_ups: bool,
+    pub timeouts: bool,
     /// Whether coordinators may send hedged writes.
     pub hedges: bool,
     /// Maximum number of full-state transfers between primaries.
-    pub exchanges: u32,
+    pub anti_entropy_syncs: u32,
     /// Maximum number of node crashes.
     pub crashes: u32,
     /// The kinds of crash to explore.
-    pub crash_kinds: &'static [Crash],
+    pub crash_kinds: &'static [CrashKind],
     /// Maximum number of tombstone GC proposals.
-    pub reaps: u32,
+    pub gc_rounds: u32,
     /// Orders in which members vote on tombstone GC. Consecutive votes commute, so a few orders
     /// cover all cases.
-    pub reap_orders: &'static [[usize; NODES]],
+    pub gc_vote_orders: &'static [[usize; NODES]],
     /// Maximum number of times that the item expires.
-    pub ends: u32,
+    pub expirations: u32,
     /// Whether the coordinator merges siblings before storing a write.
-    pub folds: bool,
+    pub merges: bool,
 }
 
 /// The effect of a crash on a node's store.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub enum Crash {
+pub enum CrashKind {
     /// The node restarts with its store intact.
     Restart,
     /// The node restarts with an empty store.
@@ -134,17 +134,17 @@ pub enum Crash {
 
 /// A planted bug that disables one rule of the protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Broken {
+pub enum ModelBug {
     /// The unmodified protocol.
-    Nothing,
+    NoBug,
     /// A node that has no row for an item always creates dots in the same epoch.
     ReusedEpoch,
     /// A wiped node reuses the dot epochs that it used before the wipe.
-    WipedNodeGoesOn,
+    WipedNodeReusesEpoch,
     /// A store restored from a backup keeps its old incarnation.
-    RestoredNodeGoesOn,
+    RestoreKeepsIncarnation,
     /// A delta's causal context covers all counters up to its highest, including gaps.
-    VectorCoversCloud,
+    ContextCoversGaps,
     /// The context returned for a write covers siblings that the client has not seen.
     TokenCoversUnseen,
     /// A delta supersedes all versions on the receiver, including concurrent ones.
@@ -157,150 +157,168 @@ pub enum Broken {
     /// off and deleted the row.
     HintWithoutWrite,
     /// A tombstone is collected without a vote.
-    ReapByTimeAlone,
+    GcWithoutVote,
     /// The tombstone GC vote compares only the primaries' states and ignores hints.
-    ReapIgnoresHints,
+    GcIgnoresHints,
     /// The tombstone GC vote does not check hints again after in-flight writes have finished.
-    ReapInOneRound,
+    GcInOneRound,
     /// Tombstone GC does not wait for messages sent before the vote.
-    ReapAmongLateMessages,
+    GcIgnoresLateMessages,
     /// A node executes a tombstone GC command without checking that its row is unchanged.
-    ReapUncompared,
+    GcWithoutCompare,
     /// A store may be restored from a backup taken before a tombstone GC.
-    RestorePastReap,
+    RestoreFromBeforeGc,
     /// Removing expired versions also supersedes writes that the removing node has not seen.
     RemovalCoversUnseen,
 }
 
 /// The replication protocol with search bounds and an optional planted bug.
 #[derive(Clone, Debug)]
-pub struct Model {
-    pub bounds: Bounds,
-    pub broken: Broken,
+pub struct ReplicationModel {
+    pub bounds: ModelBounds,
+    pub bug: ModelBug,
 }
 
-impl Model {
-    fn is(&self, broken: Broken) -> bool {
-        self.broken == broken
+impl ReplicationModel {
+    fn has_bug(&self, bug: ModelBug) -> bool {
+        self.bug == bug
     }
 }
 
-impl stateright::Model for Model {
-    type State = State;
-    type Action = Action;
+impl stateright::Model for ReplicationModel {
+    type State = ModelState;
+    type Action = ModelAction;
 
-    fn init_states(&self) -> Vec<State> {
-        vec![State::new(&self.bounds)]
+    fn init_states(&self) -> Vec<ModelState> {
+        vec![ModelState::new(&self.bounds)]
     }
 
-    fn actions(&self, state: &State, actions: &mut Vec<Action>) {
-        self.possible(state, actions);
+    fn actions(&self, state: &ModelState, actions: &mut Vec<ModelAction>) {
+        self.enabled_actions(state, actions);
     }
 
-    fn next_state(&self, last: &State, action: Action) -> Option<State> {
-        self.take(last, action)
+    fn next_state(&self, last: &ModelState, action: ModelAction) -> Option<ModelState> {
+        self.apply_action(last, action)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
         let mut properties = vec![
-            Property::always(MINTED_ONCE, |_, state: &State| !state.ghost.minted_twice),
-            Property::always(NOTHING_LOST, |_, state: &State| state.verdict().nothing_lost),
-            Property::always(NOTHING_BACK, |_, state: &State| state.verdict().nothing_back),
-            Property::always(SAME_HEARD_SAME_HELD, |_, state: &State| state.verdict().same_held),
-            Property::always(COVERS_WHAT_WAS_SEEN, |_, state: &State| {
-                state.verdict().covers_what_was_seen
+            Property::always(UNIQUE_DOTS, |_, state: &ModelState| !state.ghost.has_duplicate_dot),
+            Property::always(NO_LOST_WRITES, |_, state: &ModelState| {
+                state.invariants().no_lost_writes
             }),
-            Property::always(NOBODY_FORGOTTEN, |_, state: &State| {
-                state.crashed || (0..state.ghost.writes.len()).all(|write| state.is_spread(write))
+            Property::always(NO_RESURRECTION, |_, state: &ModelState| {
+                state.invariants().no_resurrection
+            }),
+            Property::always(CONVERGENCE, |_, state: &ModelState| state.invariants().converges),
+            Property::always(EXACT_CONTEXTS, |_, state: &ModelState| {
+                state.invariants().contexts_are_exact
+            }),
+            Property::always(HINTS_COVER_PRIMARIES, |_, state: &ModelState| {
+                state.crashed
+                    || (0..state.ghost.writes.len())
+                        .all(|write| state.will_reach_all_primaries(write))
             }),
         ];
-        let reaped = |_: &Model, state: &State| state.reaped_rows > 0;
-        if self.bounds.reaps > 0 {
-            properties.push(Property::sometimes(A_REAP, reaped));
+        let has_collected = |_: &ReplicationModel, state: &ModelState| state.purged_rows > 0;
+        if self.bounds.gc_rounds > 0 {
+            properties.push(Property::sometimes(GC_IS_REACHABLE, has_collected));
         }
         properties
     }
 }
 
-pub const MINTED_ONCE: &str = "no dot is minted twice";
-pub const NOTHING_LOST: &str = "what was acknowledged lives or was superseded";
-pub const NOTHING_BACK: &str = "nothing superseded comes back";
-pub const SAME_HEARD_SAME_HELD: &str = "who heard the same holds the same";
-pub const COVERS_WHAT_WAS_SEEN: &str = "a context covers what was heard of and no more";
-pub const NOBODY_FORGOTTEN: &str = "each primary has a write or is named by a hint beside it";
-pub const A_REAP: &str = "some primary forgets a tombstone";
+pub const UNIQUE_DOTS: &str = "no dot is minted twice";
+pub const NO_LOST_WRITES: &str = "acknowledged writes survive or are superseded";
+pub const NO_RESURRECTION: &str = "superseded writes do not reappear";
+pub const CONVERGENCE: &str = "nodes that received the same writes have equal states";
+pub const EXACT_CONTEXTS: &str = "a context covers exactly the observed writes";
+pub const HINTS_COVER_PRIMARIES: &str = "each primary has every write or a pending hint for it";
+pub const GC_IS_REACHABLE: &str = "some primary purges a tombstone";
 
 /// Results of the invariant checks for one state, computed together because they share the merged
 /// state.
 #[derive(Clone, Debug)]
-pub struct Verdict {
-    nothing_lost: bool,
-    nothing_back: bool,
-    same_held: bool,
-    covers_what_was_seen: bool,
+pub struct InvariantResults {
+    no_lost_writes: bool,
+    no_resurrection: bool,
+    converges: bool,
+    contexts_are_exact: bool,
 }
 
-impl State {
-    fn verdict(&self) -> &Verdict {
-        self.verdict.get_or_init(|| self.judge())
+impl ModelState {
+    fn invariants(&self) -> &InvariantResults {
+        self.cached_invariants.get_or_init(|| self.evaluate_invariants())
     }
 
-    fn judge(&self) -> Verdict {
-        let joined = self.joined(0..NODES);
+    fn evaluate_invariants(&self) -> InvariantResults {
+        let merged_state = self.merged_state(0..NODES);
         let writes = &self.ghost.writes;
-        let places = 0..writes.len();
-        let lives: Vec<bool> =
-            writes.iter().map(|write| joined.siblings().any(|(dot, _)| dot == write.dot)).collect();
-        let lost = |place: usize| writes[place].acked && !self.ghost.is_safe(place, &lives);
-        let came_back = |place: usize| lives[place] && self.ghost.is_over(place);
-        let same = |one: &Node| {
+        let indices = 0..writes.len();
+        let is_live: Vec<bool> = writes
+            .iter()
+            .map(|write| merged_state.siblings().any(|(dot, _)| dot == write.dot))
+            .collect();
+        let lost = |index: usize| writes[index].acked && !self.ghost.is_preserved(index, &is_live);
+        let is_resurrected = |index: usize| is_live[index] && self.ghost.is_superseded(index);
+        let agrees_with_peers = |node: &ModelNode| {
             let mut others = self.nodes.iter();
             // Expiry is not tracked as a write, so nodes with the same writes can differ after one.
-            let has_ended = writes.iter().any(|write| write.ended);
-            has_ended
-                || others.all(|other| one.known != other.known || one.held.hash == other.held.hash)
+            let has_expired = writes.iter().any(|write| write.expired);
+            has_expired
+                || others.all(|other| {
+                    node.observed_writes != other.observed_writes
+                        || node.replica_state.hash == other.replica_state.hash
+                })
         };
-        let exact = |known: Known, context: &Context| {
-            places.clone().all(|place| known.has(place) == context.covers(writes[place].dot))
+        let exact = |observed: WriteMask, context: &Context| {
+            indices
+                .clone()
+                .all(|index| observed.contains(index) == context.covers(writes[index].dot))
         };
-        Verdict {
-            nothing_lost: !places.clone().any(lost),
-            nothing_back: !places.clone().any(came_back),
-            same_held: joined == self.joined((0..NODES).rev()) && self.nodes.iter().all(same),
-            covers_what_was_seen: self
+        InvariantResults {
+            no_lost_writes: !indices.clone().any(lost),
+            no_resurrection: !indices.clone().any(is_resurrected),
+            converges: merged_state == self.merged_state((0..NODES).rev())
+                && self.nodes.iter().all(agrees_with_peers),
+            contexts_are_exact: self
                 .nodes
                 .iter()
-                .map(|node| (node.known, node.set().context()))
-                .chain(self.sessions.iter().map(|held| (held.known, &held.token)))
-                .all(|(known, context)| exact(known, context)),
+                .map(|node| (node.observed_writes, node.set().context()))
+                .chain(
+                    self.sessions.iter().map(|session| (session.observed_writes, &session.token)),
+                )
+                .all(|(observed, context)| exact(observed, context)),
         }
     }
 
     /// Merges the states of the given nodes, in order.
-    fn joined(&self, nodes: impl Iterator<Item = usize>) -> SiblingSet {
-        let mut joined = SiblingSet::new();
+    fn merged_state(&self, nodes: impl Iterator<Item = usize>) -> SiblingSet {
+        let mut merged_state = SiblingSet::new();
         let mut last = None;
         for node in nodes {
-            let held = &self.nodes[node].held;
+            let replica = &self.nodes[node].replica_state;
             // Skip a state that equals the previous one, since merging is idempotent.
-            if last.replace(held.hash) != Some(held.hash) {
-                joined.sync(&held.set);
+            if last.replace(replica.hash) != Some(replica.hash) {
+                merged_state.sync(&replica.set);
             }
         }
-        joined
+        merged_state
     }
 
     /// Returns true if every primary has the write, or will get it from a hint or from replication
     /// in progress.
-    fn is_spread(&self, write: usize) -> bool {
-        let reaping = self.ghost.writes.iter().any(|write| write.reaped);
-        let under_way = self.puts.iter().any(|put| put.carries.has(write));
-        let cared_for = |primary: usize| {
-            let beside =
-                |node: &Node| node.known.has(write) && node.hints.contains(&node::id(primary));
-            self.nodes[primary].known.has(write) || self.nodes.iter().any(beside)
+    fn will_reach_all_primaries(&self, write: usize) -> bool {
+        let gc_happened = self.ghost.writes.iter().any(|write| write.garbage_collected);
+        let in_flight = self.puts.iter().any(|put| put.covered_writes.contains(write));
+        let is_covered = |primary: usize| {
+            let has_hint = |node: &ModelNode| {
+                node.observed_writes.contains(write) && node.hints.contains(&node::id(primary))
+            };
+            self.nodes[primary].observed_writes.contains(write) || self.nodes.iter().any(has_hint)
         };
-        let stray = self.nodes[FALLBACK].row.is_some() && self.nodes[FALLBACK].hints.is_empty();
-        reaping || under_way || (!stray && (0..PRIMARIES).all(cared_for))
+        let has_misplaced_row =
+            self.nodes[FALLBACK].row.is_some() && self.nodes[FALLBACK].hints.is_empty();
+        gc_happened || in_flight || (!has_misplaced_row && (0..PRIMARIES).all(is_covered))
     }
 }

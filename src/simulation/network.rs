@@ -16,7 +16,7 @@ pub(super) struct Frame {
     pub to: usize,
     /// The receiver's incarnation at send time. The message is dropped if the receiver has
     /// restarted since.
-    pub life: u64,
+    pub incarnation: u64,
     /// The negotiated wire format version.
     pub version: u32,
     pub sent_ms: u64,
@@ -29,9 +29,9 @@ pub(super) struct Network {
     /// Links that drop all messages, with the number of active faults on each.
     cuts: BTreeMap<(usize, usize), u32>,
     /// Links that queue all messages instead of delivering them.
-    clogs: BTreeMap<(usize, usize), Clog>,
+    clogs: BTreeMap<(usize, usize), CloggedLink>,
     /// Nodes configured with the wrong cluster secret.
-    pub strangers: BTreeSet<usize>,
+    pub wrong_secret_nodes: BTreeSet<usize>,
     /// Additional message loss during a fault, in percent.
     pub extra_loss: u64,
     /// Additional message duplication during a fault, in percent.
@@ -41,15 +41,15 @@ pub(super) struct Network {
 }
 
 #[derive(Debug, Default)]
-struct Clog {
-    holders: u32,
-    waiting: Vec<Frame>,
+struct CloggedLink {
+    fault_count: u32,
+    queued: Vec<Frame>,
 }
 
 /// Whether a link delivers, queues or drops a message.
-pub(super) enum Fate {
-    Goes(Frame),
-    Kept,
+pub(super) enum RouteOutcome {
+    Deliver(Frame),
+    Queued,
     Lost,
 }
 
@@ -58,58 +58,58 @@ impl Network {
         *self.cuts.entry((from, to)).or_default() += 1;
     }
 
-    pub fn mend(&mut self, from: usize, to: usize) {
-        if let Some(holders) = self.cuts.get_mut(&(from, to)) {
-            *holders -= 1;
-            if *holders == 0 {
+    pub fn restore_link(&mut self, from: usize, to: usize) {
+        if let Some(fault_count) = self.cuts.get_mut(&(from, to)) {
+            *fault_count -= 1;
+            if *fault_count == 0 {
                 self.cuts.remove(&(from, to));
             }
         }
     }
 
     /// Returns true if peer authentication between the two nodes fails.
-    pub fn refuses(&self, from: usize, to: usize) -> bool {
-        self.strangers.contains(&from) != self.strangers.contains(&to)
+    pub fn secrets_differ(&self, from: usize, to: usize) -> bool {
+        self.wrong_secret_nodes.contains(&from) != self.wrong_secret_nodes.contains(&to)
     }
 
-    pub fn mend_all(&mut self) {
-        self.strangers.clear();
+    pub fn restore_all_links(&mut self) {
+        self.wrong_secret_nodes.clear();
         self.cuts.clear();
     }
 
     pub fn clog(&mut self, from: usize, to: usize) {
-        self.clogs.entry((from, to)).or_default().holders += 1;
+        self.clogs.entry((from, to)).or_default().fault_count += 1;
     }
 
     /// Ends one clog fault on a link. If it was the last, returns the queued messages.
-    pub fn free(&mut self, from: usize, to: usize) -> Vec<Frame> {
+    pub fn unclog(&mut self, from: usize, to: usize) -> Vec<Frame> {
         if let Some(clog) = self.clogs.get_mut(&(from, to)) {
-            clog.holders -= 1;
-            if clog.holders == 0
+            clog.fault_count -= 1;
+            if clog.fault_count == 0
                 && let Some(clog) = self.clogs.remove(&(from, to))
             {
-                return clog.waiting;
+                return clog.queued;
             }
         }
         Vec::new()
     }
 
     /// Returns true if the directed link is cut or clogged.
-    pub fn is_broken(&self, from: usize, to: usize) -> bool {
+    pub fn is_blocked(&self, from: usize, to: usize) -> bool {
         self.cuts.contains_key(&(from, to)) || self.clogs.contains_key(&(from, to))
     }
 
-    pub fn fate(&mut self, frame: Frame) -> Fate {
+    pub fn route(&mut self, frame: Frame) -> RouteOutcome {
         let link = (frame.from, frame.to);
         if self.cuts.contains_key(&link) {
-            return Fate::Lost;
+            return RouteOutcome::Lost;
         }
         match self.clogs.get_mut(&link) {
             Some(clog) => {
-                clog.waiting.push(frame);
-                Fate::Kept
+                clog.queued.push(frame);
+                RouteOutcome::Queued
             }
-            None => Fate::Goes(frame),
+            None => RouteOutcome::Deliver(frame),
         }
     }
 }

@@ -5,20 +5,20 @@
 
 use bytes::Bytes;
 
-use super::{Event, World};
+use super::{SimEvent, Simulation};
 use crate::protocol::catalog::{CatalogChange, Digest};
 use crate::protocol::effect::{Address, Input, RequestId};
 use crate::protocol::id::NodeId;
 use crate::protocol::message::Message;
-use crate::reconcile::native::COUNTER;
+use crate::reconcile::native::COUNTER_DIGEST;
 
 #[cfg(test)]
 mod tests;
 
 /// Maximum time that a node takes to compile and store a module.
-const KEEP_MAX_MS: u64 = 40;
+const MAX_MODULE_STORE_MS: u64 = 40;
 
-impl World {
+impl Simulation {
     /// Submits a catalog change to a node. If the node is down, there is no response.
     pub fn publish(&mut self, node: usize, change: CatalogChange, timeout_ms: u64) -> RequestId {
         self.next_request += 1;
@@ -26,34 +26,34 @@ impl World {
         if let CatalogChange::SetReconciler { module, .. } = &change
             && self.is_up(node)
         {
-            self.keep_module(node, module.digest);
+            self.store_module(node, module.digest);
         }
-        let publish = Input::Publish { request, change, timeout_ms };
+        let publish = Input::PublishCatalogChange { request, change, timeout_ms };
         self.step(node, publish);
         request
     }
 
     /// Reports the modules on disk to the state machine of a starting node.
-    pub(super) fn show_shelf(&mut self, node: usize) {
-        let digests = vec![COUNTER];
-        self.step(node, Input::ModulesCountOnce { digests });
-        let digests: Vec<Digest> = self.nodes[node].disk.shelf.iter().copied().collect();
+    pub(super) fn report_stored_modules(&mut self, node: usize) {
+        let digests = vec![COUNTER_DIGEST];
+        self.step(node, Input::DeduplicatingModules { digests });
+        let digests: Vec<Digest> = self.nodes[node].disk.stored_modules.iter().copied().collect();
         if !digests.is_empty() {
-            self.step(node, Input::ModulesHeld { digests });
+            self.step(node, Input::ModulesLoaded { digests });
         }
     }
 
-    pub(super) fn keep_module(&mut self, node: usize, digest: Digest) {
-        self.nodes[node].disk.shelf.insert(digest);
+    pub(super) fn store_module(&mut self, node: usize, digest: Digest) {
+        self.nodes[node].disk.stored_modules.insert(digest);
         let digests = vec![digest];
-        self.step(node, Input::ModulesHeld { digests });
+        self.step(node, Input::ModulesLoaded { digests });
     }
 
     /// Persists a received module after a random delay.
-    pub(super) fn plan_keeping(&mut self, node: usize, digest: Digest) {
-        let life = self.nodes[node].life;
-        let in_ms = (1 + self.below(KEEP_MAX_MS)) * self.slowness(node);
-        self.plan(in_ms, Event::Kept { node, life, digest });
+    pub(super) fn schedule_module_store(&mut self, node: usize, digest: Digest) {
+        let incarnation = self.nodes[node].incarnation;
+        let delay_ms = (1 + self.random_below(MAX_MODULE_STORE_MS)) * self.slowdown(node);
+        self.schedule(delay_ms, SimEvent::ModulePersisted { node, incarnation, digest });
     }
 
     /// Sends a module to a peer that requested it. Does nothing if this node does not have it.
@@ -64,9 +64,9 @@ impl World {
         address: &Address,
         digest: Digest,
     ) {
-        if self.nodes[node].disk.shelf.contains(&digest) {
+        if self.nodes[node].disk.stored_modules.contains(&digest) {
             let bytes = Some(Bytes::copy_from_slice(&digest.0));
-            self.send(node, to, address, Message::Module { digest, bytes });
+            self.send(node, to, address, Message::FetchModuleResponse { digest, bytes });
         }
     }
 }

@@ -5,13 +5,13 @@
 
 use std::collections::BTreeSet;
 
-use super::{World, change_readers};
+use super::{Simulation, change_feed};
 use crate::protocol::catalog::{
-    Catalog, Digest, Lawfulness, ModuleInfo, ModuleKind, TableDefinition,
+    Catalog, Digest, LawCheckResult, ModuleInfo, ModuleKind, TableDefinition,
 };
-use crate::protocol::id::{NodeId, Position, TableId};
+use crate::protocol::id::{NodeId, RingPosition, TableId};
 use crate::protocol::machine::{Machine, Tables};
-use crate::reconcile::native::COUNTER;
+use crate::reconcile::native::COUNTER_DIGEST;
 use crate::store::Store;
 
 /// A table without a reconciler: reads return concurrent writes as siblings.
@@ -26,25 +26,25 @@ const WIDE_TABLE: &str = "wide";
 /// A table without a reconciler, with two replicas.
 const PAIR_TABLE: &str = "pair";
 /// A table without a reconciler whose causal contexts are truncated to a few actors.
-const SHORT_TABLE: &str = "short";
+const SHORT_CONTEXT_TABLE: &str = "short";
 /// A table of CRDT sets of lines, updated by operations.
 const SET_TABLE: &str = "set";
 /// A table of CRDT counters, updated by operations.
 const COUNTER_TABLE: &str = "counter";
 
 /// Placeholder digest of the native line-union reconciler, which accepts any digest.
-const LINES: Digest = Digest([0x6b; 32]);
+const LINES_DIGEST: Digest = Digest([0x6b; 32]);
 /// Maximum number of actors in a causal context of the table `short`.
-const SHORT_ACTORS: u32 = 2;
+const SHORT_CONTEXT_MAX_ACTORS: u32 = 2;
 /// Change feed retention, chosen to outlast any simulation run.
-const KEPT_MS: u64 = 24 * 3_600_000;
+const CHANGE_RETENTION_MS: u64 = 24 * 3_600_000;
 
 /// The workload that simulated clients run against a table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Kind {
+pub enum WorkloadKind {
     /// Clients write unique values with causal contexts, and delete items. With
     /// `truncates_context`, superseded values may reappear.
-    Register { forgets: bool },
+    Register { truncates_context: bool },
     /// Shopping-cart workload: clients read a value, add a line and write the value back.
     Lines,
     /// Clients add lines to a CRDT set.
@@ -58,62 +58,88 @@ pub enum Kind {
 pub struct SimTable {
     pub name: &'static str,
     pub n: u32,
-    pub kind: Kind,
+    pub kind: WorkloadKind,
     /// Number of distinct keys that clients use.
-    pub keys: usize,
+    pub key_count: usize,
 }
 
 /// All eventual tables of the simulated cluster.
 pub const TABLES: [SimTable; 8] = [
-    SimTable { name: RAW_TABLE, n: 3, kind: Kind::Register { forgets: false }, keys: 3 },
-    SimTable { name: COLD_TABLE, n: 3, kind: Kind::Register { forgets: false }, keys: 20 },
-    SimTable { name: WIDE_TABLE, n: 5, kind: Kind::Register { forgets: false }, keys: 1 },
-    SimTable { name: PAIR_TABLE, n: 2, kind: Kind::Register { forgets: false }, keys: 1 },
-    SimTable { name: SHORT_TABLE, n: 3, kind: Kind::Register { forgets: true }, keys: 1 },
-    SimTable { name: UNION_TABLE, n: 3, kind: Kind::Lines, keys: 1 },
-    SimTable { name: SET_TABLE, n: 3, kind: Kind::Set, keys: 1 },
-    SimTable { name: COUNTER_TABLE, n: 3, kind: Kind::Counter, keys: 1 },
+    SimTable {
+        name: RAW_TABLE,
+        n: 3,
+        kind: WorkloadKind::Register { truncates_context: false },
+        key_count: 3,
+    },
+    SimTable {
+        name: COLD_TABLE,
+        n: 3,
+        kind: WorkloadKind::Register { truncates_context: false },
+        key_count: 20,
+    },
+    SimTable {
+        name: WIDE_TABLE,
+        n: 5,
+        kind: WorkloadKind::Register { truncates_context: false },
+        key_count: 1,
+    },
+    SimTable {
+        name: PAIR_TABLE,
+        n: 2,
+        kind: WorkloadKind::Register { truncates_context: false },
+        key_count: 1,
+    },
+    SimTable {
+        name: SHORT_CONTEXT_TABLE,
+        n: 3,
+        kind: WorkloadKind::Register { truncates_context: true },
+        key_count: 1,
+    },
+    SimTable { name: UNION_TABLE, n: 3, kind: WorkloadKind::Lines, key_count: 1 },
+    SimTable { name: SET_TABLE, n: 3, kind: WorkloadKind::Set, key_count: 1 },
+    SimTable { name: COUNTER_TABLE, n: 3, kind: WorkloadKind::Counter, key_count: 1 },
 ];
 
 /// Returns the ids of the register tables, in which every written value is unique.
-pub(super) fn registers(tables: &Tables) -> BTreeSet<TableId> {
+pub(super) fn register_table_ids(tables: &Tables) -> BTreeSet<TableId> {
     TABLES
         .iter()
-        .filter(|table| matches!(table.kind, Kind::Register { .. }))
+        .filter(|table| matches!(table.kind, WorkloadKind::Register { .. }))
         .filter_map(|table| Some(tables.get(table.name)?.id))
         .collect()
 }
 
-impl World {
+impl Simulation {
     /// Returns an item's preference list according to the first live node, or an empty list if
     /// there is no ring.
-    pub fn preference(&self, table: &str, key: &[u8]) -> Vec<NodeId> {
-        let machine = self.nodes.iter().find_map(|sim| sim.machine.as_ref());
+    pub fn preference_list(&self, table: &str, key: &[u8]) -> Vec<NodeId> {
+        let machine = self.nodes.iter().find_map(|sim_node| sim_node.machine.as_ref());
         let Some(ring) = machine.and_then(Machine::ring) else {
             return Vec::new();
         };
-        let position = Position::of(table, key);
+        let position = RingPosition::from_key(table, key);
         ring.preference(ring.partition(position)).to_vec()
     }
 
     /// Returns an item's primaries, each with the incarnation of its disk.
-    pub fn owning_disks(&self, table: SimTable, key: &[u8]) -> BTreeSet<(NodeId, u64)> {
-        let mut owners = self.preference(table.name, key);
-        owners.truncate(table.n as usize);
+    pub fn primary_disks(&self, table: SimTable, key: &[u8]) -> BTreeSet<(NodeId, u64)> {
+        let mut primaries = self.preference_list(table.name, key);
+        primaries.truncate(table.n as usize);
         let disks = self.nodes.iter();
-        let disks = disks.map(|sim| (sim.identity.node, sim.disk.store.incarnation()));
-        disks.filter(|(node, _)| owners.contains(node)).collect()
+        let disks =
+            disks.map(|sim_node| (sim_node.identity.node, sim_node.disk.store.incarnation()));
+        disks.filter(|(node, _)| primaries.contains(node)).collect()
     }
 
     /// Looks up a table's id on the first live node. Returns `None` if all nodes are down or the
     /// table is unknown.
     pub fn table_id(&self, name: &str) -> Option<TableId> {
-        let machine = self.nodes.iter().find_map(|sim| sim.machine.as_ref())?;
+        let machine = self.nodes.iter().find_map(|sim_node| sim_node.machine.as_ref())?;
         Some(machine.tables().get(name)?.id)
     }
 }
 
-pub(super) fn module(digest: Digest, kind: ModuleKind, summary: &str) -> ModuleInfo {
+pub(super) fn module_info(digest: Digest, kind: ModuleKind, summary: &str) -> ModuleInfo {
     ModuleInfo {
         digest,
         size_bytes: 0,
@@ -121,44 +147,44 @@ pub(super) fn module(digest: Digest, kind: ModuleKind, summary: &str) -> ModuleI
         eager: false,
         summary: summary.into(),
         version: "1".into(),
-        lawfulness: Lawfulness::NoCounterexample { cases: 0 },
+        lawfulness: LawCheckResult::NoCounterexample { cases: 0 },
         built_in: true,
     }
 }
 
 /// Proposes the simulated tables to the catalog, as a node does with the tables in its config.
 pub(super) fn propose_tables(catalog: &mut Catalog) {
-    propose(catalog, None);
+    propose_catalog(catalog, None);
 }
 
 /// Proposes the simulated tables, enabling the change feed on those that have change feed readers.
-pub(super) fn propose_followed_tables(catalog: &mut Catalog) {
-    propose(catalog, Some(KEPT_MS));
+pub(super) fn propose_tables_with_change_feed(catalog: &mut Catalog) {
+    propose_catalog(catalog, Some(CHANGE_RETENTION_MS));
 }
 
-fn propose(catalog: &mut Catalog, changes: Option<u64>) {
-    let lines = module(LINES, ModuleKind::Reconciler, "union of lines");
+fn propose_catalog(catalog: &mut Catalog, change_retention_ms: Option<u64>) {
+    let lines = module_info(LINES_DIGEST, ModuleKind::Reconciler, "union of lines");
     catalog.propose_reconciler("lines", lines);
-    let set = module(Digest([0x73; 32]), ModuleKind::DataType, "set of lines");
+    let set = module_info(Digest([0x73; 32]), ModuleKind::DataType, "set of lines");
     catalog.propose_reconciler("set", set);
-    let counter = module(COUNTER, ModuleKind::DataType, "counter");
+    let counter = module_info(COUNTER_DIGEST, ModuleKind::DataType, "counter");
     catalog.propose_reconciler("counter", counter);
     for table in TABLES {
         let (reconciler, fold_above) = match table.kind {
-            Kind::Register { .. } => (None, None),
-            Kind::Lines => (Some("lines"), Some(2)),
-            Kind::Set => (Some("set"), None),
-            Kind::Counter => (Some("counter"), None),
+            WorkloadKind::Register { .. } => (None, None),
+            WorkloadKind::Lines => (Some("lines"), Some(2)),
+            WorkloadKind::Set => (Some("set"), None),
+            WorkloadKind::Counter => (Some("counter"), None),
         };
         let mut definition = TableDefinition {
             n: table.n,
             reconciler: reconciler.map(Into::into),
             fold_above,
-            changes: changes.filter(|_| change_readers::TABLES.contains(&table.name)),
+            changes: change_retention_ms.filter(|_| change_feed::TABLES.contains(&table.name)),
             ..TableDefinition::default()
         };
-        if table.kind == (Kind::Register { forgets: true }) {
-            definition.max_actors = SHORT_ACTORS;
+        if table.kind == (WorkloadKind::Register { truncates_context: true }) {
+            definition.max_actors = SHORT_CONTEXT_MAX_ACTORS;
         }
         catalog.propose_table(table.name, definition);
     }

@@ -10,15 +10,15 @@ pub struct Violation {
     pub invariant: u8,
     pub item: Option<ItemKey>,
     pub at_ms: u64,
-    pub what: String,
+    pub message: String,
 }
 
 impl std::fmt::Display for Violation {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let at_s = self.at_ms as f64 / 1000.0;
         match self.invariant {
-            0 => write!(f, "{} (at {at_s:.3} s)", self.what),
-            number => write!(f, "invariant {number}: {} (at {at_s:.3} s)", self.what),
+            0 => write!(f, "{} (at {at_s:.3} s)", self.message),
+            number => write!(f, "invariant {number}: {} (at {at_s:.3} s)", self.message),
         }
     }
 }

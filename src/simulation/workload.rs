@@ -10,527 +10,557 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
-use super::backup::Backup;
-use super::change_readers::Follower;
-use super::check::{on_absent, on_shown};
+use super::backup::BackupClient;
+use super::change_feed::FeedConsumer;
+use super::check::{check_absent_read, check_read};
 use super::faults::Nemesis;
-use super::history::{History, LateRetry, Seen, Write};
-use super::lists::Reader;
-use super::plan::{SURVIVES_A_DISK, SimulationPlan};
+use super::history::{ClientWrite, ItemHistory, LateRetry, WriteSet};
+use super::plan::{MIN_DURABLE_ACKS, SimulationPlan};
+use super::scans::ScanClient;
 use super::strict::StrictClients;
-use super::tables::Kind;
-use super::{World, expiry};
-use crate::clock::Dice;
+use super::tables::WorkloadKind;
+use super::{Simulation, expiry};
+use crate::clock::SeededRng;
 use crate::protocol::context::Context;
 use crate::protocol::effect::RequestId;
 use crate::protocol::id::NodeId;
-use crate::protocol::message::{Ask, ItemRequest, Refusal, Response};
-use crate::protocol::once::Once;
+use crate::protocol::idempotency::IdempotencyRecord;
+use crate::protocol::message::{ItemOperation, ItemRequest, Rejection, Response};
 
-const FORMS_WITHIN_MS: u64 = 60_000;
+const BOOTSTRAP_TIMEOUT_MS: u64 = 60_000;
 /// One in this many operations targets the hot item, in addition to its share of the uniformly
 /// chosen ones.
-const HEAT: usize = 4;
+const HOT_ITEM_ONE_IN: usize = 4;
 
 /// Number of client requests sent while a node starts rebuilding its store.
-const ASKED_WHILE_FILLED: usize = 60;
+const REQUESTS_DURING_REBUILD: usize = 60;
 
 /// Items are cold (rarely accessed) if their table has at least this many keys.
-const MANY_KEYS: usize = 10;
+const COLD_TABLE_MIN_KEYS: usize = 10;
 
 /// A client's state for one item: its causal context and the writes that the context covers.
 #[derive(Clone, Debug, Default)]
-struct Holding {
+struct ClientItemState {
     context: Context,
-    seen: Seen,
+    observed_writes: WriteSet,
     lines: String,
 }
 
-impl Holding {
+impl ClientItemState {
     /// Creates the client state for an item that is not a set of lines.
-    fn of(context: Context, seen: Seen) -> Self {
-        Holding { context, seen, lines: String::new() }
+    fn new(context: Context, observed_writes: WriteSet) -> Self {
+        ClientItemState { context, observed_writes, lines: String::new() }
     }
 }
 
 #[derive(Clone)]
-struct Pending {
+struct PendingRequest {
     item: usize,
     client: usize,
-    asked_ms: u64,
+    sent_at_ms: u64,
     r: u32,
     w: u32,
     strict: bool,
-    of: Asked,
+    kind: OperationKind,
 }
 
 #[derive(Clone)]
-enum Asked {
+enum OperationKind {
     Write {
         write: usize,
-        seen: Seen,
+        observed_writes: WriteSet,
     },
     Read,
-    Line {
+    AddLine {
         line: String,
     },
-    Add {
+    Increment {
         amount: i64,
         /// The operation's sequence number, if the client sends it twice.
-        twice: Option<u64>,
+        duplicate_id: Option<u64>,
     },
 }
 
 /// A client request, with everything needed to retry it later.
 #[derive(Clone)]
-struct Late {
-    due: u64,
-    pending: Pending,
-    ask: Ask,
-    once: Option<Once>,
-    ends_us: Option<u64>,
+struct RetryableRequest {
+    retry_at_operation: u64,
+    pending: PendingRequest,
+    operation: ItemOperation,
+    idempotency: Option<IdempotencyRecord>,
+    expires_at_us: Option<u64>,
 }
 
 /// Number of operations between a write and its late retry. In that time, the hot item receives
 /// more writes than its context retains idempotency keys for.
-const LATE_BY: u64 = 150;
+const LATE_RETRY_DELAY_OPS: u64 = 150;
 
 /// The state of one simulation run: cluster, clients, fault injector and item histories.
-pub struct Run {
+pub struct WorkloadRun {
     pub plan: SimulationPlan,
-    pub world: World,
-    pub items: Vec<History>,
+    pub sim: Simulation,
+    pub items: Vec<ItemHistory>,
     pub nemesis: Nemesis,
     pub operations: u64,
     pub acknowledged: u64,
     pub unavailable: u64,
-    dice: Dice,
+    rng: SeededRng,
     /// Index of the most frequently accessed item.
-    hot: usize,
+    hot_item: usize,
     /// Indexes of the items in small tables, which are accessed often.
-    warm: Vec<usize>,
-    cold: Vec<usize>,
-    holdings: Vec<Vec<Holding>>,
-    pending: BTreeMap<RequestId, Pending>,
+    warm_items: Vec<usize>,
+    cold_items: Vec<usize>,
+    client_states: Vec<Vec<ClientItemState>>,
+    pending: BTreeMap<RequestId, PendingRequest>,
     /// Writes queued for a late retry, each with the disks of the item's primaries at the first
     /// attempt.
-    late: VecDeque<(Late, BTreeSet<(NodeId, u64)>)>,
-    reader: Reader,
-    pub follower: Option<Follower>,
-    pub backup: Option<Backup>,
+    late_retries: VecDeque<(RetryableRequest, BTreeSet<(NodeId, u64)>)>,
+    scanner: ScanClient,
+    pub change_consumer: Option<FeedConsumer>,
+    pub backup: Option<BackupClient>,
     pub strict: Option<StrictClients>,
 }
 
-impl Run {
+impl WorkloadRun {
     /// Creates a simulated cluster, waits for it to form and sets up the clients.
     pub fn new(seed: u64, plan: SimulationPlan) -> Result<Self, String> {
-        let mut world = World::new(seed, plan.settings);
-        if plan.story {
-            world.keep_story();
+        let mut sim = Simulation::new(seed, plan.settings);
+        if plan.tracing {
+            sim.enable_tracing();
         }
-        if !world.run_until(FORMS_WITHIN_MS, World::is_settled) {
-            return Err(format!("no cluster formed within {FORMS_WITHIN_MS} ms"));
+        if !sim.run_until(BOOTSTRAP_TIMEOUT_MS, Simulation::is_stable) {
+            return Err(format!("no cluster formed within {BOOTSTRAP_TIMEOUT_MS} ms"));
         }
-        let items = History::of_all(&world);
-        let (warm, cold): (Vec<usize>, Vec<usize>) =
-            (0..items.len()).partition(|&item| items[item].table.keys < MANY_KEYS);
-        let follower = match plan.follows {
-            true => Some(Follower::new(seed, &mut world)?),
+        let items = ItemHistory::for_all_items(&sim);
+        let (warm_items, cold_items): (Vec<usize>, Vec<usize>) =
+            (0..items.len()).partition(|&item| items[item].table.key_count < COLD_TABLE_MIN_KEYS);
+        let change_consumer = match plan.reads_change_feed {
+            true => Some(FeedConsumer::new(seed, &mut sim)?),
             false => None,
         };
-        let strict = plan.strict.then(|| StrictClients::new(seed, &mut world));
+        let strict = plan.strict.then(|| StrictClients::new(seed, &mut sim));
         let strict = strict.transpose()?;
-        let nemesis = Nemesis::new(seed, plan.faults, plan.pace_ms(), &mut world);
-        Ok(Run {
+        let nemesis = Nemesis::new(seed, plan.faults, plan.fault_interval_ms(), &mut sim);
+        Ok(WorkloadRun {
             plan,
-            world,
+            sim,
             nemesis,
             operations: 0,
             acknowledged: 0,
             unavailable: 0,
-            dice: Dice::from_seed(seed ^ 0x6b69_6e66_6f6c_6421),
-            hot: warm[(seed % warm.len() as u64) as usize],
-            warm,
-            cold,
-            holdings: vec![vec![Holding::default(); items.len()]; plan.clients],
+            rng: SeededRng::from_seed(seed ^ 0x6b69_6e66_6f6c_6421),
+            hot_item: warm_items[(seed % warm_items.len() as u64) as usize],
+            warm_items,
+            cold_items,
+            client_states: vec![vec![ClientItemState::default(); items.len()]; plan.clients],
             items,
             pending: BTreeMap::new(),
-            late: VecDeque::new(),
-            reader: Reader::new(seed),
-            follower,
-            backup: plan.backs_up.then(|| Backup::new(seed)),
+            late_retries: VecDeque::new(),
+            scanner: ScanClient::new(seed),
+            change_consumer,
+            backup: plan.runs_backups.then(|| BackupClient::new(seed)),
             strict,
         })
     }
 
-    fn below(&mut self, bound: usize) -> usize {
-        (self.dice.next_u64() % bound as u64) as usize
+    fn random_index(&mut self, bound: usize) -> usize {
+        (self.rng.next_u64() % bound as u64) as usize
     }
 
     /// Runs the workload until the planned duration elapses or an invariant is violated. Then heals
     /// all faults and lets in-flight requests finish.
-    pub fn play(&mut self) {
-        let until_ms = self.world.now_ms + self.plan.lasts_ms;
+    pub fn run_workload(&mut self) {
+        let end_ms = self.sim.now_ms + self.plan.duration_ms;
         // In the last quarter, clients stop while faults continue, so nodes must finish their
         // background work without being triggered by requests.
-        let quiet_ms = until_ms - self.plan.lasts_ms / 4;
-        while self.world.now_ms < until_ms && self.world.violation.is_none() {
-            self.nemesis.act(&mut self.world);
-            if self.nemesis.wants_refill() {
-                self.refill();
+        let clients_stop_ms = end_ms - self.plan.duration_ms / 4;
+        while self.sim.now_ms < end_ms && self.sim.violation.is_none() {
+            self.nemesis.step(&mut self.sim);
+            if self.nemesis.needs_rebuild() {
+                self.rebuild_node();
                 continue;
             }
-            if self.world.now_ms < quiet_ms {
-                self.ask();
+            if self.sim.now_ms < clients_stop_ms {
+                self.send_random_request();
             }
-            self.use_strict(self.world.now_ms < quiet_ms);
-            if self.plan.lists {
-                self.reader.step(&mut self.world, &self.plan, &self.items);
+            self.step_strict_clients(self.sim.now_ms < clients_stop_ms);
+            if self.plan.runs_scans {
+                self.scanner.step(&mut self.sim, &self.plan, &self.items);
             }
-            if let Some(follower) = &mut self.follower {
-                follower.step(&mut self.world);
+            if let Some(change_consumer) = &mut self.change_consumer {
+                change_consumer.step(&mut self.sim);
             }
             if let Some(backup) = &mut self.backup {
-                backup.step(&mut self.world, &self.plan, &self.items);
+                backup.step(&mut self.sim, &self.plan, &self.items);
             }
-            let dice = self.dice.next_u64();
-            self.world.run(self.plan.gap_ms(dice));
-            self.collect();
+            let random = self.rng.next_u64();
+            self.sim.run(self.plan.request_gap_ms(random));
+            self.collect_responses();
         }
-        self.nemesis.end_all(&mut self.world);
-        self.world.heal();
-        self.world.run(2_000);
-        self.collect();
+        self.nemesis.heal_all(&mut self.sim);
+        self.sim.heal();
+        self.sim.run(2_000);
+        self.collect_responses();
     }
 
     /// Advances the strict table's clients, if any. They only start requests if
     /// `start_new_requests` is set.
-    fn use_strict(&mut self, begins: bool) {
+    fn step_strict_clients(&mut self, start_new_requests: bool) {
         if let Some(clients) = &mut self.strict {
-            clients.step(&mut self.world, begins);
+            clients.step(&mut self.sim, start_new_requests);
         }
     }
 
     /// Heals all faults and lets a node that lost data rebuild from its peers. Clients send
     /// requests at the start of the rebuild, then wait for it to finish.
-    fn refill(&mut self) {
-        self.nemesis.end_all(&mut self.world);
-        self.world.heal();
+    fn rebuild_node(&mut self) {
+        self.nemesis.heal_all(&mut self.sim);
+        self.sim.heal();
         // These requests overlap with the start of the rebuild.
-        for _ in 0..ASKED_WHILE_FILLED {
-            self.ask();
-            self.use_strict(true);
-            let dice = self.dice.next_u64();
-            self.world.run(self.plan.gap_ms(dice));
-            self.collect();
+        for _ in 0..REQUESTS_DURING_REBUILD {
+            self.send_random_request();
+            self.step_strict_clients(true);
+            let random = self.rng.next_u64();
+            self.sim.run(self.plan.request_gap_ms(random));
+            self.collect_responses();
         }
-        self.world.run(2_000);
-        self.collect();
-        let may_forget = super::check::members_may_forget(self);
-        match super::check::settle(&mut self.world, may_forget) {
-            Ok(()) => self.nemesis.refilled(),
+        self.sim.run(2_000);
+        self.collect_responses();
+        let may_lose_data = super::check::raft_state_may_be_lost(self);
+        match super::check::wait_for_convergence(&mut self.sim, may_lose_data) {
+            Ok(()) => self.nemesis.mark_rebuilt(),
             Err(violation) => {
-                let violation = super::check::name_difference(self, violation);
-                self.world.violation = self.world.violation.take().or(Some(violation))
+                let violation = super::check::describe_divergence(self, violation);
+                self.sim.violation = self.sim.violation.take().or(Some(violation))
             }
         }
-        self.world.settings = self.plan.settings;
-        self.world.set_upkeep(self.plan.settings.upkeep);
+        self.sim.settings = self.plan.settings;
+        self.sim.set_repair_settings(self.plan.settings.repair);
     }
 
     /// Picks the item for the next request. One item is hot, to provoke write conflicts; all cold
     /// items together get about as many requests.
-    fn draw(&mut self) -> usize {
-        match self.below(HEAT) {
+    fn choose_item(&mut self) -> usize {
+        match self.random_index(HOT_ITEM_ONE_IN) {
             // Favor cold items, so that they change while a client is scanning them.
-            heat if self.plan.lists && heat % 2 == 1 => {
-                let place = self.below(self.cold.len());
-                self.cold[place]
+            roll if self.plan.runs_scans && roll % 2 == 1 => {
+                let index = self.random_index(self.cold_items.len());
+                self.cold_items[index]
             }
-            0 => self.hot,
-            1 => self.below(self.items.len()),
+            0 => self.hot_item,
+            1 => self.random_index(self.items.len()),
             _ => {
-                let place = self.below(self.warm.len());
-                self.warm[place]
+                let index = self.random_index(self.warm_items.len());
+                self.warm_items[index]
             }
         }
     }
 
     /// Sends a random request from a random client to a random node, unless that node is down.
-    fn ask(&mut self) {
-        let client = self.below(self.plan.clients);
-        let item = self.draw();
-        let node = self.below(self.world.len());
-        if !self.world.is_up(node) {
+    fn send_random_request(&mut self) {
+        let client = self.random_index(self.plan.clients);
+        let item = self.choose_item();
+        let node = self.random_index(self.sim.len());
+        if !self.sim.is_up(node) {
             return;
         }
         let n = self.items[item].table.n.min(self.plan.settings.nodes as u32) as usize;
-        let (r, w) = (1 + self.below(n) as u32, 1 + self.below(n) as u32);
-        let strict = self.below(3) == 0;
+        let (r, w) = (1 + self.random_index(n) as u32, 1 + self.random_index(n) as u32);
+        let strict = self.random_index(3) == 0;
         self.operations += 1;
-        let (ask, of) = match self.items[item].table.kind {
-            Kind::Register { .. } => self.ask_register(client, item),
-            Kind::Lines => self.ask_lines(client, item),
-            Kind::Set => {
+        let (operation, kind) = match self.items[item].table.kind {
+            WorkloadKind::Register { .. } => self.next_register_operation(client, item),
+            WorkloadKind::Lines => self.next_lines_operation(client, item),
+            WorkloadKind::Set => {
                 let line = format!("{client}.{}", self.operations);
-                self.items[item].lines_asked.insert(line.clone());
-                let operation = Bytes::from(line.clone());
-                (Ask::Operate { operation }, Asked::Line { line })
+                self.items[item].lines_sent.insert(line.clone());
+                let body = Bytes::from(line.clone());
+                (ItemOperation::ApplyOperation { operation: body }, OperationKind::AddLine { line })
             }
-            Kind::Counter => self.ask_counter(),
+            WorkloadKind::Counter => self.next_counter_operation(),
         };
-        let asked_ms = self.world.now_ms;
-        let once = self.once(item, &of);
-        let pending = Pending { item, client, asked_ms, r, w, strict, of };
+        let sent_at_ms = self.sim.now_ms;
+        let idempotency = self.idempotency_record(item, &kind);
+        let pending = PendingRequest { item, client, sent_at_ms, r, w, strict, kind };
         // Send the retry concurrently to another node, like a client that never saw the first
         // response.
-        let again = once.map(|_| (node + 1) % self.world.len());
-        let ends_us = match pending.of {
-            Asked::Write { write, .. } if self.plan.expires => {
-                Some(expiry::end_us(self.items[item].writes[write].ends_ms))
+        let retry_node = idempotency.map(|_| (node + 1) % self.sim.len());
+        let expires_at_us = match pending.kind {
+            OperationKind::Write { write, .. } if self.plan.uses_ttl => {
+                Some(expiry::to_expiry_us(self.items[item].writes[write].expires_at_ms))
             }
             _ => None,
         };
-        let sent = Late { due: self.operations + LATE_BY, pending, ask, once, ends_us };
-        for node in again.into_iter().chain([node]) {
-            self.send(node, sent.clone());
+        let retryable = RetryableRequest {
+            retry_at_operation: self.operations + LATE_RETRY_DELAY_OPS,
+            pending,
+            operation,
+            idempotency,
+            expires_at_us,
+        };
+        for node in retry_node.into_iter().chain([node]) {
+            self.send(node, retryable.clone());
         }
-        if self.plan.sends_late && once.is_some() {
-            self.late.push_back((sent, self.owning_disks(item)));
+        if self.plan.late_retries && idempotency.is_some() {
+            self.late_retries.push_back((retryable, self.primary_disks(item)));
         }
-        self.repeat_late(node);
+        self.send_due_retry(node);
     }
 
-    fn owning_disks(&self, item: usize) -> BTreeSet<(NodeId, u64)> {
+    fn primary_disks(&self, item: usize) -> BTreeSet<(NodeId, u64)> {
         let history = &self.items[item];
-        self.world.owning_disks(history.table, &history.key)
+        self.sim.primary_disks(history.table, &history.key)
     }
 
     /// Retries the oldest queued write on `node`, if the retry is due.
-    fn repeat_late(&mut self, node: usize) {
+    fn send_due_retry(&mut self, node: usize) {
         let now = self.operations;
-        let Some((late, owners)) = self.late.pop_front_if(|(late, _)| late.due <= now) else {
+        let Some((retry, primaries)) =
+            self.late_retries.pop_front_if(|(retry, _)| retry.retry_at_operation <= now)
+        else {
             return;
         };
-        let item = late.pending.item;
-        if let Asked::Write { write, .. } = late.pending.of {
+        let item = retry.pending.item;
+        if let OperationKind::Write { write, .. } = retry.pending.kind {
             self.items[item].writes[write].late_retry = Some(LateRetry {
-                sent_ms: self.world.now_ms,
-                has_new_primaries: owners.is_disjoint(&self.owning_disks(item)),
+                sent_ms: self.sim.now_ms,
+                has_new_primaries: primaries.is_disjoint(&self.primary_disks(item)),
             });
         }
-        self.send(node, late);
+        self.send(node, retry);
     }
 
     /// Sends the first attempt or a retry of a request to a node.
-    fn send(&mut self, node: usize, sent: Late) {
-        let history = &self.items[sent.pending.item];
+    fn send(&mut self, node: usize, retryable: RetryableRequest) {
+        let history = &self.items[retryable.pending.item];
         let (table, key) = (history.table.name, history.key.clone());
-        let Pending { r, w, strict, .. } = sent.pending;
-        let id = self.world.ask(node, table, &key, |request| ItemRequest {
-            ask: sent.ask,
+        let PendingRequest { r, w, strict: strict_quorum, .. } = retryable.pending;
+        let id = self.sim.send_request(node, table, &key, |request| ItemRequest {
+            operation: retryable.operation,
             r,
             w,
-            strict,
-            once: sent.once,
-            ends_us: sent.ends_us,
+            strict_quorum,
+            idempotency: retryable.idempotency,
+            expires_at_us: retryable.expires_at_us,
             ..request
         });
-        self.pending.insert(id, sent.pending);
+        self.pending.insert(id, retryable.pending);
     }
 
     /// Returns true if the current operation is to be sent twice: every third one, if the plan
     /// enables retries.
-    fn is_sent_again(&self) -> bool {
-        self.plan.sends_again && self.operations.is_multiple_of(3)
+    fn should_duplicate(&self) -> bool {
+        self.plan.duplicate_writes && self.operations.is_multiple_of(3)
     }
 
     /// Returns the idempotency record for a write that will be retried, or `None` for other
     /// requests.
-    fn once(&self, item: usize, of: &Asked) -> Option<Once> {
-        let sends = match of {
-            Asked::Write { .. } | Asked::Line { .. } => {
-                self.plan.sends_late || self.is_sent_again()
+    fn idempotency_record(&self, item: usize, kind: &OperationKind) -> Option<IdempotencyRecord> {
+        let needs_key = match kind {
+            OperationKind::Write { .. } | OperationKind::AddLine { .. } => {
+                self.plan.late_retries || self.should_duplicate()
             }
-            Asked::Add { .. } => self.is_sent_again(),
-            Asked::Read => false,
+            OperationKind::Increment { .. } => self.should_duplicate(),
+            OperationKind::Read => false,
         };
         let key = self.operations.to_be_bytes();
-        sends.then(|| Once::new(&self.items[item].item, &key, &[b"write"]))
+        needs_key.then(|| IdempotencyRecord::new(&self.items[item].item, &key, &[b"write"]))
     }
 
-    fn ask_register(&mut self, client: usize, item: usize) -> (Ask, Asked) {
-        if self.below(5) < 2 {
-            return (Ask::Get { raw: true }, Asked::Read);
+    fn next_register_operation(
+        &mut self,
+        client: usize,
+        item: usize,
+    ) -> (ItemOperation, OperationKind) {
+        if self.random_index(5) < 2 {
+            return (ItemOperation::Get { raw: true }, OperationKind::Read);
         }
-        let held = match self.below(4) {
-            0 => Holding::default(),
-            _ => self.holdings[client][item].clone(),
+        let client_state = match self.random_index(4) {
+            0 => ClientItemState::default(),
+            _ => self.client_states[client][item].clone(),
         };
         // Delete more often in runs with scans, which need many deletions that a replica has
         // missed.
-        let one_in = if self.plan.lists { 2 } else { 8 };
-        let value = (self.below(one_in) > 0).then(|| format!("{client}.{}", self.operations));
+        let delete_one_in = if self.plan.runs_scans { 2 } else { 8 };
+        let value =
+            (self.random_index(delete_one_in) > 0).then(|| format!("{client}.{}", self.operations));
         let value = value.map(Bytes::from);
-        let ends_ms = match self.plan.expires {
-            true => expiry::end_ms(self.world.now_ms, self.dice.next_u64()),
+        let expires_at_ms = match self.plan.uses_ttl {
+            true => expiry::random_expiry_ms(self.sim.now_ms, self.rng.next_u64()),
             false => None,
         };
-        let write = self.items[item].add_write(Write {
+        let write = self.items[item].add_write(ClientWrite {
             value: value.clone(),
-            seen: held.seen.clone(),
+            observed_writes: client_state.observed_writes.clone(),
             acknowledged: false,
-            survives: false,
-            asked_ms: self.world.now_ms,
-            ends_ms,
+            must_survive: false,
+            sent_at_ms: self.sim.now_ms,
+            expires_at_ms,
             late_retry: None,
         });
-        let seen = held.seen;
-        let ask = match value {
-            Some(value) => Ask::Put {
-                client: held.context,
+        let observed_writes = client_state.observed_writes;
+        let operation = match value {
+            Some(value) => ItemOperation::Put {
+                client_context: client_state.context,
                 value,
                 content_type: "text/plain".into(),
-                representation: false,
+                return_item: false,
             },
-            None => Ask::Delete { client: Some(held.context) },
+            None => ItemOperation::Delete { client_context: Some(client_state.context) },
         };
-        (ask, Asked::Write { write, seen })
+        (operation, OperationKind::Write { write, observed_writes })
     }
 
     /// Picks a read, or a write that adds a line either blindly or to the lines that the client
     /// last read.
-    fn ask_lines(&mut self, client: usize, item: usize) -> (Ask, Asked) {
-        if self.below(4) == 0 {
-            return (Ask::Get { raw: false }, Asked::Read);
+    fn next_lines_operation(
+        &mut self,
+        client: usize,
+        item: usize,
+    ) -> (ItemOperation, OperationKind) {
+        if self.random_index(4) == 0 {
+            return (ItemOperation::Get { raw: false }, OperationKind::Read);
         }
-        let held = match self.below(2) {
-            0 => Holding::default(),
-            _ => self.holdings[client][item].clone(),
+        let client_state = match self.random_index(2) {
+            0 => ClientItemState::default(),
+            _ => self.client_states[client][item].clone(),
         };
         let line = format!("{client}.{}", self.operations);
-        self.items[item].lines_asked.insert(line.clone());
-        let value = Bytes::from(format!("{}\n{line}", held.lines));
-        let ask = Ask::Put {
-            client: held.context,
+        self.items[item].lines_sent.insert(line.clone());
+        let value = Bytes::from(format!("{}\n{line}", client_state.lines));
+        let operation = ItemOperation::Put {
+            client_context: client_state.context,
             value,
             content_type: "text/plain".into(),
-            representation: false,
+            return_item: false,
         };
-        (ask, Asked::Line { line })
+        (operation, OperationKind::AddLine { line })
     }
 
-    fn ask_counter(&mut self) -> (Ask, Asked) {
-        let amount = self.below(20) as i64 - 5;
+    fn next_counter_operation(&mut self) -> (ItemOperation, OperationKind) {
+        let amount = self.random_index(20) as i64 - 5;
         let operation = Bytes::from(amount.to_string());
-        let twice = self.is_sent_again().then_some(self.operations);
-        let of = Asked::Add { amount, twice };
-        match self.below(4) {
-            0 => (Ask::Get { raw: false }, Asked::Read),
-            _ => (Ask::Operate { operation }, of),
+        let duplicate_id = self.should_duplicate().then_some(self.operations);
+        let kind = OperationKind::Increment { amount, duplicate_id };
+        match self.random_index(4) {
+            0 => (ItemOperation::Get { raw: false }, OperationKind::Read),
+            _ => (ItemOperation::ApplyOperation { operation }, kind),
         }
     }
 
-    fn collect(&mut self) {
-        for (id, response) in std::mem::take(&mut self.world.responses) {
+    fn collect_responses(&mut self) {
+        for (id, response) in std::mem::take(&mut self.sim.responses) {
             if let Some(pending) = self.pending.remove(&id) {
                 self.on_response(pending, response);
             }
         }
     }
 
-    fn on_refusal(&mut self, pending: &Pending, refusal: &Refusal) {
+    fn on_rejection(&mut self, pending: &PendingRequest, rejection: &Rejection) {
         self.unavailable += 1;
-        if let Asked::Add { amount, twice } = pending.of
-            && may_be_stored(refusal)
+        if let OperationKind::Increment { amount, duplicate_id } = pending.kind
+            && may_be_stored(rejection)
         {
-            self.items[pending.item].on_addition(amount, twice, false);
+            self.items[pending.item].record_increment(amount, duplicate_id, false);
         }
     }
 
-    fn on_response(&mut self, pending: Pending, response: Response) {
-        if let Response::Refused(refusal) = &response {
-            return self.on_refusal(&pending, refusal);
+    fn on_response(&mut self, pending: PendingRequest, response: Response) {
+        if let Response::Rejected(rejection) = &response {
+            return self.on_rejection(&pending, rejection);
         }
         let history = &mut self.items[pending.item];
-        let held = &mut self.holdings[pending.client][pending.item];
-        let survives = !self.plan.destroys() || pending.w >= SURVIVES_A_DISK;
-        match (pending.of, response) {
-            (Asked::Write { write, mut seen }, Response::Written { context }) => {
+        let client_state = &mut self.client_states[pending.client][pending.item];
+        let must_survive = !self.plan.may_lose_data() || pending.w >= MIN_DURABLE_ACKS;
+        match (pending.kind, response) {
+            (
+                OperationKind::Write { write, mut observed_writes },
+                Response::Written { context },
+            ) => {
                 self.acknowledged += 1;
                 history.writes[write].acknowledged = true;
-                history.writes[write].survives = survives;
+                history.writes[write].must_survive = must_survive;
                 if pending.strict {
-                    let (w, at_ms) = (pending.w, self.world.now_ms);
-                    history.note_strict(write, w, at_ms);
+                    let (w, at_ms) = (pending.w, self.sim.now_ms);
+                    history.record_quorum_write(write, w, at_ms);
                 }
-                seen.insert(write);
-                *held = Holding::of(context, seen);
+                observed_writes.insert(write);
+                *client_state = ClientItemState::new(context, observed_writes);
             }
-            (Asked::Read, Response::Siblings { set, raw: true, .. }) => {
-                let (r, strict, asked_ms) = (pending.r, pending.strict, pending.asked_ms);
-                on_shown(&mut self.world, &self.plan, history, &set, r, strict, asked_ms);
-                let seen = history.seen_in(&set);
-                *held = Holding::of(set.context().clone(), seen);
+            (OperationKind::Read, Response::Siblings { set, raw: true, .. }) => {
+                let (r, strict, sent_at_ms) = (pending.r, pending.strict, pending.sent_at_ms);
+                check_read(&mut self.sim, &self.plan, history, &set, r, strict, sent_at_ms);
+                let observed_writes = history.writes_observed_in(&set);
+                *client_state = ClientItemState::new(set.context().clone(), observed_writes);
             }
-            (Asked::Read, Response::Value(value)) if history.table.kind == Kind::Lines => {
-                *held = Holding {
+            (OperationKind::Read, Response::Value(value))
+                if history.table.kind == WorkloadKind::Lines =>
+            {
+                *client_state = ClientItemState {
                     context: value.context,
-                    seen: Seen::default(),
+                    observed_writes: WriteSet::default(),
                     lines: String::from_utf8_lossy(&value.value).into_owned(),
                 };
             }
-            (Asked::Read, Response::Absent { context: None }) => {
-                on_absent(&mut self.world, &self.plan, history, pending.asked_ms);
+            (OperationKind::Read, Response::Absent { context: None }) => {
+                check_absent_read(&mut self.sim, &self.plan, history, pending.sent_at_ms);
             }
-            (Asked::Read, Response::Absent { context: Some(context) })
-                if matches!(history.table.kind, Kind::Register { .. }) =>
+            (OperationKind::Read, Response::Absent { context: Some(context) })
+                if matches!(history.table.kind, WorkloadKind::Register { .. }) =>
             {
-                let seen = expiry::covered(&self.world, history, &context);
-                expiry::on_ended(&mut self.world, history, &seen, pending.asked_ms);
-                *held = Holding::of(context, seen);
+                let observed_writes = expiry::covered_writes(&self.sim, history, &context);
+                expiry::check_expired_read(
+                    &mut self.sim,
+                    history,
+                    &observed_writes,
+                    pending.sent_at_ms,
+                );
+                *client_state = ClientItemState::new(context, observed_writes);
             }
-            (Asked::Line { line }, Response::Written { .. } | Response::Value(_)) => {
+            (OperationKind::AddLine { line }, Response::Written { .. } | Response::Value(_)) => {
                 self.acknowledged += 1;
-                if survives {
+                if must_survive {
                     history.lines_acknowledged.insert(line);
                 }
             }
             // A retry returns unmerged siblings if the node's modules are failing.
-            (Asked::Add { amount, twice }, Response::Value(_) | Response::Siblings { .. }) => {
+            (
+                OperationKind::Increment { amount, duplicate_id },
+                Response::Value(_) | Response::Siblings { .. },
+            ) => {
                 self.acknowledged += 1;
-                history.on_addition(amount, twice, survives);
+                history.record_increment(amount, duplicate_id, must_survive);
             }
             _ => {}
         }
     }
 
     /// Records the requests still pending at the end of the run as indeterminate.
-    pub fn give_up(&mut self) {
+    pub fn abandon_pending_requests(&mut self) {
         for (_, pending) in std::mem::take(&mut self.pending) {
-            if let Asked::Add { amount, twice } = pending.of {
-                self.items[pending.item].on_addition(amount, twice, false);
+            if let OperationKind::Increment { amount, duplicate_id } = pending.kind {
+                self.items[pending.item].record_increment(amount, duplicate_id, false);
             }
         }
-        self.items.iter_mut().for_each(History::count_twice);
+        self.items.iter_mut().for_each(ItemHistory::finalize_duplicates);
     }
 }
 
 /// Returns true if a write may have been stored despite being rejected.
-fn may_be_stored(refusal: &Refusal) -> bool {
-    match refusal {
-        Refusal::QuorumUnmet { may_be_stored, .. } => *may_be_stored,
-        Refusal::NoSuchTable
-        | Refusal::Overloaded
-        | Refusal::NotReady(_)
-        | Refusal::TooManySiblings { .. }
-        | Refusal::BadOperation(_)
-        | Refusal::ReconcileFailed(_)
-        | Refusal::Quarantined(_)
-        | Refusal::KeyReused
-        | Refusal::ChangesGone
-        | Refusal::StillFolding
-        | Refusal::ValueRefused(_)
-        | Refusal::Storage(_) => false,
+fn may_be_stored(rejection: &Rejection) -> bool {
+    match rejection {
+        Rejection::QuorumUnmet { may_be_stored, .. } => *may_be_stored,
+        Rejection::NoSuchTable
+        | Rejection::Overloaded
+        | Rejection::NotReady(_)
+        | Rejection::TooManySiblings { .. }
+        | Rejection::BadOperation(_)
+        | Rejection::ReconcileFailed(_)
+        | Rejection::Quarantined(_)
+        | Rejection::KeyReused
+        | Rejection::CursorExpired
+        | Rejection::MergeTimedOut
+        | Rejection::ValueRejected(_)
+        | Rejection::Storage(_) => false,
     }
 }

@@ -20,7 +20,7 @@
 //!   overtake them.
 //! - Every row change is reported exactly once, with the state hashes before and after.
 
-use kinfold_base::{clock, held};
+use kinfold_base::{clock, shared_file};
 use kinfold_protocol::{self as protocol, format};
 
 pub mod memory;
@@ -32,44 +32,44 @@ pub(crate) mod suite;
 pub use crate::format::row;
 use crate::protocol::effect::{StoreError, StoreReply, StoreRequest};
 use crate::protocol::id::{ItemKey, TableId};
-use crate::protocol::strict::storage::Kept;
+use crate::protocol::strict::storage::StoredNode;
 
 /// Number of periods into which a table's change log retention is divided. Changes are pruned a
 /// period at a time, so they may be kept up to one period longer.
-const TURNS: u64 = 16;
+const RETENTION_PERIODS: u64 = 16;
 /// Number of recent sync points (matching positions in a peer's change log and the local one) kept
 /// per period. Several are needed because a reader may have lagged when its node failed.
-const PLACES_A_TURN: usize = 8;
+const SYNC_POINTS_PER_PERIOD: usize = 8;
 
 /// Rows of at least this size count as large: a request must acquire a memory permit to hold one.
 /// Hundreds of smaller rows fit in memory at once.
-pub const HEAVY_BYTES: usize = 1 << 20;
+pub const LARGE_ROW_BYTES: usize = 1 << 20;
 
 /// Receives the reply to a store request. It runs on a store thread, or on the submitting thread if
 /// the reply is immediate. It may submit more requests, but must not block or close the store.
-pub type Done = Box<dyn FnOnce(Result<StoreReply, StoreError>) + Send>;
+pub type ReplyCallback = Box<dyn FnOnce(Result<StoreReply, StoreError>) + Send>;
 
 /// A node's local storage engine.
 pub trait Store: Send + Sync + 'static {
     /// Submits a request. If the queue is full, replies immediately with
     /// [`StoreError::Overloaded`].
-    fn submit(&self, request: StoreRequest, done: Done);
+    fn submit(&self, request: StoreRequest, callback: ReplyCallback);
 
     /// Executes a single-row read ([`StoreRequest::Read`], [`StoreRequest::ReadStateHash`]) on the
     /// calling thread if that is likely faster than a thread handoff. Returns `None` if the caller
     /// must submit the request instead.
-    fn read_now(&self, _request: &StoreRequest) -> Option<Result<StoreReply, StoreError>> {
+    fn try_read_inline(&self, _request: &StoreRequest) -> Option<Result<StoreReply, StoreError>> {
         None
     }
 
     /// Returns the approximate size of a large row ([`LARGE_ROW_BYTES`] or more), or 0 for smaller
     /// rows and rows whose size is not known yet. Cheap to call.
-    fn weight(&self, _key: &ItemKey) -> u64 {
+    fn large_row_bytes(&self, _key: &ItemKey) -> u64 {
         0
     }
 
     /// Returns the approximate size of a table's largest row.
-    fn heaviest(&self, _table: TableId) -> u64 {
+    fn largest_row_bytes(&self, _table: TableId) -> u64 {
         0
     }
 
@@ -82,13 +82,13 @@ pub trait Store: Send + Sync + 'static {
 
     /// Reads a named metadata record, or returns `None` if it does not exist. Blocks, so use it
     /// only at startup.
-    fn meta(&self, name: &str) -> Result<Option<Vec<u8>>, StoreError>;
+    fn read_metadata(&self, name: &str) -> Result<Option<Vec<u8>>, StoreError>;
 
     /// Loads the persisted Raft state of strict tables. Blocks, so use it only at startup.
-    fn strict(&self) -> Result<Kept, StoreError>;
+    fn load_strict_state(&self) -> Result<StoredNode, StoreError>;
 
     /// Returns the store's counters, queue depths and sizes.
-    fn figures(&self) -> Figures;
+    fn stats(&self) -> StoreStats;
 
     /// Completes the submitted requests, records a clean shutdown and closes the store. Later
     /// requests are rejected.
@@ -96,11 +96,11 @@ pub trait Store: Send + Sync + 'static {
 }
 
 /// Upper bounds of the commit latency histogram buckets, in milliseconds.
-pub const COMMIT_MS: [u32; 9] = [1, 2, 5, 10, 20, 50, 100, 500, 2_000];
+pub const COMMIT_LATENCY_BUCKETS_MS: [u32; 9] = [1, 2, 5, 10, 20, 50, 100, 500, 2_000];
 
 /// Store statistics for `/metrics`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Figures {
+pub struct StoreStats {
     /// Number of requests queued for a writer thread.
     pub write_queue_depth: u64,
     /// Number of requests queued for a reader thread.
@@ -110,23 +110,23 @@ pub struct Figures {
     /// Total number of writes in the committed transactions.
     pub changes: u64,
     /// Histogram of writes per transaction, with upper bounds 1, 2, 4, … 1024.
-    pub batch_sizes: [u64; 11],
+    pub batch_size_histogram: [u64; 11],
     /// Histogram of commit latency, with the bounds in [`COMMIT_LATENCY_BUCKETS_MS`] and a final
     /// overflow bucket.
-    pub commits_by_ms: [u64; COMMIT_MS.len() + 1],
+    pub commit_latency_histogram: [u64; COMMIT_LATENCY_BUCKETS_MS.len() + 1],
     /// Total time spent committing, in microseconds.
-    pub commits_us: u64,
+    pub total_commit_us: u64,
     /// Size of the database files, excluding their WALs.
     pub file_bytes: u64,
     /// Free space within the database files that new rows can reuse, as of the last checkpoints.
-    pub room_bytes: u64,
+    pub reusable_bytes: u64,
     /// Free space on the disk that holds the database files.
     pub disk_free_bytes: u64,
     pub disk_size_bytes: u64,
     /// Number of times a corrupt row was encountered, including repeated reads of the same row.
-    pub damaged_rows: u64,
+    pub corrupt_rows: u64,
     /// Number of new rows not yet added to the indexes.
-    pub unfiled_rows: u64,
+    pub unindexed_rows: u64,
     /// Total size of the WAL files.
-    pub log_bytes: u64,
+    pub wal_bytes: u64,
 }

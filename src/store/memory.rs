@@ -7,96 +7,96 @@
 //! roll back the entire store, [`MemoryStore::corrupt_row`] corrupts a row, and
 //! [`StoreSnapshot::restore_file`] rolls back a single file.
 
+mod bulk_reads;
 mod changes;
+mod evicted_keys;
 mod hints;
-mod older;
 mod strict;
-mod walk;
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 
-use self::changes::Changes;
-use self::older::OlderKeys;
-use self::strict::Strict;
-use super::{Done, Figures, Store};
-use crate::protocol::changes::Reached;
+use self::changes::MemoryChangeLog;
+use self::evicted_keys::EvictedIdempotencyKeys;
+use self::strict::StrictMemoryStore;
+use super::{ReplyCallback, Store, StoreStats};
+use crate::protocol::changes::ChangeLogPosition;
 use crate::protocol::effect::{LeafChange, StoreError, StoreReply, StoreRequest};
+use crate::protocol::evicted_keys::{apply_with_evicted_keys, keys_to_look_up};
 use crate::protocol::id::{ItemKey, NodeId, Partition, TableId};
-use crate::protocol::older::{apply_knowing, wanted};
-use crate::protocol::replica::{Mutation, Outcome, Row};
-use crate::protocol::sabotage::{Variant, broken};
+use crate::protocol::planted_bugs::{PlantedBug, is_planted};
+use crate::protocol::replica::{Mutation, MutationOutcome, Row};
 use crate::protocol::siblings::StateHash;
-use crate::protocol::strict::storage::Kept as StrictKept;
+use crate::protocol::strict::storage::StoredNode as StoredStrictState;
 
 /// Number of simulated database files, each of which can lose data independently. Partitions are
 /// spread over them as in the SQLite store, and the first also holds the metadata.
-pub const FILES: u32 = 4;
+pub const FILE_COUNT: u32 = 4;
 
 /// Index of the simulated file for strict tables.
-pub const STRICT_FILE: u32 = FILES;
+pub const STRICT_FILE: u32 = FILE_COUNT;
 
 /// Returns the index of the file that stores `partition`.
 pub fn file_of(partition: Partition) -> u32 {
-    partition.0 % FILES
+    partition.0 % FILE_COUNT
 }
 
 /// A row with its state hash, which is computed on write as in the SQLite store.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Kept {
+struct StoredRow {
     row: Row,
-    state: StateHash,
+    state_hash: StateHash,
     /// Whether reads of this row fail with a simulated corruption error.
-    damaged: bool,
+    is_corrupt: bool,
 }
 
-impl Kept {
-    fn sound(&self) -> Option<&Kept> {
-        (!self.damaged).then_some(self)
+impl StoredRow {
+    fn if_readable(&self) -> Option<&StoredRow> {
+        (!self.is_corrupt).then_some(self)
     }
 }
 
 /// A point-in-time copy of everything in a [`MemoryStore`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Snapshot {
+pub struct StoreSnapshot {
     incarnation: u64,
-    rows: BTreeMap<(Partition, ItemKey), Kept>,
+    rows: BTreeMap<(Partition, ItemKey), StoredRow>,
     /// Hints by sequence number.
     hints: BTreeMap<i64, (NodeId, Partition, ItemKey)>,
     /// Reverse index of `hints`: the sequence number by partition, key and target node.
-    sequences: BTreeMap<(Partition, ItemKey, NodeId), i64>,
-    last_sequence: i64,
+    hint_sequences: BTreeMap<(Partition, ItemKey, NodeId), i64>,
+    last_hint_sequence: i64,
     meta: BTreeMap<String, Vec<u8>>,
-    changes: Changes,
-    older: OlderKeys,
-    strict: Strict,
+    changes: MemoryChangeLog,
+    evicted_keys: EvictedIdempotencyKeys,
+    strict: StrictMemoryStore,
 }
 
-impl Snapshot {
+impl StoreSnapshot {
     /// Replaces the contents of one simulated file with its contents in `other`.
-    pub fn take_file(&mut self, file: u32, other: &Snapshot) {
+    pub fn restore_file(&mut self, file: u32, other: &StoreSnapshot) {
         if file == STRICT_FILE {
             self.strict = other.strict.clone();
             return;
         }
-        let lies_here = |partition: Partition| file_of(partition) == file;
-        self.rows.retain(|(partition, _), _| !lies_here(*partition));
+        let is_in_file = |partition: Partition| file_of(partition) == file;
+        self.rows.retain(|(partition, _), _| !is_in_file(*partition));
         let rows = other.rows.iter();
-        let rows = rows.filter(|((partition, _), _)| lies_here(*partition));
-        self.rows.extend(rows.map(|(item, kept)| (item.clone(), kept.clone())));
-        self.hints.retain(|_, (_, partition, _)| !lies_here(*partition));
-        self.sequences.retain(|(partition, ..), _| !lies_here(*partition));
+        let rows = rows.filter(|((partition, _), _)| is_in_file(*partition));
+        self.rows.extend(rows.map(|(item, entry)| (item.clone(), entry.clone())));
+        self.hints.retain(|_, (_, partition, _)| !is_in_file(*partition));
+        self.hint_sequences.retain(|(partition, ..), _| !is_in_file(*partition));
         for (sequence, hint) in &other.hints {
             let (target, partition, key) = hint;
-            if lies_here(*partition) {
-                let named = (*partition, key.clone(), *target);
-                self.sequences.insert(named, *sequence);
+            if is_in_file(*partition) {
+                let hint_key = (*partition, key.clone(), *target);
+                self.hint_sequences.insert(hint_key, *sequence);
                 self.hints.insert(*sequence, hint.clone());
             }
         }
-        self.last_sequence = self.last_sequence.max(other.last_sequence);
-        self.changes.take_file(file, &other.changes);
-        self.older.take_file(file, &other.older);
+        self.last_hint_sequence = self.last_hint_sequence.max(other.last_hint_sequence);
+        self.changes.restore_file(file, &other.changes);
+        self.evicted_keys.restore_file(file, &other.evicted_keys);
         if file == 0 {
             self.meta = other.meta.clone();
             self.incarnation = other.incarnation;
@@ -106,45 +106,45 @@ impl Snapshot {
 
 /// An in-memory [`Store`] with fault injection.
 pub struct MemoryStore {
-    state: Mutex<Content>,
+    state: Mutex<MemoryStoreState>,
 }
 
-struct Content {
-    stored: Snapshot,
-    figures: Figures,
+struct MemoryStoreState {
+    stored: StoreSnapshot,
+    stats: StoreStats,
     closed: bool,
-    full: bool,
+    disk_full: bool,
 }
 
 impl MemoryStore {
     /// Creates an empty store.
     pub fn new(incarnation: u64) -> Self {
         MemoryStore {
-            state: Mutex::new(Content {
-                stored: Snapshot {
+            state: Mutex::new(MemoryStoreState {
+                stored: StoreSnapshot {
                     incarnation,
-                    strict: Strict::new(incarnation),
-                    ..Snapshot::default()
+                    strict: StrictMemoryStore::new(incarnation),
+                    ..StoreSnapshot::default()
                 },
-                figures: Figures::default(),
+                stats: StoreStats::default(),
                 closed: false,
-                full: false,
+                disk_full: false,
             }),
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, Content> {
+    fn state(&self) -> MutexGuard<'_, MemoryStoreState> {
         self.state.lock().expect("no code panics under this lock")
     }
 
     /// Returns a copy of the store's current contents.
-    pub fn snapshot(&self) -> Snapshot {
+    pub fn snapshot(&self) -> StoreSnapshot {
         self.state().stored.clone()
     }
 
     /// Restores a snapshot, including its incarnation, and reopens the store. Simulates a crash
     /// that lost all later writes.
-    pub fn restore(&self, snapshot: Snapshot) {
+    pub fn restore(&self, snapshot: StoreSnapshot) {
         let mut state = self.state();
         state.stored = snapshot;
         state.closed = false;
@@ -154,201 +154,220 @@ impl MemoryStore {
     pub fn rows(&self) -> Vec<(Partition, ItemKey, Row)> {
         let state = self.state();
         let rows = state.stored.rows.iter();
-        let sound = rows.filter(|(_, kept)| !kept.damaged);
-        sound.map(|((partition, key), kept)| (*partition, key.clone(), kept.row.clone())).collect()
+        let readable = rows.filter(|(_, entry)| !entry.is_corrupt);
+        readable
+            .map(|((partition, key), entry)| (*partition, key.clone(), entry.row.clone()))
+            .collect()
     }
 
     /// Returns a row, or `None` if it is absent or corrupt.
     pub fn row(&self, partition: Partition, key: &ItemKey) -> Option<Row> {
         let state = self.state();
-        let kept = state.stored.rows.get(&(partition, key.clone()))?;
-        kept.sound().map(|kept| kept.row.clone())
+        let entry = state.stored.rows.get(&(partition, key.clone()))?;
+        entry.if_readable().map(|entry| entry.row.clone())
     }
 
     /// Marks a row as corrupt until it is repaired. Returns false if it does not exist.
-    pub fn damage(&self, partition: Partition, key: &ItemKey) -> bool {
+    pub fn corrupt_row(&self, partition: Partition, key: &ItemKey) -> bool {
         let mut state = self.state();
-        let kept = state.stored.rows.get_mut(&(partition, key.clone()));
-        kept.map(|kept| kept.damaged = true).is_some()
+        let entry = state.stored.rows.get_mut(&(partition, key.clone()));
+        entry.map(|entry| entry.is_corrupt = true).is_some()
     }
 
     /// Marks a strict table's item as corrupt until it is overwritten. Returns false if it does not
     /// exist.
-    pub fn damage_strict(&self, group: Partition, key: &ItemKey) -> bool {
-        self.state().stored.strict.damage(group, key)
+    pub fn corrupt_strict_item(&self, group: Partition, key: &ItemKey) -> bool {
+        self.state().stored.strict.corrupt_item(group, key)
     }
 
     /// Silently removes a row, simulating a torn write. Returns false if it does not exist.
-    pub fn take_away(&self, partition: Partition, key: &ItemKey) -> bool {
+    pub fn remove_row(&self, partition: Partition, key: &ItemKey) -> bool {
         let item = (partition, key.clone());
         self.state().stored.rows.remove(&item).is_some()
     }
 
     /// Returns the keys of the corrupt rows, in order.
-    pub fn damaged(&self) -> Vec<(Partition, ItemKey)> {
+    pub fn corrupt_rows(&self) -> Vec<(Partition, ItemKey)> {
         let state = self.state();
         let rows = state.stored.rows.iter();
-        rows.filter(|(_, kept)| kept.damaged).map(|(place, _)| place.clone()).collect()
+        rows.filter(|(_, entry)| entry.is_corrupt).map(|(row_key, _)| row_key.clone()).collect()
     }
 
     /// Simulates a full disk, which rejects writes but still serves reads.
     #[cfg(test)]
-    pub fn set_full(&self, full: bool) {
-        self.state().full = full;
+    pub fn set_full(&self, disk_full: bool) {
+        self.state().disk_full = disk_full;
     }
 }
 
-impl Content {
-    fn carry_out(&mut self, request: StoreRequest) -> Result<StoreReply, StoreError> {
+impl MemoryStoreState {
+    fn execute(&mut self, request: StoreRequest) -> Result<StoreReply, StoreError> {
         if self.closed {
             return Err(StoreError::Io("the store is closed".into()));
         }
-        let damaged = &mut self.figures.damaged_rows;
+        let corruption_count = &mut self.stats.corrupt_rows;
         let stored = &mut self.stored;
         let request = match request {
             StoreRequest::Strict(request) => {
-                if self.full && Strict::is_change(&request) {
+                if self.disk_full && StrictMemoryStore::is_write(&request) {
                     return Err(StoreError::Full);
                 }
-                return stored.strict.carry_out(request).map(StoreReply::Strict);
+                return stored.strict.execute(request).map(StoreReply::Strict);
             }
             StoreRequest::Read { partition, key } => {
-                let kept = stored.rows.get(&(partition, key.clone()));
-                let row = sound_or_corrupt(kept, &key, damaged)?;
-                let row = row.map(|kept| (kept.row.clone(), kept.state));
+                let entry = stored.rows.get(&(partition, key.clone()));
+                let row = check_readable(entry, &key, corruption_count)?;
+                let row = row.map(|entry| (entry.row.clone(), entry.state_hash));
                 return Ok(StoreReply::Row(row));
             }
-            StoreRequest::ReadState { partition, key } => {
-                let kept = stored.rows.get(&(partition, key.clone()));
-                let row = sound_or_corrupt(kept, &key, damaged)?;
-                return Ok(StoreReply::State(row.map(|kept| kept.state)));
+            StoreRequest::ReadStateHash { partition, key } => {
+                let entry = stored.rows.get(&(partition, key.clone()));
+                let row = check_readable(entry, &key, corruption_count)?;
+                return Ok(StoreReply::StateHash(row.map(|entry| entry.state_hash)));
             }
-            StoreRequest::Recall { partition, key, once, brief } => {
-                let kept = stored.rows.get(&(partition, key.clone()));
-                let row = sound_or_corrupt(kept, &key, damaged)?;
-                return Ok(stored.recall(partition, row, once, brief));
+            StoreRequest::ReadForDedup { partition, key, idempotency, hash_only } => {
+                let entry = stored.rows.get(&(partition, key.clone()));
+                let row = check_readable(entry, &key, corruption_count)?;
+                return Ok(stored.read_with_evicted_keys(partition, row, idempotency, hash_only));
             }
-            StoreRequest::Hints { target, limit } => {
-                return Ok(StoreReply::Hints(stored.hints_for(target, limit, damaged)));
+            StoreRequest::ReadHints { target, limit } => {
+                return Ok(StoreReply::Hints(stored.hints_for(target, limit, corruption_count)));
             }
             StoreRequest::CountHints => {
                 return Ok(StoreReply::HintCounts(stored.count_hints()));
             }
-            StoreRequest::CountHintsOf { partition } => {
+            StoreRequest::CountPartitionHints { partition } => {
                 let hints = stored.hints.values();
                 let count = hints.filter(|hint| hint.1 == partition).count();
                 return Ok(StoreReply::Count(count as u64));
             }
-            StoreRequest::Derive { partition, after, limit } => {
-                return Ok(stored.derive(partition, after, limit, damaged));
+            StoreRequest::ScanLeaves { partition, after, limit } => {
+                return Ok(stored.scan_leaves(partition, after, limit, corruption_count));
             }
-            StoreRequest::Leaves { partition, buckets, width, limit } => {
-                return Ok(stored.leaves(partition, &buckets, width, limit, damaged));
+            StoreRequest::ReadBucketLeaves { partition, buckets, width, limit } => {
+                return Ok(stored.bucket_leaves(
+                    partition,
+                    &buckets,
+                    width,
+                    limit,
+                    corruption_count,
+                ));
             }
             StoreRequest::ReadMany { partition, keys, max_bytes } => {
-                return Ok(stored.read_many(partition, keys, max_bytes, damaged));
+                return Ok(stored.read_many(partition, keys, max_bytes, corruption_count));
             }
             StoreRequest::Scan { partition, scan } => {
-                return stored.scan(partition, &scan, damaged);
+                return stored.scan(partition, &scan, corruption_count);
             }
-            StoreRequest::Changes { ask, class, max_bytes } => {
-                return Ok(stored.changes(&ask, class, max_bytes, damaged));
+            StoreRequest::ReadChanges { params, class, max_bytes } => {
+                return Ok(stored.read_changes(&params, class, max_bytes, corruption_count));
             }
             change => change,
         };
-        if self.full {
+        if self.disk_full {
             return Err(StoreError::Full);
         }
-        let reply = stored.change(request, damaged)?;
-        self.figures.commits += 1;
-        self.figures.changes += 1;
-        self.figures.batch_sizes[0] += 1;
+        let reply = stored.apply_write(request, corruption_count)?;
+        self.stats.commits += 1;
+        self.stats.changes += 1;
+        self.stats.batch_size_histogram[0] += 1;
         Ok(reply)
     }
 }
 
-fn corrupt(key: &ItemKey) -> StoreError {
-    StoreError::Corrupt(format!("{key:?}: damaged at will"))
+fn corruption_error(key: &ItemKey) -> StoreError {
+    StoreError::Corrupt(format!("{key:?}: injected corruption"))
 }
 
 /// Passes an optional row through, or counts the corruption and returns an error if the row is
 /// corrupt.
-fn sound_or_corrupt<'a>(
-    kept: Option<&'a Kept>,
+fn check_readable<'a>(
+    entry: Option<&'a StoredRow>,
     key: &ItemKey,
-    damaged: &mut u64,
-) -> Result<Option<&'a Kept>, StoreError> {
-    let Some(kept) = kept else { return Ok(None) };
-    match kept.sound() {
+    corruption_count: &mut u64,
+) -> Result<Option<&'a StoredRow>, StoreError> {
+    let Some(entry) = entry else { return Ok(None) };
+    match entry.if_readable() {
         None => {
-            *damaged += 1;
-            Err(corrupt(key))
+            *corruption_count += 1;
+            Err(corruption_error(key))
         }
-        sound => Ok(sound),
+        readable => Ok(readable),
     }
 }
 
-impl Snapshot {
-    fn change(
+impl StoreSnapshot {
+    fn apply_write(
         &mut self,
         request: StoreRequest,
-        damaged: &mut u64,
+        corruption_count: &mut u64,
     ) -> Result<StoreReply, StoreError> {
         match request {
             StoreRequest::Update { partition, key, mutation, hints } => {
-                self.update(partition, key, mutation, &hints, damaged)
+                self.update(partition, key, mutation, &hints, corruption_count)
             }
             StoreRequest::AddHints { partition, key, hints } => {
                 self.add_hints(partition, &key, &hints);
                 Ok(StoreReply::Done)
             }
             StoreRequest::DropHints { hints } => {
-                let mut gone = Vec::new();
-                for (id, partition, key, then_drop) in hints {
-                    gone.extend(self.drop_hint(id, partition, key, then_drop, damaged));
+                let mut removed = Vec::new();
+                for (id, partition, key, delivered_hash) in hints {
+                    removed.extend(self.drop_hint(
+                        id,
+                        partition,
+                        key,
+                        delivered_hash,
+                        corruption_count,
+                    ));
                 }
-                Ok(StoreReply::Dropped(gone))
+                Ok(StoreReply::RowsDeleted(removed))
             }
-            StoreRequest::Forget { partition, items, hints } => {
-                let mut gone = Vec::new();
+            StoreRequest::DeleteRows { partition, items, hints } => {
+                let mut removed = Vec::new();
                 for (key, state) in items {
-                    gone.extend(self.forget((partition, key), state, hints, damaged));
+                    removed.extend(self.delete_row(
+                        (partition, key),
+                        state,
+                        hints,
+                        corruption_count,
+                    ));
                 }
-                Ok(StoreReply::Dropped(gone))
+                Ok(StoreReply::RowsDeleted(removed))
             }
-            StoreRequest::ForgetDamaged { partition, keys } => {
-                self.forget_damaged(partition, keys);
-                Ok(StoreReply::Dropped(Vec::new()))
+            StoreRequest::DeleteCorruptRows { partition, keys } => {
+                self.delete_corrupt_rows(partition, keys);
+                Ok(StoreReply::RowsDeleted(Vec::new()))
             }
             StoreRequest::PutMeta { name, bytes } => {
                 self.meta.insert(name.to_owned(), bytes.to_vec());
                 Ok(StoreReply::Done)
             }
-            StoreRequest::KeepChanges(retention) => {
-                let reached = self.changes.keep(&retention, self.rows.is_empty());
-                let log = self.incarnation;
-                Ok(StoreReply::Kept(Reached { log, ..reached }))
+            StoreRequest::SetChangeRetention(retention) => {
+                let position = self.changes.apply_retention(&retention, self.rows.is_empty());
+                let log_id = self.incarnation;
+                Ok(StoreReply::RetentionApplied(ChangeLogPosition { log_id, ..position }))
             }
-            StoreRequest::AgeKeys { turn } => {
-                if turn {
-                    self.older.begin_turn();
+            StoreRequest::ExpireIdempotencyKeys { starts_period } => {
+                if starts_period {
+                    self.evicted_keys.start_generation();
                 }
                 Ok(StoreReply::Count(0))
             }
-            StoreRequest::NoteAgreed { log, period, agreed } => {
-                self.changes.note_agreed(log, period, agreed);
+            StoreRequest::RecordSyncPoints { peer_log_id, period, sync_points } => {
+                self.changes.record_sync_points(peer_log_id, period, sync_points);
                 Ok(StoreReply::Done)
             }
-            other => unreachable!("{other:?} changes nothing and was answered before"),
+            other => unreachable!("{other:?} is not a write request"),
         }
     }
 
-    fn forget_damaged(&mut self, partition: Partition, keys: Vec<ItemKey>) {
+    fn delete_corrupt_rows(&mut self, partition: Partition, keys: Vec<ItemKey>) {
         for key in keys {
-            let place = (partition, key);
-            if self.rows.get(&place).is_some_and(|kept| kept.damaged) {
-                self.rows.remove(&place);
-                self.drop_hints_of(&place);
+            let row_key = (partition, key);
+            if self.rows.get(&row_key).is_some_and(|entry| entry.is_corrupt) {
+                self.rows.remove(&row_key);
+                self.drop_hints_of(&row_key);
             }
         }
     }
@@ -359,45 +378,48 @@ impl Snapshot {
         key: ItemKey,
         mutation: Mutation,
         hints: &[NodeId],
-        damaged: &mut u64,
+        corruption_count: &mut u64,
     ) -> Result<StoreReply, StoreError> {
         let item = (partition, key);
-        let kept = self.rows.get(&item);
-        let mended = kept.is_some_and(|kept| kept.damaged);
-        let kept = match sound_or_corrupt(kept, &item.1, damaged) {
-            Err(_) if matches!(mutation, Mutation::Mend { .. }) => None,
-            sound => sound?,
+        let entry = self.rows.get(&item);
+        let was_corrupt = entry.is_some_and(|entry| entry.is_corrupt);
+        let entry = match check_readable(entry, &item.1, corruption_count) {
+            Err(_) if matches!(mutation, Mutation::Repair { .. }) => None,
+            readable => readable?,
         };
-        let before = kept.map(|kept| kept.state);
-        let is_brought = matches!(mutation, Mutation::Sync { .. });
-        let row = kept.map(|kept| kept.row.clone());
-        let asked = row.as_ref().map(|row| wanted(&row.set, &mutation));
-        let known = self.older.find(partition, &asked.unwrap_or_default());
-        let (made, outcome, let_go) = apply_knowing(row, &known, mutation);
+        let before = entry.map(|entry| entry.state_hash);
+        let is_replicated = matches!(mutation, Mutation::Sync { .. });
+        let row = entry.map(|entry| entry.row.clone());
+        let lookup_keys = row.as_ref().map(|row| keys_to_look_up(&row.set, &mutation));
+        let evicted = self.evicted_keys.find(partition, &lookup_keys.unwrap_or_default());
+        let (new_row, outcome, newly_evicted) = apply_with_evicted_keys(row, &evicted, mutation);
         // A peer's empty state cannot repair a corrupt row, because the item would then appear
         // absent.
-        if mended && made.is_none() {
-            return Err(corrupt(&item.1));
+        if was_corrupt && new_row.is_none() {
+            return Err(corruption_error(&item.1));
         }
         let mut after = before;
-        let mut logged = None;
-        if let Some(row) = made {
+        let mut log_entry = None;
+        if let Some(row) = new_row {
             if !row.set.is_well_formed() {
                 let key = item.1;
                 return Err(StoreError::Corrupt(format!(
                     "{key:?}: the change makes a sibling set that is not well formed"
                 )));
             }
-            let state = row.set.hash();
-            after = Some(state);
-            if before != after && !(is_brought && broken(Variant::TransferUnlogged)) {
-                logged = self.changes.log(partition, &item.1, state, &row.set);
+            let state_hash = row.set.hash();
+            after = Some(state_hash);
+            if before != after && !(is_replicated && is_planted(PlantedBug::TransferUnlogged)) {
+                log_entry = self.changes.append(partition, &item.1, state_hash, &row.set);
             }
-            let kept = Kept { row, state, damaged: false };
-            self.rows.insert(item.clone(), kept);
+            let entry = StoredRow { row, state_hash, is_corrupt: false };
+            self.rows.insert(item.clone(), entry);
         }
-        self.older.keep(partition, &let_go);
-        if let Outcome::Written(_) | Outcome::Synced { .. } | Outcome::Replaced = outcome {
+        self.evicted_keys.insert(partition, &newly_evicted);
+        if let MutationOutcome::Written(_)
+        | MutationOutcome::Synced { .. }
+        | MutationOutcome::Replaced = outcome
+        {
             self.add_hints(partition, &item.1, hints);
         }
         let leaf = (before != after).then_some(LeafChange {
@@ -405,31 +427,31 @@ impl Snapshot {
             key: item.1,
             before,
             after,
-            mended,
-            logged,
+            repaired: was_corrupt,
+            log_entry,
         });
         Ok(StoreReply::Updated(outcome, leaf))
     }
 
     /// Removes a row if its state hash is `state`. Returns the Merkle leaf change, if any, and
     /// whether the row is now absent.
-    fn remove_at(
+    fn remove_if_unchanged(
         &mut self,
         item: &(Partition, ItemKey),
         state: StateHash,
-        damaged: &mut u64,
+        corruption_count: &mut u64,
     ) -> (Option<LeafChange>, bool) {
-        match sound_or_corrupt(self.rows.get(item), &item.1, damaged) {
+        match check_readable(self.rows.get(item), &item.1, corruption_count) {
             Ok(None) => (None, true),
-            Ok(Some(kept)) if kept.state == state => {
+            Ok(Some(entry)) if entry.state_hash == state => {
                 self.rows.remove(item);
                 let leaf = LeafChange {
                     partition: item.0,
                     key: item.1.clone(),
                     before: Some(state),
                     after: None,
-                    mended: false,
-                    logged: None,
+                    repaired: false,
+                    log_entry: None,
                 };
                 (Some(leaf), true)
             }
@@ -437,15 +459,15 @@ impl Snapshot {
         }
     }
 
-    fn forget(
+    fn delete_row(
         &mut self,
         item: (Partition, ItemKey),
         state: StateHash,
-        hints: bool,
-        damaged: &mut u64,
+        delete_hints: bool,
+        corruption_count: &mut u64,
     ) -> Option<LeafChange> {
-        let (leaf, is_gone) = self.remove_at(&item, state, damaged);
-        if hints && is_gone {
+        let (leaf, is_absent) = self.remove_if_unchanged(&item, state, corruption_count);
+        if delete_hints && is_absent {
             self.drop_hints_of(&item);
         }
         leaf
@@ -453,18 +475,18 @@ impl Snapshot {
 }
 
 impl Store for MemoryStore {
-    fn submit(&self, request: StoreRequest, done: Done) {
+    fn submit(&self, request: StoreRequest, callback: ReplyCallback) {
         // Release the lock before the callback, which may submit another request.
-        let reply = self.state().carry_out(request);
-        done(reply);
+        let reply = self.state().execute(request);
+        callback(reply);
     }
 
-    fn weight(&self, key: &ItemKey) -> u64 {
-        self.state().stored.heaviest(|other| other == key)
+    fn large_row_bytes(&self, key: &ItemKey) -> u64 {
+        self.state().stored.max_large_row_bytes(|other| other == key)
     }
 
-    fn heaviest(&self, table: TableId) -> u64 {
-        self.state().stored.heaviest(|key| key.table() == table)
+    fn largest_row_bytes(&self, table: TableId) -> u64 {
+        self.state().stored.max_large_row_bytes(|key| key.table() == table)
     }
 
     fn incarnation(&self) -> u64 {
@@ -473,23 +495,23 @@ impl Store for MemoryStore {
 
     fn renew_incarnation(&self, incarnation: u64) -> Result<(), StoreError> {
         let mut state = self.state();
-        if state.full {
+        if state.disk_full {
             return Err(StoreError::Full);
         }
         state.stored.incarnation = incarnation;
         Ok(())
     }
 
-    fn meta(&self, name: &str) -> Result<Option<Vec<u8>>, StoreError> {
+    fn read_metadata(&self, name: &str) -> Result<Option<Vec<u8>>, StoreError> {
         Ok(self.state().stored.meta.get(name).cloned())
     }
 
-    fn strict(&self) -> Result<StrictKept, StoreError> {
-        Ok(self.state().stored.strict.kept())
+    fn load_strict_state(&self) -> Result<StoredStrictState, StoreError> {
+        Ok(self.state().stored.strict.stored_node())
     }
 
-    fn figures(&self) -> Figures {
-        self.state().figures.clone()
+    fn stats(&self) -> StoreStats {
+        self.state().stats.clone()
     }
 
     fn close(&self) {

@@ -5,139 +5,172 @@
 
 use crate::protocol::effect::StoreError;
 use crate::protocol::id::Partition;
-use crate::protocol::strict::apply::Applied;
-use crate::protocol::strict::entry::{Entry, Index, Members};
-use crate::protocol::strict::storage::{Commit, Copied, Lack, Saved, State, Vote};
+use crate::protocol::strict::apply::ApplyEffect;
+use crate::protocol::strict::entry::{Entry, Index, Membership};
+use crate::protocol::strict::storage::{
+    Commit, GroupState, HardState, MissingState, SnapshotUpdate, StoredGroup,
+};
 
 /// A Raft group's stored state, excluding its log, items and deduplication table.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Group {
-    pub vote: Vote,
+pub struct GroupRecord {
+    pub hard_state: HardState,
     /// The replicated state as of the last applied entry.
-    pub state: State,
+    pub state: GroupState,
     /// The state that this member still needs from its peers, or `None` if it has full state.
-    pub lack: Option<Lack>,
+    pub missing_state: Option<MissingState>,
     /// Sequence number of the last commit, used to detect gaps after a failed write. Not persisted;
     /// 0 if unknown.
-    pub last_commit: u64,
+    pub last_commit_number: u64,
 }
 
-impl Group {
+impl GroupRecord {
     /// Creates the state of a Raft group with an empty log.
-    pub fn founded(members: Members, offset: u64) -> Self {
-        Group {
+    pub fn bootstrap(members: Membership, version_offset: u64) -> Self {
+        GroupRecord {
             // An empty membership means that this node is joining an existing group and needs a
             // full snapshot.
-            lack: members.voters.is_empty().then_some(Lack::Everything),
-            state: State { members, offset, ..State::default() },
-            ..Group::default()
+            missing_state: members.voters.is_empty().then_some(MissingState::Everything),
+            state: GroupState { members, version_offset, ..GroupState::default() },
+            ..GroupRecord::default()
         }
     }
 
     /// Returns the group's state for node startup, given its first log index and its unapplied
     /// entries.
-    pub fn saved(&self, group: Partition, first: Index, tail: Vec<Entry>) -> Saved {
-        let State { members, offset, forgotten_us, applied, followed, ended, adopted } =
-            self.state.clone();
-        Saved {
-            group,
-            vote: self.vote,
+    pub fn to_stored_group(
+        &self,
+        group: Partition,
+        first_index: Index,
+        unapplied: Vec<Entry>,
+    ) -> StoredGroup {
+        let GroupState {
             members,
-            offset,
-            forgotten_us,
+            version_offset,
+            dedup_horizon_us,
             applied,
-            tail,
-            first,
-            lack: self.lack.clone(),
-            followed,
-            ended,
-            adopted,
+            tracked_tables,
+            dropped_tables,
+            derivations,
+        } = self.state.clone();
+        StoredGroup {
+            group,
+            hard_state: self.hard_state,
+            members,
+            version_offset,
+            dedup_horizon_us,
+            applied,
+            unapplied_entries: unapplied,
+            first_index,
+            missing: self.missing_state.clone(),
+            tracked_tables,
+            dropped_tables,
+            derivations,
         }
     }
 
     /// Installs the group metadata from a snapshot chunk. The caller stores the chunk's items and
     /// responses.
-    pub fn copy(&mut self, copied: &Copied) {
-        if let Some((state, _)) = &copied.state {
+    pub fn install_snapshot_chunk(&mut self, snapshot_chunk: &SnapshotUpdate) {
+        if let Some((state, _)) = &snapshot_chunk.state {
             self.state.clone_from(state);
         }
-        for (table, first) in &copied.followed {
+        for (table, feed_start) in &snapshot_chunk.tracked_tables {
             // Advance the start of the change feed: the sender may have expired change records
             // during the transfer.
-            let known = self.state.followed.entry(*table).or_insert(*first);
-            *known = (*known).max(*first);
+            let local_start = self.state.tracked_tables.entry(*table).or_insert(*feed_start);
+            *local_start = (*local_start).max(*feed_start);
         }
-        self.lack.clone_from(&copied.lack);
+        self.missing_state.clone_from(&snapshot_chunk.missing);
     }
 
     /// Applies the next log entry to the replicated state. See [`GroupState::apply`].
-    pub fn apply<'e>(&mut self, entry: &'e Entry) -> Applied<'e> {
-        self.state.apply(entry, self.lack.as_ref())
+    pub fn apply<'e>(&mut self, entry: &'e Entry) -> ApplyEffect<'e> {
+        self.state.apply(entry, self.missing_state.as_ref())
     }
 
     /// Checks a commit against the group's state and last log index. On success the caller must
     /// execute the commit or reload the group.
-    pub fn admit(&mut self, commit: &Commit, last: Index) -> Result<(), StoreError> {
+    pub fn validate_commit(
+        &mut self,
+        commit: &Commit,
+        last_index: Index,
+    ) -> Result<(), StoreError> {
         let (group, mut applied) = (commit.group, self.state.applied.0);
-        if commit.follows && commit.number != self.last_commit + 1 {
+        if commit.depends_on_previous && commit.sequence != self.last_commit_number + 1 {
             let group = group.0;
             return Err(StoreError::Io(format!(
-                "a change of the strict group {group} came after a write that failed; it is tried again"
+                "a commit of Raft group {group} follows a failed write and will be retried"
             )));
         }
-        let mut last = last;
-        let copied = commit.copied.as_ref();
-        if let Some((state, keeps)) = copied.and_then(|copied| copied.state.as_ref()) {
+        let mut last_index = last_index;
+        let snapshot_chunk = commit.snapshot_update.as_ref();
+        if let Some((state, keep_log)) =
+            snapshot_chunk.and_then(|snapshot_chunk| snapshot_chunk.state.as_ref())
+        {
             let index = state.applied.0;
             if index < applied {
-                return Err(unfit(group, "is older than what is here", index));
+                return Err(invalid_entry_error(
+                    group,
+                    "is a snapshot older than the applied state",
+                    index,
+                ));
             }
             applied = index;
-            last = if *keeps { last.max(index) } else { index };
+            last_index = if *keep_log { last_index.max(index) } else { index };
         }
         if let Some(first) = commit.append.first() {
             if first.index <= applied {
-                return Err(unfit(group, "would replace what was applied", first.index));
+                return Err(invalid_entry_error(
+                    group,
+                    "would overwrite an applied entry",
+                    first.index,
+                ));
             }
-            if first.index > last + 1 {
-                return Err(unfit(group, "does not follow the log", first.index));
+            if first.index > last_index + 1 {
+                return Err(invalid_entry_error(
+                    group,
+                    "would leave a gap in the log",
+                    first.index,
+                ));
             }
-            last = first.index - 1;
+            last_index = first.index - 1;
         }
         for entry in &commit.append {
-            if entry.index != last + 1 {
-                return Err(unfit(group, "does not follow the one before", entry.index));
+            if entry.index != last_index + 1 {
+                return Err(invalid_entry_error(group, "is not consecutive", entry.index));
             }
-            last = entry.index;
+            last_index = entry.index;
         }
-        let new = commit.apply.iter().filter(|entry| entry.index > applied);
-        for (entry, next) in new.zip(applied + 1..) {
-            if entry.index != next || entry.index > last {
-                return Err(unfit(group, "cannot be applied yet", entry.index));
+        let unapplied = commit.apply.iter().filter(|entry| entry.index > applied);
+        for (entry, next) in unapplied.zip(applied + 1..) {
+            if entry.index != next || entry.index > last_index {
+                return Err(invalid_entry_error(group, "cannot be applied yet", entry.index));
             }
         }
-        if commit.number != 0 {
-            self.last_commit = commit.number;
+        if commit.sequence != 0 {
+            self.last_commit_number = commit.sequence;
         }
         Ok(())
     }
 }
 
 /// Returns the approximate size of a Raft log entry in memory.
-pub fn size_bytes(entry: &Entry) -> usize {
+pub fn entry_size_bytes(entry: &Entry) -> usize {
     const OVERHEAD_BYTES: usize = 200;
     let writes = entry.command.writes().iter();
-    let bytes = writes.map(|it| OVERHEAD_BYTES + it.key.as_bytes().len() + it.change.value_bytes());
+    let bytes = writes
+        .map(|write| OVERHEAD_BYTES + write.key.as_bytes().len() + write.change.value_bytes());
     OVERHEAD_BYTES.max(bytes.sum())
 }
 
-fn unfit(group: Partition, why: &str, index: Index) -> StoreError {
+fn invalid_entry_error(group: Partition, reason: &str, index: Index) -> StoreError {
     let group = group.0;
-    StoreError::Io(format!("entry {index} of the strict group {group} {why}; nothing was changed"))
+    StoreError::Io(format!("entry {index} of Raft group {group} {reason}; nothing was changed"))
 }
 
 /// Returns the error for a Raft group that is not in this store.
-pub fn unknown(group: Partition) -> StoreError {
+pub fn unknown_group_error(group: Partition) -> StoreError {
     let group = group.0;
     StoreError::Io(format!("this node has no strict group {group}"))
 }

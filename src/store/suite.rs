@@ -13,45 +13,45 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use tempfile::TempDir;
 
-mod agree;
-mod changes;
+mod change_feed;
+mod differential;
+mod evicted_keys;
 mod hints;
-mod leaves;
-mod older;
+mod merkle_leaves;
+mod merkle_trees;
 pub mod strict;
-mod strict_agree;
-mod strict_copies;
-pub mod strict_lists;
-mod trees;
+mod strict_differential;
+pub mod strict_scans;
+mod strict_snapshots;
 
-use self::changes::*;
+use self::change_feed::*;
+use self::evicted_keys::*;
 use self::hints::*;
-use self::leaves::*;
-use self::older::*;
+use self::merkle_leaves::*;
 use self::strict::*;
-use self::strict_copies::*;
-use self::strict_lists::*;
+use self::strict_scans::*;
+use self::strict_snapshots::*;
 use super::Store;
 use super::memory::MemoryStore;
-use super::sqlite::{Options, SqliteStore};
+use super::sqlite::{SqliteStore, StoreOptions};
 use crate::protocol::context::Context;
 use crate::protocol::dot::{Actor, Dot};
-use crate::protocol::effect::{Hint, Leaf, LeafChange, StoreError, StoreReply, StoreRequest};
+use crate::protocol::effect::{Hint, LeafChange, MerkleLeaf, StoreError, StoreReply, StoreRequest};
 use crate::protocol::id::{ItemKey, NodeId, Partition, TableId};
-use crate::protocol::replica::{Draft, Mutation, Outcome, Row, SiblingLimits};
-pub use crate::protocol::samples::foreign_set;
-use crate::protocol::samples::minting;
+use crate::protocol::replica::{ClientWrite, Mutation, MutationOutcome, Row, SiblingLimits};
+use crate::protocol::samples::mint_params;
+pub use crate::protocol::samples::peer_delta;
 use crate::protocol::siblings::{SiblingSet, StateHash};
 
 /// Returns the configuration of a property test. The seed is fixed unless `KINFOLD_SEED` sets another
 /// one, and `KINFOLD_RUNS` overrides the number of cases.
-pub fn fixed_cases(cases: u32) -> ProptestConfig {
-    fn variable<T: std::str::FromStr>(name: &str) -> Option<T> {
+pub fn proptest_config(cases: u32) -> ProptestConfig {
+    fn env_var<T: std::str::FromStr>(name: &str) -> Option<T> {
         std::env::var(name).ok()?.parse().ok()
     }
     ProptestConfig {
-        cases: variable("KINFOLD_RUNS").unwrap_or(cases),
-        rng_seed: RngSeed::Fixed(variable("KINFOLD_SEED").unwrap_or(1)),
+        cases: env_var("KINFOLD_RUNS").unwrap_or(cases),
+        rng_seed: RngSeed::Fixed(env_var("KINFOLD_SEED").unwrap_or(1)),
         ..ProptestConfig::default()
     }
 }
@@ -64,14 +64,14 @@ macro_rules! tiered_proptest {
             use super::*;
 
             proptest! {
-                #![proptest_config(crate::suite::fixed_cases($quick))]
+                #![proptest_config(crate::suite::proptest_config($quick))]
 
                 #[test]
                 fn quick $($rest)*
             }
 
             proptest! {
-                #![proptest_config(crate::suite::fixed_cases($full))]
+                #![proptest_config(crate::suite::proptest_config($full))]
 
                 #[test]
                 #[ignore = "full tier"]
@@ -83,42 +83,42 @@ macro_rules! tiered_proptest {
 pub(crate) use tiered_proptest;
 
 /// Inspection and fault injection hooks that the conformance tests need from a store.
-pub trait Subject: Store {
-    fn rows_of(&self, partition: Partition) -> Vec<(ItemKey, Row)>;
+pub trait TestStore: Store {
+    fn partition_rows(&self, partition: Partition) -> Vec<(ItemKey, Row)>;
 
     /// Corrupts an existing row of an eventual table.
-    fn damage(&self, partition: Partition, key: &ItemKey);
+    fn corrupt_row(&self, partition: Partition, key: &ItemKey);
 
     /// Corrupts an existing row of a strict table.
-    fn damage_strict(&self, group: Partition, key: &ItemKey);
+    fn corrupt_strict_row(&self, group: Partition, key: &ItemKey);
 }
 
-impl Subject for MemoryStore {
-    fn rows_of(&self, partition: Partition) -> Vec<(ItemKey, Row)> {
+impl TestStore for MemoryStore {
+    fn partition_rows(&self, partition: Partition) -> Vec<(ItemKey, Row)> {
         let rows = self.rows().into_iter();
         rows.filter(|(p, ..)| *p == partition).map(|(_, key, row)| (key, row)).collect()
     }
 
-    fn damage(&self, partition: Partition, key: &ItemKey) {
-        assert!(MemoryStore::damage(self, partition, key));
+    fn corrupt_row(&self, partition: Partition, key: &ItemKey) {
+        assert!(MemoryStore::corrupt_row(self, partition, key));
     }
 
-    fn damage_strict(&self, group: Partition, key: &ItemKey) {
-        assert!(MemoryStore::damage_strict(self, group, key));
+    fn corrupt_strict_row(&self, group: Partition, key: &ItemKey) {
+        assert!(MemoryStore::corrupt_strict_item(self, group, key));
     }
 }
 
-impl Subject for SqliteStore {
-    fn rows_of(&self, partition: Partition) -> Vec<(ItemKey, Row)> {
-        self.scan(partition).expect("no row is damaged")
+impl TestStore for SqliteStore {
+    fn partition_rows(&self, partition: Partition) -> Vec<(ItemKey, Row)> {
+        self.scan(partition).expect("no row is corrupt")
     }
 
-    fn damage(&self, partition: Partition, key: &ItemKey) {
-        self.flip_a_bit(partition, key);
+    fn corrupt_row(&self, partition: Partition, key: &ItemKey) {
+        self.flip_row_bit(partition, key);
     }
 
-    fn damage_strict(&self, group: Partition, key: &ItemKey) {
-        self.strict_part().flip_a_bit(group, key);
+    fn corrupt_strict_row(&self, group: Partition, key: &ItemKey) {
+        self.strict_store().flip_row_bit(group, key);
     }
 }
 
@@ -127,36 +127,39 @@ pub fn key(name: &str) -> ItemKey {
 }
 
 /// Submits a request and blocks until its reply arrives.
-pub fn ask(store: &(impl Store + ?Sized), request: StoreRequest) -> Result<StoreReply, StoreError> {
+pub fn execute(
+    store: &(impl Store + ?Sized),
+    request: StoreRequest,
+) -> Result<StoreReply, StoreError> {
     // Alternate between the inline and the queued read path, to cover both.
-    static ASKED: AtomicUsize = AtomicUsize::new(0);
-    if ASKED.fetch_add(1, Ordering::Relaxed).is_multiple_of(2)
-        && let Some(reply) = store.read_now(&request)
+    static REQUEST_COUNT: AtomicUsize = AtomicUsize::new(0);
+    if REQUEST_COUNT.fetch_add(1, Ordering::Relaxed).is_multiple_of(2)
+        && let Some(reply) = store.try_read_inline(&request)
     {
         return reply;
     }
-    let (send, receive) = mpsc::channel();
-    store.submit(request, Box::new(move |reply| send.send(reply).expect("the test waits")));
-    receive.recv().expect("a request is answered")
+    let (sender, receiver) = mpsc::channel();
+    store.submit(request, Box::new(move |reply| sender.send(reply).expect("the test waits")));
+    receiver.recv().expect("a request is answered")
 }
 
 /// Returns a blind write of `value`. Its dot uses `fresh_epoch` if the row has no epoch yet.
-pub fn write(value: &str, fresh_epoch: u64) -> Mutation {
-    write_after(Context::new(), value, fresh_epoch)
+pub fn blind_write(value: &str, fresh_epoch: u64) -> Mutation {
+    write_with_context(Context::new(), value, fresh_epoch)
 }
 
-pub fn write_after(client: Context, value: &str, fresh_epoch: u64) -> Mutation {
+pub fn write_with_context(context: Context, value: &str, fresh_epoch: u64) -> Mutation {
     Mutation::Write {
-        draft: Draft {
-            client,
+        write: ClientWrite {
+            client_context: context,
             value: Some(Bytes::copy_from_slice(value.as_bytes())),
             content_type: "text/plain".into(),
-            once: None,
-            ends_us: None,
+            idempotency: None,
+            expires_at_us: None,
             now_us: 0,
         },
-        minting: minting(fresh_epoch),
-        limits: SiblingLimits { fold_above: None, max_siblings: 10_000, max_actors: 20 },
+        mint_params: mint_params(fresh_epoch),
+        limits: SiblingLimits { merge_threshold: None, max_siblings: 10_000, max_actors: 20 },
     }
 }
 
@@ -164,11 +167,16 @@ pub fn update(partition: u32, name: &str, mutation: Mutation, hints: Vec<NodeId>
     StoreRequest::Update { partition: Partition(partition), key: key(name), mutation, hints }
 }
 
-pub fn put(store: &(impl Store + ?Sized), partition: u32, name: &str, value: &str) -> Outcome {
-    updated(ask(store, update(partition, name, write(value, 5), vec![])))
+pub fn put(
+    store: &(impl Store + ?Sized),
+    partition: u32,
+    name: &str,
+    value: &str,
+) -> MutationOutcome {
+    update_outcome(execute(store, update(partition, name, blind_write(value, 5), vec![])))
 }
 
-pub fn updated(reply: Result<StoreReply, StoreError>) -> Outcome {
+pub fn update_outcome(reply: Result<StoreReply, StoreError>) -> MutationOutcome {
     match reply {
         Ok(StoreReply::Updated(outcome, _)) => outcome,
         other => panic!("not the reply to an update: {other:?}"),
@@ -181,7 +189,7 @@ pub fn read(
     name: &str,
 ) -> Result<Option<Row>, StoreError> {
     let request = StoreRequest::Read { partition: Partition(partition), key: key(name) };
-    ask(store, request).map(|reply| match reply {
+    execute(store, request).map(|reply| match reply {
         StoreReply::Row(row) => row.map(|(row, state)| {
             assert_eq!(row.set.hash(), state, "a row comes with its state's hash");
             row
@@ -199,75 +207,78 @@ pub fn values(store: &(impl Store + ?Sized), partition: u32, name: &str) -> Vec<
     values
 }
 
-pub fn hints(store: &(impl Store + ?Sized), target: NodeId, limit: usize) -> Vec<Hint> {
-    match ask(store, StoreRequest::Hints { target, limit }) {
+pub fn list_hints(store: &(impl Store + ?Sized), target: NodeId, limit: usize) -> Vec<Hint> {
+    match execute(store, StoreRequest::ReadHints { target, limit }) {
         Ok(StoreReply::Hints(hints)) => hints,
-        other => panic!("not the reply to a listing: {other:?}"),
+        other => panic!("unexpected reply: {other:?}"),
     }
 }
 
 fn drop_hint(store: &impl Store, hint: &Hint, then_drop: Option<StateHash>) -> Vec<LeafChange> {
     let hints = vec![(hint.id, hint.partition, hint.key.clone(), then_drop)];
-    match ask(store, StoreRequest::DropHints { hints }) {
-        Ok(StoreReply::Dropped(gone)) => gone,
-        other => panic!("not the reply to a dropping: {other:?}"),
+    match execute(store, StoreRequest::DropHints { hints }) {
+        Ok(StoreReply::RowsDeleted(removed)) => removed,
+        other => panic!("unexpected reply: {other:?}"),
     }
 }
 
 /// Builds the expected Merkle leaf change for an item in partition 0.
-fn change(name: &str, before: Option<StateHash>, after: Option<StateHash>) -> LeafChange {
+fn leaf_change(name: &str, before: Option<StateHash>, after: Option<StateHash>) -> LeafChange {
     LeafChange {
         partition: Partition(0),
         key: key(name),
         before,
         after,
-        mended: false,
-        logged: None,
+        repaired: false,
+        log_entry: None,
     }
 }
 
-fn hash_of(store: &impl Store, partition: u32, name: &str) -> StateHash {
+fn state_hash_of(store: &impl Store, partition: u32, name: &str) -> StateHash {
     let row = read(store, partition, name).expect("reads");
     row.expect("the row is there").set.hash()
 }
 
-fn what_is_written_is_read(store: &impl Subject) {
+fn reads_return_written_values(store: &impl TestStore) {
     assert_eq!(read(store, 0, "a"), Ok(None));
-    assert!(matches!(put(store, 0, "a", "one"), Outcome::Written(_)));
+    assert!(matches!(put(store, 0, "a", "one"), MutationOutcome::Written(_)));
     assert_eq!(values(store, 0, "a"), ["one"]);
     assert_eq!(read(store, 0, "b"), Ok(None));
-    assert_eq!(read(store, 1, "a"), Ok(None), "partitions are apart");
-    let seen = read(store, 0, "a").expect("reads").expect("is there");
-    let informed = write_after(seen.set.context().clone(), "two", 6);
-    let outcome = updated(ask(store, update(0, "a", informed, vec![])));
-    assert!(matches!(outcome, Outcome::Written(_)));
+    assert_eq!(read(store, 1, "a"), Ok(None), "partitions are isolated");
+    let current = read(store, 0, "a").expect("reads").expect("is there");
+    let overwrite = write_with_context(current.set.context().clone(), "two", 6);
+    let outcome = update_outcome(execute(store, update(0, "a", overwrite, vec![])));
+    assert!(matches!(outcome, MutationOutcome::Written(_)));
     assert_eq!(values(store, 0, "a"), ["two"]);
 }
 
-fn every_dot_is_minted_once(store: &impl Subject) {
+fn concurrent_writes_get_unique_dots(store: &impl TestStore) {
     const THREADS: u64 = 8;
     const WRITES: u64 = 25;
-    let (send, receive) = mpsc::channel();
+    let (sender, receiver) = mpsc::channel();
     std::thread::scope(|scope| {
         for thread in 0..THREADS {
-            let send = send.clone();
+            let sender = sender.clone();
             scope.spawn(move || {
                 for number in 0..WRITES {
-                    let send = send.clone();
-                    let change = write(&format!("{thread}/{number}"), thread * WRITES + number);
+                    let sender = sender.clone();
+                    let change =
+                        blind_write(&format!("{thread}/{number}"), thread * WRITES + number);
                     store.submit(
                         update(0, "a", change, vec![]),
-                        Box::new(move |reply| send.send(updated(reply)).expect("the test waits")),
+                        Box::new(move |reply| {
+                            sender.send(update_outcome(reply)).expect("the test waits")
+                        }),
                     );
                 }
             });
         }
     });
-    drop(send);
-    let dots: Vec<Dot> = receive
+    drop(sender);
+    let dots: Vec<Dot> = receiver
         .iter()
         .map(|outcome| match outcome {
-            Outcome::Written(written) => written.dot,
+            MutationOutcome::Written(written) => written.dot,
             other => panic!("not written: {other:?}"),
         })
         .collect();
@@ -275,85 +286,86 @@ fn every_dot_is_minted_once(store: &impl Subject) {
     assert_eq!(dots.len() as u64, THREADS * WRITES);
     assert_eq!(distinct.len(), dots.len());
     let actors: BTreeSet<Actor> = dots.iter().map(|dot| dot.actor).collect();
-    assert_eq!(actors.len(), 1, "an item's epoch lasts");
+    assert_eq!(actors.len(), 1, "the item keeps its epoch");
     assert_eq!(values(store, 0, "a").len(), dots.len());
 }
 
-fn changes_take_effect_as_submitted(store: &impl Subject) {
-    let (send, receive) = mpsc::channel();
+fn writes_apply_in_submission_order(store: &impl TestStore) {
+    let (sender, receiver) = mpsc::channel();
     for number in 0..50 {
-        let send = send.clone();
+        let sender = sender.clone();
         store.submit(
-            update(0, "a", write("x", number), vec![]),
-            Box::new(move |reply| send.send(updated(reply)).expect("the test waits")),
+            update(0, "a", blind_write("x", number), vec![]),
+            Box::new(move |reply| sender.send(update_outcome(reply)).expect("the test waits")),
         );
     }
     for number in 1..=50 {
-        let Outcome::Written(written) = receive.recv().expect("answered") else {
+        let MutationOutcome::Written(written) = receiver.recv().expect("answered") else {
             panic!("not written");
         };
         assert_eq!(written.dot.counter, number);
     }
 }
 
-fn replace_is_refused_when_the_state_moved_on(store: &impl Subject) {
+fn replace_with_stale_hash_is_rejected(store: &impl TestStore) {
     put(store, 0, "a", "one");
-    let before = hash_of(store, 0, "a");
+    let before = state_hash_of(store, 0, "a");
     put(store, 0, "a", "two");
-    let replacement = Row { set: foreign_set(1, "folded"), ..Row::default() };
+    let replacement = Row { set: peer_delta(1, "folded"), ..Row::default() };
     let replace = |expected| Mutation::Replace { expected, row: replacement.clone() };
     let target = NodeId(2);
-    let stale = updated(ask(store, update(0, "a", replace(before), vec![target])));
-    let now = read(store, 0, "a").expect("reads").expect("is there");
-    assert_eq!(stale, Outcome::Conflict(now.clone()));
+    let stale = update_outcome(execute(store, update(0, "a", replace(before), vec![target])));
+    let current_row = read(store, 0, "a").expect("reads").expect("is there");
+    assert_eq!(stale, MutationOutcome::Conflict(current_row.clone()));
     assert_eq!(values(store, 0, "a"), ["one", "two"]);
-    assert_eq!(hints(store, target, 9), [], "a change not made hints nothing");
-    let current = update(0, "a", replace(now.set.hash()), vec![target]);
-    assert_eq!(updated(ask(store, current)), Outcome::Replaced);
+    assert_eq!(list_hints(store, target, 9), [], "a rejected write stores no hint");
+    let current = update(0, "a", replace(current_row.set.hash()), vec![target]);
+    assert_eq!(update_outcome(execute(store, current)), MutationOutcome::Replaced);
     assert_eq!(values(store, 0, "a"), ["folded"]);
-    assert_eq!(hints(store, target, 9).len(), 1);
+    assert_eq!(list_hints(store, target, 9).len(), 1);
     // An absent item can be replaced too, using the hash of the empty sibling set.
     let absent = update(0, "b", replace(SiblingSet::new().hash()), vec![]);
-    assert_eq!(updated(ask(store, absent)), Outcome::Replaced);
+    assert_eq!(update_outcome(execute(store, absent)), MutationOutcome::Replaced);
 }
 
-fn syncing_twice_changes_nothing(store: &impl Subject) {
-    let sync = || Mutation::Sync { set: foreign_set(1, "theirs"), max_actors: 20 };
-    let outcome = |changed| Outcome::Synced { changed };
-    let first = ask(store, update(0, "a", sync(), vec![]));
-    assert_eq!(updated(first), outcome(true));
+fn replica_sync_is_idempotent(store: &impl TestStore) {
+    let sync = || Mutation::Sync { set: peer_delta(1, "theirs"), max_actors: 20 };
+    let outcome = |changed| MutationOutcome::Synced { changed };
+    let first = execute(store, update(0, "a", sync(), vec![]));
+    assert_eq!(update_outcome(first), outcome(true));
     let before = read(store, 0, "a");
     let target = NodeId(2);
-    let again = ask(store, update(0, "a", sync(), vec![target]));
-    assert_eq!(updated(again), outcome(false));
+    let second = execute(store, update(0, "a", sync(), vec![target]));
+    assert_eq!(update_outcome(second), outcome(false));
     assert_eq!(read(store, 0, "a"), before);
-    assert_eq!(hints(store, target, 9).len(), 1, "it is held all the same");
+    assert_eq!(list_hints(store, target, 9).len(), 1, "the hint is still stored");
 }
 
-fn changes_within_a_batch_see_each_other(store: &impl Subject) {
+fn writes_see_earlier_writes_in_batch(store: &impl TestStore) {
     // Submit the writes together, so that the SQLite store batches them into one transaction.
     let stale = SiblingSet::new().hash();
     let requests = vec![
-        update(0, "a", write("one", 1), vec![]),
+        update(0, "a", blind_write("one", 1), vec![]),
         update(0, "a", Mutation::Replace { expected: stale, row: Row::default() }, vec![]),
-        update(0, "a", write("two", 2), vec![]),
+        update(0, "a", blind_write("two", 2), vec![]),
     ];
-    let (send, receive) = mpsc::channel();
+    let (sender, receiver) = mpsc::channel();
     for request in requests {
-        let send = send.clone();
+        let sender = sender.clone();
         store.submit(
             request,
-            Box::new(move |reply| send.send(updated(reply)).expect("the test waits")),
+            Box::new(move |reply| sender.send(update_outcome(reply)).expect("the test waits")),
         );
     }
-    let outcomes: Vec<Outcome> = (0..3).map(|_| receive.recv().expect("answered")).collect();
-    assert!(matches!(outcomes[0], Outcome::Written(_)));
-    assert!(matches!(&outcomes[1], Outcome::Conflict(row) if row.set.len() == 1));
-    assert!(matches!(&outcomes[2], Outcome::Written(written) if written.dot.counter == 2));
+    let outcomes: Vec<MutationOutcome> =
+        (0..3).map(|_| receiver.recv().expect("answered")).collect();
+    assert!(matches!(outcomes[0], MutationOutcome::Written(_)));
+    assert!(matches!(&outcomes[1], MutationOutcome::Conflict(row) if row.set.len() == 1));
+    assert!(matches!(&outcomes[2], MutationOutcome::Written(written) if written.dot.counter == 2));
     assert_eq!(values(store, 0, "a"), ["one", "two"]);
 }
 
-fn a_malformed_set_is_refused_and_changes_nothing(store: &impl Subject) {
+fn malformed_sibling_set_is_rejected(store: &impl TestStore) {
     put(store, 0, "a", "one");
     // Encode an invalid causal context: it has an actor with no dots.
     let mut bytes = vec![1];
@@ -362,28 +374,28 @@ fn a_malformed_set_is_refused_and_changes_nothing(store: &impl Subject) {
     let set: SiblingSet = postcard::from_bytes(&bytes).expect("decodes");
     assert!(!set.is_well_formed());
     let sync = Mutation::Sync { set, max_actors: 20 };
-    let refused = ask(store, update(0, "a", sync, vec![NodeId(2)]));
-    assert!(matches!(refused, Err(StoreError::Corrupt(_))), "{refused:?}");
+    let rejected = execute(store, update(0, "a", sync, vec![NodeId(2)]));
+    assert!(matches!(rejected, Err(StoreError::Corrupt(_))), "{rejected:?}");
     assert_eq!(values(store, 0, "a"), ["one"]);
-    assert_eq!(hints(store, NodeId(2), 9), []);
+    assert_eq!(list_hints(store, NodeId(2), 9), []);
 }
 
-fn records_are_kept(store: &impl Subject) {
-    assert_eq!(store.meta("layout"), Ok(None));
+fn metadata_and_incarnation_are_stored(store: &impl TestStore) {
+    assert_eq!(store.read_metadata("layout"), Ok(None));
     for text in ["one", "two"] {
         let put =
             StoreRequest::PutMeta { name: "layout", bytes: Bytes::from_static(text.as_bytes()) };
-        assert_eq!(ask(store, put), Ok(StoreReply::Done));
-        assert_eq!(store.meta("layout"), Ok(Some(text.into())));
+        assert_eq!(execute(store, put), Ok(StoreReply::Done));
+        assert_eq!(store.read_metadata("layout"), Ok(Some(text.into())));
     }
-    assert_eq!(store.meta("catalog"), Ok(None));
+    assert_eq!(store.read_metadata("catalog"), Ok(None));
     store.renew_incarnation(u64::MAX).expect("renews");
     assert_eq!(store.incarnation(), u64::MAX);
 }
 
-fn items_lie_in_the_order_of_their_names(store: &impl Subject) {
-    type Name<'a> = (u64, &'a [u8], Option<&'a [u8]>);
-    let mut names: Vec<Name<'_>> = vec![
+fn rows_are_ordered_by_table_and_key(store: &impl TestStore) {
+    type KeyParts<'a> = (u64, &'a [u8], Option<&'a [u8]>);
+    let mut names: Vec<KeyParts<'_>> = vec![
         (1, b"a", None),
         (1, b"a", Some(b"\0")),
         (1, b"a", Some(b"b")),
@@ -394,7 +406,7 @@ fn items_lie_in_the_order_of_their_names(store: &impl Subject) {
         (2, b"\xff\xff", None),
         (1 << 63, b"a", None),
     ];
-    let keys = |names: &[Name<'_>]| -> Vec<ItemKey> {
+    let keys = |names: &[KeyParts<'_>]| -> Vec<ItemKey> {
         let names = names.iter();
         names.map(|(table, pk, sk)| ItemKey::new(TableId(*table), pk, *sk)).collect()
     };
@@ -405,53 +417,55 @@ fn items_lie_in_the_order_of_their_names(store: &impl Subject) {
         let request = StoreRequest::Update {
             partition: Partition(3),
             key,
-            mutation: write("x", 1),
+            mutation: blind_write("x", 1),
             hints: vec![],
         };
-        ask(store, request).expect("writes");
+        execute(store, request).expect("writes");
     }
     put(store, 2, "elsewhere", "x");
-    let found: Vec<ItemKey> = store.rows_of(Partition(3)).into_iter().map(|(key, _)| key).collect();
-    assert_eq!(found, sorted);
+    let actual: Vec<ItemKey> =
+        store.partition_rows(Partition(3)).into_iter().map(|(key, _)| key).collect();
+    assert_eq!(actual, sorted);
 }
 
-fn a_closed_store_answers_with_errors(store: &impl Subject) {
+fn closed_store_rejects_requests(store: &impl TestStore) {
     put(store, 0, "a", "one");
     store.close();
     store.close();
     assert!(matches!(read(store, 0, "a"), Err(StoreError::Io(_))));
-    let refused = ask(store, update(0, "a", write("two", 1), vec![]));
-    assert!(matches!(refused, Err(StoreError::Io(_))));
+    let rejected = execute(store, update(0, "a", blind_write("two", 1), vec![]));
+    assert!(matches!(rejected, Err(StoreError::Io(_))));
 }
 
-fn an_answer_may_ask_again(store: Arc<impl Subject>) {
-    let (send, receive) = mpsc::channel();
-    let next = store.clone();
+fn check_reentrant_submit(store: Arc<impl TestStore>) {
+    let (sender, receiver) = mpsc::channel();
+    let callback_store = store.clone();
     store.submit(
-        update(0, "a", write("one", 1), vec![]),
+        update(0, "a", blind_write("one", 1), vec![]),
         Box::new(move |_| {
             let read = StoreRequest::Read { partition: Partition(0), key: key("a") };
-            next.submit(read, Box::new(move |reply| send.send(reply).expect("the test waits")));
+            callback_store
+                .submit(read, Box::new(move |reply| sender.send(reply).expect("the test waits")));
         }),
     );
-    let reply = receive.recv().expect("answered");
+    let reply = receiver.recv().expect("answered");
     assert!(matches!(reply, Ok(StoreReply::Row(Some(_)))));
 }
 
 /// A store for one test, with the guard of its temporary directory.
-type Made<S> = (Arc<S>, Option<TempDir>);
+type StoreFixture<S> = (Arc<S>, Option<TempDir>);
 
-fn memory() -> Made<MemoryStore> {
+fn memory_store() -> StoreFixture<MemoryStore> {
     (Arc::new(MemoryStore::new(7)), None)
 }
 
-fn sqlite(files: u32) -> Made<SqliteStore> {
+fn sqlite_store(files: u32) -> StoreFixture<SqliteStore> {
     let dir = TempDir::new().expect("a directory");
-    let options = Options {
-        files: Some(files),
+    let options = StoreOptions {
+        file_count: Some(files),
         // Use a tiny limit, so that nearly every write triggers deferred indexing.
-        max_unfiled_rows: 3,
-        ..Options::new(dir.path(), 7)
+        max_unindexed_rows: 3,
+        ..StoreOptions::new(dir.path(), 7)
     };
     (SqliteStore::open(options).expect("opens"), Some(dir))
 }
@@ -459,80 +473,80 @@ fn sqlite(files: u32) -> Made<SqliteStore> {
 macro_rules! suite {
     ($($test:ident),* $(,)?) => {
         mod in_memory {
-            $(#[test] fn $test() { super::$test(&*super::memory().0) })*
+            $(#[test] fn $test() { super::$test(&*super::memory_store().0) })*
         }
         mod in_one_file {
-            $(#[test] fn $test() { let (store, _dir) = super::sqlite(1); super::$test(&*store) })*
+            $(#[test] fn $test() { let (store, _dir) = super::sqlite_store(1); super::$test(&*store) })*
         }
         mod in_three_files {
-            $(#[test] fn $test() { let (store, _dir) = super::sqlite(3); super::$test(&*store) })*
+            $(#[test] fn $test() { let (store, _dir) = super::sqlite_store(3); super::$test(&*store) })*
         }
     };
 }
 
 suite!(
-    what_is_written_is_read,
-    every_dot_is_minted_once,
-    changes_take_effect_as_submitted,
-    replace_is_refused_when_the_state_moved_on,
-    syncing_twice_changes_nothing,
-    changes_within_a_batch_see_each_other,
+    reads_return_written_values,
+    concurrent_writes_get_unique_dots,
+    writes_apply_in_submission_order,
+    replace_with_stale_hash_is_rejected,
+    replica_sync_is_idempotent,
+    writes_see_earlier_writes_in_batch,
     hints_are_listed_oldest_first_with_their_rows,
-    a_hint_added_again_survives_its_predecessor,
-    a_row_is_dropped_with_its_last_hint_only,
+    readded_hint_survives_deletion_of_old_hint,
+    row_is_deleted_only_with_its_last_hint,
     hints_are_counted_by_partition,
-    a_hint_of_a_damaged_row_is_passed_over_and_kept,
-    every_change_of_a_row_tells_its_leaf,
-    changes_of_one_batch_tell_their_leaves_apart,
-    a_damaged_row_is_refused_until_it_is_mended,
-    rows_are_forgotten_by_their_state,
-    leaves_are_derived_in_chunks,
-    leaves_are_found_by_bucket,
-    rows_are_read_until_there_is_enough,
-    damaged_rows_are_passed_over,
-    a_malformed_set_is_refused_and_changes_nothing,
-    records_are_kept,
-    items_lie_in_the_order_of_their_names,
-    a_closed_store_answers_with_errors,
-    changes_come_once_as_they_are_now,
-    tables_that_keep_no_changes_have_none,
-    old_changes_are_forgotten,
-    who_has_read_all_goes_on_however_late,
-    a_log_that_was_put_back_gives_no_number_again,
-    a_reader_of_another_log_goes_on_where_both_were_the_same,
-    a_log_that_began_empty_lacks_what_was_forgotten_before,
-    an_item_that_was_forgotten_and_written_again_is_there,
-    a_key_is_known_however_many_came_after_it,
-    a_reader_is_told_of_older_keys_only,
-    a_peer_brings_nothing_back_under_an_older_key,
-    keys_that_a_peer_brings_are_kept,
-    keys_of_operations_are_known,
-    keys_are_forgotten_when_their_turns_are_over,
-    strict_groups_begin_with_a_note,
-    strict_items_that_end_are_found_in_the_order_of_their_ends,
-    strict_items_are_listed_in_their_order,
-    changes_of_strict_items_are_noted_and_copied,
-    a_deleted_strict_table_leaves_nothing,
-    what_strict_entries_say_is_applied_once,
-    the_tail_of_a_strict_log_is_replaced,
-    a_strict_commit_needs_the_one_that_it_follows,
-    a_strict_log_is_read_in_parts_and_trimmed,
-    strict_groups_forget_requests_by_their_mark,
-    a_strict_group_is_copied_in_pages,
-    a_damaged_strict_item_is_never_absent,
-    a_strict_change_that_waits_is_answered,
+    hint_for_corrupt_row_is_skipped_and_kept,
+    row_updates_report_merkle_leaf_changes,
+    batched_writes_report_individual_leaf_changes,
+    corrupt_row_rejects_writes_until_repaired,
+    purge_requires_matching_state_hash,
+    merkle_leaves_are_scanned_in_batches,
+    merkle_leaves_are_filtered_by_bucket,
+    bulk_reads_respect_row_and_byte_limits,
+    bulk_reads_skip_corrupt_rows,
+    malformed_sibling_set_is_rejected,
+    metadata_and_incarnation_are_stored,
+    rows_are_ordered_by_table_and_key,
+    closed_store_rejects_requests,
+    change_feed_returns_latest_state_once,
+    disabled_change_feed_records_nothing,
+    changes_expire_after_retention_period,
+    caught_up_cursor_outlives_retention_period,
+    restored_change_log_never_reuses_sequence_numbers,
+    peer_cursor_resumes_at_sync_point,
+    new_replica_accepts_only_recent_peer_cursors,
+    recreated_item_is_not_reported_as_deleted,
+    idempotency_key_survives_eviction_from_context,
+    digest_read_returns_row_only_for_evicted_keys,
+    sync_does_not_resurrect_write_with_evicted_key,
+    idempotency_keys_from_peers_are_retained,
+    idempotency_keys_of_operations_are_retained,
+    evicted_keys_expire_with_their_generation,
+    bootstrap_creates_raft_groups,
+    strict_items_are_listed_by_expiry_time,
+    strict_scan_returns_items_in_key_order,
+    strict_change_feed_survives_snapshot_transfer,
+    dropping_strict_table_removes_all_data,
+    log_entries_are_applied_exactly_once,
+    append_truncates_conflicting_log_suffix,
+    pipelined_commit_requires_its_predecessor,
+    raft_log_is_read_in_batches_and_compacted,
+    dedup_responses_expire_at_group_cutoff,
+    snapshot_is_transferred_in_pages,
+    corrupt_strict_item_is_an_error_not_absent,
+    deferred_commits_are_acknowledged,
 );
 
 #[test]
-fn answers_may_ask_again() {
-    an_answer_may_ask_again(memory().0);
-    let (store, _dir) = sqlite(2);
-    an_answer_may_ask_again(store);
+fn completion_callback_can_submit_requests() {
+    check_reentrant_submit(memory_store().0);
+    let (store, _dir) = sqlite_store(2);
+    check_reentrant_submit(store);
 }
 
 #[test]
-fn a_memory_store_goes_back_to_what_it_was() {
-    let (store, _) = memory();
+fn memory_store_restores_snapshot() {
+    let (store, _) = memory_store();
     put(&*store, 0, "a", "one");
     let snapshot = store.snapshot();
     put(&*store, 0, "a", "two");
@@ -543,18 +557,18 @@ fn a_memory_store_goes_back_to_what_it_was() {
 }
 
 #[test]
-fn a_full_memory_store_refuses_changes_and_serves_reads() {
-    let (store, _) = memory();
+fn full_memory_store_rejects_writes_and_serves_reads() {
+    let (store, _) = memory_store();
     put(&*store, 0, "a", "one");
     let snapshot = store.snapshot();
     store.set_full(true);
-    let refused = [
-        update(0, "a", write("two", 1), vec![NodeId(2)]),
+    let rejected = [
+        update(0, "a", blind_write("two", 1), vec![NodeId(2)]),
         StoreRequest::DropHints { hints: vec![] },
         StoreRequest::PutMeta { name: "record", bytes: Bytes::new() },
     ];
-    for request in refused {
-        assert_eq!(ask(&*store, request), Err(StoreError::Full));
+    for request in rejected {
+        assert_eq!(execute(&*store, request), Err(StoreError::Full));
     }
     assert_eq!(store.renew_incarnation(9), Err(StoreError::Full));
     assert_eq!(store.snapshot(), snapshot);

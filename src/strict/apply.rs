@@ -1,18 +1,18 @@
 //! Applies committed log entries to the replicated state of a group.
 //!
-//! [`State::apply`] is the only code that changes that state. Running groups, both stores, recovery
+//! [`GroupState::apply`] is the only code that changes that state. Running groups, both stores, recovery
 //! and the simulated store of the tests call it, so replicas cannot disagree on what an entry means.
 
 use std::sync::Arc;
 
-use super::entry::{Command, Dropped, Entry, Write};
+use super::entry::{Command, Entry, TableDrop, Write};
 use super::request::Version;
-use super::storage::{Lack, Saved, State};
+use super::storage::{GroupState, MissingState, StoredGroup};
 
 /// The changes that a store must persist for an applied entry, besides the applied index and the
 /// version offset.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Applied<'e> {
+pub enum ApplyEffect<'e> {
     /// The entry requires no further changes in the store.
     Nothing,
     /// The entry changed the rarely updated metadata in [`GroupState`], such as the membership.
@@ -22,15 +22,15 @@ pub enum Applied<'e> {
     Writes(&'e [Arc<Write>], Version),
     /// The store persists the group's metadata, and deletes the listed items and the change records
     /// of the dropped table.
-    Drop(&'e Dropped),
+    Drop(&'e TableDrop),
 }
 
-impl<'e> Applied<'e> {
+impl<'e> ApplyEffect<'e> {
     /// Returns the writes with their versions.
     pub fn writes(self) -> impl Iterator<Item = (&'e Arc<Write>, Version)> {
         let (writes, first) = match self {
-            Applied::Nothing | Applied::Metadata | Applied::Drop(_) => (&[][..], 0),
-            Applied::Writes(writes, first) => (writes, first.0),
+            ApplyEffect::Nothing | ApplyEffect::Metadata | ApplyEffect::Drop(_) => (&[][..], 0),
+            ApplyEffect::Writes(writes, first) => (writes, first.0),
         };
         writes.iter().zip((first..).map(Version))
     }
@@ -38,74 +38,78 @@ impl<'e> Applied<'e> {
     /// Returns true if the store has to persist the group's metadata.
     pub fn changes_metadata(self) -> bool {
         match self {
-            Applied::Metadata | Applied::Drop(_) => true,
-            Applied::Nothing | Applied::Writes(..) => false,
+            ApplyEffect::Metadata | ApplyEffect::Drop(_) => true,
+            ApplyEffect::Nothing | ApplyEffect::Writes(..) => false,
         }
     }
 }
 
-impl State {
+impl GroupState {
     /// Applies the next committed entry. An entry that was already applied is ignored.
     ///
     /// `missing` describes the data that this replica does not have. A witness, or a replica that
     /// is deleting its rows before a snapshot transfer, tracks the state but stores no writes.
-    pub fn apply<'e>(&mut self, entry: &'e Entry, lack: Option<&Lack>) -> Applied<'e> {
+    pub fn apply<'e>(
+        &mut self,
+        entry: &'e Entry,
+        missing: Option<&MissingState>,
+    ) -> ApplyEffect<'e> {
         if entry.index <= self.applied.0 {
-            return Applied::Nothing;
+            return ApplyEffect::Nothing;
         }
         self.applied = (entry.index, entry.term);
-        let version = Version(entry.index + self.offset);
+        let version = Version(entry.index + self.version_offset);
         match &entry.command {
-            Command::Begin => Applied::Nothing,
-            Command::Write(_) | Command::Together(_) => {
-                self.offset += entry.command.raises();
-                if matches!(lack, Some(Lack::Everything)) {
-                    Applied::Nothing
+            Command::Noop => ApplyEffect::Nothing,
+            Command::Write(_) | Command::WriteBatch(_) => {
+                self.version_offset += entry.command.extra_versions();
+                if matches!(missing, Some(MissingState::Everything)) {
+                    ApplyEffect::Nothing
                 } else {
-                    Applied::Writes(entry.command.writes(), version)
+                    ApplyEffect::Writes(entry.command.writes(), version)
                 }
             }
-            Command::Members(members) => {
+            Command::SetMembership(members) => {
                 self.members = members.clone();
-                Applied::Metadata
+                ApplyEffect::Metadata
             }
-            Command::Forget { before_us } => {
-                self.forgotten_us = self.forgotten_us.max(*before_us);
-                Applied::Metadata
+            Command::ExpireResponses { before_us } => {
+                self.dedup_horizon_us = self.dedup_horizon_us.max(*before_us);
+                ApplyEffect::Metadata
             }
-            Command::Follow(table) => {
-                self.followed.entry(*table).or_insert(version);
-                Applied::Metadata
+            Command::TrackChanges(table) => {
+                self.tracked_tables.entry(*table).or_insert(version);
+                ApplyEffect::Metadata
             }
-            Command::Raise { offset } => {
-                self.offset = *offset;
-                Applied::Metadata
+            Command::BumpVersions { offset } => {
+                self.version_offset = *offset;
+                ApplyEffect::Metadata
             }
-            Command::Adopt(adopted) => {
-                self.adopted.insert(adopted.derivation.table, adopted.clone());
-                Applied::Metadata
+            Command::SetDerivation(active) => {
+                self.derivations.insert(active.derivation.table, active.clone());
+                ApplyEffect::Metadata
             }
-            Command::Drop(dropped) => {
-                self.followed.remove(&dropped.table);
-                self.adopted.remove(&dropped.table);
-                self.ended.take(dropped);
-                Applied::Drop(dropped)
+            Command::DropTable(dropped) => {
+                self.tracked_tables.remove(&dropped.table);
+                self.derivations.remove(&dropped.table);
+                self.dropped_tables.record(dropped);
+                ApplyEffect::Drop(dropped)
             }
         }
     }
 }
 
-impl Saved {
+impl StoredGroup {
     /// Returns the replicated state as of the last applied entry.
-    pub fn state(&self) -> State {
-        State {
+    pub fn state(&self) -> GroupState {
+        GroupState {
             members: self.members.clone(),
-            offset: self.offset,
-            forgotten_us: self.forgotten_us,
+            version_offset: self.version_offset,
+            dedup_horizon_us: self.dedup_horizon_us,
             applied: self.applied,
-            followed: self.followed.clone(),
-            ended: self.ended.clone(),
-            adopted: self.adopted.clone(),
+            tracked_tables: self.tracked_tables.clone(),
+            dropped_tables: self.dropped_tables.clone(),
+            derivations: self.derivations.clone(),
         }
     }
 }

@@ -8,60 +8,70 @@
 use std::panic::catch_unwind;
 
 use bytes::Bytes;
-use kinfold_attributes::edit::{self, Edited, Left};
+use kinfold_attributes::item_write::{self, ItemChange, ItemWriteOutcome};
 use kinfold_attributes::json::CONTENT_TYPE;
 
 use super::entry::Change;
-use super::judge::Present;
-use super::request::{Item, MAX_REMEMBERED_BYTES, Verdict};
+use super::evaluate::EvaluationContext;
+use super::request::{Item, MAX_DEDUP_VALUE_BYTES, WriteOutcome};
 
 /// Evaluates a DynamoDB write. Returns the outcome, the change, and the item to include in the
 /// first response.
-pub(super) fn judge(edit: &[u8], present: &Present<'_>) -> (Verdict, Change, Option<Item>) {
-    let stored = present.item.map(|item| &item.value[..]);
-    let now_us = present.now_us;
+pub(super) fn evaluate(
+    edit: &[u8],
+    current: &EvaluationContext<'_>,
+) -> (WriteOutcome, Change, Option<Item>) {
+    let stored = current.item.map(|item| &item.value[..]);
+    let now_us = current.now_us;
     // The edit is opaque to message validation, and evaluating it changes no state. A panic therefore only
     // rejects the request. Otherwise its retries would stop one leader after the other.
-    let edited = catch_unwind(|| edit::carry_out(edit, stored, now_us));
-    let edited =
-        edited.unwrap_or_else(|_| Edited::Refused("the write could not be evaluated".to_owned()));
-    let (left, report) = match edited {
-        Edited::Done(left, report) => (left, report.map(Bytes::from)),
-        Edited::Unmet => {
-            let version = present.item.map(|item| item.version);
-            return (Verdict::Unmet { version }, Change::Keep, present.item.cloned());
+    let result = catch_unwind(|| item_write::execute(edit, stored, now_us));
+    let result = result.unwrap_or_else(|_| {
+        ItemWriteOutcome::Rejected("the write could not be evaluated".to_owned())
+    });
+    let (new_state, return_values) = match result {
+        ItemWriteOutcome::Applied(new_state, return_values) => {
+            (new_state, return_values.map(Bytes::from))
         }
-        Edited::Refused(why) => {
-            let (why, is_wrong) = (why.into(), false);
-            return (Verdict::NotOperated { why, is_wrong }, Change::Keep, None);
+        ItemWriteOutcome::ConditionFailed => {
+            let version = current.item.map(|item| item.version);
+            return (
+                WriteOutcome::ConditionFailed { version },
+                Change::Keep,
+                current.item.cloned(),
+            );
+        }
+        ItemWriteOutcome::Rejected(reason) => {
+            let (reason, is_invalid) = (reason.into(), false);
+            return (WriteOutcome::OperationRejected { reason, is_invalid }, Change::Keep, None);
         }
     };
-    let change = match left {
-        Left::Same => Change::Keep,
-        Left::Gone => Change::Delete,
-        Left::Item(json, ends_us) => Change::Put {
+    let change = match new_state {
+        ItemChange::Unchanged => Change::Keep,
+        ItemChange::Deleted => Change::Delete,
+        ItemChange::Written(json, expires_at_us) => Change::Put {
             value: json.into(),
             content_type: CONTENT_TYPE.into(),
-            ends_us,
+            expires_at_us,
             state: None,
         },
     };
-    let (version, content_type) = (present.next, "".into());
-    match report {
-        Some(value) if value.len() <= MAX_REMEMBERED_BYTES => {
-            let verdict = Verdict::Operated { version, value, content_type };
-            (verdict, change, None)
+    let (version, content_type) = (current.next_version, "".into());
+    match return_values {
+        Some(value) if value.len() <= MAX_DEDUP_VALUE_BYTES => {
+            let outcome = WriteOutcome::OperationApplied { version, value, content_type };
+            (outcome, change, None)
         }
-        report => {
-            let shown = report.map(|value| Item {
+        return_values => {
+            let returned_item = return_values.map(|value| Item {
                 version,
                 value,
                 content_type,
-                ends_us: None,
+                expires_at_us: None,
                 written_us: 0,
                 state: None,
             });
-            (Verdict::Done { version }, change, shown)
+            (WriteOutcome::Done { version }, change, returned_item)
         }
     }
 }

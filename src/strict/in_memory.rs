@@ -2,47 +2,50 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::apply::Applied;
-use super::entry::{Answer, Change, Write};
+use super::apply::ApplyEffect;
+use super::entry::{Change, DedupRecord, Write};
 use super::id::{ItemKey, TableId};
-use super::request::{Changed, Followed, Item, Left, Listed, Listing, Name, Version};
-use super::storage::{Fate, Followings, Note};
+use super::request::{
+    ChangeBatch, ChangedItem, Item, ItemAfterChange, RangeScan, RangeScanPage, StrictRequestId,
+    Version,
+};
+use super::storage::{ChangeKind, ChangeRecord, TrackedTables};
 
 /// The rows of one group in an in-memory store.
 #[derive(Debug)]
-pub struct Rows<'r> {
+pub struct GroupRows<'r> {
     /// The group's items, by key.
     pub items: &'r mut BTreeMap<ItemKey, Item>,
     /// The deduplication table.
-    pub answers: &'r mut BTreeMap<Name, Answer>,
+    pub dedup_records: &'r mut BTreeMap<StrictRequestId, DedupRecord>,
     /// The keys of corrupt items. Overwriting or deleting an item repairs it.
-    pub damaged: &'r mut BTreeSet<ItemKey>,
+    pub corrupt_keys: &'r mut BTreeSet<ItemKey>,
     /// The change records that back the change feed.
-    pub notes: &'r mut Notes,
+    pub change_records: &'r mut ChangeRecords,
 }
 
-impl Rows<'_> {
+impl GroupRows<'_> {
     /// Stores the result of an applied entry. Changes are recorded for `tracked_tables` only.
-    pub fn store(&mut self, applied: Applied<'_>, followed: &Followings) {
-        if let Applied::Drop(dropped) = applied {
+    pub fn store(&mut self, applied: ApplyEffect<'_>, tracked_tables: &TrackedTables) {
+        if let ApplyEffect::Drop(dropped) = applied {
             for key in &dropped.keys {
                 self.set(key, None);
             }
-            self.notes.forget(dropped.table);
+            self.change_records.remove_table(dropped.table);
         }
         for (write, version) in applied.writes() {
-            if let Some(item) = write.made(version) {
+            if let Some(item) = write.resulting_item(version) {
                 self.set(&write.key, item);
             }
-            self.notes.take(followed, write, version);
-            if let Some(answer) = write.remembered() {
-                self.answers.insert(answer.name, answer.clone());
+            self.change_records.record_write(tracked_tables, write, version);
+            if let Some(record) = write.record_to_store() {
+                self.dedup_records.insert(record.request_id, record.clone());
             }
         }
     }
 
     fn set(&mut self, key: &ItemKey, item: Option<Item>) {
-        self.damaged.remove(key);
+        self.corrupt_keys.remove(key);
         match item {
             Some(item) => self.items.insert(key.clone(), item),
             None => self.items.remove(key),
@@ -51,45 +54,50 @@ impl Rows<'_> {
 }
 
 /// Executes a range scan over `items` and returns one page.
-pub fn list(items: &BTreeMap<ItemKey, Item>, listing: &Listing) -> Listed {
-    let all = listing.range.of(items);
-    let all = all.map(|(key, item)| (key.clone(), item.clone()));
-    match listing.reverse {
-        false => Listed::new(listing, all, None),
-        true => Listed::new(listing, all.rev(), None),
+pub fn scan_items(items: &BTreeMap<ItemKey, Item>, scan: &RangeScan) -> RangeScanPage {
+    let rows = scan.range.entries_in(items);
+    let rows = rows.map(|(key, item)| (key.clone(), item.clone()));
+    match scan.reverse {
+        false => RangeScanPage::new(scan, rows, None),
+        true => RangeScanPage::new(scan, rows.rev(), None),
     }
 }
 
 /// The latest change record of each item, for the tables whose changes a group tracks.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Notes(BTreeMap<ItemKey, Note>);
+pub struct ChangeRecords(BTreeMap<ItemKey, ChangeRecord>);
 
-impl Notes {
+impl ChangeRecords {
     /// Records a write, if it changed an item of a tracked table.
-    pub fn take(&mut self, followed: &Followings, write: &Write, at: Version) {
-        if write.change == Change::Keep || !followed.contains_key(&write.key.table()) {
+    pub fn record_write(
+        &mut self,
+        tracked_tables: &TrackedTables,
+        write: &Write,
+        version: Version,
+    ) {
+        if write.change == Change::Keep || !tracked_tables.contains_key(&write.key.table()) {
             return;
         }
-        let note = Note::of(write, at);
-        self.0.insert(note.key.clone(), note);
+        let record = ChangeRecord::from_write(write, version);
+        self.0.insert(record.key.clone(), record);
     }
 
     /// Deletes all change records of a table.
-    pub fn forget(&mut self, table: TableId) {
+    pub fn remove_table(&mut self, table: TableId) {
         self.0.retain(|key, _| key.table() != table);
     }
 
     /// Returns all change records, for a snapshot transfer.
-    pub fn all(&self) -> Vec<Note> {
+    pub fn to_vec(&self) -> Vec<ChangeRecord> {
         self.0.values().cloned().collect()
     }
 
     /// Merges change records from a snapshot, keeping local records that are newer.
-    pub fn copy(&mut self, notes: impl IntoIterator<Item = Note>) {
-        for note in notes {
-            let known = self.0.get(&note.key);
-            if known.is_none_or(|known| known.at < note.at) {
-                self.0.insert(note.key.clone(), note);
+    pub fn merge(&mut self, change_records: impl IntoIterator<Item = ChangeRecord>) {
+        for record in change_records {
+            let existing = self.0.get(&record.key);
+            if existing.is_none_or(|existing| existing.version < record.version) {
+                self.0.insert(record.key.clone(), record);
             }
         }
     }
@@ -99,32 +107,42 @@ impl Notes {
     pub fn read(
         &self,
         items: &BTreeMap<ItemKey, Item>,
-        (followed, applied): (&Followings, Version),
+        (tracked_tables, applied): (&TrackedTables, Version),
         (table, after): (TableId, Option<Version>),
         (limit, max_bytes): (u32, u32),
-    ) -> Option<Followed> {
-        let first = followed.get(&table).copied();
-        if after.is_some_and(|after| first.is_some_and(|first| after < first)) {
+    ) -> Option<ChangeBatch> {
+        let tracked_since = tracked_tables.get(&table).copied();
+        if after
+            .is_some_and(|after| tracked_since.is_some_and(|tracked_since| after < tracked_since))
+        {
             return None;
         }
-        let after = after.or(first).unwrap_or_default();
-        let of_table = self.0.values().filter(|note| note.key.table() == table);
-        let mut notes: Vec<&Note> = of_table.filter(|note| note.at > after).collect();
-        notes.sort_unstable_by_key(|note| note.at);
-        let (mut changes, mut reached, mut bytes) = (Vec::new(), after, 0);
-        for note in notes {
+        let after = after.or(tracked_since).unwrap_or_default();
+        let table_records = self.0.values().filter(|record| record.key.table() == table);
+        let mut change_records: Vec<&ChangeRecord> =
+            table_records.filter(|record| record.version > after).collect();
+        change_records.sort_unstable_by_key(|record| record.version);
+        let (mut changes, mut cursor, mut bytes) = (Vec::new(), after, 0);
+        for record in change_records {
             if changes.len() >= limit as usize || bytes >= max_bytes as usize {
-                return Some(Followed { changes, reached, done: false });
+                return Some(ChangeBatch { changes, cursor, is_caught_up: false });
             }
-            let left = match note.fate {
-                Fate::Lives(_) => Left::Item(Box::new(items.get(&note.key)?.clone())),
-                Fate::Deleted => Left::Nothing,
-                Fate::Ended => Left::Ended,
+            let new_state = match record.kind {
+                ChangeKind::Written(_) => {
+                    ItemAfterChange::Item(Box::new(items.get(&record.key)?.clone()))
+                }
+                ChangeKind::Deleted => ItemAfterChange::Deleted,
+                ChangeKind::Expired => ItemAfterChange::Expired,
             };
-            let changed = Changed { key: note.key.clone(), at: note.at, at_us: note.at_us, left };
-            (reached, bytes) = (changed.at, bytes + changed.size_bytes());
+            let changed = ChangedItem {
+                key: record.key.clone(),
+                version: record.version,
+                changed_at_us: record.changed_at_us,
+                new_state,
+            };
+            (cursor, bytes) = (changed.version, bytes + changed.size_bytes());
             changes.push(changed);
         }
-        Some(Followed { changes, reached: reached.max(applied), done: true })
+        Some(ChangeBatch { changes, cursor: cursor.max(applied), is_caught_up: true })
     }
 }

@@ -41,10 +41,10 @@ pub mod apply;
 pub mod derived;
 mod edits;
 pub mod entry;
+pub mod evaluate;
 pub mod groups;
-pub mod history;
 pub mod in_memory;
-pub mod judge;
+pub mod linearizability;
 pub mod raft;
 pub mod request;
 pub mod storage;
@@ -53,4 +53,4 @@ mod tests;
 pub mod transactions;
 pub mod well_formed;
 
-pub use kinfold_causality::{format, id, pending, range, sabotage, time};
+pub use kinfold_causality::{format, id, pending, planted_bugs, range, time};

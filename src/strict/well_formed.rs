@@ -9,15 +9,15 @@
 
 use serde::{Deserialize, Deserializer};
 
-use super::derived::Chore;
-use super::entry::{Command, Entry, Members};
-use super::request::{Ask, Response};
-use super::storage::State;
-use super::transactions::{NAMES, Step, Who};
+use super::derived::IndexTask;
+use super::entry::{Command, Entry, Membership};
+use super::request::{RequestKind, Response};
+use super::storage::GroupState;
+use super::transactions::{REQUEST_IDS_PER_ATTEMPT, StatusRequester, TransactionStep};
 
 /// The largest log index, term, ballot, version offset, clock reading or timeout that a peer may send.
 /// It is 36,000 years in microseconds, and the sum of several such numbers still fits into an `i64`.
-const MAX_NUMBER: u64 = 1 << 60;
+const MAX_PEER_NUMBER: u64 = 1 << 60;
 
 /// The longest list of members that a peer may send. Real groups are far smaller, and computing a quorum
 /// takes quadratic time.
@@ -25,22 +25,24 @@ pub(crate) const MAX_MEMBERS: usize = 256;
 
 /// How deeply requests and responses may nest. Correct nodes use one level, and the decoder needs stack
 /// space for each.
-const MAX_DEPTH: u32 = 8;
+const MAX_NESTING_DEPTH: u32 = 8;
 
 /// Deserializes a recursive field, and fails if it nests too deeply. For `#[serde(deserialize_with)]`;
 /// the encoding is that of `T`.
-pub fn nested<'de, D: Deserializer<'de>, T: Deserialize<'de>>(from: D) -> Result<T, D::Error> {
-    kinfold_attributes::nesting::bounded(MAX_DEPTH, from)
+pub fn nested<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    deserializer: D,
+) -> Result<T, D::Error> {
+    kinfold_attributes::nesting::bounded(MAX_NESTING_DEPTH, deserializer)
 }
 
-/// Returns true if none of the numbers exceeds [`MAX_NUMBER`].
+/// Returns true if none of the numbers exceeds [`MAX_PEER_NUMBER`].
 pub(crate) fn in_range(numbers: &[u64]) -> bool {
-    numbers.iter().all(|number| *number <= MAX_NUMBER)
+    numbers.iter().all(|number| *number <= MAX_PEER_NUMBER)
 }
 
-impl Members {
+impl Membership {
     fn is_well_formed(&self) -> bool {
-        let lists = [&self.voters, &self.outgoing, &self.learners, &self.logs];
+        let lists = [&self.voters, &self.outgoing_voters, &self.learners, &self.witnesses];
         lists.iter().all(|list| list.len() <= MAX_MEMBERS)
     }
 }
@@ -50,79 +52,88 @@ impl Entry {
     pub(crate) fn is_well_formed(&self) -> bool {
         in_range(&[self.index, self.term])
             && match &self.command {
-                Command::Members(members) => members.is_well_formed(),
-                Command::Raise { offset } => in_range(&[*offset]),
-                Command::Begin
+                Command::SetMembership(members) => members.is_well_formed(),
+                Command::BumpVersions { offset } => in_range(&[*offset]),
+                Command::Noop
                 | Command::Write(_)
-                | Command::Forget { .. }
-                | Command::Follow(_)
-                | Command::Together(_)
-                | Command::Drop(_)
-                | Command::Adopt(_) => true,
+                | Command::ExpireResponses { .. }
+                | Command::TrackChanges(_)
+                | Command::WriteBatch(_)
+                | Command::DropTable(_)
+                | Command::SetDerivation(_) => true,
             }
     }
 }
 
-impl State {
+impl GroupState {
     /// Returns true if the state's numbers and membership are within bounds.
     pub(crate) fn is_well_formed(&self) -> bool {
-        in_range(&[self.applied.0, self.applied.1, self.offset]) && self.members.is_well_formed()
+        in_range(&[self.applied.0, self.applied.1, self.version_offset])
+            && self.members.is_well_formed()
     }
 }
 
-impl Ask {
+impl RequestKind {
     /// Returns false for a transaction without parts, or with more parts than it has request ids.
     pub(crate) fn is_well_formed(&self) -> bool {
-        let Ask::Transact(transaction) = self else {
+        let RequestKind::Transact(transaction) = self else {
             return true;
         };
-        (1..NAMES).contains(&(transaction.parts.len() as u128))
+        (1..REQUEST_IDS_PER_ATTEMPT).contains(&(transaction.parts.len() as u128))
     }
 }
 
 impl Response {
     /// Returns true if this is a kind of response that the request can have. The groups deliver no other
     /// response to a client, so callers may rely on its kind and on the length of a transaction's result.
-    pub(crate) fn matches(&self, ask: &Ask) -> bool {
-        if matches!(self, Response::Refused(_)) {
+    pub(crate) fn matches(&self, kind: &RequestKind) -> bool {
+        if matches!(self, Response::Rejected(_)) {
             return true;
         }
         let is_written = matches!(self, Response::Written { .. });
-        let is_decided = matches!(self, Response::Decided(_));
-        match ask {
-            Ask::Get | Ask::GetStale => matches!(self, Response::Item(_)),
-            Ask::Put { .. }
-            | Ask::Delete { .. }
-            | Ask::Operate { .. }
-            | Ask::Restore { .. }
-            | Ask::Check { .. }
-            | Ask::Drop
-            | Ask::Edit(_) => is_written,
-            Ask::List(_) => matches!(self, Response::Listed(_)),
-            Ask::Follow(_) | Ask::History(..) => matches!(self, Response::Followed(_)),
-            Ask::Transact(transaction) => self.matches_transaction(transaction.parts.len()),
-            Ask::Step(step) => match &**step {
-                Step::Claim { ask, .. } => is_written || self.matches(ask),
-                Step::Settle { .. } | Step::Release { .. } => is_written,
-                Step::Ask { who, .. } => is_decided || is_written && *who == Who::Stranger,
-                Step::Decide { .. } => is_decided || is_written,
-                Step::Look => matches!(self, Response::Seen { .. }),
+        let is_status = matches!(self, Response::TransactionStatus(_));
+        match kind {
+            RequestKind::Get | RequestKind::GetStale => matches!(self, Response::Item(_)),
+            RequestKind::Put { .. }
+            | RequestKind::Delete { .. }
+            | RequestKind::ApplyOperation { .. }
+            | RequestKind::Restore { .. }
+            | RequestKind::Check { .. }
+            | RequestKind::DropTable
+            | RequestKind::DynamoDbWrite(_) => is_written,
+            RequestKind::Scan(_) => matches!(self, Response::ScanPage(_)),
+            RequestKind::ReadChanges(_) | RequestKind::ReadHistory(..) => {
+                matches!(self, Response::Changes(_))
+            }
+            RequestKind::Transact(transaction) => self.matches_transaction(transaction.parts.len()),
+            RequestKind::TransactionStep(step) => match &**step {
+                TransactionStep::WriteIntent { kind, .. } => is_written || self.matches(kind),
+                TransactionStep::ResolveIntent { .. } | TransactionStep::MarkResolved { .. } => {
+                    is_written
+                }
+                TransactionStep::QueryStatus { requester, .. } => {
+                    is_status || is_written && *requester == StatusRequester::BlockedWriter
+                }
+                TransactionStep::Decide { .. } => is_status || is_written,
+                TransactionStep::Read => matches!(self, Response::VersionedRead { .. }),
             },
-            Ask::Chore(chore) => match **chore {
-                Chore::Adopt { .. } | Chore::Remove { .. } => matches!(self, Response::Built(_)),
-                Chore::Mend { .. } | Chore::Deliver { .. } => is_written,
+            RequestKind::IndexTask(task) => match **task {
+                IndexTask::SetDerivation { .. } | IndexTask::RemoveRows { .. } => {
+                    matches!(self, Response::BuiltIndexes(_))
+                }
+                IndexTask::RepairEntry { .. } | IndexTask::DeliverOutbox { .. } => is_written,
             },
         }
     }
 
     /// Returns true for a rejection, or for a transaction's result with one single-item response per part.
     pub(crate) fn matches_transaction(&self, parts: usize) -> bool {
-        let Response::Transacted { answers, .. } = self else {
-            return matches!(self, Response::Refused(_));
+        let Response::Transaction { responses, .. } = self else {
+            return matches!(self, Response::Rejected(_));
         };
-        let is_single = |answer: &Response| {
-            matches!(answer, Response::Item(_) | Response::Written { .. } | Response::Refused(_))
+        let is_single = |response: &Response| {
+            matches!(response, Response::Item(_) | Response::Written { .. } | Response::Rejected(_))
         };
-        answers.len() == parts && answers.iter().flatten().all(is_single)
+        responses.len() == parts && responses.iter().flatten().all(is_single)
     }
 }

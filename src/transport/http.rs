@@ -16,14 +16,14 @@
 //! undelivered.
 
 mod accept;
-mod age;
-pub mod ask;
+mod connector;
 mod dial;
+mod frame_age;
 mod handshake;
 mod link;
-mod proof;
-mod reach;
-mod repeated;
+mod log_throttle;
+mod peer_auth;
+pub mod peer_report;
 #[cfg(test)]
 mod tests;
 mod write;
@@ -43,17 +43,17 @@ use tracing::{debug, warn};
 use crate::clock::Stopwatch;
 use crate::protocol::effect::{Address, Input};
 use crate::protocol::id::{ClusterId, NodeId};
-use crate::protocol::message::{Introduction, Message};
+use crate::protocol::message::{HandshakeIdentity, Message};
 
-use repeated::Repeated;
+use log_throttle::LogThrottle;
 
-use super::{Deliver, Transport};
+use super::{DeliverFn, Transport};
 use crate::format::{self, frame};
-use link::{Letter, Link, Posted};
+use link::{EnqueueResult, Link, QueuedMessage};
 
+pub use connector::PeerTls;
 pub use handshake::{HandshakeError, PEER_PATH, PEER_PROTOCOL};
-pub use proof::{Closure, Connection};
-pub use reach::PeerTls;
+pub use peer_auth::{ConnectionAuth, PeerAuthenticator};
 
 /// Capacity of each peer's send queue: a third of a second of work at about 20 µs per message.
 /// Further messages are returned as overloaded.
@@ -63,27 +63,27 @@ pub const MAX_QUEUED_BYTES: usize = 2 * frame::MAX_FRAME_BYTES;
 /// Maximum number of outgoing peer connections: four times the largest supported cluster.
 pub const MAX_LINKS: usize = 4096;
 /// Maximum number of incoming peer connections. Each costs a task and a read buffer.
-pub const MAX_INCOMING: usize = 4096;
+pub const MAX_INCOMING_CONNECTIONS: usize = 4096;
 /// Maximum number of rejected messages waiting to be reported as undelivered. Further ones are
 /// counted and dropped, which the protocol tolerates.
-pub const MAX_REFUSED: usize = 65_536;
+pub const MAX_REJECTED_MESSAGES: usize = 65_536;
 /// Timeout for connecting and completing the handshake: twice TCP's initial SYN retransmission
 /// timeout.
 pub const DIAL_TIMEOUT_MS: u64 = 2_000;
 /// Time after a connection failure during which messages fail immediately instead of redialing.
 /// Kept short, so that the next probe detects a recovered node.
-pub const BACKOFF_MS: u64 = 100;
+pub const RECONNECT_BACKOFF_MS: u64 = 100;
 /// Minimum interval between two acknowledgements on a connection.
-pub const RECEIPT_EVERY_MS: u64 = 500;
+pub const ACK_INTERVAL_MS: u64 = 500;
 /// Time after which unacknowledged bytes or a blocked write fail the connection. Detection can take
 /// up to twice as long.
-pub const STALL_MS: u64 = 3_000;
+pub const STALL_TIMEOUT_MS: u64 = 3_000;
 /// Time that a closing connection waits for the peer to read the remaining data.
-pub const DRAIN_MS: u64 = 1_000;
+pub const DRAIN_TIMEOUT_MS: u64 = 1_000;
 
 /// This node's identity and security settings for peer handshakes.
 #[derive(Clone, Debug)]
-pub struct Identity {
+pub struct TransportIdentity {
     pub name: Arc<str>,
     pub node: NodeId,
     /// The `host:port` address that this node advertises to peers.
@@ -91,37 +91,37 @@ pub struct Identity {
     /// The cluster id, set once when the node joins or bootstraps a cluster. Shared by all clones.
     pub cluster: Arc<OnceLock<ClusterId>>,
     /// The minimum wire format version that the cluster's catalog requires. Shared by all clones.
-    pub oldest: Arc<AtomicU32>,
+    pub min_format_version: Arc<AtomicU32>,
     /// The authentication required from peers.
-    pub closure: Closure,
+    pub peer_auth: PeerAuthenticator,
     /// TLS settings for outgoing peer connections, or `None` for plaintext.
     pub tls: Option<PeerTls>,
 }
 
-impl Identity {
+impl TransportIdentity {
     /// Creates the identity of a node that has not joined a cluster yet.
     pub fn new(name: &str, address: &str) -> Self {
-        Identity {
+        TransportIdentity {
             name: Arc::from(name),
-            node: NodeId::of(name),
+            node: NodeId::from_name(name),
             address: Arc::from(address),
             cluster: Arc::default(),
-            oldest: Arc::new(AtomicU32::new(format::FIRST)),
-            closure: Closure::default(),
+            min_format_version: Arc::new(AtomicU32::new(format::FIRST_VERSION)),
+            peer_auth: PeerAuthenticator::default(),
             tls: None,
         }
     }
 
     /// Sets the peer authentication and TLS settings.
-    pub fn closed(mut self, closure: Closure, tls: Option<PeerTls>) -> Self {
-        self.closure = closure;
+    pub fn with_security(mut self, peer_auth: PeerAuthenticator, tls: Option<PeerTls>) -> Self {
+        self.peer_auth = peer_auth;
         self.tls = tls;
         self
     }
 
     /// Returns the wire format versions that this node accepts, in ascending order.
-    fn versions(&self, newest: u32) -> Vec<u32> {
-        (self.oldest.load(Ordering::Relaxed)..=newest).collect()
+    fn supported_versions(&self, max_format_version: u32) -> Vec<u32> {
+        (self.min_format_version.load(Ordering::Relaxed)..=max_format_version).collect()
     }
 
     /// Returns the node's cluster id, or `None` if it has not joined a cluster.
@@ -132,13 +132,13 @@ impl Identity {
     /// Sets the cluster id for all clones. Panics if a different id is already set.
     pub fn join_cluster(&self, cluster: ClusterId) {
         let joined = *self.cluster.get_or_init(|| cluster);
-        assert_eq!(joined, cluster, "a node belongs to one cluster for life");
+        assert_eq!(joined, cluster, "a running node cannot change clusters");
     }
 }
 
 /// Queue and connection statistics, for `/metrics`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct HttpFigures {
+pub struct TransportStats {
     /// Number of outgoing peer links that are connected, connecting or in backoff.
     pub links: u64,
     /// Number of messages in the send queues of all peers.
@@ -146,16 +146,16 @@ pub struct HttpFigures {
     /// Total frame size of the queued messages.
     pub queued_bytes: u64,
     /// Number of open connections from peers.
-    pub incoming: u64,
+    pub incoming_connections: u64,
     /// Number of rejected messages dropped without being reported, because the report queue was
     /// full.
-    pub lost: u64,
+    pub dropped_messages: u64,
 }
 
 /// A node's HTTP-based peer transport. Clones share the same connections.
 #[derive(Clone)]
 pub struct HttpTransport {
-    shared: Arc<Shared>,
+    shared: Arc<TransportState>,
 }
 
 /// Locks a mutex, ignoring poisoning. The guarded queues and maps are consistent after every
@@ -164,57 +164,61 @@ fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-struct Shared {
-    identity: Identity,
+struct TransportState {
+    identity: TransportIdentity,
     /// The newest wire format version that this node supports.
-    newest: u32,
-    deliver: Deliver,
+    max_format_version: u32,
+    deliver: DeliverFn,
     runtime: tokio::runtime::Handle,
     links: RwLock<BTreeMap<Address, Arc<Link>>>,
     /// The connection id and handshake information of each peer connected to this node.
-    introductions: Mutex<BTreeMap<NodeId, (u64, Introduction)>>,
-    next_connection: AtomicU64,
-    told: Repeated,
-    incoming: Arc<Semaphore>,
+    connected_peers: Mutex<BTreeMap<NodeId, (u64, HandshakeIdentity)>>,
+    next_connection_id: AtomicU64,
+    log_throttle: LogThrottle,
+    incoming_permits: Arc<Semaphore>,
     /// Messages that could not be queued, waiting for a task to report them as undelivered.
-    refused: Mutex<Vec<Input>>,
-    refused_some: Notify,
-    lost: AtomicU64,
+    rejected: Mutex<Vec<Input>>,
+    rejected_notify: Notify,
+    dropped_messages: AtomicU64,
     closing: watch::Sender<bool>,
     /// Each task holds a clone of this sender, so the channel closes when all tasks have ended.
     /// `None` once the transport is closing.
-    alive: Mutex<Option<mpsc::Sender<Infallible>>>,
-    all_ended: tokio::sync::Mutex<mpsc::Receiver<Infallible>>,
+    task_guard: Mutex<Option<mpsc::Sender<Infallible>>>,
+    tasks_finished: tokio::sync::Mutex<mpsc::Receiver<Infallible>>,
 }
 
 impl HttpTransport {
     /// Creates a transport that passes incoming messages to `deliver`. Must be called within the
     /// Tokio runtime that will run its tasks.
-    pub fn new(identity: Identity, deliver: Deliver) -> Self {
-        Self::with_newest(identity, deliver, format::NEWEST)
+    pub fn new(identity: TransportIdentity, deliver: DeliverFn) -> Self {
+        Self::with_max_format_version(identity, deliver, format::NEWEST)
     }
 
     /// Creates a transport that supports wire formats only up to `max_format_version`.
-    fn with_newest(identity: Identity, deliver: Deliver, newest: u32) -> Self {
-        let (alive, all_ended) = mpsc::channel(1);
-        let shared = Arc::new(Shared {
+    fn with_max_format_version(
+        identity: TransportIdentity,
+        deliver: DeliverFn,
+        max_format_version: u32,
+    ) -> Self {
+        let (task_guard, tasks_finished) = mpsc::channel(1);
+        let shared = Arc::new(TransportState {
             identity,
-            newest,
+            max_format_version,
             deliver,
             runtime: tokio::runtime::Handle::current(),
             links: RwLock::default(),
-            introductions: Mutex::default(),
-            next_connection: AtomicU64::new(0),
-            told: Repeated::default(),
-            incoming: Arc::new(Semaphore::new(MAX_INCOMING)),
-            refused: Mutex::default(),
-            refused_some: Notify::new(),
-            lost: AtomicU64::new(0),
+            connected_peers: Mutex::default(),
+            next_connection_id: AtomicU64::new(0),
+            log_throttle: LogThrottle::default(),
+            incoming_permits: Arc::new(Semaphore::new(MAX_INCOMING_CONNECTIONS)),
+            rejected: Mutex::default(),
+            rejected_notify: Notify::new(),
+            dropped_messages: AtomicU64::new(0),
             closing: watch::Sender::new(false),
-            alive: Mutex::new(Some(alive)),
-            all_ended: tokio::sync::Mutex::new(all_ended),
+            task_guard: Mutex::new(Some(task_guard)),
+            tasks_finished: tokio::sync::Mutex::new(tasks_finished),
         });
-        let spawned = shared.spawn(give_back_refused(shared.clone()));
+        let spawned = shared.spawn(report_rejected_messages(shared.clone()));
         assert!(spawned, "a new transport is not closing");
         HttpTransport { shared }
     }
@@ -227,26 +231,28 @@ impl HttpTransport {
 
     /// Returns a peer's handshake information, or `None` if it is not connected. Allows responding
     /// to a node that is not a member yet.
-    pub fn introduction(&self, node: NodeId) -> Option<Introduction> {
-        let introductions = lock(&self.shared.introductions);
-        introductions.get(&node).map(|(_, known)| known.clone())
+    pub fn connected_peer(&self, node: NodeId) -> Option<HandshakeIdentity> {
+        let connected_peers = lock(&self.shared.connected_peers);
+        connected_peers.get(&node).map(|(_, peer)| peer.clone())
     }
 
     /// Returns the current queue and connection statistics.
-    pub fn figures(&self) -> HttpFigures {
-        let mut figures = HttpFigures {
-            incoming: (MAX_INCOMING - self.shared.incoming.available_permits()) as u64,
-            lost: self.shared.lost.load(Ordering::Relaxed),
-            ..HttpFigures::default()
+    pub fn stats(&self) -> TransportStats {
+        let mut stats = TransportStats {
+            incoming_connections: (MAX_INCOMING_CONNECTIONS
+                - self.shared.incoming_permits.available_permits())
+                as u64,
+            dropped_messages: self.shared.dropped_messages.load(Ordering::Relaxed),
+            ..TransportStats::default()
         };
         let links = self.shared.links.read();
         for link in links.unwrap_or_else(PoisonError::into_inner).values() {
-            let (messages, bytes) = link.waiting();
-            figures.links += 1;
-            figures.queued_messages += messages as u64;
-            figures.queued_bytes += bytes as u64;
+            let (messages, bytes) = link.queue_size();
+            stats.links += 1;
+            stats.queued_messages += messages as u64;
+            stats.queued_bytes += bytes as u64;
         }
-        figures
+        stats
     }
 
     /// Flushes the queues of connected peers, reports other queued messages as undelivered, and
@@ -254,12 +260,12 @@ impl HttpTransport {
     pub async fn close(&self) {
         self.shared.closing.send_replace(true);
         // Drop the original sender, so that the channel closes when the last task exits.
-        drop(lock(&self.shared.alive).take());
-        let mut all_ended = self.shared.all_ended.lock().await;
-        let ended = all_ended.recv();
-        let patience = Duration::from_millis(STALL_MS + 2 * DRAIN_MS);
-        if tokio::time::timeout(patience, ended).await.is_err() {
-            warn!(waited_ms = patience.as_millis(), "peer connections did not close in time");
+        drop(lock(&self.shared.task_guard).take());
+        let mut tasks_finished = self.shared.tasks_finished.lock().await;
+        let finished = tasks_finished.recv();
+        let timeout = Duration::from_millis(STALL_TIMEOUT_MS + 2 * DRAIN_TIMEOUT_MS);
+        if tokio::time::timeout(timeout, finished).await.is_err() {
+            warn!(waited_ms = timeout.as_millis(), "peer connections did not close in time");
         }
     }
 }
@@ -268,50 +274,50 @@ impl Transport for HttpTransport {
     fn send(&self, to: NodeId, address: &Address, message: Message) {
         let identity = &self.shared.identity;
         debug_assert_ne!(to, identity.node, "a node does not write to itself");
-        self.shared.post(Some(to), address, message);
+        self.shared.enqueue(Some(to), address, message);
     }
 
     /// An undelivered message is reported with the placeholder node id, because the recipient's id
     /// is unknown.
-    fn contact(&self, address: &Address, message: Message) {
+    fn send_to_address(&self, address: &Address, message: Message) {
         let identity = &self.shared.identity;
         debug_assert_ne!(*address, identity.address, "a node does not write to itself");
-        self.shared.post(None, address, message);
+        self.shared.enqueue(None, address, message);
     }
 
-    fn require(&self, version: u32) {
-        self.shared.identity.oldest.store(version, Ordering::Relaxed);
+    fn set_min_format_version(&self, version: u32) {
+        self.shared.identity.min_format_version.store(version, Ordering::Relaxed);
     }
 
     fn address_of(&self, node: NodeId) -> Option<Address> {
-        self.introduction(node).map(|known| known.address)
+        self.connected_peer(node).map(|peer| peer.address)
     }
 }
 
-impl Shared {
+impl TransportState {
     fn cluster(&self) -> Option<ClusterId> {
         self.identity.cluster()
     }
 
     /// Returns the wire format versions offered to peers in the handshake.
-    fn versions(&self) -> Vec<u32> {
-        self.identity.versions(self.newest)
+    fn supported_versions(&self) -> Vec<u32> {
+        self.identity.supported_versions(self.max_format_version)
     }
 
     /// Spawns a tracked task. Returns false if the transport is closing.
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> bool {
-        let Some(alive) = lock(&self.alive).clone() else {
+        let Some(task_guard) = lock(&self.task_guard).clone() else {
             return false;
         };
         self.runtime.spawn(async move {
             task.await;
-            drop(alive);
+            drop(task_guard);
         });
         true
     }
 
     /// Completes once the transport starts closing.
-    async fn closing(&self) {
+    async fn wait_for_close(&self) {
         let mut closing = self.closing.subscribe();
         // This cannot fail, because `self` owns the sender.
         let _ = closing.wait_for(|closing| *closing).await;
@@ -322,34 +328,34 @@ impl Shared {
     }
 
     /// Queues a message on the link to `address`, or rejects it if that is not possible.
-    fn post(self: &Arc<Self>, to: Option<NodeId>, address: &Address, message: Message) {
-        let bytes = frame::room_for(&message);
-        let posted = message.time_left_ms().map(|_| Stopwatch::start());
-        let mut letter = Letter { to, message, bytes, posted };
+    fn enqueue(self: &Arc<Self>, to: Option<NodeId>, address: &Address, message: Message) {
+        let bytes = frame::max_frame_bytes(&message);
+        let queued_at = message.remaining_timeout_ms().map(|_| Stopwatch::start());
+        let mut envelope = QueuedMessage { to, message, bytes, queue_timer: queued_at };
         if bytes > frame::HEADER_BYTES + frame::MAX_FRAME_BYTES {
             warn!(%address, ?to, bytes, "a message is too large to send");
-            return self.refuse(letter);
+            return self.reject(envelope);
         }
         if self.is_closing() {
-            return self.refuse(letter);
+            return self.reject(envelope);
         }
         // Retry if the link closes between lookup and enqueue. The loop ends, because a new link
         // stays open until it has received a message.
         loop {
-            let Some(link) = self.link(address) else {
-                return self.refuse(letter);
+            let Some(link) = self.get_or_create_link(address) else {
+                return self.reject(envelope);
             };
-            match link.post(letter) {
-                Posted::Queued => return,
-                Posted::Full(back) => return self.refuse(back),
-                Posted::Ended(back) => letter = back,
+            match link.enqueue(envelope) {
+                EnqueueResult::Queued => return,
+                EnqueueResult::Full(returned) => return self.reject(returned),
+                EnqueueResult::Closed(returned) => envelope = returned,
             }
         }
     }
 
     /// Returns the link to `address`, creating it if necessary. Returns `None` at the link limit or
     /// if the transport is closing.
-    fn link(self: &Arc<Self>, address: &Address) -> Option<Arc<Link>> {
+    fn get_or_create_link(self: &Arc<Self>, address: &Address) -> Option<Arc<Link>> {
         let links = self.links.read().unwrap_or_else(PoisonError::into_inner);
         if let Some(link) = links.get(address) {
             return Some(link.clone());
@@ -373,54 +379,54 @@ impl Shared {
 
     /// Closes and removes a link whose queue is empty. Returns false if a message was queued in the
     /// meantime.
-    fn end_if_empty(&self, link: &Link) -> bool {
+    fn remove_link_if_idle(&self, link: &Link) -> bool {
         let mut links = self.links.write().unwrap_or_else(PoisonError::into_inner);
-        let ended = link.end_if_empty();
-        if ended {
+        let is_closed = link.close_if_empty();
+        if is_closed {
             links.remove(link.address());
         }
-        ended
+        is_closed
     }
 
     /// Schedules a message that could not be queued to be reported as undelivered by a background
     /// task.
-    fn refuse(&self, letter: Letter) {
-        let input = undelivered(letter, true);
+    fn reject(&self, envelope: QueuedMessage) {
+        let input = undelivered(envelope, true);
         if self.is_closing() {
             debug!("a message is dropped: the transport is closing");
             return;
         }
-        let mut refused = lock(&self.refused);
-        if refused.len() < MAX_REFUSED {
-            refused.push(input);
-            drop(refused);
-            self.refused_some.notify_one();
+        let mut rejected = lock(&self.rejected);
+        if rejected.len() < MAX_REJECTED_MESSAGES {
+            rejected.push(input);
+            drop(rejected);
+            self.rejected_notify.notify_one();
         } else {
-            drop(refused);
-            if self.lost.fetch_add(1, Ordering::Relaxed).is_power_of_two() {
-                warn!("refused messages are being lost: too many wait to be given back");
+            drop(rejected);
+            if self.dropped_messages.fetch_add(1, Ordering::Relaxed).is_power_of_two() {
+                warn!("dropping rejected messages: too many are waiting to be reported");
             }
         }
     }
 
     /// Reports a message as undelivered immediately. Call it only from the transport's own tasks.
-    fn give_back(&self, letter: Letter) {
-        (self.deliver)(&mut vec![undelivered(letter, false)]);
+    fn report_undelivered(&self, envelope: QueuedMessage) {
+        (self.deliver)(&mut vec![undelivered(envelope, false)]);
     }
 }
 
-fn undelivered(letter: Letter, overloaded: bool) -> Input {
-    let Letter { to, message, .. } = letter;
-    Input::Undelivered { to: to.unwrap_or(NodeId::NOBODY), message, overloaded }
+fn undelivered(envelope: QueuedMessage, overloaded: bool) -> Input {
+    let QueuedMessage { to, message, .. } = envelope;
+    Input::Undelivered { to: to.unwrap_or(NodeId::UNSPECIFIED), message, overloaded }
 }
 
-async fn give_back_refused(shared: Arc<Shared>) {
+async fn report_rejected_messages(shared: Arc<TransportState>) {
     loop {
         tokio::select! {
-            () = shared.refused_some.notified() => {}
-            () = shared.closing() => return,
+            () = shared.rejected_notify.notified() => {}
+            () = shared.wait_for_close() => return,
         }
-        let mut refused = std::mem::take(&mut *lock(&shared.refused));
-        (shared.deliver)(&mut refused);
+        let mut rejected = std::mem::take(&mut *lock(&shared.rejected));
+        (shared.deliver)(&mut rejected);
     }
 }

@@ -25,7 +25,7 @@ use crate::protocol::message::Message;
 
 /// Callback that drains a batch of inputs received from the network, in order. It may be called
 /// from any thread and must not block.
-pub type Deliver = Arc<dyn Fn(&mut Vec<Input>) + Send + Sync>;
+pub type DeliverFn = Arc<dyn Fn(&mut Vec<Input>) + Send + Sync>;
 
 /// Best-effort delivery of messages to other nodes.
 pub trait Transport: Send + Sync + 'static {
@@ -33,11 +33,11 @@ pub trait Transport: Send + Sync + 'static {
     fn send(&self, to: NodeId, address: &Address, message: Message);
 
     /// Queues a message for an address whose node id is not known yet, such as a seed.
-    fn contact(&self, address: &Address, message: Message);
+    fn send_to_address(&self, address: &Address, message: Message);
 
     /// Sets the minimum [format version](crate::format) that the cluster requires. Peers that do
     /// not support it are rejected.
-    fn require(&self, _version: u32) {}
+    fn set_min_format_version(&self, _version: u32) {}
 
     /// Returns the address that a connected peer announced in its handshake, or `None` if it is not
     /// connected. Allows responding to a node that is not a member yet.

@@ -5,10 +5,10 @@ use crate::protocol::id::NodeId;
 use crate::protocol::message::{Message, MessageId};
 
 use super::Transport;
-use crate::format::samples::{module, one_of_each, probe};
+use crate::format::samples::{all_message_kinds, module, probe};
 
 /// A set of test nodes connected by the transport under test.
-pub trait World {
+pub trait TestCluster {
     /// Starts the named node. A restarted node keeps its address.
     fn start(&mut self, name: &str);
     /// Stops the node abruptly, simulating a crash.
@@ -19,172 +19,176 @@ pub trait World {
     fn transport(&self, name: &str) -> &dyn Transport;
     /// Waits until the node's received inputs satisfy `condition`, then drains them. Panics on
     /// timeout.
-    fn take_when(&mut self, name: &str, condition: &dyn Fn(&[Input]) -> bool) -> Vec<Input>;
+    fn wait_for_inputs(&mut self, name: &str, condition: &dyn Fn(&[Input]) -> bool) -> Vec<Input>;
     /// Waits until one of the named nodes has received an input, and returns its name.
-    fn first_to_get<'n>(&mut self, names: &[&'n str]) -> &'n str;
+    fn first_to_receive<'n>(&mut self, names: &[&'n str]) -> &'n str;
     /// Returns an address at which connection attempts hang and eventually fail.
-    fn deaf_address(&mut self) -> Address;
+    fn unresponsive_address(&mut self) -> Address;
     /// Returns the capacity of the transport's per-peer queue, in messages.
     fn max_queued(&self) -> usize;
 }
 
-fn send(world: &dyn World, from: &str, to: &str, message: Message) {
-    let address = world.address(to);
-    let transport = world.transport(from);
-    transport.send(NodeId::of(to), &address, message);
+fn send(cluster: &dyn TestCluster, from: &str, to: &str, message: Message) {
+    let address = cluster.address(to);
+    let transport = cluster.transport(from);
+    transport.send(NodeId::from_name(to), &address, message);
 }
 
 /// Extracts the messages from `inputs`. Panics unless all of them are from `sender`.
-fn arrived(inputs: Vec<Input>, sender: &str) -> Vec<Message> {
+fn messages_from(inputs: Vec<Input>, sender: &str) -> Vec<Message> {
     let message = |input| match input {
-        Input::Peer { from, message } if from == NodeId::of(sender) => message,
+        Input::Peer { from, message } if from == NodeId::from_name(sender) => message,
         other => panic!("a message from {sender} was expected, not {other:?}"),
     };
     inputs.into_iter().map(message).collect()
 }
 
 fn is_disconnected(input: &Input, name: &str) -> bool {
-    matches!(input, Input::Disconnected { peer } if *peer == NodeId::of(name))
+    matches!(input, Input::Disconnected { peer } if *peer == NodeId::from_name(name))
 }
 
 /// Connects two nodes by sending a probe and waiting for it to arrive.
-fn connect(world: &mut dyn World, from: &str, to: &str) {
-    send(world, from, to, probe(0));
-    let inputs = world.take_when(to, &|inputs| !inputs.is_empty());
-    assert_eq!(arrived(inputs, from), [probe(0)]);
+fn connect(cluster: &mut dyn TestCluster, from: &str, to: &str) {
+    send(cluster, from, to, probe(0));
+    let inputs = cluster.wait_for_inputs(to, &|inputs| !inputs.is_empty());
+    assert_eq!(messages_from(inputs, from), [probe(0)]);
 }
 
-pub fn messages_arrive_as_they_were_sent_and_in_order(world: &mut dyn World) {
-    world.start("a");
-    world.start("b");
-    let mut sent = one_of_each();
+pub fn messages_arrive_as_they_were_sent_and_in_order(cluster: &mut dyn TestCluster) {
+    cluster.start("a");
+    cluster.start("b");
+    let mut sent = all_message_kinds();
     sent.extend((0..500).map(probe));
     for message in &sent {
-        send(world, "a", "b", message.clone());
+        send(cluster, "a", "b", message.clone());
     }
     let count = sent.len();
-    let inputs = world.take_when("b", &|inputs| inputs.len() >= count);
-    let mut arrived = arrived(inputs, "a");
-    for (message, sent) in arrived.iter_mut().zip(&sent) {
+    let inputs = cluster.wait_for_inputs("b", &|inputs| inputs.len() >= count);
+    let mut received = messages_from(inputs, "a");
+    for (message, sent) in received.iter_mut().zip(&sent) {
         // The transport subtracts the transit time from the client's timeout.
-        if let (Message::Forward { item, .. }, Some(sent_ms)) = (message, sent.time_left_ms()) {
+        if let (Message::Forward { item, .. }, Some(sent_ms)) =
+            (message, sent.remaining_timeout_ms())
+        {
             assert!((1..=sent_ms).contains(&item.timeout_ms));
             item.timeout_ms = sent_ms;
         }
     }
-    assert_eq!(arrived, sent);
+    assert_eq!(received, sent);
 }
 
-pub fn both_sides_talk_and_know_where_to_answer(world: &mut dyn World) {
-    world.start("a");
-    world.start("b");
-    let address = world.address("b");
+pub fn receiver_learns_sender_address_and_can_respond(cluster: &mut dyn TestCluster) {
+    cluster.start("a");
+    cluster.start("b");
+    let address = cluster.address("b");
     // B does not know A at all, and A knows only B's address.
-    assert_eq!(world.transport("b").address_of(NodeId::of("a")), None);
-    world.transport("a").contact(&address, probe(1));
-    let inputs = world.take_when("b", &|inputs| !inputs.is_empty());
-    assert_eq!(arrived(inputs, "a"), [probe(1)]);
-    let back = world.transport("b").address_of(NodeId::of("a"));
-    let back = back.expect("A has introduced itself");
-    assert_eq!(back, world.address("a"));
-    let answer = Message::ProbeAnswer { id: MessageId(1) };
-    world.transport("b").send(NodeId::of("a"), &back, answer.clone());
-    let inputs = world.take_when("a", &|inputs| !inputs.is_empty());
-    assert_eq!(arrived(inputs, "b"), [answer]);
+    assert_eq!(cluster.transport("b").address_of(NodeId::from_name("a")), None);
+    cluster.transport("a").send_to_address(&address, probe(1));
+    let inputs = cluster.wait_for_inputs("b", &|inputs| !inputs.is_empty());
+    assert_eq!(messages_from(inputs, "a"), [probe(1)]);
+    let reply_address = cluster.transport("b").address_of(NodeId::from_name("a"));
+    let reply_address = reply_address.expect("the handshake carries A's address");
+    assert_eq!(reply_address, cluster.address("a"));
+    let response = Message::ProbeResponse { id: MessageId(1) };
+    cluster.transport("b").send(NodeId::from_name("a"), &reply_address, response.clone());
+    let inputs = cluster.wait_for_inputs("a", &|inputs| !inputs.is_empty());
+    assert_eq!(messages_from(inputs, "b"), [response]);
 }
 
-pub fn large_messages_arrive_and_larger_ones_come_back(world: &mut dyn World) {
-    world.start("a");
-    world.start("b");
+pub fn only_oversized_messages_are_undelivered(cluster: &mut dyn TestCluster) {
+    cluster.start("a");
+    cluster.start("b");
     let large = module(20 << 20);
     let too_large = module(crate::format::frame::MAX_FRAME_BYTES);
     for message in [&probe(1), &large, &too_large, &probe(2)] {
-        send(world, "a", "b", message.clone());
+        send(cluster, "a", "b", message.clone());
     }
-    let inputs = world.take_when("b", &|inputs| inputs.len() == 3);
-    assert_eq!(arrived(inputs, "a"), [probe(1), large, probe(2)]);
-    let inputs = world.take_when("a", &|inputs| !inputs.is_empty());
+    let inputs = cluster.wait_for_inputs("b", &|inputs| inputs.len() == 3);
+    assert_eq!(messages_from(inputs, "a"), [probe(1), large, probe(2)]);
+    let inputs = cluster.wait_for_inputs("a", &|inputs| !inputs.is_empty());
     let [
         Input::Undelivered {
             to,
-            message: Message::Module { bytes: Some(bytes), .. },
+            message: Message::FetchModuleResponse { bytes: Some(bytes), .. },
             overloaded: true,
         },
     ] = &inputs[..]
     else {
         panic!("the message that is too large was expected back");
     };
-    assert_eq!(*to, NodeId::of("b"));
+    assert_eq!(*to, NodeId::from_name("b"));
     assert_eq!(bytes.len(), crate::format::frame::MAX_FRAME_BYTES);
 }
 
-pub fn what_nobody_listens_to_comes_back(world: &mut dyn World) {
-    world.start("a");
-    world.start("b");
-    world.stop("b");
+pub fn messages_to_stopped_node_are_undelivered(cluster: &mut dyn TestCluster) {
+    cluster.start("a");
+    cluster.start("b");
+    cluster.stop("b");
     let sent: Vec<Message> = (0..20).map(probe).collect();
     for message in &sent {
-        send(world, "a", "b", message.clone());
+        send(cluster, "a", "b", message.clone());
     }
-    let inputs = world.take_when("a", &|inputs| inputs.len() >= 20);
-    let back: Vec<Message> = inputs.into_iter().map(undelivered_to_b).collect();
-    assert_eq!(back, sent);
+    let inputs = cluster.wait_for_inputs("a", &|inputs| inputs.len() >= 20);
+    let undelivered: Vec<Message> = inputs.into_iter().map(undelivered_to_b).collect();
+    assert_eq!(undelivered, sent);
 }
 
 fn undelivered_to_b(input: Input) -> Message {
     match input {
-        Input::Undelivered { to, message, overloaded: false } if to == NodeId::of("b") => message,
+        Input::Undelivered { to, message, overloaded: false } if to == NodeId::from_name("b") => {
+            message
+        }
         other => panic!("something undelivered was expected, not {other:?}"),
     }
 }
 
-pub fn what_is_for_another_node_comes_back(world: &mut dyn World) {
-    world.start("a");
-    world.start("c");
-    let address = world.address("c");
-    let transport = world.transport("a");
-    transport.send(NodeId::of("b"), &address, probe(1));
-    transport.send(NodeId::of("c"), &address, probe(2));
-    let inputs = world.take_when("c", &|inputs| !inputs.is_empty());
-    assert_eq!(arrived(inputs, "a"), [probe(2)]);
-    let inputs = world.take_when("a", &|inputs| !inputs.is_empty());
-    let back: Vec<Message> = inputs.into_iter().map(undelivered_to_b).collect();
-    assert_eq!(back, [probe(1)]);
+pub fn message_to_wrong_node_is_undelivered(cluster: &mut dyn TestCluster) {
+    cluster.start("a");
+    cluster.start("c");
+    let address = cluster.address("c");
+    let transport = cluster.transport("a");
+    transport.send(NodeId::from_name("b"), &address, probe(1));
+    transport.send(NodeId::from_name("c"), &address, probe(2));
+    let inputs = cluster.wait_for_inputs("c", &|inputs| !inputs.is_empty());
+    assert_eq!(messages_from(inputs, "a"), [probe(2)]);
+    let inputs = cluster.wait_for_inputs("a", &|inputs| !inputs.is_empty());
+    let undelivered: Vec<Message> = inputs.into_iter().map(undelivered_to_b).collect();
+    assert_eq!(undelivered, [probe(1)]);
 }
 
-pub fn a_dead_peer_is_noticed_once_and_found_when_it_returns(world: &mut dyn World) {
-    world.start("a");
-    world.start("b");
+pub fn peer_crash_is_reported_once_and_link_reconnects(cluster: &mut dyn TestCluster) {
+    cluster.start("a");
+    cluster.start("b");
     for _ in 0..3 {
-        connect(world, "a", "b");
-        world.stop("b");
-        let inputs = world.take_when("a", &|inputs| !inputs.is_empty());
+        connect(cluster, "a", "b");
+        cluster.stop("b");
+        let inputs = cluster.wait_for_inputs("a", &|inputs| !inputs.is_empty());
         assert!(is_disconnected(&inputs[0], "b"), "{inputs:?}");
         assert_eq!(inputs.len(), 1);
-        world.start("b");
+        cluster.start("b");
         // A message sent during the reconnect backoff is reported as undelivered, so retry it.
-        send(world, "a", "b", probe(7));
-        while world.first_to_get(&["a", "b"]) == "a" {
-            for input in world.take_when("a", &|inputs| !inputs.is_empty()) {
+        send(cluster, "a", "b", probe(7));
+        while cluster.first_to_receive(&["a", "b"]) == "a" {
+            for input in cluster.wait_for_inputs("a", &|inputs| !inputs.is_empty()) {
                 assert_eq!(undelivered_to_b(input), probe(7));
-                send(world, "a", "b", probe(7));
+                send(cluster, "a", "b", probe(7));
             }
         }
-        let inputs = world.take_when("b", &|inputs| !inputs.is_empty());
-        assert_eq!(arrived(inputs, "a"), [probe(7)]);
+        let inputs = cluster.wait_for_inputs("b", &|inputs| !inputs.is_empty());
+        assert_eq!(messages_from(inputs, "a"), [probe(7)]);
     }
 }
 
-pub fn a_full_queue_comes_back_as_overloaded(world: &mut dyn World) {
-    world.start("a");
-    let max = world.max_queued() as u64;
-    let address = world.deaf_address();
+pub fn full_queue_reports_overloaded(cluster: &mut dyn TestCluster) {
+    cluster.start("a");
+    let max = cluster.max_queued() as u64;
+    let address = cluster.unresponsive_address();
     for id in 0..max + 5 {
-        let transport = world.transport("a");
-        transport.send(NodeId::of("b"), &address, probe(id));
+        let transport = cluster.transport("a");
+        transport.send(NodeId::from_name("b"), &address, probe(id));
     }
-    let all = max + 5;
-    let inputs = world.take_when("a", &|inputs| inputs.len() as u64 >= all);
+    let total = max + 5;
+    let inputs = cluster.wait_for_inputs("a", &|inputs| inputs.len() as u64 >= total);
     let (mut overloaded, mut unreachable) = (Vec::new(), Vec::new());
     for input in inputs {
         let Input::Undelivered {
@@ -199,7 +203,7 @@ pub fn a_full_queue_comes_back_as_overloaded(world: &mut dyn World) {
             unreachable.push(id.0);
         }
     }
-    assert_eq!(overloaded, Vec::from_iter(max..all));
+    assert_eq!(overloaded, Vec::from_iter(max..total));
     assert_eq!(unreachable, Vec::from_iter(0..max));
 }
 
@@ -209,12 +213,12 @@ macro_rules! run_on {
     ($world:expr) => {
         $crate::suite::run_on! { $world;
             messages_arrive_as_they_were_sent_and_in_order
-            both_sides_talk_and_know_where_to_answer
-            large_messages_arrive_and_larger_ones_come_back
-            what_nobody_listens_to_comes_back
-            what_is_for_another_node_comes_back
-            a_dead_peer_is_noticed_once_and_found_when_it_returns
-            a_full_queue_comes_back_as_overloaded
+            receiver_learns_sender_address_and_can_respond
+            only_oversized_messages_are_undelivered
+            messages_to_stopped_node_are_undelivered
+            message_to_wrong_node_is_undelivered
+            peer_crash_is_reported_once_and_link_reconnects
+            full_queue_reports_overloaded
         }
     };
     ($world:expr; $($test:ident)*) => {

@@ -1,23 +1,23 @@
 //! Integration tests that run the backup and restore commands against real clusters.
 
-mod broken;
-mod gate;
-mod pages;
-mod seconds;
+mod doc_examples;
+mod failures;
+mod point_in_time;
+mod proxy;
+mod round_trip;
 mod sizes;
 mod strict;
-mod whole;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use crate::common::{Cluster, Expect, KINFOLD};
+use crate::common::{Cluster, KINFOLD_BIN, ResponseExt};
 use rusqlite::Connection;
 use serde_json::Value;
 use tempfile::TempDir;
 
-const TABLES: &str = r#"exchange_interval = "1s"
+const TABLE_CONFIG: &str = r#"exchange_interval = "1s"
 
 [tables.profiles]
 reconciler = "lww"
@@ -39,23 +39,26 @@ reconciler = "pn-counter"
 
 /// A temporary directory for a backup file, with the endpoints of the cluster to back up or
 /// restore.
-struct Place {
+struct BackupFixture {
     dir: TempDir,
     endpoints: String,
 }
 
-impl Place {
+impl BackupFixture {
     fn new(cluster: &Cluster) -> Self {
         crate::common::use_batch_scheduling();
-        Place { dir: tempfile::tempdir().expect("a folder"), endpoints: cluster.seeds().join(",") }
+        BackupFixture {
+            dir: tempfile::tempdir().expect("a directory"),
+            endpoints: cluster.seeds().join(","),
+        }
     }
 
-    fn file(&self) -> PathBuf {
+    fn backup_path(&self) -> PathBuf {
         self.dir.path().join("all.backup")
     }
 
     fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(KINFOLD);
+        let mut command = Command::new(KINFOLD_BIN);
         command
             .args(["--endpoint", &self.endpoints, "--json"])
             .args(arguments)
@@ -70,31 +73,31 @@ impl Place {
     /// Runs a command and asserts its exit code. Returns the JSON output on success, and stderr
     /// otherwise.
     #[track_caller]
-    fn run(&self, arguments: &[&str], code: i32) -> Value {
-        let output = self.command(arguments).output().expect("it runs");
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        let shown = String::from_utf8_lossy(&output.stdout).into_owned();
-        assert_eq!(output.status.code(), Some(code), "{arguments:?}: {shown}{said}");
-        match code {
-            0 => serde_json::from_str(&shown).unwrap_or_else(|_| panic!("{shown}")),
-            _ => Value::String(said),
+    fn run(&self, arguments: &[&str], exit_code: i32) -> Value {
+        let output = self.command(arguments).output().expect("run command");
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+        assert_eq!(output.status.code(), Some(exit_code), "{arguments:?}: {stdout}{stderr}");
+        match exit_code {
+            0 => serde_json::from_str(&stdout).unwrap_or_else(|_| panic!("{stdout}")),
+            _ => Value::String(stderr),
         }
     }
 
     /// Asserts that a command fails with `exit_code` and that its stderr contains `expected`.
     #[track_caller]
-    fn fails(&self, arguments: &[&str], code: i32, wanted: &str) {
-        let said = self.run(arguments, code);
-        let said = said.as_str().expect("an error");
-        assert!(said.contains(wanted), "{wanted:?} is not in {said}");
+    fn assert_fails(&self, arguments: &[&str], exit_code: i32, expected: &str) {
+        let stderr = self.run(arguments, exit_code);
+        let stderr = stderr.as_str().expect("an error");
+        assert!(stderr.contains(expected), "{expected:?} is not in {stderr}");
     }
 
     fn spawn(&self, arguments: &[&str]) -> Child {
-        self.command(arguments).spawn().expect("it runs")
+        self.command(arguments).spawn().expect("run command")
     }
 
-    fn sql(&self) -> Connection {
-        Connection::open(self.file()).expect("a database")
+    fn open_backup(&self) -> Connection {
+        Connection::open(self.backup_path()).expect("a database")
     }
 }
 
@@ -104,8 +107,8 @@ fn query(file: &Path, sql: &str) -> Vec<String> {
     let mut statement = connection.prepare(sql).expect(sql);
     let columns = statement.column_count();
     let rows = statement.query_map([], |row| {
-        let cells = (0..columns).map(|place| {
-            let value: rusqlite::types::Value = row.get(place)?;
+        let cells = (0..columns).map(|column| {
+            let value: rusqlite::types::Value = row.get(column)?;
             Ok(match value {
                 rusqlite::types::Value::Null => String::new(),
                 rusqlite::types::Value::Integer(number) => number.to_string(),
@@ -123,16 +126,16 @@ fn query(file: &Path, sql: &str) -> Vec<String> {
 
 /// Returns all items of a table by key, without contexts, ETags and dots, which differ after a
 /// restore.
-fn items(cluster: &Cluster, table: &str) -> BTreeMap<String, Value> {
-    let mut found = BTreeMap::new();
+fn table_contents(cluster: &Cluster, table: &str) -> BTreeMap<String, Value> {
+    let mut items = BTreeMap::new();
     for siblings in [false, true] {
         let query = format!("limit=1000&siblings={siblings}&r=all");
         // Pages also have a time limit, so a slow machine may need several.
-        for mut item in listed(cluster, table, &query) {
-            let members = item.as_object_mut().expect("an item");
-            members.remove("context");
-            members.remove("etag");
-            if let Some(Value::Array(versions)) = members.get_mut("conflict") {
+        for mut item in scan_all(cluster, table, &query) {
+            let fields = item.as_object_mut().expect("an item");
+            fields.remove("context");
+            fields.remove("etag");
+            if let Some(Value::Array(versions)) = fields.get_mut("conflict") {
                 for version in versions.iter_mut() {
                     version.as_object_mut().expect("a version").remove("dot");
                 }
@@ -145,23 +148,23 @@ fn items(cluster: &Cluster, table: &str) -> BTreeMap<String, Value> {
                 item["sort_key"],
                 item["sort_key_base64"]
             );
-            found.insert(name, item);
+            items.insert(name, item);
         }
     }
-    found
+    items
 }
 
 /// Scans a table, following cursors, and returns the items of all pages.
-fn listed(cluster: &Cluster, table: &str, query: &str) -> Vec<Value> {
-    let mut found = Vec::new();
-    let mut from = String::new();
+fn scan_all(cluster: &Cluster, table: &str, query: &str) -> Vec<Value> {
+    let mut items = Vec::new();
+    let mut cursor_param = String::new();
     loop {
-        let path = format!("/v1/tables/{table}/items?{query}{from}");
-        let page = cluster.at(0).get(&path).is(200).document();
-        found.extend(page["items"].as_array().expect("items").iter().cloned());
+        let path = format!("/v1/tables/{table}/items?{query}{cursor_param}");
+        let page = cluster.client(0).get(&path).assert_status(200).json_body();
+        items.extend(page["items"].as_array().expect("items").iter().cloned());
         match page["cursor"].as_str() {
-            Some(cursor) => from = format!("&cursor={cursor}"),
-            None => return found,
+            Some(cursor) => cursor_param = format!("&cursor={cursor}"),
+            None => return items,
         }
     }
 }

@@ -1,9 +1,9 @@
 //! Tests that restoring a strict table preserves item versions and never reuses a version.
 
 use super::*;
-use crate::common::{Plan, Reply, item};
+use crate::common::{ClusterConfig, Reply, item_url};
 
-const STRICT: &str = r#"
+const TABLE_CONFIG: &str = r#"
 [tables.locks]
 consistency = "strict"
 changes = "1h"
@@ -17,58 +17,66 @@ consistency = "strict"
 reconciler = "pn-counter"
 "#;
 
-fn version(reply: &Reply) -> u64 {
-    let version = reply.header("kinfold-version").expect("a version");
-    version.parse().expect("a whole number")
+fn version(response: &Reply) -> u64 {
+    let version = response.header("kinfold-version").expect("a version");
+    version.parse().expect("an integer")
 }
 
 #[test]
-fn strict_items_keep_their_versions() {
-    let cluster = Cluster::start(1, Plan::with(STRICT));
-    let node = cluster.at(0);
-    let place = Place::new(&cluster);
+fn restore_preserves_strict_item_versions() {
+    let cluster = Cluster::start(1, ClusterConfig::from_toml(TABLE_CONFIG));
+    let node = cluster.client(0);
+    let fixture = BackupFixture::new(&cluster);
     for number in 0..30 {
-        node.put(&item("locks", format!("k{number}")), "first").is(204);
-        node.put(&format!("/v1/tables/orders/items/alice/{number}"), "x").is(204);
+        node.put(&item_url("locks", format!("k{number}")), "first").assert_status(204);
+        node.put(&format!("/v1/tables/orders/items/alice/{number}"), "x").assert_status(204);
     }
     let add = |table: &str| {
-        let path = format!("{}/operations", item(table, "n"));
-        node.post(&path, r#"{"add":7}"#).is(200)
+        let path = format!("{}/operations", item_url(table, "n"));
+        node.post(&path, r#"{"add":7}"#).assert_status(200)
     };
-    let seven = add("numbers");
-    let first = place.run(&["backup", "all.backup"], 0);
-    assert_eq!(first["items"], 61, "{first}");
-    let changed = node.put(&item("locks", "k7"), "second").is(204);
-    node.delete(&item("locks", "k8")).is(204);
-    let next = place.run(&["backup", "all.backup"], 0);
-    assert_eq!((&next["changed"], &next["gone"]), (&1.into(), &1.into()), "{next}");
-    place.run(&["backup", "verify", "all.backup"], 0);
+    let counter_response = add("numbers");
+    let first_report = fixture.run(&["backup", "all.backup"], 0);
+    assert_eq!(first_report["items"], 61, "{first_report}");
+    let changed = node.put(&item_url("locks", "k7"), "second").assert_status(204);
+    node.delete(&item_url("locks", "k8")).assert_status(204);
+    let second_report = fixture.run(&["backup", "all.backup"], 0);
+    assert_eq!(
+        (&second_report["changed"], &second_report["gone"]),
+        (&1.into(), &1.into()),
+        "{second_report}"
+    );
+    fixture.run(&["backup", "verify", "all.backup"], 0);
 
     let restore = |from: &str, to: &str| {
-        place.run(&["restore", "all.backup", "--table", from, "--as", to], 0);
+        fixture.run(&["restore", "all.backup", "--table", from, "--as", to], 0);
     };
     restore("locks", "again");
-    let again = node.get(&item("again", "k7")).is(200);
-    assert_eq!((again.text(), version(&again)), ("second".to_owned(), version(&changed)));
-    node.get(&item("again", "k8")).refused(404, "not_found");
-    assert!(version(&node.put(&item("again", "k7"), "third").is(204)) > version(&again));
+    let restored = node.get(&item_url("again", "k7")).assert_status(200);
+    assert_eq!((restored.text(), version(&restored)), ("second".to_owned(), version(&changed)));
+    node.get(&item_url("again", "k8")).assert_error(404, "not_found");
+    assert!(
+        version(&node.put(&item_url("again", "k7"), "third").assert_status(204))
+            > version(&restored)
+    );
     restore("numbers", "sums");
-    let sum = node.get(&item("sums", "n")).is(200);
-    assert_eq!((sum.text(), version(&sum)), ("7".to_owned(), version(&seven)));
+    let sum = node.get(&item_url("sums", "n")).assert_status(200);
+    assert_eq!((sum.text(), version(&sum)), ("7".to_owned(), version(&counter_response)));
     assert_eq!(add("sums").text(), "14");
 
     // When restoring under a previously used table name, versions continue above the old ones.
-    let last = node.put(&item("locks", "k7"), "lost").is(204);
-    node.delete("/v1/tables/locks?confirm=locks").is(204);
+    let last_write = node.put(&item_url("locks", "k7"), "lost").assert_status(204);
+    node.delete("/v1/tables/locks?confirm=locks").assert_status(204);
     restore("locks", "locks");
-    let back = node.get(&item("locks", "k7")).is(200);
-    assert_eq!(back.text(), "second");
-    assert!(version(&back) > version(&last));
+    let recreated = node.get(&item_url("locks", "k7")).assert_status(200);
+    assert_eq!(recreated.text(), "second");
+    assert!(version(&recreated) > version(&last_write));
     // Restoring into a live table is a normal write, so it also increases the version.
-    node.put(&item("locks", "k7"), "wrong").is(204);
-    let into = ["restore", "all.backup", "--table", "locks", "--key", "k7", "--into", "locks"];
-    place.run(&into, 0);
-    let right = node.get(&item("locks", "k7")).is(200);
-    assert_eq!(right.text(), "second");
-    assert!(version(&right) > version(&back));
+    node.put(&item_url("locks", "k7"), "wrong").assert_status(204);
+    let restore_args =
+        ["restore", "all.backup", "--table", "locks", "--key", "k7", "--into", "locks"];
+    fixture.run(&restore_args, 0);
+    let repaired = node.get(&item_url("locks", "k7")).assert_status(200);
+    assert_eq!(repaired.text(), "second");
+    assert!(version(&repaired) > version(&recreated));
 }

@@ -24,41 +24,41 @@ pub fn runtime() -> &'static Runtime {
 }
 
 /// Returns the URL path of an item that has no sort key.
-pub fn item(table: &str, key: impl AsRef<[u8]>) -> String {
+pub fn item_url(table: &str, key: impl AsRef<[u8]>) -> String {
     item_path(table, key.as_ref(), None)
 }
 
 /// Default request timeout. It is generous, because checking an uploaded module can take a minute
 /// and the machine may be busy.
-const PATIENCE: Duration = Duration::from_secs(180);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// A blocking HTTP client for one or more nodes.
 #[derive(Clone)]
-pub struct Http {
+pub struct HttpClient {
     client: Client,
 }
 
-impl Http {
+impl HttpClient {
     /// Creates a client for the nodes on these localhost ports.
-    pub fn to(ports: &[u16]) -> Self {
-        let at = |port: &u16| format!("127.0.0.1:{port}");
-        Http::at(&ports.iter().map(at).collect::<Vec<_>>())
+    pub fn for_ports(ports: &[u16]) -> Self {
+        let local_address = |port: &u16| format!("127.0.0.1:{port}");
+        HttpClient::new(&ports.iter().map(local_address).collect::<Vec<_>>())
     }
 
     /// Creates a client for the nodes at these addresses.
-    pub fn at(addresses: &[String]) -> Self {
-        Http::with_timeout(&addresses.join(","), PATIENCE)
+    pub fn new(addresses: &[String]) -> Self {
+        HttpClient::with_timeout(&addresses.join(","), REQUEST_TIMEOUT)
     }
 
     /// Creates a client with a custom request timeout.
     pub fn with_timeout(address: &str, timeout: Duration) -> Self {
-        Http { client: Client::with_timeout(address, timeout).expect("an endpoint") }
+        HttpClient { client: Client::with_timeout(address, timeout).expect("an endpoint") }
     }
 
     /// Creates a client with an access key and trusted certificate authorities.
     pub fn with_access(endpoint: &str, access: &Access) -> Self {
         let client = Client::with_access(endpoint, DEFAULT_TIMEOUT, access);
-        Http { client: client.expect("an endpoint") }
+        HttpClient { client: client.expect("an endpoint") }
     }
 
     /// Sends a request. Fails only if no response arrives, not on an HTTP error status.
@@ -68,10 +68,10 @@ impl Http {
 
     #[track_caller]
     pub fn send(&self, request: Request) -> Reply {
-        let asked = format!("{request:?}");
+        let request_text = format!("{request:?}");
         match self.try_send(request) {
-            Ok(reply) => reply,
-            Err(error) => panic!("no answer: {error}\n{}", shorten(&asked)),
+            Ok(response) => response,
+            Err(error) => panic!("no response: {error}\n{}", truncate(&request_text)),
         }
     }
 
@@ -87,8 +87,13 @@ impl Http {
 
     /// Writes a value with the causal context from an earlier read.
     #[track_caller]
-    pub fn put_with(&self, path: &str, body: impl Into<bytes::Bytes>, token: &str) -> Reply {
-        self.send(Request::put(path, body).context(token).expect("a token"))
+    pub fn put_with_context(
+        &self,
+        path: &str,
+        body: impl Into<bytes::Bytes>,
+        context_token: &str,
+    ) -> Reply {
+        self.send(Request::put(path, body).context(context_token).expect("a token"))
     }
 
     #[track_caller]
@@ -103,20 +108,20 @@ impl Http {
 
     /// Applies an operation to an item and returns the resulting value.
     #[track_caller]
-    pub fn operate(&self, item: &str, operation: Value) -> Value {
-        let reply = self.post(&format!("{item}/operations"), operation.to_string());
-        reply.is(200).document()
+    pub fn apply_operation(&self, item: &str, operation: Value) -> Value {
+        let response = self.post(&format!("{item}/operations"), operation.to_string());
+        response.assert_status(200).json_body()
     }
 
     /// Reads an item's unmerged siblings.
     #[track_caller]
     pub fn siblings(&self, item: &str) -> Vec<Sibling> {
-        self.get(&format!("{item}?siblings=true")).is(200).siblings()
+        self.get(&format!("{item}?siblings=true")).assert_status(200).siblings()
     }
 }
 
 /// Adds a header to a request.
-pub fn with(request: Request, name: &'static str, value: &str) -> Request {
+pub fn with_header(request: Request, name: &'static str, value: &str) -> Request {
     request.header(HeaderName::from_static(name), value).expect("a header")
 }
 
@@ -130,53 +135,53 @@ pub struct Sibling {
     pub dot: String,
 }
 
-fn shorten(text: &str) -> String {
+fn truncate(text: &str) -> String {
     text.chars().take(1_000).collect()
 }
 
 /// Assertions and accessors for HTTP responses. A failed assertion prints the response.
-pub trait Expect {
+pub trait ResponseExt {
     /// Asserts the status code and returns the response.
-    fn is(self, status: u16) -> Self;
+    fn assert_status(self, status: u16) -> Self;
     /// Asserts an error response with this status and error code, and returns its detail message.
-    fn refused(self, status: u16, code: &str) -> String;
+    fn assert_error(self, status: u16, code: &str) -> String;
     /// Returns the causal context token. Panics if the header is missing.
-    fn token(&self) -> String;
+    fn context_token(&self) -> String;
     /// Returns the body as UTF-8 text.
     fn text(&self) -> String;
     /// Parses the body as JSON.
-    fn document(&self) -> Value;
+    fn json_body(&self) -> Value;
     /// Parses the siblings of a 300 or `?siblings=true` response, sorted by value.
     fn siblings(&self) -> Vec<Sibling>;
 }
 
-impl Expect for Reply {
+impl ResponseExt for Reply {
     #[track_caller]
-    fn is(self, status: u16) -> Self {
+    fn assert_status(self, status: u16) -> Self {
         assert_eq!(
             self.status.as_u16(),
             status,
             "{:?}\n{}",
             self.headers,
-            shorten(&String::from_utf8_lossy(&self.body))
+            truncate(&String::from_utf8_lossy(&self.body))
         );
         self
     }
 
     #[track_caller]
-    fn refused(self, status: u16, code: &str) -> String {
-        let reply = self.is(status);
-        assert_eq!(reply.header("content-type"), Some("application/problem+json"));
-        let problem = reply.problem();
+    fn assert_error(self, status: u16, code: &str) -> String {
+        let response = self.assert_status(status);
+        assert_eq!(response.header("content-type"), Some("application/problem+json"));
+        let problem = response.problem();
         assert_eq!(problem.code, code, "{}", problem.detail);
-        assert!(!problem.detail.is_empty(), "a refusal says why");
+        assert!(!problem.detail.is_empty(), "the error has no detail");
         problem.detail
     }
 
     #[track_caller]
-    fn token(&self) -> String {
+    fn context_token(&self) -> String {
         match self.context() {
-            Some(token) => token.to_owned(),
+            Some(context_token) => context_token.to_owned(),
             None => panic!("no Kinfold-Context in {:?}", self.headers),
         }
     }
@@ -187,19 +192,23 @@ impl Expect for Reply {
     }
 
     #[track_caller]
-    fn document(&self) -> Value {
+    fn json_body(&self) -> Value {
         match serde_json::from_slice(&self.body) {
-            Ok(document) => document,
-            Err(error) => panic!("{error}: {}", shorten(&String::from_utf8_lossy(&self.body))),
+            Ok(json_body) => json_body,
+            Err(error) => panic!("{error}: {}", truncate(&String::from_utf8_lossy(&self.body))),
         }
     }
 
     #[track_caller]
     fn siblings(&self) -> Vec<Sibling> {
-        let document = self.document();
-        assert_eq!(document["context"].as_str(), self.context(), "one context, told twice");
+        let json_body = self.json_body();
+        assert_eq!(
+            json_body["context"].as_str(),
+            self.context(),
+            "body and header must have the same context"
+        );
         let text = |value: &Value| value.as_str().expect("text").to_owned();
-        let mut siblings: Vec<Sibling> = document["siblings"]
+        let mut siblings: Vec<Sibling> = json_body["siblings"]
             .as_array()
             .expect("siblings")
             .iter()

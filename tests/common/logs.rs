@@ -4,7 +4,11 @@ use super::Cluster;
 
 /// Text that must not appear in any log, even in a mixed-version cluster. `ERROR` lines are also
 /// forbidden, except [`UNREACHABLE_PEERS_MESSAGE`].
-const TROUBLE: &[&str] = &[
+const FORBIDDEN_LOG_PATTERNS: &[&str] = &[
+    "corrupt",
+    "cannot be decoded",
+    "reader task of a peer connection failed",
+    "handshake with peer failed",
     "damaged",
     "panicked",
     "malformed",
@@ -15,19 +19,19 @@ const TROUBLE: &[&str] = &[
 ];
 
 /// The error that a node logs about unreachable peers. It is expected when a test has stopped them.
-const SILENCE: &str = "members do not answer";
+const UNREACHABLE_PEERS_MESSAGE: &str = "members do not answer";
 
 /// Asserts that no node has logged corruption, an undecodable message or another unexpected error.
 #[track_caller]
-pub fn assert_untroubled(cluster: &Cluster) {
-    let troubled = |line: &&str| {
-        let error = line.contains(" ERROR ") && !line.contains(SILENCE);
-        error || TROUBLE.iter().any(|trouble| line.contains(trouble))
+pub fn assert_no_logged_errors(cluster: &Cluster) {
+    let is_unexpected = |line: &&str| {
+        let error = line.contains(" ERROR ") && !line.contains(UNREACHABLE_PEERS_MESSAGE);
+        error || FORBIDDEN_LOG_PATTERNS.iter().any(|pattern| line.contains(pattern))
     };
     for node in &cluster.nodes {
-        let said = node.said();
-        assert!(said.contains("ready"), "node {} logs", node.name);
-        let lines: Vec<&str> = said.lines().filter(troubled).collect();
-        assert!(lines.is_empty(), "node {} says:\n{}", node.name, lines.join("\n"));
+        let log = node.log_text();
+        assert!(log.contains("ready"), "node {} never logged that it is ready", node.name);
+        let lines: Vec<&str> = log.lines().filter(is_unexpected).collect();
+        assert!(lines.is_empty(), "node {} logged:\n{}", node.name, lines.join("\n"));
     }
 }

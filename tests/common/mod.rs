@@ -8,9 +8,9 @@
 // Each test binary includes this module but uses only part of it.
 #![allow(dead_code, unused_imports)]
 
-mod compiled;
 pub mod http;
 mod logs;
+mod module_cache;
 mod priority;
 mod reaper;
 mod shared;
@@ -30,31 +30,31 @@ use std::thread;
 use serde_json::Value;
 use tempfile::TempDir;
 
-pub use http::{Expect, Http, item};
+pub use http::{HttpClient, ResponseExt, item_url};
 pub use kinfold_client::{Reply, Request};
-pub use logs::assert_untroubled;
+pub use logs::assert_no_logged_errors;
 pub use priority::use_batch_scheduling;
-pub use reaper::{StopWhenDropped, forget, remove_at_end, watch};
-pub use shared::{Shared, SharedCluster};
-pub use wait::{eventually, until};
+pub use reaper::{StopOnDrop, cancel_kill_on_exit, kill_on_exit, remove_on_exit};
+pub use shared::{ClusterHandle, SharedCluster};
+pub use wait::{eventually, wait_until};
 
 /// Path of the `kinfold` binary under test.
-pub const KINFOLD: &str = env!("CARGO_BIN_EXE_kinfold");
+pub const KINFOLD_BIN: &str = env!("CARGO_BIN_EXE_kinfold");
 /// Number of attempts to start a cluster. An attempt fails if another process takes a port before
 /// the node binds it.
-const MAX_PORT_TRIES: u32 = 5;
+const MAX_PORT_ATTEMPTS: u32 = 5;
 /// Listen ports for test nodes. The range is below the ephemeral ports, so that an outgoing
 /// connection cannot take the port of a stopped node.
-const PORTS: std::ops::Range<u32> = 12_000..30_000;
+const PORT_RANGE: std::ops::Range<u32> = 12_000..30_000;
 /// Replication factor of a partition, unless a test configures another.
-const REPLICAS: usize = 3;
+const DEFAULT_REPLICAS: usize = 3;
 /// Number of trailing log lines printed per node when a test fails.
-const SHOWN_LOG_LINES: usize = 60;
+const LOG_TAIL_LINES: usize = 60;
 
 /// Reports that the current test, or a part of it, cannot run on this machine.
 ///
 /// `scripts/test-all` fails on these lines unless it expects them.
-pub fn skipped(reason: &str) {
+pub fn report_skipped(reason: &str) {
     let thread = thread::current();
     let line = format!("SKIPPED: {}: {reason}\n", thread.name().unwrap_or("a test"));
     // The test runner would capture `eprintln!`, and discard it because the test passes.
@@ -63,12 +63,13 @@ pub fn skipped(reason: &str) {
 
 /// Returns a TCP port that is currently unused.
 pub fn free_port() -> u16 {
-    static NEXT: AtomicU32 = AtomicU32::new(0);
+    static NEXT_PORT_OFFSET: AtomicU32 = AtomicU32::new(0);
     loop {
         // Offset by the process id, so that concurrent test binaries try different ports.
-        let step = NEXT.fetch_add(1, Ordering::Relaxed);
-        let span = PORTS.end - PORTS.start;
-        let port = (PORTS.start + (std::process::id().wrapping_mul(97) + step) % span) as u16;
+        let offset = NEXT_PORT_OFFSET.fetch_add(1, Ordering::Relaxed);
+        let range_len = PORT_RANGE.end - PORT_RANGE.start;
+        let port =
+            (PORT_RANGE.start + (std::process::id().wrapping_mul(97) + offset) % range_len) as u16;
         if TcpListener::bind(("127.0.0.1", port)).is_ok() {
             return port;
         }
@@ -77,23 +78,23 @@ pub fn free_port() -> u16 {
 
 /// Config shared by all nodes of a test cluster.
 #[derive(Clone, Default)]
-pub struct Plan {
+pub struct ClusterConfig {
     /// TOML appended to each node's config file, such as `[tables.raw]`.
     pub toml: String,
 }
 
-impl Plan {
+impl ClusterConfig {
     /// Creates a cluster config with the given TOML sections.
-    pub fn with(toml: &str) -> Self {
-        Plan { toml: toml.to_owned() }
+    pub fn from_toml(toml: &str) -> Self {
+        ClusterConfig { toml: toml.to_owned() }
     }
 }
 
 /// Options for starting a node's process.
 #[derive(Clone, Default)]
-pub struct Launch {
+pub struct LaunchOptions {
     /// A command prefix that execs the binary, such as `nsenter …`.
-    pub under: Vec<String>,
+    pub wrapper: Vec<String>,
     /// The complete environment of the process; nothing is inherited.
     pub env: Vec<(String, String)>,
     /// Extra arguments for `kinfold serve`.
@@ -106,31 +107,31 @@ pub struct Node {
     host: String,
     pub port: u16,
     dir: PathBuf,
-    program: Mutex<PathBuf>,
-    launch: Mutex<Launch>,
+    binary: Mutex<PathBuf>,
+    launch: Mutex<LaunchOptions>,
     process: Mutex<Option<Child>>,
     /// The node's HTTP client. Leaked, because it may be replaced while other threads use it.
-    http: RwLock<&'static Http>,
+    http: RwLock<&'static HttpClient>,
 }
 
 impl Node {
     fn new(dir: &Path, name: &str, host: &str, port: u16) -> Self {
         let dir = dir.join(name);
-        fs::create_dir_all(&dir).expect("a folder for the node");
+        fs::create_dir_all(&dir).expect("create node directory");
         Node {
             name: name.to_owned(),
             host: host.to_owned(),
             port,
             dir,
-            program: Mutex::new(KINFOLD.into()),
+            binary: Mutex::new(KINFOLD_BIN.into()),
             launch: Mutex::default(),
             process: Mutex::default(),
-            http: RwLock::new(Box::leak(Box::new(Http::at(&[format!("{host}:{port}")])))),
+            http: RwLock::new(Box::leak(Box::new(HttpClient::new(&[format!("{host}:{port}")])))),
         }
     }
 
     /// Sets the launch options for subsequent starts.
-    pub fn set_launch(&self, launch: Launch) {
+    pub fn set_launch(&self, launch: LaunchOptions) {
         *self.launch.lock().unwrap_or_else(PoisonError::into_inner) = launch;
     }
 
@@ -141,8 +142,8 @@ impl Node {
     }
 
     /// Sets the binary for subsequent starts, for example an older release.
-    pub fn set_program(&self, program: &Path) {
-        *self.program.lock().unwrap_or_else(PoisonError::into_inner) = program.to_owned();
+    pub fn set_binary(&self, binary: &Path) {
+        *self.binary.lock().unwrap_or_else(PoisonError::into_inner) = binary.to_owned();
     }
 
     /// Returns the node's address as `host:port`.
@@ -160,25 +161,25 @@ impl Node {
     }
 
     /// Deletes the node's data, except the compiled-module cache, which is slow to rebuild.
-    pub fn forget(&self) {
+    pub fn wipe_data(&self) {
         for entry in fs::read_dir(self.data_dir()).expect("a data directory") {
             let path = entry.expect("an entry").path();
             if path.is_file() {
-                fs::remove_file(path).expect("it goes");
+                fs::remove_file(path).expect("remove data");
             } else if !path.ends_with("compiled") {
-                fs::remove_dir_all(path).expect("it goes");
+                fs::remove_dir_all(path).expect("remove data");
             }
         }
     }
 
     /// Returns the names of the cluster members known to this node.
     pub fn members(&self) -> Vec<String> {
-        let view = self.try_view().expect("the node runs");
-        let members = view["members"].as_array().expect("members");
+        let cluster_status = self.try_cluster_status().expect("the node runs");
+        let members = cluster_status["members"].as_array().expect("members");
         members.iter().map(|member| member["node"].as_str().expect("a name").to_owned()).collect()
     }
 
-    fn log(&self) -> PathBuf {
+    fn log_path(&self) -> PathBuf {
         self.dir.join("stderr.log")
     }
 
@@ -207,15 +208,15 @@ impl Node {
     pub fn start(&self) {
         let mut process = self.lock();
         assert!(process.is_none(), "node {} runs already", self.name);
-        compiled::lend(&self.data_dir());
-        let log = File::options().append(true).create(true).open(self.log());
-        let program = self.program.lock().unwrap_or_else(PoisonError::into_inner);
+        module_cache::copy_to_node(&self.data_dir());
+        let log = File::options().append(true).create(true).open(self.log_path());
+        let binary = self.binary.lock().unwrap_or_else(PoisonError::into_inner);
         let launch = self.launch.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut command = match launch.under.split_first() {
-            None => Command::new(&*program),
-            Some((under, rest)) => {
-                let mut command = Command::new(under);
-                command.args(rest).arg(&*program);
+        let mut command = match launch.wrapper.split_first() {
+            None => Command::new(&*binary),
+            Some((wrapper, wrapper_args)) => {
+                let mut command = Command::new(wrapper);
+                command.args(wrapper_args).arg(&*binary);
                 command
             }
         };
@@ -231,7 +232,7 @@ impl Node {
             .stderr(log.expect("a log file"))
             .spawn()
             .expect("the binary starts");
-        reaper::watch(&child);
+        reaper::kill_on_exit(&child);
         *process = Some(child);
     }
 
@@ -243,17 +244,17 @@ impl Node {
     /// Kills the node with SIGKILL and waits for it to exit.
     pub fn kill9(&self) {
         let mut child = self.lock().take().expect("the node runs");
-        child.kill().expect("it can be killed");
-        reaper::forget(&child);
-        child.wait().expect("it ends");
+        child.kill().expect("kill process");
+        reaper::cancel_kill_on_exit(&child);
+        child.wait().expect("wait for process");
     }
 
     /// Stops the node with SIGTERM and returns its exit status.
     pub fn stop(&self) -> ExitStatus {
         let mut child = self.lock().take().expect("the node runs");
         signals::terminate(&child);
-        let status = wait(&mut child);
-        reaper::forget(&child);
+        let status = wait_for_child(&mut child);
+        reaper::cancel_kill_on_exit(&child);
         status
     }
 
@@ -268,16 +269,16 @@ impl Node {
     }
 
     /// Returns true if the process has exited or was never started.
-    pub fn has_ended(&self) -> bool {
+    pub fn has_exited(&self) -> bool {
         let mut process = self.lock();
-        let ended = match process.as_mut() {
+        let exited = match process.as_mut() {
             None => true,
             Some(child) => child.try_wait().expect("a child").is_some(),
         };
-        if ended && let Some(child) = process.take() {
-            reaper::forget(&child);
+        if exited && let Some(child) = process.take() {
+            reaper::cancel_kill_on_exit(&child);
         }
-        ended
+        exited
     }
 
     /// Returns true if the process was started and its exit has not been observed yet.
@@ -287,47 +288,47 @@ impl Node {
 
     /// Waits for the process to exit on its own and returns its exit status.
     #[track_caller]
-    pub fn wait_end(&self) -> ExitStatus {
+    pub fn wait_for_exit(&self) -> ExitStatus {
         let mut child = self.lock().take().expect("the node runs");
-        let status = wait(&mut child);
-        reaper::forget(&child);
+        let status = wait_for_child(&mut child);
+        reaper::cancel_kill_on_exit(&child);
         status
     }
 
     /// Returns the node's log output so far.
-    pub fn said(&self) -> String {
-        fs::read_to_string(self.log()).unwrap_or_default()
+    pub fn log_text(&self) -> String {
+        fs::read_to_string(self.log_path()).unwrap_or_default()
     }
 
-    pub fn http(&self) -> &'static Http {
-        *self.http.read().expect("whole")
+    pub fn http(&self) -> &'static HttpClient {
+        *self.http.read().expect("lock is not poisoned")
     }
 
     /// Replaces the HTTP client used for this node, for example to add credentials.
-    pub fn speak(&self, http: Http) {
-        *self.http.write().expect("whole") = Box::leak(Box::new(http));
+    pub fn set_client(&self, http: HttpClient) {
+        *self.http.write().expect("lock is not poisoned") = Box::leak(Box::new(http));
     }
 
     /// Returns the reason that `/readyz` fails, or `None` if the node is ready.
-    pub fn not_ready(&self) -> Option<String> {
+    pub fn readiness_error(&self) -> Option<String> {
         match self.http().try_send(Request::get("/readyz")) {
-            Ok(reply) if reply.status == 200 => None,
-            Ok(reply) => Some(reply.problem().detail),
+            Ok(response) if response.status == 200 => None,
+            Ok(response) => Some(response.problem().detail),
             Err(error) => Some(error.to_string()),
         }
     }
 
     /// Fetches `GET /v1/cluster`. Fails if the node is unreachable.
-    pub fn try_view(&self) -> Result<Value, String> {
-        let reply =
+    pub fn try_cluster_status(&self) -> Result<Value, String> {
+        let response =
             self.http().try_send(Request::get("/v1/cluster")).map_err(|error| error.to_string())?;
-        reply.json().map_err(|error| error.to_string())
+        response.json().map_err(|error| error.to_string())
     }
 
     /// Returns the number of members that this node considers up.
-    pub fn sees_up(&self) -> Result<usize, String> {
-        let view = self.try_view()?;
-        let members = view["members"].as_array().ok_or("no members")?;
+    pub fn live_member_count(&self) -> Result<usize, String> {
+        let cluster_status = self.try_cluster_status()?;
+        let members = cluster_status["members"].as_array().ok_or("no members")?;
         let up = |member: &&Value| member["status"] == "up" && member["up"] == true;
         Ok(members.iter().filter(up).count())
     }
@@ -336,67 +337,69 @@ impl Node {
     #[track_caller]
     pub fn wait_ready(&self) {
         eventually(&format!("node {} is ready", self.name), || {
-            self.not_ready().map_or(Ok(()), Err)
+            self.readiness_error().map_or(Ok(()), Err)
         });
-        compiled::keep(&self.data_dir());
+        module_cache::save_from_node(&self.data_dir());
     }
 
     /// Returns the number of hints that this node holds for each peer, omitting zeros.
     pub fn hints(&self) -> BTreeMap<String, u64> {
-        let view = self.try_view().expect("the node runs");
-        let members = view["members"].as_array().expect("members");
-        let of = |member: &Value| {
+        let cluster_status = self.try_cluster_status().expect("the node runs");
+        let members = cluster_status["members"].as_array().expect("members");
+        let hint_count = |member: &Value| {
             let name = member["node"].as_str().expect("a name").to_owned();
             (name, member["hints"].as_u64().expect("a count"))
         };
-        members.iter().map(of).filter(|(_, count)| *count > 0).collect()
+        members.iter().map(hint_count).filter(|(_, count)| *count > 0).collect()
     }
 }
 
 /// Waits for a child process to exit. Panics on timeout.
 #[track_caller]
-pub fn wait(child: &mut Child) -> ExitStatus {
-    eventually("the process ends", || {
-        child.try_wait().expect("a child").ok_or_else(|| "it runs".to_owned())
+pub fn wait_for_child(child: &mut Child) -> ExitStatus {
+    eventually("the process exits", || {
+        child.try_wait().expect("a child").ok_or_else(|| "still running".to_owned())
     })
 }
 
 /// A test cluster: its nodes and their temporary directory.
 pub struct Cluster {
     pub nodes: Vec<Node>,
-    plan: Plan,
+    config: ClusterConfig,
     dir: TempDir,
 }
 
 /// Node names, by node index.
-pub const NAMES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
+pub const NODE_NAMES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 
 impl Cluster {
     /// Writes the config files for a cluster, with every node as a seed, but does not start it.
-    pub fn prepare(count: usize, plan: Plan) -> Self {
-        let at = |_| ("127.0.0.1".to_owned(), free_port());
-        Cluster::prepare_at((0..count).map(at).collect(), plan)
+    pub fn prepare(count: usize, config: ClusterConfig) -> Self {
+        let local_address = |_| ("127.0.0.1".to_owned(), free_port());
+        Cluster::prepare_at((0..count).map(local_address).collect(), config)
     }
 
     /// Prepares a cluster on the given hosts and ports without starting it.
-    pub fn prepare_at(places: Vec<(String, u16)>, plan: Plan) -> Self {
-        let dir =
-            tempfile::Builder::new().prefix("kinfold-test-").tempdir().expect("a temporary folder");
-        reaper::remove_at_end(dir.path());
-        assert!(places.len() <= NAMES.len(), "a name for each");
-        let nodes: Vec<Node> = NAMES
+    pub fn prepare_at(addresses: Vec<(String, u16)>, config: ClusterConfig) -> Self {
+        let dir = tempfile::Builder::new()
+            .prefix("kinfold-test-")
+            .tempdir()
+            .expect("a temporary directory");
+        reaper::remove_on_exit(dir.path());
+        assert!(addresses.len() <= NODE_NAMES.len(), "too many nodes");
+        let nodes: Vec<Node> = NODE_NAMES
             .iter()
-            .zip(places)
+            .zip(addresses)
             .map(|(name, (host, port))| Node::new(dir.path(), name, &host, port))
             .collect();
-        let cluster = Cluster { nodes, plan, dir };
+        let cluster = Cluster { nodes, config, dir };
         cluster.configure();
         cluster
     }
 
     fn configure(&self) {
         for node in &self.nodes {
-            node.configure(&self.seeds(), &self.plan.toml);
+            node.configure(&self.seeds(), &self.config.toml);
         }
     }
 
@@ -406,52 +409,52 @@ impl Cluster {
     }
 
     /// Starts a cluster of `count` nodes and waits until it is healthy.
-    pub fn start(count: usize, plan: Plan) -> Self {
-        for _ in 0..MAX_PORT_TRIES {
-            let cluster = Cluster::prepare(count, plan.clone());
+    pub fn start(count: usize, config: ClusterConfig) -> Self {
+        for _ in 0..MAX_PORT_ATTEMPTS {
+            let cluster = Cluster::prepare(count, config.clone());
             for node in &cluster.nodes {
                 node.start();
             }
-            if cluster.settle() {
+            if cluster.wait_healthy() {
                 return cluster;
             }
             // Another process took a port before the node bound it; retry with new ports.
         }
-        panic!("no cluster after {MAX_PORT_TRIES} choices of ports");
+        panic!("no cluster after {MAX_PORT_ATTEMPTS} choices of ports");
     }
 
     /// Starts all prepared nodes and waits until the cluster is healthy.
     #[track_caller]
     pub fn start_all(&self) {
         self.nodes.iter().for_each(Node::start);
-        assert!(self.settle(), "another process took a node's port");
+        assert!(self.wait_healthy(), "another process took a node's port");
     }
 
     /// Waits until all nodes are ready, see each other as up and have no under-replicated
     /// partitions. Returns false if a node could not bind its port, and panics if one exited for
     /// another reason.
     #[track_caller]
-    pub fn settle(&self) -> bool {
+    pub fn wait_healthy(&self) -> bool {
         let count = self.nodes.len();
         eventually("the cluster settles", || {
             for node in &self.nodes {
-                if node.has_ended() {
+                if node.has_exited() {
                     // A node that has exited will not recover, so stop waiting.
-                    let last = node.said().lines().last().map(str::to_owned);
-                    let last = last.unwrap_or_default();
-                    assert!(last.contains("cannot listen"), "node {}: {last}", node.name);
+                    let last_line = node.log_text().lines().last().map(str::to_owned);
+                    let last_line = last_line.unwrap_or_default();
+                    assert!(last_line.contains("cannot listen"), "node {}: {last_line}", node.name);
                     return Ok(false);
                 }
-                if let Some(reason) = node.not_ready() {
+                if let Some(reason) = node.readiness_error() {
                     return Err(format!("{}: {reason}", node.name));
                 }
-                compiled::keep(&node.data_dir());
-                let up = node.sees_up()?;
+                module_cache::save_from_node(&node.data_dir());
+                let up = node.live_member_count()?;
                 if up != count {
                     return Err(format!("{} sees {up} of {count} nodes up", node.name));
                 }
-                let view = node.try_view()?;
-                if count >= REPLICAS && view["under_replicated"] != 0 {
+                let cluster_status = node.try_cluster_status()?;
+                if count >= DEFAULT_REPLICAS && cluster_status["under_replicated"] != 0 {
                     return Err(format!("{}: partitions lack replicas", node.name));
                 }
             }
@@ -467,19 +470,19 @@ impl Cluster {
     }
 
     /// Returns an HTTP client connected only to the given node.
-    pub fn at(&self, index: usize) -> &Http {
+    pub fn client(&self, index: usize) -> &HttpClient {
         self.nodes[index].http()
     }
 
     /// Waits until node `observer` reports node `target` as up or down.
     #[track_caller]
-    pub fn wait_seen(&self, by: usize, of: usize, up: bool) {
-        let name = &self.nodes[of].name;
-        until(&format!("{} sees {name} up: {up}", self.nodes[by].name), || {
-            let Ok(view) = self.nodes[by].try_view() else {
+    pub fn wait_for_peer_status(&self, observer: usize, target: usize, up: bool) {
+        let name = &self.nodes[target].name;
+        wait_until(&format!("{} sees {name} up: {up}", self.nodes[observer].name), || {
+            let Ok(cluster_status) = self.nodes[observer].try_cluster_status() else {
                 return false;
             };
-            let members = view["members"].as_array().expect("members");
+            let members = cluster_status["members"].as_array().expect("members");
             members.iter().any(|member| member["node"] == **name && member["up"] == up)
         });
     }
@@ -487,23 +490,26 @@ impl Cluster {
     /// Waits until no running node holds a hint.
     #[track_caller]
     pub fn wait_no_hints(&self) {
-        until("no hint is left", || {
+        wait_until("no hint is left", || {
             let running = self.nodes.iter().filter(|node| node.lock().is_some());
             running.map(Node::hints).all(|hints| hints.is_empty())
         });
     }
 
     /// Returns an item's preference list as node indexes, primaries first.
-    pub fn preference(&self, table: &str, key: &str) -> Vec<usize> {
+    pub fn preference_list(&self, table: &str, key: &str) -> Vec<usize> {
         let path = format!("/v1/cluster/ring/{table}/{key}");
         let running = self.nodes.iter().find(|node| node.lock().is_some());
-        let ring = running.expect("a node runs").http().get(&path).is(200).document();
-        let places = ring["preference_list"].as_array().expect("a list");
-        places.iter().map(|place| self.index(place["node"].as_str().expect("a name"))).collect()
+        let ring = running.expect("a node runs").http().get(&path).assert_status(200).json_body();
+        let entries = ring["preference_list"].as_array().expect("a list");
+        entries
+            .iter()
+            .map(|entry| self.node_index(entry["node"].as_str().expect("a name")))
+            .collect()
     }
 
     /// Returns the index of the node with the given name.
-    pub fn index(&self, name: &str) -> usize {
+    pub fn node_index(&self, name: &str) -> usize {
         self.nodes.iter().position(|node| node.name == name).expect("a node of this cluster")
     }
 
@@ -513,13 +519,13 @@ impl Cluster {
     }
 
     /// Prints the tail of each node's log, to help diagnose a test failure.
-    fn show_logs(&self) {
+    fn print_logs(&self) {
         for node in &self.nodes {
-            let said = node.said();
-            let lines: Vec<&str> = said.lines().collect();
-            let from = lines.len().saturating_sub(SHOWN_LOG_LINES);
+            let log_text = node.log_text();
+            let lines: Vec<&str> = log_text.lines().collect();
+            let tail_start = lines.len().saturating_sub(LOG_TAIL_LINES);
             eprintln!("---- node {} ({})", node.name, node.address());
-            eprintln!("{}", lines[from..].join("\n"));
+            eprintln!("{}", lines[tail_start..].join("\n"));
         }
     }
 }
@@ -527,14 +533,14 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         if thread::panicking() {
-            self.show_logs();
+            self.print_logs();
         }
         for node in &self.nodes {
             if let Some(mut child) = node.lock().take() {
                 // Ignore errors: the process may already have exited.
-                let _ended = child.kill();
-                reaper::forget(&child);
-                let _ended = child.wait();
+                let _result = child.kill();
+                reaper::cancel_kill_on_exit(&child);
+                let _result = child.wait();
             }
         }
     }

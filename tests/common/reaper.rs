@@ -10,7 +10,7 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, OnceLock, PoisonError};
 
-const SCRIPT: &str = r#"
+const CLEANUP_SCRIPT: &str = r#"
 trap '' INT TERM HUP
 pids=' '
 dirs=
@@ -27,42 +27,42 @@ done
 
 // The cleanup shell must outlive this process, so it is never waited for.
 #[allow(clippy::zombie_processes)]
-fn tell(line: &str) {
-    static PIPE: OnceLock<Mutex<ChildStdin>> = OnceLock::new();
-    let pipe = PIPE.get_or_init(|| {
-        let mut shell = Command::new("sh")
-            .args(["-c", SCRIPT])
+fn send_to_reaper(line: &str) {
+    static REAPER_STDIN: OnceLock<Mutex<ChildStdin>> = OnceLock::new();
+    let pipe = REAPER_STDIN.get_or_init(|| {
+        let mut reaper = Command::new("sh")
+            .args(["-c", CLEANUP_SCRIPT])
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()
             .expect("a shell");
-        Mutex::new(shell.stdin.take().expect("its input was asked for"))
+        Mutex::new(reaper.stdin.take().expect("stdin is piped"))
     });
     let mut pipe = pipe.lock().unwrap_or_else(PoisonError::into_inner);
     // Cleanup is best effort, so ignore write errors.
-    let _gone = writeln!(pipe, "{line}");
+    let _result = writeln!(pipe, "{line}");
 }
 
 /// Registers a process to be killed when the test binary exits.
-pub fn watch(child: &Child) {
-    tell(&format!("+ {}", child.id()));
+pub fn kill_on_exit(child: &Child) {
+    send_to_reaper(&format!("+ {}", child.id()));
 }
 
 /// Unregisters a process that has exited or is about to be reaped, because its pid may be reused.
-pub fn forget(child: &Child) {
-    tell(&format!("- {}", child.id()));
+pub fn cancel_kill_on_exit(child: &Child) {
+    send_to_reaper(&format!("- {}", child.id()));
 }
 
 /// Registers a directory to be removed when the test binary exits.
-pub fn remove_at_end(dir: &Path) {
-    tell(&format!("d {}", dir.display()));
+pub fn remove_on_exit(dir: &Path) {
+    send_to_reaper(&format!("d {}", dir.display()));
 }
 
 /// Sets a stop flag on drop, so that scoped threads exit even if the test panics.
-pub struct StopWhenDropped<'a>(pub &'a AtomicBool);
+pub struct StopOnDrop<'a>(pub &'a AtomicBool);
 
-impl Drop for StopWhenDropped<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::SeqCst);
     }

@@ -8,10 +8,10 @@ use super::Cluster;
 
 /// Maximum number of shared clusters kept running while unused; about the number of test files that
 /// run concurrently. Even an idle cluster uses CPU.
-const MAX_IDLE: usize = 3;
+const MAX_IDLE_CLUSTERS: usize = 3;
 
 /// LRU list that keeps recently used clusters alive, most recent last.
-static USED_LAST: Mutex<VecDeque<Arc<Cluster>>> = Mutex::new(VecDeque::new());
+static RECENTLY_USED: Mutex<VecDeque<Arc<Cluster>>> = Mutex::new(VecDeque::new());
 
 /// A lazily started cluster shared by several tests. It stops once it is unused and evicted from
 /// the LRU list.
@@ -23,27 +23,27 @@ impl SharedCluster {
     }
 
     /// Returns the shared cluster, calling `start` if it is not running.
-    pub fn get(&self, start: impl FnOnce() -> Cluster) -> Shared {
+    pub fn get(&self, start: impl FnOnce() -> Cluster) -> ClusterHandle {
         let mut running = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let cluster = running.upgrade().unwrap_or_else(|| {
             let cluster = Arc::new(start());
             *running = Arc::downgrade(&cluster);
             cluster
         });
-        let mut used_last = USED_LAST.lock().unwrap_or_else(PoisonError::into_inner);
-        used_last.retain(|other| !Arc::ptr_eq(other, &cluster));
-        used_last.push_back(cluster.clone());
-        let ended = (used_last.len() > MAX_IDLE).then(|| used_last.pop_front());
-        drop(used_last);
-        drop(ended);
-        Shared(cluster)
+        let mut recently_used = RECENTLY_USED.lock().unwrap_or_else(PoisonError::into_inner);
+        recently_used.retain(|other| !Arc::ptr_eq(other, &cluster));
+        recently_used.push_back(cluster.clone());
+        let evicted = (recently_used.len() > MAX_IDLE_CLUSTERS).then(|| recently_used.pop_front());
+        drop(recently_used);
+        drop(evicted);
+        ClusterHandle(cluster)
     }
 }
 
 /// A test's reference to a shared cluster, which keeps the cluster running.
-pub struct Shared(Arc<Cluster>);
+pub struct ClusterHandle(Arc<Cluster>);
 
-impl Deref for Shared {
+impl Deref for ClusterHandle {
     type Target = Cluster;
 
     fn deref(&self) -> &Cluster {

@@ -3,12 +3,12 @@
 use std::fs;
 use std::process::{Child, Command};
 
-use super::until;
+use super::wait_until;
 
 /// Sends the named signal, such as `HUP`, to a process.
 pub fn signal(child: &Child, name: &str) {
-    let sent = Command::new("kill").args(["-s", name, &child.id().to_string()]).status();
-    assert!(sent.expect("kill is there").success(), "the process is gone");
+    let status = Command::new("kill").args(["-s", name, &child.id().to_string()]).status();
+    assert!(status.expect("run kill").success(), "the process is gone");
 }
 
 /// Sends SIGTERM to a process.
@@ -20,16 +20,16 @@ pub fn terminate(child: &Child) {
 pub fn stop(child: &Child) {
     signal(child, "STOP");
     let tasks = format!("/proc/{}/task", child.id());
-    let stands = |stat: String| {
+    let is_stopped = |stat: String| {
         // In `stat`, the state field follows the parenthesized thread name.
         let state = stat.rsplit_once(") ");
         state.is_some_and(|(_, state)| state.starts_with('T'))
     };
-    until("it has stopped", || {
+    wait_until("all threads have stopped", || {
         let mut tasks = fs::read_dir(&tasks).expect("its threads");
         tasks.all(|task| {
             let stat = task.and_then(|task| fs::read_to_string(task.path().join("stat")));
-            stat.is_ok_and(stands)
+            stat.is_ok_and(is_stopped)
         })
     });
 }

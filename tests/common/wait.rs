@@ -8,27 +8,27 @@ use kinfold::clock::{Clock, SystemClock};
 /// Timeout for every wait in a test. It is far more than a busy machine needs, so it only expires
 /// if the condition never holds.
 pub const TIMEOUT: Duration = Duration::from_secs(180);
-const POLL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Polls until `check` succeeds, and returns its result. Panics with its last error on timeout.
 #[track_caller]
-pub fn eventually<T>(what: &str, mut check: impl FnMut() -> Result<T, String>) -> T {
+pub fn eventually<T>(description: &str, mut check: impl FnMut() -> Result<T, String>) -> T {
     let clock = SystemClock::new();
     loop {
         let reason = match check() {
-            Ok(found) => return found,
+            Ok(value) => return value,
             Err(reason) => reason,
         };
         assert!(
             clock.now().monotonic_ms < TIMEOUT.as_millis() as u64,
-            "not within {TIMEOUT:?}: {what}; last: {reason}"
+            "timed out after {TIMEOUT:?}: {description}; last: {reason}"
         );
-        thread::sleep(POLL);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
 /// Polls until `check` returns true.
 #[track_caller]
-pub fn until(what: &str, mut check: impl FnMut() -> bool) {
-    eventually(what, || check().then_some(()).ok_or("not yet".to_owned()));
+pub fn wait_until(description: &str, mut check: impl FnMut() -> bool) {
+    eventually(description, || check().then_some(()).ok_or("not yet".to_owned()));
 }

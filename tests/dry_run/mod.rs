@@ -1,8 +1,8 @@
 //! Tests dry runs on real nodes. A dry run reports what a candidate module would return for a
 //! table's stored items, without changing anything.
 
-mod alone;
-mod changes;
+mod failures;
+mod module_updates;
 
 use std::fs;
 use std::ops::Deref;
@@ -10,14 +10,15 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use crate::common::http::with;
+use crate::common::http::with_header;
 use crate::common::{
-    Cluster, Expect, KINFOLD, Node, Plan, Request, Shared, SharedCluster, eventually, item,
+    Cluster, ClusterConfig, ClusterHandle, KINFOLD_BIN, Node, Request, ResponseExt, SharedCluster,
+    eventually, item_url,
 };
 use kinfold::protocol::catalog::Digest;
 use serde_json::{Value, json};
 
-const SETTINGS: &str = r#"
+const TABLE_CONFIG: &str = r#"
 [sandbox]
 fuel = 100_000_000
 
@@ -43,12 +44,12 @@ consistency = "strict"
 
 /// Exclusive access to the shared cluster, needed because a node executes only one dry run at a
 /// time.
-struct Turn {
-    shared: Shared,
-    _turn: MutexGuard<'static, ()>,
+struct ExclusiveCluster {
+    shared: ClusterHandle,
+    _guard: MutexGuard<'static, ()>,
 }
 
-impl Deref for Turn {
+impl Deref for ExclusiveCluster {
     type Target = Cluster;
 
     fn deref(&self) -> &Cluster {
@@ -57,88 +58,91 @@ impl Deref for Turn {
 }
 
 /// Locks and returns the three-node cluster shared by tests that do not stop nodes.
-fn cluster() -> Turn {
+fn shared_cluster() -> ExclusiveCluster {
     static CLUSTER: SharedCluster = SharedCluster::new();
-    static TURN: Mutex<()> = Mutex::new(());
-    let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
-    Turn { shared: CLUSTER.get(|| Cluster::start(3, Plan::with(SETTINGS))), _turn: turn }
+    static CLUSTER_LOCK: Mutex<()> = Mutex::new(());
+    let guard = CLUSTER_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+    ExclusiveCluster {
+        shared: CLUSTER.get(|| Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG))),
+        _guard: guard,
+    }
 }
 
 fn wasm_path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("reconcilers/prebuilt").join(name)
 }
 
-fn wasm(name: &str) -> Vec<u8> {
+fn read_module(name: &str) -> Vec<u8> {
     fs::read(wasm_path(name)).expect("a prebuilt module")
 }
 
-fn path(table: &str) -> String {
+fn dry_run_path(table: &str) -> String {
     format!("/v1/tables/{table}/dry-run")
 }
 
 #[track_caller]
 fn dry_run(node: &Node, table: &str, body: Value) -> Value {
-    let reply = node.http().post(&path(table), body.to_string());
-    reply.is(200).document()
+    let response = node.http().post(&dry_run_path(table), body.to_string());
+    response.assert_status(200).json_body()
 }
 
-fn upload(table: &str, query: &str, bytes: Vec<u8>) -> Request {
-    Request::post(format!("{}{query}", path(table)), bytes)
+fn upload_request(table: &str, query: &str, bytes: Vec<u8>) -> Request {
+    Request::post(format!("{}{query}", dry_run_path(table)), bytes)
         .content_type("application/wasm")
         .expect("a header")
 }
 
 /// Writes the values without a causal context, so that they become siblings.
 #[track_caller]
-fn conflict(cluster: &Cluster, table: &str, key: &str, values: &[&str]) {
-    for (turn, value) in values.iter().enumerate() {
-        let request = Request::put(item(table, key), value.as_bytes().to_vec())
+fn write_siblings(cluster: &Cluster, table: &str, key: &str, values: &[&str]) {
+    for (index, value) in values.iter().enumerate() {
+        let request = Request::put(item_url(table, key), value.as_bytes().to_vec())
             .content_type("application/json")
             .expect("a header");
-        let node = &cluster.nodes[turn % cluster.nodes.len()];
-        node.http().send(request).is(204);
+        let node = &cluster.nodes[index % cluster.nodes.len()];
+        node.http().send(request).assert_status(204);
     }
 }
 
 /// Waits until every replica of these items has all siblings. A write only waits for a quorum, but
 /// a dry run reads a single replica.
-fn settle(cluster: &Cluster, table: &str, keys: &[String], siblings: usize) {
+fn wait_for_replication(cluster: &Cluster, table: &str, keys: &[String], siblings: usize) {
     for node in &cluster.nodes {
         for key in keys {
             eventually(&format!("{} has {key}", node.name), || {
-                let explained = node
+                let explanation = node
                     .http()
-                    .get(&format!("{}?explain=true&r=all", item(table, key)))
-                    .is(200)
-                    .document();
-                let replicas = explained["replicas"].as_array().expect("replicas");
-                let whole = replicas.iter().all(|replica| {
-                    let held = replica["siblings"].as_array();
-                    held.is_some_and(|held| held.len() == siblings)
+                    .get(&format!("{}?explain=true&r=all", item_url(table, key)))
+                    .assert_status(200)
+                    .json_body();
+                let replicas = explanation["replicas"].as_array().expect("replicas");
+                let is_replicated = replicas.iter().all(|replica| {
+                    let stored = replica["siblings"].as_array();
+                    stored.is_some_and(|stored| stored.len() == siblings)
                 });
-                whole.then_some(()).ok_or_else(|| explained.to_string())
+                is_replicated.then_some(()).ok_or_else(|| explanation.to_string())
             });
         }
     }
 }
 
-fn keys(prefix: &str, count: usize) -> Vec<String> {
+fn numbered_keys(prefix: &str, count: usize) -> Vec<String> {
     (0..count).map(|number| format!("{prefix}{number}")).collect()
 }
 
 #[test]
-fn a_table_without_a_reconciler_is_shown_what_a_module_would_make_of_its_conflicts() {
-    let cluster = cluster();
-    let conflicts = keys("conflict", 5);
+fn dry_run_previews_merges_for_table_without_reconciler() {
+    let cluster = shared_cluster();
+    let conflicts = numbered_keys("conflict", 5);
     for key in &conflicts {
-        conflict(&cluster, "wishes", key, &[r#"{"apple":1}"#, r#"{"apple":2,"pear":1}"#]);
+        write_siblings(&cluster, "wishes", key, &[r#"{"apple":1}"#, r#"{"apple":2,"pear":1}"#]);
     }
-    let singles = keys("single", 3);
+    let singles = numbered_keys("single", 3);
     for key in &singles {
-        conflict(&cluster, "wishes", key, &[r#"{"plum":1}"#]);
+        write_siblings(&cluster, "wishes", key, &[r#"{"plum":1}"#]);
     }
-    settle(&cluster, "wishes", &conflicts, 2);
-    settle(&cluster, "wishes", &singles, 1);
+    wait_for_replication(&cluster, "wishes", &conflicts, 2);
+    wait_for_replication(&cluster, "wishes", &singles, 1);
     for node in &cluster.nodes {
         let report = dry_run(node, "wishes", json!({"reconciler": "cart-union"}));
         assert_eq!(report["items"], 8, "{report}");
@@ -155,34 +159,37 @@ fn a_table_without_a_reconciler_is_shown_what_a_module_would_make_of_its_conflic
         assert!(report["costs"]["candidate"]["fuel"]["p50"].as_u64() > Some(0));
         let differences = report["differences"].as_array().expect("examples");
         assert_eq!(differences.len(), 5);
-        for one in differences {
-            assert_eq!(one["present"]["outcome"], "siblings");
-            assert_eq!(one["candidate"]["value"], json!({"apple": 2, "pear": 1}));
-            assert_eq!(one["candidate"]["content_type"], "application/json");
-            assert_eq!(one["siblings"].as_array().map(Vec::len), Some(2));
-            let key = one["key"].as_str().expect("a key");
-            assert_eq!(one["path"], item("wishes", key));
+        for entry in differences {
+            assert_eq!(entry["present"]["outcome"], "siblings");
+            assert_eq!(entry["candidate"]["value"], json!({"apple": 2, "pear": 1}));
+            assert_eq!(entry["candidate"]["content_type"], "application/json");
+            assert_eq!(entry["siblings"].as_array().map(Vec::len), Some(2));
+            let key = entry["key"].as_str().expect("a key");
+            assert_eq!(entry["path"], item_url("wishes", key));
         }
     }
     // The dry run changed nothing: reads still return siblings.
     for key in &conflicts {
-        let reply = cluster.at(1).get(&item("wishes", key)).is(300);
-        assert_eq!(reply.siblings().len(), 2);
+        let response = cluster.client(1).get(&item_url("wishes", key)).assert_status(300);
+        assert_eq!(response.siblings().len(), 2);
     }
-    assert_eq!(cluster.at(0).get("/v1/tables/wishes").is(200).document()["reconciler"], "none");
+    assert_eq!(
+        cluster.client(0).get("/v1/tables/wishes").assert_status(200).json_body()["reconciler"],
+        "none"
+    );
 }
 
 #[test]
-fn a_module_is_compared_with_the_present_one() {
-    let cluster = cluster();
-    conflict(&cluster, "baskets", "alike", &[r#"{"apple":1}"#, r#"{"apple":1}"#]);
-    conflict(&cluster, "baskets", "unlike", &[r#"{"apple":1}"#, r#"{"pear":1}"#]);
+fn candidate_is_compared_with_current_module() {
+    let cluster = shared_cluster();
+    write_siblings(&cluster, "baskets", "alike", &[r#"{"apple":1}"#, r#"{"apple":1}"#]);
+    write_siblings(&cluster, "baskets", "unlike", &[r#"{"apple":1}"#, r#"{"pear":1}"#]);
     let keys = ["alike".to_owned(), "unlike".to_owned()];
-    settle(&cluster, "baskets", &keys, 2);
+    wait_for_replication(&cluster, "baskets", &keys, 2);
     let report = dry_run(&cluster.nodes[0], "baskets", json!({"reconciler": "cart-union"}));
     assert_eq!((&report["same"], &report["different"]), (&json!(2), &json!(0)), "{report}");
 
-    let digest = Digest::of(&wasm("released/lww.wasm")).to_string();
+    let digest = Digest::of(&read_module("released/lww.wasm")).to_string();
     let report = dry_run(&cluster.nodes[1], "baskets", json!({"digest": digest}));
     assert_eq!((&report["same"], &report["different"]), (&json!(1), &json!(1)), "{report}");
     assert_eq!(report["newly_folded"], 0);
@@ -191,22 +198,22 @@ fn a_module_is_compared_with_the_present_one() {
     assert_eq!(difference["key"], "unlike");
     assert_eq!(difference["present"]["value"], json!({"apple": 1, "pear": 1}));
     assert_eq!(difference["candidate"]["value"], json!({"pear": 1}));
-    let folds = |report: &Value, side: &str| report["costs"][side]["calls"].as_u64();
-    assert_eq!(folds(&report, "present"), Some(2));
-    assert_eq!(folds(&report, "candidate"), Some(2));
+    let call_count = |report: &Value, side: &str| report["costs"][side]["calls"].as_u64();
+    assert_eq!(call_count(&report, "present"), Some(2));
+    assert_eq!(call_count(&report, "candidate"), Some(2));
 }
 
 #[test]
-fn bytes_are_tried_and_kept_nowhere() {
-    let cluster = cluster();
+fn dry_run_does_not_store_uploaded_module() {
+    let cluster = shared_cluster();
     for request in ["trap", "spin", "unresolved", "fine"] {
-        conflict(&cluster, "wild", request, &[request, request]);
+        write_siblings(&cluster, "wild", request, &[request, request]);
     }
     let keys: Vec<String> = ["trap", "spin", "unresolved", "fine"].map(str::to_owned).into();
-    settle(&cluster, "wild", &keys, 2);
+    wait_for_replication(&cluster, "wild", &keys, 2);
     let node = &cluster.nodes[0];
-    let files = |folder: &str| {
-        let entries = fs::read_dir(node.data_dir().join(folder)).expect("a folder");
+    let files = |dir: &str| {
+        let entries = fs::read_dir(node.data_dir().join(dir)).expect("a directory");
         let mut names: Vec<String> = entries
             .map(|entry| entry.expect("an entry").file_name().into_string().expect("text"))
             .collect();
@@ -214,48 +221,51 @@ fn bytes_are_tried_and_kept_nowhere() {
         names
     };
     let before = (files("modules"), files("compiled"));
-    let bytes = wasm("test/misbehave.wasm");
+    let bytes = read_module("test/misbehave.wasm");
     let digest = Digest::of(&bytes).to_string();
-    let report = node.http().send(upload("wild", "", bytes)).is(200).document();
+    let report = node.http().send(upload_request("wild", "", bytes)).assert_status(200).json_body();
     assert_eq!(report["candidate"]["digest"], digest, "{report}");
     assert_eq!(report["candidate"]["stored"], false);
-    assert_eq!(report["candidate"]["laws"]["verdict"], "unlawful", "told, not required");
+    assert_eq!(
+        report["candidate"]["laws"]["verdict"], "unlawful",
+        "a dry run reports law violations but still runs"
+    );
     assert_eq!(report["sibling_sets"], 4);
     assert_eq!(report["failed"], 2);
     assert_eq!(report["unresolved"], 1);
     assert_eq!(report["different"], 1);
     let failures = report["failures"].as_array().expect("reasons");
     assert_eq!(failures.len(), 2, "{failures:?}");
-    let fuel = failures.iter().find(|one| one["limit"] == "fuel").expect("one spins");
+    let fuel = failures.iter().find(|entry| entry["limit"] == "fuel").expect("one spins");
     assert_eq!(fuel["count"], 1);
     assert!(fuel["fuel_max"].as_u64() >= Some(100_000_000), "{fuel}");
-    let trap = failures.iter().find(|one| one["limit"].is_null()).expect("one traps");
-    assert!(trap["reason"].as_str().is_some_and(|why| why.contains("unreachable")), "{trap}");
+    let trap = failures.iter().find(|entry| entry["limit"].is_null()).expect("one traps");
+    assert!(trap["reason"].as_str().is_some_and(|reason| reason.contains("unreachable")), "{trap}");
     let examples = report["failed_examples"].as_array().expect("examples");
     assert_eq!(examples.len(), 2);
 
     assert_eq!((files("modules"), files("compiled")), before);
     for node in &cluster.nodes {
-        let list = node.http().get("/v1/reconcilers").is(200).text();
+        let list = node.http().get("/v1/reconcilers").assert_status(200).text();
         assert!(!list.contains(&digest), "{list}");
     }
     // An invalid module is rejected with the same error as in a normal upload.
-    let refused = node.http().send(upload("wild", "", b"garbage".to_vec()));
-    refused.refused(422, "invalid_module");
-    node.http().send(upload("wild", "", Vec::new())).refused(422, "invalid_module");
-    let imports = node.http().send(upload("wild", "", wasm("test/imports.wasm")));
-    let detail = imports.refused(422, "invalid_module");
+    let rejected = node.http().send(upload_request("wild", "", b"garbage".to_vec()));
+    rejected.assert_error(422, "invalid_module");
+    node.http().send(upload_request("wild", "", Vec::new())).assert_error(422, "invalid_module");
+    let imports = node.http().send(upload_request("wild", "", read_module("test/imports.wasm")));
+    let detail = imports.assert_error(422, "invalid_module");
     assert!(detail.contains("bad:clock/wall"), "{detail}");
 }
 
 #[test]
-fn a_data_type_must_be_able_to_read_every_state() {
-    let cluster = cluster();
-    let keys = keys("cart", 4);
+fn dry_run_reports_states_that_candidate_cannot_read() {
+    let cluster = shared_cluster();
+    let keys = numbered_keys("cart", 4);
     for key in &keys {
-        cluster.at(0).operate(&item("carts", key), json!({"add": "apple"}));
+        cluster.client(0).apply_operation(&item_url("carts", key), json!({"add": "apple"}));
     }
-    settle(&cluster, "carts", &keys, 1);
+    wait_for_replication(&cluster, "carts", &keys, 1);
     let report = dry_run(&cluster.nodes[2], "carts", json!({"reconciler": "or-cart"}));
     assert_eq!(report["states"], 4, "{report}");
     assert_eq!(report["same"], 4);
@@ -268,18 +278,18 @@ fn a_data_type_must_be_able_to_read_every_state() {
     assert_eq!(report["same"], 0);
     let examples = report["unreadable_examples"].as_array().expect("examples");
     assert_eq!(examples.len(), 4);
-    for one in examples {
-        assert_eq!(one["present"]["outcome"], "value");
-        assert_eq!(one["candidate"]["outcome"], "failed");
-        assert!(one["candidate"]["reason"].is_string());
+    for entry in examples {
+        assert_eq!(entry["present"]["outcome"], "value");
+        assert_eq!(entry["candidate"]["outcome"], "failed");
+        assert!(entry["candidate"]["reason"].is_string());
     }
     // The stored states are unchanged.
     for key in &keys {
-        let view = cluster.at(1).get(&item("carts", key)).is(200).document();
+        let view = cluster.client(1).get(&item_url("carts", key)).assert_status(200).json_body();
         assert_eq!(view, json!({"apple": 1}));
     }
-    cluster.at(0).delete(&item("carts", &keys[0])).is(204);
-    eventually("what is deleted is counted", || {
+    cluster.client(0).delete(&item_url("carts", &keys[0])).assert_status(204);
+    eventually("the deleted item is counted", || {
         let report = dry_run(&cluster.nodes[2], "carts", json!({"reconciler": "or-cart"}));
         match (&report["states"], &report["deleted"]) {
             (states, deleted) if *states == 4 && *deleted == 1 => Ok(()),
@@ -289,20 +299,20 @@ fn a_data_type_must_be_able_to_read_every_state() {
 }
 
 #[test]
-fn every_item_is_counted_once_wherever_it_lies() {
-    let cluster = cluster();
-    let keys = keys("far", 60);
+fn dry_run_counts_each_item_once_across_nodes() {
+    let cluster = shared_cluster();
+    let keys = numbered_keys("far", 60);
     for key in &keys {
-        conflict(&cluster, "alone", key, &[r#"{"apple":1}"#, r#"{"pear":1}"#]);
+        write_siblings(&cluster, "alone", key, &[r#"{"apple":1}"#, r#"{"pear":1}"#]);
     }
-    settle(&cluster, "alone", &keys, 2);
+    wait_for_replication(&cluster, "alone", &keys, 2);
     for node in &cluster.nodes {
         let report = dry_run(node, "alone", json!({"reconciler": "cart-union"}));
         assert_eq!(report["items"], 60, "{report}");
         assert_eq!(report["sibling_sets"], 60);
         assert_eq!(report["different"], 60);
         let replicas = report["replicas"].as_array().expect("replicas");
-        assert_eq!(replicas.len(), 3, "each item lies on one node only");
+        assert_eq!(replicas.len(), 3, "each item is stored on one node only");
         let partitions: u64 =
             replicas.iter().map(|replica| replica["partitions"].as_u64().expect("a count")).sum();
         assert_eq!(report["partitions"]["all"], partitions);
@@ -317,17 +327,20 @@ fn every_item_is_counted_once_wherever_it_lies() {
 }
 
 #[test]
-fn wrong_requests_are_refused_clearly() {
-    let cluster = cluster();
-    let post = |table: &str, body: &str| cluster.at(0).post(&path(table), body.to_owned());
-    post("nowhere", r#"{"reconciler":"lww"}"#).refused(404, "no_such_table");
-    post("wishes", r#"{"reconciler":"nobody"}"#).refused(404, "no_such_reconciler");
+fn invalid_dry_run_requests_are_rejected() {
+    let cluster = shared_cluster();
+    let post =
+        |table: &str, body: &str| cluster.client(0).post(&dry_run_path(table), body.to_owned());
+    post("nowhere", r#"{"reconciler":"lww"}"#).assert_error(404, "no_such_table");
+    post("wishes", r#"{"reconciler":"nobody"}"#).assert_error(404, "no_such_reconciler");
     let unknown = format!(r#"{{"digest":"{}"}}"#, Digest::of(b"unknown"));
-    post("wishes", &unknown).refused(404, "no_such_reconciler");
-    let other =
-        format!(r#"{{"reconciler":"lww","digest":"{}"}}"#, Digest::of(&wasm("or-cart.wasm")));
-    post("wishes", &other).refused(404, "no_such_reconciler");
-    for (body, names) in [
+    post("wishes", &unknown).assert_error(404, "no_such_reconciler");
+    let mismatched_digest = format!(
+        r#"{{"reconciler":"lww","digest":"{}"}}"#,
+        Digest::of(&read_module("or-cart.wasm"))
+    );
+    post("wishes", &mismatched_digest).assert_error(404, "no_such_reconciler");
+    for (body, expected) in [
         ("{}", "reconciler"),
         ("[]", "object"),
         ("x", "JSON"),
@@ -339,49 +352,53 @@ fn wrong_requests_are_refused_clearly() {
         (r#"{"reconciler":"lww","limit":"7"}"#, "limit"),
         (r#"{"reconciler":"lww","table":"x"}"#, "table"),
     ] {
-        let detail = post("wishes", body).refused(400, "bad_request");
-        assert!(detail.contains(names), "{body}: {detail}");
+        let detail = post("wishes", body).assert_error(400, "bad_request");
+        assert!(detail.contains(expected), "{body}: {detail}");
     }
-    let at = |query: &str| upload("wishes", query, wasm("lww.wasm"));
+    let request_with_query = |query: &str| upload_request("wishes", query, read_module("lww.wasm"));
     for query in ["?limit=0", "?limit=x", "?limit=100001", "?limit=", "?speed=1"] {
-        cluster.at(0).send(at(query)).refused(400, "bad_request");
+        cluster.client(0).send(request_with_query(query)).assert_error(400, "bad_request");
     }
-    let query = Request::post(format!("{}?limit=7", path("wishes")), r#"{"reconciler":"lww"}"#);
-    cluster.at(0).send(query).refused(400, "bad_request");
-    let text = Request::post(path("wishes"), "lww").content_type("text/plain");
-    let text = cluster.at(0).send(text.expect("a header"));
-    text.refused(415, "unsupported_media_type");
-    cluster.at(0).get(&path("wishes")).refused(405, "method_not_allowed");
-    let html =
-        with(Request::post(path("wishes"), r#"{"reconciler":"lww"}"#), "accept", "text/html");
-    cluster.at(0).send(html).refused(406, "not_acceptable");
+    let query =
+        Request::post(format!("{}?limit=7", dry_run_path("wishes")), r#"{"reconciler":"lww"}"#);
+    cluster.client(0).send(query).assert_error(400, "bad_request");
+    let text = Request::post(dry_run_path("wishes"), "lww").content_type("text/plain");
+    let text = cluster.client(0).send(text.expect("a header"));
+    text.assert_error(415, "unsupported_media_type");
+    cluster.client(0).get(&dry_run_path("wishes")).assert_error(405, "method_not_allowed");
+    let html = with_header(
+        Request::post(dry_run_path("wishes"), r#"{"reconciler":"lww"}"#),
+        "accept",
+        "text/html",
+    );
+    cluster.client(0).send(html).assert_error(406, "not_acceptable");
 }
 
 #[test]
-fn a_module_that_the_table_could_not_use_is_refused_before_it_is_tried() {
-    let cluster = cluster();
-    let named = |name: &str| json!({ "reconciler": name }).to_string();
-    let folds = cluster.at(0).post(&path("firm"), named("lww"));
-    let sent = cluster.at(0).send(upload("firm", "", wasm("lww.wasm")));
-    for refused in [folds, sent] {
-        let detail = refused.refused(422, "invalid_module");
+fn module_kind_incompatible_with_table_is_rejected() {
+    let cluster = shared_cluster();
+    let request_body = |name: &str| json!({ "reconciler": name }).to_string();
+    let by_name = cluster.client(0).post(&dry_run_path("firm"), request_body("lww"));
+    let by_upload = cluster.client(0).send(upload_request("firm", "", read_module("lww.wasm")));
+    for rejected in [by_name, by_upload] {
+        let detail = rejected.assert_error(422, "invalid_module");
         assert!(detail.contains("folds siblings"), "{detail}");
         assert!(detail.contains("a strict table takes data types"), "{detail}");
     }
-    cluster.at(0).post(&path("firm"), named("or-cart")).is(200);
-    let strict = cluster.at(0).post(&path("carts"), named("counter"));
-    let detail = strict.refused(422, "invalid_module");
+    cluster.client(0).post(&dry_run_path("firm"), request_body("or-cart")).assert_status(200);
+    let strict = cluster.client(0).post(&dry_run_path("carts"), request_body("counter"));
+    let detail = strict.assert_error(422, "invalid_module");
     assert!(detail.contains("try it on a strict table"), "{detail}");
 }
 
 #[test]
-fn progress_comes_line_by_line() {
-    let cluster = cluster();
-    let request = Request::post(path("empty"), r#"{"reconciler":"lww"}"#);
-    let reply = cluster.at(0).send(with(request, "accept", "application/x-ndjson"));
-    let reply = reply.is(200);
-    assert_eq!(reply.header("content-type"), Some("application/x-ndjson"));
-    let text = reply.text();
+fn dry_run_streams_progress_as_ndjson() {
+    let cluster = shared_cluster();
+    let request = Request::post(dry_run_path("empty"), r#"{"reconciler":"lww"}"#);
+    let response = cluster.client(0).send(with_header(request, "accept", "application/x-ndjson"));
+    let response = response.assert_status(200);
+    assert_eq!(response.header("content-type"), Some("application/x-ndjson"));
+    let text = response.text();
     let events: Vec<Value> =
         text.lines().map(|line| serde_json::from_str(line).expect("each line is JSON")).collect();
     let (last, progress) = events.split_last().expect("some lines");
@@ -394,56 +411,63 @@ fn progress_comes_line_by_line() {
     }
 }
 
-struct Ran {
+struct CommandOutput {
     code: Option<i32>,
-    out: String,
-    err: String,
+    stdout: String,
+    stderr: String,
 }
 
-fn kinfold(node: &Node, arguments: &[&str]) -> Ran {
-    let output = Command::new(KINFOLD)
+fn run_cli(node: &Node, arguments: &[&str]) -> CommandOutput {
+    let output = Command::new(KINFOLD_BIN)
         .env_clear()
         .env("KINFOLD_ENDPOINT", node.endpoint())
         .args(arguments)
         .stdin(Stdio::null())
         .output()
-        .expect("it runs");
-    Ran {
+        .expect("run command");
+    CommandOutput {
         code: output.status.code(),
-        out: String::from_utf8(output.stdout).expect("text"),
-        err: String::from_utf8(output.stderr).expect("text"),
+        stdout: String::from_utf8(output.stdout).expect("text"),
+        stderr: String::from_utf8(output.stderr).expect("text"),
     }
 }
 
 #[test]
-fn the_command_shows_differences_and_ends_with_a_code_of_its_own() {
-    let cluster =
-        Cluster::start(1, Plan::with("[tables.notes]\nn = 1\nreconciler = \"cart-union\"\n"));
+fn dry_run_command_prints_differences_and_sets_exit_code() {
+    let cluster = Cluster::start(
+        1,
+        ClusterConfig::from_toml("[tables.notes]\nn = 1\nreconciler = \"cart-union\"\n"),
+    );
     let node = &cluster.nodes[0];
-    conflict(&cluster, "notes", "shopping", &[r#"{"apple":1,"egg":6}"#, r#"{"pear":1,"egg":6}"#]);
-    let same = kinfold(node, &["reconciler", "dry-run", "cart-union", "--table", "notes"]);
-    assert_eq!(same.code, Some(0), "{}", same.err);
-    assert!(same.out.contains("sibling sets"), "{}", same.out);
-    assert!(!same.out.contains('≠'), "{}", same.out);
+    write_siblings(
+        &cluster,
+        "notes",
+        "shopping",
+        &[r#"{"apple":1,"egg":6}"#, r#"{"pear":1,"egg":6}"#],
+    );
+    let unchanged = run_cli(node, &["reconciler", "dry-run", "cart-union", "--table", "notes"]);
+    assert_eq!(unchanged.code, Some(0), "{}", unchanged.stderr);
+    assert!(unchanged.stdout.contains("sibling sets"), "{}", unchanged.stdout);
+    assert!(!unchanged.stdout.contains('≠'), "{}", unchanged.stdout);
 
     let file = wasm_path("lww.wasm");
     let file = file.to_str().expect("text");
-    let ran = kinfold(node, &["reconciler", "dry-run", file, "--table", "notes"]);
-    assert_eq!(ran.code, Some(7), "{}", ran.err);
-    assert!(ran.err.contains("1 differ"), "{}", ran.err);
+    let output = run_cli(node, &["reconciler", "dry-run", file, "--table", "notes"]);
+    assert_eq!(output.code, Some(7), "{}", output.stderr);
+    assert!(output.stderr.contains("1 differ"), "{}", output.stderr);
     for text in ["kept nowhere", "shopping", "≠   apple: 1", "    egg: 6", "fuel p50"] {
-        assert!(ran.out.contains(text), "{text} is not in\n{}", ran.out);
+        assert!(output.stdout.contains(text), "{text} is not in\n{}", output.stdout);
     }
-    let digest = Digest::of(&wasm("released/lww.wasm")).to_string();
+    let digest = Digest::of(&read_module("released/lww.wasm")).to_string();
     let arguments =
         ["reconciler", "dry-run", &digest, "--table", "notes", "--limit", "5", "--json"];
-    let ran = kinfold(node, &arguments);
-    assert_eq!(ran.code, Some(7), "{}", ran.err);
-    let report: Value = serde_json::from_str(&ran.out).expect("one JSON document");
+    let output = run_cli(node, &arguments);
+    assert_eq!(output.code, Some(7), "{}", output.stderr);
+    let report: Value = serde_json::from_str(&output.stdout).expect("one JSON document");
     assert_eq!((&report["different"], &report["limit"]), (&json!(1), &json!(5)));
 
-    let ran = kinfold(node, &["reconciler", "dry-run", "nobody", "--table", "notes"]);
-    assert_eq!(ran.code, Some(3), "{}", ran.err);
-    let ran = kinfold(node, &["reconciler", "dry-run", "no/such.wasm", "--table", "notes"]);
-    assert_eq!(ran.code, Some(1), "{}", ran.err);
+    let output = run_cli(node, &["reconciler", "dry-run", "nobody", "--table", "notes"]);
+    assert_eq!(output.code, Some(3), "{}", output.stderr);
+    let output = run_cli(node, &["reconciler", "dry-run", "no/such.wasm", "--table", "notes"]);
+    assert_eq!(output.code, Some(1), "{}", output.stderr);
 }

@@ -2,18 +2,18 @@
 
 use serde_json::json;
 
-use crate::{Table, call, key, merged, rejected, send};
+use crate::{TestTable, assert_rejected, call, key, merge_objects, send};
 
 #[test]
 fn every_attribute_type_round_trips() {
-    let table = Table::create("types", json!({}));
+    let table = TestTable::create("types", json!({}));
     let attributes = json!({
         "string": {"S": "é"}, "number": {"N": "-1.5"}, "binary": {"B": "AP8="},
         "flag": {"BOOL": true}, "nothing": {"NULL": true},
         "strings": {"SS": ["a", "b"]}, "numbers": {"NS": ["1", "2"]}, "binaries": {"BS": ["AA=="]},
         "list": {"L": [{"N": "1"}, {"M": {"inner": {"S": "x"}}}]},
     });
-    let item = merged(key("a", 1), attributes);
+    let item = merge_objects(key("a", 1), attributes);
     table.put(item.clone());
     assert_eq!(table.get(key("a", 1)), item);
 
@@ -32,22 +32,22 @@ fn every_attribute_type_round_trips() {
 
 #[test]
 fn invalid_items_are_rejected_and_not_stored() {
-    let table = Table::create("invalid-items", json!({}));
+    let table = TestTable::create("invalid-items", json!({}));
     for item in [
         json!({"pk": {"S": "a"}}),
         json!({"pk": {"S": "a"}, "sk": {"S": "1"}}),
-        merged(key("a", 1), json!({"empty": {"SS": []}})),
-        merged(key("a", 1), json!({"large": {"S": "x".repeat(409_600)}})),
+        merge_objects(key("a", 1), json!({"empty": {"SS": []}})),
+        merge_objects(key("a", 1), json!({"large": {"S": "x".repeat(409_600)}})),
     ] {
-        table.rejected("PutItem", json!({"Item": item}), "ValidationException");
+        table.assert_rejected("PutItem", json!({"Item": item}), "ValidationException");
     }
     assert_eq!(table.call("Scan", json!({}))["Count"], 0);
 }
 
 #[test]
 fn a_conditional_update_applies_only_while_its_condition_holds() {
-    let table = Table::create("conditions", json!({}));
-    let with_stock = |stock: &str| merged(key("a", 1), json!({"stock": {"N": stock}}));
+    let table = TestTable::create("conditions", json!({}));
+    let with_stock = |stock: &str| merge_objects(key("a", 1), json!({"stock": {"N": stock}}));
     table.put(with_stock("1"));
     let sale = json!({
         "Key": key("a", 1),
@@ -61,31 +61,31 @@ fn a_conditional_update_applies_only_while_its_condition_holds() {
     let sold = table.call("UpdateItem", sale.clone());
     assert_eq!(sold["Attributes"], json!({"stock": {"N": "1"}}));
     assert_eq!(sold["ConsumedCapacity"]["CapacityUnits"].as_f64(), Some(1.0));
-    let sold_out = table.rejected("UpdateItem", sale, "ConditionalCheckFailedException");
+    let sold_out = table.assert_rejected("UpdateItem", sale, "ConditionalCheckFailedException");
     assert_eq!(sold_out["Item"], with_stock("0"));
 
     let missing_operand = json!({"Key": key("a", 1), "UpdateExpression": "SET a = nothing"});
-    table.rejected("UpdateItem", missing_operand, "ValidationException");
+    table.assert_rejected("UpdateItem", missing_operand, "ValidationException");
     assert_eq!(table.get(key("a", 1)), with_stock("0"));
 }
 
 #[test]
 fn legacy_parameters_update_and_project() {
-    let table = Table::create("legacy", json!({}));
+    let table = TestTable::create("legacy", json!({}));
     let add = json!({
         "Key": key("a", 1),
         "AttributeUpdates": {"tags": {"Action": "ADD", "Value": {"SS": ["x"]}}},
         "Expected": {"tags": {"Exists": false}},
     });
     table.call("UpdateItem", add.clone());
-    table.rejected("UpdateItem", add, "ConditionalCheckFailedException");
+    table.assert_rejected("UpdateItem", add, "ConditionalCheckFailedException");
     let get = json!({"Key": key("a", 1), "AttributesToGet": ["tags"]});
     assert_eq!(table.call("GetItem", get)["Item"], json!({"tags": {"SS": ["x"]}}));
 }
 
 #[test]
 fn an_sdk_retry_gets_the_first_response_and_is_applied_once() {
-    let table = Table::create("retries", json!({}));
+    let table = TestTable::create("retries", json!({}));
     let increment = table.request(json!({
         "Key": key("a", 1),
         "UpdateExpression": "ADD n :one",
@@ -102,12 +102,12 @@ fn an_sdk_retry_gets_the_first_response_and_is_applied_once() {
 
 #[test]
 fn batches_write_and_read_several_items() {
-    let table = Table::create("batches", json!({}));
+    let table = TestTable::create("batches", json!({}));
     table.put(key("old", 1));
     let put = json!({"PutRequest": {"Item": key("new", 1)}});
     let delete = json!({"DeleteRequest": {"Key": key("old", 1)}});
     let duplicates = json!({"RequestItems": {"batches": [put, put]}});
-    rejected("BatchWriteItem", duplicates, "ValidationException");
+    assert_rejected("BatchWriteItem", duplicates, "ValidationException");
     assert_eq!(table.get(key("new", 1)), json!(null));
 
     let written = call("BatchWriteItem", json!({"RequestItems": {"batches": [put, delete]}}));
@@ -119,14 +119,14 @@ fn batches_write_and_read_several_items() {
 
 #[test]
 fn partiql_statements_insert_update_select_and_delete() {
-    let table = Table::create("statements", json!({}));
+    let table = TestTable::create("statements", json!({}));
     let statement = |text: &str| json!({"Statement": text});
     let insert = json!({
         "Statement": "INSERT INTO statements VALUE {'pk': 'a', 'sk': ?}",
         "Parameters": [{"N": "1"}],
     });
     call("ExecuteStatement", insert.clone());
-    rejected("ExecuteStatement", insert, "DuplicateItemException");
+    assert_rejected("ExecuteStatement", insert, "DuplicateItemException");
 
     let update =
         |sk: i64| statement(&format!("UPDATE statements SET n = 5 WHERE pk = 'a' AND sk = {sk}"));
@@ -139,12 +139,12 @@ fn partiql_statements_insert_update_select_and_delete() {
     let delete = statement("DELETE FROM statements WHERE pk = 'a' AND sk = 1");
     let insert = statement("INSERT INTO statements VALUE {'pk': 'b', 'sk': 2}");
     call("ExecuteTransaction", json!({"TransactStatements": [delete, insert]}));
-    assert_eq!(table.pages("Scan", json!({})), [key("b", 2)]);
+    assert_eq!(table.collect_pages("Scan", json!({})), [key("b", 2)]);
 }
 
 #[test]
 fn the_most_deeply_nested_conditions_are_evaluated() {
-    let table = Table::create("nested", json!({}));
+    let table = TestTable::create("nested", json!({}));
     table.put(key("a", 1));
     // The parser allows at most 300 nesting levels and 4 KB per expression.
     let negations = format!("{}pk=:v", "NOT ".repeat(290));

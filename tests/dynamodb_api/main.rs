@@ -22,15 +22,15 @@ use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
-use self::wait::until;
+use self::wait::wait_until;
 
 /// The in-process node under test and a client connected to it.
-struct Server {
+struct TestServer {
     runtime: Runtime,
     client: Client,
 }
 
-static SERVER: LazyLock<Server> = LazyLock::new(|| {
+static SERVER: LazyLock<TestServer> = LazyLock::new(|| {
     // A static is never dropped, so each run clears the directory of the previous one.
     let data_dir = std::path::Path::new(env!("CARGO_TARGET_TMPDIR")).join("dynamodb-api");
     if data_dir.exists() {
@@ -54,15 +54,15 @@ static SERVER: LazyLock<Server> = LazyLock::new(|| {
     config.node.has_built_ins = false;
     runtime.spawn(async move {
         let (_reload, reloads) = watch::channel(config.clone());
-        let served = kinfold::server::run(config, listener, std::future::pending(), reloads);
-        served.await.expect("the node runs");
+        let server = kinfold::server::run(config, listener, std::future::pending(), reloads);
+        server.await.expect("the node runs");
     });
     let client = Client::with_timeout(&address, wait::TIMEOUT).expect("a valid endpoint");
-    until("the node is ready", || {
-        let reply = runtime.block_on(client.send(Request::get("/readyz")));
-        reply.is_ok_and(|reply| reply.status == 200)
+    wait_until("the node is ready", || {
+        let response = runtime.block_on(client.send(Request::get("/readyz")));
+        response.is_ok_and(|response| response.status == 200)
     });
-    Server { runtime, client }
+    TestServer { runtime, client }
 });
 
 /// Sends a POST request with the given body and headers to the DynamoDB endpoint.
@@ -72,8 +72,8 @@ fn post(body: &str, headers: &[(&'static str, &str)]) -> Reply {
         let name = HeaderName::from_static(name);
         request = request.header(name, value).expect("a valid header");
     }
-    let reply = SERVER.runtime.block_on(SERVER.client.send(request));
-    reply.expect("the node responds")
+    let response = SERVER.runtime.block_on(SERVER.client.send(request));
+    response.expect("the node responds")
 }
 
 /// Sends an operation with additional headers, and returns the status and body of the response.
@@ -83,7 +83,7 @@ fn send(operation: &str, request: &Value, headers: &[(&'static str, &str)]) -> (
         _ => "DynamoDB",
     };
     let target = format!("{service}_20120810.{operation}");
-    let usual = [
+    let default_headers = [
         ("content-type", "application/x-amz-json-1.0"),
         ("x-amz-target", &target),
         // A node without access keys accepts any signature, but requires one.
@@ -94,8 +94,8 @@ fn send(operation: &str, request: &Value, headers: &[(&'static str, &str)]) -> (
              SignedHeaders=host, Signature=00",
         ),
     ];
-    let reply = post(&request.to_string(), &[&usual[..], headers].concat());
-    (reply.status.as_u16(), reply.json().expect("a JSON body"))
+    let response = post(&request.to_string(), &[&default_headers[..], headers].concat());
+    (response.status.as_u16(), response.json().expect("a JSON body"))
 }
 
 /// Sends an operation that must succeed, and returns the response.
@@ -108,7 +108,7 @@ fn call(operation: &str, request: Value) -> Value {
 
 /// Sends an operation that must fail with this exception, and returns the response.
 #[track_caller]
-fn rejected(operation: &str, request: Value, exception: &str) -> Value {
+fn assert_rejected(operation: &str, request: Value, exception: &str) -> Value {
     let (status, response) = send(operation, &request, &[]);
     let kind = response["__type"].as_str().unwrap_or_default();
     assert!(
@@ -119,17 +119,17 @@ fn rejected(operation: &str, request: Value, exception: &str) -> Value {
 }
 
 /// Returns the JSON object `object` extended with the fields of `extra`.
-fn merged(mut object: Value, more: Value) -> Value {
-    let Value::Object(more) = more else {
-        panic!("{more} is not an object");
+fn merge_objects(mut object: Value, extra: Value) -> Value {
+    let Value::Object(extra) = extra else {
+        panic!("{extra} is not an object");
     };
-    object.as_object_mut().expect("an object").extend(more);
+    object.as_object_mut().expect("an object").extend(extra);
     object
 }
 
 /// Builds a `CreateTable` request with the string `pk` as partition key and the number `sk` as sort
 /// key.
-fn definition(name: &str) -> Value {
+fn table_definition(name: &str) -> Value {
     json!({
         "TableName": name,
         "BillingMode": "PAY_PER_REQUEST",
@@ -153,28 +153,28 @@ fn key(pk: &str, sk: i64) -> Value {
 }
 
 /// A table handle that adds `TableName` to each request.
-struct Table(&'static str);
+struct TestTable(&'static str);
 
-impl Table {
+impl TestTable {
     /// Creates a table from [`table_definition`], with extra request parameters.
     #[track_caller]
-    fn create(name: &'static str, more: Value) -> Self {
-        call("CreateTable", merged(definition(name), more));
-        Table(name)
+    fn create(name: &'static str, extra: Value) -> Self {
+        call("CreateTable", merge_objects(table_definition(name), extra));
+        TestTable(name)
     }
 
-    fn request(&self, members: Value) -> Value {
-        merged(json!({"TableName": self.0}), members)
-    }
-
-    #[track_caller]
-    fn call(&self, operation: &str, members: Value) -> Value {
-        call(operation, self.request(members))
+    fn request(&self, params: Value) -> Value {
+        merge_objects(json!({"TableName": self.0}), params)
     }
 
     #[track_caller]
-    fn rejected(&self, operation: &str, members: Value, exception: &str) -> Value {
-        rejected(operation, self.request(members), exception)
+    fn call(&self, operation: &str, params: Value) -> Value {
+        call(operation, self.request(params))
+    }
+
+    #[track_caller]
+    fn assert_rejected(&self, operation: &str, params: Value, exception: &str) -> Value {
+        assert_rejected(operation, self.request(params), exception)
     }
 
     #[track_caller]
@@ -194,14 +194,14 @@ impl Table {
 
     /// Returns the items of all pages of a `Query` or `Scan`.
     #[track_caller]
-    fn pages(&self, operation: &str, mut members: Value) -> Vec<Value> {
+    fn collect_pages(&self, operation: &str, mut params: Value) -> Vec<Value> {
         let mut items = Vec::new();
         loop {
-            let mut page = self.call(operation, members.clone());
+            let mut page = self.call(operation, params.clone());
             items.append(page["Items"].as_array_mut().expect("items"));
             match page["LastEvaluatedKey"].take() {
                 Value::Null => return items,
-                last => members["ExclusiveStartKey"] = last,
+                last_key => params["ExclusiveStartKey"] = last_key,
             }
         }
     }
@@ -216,12 +216,12 @@ fn malformed_requests_get_errors_in_the_format_of_dynamodb() {
         ("{}", json, "nothing", 400, "#UnknownOperationException"),
     ] {
         let headers = [("content-type", content_type), ("x-amz-target", target)];
-        let reply = post(body, &headers);
-        let text = String::from_utf8_lossy(&reply.body);
-        assert!(reply.status == status && text.contains(expected), "{text}");
-        assert_eq!(reply.header("x-amzn-requestid").map(str::len), Some(52));
-        assert!(reply.header("x-amz-crc32").is_some());
+        let response = post(body, &headers);
+        let text = String::from_utf8_lossy(&response.body);
+        assert!(response.status == status && text.contains(expected), "{text}");
+        assert_eq!(response.header("x-amzn-requestid").map(str::len), Some(52));
+        assert!(response.header("x-amz-crc32").is_some());
     }
-    rejected("ListTables", json!({"Limit": "1"}), "SerializationException");
-    rejected("ListTables", json!({"Limit": 0}), "ValidationException");
+    assert_rejected("ListTables", json!({"Limit": "1"}), "SerializationException");
+    assert_rejected("ListTables", json!({"Limit": 0}), "ValidationException");
 }

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::{Table, key, key_schema, merged, until};
+use crate::{TestTable, key, key_schema, merge_objects, wait_until};
 
 /// Numeric sort keys in ascending order, which differs from their lexicographic order.
 const SORT_KEYS: [i64; 5] = [-21, -2, 0, 9, 10];
@@ -18,7 +18,7 @@ fn attribute_definitions() -> Value {
     types.into_iter().map(define).collect()
 }
 
-fn index(name: &str, partition_key: &str, sort_key: &str) -> Value {
+fn index_definition(name: &str, partition_key: &str, sort_key: &str) -> Value {
     json!({
         "IndexName": name,
         "KeySchema": key_schema(partition_key, sort_key),
@@ -26,13 +26,13 @@ fn index(name: &str, partition_key: &str, sort_key: &str) -> Value {
     })
 }
 
-fn coloured(sk: i64, colour: &str) -> Value {
-    merged(key("p", sk), json!({"colour": {"S": colour}}))
+fn item_with_colour(sk: i64, colour: &str) -> Value {
+    merge_objects(key("p", sk), json!({"colour": {"S": colour}}))
 }
 
 #[test]
 fn a_query_pages_through_key_ranges_in_both_directions() {
-    let table = Table::create("ranges", json!({}));
+    let table = TestTable::create("ranges", json!({}));
     for sk in SORT_KEYS {
         table.put(key("p", sk));
         table.put(key("other", sk));
@@ -49,21 +49,22 @@ fn a_query_pages_through_key_ranges_in_both_directions() {
             if !forward {
                 expected.reverse();
             }
-            assert_eq!(sort_keys(&table.pages("Query", query)), expected, "{operator}");
+            assert_eq!(sort_keys(&table.collect_pages("Query", query)), expected, "{operator}");
         }
     }
 }
 
 #[test]
 fn scan_segments_cover_each_item_once_and_filters_apply_after_reading() {
-    let table = Table::create("segments", json!({}));
+    let table = TestTable::create("segments", json!({}));
     for number in 0..20 {
         table.put(key(&format!("p{number}"), number));
     }
-    let segment = |n| table.pages("Scan", json!({"Segment": n, "TotalSegments": 3, "Limit": 4}));
-    let mut found = sort_keys(&(0..3).flat_map(segment).collect::<Vec<_>>());
-    found.sort_unstable();
-    assert_eq!(found, (0..20).collect::<Vec<_>>());
+    let segment =
+        |n| table.collect_pages("Scan", json!({"Segment": n, "TotalSegments": 3, "Limit": 4}));
+    let mut scanned_keys = sort_keys(&(0..3).flat_map(segment).collect::<Vec<_>>());
+    scanned_keys.sort_unstable();
+    assert_eq!(scanned_keys, (0..20).collect::<Vec<_>>());
 
     let filter = json!({
         "FilterExpression": "sk < :five",
@@ -75,13 +76,13 @@ fn scan_segments_cover_each_item_once_and_filters_apply_after_reading() {
 
 #[test]
 fn a_local_index_sorts_by_its_own_key() {
-    let more = json!({
+    let index_params = json!({
         "AttributeDefinitions": attribute_definitions(),
-        "LocalSecondaryIndexes": [index("local", "pk", "colour")],
+        "LocalSecondaryIndexes": [index_definition("local", "pk", "colour")],
     });
-    let table = Table::create("local-index", more);
-    table.put(merged(coloured(1, "red"), json!({"hidden": {"N": "1"}})));
-    table.put(coloured(2, "blue"));
+    let table = TestTable::create("local-index", index_params);
+    table.put(merge_objects(item_with_colour(1, "red"), json!({"hidden": {"N": "1"}})));
+    table.put(item_with_colour(2, "blue"));
     table.put(key("p", 3));
     let query = json!({
         "IndexName": "local",
@@ -89,40 +90,43 @@ fn a_local_index_sorts_by_its_own_key() {
         "KeyConditionExpression": "pk = :p",
         "ExpressionAttributeValues": {":p": {"S": "p"}},
     });
-    assert_eq!(table.pages("Query", query), [coloured(2, "blue"), coloured(1, "red")]);
+    assert_eq!(
+        table.collect_pages("Query", query),
+        [item_with_colour(2, "blue"), item_with_colour(1, "red")]
+    );
 }
 
 #[test]
 fn a_global_index_is_backfilled_follows_writes_and_can_be_deleted() {
-    let table = Table::create("global-index", json!({}));
-    table.put(coloured(1, "red"));
-    table.put(coloured(2, "blue"));
+    let table = TestTable::create("global-index", json!({}));
+    table.put(item_with_colour(1, "red"));
+    table.put(item_with_colour(2, "blue"));
     let create = json!({
         "AttributeDefinitions": attribute_definitions(),
-        "GlobalSecondaryIndexUpdates": [{"Create": index("global", "colour", "sk")}],
+        "GlobalSecondaryIndexUpdates": [{"Create": index_definition("global", "colour", "sk")}],
     });
     table.call("UpdateTable", create);
-    until("the index is active", || {
+    wait_until("the index is active", || {
         table.describe()["GlobalSecondaryIndexes"][0]["IndexStatus"] == "ACTIVE"
     });
-    let red = json!({
+    let red_query = json!({
         "IndexName": "global",
         "KeyConditionExpression": "colour = :red",
         "ExpressionAttributeValues": {":red": {"S": "red"}},
     });
     let wait_for = |expected: Value| {
-        until("the index has caught up", || {
-            table.pages("Query", red.clone()) == [expected.clone()]
+        wait_until("the index has caught up", || {
+            table.collect_pages("Query", red_query.clone()) == [expected.clone()]
         });
     };
-    wait_for(coloured(1, "red"));
-    table.put(coloured(1, "blue"));
-    table.put(coloured(2, "red"));
-    wait_for(coloured(2, "red"));
+    wait_for(item_with_colour(1, "red"));
+    table.put(item_with_colour(1, "blue"));
+    table.put(item_with_colour(2, "red"));
+    wait_for(item_with_colour(2, "red"));
 
-    let wrong_type = merged(key("p", 3), json!({"colour": {"N": "1"}}));
-    table.rejected("PutItem", json!({"Item": wrong_type}), "ValidationException");
+    let wrong_type = merge_objects(key("p", 3), json!({"colour": {"N": "1"}}));
+    table.assert_rejected("PutItem", json!({"Item": wrong_type}), "ValidationException");
     let delete = json!({"GlobalSecondaryIndexUpdates": [{"Delete": {"IndexName": "global"}}]});
     table.call("UpdateTable", delete);
-    table.rejected("Query", red, "ValidationException");
+    table.assert_rejected("Query", red_query, "ValidationException");
 }

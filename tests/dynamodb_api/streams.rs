@@ -3,15 +3,15 @@
 use kinfold::clock::{Clock, SystemClock};
 use serde_json::{Value, json};
 
-use crate::{Table, call, key, merged, until};
+use crate::{TestTable, call, key, merge_objects, wait_until};
 
-fn with_stream(name: &'static str) -> Table {
+fn create_table_with_stream(name: &'static str) -> TestTable {
     let stream = json!({"StreamEnabled": true, "StreamViewType": "NEW_AND_OLD_IMAGES"});
-    Table::create(name, json!({"StreamSpecification": stream}))
+    TestTable::create(name, json!({"StreamSpecification": stream}))
 }
 
 /// Reads the records of all shards of a table's stream, using the given shard iterator type.
-fn records(table: &Table, iterator_type: &str) -> Vec<Value> {
+fn records(table: &TestTable, iterator_type: &str) -> Vec<Value> {
     let arn = table.call("ListStreams", json!({}))["Streams"][0]["StreamArn"].take();
     let stream = call("DescribeStream", json!({"StreamArn": arn}));
     let mut records = Vec::new();
@@ -30,8 +30,8 @@ fn records(table: &Table, iterator_type: &str) -> Vec<Value> {
 
 #[test]
 fn a_stream_has_each_change_of_an_item_in_order() {
-    let table = with_stream("stream");
-    let version = |n: &str| merged(key("a", 1), json!({"n": {"N": n}}));
+    let table = create_table_with_stream("stream");
+    let version = |n: &str| merge_objects(key("a", 1), json!({"n": {"N": n}}));
     for n in ["1", "1", "2"] {
         table.put(version(n));
     }
@@ -40,32 +40,34 @@ fn a_stream_has_each_change_of_an_item_in_order() {
         let images = &record["dynamodb"];
         json!([record["eventName"], images["OldImage"], images["NewImage"]])
     };
-    let found: Value = records(&table, "TRIM_HORIZON").iter().map(summary).collect();
+    let actual: Value = records(&table, "TRIM_HORIZON").iter().map(summary).collect();
     let expected = json!([
         ["INSERT", null, version("1")],
         ["MODIFY", version("1"), version("2")],
         ["REMOVE", version("2"), null],
     ]);
-    assert_eq!(found, expected);
+    assert_eq!(actual, expected);
     assert!(records(&table, "LATEST").is_empty());
 }
 
 #[test]
-fn ttl_deletes_expired_items_and_the_stream_attributes_that_to_the_service() {
-    let table = with_stream("expiring");
+fn ttl_deletion_appears_in_stream_with_service_identity() {
+    let table = create_table_with_stream("expiring");
     let now_s = SystemClock::new().now().wall_us / 1_000_000;
-    let expiring = |pk, at_s: u64| merged(key(pk, 1), json!({"until": {"N": at_s.to_string()}}));
+    let expiring =
+        |pk, at_s: u64| merge_objects(key(pk, 1), json!({"until": {"N": at_s.to_string()}}));
     table.put(expiring("expired", now_s - 60));
     table.put(expiring("tomorrow", now_s + 86_400));
     let ttl = json!({"AttributeName": "until", "Enabled": true});
     table.call("UpdateTimeToLive", json!({"TimeToLiveSpecification": ttl}));
-    let described = table.call("DescribeTimeToLive", json!({}));
-    assert_eq!(described["TimeToLiveDescription"]["AttributeName"], "until");
+    let description = table.call("DescribeTimeToLive", json!({}));
+    assert_eq!(description["TimeToLiveDescription"]["AttributeName"], "until");
 
-    until("the stream has the deletion", || {
-        let is_expiry =
-            |it: &Value| it["eventName"] == "REMOVE" && it["userIdentity"]["Type"] == "Service";
+    wait_until("the stream has the deletion", || {
+        let is_expiry = |record: &Value| {
+            record["eventName"] == "REMOVE" && record["userIdentity"]["Type"] == "Service"
+        };
         records(&table, "TRIM_HORIZON").iter().any(is_expiry)
     });
-    assert_eq!(table.pages("Scan", json!({})), [expiring("tomorrow", now_s + 86_400)]);
+    assert_eq!(table.collect_pages("Scan", json!({})), [expiring("tomorrow", now_s + 86_400)]);
 }

@@ -2,7 +2,9 @@
 
 use serde_json::json;
 
-use crate::{Table, call, definition, key, key_schema, merged, rejected, until};
+use crate::{
+    TestTable, assert_rejected, call, key, key_schema, merge_objects, table_definition, wait_until,
+};
 
 fn is_listed(name: &str) -> bool {
     let names = call("ListTables", json!({}))["TableNames"].take();
@@ -11,31 +13,35 @@ fn is_listed(name: &str) -> bool {
 
 #[test]
 fn a_table_is_created_protected_and_deleted() {
-    let table = Table::create("lifecycle", json!({"DeletionProtectionEnabled": true}));
-    rejected("CreateTable", definition("lifecycle"), "ResourceInUseException");
+    let table = TestTable::create("lifecycle", json!({"DeletionProtectionEnabled": true}));
+    assert_rejected("CreateTable", table_definition("lifecycle"), "ResourceInUseException");
     assert_eq!(table.describe()["KeySchema"], key_schema("pk", "sk"));
     assert!(is_listed("lifecycle"));
     table.put(key("a", 1));
 
-    table.rejected("DeleteTable", json!({}), "ValidationException");
+    table.assert_rejected("DeleteTable", json!({}), "ValidationException");
     table.call("UpdateTable", json!({"DeletionProtectionEnabled": false}));
     table.call("DeleteTable", json!({}));
-    until("the table is gone", || !is_listed("lifecycle"));
-    table.rejected("GetItem", json!({"Key": key("a", 1)}), "ResourceNotFoundException");
-    assert_eq!(Table::create("lifecycle", json!({})).get(key("a", 1)), json!(null));
+    wait_until("the table is gone", || !is_listed("lifecycle"));
+    table.assert_rejected("GetItem", json!({"Key": key("a", 1)}), "ResourceNotFoundException");
+    assert_eq!(TestTable::create("lifecycle", json!({})).get(key("a", 1)), json!(null));
 }
 
 #[test]
 fn a_key_without_an_attribute_definition_creates_no_table() {
     let undefined = json!({"KeySchema": key_schema("pk", "other")});
-    rejected("CreateTable", merged(definition("undefined"), undefined), "ValidationException");
+    assert_rejected(
+        "CreateTable",
+        merge_objects(table_definition("undefined"), undefined),
+        "ValidationException",
+    );
     assert!(!is_listed("undefined"));
 }
 
 #[test]
 fn tags_are_added_and_removed() {
     let tag = |name: &str| json!({"Key": name, "Value": "1"});
-    let table = Table::create("tagged", json!({"Tags": [tag("a")]}));
+    let table = TestTable::create("tagged", json!({"Tags": [tag("a")]}));
     let arn = &table.describe()["TableArn"];
     call("TagResource", json!({"ResourceArn": arn, "Tags": [tag("b"), tag("c")]}));
     call("UntagResource", json!({"ResourceArn": arn, "TagKeys": ["b"]}));
@@ -48,7 +54,7 @@ fn limits_endpoints_and_backups_are_described() {
     assert!(call("DescribeLimits", json!({}))["TableMaxReadCapacityUnits"].is_u64());
     assert!(call("DescribeEndpoints", json!({}))["Endpoints"][0]["Address"].is_string());
     let backups =
-        Table::create("described", json!({})).call("DescribeContinuousBackups", json!({}));
+        TestTable::create("described", json!({})).call("DescribeContinuousBackups", json!({}));
     let recovery = &backups["ContinuousBackupsDescription"]["PointInTimeRecoveryDescription"];
     assert_eq!(recovery["PointInTimeRecoveryStatus"], "DISABLED");
 }

@@ -2,22 +2,22 @@
 
 use serde_json::{Value, json};
 
-use crate::{Table, call, key, merged, rejected};
+use crate::{TestTable, assert_rejected, call, key, merge_objects};
 
 /// Enough accounts to span several of the node's four partitions.
 const ACCOUNTS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 
-fn open_accounts(name: &'static str) -> Table {
-    let table = Table::create(name, json!({}));
+fn open_accounts(name: &'static str) -> TestTable {
+    let table = TestTable::create(name, json!({}));
     for account in ACCOUNTS {
-        table.put(merged(key(account, 0), json!({"balance": {"N": "10"}})));
+        table.put(merge_objects(key(account, 0), json!({"balance": {"N": "10"}})));
     }
     table
 }
 
 /// Builds a transaction that withdraws the amounts from the accounts, and fails if any would be
 /// overdrawn.
-fn withdraw(table: &Table, amounts: [u32; 6]) -> Value {
+fn withdraw(table: &TestTable, amounts: [u32; 6]) -> Value {
     let update = |(account, amount): (&str, u32)| {
         json!({"Update": table.request(json!({
             "Key": key(account, 0),
@@ -30,19 +30,20 @@ fn withdraw(table: &Table, amounts: [u32; 6]) -> Value {
     json!({"TransactItems": updates})
 }
 
-fn balances(table: &Table) -> Vec<Value> {
+fn balances(table: &TestTable) -> Vec<Value> {
     let gets =
         ACCOUNTS.map(|account| json!({"Get": table.request(json!({"Key": key(account, 0)}))}));
     let read = call("TransactGetItems", json!({"TransactItems": gets}));
     let responses = read["Responses"].as_array().expect("responses").iter();
-    responses.map(|it| it["Item"]["balance"]["N"].clone()).collect()
+    responses.map(|response| response["Item"]["balance"]["N"].clone()).collect()
 }
 
 #[test]
 fn a_transaction_applies_all_of_its_writes_or_none() {
     let table = open_accounts("atomic");
     let overdraft = withdraw(&table, [1, 1, 1, 1, 11, 1]);
-    let cancelled = rejected("TransactWriteItems", overdraft, "TransactionCanceledException");
+    let cancelled =
+        assert_rejected("TransactWriteItems", overdraft, "TransactionCanceledException");
     assert_eq!(cancelled["CancellationReasons"][0]["Code"], "None");
     assert_eq!(cancelled["CancellationReasons"][4]["Code"], "ConditionalCheckFailed");
     assert_eq!(balances(&table), ["10"; 6]);
@@ -55,9 +56,9 @@ fn a_transaction_applies_all_of_its_writes_or_none() {
 fn a_client_request_token_deduplicates_a_transaction() {
     let table = open_accounts("tokens");
     let request =
-        |amount| merged(withdraw(&table, [amount; 6]), json!({"ClientRequestToken": "t"}));
+        |amount| merge_objects(withdraw(&table, [amount; 6]), json!({"ClientRequestToken": "t"}));
     call("TransactWriteItems", request(1));
     call("TransactWriteItems", request(1));
-    rejected("TransactWriteItems", request(2), "IdempotentParameterMismatchException");
+    assert_rejected("TransactWriteItems", request(2), "IdempotentParameterMismatchException");
     assert_eq!(balances(&table), ["9"; 6]);
 }

@@ -7,55 +7,57 @@ use std::path::Path;
 
 use rusqlite::{Connection, OpenFlags};
 
-use super::isolation::{isolated, loopback, run};
-use super::shim::{Shim, available};
-use super::workload::{TABLES, heal_and_judge, work_under};
-use crate::common::{Cluster, Expect, Http, Plan, Request, eventually, item, until};
+use super::isolation::{enable_loopback, enter_namespaces, run_command};
+use super::shim::{FaultShim, shim_available};
+use super::workload::{WORKLOAD_TABLES, converge_and_check, run_workload};
+use crate::common::{
+    Cluster, ClusterConfig, HttpClient, Request, ResponseExt, eventually, item_url, wait_until,
+};
 
 /// Number of operations that must succeed between two faults.
-const BETWEEN: usize = 60;
+const OPS_BETWEEN_FAULTS: usize = 60;
 /// Exit code of a node after an fsync failure.
 const EXIT_FAILED_SYNC: i32 = 74;
 /// Size of each value written to fill the disk.
 const VALUE_BYTES: usize = 8 << 10;
 
 /// A single-replica table, so that no other node can mask a disk fault.
-const LONE: &str = "[tables.raw]\nn = 1\nr = 1\nw = 1\n";
+const SINGLE_REPLICA_CONFIG: &str = "[tables.raw]\nn = 1\nr = 1\nw = 1\n";
 
 /// Writes values and records which were acknowledged and which were rejected.
 #[derive(Default)]
-struct Told {
+struct WriteTracker {
     stored: BTreeMap<String, String>,
-    refused: Vec<String>,
-    next: usize,
+    rejected: Vec<String>,
+    next_key: usize,
 }
 
-impl Told {
+impl WriteTracker {
     /// Writes the next value. Returns false if it was rejected because the disk is full.
     #[track_caller]
-    fn put(&mut self, http: &Http) -> bool {
-        let path = item("raw", format!("k{}", self.next));
-        let value = format!("{}-{}", self.next, "x".repeat(VALUE_BYTES));
-        self.next += 1;
-        let reply = http.put(&path, value.clone());
-        if reply.status == 204 {
+    fn put(&mut self, http: &HttpClient) -> bool {
+        let path = item_url("raw", format!("k{}", self.next_key));
+        let value = format!("{}-{}", self.next_key, "x".repeat(VALUE_BYTES));
+        self.next_key += 1;
+        let response = http.put(&path, value.clone());
+        if response.status == 204 {
             self.stored.insert(path, value);
             return true;
         }
-        let detail = reply.refused(507, "storage_full");
+        let detail = response.assert_error(507, "storage_full");
         assert!(detail.contains("full"), "{detail}");
-        self.refused.push(path);
+        self.rejected.push(path);
         false
     }
 
     /// Asserts that all acknowledged values are readable and that no rejected value was stored.
     #[track_caller]
-    fn check(&self, http: &Http) {
+    fn check(&self, http: &HttpClient) {
         for (path, value) in &self.stored {
-            assert_eq!(&http.get(path).is(200).text(), value, "{path}");
+            assert_eq!(&http.get(path).assert_status(200).text(), value, "{path}");
         }
-        for path in &self.refused {
-            http.get(path).refused(404, "not_found");
+        for path in &self.rejected {
+            http.get(path).assert_error(404, "not_found");
         }
     }
 }
@@ -68,11 +70,11 @@ fn check_integrity(data_dir: &Path) {
         let path = entry.expect("an entry").path();
         if path.extension().is_some_and(|extension| extension == "db") {
             let flags = OpenFlags::SQLITE_OPEN_READ_ONLY;
-            let connection = Connection::open_with_flags(&path, flags).expect("it opens");
-            let said: String = connection
+            let connection = Connection::open_with_flags(&path, flags).expect("open database");
+            let result: String = connection
                 .query_row("PRAGMA integrity_check", [], |row| row.get(0))
-                .expect("it is checked");
-            assert_eq!(said, "ok", "{}", path.display());
+                .expect("run integrity check");
+            assert_eq!(result, "ok", "{}", path.display());
             files += 1;
         }
     }
@@ -81,79 +83,86 @@ fn check_integrity(data_dir: &Path) {
 
 /// Repeatedly fills and frees a single node's disk, and checks that it keeps its data and resumes
 /// writing.
-fn a_full_disk_comes_and_goes(cluster: &Cluster, set_full: impl Fn(bool)) {
-    let http = cluster.at(0);
-    let mut told = Told::default();
+fn check_full_disk_recovery(cluster: &Cluster, set_full: impl Fn(bool)) {
+    let http = cluster.client(0);
+    let mut writes = WriteTracker::default();
     for _ in 0..2 {
         for _ in 0..20 {
-            assert!(told.put(http));
+            assert!(writes.put(http));
         }
         set_full(true);
         // Writes may still succeed while the database files have free pages.
         eventually("the disk is full", || {
-            if told.put(http) {
-                Err(format!("{} values were stored", told.stored.len()))
+            if writes.put(http) {
+                Err(format!("{} values were stored", writes.stored.len()))
             } else {
                 Ok(())
             }
         });
         for _ in 0..20 {
-            told.put(http);
+            writes.put(http);
         }
-        told.check(http);
+        writes.check(http);
         set_full(false);
-        eventually("there is room again", || told.put(http).then_some(()).ok_or("507".to_owned()));
-        told.check(http);
+        eventually("writes succeed again", || {
+            writes.put(http).then_some(()).ok_or("507".to_owned())
+        });
+        writes.check(http);
     }
-    println!("a full disk: {} stored, {} refused with 507", told.stored.len(), told.refused.len());
+    println!(
+        "a full disk: {} stored, {} rejected with 507",
+        writes.stored.len(),
+        writes.rejected.len()
+    );
     // A crash while the disk is full must not lose data either.
     set_full(true);
-    eventually("the disk is full", || if told.put(http) { Err(String::new()) } else { Ok(()) });
+    eventually("the disk is full", || if writes.put(http) { Err(String::new()) } else { Ok(()) });
     let node = &cluster.nodes[0];
     node.kill9();
     node.start();
-    let serves = eventually("it serves from a full disk, or says that it cannot", || {
-        match node.not_ready() {
+    let is_serving =
+        eventually("the node is ready or has exited", || match node.readiness_error() {
             None => Ok(true),
-            Some(_) if node.has_ended() => Ok(false),
+            Some(_) if node.has_exited() => Ok(false),
             Some(reason) => Err(reason),
-        }
-    });
-    println!("a restart on a full disk: the node serves: {serves}");
-    if serves {
-        told.check(http);
+        });
+    println!("a restart on a full disk: the node serves: {is_serving}");
+    if is_serving {
+        writes.check(http);
         set_full(false);
     } else {
-        let said = node.said();
-        let last = said.lines().last().unwrap_or_default();
-        let says_why = last.contains("no room") || last.contains("full") || last.contains("items-");
-        assert!(says_why, "it says why, or where: {last}");
+        let log = node.log_text();
+        let last_line = log.lines().last().unwrap_or_default();
+        let names_cause = last_line.contains("no room")
+            || last_line.contains("full")
+            || last_line.contains("items-");
+        assert!(names_cause, "the error must name the cause or the file: {last_line}");
         set_full(false);
         node.start();
         node.wait_ready();
     }
-    eventually("there is room again", || told.put(http).then_some(()).ok_or("507".to_owned()));
-    told.check(http);
+    eventually("writes succeed again", || writes.put(http).then_some(()).ok_or("507".to_owned()));
+    writes.check(http);
     assert_eq!(node.stop().code(), Some(0));
     check_integrity(&node.data_dir());
 }
 
 #[test]
-fn a_full_disk_refuses_writes_and_serves_reads() {
-    if !available() {
+fn a_full_disk_rejects_writes_and_serves_reads() {
+    if !shim_available() {
         return;
     }
-    let cluster = Cluster::prepare(1, Plan::with(LONE));
-    let shim = Shim::under(&cluster.nodes[0], cluster.dir());
+    let cluster = Cluster::prepare(1, ClusterConfig::from_toml(SINGLE_REPLICA_CONFIG));
+    let shim = FaultShim::attach(&cluster.nodes[0], cluster.dir());
     cluster.start_all();
-    a_full_disk_comes_and_goes(&cluster, |full| shim.no_space(full));
+    check_full_disk_recovery(&cluster, |full| shim.set_disk_full(full));
 }
 
 /// Fills a file system with a ballast file, or removes that file.
-fn set_full(folder: &Path, full: bool) {
-    let ballast = folder.join("ballast");
+fn set_full(dir: &Path, full: bool) {
+    let ballast = dir.join("ballast");
     if !full {
-        fs::remove_file(ballast).expect("it goes");
+        fs::remove_file(ballast).expect("remove ballast");
         return;
     }
     let mut file = File::create(ballast).expect("a file");
@@ -165,106 +174,106 @@ fn set_full(folder: &Path, full: bool) {
 }
 
 #[test]
-fn a_full_file_system_refuses_writes_and_serves_reads() {
-    let name = "disks::a_full_file_system_refuses_writes_and_serves_reads";
+fn full_file_system_rejects_writes_and_serves_reads() {
+    let name = "disks::full_file_system_rejects_writes_and_serves_reads";
     let mount = ["mount", "-t", "tmpfs", "none", "/mnt"];
-    if !isolated(name, &[&mount, &["ip", "link"]]) {
+    if !enter_namespaces(name, &[&mount, &["ip", "link"]]) {
         return;
     }
-    loopback();
-    let cluster = Cluster::prepare(1, Plan::with(LONE));
+    enable_loopback();
+    let cluster = Cluster::prepare(1, ClusterConfig::from_toml(SINGLE_REPLICA_CONFIG));
     let data_dir = cluster.nodes[0].data_dir();
-    fs::create_dir_all(&data_dir).expect("a folder");
-    let at = data_dir.to_str().expect("a path of text");
-    run("mount", &["-t", "tmpfs", "-o", "size=64m", "none", at]);
+    fs::create_dir_all(&data_dir).expect("a directory");
+    let mount_point = data_dir.to_str().expect("a UTF-8 path");
+    run_command("mount", &["-t", "tmpfs", "-o", "size=64m", "none", mount_point]);
     cluster.start_all();
-    a_full_disk_comes_and_goes(&cluster, |full| set_full(&data_dir, full));
-    run("umount", &[at]);
+    check_full_disk_recovery(&cluster, |full| set_full(&data_dir, full));
+    run_command("umount", &[mount_point]);
 }
 
 #[test]
-fn a_disk_that_values_have_filled_is_emptied_by_deletions() {
-    let name = "disks::a_disk_that_values_have_filled_is_emptied_by_deletions";
+fn deletes_free_space_on_full_disk() {
+    let name = "disks::deletes_free_space_on_full_disk";
     let mount = ["mount", "-t", "tmpfs", "none", "/mnt"];
-    if !isolated(name, &[&mount, &["ip", "link"]]) {
+    if !enter_namespaces(name, &[&mount, &["ip", "link"]]) {
         return;
     }
-    loopback();
+    enable_loopback();
     let toml = "reap_after = \"10s\"\n[tables.raw]\nn = 1\n[tables.other]\nn = 1\n";
-    let cluster = Cluster::prepare(1, Plan::with(toml));
+    let cluster = Cluster::prepare(1, ClusterConfig::from_toml(toml));
     let data_dir = cluster.nodes[0].data_dir();
-    fs::create_dir_all(&data_dir).expect("a folder");
-    let at = data_dir.to_str().expect("a path of text");
-    run("mount", &["-t", "tmpfs", "-o", "size=80m", "none", at]);
+    fs::create_dir_all(&data_dir).expect("a directory");
+    let mount_point = data_dir.to_str().expect("a UTF-8 path");
+    run_command("mount", &["-t", "tmpfs", "-o", "size=80m", "none", mount_point]);
     cluster.start_all();
-    let http = cluster.at(0);
+    let http = cluster.client(0);
     let value = "x".repeat(100_000);
     let mut stored = 0;
-    while http.put(&item("raw", format!("k{stored}")), value.clone()).status == 204 {
+    while http.put(&item_url("raw", format!("k{stored}")), value.clone()).status == 204 {
         stored += 1;
     }
     assert!(stored > 200, "{stored} values filled the disk");
     for key in 0..stored / 2 {
-        http.delete(&item("raw", format!("k{key}"))).is(204);
+        http.delete(&item_url("raw", format!("k{key}"))).assert_status(204);
     }
     let path = "/v1/tables/raw?confirm=raw";
-    http.delete(path).is(204);
+    http.delete(path).assert_status(204);
     // Write half of the original volume, which only fits if the freed space is reused.
-    let mut again = 0;
-    until("the room of what was deleted is there again", || {
-        let path = item("other", format!("k{again}"));
-        again += usize::from(http.put(&path, value.clone()).status == 204);
-        again == stored / 2
+    let mut rewritten = 0;
+    wait_until("the freed space is reused", || {
+        let path = item_url("other", format!("k{rewritten}"));
+        rewritten += usize::from(http.put(&path, value.clone()).status == 204);
+        rewritten == stored / 2
     });
-    run("umount", &["-l", at]);
+    run_command("umount", &["-l", mount_point]);
 }
 
 #[test]
-fn two_nodes_go_on_beside_a_full_one() {
-    if !available() {
+fn cluster_stays_available_with_one_full_disk() {
+    if !shim_available() {
         return;
     }
-    let cluster = Cluster::prepare(3, Plan::with(TABLES));
-    let shim = Shim::under(&cluster.nodes[1], cluster.dir());
+    let cluster = Cluster::prepare(3, ClusterConfig::from_toml(WORKLOAD_TABLES));
+    let shim = FaultShim::attach(&cluster.nodes[1], cluster.dir());
     cluster.start_all();
-    let history = work_under(&cluster, |progress| {
+    let history = run_workload(&cluster, |progress| {
         for _ in 0..2 {
-            progress.wait_for(BETWEEN);
-            shim.no_space(true);
-            progress.wait_for(2 * BETWEEN);
-            shim.no_space(false);
+            progress.wait_for(OPS_BETWEEN_FAULTS);
+            shim.set_disk_full(true);
+            progress.wait_for(2 * OPS_BETWEEN_FAULTS);
+            shim.set_disk_full(false);
         }
-        progress.wait_for(BETWEEN);
+        progress.wait_for(OPS_BETWEEN_FAULTS);
     });
-    heal_and_judge("a full disk of three", &cluster, &history);
+    converge_and_check("a full disk of three", &cluster, &history);
 }
 
 #[test]
-fn a_failed_sync_ends_the_process() {
-    if !available() {
+fn failed_fsync_terminates_process() {
+    if !shim_available() {
         return;
     }
-    let cluster = Cluster::prepare(1, Plan::with(LONE));
-    let shim = Shim::under(&cluster.nodes[0], cluster.dir());
+    let cluster = Cluster::prepare(1, ClusterConfig::from_toml(SINGLE_REPLICA_CONFIG));
+    let shim = FaultShim::attach(&cluster.nodes[0], cluster.dir());
     let node = &cluster.nodes[0];
     cluster.start_all();
-    let mut told = Told::default();
-    assert!(told.put(node.http()));
-    shim.fail_sync(true);
-    let unsure = node.http().try_send(Request::put(item("raw", "unsure"), "v"));
-    assert!(unsure.is_err(), "nobody is told anything: {unsure:?}");
-    assert_eq!(node.wait_end().code(), Some(EXIT_FAILED_SYNC));
-    let said = node.said();
-    let last = said.lines().last().unwrap_or_default();
-    assert!(last.starts_with("kinfold: node a ends"), "{last}");
-    assert!(last.contains("its disk did not keep"), "{last}");
+    let mut writes = WriteTracker::default();
+    assert!(writes.put(node.http()));
+    shim.set_fsync_failure(true);
+    let result = node.http().try_send(Request::put(item_url("raw", "unsure"), "v"));
+    assert!(result.is_err(), "the write must not get a response: {result:?}");
+    assert_eq!(node.wait_for_exit().code(), Some(EXIT_FAILED_SYNC));
+    let log = node.log_text();
+    let last_line = log.lines().last().unwrap_or_default();
+    assert!(last_line.starts_with("kinfold: node a ends"), "{last_line}");
+    assert!(last_line.contains("its disk did not keep"), "{last_line}");
     // The node cannot start while fsync keeps failing.
     node.start();
-    assert_ne!(node.wait_end().code(), Some(0));
-    shim.fail_sync(false);
+    assert_ne!(node.wait_for_exit().code(), Some(0));
+    shim.set_fsync_failure(false);
     cluster.restart(0);
-    told.check(node.http());
-    assert!(told.put(node.http()));
+    writes.check(node.http());
+    assert!(writes.put(node.http()));
     assert_eq!(node.stop().code(), Some(0));
     check_integrity(&node.data_dir());
 }
@@ -272,143 +281,145 @@ fn a_failed_sync_ends_the_process() {
 /// If a power failure lost the latest membership records, the node would consider its directory
 /// outdated and discard its strict items.
 #[test]
-fn a_node_with_strict_tables_syncs_its_records_under_any_durability() {
-    if !available() {
+fn node_with_strict_tables_always_fsyncs_membership_records() {
+    if !shim_available() {
         return;
     }
     let tables = "[tables.locks]\nconsistency = \"strict\"\n";
-    let cluster = Cluster::prepare(1, Plan::with(tables));
+    let cluster = Cluster::prepare(1, ClusterConfig::from_toml(tables));
     let node = &cluster.nodes[0];
-    let shim = Shim::under(node, cluster.dir());
+    let shim = FaultShim::attach(node, cluster.dir());
     node.set_args(&["--durability", "os"]);
     cluster.start_all();
     // Once the Raft groups have finished their initial writes, only membership records are written.
-    node.http().put(&format!("{}?timeout_ms=60000", item("locks", "k")), "v").is(204);
+    node.http()
+        .put(&format!("{}?timeout_ms=60000", item_url("locks", "k")), "v")
+        .assert_status(204);
     let modified = || {
         ["items-00.db-wal", "strict/items-00.db-wal"].map(|file| {
             let metadata = std::fs::metadata(node.data_dir().join(file));
-            metadata.and_then(|it| it.modified()).expect("a WAL")
+            metadata.and_then(|metadata| metadata.modified()).expect("a WAL")
         })
     };
     let (mut before, mut records) = (modified(), 0);
-    until("two records are written while the groups write nothing", || {
+    wait_until("two records are written while the groups write nothing", || {
         let now = modified();
         records = if now[1] == before[1] { records + u32::from(now[0] != before[0]) } else { 0 };
         before = now;
         records == 2
     });
-    shim.fail_sync(true);
-    assert_eq!(node.wait_end().code(), Some(EXIT_FAILED_SYNC));
+    shim.set_fsync_failure(true);
+    assert_eq!(node.wait_for_exit().code(), Some(EXIT_FAILED_SYNC));
 }
 
 #[test]
-fn two_nodes_go_on_beside_one_whose_sync_failed() {
-    if !available() {
+fn cluster_stays_available_after_one_failed_fsync() {
+    if !shim_available() {
         return;
     }
-    let cluster = Cluster::prepare(3, Plan::with(TABLES));
-    let shim = Shim::under(&cluster.nodes[2], cluster.dir());
+    let cluster = Cluster::prepare(3, ClusterConfig::from_toml(WORKLOAD_TABLES));
+    let shim = FaultShim::attach(&cluster.nodes[2], cluster.dir());
     cluster.start_all();
-    let history = work_under(&cluster, |progress| {
-        progress.wait_for(BETWEEN);
-        shim.fail_sync(true);
-        assert_eq!(cluster.nodes[2].wait_end().code(), Some(EXIT_FAILED_SYNC));
-        progress.wait_for(BETWEEN);
-        shim.fail_sync(false);
+    let history = run_workload(&cluster, |progress| {
+        progress.wait_for(OPS_BETWEEN_FAULTS);
+        shim.set_fsync_failure(true);
+        assert_eq!(cluster.nodes[2].wait_for_exit().code(), Some(EXIT_FAILED_SYNC));
+        progress.wait_for(OPS_BETWEEN_FAULTS);
+        shim.set_fsync_failure(false);
         cluster.restart(2);
-        progress.wait_for(BETWEEN);
+        progress.wait_for(OPS_BETWEEN_FAULTS);
     });
-    heal_and_judge("a failed sync of three", &cluster, &history);
+    converge_and_check("a failed sync of three", &cluster, &history);
 }
 
 #[test]
-fn a_program_that_reads_a_file_for_long_makes_nobody_wait() {
-    let cluster = Cluster::prepare(1, Plan::with(LONE));
+fn long_external_read_transaction_does_not_block_writes() {
+    let cluster = Cluster::prepare(1, ClusterConfig::from_toml(SINGLE_REPLICA_CONFIG));
     cluster.start_all();
     let node = &cluster.nodes[0];
-    node.http().put(&item("raw", "first"), "v").is(204);
+    node.http().put(&item_url("raw", "first"), "v").assert_status(204);
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY;
     let path = node.data_dir().join("items-00.db");
-    let reader = Connection::open_with_flags(path, flags).expect("it opens");
+    let reader = Connection::open_with_flags(path, flags).expect("open database");
     reader.execute_batch("BEGIN").expect("it begins");
     let count = |reader: &Connection| -> i64 {
         let count = reader.query_row("SELECT count(*) FROM items", [], |row| row.get(0));
         count.expect("it reads")
     };
-    let seen = count(&reader);
+    let initial_count = count(&reader);
     // Grow the WAL beyond the size at which a checkpoint waits for readers.
     let value = "x".repeat(1 << 20);
     for number in 0..150 {
-        let path = item("raw", format!("k{number}"));
-        node.http().put(&path, value.clone()).is(204);
+        let path = item_url("raw", format!("k{number}"));
+        node.http().put(&path, value.clone()).assert_status(204);
     }
-    assert_eq!(count(&reader), seen, "it still reads what was there at first");
-    let warning = "a program reads the file and does not finish";
-    eventually("the log says who holds it", || {
-        let said = node.said();
-        said.contains(warning).then_some(()).ok_or(said)
+    assert_eq!(count(&reader), initial_count, "the reader must keep its snapshot");
+    let warning = "another process holds a read transaction";
+    eventually("the blocking reader is logged", || {
+        let log = node.log_text();
+        log.contains(warning).then_some(()).ok_or(log)
     });
-    reader.execute_batch("COMMIT").expect("it ends");
+    reader.execute_batch("COMMIT").expect("commit");
     drop(reader);
-    eventually("the log is emptied again", || {
-        node.http().put(&item("raw", "more"), value.clone()).is(204);
-        let said = node.said();
-        let is_emptied = said.contains("the log of a file is emptied again");
-        is_emptied.then_some(()).ok_or(said)
+    eventually("the WAL is truncated again", || {
+        node.http().put(&item_url("raw", "more"), value.clone()).assert_status(204);
+        let log = node.log_text();
+        let is_truncated = log.contains("WAL checkpoints have resumed");
+        is_truncated.then_some(()).ok_or(log)
     });
     assert_eq!(node.stop().code(), Some(0));
     check_integrity(&node.data_dir());
 }
 
 #[test]
-fn a_node_with_a_full_disk_has_others_take_its_writes() {
-    if !available() {
+fn node_with_full_disk_forwards_writes_to_peers() {
+    if !shim_available() {
         return;
     }
-    let cluster = Cluster::prepare(3, Plan::with("[tables.raw]\nchanges = \"1h\"\n"));
-    let shims: Vec<Shim> =
-        cluster.nodes[1..].iter().map(|node| Shim::under(node, cluster.dir())).collect();
+    let cluster = Cluster::prepare(3, ClusterConfig::from_toml("[tables.raw]\nchanges = \"1h\"\n"));
+    let shims: Vec<FaultShim> =
+        cluster.nodes[1..].iter().map(|node| FaultShim::attach(node, cluster.dir())).collect();
     cluster.start_all();
     let changes = |cursor: &str| {
         let path = format!("/v1/tables/raw/changes?limit=1000&cursor={cursor}");
-        let told = cluster.at(1).get(&path).is(200).document();
-        let count = told["items"].as_array().expect("items").len();
-        (count, told["cursor"].as_str().expect("a cursor").to_owned())
+        let result = cluster.client(1).get(&path).assert_status(200).json_body();
+        let count = result["items"].as_array().expect("items").len();
+        (count, result["cursor"].as_str().expect("a cursor").to_owned())
     };
-    until("the table keeps its changes", || {
-        let told = cluster.at(1).get("/v1/tables/raw/changes");
-        told.status == 200
+    wait_until("the change feed is enabled", || {
+        let result = cluster.client(1).get("/v1/tables/raw/changes");
+        result.status == 200
     });
     let (_, mut cursor) = changes("");
-    shims[0].no_space(true);
-    let mut told = Told::default();
+    shims[0].set_disk_full(true);
+    let mut result = WriteTracker::default();
     for _ in 0..50 {
-        assert!(told.put(cluster.at(1)), "clients do not notice");
+        assert!(result.put(cluster.client(1)), "clients do not notice");
     }
-    told.check(cluster.at(0));
+    result.check(cluster.client(0));
     // The full node's change feed still returns the writes, by reading them from its peers.
-    let mut heard = 0;
-    until("who follows the table there is told of all", || {
-        let (count, next) = changes(&cursor);
-        (heard, cursor) = (heard + count, next);
-        heard >= 50
+    let mut changes_seen = 0;
+    wait_until("the change feed returns all writes", || {
+        let (count, next_cursor) = changes(&cursor);
+        (changes_seen, cursor) = (changes_seen + count, next_cursor);
+        changes_seen >= 50
     });
-    let said = cluster.nodes[1].said();
-    let times = said.matches("stores no writes until there is room").count();
-    assert_eq!(times, 1, "the log tells it once, and not for each write");
+    let log = cluster.nodes[1].log_text();
+    let log_count = log.matches("rejects writes until space is freed").count();
+    assert_eq!(log_count, 1, "the full disk must be logged once, not per write");
     // With two of three disks full, `w = 2` cannot be met.
-    shims[1].no_space(true);
-    until("no write is taken", || {
+    shims[1].set_disk_full(true);
+    wait_until("writes are rejected", || {
         // The first writes may still fit into the allocated WAL.
-        let reply = cluster.at(1).put(&item("raw", "late"), "x".repeat(VALUE_BYTES));
-        !reply.status.is_success()
+        let response = cluster.client(1).put(&item_url("raw", "late"), "x".repeat(VALUE_BYTES));
+        !response.status.is_success()
     });
     for shim in &shims {
-        shim.no_space(false);
+        shim.set_disk_full(false);
     }
-    eventually("there is room again", || {
-        let reply = cluster.at(1).put(&item("raw", "again"), "v");
-        let status = reply.status.as_u16();
+    eventually("writes succeed again", || {
+        let response = cluster.client(1).put(&item_url("raw", "again"), "v");
+        let status = response.status.as_u16();
         (status == 204).then_some(()).ok_or(status.to_string())
     });
 }
@@ -416,23 +427,25 @@ fn a_node_with_a_full_disk_has_others_take_its_writes() {
 /// A node with a full disk cannot persist its latest heartbeats, so after a restart it resembles a
 /// node restored from an old copy.
 #[test]
-fn strict_tables_go_on_when_nodes_are_started_again_after_their_disks_were_full() {
-    if !available() {
+fn strict_tables_recover_after_restart_from_full_disks() {
+    if !shim_available() {
         return;
     }
-    let cluster = Cluster::prepare(3, Plan::default());
-    let shim = |node| Shim::under(node, cluster.dir());
-    let shims: Vec<Shim> = cluster.nodes.iter().map(shim).collect();
+    let cluster = Cluster::prepare(3, ClusterConfig::default());
+    let shim = |node| FaultShim::attach(node, cluster.dir());
+    let shims: Vec<FaultShim> = cluster.nodes.iter().map(shim).collect();
     cluster.start_all();
-    let first = cluster.at(0);
-    first.put("/v1/tables/locks", r#"{"consistency":"strict"}"#).is(201);
-    let path = format!("{}?timeout_ms=30000", item("locks", "one"));
-    first.put(&path, "kept").is(204);
+    let first = cluster.client(0);
+    first.put("/v1/tables/locks", r#"{"consistency":"strict"}"#).assert_status(201);
+    let path = format!("{}?timeout_ms=30000", item_url("locks", "one"));
+    first.put(&path, "kept").assert_status(204);
     for shim in &shims[1..] {
-        shim.no_space(true);
+        shim.set_disk_full(true);
     }
     for node in &cluster.nodes[1..] {
-        until("a record finds no room", || node.data_dir().join("was-full").exists());
+        wait_until("a membership record fails to persist", || {
+            node.data_dir().join("was-full").exists()
+        });
     }
     // Keep the disks full until the nodes exceed the heartbeat counters reserved in their persisted
     // membership records.
@@ -441,9 +454,9 @@ fn strict_tables_go_on_when_nodes_are_started_again_after_their_disks_were_full(
         cluster.nodes[node].kill9();
     }
     for (node, shim) in shims.iter().enumerate().skip(1) {
-        shim.no_space(false);
+        shim.set_disk_full(false);
         cluster.restart(node);
     }
-    assert_eq!(first.get(&path).is(200).text(), "kept");
-    first.put(&path, "more").is(204);
+    assert_eq!(first.get(&path).assert_status(200).text(), "kept");
+    first.put(&path, "more").assert_status(204);
 }

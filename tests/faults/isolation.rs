@@ -6,72 +6,72 @@
 use std::fs;
 use std::process::Command;
 
-use crate::common::skipped;
+use crate::common::report_skipped;
 
 /// Environment variable set in the re-executed test. It names a marker file that the test creates,
 /// so that a wrong test name is detected.
-const INSIDE: &str = "KINFOLD_TEST_INSIDE";
+const ISOLATION_MARKER_ENV: &str = "KINFOLD_TEST_INSIDE";
 
 /// The result of trying to run a test in private namespaces.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Place {
+pub enum IsolationState {
     /// This is the child process inside the namespaces, which runs the test body.
     Inside,
     /// This is the parent process, and the child has already run the test.
-    Done,
+    CompletedInChild,
     /// This machine does not support the namespaces; a skip has been reported.
-    Impossible,
+    Unsupported,
 }
 
 /// Re-executes the named test (its path within `faults`) in private namespaces. Returns true in the
 /// child, and false in the parent once the test has run or was skipped.
 #[track_caller]
-pub fn isolated(test: &str, needs: &[&[&str]]) -> bool {
-    place(test, needs) == Place::Inside
+pub fn enter_namespaces(test: &str, probe_commands: &[&[&str]]) -> bool {
+    try_isolate(test, probe_commands) == IsolationState::Inside
 }
 
 /// Re-executes a test like [`enter_namespaces`], but distinguishes a skip, for tests that can
 /// partly run without namespaces.
 #[track_caller]
-pub fn place(test: &str, needs: &[&[&str]]) -> Place {
-    if let Some(mark) = std::env::var_os(INSIDE) {
-        fs::write(mark, test).expect("a folder for files");
-        return Place::Inside;
+pub fn try_isolate(test: &str, probe_commands: &[&[&str]]) -> IsolationState {
+    if let Some(marker) = std::env::var_os(ISOLATION_MARKER_ENV) {
+        fs::write(marker, test).expect("write marker file");
+        return IsolationState::Inside;
     }
     let flags = ["--mount", "--net"];
-    for need in needs {
-        let tried = Command::new("unshare").args(flags).args(*need).output();
-        let why = match tried {
+    for probe in probe_commands {
+        let result = Command::new("unshare").args(flags).args(*probe).output();
+        let reason = match result {
             Ok(output) if output.status.success() => continue,
             Ok(output) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
             Err(error) => error.to_string(),
         };
-        skipped(&format!("`unshare … {}`: {why}", need.join(" ")));
-        return Place::Impossible;
+        report_skipped(&format!("`unshare … {}`: {reason}", probe.join(" ")));
+        return IsolationState::Unsupported;
     }
-    let folder = tempfile::tempdir().expect("a folder");
-    let mark = folder.path().join("ran");
+    let dir = tempfile::tempdir().expect("a directory");
+    let marker = dir.path().join("ran");
     let status = Command::new("unshare")
         .args(flags)
         .arg(std::env::current_exe().expect("this binary"))
         .arg(format!("faults::{test}"))
         .args(["--exact", "--include-ignored", "--nocapture"])
-        .env(INSIDE, &mark)
+        .env(ISOLATION_MARKER_ENV, &marker)
         .status()
-        .expect("it was there a moment ago");
+        .expect("run unshare");
     assert!(status.success(), "{test} failed in its own namespaces");
-    assert!(mark.exists(), "no test is named faults::{test}");
-    Place::Done
+    assert!(marker.exists(), "no test is named faults::{test}");
+    IsolationState::CompletedInChild
 }
 
 /// Brings up the loopback interface, which is down in a new network namespace.
-pub fn loopback() {
-    run("ip", &["link", "set", "lo", "up"]);
+pub fn enable_loopback() {
+    run_command("ip", &["link", "set", "lo", "up"]);
 }
 
 /// Runs a command and asserts that it succeeds.
 #[track_caller]
-pub fn run(program: &str, args: &[&str]) {
+pub fn run_command(program: &str, args: &[&str]) {
     let output = Command::new(program)
         .args(args)
         .output()

@@ -9,24 +9,26 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::thread;
 use std::time::Duration;
 
-use kinfold::clock::{Clock, Dice, SystemClock};
+use kinfold::clock::{Clock, SeededRng, SystemClock};
 
-use super::heal::{converge, full_service};
-use super::isolation::{Place, place};
-use super::judge::{History, judge};
-use super::network::{NEEDS, Network};
-use super::shim::{Shim, available};
-use super::workload::{Progress, TABLES, read_all, work_on};
-use crate::common::{Cluster, Plan};
+use super::checker::{History, check_history};
+use super::heal::{wait_for_convergence, wait_for_recovery};
+use super::isolation::{IsolationState, try_isolate};
+use super::network::{NETWORK_PROBE_COMMANDS, TestNetwork};
+use super::shim::{FaultShim, shim_available};
+use super::workload::{
+    WORKLOAD_TABLES, WorkloadProgress, read_final_state, run_workload_with_prefix,
+};
+use crate::common::{Cluster, ClusterConfig};
 
-const NAME: &str = "long::faults_at_random";
-const NODES: usize = 4;
-const STEPS: usize = 8;
+const TEST_NAME: &str = "long::faults_at_random";
+const NODE_COUNT: usize = 4;
+const FAULT_STEPS_PER_ROUND: usize = 8;
 /// Number of operations that must succeed between two faults.
-const BETWEEN: usize = 30;
+const OPS_BETWEEN_FAULTS: usize = 30;
 /// Maximum duration of a fault, chosen to exceed all timeouts.
-const LONGEST_MS: u64 = 7_000;
-const FURTHEST_S: u64 = 2 * 3_600;
+const MAX_FAULT_DURATION_MS: u64 = 7_000;
+const MAX_CLOCK_OFFSET_S: u64 = 2 * 3_600;
 
 /// A kind of fault that the soak test can inject.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -38,41 +40,41 @@ enum Fault {
     FailedSync,
     ClockStep,
     Wipe,
-    Alone,
-    OneWay,
-    Pair,
-    Halves,
+    IsolateNode,
+    OneWayPartition,
+    CutLink,
+    SplitInHalves,
 }
 
 /// Injects random faults into a cluster and records recovery times.
-struct Faults {
-    network: Option<Network>,
-    shims: Vec<Shim>,
-    dice: Dice,
+struct FaultInjector {
+    network: Option<TestNetwork>,
+    shims: Vec<FaultShim>,
+    rng: SeededRng,
     /// Whether a disk was wiped since the cluster last converged. A second wipe could destroy the
     /// last replica of a write.
     wiped: bool,
     counts: BTreeMap<Fault, u64>,
     /// For each step, the fault names and the time that the cluster took to recover.
-    recoveries: Vec<(String, Duration)>,
+    recovery_times: Vec<(String, Duration)>,
 }
 
-impl Faults {
-    fn below(&mut self, bound: u64) -> u64 {
-        self.dice.next_u64() % bound
+impl FaultInjector {
+    fn random_below(&mut self, bound: u64) -> u64 {
+        self.rng.next_u64() % bound
     }
 
-    fn possible(&self) -> Vec<Fault> {
+    fn available_faults(&self) -> Vec<Fault> {
         use Fault::{
-            Alone, ClockStep, FailedSync, FullDisk, Halves, Kill, KillAll, OneWay, Pair, Pause,
-            Wipe,
+            ClockStep, CutLink, FailedSync, FullDisk, IsolateNode, Kill, KillAll, OneWayPartition,
+            Pause, SplitInHalves, Wipe,
         };
         let mut faults = vec![Kill, Kill, KillAll, Pause, Pause];
         if !self.shims.is_empty() {
             faults.extend([FullDisk, FailedSync, ClockStep]);
         }
         if self.network.is_some() {
-            faults.extend([Alone, OneWay, Pair, Halves]);
+            faults.extend([IsolateNode, OneWayPartition, CutLink, SplitInHalves]);
         }
         if !self.wiped {
             faults.push(Wipe);
@@ -84,75 +86,75 @@ impl Faults {
     /// recovery.
     fn step(&mut self, cluster: &Cluster) {
         let clock = SystemClock::new();
-        let first = self.below(NODES as u64) as usize;
+        let first = self.random_below(NODE_COUNT as u64) as usize;
         let mut faults = Vec::new();
-        for turn in 0..1 + self.below(2) as usize {
-            let possible = self.possible();
-            let fault = possible[self.below(possible.len() as u64) as usize];
+        for index in 0..1 + self.random_below(2) as usize {
+            let available_faults = self.available_faults();
+            let fault = available_faults[self.random_below(available_faults.len() as u64) as usize];
             // `KillAll` affects every node, so it is never combined with another fault.
             if faults.iter().any(|(other, _)| *other == Fault::KillAll)
                 || (fault == Fault::KillAll && !faults.is_empty())
             {
                 continue;
             }
-            faults.push((fault, (first + turn) % NODES));
+            faults.push((fault, (first + index) % NODE_COUNT));
         }
         let names: Vec<String> = faults.iter().map(|(fault, _)| format!("{fault:?}")).collect();
         let names = names.join(" + ");
         for &(fault, node) in &faults {
             *self.counts.entry(fault).or_default() += 1;
-            self.begin(cluster, fault, node);
+            self.inject(cluster, fault, node);
         }
-        let length = Duration::from_millis(200 + self.below(LONGEST_MS - 200));
-        thread::sleep(length);
+        let duration = Duration::from_millis(200 + self.random_below(MAX_FAULT_DURATION_MS - 200));
+        thread::sleep(duration);
         for &(fault, node) in &faults {
-            self.end(cluster, fault, node);
+            self.heal(cluster, fault, node);
         }
-        full_service(cluster);
-        let took = Duration::from_millis(clock.now().monotonic_ms);
-        println!("{names} at {first}: {length:?} long, full service after {took:?}");
-        self.recoveries.push((names, took.saturating_sub(length)));
+        wait_for_recovery(cluster);
+        let elapsed = Duration::from_millis(clock.now().monotonic_ms);
+        println!("{names} at {first}: {duration:?} long, full service after {elapsed:?}");
+        self.recovery_times.push((names, elapsed.saturating_sub(duration)));
     }
 
-    fn begin(&mut self, cluster: &Cluster, fault: Fault, node: usize) {
-        let other = (node + 1 + self.below(NODES as u64 - 1) as usize) % NODES;
-        let offset = self.below(2 * FURTHEST_S) as i64 - FURTHEST_S as i64;
+    fn inject(&mut self, cluster: &Cluster, fault: Fault, node: usize) {
+        let other = (node + 1 + self.random_below(NODE_COUNT as u64 - 1) as usize) % NODE_COUNT;
+        let offset = self.random_below(2 * MAX_CLOCK_OFFSET_S) as i64 - MAX_CLOCK_OFFSET_S as i64;
         let nodes = &cluster.nodes;
         let network = self.network.as_mut();
         match fault {
             Fault::Kill => nodes[node].kill9(),
             Fault::KillAll => nodes.iter().for_each(|node| node.kill9()),
             Fault::Pause => nodes[node].pause(),
-            Fault::FullDisk => self.shims[node].no_space(true),
-            Fault::FailedSync => self.shims[node].fail_sync(true),
-            Fault::ClockStep => self.shims[node].clock_off_by(offset),
+            Fault::FullDisk => self.shims[node].set_disk_full(true),
+            Fault::FailedSync => self.shims[node].set_fsync_failure(true),
+            Fault::ClockStep => self.shims[node].set_clock_offset(offset),
             Fault::Wipe => {
                 nodes[node].kill9();
-                nodes[node].forget();
+                nodes[node].wipe_data();
                 self.wiped = true;
             }
-            Fault::Alone => network.expect("possible").split(&[node]),
-            Fault::OneWay => network.expect("possible").cut_one_way(node, other),
-            Fault::Pair => network.expect("possible").cut(node, other),
-            Fault::Halves => network.expect("possible").split(&[node, other]),
+            Fault::IsolateNode => network.expect("possible").split(&[node]),
+            Fault::OneWayPartition => network.expect("possible").cut_one_way(node, other),
+            Fault::CutLink => network.expect("possible").cut(node, other),
+            Fault::SplitInHalves => network.expect("possible").split(&[node, other]),
         }
     }
 
-    fn end(&mut self, cluster: &Cluster, fault: Fault, node: usize) {
+    fn heal(&mut self, cluster: &Cluster, fault: Fault, node: usize) {
         let nodes = &cluster.nodes;
         match fault {
             Fault::Kill | Fault::Wipe => nodes[node].start(),
             Fault::KillAll => nodes.iter().for_each(|node| node.start()),
             Fault::Pause => nodes[node].resume(),
-            Fault::FullDisk => self.shims[node].no_space(false),
+            Fault::FullDisk => self.shims[node].set_disk_full(false),
             Fault::FailedSync => {
-                assert_eq!(nodes[node].wait_end().code(), Some(74));
-                self.shims[node].fail_sync(false);
+                assert_eq!(nodes[node].wait_for_exit().code(), Some(74));
+                self.shims[node].set_fsync_failure(false);
                 nodes[node].start();
             }
             // A clock step is not reverted.
             Fault::ClockStep => {}
-            Fault::Alone | Fault::OneWay | Fault::Pair | Fault::Halves => {
+            Fault::IsolateNode | Fault::OneWayPartition | Fault::CutLink | Fault::SplitInHalves => {
                 if let Some(network) = self.network.as_mut() {
                     network.heal();
                 }
@@ -162,16 +164,16 @@ impl Faults {
 }
 
 /// Parses an environment variable as a number. Returns `None` if it is unset.
-fn told(name: &str) -> Option<u64> {
+fn env_number(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
-    Some(text.parse().unwrap_or_else(|_| panic!("{name} is no number: {text:?}")))
+    Some(text.parse().unwrap_or_else(|_| panic!("{name} is not a number: {text:?}")))
 }
 
-fn spread(of: &[Duration]) -> String {
-    let mut sorted = of.to_vec();
+fn format_median_and_max(durations: &[Duration]) -> String {
+    let mut sorted = durations.to_vec();
     sorted.sort_unstable();
     match (sorted.get(sorted.len() / 2), sorted.last()) {
-        (Some(half), Some(most)) => format!("p50 {half:?}, at most {most:?}"),
+        (Some(median), Some(max)) => format!("p50 {median:?}, at most {max:?}"),
         _ => "none".to_owned(),
     }
 }
@@ -179,86 +181,92 @@ fn spread(of: &[Duration]) -> String {
 #[test]
 #[ignore = "long tier"]
 fn faults_at_random() {
-    let network = match place(NAME, NEEDS) {
-        Place::Done => return,
-        Place::Inside => Some(Network::new(NODES)),
+    let network = match try_isolate(TEST_NAME, NETWORK_PROBE_COMMANDS) {
+        IsolationState::CompletedInChild => return,
+        IsolationState::Inside => Some(TestNetwork::new(NODE_COUNT)),
         // Without network namespaces, run only the other faults.
-        Place::Impossible => None,
+        IsolationState::Unsupported => None,
     };
-    let minutes = told("KINFOLD_FAULTS_MINUTES").unwrap_or(1);
-    let seed = told("KINFOLD_FAULTS_SEED").unwrap_or_else(|| Dice::from_system().next_u64());
-    println!("{minutes} minutes of faults; KINFOLD_FAULTS_SEED={seed} plays them again");
-    let plan = Plan::with(TABLES);
+    let minutes = env_number("KINFOLD_FAULTS_MINUTES").unwrap_or(1);
+    let seed =
+        env_number("KINFOLD_FAULTS_SEED").unwrap_or_else(|| SeededRng::from_system().next_u64());
+    println!("{minutes} minutes of faults; KINFOLD_FAULTS_SEED={seed} replays them");
+    let config = ClusterConfig::from_toml(WORKLOAD_TABLES);
     let cluster = match &network {
-        Some(network) => network.prepare(plan),
-        None => Cluster::prepare(NODES, plan),
+        Some(network) => network.prepare(config),
+        None => Cluster::prepare(NODE_COUNT, config),
     };
     let mut shims = Vec::new();
-    if available() {
+    if shim_available() {
         for (index, node) in cluster.nodes.iter().enumerate() {
-            let under = network.as_ref().map(|network| network.under(index));
-            shims.push(Shim::with(node, cluster.dir(), under.unwrap_or_default()));
+            let wrapper = network.as_ref().map(|network| network.nsenter_command(index));
+            shims.push(FaultShim::attach_with_wrapper(
+                node,
+                cluster.dir(),
+                wrapper.unwrap_or_default(),
+            ));
         }
     }
     cluster.start_all();
-    let mut faults = Faults {
+    let mut injector = FaultInjector {
         network,
         shims,
-        dice: Dice::from_seed(seed),
+        rng: SeededRng::from_seed(seed),
         wiped: false,
         counts: BTreeMap::new(),
-        recoveries: Vec::new(),
+        recovery_times: Vec::new(),
     };
     let clock = SystemClock::new();
     let mut rounds: Vec<History> = Vec::new();
-    let mut converged = Vec::new();
+    let mut convergence_times = Vec::new();
     while clock.now().monotonic_ms < minutes * 60_000 {
-        let keys = format!("r{}-", rounds.len());
-        let history = work_on(&keys, &cluster, |progress: &Progress| {
-            for _ in 0..STEPS {
-                progress.wait_for(BETWEEN);
-                faults.step(&cluster);
-            }
-            progress.wait_for(BETWEEN);
-        });
+        let key_prefix = format!("r{}-", rounds.len());
+        let history =
+            run_workload_with_prefix(&key_prefix, &cluster, |progress: &WorkloadProgress| {
+                for _ in 0..FAULT_STEPS_PER_ROUND {
+                    progress.wait_for(OPS_BETWEEN_FAULTS);
+                    injector.step(&cluster);
+                }
+                progress.wait_for(OPS_BETWEEN_FAULTS);
+            });
         rounds.push(history);
         let paths: BTreeSet<&str> = rounds.iter().flat_map(History::paths).collect();
-        converged.push(converge(&cluster, paths));
-        faults.wiped = false;
+        convergence_times.push(wait_for_convergence(&cluster, paths));
+        injector.wiped = false;
         for (round, history) in rounds.iter().enumerate() {
             for node in &cluster.nodes {
-                let verdict = judge(history, &read_all(node.http(), history));
+                let report = check_history(history, &read_final_state(node.http(), history));
                 if round + 1 == rounds.len() && node.name == "a" {
-                    println!("round {round}: {verdict}");
+                    println!("round {round}: {report}");
                 }
                 assert!(
-                    verdict.wrong.is_empty(),
+                    report.violations.is_empty(),
                     "KINFOLD_FAULTS_SEED={seed}, round {round} as node {} sees it after {} more: \
-                     {verdict}\n{}",
+                     {report}\n{}",
                     node.name,
                     rounds.len() - 1 - round,
-                    verdict.wrong.join("\n")
+                    report.violations.join("\n")
                 );
             }
         }
     }
-    let mut all = History::default();
-    rounds.into_iter().for_each(|history| all.extend(history));
-    let (operations, available) = all.availability();
+    let mut combined = History::default();
+    rounds.into_iter().for_each(|history| combined.extend(history));
+    let (operations, available) = combined.availability();
     println!(
-        "seed {seed}: {} rounds, {operations} operations, {:.2} % of them went well ({:?})",
-        converged.len(),
+        "seed {seed}: {} rounds, {operations} operations, {:.2} % succeeded ({:?})",
+        convergence_times.len(),
         available * 100.0,
-        all.tally
+        combined.operation_counts
     );
-    println!("faults: {:?}", faults.counts);
-    println!("healed → converged: {}", spread(&converged));
+    println!("faults: {:?}", injector.counts);
+    println!("healed → converged: {}", format_median_and_max(&convergence_times));
     let mut by_kind: BTreeMap<&str, Vec<Duration>> = BTreeMap::new();
-    for (kind, took) in &faults.recoveries {
-        by_kind.entry(kind).or_default().push(*took);
+    for (kind, elapsed) in &injector.recovery_times {
+        by_kind.entry(kind).or_default().push(*elapsed);
     }
     println!("end of a fault → full service:");
-    for (kind, took) in by_kind {
-        println!("  {kind}: {} times, {}", took.len(), spread(&took));
+    for (kind, elapsed) in by_kind {
+        println!("  {kind}: {} times, {}", elapsed.len(), format_median_and_max(&elapsed));
     }
 }

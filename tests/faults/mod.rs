@@ -13,23 +13,23 @@
 //! faults::long`. `KINFOLD_FAULTS_SEED` replays a seed's faults, though not their exact
 //! interleaving with client requests.
 
+mod checker;
 mod clocks;
-mod crowds;
+mod delayed_requests;
+mod disk_loss;
 mod disks;
+mod external_readers;
 pub mod heal;
 mod isolation;
-mod judge;
 mod kills;
-mod late;
 mod long;
-mod looks;
-mod names;
 mod network;
+mod overload;
 mod partitions;
 mod pauses;
 mod power;
 mod shim;
 mod strict;
 mod strict_faults;
-mod wiped;
+mod table_creation;
 mod workload;

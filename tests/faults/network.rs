@@ -16,11 +16,11 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::process::{Child, Command, Stdio};
 
-use super::isolation::{loopback, run};
-use crate::common::{Cluster, Launch, Plan};
+use super::isolation::{enable_loopback, run_command};
+use crate::common::{Cluster, ClusterConfig, LaunchOptions};
 
 /// Commands that must succeed in a scratch namespace for the network tests to run.
-pub const NEEDS: &[&[&str]] = &[
+pub const NETWORK_PROBE_COMMANDS: &[&[&str]] = &[
     &["ip", "link", "add", "x", "type", "veth", "peer", "name", "y"],
     &["ip", "rule", "add", "from", "10.0.0.1", "to", "10.0.0.2", "blackhole"],
     &["unshare", "--net", "true"],
@@ -28,112 +28,133 @@ pub const NEEDS: &[&[&str]] = &[
 ];
 
 /// The port on which every node listens, each in its own namespace.
-const PORT: u16 = 8101;
+const NODE_PORT: u16 = 8101;
 
 /// The virtual network of a test cluster.
-pub struct Network {
+pub struct TestNetwork {
     /// One process per node that keeps its namespace alive until the test process exits.
-    holders: Vec<Child>,
-    cut: BTreeSet<(usize, usize)>,
+    namespace_holders: Vec<Child>,
+    cut_links: BTreeSet<(usize, usize)>,
 }
 
 fn address(node: usize) -> String {
     format!("10.77.{}.2", node + 1)
 }
 
-impl Network {
+impl TestNetwork {
     /// Creates a network namespace and a veth link for each node.
     pub fn new(nodes: usize) -> Self {
-        loopback();
+        enable_loopback();
         fs::write("/proc/sys/net/ipv4/ip_forward", "1").expect("a namespace of our own");
-        let holders = (0..nodes).map(Network::lay).collect();
-        Network { holders, cut: BTreeSet::new() }
+        let namespace_holders = (0..nodes).map(TestNetwork::create_namespace).collect();
+        TestNetwork { namespace_holders, cut_links: BTreeSet::new() }
     }
 
-    fn lay(node: usize) -> Child {
+    fn create_namespace(node: usize) -> Child {
         // `cat` blocks on stdin, and so keeps the namespace alive until this process exits.
         let holder = Command::new("unshare")
             .args(["--net", "sh", "-c", "echo here; exec cat"])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
-            .expect("it was tried");
+            .expect("spawn unshare");
         let mut holder = holder;
-        let mut first = [0];
-        let out = holder.stdout.as_mut().expect("it was asked for");
-        std::io::Read::read_exact(out, &mut first).expect("it is in its namespace");
+        let mut ready_byte = [0];
+        let stdout = holder.stdout.as_mut().expect("stdout is piped");
+        std::io::Read::read_exact(stdout, &mut ready_byte).expect("the namespace is created");
         let pid = holder.id().to_string();
-        let (near, far) = (format!("kf{node}"), "eth0");
-        run("ip", &["link", "add", &near, "type", "veth", "peer", "name", far, "netns", &pid]);
+        let (router_interface, node_interface) = (format!("kf{node}"), "eth0");
+        run_command(
+            "ip",
+            &[
+                "link",
+                "add",
+                &router_interface,
+                "type",
+                "veth",
+                "peer",
+                "name",
+                node_interface,
+                "netns",
+                &pid,
+            ],
+        );
         let gateway = format!("10.77.{}.1", node + 1);
-        run("ip", &["addr", "add", &format!("{gateway}/30"), "dev", &near]);
-        run("ip", &["link", "set", &near, "up"]);
-        let there = |args: &[&str]| {
-            run("nsenter", &[&["--net", "--target", &pid, "ip"], args].concat());
+        run_command("ip", &["addr", "add", &format!("{gateway}/30"), "dev", &router_interface]);
+        run_command("ip", &["link", "set", &router_interface, "up"]);
+        let ip_in_namespace = |args: &[&str]| {
+            run_command("nsenter", &[&["--net", "--target", &pid, "ip"], args].concat());
         };
-        there(&["link", "set", "lo", "up"]);
-        there(&["addr", "add", &format!("{}/30", address(node)), "dev", far]);
-        there(&["link", "set", far, "up"]);
-        there(&["route", "add", "default", "via", &gateway]);
+        ip_in_namespace(&["link", "set", "lo", "up"]);
+        ip_in_namespace(&["addr", "add", &format!("{}/30", address(node)), "dev", node_interface]);
+        ip_in_namespace(&["link", "set", node_interface, "up"]);
+        ip_in_namespace(&["route", "add", "default", "via", &gateway]);
         holder
     }
 
     /// Returns a command prefix that runs a process in a node's network namespace.
-    pub fn under(&self, node: usize) -> Vec<String> {
-        let pid = self.holders[node].id().to_string();
+    pub fn nsenter_command(&self, node: usize) -> Vec<String> {
+        let pid = self.namespace_holders[node].id().to_string();
         ["nsenter", "--net", "--target", &pid].map(str::to_owned).into()
     }
 
     /// Prepares a cluster on this network without starting it.
-    pub fn prepare(&self, plan: Plan) -> Cluster {
-        let places = (0..self.holders.len()).map(|node| (address(node), PORT)).collect();
-        let cluster = Cluster::prepare_at(places, plan);
+    pub fn prepare(&self, config: ClusterConfig) -> Cluster {
+        let addresses =
+            (0..self.namespace_holders.len()).map(|node| (address(node), NODE_PORT)).collect();
+        let cluster = Cluster::prepare_at(addresses, config);
         for (index, node) in cluster.nodes.iter().enumerate() {
-            node.set_launch(Launch { under: self.under(index), ..Launch::default() });
+            node.set_launch(LaunchOptions {
+                wrapper: self.nsenter_command(index),
+                ..LaunchOptions::default()
+            });
         }
         cluster
     }
 
     /// Drops all packets from one node to another.
     pub fn cut_one_way(&mut self, from: usize, to: usize) {
-        if self.cut.insert((from, to)) {
-            Network::rule("add", from, to);
+        if self.cut_links.insert((from, to)) {
+            TestNetwork::blackhole_rule("add", from, to);
         }
     }
 
     /// Drops packets between two nodes in both directions.
-    pub fn cut(&mut self, one: usize, other: usize) {
-        self.cut_one_way(one, other);
-        self.cut_one_way(other, one);
+    pub fn cut(&mut self, node: usize, peer: usize) {
+        self.cut_one_way(node, peer);
+        self.cut_one_way(peer, node);
     }
 
     /// Partitions the given nodes from all others.
     pub fn split(&mut self, side: &[usize]) {
-        for &one in side {
-            for other in (0..self.holders.len()).filter(|other| !side.contains(other)) {
-                self.cut(one, other);
+        for &node in side {
+            for peer in (0..self.namespace_holders.len()).filter(|peer| !side.contains(peer)) {
+                self.cut(node, peer);
             }
         }
     }
 
     /// Restores all cut links.
     pub fn heal(&mut self) {
-        for (from, to) in std::mem::take(&mut self.cut) {
-            Network::rule("del", from, to);
+        for (from, to) in std::mem::take(&mut self.cut_links) {
+            TestNetwork::blackhole_rule("del", from, to);
         }
     }
 
-    fn rule(what: &str, from: usize, to: usize) {
-        run("ip", &["rule", what, "from", &address(from), "to", &address(to), "blackhole"]);
+    fn blackhole_rule(action: &str, from: usize, to: usize) {
+        run_command(
+            "ip",
+            &["rule", action, "from", &address(from), "to", &address(to), "blackhole"],
+        );
     }
 }
 
-impl Drop for Network {
+impl Drop for TestNetwork {
     fn drop(&mut self) {
-        for holder in &mut self.holders {
+        for holder in &mut self.namespace_holders {
             // Ignore errors: the process may have exited when its stdin closed.
-            let _ended = holder.kill();
-            let _ended = holder.wait();
+            let _result = holder.kill();
+            let _result = holder.wait();
         }
     }
 }

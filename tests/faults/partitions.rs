@@ -5,132 +5,145 @@ use kinfold::clock::{Clock, SystemClock};
 
 use serde_json::json;
 
-use super::heal::full_service;
-use super::isolation::isolated;
-use super::network::{NEEDS, Network};
-use super::workload::{TABLES, heal_and_judge, work_under};
-use crate::common::http::with;
-use crate::common::{Expect, Plan, Request, eventually, item};
+use super::heal::wait_for_recovery;
+use super::isolation::enter_namespaces;
+use super::network::{NETWORK_PROBE_COMMANDS, TestNetwork};
+use super::workload::{WORKLOAD_TABLES, converge_and_check, run_workload};
+use crate::common::http::with_header;
+use crate::common::{ClusterConfig, Request, ResponseExt, eventually, item_url};
 
 /// Number of operations that must succeed between two faults.
-const BETWEEN: usize = 60;
+const OPS_BETWEEN_FAULTS: usize = 60;
 
 #[test]
-fn networks_are_cut() {
-    if !isolated("partitions::networks_are_cut", NEEDS) {
+fn partitions_lose_no_acknowledged_write() {
+    if !enter_namespaces(
+        "partitions::partitions_lose_no_acknowledged_write",
+        NETWORK_PROBE_COMMANDS,
+    ) {
         return;
     }
-    let mut network = Network::new(4);
-    let cluster = network.prepare(Plan::with(TABLES));
+    let mut network = TestNetwork::new(4);
+    let cluster = network.prepare(ClusterConfig::from_toml(WORKLOAD_TABLES));
     cluster.start_all();
     let clock = SystemClock::new();
-    let history = work_under(&cluster, |progress| {
-        let during = |name: &str, network: &mut Network, seen: &[(usize, usize)]| {
-            let begun_ms = clock.now().monotonic_ms;
-            for &(by, of) in seen {
-                cluster.wait_seen(by, of, false);
+    let history = run_workload(&cluster, |progress| {
+        let run_then_heal = |name: &str,
+                             network: &mut TestNetwork,
+                             expected_down: &[(usize, usize)]| {
+            let start_ms = clock.now().monotonic_ms;
+            for &(observer, target) in expected_down {
+                cluster.wait_for_peer_status(observer, target, false);
             }
-            let noticed_ms = clock.now().monotonic_ms - begun_ms;
-            progress.wait_for(BETWEEN);
+            let detection_ms = clock.now().monotonic_ms - start_ms;
+            progress.wait_for(OPS_BETWEEN_FAULTS);
             network.heal();
-            let whole = full_service(&cluster);
-            println!("{name}: noticed after {noticed_ms} ms; healed → full service {whole:?}");
-            progress.wait_for(BETWEEN);
+            let recovery_time = wait_for_recovery(&cluster);
+            println!(
+                "{name}: noticed after {detection_ms} ms; healed → full service {recovery_time:?}"
+            );
+            progress.wait_for(OPS_BETWEEN_FAULTS);
         };
-        progress.wait_for(BETWEEN);
+        progress.wait_for(OPS_BETWEEN_FAULTS);
 
         network.split(&[0]);
-        during("a node alone", &mut network, &[(0, 1), (1, 0), (2, 0)]);
+        run_then_heal("a node alone", &mut network, &[(0, 1), (1, 0), (2, 0)]);
 
         // Split the four nodes evenly, so that neither side has a majority.
         network.split(&[0, 1]);
-        during("two and two", &mut network, &[(0, 2), (3, 1)]);
+        run_then_heal("two and two", &mut network, &[(0, 2), (3, 1)]);
 
         // Asymmetric partition: packets from node 1 to node 2 are dropped, but not the reverse.
         network.cut_one_way(1, 2);
         // Node 2 receives no heartbeats from node 1, so it marks node 1 down.
-        during("one way", &mut network, &[(2, 1)]);
+        run_then_heal("one way", &mut network, &[(2, 1)]);
 
         // Partial partition: nodes 0 and 1 cannot reach each other, but both reach 2 and 3.
         network.cut(0, 1);
-        cluster.wait_seen(0, 1, false);
-        cluster.wait_seen(1, 0, false);
+        cluster.wait_for_peer_status(0, 1, false);
+        cluster.wait_for_peer_status(1, 0, false);
         for node in [0, 1] {
-            assert_eq!(cluster.nodes[node].sees_up(), Ok(3), "the others are there");
-            for turn in 0..20 {
-                let path = item("raw", format!("beside-{node}-{turn}"));
+            assert_eq!(cluster.nodes[node].live_member_count(), Ok(3), "the others are there");
+            for index in 0..20 {
+                let path = item_url("raw", format!("beside-{node}-{index}"));
                 eventually("a write beside the cut", || {
-                    let reply = cluster
-                        .at(node)
+                    let response = cluster
+                        .client(node)
                         .try_send(Request::put(path.clone(), "v"))
                         .map_err(|error| error.to_string())?;
-                    match reply.status.as_u16() {
+                    match response.status.as_u16() {
                         204 => Ok(()),
-                        other => Err(format!("{other}: {}", reply.problem().detail)),
+                        other => Err(format!("{other}: {}", response.problem().detail)),
                     }
                 });
             }
         }
-        during("two that do not see each other", &mut network, &[(0, 1)]);
+        run_then_heal("two that do not see each other", &mut network, &[(0, 1)]);
     });
     for node in [0, 1] {
-        for turn in 0..20 {
-            let path = item("raw", format!("beside-{node}-{turn}"));
-            cluster.at(1 - node).get(&path).is(200);
+        for index in 0..20 {
+            let path = item_url("raw", format!("beside-{node}-{index}"));
+            cluster.client(1 - node).get(&path).assert_status(200);
         }
     }
-    heal_and_judge("partitions", &cluster, &history);
+    converge_and_check("partitions", &cluster, &history);
 }
 
 /// Number of unrelated operations that each node applies while it is isolated.
-const OTHERS: usize = 20;
+const EXTRA_OPS_PER_NODE: usize = 20;
 
 /// A client retries the same operation on each of three mutually partitioned nodes.
 #[test]
-fn what_several_nodes_apart_carried_out_counts_once() {
-    if !isolated("partitions::what_several_nodes_apart_carried_out_counts_once", NEEDS) {
+fn retry_on_partitioned_nodes_is_deduplicated() {
+    if !enter_namespaces(
+        "partitions::retry_on_partitioned_nodes_is_deduplicated",
+        NETWORK_PROBE_COMMANDS,
+    ) {
         return;
     }
-    let mut network = Network::new(3);
-    let cluster = network.prepare(Plan::with(TABLES));
+    let mut network = TestNetwork::new(3);
+    let cluster = network.prepare(ClusterConfig::from_toml(WORKLOAD_TABLES));
     cluster.start_all();
-    let counter = item("counters", "apart");
-    let cart = item("carts", "apart");
+    let counter = item_url("counters", "apart");
+    let cart = item_url("carts", "apart");
     let send = |node: usize, item: &str, query: &str, operation: &str, key: &str| {
         let path = format!("{item}/operations?{query}");
         let request = Request::post(&path, operation.to_owned());
-        cluster.at(node).send(with(request, "idempotency-key", key))
+        cluster.client(node).send(with_header(request, "idempotency-key", key))
     };
 
     network.split(&[0]);
     network.cut(1, 2);
     for node in 0..3 {
         for other in (0..3).filter(|other| *other != node) {
-            cluster.wait_seen(node, other, false);
+            cluster.wait_for_peer_status(node, other, false);
         }
     }
     for node in 0..3 {
-        send(node, &counter, "r=1&timeout_ms=1000", r#"{"add":100}"#, "again").is(504);
-        send(node, &cart, "r=1&timeout_ms=1000", r#"{"add":"fig"}"#, "again").is(504);
-        for other in 0..OTHERS {
+        send(node, &counter, "r=1&timeout_ms=1000", r#"{"add":100}"#, "again").assert_status(504);
+        send(node, &cart, "r=1&timeout_ms=1000", r#"{"add":"fig"}"#, "again").assert_status(504);
+        for other in 0..EXTRA_OPS_PER_NODE {
             let key = format!("{node} {other}");
-            send(node, &counter, "r=1&w=1", r#"{"add":1}"#, &key).is(200);
-            send(node, &cart, "r=1&w=1", r#"{"add":"nut"}"#, &key).is(200);
+            send(node, &counter, "r=1&w=1", r#"{"add":1}"#, &key).assert_status(200);
+            send(node, &cart, "r=1&w=1", r#"{"add":"nut"}"#, &key).assert_status(200);
         }
     }
     network.heal();
-    full_service(&cluster);
+    wait_for_recovery(&cluster);
     for node in 0..3 {
         eventually("each addition counts once", || {
-            let shown = |path: &str| {
-                let reply = cluster.at(node).get(&format!("{path}?r=all"));
-                (reply.status == 200).then(|| reply.document())
+            let observed = |path: &str| {
+                let response = cluster.client(node).get(&format!("{path}?r=all"));
+                (response.status == 200).then(|| response.json_body())
             };
-            let shown = (shown(&counter), shown(&cart));
-            let wanted = (json!(100 + 3 * OTHERS), json!({"fig": 1, "nut": 3 * OTHERS}));
-            match shown == (Some(wanted.0.clone()), Some(wanted.1.clone())) {
+            let observed = (observed(&counter), observed(&cart));
+            let expected = (
+                json!(100 + 3 * EXTRA_OPS_PER_NODE),
+                json!({"fig": 1, "nut": 3 * EXTRA_OPS_PER_NODE}),
+            );
+            match observed == (Some(expected.0.clone()), Some(expected.1.clone())) {
                 true => Ok(()),
-                false => Err(format!("{shown:?} instead of {wanted:?}")),
+                false => Err(format!("{observed:?} instead of {expected:?}")),
             }
         });
     }
@@ -139,37 +152,37 @@ fn what_several_nodes_apart_carried_out_counts_once() {
 /// An operation's first attempt is stored on an isolated node, while its retry succeeds on the
 /// majority side and the cart is then deleted.
 #[test]
-fn a_cart_that_was_ordered_does_not_come_back() {
-    let name = "partitions::a_cart_that_was_ordered_does_not_come_back";
-    if !isolated(name, NEEDS) {
+fn duplicate_attempt_does_not_resurrect_deleted_cart() {
+    let name = "partitions::duplicate_attempt_does_not_resurrect_deleted_cart";
+    if !enter_namespaces(name, NETWORK_PROBE_COMMANDS) {
         return;
     }
-    let mut network = Network::new(3);
-    let cluster = network.prepare(Plan::with(TABLES));
+    let mut network = TestNetwork::new(3);
+    let cluster = network.prepare(ClusterConfig::from_toml(WORKLOAD_TABLES));
     cluster.start_all();
-    let cart = item("carts", "ordered");
-    let add = |node: usize, query: &str, thing: &str| {
+    let cart = item_url("carts", "ordered");
+    let add = |node: usize, query: &str, product: &str| {
         let path = format!("{cart}/operations?{query}");
-        let request = Request::post(&path, json!({"add": thing}).to_string());
-        cluster.at(node).send(with(request, "idempotency-key", thing))
+        let request = Request::post(&path, json!({"add": product}).to_string());
+        cluster.client(node).send(with_header(request, "idempotency-key", product))
     };
-    add(1, "w=all", "apple").is(200);
+    add(1, "w=all", "apple").assert_status(200);
 
     network.split(&[0]);
     for other in [1, 2] {
-        cluster.wait_seen(0, other, false);
-        cluster.wait_seen(other, 0, false);
+        cluster.wait_for_peer_status(0, other, false);
+        cluster.wait_for_peer_status(other, 0, false);
     }
-    add(0, "r=1&timeout_ms=1000", "pear").is(504);
-    add(1, "r=2", "pear").is(200);
-    cluster.at(1).delete(&cart).is(204);
+    add(0, "r=1&timeout_ms=1000", "pear").assert_status(504);
+    add(1, "r=2", "pear").assert_status(200);
+    cluster.client(1).delete(&cart).assert_status(204);
 
     network.heal();
-    full_service(&cluster);
+    wait_for_recovery(&cluster);
     for node in 0..3 {
         eventually("all nodes are read, and have no cart", || {
-            let reply = cluster.at(node).get(&format!("{cart}?r=all"));
-            match reply.status.as_u16() {
+            let response = cluster.client(node).get(&format!("{cart}?r=all"));
+            match response.status.as_u16() {
                 404 => Ok(()),
                 status => Err(format!("it is {status}")),
             }

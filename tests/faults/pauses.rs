@@ -6,100 +6,101 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::workload::{TABLES, heal_and_judge, work_under};
-use crate::common::{Cluster, Plan};
+use super::workload::{WORKLOAD_TABLES, converge_and_check, run_workload};
+use crate::common::{Cluster, ClusterConfig};
 
 /// A pause that must not trigger the failure detector.
-const SHORT: Duration = Duration::from_secs(2);
+const SHORT_PAUSE: Duration = Duration::from_secs(2);
 /// Number of operations that must succeed between two faults.
-const BETWEEN: usize = 60;
+const OPS_BETWEEN_FAULTS: usize = 60;
 
 /// Counts how often the observer nodes mark any member as down while `action` runs.
-fn deaths_seen(cluster: &Cluster, watchers: &[usize], during: impl FnOnce()) -> u64 {
-    let (stop, deaths) = (AtomicBool::new(false), AtomicU64::new(0));
+fn count_down_transitions(cluster: &Cluster, observers: &[usize], action: impl FnOnce()) -> u64 {
+    let (stop, down_transitions) = (AtomicBool::new(false), AtomicU64::new(0));
     thread::scope(|scope| {
-        for &watcher in watchers {
-            let (stop, deaths) = (&stop, &deaths);
+        for &observer in observers {
+            let (stop, down_transitions) = (&stop, &down_transitions);
             scope.spawn(move || {
                 let mut was_up = vec![true; cluster.nodes.len()];
                 while !stop.load(Ordering::Relaxed) {
-                    if let Ok(view) = cluster.nodes[watcher].try_view() {
+                    if let Ok(view) = cluster.nodes[observer].try_cluster_status() {
                         let members = view["members"].as_array().cloned().unwrap_or_default();
-                        for (was, member) in was_up.iter_mut().zip(&members) {
+                        for (previous, member) in was_up.iter_mut().zip(&members) {
                             let is_up = member["up"] == Value::Bool(true);
-                            deaths.fetch_add(u64::from(*was && !is_up), Ordering::Relaxed);
-                            *was = is_up;
+                            down_transitions
+                                .fetch_add(u64::from(*previous && !is_up), Ordering::Relaxed);
+                            *previous = is_up;
                         }
                     }
                     thread::sleep(Duration::from_millis(20));
                 }
             });
         }
-        during();
+        action();
         stop.store(true, Ordering::Relaxed);
     });
-    deaths.into_inner()
+    down_transitions.into_inner()
 }
 
 /// A busy machine can stretch the pause into a real failure, so CI relies on the failure detector's
 /// tests in virtual time instead.
 #[test]
 #[ignore = "long tier"]
-fn a_short_pause_is_no_death() {
-    let cluster = Cluster::start(3, Plan::with(TABLES));
-    let mut deaths = 0;
-    let history = work_under(&cluster, |progress| {
-        progress.wait_for(BETWEEN);
-        deaths = deaths_seen(&cluster, &[0, 1], || {
+fn short_pause_does_not_mark_node_down() {
+    let cluster = Cluster::start(3, ClusterConfig::from_toml(WORKLOAD_TABLES));
+    let mut down_transitions = 0;
+    let history = run_workload(&cluster, |progress| {
+        progress.wait_for(OPS_BETWEEN_FAULTS);
+        down_transitions = count_down_transitions(&cluster, &[0, 1], || {
             cluster.nodes[2].pause();
-            thread::sleep(SHORT);
+            thread::sleep(SHORT_PAUSE);
             cluster.nodes[2].resume();
-            progress.wait_for(BETWEEN);
+            progress.wait_for(OPS_BETWEEN_FAULTS);
         });
     });
-    assert_eq!(deaths, 0, "a pause of {SHORT:?} made a node flap");
-    heal_and_judge("a pause of 2 s", &cluster, &history);
+    assert_eq!(down_transitions, 0, "a pause of {SHORT_PAUSE:?} made a node flap");
+    converge_and_check("a pause of 2 s", &cluster, &history);
 }
 
 #[test]
-fn a_node_wakes_with_old_ideas() {
-    let cluster = Cluster::start(3, Plan::with(TABLES));
-    let history = work_under(&cluster, |progress| {
+fn node_resumed_after_long_pause_loses_no_writes() {
+    let cluster = Cluster::start(3, ClusterConfig::from_toml(WORKLOAD_TABLES));
+    let history = run_workload(&cluster, |progress| {
         for paused in 0..2 {
-            progress.wait_for(BETWEEN);
+            progress.wait_for(OPS_BETWEEN_FAULTS);
             cluster.nodes[paused].pause();
             // The other nodes detect the failure and continue without the paused node.
             for other in (0..3).filter(|other| *other != paused) {
-                cluster.wait_seen(other, paused, false);
+                cluster.wait_for_peer_status(other, paused, false);
             }
-            progress.wait_for(BETWEEN);
+            progress.wait_for(OPS_BETWEEN_FAULTS);
             cluster.nodes[paused].resume();
-            cluster.wait_seen(2, paused, true);
+            cluster.wait_for_peer_status(2, paused, true);
         }
-        progress.wait_for(BETWEEN);
+        progress.wait_for(OPS_BETWEEN_FAULTS);
     });
-    heal_and_judge("pauses until a node is marked down", &cluster, &history);
+    converge_and_check("pauses until a node is marked down", &cluster, &history);
 }
 
 /// A slow node is simulated by repeatedly pausing it for this long, then letting it run briefly.
-const STANDS: Duration = Duration::from_millis(80);
-const RUNS: Duration = Duration::from_millis(20);
-const TURNS: usize = 30;
+const STALL_DURATION: Duration = Duration::from_millis(80);
+const RUN_DURATION: Duration = Duration::from_millis(20);
+const STALL_CYCLES: usize = 30;
 
 #[test]
-fn a_slow_node_holds_nobody_up() {
-    let cluster = Cluster::start(3, Plan::with(TABLES));
-    let history = work_under(&cluster, |progress| {
-        progress.wait_for(BETWEEN);
-        for _ in 0..TURNS {
+fn slow_node_does_not_reduce_availability() {
+    let cluster = Cluster::start(3, ClusterConfig::from_toml(WORKLOAD_TABLES));
+    let history = run_workload(&cluster, |progress| {
+        progress.wait_for(OPS_BETWEEN_FAULTS);
+        for _ in 0..STALL_CYCLES {
             cluster.nodes[1].pause();
-            thread::sleep(STANDS);
+            thread::sleep(STALL_DURATION);
             cluster.nodes[1].resume();
-            thread::sleep(RUNS);
+            thread::sleep(RUN_DURATION);
         }
-        progress.wait_for(BETWEEN);
+        progress.wait_for(OPS_BETWEEN_FAULTS);
     });
     let (_, available) = history.availability();
-    assert!(available > 0.95, "{available}: {:?}", history.tally);
-    heal_and_judge("a slow node", &cluster, &history);
+    assert!(available > 0.95, "{available}: {:?}", history.operation_counts);
+    converge_and_check("a slow node", &cluster, &history);
 }

@@ -9,66 +9,66 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
-use crate::common::{Launch, Node, skipped};
+use crate::common::{LaunchOptions, Node, report_skipped};
 
-const SOURCE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/faults/shim.c");
+const SHIM_SOURCE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/faults/shim.c");
 
 /// Byte offset of the clock skew (in microseconds) in the shim's control file. The two fault flags
 /// follow it.
-const CLOCK_OFFSET_US: u64 = 0;
-const FAIL_SYNC: u64 = 8;
-const NO_SPACE: u64 = 16;
+const CLOCK_SKEW_SLOT: u64 = 0;
+const FAIL_SYNC_SLOT: u64 = 8;
+const NO_SPACE_SLOT: u64 = 16;
 
 /// Compiles the shim once and returns the library's path, or the compiler error.
 fn library() -> Result<&'static Path, &'static str> {
     static LIBRARY: OnceLock<Result<PathBuf, String>> = OnceLock::new();
     let compiled = LIBRARY.get_or_init(|| {
-        let folder = Path::new(env!("CARGO_TARGET_TMPDIR"));
+        let dir = Path::new(env!("CARGO_TARGET_TMPDIR"));
         // Compile to a temporary name and rename, so that concurrent test binaries never load a
         // partial file.
-        let fresh = folder.join(format!("shim-{}.so", std::process::id()));
+        let temp_path = dir.join(format!("shim-{}.so", std::process::id()));
         let output = Command::new("cc")
             .args(["-shared", "-fPIC", "-O1", "-Wall", "-o"])
-            .arg(&fresh)
-            .args([SOURCE, "-ldl"])
+            .arg(&temp_path)
+            .args([SHIM_SOURCE, "-ldl"])
             .output()
             .map_err(|error| format!("cc: {error}"))?;
         if !output.status.success() {
             return Err(format!("cc: {}", String::from_utf8_lossy(&output.stderr)));
         }
-        let library = folder.join("shim.so");
-        fs::rename(&fresh, &library).map_err(|error| error.to_string())?;
+        let library = dir.join("shim.so");
+        fs::rename(&temp_path, &library).map_err(|error| error.to_string())?;
         Ok(library)
     });
     compiled.as_deref().map_err(String::as_str)
 }
 
 /// Returns true if the shim can be built on this machine, and reports a skip otherwise.
-pub fn available() -> bool {
+pub fn shim_available() -> bool {
     match library() {
         Ok(_) => true,
-        Err(why) => {
-            skipped(why);
+        Err(reason) => {
+            report_skipped(reason);
             false
         }
     }
 }
 
 /// Controls the clock and disk faults injected into one node.
-pub struct Shim {
+pub struct FaultShim {
     file: File,
     path: PathBuf,
 }
 
-impl Shim {
+impl FaultShim {
     /// Attaches a shim to a node. It is loaded at the node's next start.
-    pub fn under(node: &Node, folder: &Path) -> Self {
-        Shim::with(node, folder, Vec::new())
+    pub fn attach(node: &Node, dir: &Path) -> Self {
+        FaultShim::attach_with_wrapper(node, dir, Vec::new())
     }
 
     /// Attaches a shim to a node that is started through a wrapper command.
-    pub fn with(node: &Node, folder: &Path, under: Vec<String>) -> Self {
-        let path = folder.join(format!("{}.lies", node.name));
+    pub fn attach_with_wrapper(node: &Node, dir: &Path, wrapper: Vec<String>) -> Self {
+        let path = dir.join(format!("{}.faults", node.name));
         let file = File::options()
             .create(true)
             .truncate(true)
@@ -76,42 +76,42 @@ impl Shim {
             .write(true)
             .open(&path)
             .expect("a file");
-        file.set_len(24).expect("room for three numbers");
-        let shim = Shim { file, path };
-        node.set_launch(shim.launch(under));
+        file.set_len(24).expect("resize control file");
+        let shim = FaultShim { file, path };
+        node.set_launch(shim.launch(wrapper));
         shim
     }
 
-    fn launch(&self, under: Vec<String>) -> Launch {
-        let text = |path: &Path| path.to_str().expect("a path of text").to_owned();
-        let library = library().expect("asked for before");
-        Launch {
-            under,
+    fn launch(&self, wrapper: Vec<String>) -> LaunchOptions {
+        let text = |path: &Path| path.to_str().expect("a UTF-8 path").to_owned();
+        let library = library().expect("the shim is available");
+        LaunchOptions {
+            wrapper,
             env: vec![
                 ("LD_PRELOAD".to_owned(), text(library)),
                 ("KINFOLD_SHIM".to_owned(), text(&self.path)),
             ],
-            ..Launch::default()
+            ..LaunchOptions::default()
         }
     }
 
-    fn tell(&self, place: u64, lie: i64) {
-        let bytes = lie.to_ne_bytes();
-        self.file.write_all_at(&bytes, place).expect("a lie");
+    fn write_slot(&self, offset: u64, value: i64) {
+        let bytes = value.to_ne_bytes();
+        self.file.write_all_at(&bytes, offset).expect("write control file");
     }
 
     /// Offsets the node's wall clock by the given number of seconds.
-    pub fn clock_off_by(&self, seconds: i64) {
-        self.tell(CLOCK_OFFSET_US, seconds * 1_000_000);
+    pub fn set_clock_offset(&self, seconds: i64) {
+        self.write_slot(CLOCK_SKEW_SLOT, seconds * 1_000_000);
     }
 
     /// Sets whether the node's fsync calls fail.
-    pub fn fail_sync(&self, fails: bool) {
-        self.tell(FAIL_SYNC, i64::from(fails));
+    pub fn set_fsync_failure(&self, fails: bool) {
+        self.write_slot(FAIL_SYNC_SLOT, i64::from(fails));
     }
 
     /// Sets whether the node's disk writes fail with `ENOSPC`.
-    pub fn no_space(&self, full: bool) {
-        self.tell(NO_SPACE, i64::from(full));
+    pub fn set_disk_full(&self, full: bool) {
+        self.write_slot(NO_SPACE_SLOT, i64::from(full));
     }
 }

@@ -17,40 +17,41 @@ use std::thread;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kinfold::clock::{Clock, Dice, SystemClock};
-use kinfold::protocol::sabotage;
-use kinfold_strict::history::{Asked, Operation, Told, check};
-use kinfold_strict::request::{Condition, Verdict, Version};
+use kinfold::clock::{Clock, SeededRng, SystemClock};
+use kinfold::protocol::planted_bugs;
+use kinfold_strict::linearizability::{Operation, RegisterRequest, RegisterResponse, check};
+use kinfold_strict::request::{Condition, Version, WriteOutcome};
 
-use super::isolation::isolated;
-use super::network::{NEEDS, Network};
-use super::shim::{Shim, available};
-use super::strict_faults::{CHAPTER, Fault, Faults, NODES};
-use crate::common::http::with;
+use super::isolation::enter_namespaces;
+use super::network::{NETWORK_PROBE_COMMANDS, TestNetwork};
+use super::shim::{FaultShim, shim_available};
+use super::strict_faults::{FAULT_SCHEDULE, Fault, FaultInjector, NODE_COUNT};
+use crate::common::http::with_header;
 use crate::common::{
-    Expect, Http, Launch, Node, Plan, Reply, Request, eventually, item, skipped, until,
+    ClusterConfig, HttpClient, LaunchOptions, Node, Reply, Request, ResponseExt, eventually,
+    item_url, report_skipped, wait_until,
 };
 
 /// Number of concurrent clients. It exceeds the number of items, so that clients contend.
-const CLIENTS: usize = 6;
-const ITEMS: u64 = 3;
+const CLIENT_COUNT: usize = 6;
+const ITEM_COUNT: u64 = 3;
 /// Client-side timeout, which is longer than the server-side `timeout_ms`.
-const PATIENCE: Duration = Duration::from_secs(4);
-const TIMEOUT: &str = "timeout_ms=2500";
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(4);
+const TIMEOUT_PARAM: &str = "timeout_ms=2500";
 /// Number of requests that must complete during each fault that leaves a majority, and again after
 /// it.
-const BETWEEN: usize = 40;
+const OPS_BETWEEN_FAULTS: usize = 40;
 
 /// State shared by all client threads in a round.
-pub struct Shared {
+pub struct WorkloadState {
     clock: SystemClock,
-    known: AtomicUsize,
+    completed_requests: AtomicUsize,
     /// The round number, which is part of each item's key.
-    chapter: u64,
-    is_over: AtomicBool,
+    round: u64,
+    stop: AtomicBool,
 }
 
-impl Shared {
+impl WorkloadState {
     /// Returns the time in microseconds, precise enough that sequential operations rarely appear
     /// concurrent.
     fn now(&self) -> u64 {
@@ -59,42 +60,53 @@ impl Shared {
 
     /// Waits until clients have completed [`OPS_BETWEEN_FAULTS`] more requests.
     #[track_caller]
-    pub fn get_on(&self) {
-        let enough = self.known.load(Ordering::Relaxed) + BETWEEN;
-        until("clients get on", || self.known.load(Ordering::Relaxed) >= enough);
+    pub fn wait_for_progress(&self) {
+        let target = self.completed_requests.load(Ordering::Relaxed) + OPS_BETWEEN_FAULTS;
+        wait_until("clients make progress", || {
+            self.completed_requests.load(Ordering::Relaxed) >= target
+        });
     }
 }
 
 /// A client that records its history, and fails over to the next node when a request has no
 /// definite result.
 struct Client<'s> {
-    shared: &'s Shared,
-    number: usize,
-    at: usize,
-    dice: Dice,
+    shared: &'s WorkloadState,
+    id: usize,
+    current_node: usize,
+    rng: SeededRng,
     /// The latest version and ETag that this client observed for each item.
-    seen: BTreeMap<String, (Version, String)>,
+    last_seen_versions: BTreeMap<String, (Version, String)>,
     histories: Histories,
 }
 
 fn version(reply: &Reply) -> Option<Version> {
     let version = reply.header("kinfold-version")?;
-    Some(Version(version.parse().expect("a whole number")))
+    Some(Version(version.parse().expect("an integer")))
 }
 
 /// Converts a response to an operation result, or `None` for an error. The flag is true if the
 /// error guarantees that the request was not applied.
-fn told(asked: &Asked, reply: &Reply) -> (Option<Told>, bool) {
-    let made = || version(reply).expect("an answer names the version");
-    let told = match (asked, reply.status.as_u16()) {
-        (Asked::Get, 200) => Told::Item(Some((made(), reply.body.clone()))),
+fn classify_response(
+    operation: &RegisterRequest,
+    reply: &Reply,
+) -> (Option<RegisterResponse>, bool) {
+    let response_version = || version(reply).expect("the response has a version");
+    let outcome = match (operation, reply.status.as_u16()) {
+        (RegisterRequest::Get, 200) => {
+            RegisterResponse::Item(Some((response_version(), reply.body.clone())))
+        }
         (_, 404) if reply.text().contains("no_such_table") => {
             panic!("a node that is ready does not know the table: {}", reply.text())
         }
-        (Asked::Get, 404) => Told::Item(None),
-        (_, 200 | 204) => Told::Verdict(Verdict::Done { version: made() }),
-        (_, 404) => Told::Verdict(Verdict::NotFound),
-        (_, 412) => Told::Verdict(Verdict::Unmet { version: version(reply) }),
+        (RegisterRequest::Get, 404) => RegisterResponse::Item(None),
+        (_, 200 | 204) => {
+            RegisterResponse::Write(WriteOutcome::Done { version: response_version() })
+        }
+        (_, 404) => RegisterResponse::Write(WriteOutcome::NotFound),
+        (_, 412) => {
+            RegisterResponse::Write(WriteOutcome::ConditionFailed { version: version(reply) })
+        }
         (_, 503) => return (None, reply.text().contains(r#""stored":"no""#)),
         (_, 504) => return (None, false),
         // After a clock jump, the node may consider the request too old to deduplicate.
@@ -103,39 +115,42 @@ fn told(asked: &Asked, reply: &Reply) -> (Option<Told>, bool) {
         (_, 507) => return (None, reply.text().contains(r#""stored":"no""#)),
         (_, other) => panic!("{other}: {}", reply.text()),
     };
-    (Some(told), false)
+    (Some(outcome), false)
 }
 
 impl Client<'_> {
-    fn work(mut self, nodes: &[Http]) -> Histories {
-        let mut turn = 0;
-        while !self.shared.is_over.load(Ordering::Relaxed) {
-            turn += 1;
-            let key = format!("{}-{}", self.shared.chapter, self.dice.next_u64() % ITEMS);
-            let (asked, request) = self.next(&key, turn);
-            let begun = self.shared.now();
-            let answer = nodes[self.at].try_send(request);
-            let ended = self.shared.now();
-            let (told, is_undone) = match &answer {
-                Ok(reply) => told(&asked, reply),
+    fn run(mut self, nodes: &[HttpClient]) -> Histories {
+        let mut sequence = 0;
+        while !self.shared.stop.load(Ordering::Relaxed) {
+            sequence += 1;
+            let key = format!("{}-{}", self.shared.round, self.rng.next_u64() % ITEM_COUNT);
+            let (operation, request) = self.next_request(&key, sequence);
+            let started_at = self.shared.now();
+            let response = nodes[self.current_node].try_send(request);
+            let completed_at = self.shared.now();
+            let (outcome, not_applied) = match &response {
+                Ok(reply) => classify_response(&operation, reply),
                 Err(_) => (None, false),
             };
-            match &told {
+            match &outcome {
                 Some(_) => {
-                    self.shared.known.fetch_add(1, Ordering::Relaxed);
-                    self.remember(&key, answer.as_ref().expect("it was read"));
+                    self.shared.completed_requests.fetch_add(1, Ordering::Relaxed);
+                    self.record_version(
+                        &key,
+                        response.as_ref().expect("an outcome implies a response"),
+                    );
                 }
                 None => {
-                    self.at = (self.at + 1) % nodes.len();
+                    self.current_node = (self.current_node + 1) % nodes.len();
                     thread::sleep(Duration::from_millis(5));
                 }
             }
-            if told.is_some() || !is_undone && asked != Asked::Get {
+            if outcome.is_some() || !not_applied && operation != RegisterRequest::Get {
                 self.histories.entry(key).or_default().push(Operation {
-                    client: format!("client {}", self.number),
-                    begun,
-                    ask: asked,
-                    answer: told.map(|told| (ended, told)),
+                    client: format!("client {}", self.id),
+                    invoked_at: started_at,
+                    request: operation,
+                    response: outcome.map(|outcome| (completed_at, outcome)),
                 });
             }
         }
@@ -143,37 +158,39 @@ impl Client<'_> {
     }
 
     /// Picks a random operation on an item and builds its HTTP request.
-    fn next(&mut self, key: &str, turn: usize) -> (Asked, Request) {
-        let path = format!("{}?{TIMEOUT}", item("stock", key));
-        let roll = self.dice.next_u64() % 20;
-        let (condition, header) = match (roll % 4, self.seen.get(key)) {
-            (0, Some((version, tag))) => {
-                (Condition::Is(vec![*version]), Some(("if-match", tag.clone())))
+    fn next_request(&mut self, key: &str, sequence: usize) -> (RegisterRequest, Request) {
+        let path = format!("{}?{TIMEOUT_PARAM}", item_url("stock", key));
+        let roll = self.rng.next_u64() % 20;
+        let (condition, header) = match (roll % 4, self.last_seen_versions.get(key)) {
+            (0, Some((version, etag))) => {
+                (Condition::VersionIn(vec![*version]), Some(("if-match", etag.clone())))
             }
             (1, _) => (Condition::Absent, Some(("if-none-match", "*".to_owned()))),
             (2, _) => (Condition::Exists, Some(("if-match", "*".to_owned()))),
             _ => (Condition::None, None),
         };
-        let (asked, request) = match roll {
-            0..8 => return (Asked::Get, Request::get(path)),
+        let (operation, request) = match roll {
+            0..8 => return (RegisterRequest::Get, Request::get(path)),
             8..16 => {
-                let value = format!("{}-{turn}", self.number);
+                let value = format!("{}-{sequence}", self.id);
                 let request = Request::put(path, value.clone());
                 let value = Bytes::from(value);
-                (Asked::Put { value, condition }, request)
+                (RegisterRequest::Put { value, condition }, request)
             }
-            _ if condition == Condition::Absent => return (Asked::Get, Request::get(path)),
-            _ => (Asked::Delete { condition }, Request::delete(path)),
+            _ if condition == Condition::Absent => {
+                return (RegisterRequest::Get, Request::get(path));
+            }
+            _ => (RegisterRequest::Delete { condition }, Request::delete(path)),
         };
         match header {
-            Some((name, value)) => (asked, with(request, name, &value)),
-            None => (asked, request),
+            Some((name, value)) => (operation, with_header(request, name, &value)),
+            None => (operation, request),
         }
     }
 
-    fn remember(&mut self, key: &str, reply: &Reply) {
-        if let (Some(version), Some(tag)) = (version(reply), reply.header("etag")) {
-            self.seen.insert(key.to_owned(), (version, tag.to_owned()));
+    fn record_version(&mut self, key: &str, reply: &Reply) {
+        if let (Some(version), Some(etag)) = (version(reply), reply.header("etag")) {
+            self.last_seen_versions.insert(key.to_owned(), (version, etag.to_owned()));
         }
     }
 }
@@ -181,46 +198,46 @@ impl Client<'_> {
 /// The operation history of each item, keyed by item key.
 type Histories = BTreeMap<String, Vec<Operation>>;
 
-fn number_in(variable: &str) -> Option<u64> {
+fn env_number(variable: &str) -> Option<u64> {
     std::env::var(variable).ok()?.parse().ok()
 }
 
 fn seed() -> u64 {
-    let seed = number_in("KINFOLD_FAULTS_SEED").unwrap_or(1);
+    let seed = env_number("KINFOLD_FAULTS_SEED").unwrap_or(1);
     println!("KINFOLD_FAULTS_SEED={seed}");
     seed
 }
 
 /// Runs clients on new items while injecting the scheduled faults, then reads each item once more.
 /// Returns the histories.
-fn play(faults: &mut Faults<'_>, chapter: u64, what: &[Fault]) -> Histories {
-    let cluster = faults.cluster;
-    let shared = Shared {
+fn run_round(injector: &mut FaultInjector<'_>, round: u64, schedule: &[Fault]) -> Histories {
+    let cluster = injector.cluster;
+    let shared = WorkloadState {
         clock: SystemClock::new(),
-        known: AtomicUsize::new(0),
-        chapter,
-        is_over: AtomicBool::new(false),
+        completed_requests: AtomicUsize::new(0),
+        round,
+        stop: AtomicBool::new(false),
     };
     let mut histories = Histories::new();
     thread::scope(|scope| {
-        let start = |number: usize| {
+        let start = |id: usize| {
             let client = Client {
                 shared: &shared,
-                number,
-                at: number % NODES,
-                dice: Dice::from_seed(faults.dice.next_u64()),
-                seen: BTreeMap::new(),
+                id,
+                current_node: id % NODE_COUNT,
+                rng: SeededRng::from_seed(injector.rng.next_u64()),
+                last_seen_versions: BTreeMap::new(),
                 histories: BTreeMap::new(),
             };
-            let http = |node: &Node| Http::with_timeout(&node.address(), PATIENCE);
-            let nodes: Vec<Http> = cluster.nodes.iter().map(http).collect();
-            scope.spawn(move || client.work(&nodes))
+            let http = |node: &Node| HttpClient::with_timeout(&node.address(), CLIENT_TIMEOUT);
+            let nodes: Vec<HttpClient> = cluster.nodes.iter().map(http).collect();
+            scope.spawn(move || client.run(&nodes))
         };
-        let clients: Vec<_> = (0..CLIENTS).map(start).collect();
-        let over = Over(&shared.is_over);
-        shared.get_on();
-        what.iter().for_each(|fault| faults.play(&shared, *fault));
-        drop(over);
+        let clients: Vec<_> = (0..CLIENT_COUNT).map(start).collect();
+        let stop_guard = StopGuard(&shared.stop);
+        shared.wait_for_progress();
+        schedule.iter().for_each(|fault| injector.run_fault(&shared, *fault));
+        drop(stop_guard);
         for client in clients {
             for (key, operations) in client.join().expect("a client") {
                 histories.entry(key).or_default().extend(operations);
@@ -228,52 +245,56 @@ fn play(faults: &mut Faults<'_>, chapter: u64, what: &[Fault]) -> Histories {
         }
     });
     for (key, operations) in &mut histories {
-        let begun = shared.now();
-        let told = eventually("the item is read", || {
-            let reply = cluster.at(0).try_send(Request::get(item("stock", key)));
+        let started_at = shared.now();
+        let outcome = eventually("the item is read", || {
+            let reply = cluster.client(0).try_send(Request::get(item_url("stock", key)));
             let reply = reply.map_err(|error| error.to_string())?;
-            told(&Asked::Get, &reply).0.ok_or_else(|| reply.text())
+            classify_response(&RegisterRequest::Get, &reply).0.ok_or_else(|| reply.text())
         });
         operations.push(Operation {
             client: "the last reader".to_owned(),
-            begun,
-            ask: Asked::Get,
-            answer: Some((shared.now(), told)),
+            invoked_at: started_at,
+            request: RegisterRequest::Get,
+            response: Some((shared.now(), outcome)),
         });
     }
     histories
 }
 
 /// Returns an error naming the first item whose history is not linearizable.
-fn judge(histories: &Histories) -> Result<(), String> {
+fn check_linearizability(histories: &Histories) -> Result<(), String> {
     histories.iter().try_for_each(|(key, operations)| {
-        let unknown = operations.iter().filter(|one| one.answer.is_none()).count();
+        let unknown = operations.iter().filter(|operation| operation.response.is_none()).count();
         println!("{key}: {} operations, {unknown} unknown", operations.len());
-        check(operations).map_err(|impossible| format!("item {key}: {impossible}"))
+        check(operations).map_err(|violation| format!("item {key}: {violation}"))
     })
 }
 
 #[test]
-fn one_order_explains_all_answers() {
-    const TEST: &str = "strict::one_order_explains_all_answers";
-    if !isolated(TEST, NEEDS) {
+fn strict_tables_are_linearizable_under_faults() {
+    const TEST_NAME: &str = "strict::strict_tables_are_linearizable_under_faults";
+    if !enter_namespaces(TEST_NAME, NETWORK_PROBE_COMMANDS) {
         return;
     }
-    let network = Network::new(NODES);
-    let cluster = network.prepare(Plan::default());
+    let network = TestNetwork::new(NODE_COUNT);
+    let cluster = network.prepare(ClusterConfig::default());
     let mut shims = Vec::new();
-    if available() {
+    if shim_available() {
         for (index, node) in cluster.nodes.iter().enumerate() {
-            shims.push(Shim::with(node, cluster.dir(), network.under(index)));
+            shims.push(FaultShim::attach_with_wrapper(
+                node,
+                cluster.dir(),
+                network.nsenter_command(index),
+            ));
         }
     }
-    let mut faults = Faults::new(&cluster, network, shims, seed());
+    let mut injector = FaultInjector::new(&cluster, network, shims, seed());
     let clock = SystemClock::new();
-    let until_ms = number_in("KINFOLD_FAULTS_MINUTES").unwrap_or(0) * 60_000;
-    for chapter in 0.. {
-        let histories = play(&mut faults, chapter, &CHAPTER);
-        judge(&histories).unwrap_or_else(|error| panic!("{error}"));
-        if clock.now().monotonic_ms >= until_ms {
+    let deadline_ms = env_number("KINFOLD_FAULTS_MINUTES").unwrap_or(0) * 60_000;
+    for round in 0.. {
+        let histories = run_round(&mut injector, round, &FAULT_SCHEDULE);
+        check_linearizability(&histories).unwrap_or_else(|error| panic!("{error}"));
+        if clock.now().monotonic_ms >= deadline_ms {
             break;
         }
     }
@@ -282,35 +303,37 @@ fn one_order_explains_all_answers() {
 /// With the planted bug, a leader acknowledges writes before they are committed, and loses them
 /// when it is partitioned.
 #[test]
-fn a_broken_build_is_found() {
-    const TEST: &str = "strict::a_broken_build_is_found";
+fn checker_detects_acknowledged_uncommitted_write() {
+    const TEST_NAME: &str = "strict::checker_detects_acknowledged_uncommitted_write";
     /// Roughly one partition in three isolates a leader that has a write in flight.
-    const MOST_CUTS: u64 = 100;
-    if !sabotage::ARE_BUILT_IN {
-        return skipped("planted bugs need debug assertions");
+    const MAX_PARTITION_ATTEMPTS: u64 = 100;
+    if !planted_bugs::ARE_COMPILED_IN {
+        return report_skipped("planted bugs need debug assertions");
     }
-    if !isolated(TEST, NEEDS) {
+    if !enter_namespaces(TEST_NAME, NETWORK_PROBE_COMMANDS) {
         return;
     }
-    let network = Network::new(NODES);
-    let cluster = network.prepare(Plan::default());
+    let network = TestNetwork::new(NODE_COUNT);
+    let cluster = network.prepare(ClusterConfig::default());
     for (index, node) in cluster.nodes.iter().enumerate() {
-        node.set_launch(Launch {
-            under: network.under(index),
+        node.set_launch(LaunchOptions {
+            wrapper: network.nsenter_command(index),
             env: vec![("KINFOLD_BROKEN".into(), "AnsweredUncommitted".into())],
-            ..Launch::default()
+            ..LaunchOptions::default()
         });
     }
-    let mut faults = Faults::new(&cluster, network, Vec::new(), seed());
-    let cut = |chapter| judge(&play(&mut faults, chapter, &[Fault::Alone])).err();
-    let found = (0..MOST_CUTS).find_map(cut);
-    println!("{}", found.expect("the check finds a lost write"));
+    let mut injector = FaultInjector::new(&cluster, network, Vec::new(), seed());
+    let run_partition_round = |round| {
+        check_linearizability(&run_round(&mut injector, round, &[Fault::IsolateNode])).err()
+    };
+    let violation = (0..MAX_PARTITION_ATTEMPTS).find_map(run_partition_round);
+    println!("{}", violation.expect("the check finds a lost write"));
 }
 
 /// Stops the client threads when dropped, including on panic.
-struct Over<'s>(&'s AtomicBool);
+struct StopGuard<'s>(&'s AtomicBool);
 
-impl Drop for Over<'_> {
+impl Drop for StopGuard<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }

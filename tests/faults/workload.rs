@@ -15,12 +15,15 @@ use kinfold::clock::{Clock, SystemClock};
 use kinfold_client::ClientError;
 use serde_json::{Value, json};
 
-use super::judge::{Addition, Count, Final, History, Outcome, SetRead, Verdict, Write, judge};
+use super::checker::{
+    CheckReport, CounterIncrement, FinalState, History, RegisterWrite, SetAddition, SetRead,
+    WriteOutcome, check_history,
+};
 use crate::common::http::values;
-use crate::common::{Cluster, Expect, Http, Reply, Request, item, until};
+use crate::common::{Cluster, HttpClient, Reply, Request, ResponseExt, item_url, wait_until};
 
 /// Config of the tables that the workload uses.
-pub const TABLES: &str = "
+pub const WORKLOAD_TABLES: &str = "
 [tables.carts]
 reconciler = \"or-cart\"
 
@@ -35,70 +38,77 @@ max_siblings = 10000
 ";
 
 /// Client-side timeout, which is longer than the server-side `timeout_ms`.
-const PATIENCE: Duration = Duration::from_secs(4);
-const TIMEOUT: &str = "timeout_ms=2500";
-const CLIENTS: usize = 4;
-const ITEMS: usize = 2;
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(4);
+const TIMEOUT_PARAM: &str = "timeout_ms=2500";
+const CLIENT_COUNT: usize = 4;
+const ITEMS_PER_TABLE: usize = 2;
 /// Clients move to a new item after adding this many elements. Replication sends full states, and
 /// these tests are not about large items.
 const ELEMENTS_PER_ITEM: usize = 150;
 
 /// Lets the fault-injecting thread wait for clients to make progress.
-pub struct Progress<'w> {
+pub struct WorkloadProgress<'w> {
     acknowledged: &'w AtomicUsize,
-    broken: &'w AtomicBool,
+    client_panicked: &'w AtomicBool,
 }
 
-impl Progress<'_> {
+impl WorkloadProgress<'_> {
     /// Waits until the given number of additional operations has succeeded.
     #[track_caller]
-    pub fn wait_for(&self, more: usize) {
-        let enough = self.acknowledged.load(Ordering::Relaxed) + more;
-        until("operations go well", || {
-            assert!(!self.broken.load(Ordering::Relaxed), "a client broke");
-            self.acknowledged.load(Ordering::Relaxed) >= enough
+    pub fn wait_for(&self, operation_count: usize) {
+        let target = self.acknowledged.load(Ordering::Relaxed) + operation_count;
+        wait_until("operations succeed", || {
+            assert!(!self.client_panicked.load(Ordering::Relaxed), "a client panicked");
+            self.acknowledged.load(Ordering::Relaxed) >= target
         });
     }
 }
 
 /// Runs the client workload until `inject_faults` returns. Returns the operation history.
-pub fn work_under(cluster: &Cluster, disturb: impl FnOnce(&Progress)) -> History {
-    work_on("k", cluster, disturb)
+pub fn run_workload(cluster: &Cluster, inject_faults: impl FnOnce(&WorkloadProgress)) -> History {
+    run_workload_with_prefix("k", cluster, inject_faults)
 }
 
 /// Runs the client workload on keys with the given prefix until `inject_faults` returns.
-pub fn work_on(keys: &str, cluster: &Cluster, disturb: impl FnOnce(&Progress)) -> History {
-    let (acknowledged, broken) = (AtomicUsize::new(0), AtomicBool::new(false));
+pub fn run_workload_with_prefix(
+    key_prefix: &str,
+    cluster: &Cluster,
+    inject_faults: impl FnOnce(&WorkloadProgress),
+) -> History {
+    let (acknowledged, client_panicked) = (AtomicUsize::new(0), AtomicBool::new(false));
     let stop = AtomicBool::new(false);
     let clock = SystemClock::new();
     thread::scope(|scope| {
-        let clients: Vec<_> = (0..CLIENTS)
-            .map(|number| {
+        let clients: Vec<_> = (0..CLIENT_COUNT)
+            .map(|id| {
                 let client = Client {
-                    keys,
-                    number,
+                    key_prefix,
+                    id,
                     nodes: cluster
                         .nodes
                         .iter()
-                        .map(|node| Http::with_timeout(&node.address(), PATIENCE))
+                        .map(|node| HttpClient::with_timeout(&node.address(), CLIENT_TIMEOUT))
                         .collect(),
-                    at: number % cluster.nodes.len(),
+                    current_node: id % cluster.nodes.len(),
                     clock: &clock,
                     acknowledged: &acknowledged,
                     history: History::default(),
                     registers: BTreeMap::new(),
                 };
-                let (stop, broken) = (&stop, &broken);
+                let (stop, client_panicked) = (&stop, &client_panicked);
                 scope.spawn(move || {
-                    let _alarm = Alarm(broken);
-                    client.work(stop)
+                    let _panic_guard = PanicGuard(client_panicked);
+                    client.run(stop)
                 })
             })
             .collect();
         // The guard stops the clients even if `inject_faults` panics.
-        let stopping = Stop(&stop);
-        disturb(&Progress { acknowledged: &acknowledged, broken: &broken });
-        drop(stopping);
+        let stop_guard = StopGuard(&stop);
+        inject_faults(&WorkloadProgress {
+            acknowledged: &acknowledged,
+            client_panicked: &client_panicked,
+        });
+        drop(stop_guard);
         let mut history = History::default();
         for client in clients {
             history.extend(client.join().expect("a client"));
@@ -107,18 +117,18 @@ pub fn work_on(keys: &str, cluster: &Cluster, disturb: impl FnOnce(&Progress)) -
     })
 }
 
-struct Stop<'s>(&'s AtomicBool);
+struct StopGuard<'s>(&'s AtomicBool);
 
-impl Drop for Stop<'_> {
+impl Drop for StopGuard<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
 /// Sets a flag if a client thread panics, so that the test stops waiting for progress.
-struct Alarm<'s>(&'s AtomicBool);
+struct PanicGuard<'s>(&'s AtomicBool);
 
-impl Drop for Alarm<'_> {
+impl Drop for PanicGuard<'_> {
     fn drop(&mut self) {
         if thread::panicking() {
             self.0.store(true, Ordering::Relaxed);
@@ -128,42 +138,43 @@ impl Drop for Alarm<'_> {
 
 /// A client's causal context for a register, and the values that the context covers.
 #[derive(Clone, Default)]
-struct Known {
+struct RegisterContext {
     token: Option<String>,
-    saw: BTreeSet<String>,
+    observed_values: BTreeSet<String>,
 }
 
 struct Client<'w> {
-    keys: &'w str,
-    number: usize,
-    nodes: Vec<Http>,
-    at: usize,
+    key_prefix: &'w str,
+    id: usize,
+    nodes: Vec<HttpClient>,
+    current_node: usize,
     clock: &'w SystemClock,
     acknowledged: &'w AtomicUsize,
     history: History,
-    registers: BTreeMap<String, Known>,
+    registers: BTreeMap<String, RegisterContext>,
 }
 
 impl Client<'_> {
-    fn work(mut self, stop: &AtomicBool) -> History {
+    fn run(mut self, stop: &AtomicBool) -> History {
         let mut round = 0;
         while !stop.load(Ordering::Relaxed) {
-            self.turn(round);
+            self.run_operation(round);
             round += 1;
         }
         self.history
     }
 
-    fn turn(&mut self, round: usize) {
-        let item_number = round / 7 % ITEMS + round / 7 / ELEMENTS_PER_ITEM * ITEMS;
-        let key = format!("{}{item_number}", self.keys);
+    fn run_operation(&mut self, round: usize) {
+        let item_number =
+            round / 7 % ITEMS_PER_TABLE + round / 7 / ELEMENTS_PER_ITEM * ITEMS_PER_TABLE;
+        let key = format!("{}{item_number}", self.key_prefix);
         match round % 7 {
-            0 => self.add_to_cart(&item("carts", &key), round),
-            1 => self.put_basket(&item("baskets", &key), round),
-            2 => self.count(&item("counters", &key)),
-            3 | 4 => self.write(&item("raw", &key), round),
-            5 => self.read_set(&item(["carts", "baskets"][round / 7 % 2], &key)),
-            _ => self.read_register(&item("raw", &key)),
+            0 => self.add_to_cart(&item_url("carts", &key), round),
+            1 => self.put_basket(&item_url("baskets", &key), round),
+            2 => self.increment_counter(&item_url("counters", &key)),
+            3 | 4 => self.write_register(&item_url("raw", &key), round),
+            5 => self.read_set(&item_url(["carts", "baskets"][round / 7 % 2], &key)),
+            _ => self.read_register(&item_url("raw", &key)),
         }
     }
 
@@ -173,35 +184,35 @@ impl Client<'_> {
 
     /// Sends a request to the current node, skipping unreachable nodes. After a failure, later
     /// requests go to the next node.
-    fn ask(&mut self, kind: &'static str, request: Request) -> (Outcome, Option<Reply>) {
-        let mut answer = self.nodes[self.at].try_send(request.clone());
+    fn send(&mut self, kind: &'static str, request: Request) -> (WriteOutcome, Option<Reply>) {
+        let mut response = self.nodes[self.current_node].try_send(request.clone());
         for _ in 1..self.nodes.len() {
-            if !matches!(answer, Err(ClientError::Unreachable { .. })) {
+            if !matches!(response, Err(ClientError::Unreachable { .. })) {
                 break;
             }
-            self.at = (self.at + 1) % self.nodes.len();
-            answer = self.nodes[self.at].try_send(request.clone());
+            self.current_node = (self.current_node + 1) % self.nodes.len();
+            response = self.nodes[self.current_node].try_send(request.clone());
         }
-        let (outcome, reply) = match answer {
+        let (outcome, reply) = match response {
             Ok(reply) => match reply.status.as_u16() {
-                200 | 204 => (Outcome::Acknowledged, Some(reply)),
+                200 | 204 => (WriteOutcome::Acknowledged, Some(reply)),
                 404 if kind == "read" && reply.problem().code == "not_found" => {
-                    (Outcome::Acknowledged, Some(reply))
+                    (WriteOutcome::Acknowledged, Some(reply))
                 }
                 // The request failed, but the write may still have been stored.
-                503 | 504 | 507 | 500 => (Outcome::Unknown, Some(reply)),
+                503 | 504 | 507 | 500 => (WriteOutcome::Unknown, Some(reply)),
                 other => panic!("{other}: {:?}", reply.problem()),
             },
-            Err(ClientError::Unreachable { .. }) => (Outcome::Failed, None),
-            Err(_) => (Outcome::Unknown, None),
+            Err(ClientError::Unreachable { .. }) => (WriteOutcome::Failed, None),
+            Err(_) => (WriteOutcome::Unknown, None),
         };
-        let tally = self.history.tally.entry(kind).or_default();
-        if outcome == Outcome::Acknowledged {
-            tally.0 += 1;
+        let counts = self.history.operation_counts.entry(kind).or_default();
+        if outcome == WriteOutcome::Acknowledged {
+            counts.0 += 1;
             self.acknowledged.fetch_add(1, Ordering::Relaxed);
         } else {
-            tally.1 += 1;
-            self.at = (self.at + 1) % self.nodes.len();
+            counts.1 += 1;
+            self.current_node = (self.current_node + 1) % self.nodes.len();
             // Back off briefly after a failure.
             thread::sleep(Duration::from_millis(5));
         }
@@ -209,89 +220,103 @@ impl Client<'_> {
     }
 
     fn add_to_cart(&mut self, path: &str, round: usize) {
-        let element = format!("c{}-{round}", self.number);
+        let element = format!("c{}-{round}", self.id);
         let body = json!({ "add": element }).to_string();
-        let request = Request::post(format!("{path}/operations?{TIMEOUT}"), body);
-        let (outcome, _) = self.ask("cart", request);
-        self.note_addition(path, element, outcome);
+        let request = Request::post(format!("{path}/operations?{TIMEOUT_PARAM}"), body);
+        let (outcome, _) = self.send("cart", request);
+        self.record_addition(path, element, outcome);
     }
 
     fn put_basket(&mut self, path: &str, round: usize) {
-        let element = format!("b{}-{round}", self.number);
+        let element = format!("b{}-{round}", self.id);
         let body = json!({ &element: 1 }).to_string();
-        let (outcome, _) = self.ask("basket", Request::put(format!("{path}?{TIMEOUT}"), body));
-        self.note_addition(path, element, outcome);
+        let (outcome, _) =
+            self.send("basket", Request::put(format!("{path}?{TIMEOUT_PARAM}"), body));
+        self.record_addition(path, element, outcome);
     }
 
-    fn note_addition(&mut self, path: &str, element: String, outcome: Outcome) {
-        let ended_ms = self.now_ms();
-        self.history.additions.push(Addition { path: path.to_owned(), element, outcome, ended_ms });
+    fn record_addition(&mut self, path: &str, element: String, outcome: WriteOutcome) {
+        let completed_ms = self.now_ms();
+        self.history.additions.push(SetAddition {
+            path: path.to_owned(),
+            element,
+            outcome,
+            completed_ms,
+        });
     }
 
-    fn count(&mut self, path: &str) {
-        let request = Request::post(format!("{path}/operations?{TIMEOUT}"), r#"{"add":1}"#);
-        let (outcome, _) = self.ask("count", request);
-        self.history.counts.push(Count { path: path.to_owned(), outcome });
+    fn increment_counter(&mut self, path: &str) {
+        let request = Request::post(format!("{path}/operations?{TIMEOUT_PARAM}"), r#"{"add":1}"#);
+        let (outcome, _) = self.send("count", request);
+        self.history.increments.push(CounterIncrement { path: path.to_owned(), outcome });
     }
 
-    fn write(&mut self, path: &str, round: usize) {
-        let value = format!("w{}-{round}", self.number);
-        let known = self.registers.get(path).cloned().unwrap_or_default();
-        let mut request = Request::put(format!("{path}?{TIMEOUT}"), value.clone());
-        if let Some(token) = &known.token {
+    fn write_register(&mut self, path: &str, round: usize) {
+        let value = format!("w{}-{round}", self.id);
+        let context = self.registers.get(path).cloned().unwrap_or_default();
+        let mut request = Request::put(format!("{path}?{TIMEOUT_PARAM}"), value.clone());
+        if let Some(token) = &context.token {
             request = request.context(token).expect("a token");
         }
-        let (outcome, reply) = self.ask("write", request);
-        if let (Outcome::Acknowledged, Some(reply)) = (outcome, reply) {
-            let mut saw = known.saw.clone();
-            saw.insert(value.clone());
-            let token = Some(reply.token());
-            self.registers.insert(path.to_owned(), Known { token, saw });
+        let (outcome, reply) = self.send("write", request);
+        if let (WriteOutcome::Acknowledged, Some(reply)) = (outcome, reply) {
+            let mut observed_values = context.observed_values.clone();
+            observed_values.insert(value.clone());
+            let token = Some(reply.context_token());
+            self.registers.insert(path.to_owned(), RegisterContext { token, observed_values });
         }
-        self.history.writes.push(Write { path: path.to_owned(), value, saw: known.saw, outcome });
+        self.history.writes.push(RegisterWrite {
+            path: path.to_owned(),
+            value,
+            superseded_values: context.observed_values,
+            outcome,
+        });
     }
 
     fn read_set(&mut self, path: &str) {
-        let begun_ms = self.now_ms();
-        let (outcome, reply) = self.ask("read", Request::get(format!("{path}?{TIMEOUT}")));
-        if let (Outcome::Acknowledged, Some(reply)) = (outcome, reply) {
+        let started_ms = self.now_ms();
+        let (outcome, reply) = self.send("read", Request::get(format!("{path}?{TIMEOUT_PARAM}")));
+        if let (WriteOutcome::Acknowledged, Some(reply)) = (outcome, reply) {
             self.history.set_reads.push(SetRead {
                 path: path.to_owned(),
-                begun_ms,
-                found: elements(&reply),
+                started_ms,
+                elements: set_elements(&reply),
             });
         }
     }
 
     fn read_register(&mut self, path: &str) {
-        let request = Request::get(format!("{path}?siblings=true&{TIMEOUT}"));
-        let (outcome, reply) = self.ask("read", request);
-        if let (Outcome::Acknowledged, Some(reply)) = (outcome, reply)
+        let request = Request::get(format!("{path}?siblings=true&{TIMEOUT_PARAM}"));
+        let (outcome, reply) = self.send("read", request);
+        if let (WriteOutcome::Acknowledged, Some(reply)) = (outcome, reply)
             && reply.status == 200
         {
-            let known = Known { token: Some(reply.token()), saw: register(&reply) };
-            self.registers.insert(path.to_owned(), known);
+            let context = RegisterContext {
+                token: Some(reply.context_token()),
+                observed_values: register_values(&reply),
+            };
+            self.registers.insert(path.to_owned(), context);
         }
     }
 }
 
 /// Parses the elements of a set from a read response. A 404 is an empty set.
-fn elements(reply: &Reply) -> BTreeSet<String> {
+fn set_elements(reply: &Reply) -> BTreeSet<String> {
     match reply.status.as_u16() {
         404 => BTreeSet::new(),
-        200 => match reply.document() {
+        200 => match reply.json_body() {
             Value::Object(object) => object.keys().cloned().collect(),
             other => panic!("a cart is an object, not {other}"),
         },
-        other => panic!("{other}: a cart folds; {:?}", reply.headers),
+        other => panic!("{other}: expected a merged cart; {:?}", reply.headers),
     }
 }
 
 /// Returns a register's sibling values, and asserts that their dots are unique.
-fn register(reply: &Reply) -> BTreeSet<String> {
+fn register_values(reply: &Reply) -> BTreeSet<String> {
     let siblings = reply.siblings();
     let dots: BTreeSet<&str> = siblings.iter().map(|sibling| &*sibling.dot).collect();
-    assert_eq!(dots.len(), siblings.len(), "a dot names two writes");
+    assert_eq!(dots.len(), siblings.len(), "duplicate dot");
     values(&siblings)
         .into_iter()
         .map(|value| String::from_utf8(value.to_vec()).expect("text"))
@@ -299,53 +324,53 @@ fn register(reply: &Reply) -> BTreeSet<String> {
 }
 
 /// Reads the final value of every item in the history through one node, with `r=all`.
-pub fn read_all(http: &Http, history: &History) -> Final {
+pub fn read_final_state(http: &HttpClient, history: &History) -> FinalState {
     let get = |path: &str, query: &str| http.get(&format!("{path}?r=all{query}"));
-    let mut end = Final::default();
+    let mut final_state = FinalState::default();
     for path in history.sets() {
-        end.sets.insert(path.to_owned(), elements(&get(path, "")));
+        final_state.sets.insert(path.to_owned(), set_elements(&get(path, "")));
     }
     for path in history.registers() {
         let reply = get(path, "&siblings=true");
         let values = match reply.status.as_u16() {
             404 => BTreeSet::new(),
-            _ => register(&reply.is(200)),
+            _ => register_values(&reply.assert_status(200)),
         };
-        end.registers.insert(path.to_owned(), values);
+        final_state.registers.insert(path.to_owned(), values);
     }
     for path in history.counters() {
         let reply = get(path, "");
-        let counted = match reply.status.as_u16() {
+        let total = match reply.status.as_u16() {
             404 => 0,
-            _ => reply.is(200).document().as_i64().expect("a number"),
+            _ => reply.assert_status(200).json_body().as_i64().expect("a number"),
         };
-        end.counters.insert(path.to_owned(), counted);
+        final_state.counters.insert(path.to_owned(), total);
     }
-    end
+    final_state
 }
 
 /// Waits for convergence, checks the history against the state read through each node, and prints a
 /// summary.
 #[track_caller]
-pub fn heal_and_judge(name: &str, cluster: &Cluster, history: &History) -> Verdict {
-    let converged = super::heal::converge(cluster, history.paths());
-    let mut verdict = Verdict::default();
+pub fn converge_and_check(name: &str, cluster: &Cluster, history: &History) -> CheckReport {
+    let convergence_time = super::heal::wait_for_convergence(cluster, history.paths());
+    let mut report = CheckReport::default();
     for node in &cluster.nodes {
-        verdict = judge(history, &read_all(node.http(), history));
+        report = check_history(history, &read_final_state(node.http(), history));
         assert!(
-            verdict.wrong.is_empty(),
+            report.violations.is_empty(),
             "{}, as node {} sees it:\n{}",
-            verdict,
+            report,
             node.name,
-            verdict.wrong.join("\n")
+            report.violations.join("\n")
         );
     }
-    let (operations, available) = history.availability();
+    let (operations, availability) = history.availability();
     println!(
-        "{name}: {operations} operations, {:.2} % went well; healed → converged {converged:?}; \
-         {verdict}; {:?}",
-        available * 100.0,
-        history.tally
+        "{name}: {operations} operations, {:.2} % succeeded; healed → converged {convergence_time:?}; \
+         {report}; {:?}",
+        availability * 100.0,
+        history.operation_counts
     );
-    verdict
+    report
 }

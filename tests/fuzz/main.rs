@@ -13,7 +13,7 @@
 //! `KINFOLD_FUZZ_CASES` sets the number of cases per target (default 2,000) and `KINFOLD_FUZZ_SEED`
 //! the seed. A failure reports its case, seed and input. The fuzzer is not coverage-guided.
 
-mod strangers;
+mod credentials;
 mod strict;
 
 use std::alloc::{GlobalAlloc, Layout, System};
@@ -25,82 +25,87 @@ use std::sync::Arc;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::{Bytes, BytesMut};
-use kinfold::api::{path, token};
-use kinfold::clock::Dice;
+use kinfold::api::{context_token, path};
+use kinfold::clock::SeededRng;
 use kinfold::format::{self, NEWEST, frame as codec, record, samples};
 use kinfold::protocol::context::Context;
 use kinfold::protocol::dot::{Actor, Dot, Epoch};
 use kinfold::protocol::id::{ClusterId, ItemKey, NodeId, TableId};
-use kinfold::protocol::layout::{Candidate, Layout as RingLayout};
+use kinfold::protocol::layout::{Layout as RingLayout, PlacementCandidate};
 use kinfold::protocol::machine::Machine;
-use kinfold::protocol::membership::{Identity, Member, Pace, Persisted, Status};
+use kinfold::protocol::membership::{
+    GossipTiming, Member, MemberStatus, MembershipRecord, NodeIdentity,
+};
 use kinfold::protocol::message::Message;
-use kinfold::protocol::replica::{Draft, Minting, Mutation, Row, SiblingLimits, apply};
+use kinfold::protocol::replica::{ClientWrite, MintParams, Mutation, Row, SiblingLimits, apply};
 use kinfold::protocol::time::Now;
 use kinfold::store::row;
 
 // Tracks allocated bytes per thread, because tests run in parallel.
 
-struct Counting;
+struct CountingAllocator;
 
 thread_local! {
-    static HELD: Cell<usize> = const { Cell::new(0) };
-    static PEAK: Cell<usize> = const { Cell::new(0) };
+    static ALLOCATED_BYTES: Cell<usize> = const { Cell::new(0) };
+    static PEAK_BYTES: Cell<usize> = const { Cell::new(0) };
 }
 
-fn grew(bytes: usize) {
+fn record_allocation(bytes: usize) {
     // An exiting thread may allocate after its thread-locals are destroyed; that is not counted.
-    let held = HELD.try_with(|held| {
-        held.set(held.get().wrapping_add(bytes));
-        held.get()
+    let allocated = ALLOCATED_BYTES.try_with(|allocated| {
+        allocated.set(allocated.get().wrapping_add(bytes));
+        allocated.get()
     });
-    if let Ok(held) = held
-        && PEAK.try_with(|peak| peak.set(peak.get().max(held))).is_err()
+    if let Ok(allocated) = allocated
+        && PEAK_BYTES.try_with(|peak| peak.set(peak.get().max(allocated))).is_err()
     {
         std::process::abort();
     }
 }
 
-fn shrank(bytes: usize) {
-    if HELD.try_with(|held| held.set(held.get().wrapping_sub(bytes))).is_err() {
+fn record_deallocation(bytes: usize) {
+    if ALLOCATED_BYTES
+        .try_with(|allocated| allocated.set(allocated.get().wrapping_sub(bytes)))
+        .is_err()
+    {
         // The thread is exiting, so this deallocation is not counted.
     }
 }
 
 // SAFETY: every call is forwarded unchanged to the system allocator, and counting never touches the
 // allocated memory.
-unsafe impl GlobalAlloc for Counting {
+unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        grew(layout.size());
+        record_allocation(layout.size());
         // SAFETY: the caller upholds the contract of `alloc`.
         unsafe { System.alloc(layout) }
     }
 
-    unsafe fn dealloc(&self, at: *mut u8, layout: Layout) {
-        shrank(layout.size());
+    unsafe fn dealloc(&self, ptr: *mut u8, layout: Layout) {
+        record_deallocation(layout.size());
         // SAFETY: the caller upholds the contract of `dealloc`.
-        unsafe { System.dealloc(at, layout) }
+        unsafe { System.dealloc(ptr, layout) }
     }
 }
 
 #[global_allocator]
-static ALLOCATOR: Counting = Counting;
+static ALLOCATOR: CountingAllocator = CountingAllocator;
 
 /// Runs a closure and returns its result and its peak additional memory use in bytes.
-fn measured<T>(run: impl FnOnce() -> T) -> (T, usize) {
-    let before = HELD.with(Cell::get);
-    PEAK.with(|peak| peak.set(before));
-    let made = run();
-    (made, PEAK.with(Cell::get).saturating_sub(before))
+fn measure_peak_memory<T>(run: impl FnOnce() -> T) -> (T, usize) {
+    let before = ALLOCATED_BYTES.with(Cell::get);
+    PEAK_BYTES.with(|peak| peak.set(before));
+    let result = run();
+    (result, PEAK_BYTES.with(Cell::get).saturating_sub(before))
 }
 
 // Input mutation.
 
 /// Maximum number of inputs retained for further mutation.
-const MAX_POOL: usize = 512;
+const MAX_CORPUS_SIZE: usize = 512;
 
 /// Varint encodings of boundary values that tend to break length and counter handling.
-const VARINTS: &[&[u8]] = &[
+const BOUNDARY_VARINTS: &[&[u8]] = &[
     &[0],
     &[1],
     &[0x7f],
@@ -112,98 +117,98 @@ const VARINTS: &[&[u8]] = &[
     &[0x80, 0x00],
 ];
 
-struct Bender {
-    dice: Dice,
-    pool: Vec<Vec<u8>>,
+struct Mutator {
+    rng: SeededRng,
+    corpus: Vec<Vec<u8>>,
     /// Number of seed inputs at the start of the corpus. They are never evicted.
-    real: usize,
+    seed_count: usize,
 }
 
-impl Bender {
-    fn new(seed: u64, real: Vec<Vec<u8>>) -> Self {
-        let (dice, count) = (Dice::from_seed(seed), real.len());
-        Bender { dice, pool: real, real: count }
+impl Mutator {
+    fn new(seed: u64, seed_inputs: Vec<Vec<u8>>) -> Self {
+        let (rng, count) = (SeededRng::from_seed(seed), seed_inputs.len());
+        Mutator { rng, corpus: seed_inputs, seed_count: count }
     }
 
-    fn below(&mut self, bound: usize) -> usize {
-        (self.dice.next_u64() % bound.max(1) as u64) as usize
+    fn random_index(&mut self, bound: usize) -> usize {
+        (self.rng.next_u64() % bound.max(1) as u64) as usize
     }
 
-    fn range(&mut self, length: usize) -> std::ops::Range<usize> {
-        let start = self.below(length + 1);
-        let most = (length - start).min(40);
-        start..start + self.below(most + 1)
+    fn random_range(&mut self, length: usize) -> std::ops::Range<usize> {
+        let start = self.random_index(length + 1);
+        let max_len = (length - start).min(40);
+        start..start + self.random_index(max_len + 1)
     }
 
-    fn bent(&mut self) -> Vec<u8> {
-        let pick = self.below(self.pool.len());
-        let mut bytes = self.pool[pick].clone();
-        for _ in 0..=self.below(4) {
-            self.bend(&mut bytes);
+    fn next_input(&mut self) -> Vec<u8> {
+        let pick = self.random_index(self.corpus.len());
+        let mut bytes = self.corpus[pick].clone();
+        for _ in 0..=self.random_index(4) {
+            self.mutate(&mut bytes);
         }
         bytes
     }
 
-    fn bend(&mut self, bytes: &mut Vec<u8>) {
-        let at = self.below(bytes.len() + 1);
-        match self.below(9) {
-            0 if at < bytes.len() => bytes[at] ^= 1 << self.below(8),
-            1 if at < bytes.len() => bytes[at] = self.dice.next_u64() as u8,
-            2 => bytes.insert(at, self.dice.next_u64() as u8),
+    fn mutate(&mut self, bytes: &mut Vec<u8>) {
+        let position = self.random_index(bytes.len() + 1);
+        match self.random_index(9) {
+            0 if position < bytes.len() => bytes[position] ^= 1 << self.random_index(8),
+            1 if position < bytes.len() => bytes[position] = self.rng.next_u64() as u8,
+            2 => bytes.insert(position, self.rng.next_u64() as u8),
             3 => {
-                let cut = self.range(bytes.len());
+                let cut = self.random_range(bytes.len());
                 bytes.drain(cut);
             }
             4 => {
-                let again = self.range(bytes.len());
-                let again = bytes[again].to_vec();
-                bytes.splice(at..at, again);
+                let duplicate = self.random_range(bytes.len());
+                let duplicate = bytes[duplicate].to_vec();
+                bytes.splice(position..position, duplicate);
             }
             5 => {
-                let other = self.below(self.pool.len());
-                let piece = self.range(self.pool[other].len());
-                let piece = self.pool[other][piece].to_vec();
-                let over = self.range(bytes.len());
-                bytes.splice(over, piece);
+                let other = self.random_index(self.corpus.len());
+                let piece = self.random_range(self.corpus[other].len());
+                let piece = self.corpus[other][piece].to_vec();
+                let replaced = self.random_range(bytes.len());
+                bytes.splice(replaced, piece);
             }
-            6 => bytes.truncate(at),
+            6 => bytes.truncate(position),
             7 => {
-                let number = VARINTS[self.below(VARINTS.len())];
-                bytes.splice(at..at, number.iter().copied());
+                let number = BOUNDARY_VARINTS[self.random_index(BOUNDARY_VARINTS.len())];
+                bytes.splice(position..position, number.iter().copied());
             }
             _ => {
-                let number = VARINTS[self.below(VARINTS.len())];
-                let end = (at + 1).min(bytes.len());
-                bytes.splice(at..end, number.iter().copied());
+                let number = BOUNDARY_VARINTS[self.random_index(BOUNDARY_VARINTS.len())];
+                let end = (position + 1).min(bytes.len());
+                bytes.splice(position..end, number.iter().copied());
             }
         }
     }
 
-    fn keep(&mut self, bytes: Vec<u8>) {
+    fn add_to_corpus(&mut self, bytes: Vec<u8>) {
         // Inputs much longer than any seed are unlikely to reach new code.
-        const MAX_KEPT_BYTES: usize = 4 << 10;
-        if bytes.len() > MAX_KEPT_BYTES {
+        const MAX_CORPUS_INPUT_BYTES: usize = 4 << 10;
+        if bytes.len() > MAX_CORPUS_INPUT_BYTES {
             return;
         }
-        if self.pool.len() < MAX_POOL {
-            self.pool.push(bytes);
+        if self.corpus.len() < MAX_CORPUS_SIZE {
+            self.corpus.push(bytes);
         } else {
-            let at = self.real + self.below(MAX_POOL - self.real);
-            self.pool[at] = bytes;
+            let position = self.seed_count + self.random_index(MAX_CORPUS_SIZE - self.seed_count);
+            self.corpus[position] = bytes;
         }
     }
 }
 
-fn number(name: &str, otherwise: u64) -> u64 {
+fn env_number(name: &str, default_value: u64) -> u64 {
     match std::env::var(name) {
-        Ok(text) => text.parse().unwrap_or_else(|_| panic!("{name} is a number")),
-        Err(_) => otherwise,
+        Ok(text) => text.parse().unwrap_or_else(|_| panic!("{name} must be a number")),
+        Err(_) => default_value,
     }
 }
 
 /// Limit on a decoder's peak memory: `per_byte` times the input size, plus `constant`.
 #[derive(Clone, Copy)]
-struct Bound {
+struct MemoryBound {
     per_byte: usize,
     constant: usize,
 }
@@ -212,46 +217,48 @@ struct Bound {
 /// input; accepted values must survive an encode-decode round trip.
 fn fuzz<T: PartialEq + Debug>(
     target: &str,
-    real: Vec<Vec<u8>>,
-    bound: Bound,
-    seal: impl Fn(&[u8]) -> Vec<u8>,
+    seed_inputs: Vec<Vec<u8>>,
+    bound: MemoryBound,
+    add_framing: impl Fn(&[u8]) -> Vec<u8>,
     decode: impl Fn(&[u8]) -> Option<T>,
     encode: impl Fn(&T) -> Vec<u8>,
 ) {
-    let (cases, seed) = (number("KINFOLD_FUZZ_CASES", 2_000), number("KINFOLD_FUZZ_SEED", 1));
-    for bytes in &real {
-        assert!(decode(&seal(bytes)).is_some(), "{target}: a real one is refused");
+    let (cases, seed) =
+        (env_number("KINFOLD_FUZZ_CASES", 2_000), env_number("KINFOLD_FUZZ_SEED", 1));
+    for bytes in &seed_inputs {
+        assert!(decode(&add_framing(bytes)).is_some(), "{target}: a seed input was rejected");
     }
-    let mut bender = Bender::new(seed, real);
-    let (mut decoded, mut worst) = (0u64, 0usize);
-    let mut most_per_byte = 0;
+    let mut mutator = Mutator::new(seed, seed_inputs);
+    let (mut decoded, mut max_excess) = (0u64, 0usize);
+    let mut max_per_byte = 0;
     for case in 0..cases {
-        let bytes = bender.bent();
-        let sealed = seal(&bytes);
-        let told = || format!("{target}, seed {seed}, case {case}: {}", sealed.escape_ascii());
-        let run = || measured(|| decode(&sealed));
-        let (outcome, peak) =
-            catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|_| panic!("it panics: {}", told()));
-        let allowed = bound.per_byte * sealed.len() + bound.constant;
-        assert!(peak <= allowed, "{peak} bytes held, {allowed} allowed: {}", told());
-        worst = worst.max(peak.saturating_sub(bound.per_byte * sealed.len()));
-        if sealed.len() > 64 {
-            most_per_byte = most_per_byte.max(peak / sealed.len());
+        let bytes = mutator.next_input();
+        let framed = add_framing(&bytes);
+        let describe_case =
+            || format!("{target}, seed {seed}, case {case}: {}", framed.escape_ascii());
+        let run = || measure_peak_memory(|| decode(&framed));
+        let (outcome, peak) = catch_unwind(AssertUnwindSafe(run))
+            .unwrap_or_else(|_| panic!("the decoder panicked: {}", describe_case()));
+        let allowed = bound.per_byte * framed.len() + bound.constant;
+        assert!(peak <= allowed, "{peak} bytes allocated, {allowed} allowed: {}", describe_case());
+        max_excess = max_excess.max(peak.saturating_sub(bound.per_byte * framed.len()));
+        if framed.len() > 64 {
+            max_per_byte = max_per_byte.max(peak / framed.len());
         }
         if let Some(value) = outcome {
             decoded += 1;
-            let again = encode(&value);
-            assert_eq!(decode(&again).as_ref(), Some(&value), "{}", told());
-            bender.keep(bytes);
+            let reencoded = encode(&value);
+            assert_eq!(decode(&reencoded).as_ref(), Some(&value), "{}", describe_case());
+            mutator.add_to_corpus(bytes);
         }
     }
     assert!(
         cases < 1_000 || decoded > 0,
-        "{target}: {decoded} of {cases} decoded, so what lies behind is hardly reached"
+        "{target}: {decoded} of {cases} decoded, so the decoder is barely exercised"
     );
     println!(
-        "{target}: {cases} cases, {decoded} decoded; of memory at most {most_per_byte} bytes per \
-         byte of input, and {worst} beyond the share"
+        "{target}: {cases} cases, {decoded} decoded; peak memory at most {max_per_byte} bytes per \
+         byte of input, and {max_excess} above the per-byte bound"
     );
 }
 
@@ -271,14 +278,14 @@ fn context(dots: &[(u64, u64)]) -> Context {
 }
 
 fn contexts() -> Vec<Context> {
-    let long: Vec<(u64, u64)> = (1..20).map(|node| (node, node)).collect();
-    let cloud: Vec<(u64, u64)> = (1..100).map(|counter| (1, counter * 2)).collect();
+    let many_actors: Vec<(u64, u64)> = (1..20).map(|node| (node, node)).collect();
+    let gapped_dots: Vec<(u64, u64)> = (1..100).map(|counter| (1, counter * 2)).collect();
     vec![
         context(&[]),
         context(&[(1, 1)]),
         context(&[(1, 1), (1, 2), (2, 7), (2, 9), (3, u64::MAX)]),
-        context(&long),
-        context(&cloud),
+        context(&many_actors),
+        context(&gapped_dots),
     ]
 }
 
@@ -288,24 +295,24 @@ fn key() -> ItemKey {
 
 fn rows() -> Vec<Vec<u8>> {
     let mut rows = vec![Row::default()];
-    for client in contexts() {
+    for client_context in contexts() {
         let last = rows.last().cloned();
         let mutation = Mutation::Write {
-            draft: Draft {
-                client,
+            write: ClientWrite {
+                client_context,
                 value: (rows.len() % 3 != 2).then(|| Bytes::from(vec![b'v'; rows.len() * 20])),
                 content_type: "text/plain".into(),
-                once: None,
-                ends_us: None,
+                idempotency: None,
+                expires_at_us: None,
                 now_us: 0,
             },
-            minting: Minting {
+            mint_params: MintParams {
                 node: NodeId(rows.len() as u64 % 2 + 50),
                 incarnation: 3,
                 now_us: 5,
                 fresh_epoch: Epoch(rows.len() as u64),
             },
-            limits: SiblingLimits { fold_above: None, max_siblings: 100, max_actors: 30 },
+            limits: SiblingLimits { merge_threshold: None, max_siblings: 100, max_actors: 30 },
         };
         let (row, _) = apply(last, mutation);
         rows.push(row.expect("a write changes the row"));
@@ -319,28 +326,28 @@ fn encoded_row(row: &Row) -> Vec<u8> {
     buffer
 }
 
-fn persisted() -> Persisted {
+fn sample_membership_record() -> MembershipRecord {
     let candidate =
-        |node| Candidate { node: NodeId(node), weight_milli: 1000, zone: Arc::from("z") };
+        |node| PlacementCandidate { node: NodeId(node), weight_milli: 1000, zone: Arc::from("z") };
     let member = |node| Member {
         node: NodeId(node),
         name: Arc::from("name"),
         incarnation: 2,
-        status: Status::Up,
+        status: MemberStatus::Up,
         address: Arc::from("127.0.0.1:8102"),
         weight_milli: 1000,
         zone: Arc::from("z"),
         wire_version: NEWEST,
         heartbeat: 99,
-        born: 1,
+        join_incarnation: 1,
         layout_seen: 1,
         layout_synced: 1,
-        synced_tag: 7,
+        synced_fingerprint: 7,
         layout_read: 1,
-        posture: Default::default(),
+        security_status: Default::default(),
     };
-    let layout = RingLayout::founding(8, 3, candidate(1));
-    Persisted {
+    let layout = RingLayout::bootstrap(8, 3, candidate(1));
+    MembershipRecord {
         node: NodeId(1),
         incarnation: 3,
         cluster: Some(ClusterId(9)),
@@ -351,8 +358,8 @@ fn persisted() -> Persisted {
 }
 
 /// Returns the identity of the node that the sample membership record belongs to.
-fn identity() -> Identity {
-    Identity {
+fn identity() -> NodeIdentity {
+    NodeIdentity {
         node: NodeId(1),
         name: "name".into(),
         address: "127.0.0.1:8101".into(),
@@ -366,53 +373,61 @@ fn identity() -> Identity {
 }
 
 /// Encodes a membership record in the newest format version.
-fn newest_record(persisted: &Persisted) -> Vec<u8> {
+fn newest_record(persisted: &MembershipRecord) -> Vec<u8> {
     let mut bytes = vec![u8::try_from(NEWEST).expect("there are few versions")];
-    bytes.extend(format::encode(persisted, NEWEST).expect("the newest lacks nothing"));
+    bytes.extend(
+        format::encode(persisted, NEWEST).expect("the newest version can encode every field"),
+    );
     bytes
 }
 
 #[test]
-fn context_tokens() {
+fn fuzz_context_tokens() {
     let key = key();
     // Strip the version byte and checksum, which are recomputed after mutation.
-    let real = contexts().into_iter().map(|context| {
-        let token = token::of_read(&key, &context);
+    let seed_inputs = contexts().into_iter().map(|context| {
+        let token = context_token::encode_for_read(&key, &context);
         let bytes = URL_SAFE_NO_PAD.decode(token).expect("our own token");
         bytes[5..].to_vec()
     });
     fuzz(
         "context tokens",
-        real.collect(),
-        Bound { per_byte: 20, constant: 4 << 10 },
-        |rest| {
-            let sum = crc32c::crc32c_append(crc32c::crc32c(&[1]), rest);
+        seed_inputs.collect(),
+        MemoryBound { per_byte: 20, constant: 4 << 10 },
+        |payload| {
+            let checksum = crc32c::crc32c_append(crc32c::crc32c(&[1]), payload);
             let mut bytes = vec![1];
-            bytes.extend_from_slice(&sum.to_be_bytes());
-            bytes.extend_from_slice(rest);
+            bytes.extend_from_slice(&checksum.to_be_bytes());
+            bytes.extend_from_slice(payload);
             URL_SAFE_NO_PAD.encode(bytes).into_bytes()
         },
         |token| {
             let token = std::str::from_utf8(token).expect("base64 is ASCII");
-            let context = token::decode(&key, token).ok()?;
-            assert_eq!(token::of_read(&key, &context), token, "one spelling");
+            let context = context_token::decode(&key, token).ok()?;
+            assert_eq!(
+                context_token::encode_for_read(&key, &context),
+                token,
+                "the encoding must be canonical"
+            );
             Some(context)
         },
-        |context| token::of_read(&key, context).into_bytes(),
+        |context| context_token::encode_for_read(&key, context).into_bytes(),
     );
 }
 
 #[test]
-fn the_text_of_context_tokens() {
+fn fuzz_context_token_text() {
     let key = key();
-    let real = contexts().into_iter();
+    let seed_inputs = contexts().into_iter();
     fuzz(
         "the text of context tokens",
-        real.map(|context| token::of_read(&key, &context).into_bytes()).collect(),
-        Bound { per_byte: 20, constant: 4 << 10 },
+        seed_inputs
+            .map(|context| context_token::encode_for_read(&key, &context).into_bytes())
+            .collect(),
+        MemoryBound { per_byte: 20, constant: 4 << 10 },
         <[u8]>::to_vec,
-        |text| token::decode(&key, &String::from_utf8_lossy(text)).ok(),
-        |context| token::of_read(&key, context).into_bytes(),
+        |text| context_token::decode(&key, &String::from_utf8_lossy(text)).ok(),
+        |context| context_token::encode_for_read(&key, context).into_bytes(),
     );
 }
 
@@ -423,14 +438,14 @@ fn frame(message: &Message) -> Vec<u8> {
 }
 
 #[test]
-fn peer_frames() {
-    let messages = [samples::one_of_each(), samples::release_0_3::messages()];
-    let bound = Bound { per_byte: 64, constant: 8 << 10 };
+fn fuzz_peer_frames() {
+    let messages = [samples::all_message_kinds(), samples::release_0_3::messages()];
+    let bound = MemoryBound { per_byte: 64, constant: 8 << 10 };
     fuzz_frames("peer frames", &messages.concat(), bound);
 }
 
 /// Fuzzes the frame decoder, starting from these messages.
-fn fuzz_frames(target: &str, messages: &[Message], bound: Bound) {
+fn fuzz_frames(target: &str, messages: &[Message], bound: MemoryBound) {
     let payload = |message| frame(message)[codec::HEADER_BYTES..].to_vec();
     fuzz(
         target,
@@ -449,25 +464,25 @@ fn fuzz_frames(target: &str, messages: &[Message], bound: Bound) {
 }
 
 #[test]
-fn stored_rows() {
+fn fuzz_stored_rows() {
     let key = key();
     // Strip the version byte and checksum, which are recomputed after mutation.
-    let real = rows().into_iter().map(|bytes| bytes[5..].to_vec());
+    let seed_inputs = rows().into_iter().map(|bytes| bytes[5..].to_vec());
     fuzz(
         "stored rows",
-        real.collect(),
-        Bound { per_byte: 40, constant: 4 << 10 },
-        |rest| {
-            let sum = crc32c::crc32c_append(crc32c::crc32c(key.as_bytes()), &[1]);
-            let sum = crc32c::crc32c_append(sum, rest);
+        seed_inputs.collect(),
+        MemoryBound { per_byte: 40, constant: 4 << 10 },
+        |payload| {
+            let checksum = crc32c::crc32c_append(crc32c::crc32c(key.as_bytes()), &[1]);
+            let checksum = crc32c::crc32c_append(checksum, payload);
             let mut bytes = vec![1];
-            bytes.extend_from_slice(&sum.to_le_bytes());
-            bytes.extend_from_slice(rest);
+            bytes.extend_from_slice(&checksum.to_le_bytes());
+            bytes.extend_from_slice(payload);
             bytes
         },
         |bytes| {
             let decoded = row::decode(&key, bytes).ok()?;
-            row::skim(&key, bytes).expect("a row that decodes can be skimmed");
+            row::decode_summary(&key, bytes).expect("a row that decodes can be skimmed");
             Some(decoded)
         },
         encoded_row,
@@ -475,17 +490,17 @@ fn stored_rows() {
 }
 
 #[test]
-fn percent_encoded_paths() {
-    let real =
+fn fuzz_percent_encoded_paths() {
+    let seed_inputs =
         ["/v1/tables/carts/items/alice/2024%2F01", "%00%ff%2f%25", "plain", "%E2%82%AC/\u{20ac}"];
     fuzz(
         "percent-encoded paths",
-        real.iter().map(|text| text.as_bytes().to_vec()).collect(),
-        Bound { per_byte: 20, constant: 4 << 10 },
+        seed_inputs.iter().map(|text| text.as_bytes().to_vec()).collect(),
+        MemoryBound { per_byte: 20, constant: 4 << 10 },
         |bytes| String::from_utf8_lossy(bytes).into_owned().into_bytes(),
         |text| {
-            let text = std::str::from_utf8(text).expect("it was made text");
-            assert!(path::shorten(text).len() <= text.len());
+            let text = std::str::from_utf8(text).expect("valid UTF-8");
+            assert!(path::truncate(text).len() <= text.len());
             for segment in path::segments(text).iter() {
                 let keys = [path::partition_key(segment), path::sort_key(segment)];
                 let decoded = path::decode(segment).ok();
@@ -503,24 +518,27 @@ fn percent_encoded_paths() {
 }
 
 #[test]
-fn membership_records() {
+fn fuzz_membership_records() {
     fuzz(
         "membership records",
-        vec![record::write_membership(&persisted()), newest_record(&persisted())],
-        Bound { per_byte: 80, constant: 16 << 10 },
+        vec![
+            record::write_membership(&sample_membership_record()),
+            newest_record(&sample_membership_record()),
+        ],
+        MemoryBound { per_byte: 80, constant: 16 << 10 },
         <[u8]>::to_vec,
-        |bytes| Machine::read_record(bytes).ok(),
+        |bytes| Machine::decode_membership_record(bytes).ok(),
         |persisted| {
             // A node must be able to start from any record that decodes.
-            let mut dice = Dice::from_seed(1);
+            let mut rng = SeededRng::from_seed(1);
             let now = Now { wall_us: 1, monotonic_ms: 1 };
             let (_, effects) = Machine::new(
                 identity(),
-                Pace::new(200),
+                GossipTiming::new(200),
                 Some(persisted.clone()),
                 1,
                 now,
-                Box::new(move || dice.next_u64()),
+                Box::new(move || rng.next_u64()),
             );
             drop(effects);
             newest_record(persisted)

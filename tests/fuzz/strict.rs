@@ -4,38 +4,38 @@ use std::fmt::Debug;
 
 use kinfold::format::{self, NEWEST};
 use kinfold::protocol::message::{Message, MessageId};
-use kinfold_attributes::Fault;
-use kinfold_attributes::edit::{self, Edit, Report};
-use kinfold_strict::derived::history::Record;
+use kinfold_attributes::AttributeError;
+use kinfold_attributes::item_write::{self, ItemWrite, WriteReport};
+use kinfold_strict::derived::history::HistoryRecord;
 use kinfold_strict::derived::index;
-use kinfold_strict::derived::outbox::Letter;
+use kinfold_strict::derived::outbox::OutboxRecord;
 use kinfold_strict::entry::Entry;
 use kinfold_strict::request::{Request, Response};
-use kinfold_strict::storage::Page;
-use kinfold_strict::transactions::Decision;
-use kinfold_strict::transactions::claim::Claim;
+use kinfold_strict::storage::SnapshotPage;
+use kinfold_strict::transactions::TransactionRecord;
+use kinfold_strict::transactions::intent::WriteIntent;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{Bound, fuzz, fuzz_frames};
+use super::{MemoryBound, fuzz, fuzz_frames};
 
-const PINNED: &str = include_str!("../../src/strict/tests/pins/5.txt");
+const PINNED_ENCODINGS: &str = include_str!("../../src/strict/tests/pins/5.txt");
 
 /// The bound is high because one input byte can decode to an enum of several hundred bytes, in a
 /// vector whose capacity has just doubled.
-const MEMORY: Bound = Bound { per_byte: 512, constant: 16 << 10 };
+const MEMORY_BOUND: MemoryBound = MemoryBound { per_byte: 512, constant: 16 << 10 };
 
 /// Returns the pinned encodings of the samples with this name, as text.
 fn pinned_texts(name: &str) -> Vec<&'static str> {
-    let lines = PINNED.lines().filter_map(|line| line.split_once(": "));
-    let named = lines.filter(|(label, _)| label.split(' ').next() == Some(name));
-    let texts: Vec<&str> = named.map(|(_, text)| text).collect();
+    let lines = PINNED_ENCODINGS.lines().filter_map(|line| line.split_once(": "));
+    let matching = lines.filter(|(label, _)| label.split(' ').next() == Some(name));
+    let texts: Vec<&str> = matching.map(|(_, text)| text).collect();
     assert!(!texts.is_empty(), "no sample is named {name}");
     texts
 }
 
 /// Returns the pinned encodings of the samples with this name, decoded from hex.
-fn pinned(name: &str) -> Vec<Vec<u8>> {
+fn pinned_bytes(name: &str) -> Vec<Vec<u8>> {
     let decode = |hex: &str| data_encoding::HEXLOWER.decode(hex.as_bytes()).expect("hex");
     pinned_texts(name).into_iter().map(decode).collect()
 }
@@ -43,8 +43,8 @@ fn pinned(name: &str) -> Vec<Vec<u8>> {
 fn fuzz_type<T: Serialize + DeserializeOwned + PartialEq + Debug>(name: &str) {
     fuzz(
         name,
-        pinned(name),
-        MEMORY,
+        pinned_bytes(name),
+        MEMORY_BOUND,
         <[u8]>::to_vec,
         |bytes| format::decode::<T>(bytes, NEWEST).ok(),
         |value| format::encode(value, NEWEST).expect("the newest version expresses everything"),
@@ -52,63 +52,63 @@ fn fuzz_type<T: Serialize + DeserializeOwned + PartialEq + Debug>(name: &str) {
 }
 
 #[test]
-fn frames_with_raft_group_and_bootstrap_messages() {
+fn fuzz_raft_and_bootstrap_frames() {
     let message = |bytes: &Vec<u8>| Message::Strict {
         id: MessageId(1),
         message: format::decode(bytes, NEWEST).expect("a pinned message"),
     };
-    let messages: Vec<Message> = pinned("group-message").iter().map(message).collect();
-    fuzz_frames("strict frames", &messages, MEMORY);
+    let messages: Vec<Message> = pinned_bytes("group-message").iter().map(message).collect();
+    fuzz_frames("strict frames", &messages, MEMORY_BOUND);
 }
 
 #[test]
-fn requests_and_responses() {
+fn fuzz_requests_and_responses() {
     fuzz_type::<Request>("request");
     fuzz_type::<Response>("response");
 }
 
 #[test]
-fn log_entries_and_snapshot_pages() {
+fn fuzz_log_entries_and_snapshot_pages() {
     fuzz_type::<Entry>("entry");
-    fuzz_type::<Page>("snapshot-page");
+    fuzz_type::<SnapshotPage>("snapshot-page");
 }
 
 #[test]
-fn internal_rows() {
-    fuzz_type::<Claim>("intent");
-    fuzz_type::<Decision>("transaction-record");
-    fuzz_type::<Letter>("outbox-record");
-    fuzz_type::<index::Entry>("index-entry");
-    fuzz_type::<Record>("history-record");
+fn fuzz_internal_rows() {
+    fuzz_type::<WriteIntent>("intent");
+    fuzz_type::<TransactionRecord>("transaction-record");
+    fuzz_type::<OutboxRecord>("outbox-record");
+    fuzz_type::<index::IndexEntry>("index-entry");
+    fuzz_type::<HistoryRecord>("history-record");
 }
 
 /// A Raft leader executes any DynamoDB write that decodes, so this target executes the input too.
 #[test]
-fn dynamodb_edits() {
+fn fuzz_dynamodb_edits() {
     const ITEM: &[u8] = br#"{"pk":{"S":"alice"},"sk":{"N":"1"},"lines":{"M":{"sku":{"L":[]}}}}"#;
     fuzz(
         "edit",
-        pinned("edit"),
-        MEMORY,
+        pinned_bytes("edit"),
+        MEMORY_BOUND,
         <[u8]>::to_vec,
         |bytes| {
-            drop(edit::carry_out(bytes, Some(ITEM), 1));
-            format::decode::<Edit>(bytes, NEWEST).ok()
+            drop(item_write::execute(bytes, Some(ITEM), 1));
+            format::decode::<ItemWrite>(bytes, NEWEST).ok()
         },
-        Edit::write,
+        ItemWrite::encode,
     );
-    fuzz_type::<Report>("edit-report");
+    fuzz_type::<WriteReport>("edit-report");
 }
 
 #[test]
-fn dynamodb_faults() {
+fn fuzz_dynamodb_errors() {
     let texts = pinned_texts("fault").into_iter();
     fuzz(
         "fault",
         texts.map(|text| text.as_bytes().to_vec()).collect(),
-        MEMORY,
+        MEMORY_BOUND,
         <[u8]>::to_vec,
-        |json| serde_json::from_slice::<Fault>(json).ok(),
+        |json| serde_json::from_slice::<AttributeError>(json).ok(),
         |fault| serde_json::to_vec(fault).expect("JSON"),
     );
 }

@@ -3,11 +3,11 @@
 //! Each submodule covers one scenario: rejected startups, duplicate node names, cloned clusters,
 //! outdated directories and nodes that bootstrap in the wrong order.
 
-mod apart;
-mod founding;
-mod names;
-mod past;
-mod refused;
+mod bootstrap;
+mod cloned_cluster;
+mod node_names;
+mod outdated_directory;
+mod rejected_startup;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,31 +16,31 @@ use std::path::{Path, PathBuf};
 use crate::common::{Node, eventually};
 
 /// Reads all files under a directory recursively, keyed by path.
-fn contents(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let mut found = BTreeMap::new();
-    for entry in fs::read_dir(folder).expect("a folder") {
+fn dir_contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut files = BTreeMap::new();
+    for entry in fs::read_dir(dir).expect("a directory") {
         let path = entry.expect("an entry").path();
         if path.is_dir() {
-            found.extend(contents(&path));
+            files.extend(dir_contents(&path));
         } else {
             let bytes = fs::read(&path).expect("a file");
-            found.insert(path, bytes);
+            files.insert(path, bytes);
         }
     }
-    found
+    files
 }
 
 /// Copies a directory recursively, replacing the destination.
-pub fn copy(from: &Path, to: &Path) {
+pub fn copy_dir(from: &Path, to: &Path) {
     if to.exists() {
-        fs::remove_dir_all(to).expect("it goes");
+        fs::remove_dir_all(to).expect("remove destination");
     }
-    fs::create_dir_all(to).expect("a folder");
-    for entry in fs::read_dir(from).expect("a folder") {
+    fs::create_dir_all(to).expect("a directory");
+    for entry in fs::read_dir(from).expect("a directory") {
         let path = entry.expect("an entry").path();
         let target = to.join(path.file_name().expect("a name"));
         if path.is_dir() {
-            copy(&path, &target);
+            copy_dir(&path, &target);
         } else {
             fs::copy(&path, &target).expect("a copy");
         }
@@ -49,10 +49,10 @@ pub fn copy(from: &Path, to: &Path) {
 
 /// Waits until a node's `/readyz` fails with a reason containing `expected`.
 #[track_caller]
-fn says(node: &Node, wanted: &str) {
-    eventually(&format!("node {} says {wanted:?}", node.name), || {
-        let reason = node.not_ready().ok_or("it is ready")?;
-        match reason.contains(wanted) {
+fn wait_for_readiness_error(node: &Node, expected: &str) {
+    eventually(&format!("node {} reports {expected:?}", node.name), || {
+        let reason = node.readiness_error().ok_or("the node is ready")?;
+        match reason.contains(expected) {
             true => Ok(()),
             false => Err(reason),
         }
@@ -61,10 +61,10 @@ fn says(node: &Node, wanted: &str) {
 
 /// Waits until a node's log contains `expected`.
 #[track_caller]
-pub fn logs(node: &Node, wanted: &str) {
-    eventually(&format!("node {} logs {wanted:?}", node.name), || {
-        let said = node.said();
-        match said.contains(wanted) {
+pub fn wait_for_log(node: &Node, expected: &str) {
+    eventually(&format!("node {} logs {expected:?}", node.name), || {
+        let log = node.log_text();
+        match log.contains(expected) {
             true => Ok(()),
             false => Err("not yet".to_owned()),
         }

@@ -15,17 +15,21 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::common::{Cluster, Expect, Http, KINFOLD, Plan};
+use crate::common::{Cluster, ClusterConfig, HttpClient, KINFOLD_BIN, ResponseExt};
 
 /// Deliberately removed interface entries, in the format of [`surface_entries`], each with a
 /// reason.
-const MEANT: &[(&str, &str)] = &[];
+const INTENTIONAL_REMOVALS: &[(&str, &str)] = &[];
 
 /// Returns the `--help` output of a subcommand.
-fn help(words: &[&str]) -> String {
-    let output =
-        Command::new(KINFOLD).env_clear().args(words).arg("--help").output().expect("it runs");
-    assert!(output.status.success(), "{words:?} --help: {output:?}");
+fn help(subcommand: &[&str]) -> String {
+    let output = Command::new(KINFOLD_BIN)
+        .env_clear()
+        .args(subcommand)
+        .arg("--help")
+        .output()
+        .expect("run command");
+    assert!(output.status.success(), "{subcommand:?} --help: {output:?}");
     String::from_utf8(output.stdout).expect("text")
 }
 
@@ -34,11 +38,11 @@ fn help(words: &[&str]) -> String {
 fn flags(help: &str) -> BTreeSet<&str> {
     let options = help.lines().map(str::trim_start);
     let options = options.filter(|line| line.starts_with('-'));
-    let named = options.filter_map(|line| line.split([' ', ',']).find(|word| is_flag(word)));
+    let long_flags = options.filter_map(|line| line.split([' ', ',']).find(|word| is_flag(word)));
     let aliases = help.split("[alias").skip(1);
     let aliases = aliases.filter_map(|text| text.split(']').next());
     let aliases = aliases.flat_map(|text| text.split([' ', ','])).filter(|word| is_flag(word));
-    named.chain(aliases).collect()
+    long_flags.chain(aliases).collect()
 }
 
 fn is_flag(word: &str) -> bool {
@@ -63,31 +67,32 @@ fn subcommands(help: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Returns the flags of every CLI command, and all environment variables.
-fn command_line() -> (Value, Value) {
-    let (mut commands, mut heard) = (BTreeMap::new(), BTreeSet::new());
-    let mut left = vec![String::new()];
-    while let Some(name) = left.pop() {
+fn cli_surface() -> (Value, Value) {
+    let (mut commands, mut env_vars) = (BTreeMap::new(), BTreeSet::new());
+    let mut pending = vec![String::new()];
+    while let Some(name) = pending.pop() {
         let help = help(&name.split_whitespace().collect::<Vec<_>>());
-        let below = subcommands(&help).map(|below| format!("{name} {below}").trim().to_owned());
-        left.extend(below);
-        heard.extend(variables(&help).map(str::to_owned));
+        let child_command = subcommands(&help)
+            .map(|child_command| format!("{name} {child_command}").trim().to_owned());
+        pending.extend(child_command);
+        env_vars.extend(variables(&help).map(str::to_owned));
         commands.insert(name, json!(flags(&help)));
     }
-    (json!(commands), json!(heard))
+    (json!(commands), json!(env_vars))
 }
 
 /// Returns every OpenAPI route with its parameters and response statuses.
-fn routes(http: &Http) -> Value {
-    let openapi = http.get("/openapi.json").is(200).document();
+fn routes(http: &HttpClient) -> Value {
+    let openapi = http.get("/openapi.json").assert_status(200).json_body();
     let name = |parameter: &Value| {
         let inline = match parameter["$ref"].as_str() {
-            Some(place) => openapi.pointer(place.trim_start_matches('#')),
+            Some(reference) => openapi.pointer(reference.trim_start_matches('#')),
             None => Some(parameter),
         };
         inline.expect("a parameter")["name"].clone()
     };
-    let names = |of: &Value| -> Vec<Value> {
-        let parameters = of["parameters"].as_array();
+    let names = |object: &Value| -> Vec<Value> {
+        let parameters = object["parameters"].as_array();
         parameters.into_iter().flatten().map(name).collect()
     };
     let mut routes = BTreeMap::new();
@@ -96,19 +101,19 @@ fn routes(http: &Http) -> Value {
         for (method, operation) in methods.filter(|(method, _)| *method != "parameters") {
             let mut parameters = [names(item), names(operation)].concat();
             parameters.sort_by_key(Value::to_string);
-            let answers = operation["responses"].as_object().expect("answers");
-            let answers: Vec<&String> = answers.keys().collect();
+            let statuses = operation["responses"].as_object().expect("responses");
+            let statuses: Vec<&String> = statuses.keys().collect();
             let route = format!("{} {path}", method.to_uppercase());
-            let tells = json!({"answers": answers, "parameters": parameters});
-            routes.insert(route, tells);
+            let route_info = json!({"answers": statuses, "parameters": parameters});
+            routes.insert(route, route_info);
         }
     }
     json!(routes)
 }
 
 /// Returns the metric names from the `# TYPE` lines of `/metrics`.
-fn metrics(http: &Http) -> Value {
-    let text = http.get("/metrics").is(200).text();
+fn metrics(http: &HttpClient) -> Value {
+    let text = http.get("/metrics").assert_status(200).text();
     let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
     let names: BTreeSet<_> = types.filter_map(|line| line.split(' ').next()).collect();
     json!(names)
@@ -116,36 +121,36 @@ fn metrics(http: &Http) -> Value {
 
 /// Flattens an interface description into one entry per flag, parameter, status, metric and
 /// variable.
-fn offers(surface: &Value) -> BTreeSet<String> {
+fn surface_entries(surface: &Value) -> BTreeSet<String> {
     let texts = |list: &Value| -> Vec<String> {
         let list = list.as_array().expect("a list").iter();
         list.map(|text| text.as_str().expect("text").to_owned()).collect()
     };
-    let mut offers = BTreeSet::new();
+    let mut entries = BTreeSet::new();
     for (command, flags) in surface["commands"].as_object().expect("commands") {
         let command = format!("kinfold {command}");
         let flags = texts(flags).into_iter();
-        offers.extend(flags.map(|flag| format!("{} {flag}", command.trim_end())));
+        entries.extend(flags.map(|flag| format!("{} {flag}", command.trim_end())));
     }
-    for (route, tells) in surface["http"].as_object().expect("routes") {
-        let parameters = texts(&tells["parameters"]).into_iter();
-        offers.extend(parameters.map(|name| format!("{route} takes {name}")));
-        let answers = texts(&tells["answers"]).into_iter();
-        offers.extend(answers.map(|status| format!("{route} answers {status}")));
+    for (route, route_info) in surface["http"].as_object().expect("routes") {
+        let parameters = texts(&route_info["parameters"]).into_iter();
+        entries.extend(parameters.map(|name| format!("{route} takes {name}")));
+        let statuses = texts(&route_info["answers"]).into_iter();
+        entries.extend(statuses.map(|status| format!("{route} answers {status}")));
     }
     for kind in ["metrics", "variables"] {
         let names = texts(&surface[kind]).into_iter();
-        offers.extend(names.map(|name| format!("{kind}: {name}")));
+        entries.extend(names.map(|name| format!("{kind}: {name}")));
     }
-    offers
+    entries
 }
 
 #[test]
-fn what_earlier_releases_offered_is_offered() {
+fn public_interface_is_backward_compatible() {
     let released = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/0.1");
     let read = |name: &str| fs::read_to_string(released.join(name)).expect("a file of 0.1");
 
-    let cluster = Cluster::prepare(1, Plan::default());
+    let cluster = Cluster::prepare(1, ClusterConfig::default());
     let node = &cluster.nodes[0];
     let config = read("every-key.toml")
         .replace("127.0.0.1:8101", &node.address())
@@ -154,7 +159,7 @@ fn what_earlier_releases_offered_is_offered() {
     node.start();
     node.wait_ready();
 
-    let table = node.http().get("/v1/tables/carts").is(200).document();
+    let table = node.http().get("/v1/tables/carts").assert_status(200).json_body();
     let config: toml::Value = toml::from_str(&config).expect("TOML");
     for (key, value) in config["tables"]["carts"].as_table().expect("a table") {
         let value = match key.as_str() {
@@ -164,29 +169,33 @@ fn what_earlier_releases_offered_is_offered() {
         assert_eq!(table[key], value, "{key} in {table}");
     }
 
-    let (commands, variables) = command_line();
+    let (commands, variables) = cli_surface();
     let surface = json!({
         "commands": commands,
         "variables": variables,
         "http": routes(node.http()),
         "metrics": metrics(node.http()),
     });
-    let kept = Path::new(env!("CARGO_TARGET_TMPDIR")).join("surface.json");
+    let output_path = Path::new(env!("CARGO_TARGET_TMPDIR")).join("surface.json");
     let text = serde_json::to_string_pretty(&surface).expect("JSON") + "\n";
-    fs::write(kept, text).expect("a file");
+    fs::write(output_path, text).expect("a file");
 
-    let is = offers(&surface);
-    let mut gone = BTreeSet::new();
+    let current = surface_entries(&surface);
+    let mut removed = BTreeSet::new();
     for release in ["0.1", "0.2", "0.3"] {
         let path = released.with_file_name(release).join("surface.json");
-        let was = fs::read_to_string(path).expect("a surface");
-        let was = offers(&serde_json::from_str(&was).expect("JSON"));
-        gone.extend(was.difference(&is).cloned());
+        let previous = fs::read_to_string(path).expect("a surface");
+        let previous = surface_entries(&serde_json::from_str(&previous).expect("JSON"));
+        removed.extend(previous.difference(&current).cloned());
     }
-    let gone: BTreeSet<&str> = gone.iter().map(String::as_str).collect();
-    let meant: BTreeSet<&str> = MEANT.iter().map(|(what, _why)| *what).collect();
-    let breaks: Vec<_> = gone.difference(&meant).collect();
-    assert!(breaks.is_empty(), "earlier releases had these: {breaks:#?}");
-    let there: Vec<_> = meant.difference(&gone).collect();
-    assert!(there.is_empty(), "MEANT says that these are gone: {there:#?}");
+    let removed: BTreeSet<&str> = removed.iter().map(String::as_str).collect();
+    let intentional: BTreeSet<&str> =
+        INTENTIONAL_REMOVALS.iter().map(|(entry, _reason)| *entry).collect();
+    let breaking_changes: Vec<_> = removed.difference(&intentional).collect();
+    assert!(breaking_changes.is_empty(), "removed since an earlier release: {breaking_changes:#?}");
+    let still_present: Vec<_> = intentional.difference(&removed).collect();
+    assert!(
+        still_present.is_empty(),
+        "listed as intentional removals but not removed: {still_present:#?}"
+    );
 }

@@ -9,127 +9,134 @@ use kinfold_client::{Client, ClientError, Item, Transaction};
 use super::*;
 use crate::common::http::runtime;
 
-const ACCOUNTS: usize = 6;
-const EACH: i64 = 100;
-const TELLERS: usize = 4;
+const ACCOUNT_COUNT: usize = 6;
+const INITIAL_BALANCE: i64 = 100;
+const WORKER_COUNT: usize = 4;
 /// Number of transfers that must commit between two faults.
-const BETWEEN: usize = 40;
+const TRANSFERS_BETWEEN_FAULTS: usize = 40;
 
 /// Stops the worker threads when dropped, including on panic.
-struct Closing<'a>(&'a AtomicBool);
+struct StopGuard<'a>(&'a AtomicBool);
 
-impl Drop for Closing<'_> {
+impl Drop for StopGuard<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
-fn account(number: usize) -> String {
+fn account_key(number: usize) -> String {
     format!("account-{number}")
 }
 
-fn amount(item: &Item) -> Result<i64, ClientError> {
+fn balance(item: &Item) -> Result<i64, ClientError> {
     item.values().next().expect("the account is there").json()
 }
 
 /// Transfers a small amount between two accounts and inserts a journal entry.
 async fn transfer(
-    t: &mut Transaction,
+    txn: &mut Transaction,
     [from, to]: [usize; 2],
-    number: &str,
+    transfer_id: &str,
 ) -> Result<(), ClientError> {
-    let has = amount(&t.get("locks", account(from)).await?)?;
-    let other = amount(&t.get("locks", account(to)).await?)?;
-    let by = has.min(7);
+    let from_balance = balance(&txn.get("locks", account_key(from)).await?)?;
+    let to_balance = balance(&txn.get("locks", account_key(to)).await?)?;
+    let amount = from_balance.min(7);
     let json = "application/json";
-    t.put("locks", account(from), (has - by).to_string(), json);
-    t.put("locks", account(to), (other + by).to_string(), json);
-    t.insert("locks", format!("move-{number}"), "\"done\"", json);
+    txn.put("locks", account_key(from), (from_balance - amount).to_string(), json);
+    txn.put("locks", account_key(to), (to_balance + amount).to_string(), json);
+    txn.insert("locks", format!("move-{transfer_id}"), "\"done\"", json);
     Ok(())
 }
 
 /// Sums all balances in a read-only transaction. Returns `None` if the request fails.
-fn picture(node: &Http) -> Option<i64> {
-    let gets = (0..ACCOUNTS)
-        .map(|number| json!({"get": {"table": "locks", "partition_key": account(number)}}));
+fn snapshot_total(node: &HttpClient) -> Option<i64> {
+    let gets = (0..ACCOUNT_COUNT)
+        .map(|number| json!({"get": {"table": "locks", "partition_key": account_key(number)}}));
     let body = json!({"requests": gets.collect::<Vec<_>>()}).to_string();
-    let seen = node.post("/v1/transaction?timeout_ms=20000", body);
-    if seen.status != 200 {
+    let response = node.post("/v1/transaction?timeout_ms=20000", body);
+    if response.status != 200 {
         return None;
     }
-    let seen = seen.document();
-    let answers = seen["answers"].as_array().expect("answers");
-    Some(answers.iter().map(|it| it["value"].as_i64().expect("a number")).sum())
+    let response = response.json_body();
+    let results = response["answers"].as_array().expect("responses");
+    Some(results.iter().map(|result| result["value"].as_i64().expect("a number")).sum())
 }
 
 #[test]
-fn money_moves_while_nodes_die_and_always_adds_up() {
-    let cluster = with_copies();
-    for number in 0..ACCOUNTS {
-        let request = Request::put(item("locks", account(number)), EACH.to_string());
-        let json = with(request, "content-type", "application/json");
-        cluster.at(0).send(json).is(204);
+fn transfers_preserve_total_across_node_failures() {
+    let cluster = start_replicated_cluster();
+    for number in 0..ACCOUNT_COUNT {
+        let request =
+            Request::put(item_url("locks", account_key(number)), INITIAL_BALANCE.to_string());
+        let json = with_header(request, "content-type", "application/json");
+        cluster.client(0).send(json).assert_status(204);
     }
     let endpoints: Vec<String> = cluster.nodes.iter().map(Node::endpoint).collect();
-    let (is_over, moves, pictures) =
+    let (stop, transfers, snapshots) =
         (AtomicBool::new(false), AtomicUsize::new(0), AtomicUsize::new(0));
-    let done: Vec<String> = thread::scope(|scope| {
-        let (is_over, moves, pictures) = (&is_over, &moves, &pictures);
-        let tellers: Vec<_> = (0..TELLERS)
-            .map(|teller| {
+    let committed: Vec<String> = thread::scope(|scope| {
+        let (stop, transfers, snapshots) = (&stop, &transfers, &snapshots);
+        let workers: Vec<_> = (0..WORKER_COUNT)
+            .map(|worker| {
                 let client = Client::new(&endpoints.join(",")).expect("a client");
                 scope.spawn(move || {
-                    let mut done = Vec::new();
+                    let mut committed = Vec::new();
                     for number in 0.. {
-                        if is_over.load(Ordering::Relaxed) {
+                        if stop.load(Ordering::Relaxed) {
                             break;
                         }
-                        let name = format!("{teller}-{number}");
-                        let from = (number + teller) % ACCOUNTS;
-                        let accounts = [from, (from + 1 + number % (ACCOUNTS - 1)) % ACCOUNTS];
-                        let work = async |t: &mut Transaction| transfer(t, accounts, &name).await;
+                        let name = format!("{worker}-{number}");
+                        let from = (number + worker) % ACCOUNT_COUNT;
+                        let accounts =
+                            [from, (from + 1 + number % (ACCOUNT_COUNT - 1)) % ACCOUNT_COUNT];
+                        let work =
+                            async |txn: &mut Transaction| transfer(txn, accounts, &name).await;
                         // The transaction may abort without effect after five conflicts.
                         if runtime().block_on(client.transact(work)).is_ok() {
-                            done.push(name);
-                            moves.fetch_add(1, Ordering::Relaxed);
+                            committed.push(name);
+                            transfers.fetch_add(1, Ordering::Relaxed);
                         }
                     }
-                    done
+                    committed
                 })
             })
             .collect();
-        let closing = Closing(is_over);
-        let first = cluster.at(0);
-        let viewer = scope.spawn(move || {
-            while !is_over.load(Ordering::Relaxed) {
-                if let Some(sum) = picture(first) {
-                    assert_eq!(sum, EACH * ACCOUNTS as i64);
-                    pictures.fetch_add(1, Ordering::Relaxed);
+        let stop_guard = StopGuard(stop);
+        let first = cluster.client(0);
+        let auditor = scope.spawn(move || {
+            while !stop.load(Ordering::Relaxed) {
+                if let Some(sum) = snapshot_total(first) {
+                    assert_eq!(sum, INITIAL_BALANCE * ACCOUNT_COUNT as i64);
+                    snapshots.fetch_add(1, Ordering::Relaxed);
                 }
             }
         });
-        let wait = || {
-            let from = [moves, pictures].map(|count| count.load(Ordering::Relaxed));
-            until("the bank goes on", || {
-                let now = [moves, pictures].map(|count| count.load(Ordering::Relaxed));
-                viewer.is_finished() || (now[0] >= from[0] + BETWEEN && now[1] > from[1])
+        let wait_for_progress = || {
+            let from = [transfers, snapshots].map(|count| count.load(Ordering::Relaxed));
+            wait_until("transfers and snapshots complete", || {
+                let now = [transfers, snapshots].map(|count| count.load(Ordering::Relaxed));
+                auditor.is_finished()
+                    || (now[0] >= from[0] + TRANSFERS_BETWEEN_FAULTS && now[1] > from[1])
             });
         };
-        wait();
+        wait_for_progress();
         for node in [1, 2] {
             cluster.nodes[node].kill9();
-            wait();
+            wait_for_progress();
             cluster.restart(node);
-            wait_whole(&cluster.nodes[0]);
-            wait();
+            wait_fully_replicated(&cluster.nodes[0]);
+            wait_for_progress();
         }
-        drop(closing);
-        viewer.join().expect("every picture adds up");
-        let done = tellers.into_iter().map(|teller| teller.join().expect("it works"));
-        done.flatten().collect()
+        drop(stop_guard);
+        auditor.join().expect("every snapshot has the right total");
+        let committed =
+            workers.into_iter().map(|worker| worker.join().expect("the worker did not panic"));
+        committed.flatten().collect()
     });
-    until("the last picture", || picture(cluster.at(1)) == Some(EACH * ACCOUNTS as i64));
-    for name in done {
-        cluster.at(2).get(&item("locks", format!("move-{name}"))).is(200);
+    wait_until("the final snapshot has the right total", || {
+        snapshot_total(cluster.client(1)) == Some(INITIAL_BALANCE * ACCOUNT_COUNT as i64)
+    });
+    for name in committed {
+        cluster.client(2).get(&item_url("locks", format!("move-{name}"))).assert_status(200);
     }
 }

@@ -1,21 +1,21 @@
 //! Tests the strict `counter` data type, and that rejected operations have no side effects.
 
-use kinfold::clock::Dice;
+use kinfold::clock::SeededRng;
 use serde_json::{Value, json};
 
-use super::{tag, version};
-use crate::common::http::with;
-use crate::common::{Cluster, Expect, Http, Plan, Reply, Request, item};
+use super::{etag, version};
+use crate::common::http::with_header;
+use crate::common::{Cluster, ClusterConfig, HttpClient, Reply, Request, ResponseExt, item_url};
 
-const STOCK: &str = "[tables.stock]\nconsistency = \"strict\"\nreconciler = \"counter\"\n\
+const TABLE_CONFIG: &str = "[tables.stock]\nconsistency = \"strict\"\nreconciler = \"counter\"\n\
                      expire_after = \"1h\"\n";
 
-fn operate(node: &Http, path: &str, operation: &Value) -> Reply {
+fn operate(node: &HttpClient, path: &str, operation: &Value) -> Reply {
     node.post(&format!("{path}/operations"), operation.to_string())
 }
 
 /// Returns an item's client-visible state: status, metadata headers and value.
-fn seen(node: &Http, path: &str) -> (u16, Vec<Option<String>>, String) {
+fn observable_state(node: &HttpClient, path: &str) -> (u16, Vec<Option<String>>, String) {
     let read = node.get(path);
     let fields = ["etag", "kinfold-version", "kinfold-expires", "content-type"];
     let fields = fields.map(|name| read.header(name).map(str::to_owned));
@@ -24,90 +24,101 @@ fn seen(node: &Http, path: &str) -> (u16, Vec<Option<String>>, String) {
 }
 
 #[test]
-fn a_counter_keeps_its_bound_and_a_refusal_leaves_nothing() {
-    let cluster = Cluster::start(1, Plan::with(STOCK));
-    let node = cluster.at(0);
-    let mut dice = Dice::from_seed(7);
-    let mut small = |below: u64| i64::try_from(dice.next_u64() % below).expect("small") - 3;
+fn counter_enforces_minimum_and_rejections_change_nothing() {
+    let cluster = Cluster::start(1, ClusterConfig::from_toml(TABLE_CONFIG));
+    let node = cluster.client(0);
+    let mut rng = SeededRng::from_seed(7);
+    let mut small_random = |range: u64| i64::try_from(rng.next_u64() % range).expect("small") - 3;
     for item_number in 0..4 {
-        let path = item("stock", format!("k{item_number}"));
+        let path = item_url("stock", format!("k{item_number}"));
         let (mut number, mut bound) = (0, None);
         for _ in 0..60 {
-            let (how, amount, min) = (small(8), small(7), small(12));
-            let mut operation = match how {
+            let (operation_kind, amount, min) =
+                (small_random(8), small_random(7), small_random(12));
+            let mut operation = match operation_kind {
                 -3 => json!({"set": amount}),
                 -2 => json!({"sub": amount}),
                 _ => json!({"add": amount}),
             };
-            let after = if how == -3 { amount } else { number + amount };
-            let wanted = match min {
+            let new_value = if operation_kind == -3 { amount } else { number + amount };
+            let new_bound = match min {
                 ..0 => Some(min),
                 _ => bound,
             };
             if min < 0 {
                 operation["min"] = json!(min);
             }
-            let before = seen(node, &path);
-            let answer = operate(node, &path, &operation);
-            let own_bound_is_broken = how == -3 && min < 0 && amount < min;
-            if how == -2 || own_bound_is_broken {
-                answer.refused(400, "bad_operation");
-            } else if wanted.is_some_and(|min| after < min) {
-                answer.refused(409, "operation_refused");
+            let before = observable_state(node, &path);
+            let response = operate(node, &path, &operation);
+            let sets_below_min = operation_kind == -3 && min < 0 && amount < min;
+            if operation_kind == -2 || sets_below_min {
+                response.assert_error(400, "bad_operation");
+            } else if new_bound.is_some_and(|min| new_value < min) {
+                response.assert_error(409, "operation_refused");
             } else {
-                assert_eq!(answer.is(200).document(), json!(after), "{operation}");
-                (number, bound) = (after, wanted);
+                assert_eq!(
+                    response.assert_status(200).json_body(),
+                    json!(new_value),
+                    "{operation}"
+                );
+                (number, bound) = (new_value, new_bound);
                 continue;
             }
-            assert_eq!(seen(node, &path), before, "{operation}");
+            assert_eq!(observable_state(node, &path), before, "{operation}");
         }
     }
 }
 
 #[test]
-fn a_refusal_is_told_in_words_and_again_when_it_is_sent_again() {
-    let cluster = Cluster::start(1, Plan::with(STOCK));
-    let node = cluster.at(0);
-    let path = item("stock", "lamp");
-    let filled = operate(node, &path, &json!({"set": 1, "min": 0})).is(200);
+fn rejection_has_message_and_is_replayed_on_retry() {
+    let cluster = Cluster::start(1, ClusterConfig::from_toml(TABLE_CONFIG));
+    let node = cluster.client(0);
+    let path = item_url("stock", "lamp");
+    let stocked = operate(node, &path, &json!({"set": 1, "min": 0})).assert_status(200);
     let buy = |key: &str| {
         let request = Request::new(hyper::Method::POST, format!("{path}/operations"));
         let request = request.body(r#"{"add":-1}"#);
-        node.send(with(request, "idempotency-key", key))
+        node.send(with_header(request, "idempotency-key", key))
     };
-    let bought = buy("first").is(200);
-    assert!(version(&bought) > version(&filled));
-    let refused = buy("second");
-    let problem = refused.document();
+    let bought = buy("first").assert_status(200);
+    assert!(version(&bought) > version(&stocked));
+    let rejected = buy("second");
+    let problem = rejected.json_body();
     assert_eq!(
         (&problem["detail"], &problem["stored"]),
         (&json!("the counter is 0 and would become -1, but it may not go below 0"), &json!("no"))
     );
-    refused.refused(409, "operation_refused");
+    rejected.assert_error(409, "operation_refused");
     // After restocking, both retries still get their original responses.
-    operate(node, &path, &json!({"add": 1})).is(200);
-    buy("second").refused(409, "operation_refused");
-    let again = buy("first").is(200);
-    assert_eq!((again.text(), tag(&again)), (bought.text(), tag(&bought)));
+    operate(node, &path, &json!({"add": 1})).assert_status(200);
+    buy("second").assert_error(409, "operation_refused");
+    let retry = buy("first").assert_status(200);
+    assert_eq!((retry.text(), etag(&retry)), (bought.text(), etag(&bought)));
     assert_eq!(node.get(&path).text(), "1");
 }
 
 #[test]
-fn a_module_for_strict_tables_is_refused_to_others() {
-    let cluster = Cluster::start(1, Plan::with("[tables.visits]\nreconciler = \"pn-counter\"\n"));
-    let node = cluster.at(0);
-    let made = node.put("/v1/tables/stock", r#"{"reconciler":"counter"}"#);
-    let says = made.document()["detail"].to_string();
-    assert!(says.contains("strict tables only") && says.contains("consistency"), "{says}");
-    made.refused(422, "invalid_table");
-    let changed = Request::new(hyper::Method::PATCH, "/v1/tables/visits");
-    let changed = node.send(changed.body(r#"{"reconciler":"counter"}"#));
-    changed.refused(422, "invalid_table");
-    let shown = node.get("/v1/reconcilers/counter").is(200).document();
-    assert_eq!((&shown["strict_only"], &shown["built_in"]), (&json!(true), &json!(true)));
+fn strict_only_module_is_rejected_for_eventual_tables() {
+    let cluster = Cluster::start(
+        1,
+        ClusterConfig::from_toml("[tables.visits]\nreconciler = \"pn-counter\"\n"),
+    );
+    let node = cluster.client(0);
+    let create_response = node.put("/v1/tables/stock", r#"{"reconciler":"counter"}"#);
+    let detail = create_response.json_body()["detail"].to_string();
+    assert!(detail.contains("strict tables only") && detail.contains("consistency"), "{detail}");
+    create_response.assert_error(422, "invalid_table");
+    let patch = Request::new(hyper::Method::PATCH, "/v1/tables/visits");
+    let patch = node.send(patch.body(r#"{"reconciler":"counter"}"#));
+    patch.assert_error(422, "invalid_table");
+    let module_info = node.get("/v1/reconcilers/counter").assert_status(200).json_body();
+    assert_eq!(
+        (&module_info["strict_only"], &module_info["built_in"]),
+        (&json!(true), &json!(true))
+    );
     // A strict-only module also cannot replace a module that an eventual table uses.
     let module = include_bytes!("../../reconcilers/prebuilt/counter.wasm");
     let upload = Request::put("/v1/reconcilers/pn-counter", &module[..]);
     let upload = upload.content_type("application/wasm").expect("a type");
-    node.send(upload).refused(422, "invalid_module");
+    node.send(upload).assert_error(422, "invalid_module");
 }

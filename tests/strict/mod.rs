@@ -1,163 +1,168 @@
 //! Integration tests of strict (linearizable, Raft-replicated) tables on real nodes.
 
-mod absent;
 mod bank;
-mod copying;
+mod contention;
+mod corruption;
 mod counters;
-mod damage;
 mod indexes;
-mod leaders;
-mod members;
-mod names;
-mod past;
-mod racing;
-mod recovering;
+mod leader_failover;
+mod membership;
+mod outdated_directory;
+mod recovery;
 mod status;
 mod stock;
+mod table_copy;
+mod table_names;
+mod witness;
 
 use hyper::Method;
 use serde_json::{Value, json};
 
-use crate::common::http::with;
+use crate::common::http::with_header;
 use crate::common::{
-    Cluster, Expect, Http, KINFOLD, Node, Plan, Reply, Request, eventually, item, until,
+    Cluster, ClusterConfig, HttpClient, KINFOLD_BIN, Node, Reply, Request, ResponseExt, eventually,
+    item_url, wait_until,
 };
 
 /// Config of the strict table that most tests use.
-const LOCKS: &str = "[tables.locks]\nconsistency = \"strict\"\n";
+const STRICT_TABLE_CONFIG: &str = "[tables.locks]\nconsistency = \"strict\"\n";
 
-fn version(reply: &Reply) -> u64 {
-    let version = reply.header("kinfold-version").expect("a version");
-    version.parse().expect("a whole number")
+fn version(response: &Reply) -> u64 {
+    let version = response.header("kinfold-version").expect("a version");
+    version.parse().expect("an integer")
 }
 
-fn tag(reply: &Reply) -> String {
-    reply.header("etag").expect("a tag").to_owned()
+fn etag(response: &Reply) -> String {
+    response.header("etag").expect("an ETag").to_owned()
 }
 
 /// Starts three nodes and then creates a strict table, so that it has three replicas from the start
 /// and tolerates one failure.
-fn with_copies() -> Cluster {
-    let cluster = Cluster::start(3, Plan::default());
+fn start_replicated_cluster() -> Cluster {
+    let cluster = Cluster::start(3, ClusterConfig::default());
     let strict = r#"{"consistency":"strict"}"#;
-    cluster.at(0).put("/v1/tables/locks", strict).is(201);
-    until("strict tables have begun", || cluster.at(0).get(&item("locks", "none")).status == 404);
+    cluster.client(0).put("/v1/tables/locks", strict).assert_status(201);
+    wait_until("strict tables are available", || {
+        cluster.client(0).get(&item_url("locks", "none")).status == 404
+    });
     cluster
 }
 
 /// Waits until a node reports that all strict tables are fully replicated.
-pub fn wait_whole(node: &Node) {
-    until("strict tables lack nothing", || {
-        let view = node.try_view().unwrap_or_default();
+pub fn wait_fully_replicated(node: &Node) {
+    wait_until("strict tables are fully replicated", || {
+        let view = node.try_cluster_status().unwrap_or_default();
         view["strict"]["says"] == json!([])
     });
 }
 
 /// Builds a PUT request with one extra header.
-fn put(path: &str, value: &str, name: &'static str, said: &str) -> Request {
-    with(Request::put(path, value.to_owned()), name, said)
+fn put_with_header(path: &str, value: &str, name: &'static str, header_value: &str) -> Request {
+    with_header(Request::put(path, value.to_owned()), name, header_value)
 }
 
 /// Creates, conditionally updates, deletes and recreates an item, sending each request to the next
 /// node.
-fn use_an_item(nodes: &[&Http], path: &str) {
-    let mut turns = nodes.iter().cycle();
-    let mut next = || *turns.next().expect("there is a node");
-    next().get(path).refused(404, "not_found");
-    let made = next().send(put(path, "a", "if-none-match", "*")).is(204);
-    let refused = next().send(put(path, "b", "if-none-match", "*"));
-    assert_eq!((version(&refused), tag(&refused)), (version(&made), tag(&made)));
-    refused.refused(412, "precondition_failed");
-    let read = next().get(path).is(200);
-    assert_eq!((read.text(), version(&read)), ("a".to_owned(), version(&made)));
-    let changed = next().put_with(path, "c", &read.token()).is(204);
-    assert!(version(&changed) > version(&made));
-    let late = next().put_with(path, "d", &read.token());
-    late.refused(412, "precondition_failed");
-    assert_eq!(next().get(path).is(200).text(), "c");
-    let delete = with(Request::delete(path), "if-match", &tag(&changed));
-    let deleted = next().send(delete).is(204);
+fn check_item_lifecycle(nodes: &[&HttpClient], path: &str) {
+    let mut rotation = nodes.iter().cycle();
+    let mut next_node = || *rotation.next().expect("there is a node");
+    next_node().get(path).assert_error(404, "not_found");
+    let created =
+        next_node().send(put_with_header(path, "a", "if-none-match", "*")).assert_status(204);
+    let rejected = next_node().send(put_with_header(path, "b", "if-none-match", "*"));
+    assert_eq!((version(&rejected), etag(&rejected)), (version(&created), etag(&created)));
+    rejected.assert_error(412, "precondition_failed");
+    let read = next_node().get(path).assert_status(200);
+    assert_eq!((read.text(), version(&read)), ("a".to_owned(), version(&created)));
+    let changed = next_node().put_with_context(path, "c", &read.context_token()).assert_status(204);
+    assert!(version(&changed) > version(&created));
+    let stale_write = next_node().put_with_context(path, "d", &read.context_token());
+    stale_write.assert_error(412, "precondition_failed");
+    assert_eq!(next_node().get(path).assert_status(200).text(), "c");
+    let delete = with_header(Request::delete(path), "if-match", &etag(&changed));
+    let deleted = next_node().send(delete).assert_status(204);
     assert!(version(&deleted) > version(&changed));
-    next().delete(path).refused(404, "not_found");
-    let anew = next().put(path, "e").is(204);
-    assert!(version(&anew) > version(&deleted));
+    next_node().delete(path).assert_error(404, "not_found");
+    let recreated = next_node().put(path, "e").assert_status(204);
+    assert!(version(&recreated) > version(&deleted));
 }
 
 #[test]
-fn one_node_keeps_strict_items_over_a_restart() {
-    let cluster = Cluster::start(1, Plan::with(LOCKS));
-    let node = cluster.at(0);
-    use_an_item(&[node], &item("locks", "a"));
-    let keyed = || put(&item("locks", "b"), "first", "idempotency-key", "5c1d");
-    let first = node.send(keyed()).is(204);
-    let second = node.put(&item("locks", "b"), "second").is(204);
+fn strict_items_and_idempotency_keys_survive_restart() {
+    let cluster = Cluster::start(1, ClusterConfig::from_toml(STRICT_TABLE_CONFIG));
+    let node = cluster.client(0);
+    check_item_lifecycle(&[node], &item_url("locks", "a"));
+    let idempotent_put =
+        || put_with_header(&item_url("locks", "b"), "first", "idempotency-key", "5c1d");
+    let first = node.send(idempotent_put()).assert_status(204);
+    let second = node.put(&item_url("locks", "b"), "second").assert_status(204);
     for restart in [false, true] {
         if restart {
             cluster.nodes[0].kill9();
             cluster.restart(0);
         }
-        let again = node.send(keyed()).is(204);
-        assert_eq!(version(&again), version(&first));
-        let read = node.get(&item("locks", "b")).is(200);
+        let retry = node.send(idempotent_put()).assert_status(204);
+        assert_eq!(version(&retry), version(&first));
+        let read = node.get(&item_url("locks", "b")).assert_status(200);
         assert_eq!((read.text(), version(&read)), ("second".to_owned(), version(&second)));
-        assert_eq!(node.get(&item("locks", "a")).is(200).text(), "e");
+        assert_eq!(node.get(&item_url("locks", "a")).assert_status(200).text(), "e");
     }
 }
 
 #[test]
-fn three_nodes_have_one_value_at_every_moment() {
-    let cluster = Cluster::start(3, Plan::default());
-    let made = cluster.at(0).put("/v1/tables/locks", r#"{"consistency":"strict"}"#);
-    made.is(201);
-    let nodes: Vec<&Http> = (0..3).map(|node| cluster.at(node)).collect();
+fn reads_on_any_node_see_latest_write() {
+    let cluster = Cluster::start(3, ClusterConfig::default());
+    let created = cluster.client(0).put("/v1/tables/locks", r#"{"consistency":"strict"}"#);
+    created.assert_status(201);
+    let nodes: Vec<&HttpClient> = (0..3).map(|node| cluster.client(node)).collect();
     // Use enough items that every node is the Raft leader for some of them.
     for number in 0..12 {
-        use_an_item(&nodes, &item("locks", format!("k{number}")));
+        check_item_lifecycle(&nodes, &item_url("locks", format!("k{number}")));
     }
-    let path = item("locks", "counted");
-    let mut last = 0;
+    let path = item_url("locks", "counted");
+    let mut last_version = 0;
     for number in 0..30 {
-        let written = nodes[number % 3].put(&path, number.to_string()).is(204);
-        assert!(version(&written) > last);
-        last = version(&written);
-        let read = nodes[(number + 1) % 3].get(&path).is(200);
-        assert_eq!((read.text(), version(&read)), (number.to_string(), last));
+        let written = nodes[number % 3].put(&path, number.to_string()).assert_status(204);
+        assert!(version(&written) > last_version);
+        last_version = version(&written);
+        let read = nodes[(number + 1) % 3].get(&path).assert_status(200);
+        assert_eq!((read.text(), version(&read)), (number.to_string(), last_version));
     }
     // Stale reads may lag, but eventually return the latest value.
-    until("every member has the last value", || {
-        let stale = |node: &&Http| node.get(&format!("{path}?stale=true"));
+    wait_until("every member has the last value", || {
+        let stale = |node: &&HttpClient| node.get(&format!("{path}?stale=true"));
         nodes.iter().all(|node| stale(node).text() == "29")
     });
 }
 
 #[test]
-fn a_definition_says_what_is_so_and_stays() {
-    let cluster = Cluster::start(1, Plan::with(LOCKS));
-    let node = cluster.at(0);
+fn strict_table_definition_rejects_incompatible_settings() {
+    let cluster = Cluster::start(1, ClusterConfig::from_toml(STRICT_TABLE_CONFIG));
+    let node = cluster.client(0);
     let path = "/v1/tables/locks";
-    let shown = node.get(path).is(200).document();
-    assert_eq!(shown["consistency"], "strict");
-    for gone in ["n", "r", "w", "quorum", "fold_above", "max_siblings", "max_actors"] {
-        assert_eq!(shown[gone], Value::Null, "{gone}");
+    let definition = node.get(path).assert_status(200).json_body();
+    assert_eq!(definition["consistency"], "strict");
+    for eventual_setting in ["n", "r", "w", "quorum", "fold_above", "max_siblings", "max_actors"] {
+        assert_eq!(definition[eventual_setting], Value::Null, "{eventual_setting}");
     }
-    node.put(path, shown.to_string()).is(200);
-    node.put(path, json!({"consistency": "strict", "n": 1}).to_string()).is(200);
-    let refuse = |method: Method, body: Value| {
+    node.put(path, definition.to_string()).assert_status(200);
+    node.put(path, json!({"consistency": "strict", "n": 1}).to_string()).assert_status(200);
+    let assert_rejected = |method: Method, body: Value| {
         let request = Request::new(method, path).body(body.to_string());
-        node.send(request).refused(422, "invalid_table");
+        node.send(request).assert_error(422, "invalid_table");
     };
-    refuse(Method::PUT, json!({"consistency": "strict", "n": 3}));
-    refuse(Method::PUT, json!({}));
-    refuse(Method::PATCH, json!({"consistency": "eventual"}));
-    refuse(Method::PATCH, json!({"reconciler": "lww"}));
+    assert_rejected(Method::PUT, json!({"consistency": "strict", "n": 3}));
+    assert_rejected(Method::PUT, json!({}));
+    assert_rejected(Method::PATCH, json!({"consistency": "eventual"}));
+    assert_rejected(Method::PATCH, json!({"reconciler": "lww"}));
     let run = |arguments: &[&str]| {
-        let mut command = std::process::Command::new(KINFOLD);
+        let mut command = std::process::Command::new(KINFOLD_BIN);
         command.args(arguments).env("KINFOLD_ENDPOINT", cluster.nodes[0].endpoint());
-        let output = command.output().expect("it runs");
+        let output = command.output().expect("run command");
         assert!(output.status.success(), "{output:?}");
         String::from_utf8(output.stdout).expect("text")
     };
     run(&["table", "set", "names", "--consistency", "strict"]);
     assert!(run(&["table", "show", "names"]).contains("strict"));
-    assert_eq!(node.get("/v1/tables/names").document()["consistency"], "strict");
+    assert_eq!(node.get("/v1/tables/names").json_body()["consistency"], "strict");
 }

@@ -4,46 +4,50 @@ use super::*;
 
 /// Returns the output of `kinfold cluster status` for a node.
 fn status(cluster: &Cluster, node: usize) -> String {
-    let mut command = std::process::Command::new(KINFOLD);
+    let mut command = std::process::Command::new(KINFOLD_BIN);
     command.args(["cluster", "status"]).env("KINFOLD_ENDPOINT", cluster.nodes[node].endpoint());
-    let output = command.output().expect("it runs");
+    let output = command.output().expect("run command");
     assert!(output.status.success(), "{output:?}");
     String::from_utf8(output.stdout).expect("text")
 }
 
 /// Returns a node's metric for the number of Raft groups without a leader.
-fn without_leader(cluster: &Cluster, node: usize) -> u64 {
-    let text = cluster.at(node).get("/metrics").is(200).text();
+fn leaderless_group_count(cluster: &Cluster, node: usize) -> u64 {
+    let text = cluster.client(node).get("/metrics").assert_status(200).text();
     let mut lines = text.lines();
     let line = lines.find_map(|line| line.strip_prefix("kinfold_groups_without_leader "));
     line.expect("the metric").parse().expect("a number")
 }
 
 #[test]
-fn status_names_the_nodes_that_strict_tables_miss() {
-    let cluster = Cluster::start(3, Plan::default());
+fn status_names_unavailable_strict_replicas() {
+    let cluster = Cluster::start(3, ClusterConfig::default());
     assert!(!status(&cluster, 0).contains("strict"));
-    assert_eq!(cluster.at(0).get("/v1/cluster").document()["strict"], Value::Null);
+    assert_eq!(cluster.client(0).get("/v1/cluster").json_body()["strict"], Value::Null);
     let strict = r#"{"consistency":"strict"}"#;
-    cluster.at(0).put("/v1/tables/locks", strict).is(201);
-    wait_whole(&cluster.nodes[0]);
+    cluster.client(0).put("/v1/tables/locks", strict).assert_status(201);
+    wait_fully_replicated(&cluster.nodes[0]);
     assert!(!status(&cluster, 0).contains("strict"));
 
     cluster.nodes[2].kill9();
-    let short = "strict tables: partitions 0-255 have fewer copies than wanted: c is missing\n";
-    until("c is missed", || status(&cluster, 0).contains(short));
-    assert_eq!(without_leader(&cluster, 0), 0);
-    cluster.at(1).put(&item("locks", "a"), "1").is(204);
+    let under_replicated_message =
+        "strict tables: partitions 0-255 have fewer copies than wanted: c is missing\n";
+    wait_until("c is reported down", || status(&cluster, 0).contains(under_replicated_message));
+    assert_eq!(leaderless_group_count(&cluster, 0), 0);
+    cluster.client(1).put(&item_url("locks", "a"), "1").assert_status(204);
 
     cluster.nodes[1].kill9();
-    let stopped = "strict tables: partitions 0-255 cannot be written or read: b and c are missing; start \
+    let unavailable_message = "strict tables: partitions 0-255 cannot be written or read: b and c are missing; start \
          them, or if they are gone for good: kinfold cluster recover --lost b,c\n";
-    until("b is missed as well", || {
-        status(&cluster, 0).contains(stopped) && without_leader(&cluster, 0) == 256
+    wait_until("b is reported down too", || {
+        status(&cluster, 0).contains(unavailable_message)
+            && leaderless_group_count(&cluster, 0) == 256
     });
 
     cluster.restart(1);
-    until("c alone is missed", || status(&cluster, 0).contains(short));
-    assert_eq!(without_leader(&cluster, 0), 0);
-    cluster.at(0).put(&item("locks", "a"), "2").is(204);
+    wait_until("only c is reported down", || {
+        status(&cluster, 0).contains(under_replicated_message)
+    });
+    assert_eq!(leaderless_group_count(&cluster, 0), 0);
+    cluster.client(0).put(&item_url("locks", "a"), "2").assert_status(204);
 }

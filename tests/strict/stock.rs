@@ -8,14 +8,16 @@ use std::process::{Command, Stdio};
 use kinfold_client::Client;
 
 use crate::common::http::runtime;
-use crate::common::{Cluster, Expect, Node, Plan, forget, skipped, watch};
+use crate::common::{
+    Cluster, ClusterConfig, Node, ResponseExt, cancel_kill_on_exit, kill_on_exit, report_skipped,
+};
 
 #[allow(dead_code)]
 #[path = "../../examples/stock/main.rs"]
 mod example;
 
-const GOODS: [&str; 14] = [
-    "lamp", "desk", "rug", "vase", "chair", "shelf", "bed", "sofa", "clock", "mat", "bench",
+const PRODUCTS: [&str; 14] = [
+    "lamp", "desk", "rug", "vase", "chair", "rack", "bed", "sofa", "clock", "mat", "bench",
     "stool", "jar", "pot",
 ];
 
@@ -26,55 +28,55 @@ fn endpoints(cluster: &Cluster) -> String {
 
 /// Calls `sell` for each product. One node is paused during some of the calls, and another is down
 /// during the last ones.
-fn sell_all(cluster: &Cluster, mut next: impl FnMut(&'static str) -> String) {
-    for (number, goods) in GOODS.into_iter().enumerate() {
+fn sell_all(cluster: &Cluster, mut sell: impl FnMut(&'static str) -> String) {
+    for (number, product) in PRODUCTS.into_iter().enumerate() {
         match number {
             2 => cluster.nodes[1].pause(),
             7 => cluster.nodes[1].resume(),
             9 => cluster.nodes[0].kill9(),
             _ => {}
         }
-        assert_eq!(next(goods), format!("{goods}: 10 sold, 0 left"));
+        assert_eq!(sell(product), format!("{product}: 10 sold, 0 left"));
     }
     cluster.restart(0);
 }
 
 /// Runs an example if `probe` succeeds, and reports a skip otherwise. Each client's `check` script
 /// installs the dependencies.
-fn run_if(cluster: &Cluster, tried: &mut Command, program: &mut Command) {
-    match tried.output() {
-        Ok(output) if output.status.success() => run(cluster, program),
-        missing => skipped(&format!("{program:?}: {missing:?}")),
+fn run_example_if_available(cluster: &Cluster, probe: &mut Command, command: &mut Command) {
+    match probe.output() {
+        Ok(output) if output.status.success() => run_example(cluster, command),
+        missing => report_skipped(&format!("{command:?}: {missing:?}")),
     }
 }
 
 /// Runs an example that prints one result line per product, and checks each line.
-fn run(cluster: &Cluster, program: &mut Command) {
-    program
-        .args(GOODS)
+fn run_example(cluster: &Cluster, command: &mut Command) {
+    command
+        .args(PRODUCTS)
         .env("KINFOLD_ENDPOINT", endpoints(cluster))
         .stdin(Stdio::null())
         .stdout(Stdio::piped());
-    let mut child = program.spawn().expect("it starts");
-    watch(&child);
+    let mut child = command.spawn().expect("spawn process");
+    kill_on_exit(&child);
     let mut lines = BufReader::new(child.stdout.take().expect("a pipe")).lines();
     sell_all(cluster, |_| match lines.next() {
         Some(line) => line.expect("text"),
-        None => panic!("{program:?} ended early"),
+        None => panic!("{command:?} ended early"),
     });
-    forget(&child);
-    assert!(child.wait().expect("it ends").success());
+    cancel_kill_on_exit(&child);
+    assert!(child.wait().expect("wait for process").success());
 }
 
 #[test]
-fn ten_pieces_are_sold_to_forty_buyers_in_each_language() {
-    let cluster = Cluster::start(3, Plan::default());
+fn stock_example_never_oversells_in_any_language() {
+    let cluster = Cluster::start(3, ClusterConfig::default());
     let settings = r#"{"consistency":"strict","reconciler":"counter"}"#;
-    cluster.at(0).put("/v1/tables/stock", settings).is(201);
+    cluster.client(0).put("/v1/tables/stock", settings).assert_status(201);
 
     let client = Client::new(&endpoints(&cluster)).expect("a client");
-    sell_all(&cluster, |goods| {
-        let sold = runtime().block_on(example::sell(&client, goods));
+    sell_all(&cluster, |product| {
+        let sold = runtime().block_on(example::sell(&client, product));
         sold.expect("sold")
     });
 
@@ -84,7 +86,7 @@ fn ten_pieces_are_sold_to_forty_buyers_in_each_language() {
         python.env("PYTHONPATH", root.join("clients/python/src"));
         python
     };
-    run_if(
+    run_example_if_available(
         &cluster,
         python().args(["-c", "import kinfold"]),
         python().arg(root.join("examples/stock/stock.py")),
@@ -94,7 +96,7 @@ fn ten_pieces_are_sold_to_forty_buyers_in_each_language() {
         node.args(["--import", "tsx"]).current_dir(root.join("clients/typescript"));
         node
     };
-    run_if(
+    run_example_if_available(
         &cluster,
         node().args(["--eval", "0"]),
         node().arg(root.join("examples/stock/stock.ts")),

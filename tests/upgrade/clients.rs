@@ -14,11 +14,11 @@ use kinfold_client::ClientError;
 use kinfold_client::path::item_path;
 use serde_json::json;
 
-use super::record::{Record, Shape, Written};
-use crate::common::{Cluster, Http, Reply, Request, item, until};
+use super::history::{ClientHistory, ItemFormat, WriteOutcome};
+use crate::common::{Cluster, HttpClient, Reply, Request, item_url, wait_until};
 
 /// Config of the tables that the workload uses.
-pub const TABLES: &str = "
+pub const TABLE_CONFIG: &str = "
 [tables.carts]
 reconciler = \"or-cart\"
 
@@ -34,208 +34,219 @@ reconciler = \"lww\"
 sort_keys = true
 ";
 
-pub const CLIENTS: usize = 3;
+pub const CLIENT_COUNT: usize = 3;
 /// Number of values that each client adds to a shared item before moving to the next item.
 const VALUES_PER_ITEM: usize = 15;
 /// Number of private registers that each client has in each table.
-const REGISTERS: usize = 6;
+const REGISTERS_PER_CLIENT: usize = 6;
 /// Delay between requests. The workload must cover every phase of a restart, but need not be fast.
-const PAUSE: Duration = Duration::from_millis(5);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Lets the upgrading thread wait for clients to make progress.
-pub struct Progress<'w> {
-    served: &'w AtomicUsize,
+pub struct WorkloadProgress<'w> {
+    completed_requests: &'w AtomicUsize,
 }
 
-impl Progress<'_> {
+impl WorkloadProgress<'_> {
     /// Waits until the given number of additional requests has succeeded.
     #[track_caller]
-    pub fn wait_for(&self, more: usize) {
-        let enough = self.served.load(Ordering::Relaxed) + more;
-        until("clients are served", || self.served.load(Ordering::Relaxed) >= enough);
+    pub fn wait_for(&self, request_count: usize) {
+        let target = self.completed_requests.load(Ordering::Relaxed) + request_count;
+        wait_until("clients are served", || {
+            self.completed_requests.load(Ordering::Relaxed) >= target
+        });
     }
 }
 
 /// Runs the client workload until `upgrade` returns. Returns the clients' combined history.
-pub fn work_under(cluster: &Cluster, disturb: impl FnOnce(&Progress)) -> Record {
-    let served = AtomicUsize::new(0);
+pub fn run_workload(cluster: &Cluster, upgrade: impl FnOnce(&WorkloadProgress)) -> ClientHistory {
+    let completed_requests = AtomicUsize::new(0);
     thread::scope(|scope| {
         // Clients stop when this `Arc` is dropped, including on panic.
-        let shift = Arc::new(());
-        let clients: Vec<_> = (0..CLIENTS)
-            .map(|number| {
+        let running = Arc::new(());
+        let clients: Vec<_> = (0..CLIENT_COUNT)
+            .map(|id| {
                 let client = Client {
-                    number,
+                    id,
                     nodes: cluster.nodes.iter().map(|node| node.http()).collect(),
-                    at: number,
-                    served: &served,
-                    record: Record::default(),
+                    next_node: id,
+                    completed_requests: &completed_requests,
+                    history: ClientHistory::default(),
                 };
-                let shift = Arc::downgrade(&shift);
-                scope.spawn(move || client.work(&shift))
+                let running = Arc::downgrade(&running);
+                scope.spawn(move || client.run(&running))
             })
             .collect();
-        disturb(&Progress { served: &served });
-        drop(shift);
-        let mut record = Record::default();
+        upgrade(&WorkloadProgress { completed_requests: &completed_requests });
+        drop(running);
+        let mut history = ClientHistory::default();
         for client in clients {
-            record.extend(client.join().expect("a client"));
+            history.extend(client.join().expect("a client"));
         }
-        record
+        history
     })
 }
 
 /// The result of sending a request to one node.
-enum Heard {
-    Served(Reply),
+enum AttemptResult {
+    Success(Reply),
     /// The request was definitely not applied: the node rejected it or was unreachable.
-    Refused(String),
+    Rejected(String),
     /// The request failed but may have been applied.
-    Unclear(String),
+    Indeterminate(String),
 }
 
-fn hear(answer: Result<Reply, ClientError>) -> Heard {
-    let reply = match answer {
+fn classify_response(response: Result<Reply, ClientError>) -> AttemptResult {
+    let reply = match response {
         Ok(reply) => reply,
-        Err(error @ ClientError::Unreachable { .. }) => return Heard::Refused(error.to_string()),
-        Err(error) => return Heard::Unclear(error.to_string()),
+        Err(error @ ClientError::Unreachable { .. }) => {
+            return AttemptResult::Rejected(error.to_string());
+        }
+        Err(error) => return AttemptResult::Indeterminate(error.to_string()),
     };
     let problem = reply.problem();
-    let told = format!("{}: {}: {}", reply.status, problem.code, problem.detail);
+    let description = format!("{}: {}: {}", reply.status, problem.code, problem.detail);
     match (reply.status.as_u16(), problem.code.as_str()) {
-        (200 | 204, _) | (404, "not_found") => Heard::Served(reply),
-        (503, "not_ready" | "overloaded") => Heard::Refused(told),
-        _ => Heard::Unclear(told),
+        (200 | 204, _) | (404, "not_found") => AttemptResult::Success(reply),
+        (503, "not_ready" | "overloaded") => AttemptResult::Rejected(description),
+        _ => AttemptResult::Indeterminate(description),
     }
 }
 
 /// Whether a request can safely be retried after an indeterminate result.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Twice {
-    Harmless,
-    Counts,
+enum RetrySafety {
+    Idempotent,
+    NotIdempotent,
 }
 
 struct Client<'w> {
-    number: usize,
-    nodes: Vec<&'w Http>,
+    id: usize,
+    nodes: Vec<&'w HttpClient>,
     /// Round-robin index of the node that gets the next request.
-    at: usize,
-    served: &'w AtomicUsize,
-    record: Record,
+    next_node: usize,
+    completed_requests: &'w AtomicUsize,
+    history: ClientHistory,
 }
 
 impl Client<'_> {
-    fn work(mut self, shift: &Weak<()>) -> Record {
+    fn run(mut self, running: &Weak<()>) -> ClientHistory {
         let mut round = 0;
-        while shift.strong_count() > 0 {
-            self.turn(round % 7, round / 7);
+        while running.strong_count() > 0 {
+            self.run_operation(round % 7, round / 7);
             round += 1;
-            thread::sleep(PAUSE);
+            thread::sleep(REQUEST_INTERVAL);
         }
-        self.record
+        self.history
     }
 
-    fn turn(&mut self, kind: usize, round: usize) {
-        let value = format!("{}-{round}", self.number);
+    fn run_operation(&mut self, kind: usize, round: usize) {
+        let value = format!("{}-{round}", self.id);
         // Clients advance at similar rates, so they mostly write to the same shared item.
-        let shared = format!("s{}", round / VALUES_PER_ITEM);
-        let own = format!("{}-{}", self.number, round % REGISTERS);
+        let shared_key = format!("s{}", round / VALUES_PER_ITEM);
+        let private_key = format!("{}-{}", self.id, round % REGISTERS_PER_CLIENT);
         match kind {
-            0 => self.add_to_cart(&item("carts", shared), value),
+            0 => self.add_to_cart(&item_url("carts", shared_key), value),
             1 => {
                 let body = json!({ &value: 1 }).to_string();
-                self.add(&item("baskets", shared), Shape::Cart, value, body);
+                self.write_blind(&item_url("baskets", shared_key), ItemFormat::Cart, value, body);
             }
             2 => {
                 let body = value.clone();
-                self.add(&item("raw", shared), Shape::Siblings, value, body);
+                self.write_blind(&item_url("raw", shared_key), ItemFormat::Siblings, value, body);
             }
             3 => {
-                self.look(&item("carts", &shared), Shape::Cart);
-                self.look(&item("baskets", &shared), Shape::Cart);
-                self.look(&item("raw", &shared), Shape::Siblings);
+                self.check_shared_item(&item_url("carts", &shared_key), ItemFormat::Cart);
+                self.check_shared_item(&item_url("baskets", &shared_key), ItemFormat::Cart);
+                self.check_shared_item(&item_url("raw", &shared_key), ItemFormat::Siblings);
             }
-            4 => self.write(&item("raw", own), round, value),
-            5 => self.write(&item("profiles", own), round, value),
+            4 => self.read_modify_write(&item_url("raw", private_key), round, value),
+            5 => self.read_modify_write(&item_url("profiles", private_key), round, value),
             _ => {
-                let sort_key = format!("{:04}", round % REGISTERS);
-                let owner = format!("user{}", self.number);
-                let event = item_path("events", owner.as_bytes(), Some(sort_key.as_bytes()));
-                self.write(&event, round, value);
+                let sort_key = format!("{:04}", round % REGISTERS_PER_CLIENT);
+                let partition_key = format!("user{}", self.id);
+                let event =
+                    item_path("events", partition_key.as_bytes(), Some(sort_key.as_bytes()));
+                self.read_modify_write(&event, round, value);
             }
         }
     }
 
     /// Sends a request to the next node, and retries it once on the following node if that is safe.
-    fn ask(&mut self, twice: Twice, request: Request) -> (Written, Option<Reply>) {
-        let asked = format!("{request:?}");
-        let mut why = Vec::new();
-        let mut written = Written::Acknowledged;
+    fn send_with_retry(
+        &mut self,
+        retry_safety: RetrySafety,
+        request: Request,
+    ) -> (WriteOutcome, Option<Reply>) {
+        let request_text = format!("{request:?}");
+        let mut errors = Vec::new();
+        let mut outcome = WriteOutcome::Acknowledged;
         for _ in 0..2 {
-            let node = self.nodes[self.at % self.nodes.len()];
-            self.at += 1;
-            match hear(node.try_send(request.clone())) {
-                Heard::Served(reply) => {
-                    self.record.served += 1;
-                    self.record.cured += why.len();
-                    self.served.fetch_add(1, Ordering::Relaxed);
-                    return (written, Some(reply));
+            let node = self.nodes[self.next_node % self.nodes.len()];
+            self.next_node += 1;
+            match classify_response(node.try_send(request.clone())) {
+                AttemptResult::Success(reply) => {
+                    self.history.completed_requests += 1;
+                    self.history.successful_retries += errors.len();
+                    self.completed_requests.fetch_add(1, Ordering::Relaxed);
+                    return (outcome, Some(reply));
                 }
-                Heard::Refused(reason) => why.push(reason),
-                Heard::Unclear(reason) if twice == Twice::Counts => {
-                    self.record.unclear.push(reason);
-                    return (Written::Perhaps, None);
+                AttemptResult::Rejected(reason) => errors.push(reason),
+                AttemptResult::Indeterminate(reason)
+                    if retry_safety == RetrySafety::NotIdempotent =>
+                {
+                    self.history.indeterminate_errors.push(reason);
+                    return (WriteOutcome::Indeterminate, None);
                 }
-                Heard::Unclear(reason) => {
-                    written = Written::Repeated;
-                    why.push(reason);
+                AttemptResult::Indeterminate(reason) => {
+                    outcome = WriteOutcome::AcknowledgedOnRetry;
+                    errors.push(reason);
                 }
             }
         }
-        let why = why.join("; then ");
-        self.record.wrong.push(format!("no node serves: {why}\n  {asked}"));
-        (Written::Perhaps, None)
+        let errors = errors.join("; then ");
+        self.history.violations.push(format!("both attempts failed: {errors}\n  {request_text}"));
+        (WriteOutcome::Indeterminate, None)
     }
 
     fn add_to_cart(&mut self, cart: &str, value: String) {
         let operation = json!({ "add": value }).to_string();
         let request = Request::post(format!("{cart}/operations"), operation);
-        let (written, _) = self.ask(Twice::Counts, request);
-        self.record.added(cart, Shape::Cart, value, written);
+        let (outcome, _) = self.send_with_retry(RetrySafety::NotIdempotent, request);
+        self.history.record_add(cart, ItemFormat::Cart, value, outcome);
     }
 
     /// Writes without a causal context, so that the value is added alongside other clients' values.
-    fn add(&mut self, item: &str, shape: Shape, value: String, body: String) {
-        let (written, _) = self.ask(Twice::Harmless, Request::put(item, body));
-        self.record.added(item, shape, value, written);
+    fn write_blind(&mut self, item: &str, format: ItemFormat, value: String, body: String) {
+        let (outcome, _) = self.send_with_retry(RetrySafety::Idempotent, Request::put(item, body));
+        self.history.record_add(item, format, value, outcome);
     }
 
     /// Reads a shared item and checks that it contains this client's acknowledged writes.
-    fn look(&mut self, item: &str, shape: Shape) {
-        let request = Request::get(shape.path(item, "r=quorum"));
-        if let (_, Some(reply)) = self.ask(Twice::Harmless, request) {
-            self.record.read(item, &shape.values(&reply), true);
+    fn check_shared_item(&mut self, item: &str, format: ItemFormat) {
+        let request = Request::get(format.path(item, "r=quorum"));
+        if let (_, Some(reply)) = self.send_with_retry(RetrySafety::Idempotent, request) {
+            self.history.check_read(item, &format.values(&reply), true);
         }
     }
 
     /// Reads and checks one of this client's private items, then overwrites or occasionally deletes
     /// it.
-    fn write(&mut self, item: &str, round: usize, value: String) {
-        let shape = Shape::Siblings;
-        let request = Request::get(shape.path(item, "r=quorum"));
-        let (_, Some(read)) = self.ask(Twice::Harmless, request) else {
+    fn read_modify_write(&mut self, item: &str, round: usize, value: String) {
+        let format = ItemFormat::Siblings;
+        let request = Request::get(format.path(item, "r=quorum"));
+        let (_, Some(read)) = self.send_with_retry(RetrySafety::Idempotent, request) else {
             return;
         };
-        self.record.read(item, &shape.values(&read), false);
-        let is_deleted = round / REGISTERS % 5 == 4;
+        self.history.check_read(item, &format.values(&read), false);
+        let is_deleted = round / REGISTERS_PER_CLIENT % 5 == 4;
         let mut request =
             if is_deleted { Request::delete(item) } else { Request::put(item, value.clone()) };
         if let Some(token) = read.context() {
             request = request.context(token).expect("a token");
         }
-        let (written, _) = self.ask(Twice::Harmless, request);
+        let (outcome, _) = self.send_with_retry(RetrySafety::Idempotent, request);
         let value = (!is_deleted).then_some(value);
-        self.record.replaced(item, value, written);
+        self.history.record_overwrite(item, value, outcome);
     }
 }

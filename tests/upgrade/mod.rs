@@ -9,10 +9,10 @@
 
 mod catalog;
 mod clients;
-mod many;
+mod history;
 mod next_release;
-mod record;
 mod release;
 mod rolling;
+mod scans_and_batches;
 mod strict;
 mod strict_rolling;

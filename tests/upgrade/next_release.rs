@@ -10,104 +10,110 @@ use serde_json::{Value, json};
 
 use super::catalog;
 use super::release::Release;
-use super::rolling::{replace, there_and_back};
-use crate::common::http::with;
+use super::rolling::{restart_with_release, upgrade_and_downgrade};
+use crate::common::http::with_header;
 use crate::common::{
-    Cluster, Expect, Plan, Reply, Request, assert_untroubled, eventually, item, until,
+    Cluster, ClusterConfig, Reply, Request, ResponseExt, assert_no_logged_errors, eventually,
+    item_url, wait_until,
 };
 
 /// The table that receives the new setting.
 const TABLE: &str = "changing";
 
-fn define(cluster: &Cluster, node: usize) -> Reply {
+fn enable_new_setting(cluster: &Cluster, node: usize) -> Reply {
     let path = format!("/v1/tables/{TABLE}?timeout_ms=60000");
     let definition = json!({"max_siblings": 50, "next_release": "a word"});
-    cluster.at(node).put(&path, definition.to_string())
+    cluster.client(node).put(&path, definition.to_string())
 }
 
 /// Returns the value of the new field in each sibling of an item.
-fn said(cluster: &Cluster, node: usize, key: &str) -> Vec<Value> {
-    let path = format!("{}?siblings=true", item(TABLE, key));
-    let request = with(Request::get(path), "accept", "application/json");
-    let shown = cluster.at(node).send(request).is(200).document();
-    let siblings = shown["siblings"].as_array().expect("siblings").iter();
+fn new_field_values(cluster: &Cluster, node: usize, key: &str) -> Vec<Value> {
+    let path = format!("{}?siblings=true", item_url(TABLE, key));
+    let request = with_header(Request::get(path), "accept", "application/json");
+    let body = cluster.client(node).send(request).assert_status(200).json_body();
+    let siblings = body["siblings"].as_array().expect("siblings").iter();
     siblings.map(|sibling| sibling["next_release"].clone()).collect()
 }
 
 /// Upgrades a cluster from `previous` to `next` and enables the new table setting.
-fn upgrade_and_use(before: &Release, next: &Release) {
-    let cluster = Cluster::prepare(3, Plan::with(catalog::TABLES));
+fn upgrade_and_enable_setting(previous: &Release, next: &Release) {
+    let cluster = Cluster::prepare(3, ClusterConfig::from_toml(catalog::TABLE_CONFIG));
     for node in &cluster.nodes {
-        before.takes(node);
+        previous.install_on(node);
         node.start();
     }
-    assert!(cluster.settle(), "ports stay theirs");
-    cluster.at(0).put(&item(TABLE, "old"), "value").is(204);
-    for (index, too_old) in [(0, "nodes b, c are"), (1, "node c is")] {
-        replace(&cluster, index, next);
-        let refused = define(&cluster, index).refused(409, "nodes_too_old");
-        for words in ["\"next_release\"", too_old] {
-            assert!(refused.contains(words), "{words:?} is not in {refused}");
+    assert!(cluster.wait_healthy(), "another process took a node's port");
+    cluster.client(0).put(&item_url(TABLE, "old"), "value").assert_status(204);
+    for (index, outdated_nodes) in [(0, "nodes b, c are"), (1, "node c is")] {
+        restart_with_release(&cluster, index, next);
+        let rejected = enable_new_setting(&cluster, index).assert_error(409, "nodes_too_old");
+        for expected in ["\"next_release\"", outdated_nodes] {
+            assert!(rejected.contains(expected), "{expected:?} is not in {rejected}");
         }
         // Other requests still work in the mixed-version cluster.
-        cluster.at(index).put(&item(TABLE, "mixed"), "value").is(204);
+        cluster.client(index).put(&item_url(TABLE, "mixed"), "value").assert_status(204);
     }
-    replace(&cluster, 2, next);
+    restart_with_release(&cluster, 2, next);
     eventually("b knows that all are upgraded", || {
-        let reply = define(&cluster, 1);
+        let reply = enable_new_setting(&cluster, 1);
         (reply.status == 200).then_some(()).ok_or_else(|| reply.text())
     });
-    until("all know the setting", || {
+    wait_until("all know the setting", || {
         (0..cluster.nodes.len()).all(|node| {
-            let table = cluster.at(node).get(&format!("/v1/tables/{TABLE}"));
-            table.is(200).document()["next_release"] == "a word"
+            let table = cluster.client(node).get(&format!("/v1/tables/{TABLE}"));
+            table.assert_status(200).json_body()["next_release"] == "a word"
         })
     });
-    cluster.at(2).put(&item(TABLE, "new"), "value").is(204);
-    for turn in 0..2 {
+    cluster.client(2).put(&item_url(TABLE, "new"), "value").assert_status(204);
+    for round in 0..2 {
         for node in 0..cluster.nodes.len() {
-            let table = cluster.at(node).get(&format!("/v1/tables/{TABLE}"));
-            assert_eq!(table.is(200).document()["next_release"], "a word", "turn {turn}");
-            assert_eq!(said(&cluster, node, "new"), [json!("a word")], "turn {turn}");
-            assert_eq!(said(&cluster, node, "old"), [Value::Null], "turn {turn}");
+            let table = cluster.client(node).get(&format!("/v1/tables/{TABLE}"));
+            assert_eq!(
+                table.assert_status(200).json_body()["next_release"],
+                "a word",
+                "turn {round}"
+            );
+            assert_eq!(new_field_values(&cluster, node, "new"), [json!("a word")], "turn {round}");
+            assert_eq!(new_field_values(&cluster, node, "old"), [Value::Null], "turn {round}");
         }
-        if turn == 0 {
-            (0..cluster.nodes.len()).for_each(|index| replace(&cluster, index, next));
+        if round == 0 {
+            (0..cluster.nodes.len()).for_each(|index| restart_with_release(&cluster, index, next));
         }
     }
-    assert_untroubled(&cluster);
+    assert_no_logged_errors(&cluster);
 
     // A downgrade now fails with a version error.
     let node = &cluster.nodes[0];
     assert!(node.stop().success());
-    before.takes(node);
+    previous.install_on(node);
     node.start();
-    assert!(!node.wait_end().success(), "it must not open this");
-    let last = node.said().lines().last().map(str::to_owned).expect("it says why");
-    let is_named = ["newer kinfold", "later release"].iter().any(|words| last.contains(words));
-    assert!(is_named, "{last}");
-    assert!(!last.contains("damaged"), "{last}");
-    next.takes(node);
+    assert!(!node.wait_for_exit().success(), "the old release must reject the directory");
+    let last_line = node.log_text().lines().last().map(str::to_owned).expect("an error message");
+    let mentions_version =
+        ["newer kinfold", "later release"].iter().any(|expected| last_line.contains(expected));
+    assert!(mentions_version, "{last_line}");
+    assert!(!last_line.contains("damaged"), "{last_line}");
+    next.install_on(node);
     node.start();
-    assert!(cluster.settle(), "ports stay theirs");
-    assert_eq!(said(&cluster, 0, "new"), [json!("a word")]);
+    assert!(cluster.wait_healthy(), "another process took a node's port");
+    assert_eq!(new_field_values(&cluster, 0, "new"), [json!("a word")]);
 }
 
 #[test]
 #[ignore = "long tier"]
-fn the_next_release_can_follow_this_one() {
+fn upgrade_from_current_to_next_release() {
     let next = Release::next();
-    there_and_back(&Release::under_test(), &next);
-    upgrade_and_use(&Release::under_test(), &next);
+    upgrade_and_downgrade(&Release::under_test(), &next);
+    upgrade_and_enable_setting(&Release::under_test(), &next);
 }
 
 #[test]
 #[ignore = "long tier"]
-fn the_next_release_can_follow_0_1() {
-    let Some(first) = Release::earlier("0.1") else {
+fn upgrade_from_0_1_to_next_release() {
+    let Some(old_release) = Release::earlier("0.1") else {
         return;
     };
     let next = Release::next();
-    there_and_back(&first, &next);
-    upgrade_and_use(&first, &next);
+    upgrade_and_downgrade(&old_release, &next);
+    upgrade_and_enable_setting(&old_release, &next);
 }

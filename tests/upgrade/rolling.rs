@@ -6,104 +6,104 @@
 //! the end, no acknowledged write may be missing, no request may have failed its retry, all nodes
 //! must agree, and no node may have logged an error.
 
-use super::catalog::{self, Catalog};
-use super::clients::{self, CLIENTS, Progress, work_under};
+use super::catalog::{self, ExpectedCatalog};
+use super::clients::{self, CLIENT_COUNT, WorkloadProgress, run_workload};
 use super::release::Release;
-use crate::common::{Cluster, Plan, assert_untroubled};
+use crate::common::{Cluster, ClusterConfig, assert_no_logged_errors};
 use crate::faults::heal;
 
 /// Minimum number of client requests that must succeed after each node is restarted.
-const SERVED: usize = 200;
+const MIN_REQUESTS_PER_STEP: usize = 200;
 
 /// Restarts a node with another release's binary, and waits until the cluster is healthy and has no
 /// hints.
 #[track_caller]
-pub fn replace(cluster: &Cluster, index: usize, by: &Release) {
+pub fn restart_with_release(cluster: &Cluster, index: usize, release: &Release) {
     let node = &cluster.nodes[index];
-    assert!(node.stop().success(), "node {} ends well", node.name);
-    by.takes(node);
+    assert!(node.stop().success(), "node {} must exit cleanly", node.name);
+    release.install_on(node);
     node.start();
-    assert!(cluster.settle(), "ports stay theirs");
+    assert!(cluster.wait_healthy(), "another process took a node's port");
     cluster.wait_no_hints();
 }
 
 /// Restarts all nodes with release `to` in the given order. In each mixed-version state, changes
 /// the catalog through a node of each release.
 #[track_caller]
-pub fn roll(
+pub fn rolling_restart(
     cluster: &Cluster,
     order: [usize; 3],
     to: &Release,
-    progress: &Progress,
-    catalog: &mut Catalog,
+    progress: &WorkloadProgress,
+    catalog: &mut ExpectedCatalog,
 ) {
-    for (turn, index) in order.into_iter().enumerate() {
-        replace(cluster, index, to);
-        if let Some(other) = order.get(turn + 1) {
-            catalog.change_at(cluster, *other);
-            catalog.change_at(cluster, index);
-            if turn == 0 {
-                catalog.upload_at(cluster, index);
+    for (step, index) in order.into_iter().enumerate() {
+        restart_with_release(cluster, index, to);
+        if let Some(other) = order.get(step + 1) {
+            catalog.change_tables_on(cluster, *other);
+            catalog.change_tables_on(cluster, index);
+            if step == 0 {
+                catalog.upload_module_on(cluster, index);
             }
         }
-        progress.wait_for(SERVED);
+        progress.wait_for(MIN_REQUESTS_PER_STEP);
     }
 }
 
 /// Upgrades a three-node cluster under traffic, downgrades it again and checks the result.
 #[track_caller]
-pub fn there_and_back(from: &Release, to: &Release) {
-    let tables = [clients::TABLES, catalog::TABLES].concat();
-    let cluster = Cluster::prepare(3, Plan::with(&tables));
+pub fn upgrade_and_downgrade(from: &Release, to: &Release) {
+    let tables = [clients::TABLE_CONFIG, catalog::TABLE_CONFIG].concat();
+    let cluster = Cluster::prepare(3, ClusterConfig::from_toml(&tables));
     for node in &cluster.nodes {
-        from.takes(node);
+        from.install_on(node);
         node.start();
     }
-    assert!(cluster.settle(), "ports stay theirs");
+    assert!(cluster.wait_healthy(), "another process took a node's port");
 
-    let mut catalog = Catalog::of(&cluster);
-    let record = work_under(&cluster, |progress| {
-        progress.wait_for(SERVED);
-        roll(&cluster, [0, 1, 2], to, progress, &mut catalog);
-        roll(&cluster, [2, 0, 1], from, progress, &mut catalog);
+    let mut catalog = ExpectedCatalog::from_cluster(&cluster);
+    let history = run_workload(&cluster, |progress| {
+        progress.wait_for(MIN_REQUESTS_PER_STEP);
+        rolling_restart(&cluster, [0, 1, 2], to, progress, &mut catalog);
+        rolling_restart(&cluster, [2, 0, 1], from, progress, &mut catalog);
     });
     println!(
-        "{} → {} → {}: {} requests served, {} of them at the second node; {} unclear: {:?}",
+        "{} → {} → {}: {} requests served, {} of them at the second node; {} indeterminate: {:?}",
         from.name,
         to.name,
         from.name,
-        record.served,
-        record.cured,
-        record.unclear.len(),
-        record.unclear
+        history.completed_requests,
+        history.successful_retries,
+        history.indeterminate_errors.len(),
+        history.indeterminate_errors
     );
     // Each node shutdown may interrupt one in-flight request per client.
     let stops = 2 * cluster.nodes.len();
-    assert!(record.unclear.len() <= CLIENTS * stops);
-    heal::converge(&cluster, record.items());
-    record.judge(&cluster);
-    catalog.wait_seen(&cluster);
-    catalog.wait_folded(&cluster);
-    assert_untroubled(&cluster);
+    assert!(history.indeterminate_errors.len() <= CLIENT_COUNT * stops);
+    heal::wait_for_convergence(&cluster, history.items());
+    history.assert_consistent(&cluster);
+    catalog.wait_for_tables(&cluster);
+    catalog.wait_for_modules(&cluster);
+    assert_no_logged_errors(&cluster);
 }
 
 #[test]
-fn from_0_1_and_back_under_traffic() {
-    if let Some(first) = Release::earlier("0.1") {
-        there_and_back(&first, &Release::under_test());
+fn rolling_upgrade_from_0_1_and_downgrade() {
+    if let Some(release) = Release::earlier("0.1") {
+        upgrade_and_downgrade(&release, &Release::under_test());
     }
 }
 
 #[test]
-fn from_0_2_and_back_under_traffic() {
-    if let Some(second) = Release::earlier("0.2") {
-        there_and_back(&second, &Release::under_test());
+fn rolling_upgrade_from_0_2_and_downgrade() {
+    if let Some(release) = Release::earlier("0.2") {
+        upgrade_and_downgrade(&release, &Release::under_test());
     }
 }
 
 #[test]
-fn from_0_3_and_back_under_traffic() {
+fn rolling_upgrade_from_0_3_and_downgrade() {
     if let Some(release) = Release::earlier("0.3") {
-        there_and_back(&release, &Release::under_test());
+        upgrade_and_downgrade(&release, &Release::under_test());
     }
 }

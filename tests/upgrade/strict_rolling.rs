@@ -10,23 +10,24 @@ use std::thread;
 use serde_json::{Value, json};
 
 use super::release::Release;
-use super::rolling::replace;
-use crate::common::http::with;
+use super::rolling::restart_with_release;
+use crate::common::http::with_header;
 use crate::common::{
-    Cluster, Expect, Plan, Reply, Request, assert_untroubled, eventually, item, until,
+    Cluster, ClusterConfig, Reply, Request, ResponseExt, assert_no_logged_errors, eventually,
+    item_url, wait_until,
 };
-use crate::strict::wait_whole;
+use crate::strict::wait_fully_replicated;
 
 /// Client rounds to complete after each node restart: enough to use every node several times.
-const ROUNDS: u64 = 9;
+const ROUNDS_PER_STEP: u64 = 9;
 /// Enough accounts that a transaction spans Raft groups with different leaders.
-const ACCOUNTS: u64 = 4;
+const ACCOUNT_COUNT: u64 = 4;
 
 /// Sends a request to one node after another, starting at `first`, until its outcome is known.
 fn retry(cluster: &Cluster, first: u64, request: Request) -> Reply {
     let mut nodes = (0..3).cycle().skip(first as usize % 3);
     eventually("a node reports the outcome", || {
-        let node = cluster.at(nodes.next().expect("a cycle is endless"));
+        let node = cluster.client(nodes.next().expect("a cycle is endless"));
         let reply = node.try_send(request.clone()).map_err(|error| error.to_string())?;
         match reply.status.as_u16() {
             500.. => Err(reply.text()),
@@ -35,49 +36,50 @@ fn retry(cluster: &Cluster, first: u64, request: Request) -> Reply {
     })
 }
 
-fn dynamodb(operation: &str, body: Value) -> Request {
+fn dynamodb_request(operation: &str, body: Value) -> Request {
     let request = Request::post("/v1/dynamodb", body.to_string());
-    let request = with(request, "content-type", "application/x-amz-json-1.0");
-    with(request, "x-amz-target", &format!("DynamoDB_20120810.{operation}"))
+    let request = with_header(request, "content-type", "application/x-amz-json-1.0");
+    with_header(request, "x-amz-target", &format!("DynamoDB_20120810.{operation}"))
 }
 
 fn create_tables(cluster: &Cluster) {
     let accounts =
         json!({"consistency": "strict", "history": "1h", "indexes": {"by_round": "/round"}});
-    cluster.at(0).put("/v1/tables/accounts", accounts.to_string()).is(201);
+    cluster.client(0).put("/v1/tables/accounts", accounts.to_string()).assert_status(201);
     let counters = json!({
         "TableName": "counters",
         "BillingMode": "PAY_PER_REQUEST",
         "AttributeDefinitions": [{"AttributeName": "pk", "AttributeType": "S"}],
         "KeySchema": [{"AttributeName": "pk", "KeyType": "HASH"}],
     });
-    cluster.at(0).send(dynamodb("CreateTable", counters)).is(200);
-    cluster.nodes.iter().for_each(wait_whole);
+    cluster.client(0).send(dynamodb_request("CreateTable", counters)).assert_status(200);
+    cluster.nodes.iter().for_each(wait_fully_replicated);
 }
 
 /// Runs one round of requests, and checks that the previous round's writes were applied exactly
 /// once.
 fn run_round(cluster: &Cluster, round: u64) {
     let send = |request| retry(cluster, round, request);
-    let idempotent = |request, what| with(request, "idempotency-key", &format!("{what}-{round}"));
+    let idempotent =
+        |request, label| with_header(request, "idempotency-key", &format!("{label}-{round}"));
 
-    let path = item("accounts", "register");
+    let path = item_url("accounts", "register");
     let put = Request::put(&path, round.to_string());
     let put = if round == 1 {
-        with(put, "if-none-match", "*")
+        with_header(put, "if-none-match", "*")
     } else {
-        let read = send(Request::get(&path)).is(200);
+        let read = send(Request::get(&path)).assert_status(200);
         assert_eq!(read.text(), (round - 1).to_string());
-        with(put, "if-match", read.header("etag").expect("an ETag"))
+        with_header(put, "if-match", read.header("etag").expect("an ETag"))
     };
-    send(idempotent(put, "put")).is(204);
+    send(idempotent(put, "put")).assert_status(204);
 
-    let puts = (0..ACCOUNTS).map(|account| {
+    let puts = (0..ACCOUNT_COUNT).map(|account| {
         let value = json!({"round": round});
         json!({"put": {"table": "accounts", "partition_key": format!("a{account}"), "value": value}})
     });
     let body = json!({"requests": puts.collect::<Vec<_>>()}).to_string();
-    send(idempotent(Request::post("/v1/transaction", body), "transaction")).is(200);
+    send(idempotent(Request::post("/v1/transaction", body), "transaction")).assert_status(200);
 
     let increment = json!({
         "TableName": "counters",
@@ -87,14 +89,18 @@ fn run_round(cluster: &Cluster, round: u64) {
         "ReturnValues": "ALL_NEW",
     });
     let invocation = format!("update-{round}");
-    let update = with(dynamodb("UpdateItem", increment), "amz-sdk-invocation-id", &invocation);
-    let updated = send(update).is(200).document();
+    let update = with_header(
+        dynamodb_request("UpdateItem", increment),
+        "amz-sdk-invocation-id",
+        &invocation,
+    );
+    let updated = send(update).assert_status(200).json_body();
     assert_eq!(updated["Attributes"]["n"]["N"], round.to_string());
 
-    until("the index has this round's accounts", || {
+    wait_until("the index has this round's accounts", || {
         let query = Request::get(format!("/v1/tables/accounts/indexes/by_round/{round}"));
-        let page = send(query).is(200).document();
-        page["items"].as_array().map(Vec::len) == Some(ACCOUNTS as usize)
+        let page = send(query).assert_status(200).json_body();
+        page["items"].as_array().map(Vec::len) == Some(ACCOUNT_COUNT as usize)
     });
 }
 
@@ -102,20 +108,20 @@ fn run_round(cluster: &Cluster, round: u64) {
 fn wipe(cluster: &Cluster, index: usize) {
     let node = &cluster.nodes[index];
     assert!(node.stop().success());
-    node.forget();
+    node.wipe_data();
     node.start();
-    assert!(cluster.settle(), "another process took the node's port");
-    cluster.nodes.iter().for_each(wait_whole);
+    assert!(cluster.wait_healthy(), "another process took the node's port");
+    cluster.nodes.iter().for_each(wait_fully_replicated);
 }
 
 #[test]
-fn strict_tables_go_from_0_3_and_back_under_traffic() {
+fn strict_tables_survive_rolling_upgrade_and_downgrade() {
     let Some(old) = Release::earlier("0.3") else {
         return;
     };
     let new = Release::under_test();
-    let cluster = Cluster::prepare(3, Plan::default());
-    cluster.nodes.iter().for_each(|node| old.takes(node));
+    let cluster = Cluster::prepare(3, ClusterConfig::default());
+    cluster.nodes.iter().for_each(|node| old.install_on(node));
     cluster.start_all();
     create_tables(&cluster);
 
@@ -129,17 +135,17 @@ fn strict_tables_go_from_0_3_and_back_under_traffic() {
             }
         });
         let wait_for_rounds = || {
-            let enough = rounds.load(Ordering::Relaxed) + ROUNDS;
-            until("the client makes progress", || {
+            let target = rounds.load(Ordering::Relaxed) + ROUNDS_PER_STEP;
+            wait_until("the client makes progress", || {
                 assert!(!client.is_finished(), "the client failed");
-                rounds.load(Ordering::Relaxed) >= enough
+                rounds.load(Ordering::Relaxed) >= target
             });
         };
         wait_for_rounds();
         for release in [&new, &old] {
             for index in [2, 1, 0] {
-                replace(&cluster, index, release);
-                cluster.nodes.iter().for_each(wait_whole);
+                restart_with_release(&cluster, index, release);
+                cluster.nodes.iter().for_each(wait_fully_replicated);
                 if index == 2 {
                     // Both peers still run the other release, so the snapshots cross versions.
                     wipe(&cluster, index);
@@ -148,5 +154,5 @@ fn strict_tables_go_from_0_3_and_back_under_traffic() {
             }
         }
     });
-    assert_untroubled(&cluster);
+    assert_no_logged_errors(&cluster);
 }

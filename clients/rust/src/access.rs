@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use hyper::header::HeaderValue;
-use kinfold_net::Authorities;
+use kinfold_net::TrustStore;
 
 use crate::ClientError;
 
@@ -12,7 +12,7 @@ use crate::ClientError;
 #[derive(Clone, Debug, Default)]
 pub struct Access {
     key: Option<HeaderValue>,
-    authorities: Option<Authorities>,
+    authorities: Option<TrustStore>,
 }
 
 impl Access {
@@ -33,7 +33,7 @@ impl Access {
 
     /// Trusts only the certificate authorities in this PEM file.
     pub fn with_authorities(mut self, file: &Path) -> Result<Self, ClientError> {
-        let authorities = Authorities::of_file(file);
+        let authorities = TrustStore::from_file(file);
         self.authorities = Some(
             authorities
                 .map_err(|error| ClientError::BadAuthorities { reason: error.to_string() })?,
@@ -46,7 +46,7 @@ impl Access {
         self.key.as_ref()
     }
 
-    pub(crate) fn authorities(&self) -> Option<Authorities> {
+    pub(crate) fn authorities(&self) -> Option<TrustStore> {
         self.authorities.clone()
     }
 }

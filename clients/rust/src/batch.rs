@@ -13,36 +13,36 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::{RawValue, to_raw_value};
 use tokio::time::sleep;
 
-use crate::call::fresh_key;
+use crate::call::new_idempotency_key;
 use crate::headers::is_json;
-use crate::in_json::InJson;
+use crate::item_json::ItemJson;
 use crate::{Client, ClientError, Context, Item, Key, MAX_TRIES, Problem, Reply, Request};
 
 /// A batch entry that has no final result yet: its index, the request and its JSON encoding.
-type Open<'a> = (usize, &'a Ask, String);
+type PendingRequest<'a> = (usize, &'a Ask, String);
 
 /// Delay before failed batch entries are retried. Matches the `Retry-After` that nodes send.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Maximum number of requests that a node accepts in one batch.
-const MAX_REQUESTS: usize = 1_000;
+const MAX_BATCH_REQUESTS: usize = 1_000;
 /// Approximate maximum size of a batch, well below the 16 MiB that nodes accept.
-const MAX_BYTES: usize = 8 << 20;
+const MAX_BATCH_BYTES: usize = 8 << 20;
 
 /// One request in a batch or transaction.
 #[derive(Clone, Debug)]
 pub struct Ask {
     pub(crate) verb: &'static str,
-    pub(crate) fields: Fields,
+    pub(crate) fields: RequestFields,
     /// The unencoded key, kept with the body in case the request has to be sent individually.
     pub(crate) key: Key,
     body: Bytes,
     /// Set for a delete with an empty causal context, which has no effect and is not sent.
-    is_idle: bool,
+    is_no_op: bool,
 }
 
 #[derive(Clone, Debug, Default, Serialize)]
-pub(crate) struct Fields {
+pub(crate) struct RequestFields {
     pub(crate) table: String,
     partition_key_base64: String,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -83,16 +83,16 @@ impl Ask {
         let key = key.into();
         Ask {
             verb,
-            fields: Fields {
+            fields: RequestFields {
                 table: table.into(),
                 partition_key_base64: STANDARD.encode(&key.partition),
                 sort_key_base64: key.sort.as_ref().map(|sort| STANDARD.encode(sort)),
-                idempotency_key: (verb != "get").then(fresh_key),
-                ..Fields::default()
+                idempotency_key: (verb != "get").then(new_idempotency_key),
+                ..RequestFields::default()
             },
             key,
             body: Bytes::new(),
-            is_idle: false,
+            is_no_op: false,
         }
     }
 
@@ -108,21 +108,21 @@ impl Ask {
         value: impl Into<Bytes>,
         media_type: &str,
     ) -> Self {
-        let mut ask = Self::new("put", table, key);
+        let mut request = Self::new("put", table, key);
         let value = value.into();
         let text = std::str::from_utf8(&value).ok();
-        let shown = text.and_then(|text| match is_json(media_type) {
+        let inline_value = text.and_then(|text| match is_json(media_type) {
             // Embed JSON verbatim, unless it has surrounding whitespace, which would be lost.
             true => RawValue::from_string(text.to_owned())
                 .ok()
                 .filter(|json| json.get().len() == text.len()),
             false => to_raw_value(text).ok(),
         });
-        ask.fields.value_base64 = shown.is_none().then(|| STANDARD.encode(&value));
-        ask.fields.value = shown;
-        ask.fields.content_type = Some(media_type.to_owned());
-        ask.body = value;
-        ask
+        request.fields.value_base64 = inline_value.is_none().then(|| STANDARD.encode(&value));
+        request.fields.value = inline_value;
+        request.fields.content_type = Some(media_type.to_owned());
+        request.body = value;
+        request
     }
 
     /// Deletes an item.
@@ -136,20 +136,20 @@ impl Ask {
         key: impl Into<Key>,
         operation: impl Into<String>,
     ) -> Result<Self, ClientError> {
-        let mut ask = Self::new("operation", table, key);
+        let mut request = Self::new("operation", table, key);
         let operation = operation.into();
-        ask.body = operation.clone().into();
+        request.body = operation.clone().into();
         let body = RawValue::from_string(operation);
-        ask.fields.body = Some(body.map_err(|source| ClientError::NotJson { source })?);
-        Ok(ask)
+        request.fields.body = Some(body.map_err(|source| ClientError::NotJson { source })?);
+        Ok(request)
     }
 
     /// Sets the causal context. The write replaces exactly the versions that it covers.
-    pub fn context(mut self, seen: &Context) -> Self {
-        self.fields.context = (!seen.is_empty()).then(|| seen.as_str().to_owned());
+    pub fn context(mut self, context: &Context) -> Self {
+        self.fields.context = (!context.is_empty()).then(|| context.as_str().to_owned());
         // A delete without a context would remove versions that the caller has not seen, so skip
         // it.
-        self.is_idle = self.verb == "delete" && seen.is_empty();
+        self.is_no_op = self.verb == "delete" && context.is_empty();
         self
     }
 
@@ -160,13 +160,13 @@ impl Ask {
     }
 
     /// Sets the item's TTL or expiry time. See [`Call::expires`](crate::Call::expires).
-    pub fn expires(mut self, end: impl Into<String>) -> Self {
-        self.fields.expires = Some(end.into());
+    pub fn expires(mut self, expiry: impl Into<String>) -> Self {
+        self.fields.expires = Some(expiry.into());
         self
     }
 
-    pub(crate) fn text(&self) -> String {
-        let fields = serde_json::to_string(&self.fields).expect("its fields are texts");
+    pub(crate) fn to_json(&self) -> String {
+        let fields = serde_json::to_string(&self.fields).expect("request fields serialize to JSON");
         format!("{{\"{}\":{fields}}}", self.verb)
     }
 }
@@ -175,173 +175,184 @@ impl Client {
     /// Sends any number of requests for distinct items, in batches of up to 1,000. Batches are not
     /// atomic: each request has its own result. An error means that an entire batch was rejected or
     /// that no node responded. Earlier batches may have been applied.
-    pub async fn batch(&self, asks: &[Ask]) -> Result<Vec<Answer>, ClientError> {
-        let idle = |ask: &Ask| ask.is_idle.then(|| Answer::Written(Context::default()));
-        let mut answers: Vec<Option<Answer>> = asks.iter().map(idle).collect();
-        let open = asks.iter().enumerate().filter(|(_, ask)| !ask.is_idle);
-        let mut open: Vec<Open<'_>> = open.map(|(at, ask)| (at, ask, ask.text())).collect();
-        for tries in 1..=MAX_TRIES {
-            let mut rest: Vec<&Open<'_>> = open.iter().collect();
-            while let Some((at, ask, text)) = rest.first() {
-                if text.len() > MAX_BYTES {
+    pub async fn batch(&self, requests: &[Ask]) -> Result<Vec<Answer>, ClientError> {
+        let no_op_response =
+            |request: &Ask| request.is_no_op.then(|| Answer::Written(Context::default()));
+        let mut responses: Vec<Option<Answer>> = requests.iter().map(no_op_response).collect();
+        let pending = requests.iter().enumerate().filter(|(_, request)| !request.is_no_op);
+        let mut pending: Vec<PendingRequest<'_>> =
+            pending.map(|(index, request)| (index, request, request.to_json())).collect();
+        for attempt in 1..=MAX_TRIES {
+            let mut remaining: Vec<&PendingRequest<'_>> = pending.iter().collect();
+            while let Some((index, request, text)) = remaining.first() {
+                if text.len() > MAX_BATCH_BYTES {
                     // A request that exceeds the batch size limit is sent individually.
-                    answers[*at] = Some(self.alone(ask).await?);
-                    rest.remove(0);
+                    responses[*index] = Some(self.send_individually(request).await?);
+                    remaining.remove(0);
                     continue;
                 }
-                let count = fitting(rest.iter().map(|(_, _, text)| text.len()));
-                let later = rest.split_off(count);
-                let now = std::mem::replace(&mut rest, later);
-                match self.send_batch(&now).await? {
-                    Ok(told) => {
-                        for ((at, ask, _), answer) in now.iter().zip(told) {
-                            answers[*at] = Some(match answer {
+                let count = fitting(remaining.iter().map(|(_, _, text)| text.len()));
+                let later = remaining.split_off(count);
+                let chunk = std::mem::replace(&mut remaining, later);
+                match self.send_batch(&chunk).await? {
+                    Ok(parsed) => {
+                        for ((index, request, _), response) in chunk.iter().zip(parsed) {
+                            responses[*index] = Some(match response {
                                 Answer::Failed(problem) if problem.code == "answer_too_large" => {
-                                    self.alone(ask).await?
+                                    self.send_individually(request).await?
                                 }
-                                answer => answer,
+                                response => response,
                             });
                         }
                     }
-                    Err(refusal) => {
-                        let large = self.too_large(&refusal, &now).await?;
-                        if large.is_empty() {
-                            return Err(ClientError::Refused(counted(refusal.problem(), &now)));
+                    Err(rejection) => {
+                        let oversized = self.handle_oversized_values(&rejection, &chunk).await?;
+                        if oversized.is_empty() {
+                            return Err(ClientError::Refused(renumber_problem(
+                                rejection.problem(),
+                                &chunk,
+                            )));
                         }
-                        let is_open = |one: &&Open<'_>| !large.iter().any(|(at, _)| *at == one.0);
-                        rest = now.into_iter().filter(is_open).chain(rest).collect();
-                        for (at, answer) in large {
-                            answers[at] = Some(answer);
+                        let is_pending = |entry: &&PendingRequest<'_>| {
+                            !oversized.iter().any(|(index, _)| *index == entry.0)
+                        };
+                        remaining = chunk.into_iter().filter(is_pending).chain(remaining).collect();
+                        for (index, response) in oversized {
+                            responses[index] = Some(response);
                         }
                     }
                 }
             }
-            open.retain(|(at, ..)| {
-                matches!(&answers[*at], Some(Answer::Failed(problem)) if problem.may_pass())
+            pending.retain(|(index, ..)| {
+                matches!(&responses[*index], Some(Answer::Failed(problem)) if problem.may_pass())
             });
-            if open.is_empty() {
+            if pending.is_empty() {
                 break;
             }
-            if tries < MAX_TRIES {
-                sleep(PAUSE).await;
+            if attempt < MAX_TRIES {
+                sleep(RETRY_DELAY).await;
             }
         }
-        Ok(answers.into_iter().flatten().collect())
+        Ok(responses.into_iter().flatten().collect())
     }
 
     /// Sends one batch. Returns the per-request results, or the error response if the node rejected
     /// the entire batch.
     async fn send_batch(
         &self,
-        asked: &[&Open<'_>],
+        chunk: &[&PendingRequest<'_>],
     ) -> Result<Result<Vec<Answer>, Reply>, ClientError> {
         #[derive(Deserialize)]
-        struct Answers {
+        struct BatchResponse {
             answers: Vec<Box<RawValue>>,
         }
-        let texts: Vec<&str> = asked.iter().map(|(_, _, text)| &**text).collect();
+        let texts: Vec<&str> = chunk.iter().map(|(_, _, text)| &**text).collect();
         let body = format!("{{\"requests\":[{}]}}", texts.join(","));
         let request = Request::post("/v1/batch", body).content_type("application/json")?;
-        let reply = self.send_until_final(&request).await?;
+        let reply = self.send_with_retries(&request).await?;
         // A partly failed batch returns a `batch_incomplete` error that still contains all results.
         if !reply.status.is_success() && reply.problem().code != "batch_incomplete" {
             return Ok(Err(reply));
         }
-        let told: Answers = reply.json()?;
-        if told.answers.len() != asked.len() {
+        let parsed: BatchResponse = reply.json()?;
+        if parsed.answers.len() != chunk.len() {
             let source = serde::de::Error::custom("there are not as many answers as requests");
             return Err(ClientError::NotJson { source });
         }
-        let answers = told.answers.iter().zip(asked);
-        let answers = answers.map(|(answer, (_, ask, _))| ask.read(answer));
-        answers.collect::<Result<_, _>>().map(Ok)
+        let responses = parsed.answers.iter().zip(chunk);
+        let responses =
+            responses.map(|(response, (_, request, _))| request.parse_response(response));
+        responses.collect::<Result<_, _>>().map(Ok)
     }
 
     /// Sends one batch entry as an ordinary single-item request.
-    async fn alone(&self, ask: &Ask) -> Result<Answer, ClientError> {
-        let (fields, key) = (&ask.fields, ask.key.clone());
+    async fn send_individually(&self, request: &Ask) -> Result<Answer, ClientError> {
+        let (fields, key) = (&request.fields, request.key.clone());
         let table = self.table(&fields.table);
-        let name = fields.idempotency_key.clone().unwrap_or_default();
-        let seen = Context::from(fields.context.clone().unwrap_or_default());
+        let idempotency_key = fields.idempotency_key.clone().unwrap_or_default();
+        let context = Context::from(fields.context.clone().unwrap_or_default());
         let media_type = fields.content_type.as_deref().unwrap_or_default();
-        let body = ask.body.clone();
-        let answer = match ask.verb {
+        let body = request.body.clone();
+        let response = match request.verb {
             "get" => table.get(key).await.map(Answer::Item),
             "put" => {
                 let put = table.put(key, body).content_type(media_type);
-                let put = put.context(&seen).idempotency_key(name);
-                let put = put.ending(fields.expires.as_deref());
+                let put = put.context(&context).idempotency_key(idempotency_key);
+                let put = put.expires_if_set(fields.expires.as_deref());
                 put.await.map(Answer::Written)
             }
             "delete" => {
-                let mut delete = table.delete(key).idempotency_key(name);
-                if !seen.is_empty() {
-                    delete = delete.context(&seen);
+                let mut delete = table.delete(key).idempotency_key(idempotency_key);
+                if !context.is_empty() {
+                    delete = delete.context(&context);
                 }
                 delete.await.map(Answer::Written)
             }
             _ => {
-                let operate = table.operate(key, body).idempotency_key(name);
-                let operate = operate.ending(fields.expires.as_deref());
+                let operate = table.operate(key, body).idempotency_key(idempotency_key);
+                let operate = operate.expires_if_set(fields.expires.as_deref());
                 operate.await.map(Answer::Item)
             }
         };
-        match answer {
+        match response {
             Err(ClientError::Refused(problem)) => Ok(Answer::Failed(problem)),
-            answer => answer,
+            response => response,
         }
     }
 
     /// Handles a batch that was rejected, with nothing applied, because a value exceeds its table's
     /// size limit. Sends that put and all puts at least as large individually and returns their
     /// results. Returns an empty list if the rejection had another cause.
-    async fn too_large(
+    async fn handle_oversized_values(
         &self,
-        refusal: &Reply,
-        asked: &[&Open<'_>],
+        rejection: &Reply,
+        chunk: &[&PendingRequest<'_>],
     ) -> Result<Vec<(usize, Answer)>, ClientError> {
         #[derive(Default, Deserialize)]
-        struct Place {
+        struct ErrorLocation {
             request: Option<usize>,
         }
-        let place: Place = refusal.json().unwrap_or_default();
-        let wrong = place.request.and_then(|request| asked.get(request));
-        let Some((wrong_at, wrong, wrong_text)) = wrong.filter(|(_, ask, _)| ask.verb == "put")
+        let location: ErrorLocation = rejection.json().unwrap_or_default();
+        let culprit = location.request.and_then(|request| chunk.get(request));
+        let Some((culprit_index, culprit, culprit_text)) =
+            culprit.filter(|(_, request, _)| request.verb == "put")
         else {
             return Ok(Vec::new());
         };
-        let is_in_its_table = |ask: &Ask| ask.fields.table == wrong.fields.table;
+        let is_same_table = |request: &Ask| request.fields.table == culprit.fields.table;
         // The batch may have been rejected for a duplicate key. Sending the duplicates individually
         // would wrongly apply them.
-        let of_item = |one: &&&Open<'_>| is_in_its_table(one.1) && one.1.key == wrong.key;
-        if asked.iter().filter(of_item).count() > 1 {
+        let is_same_item =
+            |entry: &&&PendingRequest<'_>| is_same_table(entry.1) && entry.1.key == culprit.key;
+        if chunk.iter().filter(is_same_item).count() > 1 {
             return Ok(Vec::new());
         }
-        let answer = self.alone(wrong).await?;
-        if matches!(&answer, Answer::Failed(problem) if problem.code != "too_large") {
+        let response = self.send_individually(culprit).await?;
+        if matches!(&response, Answer::Failed(problem) if problem.code != "too_large") {
             return Ok(Vec::new());
         }
-        let mut answers = vec![(*wrong_at, answer)];
+        let mut responses = vec![(*culprit_index, response)];
         // Handle all values of at least this size now, since each would get the batch rejected
         // again.
-        for (at, ask, text) in asked {
-            let is_like = ask.verb == "put" && is_in_its_table(ask);
-            if at != wrong_at && is_like && text.len() >= wrong_text.len() {
-                answers.push((*at, self.alone(ask).await?));
+        for (index, request, text) in chunk {
+            let is_similar = request.verb == "put" && is_same_table(request);
+            if index != culprit_index && is_similar && text.len() >= culprit_text.len() {
+                responses.push((*index, self.send_individually(request).await?));
             }
         }
-        Ok(answers)
+        Ok(responses)
     }
 }
 
 /// Rewrites the request index in a batch error from its position in the chunk to its position in
 /// the caller's list.
-fn counted(mut problem: Problem, asked: &[&Open<'_>]) -> Problem {
-    let said = problem.detail.strip_prefix("request ");
-    if let Some((at, why)) = said.and_then(|said| said.split_once(": "))
-        && let Some((place, ..)) = at.parse().ok().and_then(|at: usize| asked.get(at))
+fn renumber_problem(mut problem: Problem, chunk: &[&PendingRequest<'_>]) -> Problem {
+    let detail = problem.detail.strip_prefix("request ");
+    if let Some((index, reason)) = detail.and_then(|detail| detail.split_once(": "))
+        && let Some((caller_index, ..)) =
+            index.parse().ok().and_then(|index: usize| chunk.get(index))
     {
-        problem.detail = format!("request {place}: {why}");
+        problem.detail = format!("request {caller_index}: {reason}");
     }
     problem
 }
@@ -350,27 +361,27 @@ fn counted(mut problem: Problem, asked: &[&Open<'_>]) -> Problem {
 /// at least 1.
 pub fn fitting(lengths: impl IntoIterator<Item = usize>) -> usize {
     let mut bytes = 0;
-    let lengths = lengths.into_iter().take(MAX_REQUESTS);
+    let lengths = lengths.into_iter().take(MAX_BATCH_REQUESTS);
     let fits = lengths.take_while(|length| {
         bytes += length;
-        bytes <= MAX_BYTES
+        bytes <= MAX_BATCH_BYTES
     });
     fits.count().max(1)
 }
 
 impl Ask {
     /// Parses this request's entry in a batch response.
-    fn read(&self, answer: &RawValue) -> Result<Answer, ClientError> {
+    fn parse_response(&self, response: &RawValue) -> Result<Answer, ClientError> {
         let not_json = |source| ClientError::NotJson { source };
-        let told: InJson = serde_json::from_str(answer.get()).map_err(not_json)?;
-        let problem: Problem = serde_json::from_str(answer.get()).map_err(not_json)?;
-        let is_absent = told.status == 404 && problem.code == "not_found";
-        if !is_absent && !(200..=300).contains(&told.status) {
+        let parsed: ItemJson = serde_json::from_str(response.get()).map_err(not_json)?;
+        let problem: Problem = serde_json::from_str(response.get()).map_err(not_json)?;
+        let is_absent = parsed.status == 404 && problem.code == "not_found";
+        if !is_absent && !(200..=300).contains(&parsed.status) {
             return Ok(Answer::Failed(problem));
         }
         Ok(match self.verb {
-            "get" | "operation" => Answer::Item(told.item()?),
-            _ => Answer::Written(told.context()),
+            "get" | "operation" => Answer::Item(parsed.item()?),
+            _ => Answer::Written(parsed.context()),
         })
     }
 }
@@ -380,25 +391,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_counts_the_requests_as_the_user_does() {
-        let ask = Ask::get("t", "a");
-        let asked = [1_000, 1_001].map(|at| (at, &ask, String::new()));
-        let asked: Vec<&Open<'_>> = asked.iter().collect();
-        let told = |detail: &str| {
+    fn batch_error_uses_callers_request_index() {
+        let request = Ask::get("t", "a");
+        let chunk = [1_000, 1_001].map(|index| (index, &request, String::new()));
+        let chunk: Vec<&PendingRequest<'_>> = chunk.iter().collect();
+        let renumber = |detail: &str| {
             let mut problem = Problem::default();
             detail.clone_into(&mut problem.detail);
-            counted(problem, &asked).detail
+            renumber_problem(problem, &chunk).detail
         };
-        assert_eq!(told("request 1: too: large"), "request 1001: too: large");
-        assert_eq!(told("request 2: what"), "request 2: what");
-        assert_eq!(told("no request"), "no request");
+        assert_eq!(renumber("request 1: too: large"), "request 1001: too: large");
+        assert_eq!(renumber("request 2: what"), "request 2: what");
+        assert_eq!(renumber("no request"), "no request");
     }
 
     #[test]
-    fn batches_are_as_large_as_nodes_take_them() {
-        assert_eq!(fitting(vec![1; 2 * MAX_REQUESTS]), MAX_REQUESTS);
-        assert_eq!(fitting([MAX_BYTES + 1, 1]), 1);
-        assert_eq!(fitting([1, MAX_BYTES]), 1);
-        assert_eq!(fitting([1, MAX_BYTES - 1, 1]), 2);
+    fn batches_respect_count_and_size_limits() {
+        assert_eq!(fitting(vec![1; 2 * MAX_BATCH_REQUESTS]), MAX_BATCH_REQUESTS);
+        assert_eq!(fitting([MAX_BATCH_BYTES + 1, 1]), 1);
+        assert_eq!(fitting([1, MAX_BATCH_BYTES]), 1);
+        assert_eq!(fitting([1, MAX_BATCH_BYTES - 1, 1]), 2);
     }
 }

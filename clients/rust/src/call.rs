@@ -7,31 +7,31 @@ use hyper::Method;
 use hyper::header::{HeaderName, IF_MATCH, IF_NONE_MATCH};
 
 use crate::headers::{IDEMPOTENCY_KEY, PREFER};
-use crate::request::Named;
+use crate::request::IdempotencyKeySource;
 use crate::{Client, ClientError, Context, Reply, Request};
 
 /// A conditional write of up to this size asks for the item in the response, which saves a read if
 /// the precondition fails. Larger writes do not, because a successful response would echo the
 /// value.
-const MAX_SHOWN: usize = 4096;
+const MAX_ECHOED_VALUE_BYTES: usize = 4096;
 
 /// A request that is sent when awaited and retried when that is safe (see
 /// [`MAX_TRIES`](crate::MAX_TRIES)).
-#[must_use = "it is sent when it is awaited"]
+#[must_use = "calls do nothing unless awaited"]
 pub struct Call<T> {
     client: Client,
     request: Result<Request, ClientError>,
     /// Idempotency key of a write. `None` for reads.
-    once: Option<String>,
+    idempotency_key: Option<String>,
     /// Whether the idempotency key was generated for this call rather than supplied by the caller.
-    is_new: bool,
+    is_key_generated: bool,
     /// The result of a call that has no effect and need not be sent.
-    known: Option<T>,
-    read: fn(Reply) -> Result<T, ClientError>,
+    local_result: Option<T>,
+    parse_reply: fn(Reply) -> Result<T, ClientError>,
 }
 
 /// Generates a random 128-bit idempotency key.
-pub(crate) fn fresh_key() -> String {
+pub(crate) fn new_idempotency_key() -> String {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes).expect("the system has entropy");
     format!("{:032x}", u128::from_ne_bytes(bytes))
@@ -42,16 +42,16 @@ impl<T> Call<T> {
     pub(crate) fn new(
         client: &Client,
         request: Request,
-        read: fn(Reply) -> Result<T, ClientError>,
+        parse_reply: fn(Reply) -> Result<T, ClientError>,
     ) -> Self {
         let is_write = request.method != Method::GET;
         Call {
             client: client.clone(),
             request: Ok(request),
-            once: is_write.then(fresh_key),
-            is_new: true,
-            known: None,
-            read,
+            idempotency_key: is_write.then(new_idempotency_key),
+            is_key_generated: true,
+            local_result: None,
+            parse_reply,
         }
     }
 
@@ -69,21 +69,21 @@ impl<T> Call<T> {
     }
 
     /// Adds a query parameter with a binary value.
-    pub(crate) fn bytes(mut self, name: &str, value: &[u8]) -> Self {
+    pub(crate) fn bytes_parameter(mut self, name: &str, value: &[u8]) -> Self {
         self.request = self.request.map(|request| request.query_bytes(name, value));
         self
     }
 
     /// Sets when the item expires: a TTL such as `30d`, a time such as `2027-01-31T12:00:00Z`, or
     /// `never`. Overrides the table's default.
-    pub fn expires(self, end: &str) -> Self {
-        self.parameter("expires", end)
+    pub fn expires(self, expiry: &str) -> Self {
+        self.parameter("expires", expiry)
     }
 
     /// Sets the item's expiry if one is given.
-    pub(crate) fn ending(self, end: Option<&str>) -> Self {
-        match end {
-            Some(end) => self.expires(end),
+    pub(crate) fn expires_if_set(self, expiry: Option<&str>) -> Self {
+        match expiry {
+            Some(expiry) => self.expires(expiry),
             None => self,
         }
     }
@@ -91,8 +91,8 @@ impl<T> Call<T> {
     /// Sets the write's idempotency key. The default is a random key. With its own key, an
     /// application can safely retry a write after a restart. Reads need no key.
     pub fn idempotency_key(mut self, key: impl Into<String>) -> Self {
-        self.once = Some(key.into());
-        self.is_new = false;
+        self.idempotency_key = Some(key.into());
+        self.is_key_generated = false;
         self
     }
 }
@@ -101,15 +101,15 @@ impl<T> Call<T> {
 impl Call<Context> {
     /// Sets the causal context. The write replaces exactly the versions that it covers. Without a
     /// context, a `put` replaces nothing and a `delete` removes all current versions.
-    pub fn context(mut self, seen: &Context) -> Self {
+    pub fn context(mut self, context: &Context) -> Self {
         match self.request {
             // A delete without a context would remove versions that the caller has not seen, so
             // skip it.
-            Ok(request) if seen.is_empty() && request.method == Method::DELETE => {
-                self.known = Some(Context::default());
+            Ok(request) if context.is_empty() && request.method == Method::DELETE => {
+                self.local_result = Some(Context::default());
                 self.request = Ok(request);
             }
-            Ok(request) if !seen.is_empty() => self.request = request.context(seen.as_str()),
+            Ok(request) if !context.is_empty() => self.request = request.context(context.as_str()),
             request => self.request = request,
         }
         self
@@ -118,19 +118,19 @@ impl Call<Context> {
     /// Makes the write conditional on the item's ETag, taken from an [`Item`](crate::Item) or from
     /// the [`Context`] of an earlier write. `*` matches any existing item. A mismatch fails with
     /// [`PreconditionFailed`](crate::ErrorKind::PreconditionFailed). Strict tables only.
-    pub fn if_match(self, tag: impl AsRef<str>) -> Self {
-        self.only_if(IF_MATCH, tag.as_ref())
+    pub fn if_match(self, etag: impl AsRef<str>) -> Self {
+        self.with_precondition(IF_MATCH, etag.as_ref())
     }
 
     /// Makes the write conditional on the item not existing. See [`Call::if_match`].
     pub fn if_absent(self) -> Self {
-        self.only_if(IF_NONE_MATCH, "*")
+        self.with_precondition(IF_NONE_MATCH, "*")
     }
 
-    fn only_if(mut self, name: HeaderName, said: &str) -> Self {
+    fn with_precondition(mut self, name: HeaderName, value: &str) -> Self {
         self.request = self.request.and_then(|request| {
-            let is_small = request.body.len() <= MAX_SHOWN;
-            let request = request.header(name, said)?;
+            let is_small = request.body.len() <= MAX_ECHOED_VALUE_BYTES;
+            let request = request.header(name, value)?;
             match is_small {
                 true => request.header(PREFER, "return=representation"),
                 false => Ok(request),
@@ -152,22 +152,22 @@ impl<T: Send + 'static> IntoFuture for Call<T> {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            if let Some(known) = self.known {
-                return Ok(known);
+            if let Some(local_result) = self.local_result {
+                return Ok(local_result);
             }
             let mut request = self.request?;
-            let Some(key) = self.once else {
-                return (self.read)(self.client.send_until_final(&request).await?);
+            let Some(key) = self.idempotency_key else {
+                return (self.parse_reply)(self.client.send_with_retries(&request).await?);
             };
             request = request.header(IDEMPOTENCY_KEY, &key)?;
-            request.named = match self.is_new {
-                true => Named::Anew,
-                false => Named::ByCaller,
+            request.key_source = match self.is_key_generated {
+                true => IdempotencyKeySource::Generated,
+                false => IdempotencyKeySource::Caller,
             };
-            let delivered = self.client.deliver(&request, true).await;
-            delivered.answer.and_then(self.read).map_err(|error| match error {
+            let outcome = self.client.run_attempts(&request, true).await;
+            outcome.result.and_then(self.parse_reply).map_err(|error| match error {
                 ClientError::Refused(problem) => {
-                    ClientError::Refused(problem.of_write(delivered.may_be_stored))
+                    ClientError::Refused(problem.with_write_outcome(outcome.may_be_stored))
                 }
                 error => error,
             })

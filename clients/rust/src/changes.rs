@@ -1,6 +1,6 @@
 //! Reads a table's change feed.
 
-use crate::in_json;
+use crate::item_json;
 use crate::path::segment;
 use crate::{Call, ClientError, Item, Key, Reply, Request, Table};
 
@@ -27,7 +27,7 @@ impl Table {
     /// future ones. `parameter("cursor", "start")` starts at the oldest retained change.
     pub fn changes(&self) -> Call<Changes> {
         let path = format!("/v1/tables/{}/changes", segment(self.name.as_bytes()));
-        Call::new(&self.client, Request::get(path), changes)
+        Call::new(&self.client, Request::get(path), parse_changes)
     }
 }
 
@@ -40,13 +40,13 @@ impl Call<Changes> {
 
     /// Long-polls for a change, for a duration such as `30s` (at most one minute). The client's
     /// timeout must be longer: see [`Client::with_access`](crate::Client::with_access).
-    pub fn wait(self, span: &str) -> Self {
-        self.parameter("wait", span)
+    pub fn wait(self, duration: &str) -> Self {
+        self.parameter("wait", duration)
     }
 }
 
-fn changes(reply: Reply) -> Result<Changes, ClientError> {
-    let (items, cursor) = in_json::page(&reply, |item| {
+fn parse_changes(reply: Reply) -> Result<Changes, ClientError> {
+    let (items, cursor) = item_json::parse_page(&reply, |item| {
         Ok(Change { key: item.key()?, item: item.item()?, expired: item.expired })
     })?;
     Ok(Changes { items, cursor })

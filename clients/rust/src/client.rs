@@ -21,9 +21,9 @@ use tokio::time::{Instant, timeout};
 
 use crate::cluster_time::ClusterTime;
 use crate::endpoint::Endpoint;
+use crate::endpoint_health::EndpointHealth;
 use crate::headers::REQUEST_ID;
-use crate::patience::Standing;
-use crate::ring::Ring;
+use crate::ring::RingCache;
 use crate::{Access, ClientError, Reply, Request};
 
 /// Default request timeout. It is longer than a node's own replica timeout, so that the caller gets
@@ -43,17 +43,17 @@ pub const MAX_REPLY_BYTES: usize = 256 << 20;
 
 /// Upper bound on timeouts, so that deadline arithmetic cannot overflow if the caller passes
 /// `Duration::MAX`.
-const LONGEST_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
+const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 
-pub(crate) struct Inner {
+pub(crate) struct ClientState {
     pub(crate) endpoints: Vec<Endpoint>,
     /// Index of the endpoint that responded most recently.
-    preferred: AtomicUsize,
+    preferred_endpoint: AtomicUsize,
     /// Whether the initial health probe of the endpoints has run.
-    pub(crate) has_looked: AtomicBool,
-    pub(crate) ring: Ring,
-    pub(crate) standing: Standing,
-    pub(crate) time: ClusterTime,
+    pub(crate) has_probed: AtomicBool,
+    pub(crate) ring: RingCache,
+    pub(crate) health: EndpointHealth,
+    pub(crate) cluster_time: ClusterTime,
     pub(crate) timeout: Duration,
     access: Access,
 }
@@ -61,11 +61,11 @@ pub(crate) struct Inner {
 /// A client for one or more nodes. Clones share one connection pool. Requires a tokio runtime.
 #[derive(Clone)]
 pub struct Client {
-    pub(crate) inner: Arc<Inner>,
+    pub(crate) inner: Arc<ClientState>,
 }
 
 /// Timeout of the initial health probe, per endpoint.
-const LOOK: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Client {
     /// Creates a client for a comma-separated list of endpoints such as `http://host:port`. An
@@ -92,14 +92,14 @@ impl Client {
             .collect::<Result<Vec<_>, _>>()?;
         let count = endpoints.len();
         Ok(Client {
-            inner: Arc::new(Inner {
+            inner: Arc::new(ClientState {
                 endpoints,
-                preferred: AtomicUsize::new(0),
-                has_looked: AtomicBool::new(false),
-                ring: Ring::default(),
-                standing: Standing::new(count),
-                time: ClusterTime::new(count),
-                timeout: timeout.min(LONGEST_TIMEOUT),
+                preferred_endpoint: AtomicUsize::new(0),
+                has_probed: AtomicBool::new(false),
+                ring: RingCache::default(),
+                health: EndpointHealth::new(count),
+                cluster_time: ClusterTime::new(count),
+                timeout: timeout.min(MAX_TIMEOUT),
                 access: access.clone(),
             }),
         })
@@ -129,91 +129,92 @@ impl Client {
     /// write is sent only once.
     pub async fn send(&self, request: Request) -> Result<Reply, ClientError> {
         if request.is_read() {
-            return self.deliver(&request, false).await.answer;
+            return self.run_attempts(&request, false).await.result;
         }
-        self.look().await;
-        let (asked, answer) = self.send_once(&request).await;
-        if answer.is_ok() {
-            self.prefer(asked);
+        self.probe_endpoints().await;
+        let (endpoint_index, response) = self.send_once(&request).await;
+        if response.is_ok() {
+            self.set_preferred_endpoint(endpoint_index);
         }
-        answer
+        response
     }
 
     /// On first use, probes the endpoints to find a responsive one, because a raw write sent to a
     /// hung node cannot be retried elsewhere.
-    pub(crate) async fn look(&self) {
+    pub(crate) async fn probe_endpoints(&self) {
         let inner = &*self.inner;
-        if inner.endpoints.len() < 2 || inner.has_looked.swap(true, Ordering::Relaxed) {
+        if inner.endpoints.len() < 2 || inner.has_probed.swap(true, Ordering::Relaxed) {
             return;
         }
-        let health = Request::get("/healthz");
-        for (place, endpoint) in inner.endpoints.iter().enumerate() {
-            let Ok(mut message) = self.build(&health) else {
+        let probe = Request::get("/healthz");
+        for (endpoint_index, endpoint) in inner.endpoints.iter().enumerate() {
+            let Ok(mut http_request) = self.build_http_request(&probe) else {
                 return;
             };
-            if endpoint.address(&mut message, &health.path).is_err() {
+            if endpoint.prepare_request(&mut http_request, &probe.path).is_err() {
                 return;
             }
-            if let Ok(Ok(_)) = timeout(LOOK, exchange(endpoint, message)).await {
-                return self.prefer(place);
+            if let Ok(Ok(_)) = timeout(PROBE_TIMEOUT, round_trip(endpoint, http_request)).await {
+                return self.set_preferred_endpoint(endpoint_index);
             }
         }
     }
 
     /// Returns the index of the endpoint that responded most recently.
-    pub(crate) fn preferred(&self) -> usize {
-        self.inner.preferred.load(Ordering::Relaxed)
+    pub(crate) fn preferred_endpoint(&self) -> usize {
+        self.inner.preferred_endpoint.load(Ordering::Relaxed)
     }
 
     /// Makes the given endpoint the first choice for later requests.
-    pub(crate) fn prefer(&self, place: usize) {
-        self.inner.preferred.store(place, Ordering::Relaxed);
+    pub(crate) fn set_preferred_endpoint(&self, endpoint_index: usize) {
+        self.inner.preferred_endpoint.store(endpoint_index, Ordering::Relaxed);
     }
 
     /// Sends a request to the first endpoint that accepts a connection. Returns that endpoint's
     /// index and the result.
     async fn send_once(&self, request: &Request) -> (usize, Result<Reply, ClientError>) {
         let inner = &*self.inner;
-        let (count, first) = (inner.endpoints.len(), self.preferred());
-        let mut refusal = None;
-        let mut message = match self.build(request) {
-            Ok(message) => message,
+        let (count, first) = (inner.endpoints.len(), self.preferred_endpoint());
+        let mut connect_error = None;
+        let mut http_request = match self.build_http_request(request) {
+            Ok(http_request) => http_request,
             Err(error) => return (first, Err(error)),
         };
-        for place in (first..first + count).map(|turn| turn % count) {
-            let endpoint = &inner.endpoints[place];
-            if let Err(error) = endpoint.address(&mut message, &request.path) {
-                return (place, Err(error));
+        for endpoint_index in (first..first + count).map(|index| index % count) {
+            let endpoint = &inner.endpoints[endpoint_index];
+            if let Err(error) = endpoint.prepare_request(&mut http_request, &request.path) {
+                return (endpoint_index, Err(error));
             }
-            let answer = timeout(inner.timeout, exchange(endpoint, message)).await;
-            let late =
+            let response = timeout(inner.timeout, round_trip(endpoint, http_request)).await;
+            let timed_out =
                 |_| ClientError::TimedOut { endpoint: endpoint.url.clone(), after: inner.timeout };
-            match answer.map_err(late) {
-                Ok(Ok(reply)) if !is_of_node(&reply) => {
+            match response.map_err(timed_out) {
+                Ok(Ok(reply)) if !is_from_node(&reply) => {
                     let endpoint = endpoint.url.clone();
-                    return (place, Err(ClientError::NoNode { endpoint }));
+                    return (endpoint_index, Err(ClientError::NoNode { endpoint }));
                 }
-                Ok(Ok(reply)) => return (place, Ok(reply)),
-                Ok(Err(Attempt::Failed(error) | Attempt::Stale(error))) | Err(error) => {
-                    inner.standing.failed(place, Instant::now());
-                    return (place, Err(error));
+                Ok(Ok(reply)) => return (endpoint_index, Ok(reply)),
+                Ok(Err(SendError::Failed(error) | SendError::StaleConnection(error)))
+                | Err(error) => {
+                    inner.health.record_failure(endpoint_index, Instant::now());
+                    return (endpoint_index, Err(error));
                 }
-                Ok(Err(Attempt::NotSent(source, unsent))) => {
-                    inner.standing.failed(place, Instant::now());
-                    refusal = Some(source);
-                    message = *unsent;
+                Ok(Err(SendError::NotSent(source, unsent))) => {
+                    inner.health.record_failure(endpoint_index, Instant::now());
+                    connect_error = Some(source);
+                    http_request = *unsent;
                 }
             }
         }
-        (first, Err(self.unreachable(refusal)))
+        (first, Err(self.unreachable_error(connect_error)))
     }
 
     /// Builds the error for when no endpoint accepted a connection.
-    pub(crate) fn unreachable(&self, refusal: Option<std::io::Error>) -> ClientError {
+    pub(crate) fn unreachable_error(&self, connect_error: Option<std::io::Error>) -> ClientError {
         let endpoints = self.inner.endpoints.iter();
         let urls: Vec<&str> = endpoints.map(|endpoint| endpoint.url.as_str()).collect();
         let (endpoints, not_connected) = (urls.join(" or "), std::io::ErrorKind::NotConnected);
-        match refusal.unwrap_or_else(|| not_connected.into()) {
+        match connect_error.unwrap_or_else(|| not_connected.into()) {
             // TLS failures are reported as `InvalidData`.
             source if source.kind() == std::io::ErrorKind::InvalidData => {
                 ClientError::Untrusted { endpoints, source }
@@ -224,75 +225,75 @@ impl Client {
 }
 
 /// Reason why a request to one endpoint got no response.
-pub(crate) enum Attempt {
+pub(crate) enum SendError {
     /// No bytes were sent, so the request can safely go to another endpoint.
     NotSent(std::io::Error, Box<hyper::Request<Full<Bytes>>>),
     /// A pooled connection closed before any response arrived. The node may or may not have
     /// received the request.
-    Stale(ClientError),
+    StaleConnection(ClientError),
     Failed(ClientError),
 }
 
 /// Returns false for a successful response without the request id header that every node sets. This
 /// detects unrelated servers that return success for any path.
-pub(crate) fn is_of_node(reply: &Reply) -> bool {
+pub(crate) fn is_from_node(reply: &Reply) -> bool {
     !reply.status.is_success() || reply.headers.contains_key(REQUEST_ID)
 }
 
 impl Client {
-    pub(crate) fn build(
+    pub(crate) fn build_http_request(
         &self,
         request: &Request,
     ) -> Result<hyper::Request<Full<Bytes>>, ClientError> {
-        let bad = || ClientError::BadPath { path: request.path.clone() };
+        let bad_path = || ClientError::BadPath { path: request.path.clone() };
         if !request.path.starts_with('/') {
-            return Err(bad());
+            return Err(bad_path());
         }
-        let mut message = hyper::Request::builder()
+        let mut http_request = hyper::Request::builder()
             .method(request.method.clone())
             .uri(&request.path)
             .body(Full::new(request.body.clone()))
-            .map_err(|_| bad())?;
-        let headers = message.headers_mut();
+            .map_err(|_| bad_path())?;
+        let headers = http_request.headers_mut();
         if let Some(key) = self.inner.access.authorization() {
             headers.insert(AUTHORIZATION, key.clone());
         }
         headers.extend(request.headers.iter().cloned());
-        Ok(message)
+        Ok(http_request)
     }
 }
 
 /// Sends one request on a pooled or new connection. If a pooled connection turns out to be closed
 /// before anything is sent, tries another.
-pub(crate) async fn exchange(
+pub(crate) async fn round_trip(
     endpoint: &Endpoint,
-    mut message: hyper::Request<Full<Bytes>>,
-) -> Result<Reply, Attempt> {
+    mut http_request: hyper::Request<Full<Bytes>>,
+) -> Result<Reply, SendError> {
     loop {
         let (mut sender, is_fresh) = match endpoint.take_idle() {
             Some(sender) => (sender, false),
             None => match endpoint.connect().await {
                 Ok(sender) => (sender, true),
-                Err(source) => return Err(Attempt::NotSent(source, Box::new(message))),
+                Err(source) => return Err(SendError::NotSent(source, Box::new(http_request))),
             },
         };
-        let mut error = match sender.try_send_request(message).await {
-            Ok(answer) => {
-                let reply = take_in(endpoint, answer).await.map_err(Attempt::Failed)?;
+        let mut error = match sender.try_send_request(http_request).await {
+            Ok(response) => {
+                let reply = read_response(endpoint, response).await.map_err(SendError::Failed)?;
                 // The connection becomes reusable shortly after the body ends, unless the server
                 // responded without reading the request.
                 if let Ok(Ok(())) = timeout(REUSE_PATIENCE, sender.ready()).await {
-                    endpoint.give_back(sender);
+                    endpoint.return_to_pool(sender);
                 }
                 return Ok(reply);
             }
             Err(error) => error,
         };
         match error.take_message() {
-            Some(unsent) if !is_fresh => message = unsent,
+            Some(unsent) if !is_fresh => http_request = unsent,
             Some(unsent) => {
                 let source = std::io::Error::other(error.into_error());
-                return Err(Attempt::NotSent(source, Box::new(unsent)));
+                return Err(SendError::NotSent(source, Box::new(unsent)));
             }
             None => {
                 let broken = ClientError::Broken {
@@ -300,19 +301,19 @@ pub(crate) async fn exchange(
                     source: error.into_error(),
                 };
                 return Err(match is_fresh {
-                    true => Attempt::Failed(broken),
-                    false => Attempt::Stale(broken),
+                    true => SendError::Failed(broken),
+                    false => SendError::StaleConnection(broken),
                 });
             }
         }
     }
 }
 
-pub(crate) async fn take_in(
+pub(crate) async fn read_response(
     endpoint: &Endpoint,
-    answer: hyper::Response<hyper::body::Incoming>,
+    response: hyper::Response<hyper::body::Incoming>,
 ) -> Result<Reply, ClientError> {
-    let (parts, body) = answer.into_parts();
+    let (parts, body) = response.into_parts();
     let body = Limited::new(body, MAX_REPLY_BYTES)
         .collect()
         .await

@@ -53,7 +53,7 @@ impl Client {
 }
 
 /// Parses the item's JSON value, or returns the default if the item does not exist.
-fn view<T: DeserializeOwned + Default>(item: &Item) -> Result<T, ClientError> {
+fn value_or_default<T: DeserializeOwned + Default>(item: &Item) -> Result<T, ClientError> {
     match item.values().next() {
         Some(value) => value.json(),
         None => Ok(T::default()),
@@ -65,49 +65,49 @@ async fn operate<T: DeserializeOwned + Default>(
     key: impl Into<Key>,
     operation: Value,
 ) -> Result<T, ClientError> {
-    view(&table.operate(key, operation.to_string()).await?)
+    value_or_default(&table.operate(key, operation.to_string()).await?)
 }
 
 impl Carts {
     /// Returns the contents of a cart.
     pub async fn get(&self, key: impl Into<Key>) -> Result<Quantities, ClientError> {
-        view(&self.0.get(key).await?)
+        value_or_default(&self.0.get(key).await?)
     }
 
     /// Adds a quantity of a product to a cart.
     pub async fn add(
         &self,
         key: impl Into<Key>,
-        thing: &str,
+        product: &str,
         quantity: u64,
     ) -> Result<Quantities, ClientError> {
-        operate(&self.0, key, json!({"add": thing, "quantity": quantity})).await
+        operate(&self.0, key, json!({"add": product, "quantity": quantity})).await
     }
 
     /// Sets the quantity of a product in a cart.
     pub async fn set(
         &self,
         key: impl Into<Key>,
-        thing: &str,
+        product: &str,
         quantity: u64,
     ) -> Result<Quantities, ClientError> {
-        operate(&self.0, key, json!({"set": thing, "quantity": quantity})).await
+        operate(&self.0, key, json!({"set": product, "quantity": quantity})).await
     }
 
     /// Removes a product from a cart.
     pub async fn remove(
         &self,
         key: impl Into<Key>,
-        thing: &str,
+        product: &str,
     ) -> Result<Quantities, ClientError> {
-        operate(&self.0, key, json!({"remove": thing})).await
+        operate(&self.0, key, json!({"remove": product})).await
     }
 }
 
 impl Counters {
     /// Returns the value of a counter.
     pub async fn get(&self, key: impl Into<Key>) -> Result<i64, ClientError> {
-        view(&self.0.get(key).await?)
+        value_or_default(&self.0.get(key).await?)
     }
 
     /// Adds an amount to a counter.
@@ -137,7 +137,7 @@ impl Sets {
         &self,
         key: impl Into<Key>,
     ) -> Result<Vec<T>, ClientError> {
-        view(&self.0.get(key).await?)
+        value_or_default(&self.0.get(key).await?)
     }
 
     /// Adds values to a set.
@@ -162,7 +162,7 @@ impl Sets {
 impl Maps {
     /// Returns the fields of a map.
     pub async fn get(&self, key: impl Into<Key>) -> Result<Map<String, Value>, ClientError> {
-        view(&self.0.get(key).await?)
+        value_or_default(&self.0.get(key).await?)
     }
 
     /// Sets the given fields in one operation and leaves the others unchanged.

@@ -82,7 +82,9 @@ impl ClientError {
                 "precondition_failed" => ErrorKind::PreconditionFailed,
                 "operation_refused" => ErrorKind::OperationRefused,
                 "outcome_forgotten" => ErrorKind::OutcomeForgotten,
-                _ if problem.status >= 429 && problem.says_maybe() => ErrorKind::OutcomeUnknown,
+                _ if problem.status >= 429 && problem.is_outcome_unknown() => {
+                    ErrorKind::OutcomeUnknown
+                }
                 _ => ErrorKind::Other,
             },
             ClientError::TimedOut { .. }

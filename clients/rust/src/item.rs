@@ -51,7 +51,7 @@ impl Context {
         Context { token, etag, version }
     }
 
-    pub(crate) fn of(reply: &Reply) -> Self {
+    pub(crate) fn from_reply(reply: &Reply) -> Self {
         let text = |name: &str| reply.header(name).unwrap_or_default().to_owned();
         let version = reply.header(VERSION.as_str());
         Context::new(
@@ -135,42 +135,42 @@ impl Item {
 
     /// Iterates over the item's value, or over the values of all its siblings.
     pub fn values(&self) -> impl Iterator<Item = &Value> {
-        let (one, siblings) = match &self.found {
+        let (single, siblings) = match &self.found {
             Found::Value(value) => (Some(value), &[][..]),
             Found::Siblings(siblings) => (None, &siblings[..]),
             Found::Absent => (None, &[][..]),
         };
-        let of_siblings = siblings.iter().filter_map(|sibling| sibling.value.as_ref());
-        one.into_iter().chain(of_siblings)
+        let sibling_values = siblings.iter().filter_map(|sibling| sibling.value.as_ref());
+        single.into_iter().chain(sibling_values)
     }
 
     /// Parses the response to a GET. Fails if it is a range query page, which happens when the
     /// table has sort keys and none was given.
-    pub(crate) fn read(reply: Reply) -> Result<Self, ClientError> {
+    pub(crate) fn from_get_reply(reply: Reply) -> Result<Self, ClientError> {
         if reply.status == StatusCode::OK && reply.header(SIBLINGS.as_str()).is_none() {
             return Err(ClientError::Refused(Problem::bad_request(
                 "the table has sort keys, so a key is Key::sorted(partition, sort); list() has all \
                  items of a partition key",
             )));
         }
-        Item::of(reply)
+        Item::from_reply(reply)
     }
 
     /// Parses the response to a GET or to a data type operation.
-    pub(crate) fn of(reply: Reply) -> Result<Self, ClientError> {
+    pub(crate) fn from_reply(reply: Reply) -> Result<Self, ClientError> {
         let found = match reply.status {
             StatusCode::OK => Found::Value(Value {
                 content_type: reply.header(CONTENT_TYPE.as_str()).unwrap_or_default().to_owned(),
                 bytes: reply.body.clone(),
             }),
             StatusCode::MULTIPLE_CHOICES => {
-                Found::Siblings(reply.json::<Siblings>()?.siblings.into_iter().collect())
+                Found::Siblings(reply.json::<SiblingsJson>()?.siblings.into_iter().collect())
             }
             _ if is_absent(&reply) => Found::Absent,
             _ => return Err(ClientError::Refused(reply.problem())),
         };
         let expires = reply.header(EXPIRES.as_str()).map(str::to_owned);
-        Ok(Item { found, expires, context: Context::of(&reply) })
+        Ok(Item { found, expires, context: Context::from_reply(&reply) })
     }
 }
 
@@ -188,28 +188,28 @@ impl Value {
 }
 
 #[derive(Deserialize)]
-struct Siblings {
+struct SiblingsJson {
     siblings: Vec<Sibling>,
 }
 
 impl<'de> Deserialize<'de> for Sibling {
     fn deserialize<D: Deserializer<'de>>(source: D) -> Result<Self, D::Error> {
         #[derive(Deserialize)]
-        struct Written {
+        struct SiblingJson {
             /// The value in base64, or `None` for a tombstone.
             value: Option<String>,
             content_type: String,
             written_at: String,
             dot: String,
         }
-        let written = Written::deserialize(source)?;
-        let bytes = written.value.map(|text| STANDARD.decode(text)).transpose();
+        let parsed = SiblingJson::deserialize(source)?;
+        let bytes = parsed.value.map(|text| STANDARD.decode(text)).transpose();
         let bytes = bytes.map_err(D::Error::custom)?;
         Ok(Sibling {
             value: bytes
-                .map(|bytes| Value { bytes: bytes.into(), content_type: written.content_type }),
-            written_at: written.written_at,
-            dot: written.dot,
+                .map(|bytes| Value { bytes: bytes.into(), content_type: parsed.content_type }),
+            written_at: parsed.written_at,
+            dot: parsed.dot,
         })
     }
 }

@@ -10,30 +10,30 @@
 //! The [`headers`] and [`path`] modules are shared with the server.
 
 mod access;
-mod again;
 mod batch;
 mod call;
 mod changes;
 mod client;
 mod cluster_time;
 mod data_types;
-mod delivery;
 mod endpoint;
+mod endpoint_health;
 mod error;
 pub mod headers;
-mod in_json;
 mod item;
+mod item_json;
 mod lines;
 mod list;
 pub mod path;
-mod patience;
 mod reply;
 mod request;
+mod retry;
+mod retry_policy;
 mod ring;
 mod table;
 mod transactions;
 mod update;
-mod wall;
+mod wall_clock;
 
 pub use access::Access;
 pub use batch::{Answer, Ask, fitting};
@@ -43,17 +43,17 @@ pub use client::{
     CONNECT_TIMEOUT, Client, DEFAULT_TIMEOUT, MAX_IDLE_CONNECTIONS, MAX_REPLY_BYTES, REUSE_PATIENCE,
 };
 pub use data_types::{Carts, Counters, Maps, Quantities, Sets};
-pub use delivery::MAX_TRIES;
 pub use endpoint::servers;
 pub use error::{ClientError, ErrorKind};
 /// HTTP methods, headers and status codes, for raw requests and responses.
 pub use hyper::http;
 pub use item::{Context, Found, Item, Sibling, Value};
 /// A node address, for applications that open their own connections. See [`servers`].
-pub use kinfold_net::Target;
+pub use kinfold_net::DialTarget;
 pub use list::{Entries, Entry, Page};
 pub use reply::{Problem, Reply};
 pub use request::Request;
+pub use retry_policy::MAX_TRIES;
 pub use table::{Key, Table};
 pub use transactions::Transaction;
 

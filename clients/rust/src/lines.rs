@@ -9,7 +9,7 @@ use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt;
 use tokio::time::timeout;
 
-use crate::client::take_in;
+use crate::client::read_response;
 use crate::endpoint::Endpoint;
 use crate::{Client, ClientError, MAX_REPLY_BYTES, Reply, Request};
 
@@ -19,59 +19,63 @@ impl Client {
     pub async fn lines(
         &self,
         request: Request,
-        patience: Duration,
+        idle_timeout: Duration,
         mut on_line: impl FnMut(&[u8]),
     ) -> Result<Reply, ClientError> {
-        self.look().await;
-        let mut refusal = None;
-        let (before, from) = self.inner.endpoints.split_at(self.preferred());
-        for endpoint in from.iter().chain(before) {
+        self.probe_endpoints().await;
+        let mut connect_error = None;
+        let (before_preferred, from_preferred) =
+            self.inner.endpoints.split_at(self.preferred_endpoint());
+        for endpoint in from_preferred.iter().chain(before_preferred) {
             let mut sender = match endpoint.connect().await {
                 Ok(sender) => sender,
                 Err(source) => {
-                    refusal = Some(source);
+                    connect_error = Some(source);
                     continue;
                 }
             };
-            let mut message = self.build(&request)?;
-            endpoint.address(&mut message, request.path())?;
-            let late = || ClientError::TimedOut { endpoint: endpoint.url.clone(), after: patience };
+            let mut http_request = self.build_http_request(&request)?;
+            endpoint.prepare_request(&mut http_request, request.path())?;
+            let timed_out =
+                || ClientError::TimedOut { endpoint: endpoint.url.clone(), after: idle_timeout };
             let broken = |source| ClientError::Broken { endpoint: endpoint.url.clone(), source };
-            let answer = timeout(patience, sender.send_request(message)).await;
-            let answer = answer.map_err(|_| late())?.map_err(broken)?;
-            if !answer.status().is_success() {
-                return take_in(endpoint, answer).await;
+            let response = timeout(idle_timeout, sender.send_request(http_request)).await;
+            let response = response.map_err(|_| timed_out())?.map_err(broken)?;
+            if !response.status().is_success() {
+                return read_response(endpoint, response).await;
             }
-            let (parts, mut body) = answer.into_parts();
-            let mut rest = BytesMut::new();
+            let (parts, mut body) = response.into_parts();
+            let mut buffer = BytesMut::new();
             // Number of buffered bytes already searched for a newline.
-            let mut seen = 0;
-            while let Some(frame) = timeout(patience, body.frame()).await.map_err(|_| late())? {
+            let mut scanned = 0;
+            while let Some(frame) =
+                timeout(idle_timeout, body.frame()).await.map_err(|_| timed_out())?
+            {
                 // Ignore trailers.
                 let Ok(data) = frame.map_err(broken)?.into_data() else {
                     continue;
                 };
-                rest.extend_from_slice(&data);
-                while let Some(end) = rest[seen..].iter().position(|byte| *byte == b'\n') {
-                    let line = rest.split_to(seen + end + 1);
-                    on_line(&line[..seen + end]);
-                    seen = 0;
+                buffer.extend_from_slice(&data);
+                while let Some(end) = buffer[scanned..].iter().position(|byte| *byte == b'\n') {
+                    let line = buffer.split_to(scanned + end + 1);
+                    on_line(&line[..scanned + end]);
+                    scanned = 0;
                 }
-                seen = rest.len();
-                if rest.len() > MAX_REPLY_BYTES {
-                    return Err(too_long(endpoint));
+                scanned = buffer.len();
+                if buffer.len() > MAX_REPLY_BYTES {
+                    return Err(line_too_long(endpoint));
                 }
             }
-            if !rest.is_empty() {
-                on_line(&rest);
+            if !buffer.is_empty() {
+                on_line(&buffer);
             }
             return Ok(Reply { status: parts.status, headers: parts.headers, body: Bytes::new() });
         }
-        Err(self.unreachable(refusal))
+        Err(self.unreachable_error(connect_error))
     }
 }
 
-fn too_long(endpoint: &Endpoint) -> ClientError {
+fn line_too_long(endpoint: &Endpoint) -> ClientError {
     ClientError::BadBody {
         endpoint: endpoint.url.clone(),
         source: "a line of the answer does not end".into(),

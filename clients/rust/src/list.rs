@@ -1,6 +1,6 @@
 //! Paginated range queries and table scans.
 
-use crate::in_json;
+use crate::item_json;
 use crate::path::segment;
 use crate::{Call, Client, ClientError, Item, Key, Reply, Request, Table};
 
@@ -29,18 +29,18 @@ impl Table {
     /// Lists the items with a partition key, in bytewise order of their sort keys.
     pub fn list(&self, partition: impl AsRef<[u8]>) -> Call<Page> {
         let partition = partition.as_ref();
-        let path = format!("{}/{}", self.items(), segment(partition));
-        let request = Request::get(path).about(&self.name, partition);
-        Call::new(&self.client, request, page)
+        let path = format!("{}/{}", self.items_path(), segment(partition));
+        let request = Request::get(path).route_by_key(&self.name, partition);
+        Call::new(&self.client, request, parse_page)
     }
 
     /// Scans the entire table. The order is unspecified, except that items with the same partition
     /// key are adjacent.
     pub fn list_all(&self) -> Call<Page> {
-        Call::new(&self.client, Request::get(self.items()), page)
+        Call::new(&self.client, Request::get(self.items_path()), parse_page)
     }
 
-    fn items(&self) -> String {
+    fn items_path(&self) -> String {
         format!("/v1/tables/{}/items", segment(self.name.as_bytes()))
     }
 }
@@ -76,17 +76,17 @@ impl Call<Page> {
 
     /// Restricts the query to sort keys with this prefix.
     pub fn prefix(self, bytes: impl AsRef<[u8]>) -> Self {
-        self.bytes("prefix", bytes.as_ref())
+        self.bytes_parameter("prefix", bytes.as_ref())
     }
 
     /// Sets the inclusive lower bound on sort keys.
     pub fn start(self, key: impl AsRef<[u8]>) -> Self {
-        self.bytes("start", key.as_ref())
+        self.bytes_parameter("start", key.as_ref())
     }
 
     /// Sets the exclusive upper bound on sort keys.
     pub fn end(self, key: impl AsRef<[u8]>) -> Self {
-        self.bytes("end", key.as_ref())
+        self.bytes_parameter("end", key.as_ref())
     }
 }
 
@@ -109,11 +109,11 @@ impl Entries {
             let Some(request) = self.request.take().transpose()? else {
                 return Ok(None);
             };
-            let asked = match &self.cursor {
+            let page_request = match &self.cursor {
                 Some(cursor) => request.clone().query("cursor", cursor),
                 None => request.clone(),
             };
-            let page = page(self.client.send_until_final(&asked).await?)?;
+            let page = parse_page(self.client.send_with_retries(&page_request).await?)?;
             self.page = page.items.into_iter();
             self.request = page.cursor.is_some().then_some(Ok(request));
             self.cursor = page.cursor;
@@ -121,8 +121,8 @@ impl Entries {
     }
 }
 
-fn page(reply: Reply) -> Result<Page, ClientError> {
-    let (items, cursor) = in_json::page(&reply, |item| {
+fn parse_page(reply: Reply) -> Result<Page, ClientError> {
+    let (items, cursor) = item_json::parse_page(&reply, |item| {
         Ok(Entry {
             key: item.key()?,
             item: item.item()?,

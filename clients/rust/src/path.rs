@@ -4,11 +4,11 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 
 /// Characters to percent-encode in a path segment. Includes `.`, so that the key `..` is not read
 /// as a parent path.
-const PLAIN: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'~');
+const SEGMENT_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'~');
 
 /// Percent-encodes bytes as one segment of a path.
 pub fn segment(bytes: &[u8]) -> String {
-    percent_encode(bytes, PLAIN).to_string()
+    percent_encode(bytes, SEGMENT_ENCODE_SET).to_string()
 }
 
 /// Returns the URL path of an item.

@@ -7,7 +7,7 @@ use hyper::{HeaderMap, StatusCode};
 use serde::Deserialize;
 
 use crate::headers::CONTEXT;
-use crate::in_json::InJson;
+use crate::item_json::ItemJson;
 use crate::{ClientError, Context, Found, Item};
 
 /// A buffered HTTP response with any status.
@@ -32,12 +32,12 @@ pub struct Problem {
     /// Whether a write may have been stored: `no` or `maybe`.
     stored: String,
     #[serde(skip)]
-    present: Option<Box<Present>>,
+    current_item: Option<Box<CurrentItem>>,
 }
 
 /// The item's state when a conditional write failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Present {
+struct CurrentItem {
     context: Context,
     item: Option<Item>,
 }
@@ -62,18 +62,18 @@ impl Problem {
     /// version if it exists. A write with this context replaces the item. Returns `None` for other
     /// errors.
     pub fn context(&self) -> Option<&Context> {
-        self.present.as_ref().map(|present| &present.context)
+        self.current_item.as_ref().map(|current_item| &current_item.context)
     }
 
     /// For `precondition_failed`, returns the current item if the response included it. If not,
     /// read the item.
     pub fn item(&self) -> Option<&Item> {
-        self.present.as_ref()?.item.as_ref()
+        self.current_item.as_ref()?.item.as_ref()
     }
 
     /// Returns true if this response leaves open whether the write was applied. That includes a 5xx
     /// without the `stored` field, which may come from a proxy.
-    pub(crate) fn says_maybe(&self) -> bool {
+    pub(crate) fn is_outcome_unknown(&self) -> bool {
         match &*self.stored {
             "" => self.status >= 500,
             stored => stored == "maybe",
@@ -82,7 +82,7 @@ impl Problem {
 
     /// Updates `stored` to cover all attempts of the write, given whether any of them may have been
     /// applied.
-    pub(crate) fn of_write(mut self, may_be_stored: bool) -> Self {
+    pub(crate) fn with_write_outcome(mut self, may_be_stored: bool) -> Self {
         let may_be_stored = match &*self.code {
             // These error codes already account for all attempts.
             "precondition_failed" | "operation_refused" => false,
@@ -102,10 +102,10 @@ impl Problem {
 }
 
 impl fmt::Display for Problem {
-    fn fmt(&self, text: &mut fmt::Formatter<'_>) -> fmt::Result {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.code.as_str() {
-            "" => write!(text, "refused with HTTP {}", self.status),
-            code => write!(text, "{} ({code})", self.detail),
+            "" => write!(formatter, "refused with HTTP {}", self.status),
+            code => write!(formatter, "{} ({code})", self.detail),
         }
     }
 }
@@ -129,24 +129,24 @@ impl Reply {
     /// Parses the problem details of an error response. The text fields are empty if the body is
     /// not a problem document.
     pub fn problem(&self) -> Problem {
-        let said: Problem = serde_json::from_slice(&self.body).unwrap_or_default();
-        let is_unmet = self.status == StatusCode::PRECONDITION_FAILED;
+        let parsed: Problem = serde_json::from_slice(&self.body).unwrap_or_default();
+        let precondition_failed = self.status == StatusCode::PRECONDITION_FAILED;
         Problem {
             status: self.status.as_u16(),
-            present: is_unmet.then(|| Box::new(self.present())),
-            ..said
+            current_item: precondition_failed.then(|| Box::new(self.current_item())),
+            ..parsed
         }
     }
 
     /// Extracts the item's current state from a 412 response.
-    fn present(&self) -> Present {
+    fn current_item(&self) -> CurrentItem {
         #[derive(Default, Deserialize)]
-        struct Shown {
-            item: Option<InJson>,
+        struct ProblemBody {
+            item: Option<ItemJson>,
         }
-        let context = Context::of(self);
-        let shown: Shown = serde_json::from_slice(&self.body).unwrap_or_default();
-        let item = match shown.item {
+        let context = Context::from_reply(self);
+        let body: ProblemBody = serde_json::from_slice(&self.body).unwrap_or_default();
+        let item = match body.item {
             Some(item) => item.item().ok(),
             // A missing ETag means that the item does not exist.
             None => context.etag().is_empty().then(|| Item {
@@ -155,6 +155,6 @@ impl Reply {
                 context: context.clone(),
             }),
         };
-        Present { context, item }
+        CurrentItem { context, item }
     }
 }

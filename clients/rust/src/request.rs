@@ -7,13 +7,13 @@ use hyper::Method;
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue};
 
 use crate::ClientError;
+use crate::endpoint_health::RequestClass;
 use crate::headers::CONTEXT;
 use crate::path::segment;
-use crate::patience::Kind;
-use crate::ring::Home;
+use crate::ring::RingPosition;
 
 /// The longest long poll that nodes allow.
-const LONGEST_WAIT: Duration = Duration::from_secs(60);
+const MAX_LONG_POLL: Duration = Duration::from_secs(60);
 
 /// A raw HTTP request that can be sent to any endpoint.
 #[derive(Clone, Debug)]
@@ -23,19 +23,19 @@ pub struct Request {
     pub(crate) headers: Vec<(HeaderName, HeaderValue)>,
     pub(crate) body: Bytes,
     /// Position of the item on the hash ring, used to route the request to a replica.
-    pub(crate) home: Option<Home>,
-    pub(crate) named: Named,
+    pub(crate) ring_position: Option<RingPosition>,
+    pub(crate) key_source: IdempotencyKeySource,
 }
 
 /// Origin of the idempotency key of a single-item write. `Unset` for all other requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Named {
+pub(crate) enum IdempotencyKeySource {
     #[default]
-    No,
+    Unset,
     /// The caller supplied the key and may have sent the write before.
-    ByCaller,
+    Caller,
     /// The client generated the key, so the write has never been sent.
-    Anew,
+    Generated,
 }
 
 impl Request {
@@ -45,23 +45,24 @@ impl Request {
     }
 
     /// Classifies the request for latency estimation.
-    pub(crate) fn kind(&self) -> Kind {
-        let is_of_item = self.home.is_some() || self.named != Named::No;
+    pub(crate) fn kind(&self) -> RequestClass {
+        let is_single_item =
+            self.ring_position.is_some() || self.key_source != IdempotencyKeySource::Unset;
         match self.method {
-            Method::PUT | Method::DELETE if !is_of_item => Kind::Table,
-            _ if !is_of_item => Kind::Many,
-            Method::GET | Method::HEAD => Kind::Read,
-            Method::POST => Kind::Operate,
-            _ => Kind::Write,
+            Method::PUT | Method::DELETE if !is_single_item => RequestClass::TableAdmin,
+            _ if !is_single_item => RequestClass::Bulk,
+            Method::GET | Method::HEAD => RequestClass::Read,
+            Method::POST => RequestClass::Operate,
+            _ => RequestClass::Write,
         }
     }
 
     /// Returns the long-poll duration from the `wait` query parameter, or zero.
-    pub(crate) fn wait(&self) -> Duration {
+    pub(crate) fn long_poll_duration(&self) -> Duration {
         let mut parts = self.path.split(['?', '&']);
         let wait = parts.find_map(|part| part.strip_prefix("wait="));
-        let wait = wait.and_then(|span| humantime::parse_duration(span).ok());
-        wait.unwrap_or_default().min(LONGEST_WAIT)
+        let wait = wait.and_then(|duration| humantime::parse_duration(duration).ok());
+        wait.unwrap_or_default().min(MAX_LONG_POLL)
     }
 
     /// Creates a request with no headers or body. The path must start with `/`, be percent-encoded
@@ -72,14 +73,14 @@ impl Request {
             path: path.into(),
             headers: Vec::new(),
             body: Bytes::new(),
-            home: None,
-            named: Named::No,
+            ring_position: None,
+            key_source: IdempotencyKeySource::Unset,
         }
     }
 
     /// Sets the partition key by which the request is routed to one of its primaries.
-    pub(crate) fn about(mut self, table: &str, partition_key: &[u8]) -> Self {
-        self.home = Some(Home::of(table, partition_key));
+    pub(crate) fn route_by_key(mut self, table: &str, partition_key: &[u8]) -> Self {
+        self.ring_position = Some(RingPosition::of(table, partition_key));
         self
     }
 

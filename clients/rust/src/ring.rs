@@ -16,21 +16,21 @@ use crate::{Client, Reply, Request};
 
 /// Interval between ring refreshes. Membership changes are rare, and a stale ring costs only a
 /// forwarding hop.
-const REFRESH: Duration = Duration::from_secs(60);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// Refresh interval while an endpoint is suspected, so that it is used again soon after it
 /// recovers.
-const REFRESH_AFTER_FAILURE: Duration = Duration::from_secs(1);
+const REFRESH_INTERVAL_AFTER_FAILURE: Duration = Duration::from_secs(1);
 /// Timeout for fetching the ring from one endpoint. A healthy node needs only milliseconds.
-const PATIENCE: Duration = Duration::from_secs(3);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// An item's position on the hash ring, independent of cluster membership.
 #[derive(Clone, Debug)]
-pub struct Home {
+pub struct RingPosition {
     /// The first 32 bits of the MD5 of the table name, a zero byte and the partition key.
     position: u32,
 }
 
-impl Home {
+impl RingPosition {
     pub fn of(table: &str, partition_key: &[u8]) -> Self {
         let mut hash = Md5::new();
         hash.update(table);
@@ -38,7 +38,7 @@ impl Home {
         hash.update(partition_key);
         let mut first = [0; 4];
         first.copy_from_slice(&hash.finalize()[..4]);
-        Home { position: u32::from_be_bytes(first) }
+        RingPosition { position: u32::from_be_bytes(first) }
     }
 
     /// Returns the partition of this position. `partitions` must be a power of two.
@@ -50,74 +50,74 @@ impl Home {
 
 /// Response body of `GET /v1/cluster/ring`.
 #[derive(Deserialize)]
-struct Document {
+struct RingResponse {
     node: String,
-    nodes: Vec<Named>,
+    nodes: Vec<RingNode>,
     owners: Vec<Vec<usize>>,
 }
 
 #[derive(Deserialize)]
-struct Named {
+struct RingNode {
     node: String,
 }
 
 /// The client's cached copy of the hash ring.
 #[derive(Default)]
-pub struct Ring {
+pub struct RingCache {
     /// For each partition, the endpoint indices of its primaries in preference order.
-    owners: RwLock<Vec<Vec<usize>>>,
+    primaries: RwLock<Vec<Vec<usize>>>,
     /// The node name behind each endpoint, if known.
-    names: Mutex<Vec<Option<String>>>,
-    asked: Mutex<Option<Instant>>,
+    node_names: Mutex<Vec<Option<String>>>,
+    last_refresh: Mutex<Option<Instant>>,
 }
 
-impl Ring {
-    fn owners_of(&self, home: &Home) -> Vec<usize> {
-        let owners = self.owners.read().unwrap_or_else(PoisonError::into_inner);
-        let of = owners.get(home.partition(owners.len()));
-        of.cloned().unwrap_or_default()
+impl RingCache {
+    fn primaries_of(&self, position: &RingPosition) -> Vec<usize> {
+        let primaries = self.primaries.read().unwrap_or_else(PoisonError::into_inner);
+        let endpoints = primaries.get(position.partition(primaries.len()));
+        endpoints.cloned().unwrap_or_default()
     }
 
     /// Returns true if a ring refresh is due, and resets the timer so that only one caller performs
     /// it.
-    fn is_due(&self, has_failed: bool) -> bool {
-        let mut asked = self.asked.lock().unwrap_or_else(PoisonError::into_inner);
-        let after = if has_failed { REFRESH_AFTER_FAILURE } else { REFRESH };
-        let is_due = asked.is_none_or(|asked| asked.elapsed() >= after);
+    fn claim_refresh(&self, has_failed: bool) -> bool {
+        let mut last_refresh = self.last_refresh.lock().unwrap_or_else(PoisonError::into_inner);
+        let interval = if has_failed { REFRESH_INTERVAL_AFTER_FAILURE } else { REFRESH_INTERVAL };
+        let is_due = last_refresh.is_none_or(|last_refresh| last_refresh.elapsed() >= interval);
         if is_due {
-            *asked = Some(Instant::now());
+            *last_refresh = Some(Instant::now());
         }
         is_due
     }
 
     /// Returns the node name behind each endpoint, if known.
-    fn names(&self, count: usize) -> Vec<Option<String>> {
-        let mut names = self.names.lock().unwrap_or_else(PoisonError::into_inner);
-        names.resize(count, None);
-        names.clone()
+    fn node_names(&self, count: usize) -> Vec<Option<String>> {
+        let mut node_names = self.node_names.lock().unwrap_or_else(PoisonError::into_inner);
+        node_names.resize(count, None);
+        node_names.clone()
     }
 
     /// Replaces the cached ring and node names.
-    fn learn(&self, ring: &Document, names: Vec<Option<String>>) {
-        let owners = by_endpoint(ring, &names);
-        *self.owners.write().unwrap_or_else(PoisonError::into_inner) = owners;
-        *self.names.lock().unwrap_or_else(PoisonError::into_inner) = names;
+    fn update(&self, ring: &RingResponse, node_names: Vec<Option<String>>) {
+        let primaries = primaries_by_partition(ring, &node_names);
+        *self.primaries.write().unwrap_or_else(PoisonError::into_inner) = primaries;
+        *self.node_names.lock().unwrap_or_else(PoisonError::into_inner) = node_names;
     }
 }
 
 /// Maps each partition's primaries to endpoint indices, skipping nodes without an endpoint.
-fn by_endpoint(ring: &Document, names: &[Option<String>]) -> Vec<Vec<usize>> {
-    let is_at = |node: &Named| {
-        let mut names = names.iter();
-        names.position(|name| name.as_ref() == Some(&node.node))
+fn primaries_by_partition(ring: &RingResponse, node_names: &[Option<String>]) -> Vec<Vec<usize>> {
+    let endpoint_of = |node: &RingNode| {
+        let mut node_names = node_names.iter();
+        node_names.position(|name| name.as_ref() == Some(&node.node))
     };
-    let places: Vec<Option<usize>> = ring.nodes.iter().map(is_at).collect();
-    let known = |owner: &usize| places.get(*owner).copied().flatten();
-    let owners = ring.owners.iter();
-    let owners: Vec<Vec<usize>> =
-        owners.map(|owners| owners.iter().filter_map(known).collect()).collect();
-    match owners.len().is_power_of_two() {
-        true => owners,
+    let endpoint_indices: Vec<Option<usize>> = ring.nodes.iter().map(endpoint_of).collect();
+    let to_endpoint = |primary: &usize| endpoint_indices.get(*primary).copied().flatten();
+    let primaries = ring.owners.iter();
+    let primaries: Vec<Vec<usize>> =
+        primaries.map(|primaries| primaries.iter().filter_map(to_endpoint).collect()).collect();
+    match primaries.len().is_power_of_two() {
+        true => primaries,
         false => Vec::new(),
     }
 }
@@ -125,63 +125,66 @@ fn by_endpoint(ring: &Document, names: &[Option<String>]) -> Vec<Vec<usize>> {
 impl Client {
     /// Returns all endpoint indices in the order to try them: the item's primaries first and
     /// suspected endpoints last.
-    pub(crate) fn order(&self, request: &Request) -> Vec<usize> {
+    pub(crate) fn endpoint_order(&self, request: &Request) -> Vec<usize> {
         let inner = &*self.inner;
         let count = inner.endpoints.len();
-        let first = self.preferred();
+        let first = self.preferred_endpoint();
         let mut order = Vec::with_capacity(count);
-        if let Some(home) = &request.home {
-            order = inner.ring.owners_of(home);
+        if let Some(position) = &request.ring_position {
+            order = inner.ring.primaries_of(position);
         }
-        for place in (first..first + count).map(|turn| turn % count) {
-            if !order.contains(&place) {
-                order.push(place);
+        for endpoint_index in (first..first + count).map(|index| index % count) {
+            if !order.contains(&endpoint_index) {
+                order.push(endpoint_index);
             }
         }
-        order.sort_by_key(|place| inner.standing.is_avoided(*place));
+        order.sort_by_key(|endpoint_index| inner.health.is_suspected(*endpoint_index));
         order
     }
 
     /// Starts a background ring refresh if one is due.
-    pub(crate) fn learn_if_due(&self) {
+    pub(crate) fn refresh_ring_if_due(&self) {
         let inner = &*self.inner;
-        if inner.endpoints.len() > 1 && inner.ring.is_due(inner.standing.is_any_avoided()) {
+        if inner.endpoints.len() > 1 && inner.ring.claim_refresh(inner.health.is_any_suspected()) {
             let client = self.clone();
-            tokio::spawn(async move { client.learn().await });
+            tokio::spawn(async move { client.refresh_ring().await });
         }
     }
 
     /// Fetches the ring from every endpoint that is unidentified or suspected, or from the
     /// preferred endpoint if there are none.
-    async fn learn(&self) {
-        let (ring, standing) = (&self.inner.ring, &self.inner.standing);
-        let mut names = ring.names(self.inner.endpoints.len());
-        let is_open = |place: &usize| names[*place].is_none() || standing.is_avoided(*place);
-        let mut open: Vec<usize> = (0..names.len()).filter(is_open).collect();
-        if open.is_empty() {
-            open.push(self.preferred());
+    async fn refresh_ring(&self) {
+        let (ring, health) = (&self.inner.ring, &self.inner.health);
+        let mut node_names = ring.node_names(self.inner.endpoints.len());
+        let needs_query = |endpoint_index: &usize| {
+            node_names[*endpoint_index].is_none() || health.is_suspected(*endpoint_index)
+        };
+        let mut to_query: Vec<usize> = (0..node_names.len()).filter(needs_query).collect();
+        if to_query.is_empty() {
+            to_query.push(self.preferred_endpoint());
         }
         let mut newest = None;
-        for place in open {
+        for endpoint_index in to_query {
             let request = Request::get("/v1/cluster/ring");
-            let answer = timeout(PATIENCE, self.send_to(place, &request, None)).await;
-            let Ok(Ok(reply)) = answer else {
+            let response =
+                timeout(FETCH_TIMEOUT, self.send_to(endpoint_index, &request, None)).await;
+            let Ok(Ok(reply)) = response else {
                 // Forget the name, because a different node may come up at this address.
-                names[place] = None;
-                standing.failed(place, Instant::now());
+                node_names[endpoint_index] = None;
+                health.record_failure(endpoint_index, Instant::now());
                 continue;
             };
             if !is_busy(&reply) {
-                standing.answered(place, Instant::now(), None);
+                health.record_response(endpoint_index, Instant::now(), None);
             }
-            let said = reply.status.is_success().then(|| reply.json::<Document>());
-            if let Some(Ok(document)) = said {
-                names[place] = Some(document.node.clone());
+            let parsed = reply.status.is_success().then(|| reply.json::<RingResponse>());
+            if let Some(Ok(document)) = parsed {
+                node_names[endpoint_index] = Some(document.node.clone());
                 newest = Some(document);
             }
         }
         if let Some(document) = newest {
-            ring.learn(&document, names);
+            ring.update(&document, node_names);
         }
     }
 }
@@ -198,24 +201,24 @@ mod tests {
     const POSITION: u32 = 0x32e3_d9c4;
 
     #[test]
-    fn items_lie_where_nodes_say() {
+    fn ring_position_matches_server_hash() {
         // The position comes from `printf 'profiles\0alice' | md5sum`.
-        let home = Home::of("profiles", b"alice");
-        assert_eq!(home.position, POSITION);
-        assert_eq!(home.partition(256), POSITION as usize >> 24);
-        assert_eq!(home.partition(2), POSITION as usize >> 31);
-        assert_eq!((home.partition(1), home.partition(0)), (0, 0));
+        let position = RingPosition::of("profiles", b"alice");
+        assert_eq!(position.position, POSITION);
+        assert_eq!(position.partition(256), POSITION as usize >> 24);
+        assert_eq!(position.partition(2), POSITION as usize >> 31);
+        assert_eq!((position.partition(1), position.partition(0)), (0, 0));
     }
 
     #[test]
-    fn owners_are_found_among_endpoints() {
-        let document = Document {
+    fn primaries_map_to_endpoint_indices() {
+        let document = RingResponse {
             node: "c".to_owned(),
-            nodes: ["a", "b", "c"].map(|node| Named { node: node.to_owned() }).into(),
+            nodes: ["a", "b", "c"].map(|node| RingNode { node: node.to_owned() }).into(),
             owners: vec![vec![0, 1], vec![2, 0]],
         };
         // The second endpoint did not respond, so node b has no known endpoint.
-        let names = ["c", "", "a"].map(|name| (!name.is_empty()).then(|| name.to_owned()));
-        assert_eq!(by_endpoint(&document, &names), [vec![2], vec![0, 2]]);
+        let node_names = ["c", "", "a"].map(|name| (!name.is_empty()).then(|| name.to_owned()));
+        assert_eq!(primaries_by_partition(&document, &node_names), [vec![2], vec![0, 2]]);
     }
 }

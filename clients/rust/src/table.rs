@@ -63,7 +63,7 @@ impl Client {
     ) -> Result<(), ClientError> {
         let path = format!("/v1/tables/{}", segment(name.as_bytes()));
         let request = Request::put(path, settings).content_type("application/json")?;
-        let reply = self.send_until_final(&request).await?;
+        let reply = self.send_with_retries(&request).await?;
         match reply.status.is_success() {
             true => Ok(()),
             false => Err(ClientError::Refused(reply.problem())),
@@ -74,7 +74,7 @@ impl Client {
     pub async fn drop_table(&self, name: &str) -> Result<(), ClientError> {
         let path = format!("/v1/tables/{}", segment(name.as_bytes()));
         let request = Request::delete(path).query("confirm", name);
-        let reply = self.send_until_final(&request).await?;
+        let reply = self.send_with_retries(&request).await?;
         let problem = reply.problem();
         // An earlier attempt of this call may have deleted the table.
         match reply.status.is_success() || problem.code == "no_such_table" {
@@ -89,7 +89,7 @@ impl Table {
     pub fn get(&self, key: impl Into<Key>) -> Call<Item> {
         let key = key.into();
         let request = Request::get(self.path(&key));
-        Call::new(&self.client, self.about(&key, request), Item::read)
+        Call::new(&self.client, self.route_by_key(&key, request), Item::from_get_reply)
     }
 
     /// Writes a value. The returned causal context covers this write and the versions that it
@@ -97,28 +97,28 @@ impl Table {
     pub fn put(&self, key: impl Into<Key>, value: impl Into<Bytes>) -> Call<Context> {
         let key = key.into();
         let request = Request::put(self.path(&key), value);
-        Call::new(&self.client, self.about(&key, request), written)
+        Call::new(&self.client, self.route_by_key(&key, request), parse_write_reply)
     }
 
     /// Deletes an item. Succeeds if the item does not exist.
     pub fn delete(&self, key: impl Into<Key>) -> Call<Context> {
         let key = key.into();
         let request = Request::delete(self.path(&key));
-        Call::new(&self.client, self.about(&key, request), written)
+        Call::new(&self.client, self.route_by_key(&key, request), parse_write_reply)
     }
 
     /// Applies a data type operation, such as `{"add":1}`, and returns the item's new value.
     pub fn operate(&self, key: impl Into<Key>, operation: impl Into<Bytes>) -> Call<Item> {
         let key = key.into();
         let request = Request::post(format!("{}/operations", self.path(&key)), operation);
-        Call::new(&self.client, self.about(&key, request), Item::of)
+        Call::new(&self.client, self.route_by_key(&key, request), Item::from_reply)
     }
 
     /// Sets the request's ring position. Skips the hashing if there is only one endpoint.
-    fn about(&self, key: &Key, request: Request) -> Request {
+    fn route_by_key(&self, key: &Key, request: Request) -> Request {
         match self.client.inner.endpoints.len() {
             1 => request,
-            _ => request.about(&self.name, &key.partition),
+            _ => request.route_by_key(&self.name, &key.partition),
         }
     }
 
@@ -128,9 +128,9 @@ impl Table {
 }
 
 /// Parses the response to a put or delete.
-fn written(reply: Reply) -> Result<Context, ClientError> {
+fn parse_write_reply(reply: Reply) -> Result<Context, ClientError> {
     match reply.status.is_success() || is_absent(&reply) {
-        true => Ok(Context::of(&reply)),
+        true => Ok(Context::from_reply(&reply)),
         false => Err(ClientError::Refused(reply.problem())),
     }
 }

@@ -10,20 +10,20 @@ use bytes::Bytes;
 use serde::Deserialize;
 use tokio::time::sleep;
 
-use crate::again::random;
+use crate::retry::random;
 use crate::{Ask, Call, Client, ClientError, Found, Item, Key, Problem, Reply, Request};
 
 /// Maximum number of times that a transaction's closure runs.
-const MAX_RUNS: u32 = 5;
+const MAX_TRANSACTION_ATTEMPTS: u32 = 5;
 /// Base of the randomized backoff after a conflict. Multiplied by the attempt number.
-const PAUSE: Duration = Duration::from_millis(100);
+const CONFLICT_BACKOFF: Duration = Duration::from_millis(100);
 /// Status of an entry that was not applied because another entry of the transaction failed.
-const NOT_DONE: u16 = 424;
+const FAILED_DEPENDENCY: u16 = 424;
 
 /// A transaction in progress, passed to the closure of [`Client::transact`].
 pub struct Transaction {
     client: Client,
-    read: Vec<(String, Key, Item)>,
+    read_set: Vec<(String, Key, Item)>,
     writes: Vec<Ask>,
 }
 
@@ -36,11 +36,11 @@ impl Transaction {
         key: impl Into<Key>,
     ) -> Result<Item, ClientError> {
         let (table, key) = (table.into(), key.into());
-        if let Some(item) = self.seen(&table, &key) {
+        if let Some(item) = self.cached_read(&table, &key) {
             return Ok(item.clone());
         }
         let item = self.client.table(&table).get(key.clone()).await?;
-        self.read.push((table, key, item.clone()));
+        self.read_set.push((table, key, item.clone()));
         Ok(item)
     }
 
@@ -64,9 +64,9 @@ impl Transaction {
         value: impl Into<Bytes>,
         media_type: &str,
     ) {
-        let mut ask = Ask::put(table, key, value, media_type);
-        ask.fields.if_none_match = Some("*");
-        self.writes.push(ask);
+        let mut request = Ask::put(table, key, value, media_type);
+        request.fields.if_none_match = Some("*");
+        self.writes.push(request);
     }
 
     /// Buffers a delete until the commit.
@@ -88,70 +88,73 @@ impl Transaction {
 
     /// Returns the item from the read set, if it has been read. The commit verifies that it is
     /// unchanged.
-    fn seen(&self, table: &str, key: &Key) -> Option<&Item> {
-        let mut read = self.read.iter();
-        let (_, _, item) = read.find(|(of, its, _)| of == table && its == key)?;
+    fn cached_read(&self, table: &str, key: &Key) -> Option<&Item> {
+        let mut read_set = self.read_set.iter();
+        let (_, _, item) =
+            read_set.find(|(read_table, read_key, _)| read_table == table && read_key == key)?;
         Some(item)
     }
 
     /// Builds the entries of the commit request: the writes, plus a precondition for every item
     /// read.
-    fn parts(&self) -> Vec<Ask> {
+    fn commit_entries(&self) -> Vec<Ask> {
         let is_written = |(table, key, _): &&(String, Key, Item)| {
             let mut writes = self.writes.iter();
-            writes.any(|ask| ask.fields.table == *table && ask.key == *key)
+            writes.any(|request| request.fields.table == *table && request.key == *key)
         };
-        let checks = self.read.iter().filter(|one| !is_written(one));
+        let checks = self.read_set.iter().filter(|entry| !is_written(entry));
         let checks = checks.map(|(table, key, _)| Ask::new("check", table, key.clone()));
-        let mut parts: Vec<Ask> = self.writes.iter().cloned().chain(checks).collect();
-        for part in &mut parts {
-            part.fields.idempotency_key = None;
-            match self.seen(&part.fields.table, &part.key) {
-                Some(item) if item.found == Found::Absent => part.fields.if_none_match = Some("*"),
-                Some(item) => part.fields.if_match = Some(item.etag().to_owned()),
+        let mut entries: Vec<Ask> = self.writes.iter().cloned().chain(checks).collect();
+        for entry in &mut entries {
+            entry.fields.idempotency_key = None;
+            match self.cached_read(&entry.fields.table, &entry.key) {
+                Some(item) if item.found == Found::Absent => entry.fields.if_none_match = Some("*"),
+                Some(item) => entry.fields.if_match = Some(item.etag().to_owned()),
                 None => {}
             }
         }
-        parts
+        entries
     }
 
     /// Validates the read set and applies the buffered writes atomically.
-    async fn commit(&self) -> Result<(), Refused> {
-        let parts = self.parts();
-        if parts.is_empty() {
+    async fn commit(&self) -> Result<(), CommitFailure> {
+        let entries = self.commit_entries();
+        if entries.is_empty() {
             return Ok(());
         }
-        let texts: Vec<String> = parts.iter().map(Ask::text).collect();
+        let texts: Vec<String> = entries.iter().map(Ask::to_json).collect();
         let body = format!("{{\"requests\":[{}]}}", texts.join(","));
         let request = Request::post("/v1/transaction", body).content_type("application/json");
-        let request = request.map_err(Refused::for_good)?;
-        let reply = Call::new(&self.client, request, refusal).await;
-        let Some(reply) = reply.map_err(Refused::for_good)? else {
+        let request = request.map_err(CommitFailure::permanent)?;
+        let reply = Call::new(&self.client, request, parse_commit_reply).await;
+        let Some(reply) = reply.map_err(CommitFailure::permanent)? else {
             return Ok(());
         };
-        Err(self.in_the_way(&reply, &parts))
+        Err(self.abort_reason(&reply, &entries))
     }
 
     /// Finds the entry that aborted the transaction and decides whether to retry.
-    fn in_the_way(&self, reply: &Reply, parts: &[Ask]) -> Refused {
+    fn abort_reason(&self, reply: &Reply, entries: &[Ask]) -> CommitFailure {
         #[derive(Deserialize)]
-        struct Answers {
+        struct TransactionResponse {
             answers: Vec<Problem>,
         }
-        let told: Answers = match reply.json() {
-            Ok(told) => told,
-            Err(error) => return Refused::for_good(error),
+        let parsed: TransactionResponse = match reply.json() {
+            Ok(parsed) => parsed,
+            Err(error) => return CommitFailure::permanent(error),
         };
-        let mut answers = told.answers.into_iter().zip(parts);
-        let is_refusal = |(answer, _): &(Problem, &Ask)| {
-            answer.status >= 400 && ![NOT_DONE, 404, 503].contains(&answer.status)
+        let mut results = parsed.answers.into_iter().zip(entries);
+        let is_rejection = |(response, _): &(Problem, &Ask)| {
+            response.status >= 400 && ![FAILED_DEPENDENCY, 404, 503].contains(&response.status)
         };
-        match answers.find(is_refusal) {
+        match results.find(is_rejection) {
             // No entry was rejected, so an item was locked or unavailable.
-            None => Refused { error: ClientError::Refused(reply.problem()), may_pass: true },
-            Some((problem, part)) => Refused {
-                may_pass: problem.code == "precondition_failed"
-                    && self.seen(&part.fields.table, &part.key).is_some(),
+            None => {
+                CommitFailure { error: ClientError::Refused(reply.problem()), is_retryable: true }
+            }
+            Some((problem, entry)) => CommitFailure {
+                is_retryable: problem.code == "precondition_failed"
+                    && self.cached_read(&entry.fields.table, &entry.key).is_some(),
                 error: ClientError::Refused(problem),
             },
         }
@@ -159,20 +162,20 @@ impl Transaction {
 }
 
 /// Reason why a transaction did not commit.
-struct Refused {
+struct CommitFailure {
     error: ClientError,
     /// Whether running the transaction again may succeed.
-    may_pass: bool,
+    is_retryable: bool,
 }
 
-impl Refused {
-    fn for_good(error: ClientError) -> Self {
-        Refused { error, may_pass: false }
+impl CommitFailure {
+    fn permanent(error: ClientError) -> Self {
+        CommitFailure { error, is_retryable: false }
     }
 }
 
 /// Returns `None` if the transaction committed, or the response if it was aborted.
-fn refusal(reply: Reply) -> Result<Option<Reply>, ClientError> {
+fn parse_commit_reply(reply: Reply) -> Result<Option<Reply>, ClientError> {
     if reply.status.is_success() {
         return Ok(None);
     }
@@ -192,17 +195,17 @@ impl Client {
         &self,
         mut work: impl AsyncFnMut(&mut Transaction) -> Result<T, ClientError>,
     ) -> Result<T, ClientError> {
-        for runs in 1.. {
+        for attempt in 1.. {
             let mut transaction =
-                Transaction { client: self.clone(), read: Vec::new(), writes: Vec::new() };
+                Transaction { client: self.clone(), read_set: Vec::new(), writes: Vec::new() };
             let result = work(&mut transaction).await?;
             match transaction.commit().await {
                 Ok(()) => return Ok(result),
-                Err(refused) if refused.may_pass && runs < MAX_RUNS => {}
-                Err(refused) => return Err(refused.error),
+                Err(failure) if failure.is_retryable && attempt < MAX_TRANSACTION_ATTEMPTS => {}
+                Err(failure) => return Err(failure.error),
             }
-            sleep(PAUSE.mul_f64(random() * f64::from(runs))).await;
+            sleep(CONFLICT_BACKOFF.mul_f64(random() * f64::from(attempt))).await;
         }
-        unreachable!("the last run returns")
+        unreachable!("the last attempt always returns")
     }
 }

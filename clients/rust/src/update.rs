@@ -6,35 +6,35 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::sleep;
 
-use crate::again::random;
-use crate::{ClientError, Found, Item, Key, Problem, Table, wall};
+use crate::retry::random;
+use crate::{ClientError, Found, Item, Key, Problem, Table, wall_clock};
 
 /// Maximum attempts of an update in an eventual table. A retry is needed only if concurrent writers
 /// reach `max_siblings` or the item expires.
-const MAX_UPDATES: usize = 10;
+const MAX_UPDATE_ATTEMPTS: usize = 10;
 /// Maximum compare-and-swap attempts in a strict table, enough for dozens of competing clients.
-const MAX_RACES: usize = 100;
+const MAX_CAS_ATTEMPTS: usize = 100;
 /// Upper bound of the random delay before a retry. In total, the delays outlast the one second for
 /// which an expired item may remain visible.
-const PAUSE: Duration = Duration::from_millis(400);
+const MAX_RETRY_DELAY: Duration = Duration::from_millis(400);
 /// Allowance for the local clock's error when deciding whether an item may have expired.
-const ALMOST: Duration = Duration::from_secs(60);
+const CLOCK_SKEW_TOLERANCE: Duration = Duration::from_secs(60);
 
 /// Returns the attempt limit for an update that failed with `problem`, or 0 if it is not retryable.
-fn tries_after(problem: &Problem, item: &Item) -> usize {
-    let may_pass = match &*problem.code {
+fn max_attempts_for(problem: &Problem, item: &Item) -> usize {
+    let is_retryable = match &*problem.code {
         // Strict table: another client changed the item after it was read.
-        "precondition_failed" => return MAX_RACES,
+        "precondition_failed" => return MAX_CAS_ATTEMPTS,
         // Concurrent writers created too many siblings, which must be read and merged first.
         "too_many_siblings" => true,
         // The item may have expired since the read. The retry then finds it absent.
         "bad_request" => {
-            let end = item.expires.as_deref().map(humantime::parse_rfc3339_weak);
-            matches!(end, Some(Ok(end)) if end < wall::now() + ALMOST)
+            let expiry = item.expires.as_deref().map(humantime::parse_rfc3339_weak);
+            matches!(expiry, Some(Ok(expiry)) if expiry < wall_clock::now() + CLOCK_SKEW_TOLERANCE)
         }
         _ => false,
     };
-    if may_pass { MAX_UPDATES } else { 0 }
+    if is_retryable { MAX_UPDATE_ATTEMPTS } else { 0 }
 }
 
 impl Table {
@@ -54,23 +54,24 @@ impl Table {
         T: Serialize + DeserializeOwned,
     {
         let key = key.into();
-        for tries in 1.. {
+        for attempt in 1.. {
             let item = self.get(key.clone()).await?;
             let versions = item.values().map(|value| value.json());
             let value = change(versions.collect::<Result<_, _>>()?);
             let body = serde_json::to_vec(&value);
             let body = body.map_err(|source| ClientError::NotJson { source })?;
             // Preserve the expiry of an existing item. A new item gets the table's default.
-            let is_there = !matches!(item.found, Found::Absent);
-            let end = is_there.then(|| item.expires.as_deref().unwrap_or("never"));
+            let exists = !matches!(item.found, Found::Absent);
+            let expiry = exists.then(|| item.expires.as_deref().unwrap_or("never"));
             let put = self.put(key.clone(), body).context(item.context());
-            let put = put.ending(end);
+            let put = put.expires_if_set(expiry);
             match put.content_type("application/json").await {
-                Err(ClientError::Refused(problem)) if tries < tries_after(&problem, &item) => {}
-                written => return written.map(|_| value),
+                Err(ClientError::Refused(problem))
+                    if attempt < max_attempts_for(&problem, &item) => {}
+                result => return result.map(|_| value),
             }
-            sleep(PAUSE.mul_f64(random())).await;
+            sleep(MAX_RETRY_DELAY.mul_f64(random())).await;
         }
-        unreachable!("the last try returns")
+        unreachable!("the last attempt always returns")
     }
 }

@@ -12,25 +12,25 @@ use std::sync::{Mutex, PoisonError};
 
 use serde_json::json;
 
-use super::super::Call;
+use super::super::ApiRequest;
 use super::super::siblings::rfc3339;
 
 /// An optional audit file, written in addition to the node's log.
 #[derive(Debug, Default)]
-pub struct Audit {
+pub struct AuditLog {
     file: Option<PathBuf>,
     /// Serializes writes, so that lines do not interleave.
-    turn: Mutex<()>,
+    write_lock: Mutex<()>,
 }
 
-impl Audit {
+impl AuditLog {
     /// Creates an audit log that also appends to `file`, if given.
     pub fn new(file: Option<PathBuf>) -> Self {
-        Audit { file, turn: Mutex::default() }
+        AuditLog { file, write_lock: Mutex::default() }
     }
 
     fn write(&self, file: &Path, line: &str) -> io::Result<()> {
-        let _turn = self.turn.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
         // Reopen the file for each entry, to support log rotation.
         let mut options = OpenOptions::new();
         options.append(true).create(true).mode(0o600);
@@ -39,9 +39,9 @@ impl Audit {
 }
 
 /// Records an accepted administrative change in the audit log.
-pub fn note(call: &Call<'_>, node: &str, what: &str) {
-    let audit = &call.caller.guard.audit;
-    tracing::info!(by = call.sender(), "a client changed {what}");
+pub fn record_change(call: &ApiRequest<'_>, node: &str, change: &str) {
+    let audit = &call.caller.access_control.audit;
+    tracing::info!(by = call.describe_client(), "a client changed {change}");
     let Some(file) = &audit.file else {
         return;
     };
@@ -49,10 +49,10 @@ pub fn note(call: &Call<'_>, node: &str, what: &str) {
         "at": rfc3339(call.caller.clock.now().wall_us),
         "node": node,
         "by": call.caller.to_string(),
-        "from": call.origin(),
-        "what": what,
+        "from": call.remote_address(),
+        "what": change,
     });
     if let Err(error) = audit.write(file, &format!("{line}\n")) {
-        tracing::error!(file = %file.display(), %error, "the audit file lacks a line: {what}");
+        tracing::error!(file = %file.display(), %error, "failed to write audit entry: {change}");
     }
 }

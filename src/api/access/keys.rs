@@ -16,20 +16,20 @@ use hyper::{Method, StatusCode};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use super::super::problem::{Code, Problem};
+use super::super::problem::{ErrorCode, Problem};
 use super::super::query::{DEFAULT_CHANGE_TIMEOUT_MS, Query};
 use super::super::siblings::rfc3339;
-use super::super::{Answer, Call, document, expires, headers, path};
-use super::{Denial, Who, audit, forbidden, signers};
-use crate::clock::Dice;
+use super::super::{ApiRequest, ApiResult, expires, headers, json_body, path};
+use super::{AuthFailure, Principal, audit, forbidden, signing_secrets};
+use crate::clock::SeededRng;
 use crate::node::Node;
 use crate::protocol::access::{
-    Action, Grant, Key, KeyId, Limits, MAX_GRANTS, MAX_KEY_NAME_BYTES, Maker, Mode, Scope, Sealed,
-    Secret, Token, may_give,
+    AccessKey, Action, AuthMode, EncryptedSecret, Grant, KeyCreator, KeyId, MAX_GRANTS,
+    MAX_KEY_NAME_BYTES, RateLimits, Scope, Secret, Token, check_delegation,
 };
-use crate::protocol::catalog::{Applied, Catalog, CatalogChange};
-use crate::protocol::expiry::NEVER_US;
-use crate::signing::Signed;
+use crate::protocol::catalog::{Catalog, CatalogChange, ChangeOutcome};
+use crate::protocol::expiry::NEVER_EXPIRES_US;
+use crate::signing::SignableRequest;
 
 /// Maximum request body size, enough for the maximum number of grants with the longest names.
 const MAX_BODY_BYTES: u64 = 256 << 10;
@@ -38,13 +38,13 @@ const MAX_BODY_BYTES: u64 = 256 << 10;
 /// which is distinct from an explicit `null`.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Wanted {
+struct AccessKeyRequest {
     name: Option<String>,
-    allow: Option<Allow>,
-    #[serde(default, deserialize_with = "said")]
+    allow: Option<GrantList>,
+    #[serde(default, deserialize_with = "deserialize_present")]
     expires: Option<Value>,
-    #[serde(default, deserialize_with = "said")]
-    limits: Option<Option<Limits>>,
+    #[serde(default, deserialize_with = "deserialize_present")]
+    limits: Option<Option<RateLimits>>,
     /// The hash of the key's secret, when restoring from a backup. See [`restore_key`].
     hash: Option<String>,
     /// Whether to also generate a signing secret for the DynamoDB API.
@@ -54,7 +54,7 @@ struct Wanted {
     signing: Option<Value>,
 }
 
-fn said<'de, T: Deserialize<'de>, D: serde::Deserializer<'de>>(
+fn deserialize_present<'de, T: Deserialize<'de>, D: serde::Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<T>, D::Error> {
     T::deserialize(deserializer).map(Some)
@@ -63,16 +63,16 @@ fn said<'de, T: Deserialize<'de>, D: serde::Deserializer<'de>>(
 /// The `allow` field: a list of grants or a single grant.
 #[derive(Deserialize)]
 #[serde(untagged, expecting = "allow is a list of grants, like [\"read,write:carts\"]")]
-enum Allow {
+enum GrantList {
     Many(Vec<String>),
     One(String),
 }
 
-impl Allow {
+impl GrantList {
     fn grants(self) -> Result<Vec<Grant>, Problem> {
         let texts = match self {
-            Allow::Many(texts) => texts,
-            Allow::One(text) => vec![text],
+            GrantList::Many(texts) => texts,
+            GrantList::One(text) => vec![text],
         };
         if texts.is_empty() || texts.len() > MAX_GRANTS {
             return Err(Problem::bad_request(format_args!(
@@ -89,12 +89,12 @@ impl Allow {
 
 /// Parses a key's expiry: a duration such as `90d`, or a timestamp. Returns `None` if the key never
 /// expires.
-fn expiry(value: &Value, now_us: u64) -> Result<Option<u64>, Problem> {
+fn parse_expiry(value: &Value, now_us: u64) -> Result<Option<u64>, Problem> {
     match value {
         Value::Null => Ok(None),
         Value::String(text) => {
-            let ends_us = expires::of_text(text, now_us)?;
-            Ok(Some(ends_us).filter(|ends_us| *ends_us != NEVER_US))
+            let expires_at_us = expires::parse(text, now_us)?;
+            Ok(Some(expires_at_us).filter(|expires_at_us| *expires_at_us != NEVER_EXPIRES_US))
         }
         _ => Err(Problem::bad_request(format_args!(
             "expires is {value}; write how long the key is good for, like \"90d\", or until when, \
@@ -104,10 +104,11 @@ fn expiry(value: &Value, now_us: u64) -> Result<Option<u64>, Problem> {
 }
 
 /// Trims and validates an access key's name, which must be a short single line.
-fn name(text: &str) -> Result<&str, Problem> {
-    let name = text.trim();
-    let fits = (1..=MAX_KEY_NAME_BYTES).contains(&name.len()) && !name.contains(char::is_control);
-    fits.then_some(name).ok_or_else(|| {
+fn validated_name(text: &str) -> Result<&str, Problem> {
+    let validated_name = text.trim();
+    let is_valid = (1..=MAX_KEY_NAME_BYTES).contains(&validated_name.len())
+        && !validated_name.contains(char::is_control);
+    is_valid.then_some(validated_name).ok_or_else(|| {
         Problem::bad_request(format_args!(
             "a key has a name of 1..={MAX_KEY_NAME_BYTES} bytes, on one line: say who uses it"
         ))
@@ -115,132 +116,138 @@ fn name(text: &str) -> Result<&str, Problem> {
 }
 
 /// The caller's privileges for managing access keys, which bound the keys that it may create.
-struct Authority {
-    maker: Maker,
-    allow: Vec<Grant>,
+struct KeyIssuer {
+    creator: KeyCreator,
+    grants: Vec<Grant>,
     /// When the caller's own key expires; `None` if it never does.
-    expires_us: Option<u64>,
-    limits: Limits,
+    expires_at_us: Option<u64>,
+    limits: RateLimits,
     /// For a signed request, the new key's id, derived from the nonce. A replay on another node
     /// therefore cannot create a second key.
-    id: Option<KeyId>,
+    new_key_id: Option<KeyId>,
 }
 
-impl Authority {
-    fn of(service: &Node, call: &Call<'_>, body: &[u8]) -> Result<Self, Problem> {
-        let caller = call.caller;
-        if caller.who == Who::Signed {
-            return Self::by_signature(service.shared_us(), call, body);
+impl KeyIssuer {
+    fn authenticate(node: &Node, request: &ApiRequest<'_>, body: &[u8]) -> Result<Self, Problem> {
+        let caller = request.caller;
+        if caller.principal == Principal::ClusterSecret {
+            return Self::from_signature(node.cluster_time_us(), request, body);
         }
         if let Some(key) = caller.key()
-            && let Who::Key(id) = caller.who
+            && let Principal::Key(id) = caller.principal
         {
-            if !key.allow.iter().any(|grant| grant.has(Action::Grant)) {
+            if !key.grants.iter().any(|grant| grant.has_action(Action::Grant)) {
                 return Err(forbidden("grant:*"));
             }
-            return Ok(Authority {
-                maker: Maker::Key(id),
-                allow: key.allow.clone(),
-                expires_us: key.expires_us,
+            return Ok(KeyIssuer {
+                creator: KeyCreator::Key(id),
+                grants: key.grants.clone(),
+                expires_at_us: key.expires_at_us,
                 limits: key.limits,
-                id: None,
+                new_key_id: None,
             });
         }
-        Err(match caller.who {
-            _ if caller.guard.mode == Mode::Off => {
-                let node = service.name();
-                Denial::Missing.problem().with_prefix(format_args!(
+        Err(match caller.principal {
+            _ if caller.access_control.mode == AuthMode::Off => {
+                let node = node.name();
+                AuthFailure::MissingKey.problem().with_prefix(format_args!(
                     "node {node} has no secret, and without one nobody can be given a key: \
                      `kinfold access init` makes one, for the [access] section of every node's \
                      config; "
                 ))
             }
-            Who::Nobody(denial) => denial.problem(),
-            _ => Denial::Missing.problem(),
+            Principal::Unauthenticated(denial) => denial.problem(),
+            _ => AuthFailure::MissingKey.problem(),
         })
     }
 
-    fn by_signature(now_us: u64, call: &Call<'_>, body: &[u8]) -> Result<Self, Problem> {
-        let header = call.parts.headers.get(hyper::header::AUTHORIZATION);
+    fn from_signature(now_us: u64, request: &ApiRequest<'_>, body: &[u8]) -> Result<Self, Problem> {
+        let header = request.parts.headers.get(hyper::header::AUTHORIZATION);
         let header = header.and_then(|header| header.to_str().ok());
-        let signed = Signed {
-            method: call.parts.method.as_str(),
-            path: call.parts.uri.path_and_query().map_or("", |path| path.as_str()),
+        let signed = SignableRequest {
+            method: request.parts.method.as_str(),
+            path: request.parts.uri.path_and_query().map_or("", |path| path.as_str()),
             body,
         };
-        let secrets = call.caller.guard.secrets.as_ref();
-        let secrets = secrets.ok_or_else(|| Denial::Unknown.problem())?.get();
-        let nonce = signed
-            .check(&secrets, now_us, header.unwrap_or_default())
-            .map_err(|error| Denial::Unknown.problem().with_prefix(format_args!("{error}; ")))?;
+        let secrets = request.caller.access_control.secrets.as_ref();
+        let secrets = secrets.ok_or_else(|| AuthFailure::UnknownKey.problem())?.get();
+        let nonce =
+            signed.verify(&secrets, now_us, header.unwrap_or_default()).map_err(|error| {
+                AuthFailure::UnknownKey.problem().with_prefix(format_args!("{error}; "))
+            })?;
         let mut id = KeyId([0; 10]);
         id.0.copy_from_slice(&nonce[..10]);
-        Ok(Authority {
-            maker: Maker::Secret,
-            allow: vec![Grant::everything()],
-            expires_us: None,
-            limits: Limits::default(),
-            id: Some(id),
+        Ok(KeyIssuer {
+            creator: KeyCreator::ClusterSecret,
+            grants: vec![Grant::full_access()],
+            expires_at_us: None,
+            limits: RateLimits::default(),
+            new_key_id: Some(id),
         })
     }
 
     /// Returns true if the caller may delegate every grant of `key`.
-    fn governs(&self, key: &Key) -> bool {
-        let governs = |grant: &Grant| self.allow.iter().any(|one| one.governs(grant));
-        key.allow.iter().all(governs)
+    fn can_manage(&self, key: &AccessKey) -> bool {
+        let can_manage =
+            |grant: &Grant| self.grants.iter().any(|own_grant| own_grant.can_manage(grant));
+        key.grants.iter().all(can_manage)
     }
 
     /// Looks up an access key by id. A key that the caller cannot manage is reported as not found.
-    fn find<'c>(&self, catalog: &'c Catalog, id: &str) -> Result<(KeyId, &'c Key), Problem> {
-        let no_such = || Problem::new(Code::NoSuchKey, "no key has this id, or it was revoked");
-        let id: KeyId = id.trim().parse().map_err(|_| no_such())?;
-        let key = catalog.key(id).filter(|key| !catalog.has_ended(key));
-        let key = key.filter(|key| self.governs(key));
-        key.map(|key| (id, key)).ok_or_else(no_such)
+    fn find<'c>(&self, catalog: &'c Catalog, id: &str) -> Result<(KeyId, &'c AccessKey), Problem> {
+        let not_found =
+            || Problem::new(ErrorCode::NoSuchAccessKey, "no key has this id, or it was revoked");
+        let id: KeyId = id.trim().parse().map_err(|_| not_found())?;
+        let key = catalog.key(id).filter(|key| !catalog.is_effectively_revoked(key));
+        let key = key.filter(|key| self.can_manage(key));
+        key.map(|key| (id, key)).ok_or_else(not_found)
     }
 
     /// Fails if `key` has more permissions, higher rate limits or a later expiry than the caller.
-    fn may_give(&self, key: &Key) -> Result<(), Problem> {
-        may_give(&self.allow, &key.allow).map_err(|grant| forbidden(&grant.to_string()))?;
+    fn check_delegation(&self, key: &AccessKey) -> Result<(), Problem> {
+        check_delegation(&self.grants, &key.grants)
+            .map_err(|grant| forbidden(&grant.to_string()))?;
         if !key.limits.are_within(&self.limits) {
             return Err(Problem::new(
-                Code::Forbidden,
+                ErrorCode::Forbidden,
                 "the key that makes another one is limited, and so is what it makes: name limits \
                  that are no higher",
             ));
         }
-        match (self.expires_us, key.expires_us) {
-            (Some(mine), None) => Err(too_long(mine)),
-            (Some(mine), Some(theirs)) if theirs > mine => Err(too_long(mine)),
+        match (self.expires_at_us, key.expires_at_us) {
+            (Some(issuer_expiry_us), None) => Err(expiry_too_late(issuer_expiry_us)),
+            (Some(issuer_expiry_us), Some(key_expiry_us)) if key_expiry_us > issuer_expiry_us => {
+                Err(expiry_too_late(issuer_expiry_us))
+            }
             _ => Ok(()),
         }
     }
 }
 
-fn too_long(until_us: u64) -> Problem {
+fn expiry_too_late(until_us: u64) -> Problem {
     let until = rfc3339(until_us);
     Problem::new(
-        Code::Forbidden,
+        ErrorCode::Forbidden,
         format_args!("the key that makes another one ends at {until}, and so does what it makes"),
     )
 }
 
 /// Converts an access key to JSON, without its secret.
-fn describe(id: KeyId, key: &Key, now_us: u64) -> Map<String, Value> {
-    let allow: Vec<String> = key.allow.iter().map(Grant::to_string).collect();
-    let made_by = match key.made_by {
-        Maker::Secret => "secret".to_owned(),
-        Maker::Key(id) => id.to_string(),
+fn key_to_json(id: KeyId, key: &AccessKey, now_us: u64) -> Map<String, Value> {
+    let allow: Vec<String> = key.grants.iter().map(Grant::to_string).collect();
+    let created_by = match key.created_by {
+        KeyCreator::ClusterSecret => "secret".to_owned(),
+        KeyCreator::Key(id) => id.to_string(),
     };
     let document = json!({
         "id": id.to_string(),
         "name": &*key.name,
         "allow": allow,
-        "expires": key.expires_us.map(rfc3339),
+        "expires": key.expires_at_us.map(rfc3339),
         "expired": key.has_expired(now_us),
         "limits": key.limits,
-        "made_by": made_by,
-        "made_at": rfc3339(key.made_us),
+        "made_by": created_by,
+        "made_at": rfc3339(key.created_at_us),
     });
     match document {
         Value::Object(members) => members,
@@ -249,31 +256,33 @@ fn describe(id: KeyId, key: &Key, now_us: u64) -> Map<String, Value> {
 }
 
 /// Handles `GET` and `POST /v1/access/keys`.
-async fn all(service: &Node, call: &mut Call<'_>) -> Answer {
-    if call.parts.method == Method::POST {
-        return make(service, call).await;
+async fn handle_keys(node: &Node, request: &mut ApiRequest<'_>) -> ApiResult {
+    if request.parts.method == Method::POST {
+        return create_key(node, request).await;
     }
-    let query = Query::parse(call.parts.uri.query(), &["hashes"])?;
-    let now_us = service.shared_us();
-    let catalog = service.catalog();
+    let query = Query::parse(request.parts.uri.query(), &["hashes"])?;
+    let now_us = node.cluster_time_us();
+    let catalog = node.catalog();
     if query.flag("hashes")? {
-        return for_backup(call, &catalog, now_us);
+        return list_keys_for_backup(request, &catalog, now_us);
     }
-    let authority = Authority::of(service, call, b"")?;
-    let keys = catalog.keys().filter(|(_, key)| authority.governs(key));
-    let keys: Vec<Value> = keys.map(|(id, key)| Value::Object(describe(id, key, now_us))).collect();
+    let issuer = KeyIssuer::authenticate(node, request, b"")?;
+    let keys = catalog.keys().filter(|(_, key)| issuer.can_manage(key));
+    let keys: Vec<Value> =
+        keys.map(|(id, key)| Value::Object(key_to_json(id, key, now_us))).collect();
     Ok(super::super::json(StatusCode::OK, &json!({ "keys": keys })))
 }
 
 /// Lists all access keys with their secret hashes, for a backup. Requires `read` and `observe` on
 /// all tables.
-fn for_backup(call: &Call<'_>, catalog: &Catalog, now_us: u64) -> Answer {
-    call.caller.may(Action::Read, Scope::Everything)?;
-    call.caller.may(Action::Observe, Scope::Everything)?;
+fn list_keys_for_backup(request: &ApiRequest<'_>, catalog: &Catalog, now_us: u64) -> ApiResult {
+    request.caller.authorize(Action::Read, Scope::Cluster)?;
+    request.caller.authorize(Action::Observe, Scope::Cluster)?;
     let keys = catalog.keys().map(|(id, key)| {
-        let mut document = describe(id, key, now_us);
-        document.insert("hash".into(), STANDARD.encode(key.hash).into());
-        document.extend(key.signing.as_ref().map(|it| ("signing".into(), it.to_json())));
+        let mut document = key_to_json(id, key, now_us);
+        document.insert("hash".into(), STANDARD.encode(key.secret_hash).into());
+        document
+            .extend(key.signing_secret.as_ref().map(|sealed| ("signing".into(), sealed.to_json())));
         Value::Object(document)
     });
     let keys: Vec<Value> = keys.collect();
@@ -281,54 +290,54 @@ fn for_backup(call: &Call<'_>, catalog: &Catalog, now_us: u64) -> Answer {
 }
 
 /// Recreates an access key from a backup, so that its existing secret works again.
-async fn bring_back(service: &Node, id: &str, call: &mut Call<'_>) -> Answer {
-    let query = Query::parse(call.parts.uri.query(), &["timeout_ms"])?;
+async fn restore_key(node: &Node, id: &str, request: &mut ApiRequest<'_>) -> ApiResult {
+    let query = Query::parse(request.parts.uri.query(), &["timeout_ms"])?;
     let timeout_ms = query.timeout_ms(DEFAULT_CHANGE_TIMEOUT_MS)?;
-    let (authority, wanted) = read(service, call).await?;
-    let now_us = service.shared_us();
+    let (issuer, requested) = read_key_request(node, request).await?;
+    let now_us = node.cluster_time_us();
     let id: KeyId =
         id.trim().parse().map_err(|error| Problem::bad_request(format_args!("{error}")))?;
-    let hash = wanted.hash.as_deref().and_then(|text| STANDARD.decode(text).ok());
-    let hash = hash.and_then(|hash| hash.try_into().ok()).ok_or_else(|| {
+    let hash = requested.hash.as_deref().and_then(|text| STANDARD.decode(text).ok());
+    let secret_hash = hash.and_then(|hash| hash.try_into().ok()).ok_or_else(|| {
         Problem::bad_request(
             "hash is what GET /v1/access/keys?hashes=true gives; a POST makes a new key",
         )
     })?;
-    let key = Key {
-        name: name(wanted.name.as_deref().unwrap_or_default())?.into(),
-        hash,
-        allow: wanted.allow.map_or(Ok(Vec::new()), Allow::grants)?,
-        expires_us: match wanted.expires {
-            Some(value) => expiry(&value, now_us)?,
+    let key = AccessKey {
+        name: validated_name(requested.name.as_deref().unwrap_or_default())?.into(),
+        secret_hash,
+        grants: requested.allow.map_or(Ok(Vec::new()), GrantList::grants)?,
+        expires_at_us: match requested.expires {
+            Some(value) => parse_expiry(&value, now_us)?,
             None => None,
         },
-        made_by: authority.maker,
-        made_us: now_us,
-        limits: wanted.limits.flatten().unwrap_or_default(),
+        created_by: issuer.creator,
+        created_at_us: now_us,
+        limits: requested.limits.flatten().unwrap_or_default(),
         is_revoked: false,
-        keeps_made: false,
-        signing: wanted.signing.as_ref().and_then(Sealed::from_json),
+        keeps_children: false,
+        signing_secret: requested.signing.as_ref().and_then(EncryptedSecret::from_json),
     };
-    authority.may_give(&key)?;
-    let document = describe(id, &key, now_us);
-    let change = CatalogChange::SetKey { id, key: Box::new(key), seen: None };
-    publish(service, call, change, timeout_ms).await?;
+    issuer.check_delegation(&key)?;
+    let document = key_to_json(id, &key, now_us);
+    let change = CatalogChange::SetKey { id, key: Box::new(key), base: None };
+    publish(node, request, change, timeout_ms).await?;
     Ok(super::super::json(StatusCode::CREATED, &Value::Object(document)))
 }
 
 /// Handles `GET`, `PUT`, `PATCH` and `DELETE /v1/access/keys/{id}`.
-async fn one(service: &Node, id: &str, call: &mut Call<'_>) -> Answer {
-    let id = path::name(id)?.unwrap_or_default();
-    match call.parts.method {
-        Method::PUT => bring_back(service, &id, call).await,
-        Method::PATCH => change(service, &id, call).await,
-        Method::DELETE => revoke(service, &id, call).await,
+async fn handle_key(node: &Node, id: &str, request: &mut ApiRequest<'_>) -> ApiResult {
+    let id = path::decode_string(id)?.unwrap_or_default();
+    match request.parts.method {
+        Method::PUT => restore_key(node, &id, request).await,
+        Method::PATCH => update_key(node, &id, request).await,
+        Method::DELETE => revoke_key(node, &id, request).await,
         _ => {
-            Query::parse(call.parts.uri.query(), &[])?;
-            let authority = Authority::of(service, call, b"")?;
-            let catalog = service.catalog();
-            let (id, key) = authority.find(&catalog, &id)?;
-            let document = describe(id, key, service.shared_us());
+            Query::parse(request.parts.uri.query(), &[])?;
+            let issuer = KeyIssuer::authenticate(node, request, b"")?;
+            let catalog = node.catalog();
+            let (id, key) = issuer.find(&catalog, &id)?;
+            let document = key_to_json(id, key, node.cluster_time_us());
             Ok(super::super::json(StatusCode::OK, &Value::Object(document)))
         }
     }
@@ -336,122 +345,128 @@ async fn one(service: &Node, id: &str, call: &mut Call<'_>) -> Answer {
 
 /// Reads the request body and then authenticates the caller, because a signature also covers the
 /// body.
-async fn read(service: &Node, call: &mut Call<'_>) -> Result<(Authority, Wanted), Problem> {
-    headers::require_content_type(&call.parts.headers, &[headers::JSON])?;
-    let body = call.body.read(MAX_BODY_BYTES).await?;
-    let authority = Authority::of(service, call, &body)?;
-    let wanted = serde_json::from_slice(&document::as_utf8(&body)?).map_err(|error| {
+async fn read_key_request(
+    node: &Node,
+    request: &mut ApiRequest<'_>,
+) -> Result<(KeyIssuer, AccessKeyRequest), Problem> {
+    headers::require_content_type(&request.parts.headers, &[headers::JSON])?;
+    let body = request.body.read(MAX_BODY_BYTES).await?;
+    let issuer = KeyIssuer::authenticate(node, request, &body)?;
+    let requested = serde_json::from_slice(&json_body::as_utf8(&body)?).map_err(|error| {
         Problem::bad_request(format_args!(
             "{error}; the body is like {{\"name\":\"shop\",\"allow\":[\"read,write:carts\"],\
              \"expires\":\"90d\"}}"
         ))
     })?;
-    Ok((authority, wanted))
+    Ok((issuer, requested))
 }
 
-async fn make(service: &Node, call: &mut Call<'_>) -> Answer {
-    let query = Query::parse(call.parts.uri.query(), &["timeout_ms"])?;
+async fn create_key(node: &Node, request: &mut ApiRequest<'_>) -> ApiResult {
+    let query = Query::parse(request.parts.uri.query(), &["timeout_ms"])?;
     let timeout_ms = query.timeout_ms(DEFAULT_CHANGE_TIMEOUT_MS)?;
-    let (authority, wanted) = read(service, call).await?;
-    let now_us = service.shared_us();
-    let mut dice = Dice::from_system();
+    let (issuer, requested) = read_key_request(node, request).await?;
+    let now_us = node.cluster_time_us();
+    let mut rng = SeededRng::from_system();
     let token = Token {
-        id: authority.id.unwrap_or_else(|| KeyId(dice.bytes())),
-        secret: Secret(dice.bytes()),
+        id: issuer.new_key_id.unwrap_or_else(|| KeyId(rng.bytes())),
+        secret: Secret(rng.bytes()),
     };
-    let secrets = call.caller.guard.secrets.as_ref().filter(|_| wanted.aws);
-    let signing = secrets.map(|it| (Secret(dice.bytes()), signers::pads(&it.get(), token.id)));
-    let allow = wanted.allow.ok_or_else(|| {
+    let secrets = request.caller.access_control.secrets.as_ref().filter(|_| requested.aws);
+    let signing = secrets.map(|secrets| {
+        (Secret(rng.bytes()), signing_secrets::encryption_pads(&secrets.get(), token.id))
+    });
+    let allow = requested.allow.ok_or_else(|| {
         Problem::bad_request("allow is missing: what the key is for, like [\"read,write:carts\"]")
     })?;
-    let key = Key {
-        name: name(wanted.name.as_deref().unwrap_or_default())?.into(),
-        hash: token.secret.hash(),
-        allow: allow.grants()?,
-        expires_us: match wanted.expires {
-            Some(value) => expiry(&value, now_us)?,
-            None => authority.expires_us,
+    let key = AccessKey {
+        name: validated_name(requested.name.as_deref().unwrap_or_default())?.into(),
+        secret_hash: token.secret.hash(),
+        grants: allow.grants()?,
+        expires_at_us: match requested.expires {
+            Some(value) => parse_expiry(&value, now_us)?,
+            None => issuer.expires_at_us,
         },
-        made_by: authority.maker,
-        made_us: now_us,
-        limits: wanted.limits.flatten().unwrap_or(authority.limits),
+        created_by: issuer.creator,
+        created_at_us: now_us,
+        limits: requested.limits.flatten().unwrap_or(issuer.limits),
         is_revoked: false,
-        keeps_made: false,
-        signing: signing.as_ref().map(|(secret, pads)| Sealed::new(secret, pads)),
+        keeps_children: false,
+        signing_secret: signing.as_ref().map(|(secret, pads)| EncryptedSecret::new(secret, pads)),
     };
-    authority.may_give(&key)?;
-    let mut document = describe(token.id, &key, now_us);
-    let change = CatalogChange::SetKey { id: token.id, key: Box::new(key), seen: None };
-    let applied = publish(service, call, change, timeout_ms).await?;
+    issuer.check_delegation(&key)?;
+    let mut document = key_to_json(token.id, &key, now_us);
+    let change = CatalogChange::SetKey { id: token.id, key: Box::new(key), base: None };
+    let applied = publish(node, request, change, timeout_ms).await?;
     document.insert("key".into(), token.reveal().into());
     if let Some((secret, _)) = signing {
-        document.insert("aws_access_key_id".into(), token.id.for_aws().into());
-        document.insert("aws_secret_access_key".into(), secret.for_aws().into());
+        document.insert("aws_access_key_id".into(), token.id.to_aws_access_key_id().into());
+        document.insert("aws_secret_access_key".into(), secret.to_aws_secret_access_key().into());
     }
-    document.insert("unconfirmed".into(), json!(applied.unconfirmed));
+    document.insert("unconfirmed".into(), json!(applied.unconfirmed_nodes));
     Ok(super::super::json(StatusCode::CREATED, &Value::Object(document)))
 }
 
-async fn change(service: &Node, id: &str, call: &mut Call<'_>) -> Answer {
-    let query = Query::parse(call.parts.uri.query(), &["timeout_ms"])?;
+async fn update_key(node: &Node, id: &str, request: &mut ApiRequest<'_>) -> ApiResult {
+    let query = Query::parse(request.parts.uri.query(), &["timeout_ms"])?;
     let timeout_ms = query.timeout_ms(DEFAULT_CHANGE_TIMEOUT_MS)?;
-    let (authority, wanted) = read(service, call).await?;
-    let now_us = service.shared_us();
-    let catalog = service.catalog();
-    let (id, seen) = authority.find(&catalog, id)?;
-    let mut key = seen.clone();
-    if let Some(text) = &wanted.name {
-        key.name = name(text)?.into();
+    let (issuer, requested) = read_key_request(node, request).await?;
+    let now_us = node.cluster_time_us();
+    let catalog = node.catalog();
+    let (id, current) = issuer.find(&catalog, id)?;
+    let mut key = current.clone();
+    if let Some(text) = &requested.name {
+        key.name = validated_name(text)?.into();
     }
-    if let Some(allow) = wanted.allow {
-        key.allow = allow.grants()?;
+    if let Some(allow) = requested.allow {
+        key.grants = allow.grants()?;
     }
-    if let Some(value) = &wanted.expires {
-        key.expires_us = expiry(value, now_us)?;
+    if let Some(value) = &requested.expires {
+        key.expires_at_us = parse_expiry(value, now_us)?;
     }
-    if let Some(limits) = wanted.limits {
+    if let Some(limits) = requested.limits {
         key.limits = limits.unwrap_or_default();
     }
     // Check delegation only if the grants, expiry or rate limits change.
-    let is_same = |key: &Key| (key.allow.clone(), key.expires_us, key.limits);
-    if is_same(&key) != is_same(seen) {
-        authority.may_give(&key)?;
+    let privileges = |key: &AccessKey| (key.grants.clone(), key.expires_at_us, key.limits);
+    if privileges(&key) != privileges(current) {
+        issuer.check_delegation(&key)?;
     }
-    let mut document = describe(id, &key, now_us);
+    let mut document = key_to_json(id, &key, now_us);
     let change =
-        CatalogChange::SetKey { id, key: Box::new(key), seen: Some(Box::new(seen.clone())) };
-    let applied = publish(service, call, change, timeout_ms).await?;
-    document.insert("unconfirmed".into(), json!(applied.unconfirmed));
+        CatalogChange::SetKey { id, key: Box::new(key), base: Some(Box::new(current.clone())) };
+    let applied = publish(node, request, change, timeout_ms).await?;
+    document.insert("unconfirmed".into(), json!(applied.unconfirmed_nodes));
     Ok(super::super::json(StatusCode::OK, &Value::Object(document)))
 }
 
-async fn revoke(service: &Node, id: &str, call: &mut Call<'_>) -> Answer {
-    let query = Query::parse(call.parts.uri.query(), &["keep_made", "timeout_ms"])?;
+async fn revoke_key(node: &Node, id: &str, request: &mut ApiRequest<'_>) -> ApiResult {
+    let query = Query::parse(request.parts.uri.query(), &["keep_made", "timeout_ms"])?;
     let timeout_ms = query.timeout_ms(DEFAULT_CHANGE_TIMEOUT_MS)?;
-    let keeps_made = query.flag("keep_made")?;
-    let authority = Authority::of(service, call, b"")?;
-    let catalog = service.catalog();
-    let (id, _) = authority.find(&catalog, id)?;
-    let ids = match keeps_made {
+    let keep_child_keys = query.flag("keep_made")?;
+    let issuer = KeyIssuer::authenticate(node, request, b"")?;
+    let catalog = node.catalog();
+    let (id, _) = issuer.find(&catalog, id)?;
+    let ids = match keep_child_keys {
         true => BTreeSet::from([id]),
-        false => catalog.with_made([id]),
+        false => catalog.with_descendants([id]),
     };
     let revoked: Vec<String> = ids.iter().map(ToString::to_string).collect();
-    let change = CatalogChange::RevokeKeys { ids, keeps_made };
-    let applied = publish(service, call, change, timeout_ms).await?;
-    let document = json!({"revoked": revoked, "unconfirmed": applied.unconfirmed});
+    let change = CatalogChange::RevokeKeys { ids, keeps_children: keep_child_keys };
+    let applied = publish(node, request, change, timeout_ms).await?;
+    let document = json!({"revoked": revoked, "unconfirmed": applied.unconfirmed_nodes});
     Ok(super::super::json(StatusCode::OK, &document))
 }
 
 async fn publish(
-    service: &Node,
-    call: &Call<'_>,
+    node: &Node,
+    request: &ApiRequest<'_>,
     change: CatalogChange,
     timeout_ms: u64,
-) -> Result<Applied, Problem> {
-    let told = crate::node::changes::tell_request(&service.catalog(), &change);
-    let applied = service.publish(change, timeout_ms).await?;
-    audit::note(call, service.name(), &told);
+) -> Result<ChangeOutcome, Problem> {
+    let description =
+        crate::node::cluster_events::describe_catalog_change(&node.catalog(), &change);
+    let applied = node.publish_catalog_change(change, timeout_ms).await?;
+    audit::record_change(request, node.name(), &description);
     Ok(applied)
 }
 
@@ -460,10 +475,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_end_is_written_as_people_do() {
+    fn expiry_accepts_durations_timestamps_and_never() {
         let now_us = 1_700_000_000_000_000;
         let day_us = 86_400_000_000;
-        for (written, after_us) in [
+        for (input, after_us) in [
             (json!("90d"), Some(90 * day_us)),
             (json!(" 1 day "), Some(day_us)),
             (json!("2023-11-15T22:13:20Z"), Some(day_us)),
@@ -471,11 +486,11 @@ mod tests {
             (json!("never"), None),
             (json!(null), None),
         ] {
-            let found = expiry(&written, now_us).expect("an end");
-            assert_eq!(found, after_us.map(|after_us| now_us + after_us), "{written}");
+            let parsed = parse_expiry(&input, now_us).expect("valid expiry");
+            assert_eq!(parsed, after_us.map(|after_us| now_us + after_us), "{input}");
         }
-        for wrong in [json!(90), json!("soon"), json!("0s"), json!("2020-01-01T00:00:00Z")] {
-            assert!(expiry(&wrong, now_us).is_err(), "{wrong}");
+        for invalid in [json!(90), json!("soon"), json!("0s"), json!("2020-01-01T00:00:00Z")] {
+            assert!(parse_expiry(&invalid, now_us).is_err(), "{invalid}");
         }
     }
 }

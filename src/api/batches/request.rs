@@ -13,29 +13,29 @@ use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
 use super::super::access::Caller;
-use super::super::problem::{Code, Problem};
-use super::super::query::Quorum;
-use super::super::strict::attempt::Sent;
-use super::super::strict::condition::Wish;
-use super::super::unknown::no_such_table;
-use super::super::{expires, in_json, once, path, taking, token};
-use super::MAX_REQUESTS;
+use super::super::lookup_errors::no_such_table;
+use super::super::problem::{ErrorCode, Problem};
+use super::super::query::QuorumOptions;
+use super::super::strict::attempt::RetryInfo;
+use super::super::strict::condition::Precondition;
+use super::super::{context_token, expires, idempotency, item_json, path, write_checks};
+use super::MAX_BATCH_REQUESTS;
 use crate::items::edits;
 use crate::node::Node;
 use crate::protocol::access::{Action, Scope};
 use crate::protocol::catalog::Table;
-use crate::protocol::groups::StrictItem;
 use crate::protocol::id::{ItemKey, Partition};
-use crate::protocol::message::{Ask, ItemRequest};
-use crate::protocol::once::Once;
+use crate::protocol::idempotency::IdempotencyRecord;
+use crate::protocol::message::{ItemOperation, ItemRequest};
+use crate::protocol::strict_tables::StrictItemRequest;
 
 /// A description of the expected request body, appended to error messages.
-const SHAPE: &str = "the body is {\"requests\": [{\"get\": {\"table\": …, \"partition_key\": …}}, …]}, \
+const BODY_SYNTAX_HINT: &str = "the body is {\"requests\": [{\"get\": {\"table\": …, \"partition_key\": …}}, …]}, \
     with get, put, delete and operation";
 
 /// Whether a list of requests is a batch or a transaction.
 #[derive(Clone, Copy)]
-pub enum Form<'a> {
+pub enum BatchMode<'a> {
     /// The requests succeed or fail independently.
     Batch,
     /// The requests are applied atomically, under this optional idempotency key.
@@ -46,18 +46,18 @@ pub enum Form<'a> {
 /// index.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Requests<'a> {
+pub struct BatchBody<'a> {
     #[serde(borrow)]
-    requests: Bounded<'a>,
+    requests: BoundedRequestList<'a>,
 }
 
 /// A list of raw requests whose deserialization fails as soon as it exceeds the batch limit.
-struct Bounded<'a>(Vec<&'a RawValue>);
+struct BoundedRequestList<'a>(Vec<&'a RawValue>);
 
-impl<'de: 'a, 'a> Deserialize<'de> for Bounded<'a> {
+impl<'de: 'a, 'a> Deserialize<'de> for BoundedRequestList<'a> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct All;
-        impl<'de> Visitor<'de> for All {
+        struct RequestListVisitor;
+        impl<'de> Visitor<'de> for RequestListVisitor {
             type Value = Vec<&'de RawValue>;
 
             fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -68,40 +68,40 @@ impl<'de: 'a, 'a> Deserialize<'de> for Bounded<'a> {
                 self,
                 mut sequence: A,
             ) -> Result<Self::Value, A::Error> {
-                let mut all = Vec::new();
-                while let Some(one) = sequence.next_element()? {
-                    if all.len() == MAX_REQUESTS {
+                let mut entries = Vec::new();
+                while let Some(entry) = sequence.next_element()? {
+                    if entries.len() == MAX_BATCH_REQUESTS {
                         return Err(serde::de::Error::custom(format_args!(
-                            "there are more than {MAX_REQUESTS} requests; send the rest in \
+                            "there are more than {MAX_BATCH_REQUESTS} requests; send the rest in \
                              another batch"
                         )));
                     }
-                    all.push(one);
+                    entries.push(entry);
                 }
-                Ok(all)
+                Ok(entries)
             }
         }
-        deserializer.deserialize_seq(All).map(Bounded)
+        deserializer.deserialize_seq(RequestListVisitor).map(BoundedRequestList)
     }
 }
 
 /// One request in a batch or transaction.
 #[derive(Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum Request<'a> {
+enum BatchEntry<'a> {
     #[serde(borrow)]
-    Get(Fields<'a>),
-    Put(Fields<'a>),
-    Delete(Fields<'a>),
-    Operation(Fields<'a>),
+    Get(EntryFields<'a>),
+    Put(EntryFields<'a>),
+    Delete(EntryFields<'a>),
+    Operation(EntryFields<'a>),
     /// A condition check without a write. Allowed only in transactions.
-    Check(Fields<'a>),
+    Check(EntryFields<'a>),
 }
 
 /// The union of the fields of all request kinds. Their combination is validated after parsing.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Fields<'a> {
+struct EntryFields<'a> {
     #[serde(borrow)]
     table: Cow<'a, str>,
     #[serde(borrow)]
@@ -113,7 +113,7 @@ struct Fields<'a> {
     #[serde(borrow)]
     sort_key_base64: Option<Cow<'a, str>>,
     /// The JSON value to write. An explicit `null` is a value, unlike an absent field.
-    #[serde(borrow, default, deserialize_with = "even_null")]
+    #[serde(borrow, default, deserialize_with = "deserialize_present")]
     value: Option<&'a RawValue>,
     #[serde(borrow)]
     value_base64: Option<Cow<'a, str>>,
@@ -121,7 +121,7 @@ struct Fields<'a> {
     content_type: Option<Cow<'a, str>>,
     #[serde(borrow)]
     context: Option<Cow<'a, str>>,
-    #[serde(borrow, default, deserialize_with = "even_null")]
+    #[serde(borrow, default, deserialize_with = "deserialize_present")]
     body: Option<&'a RawValue>,
     #[serde(borrow)]
     idempotency_key: Option<Cow<'a, str>>,
@@ -131,39 +131,39 @@ struct Fields<'a> {
     if_match: Option<Cow<'a, str>>,
     #[serde(borrow)]
     if_none_match: Option<Cow<'a, str>>,
-    r: Option<Count>,
-    w: Option<Count>,
+    r: Option<QuorumValue>,
+    w: Option<QuorumValue>,
     #[serde(borrow)]
     quorum: Option<Cow<'a, str>>,
 }
 
-fn even_null<'de, D: Deserializer<'de>>(
+fn deserialize_present<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<&'de RawValue>, D::Error> {
     Deserialize::deserialize(deserializer).map(Some)
 }
 
 /// A read or write quorum: `2`, `"2"`, `"quorum"` or `"all"`.
-struct Count(String);
+struct QuorumValue(String);
 
-impl<'de> Deserialize<'de> for Count {
+impl<'de> Deserialize<'de> for QuorumValue {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         #[derive(Deserialize)]
         #[serde(untagged, expecting = "r and w are a number, \"quorum\" or \"all\"")]
-        enum Either {
+        enum NumberOrName {
             Number(u32),
             Word(String),
         }
-        Either::deserialize(deserializer).map(|given| match given {
-            Either::Number(number) => Count(number.to_string()),
-            Either::Word(word) => Count(word),
+        NumberOrName::deserialize(deserializer).map(|given| match given {
+            NumberOrName::Number(number) => QuorumValue(number.to_string()),
+            NumberOrName::Word(word) => QuorumValue(word),
         })
     }
 }
 
 /// The kind of a request in a batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Verb {
+pub enum EntryKind {
     Get,
     Put,
     Delete,
@@ -172,101 +172,106 @@ pub enum Verb {
 }
 
 /// A batch request that has passed validation and authorization.
-pub struct Checked {
-    pub verb: Verb,
+pub struct ValidatedEntry {
+    pub kind: EntryKind,
     /// Whether the client may see the resulting value.
-    pub is_shown: bool,
+    pub may_read_value: bool,
     pub table: Arc<Table>,
     pub key: ItemKey,
-    pub asked: Asked,
+    pub node_request: NodeRequest,
 }
 
 /// The request to submit to the node. Its timeout is set at execution.
-pub enum Asked {
+pub enum NodeRequest {
     Eventual(ItemRequest),
     /// A request to a strict table, with the client's precondition.
-    Strict(StrictItem, Wish),
+    Strict(StrictItemRequest, Precondition),
 }
 
-fn refused(why: impl fmt::Display) -> Problem {
-    Problem::bad_request(format_args!("{why}; {SHAPE}"))
+fn invalid_body(reason: impl fmt::Display) -> Problem {
+    Problem::bad_request(format_args!("{reason}; {BODY_SYNTAX_HINT}"))
 }
 
-impl<'a> Requests<'a> {
+impl<'a> BatchBody<'a> {
     /// Parses a batch body. Fails if it contains no requests.
     pub fn parse(body: &'a str) -> Result<Self, Problem> {
-        let requests: Requests<'a> = serde_json::from_str(body).map_err(refused)?;
+        let requests: BatchBody<'a> = serde_json::from_str(body).map_err(invalid_body)?;
         if requests.requests.0.is_empty() {
-            return Err(refused("there is no request"));
+            return Err(invalid_body("there is no request"));
         }
         Ok(requests)
     }
 
     /// Validates and authorizes all requests, without executing any.
-    pub fn check(
+    pub fn validate(
         &self,
-        service: &Node,
+        node: &Node,
         caller: &Caller<'_>,
-        (sent, form): (Sent, Form<'_>),
-    ) -> Result<Vec<Checked>, Problem> {
+        (retry_info, mode): (RetryInfo, BatchMode<'_>),
+    ) -> Result<Vec<ValidatedEntry>, Problem> {
         let mut seen: BTreeMap<ItemKey, usize> = BTreeMap::new();
-        let mut checked = Vec::with_capacity(self.requests.0.len());
-        for (at, text) in self.requests.0.iter().enumerate() {
-            let one = serde_json::from_str(text.get())
+        let mut validated = Vec::with_capacity(self.requests.0.len());
+        for (index, text) in self.requests.0.iter().enumerate() {
+            let entry = serde_json::from_str(text.get())
                 .map_err(Problem::bad_request)
-                .and_then(|request| check(service, caller, (sent, form), request))
-                .and_then(|one: Checked| match seen.insert(one.key.clone(), at) {
-                    None => Ok(one),
+                .and_then(|request| validate_entry(node, caller, (retry_info, mode), request))
+                .and_then(|entry: ValidatedEntry| match seen.insert(entry.key.clone(), index) {
+                    None => Ok(entry),
                     Some(earlier) => Err(Problem::bad_request(format_args!(
                         "request {earlier} is about the same item; what comes of both would \
                          depend on chance: send one of them in another request"
                     ))),
                 })
-                .map_err(|problem| self.unless_forbidden(caller, problem.of_request(at)))?;
-            checked.push(one);
+                .map_err(|problem| {
+                    self.prefer_access_error(caller, problem.for_batch_entry(index))
+                })?;
+            validated.push(entry);
         }
-        Ok(checked)
+        Ok(validated)
     }
 
     /// Returns an authorization error if any request in the batch has one, and otherwise `problem`.
     /// Unauthorized clients thus learn nothing else.
-    fn unless_forbidden(&self, caller: &Caller<'_>, problem: Problem) -> Problem {
-        if caller.is_anyone() {
+    fn prefer_access_error(&self, caller: &Caller<'_>, problem: Problem) -> Problem {
+        if caller.is_auth_disabled() {
             return problem;
         }
-        let lacking = self.requests.0.iter().enumerate().find_map(|(at, text)| {
-            let request: Request<'_> = serde_json::from_str(text.get()).ok()?;
-            let (verb, fields) = request.parts();
+        let access_error = self.requests.0.iter().enumerate().find_map(|(index, text)| {
+            let request: BatchEntry<'_> = serde_json::from_str(text.get()).ok()?;
+            let (kind, fields) = request.parts();
             let partition_key = fields.partition_key().ok()?;
-            let refused = caller.may(verb.action(), fields.scope(&partition_key));
-            refused.err().map(|refused| refused.of_request(at))
+            let rejected = caller.authorize(kind.action(), fields.scope(&partition_key));
+            rejected.err().map(|rejected| rejected.for_batch_entry(index))
         });
-        lacking.unwrap_or(problem)
+        access_error.unwrap_or(problem)
     }
 }
 
-fn check(
-    service: &Node,
+fn validate_entry(
+    node: &Node,
     caller: &Caller<'_>,
-    (sent, form): (Sent, Form<'_>),
-    mut request: Request<'_>,
-) -> Result<Checked, Problem> {
-    request.fit(form)?;
-    let (verb, fields) = request.parts();
-    fields.refuse_others(verb)?;
+    (retry_info, mode): (RetryInfo, BatchMode<'_>),
+    mut request: BatchEntry<'_>,
+) -> Result<ValidatedEntry, Problem> {
+    request.apply_mode(mode)?;
+    let (kind, fields) = request.parts();
+    fields.reject_inapplicable_fields(kind)?;
     let text = Option::as_deref;
     let partition_key = fields.partition_key()?;
-    let sort_key =
-        in_json::bytes_of("sort_key", text(&fields.sort_key), text(&fields.sort_key_base64))?;
+    let sort_key = item_json::parse_bytes_field(
+        "sort_key",
+        text(&fields.sort_key),
+        text(&fields.sort_key_base64),
+    )?;
     path::check_partition_key(&partition_key)?;
     let scope = fields.scope(&partition_key);
-    caller.may(verb.action(), scope)?;
-    let tables = service.tables();
-    let table = tables.get(&*fields.table).cloned().ok_or_else(|| no_such_table(service))?;
-    taking::anything(&table)?;
-    if !table.definition.is_strict() && !matches!(form, Form::Batch) {
+    caller.authorize(kind.action(), scope)?;
+    let tables = node.tables();
+    let table = tables.get(&*fields.table).cloned().ok_or_else(|| no_such_table(node))?;
+    write_checks::ensure_not_restoring(&table)?;
+    if !table.definition.is_strict() && !matches!(mode, BatchMode::Batch) {
         return Err(Problem::new(
-            Code::NotStrict,
+            ErrorCode::NotStrict,
             format_args!(
                 "{} is an eventual table, whose items have no one order; a transaction is for \
                  tables with consistency = \"strict\"",
@@ -274,8 +279,8 @@ fn check(
             ),
         ));
     }
-    if verb != Verb::Get {
-        taking::writes(&table)?;
+    if kind != EntryKind::Get {
+        write_checks::ensure_writable(&table)?;
     }
     match (&sort_key, table.definition.sort_keys) {
         (Some(key), true) => path::check_sort_key(key)?,
@@ -288,59 +293,59 @@ fn check(
         }
     }
     let key = ItemKey::new(table.id, &partition_key, sort_key.as_deref());
-    let partition = service.partition(&table.name, &partition_key);
-    let asked = match table.definition.is_strict() {
-        false => fields.eventual(service, verb, &table, (partition, &key))?,
-        true => fields.strict(service, sent, verb, &table, (partition, &key))?,
+    let partition = node.partition(&table.name, &partition_key);
+    let node_request = match table.definition.is_strict() {
+        false => fields.to_eventual_request(node, kind, &table, (partition, &key))?,
+        true => fields.to_strict_request(node, retry_info, kind, &table, (partition, &key))?,
     };
-    Ok(Checked {
-        verb,
-        is_shown: verb.reads() || caller.is_allowed(Action::Read, scope),
+    Ok(ValidatedEntry {
+        kind,
+        may_read_value: kind.is_read_only() || caller.is_allowed(Action::Read, scope),
         table,
         key,
-        asked,
+        node_request,
     })
 }
 
-impl Checked {
+impl ValidatedEntry {
     /// Fails a write if its table was replaced while the write was in flight.
-    pub fn still(&self, service: &Node) -> Result<(), Problem> {
-        match self.verb {
-            Verb::Get => Ok(()),
-            _ => taking::still(service, &self.table),
+    pub fn check_table_not_replaced(&self, node: &Node) -> Result<(), Problem> {
+        match self.kind {
+            EntryKind::Get => Ok(()),
+            _ => write_checks::ensure_not_replaced(node, &self.table),
         }
     }
 }
 
-impl Request<'_> {
-    fn parts(&self) -> (Verb, &Fields<'_>) {
+impl BatchEntry<'_> {
+    fn parts(&self) -> (EntryKind, &EntryFields<'_>) {
         match self {
-            Request::Get(fields) => (Verb::Get, fields),
-            Request::Put(fields) => (Verb::Put, fields),
-            Request::Delete(fields) => (Verb::Delete, fields),
-            Request::Operation(fields) => (Verb::Operation, fields),
-            Request::Check(fields) => (Verb::Check, fields),
+            BatchEntry::Get(fields) => (EntryKind::Get, fields),
+            BatchEntry::Put(fields) => (EntryKind::Put, fields),
+            BatchEntry::Delete(fields) => (EntryKind::Delete, fields),
+            BatchEntry::Operation(fields) => (EntryKind::Operation, fields),
+            BatchEntry::Check(fields) => (EntryKind::Check, fields),
         }
     }
 
     /// Copies the transaction's idempotency key to this request, or rejects a `check` outside a
     /// transaction.
-    fn fit(&mut self, form: Form<'_>) -> Result<(), Problem> {
-        let name = match form {
-            Form::Transaction(name) => name,
-            Form::Batch if matches!(self, Request::Check(_)) => {
+    fn apply_mode(&mut self, mode: BatchMode<'_>) -> Result<(), Problem> {
+        let idempotency_key = match mode {
+            BatchMode::Transaction(idempotency_key) => idempotency_key,
+            BatchMode::Batch if matches!(self, BatchEntry::Check(_)) => {
                 return Err(Problem::bad_request(
                     "a check is for POST /v1/transaction, where the rest depends on it",
                 ));
             }
-            Form::Batch => return Ok(()),
+            BatchMode::Batch => return Ok(()),
         };
-        let is_get = matches!(self, Request::Get(_));
-        let (Request::Get(fields)
-        | Request::Put(fields)
-        | Request::Delete(fields)
-        | Request::Operation(fields)
-        | Request::Check(fields)) = self;
+        let is_get = matches!(self, BatchEntry::Get(_));
+        let (BatchEntry::Get(fields)
+        | BatchEntry::Put(fields)
+        | BatchEntry::Delete(fields)
+        | BatchEntry::Operation(fields)
+        | BatchEntry::Check(fields)) = self;
         if fields.idempotency_key.is_some() {
             return Err(Problem::bad_request(
                 "a transaction has one name for all of its requests: send it as the header \
@@ -349,34 +354,36 @@ impl Request<'_> {
         }
         // Each write is hashed with the shared idempotency key, and the hashes together identify
         // the transaction.
-        fields.idempotency_key = name.filter(|_| !is_get).map(|name| name.to_owned().into());
+        fields.idempotency_key = idempotency_key
+            .filter(|_| !is_get)
+            .map(|idempotency_key| idempotency_key.to_owned().into());
         Ok(())
     }
 }
 
-impl Verb {
+impl EntryKind {
     /// Returns false for a delete, which leaves no value.
     pub fn has_value(self) -> bool {
-        self != Verb::Delete
+        self != EntryKind::Delete
     }
 
     /// Returns true for requests that do not modify the item.
-    pub fn reads(self) -> bool {
-        matches!(self, Verb::Get | Verb::Check)
+    pub fn is_read_only(self) -> bool {
+        matches!(self, EntryKind::Get | EntryKind::Check)
     }
 
     /// Returns the permission that this kind of request requires.
     fn action(self) -> Action {
         match self {
-            Verb::Get | Verb::Check => Action::Read,
+            EntryKind::Get | EntryKind::Check => Action::Read,
             _ => Action::Write,
         }
     }
 }
 
-impl Fields<'_> {
+impl EntryFields<'_> {
     fn partition_key(&self) -> Result<Cow<'_, [u8]>, Problem> {
-        in_json::bytes_of(
+        item_json::parse_bytes_field(
             "partition_key",
             self.partition_key.as_deref(),
             self.partition_key_base64.as_deref(),
@@ -389,30 +396,34 @@ impl Fields<'_> {
     }
 
     /// Rejects fields that do not apply to this kind of request.
-    fn refuse_others(&self, verb: Verb) -> Result<(), Problem> {
-        let writes = verb != Verb::Get;
-        let takes_context = matches!(verb, Verb::Put | Verb::Delete | Verb::Check);
+    fn reject_inapplicable_fields(&self, kind: EntryKind) -> Result<(), Problem> {
+        let writes = kind != EntryKind::Get;
+        let takes_context = matches!(kind, EntryKind::Put | EntryKind::Delete | EntryKind::Check);
         let given = [
-            ("value", self.value.is_some(), verb == Verb::Put),
-            ("value_base64", self.value_base64.is_some(), verb == Verb::Put),
-            ("content_type", self.content_type.is_some(), verb == Verb::Put),
+            ("value", self.value.is_some(), kind == EntryKind::Put),
+            ("value_base64", self.value_base64.is_some(), kind == EntryKind::Put),
+            ("content_type", self.content_type.is_some(), kind == EntryKind::Put),
             ("context", self.context.is_some(), takes_context),
             ("if_match", self.if_match.is_some(), writes),
             ("if_none_match", self.if_none_match.is_some(), writes),
-            ("body", self.body.is_some(), verb == Verb::Operation),
+            ("body", self.body.is_some(), kind == EntryKind::Operation),
             ("idempotency_key", self.idempotency_key.is_some(), writes),
-            ("expires", self.expires.is_some(), matches!(verb, Verb::Put | Verb::Operation)),
+            (
+                "expires",
+                self.expires.is_some(),
+                matches!(kind, EntryKind::Put | EntryKind::Operation),
+            ),
         ];
-        match given.iter().find(|(_, given, fits)| *given && !fits) {
+        match given.iter().find(|(_, given, is_allowed)| *given && !is_allowed) {
             None => Ok(()),
             Some((name, ..)) => Err(Problem::bad_request(format_args!(
                 "{name} does not go with {}",
-                format!("{verb:?}").to_lowercase()
+                format!("{kind:?}").to_lowercase()
             ))),
         }
     }
 
-    fn said(&self, name: &str) -> Option<&str> {
+    fn quorum_param(&self, name: &str) -> Option<&str> {
         match name {
             "r" => self.r.as_ref().map(|count| count.0.as_str()),
             "w" => self.w.as_ref().map(|count| count.0.as_str()),
@@ -421,41 +432,42 @@ impl Fields<'_> {
     }
 
     /// Builds the node request for an item in an eventual table.
-    fn eventual(
+    fn to_eventual_request(
         &self,
-        service: &Node,
-        verb: Verb,
+        node: &Node,
+        kind: EntryKind,
         table: &Table,
         (partition, key): (Partition, &ItemKey),
-    ) -> Result<Asked, Problem> {
+    ) -> Result<NodeRequest, Problem> {
         if self.if_match.is_some() || self.if_none_match.is_some() {
             return Err(Problem::bad_request(
                 "if_match and if_none_match are for tables with consistency = \"strict\"; here, \
                  send the context that you read",
             ));
         }
-        let quorum = Quorum::said(|name| self.said(name), 0, &table.definition)?;
-        let ends = self.expires.as_deref();
-        let ends = ends.map(|expires| expires::checked(service, expires));
-        let (ask, once) = self.ask(verb, table, key)?;
-        Ok(Asked::Eventual(ItemRequest {
+        let quorum =
+            QuorumOptions::from_params(|name| self.quorum_param(name), 0, &table.definition)?;
+        let expiry = self.expires.as_deref();
+        let expiry = expiry.map(|expires| expires::parse_if_supported(node, expires));
+        let (item_op, idempotency) = self.item_operation(kind, table, key)?;
+        Ok(NodeRequest::Eventual(ItemRequest {
             table: table.id,
             partition,
             key: key.clone(),
-            ask,
+            operation: item_op,
             r: quorum.r,
             w: quorum.w,
-            strict: quorum.strict,
+            strict_quorum: quorum.strict,
             timeout_ms: 0,
-            once,
-            ends_us: ends.transpose()?.map(|(_, ends_us)| ends_us),
+            idempotency,
+            expires_at_us: expiry.transpose()?.map(|(_, expires_at_us)| expires_at_us),
         }))
     }
 
     /// Decodes and validates a put's value and content type.
     fn put_value(&self, table: &Table) -> Result<(Bytes, String), Problem> {
-        taking::values(table)?;
-        let (value, content_type) = in_json::value_in(
+        write_checks::ensure_accepts_values(table)?;
+        let (value, content_type) = item_json::parse_value(
             self.value,
             self.value_base64.as_deref(),
             self.content_type.as_deref(),
@@ -465,7 +477,7 @@ impl Fields<'_> {
     }
 
     fn operation(&self, table: &Table) -> Result<Bytes, Problem> {
-        taking::operations(table)?;
+        write_checks::ensure_accepts_operations(table)?;
         let body = self.body.ok_or_else(|| {
             Problem::bad_request("an operation has a body: what its module takes")
         })?;
@@ -476,44 +488,53 @@ impl Fields<'_> {
 
     /// Builds the item operation and its idempotency record. Both match those of the equivalent
     /// single request, so a write can be retried in either form.
-    fn ask(
+    fn item_operation(
         &self,
-        verb: Verb,
+        kind: EntryKind,
         table: &Table,
         key: &ItemKey,
-    ) -> Result<(Ask, Option<Once>), Problem> {
+    ) -> Result<(ItemOperation, Option<IdempotencyRecord>), Problem> {
         let text = Option::as_deref;
         let context =
-            text(&self.context).map(|context| token::of_text(key, context)).transpose()?;
-        let once = |request: &[&[u8]]| {
+            text(&self.context).map(|context| context_token::parse(key, context)).transpose()?;
+        let idempotency = |request: &[&[u8]]| {
             let given = text(&self.idempotency_key);
-            given.map(|once| once::of_text(once.as_bytes(), key, request, text(&self.expires)))
+            given.map(|idempotency| {
+                idempotency::record_from_key(
+                    idempotency.as_bytes(),
+                    key,
+                    request,
+                    text(&self.expires),
+                )
+            })
         };
-        let (ask, once) = match verb {
-            Verb::Get | Verb::Check => (Ask::Get { raw: false }, None),
-            Verb::Delete => (Ask::Delete { client: context }, once(&[b"DELETE"])),
-            Verb::Put => {
+        let (item_operation, idempotency) = match kind {
+            EntryKind::Get | EntryKind::Check => (ItemOperation::Get { raw: false }, None),
+            EntryKind::Delete => {
+                (ItemOperation::Delete { client_context: context }, idempotency(&[b"DELETE"]))
+            }
+            EntryKind::Put => {
                 let (value, content_type) = self.put_value(table)?;
-                let once = once(&[b"PUT", content_type.as_bytes(), &value]);
+                let idempotency = idempotency(&[b"PUT", content_type.as_bytes(), &value]);
                 let put = (value, content_type.into());
-                (edits::put(table, put, context.unwrap_or_default(), false), once)
+                (edits::build_put(table, put, context.unwrap_or_default(), false), idempotency)
             }
-            Verb::Operation => {
+            EntryKind::Operation => {
                 let operation = self.operation(table)?;
-                let once = once(&[b"POST", &operation]);
-                (Ask::Operate { operation }, once)
+                let idempotency = idempotency(&[b"POST", &operation]);
+                (ItemOperation::ApplyOperation { operation }, idempotency)
             }
         };
-        Ok((ask, once.transpose()?))
+        Ok((item_operation, idempotency.transpose()?))
     }
 }
 
 /// Rejects a value or operation that exceeds the table's `max_value_bytes`.
 fn check_size(table: &Table, value: &Bytes) -> Result<(), Problem> {
-    let most = table.definition.max_value_bytes;
-    match value.len() as u64 > most {
+    let max_bytes = table.definition.max_value_bytes;
+    match value.len() as u64 > max_bytes {
         true => Err(Problem::bad_request(format_args!(
-            "it has {} bytes, and the table takes {most}",
+            "it has {} bytes, and the table takes {max_bytes}",
             value.len()
         ))),
         false => Ok(()),
@@ -521,31 +542,31 @@ fn check_size(table: &Table, value: &Bytes) -> Result<(), Problem> {
 }
 
 impl From<String> for Problem {
-    fn from(why: String) -> Self {
-        Problem::bad_request(why)
+    fn from(reason: String) -> Self {
+        Problem::bad_request(reason)
     }
 }
 
 impl Problem {
     /// Converts one request's error into an error for the entire batch. Most codes become
     /// `bad_request`; access, availability and some validation codes are kept.
-    fn of_request(self, at: usize) -> Problem {
-        let keeps = matches!(
+    fn for_batch_entry(self, index: usize) -> Problem {
+        let keep_code = matches!(
             self.code(),
-            Code::InvalidContext
-                | Code::InvalidQuorum
-                | Code::NotReady
-                | Code::Moved
-                | Code::Forbidden
-                | Code::Unauthenticated
-                | Code::Expired
-                | Code::Revoked
-                | Code::NotStrict
+            ErrorCode::InvalidContext
+                | ErrorCode::InvalidQuorum
+                | ErrorCode::NotReady
+                | ErrorCode::TableMoved
+                | ErrorCode::Forbidden
+                | ErrorCode::Unauthenticated
+                | ErrorCode::AccessKeyExpired
+                | ErrorCode::AccessKeyRevoked
+                | ErrorCode::NotStrict
         );
-        let problem = match keeps {
+        let problem = match keep_code {
             true => self,
-            false => self.under(Code::BadRequest),
+            false => self.with_code(ErrorCode::BadRequest),
         };
-        problem.with_prefix(format_args!("request {at}: ")).with_member("request", at.into())
+        problem.with_prefix(format_args!("request {index}: ")).with_field("request", index.into())
     }
 }

@@ -3,11 +3,11 @@
 use hyper::StatusCode;
 use serde_json::{Value, json};
 
-use super::super::access::{Right, audit};
-use super::super::endpoint::{About, Endpoint, Handler, whole};
+use super::super::access::{RequiredPermission, audit};
+use super::super::endpoint::{Endpoint, EndpointCategory, Handler, buffered};
 use super::super::problem::Problem;
 use super::super::query::Query;
-use super::super::{Answer, Call, json as answer};
+use super::super::{ApiRequest, ApiResult, json as json_response};
 use crate::node::Node;
 use crate::protocol::access::Action;
 
@@ -15,10 +15,10 @@ impl Endpoint {
     /// Removes permanently lost nodes, even if they formed a majority.
     pub const RECOVER: Self = Endpoint {
         methods: "POST",
-        about: About::Cluster,
-        right: Right::Everything(Action::Operate),
-        metric: "cluster",
-        handler: Handler::Call(|api, _, call| whole(recover(&api.service, call))),
+        category: EndpointCategory::Cluster,
+        permission: RequiredPermission::Global(Action::Operate),
+        metric_label: "cluster",
+        handler: Handler::Function(|api, _, request| buffered(recover(&api.node, request))),
         paths: &[(
             "/v1/cluster/recover",
             r#"{
@@ -64,8 +64,8 @@ impl Endpoint {
 }
 
 /// Handles `POST /v1/cluster/recover?lost=a,b`.
-async fn recover(service: &Node, call: &Call<'_>) -> Answer {
-    let query = Query::parse(call.parts.uri.query(), &["lost"])?;
+async fn recover(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
+    let query = Query::parse(request.parts.uri.query(), &["lost"])?;
     let lost = query.get("lost").unwrap_or_default().split(',');
     let lost: Vec<&str> = lost.map(str::trim).filter(|name| !name.is_empty()).collect();
     if lost.is_empty() {
@@ -73,14 +73,14 @@ async fn recover(service: &Node, call: &Call<'_>) -> Answer {
             "lost is missing: it names the nodes that are gone for good, like ?lost=a,b"
         )));
     }
-    let recovered = service.recover(&lost).await?;
-    let names: Vec<Value> = recovered.lost.iter().map(|name| json!(**name)).collect();
-    let what = format!("members: {} are given up", recovered.lost.join(", "));
-    audit::note(call, service.name(), &what);
+    let recovered = node.recover(&lost).await?;
+    let names: Vec<Value> = recovered.lost_nodes.iter().map(|name| json!(**name)).collect();
+    let change = format!("members: {} are given up", recovered.lost_nodes.join(", "));
+    audit::record_change(request, node.name(), &change);
     let document = json!({
         "lost": names,
         "partitions": recovered.partitions,
-        "says": super::strict::recovered(&recovered.partitions),
+        "says": super::strict::recovery_summary(&recovered.partitions),
     });
-    Ok(answer(StatusCode::OK, &document))
+    Ok(json_response(StatusCode::OK, &document))
 }

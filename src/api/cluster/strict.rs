@@ -8,106 +8,110 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 
-use crate::node::{Lacking, StrictView};
+use crate::node::{DegradedPartitions, StrictTablesStatus};
 
 /// Maximum number of partition ranges listed in a warning. The remaining partitions are only
 /// counted.
-const LISTED_RUNS: usize = 8;
+const MAX_LISTED_RANGES: usize = 8;
 
 /// Converts the strict tables' status to JSON.
-pub fn document(view: &StrictView) -> Value {
-    let lacking = |lacking: &Lacking| {
+pub fn status_to_json(view: &StrictTablesStatus) -> Value {
+    let degraded = |degraded: &DegradedPartitions| {
         let names = |nodes: &BTreeSet<Arc<str>>| -> Vec<Value> {
             nodes.iter().map(|node| json!(**node)).collect()
         };
         json!({
-            "partitions": lacking.partitions,
-            "missing": names(&lacking.away),
-            "empty": names(&lacking.empty),
+            "partitions": degraded.partitions,
+            "missing": names(&degraded.down_nodes),
+            "empty": names(&degraded.nodes_without_data),
         })
     };
     json!({
-        "says": words(view),
-        "unwritable": lacking(&view.unusable),
-        "under_replicated": lacking(&view.short),
+        "says": warnings(view),
+        "unwritable": degraded(&view.unavailable),
+        "under_replicated": degraded(&view.under_replicated),
     })
 }
 
 /// Returns one operator-facing warning per problem.
-fn words(view: &StrictView) -> Vec<String> {
-    let mut words = Vec::new();
-    if let Some(why) = &view.not_ready {
-        words.push(format!("strict tables cannot be used yet: {why}"));
+fn warnings(view: &StrictTablesStatus) -> Vec<String> {
+    let mut warnings = Vec::new();
+    if let Some(reason) = &view.not_ready {
+        warnings.push(format!("strict tables cannot be used yet: {reason}"));
     }
-    let unusable = &view.unusable;
+    let unusable = &view.unavailable;
     if !unusable.partitions.is_empty() {
         let lost = "without the copies that they had";
-        let away: Vec<&str> = unusable.away.iter().map(|node| &**node).collect();
-        let hint = match away.is_empty() {
+        let down: Vec<&str> = unusable.down_nodes.iter().map(|node| &**node).collect();
+        let hint = match down.is_empty() {
             true => String::new(),
             false => format!(
                 "; start them, or if they are gone for good: kinfold cluster recover --lost {}",
-                away.join(",")
+                down.join(",")
             ),
         };
-        words.push(format!(
+        warnings.push(format!(
             "strict tables: {} cannot be written or read{}{hint}",
-            partitions(&unusable.partitions),
-            nodes(unusable, lost)
+            format_partitions(&unusable.partitions),
+            describe_nodes(unusable, lost)
         ));
     }
-    let mut short = view.short.clone();
-    short.partitions.retain(|partition| !unusable.partitions.contains(partition));
-    if !short.partitions.is_empty() {
-        words.push(format!(
+    let mut under_replicated = view.under_replicated.clone();
+    under_replicated.partitions.retain(|partition| !unusable.partitions.contains(partition));
+    if !under_replicated.partitions.is_empty() {
+        warnings.push(format!(
             "strict tables: {} {} fewer copies than wanted{}",
-            partitions(&short.partitions),
-            if short.partitions.len() == 1 { "has" } else { "have" },
-            nodes(&short, "being filled")
+            format_partitions(&under_replicated.partitions),
+            if under_replicated.partitions.len() == 1 { "has" } else { "have" },
+            describe_nodes(&under_replicated, "being filled")
         ));
     }
-    words
+    warnings
 }
 
 /// Formats the down and empty nodes as a warning's suffix, starting with a colon.
-fn nodes(lacking: &Lacking, empty: &str) -> String {
-    let named = |nodes: &BTreeSet<Arc<str>>, what: &str| {
+fn describe_nodes(degraded: &DegradedPartitions, empty: &str) -> String {
+    let describe = |nodes: &BTreeSet<Arc<str>>, state: &str| {
         let names: Vec<&str> = nodes.iter().map(|node| &**node).collect();
         let (last, first) = names.split_last()?;
         Some(match first.is_empty() {
-            true => format!("{last} is {what}"),
-            false => format!("{} and {last} are {what}", first.join(", ")),
+            true => format!("{last} is {state}"),
+            false => format!("{} and {last} are {state}", first.join(", ")),
         })
     };
-    let away = named(&lacking.away, "missing");
-    let all: Vec<String> = away.into_iter().chain(named(&lacking.empty, empty)).collect();
-    match all.is_empty() {
+    let down = describe(&degraded.down_nodes, "missing");
+    let clauses: Vec<String> =
+        down.into_iter().chain(describe(&degraded.nodes_without_data, empty)).collect();
+    match clauses.is_empty() {
         true => String::new(),
-        false => format!(": {}", all.join(", ")),
+        false => format!(": {}", clauses.join(", ")),
     }
 }
 
 /// Describes which partitions may have lost writes in a forced reconfiguration.
-pub fn recovered(anew: &[u32]) -> String {
-    match anew.is_empty() {
+pub fn recovery_summary(reconfigured: &[u32]) -> String {
+    match reconfigured.is_empty() {
         true => "strict tables had lost no majority, and lack nothing".to_owned(),
         false => {
-            format!("strict tables go on; their last writes may be missing in {}", partitions(anew))
+            format!(
+                "strict tables go on; their last writes may be missing in {}",
+                format_partitions(reconfigured)
+            )
         }
     }
 }
 
 /// Formats sorted partition ids as ranges, such as `partitions 0-3, 7`.
-fn partitions(of: &[u32]) -> String {
-    let runs: Vec<&[u32]> = of.chunk_by(|one, next| one + 1 == *next).collect();
-    let listed = runs.iter().take(LISTED_RUNS).map(|run| match run {
-        [one] => one.to_string(),
+fn format_partitions(ids: &[u32]) -> String {
+    let ranges: Vec<&[u32]> = ids.chunk_by(|id, next| id + 1 == *next).collect();
+    let listed = ranges.iter().take(MAX_LISTED_RANGES).map(|range| match range {
+        [id] => id.to_string(),
         [first, .., last] => format!("{first}-{last}"),
         [] => String::new(),
     });
     let listed: Vec<String> = listed.collect();
-    let more: usize = runs.iter().skip(LISTED_RUNS).map(|run| run.len()).sum();
-    let noun = if of.len() == 1 { "partition" } else { "partitions" };
+    let more: usize = ranges.iter().skip(MAX_LISTED_RANGES).map(|range| range.len()).sum();
+    let noun = if ids.len() == 1 { "partition" } else { "partitions" };
     match more {
         0 => format!("{noun} {}", listed.join(", ")),
         more => format!("{noun} {} and {more} more", listed.join(", ")),
@@ -118,33 +122,37 @@ fn partitions(of: &[u32]) -> String {
 mod tests {
     use super::*;
 
-    fn lacking(partitions: &[u32], away: &[&str], empty: &[&str]) -> Lacking {
+    fn degraded(partitions: &[u32], down: &[&str], empty: &[&str]) -> DegradedPartitions {
         let names = |nodes: &[&str]| nodes.iter().map(|node| Arc::from(*node)).collect();
-        Lacking { partitions: partitions.to_vec(), away: names(away), empty: names(empty) }
+        DegradedPartitions {
+            partitions: partitions.to_vec(),
+            down_nodes: names(down),
+            nodes_without_data: names(empty),
+        }
     }
 
     #[test]
-    fn each_trouble_is_one_sentence() {
-        let well = StrictView::default();
-        assert_eq!(words(&well), Vec::<String>::new());
-        let mut view = StrictView {
+    fn each_problem_produces_one_warning() {
+        let healthy = StrictTablesStatus::default();
+        assert_eq!(warnings(&healthy), Vec::<String>::new());
+        let mut view = StrictTablesStatus {
             not_ready: None,
-            unusable: lacking(&[0, 1, 2, 7], &["a", "b"], &[]),
-            short: lacking(&[0, 1, 2, 7, 9], &["a", "b"], &["c"]),
+            unavailable: degraded(&[0, 1, 2, 7], &["a", "b"], &[]),
+            under_replicated: degraded(&[0, 1, 2, 7, 9], &["a", "b"], &["c"]),
         };
-        let said = [
+        let expected = [
             "strict tables: partitions 0-2, 7 cannot be written or read: a and b are missing; start \
              them, or if they are gone for good: kinfold cluster recover --lost a,b",
             "strict tables: partition 9 has fewer copies than wanted: a and b are missing, c is \
              being filled",
         ];
-        assert_eq!(words(&view), said);
-        assert_eq!(document(&view)["under_replicated"]["empty"], json!(["c"]));
-        view.unusable = Lacking::default();
+        assert_eq!(warnings(&view), expected);
+        assert_eq!(status_to_json(&view)["under_replicated"]["empty"], json!(["c"]));
+        view.unavailable = DegradedPartitions::default();
         let many: Vec<u32> = (0..20).map(|number| number * 2).collect();
-        view.short = lacking(&many, &["a"], &[]);
-        let said = "strict tables: partitions 0, 2, 4, 6, 8, 10, 12, 14 and 12 more have fewer \
+        view.under_replicated = degraded(&many, &["a"], &[]);
+        let expected = "strict tables: partitions 0, 2, 4, 6, 8, 10, 12, 14 and 12 more have fewer \
                     copies than wanted: a is missing";
-        assert_eq!(words(&view), [said]);
+        assert_eq!(warnings(&view), [expected]);
     }
 }

@@ -1,18 +1,20 @@
 //! The route and OpenAPI definition for dry runs.
 
 use super::handle;
-use crate::access::Right;
-use crate::endpoint::{About, Endpoint, Handler};
+use crate::access::RequiredPermission;
+use crate::endpoint::{Endpoint, EndpointCategory, Handler};
 use crate::protocol::access::Action;
 
 impl Endpoint {
     /// Runs a candidate module on a table's stored items without changing them.
     pub const DRY_RUN: Self = Endpoint {
         methods: "POST",
-        about: About::Cluster,
-        right: Right::Table(Action::Read),
-        metric: "dry_run",
-        handler: Handler::Call(|api, names, call| Box::pin(handle(&api.service, names[0], call))),
+        category: EndpointCategory::Cluster,
+        permission: RequiredPermission::Table(Action::Read),
+        metric_label: "dry_run",
+        handler: Handler::Function(|api, path_params, request| {
+            Box::pin(handle(&api.node, path_params[0], request))
+        }),
         paths: &[(
             "/v1/tables/{table}/dry-run",
             r#"{

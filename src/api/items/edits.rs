@@ -10,66 +10,92 @@ use bytes::Bytes;
 use hyper::header::HeaderValue;
 use hyper::{Response, StatusCode};
 
-use super::{Done, Target, put_token, represent};
-use crate::problem::{Code, Problem};
+use super::{AccessKind, ItemTarget, set_context_header, to_http_response};
+use crate::problem::{ErrorCode, Problem};
 use crate::protocol::catalog::Table;
 use crate::protocol::context::Context;
-use crate::protocol::editing::Edit;
+use crate::protocol::editing::DocumentEdit;
 use crate::protocol::id::ItemKey;
-use crate::protocol::message::{Ask, Response as NodeResponse};
-use crate::{Answer, Body, Call, headers, token};
+use crate::protocol::message::{ItemOperation, Response as NodeResponse};
+use crate::{ApiRequest, ApiResult, Body, context_token, headers};
 
 /// Builds the item operation for a PUT: an edit for an editable data type, and otherwise a plain
 /// put.
-pub fn put(
+pub fn build_put(
     table: &Table,
     (value, content_type): (Bytes, Arc<str>),
-    client: Context,
-    representation: bool,
-) -> Ask {
-    match table.is_edited() {
-        true => Ask::Edit(Edit { body: value, is_whole: true, client, is_brief: !representation }),
-        false => Ask::Put { client, value, content_type, representation },
+    client_context: Context,
+    return_representation: bool,
+) -> ItemOperation {
+    match table.is_editable() {
+        true => ItemOperation::Edit(DocumentEdit {
+            body: value,
+            is_full_document: true,
+            client_context,
+            minimal_response: !return_representation,
+        }),
+        false => ItemOperation::Put {
+            client_context,
+            value,
+            content_type,
+            return_item: return_representation,
+        },
     }
 }
 
 /// Builds the item operation for a POST. Without a causal context, it applies to the item's current
 /// state.
-pub fn operation(table: &Table, operation: Bytes, client: Option<Context>, is_brief: bool) -> Ask {
-    match client.filter(|_| table.is_edited()) {
-        Some(client) => Ask::Edit(Edit { body: operation, is_whole: false, client, is_brief }),
-        None => Ask::Operate { operation },
+pub fn build_operation(
+    table: &Table,
+    operation: Bytes,
+    client_context: Option<Context>,
+    omit_view: bool,
+) -> ItemOperation {
+    match client_context.filter(|_| table.is_editable()) {
+        Some(client_context) => ItemOperation::Edit(DocumentEdit {
+            body: operation,
+            is_full_document: false,
+            client_context,
+            minimal_response: omit_view,
+        }),
+        None => ItemOperation::ApplyOperation { operation },
     }
 }
 
 /// Encodes the complete causal context of the client's copy. A plain write's token may omit dots,
 /// which would make the next edit insert their characters again.
-pub fn token_after(key: &ItemKey, context: &Context) -> Result<String, Problem> {
+pub fn context_token_after_edit(key: &ItemKey, context: &Context) -> Result<String, Problem> {
     if context.is_empty() {
         let detail = "an earlier attempt has stored this edit, and others have written since: do not \
                       send it again, but read the item, and go on with what you get";
-        return Err(Problem::new(Code::StoredBefore, detail).perhaps_stored());
+        return Err(Problem::new(ErrorCode::EditAlreadyApplied, detail).with_unknown_outcome());
     }
-    Ok(token::of_read(key, context))
+    Ok(context_token::encode_for_read(key, context))
 }
 
 /// Converts the result of an edit to an HTTP response. `preference` is echoed in
 /// `Preference-Applied`.
-pub(super) fn answer(
-    target: &Target<'_>,
-    call: &Call<'_>,
-    told: NodeResponse,
+pub(super) fn edit_response(
+    target: &ItemTarget<'_>,
+    request: &ApiRequest<'_>,
+    result: NodeResponse,
     preference: Option<&'static str>,
-) -> Answer {
-    let mut response = match told {
+) -> ApiResult {
+    let mut response = match result {
         NodeResponse::Written { context } => {
             let mut response = Response::new(Body::default());
             *response.status_mut() = StatusCode::NO_CONTENT;
-            let token = token::header(&token_after(&target.key, &context)?);
-            put_token(&mut response, Some(token));
+            let token = context_token::to_header(&context_token_after_edit(&target.key, &context)?);
+            set_context_header(&mut response, Some(token));
             response
         }
-        told => represent(target, call.said, &call.parts.headers, told, Done::Written)?,
+        result => to_http_response(
+            target,
+            request.header_flags,
+            &request.parts.headers,
+            result,
+            AccessKind::Write,
+        )?,
     };
     if let Some(preference) = preference {
         let applied = HeaderValue::from_static(preference);

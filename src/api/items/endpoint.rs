@@ -1,16 +1,16 @@
 //! Routes and OpenAPI definitions for items and their operations.
 
-use crate::access::Right;
-use crate::endpoint::{About, Endpoint, Handler};
+use crate::access::RequiredPermission;
+use crate::endpoint::{Endpoint, EndpointCategory, Handler};
 
 impl Endpoint {
     /// Reads, writes and deletes single items, and applies operations to them.
     pub const ITEMS: Self = Endpoint {
         methods: "GET, HEAD, PUT, DELETE, POST",
-        about: About::Items,
-        right: Right::Item,
+        category: EndpointCategory::Items,
+        permission: RequiredPermission::Item,
         // Used only for unsupported methods; other item requests are labelled by method.
-        metric: "unknown",
+        metric_label: "unknown",
         handler: Handler::Item,
         paths: &[
             (

@@ -2,59 +2,65 @@
 
 use serde_json::json;
 
-use super::{Code, Problem};
+use super::{ErrorCode, Problem};
 use crate::node::AdminError;
-use crate::node::names::NameRefused;
-use crate::protocol::catalog::ChangeRefused as C;
-use crate::protocol::membership::{LeaveRefused, RemoveRefused};
+use crate::node::table_names::TableNameError;
+use crate::protocol::catalog::CatalogChangeError as C;
+use crate::protocol::membership::{LeaveError, RemoveError};
 
 impl From<AdminError> for Problem {
     fn from(error: AdminError) -> Self {
         let code = match &error {
-            AdminError::InvalidTable(_) => Code::InvalidTable,
-            AdminError::InvalidModule(_) => Code::InvalidModule,
-            AdminError::LawViolated { .. } => Code::LawViolated,
-            AdminError::NoSuchTable => Code::NoSuchTable,
-            AdminError::Busy(_) => Code::Overloaded,
-            AdminError::NoSuchReconciler | AdminError::Change(C::NoSuchReconciler) => {
-                Code::NoSuchReconciler
+            AdminError::InvalidTable(_) => ErrorCode::InvalidTable,
+            AdminError::InvalidModule(_) => ErrorCode::InvalidModule,
+            AdminError::LawViolated { .. } => ErrorCode::LawViolated,
+            AdminError::NoSuchTable => ErrorCode::NoSuchTable,
+            AdminError::Busy(_) => ErrorCode::Overloaded,
+            AdminError::NoSuchReconciler | AdminError::Catalog(C::NoSuchReconciler) => {
+                ErrorCode::NoSuchReconciler
             }
-            AdminError::Change(C::NoSuchTable) => Code::NoSuchTable,
-            AdminError::Change(C::InvalidTable(_)) => Code::InvalidTable,
-            AdminError::Change(C::InvalidModule(_)) => Code::InvalidModule,
-            AdminError::Change(C::InUse { .. }) => Code::ReconcilerInUse,
-            AdminError::Change(C::BuiltIn { .. }) => Code::BuiltIn,
-            AdminError::Change(C::NothingBefore { .. }) => Code::NoEarlierVersion,
-            AdminError::Change(C::NodesTooOld { .. }) => Code::NodesTooOld,
-            AdminError::Change(C::NoSuchKey) => Code::NoSuchKey,
-            AdminError::Change(C::KeyExists) => Code::KeyExists,
-            AdminError::Change(C::TooManyKeys) => Code::TooManyKeys,
-            AdminError::Unmet { may_be_taken: true, .. } => Code::QuorumUnmetOfWrite,
-            AdminError::Unmet { .. } => Code::QuorumUnmet,
-            AdminError::Name(refused) if refused.may_be_taken() => Code::QuorumUnmetOfWrite,
-            AdminError::Name(NameRefused::Unmet { .. } | NameRefused::Unheard(_)) => {
-                Code::QuorumUnmet
+            AdminError::Catalog(C::NoSuchTable) => ErrorCode::NoSuchTable,
+            AdminError::Catalog(C::InvalidTable(_)) => ErrorCode::InvalidTable,
+            AdminError::Catalog(C::InvalidModule(_)) => ErrorCode::InvalidModule,
+            AdminError::Catalog(C::ReconcilerInUse { .. }) => ErrorCode::ReconcilerInUse,
+            AdminError::Catalog(C::BuiltIn { .. }) => ErrorCode::BuiltIn,
+            AdminError::Catalog(C::NoPreviousVersion { .. }) => ErrorCode::NoEarlierVersion,
+            AdminError::Catalog(C::NodesTooOld { .. }) => ErrorCode::NodesTooOld,
+            AdminError::Catalog(C::NoSuchKey) => ErrorCode::NoSuchAccessKey,
+            AdminError::Catalog(C::KeyExists) => ErrorCode::AccessKeyExists,
+            AdminError::Catalog(C::TooManyKeys) => ErrorCode::TooManyAccessKeys,
+            AdminError::QuorumUnmet { may_be_applied: true, .. } => ErrorCode::WriteOutcomeUnknown,
+            AdminError::QuorumUnmet { .. } => ErrorCode::QuorumUnmet,
+            AdminError::TableName(rejected) if rejected.may_be_applied() => {
+                ErrorCode::WriteOutcomeUnknown
             }
-            AdminError::Name(NameRefused::Taken) => Code::Overloaded,
-            AdminError::Name(NameRefused::Unreadable(_)) => Code::StorageFailed,
-            AdminError::NeedsConfirm(_) | AdminError::WouldHarm { .. } => Code::NeedsConfirm,
-            AdminError::Leave(LeaveRefused::LastMember) => Code::LastMember,
-            AdminError::Remove(RemoveRefused::Unknown) => Code::NoSuchMember,
-            AdminError::Remove(RemoveRefused::IsUp { .. }) => Code::MemberIsUp,
-            AdminError::Leave(LeaveRefused::NoCluster)
-            | AdminError::Remove(RemoveRefused::NoCluster) => Code::NotReady,
-            AdminError::Refused(refusal) => return Problem::from(refusal.clone()),
+            AdminError::TableName(
+                TableNameError::QuorumUnmet { .. } | TableNameError::DropIncomplete(_),
+            ) => ErrorCode::QuorumUnmet,
+            AdminError::TableName(TableNameError::AlreadyTaken) => ErrorCode::Overloaded,
+            AdminError::TableName(TableNameError::UnreadableRecord(_)) => ErrorCode::StorageFailed,
+            AdminError::ConfirmationRequired(_) | AdminError::BreakingChange { .. } => {
+                ErrorCode::NeedsConfirm
+            }
+            AdminError::Leave(LeaveError::LastMember) => ErrorCode::LastMember,
+            AdminError::Remove(RemoveError::UnknownNode) => ErrorCode::NoSuchMember,
+            AdminError::Remove(RemoveError::NodeIsUp { .. }) => ErrorCode::MemberIsUp,
+            AdminError::Leave(LeaveError::NoCluster)
+            | AdminError::Remove(RemoveError::NoCluster) => ErrorCode::NotReady,
+            AdminError::Rejected(rejection) => return Problem::from(rejection.clone()),
         };
         let problem = Problem::new(code, &error);
         match error {
             AdminError::LawViolated { counterexample, .. } => {
-                problem.with_member("counterexample", counterexample)
+                problem.with_field("counterexample", counterexample)
             }
-            AdminError::Change(C::InUse { tables, .. }) => {
-                problem.with_member("tables", json!(tables))
+            AdminError::Catalog(C::ReconcilerInUse { tables, .. }) => {
+                problem.with_field("tables", json!(tables))
             }
-            AdminError::Unmet { may_be_taken: true, .. } => problem.perhaps_stored(),
-            AdminError::Name(refused) if refused.may_be_taken() => problem.perhaps_stored(),
+            AdminError::QuorumUnmet { may_be_applied: true, .. } => problem.with_unknown_outcome(),
+            AdminError::TableName(rejected) if rejected.may_be_applied() => {
+                problem.with_unknown_outcome()
+            }
             _ => problem,
         }
     }

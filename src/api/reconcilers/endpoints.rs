@@ -3,18 +3,18 @@
 use std::future::ready;
 
 use super::{handle, list, roll_back};
-use crate::access::Right;
-use crate::endpoint::{About, Endpoint, Handler, READ, whole};
+use crate::access::RequiredPermission;
+use crate::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS, buffered};
 use crate::protocol::access::Action;
 
 impl Endpoint {
     /// Lists all reconcilers.
     pub const RECONCILERS: Self = Endpoint {
-        methods: READ,
-        about: About::Cluster,
-        right: Right::Everything(Action::Observe),
-        metric: "reconciler",
-        handler: Handler::Call(|api, _, call| whole(ready(list(&api.service, call)))),
+        methods: READ_METHODS,
+        category: EndpointCategory::Cluster,
+        permission: RequiredPermission::Global(Action::Observe),
+        metric_label: "reconciler",
+        handler: Handler::Function(|api, _, request| buffered(ready(list(&api.node, request)))),
         paths: &[(
             "/v1/reconcilers",
             r#"{
@@ -41,13 +41,15 @@ impl Endpoint {
     /// Reads, uploads or deletes a reconciler.
     pub const RECONCILER: Self = Endpoint {
         methods: "GET, HEAD, PUT, DELETE",
-        about: About::Cluster,
-        right: Right::Checked(|asked| match asked.reads() {
-            true => asked.may_everywhere(Action::Observe),
-            false => asked.may_define_module(),
+        category: EndpointCategory::Cluster,
+        permission: RequiredPermission::Custom(|auth| match auth.is_read() {
+            true => auth.authorize_global(Action::Observe),
+            false => auth.authorize_module_change(),
         }),
-        metric: "reconciler",
-        handler: Handler::Call(|api, names, call| whole(handle(&api.service, names[0], call))),
+        metric_label: "reconciler",
+        handler: Handler::Function(|api, path_params, request| {
+            buffered(handle(&api.node, path_params[0], request))
+        }),
         paths: &[(
             "/v1/reconcilers/{name}",
             r#"{
@@ -234,10 +236,12 @@ impl Endpoint {
     /// Rolls a reconciler back to an earlier module version.
     pub const ROLLBACK: Self = Endpoint {
         methods: "POST",
-        about: About::Cluster,
-        right: Right::Checked(|asked| asked.may_define_module()),
-        metric: "reconciler",
-        handler: Handler::Call(|api, names, call| whole(roll_back(&api.service, names[0], call))),
+        category: EndpointCategory::Cluster,
+        permission: RequiredPermission::Custom(|auth| auth.authorize_module_change()),
+        metric_label: "reconciler",
+        handler: Handler::Function(|api, path_params, request| {
+            buffered(roll_back(&api.node, path_params[0], request))
+        }),
         paths: &[(
             "/v1/reconcilers/{name}/rollback",
             r#"{

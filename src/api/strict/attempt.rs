@@ -10,40 +10,40 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc2822;
 
 use super::super::problem::Problem;
-use super::super::query::number;
-use super::super::{Call, expires, headers, path};
+use super::super::query::parse_u64;
+use super::super::{ApiRequest, expires, headers, path};
 use crate::node::Node;
 use crate::protocol::id::ItemKey;
-use crate::protocol::strict::request::{Attempt, Name};
+use crate::protocol::strict::request::{RequestAttempt, StrictRequestId};
 
 /// How far `Kinfold-Sent` may be ahead of the cluster's time, to allow for a client that took its
 /// time from a skewed node. Raft groups retain deduplication entries correspondingly longer.
-const AHEAD_US: u64 = 3_600_000_000;
+const MAX_CLOCK_AHEAD_US: u64 = 3_600_000_000;
 
 /// A request's attempt number and first send time. In a batch, they apply to all writes.
 #[derive(Clone, Copy, Debug)]
-pub struct Sent {
-    number: Option<u64>,
+pub struct RetryInfo {
+    attempt_number: Option<u64>,
     /// When the first attempt was sent, in microseconds since the Unix epoch.
-    first_us: Option<u64>,
+    first_sent_us: Option<u64>,
 }
 
-impl Sent {
+impl RetryInfo {
     /// Parses the `Kinfold-Attempt` and `Kinfold-Sent` headers.
-    pub fn of_request(service: &Node, call: &Call<'_>) -> Result<Self, Problem> {
-        let number = said(call, &headers::ATTEMPT, number)?;
-        if number == Some(0) {
-            return Err(unreadable(&headers::ATTEMPT, "0"));
+    pub fn from_request(node: &Node, request: &ApiRequest<'_>) -> Result<Self, Problem> {
+        let attempt_number = parse_header(request, &headers::ATTEMPT, parse_u64)?;
+        if attempt_number == Some(0) {
+            return Err(invalid_header(&headers::ATTEMPT, "0"));
         }
-        let now_us = service.shared_us();
-        let first_us = said(call, &headers::SENT, point)?;
-        if first_us.is_some_and(|sent_us| sent_us > now_us + AHEAD_US) {
+        let now_us = node.cluster_time_us();
+        let first_sent_us = parse_header(request, &headers::SENT, parse_timestamp)?;
+        if first_sent_us.is_some_and(|sent_us| sent_us > now_us + MAX_CLOCK_AHEAD_US) {
             return Err(Problem::bad_request(
                 "Kinfold-Sent is more than an hour ahead of the cluster's time; send the time at \
                  which the first attempt was sent, or leave it out",
             ));
         }
-        Ok(Sent { number, first_us })
+        Ok(RetryInfo { attempt_number, first_sent_us })
     }
 
     /// Builds a write's deduplication identity from its idempotency `key`, or returns `None` if it
@@ -52,10 +52,10 @@ impl Sent {
         self,
         item: &ItemKey,
         key: Option<&[u8]>,
-        request: &[&[u8]],
-    ) -> Result<Option<Attempt>, Problem> {
+        fingerprint_parts: &[&[u8]],
+    ) -> Result<Option<RequestAttempt>, Problem> {
         let Some(key) = key else {
-            return match self.number {
+            return match self.attempt_number {
                 None | Some(1) => Ok(None),
                 Some(_) => Err(Problem::bad_request(
                     "Kinfold-Attempt says that this write was sent before, but no Idempotency-Key \
@@ -63,17 +63,17 @@ impl Sent {
                 )),
             };
         };
-        let [digest, ..] = hash(request);
-        let name = hash(&[item.as_bytes(), key]);
-        let mut name_bytes = [0; 16];
-        name_bytes[..8].copy_from_slice(&name[0].to_be_bytes());
-        name_bytes[8..].copy_from_slice(&name[1].to_be_bytes());
-        Ok(Some(Attempt {
-            name: Name(name_bytes),
+        let [digest, ..] = hash(fingerprint_parts);
+        let id_hash = hash(&[item.as_bytes(), key]);
+        let mut id_bytes = [0; 16];
+        id_bytes[..8].copy_from_slice(&id_hash[0].to_be_bytes());
+        id_bytes[8..].copy_from_slice(&id_hash[1].to_be_bytes());
+        Ok(Some(RequestAttempt {
+            request_id: StrictRequestId(id_bytes),
             digest,
             // Zero means that the client sent no `Kinfold-Sent`; the Raft group handles that case.
-            sent_us: self.first_us.unwrap_or_default(),
-            is_first: self.number == Some(1),
+            sent_us: self.first_sent_us.unwrap_or_default(),
+            is_first: self.attempt_number == Some(1),
         }))
     }
 }
@@ -86,17 +86,17 @@ fn hash(parts: &[&[u8]]) -> [u64; 2] {
         hash.update(part);
     }
     let hash = hash.finalize();
-    [0, 8].map(|at| {
+    [0, 8].map(|offset| {
         let mut number = [0; 8];
-        number.copy_from_slice(&hash[at..at + 8]);
+        number.copy_from_slice(&hash[offset..offset + 8]);
         u64::from_be_bytes(number)
     })
 }
 
-fn unreadable(name: &HeaderName, text: &str) -> Problem {
+fn invalid_header(name: &HeaderName, text: &str) -> Problem {
     Problem::bad_request(format_args!(
         "{name} is {:?}; {}",
-        path::shorten(text),
+        path::truncate(text),
         match *name == headers::ATTEMPT {
             true => "it counts the attempts of a write, from 1",
             false => "it is a time like 2027-01-31T12:00:00Z, or like the Date of an answer",
@@ -105,37 +105,37 @@ fn unreadable(name: &HeaderName, text: &str) -> Problem {
 }
 
 /// Parses a single-valued header. Returns `None` if it is absent.
-fn said<T>(
-    call: &Call<'_>,
+fn parse_header<T>(
+    request: &ApiRequest<'_>,
     name: &HeaderName,
-    read: impl Fn(&str) -> Option<T>,
+    parse: impl Fn(&str) -> Option<T>,
 ) -> Result<Option<T>, Problem> {
-    let Some(value) = headers::single(&call.parts.headers, name)? else {
+    let Some(value) = headers::get_single(&request.parts.headers, name)? else {
         return Ok(None);
     };
     let text = value.to_str().unwrap_or("?").trim();
-    let read = read(text).ok_or_else(|| unreadable(name, text))?;
-    Ok(Some(read))
+    let parse = parse(text).ok_or_else(|| invalid_header(name, text))?;
+    Ok(Some(parse))
 }
 
 /// Parses an HTTP date, an RFC 3339 timestamp or a Unix time into microseconds since the epoch. A
 /// number's unit (seconds, milliseconds or microseconds) is inferred from its magnitude.
-fn point(text: &str) -> Option<u64> {
+fn parse_timestamp(text: &str) -> Option<u64> {
     /// Unix times below this are seconds. It is far in the future as seconds, and long past as
     /// milliseconds.
-    const SECONDS: u64 = 100_000_000_000;
+    const MAX_EPOCH_SECONDS: u64 = 100_000_000_000;
     /// Unix times at or above this are microseconds.
-    const MILLISECONDS: u64 = 1_000 * SECONDS;
-    if let Some(number) = number(text) {
+    const MAX_EPOCH_MILLIS: u64 = 1_000 * MAX_EPOCH_SECONDS;
+    if let Some(number) = parse_u64(text) {
         return Some(match number {
-            0..SECONDS => number * 1_000_000,
-            SECONDS..MILLISECONDS => number * 1_000,
-            MILLISECONDS.. => number,
+            0..MAX_EPOCH_SECONDS => number * 1_000_000,
+            MAX_EPOCH_SECONDS..MAX_EPOCH_MILLIS => number * 1_000,
+            MAX_EPOCH_MILLIS.. => number,
         });
     }
     match OffsetDateTime::parse(text, &Rfc2822) {
         Ok(time) => u64::try_from(time.unix_timestamp_nanos() / 1_000).ok(),
-        Err(_) => expires::point(text),
+        Err(_) => expires::parse_timestamp(text),
     }
 }
 
@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_is_read_however_it_is_written() {
+    fn parses_all_timestamp_formats() {
         for text in [
             "Thu, 31 Dec 2026 12:00:00 GMT",
             "2026-12-31T12:00:00Z",
@@ -153,10 +153,10 @@ mod tests {
             "1798718400000",
             "1798718400000000",
         ] {
-            assert_eq!(point(text), Some(1_798_718_400_000_000), "{text}");
+            assert_eq!(parse_timestamp(text), Some(1_798_718_400_000_000), "{text}");
         }
         for text in ["", "now", "-1", "12:00"] {
-            assert_eq!(point(text), None, "{text}");
+            assert_eq!(parse_timestamp(text), None, "{text}");
         }
     }
 }

@@ -9,124 +9,127 @@ use hyper::HeaderMap;
 use hyper::header::{HeaderName, IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE};
 
 use super::super::etag::EntityTag;
-use super::super::headers::RequestHeaders;
-use super::super::problem::{Code, Problem};
-use super::super::{Call, path, token};
+use super::super::headers::HeaderFlags;
+use super::super::problem::{ErrorCode, Problem};
+use super::super::{ApiRequest, context_token, path};
 use crate::protocol::context::Context;
-use crate::protocol::groups::forms;
-pub use crate::protocol::groups::forms::context;
 use crate::protocol::id::ItemKey;
 use crate::protocol::strict::request::{Condition, Version};
+use crate::protocol::strict_tables::conversions;
+pub use crate::protocol::strict_tables::conversions::version_to_context;
 
 /// Converts a read's context to the condition that the item is unchanged since that read.
-fn of_context(seen: &Context) -> Result<Condition, Problem> {
-    let version = forms::version(seen);
-    if context(version) != *seen {
+fn condition_from_context(read_context: &Context) -> Result<Condition, Problem> {
+    let version = conversions::version_from_context(read_context);
+    if version_to_context(version) != *read_context {
         return Err(Problem::new(
-            Code::InvalidContext,
+            ErrorCode::InvalidContext,
             "the Kinfold-Context of this request does not come from a strict table; GET the item, \
              and send the one that comes with it",
         ));
     }
     Ok(match version {
-        Some(version) => Condition::Is(vec![version]),
+        Some(version) => Condition::VersionIn(vec![version]),
         None => Condition::Absent,
     })
 }
 
 /// Returns the conjunction of two conditions.
-fn both(one: Condition, other: Condition) -> Condition {
-    match (one, other) {
+fn intersect(first: Condition, other: Condition) -> Condition {
+    match (first, other) {
         (Condition::None, only) | (only, Condition::None) => only,
         (Condition::Absent, Condition::Absent) => Condition::Absent,
         // The conditions contradict each other, and an empty version list never matches.
-        (Condition::Absent, _) | (_, Condition::Absent) => Condition::Is(Vec::new()),
-        (Condition::Exists, there) | (there, Condition::Exists) => there,
-        (Condition::Is(mut versions), Condition::Is(others)) => {
+        (Condition::Absent, _) | (_, Condition::Absent) => Condition::VersionIn(Vec::new()),
+        (Condition::Exists, stricter) | (stricter, Condition::Exists) => stricter,
+        (Condition::VersionIn(mut versions), Condition::VersionIn(others)) => {
             versions.retain(|version| others.contains(version));
-            Condition::Is(versions)
+            Condition::VersionIn(versions)
         }
     }
 }
 
 /// The combined precondition of a write.
 #[derive(Clone, Debug)]
-pub struct Wish {
+pub struct Precondition {
     pub condition: Condition,
     /// Whether `If-Match` contains a weak ETag, which the error message then points out.
-    pub is_weak: bool,
+    pub has_weak_etag: bool,
 }
 
-impl Default for Wish {
+impl Default for Precondition {
     fn default() -> Self {
-        Wish { condition: Condition::None, is_weak: false }
+        Precondition { condition: Condition::None, has_weak_etag: false }
     }
 }
 
 /// A request's context and unparsed conditional headers. A list is empty if its header is absent.
 #[derive(Default)]
-pub struct Given<'a> {
-    pub seen: Option<Context>,
+pub struct RawPreconditions<'a> {
+    pub read_context: Option<Context>,
     pub if_match: Vec<&'a [u8]>,
     pub if_none_match: Vec<&'a [u8]>,
 }
 
-impl<'a> Given<'a> {
+impl<'a> RawPreconditions<'a> {
     /// Collects the preconditions from a request's headers.
-    pub fn of_request(call: &Call<'a>, key: &ItemKey) -> Result<Self, Problem> {
-        let parts = call.parts;
-        let (said, headers) = (call.said, &parts.headers);
-        let seen = token::of_request(said, headers, key)?;
-        if !said.has(RequestHeaders::PRECONDITION) {
-            return Ok(Given { seen, ..Given::default() });
+    pub fn from_request(request: &ApiRequest<'a>, key: &ItemKey) -> Result<Self, Problem> {
+        let parts = request.parts;
+        let (header_flags, headers) = (request.header_flags, &parts.headers);
+        let read_context = context_token::from_headers(header_flags, headers, key)?;
+        if !header_flags.has(HeaderFlags::PRECONDITION) {
+            return Ok(RawPreconditions { read_context, ..RawPreconditions::default() });
         }
-        refuse_dates(headers)?;
-        Ok(Given {
-            seen,
-            if_match: all(headers, &IF_MATCH),
-            if_none_match: all(headers, &IF_NONE_MATCH),
+        reject_if_unmodified_since(headers)?;
+        Ok(RawPreconditions {
+            read_context,
+            if_match: header_values(headers, &IF_MATCH),
+            if_none_match: header_values(headers, &IF_NONE_MATCH),
         })
     }
 }
 
 /// Returns all values of a header, in order.
-fn all<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Vec<&'a [u8]> {
+fn header_values<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Vec<&'a [u8]> {
     let values = headers.get_all(name).iter();
     values.map(|value| value.as_bytes()).collect()
 }
 
-impl Wish {
+impl Precondition {
     /// Parses and combines a write's preconditions for the item `key`.
-    pub fn new(given: &Given<'_>, key: &ItemKey) -> Result<Self, Problem> {
-        let seen = given.seen.as_ref().map(of_context).transpose()?;
-        let mut wish = Wish { condition: seen.unwrap_or(Condition::None), is_weak: false };
-        if let Some(matching) = Matching::new(&given.if_match, key)? {
-            wish.is_weak = matching.is_weak;
-            wish.condition = both(wish.condition, matching.condition());
+    pub fn new(raw: &RawPreconditions<'_>, key: &ItemKey) -> Result<Self, Problem> {
+        let read_context = raw.read_context.as_ref().map(condition_from_context).transpose()?;
+        let mut precondition = Precondition {
+            condition: read_context.unwrap_or(Condition::None),
+            has_weak_etag: false,
+        };
+        if let Some(if_match) = IfMatch::new(&raw.if_match, key)? {
+            precondition.has_weak_etag = if_match.has_weak_etag;
+            precondition.condition = intersect(precondition.condition, if_match.condition());
         }
-        if !given.if_none_match.is_empty() {
-            if Tag::all(&given.if_none_match) != [Tag::Any] {
+        if !raw.if_none_match.is_empty() {
+            if EtagToken::parse_list(&raw.if_none_match) != [EtagToken::Any] {
                 return Err(Problem::bad_request(
                     "If-None-Match of a write is *, without quotes: write only if there is no such \
                      item. To replace what you have read, send its ETag as If-Match",
                 ));
             }
-            wish.condition = both(wish.condition, Condition::Absent);
+            precondition.condition = intersect(precondition.condition, Condition::Absent);
         }
-        if let Condition::Is(versions) = &mut wish.condition {
+        if let Condition::VersionIn(versions) = &mut precondition.condition {
             versions.sort_unstable();
             versions.dedup();
         }
-        Ok(wish)
+        Ok(precondition)
     }
 
     /// Encodes the condition deterministically, for the write's idempotency fingerprint.
-    pub fn bytes(&self) -> Vec<u8> {
+    pub fn to_bytes(&self) -> Vec<u8> {
         match &self.condition {
             Condition::None => Vec::new(),
             Condition::Exists => b"exists".to_vec(),
             Condition::Absent => b"absent".to_vec(),
-            Condition::Is(versions) => {
+            Condition::VersionIn(versions) => {
                 let versions = versions.iter().flat_map(|version| version.0.to_be_bytes());
                 b"is".iter().copied().chain(versions).collect()
             }
@@ -135,73 +138,75 @@ impl Wish {
 }
 
 /// Parses the `If-Match` header of a read. Returns `None` if it is absent.
-pub fn of_read(call: &Call<'_>, key: &ItemKey) -> Result<Option<Matching>, Problem> {
-    if !call.said.has(RequestHeaders::PRECONDITION) {
+pub fn parse_if_match(request: &ApiRequest<'_>, key: &ItemKey) -> Result<Option<IfMatch>, Problem> {
+    if !request.header_flags.has(HeaderFlags::PRECONDITION) {
         return Ok(None);
     }
-    refuse_dates(&call.parts.headers)?;
-    Matching::new(&all(&call.parts.headers, &IF_MATCH), key)
+    reject_if_unmodified_since(&request.parts.headers)?;
+    IfMatch::new(&header_values(&request.parts.headers, &IF_MATCH), key)
 }
 
 /// A parsed `If-Match` header.
 #[derive(Debug, Default)]
-pub struct Matching {
-    is_any: bool,
-    pub is_weak: bool,
+pub struct IfMatch {
+    is_wildcard: bool,
+    pub has_weak_etag: bool,
     versions: Vec<Version>,
 }
 
-impl Matching {
+impl IfMatch {
     /// Parses `If-Match` header values. Returns `None` if there are none.
     fn new(values: &[&[u8]], key: &ItemKey) -> Result<Option<Self>, Problem> {
         if values.is_empty() {
             return Ok(None);
         }
-        let mut matching = Matching::default();
-        let tags = Tag::all(values);
-        if tags.is_empty() {
+        let mut if_match = IfMatch::default();
+        let etags = EtagToken::parse_list(values);
+        if etags.is_empty() {
             return Err(Problem::bad_request(
                 "If-Match is empty; it has the ETag of an answer, or *",
             ));
         }
-        for tag in tags {
-            match tag {
-                Tag::Any => matching.is_any = true,
-                Tag::Weak => matching.is_weak = true,
+        for etag in etags {
+            match etag {
+                EtagToken::Any => if_match.is_wildcard = true,
+                EtagToken::Weak => if_match.has_weak_etag = true,
                 // An ETag from another item or server is valid but never matches.
-                Tag::Strong(tag) => matching.versions.extend(EntityTag::version_in(key, tag)),
+                EtagToken::Strong(etag) => {
+                    if_match.versions.extend(EntityTag::parse_version(key, etag))
+                }
                 // Accept an unquoted ETag, because command-line shells often strip the quotes.
-                Tag::Bare(text) => match EntityTag::version_in(key, text) {
-                    Some(version) => matching.versions.push(version),
+                EtagToken::Unquoted(text) => match EntityTag::parse_version(key, text) {
+                    Some(version) => if_match.versions.push(version),
                     None => {
                         let text = String::from_utf8_lossy(text);
                         return Err(Problem::bad_request(format_args!(
                             "If-Match has {:?}, which is no entity tag; send the ETag of an answer, \
                              with its quotes",
-                            path::shorten(&text)
+                            path::truncate(&text)
                         )));
                     }
                 },
             }
         }
-        Ok(Some(matching))
+        Ok(Some(if_match))
     }
 
     fn condition(self) -> Condition {
-        match self.is_any {
+        match self.is_wildcard {
             true => Condition::Exists,
-            false => Condition::Is(self.versions),
+            false => Condition::VersionIn(self.versions),
         }
     }
 
     /// Returns true if an item with this version satisfies the header.
-    pub fn has(&self, version: Version) -> bool {
-        self.is_any || self.versions.contains(&version)
+    pub fn matches(&self, version: Version) -> bool {
+        self.is_wildcard || self.versions.contains(&version)
     }
 }
 
 /// Rejects `If-Unmodified-Since`, whose one-second resolution cannot distinguish writes.
-fn refuse_dates(headers: &HeaderMap) -> Result<(), Problem> {
+fn reject_if_unmodified_since(headers: &HeaderMap) -> Result<(), Problem> {
     match headers.contains_key(IF_UNMODIFIED_SINCE) {
         false => Ok(()),
         true => Err(Problem::bad_request(
@@ -213,49 +218,49 @@ fn refuse_dates(headers: &HeaderMap) -> Result<(), Problem> {
 
 /// One element of an `If-Match` or `If-None-Match` list.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Tag<'a> {
+enum EtagToken<'a> {
     Any,
     Weak,
     /// A strong ETag, including its quotes.
     Strong(&'a [u8]),
     /// A value without quotes, which may be an ETag whose quotes were stripped.
-    Bare(&'a [u8]),
+    Unquoted(&'a [u8]),
 }
 
-impl<'a> Tag<'a> {
-    fn all(values: &[&'a [u8]]) -> Vec<Self> {
-        let mut tags = Vec::new();
+impl<'a> EtagToken<'a> {
+    fn parse_list(values: &[&'a [u8]]) -> Vec<Self> {
+        let mut etags = Vec::new();
         for mut rest in values.iter().copied() {
-            while let Some((tag, after)) = Self::first(rest) {
-                tags.push(tag);
+            while let Some((etag, after)) = Self::parse_next(rest) {
+                etags.push(etag);
                 rest = after;
             }
         }
-        tags
+        etags
     }
 
     /// Parses the first list element and returns it with the remaining input, or `None` at the end.
     /// Quoted ETags may contain commas.
-    fn first(text: &'a [u8]) -> Option<(Self, &'a [u8])> {
-        let begin = text.iter().position(|byte| !matches!(byte, b' ' | b'\t' | b','))?;
-        let text = &text[begin..];
+    fn parse_next(text: &'a [u8]) -> Option<(Self, &'a [u8])> {
+        let start = text.iter().position(|byte| !matches!(byte, b' ' | b'\t' | b','))?;
+        let text = &text[start..];
         let (is_weak, quoted) = match text.strip_prefix(b"W/") {
             Some(rest) if rest.starts_with(b"\"") => (true, rest),
             _ => (false, text),
         };
         let closing = quoted.iter().skip(1).position(|byte| *byte == b'"');
         if let (b'"', Some(closing)) = (quoted[0], closing) {
-            let (tag, rest) = quoted.split_at(closing + 2);
-            let tag = if is_weak { Tag::Weak } else { Tag::Strong(tag) };
-            return Some((tag, rest));
+            let (etag, rest) = quoted.split_at(closing + 2);
+            let etag = if is_weak { EtagToken::Weak } else { EtagToken::Strong(etag) };
+            return Some((etag, rest));
         }
         let end = text.iter().position(|byte| *byte == b',');
-        let (bare, rest) = text.split_at(end.unwrap_or(text.len()));
-        let tag = match bare.trim_ascii() {
-            b"*" => Tag::Any,
-            bare => Tag::Bare(bare),
+        let (unquoted, rest) = text.split_at(end.unwrap_or(text.len()));
+        let etag = match unquoted.trim_ascii() {
+            b"*" => EtagToken::Any,
+            unquoted => EtagToken::Unquoted(unquoted),
         };
-        Some((tag, rest))
+        Some((etag, rest))
     }
 }
 
@@ -266,62 +271,68 @@ mod tests {
     use crate::protocol::id::{NodeId, TableId};
 
     #[test]
-    fn tags_are_told_apart_as_they_are_written() {
-        let tags = |values: &[&'static str]| {
+    fn parses_strong_weak_unquoted_and_wildcard_etags() {
+        let etags = |values: &[&'static str]| {
             let values: Vec<&[u8]> = values.iter().map(|value| value.as_bytes()).collect();
-            Tag::all(&values)
+            EtagToken::parse_list(&values)
         };
-        let expected =
-            [Tag::Strong(b"\"a,b\""), Tag::Weak, Tag::Bare(b"d"), Tag::Any, Tag::Strong(b"\"\"")];
-        assert_eq!(tags(&["\"a,b\" , W/\"c\",d", "*", ",, \"\""]), expected);
-        assert!(tags(&["", " , "]).is_empty());
-        assert_eq!(tags(&["\"open"]), [Tag::Bare(b"\"open")]);
+        let expected = [
+            EtagToken::Strong(b"\"a,b\""),
+            EtagToken::Weak,
+            EtagToken::Unquoted(b"d"),
+            EtagToken::Any,
+            EtagToken::Strong(b"\"\""),
+        ];
+        assert_eq!(etags(&["\"a,b\" , W/\"c\",d", "*", ",, \"\""]), expected);
+        assert!(etags(&["", " , "]).is_empty());
+        assert_eq!(etags(&["\"open"]), [EtagToken::Unquoted(b"\"open")]);
     }
 
     #[test]
-    fn a_tag_counts_for_its_item_only() {
+    fn etag_matches_only_its_own_item() {
         let key = |name: &[u8]| ItemKey::new(TableId(1), name, None);
-        let tag = EntityTag::of_version(&key(b"a"), Version(1 << 52));
-        let text = tag.as_str().as_bytes();
+        let etag = EntityTag::for_version(&key(b"a"), Version(1 << 52));
+        let text = etag.as_str().as_bytes();
         let version = Some(Version(1 << 52));
-        assert_eq!(EntityTag::version_in(&key(b"a"), text), version);
-        assert_eq!(EntityTag::version_in(&key(b"a"), &text[1..33]), version);
-        assert_eq!(EntityTag::version_in(&key(b"b"), text), None);
+        assert_eq!(EntityTag::parse_version(&key(b"a"), text), version);
+        assert_eq!(EntityTag::parse_version(&key(b"a"), &text[1..33]), version);
+        assert_eq!(EntityTag::parse_version(&key(b"b"), text), None);
         for other in [&b"\"\""[..], b"", b"\"1\"", &text[1..], &text[..32], "é".as_bytes()] {
-            assert_eq!(EntityTag::version_in(&key(b"a"), other), None);
+            assert_eq!(EntityTag::parse_version(&key(b"a"), other), None);
         }
     }
 
     #[test]
-    fn what_was_read_is_what_may_be_replaced() {
+    fn read_context_becomes_version_condition() {
         for (version, condition) in [
             (None, Condition::Absent),
-            (Some(Version(1)), Condition::Is(vec![Version(1)])),
-            (Some(Version(77)), Condition::Is(vec![Version(77)])),
+            (Some(Version(1)), Condition::VersionIn(vec![Version(1)])),
+            (Some(Version(77)), Condition::VersionIn(vec![Version(77)])),
         ] {
-            assert_eq!(of_context(&context(version)).ok(), Some(condition));
+            assert_eq!(condition_from_context(&version_to_context(version)).ok(), Some(condition));
         }
-        let mut other = context(Some(Version(77)));
+        let mut other = version_to_context(Some(Version(77)));
         let actor = Actor { node: NodeId(7), epoch: Epoch(7) };
         other.add(Dot { actor, counter: 1 }, 7);
-        assert!(of_context(&other).is_err());
+        assert!(condition_from_context(&other).is_err());
     }
 
     #[test]
     fn all_conditions_must_hold() {
-        let is =
-            |versions: &[u64]| Condition::Is(versions.iter().map(|one| Version(*one)).collect());
-        let never = || is(&[]);
-        for (one, other, both_hold) in [
+        let version_in = |versions: &[u64]| {
+            Condition::VersionIn(versions.iter().map(|first| Version(*first)).collect())
+        };
+        let never = || version_in(&[]);
+        for (first, other, expected) in [
             (Condition::None, Condition::Absent, Condition::Absent),
             (Condition::Exists, Condition::None, Condition::Exists),
-            (Condition::Exists, is(&[1]), is(&[1])),
-            (is(&[1, 2]), is(&[2, 3]), is(&[2])),
+            (Condition::Exists, version_in(&[1]), version_in(&[1])),
+            (version_in(&[1, 2]), version_in(&[2, 3]), version_in(&[2])),
             (Condition::Absent, Condition::Exists, never()),
-            (is(&[1]), Condition::Absent, never()),
+            (version_in(&[1]), Condition::Absent, never()),
         ] {
-            assert_eq!(both(one.clone(), other.clone()), both_hold);
-            assert_eq!(both(other, one), both_hold);
+            assert_eq!(intersect(first.clone(), other.clone()), expected);
+            assert_eq!(intersect(other, first), expected);
         }
     }
 }

@@ -8,54 +8,58 @@
 use hyper::{Response, StatusCode};
 use serde_json::{Value, json};
 
-use super::super::explain::{Names, value_as_json};
-use super::super::items::{Target, absent};
+use super::super::explain::{NodeNames, value_as_json};
+use super::super::items::{ItemTarget, not_found};
 use super::super::problem::Problem;
-use super::super::siblings::{end, rfc3339};
-use super::super::{Body, etag::EntityTag, json as answer, token};
+use super::super::siblings::{format_expiry, rfc3339};
+use super::super::{Body, context_token, etag::EntityTag, json as json_response};
 use crate::node::Node;
-use crate::protocol::groups::forms::context;
 use crate::protocol::strict::request::{Item, Response as NodeResponse};
+use crate::protocol::strict_tables::conversions::version_to_context;
 
 /// Builds the JSON response for an explained read.
-pub fn represent(service: &Node, target: &Target<'_>, told: NodeResponse) -> Response<Body> {
-    let names = Names::of_cluster(service);
+pub fn explanation_response(
+    service: &Node,
+    target: &ItemTarget<'_>,
+    result: NodeResponse,
+) -> Response<Body> {
+    let names = NodeNames::from_cluster(service);
     let partition = service.partition(&target.table.name, &target.partition_key);
-    let leader = service.strict_leader(partition).map(|node| names.of(node));
-    let (copies, _) = service.strict_copies();
+    let leader = service.strict_leader(partition).map(|node| names.name_of(node));
+    let (replica_count, _) = service.strict_replica_counts();
     let ring = service.ring_view(&target.table.name, &target.partition_key);
     let nodes = ring.into_iter().flat_map(|ring| ring.preference);
-    let nodes = nodes.take(copies as usize).map(|place| place.node.to_string());
+    let nodes = nodes.take(replica_count as usize).map(|replica| replica.node.to_string());
     let nodes: Vec<String> = nodes.collect();
-    let (item, problem) = match told {
+    let (item, problem) = match result {
         NodeResponse::Item(Some(item)) => (Some(item), None),
-        NodeResponse::Refused(refusal) => (None, Some(Problem::from(refusal))),
-        _ => (None, Some(absent())),
+        NodeResponse::Rejected(rejection) => (None, Some(Problem::from(rejection))),
+        _ => (None, Some(not_found())),
     };
-    let refusal = problem.map(|problem| problem.document()).unwrap_or_default();
-    let is_refused = refusal["code"] != "not_found" && !refusal.is_null();
-    let answered = leader.as_deref().filter(|_| !is_refused);
+    let rejection = problem.map(|problem| problem.to_json()).unwrap_or_default();
+    let is_rejected = rejection["code"] != "not_found" && !rejection.is_null();
+    let responder = leader.as_deref().filter(|_| !is_rejected);
     let mut document = json!({
         "table": target.table.name.as_ref(),
-        "status": if item.is_some() { json!(200) } else { refusal["status"].clone() },
-        "code": refusal["code"],
-        "detail": refusal["detail"],
+        "status": if item.is_some() { json!(200) } else { rejection["status"].clone() },
+        "code": rejection["code"],
+        "detail": rejection["detail"],
         "outcome": match &item {
             Some(_) => "value",
-            None if is_refused => "refused",
+            None if is_rejected => "refused",
             None => "absent",
         },
-        "story": story(&nodes, leader.as_deref(), item.as_ref(), &refusal),
+        "story": summarize(&nodes, leader.as_deref(), item.as_ref(), &rejection),
         "leader": leader,
         "value": null, "value_base64": false, "content_type": null,
-        "context": token::of_read(&target.key, &context(item.as_ref().map(|item| item.version))),
+        "context": context_token::encode_for_read(&target.key, &version_to_context(item.as_ref().map(|item| item.version))),
         "siblings": [],
-        "replicas": replicas(&nodes, answered, item.as_ref()),
+        "replicas": replicas_to_json(&nodes, responder, item.as_ref()),
         "reconciler": target.table.module.as_ref().map(|module| json!({
             "name": target.table.definition.reconciler.as_deref(),
             "digest": module.digest.to_string(),
         })),
-        "reason": refusal["detail"].as_str().filter(|_| is_refused),
+        "reason": rejection["detail"].as_str().filter(|_| is_rejected),
         "limit": null, "fuel": null, "time_us": null,
     });
     if let Some(item) = &item {
@@ -64,51 +68,57 @@ pub fn represent(service: &Node, target: &Target<'_>, told: NodeResponse) -> Res
         document["value_base64"] = is_base64.into();
         document["content_type"] = json!(&*item.content_type);
         document["version"] = item.version.0.into();
-        document["etag"] = json!(EntityTag::of_version(&target.key, item.version).as_str());
+        document["etag"] = json!(EntityTag::for_version(&target.key, item.version).as_str());
     }
-    answer(StatusCode::OK, &document)
+    json_response(StatusCode::OK, &document)
 }
 
 /// Lists the item's replicas, with the item version for the one that served the read.
-fn replicas(nodes: &[String], answered: Option<&str>, item: Option<&Item>) -> Vec<Value> {
-    let holds = item.map(|item| format!("version {}", item.version.0));
+fn replicas_to_json(nodes: &[String], responder: Option<&str>, item: Option<&Item>) -> Vec<Value> {
+    let version_label = item.map(|item| format!("version {}", item.version.0));
     let replica = |node: &String| {
-        let has_told = answered == Some(node);
+        let responded = responder == Some(node);
         json!({
             "node": node,
             "primary": true,
-            "answered": has_told,
-            "saw": match (has_told, item) {
+            "answered": responded,
+            "saw": match (responded, item) {
                 (false, _) => "silent",
                 (true, Some(_)) => "state",
                 (true, None) => "nothing",
             },
             "state": null,
-            "siblings": has_told.then(|| holds.iter().collect::<Vec<_>>()),
+            "siblings": responded.then(|| version_label.iter().collect::<Vec<_>>()),
         })
     };
     nodes.iter().map(replica).collect()
 }
 
 /// Summarizes the read in human-readable text.
-fn story(nodes: &[String], leader: Option<&str>, item: Option<&Item>, refusal: &Value) -> String {
-    let who = nodes.join(", ");
-    if item.is_none() && refusal["code"] != "not_found" {
-        let why = refusal["detail"].as_str().unwrap_or("nobody says why");
-        return format!("The item is on {who}, of which a majority decides: {why}.");
+fn summarize(
+    nodes: &[String],
+    leader: Option<&str>,
+    item: Option<&Item>,
+    rejection: &Value,
+) -> String {
+    let node_list = nodes.join(", ");
+    if item.is_none() && rejection["code"] != "not_found" {
+        let reason = rejection["detail"].as_str().unwrap_or("nobody says why");
+        return format!("The item is on {node_list}, of which a majority decides: {reason}.");
     }
-    let led = match leader {
+    let leader_text = match leader {
         Some(leader) => format!("{leader} leads them, and a majority has confirmed that"),
         None => "their leader has answered, and a majority has confirmed that it leads".to_owned(),
     };
-    let is = match item {
+    let item_text = match item {
         None => "there is no such item".to_owned(),
         Some(item) => {
-            let ends = item.ends_us.and_then(end);
-            let ends = ends.map_or_else(String::new, |ends| format!(", and ends at {ends}"));
-            let written = rfc3339(item.written_us);
-            format!("it has version {}, was written at {written}{ends}", item.version.0)
+            let expiry = item.expires_at_us.and_then(format_expiry);
+            let expiry =
+                expiry.map_or_else(String::new, |expiry| format!(", and ends at {expiry}"));
+            let written_at = rfc3339(item.written_us);
+            format!("it has version {}, was written at {written_at}{expiry}", item.version.0)
         }
     };
-    format!("The item is on {who}. {led}: {is}.")
+    format!("The item is on {node_list}. {leader_text}: {item_text}.")
 }

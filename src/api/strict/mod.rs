@@ -7,11 +7,11 @@
 //! carries the context of an earlier read is a compare-and-swap: it replaces exactly the version
 //! read, or fails.
 
-mod answer;
 pub mod attempt;
 pub mod condition;
 mod explain;
-mod restoring;
+mod import;
+mod response;
 pub mod writes;
 
 use std::sync::Arc;
@@ -21,73 +21,82 @@ use bytes::Bytes;
 use hyper::header::IF_NONE_MATCH;
 use hyper::{Method, StatusCode};
 
-pub use self::answer::{in_batch, without_view};
-use self::condition::Matching;
-pub use self::restoring::restore;
-use self::writes::Said;
-use super::access::shares::{Share, usage};
-use super::gate::Pass;
-use super::items::{Target, prefers_representation, refuse_partial_content};
-use super::problem::{Code, Problem};
-use super::query::{DEFAULT_TIMEOUT_MS, Query, Quorum};
-use super::{Answer, Call, changes, document, expires, headers, path, taking};
+use self::condition::IfMatch;
+pub use self::import::restore;
+pub use self::response::{to_batch_item, without_view};
+use self::writes::WriteOptions;
+use super::access::rate_limits::{RateLimitScope, usage};
+use super::items::{ItemTarget, prefers_representation, reject_partial_content};
+use super::limiter::RequestPermit;
+use super::problem::{ErrorCode, Problem};
+use super::query::{DEFAULT_TIMEOUT_MS, Query, QuorumOptions};
+use super::{ApiRequest, ApiResult, change_feed, expires, headers, json_body, path, write_checks};
 use crate::clock::Stopwatch;
 use crate::node::Node;
 use crate::protocol::catalog::TableDefinition;
-use crate::protocol::groups::StrictItem;
-use crate::protocol::strict::request::{Ask, Attempt, Response as NodeResponse};
+use crate::protocol::strict::request::{RequestAttempt, RequestKind, Response as NodeResponse};
+use crate::protocol::strict_tables::StrictItemRequest;
 
 /// The only accepted value of each quorum parameter, because strict tables always use a majority.
-const QUORUM: [(&str, &str); 3] = [("r", "quorum"), ("w", "quorum"), ("quorum", "strict")];
+const FIXED_QUORUM_PARAMS: [(&str, &str); 3] =
+    [("r", "quorum"), ("w", "quorum"), ("quorum", "strict")];
 
 /// Handles a request for one item in a strict table. Each method's future is boxed separately, so
 /// that a request allocates only what it needs.
 pub async fn handle(
-    service: &Node,
-    target: &Target<'_>,
-    call: &mut Call<'_>,
-    pass: &mut Pass<'_>,
-) -> Answer {
-    if target.operations {
-        return Box::pin(operate(service, target, call, pass)).await;
+    node: &Node,
+    target: &ItemTarget<'_>,
+    request: &mut ApiRequest<'_>,
+    permit: &mut RequestPermit<'_>,
+) -> ApiResult {
+    if target.is_operation {
+        return Box::pin(apply_operation(node, target, request, permit)).await;
     }
-    match call.parts.method {
-        Method::GET | Method::HEAD => Box::pin(read(service, target, call, pass)).await,
-        Method::PUT => Box::pin(put(service, target, call, pass)).await,
-        Method::DELETE => Box::pin(delete(service, target, call)).await,
+    match request.parts.method {
+        Method::GET | Method::HEAD => {
+            Box::pin(rate_limited_get(node, target, request, permit)).await
+        }
+        Method::PUT => Box::pin(put(node, target, request, permit)).await,
+        Method::DELETE => Box::pin(delete(node, target, request)).await,
         _ => Err(Problem::method_not_allowed(
-            taking::methods(&target.table),
+            write_checks::allowed_methods(&target.table),
             "an item takes GET, HEAD, PUT and DELETE",
         )),
     }
 }
 
-async fn read(service: &Node, target: &Target<'_>, call: &Call<'_>, pass: &mut Pass<'_>) -> Answer {
-    let share = Share::of(call.caller, &target.table);
-    share.admit(service, usage::READ)?;
-    let answer = get(service, target, call, pass).await?;
-    share.charge(service, usage::of_answer(&answer));
-    Ok(answer)
+async fn rate_limited_get(
+    node: &Node,
+    target: &ItemTarget<'_>,
+    request: &ApiRequest<'_>,
+    permit: &mut RequestPermit<'_>,
+) -> ApiResult {
+    let rate_limits = RateLimitScope::new(request.caller, &target.table);
+    rate_limits.admit(node, usage::SINGLE_READ)?;
+    let response = get(node, target, request, permit).await?;
+    rate_limits.charge(node, usage::for_response(&response));
+    Ok(response)
 }
 
 /// Rejects quorum parameters that request anything other than a strict majority.
 pub fn check_quorum<'a>(get: impl Fn(&str) -> Option<&'a str>) -> Result<(), Problem> {
-    let other = |(name, so): &(&str, &str)| get(name).is_some_and(|given| given != *so);
-    match QUORUM.iter().find(|one| other(one)) {
+    let conflicts =
+        |(name, required): &(&str, &str)| get(name).is_some_and(|value| value != *required);
+    match FIXED_QUORUM_PARAMS.iter().find(|param| conflicts(param)) {
         None => Ok(()),
-        Some((name, so)) => Err(Problem::new(
-            Code::InvalidQuorum,
+        Some((name, required)) => Err(Problem::new(
+            ErrorCode::InvalidQuorum,
             format_args!(
                 "{name} is {:?}, but in a strict table a majority of the item's nodes decides, \
-                 which is {name}={so}; leave it out",
-                path::shorten(get(name).unwrap_or_default())
+                 which is {name}={required}; leave it out",
+                path::truncate(get(name).unwrap_or_default())
             ),
         )),
     }
 }
 
 /// Rejects `siblings=true`, because strict items have no siblings.
-fn refuse_siblings(query: &Query) -> Result<(), Problem> {
+fn reject_siblings(query: &Query) -> Result<(), Problem> {
     match query.flag("siblings")? {
         false => Ok(()),
         true => Err(Problem::bad_request(
@@ -97,167 +106,179 @@ fn refuse_siblings(query: &Query) -> Result<(), Problem> {
 }
 
 /// Parses the quorum options of a strict table scan, where only the timeout is configurable.
-pub fn quorum_of_list(query: &Query, table: &TableDefinition) -> Result<Quorum, Problem> {
+pub fn scan_quorum(query: &Query, table: &TableDefinition) -> Result<QuorumOptions, Problem> {
     check_quorum(|name| query.get(name))?;
-    refuse_siblings(query)?;
-    quorum_of_upkeep(query, table)
+    reject_siblings(query)?;
+    backup_quorum(query, table)
 }
 
 /// Parses the timeout of a backup or restore request. Quorum parameters are ignored, because
 /// backups send them for all table types.
-pub fn quorum_of_upkeep(query: &Query, table: &TableDefinition) -> Result<Quorum, Problem> {
-    Quorum::said(|_| None, query.timeout_ms(DEFAULT_TIMEOUT_MS)?, table)
+pub fn backup_quorum(query: &Query, table: &TableDefinition) -> Result<QuorumOptions, Problem> {
+    QuorumOptions::from_params(|_| None, query.timeout_ms(DEFAULT_TIMEOUT_MS)?, table)
 }
 
 /// Submits a request for the target item to the node.
-fn ask(
-    service: &Node,
-    target: &Target<'_>,
-    ask: Ask,
-    attempt: Option<Attempt>,
+fn submit(
+    node: &Node,
+    target: &ItemTarget<'_>,
+    kind: RequestKind,
+    attempt: Option<RequestAttempt>,
     timeout_ms: u64,
 ) -> impl Future<Output = NodeResponse> + use<> {
-    let partition = service.partition(&target.table.name, &target.partition_key);
-    let item = StrictItem { partition, key: target.key.clone(), ask, attempt, timeout_ms };
-    service.strict(item)
+    let partition = node.partition(&target.table.name, &target.partition_key);
+    let item = StrictItemRequest { partition, key: target.key.clone(), kind, attempt, timeout_ms };
+    node.execute_strict(item)
 }
 
-async fn get(service: &Node, target: &Target<'_>, call: &Call<'_>, pass: &mut Pass<'_>) -> Answer {
-    let known = ["r", "w", "quorum", "timeout_ms", "stale", "siblings", "explain", "wait"];
-    let query = Query::parse(call.parts.uri.query(), &known)?;
+async fn get(
+    node: &Node,
+    target: &ItemTarget<'_>,
+    request: &ApiRequest<'_>,
+    permit: &mut RequestPermit<'_>,
+) -> ApiResult {
+    let allowed_params = ["r", "w", "quorum", "timeout_ms", "stale", "siblings", "explain", "wait"];
+    let query = Query::parse(request.parts.uri.query(), &allowed_params)?;
     check_quorum(|name| query.get(name))?;
-    refuse_siblings(&query)?;
-    let explains = query.flag("explain")?;
-    let wanted = condition::of_read(call, &target.key)?;
+    reject_siblings(&query)?;
+    let is_explain = query.flag("explain")?;
+    let if_match = condition::parse_if_match(request, &target.key)?;
     let is_stale = query.flag("stale")?;
-    if is_stale && explains {
+    if is_stale && is_explain {
         return Err(Problem::bad_request(
             "explain=true says what the item's nodes agree on, and stale=true asks one of them alone; \
              leave one of them out",
         ));
     }
-    let how = if is_stale { Ask::GetStale } else { Ask::Get };
+    let read_kind = if is_stale { RequestKind::GetStale } else { RequestKind::Get };
     let timeout_ms = query.timeout_ms(DEFAULT_TIMEOUT_MS)?;
-    let wait_ms = changes::wait_ms(&query)?;
+    let wait_ms = change_feed::parse_wait_ms(&query)?;
     if wait_ms > 0 {
-        if is_stale || explains || !call.parts.headers.contains_key(IF_NONE_MATCH) {
+        if is_stale || is_explain || !request.parts.headers.contains_key(IF_NONE_MATCH) {
             return Err(Problem::bad_request(
                 "wait goes with If-None-Match, the ETag that you have: the answer comes when the \
                  item is another one. It goes neither with stale=true nor with explain=true",
             ));
         }
         // Box the long poll, so that it does not enlarge the future of plain reads.
-        let waiting = wait(service, target, call, pass, &wanted, (wait_ms, timeout_ms));
-        return Box::pin(waiting).await;
+        let poll = long_poll(node, target, request, permit, &if_match, (wait_ms, timeout_ms));
+        return Box::pin(poll).await;
     }
-    let told = ask(service, target, how, None, timeout_ms).await;
-    match explains {
-        true => Ok(explain::represent(service, target, told)),
-        false => answer::to_read(target, call, &wanted, told),
+    let result = submit(node, target, read_kind, None, timeout_ms).await;
+    match is_explain {
+        true => Ok(explain::explanation_response(node, target, result)),
+        false => response::for_read(target, request, &if_match, result),
     }
 }
 
 /// Long-polls an item: responds once it no longer matches `If-None-Match`, or with 304 after
 /// `wait_ms`.
-async fn wait(
-    service: &Node,
-    target: &Target<'_>,
-    call: &Call<'_>,
-    pass: &mut Pass<'_>,
-    wanted: &Option<Matching>,
+async fn long_poll(
+    node: &Node,
+    target: &ItemTarget<'_>,
+    request: &ApiRequest<'_>,
+    permit: &mut RequestPermit<'_>,
+    if_match: &Option<IfMatch>,
     (wait_ms, timeout_ms): (u64, u64),
-) -> Answer {
-    let begun = Stopwatch::start();
-    let partition = service.partition(&target.table.name, &target.partition_key);
-    let watch = service.watch(partition, &target.key);
+) -> ApiResult {
+    let stopwatch = Stopwatch::start();
+    let partition = node.partition(&target.table.name, &target.partition_key);
+    let watch = node.watch(partition, &target.key);
     let mut unchanged = None;
     loop {
-        let change = watch.next();
-        let told = ask(service, target, Ask::Get, None, timeout_ms).await;
-        let is_refused = matches!(told, NodeResponse::Refused(_));
-        let answer = answer::to_read(target, call, wanted, told);
-        if let (true, Some(unchanged)) = (is_refused, unchanged.take()) {
+        let change = watch.next_change();
+        let result = submit(node, target, RequestKind::Get, None, timeout_ms).await;
+        let is_rejected = matches!(result, NodeResponse::Rejected(_));
+        let response = response::for_read(target, request, if_match, result);
+        if let (true, Some(unchanged)) = (is_rejected, unchanged.take()) {
             // The reread failed, so return the previous 304. The client will poll again, possibly
             // on another node.
             return Ok(unchanged);
         }
-        let answer = answer?;
-        let left_ms = wait_ms.saturating_sub(begun.elapsed_ms());
-        if answer.status() != StatusCode::NOT_MODIFIED || left_ms == 0 {
-            return Ok(answer);
+        let response = response?;
+        let remaining_ms = wait_ms.saturating_sub(stopwatch.elapsed_ms());
+        if response.status() != StatusCode::NOT_MODIFIED || remaining_ms == 0 {
+            return Ok(response);
         }
-        unchanged = Some(answer);
-        let patience = watch.look.min(Duration::from_millis(left_ms));
-        pass.rest();
+        unchanged = Some(response);
+        let max_wait = watch.poll_interval.min(Duration::from_millis(remaining_ms));
+        permit.suspend();
         // Reread the item after either a change notification or a timeout.
-        let _ = tokio::time::timeout(patience, change).await;
-        pass.go_on();
+        let _ = tokio::time::timeout(max_wait, change).await;
+        permit.resume();
     }
 }
 
 /// Parses a write's query parameters and timeout. `expires` is accepted only if `allow_expiry` is
 /// set.
-fn parameters(call: &Call<'_>, ends: bool) -> Result<(Query, u64), Problem> {
-    const KNOWN: [&str; 5] = [expires::EXPIRES, "r", "w", "quorum", "timeout_ms"];
-    let query = Query::parse(call.parts.uri.query(), &KNOWN[usize::from(!ends)..])?;
+fn parse_write_params(
+    request: &ApiRequest<'_>,
+    allow_expiry: bool,
+) -> Result<(Query, u64), Problem> {
+    const WRITE_PARAMS: [&str; 5] = [expires::EXPIRES_PARAM, "r", "w", "quorum", "timeout_ms"];
+    let query =
+        Query::parse(request.parts.uri.query(), &WRITE_PARAMS[usize::from(!allow_expiry)..])?;
     check_quorum(|name| query.get(name))?;
     let timeout_ms = query.timeout_ms(DEFAULT_TIMEOUT_MS)?;
     Ok((query, timeout_ms))
 }
 
 async fn put(
-    service: &Node,
-    target: &Target<'_>,
-    call: &mut Call<'_>,
-    pass: &mut Pass<'_>,
-) -> Answer {
-    let (query, timeout_ms) = parameters(call, true)?;
-    let expires = expires::of_write(service, &query, &call.parts.headers)?;
-    let written = Said::of_request(service, call, &target.key, expires)?;
-    let (parts, said) = (call.parts, call.said);
-    taking::values(&target.table)?;
+    node: &Node,
+    target: &ItemTarget<'_>,
+    request: &mut ApiRequest<'_>,
+    permit: &mut RequestPermit<'_>,
+) -> ApiResult {
+    let (query, timeout_ms) = parse_write_params(request, true)?;
+    let expires = expires::from_request(node, &query, &request.parts.headers)?;
+    let options = WriteOptions::from_request(node, request, &target.key, expires)?;
+    let (parts, header_flags) = (request.parts, request.header_flags);
+    write_checks::ensure_accepts_values(&target.table)?;
     let content_type: Arc<str> =
         headers::request_content_type(&parts.headers)?.unwrap_or(headers::OCTET_STREAM).into();
-    refuse_partial_content(said, &parts.headers)?;
-    pass.admit_body(call.body.expected_bytes(target.limit_bytes()))?;
-    let value = Box::pin(call.body.read(target.limit_bytes())).await?;
-    Share::of(call.caller, &target.table).admit(service, usage::of_write(value.len()))?;
-    let shown = shows(target, call).then(|| (value.clone(), content_type.clone()));
-    let write = written.put(&target.table, &target.key, value, content_type)?;
-    let told = ask(service, target, write.ask, write.attempt, timeout_ms).await;
-    answer::to_write(target, call, &write.wish, shown, told)
+    reject_partial_content(header_flags, &parts.headers)?;
+    permit.reserve_body(request.body.expected_bytes(target.max_body_bytes()))?;
+    let value = Box::pin(request.body.read(target.max_body_bytes())).await?;
+    RateLimitScope::new(request.caller, &target.table)
+        .admit(node, usage::for_write(value.len()))?;
+    let echoed_value =
+        should_return_item(target, request).then(|| (value.clone(), content_type.clone()));
+    let write = options.put(&target.table, &target.key, value, content_type)?;
+    let result = submit(node, target, write.kind, write.attempt, timeout_ms).await;
+    response::for_write(target, request, &write.precondition, echoed_value, result)
 }
 
-async fn operate(
-    service: &Node,
-    target: &Target<'_>,
-    call: &mut Call<'_>,
-    pass: &mut Pass<'_>,
-) -> Answer {
-    let (query, timeout_ms) = parameters(call, true)?;
-    let expires = expires::of_write(service, &query, &call.parts.headers)?;
-    let written = Said::of_request(service, call, &target.key, expires)?;
-    taking::operations(&target.table)?;
-    refuse_partial_content(call.said, &call.parts.headers)?;
-    pass.admit_body(call.body.expected_bytes(target.limit_bytes()))?;
-    let operation = Box::pin(call.body.read(target.limit_bytes())).await?;
-    let operation = document::unmarked_operation(&operation).map_or(operation, Bytes::from);
-    Share::of(call.caller, &target.table).admit(service, usage::of_write(operation.len()))?;
-    let write = written.operate(&target.table, &target.key, operation)?;
-    let told = ask(service, target, write.ask, write.attempt, timeout_ms).await;
-    answer::to_write(target, call, &write.wish, None, told)
+async fn apply_operation(
+    node: &Node,
+    target: &ItemTarget<'_>,
+    request: &mut ApiRequest<'_>,
+    permit: &mut RequestPermit<'_>,
+) -> ApiResult {
+    let (query, timeout_ms) = parse_write_params(request, true)?;
+    let expires = expires::from_request(node, &query, &request.parts.headers)?;
+    let options = WriteOptions::from_request(node, request, &target.key, expires)?;
+    write_checks::ensure_accepts_operations(&target.table)?;
+    reject_partial_content(request.header_flags, &request.parts.headers)?;
+    permit.reserve_body(request.body.expected_bytes(target.max_body_bytes()))?;
+    let operation = Box::pin(request.body.read(target.max_body_bytes())).await?;
+    let operation = json_body::strip_operation_bom(&operation).map_or(operation, Bytes::from);
+    RateLimitScope::new(request.caller, &target.table)
+        .admit(node, usage::for_write(operation.len()))?;
+    let write = options.operate(&target.table, &target.key, operation)?;
+    let result = submit(node, target, write.kind, write.attempt, timeout_ms).await;
+    response::for_write(target, request, &write.precondition, None, result)
 }
 
-async fn delete(service: &Node, target: &Target<'_>, call: &Call<'_>) -> Answer {
-    let (_, timeout_ms) = parameters(call, false)?;
-    let written = Said::of_request(service, call, &target.key, None)?;
-    Share::of(call.caller, &target.table).admit(service, usage::of_write(0))?;
-    let write = written.delete(&target.key)?;
-    let told = ask(service, target, write.ask, write.attempt, timeout_ms).await;
-    answer::to_write(target, call, &write.wish, None, told)
+async fn delete(node: &Node, target: &ItemTarget<'_>, request: &ApiRequest<'_>) -> ApiResult {
+    let (_, timeout_ms) = parse_write_params(request, false)?;
+    let options = WriteOptions::from_request(node, request, &target.key, None)?;
+    RateLimitScope::new(request.caller, &target.table).admit(node, usage::for_write(0))?;
+    let write = options.delete(&target.key)?;
+    let result = submit(node, target, write.kind, write.attempt, timeout_ms).await;
+    response::for_write(target, request, &write.precondition, None, result)
 }
 
 /// Returns true if the client sent `Prefer: return=representation` and may read the item.
-fn shows(target: &Target<'_>, call: &Call<'_>) -> bool {
-    prefers_representation(call.said, &call.parts.headers) && target.may_read(call)
+fn should_return_item(target: &ItemTarget<'_>, request: &ApiRequest<'_>) -> bool {
+    prefers_representation(request.header_flags, &request.parts.headers) && target.may_read(request)
 }

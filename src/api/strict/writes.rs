@@ -7,46 +7,49 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::super::Call;
-use super::super::once;
+use super::super::ApiRequest;
+use super::super::idempotency;
 use super::super::problem::Problem;
-use super::attempt::Sent;
-use super::condition::{Given, Wish};
+use super::attempt::RetryInfo;
+use super::condition::{Precondition, RawPreconditions};
 use crate::node::Node;
 use crate::protocol::catalog::Table;
-use crate::protocol::expiry::{NEVER_US, span_ms};
+use crate::protocol::expiry::{NEVER_EXPIRES_US, parse_duration_ms};
 use crate::protocol::id::ItemKey;
-use crate::protocol::strict::request::{Ask, Attempt, Ends};
+use crate::protocol::strict::request::{ExpiryPolicy, RequestAttempt, RequestKind};
 
 /// The retry information, precondition and expiry of a write.
-pub struct Said<'a> {
-    pub sent: Sent,
+pub struct WriteOptions<'a> {
+    pub retry_info: RetryInfo,
     /// The client's idempotency key, without quotes.
-    pub key: Option<&'a [u8]>,
-    pub wish: Wish,
+    pub idempotency_key: Option<&'a [u8]>,
+    pub precondition: Precondition,
     /// The requested expiry, as raw text and in microseconds since the Unix epoch.
     pub expires: Option<(&'a str, u64)>,
 }
 
 /// A strict write, ready to submit to the node.
-pub struct Write {
-    pub ask: Ask,
-    pub attempt: Option<Attempt>,
-    pub wish: Wish,
+pub struct StrictWrite {
+    pub kind: RequestKind,
+    pub attempt: Option<RequestAttempt>,
+    pub precondition: Precondition,
 }
 
-impl<'a> Said<'a> {
+impl<'a> WriteOptions<'a> {
     /// Reads the write options from a single request's headers.
-    pub fn of_request(
-        service: &Node,
-        call: &Call<'a>,
+    pub fn from_request(
+        node: &Node,
+        request: &ApiRequest<'a>,
         item: &ItemKey,
         expires: Option<(&'a str, u64)>,
     ) -> Result<Self, Problem> {
-        Ok(Said {
-            sent: Sent::of_request(service, call)?,
-            key: once::key_of_request(call.said, &call.parts.headers)?,
-            wish: Wish::new(&Given::of_request(call, item)?, item)?,
+        Ok(WriteOptions {
+            retry_info: RetryInfo::from_request(node, request)?,
+            idempotency_key: idempotency::key_from_headers(
+                request.header_flags,
+                &request.parts.headers,
+            )?,
+            precondition: Precondition::new(&RawPreconditions::from_request(request, item)?, item)?,
             expires,
         })
     }
@@ -58,15 +61,15 @@ impl<'a> Said<'a> {
         item: &ItemKey,
         value: Bytes,
         content_type: Arc<str>,
-    ) -> Result<Write, Problem> {
+    ) -> Result<StrictWrite, Problem> {
         let attempt = self.attempt(item, &[b"PUT", content_type.as_bytes(), &value])?;
-        let ask = Ask::Put {
+        let kind = RequestKind::Put {
             value,
             content_type,
-            ends: self.ends(table),
-            condition: self.wish.condition.clone(),
+            expiry: self.expiry(table),
+            condition: self.precondition.condition.clone(),
         };
-        Ok(self.write(ask, attempt))
+        Ok(self.into_write(kind, attempt))
     }
 
     /// Builds a data type operation.
@@ -75,49 +78,60 @@ impl<'a> Said<'a> {
         table: &Table,
         item: &ItemKey,
         operation: Bytes,
-    ) -> Result<Write, Problem> {
+    ) -> Result<StrictWrite, Problem> {
         let attempt = self.attempt(item, &[b"POST", &operation])?;
-        let ends = match self.ends(table) {
-            Ends::Never if self.expires.is_none() => Ends::Unchanged,
-            ends => ends,
+        let expiry = match self.expiry(table) {
+            ExpiryPolicy::Never if self.expires.is_none() => ExpiryPolicy::Unchanged,
+            expiry => expiry,
         };
-        let ask = Ask::Operate { operation, ends, condition: self.wish.condition.clone() };
-        Ok(self.write(ask, attempt))
+        let kind = RequestKind::ApplyOperation {
+            operation,
+            expiry,
+            condition: self.precondition.condition.clone(),
+        };
+        Ok(self.into_write(kind, attempt))
     }
 
     /// Builds a delete.
-    pub fn delete(self, item: &ItemKey) -> Result<Write, Problem> {
+    pub fn delete(self, item: &ItemKey) -> Result<StrictWrite, Problem> {
         let attempt = self.attempt(item, &[b"DELETE"])?;
-        let condition = self.wish.condition.clone();
-        Ok(self.write(Ask::Delete { condition }, attempt))
+        let condition = self.precondition.condition.clone();
+        Ok(self.into_write(RequestKind::Delete { condition }, attempt))
     }
 
     /// Builds a transaction's condition check, which does not modify the item.
-    pub fn check(self, item: &ItemKey) -> Result<Write, Problem> {
+    pub fn check(self, item: &ItemKey) -> Result<StrictWrite, Problem> {
         let attempt = self.attempt(item, &[b"CHECK"])?;
-        let condition = self.wish.condition.clone();
-        Ok(self.write(Ask::Check { condition }, attempt))
+        let condition = self.precondition.condition.clone();
+        Ok(self.into_write(RequestKind::Check { condition }, attempt))
     }
 
-    fn write(self, ask: Ask, attempt: Option<Attempt>) -> Write {
-        Write { ask, attempt, wish: self.wish }
+    fn into_write(self, kind: RequestKind, attempt: Option<RequestAttempt>) -> StrictWrite {
+        StrictWrite { kind, attempt, precondition: self.precondition }
     }
 
-    fn attempt(&self, item: &ItemKey, request: &[&[u8]]) -> Result<Option<Attempt>, Problem> {
-        let wish = self.wish.bytes();
+    fn attempt(
+        &self,
+        item: &ItemKey,
+        fingerprint_parts: &[&[u8]],
+    ) -> Result<Option<RequestAttempt>, Problem> {
+        let precondition = self.precondition.to_bytes();
         let expires = self.expires.map(|(text, _)| text.as_bytes());
-        let request = request.iter().copied().chain([&wish[..]]).chain(expires);
-        self.sent.attempt(item, self.key, &request.collect::<Vec<_>>())
+        let fingerprint_parts =
+            fingerprint_parts.iter().copied().chain([&precondition[..]]).chain(expires);
+        self.retry_info.attempt(item, self.idempotency_key, &fingerprint_parts.collect::<Vec<_>>())
     }
 
     /// Returns the written item's expiry, defaulting to the table's TTL.
-    fn ends(&self, table: &Table) -> Ends {
-        let after = |span_ms: u64| Ends::After(span_ms.saturating_mul(1_000));
+    fn expiry(&self, table: &Table) -> ExpiryPolicy {
+        let after = |ttl_ms: u64| ExpiryPolicy::After(ttl_ms.saturating_mul(1_000));
         match self.expires {
-            None => table.definition.expire_after.map_or(Ends::Never, after),
-            Some((_, NEVER_US)) => Ends::Never,
+            None => table.definition.expire_after.map_or(ExpiryPolicy::Never, after),
+            Some((_, NEVER_EXPIRES_US)) => ExpiryPolicy::Never,
             // Keep a duration relative, so that the leader counts it from the time of the write.
-            Some((text, ends_us)) => span_ms(text).map_or(Ends::At(ends_us), after),
+            Some((text, expires_at_us)) => {
+                parse_duration_ms(text).map_or(ExpiryPolicy::At(expires_at_us), after)
+            }
         }
     }
 }

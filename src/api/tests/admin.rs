@@ -8,13 +8,15 @@ use crate::node::Node;
 use crate::protocol::catalog::{Digest, QuorumSize, TableDefinition};
 
 #[tokio::test]
-async fn tables_are_made_changed_shown_and_ended() {
-    let server = serve_world(World::of(&["a", "b", "c"]).await, Guard::default()).await;
+async fn tables_are_created_updated_listed_and_dropped() {
+    let server =
+        serve_cluster(TestCluster::with_nodes(&["a", "b", "c"]).await, AccessControl::default())
+            .await;
     let path = "/v1/tables/carts";
     let body = r#"{"n": 3, "r": 2, "w": "all", "reconciler": "lines", "max_value_bytes": "1MiB", "quorum": "strict"}"#;
     let reply = server.put(path, &[("content-type", "application/json")], body).await;
     assert_eq!(reply.status, 201, "{reply:?}");
-    let Value::Object(said) = json!({
+    let Value::Object(settings) = json!({
         "name": "carts", "n": 3, "r": 2, "w": "all", "reconciler": "lines",
         "max_value_bytes": 1 << 20, "max_siblings": 100, "max_actors": 20, "quorum": "strict",
         "sort_keys": false, "check_values": false,
@@ -23,47 +25,48 @@ async fn tables_are_made_changed_shown_and_ended() {
     };
     // The response also includes all other settings, with their default values.
     let mut expected = TableDefinition::default().to_json();
-    expected.extend(said);
+    expected.extend(settings);
     let expected = Value::Object(expected);
     assert_eq!(reply.json(), expected);
-    let shown = server.get(path).await;
-    let mut document = shown.json();
+    let fetched = server.get(path).await;
+    let mut document = fetched.json();
     let folds_with = document["folds_with"].take();
     assert_eq!(folds_with["reconciler"], "lines");
     assert_eq!(folds_with["pinned"], false);
     document.as_object_mut().unwrap().remove("folds_with");
     assert_eq!(document, expected);
     let list = server.get("/v1/tables").await.json();
-    let names: Vec<_> = list["tables"].as_array().unwrap().iter().map(|one| &one["name"]).collect();
+    let names: Vec<_> =
+        list["tables"].as_array().unwrap().iter().map(|table| &table["name"]).collect();
     assert_eq!(names, ["carts", "counters", "few", "folded", "raw", "sorted"]);
     assert_eq!(list["tables"][0], expected);
 
     // A PUT of the definition that GET returned is a no-op.
-    let before = server.world.definition("carts");
-    assert_eq!(server.put(path, &[], shown.body).await.status, 200);
-    assert_eq!(server.world.definition("carts"), before);
+    let before = server.cluster.definition("carts");
+    assert_eq!(server.put(path, &[], fetched.body).await.status, 200);
+    assert_eq!(server.cluster.definition("carts"), before);
     // Raising `n` above the cluster size succeeds, with a warning that gives the member count.
     let reply = server.put(path, &[], r#"{"n": 4, "r": 1}"#).await;
     assert_eq!(reply.status, 200);
     assert!(reply.json()["warnings"][0].as_str().unwrap().contains("3 members"));
     assert_eq!(server.get(path).await.json().get("warnings"), None);
-    assert_eq!(server.world.definition("carts").unwrap().r, QuorumSize::Count(1));
+    assert_eq!(server.cluster.definition("carts").unwrap().r, QuorumSize::Count(1));
 
-    let detail = server.delete(path, &[]).await.problem(400, "bad_request");
+    let detail = server.delete(path, &[]).await.assert_problem(400, "bad_request");
     assert!(detail.contains("confirm=carts"), "{detail}");
     let reply = server.delete(&format!("{path}?confirm=cart"), &[]).await;
-    reply.problem(400, "bad_request");
+    reply.assert_problem(400, "bad_request");
     let reply = server.delete(&format!("{path}?confirm=carts"), &[]).await;
     assert_eq!((reply.status.as_u16(), reply.body.len()), (204, 0));
-    server.get(path).await.problem(404, "no_such_table");
+    server.get(path).await.assert_problem(404, "no_such_table");
     let reply = server.delete(&format!("{path}?confirm=carts"), &[]).await;
-    reply.problem(404, "no_such_table");
+    reply.assert_problem(404, "no_such_table");
 }
 
 #[tokio::test]
-async fn definitions_are_checked() {
+async fn invalid_table_definitions_are_rejected() {
     let server = serve().await;
-    for (body, names) in [
+    for (body, expected_text) in [
         (r#"{"r": 4}"#, "r: 4"),
         (r#"{"n": 2, "w": 3}"#, "w: 3"),
         (r#"{"n": 0}"#, "n: 0"),
@@ -74,118 +77,124 @@ async fn definitions_are_checked() {
         (r#"{"sort_keys": "yes"}"#, "sort_keys"),
         (r#"{"warnings": []}"#, "warnings"),
     ] {
-        let detail = server.put("/v1/tables/t", &[], body).await.problem(422, "invalid_table");
-        assert!(detail.contains(names), "{body}: {detail}");
+        let detail =
+            server.put("/v1/tables/t", &[], body).await.assert_problem(422, "invalid_table");
+        assert!(detail.contains(expected_text), "{body}: {detail}");
     }
-    let foreign = Digest::of(b"sum");
-    let body = json!({"reconciler": "lines", "reconciler_digest": foreign.to_string()});
+    let foreign_digest = Digest::of(b"sum");
+    let body = json!({"reconciler": "lines", "reconciler_digest": foreign_digest.to_string()});
     let reply = server.put("/v1/tables/t", &[], body.to_string()).await;
-    reply.problem(422, "invalid_table");
+    reply.assert_problem(422, "invalid_table");
     for body in ["", "{", "[]", "3"] {
-        server.put("/v1/tables/t", &[], body).await.problem(400, "bad_request");
+        server.put("/v1/tables/t", &[], body).await.assert_problem(400, "bad_request");
     }
     for name in ["a%20b", "%FF", "..%2f", &"x".repeat(129)] {
         let reply = server.put(&format!("/v1/tables/{name}"), &[], "{}").await;
-        reply.problem(422, "invalid_table");
+        reply.assert_problem(422, "invalid_table");
     }
     let reply = server.put("/v1/tables/raw", &[], r#"{"sort_keys": true}"#).await;
-    reply.problem(422, "invalid_table");
+    reply.assert_problem(422, "invalid_table");
     let reply = server.put("/v1/tables/t", &[("content-type", "text/html")], "{}").await;
-    reply.problem(415, "unsupported_media_type");
+    reply.assert_problem(415, "unsupported_media_type");
     let reply = server.put("/v1/tables/t", &[], vec![b' '; 70_000]).await;
-    reply.problem(413, "too_large");
+    reply.assert_problem(413, "too_large");
     let reply = server.put("/v1/tables/t?force=true", &[], "{}").await;
-    reply.problem(400, "bad_request");
+    reply.assert_problem(400, "bad_request");
     let reply = server.post("/v1/tables/t", "{}").await;
-    reply.problem(405, "method_not_allowed");
+    reply.assert_problem(405, "method_not_allowed");
     assert_eq!(reply.header("allow"), "GET, HEAD, PUT, PATCH, DELETE");
-    assert_eq!(server.world.definition("t"), None);
+    assert_eq!(server.cluster.definition("t"), None);
 }
 
 #[tokio::test]
-async fn a_patch_changes_what_it_names() {
+async fn patch_changes_only_the_given_settings() {
     let server = serve().await;
     let patch =
         async |path: &str, body: &str| server.send(Method::PATCH, path, &[], body.to_owned()).await;
     let path = "/v1/tables/counters";
-    let before = server.world.definition("counters").unwrap();
+    let before = server.cluster.definition("counters").unwrap();
     assert_eq!(patch(path, r#"{"n": 2}"#).await.status, 200);
     let after = TableDefinition { n: 2, ..before.clone() };
-    assert_eq!(server.world.definition("counters"), Some(after));
+    assert_eq!(server.cluster.definition("counters"), Some(after));
     // A PATCH with the body of a GET is a no-op, even if an editor added a byte order mark.
-    let shown = server.get(path).await.body;
-    let saved = [&b"\xef\xbb\xbf"[..], &shown].concat();
+    let fetched = server.get(path).await.body;
+    let saved = [&b"\xef\xbb\xbf"[..], &fetched].concat();
     let reply = server.send(Method::PATCH, path, &[], saved).await;
     assert_eq!(reply.status, 200, "{reply:?}");
     assert_eq!(patch(path, r#"{"n": null}"#).await.status, 200);
-    assert_eq!(server.world.definition("counters"), Some(before));
+    assert_eq!(server.cluster.definition("counters"), Some(before));
     let reply = patch(path, r#"{"replicas": null}"#).await;
-    let detail = reply.problem(422, "invalid_table");
+    let detail = reply.assert_problem(422, "invalid_table");
     assert!(detail.starts_with("replicas"), "{detail}");
     let reply = patch("/v1/tables/none", "{}").await;
-    reply.problem(404, "no_such_table");
+    reply.assert_problem(404, "no_such_table");
     let reply = patch("/v1/tables/sorted", r#"{"sort_keys": false}"#).await;
-    reply.problem(422, "invalid_table");
+    reply.assert_problem(422, "invalid_table");
 }
 
 #[tokio::test]
-async fn what_would_make_items_unreadable_has_to_be_confirmed() {
-    let server = serve_world(World::of(&["a", "b", "c"]).await, Guard::default()).await;
+async fn incompatible_reconciler_change_requires_confirmation() {
+    let server =
+        serve_cluster(TestCluster::with_nodes(&["a", "b", "c"]).await, AccessControl::default())
+            .await;
     let path = "/v1/tables/counters";
     // The table is empty, so changing its reconciler needs no confirmation.
     assert_eq!(server.put(path, &[], "{}").await.status, 200);
-    let counts = r#"{"reconciler": "sum"}"#;
-    assert_eq!(server.put(path, &[], counts).await.status, 200);
+    let sum_definition = r#"{"reconciler": "sum"}"#;
+    assert_eq!(server.put(path, &[], sum_definition).await.status, 200);
     let operations = format!("{path}/items/k/operations");
     assert_eq!(server.post(&operations, "1").await.status, 200);
 
-    let before = server.world.definition("counters");
+    let before = server.cluster.definition("counters");
     for body in [r#"{"w": 1}"#, r#"{"reconciler": "lines"}"#] {
-        let detail = server.put(path, &[], body).await.problem(409, "needs_confirm");
+        let detail = server.put(path, &[], body).await.assert_problem(409, "needs_confirm");
         assert!(detail.contains("?confirm=counters") && detail.contains("PATCH"), "{detail}");
         let reply = server.put(&format!("{path}?confirm=raw"), &[], body).await;
-        reply.problem(409, "needs_confirm");
+        reply.assert_problem(409, "needs_confirm");
     }
-    assert_eq!(server.world.definition("counters"), before);
+    assert_eq!(server.cluster.definition("counters"), before);
     assert_eq!(server.get(&format!("{path}/items/k")).await.body, "1");
-    let whole = r#"{"reconciler": "sum", "w": 1}"#;
-    let put = server.put(path, &[], whole).await;
+    let full_definition = r#"{"reconciler": "sum", "w": 1}"#;
+    let put = server.put(path, &[], full_definition).await;
     assert_eq!(put.status, 200, "{put:?}");
     let confirmed = format!("{path}?confirm=counters");
     assert_eq!(server.put(&confirmed, &[], "{}").await.status, 200);
     // Switching from plain values to a CRDT also needs confirmation, because they are not valid
     // CRDT states.
-    server.write("/v1/tables/raw/items/k", "x").await;
-    let reply = server.put("/v1/tables/raw", &[], counts).await;
-    reply.problem(409, "needs_confirm");
+    server.put_text("/v1/tables/raw/items/k", "x").await;
+    let reply = server.put("/v1/tables/raw", &[], sum_definition).await;
+    reply.assert_problem(409, "needs_confirm");
 }
 
 #[tokio::test]
-async fn changes_that_may_surprise_come_with_a_warning() {
-    let server = serve_world(World::of(&["a", "b", "c"]).await, Guard::default()).await;
-    let warnings = |reply: &Reply| reply.json()["warnings"].as_array().cloned().unwrap_or_default();
+async fn risky_table_changes_return_warnings() {
+    let server =
+        serve_cluster(TestCluster::with_nodes(&["a", "b", "c"]).await, AccessControl::default())
+            .await;
+    let warnings =
+        |reply: &TestResponse| reply.json()["warnings"].as_array().cloned().unwrap_or_default();
     let patch =
         async |body: &'static str| server.send(Method::PATCH, "/v1/tables/raw", &[], body).await;
-    let one = patch(r#"{"n": 2, "r": 2}"#).await;
+    let first = patch(r#"{"n": 2, "r": 2}"#).await;
     // The table is empty, so there is no warning about rebalancing.
-    assert_eq!(warnings(&one).len(), 1, "{one:?}");
-    let text = warnings(&one)[0].to_string();
+    assert_eq!(warnings(&first).len(), 1, "{first:?}");
+    let text = warnings(&first)[0].to_string();
     assert!(text.contains("while a node restarts"), "{text}");
-    server.write("/v1/tables/raw/items/k", "x").await;
-    let two = patch(r#"{"n": 3}"#).await;
-    let text = warnings(&two)[0].to_string();
+    server.put_text("/v1/tables/raw/items/k", "x").await;
+    let second = patch(r#"{"n": 3}"#).await;
+    let text = warnings(&second)[0].to_string();
     assert!(text.contains("n goes from 2 to 3") && text.contains("reads may miss"), "{text}");
-    let many = server.put("/v1/tables/t", &[], r#"{"n": 9, "r": 1}"#).await;
-    let text = json!(warnings(&many)).to_string();
+    let oversized = server.put("/v1/tables/t", &[], r#"{"n": 9, "r": 1}"#).await;
+    let text = json!(warnings(&oversized)).to_string();
     assert!(text.contains("w needs 5 nodes and there is 3: writes are refused"), "{text}");
     assert!(!text.contains("reads are refused"), "{text}");
-    let whole = server.put("/v1/tables/t", &[], r#"{"n": 3}"#).await;
-    let text = json!(warnings(&whole)).to_string();
+    let replaced = server.put("/v1/tables/t", &[], r#"{"n": 3}"#).await;
+    let text = json!(warnings(&replaced)).to_string();
     assert!(text.contains("back to their defaults: r;"), "{text}");
 }
 
 #[tokio::test]
-async fn modules_are_uploaded_shown_and_rolled_back() {
+async fn modules_are_uploaded_listed_and_rolled_back() {
     let server = serve().await;
     let path = "/v1/reconcilers/mine";
     let wasm = [("content-type", "application/wasm")];
@@ -200,98 +209,98 @@ async fn modules_are_uploaded_shown_and_rolled_back() {
         })
     );
     assert_eq!(server.put(path, &[], "\0asm one").await.status, 200);
-    let untold = [("content-type", "application/x-www-form-urlencoded")];
-    assert_eq!(server.put(path, &untold, "\0asm two").await.status, 201);
+    let curl_default_type = [("content-type", "application/x-www-form-urlencoded")];
+    assert_eq!(server.put(path, &curl_default_type, "\0asm two").await.status, 201);
     server.put("/v1/tables/t", &[], r#"{"reconciler": "mine"}"#).await;
 
-    let shown = server.get(path).await.json();
-    assert_eq!(shown["name"], "mine");
-    assert_eq!(shown["digest"], Digest::of(b"\0asm two").to_string());
-    assert_eq!(shown["tables"], json!(["t"]));
-    assert_eq!(shown["versions"].as_array().unwrap().len(), 2);
-    assert_eq!((&shown["folds"], &shown["failures"]), (&json!(9), &json!(3)));
+    let fetched = server.get(path).await.json();
+    assert_eq!(fetched["name"], "mine");
+    assert_eq!(fetched["digest"], Digest::of(b"\0asm two").to_string());
+    assert_eq!(fetched["tables"], json!(["t"]));
+    assert_eq!(fetched["versions"].as_array().unwrap().len(), 2);
+    assert_eq!((&fetched["folds"], &fetched["failures"]), (&json!(9), &json!(3)));
     let list = server.get("/v1/reconcilers").await.json();
-    assert_eq!(list["reconcilers"][1], shown);
+    assert_eq!(list["reconcilers"][1], fetched);
 
     let accept = [("accept", "application/wasm")];
-    let bytes = server.get_with(path, &accept).await;
+    let bytes = server.get_with_headers(path, &accept).await;
     assert_eq!(bytes.body, "\0asm two");
     assert_eq!(bytes.header("content-type"), "application/wasm");
-    let reply = server.get_with(path, &[("accept", "text/html")]).await;
-    reply.problem(406, "not_acceptable");
+    let reply = server.get_with_headers(path, &[("accept", "text/html")]).await;
+    reply.assert_problem(406, "not_acceptable");
     // The node has learned of the module through gossip but has not downloaded it yet.
-    let reply = server.get_with("/v1/reconcilers/sum", &accept).await;
-    reply.problem(503, "not_ready");
+    let reply = server.get_with_headers("/v1/reconcilers/sum", &accept).await;
+    reply.assert_problem(503, "not_ready");
 
     let rollback = format!("{path}/rollback");
     let reply = server.post(&rollback, json!({"digest": first}).to_string()).await;
     assert_eq!(reply.status, 200, "{reply:?}");
     assert_eq!(reply.json()["digest"], first);
-    assert_eq!(server.get_with(path, &accept).await.body, "\0asm one");
+    assert_eq!(server.get_with_headers(path, &accept).await.body, "\0asm one");
     let unknown = json!({"digest": Digest::of(b"?").to_string()}).to_string();
     let reply = server.post(&rollback, unknown.clone()).await;
-    reply.problem(404, "no_such_reconciler");
+    reply.assert_problem(404, "no_such_reconciler");
     let reply = server.post("/v1/reconcilers/none/rollback", unknown).await;
-    reply.problem(404, "no_such_reconciler");
+    reply.assert_problem(404, "no_such_reconciler");
     // A rollback without a digest restores the previous module version, so a second rollback undoes
     // the first.
     let second = Digest::of(b"\0asm two").to_string();
     for (from, to) in [(&first, &second), (&second, &first)] {
-        server.world.clock.advance_ms(1);
-        let told = server.post(&rollback, "{}").await.json();
+        server.cluster.clock.advance_ms(1);
+        let response = server.post(&rollback, "{}").await.json();
         let expected = json!({"from": from, "to": to, "changed": true});
-        assert_eq!(told["rolled_back"], expected);
+        assert_eq!(response["rolled_back"], expected);
     }
-    let shown = server.get(path).await.json();
-    let history = shown["history"].as_array().unwrap();
+    let fetched = server.get(path).await.json();
+    let history = fetched["history"].as_array().unwrap();
     assert_eq!(history.len(), 5);
     assert_eq!(history[0]["deed"], "uploaded");
     assert_eq!(history[4]["deed"], "rolled back");
     assert_eq!(history[4]["digest"], first);
-    assert_eq!(shown["previous"], second);
-    let version = &shown["versions"][1];
+    assert_eq!(fetched["previous"], second);
+    let version = &fetched["versions"][1];
     assert_eq!((&version["current"], &version["pinned_by"]), (&json!(false), &json!([])));
     for body in [r#"{"digest": "x"}"#, r#"{"digest": 3}"#] {
-        server.post(&rollback, body).await.problem(400, "bad_request");
+        server.post(&rollback, body).await.assert_problem(400, "bad_request");
     }
     let extra = json!({"digest": first, "now": true}).to_string();
-    server.post(&rollback, extra).await.problem(400, "bad_request");
-    server.get("/v1/reconcilers/none").await.problem(404, "no_such_reconciler");
+    server.post(&rollback, extra).await.assert_problem(400, "bad_request");
+    server.get("/v1/reconcilers/none").await.assert_problem(404, "no_such_reconciler");
 
-    let detail = server.delete(path, &[]).await.problem(400, "bad_request");
+    let detail = server.delete(path, &[]).await.assert_problem(400, "bad_request");
     assert!(detail.contains("confirm=mine"), "{detail}");
     let confirmed = format!("{path}?confirm=mine");
     let reply = server.delete(&confirmed, &[]).await;
     assert_eq!(reply.json()["tables"], json!(["t"]));
-    let detail = reply.problem(409, "reconciler_in_use");
+    let detail = reply.assert_problem(409, "reconciler_in_use");
     assert!(detail.contains("the table t"), "{detail}");
     server.delete("/v1/tables/t?confirm=t", &[]).await;
     assert_eq!(server.delete(&confirmed, &[]).await.status, 204);
-    server.get(path).await.problem(404, "no_such_reconciler");
+    server.get(path).await.assert_problem(404, "no_such_reconciler");
     let reply = server.delete(&confirmed, &[]).await;
-    reply.problem(404, "no_such_reconciler");
+    reply.assert_problem(404, "no_such_reconciler");
 }
 
 #[tokio::test]
-async fn modules_are_refused_with_the_reason() {
+async fn invalid_modules_are_rejected_with_reason() {
     let server = serve().await;
     let path = "/v1/reconcilers/mine";
-    server.put(path, &[], "not wasm").await.problem(422, "invalid_module");
-    server.put(path, &[], "").await.problem(422, "invalid_module");
+    server.put(path, &[], "not wasm").await.assert_problem(422, "invalid_module");
+    server.put(path, &[], "").await.assert_problem(422, "invalid_module");
     for name in ["none", "a%20b"] {
         let reply = server.put(&format!("/v1/reconcilers/{name}"), &[], "\0asm").await;
-        reply.problem(422, "invalid_module");
+        reply.assert_problem(422, "invalid_module");
     }
     let reply = server.put(path, &[("content-type", "application/json")], "\0asm").await;
-    reply.problem(415, "unsupported_media_type");
+    reply.assert_problem(415, "unsupported_media_type");
     let reply = server.put(path, &[], "\0asm unlawful").await;
-    reply.problem(422, "law_violated");
+    reply.assert_problem(422, "law_violated");
     assert_eq!(reply.json()["counterexample"]["law"], "order-free");
     let reply = server.put(&format!("{path}?accept=anything"), &[], "\0asm").await;
-    reply.problem(400, "bad_request");
+    reply.assert_problem(400, "bad_request");
     let reply = server.put(path, &[], vec![0; (8 << 20) + 1]).await;
-    reply.problem(413, "too_large");
-    server.get(path).await.problem(404, "no_such_reconciler");
+    reply.assert_problem(413, "too_large");
+    server.get(path).await.assert_problem(404, "no_such_reconciler");
 
     let reply = server.put(&format!("{path}?accept=unlawful"), &[], "\0asm unlawful").await;
     assert_eq!(reply.status, 201);
@@ -300,8 +309,9 @@ async fn modules_are_refused_with_the_reason() {
 }
 
 #[tokio::test]
-async fn the_cluster_and_the_ring_are_shown() {
-    let server = serve_world(World::of(&["a", "b"]).await, Guard::default()).await;
+async fn cluster_status_and_ring_are_reported() {
+    let server =
+        serve_cluster(TestCluster::with_nodes(&["a", "b"]).await, AccessControl::default()).await;
     let cluster = server.get("/v1/cluster").await.json();
     let member = json!({
         "node": "b", "address": "b:8101", "release": "0.3", "status": "up", "up": true,
@@ -324,47 +334,47 @@ async fn the_cluster_and_the_ring_are_shown() {
             "under_replicated"
         ]
     );
-    for (method, away) in [(Method::POST, true), (Method::DELETE, false)] {
-        let answer = server.send(method, "/v1/cluster/drain", &[], "").await;
-        assert_eq!(answer.status, 200);
-        assert_eq!(server.world.nodes[0].sends_away(), away);
+    for (method, is_draining) in [(Method::POST, true), (Method::DELETE, false)] {
+        let response = server.send(method, "/v1/cluster/drain", &[], "").await;
+        assert_eq!(response.status, 200);
+        assert_eq!(server.cluster.nodes[0].is_diverting_clients(), is_draining);
     }
-    let whole = server.get("/v1/cluster/ring").await.json();
-    let mut owners = whole["owners"][0].as_array().unwrap().clone();
-    owners.sort_by_key(Value::as_u64);
-    assert_eq!(owners, [0, 1]);
-    let nodes = whole["nodes"].as_array().unwrap();
+    let full_ring = server.get("/v1/cluster/ring").await.json();
+    let mut primaries = full_ring["owners"][0].as_array().unwrap().clone();
+    primaries.sort_by_key(Value::as_u64);
+    assert_eq!(primaries, [0, 1]);
+    let nodes = full_ring["nodes"].as_array().unwrap();
     assert!(nodes.contains(&json!({"node": "b", "address": "b:8101"})));
     // The ring position equals the output of `printf 'raw\0alice' | md5sum`.
     let ring = server.get("/v1/cluster/ring/raw/%61lice").await.json();
-    let position = crate::protocol::id::Position::of("raw", b"alice");
+    let position = crate::protocol::id::RingPosition::from_key("raw", b"alice");
     assert_eq!(ring["position"], position.to_string());
     assert_eq!(ring["partition"], position.partition(256).0);
-    let place = json!({"node": "a", "address": "a:8101", "up": true, "primary": true});
-    let places = ring["preference_list"].as_array().unwrap();
-    assert!(places.len() == 2 && places.contains(&place), "{places:?}");
-    server.get("/v1/cluster/ring/none/k").await.problem(404, "no_such_table");
-    server.get("/v1/cluster/ring/raw/").await.problem(400, "bad_request");
+    let entry = json!({"node": "a", "address": "a:8101", "up": true, "primary": true});
+    let preference_list = ring["preference_list"].as_array().unwrap();
+    assert!(preference_list.len() == 2 && preference_list.contains(&entry), "{preference_list:?}");
+    server.get("/v1/cluster/ring/none/k").await.assert_problem(404, "no_such_table");
+    server.get("/v1/cluster/ring/raw/").await.assert_problem(400, "bad_request");
 }
 
 #[tokio::test]
-async fn operators_see_how_a_node_is() {
+async fn health_readiness_and_metrics_reflect_node_state() {
     let server = serve().await;
     assert_eq!(server.get("/healthz").await.body, "ok\n");
     assert_eq!(server.get("/readyz").await.status, 200);
     let reply = server.post("/healthz", "").await;
-    reply.problem(405, "method_not_allowed");
+    reply.assert_problem(405, "method_not_allowed");
     assert_eq!(reply.header("allow"), "GET, HEAD");
-    server.get("/metrics?name=x").await.problem(400, "bad_request");
+    server.get("/metrics?name=x").await.assert_problem(400, "bad_request");
 
-    server.write("/v1/tables/raw/items/k", "x").await;
+    server.put_text("/v1/tables/raw/items/k", "x").await;
     server.get("/v1/tables/raw/items/k").await;
-    server.world.nodes[0].drain();
+    server.cluster.nodes[0].drain();
     // A node that is not ready may have a stale catalog. It returns 503, because a client would
     // treat 404 as authoritative.
     let unknown = server.get("/v1/tables/unheard/items/k").await;
-    unknown.problem(503, "not_ready");
-    let detail = server.get("/readyz").await.problem(503, "not_ready");
+    unknown.assert_problem(503, "not_ready");
+    let detail = server.get("/readyz").await.assert_problem(503, "not_ready");
     assert!(detail.contains("shutting down"));
     assert_eq!(server.get("/healthz").await.status, 200);
     let head = server.send(Method::HEAD, "/readyz", &[], "").await;
@@ -378,9 +388,9 @@ async fn operators_see_how_a_node_is() {
         r#"kinfold_read_siblings_count 1"#,
         "kinfold_requests_in_flight 1",
     ] {
-        assert!(text.lines().any(|shown| shown == line), "{line}\n{text}");
+        assert!(text.lines().any(|actual| actual == line), "{line}\n{text}");
     }
-    let plain = server.get_with("/metrics", &[("accept", "text/plain")]).await;
+    let plain = server.get_with_headers("/metrics", &[("accept", "text/plain")]).await;
     assert!(plain.header("content-type").starts_with("text/plain; version=0.0.4"));
     let text = String::from_utf8(plain.body.to_vec()).unwrap();
     assert!(text.contains("# TYPE kinfold_requests_total counter\n"), "{text}");
@@ -389,61 +399,62 @@ async fn operators_see_how_a_node_is() {
 }
 
 #[tokio::test]
-async fn peers_are_handed_over() {
+async fn peer_connections_are_passed_to_transport() {
     let server = serve().await;
     let reply = server.get("/internal/v1/peer").await;
     assert_eq!(reply.body, "peer");
     let upgrade = [("connection", "upgrade"), ("upgrade", "kinfold-peer/1")];
-    let reply = server.get_with("/internal/v1/peer", &upgrade).await;
+    let reply = server.get_with_headers("/internal/v1/peer", &upgrade).await;
     assert_eq!(reply.status, 101);
     assert_eq!(reply.header("upgrade"), "kinfold-peer/1");
 }
 
 #[tokio::test]
-async fn members_leave_and_are_removed_or_it_is_said_why_not() {
-    let world = World::of(&["a", "b", "c"]).await;
-    let server = serve_world(world, Guard::default()).await;
+async fn leave_and_remove_succeed_or_report_reason() {
+    let cluster = TestCluster::with_nodes(&["a", "b", "c"]).await;
+    let server = serve_cluster(cluster, AccessControl::default()).await;
     let remove = |name: &str| {
         let path = format!("/v1/cluster/members/{name}");
         let server = &server;
         async move { server.delete(&path, &[]).await }
     };
-    let detail = remove("b").await.problem(409, "member_is_up");
+    let detail = remove("b").await.assert_problem(409, "member_is_up");
     assert!(detail.contains("kinfold cluster leave"), "{detail}");
     for unknown in ["nobody", "%FF", "a%20b"] {
-        remove(unknown).await.problem(404, "no_such_member");
+        remove(unknown).await.assert_problem(404, "no_such_member");
     }
     let reply = server.get("/v1/cluster/members/c").await;
-    reply.problem(405, "method_not_allowed");
+    reply.assert_problem(405, "method_not_allowed");
     assert_eq!(reply.header("allow"), "DELETE");
     let reply = server.get("/v1/cluster/members").await;
-    reply.problem(404, "no_such_path");
+    reply.assert_problem(404, "no_such_path");
 
     let reply = server.get("/v1/cluster/leave").await;
-    reply.problem(405, "method_not_allowed");
+    reply.assert_problem(405, "method_not_allowed");
     let reply = server.post("/v1/cluster/leave?now=true", "").await;
-    reply.problem(400, "bad_request");
+    reply.assert_problem(400, "bad_request");
     let reply = server.post("/v1/cluster/leave", "").await;
     assert_eq!(reply.status, 202);
-    let told = reply.json();
-    assert_eq!((&told["node"], &told["status"]), (&json!("a"), &json!("leaving")));
-    let warnings = told["warnings"].as_array().unwrap();
-    assert_eq!(warnings.len(), 1, "quorums can be met: {told}");
+    let response = reply.json();
+    assert_eq!((&response["node"], &response["status"]), (&json!("a"), &json!("leaving")));
+    let warnings = response["warnings"].as_array().unwrap();
+    assert_eq!(warnings.len(), 1, "quorums can be met: {response}");
     let warning = warnings[0].to_string();
     assert!(warning.contains("2 nodes stay") && warning.contains("counters, few"), "{warning}");
 
-    let alone = serve().await;
-    let reply = alone.post("/v1/cluster/leave", "").await;
-    let detail = reply.problem(409, "last_member");
+    let single_node = serve().await;
+    let reply = single_node.post("/v1/cluster/leave", "").await;
+    let detail = reply.assert_problem(409, "last_member");
     assert!(detail.contains("let another node join"), "{detail}");
 }
 
 #[tokio::test]
-async fn a_member_that_is_down_can_be_removed() {
-    let server = serve_world(World::of(&["a", "b"]).await, Guard::default()).await;
-    server.world.cut(true);
-    let is_alone = |node: &Node| node.cluster_view().members.iter().any(|other| !other.up);
-    server.world.pass_until(is_alone).await;
+async fn down_member_can_be_removed() {
+    let server =
+        serve_cluster(TestCluster::with_nodes(&["a", "b"]).await, AccessControl::default()).await;
+    server.cluster.set_partitioned(true);
+    let sees_member_down = |node: &Node| node.cluster_view().members.iter().any(|other| !other.up);
+    server.cluster.advance_until(sees_member_down).await;
     let reply = server.delete("/v1/cluster/members/b", &[]).await;
     assert_eq!(reply.status, 202, "{reply:?}");
     assert_eq!(reply.json(), json!({"node": "b", "status": "removed"}));

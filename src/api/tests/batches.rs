@@ -5,16 +5,16 @@ use bytes::Bytes;
 use hyper::Method;
 use serde_json::{Value, json};
 
-use super::super::batches::MAX_REQUESTS;
-use super::{Reply, Server, serve};
+use super::super::batches::MAX_BATCH_REQUESTS;
+use super::{TestResponse, TestServer, serve};
 
-async fn send(server: &Server, requests: Value) -> Reply {
+async fn send_batch(server: &TestServer, requests: Value) -> TestResponse {
     let body = json!({ "requests": requests }).to_string();
     server.post("/v1/batch", body).await
 }
 
 #[tokio::test]
-async fn a_batch_reads_and_writes_across_tables() {
+async fn batch_reads_and_writes_across_tables() {
     let server = serve().await;
     let body = r#"{"requests": [
         {"put": {"table": "raw", "partition_key": "a", "value": {"n": 1.10}}},
@@ -28,19 +28,23 @@ async fn a_batch_reads_and_writes_across_tables() {
     ]}"#;
     let reply = server.post("/v1/batch", body).await;
     assert_eq!(reply.status, 200, "{reply:?}");
-    let answers = reply.json()["answers"].clone();
-    let statuses: Vec<u64> =
-        answers.as_array().unwrap().iter().map(|one| one["status"].as_u64().unwrap()).collect();
+    let responses = reply.json()["answers"].clone();
+    let statuses: Vec<u64> = responses
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|single| single["status"].as_u64().unwrap())
+        .collect();
     assert_eq!(statuses, [204, 204, 204, 204, 200, 404, 404]);
-    assert_eq!(answers[4]["value"], "1");
-    assert_eq!(answers[5]["code"], "not_found");
+    assert_eq!(responses[4]["value"], "1");
+    assert_eq!(responses[5]["code"], "not_found");
 
-    let one = server.get("/v1/tables/raw/items/a").await;
+    let single = server.get("/v1/tables/raw/items/a").await;
     assert_eq!(
-        (one.header("content-type"), &one.body[..]),
+        (single.header("content-type"), &single.body[..]),
         ("application/json", &b"{\"n\": 1.10}"[..])
     );
-    assert_eq!(answers[0]["context"], one.header("kinfold-context"));
+    assert_eq!(responses[0]["context"], single.header("kinfold-context"));
     assert_eq!(server.get("/v1/tables/raw/items/b").await.body, "null");
     let bytes = server.get("/v1/tables/raw/items/%ff").await;
     assert_eq!(
@@ -50,8 +54,8 @@ async fn a_batch_reads_and_writes_across_tables() {
     let text = server.get("/v1/tables/sorted/items/a/1").await;
     assert_eq!((text.header("content-type"), &text.body[..]), ("text/plain", &b"text"[..]));
 
-    let context = answers[0]["context"].clone();
-    let again = send(
+    let context = responses[0]["context"].clone();
+    let second_batch = send_batch(
         &server,
         json!([
             {"get": {"table": "raw", "partition_key": "a"}},
@@ -60,29 +64,32 @@ async fn a_batch_reads_and_writes_across_tables() {
     )
     .await
     .json();
-    let got = &again["answers"][0];
-    assert_eq!((&got["value"], &got["context"]), (&json!({"n": 1.1}), &context));
-    assert_eq!((&got["etag"], &got["partition_key"]), (&json!(one.header("etag")), &json!("a")));
-    assert!(got["written_at"].is_string(), "{got}");
-    assert_eq!(again["answers"][1]["status"], 204);
+    let get_response = &second_batch["answers"][0];
+    assert_eq!((&get_response["value"], &get_response["context"]), (&json!({"n": 1.1}), &context));
+    assert_eq!(
+        (&get_response["etag"], &get_response["partition_key"]),
+        (&json!(single.header("etag")), &json!("a"))
+    );
+    assert!(get_response["written_at"].is_string(), "{get_response}");
+    assert_eq!(second_batch["answers"][1]["status"], 204);
 }
 
 #[tokio::test]
-async fn siblings_are_no_failure() {
+async fn siblings_do_not_fail_batch() {
     let server = serve().await;
-    server.write("/v1/tables/raw/items/a", "one").await;
-    server.write("/v1/tables/raw/items/a", "two").await;
-    let reply = send(&server, json!([{"get": {"table": "raw", "partition_key": "a"}}])).await;
+    server.put_text("/v1/tables/raw/items/a", "one").await;
+    server.put_text("/v1/tables/raw/items/a", "two").await;
+    let reply = send_batch(&server, json!([{"get": {"table": "raw", "partition_key": "a"}}])).await;
     assert_eq!(reply.status, 200);
-    let answer = &reply.json()["answers"][0];
-    assert_eq!((&answer["status"], &answer["siblings"]), (&json!(300), &json!(2)));
-    assert_eq!(answer["conflict"].as_array().unwrap().len(), 2);
+    let response = &reply.json()["answers"][0];
+    assert_eq!((&response["status"], &response["siblings"]), (&json!(300), &json!(2)));
+    assert_eq!(response["conflict"].as_array().unwrap().len(), 2);
 }
 
 #[tokio::test]
-async fn what_fails_alone_makes_the_batch_incomplete() {
+async fn partial_failure_returns_batch_incomplete() {
     let server = serve().await;
-    let reply = send(
+    let reply = send_batch(
         &server,
         json!([
             {"put": {"table": "raw", "partition_key": "a", "value": 1, "w": 2}},
@@ -91,11 +98,11 @@ async fn what_fails_alone_makes_the_batch_incomplete() {
         ]),
     )
     .await;
-    reply.problem(409, "batch_incomplete");
-    let told = reply.json();
-    assert_eq!((&told["failed"], &told["stored"]), (&json!(2), &json!("maybe")));
-    let [first, second, third] = &told["answers"].as_array().unwrap()[..] else {
-        panic!("{told}");
+    reply.assert_problem(409, "batch_incomplete");
+    let response = reply.json();
+    assert_eq!((&response["failed"], &response["stored"]), (&json!(2), &json!("maybe")));
+    let [first, second, third] = &response["answers"].as_array().unwrap()[..] else {
+        panic!("{response}");
     };
     assert_eq!(
         (&first["status"], &first["code"], &first["stored"]),
@@ -109,12 +116,12 @@ async fn what_fails_alone_makes_the_batch_incomplete() {
 }
 
 #[tokio::test]
-async fn what_can_be_seen_to_be_wrong_refuses_the_whole() {
+async fn invalid_request_rejects_whole_batch() {
     let server = serve().await;
-    let fine = json!({"put": {"table": "raw", "partition_key": "fine", "value": 1}});
-    let context = server.write("/v1/tables/raw/items/other", "x").await;
-    let long = "x".repeat(1001);
-    for (wrong, code) in [
+    let valid = json!({"put": {"table": "raw", "partition_key": "fine", "value": 1}});
+    let context = server.put_text("/v1/tables/raw/items/other", "x").await;
+    let oversized_value = "x".repeat(1001);
+    for (invalid, code) in [
         (json!({"put": {"table": "none", "partition_key": "a", "value": 1}}), "bad_request"),
         (json!({"put": {"table": "raw", "partition_key": "a"}}), "bad_request"),
         (
@@ -133,7 +140,10 @@ async fn what_can_be_seen_to_be_wrong_refuses_the_whole() {
             json!({"put": {"table": "raw", "partition_key": "a", "value": 1, "w": 4}}),
             "invalid_quorum",
         ),
-        (json!({"put": {"table": "raw", "partition_key": "a", "value": long}}), "bad_request"),
+        (
+            json!({"put": {"table": "raw", "partition_key": "a", "value": oversized_value}}),
+            "bad_request",
+        ),
         (
             json!({"put": {"table": "raw", "partition_key": "a", "value": {}, "content_type": "text/plain"}}),
             "bad_request",
@@ -156,24 +166,25 @@ async fn what_can_be_seen_to_be_wrong_refuses_the_whole() {
         (json!({"frobnicate": {"table": "raw", "partition_key": "a"}}), "bad_request"),
         (json!(7), "bad_request"),
     ] {
-        let reply = send(&server, json!([fine, wrong])).await;
-        let detail = reply.problem(400, code);
+        let reply = send_batch(&server, json!([valid, invalid])).await;
+        let detail = reply.assert_problem(400, code);
         assert_eq!(reply.json()["request"], 1, "{detail}");
         assert_eq!(reply.json()["stored"], "no", "{detail}");
     }
     assert_eq!(server.get("/v1/tables/raw/items/fine").await.status, 404);
-    let many = vec![json!({"get": {"table": "raw", "partition_key": "a"}}); MAX_REQUESTS + 1];
-    for whole in [json!([]), json!({}), json!(many)] {
-        send(&server, whole).await.problem(400, "bad_request");
+    let too_many =
+        vec![json!({"get": {"table": "raw", "partition_key": "a"}}); MAX_BATCH_REQUESTS + 1];
+    for requests in [json!([]), json!({}), json!(too_many)] {
+        send_batch(&server, requests).await.assert_problem(400, "bad_request");
     }
     for body in ["", "[]", "{\"request\": []}", "{\"requests\": [1", "{\"requests\": null}"] {
-        server.post("/v1/batch", body).await.problem(400, "bad_request");
+        server.post("/v1/batch", body).await.assert_problem(400, "bad_request");
     }
-    server.get("/v1/batch").await.problem(405, "method_not_allowed");
+    server.get("/v1/batch").await.assert_problem(405, "method_not_allowed");
 }
 
 #[tokio::test]
-async fn bodies_are_taken_as_people_send_them() {
+async fn batch_accepts_byte_order_mark_and_utf16() {
     let server = serve().await;
     // Each encoding uses its own item key, because a put without a causal context would create a
     // sibling.
@@ -193,42 +204,43 @@ async fn bodies_are_taken_as_people_send_them() {
     ] {
         let reply = server.post("/v1/batch", Bytes::from(body)).await;
         assert_eq!(reply.status, 200, "{key}: {reply:?}");
-        let one = server.get(&format!("/v1/tables/raw/items/{path}")).await;
-        assert_eq!(one.body, "\"\u{e9}\"", "{key}");
+        let stored = server.get(&format!("/v1/tables/raw/items/{path}")).await;
+        assert_eq!(stored.body, "\"\u{e9}\"", "{key}");
     }
     let text = text('\u{e9}');
-    let latin: Vec<u8> = text.chars().map(|letter| letter as u8).collect();
-    let detail = server.post("/v1/batch", Bytes::from(latin)).await.problem(400, "bad_request");
+    let latin1: Vec<u8> = text.chars().map(|ch| ch as u8).collect();
+    let detail =
+        server.post("/v1/batch", Bytes::from(latin1)).await.assert_problem(400, "bad_request");
     assert!(detail.contains("UTF-8"), "{detail}");
 }
 
 #[tokio::test]
-async fn an_item_that_has_no_room_is_to_be_asked_for_alone() {
+async fn item_over_batch_response_limit_fails_individually() {
     let server = serve().await;
     let large = json!({"r": 1, "w": 1, "max_value_bytes": "9MiB"}).to_string();
-    let made = server.put("/v1/tables/large", &[], large).await;
-    assert!(made.status.is_success(), "{made:?}");
+    let created = server.put("/v1/tables/large", &[], large).await;
+    assert!(created.status.is_success(), "{created:?}");
     for key in ["a", "b", "c"] {
         let value = Bytes::from(vec![b'x'; 8 << 20]);
-        let typed = [("content-type", "text/plain")];
+        let headers = [("content-type", "text/plain")];
         let path = format!("/v1/tables/large/items/{key}");
-        assert_eq!(server.put(&path, &typed, value).await.status, 204);
+        assert_eq!(server.put(&path, &headers, value).await.status, 204);
     }
     let get = |key: &str| json!({"get": {"table": "large", "partition_key": key}});
-    let reply = send(&server, json!([get("a"), get("b"), get("none")])).await;
-    reply.problem(409, "batch_incomplete");
-    let told = reply.json();
-    assert_eq!(told["failed"], 1);
-    assert_eq!(told["answers"][0]["status"], 200);
-    assert_eq!(told["answers"][1]["code"], "answer_too_large");
-    assert_eq!(told["answers"][2]["status"], 404);
+    let reply = send_batch(&server, json!([get("a"), get("b"), get("none")])).await;
+    reply.assert_problem(409, "batch_incomplete");
+    let response = reply.json();
+    assert_eq!(response["failed"], 1);
+    assert_eq!(response["answers"][0]["status"], 200);
+    assert_eq!(response["answers"][1]["code"], "answer_too_large");
+    assert_eq!(response["answers"][2]["status"], 404);
 }
 
 #[tokio::test]
-async fn a_key_makes_it_one_write_alone_and_in_a_batch() {
+async fn idempotency_key_deduplicates_across_batch_and_single_write() {
     let server = serve().await;
     let put = json!([{"put": {"table": "raw", "partition_key": "a", "value": 1, "idempotency_key": "k"}}]);
-    assert_eq!(send(&server, put).await.status, 200);
+    assert_eq!(send_batch(&server, put).await.status, 200);
     let headers = [("content-type", "application/json"), ("idempotency-key", "\"k\"")];
     let item = "/v1/tables/raw/items/a";
     server.put(item, &headers, "1").await;
@@ -238,23 +250,23 @@ async fn a_key_makes_it_one_write_alone_and_in_a_batch() {
 }
 
 #[tokio::test]
-async fn a_batch_says_whether_anything_of_it_may_be_stored() {
+async fn failed_batch_reports_whether_writes_may_be_stored() {
     let server = serve().await;
     let put = json!({"put": {"table": "raw", "partition_key": "a", "value": 1}});
-    let wrong = json!({"operation": {"table": "counters", "partition_key": "a", "body": "?"}});
+    let invalid = json!({"operation": {"table": "counters", "partition_key": "a", "body": "?"}});
     for (requests, stored) in [
-        (json!([wrong]), "no"),
-        (json!([{"get": {"table": "raw", "partition_key": "a"}}, wrong]), "no"),
-        (json!([put, wrong]), "maybe"),
+        (json!([invalid]), "no"),
+        (json!([{"get": {"table": "raw", "partition_key": "a"}}, invalid]), "no"),
+        (json!([put, invalid]), "maybe"),
     ] {
-        let reply = send(&server, requests.clone()).await;
+        let reply = send_batch(&server, requests.clone()).await;
         assert_eq!(reply.status, 409, "{requests}: {reply:?}");
         assert_eq!(reply.json()["stored"], stored, "{requests}");
     }
 }
 
 #[tokio::test]
-async fn headers_that_say_what_a_batch_cannot_keep_are_refused() {
+async fn batch_rejects_unsupported_headers() {
     let server = serve().await;
     let body = r#"{"requests": [{"get": {"table": "raw", "partition_key": "a"}}]}"#;
     for (header, status) in [

@@ -6,24 +6,24 @@ use hyper::Method;
 
 use super::*;
 use crate::protocol::catalog::TableDefinition;
-use crate::query::{Query, Quorum};
+use crate::query::{Query, QuorumOptions};
 
-const ITEM: &str = "/v1/tables/raw/items/k";
+const ITEM_PATH: &str = "/v1/tables/raw/items/k";
 
 #[tokio::test]
-async fn what_is_put_is_got() {
+async fn get_returns_value_written_by_put() {
     let server = serve().await;
-    let token = server.write(ITEM, "hello").await;
-    let reply = server.get(ITEM).await;
+    let token = server.put_text(ITEM_PATH, "hello").await;
+    let reply = server.get(ITEM_PATH).await;
     assert_eq!(reply.status, 200);
     assert_eq!(reply.body, "hello");
     assert_eq!(reply.header("content-type"), "text/plain");
     assert_eq!(reply.header("kinfold-siblings"), "1");
     assert_eq!(reply.header("kinfold-context"), token);
     assert!(reply.header("etag").starts_with('"'));
-    assert!(!reply.has("kinfold-reconciler"));
+    assert!(!reply.has_header("kinfold-reconciler"));
 
-    let head = server.send(Method::HEAD, ITEM, &[], "").await;
+    let head = server.send(Method::HEAD, ITEM_PATH, &[], "").await;
     assert_eq!(head.status, 200);
     assert_eq!(head.body, "");
     for name in ["content-type", "kinfold-siblings", "kinfold-context", "etag", "content-length"] {
@@ -31,15 +31,15 @@ async fn what_is_put_is_got() {
     }
 
     // An empty value without a content type is stored as `application/octet-stream`.
-    let empty = server.put(ITEM, &[("kinfold-context", &token)], "").await;
+    let empty = server.put(ITEM_PATH, &[("kinfold-context", &token)], "").await;
     assert_eq!((empty.status.as_u16(), empty.body.len()), (204, 0));
-    let reply = server.get(ITEM).await;
+    let reply = server.get(ITEM_PATH).await;
     assert_eq!(reply.header("content-type"), "application/octet-stream");
     assert_eq!(reply.body, "");
 }
 
 #[tokio::test]
-async fn keys_and_values_are_any_bytes() {
+async fn keys_and_values_accept_arbitrary_bytes() {
     let server = serve().await;
     let value: Vec<u8> = (0..=255).collect();
     let key: String = (0..=255u8).map(|byte| format!("%{byte:02X}")).collect();
@@ -47,39 +47,40 @@ async fn keys_and_values_are_any_bytes() {
     assert_eq!(server.put(&path, &[], value.clone()).await.status, 204);
     assert_eq!(server.get(&path).await.body, value);
     // Different percent-encodings address the same item key.
-    server.write("/v1/tables/raw/items/a%2Fb", "slash").await;
+    server.put_text("/v1/tables/raw/items/a%2Fb", "slash").await;
     assert_eq!(server.get("/v1/tables/raw/items/%61%2fb").await.body, "slash");
-    for wrong in ["%", "%zz", "%2"] {
-        let reply = server.get(&format!("/v1/tables/raw/items/{wrong}")).await;
-        assert!(reply.problem(400, "bad_request").contains("%25"));
+    for invalid in ["%", "%zz", "%2"] {
+        let reply = server.get(&format!("/v1/tables/raw/items/{invalid}")).await;
+        assert!(reply.assert_problem(400, "bad_request").contains("%25"));
     }
 }
 
 #[tokio::test]
-async fn concurrent_writes_become_siblings_in_both_forms() {
+async fn concurrent_writes_return_siblings_as_json_or_multipart() {
     let server = serve().await;
-    server.write(ITEM, "one").await;
-    server.write(ITEM, "two\r\n--kinfold-\r\n").await;
-    let tombstone = server.delete(ITEM, &[("kinfold-context", &empty_token(&server))]).await;
+    server.put_text(ITEM_PATH, "one").await;
+    server.put_text(ITEM_PATH, "two\r\n--kinfold-\r\n").await;
+    let tombstone =
+        server.delete(ITEM_PATH, &[("kinfold-context", &empty_context_token(&server))]).await;
     assert_eq!(tombstone.status, 204, "{tombstone:?}");
 
-    let reply = server.get(ITEM).await;
+    let reply = server.get(ITEM_PATH).await;
     assert_eq!(reply.status, 300);
     assert_eq!(reply.header("content-type"), "application/json");
     assert_eq!(reply.header("kinfold-siblings"), "3");
-    assert!(!reply.has("kinfold-reconcile-error"));
+    assert!(!reply.has_header("kinfold-reconcile-error"));
     let json = reply.json();
     assert_eq!(json["context"], reply.header("kinfold-context"));
     let siblings = json["siblings"].as_array().unwrap();
-    let values: Vec<_> = siblings.iter().map(|one| one["value"].clone()).collect();
+    let values: Vec<_> = siblings.iter().map(|sibling| sibling["value"].clone()).collect();
     let expected =
         [Some(STANDARD.encode("one")), Some(STANDARD.encode("two\r\n--kinfold-\r\n")), None];
-    assert_eq!(values, expected.map(|one| serde_json::json!(one)));
+    assert_eq!(values, expected.map(|sibling| serde_json::json!(sibling)));
     assert_eq!(siblings[0]["content_type"], "text/plain");
-    let told = |place: usize, key: &str| siblings[place][key].as_str().unwrap();
-    assert!(told(0, "written_at").starts_with("2023-11-14T22:13:2"));
+    let sibling_field = |index: usize, key: &str| siblings[index][key].as_str().unwrap();
+    assert!(sibling_field(0, "written_at").starts_with("2023-11-14T22:13:2"));
 
-    let reply = server.get_with(ITEM, &[("accept", "multipart/mixed")]).await;
+    let reply = server.get_with_headers(ITEM_PATH, &[("accept", "multipart/mixed")]).await;
     assert_eq!(reply.status, 300);
     let boundary =
         reply.header("content-type").strip_prefix("multipart/mixed; boundary=").unwrap().to_owned();
@@ -92,72 +93,73 @@ async fn concurrent_writes_become_siblings_in_both_forms() {
          --{boundary}\r\nKinfold-Tombstone: true\r\n\
          Kinfold-Dot: {}\r\nKinfold-Written-At: {}\r\n\r\n\r\n\
          --{boundary}--\r\n",
-        told(0, "dot"),
-        told(0, "written_at"),
-        told(1, "dot"),
-        told(1, "written_at"),
-        told(2, "dot"),
-        told(2, "written_at"),
+        sibling_field(0, "dot"),
+        sibling_field(0, "written_at"),
+        sibling_field(1, "dot"),
+        sibling_field(1, "written_at"),
+        sibling_field(2, "dot"),
+        sibling_field(2, "written_at"),
     );
     assert_eq!(text, expected);
 
-    let refused = server.get_with(ITEM, &[("accept", "text/html")]).await;
-    refused.problem(406, "not_acceptable");
-    assert!(refused.has("kinfold-context"));
+    let rejected = server.get_with_headers(ITEM_PATH, &[("accept", "text/html")]).await;
+    rejected.assert_problem(406, "not_acceptable");
+    assert!(rejected.has_header("kinfold-context"));
 
     // A write with the causal context of the 300 response replaces all siblings.
     let token = reply.header("kinfold-context").to_owned();
-    let reply = server.put(ITEM, &[("kinfold-context", &token)], "merged").await;
+    let reply = server.put(ITEM_PATH, &[("kinfold-context", &token)], "merged").await;
     assert_eq!(reply.status, 204);
-    assert_eq!(server.get(ITEM).await.body, "merged");
+    assert_eq!(server.get(ITEM_PATH).await.body, "merged");
 }
 
 /// Returns a token that encodes an empty causal context for `ITEM_PATH`.
-fn empty_token(server: &Server) -> String {
-    let table = server.world.nodes[0].tables()["raw"].id;
+fn empty_context_token(server: &TestServer) -> String {
+    let table = server.cluster.nodes[0].tables()["raw"].id;
     let key = crate::protocol::id::ItemKey::new(table, b"k", None);
-    crate::token::of_read(&key, &crate::protocol::context::Context::new())
+    crate::context_token::encode_for_read(&key, &crate::protocol::context::Context::new())
 }
 
 #[tokio::test]
-async fn a_write_token_covers_its_own_write_only() {
+async fn write_context_covers_only_its_own_write() {
     let server = serve().await;
-    let mine = server.write(ITEM, "mine").await;
-    server.write(ITEM, "theirs").await;
-    server.put(ITEM, &[("kinfold-context", &mine)], "mine again").await;
-    let siblings = server.get(ITEM).await.json()["siblings"].clone();
-    let values: Vec<_> = siblings.as_array().unwrap().iter().map(|one| &one["value"]).collect();
+    let first_token = server.put_text(ITEM_PATH, "mine").await;
+    server.put_text(ITEM_PATH, "theirs").await;
+    server.put(ITEM_PATH, &[("kinfold-context", &first_token)], "mine again").await;
+    let siblings = server.get(ITEM_PATH).await.json()["siblings"].clone();
+    let values: Vec<_> =
+        siblings.as_array().unwrap().iter().map(|sibling| &sibling["value"]).collect();
     assert_eq!(values, [&STANDARD.encode("theirs"), &STANDARD.encode("mine again")]);
 }
 
 #[tokio::test]
-async fn folded_values_name_their_module_and_raw_ones_can_be_had() {
+async fn merged_read_names_module_and_siblings_stay_readable() {
     let server = serve().await;
     let path = "/v1/tables/folded/items/k";
-    server.write(path, "a").await;
+    server.put_text(path, "a").await;
     let before = server.get(path).await;
-    server.write(path, "b").await;
+    server.put_text(path, "b").await;
     let reply = server.get(path).await;
     assert_eq!((reply.status.as_u16(), &reply.body[..]), (200, &b"a\nb\n"[..]));
     assert_eq!(reply.header("kinfold-siblings"), "2");
-    let digest = world::modules::built_in()[0].1.digest;
+    let digest = test_cluster::modules::built_in_modules()[0].1.digest;
     assert_eq!(reply.header("kinfold-reconciler"), format!("lines@{digest}"));
     assert_ne!(reply.header("etag"), before.header("etag"));
 
     let raw = server.get(&format!("{path}?siblings=true")).await;
     assert_eq!(raw.status, 200);
     assert_eq!(raw.json()["siblings"].as_array().unwrap().len(), 2);
-    assert!(raw.has("kinfold-context"));
-    let not_raw = server.get(&format!("{path}?siblings=false")).await;
-    assert_eq!(not_raw.body, "a\nb\n");
+    assert!(raw.has_header("kinfold-context"));
+    let merged = server.get(&format!("{path}?siblings=false")).await;
+    assert_eq!(merged.body, "a\nb\n");
     // With `siblings=true`, a single value is also returned as a sibling list, and a missing item
     // is still a 404.
-    server.write(ITEM, "x").await;
-    let raw = server.get(&format!("{ITEM}?siblings=true")).await;
+    server.put_text(ITEM_PATH, "x").await;
+    let raw = server.get(&format!("{ITEM_PATH}?siblings=true")).await;
     assert_eq!(raw.json()["siblings"].as_array().unwrap().len(), 1);
-    server.get("/v1/tables/raw/items/absent?siblings=true").await.problem(404, "not_found");
+    server.get("/v1/tables/raw/items/absent?siblings=true").await.assert_problem(404, "not_found");
 
-    server.write(path, "poison").await;
+    server.put_text(path, "poison").await;
     let reply = server.get(path).await;
     assert_eq!(reply.status, 300);
     assert_eq!(reply.header("kinfold-siblings"), "3");
@@ -165,139 +167,140 @@ async fn folded_values_name_their_module_and_raw_ones_can_be_had() {
 }
 
 #[tokio::test]
-async fn deletes_and_tombstones() {
+async fn delete_leaves_tombstone() {
     let server = serve().await;
-    let absent = server.delete(ITEM, &[]).await;
-    absent.problem(404, "not_found");
-    assert!(!absent.has("kinfold-context"));
-    let absent = server.get(ITEM).await;
-    absent.problem(404, "not_found");
-    assert!(!absent.has("kinfold-context"));
+    let absent = server.delete(ITEM_PATH, &[]).await;
+    absent.assert_problem(404, "not_found");
+    assert!(!absent.has_header("kinfold-context"));
+    let absent = server.get(ITEM_PATH).await;
+    absent.assert_problem(404, "not_found");
+    assert!(!absent.has_header("kinfold-context"));
 
-    server.write(ITEM, "x").await;
-    let deleted = server.delete(ITEM, &[]).await;
+    server.put_text(ITEM_PATH, "x").await;
+    let deleted = server.delete(ITEM_PATH, &[]).await;
     assert_eq!(deleted.status, 204);
-    assert!(deleted.has("kinfold-context"));
-    let gone = server.get(ITEM).await;
-    gone.problem(404, "not_found");
-    let token = gone.header("kinfold-context").to_owned();
-    let head = server.send(Method::HEAD, ITEM, &[], "").await;
+    assert!(deleted.has_header("kinfold-context"));
+    let after_delete = server.get(ITEM_PATH).await;
+    after_delete.assert_problem(404, "not_found");
+    let token = after_delete.header("kinfold-context").to_owned();
+    let head = server.send(Method::HEAD, ITEM_PATH, &[], "").await;
     assert_eq!((head.status.as_u16(), head.body.len()), (404, 0));
     assert_eq!(head.header("kinfold-context"), token);
     // With `siblings=true`, the response includes tombstones.
-    let raw = server.get(&format!("{ITEM}?siblings=true")).await;
+    let raw = server.get(&format!("{ITEM_PATH}?siblings=true")).await;
     assert_eq!(raw.json()["siblings"][0]["value"], Value::Null);
 
-    let again = server.put(ITEM, &[("kinfold-context", &token)], "back").await;
-    assert_eq!(again.status, 204);
-    assert_eq!(server.get(ITEM).await.body, "back");
+    let recreated = server.put(ITEM_PATH, &[("kinfold-context", &token)], "back").await;
+    assert_eq!(recreated.status, 204);
+    assert_eq!(server.get(ITEM_PATH).await.body, "back");
 
     // A delete removes only the siblings that its causal context covers.
-    let token = server.get(ITEM).await.header("kinfold-context").to_owned();
-    server.write(ITEM, "unseen").await;
-    assert_eq!(server.delete(ITEM, &[("kinfold-context", &token)]).await.status, 204);
-    let left = server.get(&format!("{ITEM}?siblings=true")).await.json();
-    assert_eq!(left["siblings"][0]["value"], STANDARD.encode("unseen"));
+    let token = server.get(ITEM_PATH).await.header("kinfold-context").to_owned();
+    server.put_text(ITEM_PATH, "unseen").await;
+    assert_eq!(server.delete(ITEM_PATH, &[("kinfold-context", &token)]).await.status, 204);
+    let remaining = server.get(&format!("{ITEM_PATH}?siblings=true")).await.json();
+    assert_eq!(remaining["siblings"][0]["value"], STANDARD.encode("unseen"));
 }
 
 #[tokio::test]
-async fn bad_and_foreign_tokens_are_refused() {
+async fn corrupt_or_foreign_context_tokens_are_rejected() {
     let server = serve().await;
-    let token = server.write(ITEM, "x").await;
-    let other = server.write("/v1/tables/raw/items/other", "x").await;
-    let elsewhere = server.write("/v1/tables/folded/items/k", "x").await;
-    for place in 0..token.len() {
-        let other = if token[place..].starts_with('A') { "B" } else { "A" };
+    let token = server.put_text(ITEM_PATH, "x").await;
+    let other = server.put_text("/v1/tables/raw/items/other", "x").await;
+    let other_table_token = server.put_text("/v1/tables/folded/items/k", "x").await;
+    for index in 0..token.len() {
+        let other = if token[index..].starts_with('A') { "B" } else { "A" };
         let mut changed = token.clone();
-        changed.replace_range(place..=place, other);
-        let reply = server.put(ITEM, &[("kinfold-context", &changed)], "y").await;
-        reply.problem(400, "invalid_context");
+        changed.replace_range(index..=index, other);
+        let reply = server.put(ITEM_PATH, &[("kinfold-context", &changed)], "y").await;
+        reply.assert_problem(400, "invalid_context");
     }
-    for wrong in [&other, &elsewhere, &token[1..], "", "!!!", &"A".repeat(70_000)] {
-        let headers = [("kinfold-context", wrong)];
-        let reply = server.put(ITEM, &headers, "y").await;
-        reply.problem(400, "invalid_context");
-        server.delete(ITEM, &headers).await.problem(400, "invalid_context");
+    for invalid in [&other, &other_table_token, &token[1..], "", "!!!", &"A".repeat(70_000)] {
+        let headers = [("kinfold-context", invalid)];
+        let reply = server.put(ITEM_PATH, &headers, "y").await;
+        reply.assert_problem(400, "invalid_context");
+        server.delete(ITEM_PATH, &headers).await.assert_problem(400, "invalid_context");
     }
-    let twice = [("kinfold-context", &*token), ("kinfold-context", &*token)];
-    server.put(ITEM, &twice, "y").await.problem(400, "invalid_context");
-    assert_eq!(server.get(ITEM).await.body, "x");
+    let duplicate_headers = [("kinfold-context", &*token), ("kinfold-context", &*token)];
+    server.put(ITEM_PATH, &duplicate_headers, "y").await.assert_problem(400, "invalid_context");
+    assert_eq!(server.get(ITEM_PATH).await.body, "x");
     // Dropping and recreating a table invalidates its context tokens.
     server.delete("/v1/tables/raw?confirm=raw", &[]).await;
     server.put("/v1/tables/raw", &[], "{}").await;
-    let reply = server.put(ITEM, &[("kinfold-context", &token)], "y").await;
-    reply.problem(400, "invalid_context");
+    let reply = server.put(ITEM_PATH, &[("kinfold-context", &token)], "y").await;
+    reply.assert_problem(400, "invalid_context");
 }
 
 #[tokio::test]
-async fn representation_on_request() {
+async fn prefer_return_representation_returns_written_value() {
     let server = serve().await;
     let prefer =
         [("prefer", "respond-async, Return=\"representation\"; x=y"), ("content-type", "a/b")];
-    let reply = server.put(ITEM, &prefer, "one").await;
+    let reply = server.put(ITEM_PATH, &prefer, "one").await;
     assert_eq!((reply.status.as_u16(), &reply.body[..]), (200, &b"one"[..]));
     assert_eq!(reply.header("preference-applied"), "return=representation");
     assert_eq!(reply.header("content-type"), "a/b");
-    let got = server.get(ITEM).await;
+    let read = server.get(ITEM_PATH).await;
     for name in ["etag", "kinfold-context", "kinfold-siblings"] {
-        assert_eq!(reply.header(name), got.header(name));
+        assert_eq!(reply.header(name), read.header(name));
     }
-    let reply = server.put(ITEM, &prefer, "two").await;
+    let reply = server.put(ITEM_PATH, &prefer, "two").await;
     assert_eq!(reply.status, 300);
     // A successful write never returns 406, even if `Accept` cannot be satisfied.
-    let picky = [prefer[0], ("accept", "image/png, */*;q=0")];
-    assert_eq!(server.put(ITEM, &picky, "two").await.status, 300);
-    let fresh = server.put("/v1/tables/raw/items/fresh", &picky, "x").await;
+    let unsatisfiable_accept = [prefer[0], ("accept", "image/png, */*;q=0")];
+    assert_eq!(server.put(ITEM_PATH, &unsatisfiable_accept, "two").await.status, 300);
+    let fresh = server.put("/v1/tables/raw/items/fresh", &unsatisfiable_accept, "x").await;
     assert_eq!(fresh.status, 200);
-    let minimal = server.put(ITEM, &[("prefer", "return=minimal")], "three").await;
+    let minimal = server.put(ITEM_PATH, &[("prefer", "return=minimal")], "three").await;
     assert_eq!(minimal.status, 204);
-    assert!(!minimal.has("preference-applied"));
+    assert!(!minimal.has_header("preference-applied"));
     // A successful write never returns 404, even if the merge result is a deletion.
     let path = "/v1/tables/folded/items/k";
-    server.write(path, "x").await;
+    server.put_text(path, "x").await;
     let reply = server.put(path, &prefer, "delete us").await;
     assert_eq!(reply.status, 204, "{reply:?}");
-    assert!(reply.has("kinfold-context"));
+    assert!(reply.has_header("kinfold-context"));
 }
 
 #[tokio::test]
-async fn entity_tags() {
+async fn etags_support_conditional_reads() {
     let server = serve().await;
-    server.write(ITEM, "x").await;
-    let etag = server.get(ITEM).await.header("etag").to_owned();
+    server.put_text(ITEM_PATH, "x").await;
+    let etag = server.get(ITEM_PATH).await.header("etag").to_owned();
     for matching in [&*etag, "*", &format!("\"other\", W/{etag}")] {
-        let reply = server.get_with(ITEM, &[("if-none-match", matching)]).await;
+        let reply = server.get_with_headers(ITEM_PATH, &[("if-none-match", matching)]).await;
         assert_eq!((reply.status.as_u16(), reply.body.len()), (304, 0), "{matching}");
         assert_eq!(reply.header("etag"), etag);
-        assert!(reply.has("kinfold-context"));
+        assert!(reply.has_header("kinfold-context"));
     }
-    let reply = server.get_with(ITEM, &[("if-none-match", "\"other\"")]).await;
+    let reply = server.get_with_headers(ITEM_PATH, &[("if-none-match", "\"other\"")]).await;
     assert_eq!(reply.status, 200);
-    let absent = server.get_with("/v1/tables/raw/items/no", &[("if-none-match", "*")]).await;
-    absent.problem(404, "not_found");
+    let absent =
+        server.get_with_headers("/v1/tables/raw/items/no", &[("if-none-match", "*")]).await;
+    absent.assert_problem(404, "not_found");
     // Eventual tables reject conditional writes, because they cannot enforce the precondition.
     for condition in ["if-match", "if-none-match"] {
-        let reply = server.put(ITEM, &[(condition, "*")], "y").await;
-        assert!(reply.problem(400, "bad_request").contains(condition));
+        let reply = server.put(ITEM_PATH, &[(condition, "*")], "y").await;
+        assert!(reply.assert_problem(400, "bad_request").contains(condition));
     }
     // The ETag of a CRDT item changes with the module version, because the module computes the
     // returned value.
     let path = "/v1/tables/counters/items/k";
     server.post(&format!("{path}/operations"), "1").await;
     let before = server.get(path).await.header("etag").to_owned();
-    let same = server.get_with(path, &[("if-none-match", &before)]).await;
-    assert_eq!(same.status, 304);
+    let not_modified = server.get_with_headers(path, &[("if-none-match", &before)]).await;
+    assert_eq!(not_modified.status, 304);
     let other = server.put("/v1/reconcilers/sum?confirm=sum", &[], "\0asm data type").await;
     assert_eq!(other.status, 201, "{other:?}");
-    let other = server.get_with(path, &[("if-none-match", &before)]).await;
+    let other = server.get_with_headers(path, &[("if-none-match", &before)]).await;
     assert_eq!(other.status, 200);
 }
 
 #[test]
-fn a_request_asks_for_its_quorum_or_gets_that_of_its_table() {
+fn quorum_parameters_override_table_defaults() {
     let quorum = |query| {
-        let query = Query::parse(Some(query), &Quorum::PARAMETERS).unwrap();
-        let quorum = Quorum::of(&query, &TableDefinition::default()).unwrap();
+        let query = Query::parse(Some(query), &QuorumOptions::PARAMETERS).unwrap();
+        let quorum = QuorumOptions::from_query(&query, &TableDefinition::default()).unwrap();
         (quorum.r, quorum.w, quorum.strict, quorum.timeout_ms)
     };
     let all = "w=all&quorum=strict&timeout_ms=60000";
@@ -306,7 +309,7 @@ fn a_request_asks_for_its_quorum_or_gets_that_of_its_table() {
 }
 
 #[tokio::test]
-async fn quorums_and_timeouts() {
+async fn invalid_or_unmet_quorums_and_timeouts_return_errors() {
     let server = serve().await;
     for (query, code) in [
         ("r=0", "invalid_quorum"),
@@ -324,129 +327,130 @@ async fn quorums_and_timeouts() {
         ("siblings=yes", "bad_request"),
         ("r=%zz", "bad_request"),
     ] {
-        let detail = server.get(&format!("{ITEM}?{query}")).await.problem(400, code);
+        let detail = server.get(&format!("{ITEM_PATH}?{query}")).await.assert_problem(400, code);
         let name = query.split('=').next().unwrap();
         assert!(query == "r=%zz" || detail.contains(name), "{query}: {detail}");
     }
     // `siblings` is only valid on reads.
-    let reply = server.put(&format!("{ITEM}?siblings=true"), &[], "x").await;
-    reply.problem(400, "bad_request");
+    let reply = server.put(&format!("{ITEM_PATH}?siblings=true"), &[], "x").await;
+    reply.assert_problem(400, "bad_request");
 
     // The cluster has one node, so a quorum of two cannot be met.
-    let reply = server.put(&format!("{ITEM}?w=2"), &[], "x").await;
-    let detail = reply.problem(504, "quorum_unmet");
+    let reply = server.put(&format!("{ITEM_PATH}?w=2"), &[], "x").await;
+    let detail = reply.assert_problem(504, "quorum_unmet");
     assert!(detail.contains("may still be stored"), "{detail}");
-    let reply = server.get(&format!("{ITEM}?r=quorum")).await;
-    let detail = reply.problem(503, "quorum_unmet");
+    let reply = server.get(&format!("{ITEM_PATH}?r=quorum")).await;
+    let detail = reply.assert_problem(503, "quorum_unmet");
     assert!(!detail.contains("may still be stored"), "{detail}");
 }
 
 #[tokio::test]
-async fn operations() {
+async fn crdt_table_accepts_operations_and_rejects_puts() {
     let server = serve().await;
     let path = "/v1/tables/counters/items/k";
     let operations = format!("{path}/operations");
     let reply = server.post(&format!("{operations}?r=1&w=1"), "5").await;
     assert_eq!((reply.status.as_u16(), &reply.body[..]), (200, &b"5"[..]));
-    assert!(reply.has("kinfold-context"));
+    assert!(reply.has_header("kinfold-context"));
     let reply = server.post(&operations, "-3").await;
     assert_eq!(reply.body, "2");
     assert_eq!(server.get(path).await.body, "2");
-    let detail = server.post(&operations, "nonsense").await.problem(400, "bad_operation");
+    let detail = server.post(&operations, "nonsense").await.assert_problem(400, "bad_operation");
     assert!(detail.contains("not a whole number"), "{detail}");
 
     let reply = server.put(path, &[], "7").await;
-    reply.problem(405, "operations_only");
+    reply.assert_problem(405, "operations_only");
     assert_eq!(reply.header("allow"), "GET, HEAD, DELETE");
     let reply = server.get(&operations).await;
-    reply.problem(405, "method_not_allowed");
+    reply.assert_problem(405, "method_not_allowed");
     assert_eq!(reply.header("allow"), "POST");
     let reply = server.post(path, "{}").await;
-    reply.problem(405, "method_not_allowed");
-    let reply = server.post(&format!("{ITEM}/operations"), "{}").await;
-    assert!(reply.problem(405, "method_not_allowed").contains("PUT"));
+    reply.assert_problem(405, "method_not_allowed");
+    let reply = server.post(&format!("{ITEM_PATH}/operations"), "{}").await;
+    assert!(reply.assert_problem(405, "method_not_allowed").contains("PUT"));
     assert_eq!(reply.header("allow"), "");
     assert_eq!(server.delete(path, &[]).await.status, 204);
 }
 
 #[tokio::test]
-async fn sort_keys() {
+async fn sort_key_paths_are_routed_correctly() {
     let server = serve().await;
     let item = "/v1/tables/sorted/items/p/s";
-    server.write(item, "x").await;
+    server.put_text(item, "x").await;
     assert_eq!(server.get(item).await.body, "x");
     // "operations" is a valid sort key. Only a POST treats it as the operations route.
-    server.write("/v1/tables/sorted/items/p/operations", "o").await;
+    server.put_text("/v1/tables/sorted/items/p/operations", "o").await;
     assert_eq!(server.get("/v1/tables/sorted/items/p/operations").await.body, "o");
     let reply = server.post("/v1/tables/sorted/items/p/operations", "{}").await;
-    reply.problem(400, "bad_request");
+    reply.assert_problem(400, "bad_request");
     let reply = server.post(&format!("{item}/operations"), "{}").await;
-    reply.problem(405, "method_not_allowed");
+    reply.assert_problem(405, "method_not_allowed");
 
     // Without a sort key, the path is a read-only range query.
     let path = "/v1/tables/sorted/items/p";
     assert_eq!(server.get(path).await.status, 200);
-    server.put(path, &[], "x").await.problem(400, "bad_request");
+    server.put(path, &[], "x").await.assert_problem(400, "bad_request");
     let path = "/v1/tables/sorted/items/p/";
-    server.get(path).await.problem(400, "bad_request");
+    server.get(path).await.assert_problem(400, "bad_request");
     for path in
         ["/v1/tables/sorted/items/p/s/t", "/v1/tables/raw/items/a/b", "/v1/tables/raw/items/a/"]
     {
-        let detail = server.get(path).await.problem(400, "bad_request");
+        let detail = server.get(path).await.assert_problem(400, "bad_request");
         assert!(detail.contains("%2F"), "{detail}");
     }
 }
 
 #[tokio::test]
-async fn a_table_limits_its_siblings() {
+async fn write_over_max_siblings_is_rejected() {
     let server = serve().await;
-    let few = "/v1/tables/few/items/k";
-    server.write(few, "1").await;
-    server.write(few, "2").await;
-    let refused = server.put(few, &[], "3").await;
-    refused.problem(409, "too_many_siblings");
-    let both = server.get(few).await;
-    let seen = [("kinfold-context", both.header("kinfold-context"))];
-    assert_eq!(server.put(few, &seen, "mended").await.status, 204);
-    assert_eq!(server.get(few).await.body, "mended");
+    let path = "/v1/tables/few/items/k";
+    server.put_text(path, "1").await;
+    server.put_text(path, "2").await;
+    let rejected = server.put(path, &[], "3").await;
+    rejected.assert_problem(409, "too_many_siblings");
+    let read = server.get(path).await;
+    let context_header = [("kinfold-context", read.header("kinfold-context"))];
+    assert_eq!(server.put(path, &context_header, "mended").await.status, 204);
+    assert_eq!(server.get(path).await.body, "mended");
 }
 
 #[tokio::test]
-async fn a_write_that_was_sent_twice_reads_as_one_value() {
+async fn identical_siblings_read_as_one_value() {
     let server = serve().await;
-    server.write(ITEM, "same").await;
-    let second = server.write(ITEM, "same").await;
-    let read = server.get(ITEM).await;
+    server.put_text(ITEM_PATH, "same").await;
+    let second = server.put_text(ITEM_PATH, "same").await;
+    let read = server.get(ITEM_PATH).await;
     assert_eq!((read.status.as_u16(), &read.body[..]), (200, &b"same"[..]));
     assert_eq!(read.header("kinfold-siblings"), "2");
     // A delete removes the siblings that its causal context covers: first one of the two, then the
     // other.
-    for (token, left) in [(&*second, 300), (read.header("kinfold-context"), 404)] {
-        let deleted = server.delete(ITEM, &[("kinfold-context", token)]).await;
+    for (token, expected_status) in [(&*second, 300), (read.header("kinfold-context"), 404)] {
+        let deleted = server.delete(ITEM_PATH, &[("kinfold-context", token)]).await;
         assert_eq!(deleted.status, 204);
-        assert_eq!(server.get(ITEM).await.status, left);
+        assert_eq!(server.get(ITEM_PATH).await.status, expected_status);
     }
     // Identical bytes with different content types are distinct values.
-    server.write(ITEM, "same").await;
-    server.put(ITEM, &[("content-type", "text/csv")], "same").await;
-    assert_eq!(server.get(ITEM).await.status, 300);
+    server.put_text(ITEM_PATH, "same").await;
+    server.put(ITEM_PATH, &[("content-type", "text/csv")], "same").await;
+    assert_eq!(server.get(ITEM_PATH).await.status, 300);
 }
 
 #[tokio::test]
-async fn unknown_tables_paths_and_methods() {
+async fn unknown_tables_paths_and_methods_are_rejected() {
     let server = serve().await;
     for path in ["/v1/tables/none/items/k", "/v1/tables/%FF/items/k", "/v1/tables/none"] {
-        server.get(path).await.problem(404, "no_such_table");
+        server.get(path).await.assert_problem(404, "no_such_table");
     }
     for path in ["/v2/tables", "/v1/tables/", "/v1/tables/raw/rows/k"] {
-        server.get(path).await.problem(404, "no_such_path");
+        server.get(path).await.assert_problem(404, "no_such_path");
     }
-    let reply = server.send(Method::PATCH, ITEM, &[], "x").await;
-    reply.problem(405, "method_not_allowed");
+    let reply = server.send(Method::PATCH, ITEM_PATH, &[], "x").await;
+    reply.assert_problem(405, "method_not_allowed");
     assert_eq!(reply.header("allow"), "GET, HEAD, PUT, DELETE");
-    server.write(ITEM, "x").await;
-    let ruled_out = server.get_with(ITEM, &[("accept", "text/plain;q=0, */*")]).await;
-    ruled_out.problem(406, "not_acceptable");
-    let other = server.get_with(ITEM, &[("accept", "application/json")]).await;
+    server.put_text(ITEM_PATH, "x").await;
+    let unacceptable =
+        server.get_with_headers(ITEM_PATH, &[("accept", "text/plain;q=0, */*")]).await;
+    unacceptable.assert_problem(406, "not_acceptable");
+    let other = server.get_with_headers(ITEM_PATH, &[("accept", "application/json")]).await;
     assert_eq!((other.status.as_u16(), &other.body[..]), (200, &b"x"[..]));
 }

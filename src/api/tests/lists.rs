@@ -4,32 +4,32 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use super::{Server, serve};
+use super::{TestServer, serve};
 
-async fn orders(server: &Server) {
+async fn write_orders(server: &TestServer) {
     for (key, value) in [("0001", "a"), ("0002", "b"), ("0003", "c"), ("1000", "d")] {
-        server.write(&format!("/v1/tables/sorted/items/alice/{key}"), value).await;
+        server.put_text(&format!("/v1/tables/sorted/items/alice/{key}"), value).await;
     }
-    server.write("/v1/tables/sorted/items/bob/0001", "x").await;
+    server.put_text("/v1/tables/sorted/items/bob/0001", "x").await;
 }
 
-fn keys(page: &Value) -> Vec<&str> {
+fn sort_keys(page: &Value) -> Vec<&str> {
     let items = page["items"].as_array().expect("a page has items").iter();
     items.map(|item| item["sort_key"].as_str().unwrap()).collect()
 }
 
 #[tokio::test]
-async fn a_partition_key_is_listed_in_order_and_in_parts() {
+async fn range_query_returns_matching_sort_keys_in_order() {
     let server = serve().await;
-    orders(&server).await;
-    let list = "/v1/tables/sorted/items/alice";
-    let all = server.get(list).await;
+    write_orders(&server).await;
+    let list_path = "/v1/tables/sorted/items/alice";
+    let all = server.get(list_path).await;
     assert_eq!(all.status, 200, "{all:?}");
     assert_eq!(all.header("content-type"), "application/json");
     let all = all.json();
-    assert_eq!(keys(&all), ["0001", "0002", "0003", "1000"]);
+    assert_eq!(sort_keys(&all), ["0001", "0002", "0003", "1000"]);
     assert_eq!(all["cursor"], Value::Null);
-    for (query, found) in [
+    for (query, expected) in [
         ("prefix=000", &["0001", "0002", "0003"][..]),
         ("start=0002&end=0003", &["0002"]),
         ("start=0002", &["0002", "0003", "1000"]),
@@ -38,21 +38,21 @@ async fn a_partition_key_is_listed_in_order_and_in_parts() {
         ("prefix=%ff", &[]),
         ("prefix=&start=&cursor=", &["0001", "0002", "0003", "1000"]),
     ] {
-        let page = server.get(&format!("{list}?{query}")).await;
-        assert_eq!(keys(&page.json()), found, "{query}");
+        let page = server.get(&format!("{list_path}?{query}")).await;
+        assert_eq!(sort_keys(&page.json()), expected, "{query}");
     }
-    let nobody = server.get("/v1/tables/sorted/items/carol").await;
-    assert_eq!(nobody.json(), json!({"items": [], "cursor": null}));
+    let empty = server.get("/v1/tables/sorted/items/carol").await;
+    assert_eq!(empty.json(), json!({"items": [], "cursor": null}));
 }
 
 #[tokio::test]
-async fn an_item_on_a_page_is_what_a_get_gives() {
+async fn listed_item_matches_get_response() {
     let server = serve().await;
     let path = "/v1/tables/sorted/items/alice/%00%ff";
-    let typed = [("content-type", "application/json; charset=utf-8")];
-    let big = "{\"n\": 12345678901234567890.10}\n";
-    assert_eq!(server.put(path, &typed, big).await.status, 204);
-    let one = server.get(path).await;
+    let headers = [("content-type", "application/json; charset=utf-8")];
+    let big_number = "{\"n\": 12345678901234567890.10}\n";
+    assert_eq!(server.put(path, &headers, big_number).await.status, 204);
+    let single = server.get(path).await;
     let page = server.get("/v1/tables/sorted/items/alice").await;
     let text = String::from_utf8(page.body.to_vec()).unwrap();
     assert!(text.contains("{\"n\": 12345678901234567890.10}"), "{text}");
@@ -60,22 +60,22 @@ async fn an_item_on_a_page_is_what_a_get_gives() {
     assert_eq!(item["partition_key"], "alice");
     assert_eq!(item["sort_key_base64"], "AP8=");
     assert_eq!(item.get("sort_key"), None);
-    assert_eq!(item["etag"], one.header("etag"));
-    assert_eq!(item["context"], one.header("kinfold-context"));
-    assert_eq!(item["content_type"], one.header("content-type"));
+    assert_eq!(item["etag"], single.header("etag"));
+    assert_eq!(item["context"], single.header("kinfold-context"));
+    assert_eq!(item["content_type"], single.header("content-type"));
     assert_eq!(item["siblings"], 1);
     assert!(item["written_at"].as_str().unwrap().starts_with("2023-"));
-    let only = server.get("/v1/tables/sorted/items/alice?keys_only=true").await.json();
-    let members: Vec<&String> = only["items"][0].as_object().unwrap().keys().collect();
-    assert_eq!(members, ["context", "etag", "partition_key", "sort_key_base64"]);
+    let keys_only = server.get("/v1/tables/sorted/items/alice?keys_only=true").await.json();
+    let fields: Vec<&String> = keys_only["items"][0].as_object().unwrap().keys().collect();
+    assert_eq!(fields, ["context", "etag", "partition_key", "sort_key_base64"]);
 }
 
 #[tokio::test]
-async fn conflicts_and_deletions_do_not_fail_a_page() {
+async fn conflicts_and_deletions_do_not_fail_scan() {
     let server = serve().await;
     let path = |key: &str| format!("/v1/tables/folded/items/{key}");
     for (key, value) in [("ok", "1"), ("torn", "poison"), ("torn", "2"), ("gone", "3")] {
-        server.write(&path(key), value).await;
+        server.put_text(&path(key), value).await;
     }
     assert_eq!(server.delete(&path("gone"), &[]).await.status, 204);
     let page = server.get("/v1/tables/folded/items").await.json();
@@ -83,11 +83,11 @@ async fn conflicts_and_deletions_do_not_fail_a_page() {
     assert_eq!(items.len(), 2, "{page}");
     let find = |key: &str| items.iter().find(|item| item["partition_key"] == key).unwrap();
     assert_eq!(find("ok")["value"], "1");
-    let torn = find("torn");
-    assert_eq!(torn["conflict"].as_array().unwrap().len(), 2);
-    assert_eq!(torn["siblings"], 2);
-    assert!(torn["reason"].as_str().unwrap().starts_with("trap"));
-    assert_eq!(torn.get("value"), None);
+    let conflicted = find("torn");
+    assert_eq!(conflicted["conflict"].as_array().unwrap().len(), 2);
+    assert_eq!(conflicted["siblings"], 2);
+    assert!(conflicted["reason"].as_str().unwrap().starts_with("trap"));
+    assert_eq!(conflicted.get("value"), None);
     let raw = server.get("/v1/tables/folded/items?siblings=true").await;
     let raw = raw.json();
     for item in raw["items"].as_array().unwrap() {
@@ -98,14 +98,14 @@ async fn conflicts_and_deletions_do_not_fail_a_page() {
 }
 
 #[tokio::test]
-async fn cursors_lead_through_all_and_go_with_their_list() {
+async fn cursor_resumes_only_the_query_that_issued_it() {
     let server = serve().await;
-    orders(&server).await;
-    let list = "/v1/tables/sorted/items/alice?limit=3";
-    let first = server.get(list).await.json();
+    write_orders(&server).await;
+    let list_path = "/v1/tables/sorted/items/alice?limit=3";
+    let first = server.get(list_path).await.json();
     let cursor = first["cursor"].as_str().unwrap();
-    let next = server.get(&format!("{list}&cursor={cursor}")).await.json();
-    assert_eq!(keys(&next), ["1000"]);
+    let next = server.get(&format!("{list_path}&cursor={cursor}")).await.json();
+    assert_eq!(sort_keys(&next), ["1000"]);
     assert_eq!(next["cursor"], Value::Null);
     for other in [
         "/v1/tables/sorted/items/bob?",
@@ -115,25 +115,25 @@ async fn cursors_lead_through_all_and_go_with_their_list() {
         "/v1/tables/raw/items?",
     ] {
         let reply = server.get(&format!("{other}cursor={cursor}")).await;
-        reply.problem(400, "invalid_cursor");
+        reply.assert_problem(400, "invalid_cursor");
     }
-    let made_up = server.get("/v1/tables/sorted/items?cursor=None").await;
-    made_up.problem(400, "invalid_cursor");
+    let bogus = server.get("/v1/tables/sorted/items?cursor=None").await;
+    bogus.assert_problem(400, "invalid_cursor");
     // Dropping and recreating a table invalidates its cursors.
-    let ended = server.delete("/v1/tables/sorted?confirm=sorted", &[]).await;
-    assert!(ended.status.is_success(), "{ended:?}");
-    let made = server.put("/v1/tables/sorted", &[], "{\"sort_keys\":true}").await;
-    assert!(made.status.is_success(), "{made:?}");
-    let reply = server.get(&format!("{list}&cursor={cursor}")).await;
-    reply.problem(400, "invalid_cursor");
+    let dropped = server.delete("/v1/tables/sorted?confirm=sorted", &[]).await;
+    assert!(dropped.status.is_success(), "{dropped:?}");
+    let created = server.put("/v1/tables/sorted", &[], "{\"sort_keys\":true}").await;
+    assert!(created.status.is_success(), "{created:?}");
+    let reply = server.get(&format!("{list_path}&cursor={cursor}")).await;
+    reply.assert_problem(400, "invalid_cursor");
 }
 
 #[tokio::test]
-async fn segments_share_out_a_table() {
+async fn scan_segments_cover_each_item_exactly_once() {
     let server = serve().await;
     let mut written = BTreeSet::new();
     for number in 0..40 {
-        server.write(&format!("/v1/tables/raw/items/k{number}"), "x").await;
+        server.put_text(&format!("/v1/tables/raw/items/k{number}"), "x").await;
         written.insert(format!("k{number}"));
     }
     let mut seen = Vec::new();
@@ -156,17 +156,17 @@ async fn segments_share_out_a_table() {
 }
 
 #[tokio::test]
-async fn a_stream_has_an_item_a_line_and_says_where_to_go_on() {
+async fn ndjson_stream_has_one_item_per_line_and_final_cursor() {
     let server = serve().await;
-    let typed = [("content-type", "application/json")];
+    let headers = [("content-type", "application/json")];
     for number in 0..5 {
         let path = format!("/v1/tables/sorted/items/alice/{number}");
-        server.put(&path, &typed, "{\n  \"n\": 1\r\n}\n").await;
+        server.put(&path, &headers, "{\n  \"n\": 1\r\n}\n").await;
     }
     let accept = [("accept", "application/x-ndjson")];
     let lines = async |query: &str| -> Vec<Value> {
         let path = format!("/v1/tables/sorted/items/alice{query}");
-        let reply = server.get_with(&path, &accept).await;
+        let reply = server.get_with_headers(&path, &accept).await;
         assert_eq!(reply.header("content-type"), "application/x-ndjson");
         let text = String::from_utf8(reply.body.to_vec()).unwrap();
         assert!(text.ends_with('\n'));
@@ -176,18 +176,18 @@ async fn a_stream_has_an_item_a_line_and_says_where_to_go_on() {
     assert_eq!(all.len(), 6);
     assert_eq!(all[0]["value"], json!({"n": 1}));
     assert_eq!(all[5], json!({"cursor": null}));
-    let some = lines("?limit=3").await;
-    assert_eq!(some.len(), 4);
-    let cursor = some[3]["cursor"].as_str().unwrap();
+    let first_page = lines("?limit=3").await;
+    assert_eq!(first_page.len(), 4);
+    let cursor = first_page[3]["cursor"].as_str().unwrap();
     let rest = lines(&format!("?cursor={cursor}")).await;
     assert_eq!(rest.len(), 3);
     assert_eq!(rest[0]["sort_key"], "3");
 }
 
 #[tokio::test]
-async fn what_a_list_cannot_be_is_refused() {
+async fn invalid_scan_requests_are_rejected() {
     let server = serve().await;
-    let list = "/v1/tables/sorted/items/alice";
+    let list_path = "/v1/tables/sorted/items/alice";
     for query in [
         "limit=0",
         "limit=1001",
@@ -200,26 +200,26 @@ async fn what_a_list_cannot_be_is_refused() {
         "prefix=%f",
         "timeout_ms=0",
     ] {
-        let reply = server.get(&format!("{list}?{query}")).await;
-        reply.problem(400, "bad_request");
+        let reply = server.get(&format!("{list_path}?{query}")).await;
+        reply.assert_problem(400, "bad_request");
     }
     for query in
         ["segment=0/2", "segment=3/2", "segment=2", "segment=", "segment=1/257", "prefix=a"]
     {
         let reply = server.get(&format!("/v1/tables/raw/items?{query}")).await;
-        reply.problem(400, "bad_request");
+        reply.assert_problem(400, "bad_request");
     }
-    server.get(&format!("{list}?r=4")).await.problem(400, "invalid_quorum");
-    server.get("/v1/tables/none/items").await.problem(404, "no_such_table");
+    server.get(&format!("{list_path}?r=4")).await.assert_problem(400, "invalid_quorum");
+    server.get("/v1/tables/none/items").await.assert_problem(404, "no_such_table");
     let accept = [("accept", "text/html")];
-    server.get_with(list, &accept).await.problem(406, "not_acceptable");
+    server.get_with_headers(list_path, &accept).await.assert_problem(406, "not_acceptable");
     let posted = server.post("/v1/tables/raw/items", "{}").await;
-    posted.problem(405, "method_not_allowed");
-    server.put(list, &[], "x").await.problem(400, "bad_request");
+    posted.assert_problem(405, "method_not_allowed");
+    server.put(list_path, &[], "x").await.assert_problem(400, "bad_request");
     // The cluster has one node, so `r=2` cannot be met.
-    let two = format!("{list}?r=2");
-    server.get(&two).await.problem(503, "quorum_unmet");
+    let quorum_two_path = format!("{list_path}?r=2");
+    server.get(&quorum_two_path).await.assert_problem(503, "quorum_unmet");
     let accept = [("accept", "application/x-ndjson")];
-    let stream = server.get_with(&two, &accept).await;
-    stream.problem(503, "quorum_unmet");
+    let stream = server.get_with_headers(&quorum_two_path, &accept).await;
+    stream.assert_problem(503, "quorum_unmet");
 }

@@ -2,19 +2,19 @@
 
 mod access;
 mod admin;
-mod answers;
 mod batches;
 mod copies;
 mod items;
 mod limits;
 mod lists;
 mod openapi;
-mod refusals;
+mod rejections;
+mod response_headers;
 // Skipped in `next-release` builds, which have an extra, undocumented setting.
 #[cfg(not(feature = "next-release"))]
 mod settings;
 mod strict;
-pub(crate) mod world;
+pub(crate) mod test_cluster;
 
 use std::sync::Arc;
 
@@ -27,31 +27,31 @@ use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use tokio::net::{TcpListener, TcpStream};
 
-use self::world::World;
-use super::access::Guard;
-use super::gate::{Gate, MAX_ITEM_BYTES};
-use super::room::Room;
+use self::test_cluster::TestCluster;
+use super::access::AccessControl;
+use super::large_items::MemoryReservation;
+use super::limiter::{ConcurrencyLimiter, MAX_IN_FLIGHT_BYTES};
 use super::{Api, PeerHandler, dispatch};
 use crate::clock::ManualClock;
 use crate::metrics::Metrics;
 
 /// An API server on a local port, and the test cluster behind it.
-struct Server {
+struct TestServer {
     address: std::net::SocketAddr,
-    world: World,
+    cluster: TestCluster,
     clock: ManualClock,
-    gate: Arc<Gate>,
+    limiter: Arc<ConcurrencyLimiter>,
 }
 
 /// An HTTP response with a fully buffered body.
 #[derive(Debug)]
-struct Reply {
+struct TestResponse {
     status: StatusCode,
     headers: HeaderMap,
     body: Bytes,
 }
 
-impl Reply {
+impl TestResponse {
     fn header(&self, name: &str) -> &str {
         self.headers
             .get(name)
@@ -60,7 +60,7 @@ impl Reply {
             .unwrap()
     }
 
-    fn has(&self, name: &str) -> bool {
+    fn has_header(&self, name: &str) -> bool {
         self.headers.contains_key(name)
     }
 
@@ -70,34 +70,34 @@ impl Reply {
 
     /// Asserts that the response is a well-formed problem+json error with this status and code.
     /// Returns its detail.
-    fn problem(&self, status: u16, code: &str) -> String {
+    fn assert_problem(&self, status: u16, code: &str) -> String {
         assert_eq!(self.status, status, "{self:?}");
         assert_eq!(self.header("content-type"), "application/problem+json");
-        assert!(self.has("x-request-id"), "{self:?}");
+        assert!(self.has_header("x-request-id"), "{self:?}");
         let body = self.json();
         assert_eq!(body["code"], code, "{body}");
         assert_eq!(body["status"], status);
         assert_eq!(body["type"], format!("urn:kinfold:problem:{code}"));
         assert!(!body["title"].as_str().unwrap().is_empty());
-        assert_eq!(self.has("retry-after"), status == 503 || status == 429);
+        assert_eq!(self.has_header("retry-after"), status == 503 || status == 429);
         body["detail"].as_str().unwrap().to_owned()
     }
 }
 
-fn api(world: &World, clock: &ManualClock, peer: PeerHandler) -> Api {
+fn api(cluster: &TestCluster, clock: &ManualClock, peer: PeerHandler) -> Api {
     let clock = Arc::new(clock.clone());
-    Api::new(world.nodes[0].clone(), world.metrics.clone(), clock, peer)
+    Api::new(cluster.nodes[0].clone(), cluster.metrics.clone(), clock, peer)
 }
 
-async fn serve() -> Server {
-    serve_guarded(Guard::default()).await
+async fn serve() -> TestServer {
+    serve_with_access_control(AccessControl::default()).await
 }
 
-async fn serve_guarded(guard: Guard) -> Server {
-    serve_world(World::new().await, guard).await
+async fn serve_with_access_control(access_control: AccessControl) -> TestServer {
+    serve_cluster(TestCluster::new().await, access_control).await
 }
 
-async fn serve_world(world: World, guard: Guard) -> Server {
+async fn serve_cluster(cluster: TestCluster, access_control: AccessControl) -> TestServer {
     let clock = ManualClock::default();
     let peer: PeerHandler = Box::new(|request: Request<Incoming>| {
         Box::pin(async move {
@@ -110,14 +110,14 @@ async fn serve_world(world: World, guard: Guard) -> Server {
             response
         })
     });
-    let api = Arc::new(api(&world, &clock, peer).guarded(guard));
-    let gate = api.gate().clone();
+    let api = Arc::new(api(&cluster, &clock, peer).with_access_control(access_control));
+    let limiter = api.limiter().clone();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             let api = api.clone();
-            let connection = api.connection();
+            let connection = api.connection_builder();
             let service = service_fn(move |request| {
                 let api = api.clone();
                 async move { Ok::<_, std::convert::Infallible>(api.handle(request, None).await) }
@@ -131,17 +131,17 @@ async fn serve_world(world: World, guard: Guard) -> Server {
             });
         }
     });
-    Server { address, world, clock, gate }
+    TestServer { address, cluster, clock, limiter }
 }
 
-impl Server {
+impl TestServer {
     async fn send(
         &self,
         method: Method,
         path: &str,
         headers: &[(&str, &str)],
         body: impl Into<Bytes>,
-    ) -> Reply {
+    ) -> TestResponse {
         let stream = TcpStream::connect(self.address).await.unwrap();
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.unwrap();
@@ -156,71 +156,78 @@ impl Server {
         let response = sender.send_request(request).await.unwrap();
         let (parts, body) = response.into_parts();
         let body = body.collect().await.unwrap().to_bytes();
-        Reply { status: parts.status, headers: parts.headers, body }
+        TestResponse { status: parts.status, headers: parts.headers, body }
     }
 
-    async fn get(&self, path: &str) -> Reply {
+    async fn get(&self, path: &str) -> TestResponse {
         self.send(Method::GET, path, &[], "").await
     }
 
-    async fn get_with(&self, path: &str, headers: &[(&str, &str)]) -> Reply {
+    async fn get_with_headers(&self, path: &str, headers: &[(&str, &str)]) -> TestResponse {
         self.send(Method::GET, path, headers, "").await
     }
 
-    async fn put(&self, path: &str, headers: &[(&str, &str)], body: impl Into<Bytes>) -> Reply {
+    async fn put(
+        &self,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: impl Into<Bytes>,
+    ) -> TestResponse {
         self.send(Method::PUT, path, headers, body).await
     }
 
-    async fn post(&self, path: &str, body: impl Into<Bytes>) -> Reply {
+    async fn post(&self, path: &str, body: impl Into<Bytes>) -> TestResponse {
         self.send(Method::POST, path, &[], body).await
     }
 
-    async fn delete(&self, path: &str, headers: &[(&str, &str)]) -> Reply {
+    async fn delete(&self, path: &str, headers: &[(&str, &str)]) -> TestResponse {
         self.send(Method::DELETE, path, headers, "").await
     }
 
     /// Writes a text value, asserts a 204 response, and returns the causal context token.
-    async fn write(&self, path: &str, value: &'static str) -> String {
-        let reply = self.put(path, &[("content-type", "text/plain")], value).await;
-        assert_eq!(reply.status, 204, "{reply:?}");
-        reply.header("kinfold-context").to_owned()
+    async fn put_text(&self, path: &str, value: &'static str) -> String {
+        let response = self.put(path, &[("content-type", "text/plain")], value).await;
+        assert_eq!(response.status, 204, "{response:?}");
+        response.header("kinfold-context").to_owned()
     }
 }
 
 #[tokio::test]
-async fn large_answers_count_until_they_have_left() {
+async fn large_responses_count_against_limit_until_dropped() {
     let clock = ManualClock::default();
-    let world = World::starting(&["a"]);
-    let api = api(&world, &clock, Box::new(|_| unreachable!()));
+    let cluster = TestCluster::start_isolated(&["a"]);
+    let api = api(&cluster, &clock, Box::new(|_| unreachable!()));
     let small = Response::new(Full::new(Bytes::from("small")));
-    let large = Bytes::from(vec![0; MAX_ITEM_BYTES as usize]);
+    let large = Bytes::from(vec![0; MAX_IN_FLIGHT_BYTES as usize]);
     let large = Response::new(Full::new(large));
-    let large = dispatch::hold(&api.gate, large, Room::default()).await;
-    assert!(api.gate().is_full());
-    let small = dispatch::hold(&api.gate, small, Room::default()).await;
+    let large =
+        dispatch::track_response_bytes(&api.limiter, large, MemoryReservation::default()).await;
+    assert!(api.limiter().is_full());
+    let small =
+        dispatch::track_response_bytes(&api.limiter, small, MemoryReservation::default()).await;
     drop(large);
-    assert!(!api.gate().is_full());
+    assert!(!api.limiter().is_full());
     assert_eq!(small.into_body().size_hint().exact(), Some(5));
 }
 
 #[tokio::test]
-async fn neither_clients_nor_upkeep_take_the_others_room() {
+async fn client_and_background_limiters_are_independent() {
     let clock = ManualClock::default();
-    let world = World::starting(&["a"]);
-    let api = api(&world, &clock, Box::new(|_| unreachable!()));
-    let (clients, upkeep) = (&api.gate, &api.upkeep);
-    for (full, other) in [(clients, upkeep), (upkeep, clients)] {
-        let held = full.hold(Bytes::from(vec![0; MAX_ITEM_BYTES as usize]));
-        assert!(full.enter().is_err());
-        assert!(other.enter().is_ok());
-        drop(held);
+    let cluster = TestCluster::start_isolated(&["a"]);
+    let api = api(&cluster, &clock, Box::new(|_| unreachable!()));
+    let (clients, background) = (&api.limiter, &api.background_limiter);
+    for (full, other) in [(clients, background), (background, clients)] {
+        let tracked = full.track_bytes(Bytes::from(vec![0; MAX_IN_FLIGHT_BYTES as usize]));
+        assert!(full.try_acquire().is_err());
+        assert!(other.try_acquire().is_ok());
+        drop(tracked);
     }
 }
 
 #[test]
-fn counting_is_shared() {
+fn api_and_metrics_are_send_and_sync() {
     // Both types are shared between concurrent tasks.
-    fn shared<T: Send + Sync>() {}
-    shared::<Metrics>();
-    shared::<Api>();
+    fn assert_send_sync<T: Send + Sync>() {}
+    assert_send_sync::<Metrics>();
+    assert_send_sync::<Api>();
 }

@@ -8,11 +8,11 @@ use super::serve;
 use crate::endpoint::Endpoint;
 use crate::openapi::document;
 
-const ITEM: &str = "/v1/tables/{table}/items/{partition_key}";
+const ITEM_PATH: &str = "/v1/tables/{table}/items/{partition_key}";
 
 /// Routes omitted from the OpenAPI document: AWS documents the DynamoDB API, and history records
 /// are only for backups.
-const LEFT_OUT: [&str; 2] = ["/", "/v1/tables/{table}/records"];
+const UNDOCUMENTED_PATHS: [&str; 2] = ["/", "/v1/tables/{table}/records"];
 
 #[test]
 fn every_path_is_described_with_its_methods() {
@@ -28,7 +28,7 @@ fn every_path_is_described_with_its_methods() {
             described.extend(methods.map(String::as_str).filter(|key| *key != "parameters"));
             published.insert(*path);
         }
-        if !endpoint.is_peer() && !LEFT_OUT.contains(&endpoint.paths[0].0) {
+        if !endpoint.is_peer() && !UNDOCUMENTED_PATHS.contains(&endpoint.paths[0].0) {
             assert_eq!(described, allowed, "{:?}", endpoint.paths[0].0);
         }
     }
@@ -36,38 +36,38 @@ fn every_path_is_described_with_its_methods() {
 }
 
 /// Recursively collects the target of every `$ref` in `value`.
-fn references<'a>(value: &'a Value, found: &mut BTreeSet<&'a str>) {
-    found.extend(value["$ref"].as_str());
-    let members = value.as_object().into_iter().flat_map(|all| all.values());
-    let members = members.chain(value.as_array().into_iter().flatten());
-    members.for_each(|below| references(below, found));
+fn collect_references<'a>(value: &'a Value, references: &mut BTreeSet<&'a str>) {
+    references.extend(value["$ref"].as_str());
+    let children = value.as_object().into_iter().flat_map(|object| object.values());
+    let children = children.chain(value.as_array().into_iter().flatten());
+    children.for_each(|child| collect_references(child, references));
 }
 
 #[test]
-fn what_is_named_is_there() {
+fn all_schema_references_resolve() {
     let document = document();
-    let mut found = BTreeSet::new();
-    references(&document, &mut found);
-    assert!(found.len() > 50, "{found:?}");
-    for name in found {
-        let place = name.strip_prefix('#').expect(name);
-        assert!(document.pointer(place).is_some(), "{name} is nowhere");
+    let mut references = BTreeSet::new();
+    collect_references(&document, &mut references);
+    assert!(references.len() > 50, "{references:?}");
+    for name in references {
+        let pointer = name.strip_prefix('#').expect(name);
+        assert!(document.pointer(pointer).is_some(), "{name} does not resolve");
     }
 }
 
 /// Returns the schema that an OpenAPI request body or response declares for `content_type`.
-fn schema<'a>(of: &'a Value, content_type: &str) -> &'a Value {
-    let content = &of["content"];
+fn body_schema<'a>(body: &'a Value, content_type: &str) -> &'a Value {
+    let content = &body["content"];
     let media = content.get(content_type).or_else(|| content.get("*/*"));
-    &media.unwrap_or_else(|| panic!("no {content_type} in {of}"))["schema"]
+    &media.unwrap_or_else(|| panic!("no {content_type} in {body}"))["schema"]
 }
 
 #[tokio::test]
-async fn a_value_is_sent_and_given_as_its_client_says() {
+async fn value_schemas_allow_any_content_type() {
     let server = serve().await;
     let document = document();
-    let item = &document["paths"][ITEM];
-    for (place, (content_type, value)) in [
+    let item = &document["paths"][ITEM_PATH];
+    for (index, (content_type, value)) in [
         ("application/json", "42"),
         ("application/json", "[null]"),
         ("application/json", "{\"siblings\":1}"),
@@ -77,21 +77,23 @@ async fn a_value_is_sent_and_given_as_its_client_says() {
     .into_iter()
     .enumerate()
     {
-        let path = &format!("/v1/tables/raw/items/{place}");
+        let path = &format!("/v1/tables/raw/items/{index}");
         let reply = server.put(path, &[("content-type", content_type)], value).await;
         assert_eq!(reply.status, 204, "{reply:?}");
         // The request body is declared as binary, so that generated clients do not re-encode it.
         let bytes = json!({"type": "string", "format": "binary"});
-        assert_eq!(*schema(&item["put"]["requestBody"], content_type), bytes);
+        assert_eq!(*body_schema(&item["put"]["requestBody"], content_type), bytes);
 
         let reply = server.get(path).await;
         assert_eq!((reply.header("content-type"), &*reply.body), (content_type, value.as_bytes()));
-        let given = schema(&item["get"]["responses"]["200"], content_type);
-        let members = given.as_object().expect("a schema").keys();
-        let limits: Vec<&String> = members.filter(|key| *key != "description").collect();
+        let response_schema = body_schema(&item["get"]["responses"]["200"], content_type);
+        let keywords = response_schema.as_object().expect("a schema").keys();
+        let constraints: Vec<&String> = keywords.filter(|key| *key != "description").collect();
         match content_type {
-            "application/json" => assert!(limits.is_empty(), "{value} is none of {given}"),
-            _ => assert_eq!(*given, bytes),
+            "application/json" => {
+                assert!(constraints.is_empty(), "{value} may not match {response_schema}")
+            }
+            _ => assert_eq!(*response_schema, bytes),
         }
     }
 }

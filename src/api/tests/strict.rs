@@ -2,7 +2,7 @@
 
 mod derived;
 mod operations;
-mod reading;
+mod reads;
 mod transactions;
 
 use serde_json::json;
@@ -11,257 +11,275 @@ use super::*;
 use crate::clock::Clock as _;
 use crate::node::Node;
 use crate::problem::Problem;
-use crate::protocol::strict::request::Refusal;
+use crate::protocol::strict::request::Rejection;
 
-const TABLE: &str = "/v1/tables/locks";
-const ITEM: &str = "/v1/tables/locks/items/k";
+const TABLE_PATH: &str = "/v1/tables/locks";
+const ITEM_PATH: &str = "/v1/tables/locks/items/k";
 
-async fn serve_strict() -> Server {
+async fn serve_strict_table() -> TestServer {
     let server = serve().await;
-    let made = server.put(TABLE, &[], r#"{"consistency":"strict"}"#).await;
-    assert_eq!(made.status, 201, "{made:?}");
+    let created = server.put(TABLE_PATH, &[], r#"{"consistency":"strict"}"#).await;
+    assert_eq!(created.status, 201, "{created:?}");
     server
 }
 
 /// Returns the response headers that identify an item version: ETag, version number and context.
-fn state(reply: &Reply) -> [String; 3] {
+fn version_headers(reply: &TestResponse) -> [String; 3] {
     ["etag", "kinfold-version", "kinfold-context"].map(|name| reply.header(name).to_owned())
 }
 
 #[tokio::test]
-async fn every_success_has_a_new_version() {
-    let server = serve_strict().await;
-    let first = server.put(ITEM, &[("content-type", "text/plain")], "a").await;
+async fn every_successful_write_increases_version() {
+    let server = serve_strict_table().await;
+    let first = server.put(ITEM_PATH, &[("content-type", "text/plain")], "a").await;
     assert_eq!((first.status.as_u16(), &*first.body), (204, &b""[..]));
-    let read = server.get(ITEM).await;
+    let read = server.get(ITEM_PATH).await;
     assert_eq!((read.status.as_u16(), &*read.body), (200, &b"a"[..]));
     assert_eq!(read.header("content-type"), "text/plain");
     assert_eq!(read.header("kinfold-siblings"), "1");
-    assert_eq!(state(&read), state(&first));
+    assert_eq!(version_headers(&read), version_headers(&first));
     let prefer = [("prefer", "return=representation")];
-    let second = server.put(ITEM, &prefer, "b").await;
+    let second = server.put(ITEM_PATH, &prefer, "b").await;
     assert_eq!((second.status.as_u16(), &*second.body), (200, &b"b"[..]));
     assert_eq!(second.header("preference-applied"), "return=representation");
-    let deleted = server.delete(ITEM, &[]).await;
+    let deleted = server.delete(ITEM_PATH, &[]).await;
     assert_eq!(deleted.status, 204);
     let versions = [&first, &second, &deleted].map(|reply| {
         let version = reply.header("kinfold-version");
         version.parse::<u64>().expect("a whole number")
     });
-    assert!(versions.is_sorted_by(|one, other| one < other), "{versions:?}");
-    let tag = first.header("etag");
-    let same = server.get_with(ITEM, &[("if-none-match", tag)]).await;
-    assert_eq!(same.status, 404);
-    assert!(same.has("kinfold-context"));
-    let again = server.delete(ITEM, &[]).await;
-    again.problem(404, "not_found");
-    assert_eq!(again.json()["stored"], "no");
+    assert!(versions.is_sorted_by(|earlier, later| earlier < later), "{versions:?}");
+    let etag = first.header("etag");
+    let conditional_read = server.get_with_headers(ITEM_PATH, &[("if-none-match", etag)]).await;
+    assert_eq!(conditional_read.status, 404);
+    assert!(conditional_read.has_header("kinfold-context"));
+    let second_delete = server.delete(ITEM_PATH, &[]).await;
+    second_delete.assert_problem(404, "not_found");
+    assert_eq!(second_delete.json()["stored"], "no");
 }
 
 #[tokio::test]
-async fn a_condition_that_does_not_hold_changes_nothing_and_says_what_is() {
-    let server = serve_strict().await;
-    let absent = [("if-none-match", "*")];
-    let made = server.put(ITEM, &absent, "\"a\"").await;
-    assert_eq!(made.status, 204);
-    let refused = server.put(ITEM, &absent, "b").await;
-    refused.problem(412, "precondition_failed");
-    assert_eq!(refused.json()["stored"], "no");
-    assert!(refused.json().get("item").is_none());
-    assert_eq!(state(&refused), state(&made));
-    let tag = made.header("etag").to_owned();
-    let json = [("if-match", &*tag), ("content-type", "application/json")];
-    let next = server.put(ITEM, &json, "{\"n\":1.50}").await;
+async fn failed_precondition_changes_nothing_and_returns_current_version() {
+    let server = serve_strict_table().await;
+    let if_absent = [("if-none-match", "*")];
+    let created = server.put(ITEM_PATH, &if_absent, "\"a\"").await;
+    assert_eq!(created.status, 204);
+    let rejected = server.put(ITEM_PATH, &if_absent, "b").await;
+    rejected.assert_problem(412, "precondition_failed");
+    assert_eq!(rejected.json()["stored"], "no");
+    assert!(rejected.json().get("item").is_none());
+    assert_eq!(version_headers(&rejected), version_headers(&created));
+    let etag = created.header("etag").to_owned();
+    let json = [("if-match", &*etag), ("content-type", "application/json")];
+    let next = server.put(ITEM_PATH, &json, "{\"n\":1.50}").await;
     assert_eq!(next.status, 204, "{next:?}");
-    let wants = [("if-match", &*tag), ("prefer", "return=representation")];
-    let late = server.put(ITEM, &wants, "c").await;
-    late.problem(412, "precondition_failed");
-    let text = String::from_utf8_lossy(&late.body).into_owned();
+    let headers = [("if-match", &*etag), ("prefer", "return=representation")];
+    let outdated = server.put(ITEM_PATH, &headers, "c").await;
+    outdated.assert_problem(412, "precondition_failed");
+    let text = String::from_utf8_lossy(&outdated.body).into_owned();
     assert!(text.contains("\"value\":{\"n\":1.50}"), "{text}");
-    let item = &late.json()["item"];
+    let item = &outdated.json()["item"];
     assert_eq!(item["etag"], next.header("etag"));
     assert_eq!(item["version"].to_string(), next.header("kinfold-version"));
     assert_eq!(item["partition_key"], "k");
-    for path in [ITEM, "/v1/tables/locks/items/other"] {
-        let refused = server.delete(path, &[("if-match", &tag)]).await;
-        refused.problem(412, "precondition_failed");
+    for path in [ITEM_PATH, "/v1/tables/locks/items/other"] {
+        let rejected = server.delete(path, &[("if-match", &etag)]).await;
+        rejected.assert_problem(412, "precondition_failed");
     }
-    let nothing = "/v1/tables/locks/items/nothing";
-    let refused = server.put(nothing, &[("if-match", "*")], "x").await;
-    refused.problem(412, "precondition_failed");
-    assert!(!refused.has("etag") && !refused.has("kinfold-version"));
-    assert_eq!(server.delete(ITEM, &[("if-match", "*")]).await.status, 204);
+    let missing = "/v1/tables/locks/items/nothing";
+    let rejected = server.put(missing, &[("if-match", "*")], "x").await;
+    rejected.assert_problem(412, "precondition_failed");
+    assert!(!rejected.has_header("etag") && !rejected.has_header("kinfold-version"));
+    assert_eq!(server.delete(ITEM_PATH, &[("if-match", "*")]).await.status, 204);
 }
 
 #[tokio::test]
-async fn tags_are_taken_as_they_are_sent() {
-    let server = serve_strict().await;
-    let made = server.put(ITEM, &[], "a").await;
-    let tag = made.header("etag").to_owned();
-    let weak = format!("W/{tag}");
-    let refused = server.put(ITEM, &[("if-match", &weak)], "b").await;
-    let detail = refused.problem(412, "precondition_failed");
+async fn conditional_headers_handle_weak_unquoted_and_multiple_etags() {
+    let server = serve_strict_table().await;
+    let written = server.put(ITEM_PATH, &[], "a").await;
+    let etag = written.header("etag").to_owned();
+    let weak = format!("W/{etag}");
+    let rejected = server.put(ITEM_PATH, &[("if-match", &weak)], "b").await;
+    let detail = rejected.assert_problem(412, "precondition_failed");
     assert!(detail.contains("weak tag"), "{detail}");
-    let several = format!("\"of another\", {weak}, {tag}");
-    let made = server.put(ITEM, &[("if-match", &several)], "b").await;
-    assert_eq!(made.status, 204, "{made:?}");
-    let bare = made.header("etag").trim_matches('"').to_owned();
-    let made = server.put(ITEM, &[("if-match", &bare)], "c").await;
-    assert_eq!(made.status, 204, "{made:?}");
+    let etag_list = format!("\"of another\", {weak}, {etag}");
+    let written = server.put(ITEM_PATH, &[("if-match", &etag_list)], "b").await;
+    assert_eq!(written.status, 204, "{written:?}");
+    let unquoted = written.header("etag").trim_matches('"').to_owned();
+    let written = server.put(ITEM_PATH, &[("if-match", &unquoted)], "c").await;
+    assert_eq!(written.status, 204, "{written:?}");
     for (name, value) in [
         ("if-match", "bare"),
         ("if-match", ""),
-        ("if-none-match", &*tag),
+        ("if-none-match", &*etag),
         ("if-none-match", "\"*\""),
         ("if-unmodified-since", "Thu, 31 Dec 2026 12:00:00 GMT"),
     ] {
-        let refused = server.put(ITEM, &[(name, value)], "d").await;
-        refused.problem(400, "bad_request");
+        let rejected = server.put(ITEM_PATH, &[(name, value)], "d").await;
+        rejected.assert_problem(400, "bad_request");
     }
-    let present = made.header("etag").to_owned();
+    let current_etag = written.header("etag").to_owned();
     for (name, value, status) in [
-        ("if-none-match", &*present, 304),
+        ("if-none-match", &*current_etag, 304),
         ("if-none-match", "*", 304),
-        ("if-none-match", &tag, 200),
-        ("if-match", &present, 200),
-        ("if-match", &tag, 412),
+        ("if-none-match", &etag, 200),
+        ("if-match", &current_etag, 200),
+        ("if-match", &etag, 412),
     ] {
-        let reply = server.get_with(ITEM, &[(name, value)]).await;
+        let reply = server.get_with_headers(ITEM_PATH, &[(name, value)]).await;
         assert_eq!(reply.status, status, "{name}: {value}");
-        assert_eq!(reply.header("etag"), present);
+        assert_eq!(reply.header("etag"), current_etag);
     }
 }
 
 #[tokio::test]
-async fn who_writes_with_the_context_of_a_read_replaces_that_or_nothing() {
-    let server = serve_strict().await;
-    let nothing = server.get(ITEM).await;
-    nothing.problem(404, "not_found");
-    let unseen = nothing.header("kinfold-context").to_owned();
-    let made = server.put(ITEM, &[("kinfold-context", &unseen)], "a").await;
-    assert_eq!(made.status, 204, "{made:?}");
-    let raced = server.put(ITEM, &[("kinfold-context", &unseen)], "b").await;
-    raced.problem(412, "precondition_failed");
-    let seen = server.get(ITEM).await.header("kinfold-context").to_owned();
-    let next = server.put(ITEM, &[("kinfold-context", &seen)], "c").await;
+async fn write_with_context_is_compare_and_swap() {
+    let server = serve_strict_table().await;
+    let missing = server.get(ITEM_PATH).await;
+    missing.assert_problem(404, "not_found");
+    let absent_context = missing.header("kinfold-context").to_owned();
+    let created = server.put(ITEM_PATH, &[("kinfold-context", &absent_context)], "a").await;
+    assert_eq!(created.status, 204, "{created:?}");
+    let raced = server.put(ITEM_PATH, &[("kinfold-context", &absent_context)], "b").await;
+    raced.assert_problem(412, "precondition_failed");
+    let read_context = server.get(ITEM_PATH).await.header("kinfold-context").to_owned();
+    let next = server.put(ITEM_PATH, &[("kinfold-context", &read_context)], "c").await;
     assert_eq!(next.status, 204);
-    let late = server.delete(ITEM, &[("kinfold-context", &seen)]).await;
-    late.problem(412, "precondition_failed");
-    let fresh = late.header("kinfold-context").to_owned();
-    let gone = server.delete(ITEM, &[("kinfold-context", &fresh)]).await;
-    assert_eq!(gone.status, 204);
-    let after = gone.header("kinfold-context").to_owned();
-    let anew = server.put(ITEM, &[("kinfold-context", &after)], "d").await;
-    assert_eq!(anew.status, 204);
+    let outdated = server.delete(ITEM_PATH, &[("kinfold-context", &read_context)]).await;
+    outdated.assert_problem(412, "precondition_failed");
+    let current_context = outdated.header("kinfold-context").to_owned();
+    let deleted = server.delete(ITEM_PATH, &[("kinfold-context", &current_context)]).await;
+    assert_eq!(deleted.status, 204);
+    let deleted_context = deleted.header("kinfold-context").to_owned();
+    let recreated = server.put(ITEM_PATH, &[("kinfold-context", &deleted_context)], "d").await;
+    assert_eq!(recreated.status, 204);
     let other = "/v1/tables/locks/items/other";
-    let refused = server.put(other, &[("kinfold-context", &after)], "d").await;
-    refused.problem(400, "invalid_context");
+    let rejected = server.put(other, &[("kinfold-context", &deleted_context)], "d").await;
+    rejected.assert_problem(400, "invalid_context");
 }
 
 #[tokio::test]
-async fn a_write_that_is_sent_again_gets_its_first_answer() {
-    let server = serve_strict().await;
-    let key = |more: &[(&'static str, &'static str)]| {
+async fn retried_write_returns_original_response() {
+    let server = serve_strict_table().await;
+    let idempotency_headers = |extra: &[(&'static str, &'static str)]| {
         let first = ("idempotency-key", "5c1d");
-        std::iter::once(first).chain(more.iter().copied()).collect::<Vec<_>>()
+        std::iter::once(first).chain(extra.iter().copied()).collect::<Vec<_>>()
     };
-    let first = server.put(ITEM, &key(&[("kinfold-attempt", "1")]), "a").await;
-    server.put(ITEM, &[], "b").await;
-    let again = server.put(ITEM, &key(&[("kinfold-attempt", "2")]), "a").await;
-    assert_eq!((again.status, state(&again)), (first.status, state(&first)));
-    assert_eq!(server.get(ITEM).await.body, "b");
-    let reused = server.put(ITEM, &key(&[]), "c").await;
-    reused.problem(422, "idempotency_key_reused");
-    let reused = server.put(ITEM, &key(&[("if-match", "*")]), "a").await;
-    reused.problem(422, "idempotency_key_reused");
+    let first = server.put(ITEM_PATH, &idempotency_headers(&[("kinfold-attempt", "1")]), "a").await;
+    server.put(ITEM_PATH, &[], "b").await;
+    let retried =
+        server.put(ITEM_PATH, &idempotency_headers(&[("kinfold-attempt", "2")]), "a").await;
+    assert_eq!(
+        (retried.status, version_headers(&retried)),
+        (first.status, version_headers(&first))
+    );
+    assert_eq!(server.get(ITEM_PATH).await.body, "b");
+    let reused = server.put(ITEM_PATH, &idempotency_headers(&[]), "c").await;
+    reused.assert_problem(422, "idempotency_key_reused");
+    let reused = server.put(ITEM_PATH, &idempotency_headers(&[("if-match", "*")]), "a").await;
+    reused.assert_problem(422, "idempotency_key_reused");
     let sent = "2026-12-31T12:00:00Z";
-    let reply = server.put(ITEM, &key(&[("kinfold-sent", sent)]), "a").await;
-    reply.problem(400, "bad_request");
-    let again = server.put(ITEM, &key(&[("kinfold-sent", "0")]), "a").await;
-    assert_eq!((again.status, state(&again)), (first.status, state(&first)));
-    let unnamed = server.put(ITEM, &[("kinfold-attempt", "1")], "a").await;
-    assert_eq!(unnamed.status, 204, "{unnamed:?}");
-    for wrong in ["0", "two", "2"] {
-        let reply = server.put(ITEM, &[("kinfold-attempt", wrong)], "a").await;
-        reply.problem(400, "bad_request");
+    let reply = server.put(ITEM_PATH, &idempotency_headers(&[("kinfold-sent", sent)]), "a").await;
+    reply.assert_problem(400, "bad_request");
+    let retried = server.put(ITEM_PATH, &idempotency_headers(&[("kinfold-sent", "0")]), "a").await;
+    assert_eq!(
+        (retried.status, version_headers(&retried)),
+        (first.status, version_headers(&first))
+    );
+    let without_key = server.put(ITEM_PATH, &[("kinfold-attempt", "1")], "a").await;
+    assert_eq!(without_key.status, 204, "{without_key:?}");
+    for invalid in ["0", "two", "2"] {
+        let reply = server.put(ITEM_PATH, &[("kinfold-attempt", invalid)], "a").await;
+        reply.assert_problem(400, "bad_request");
     }
 }
 
 #[tokio::test]
-async fn refusals_say_whether_anything_may_be_done() {
-    for (refusal, status, code, stored) in [
-        (Refusal::QuorumUnmet { may_be_done: false }, 503, "quorum_unmet", "no"),
-        (Refusal::QuorumUnmet { may_be_done: true }, 504, "quorum_unmet", "maybe"),
-        (Refusal::OutcomeForgotten, 409, "outcome_forgotten", "no"),
-        (Refusal::Overloaded, 503, "overloaded", "no"),
-        (Refusal::NotReady("it starts".into()), 503, "not_ready", "no"),
-        (Refusal::Storage("it broke".into()), 500, "storage_failed", "no"),
+async fn rejection_reports_whether_write_may_be_applied() {
+    for (rejection, status, code, stored) in [
+        (Rejection::QuorumUnmet { may_have_applied: false }, 503, "quorum_unmet", "no"),
+        (Rejection::QuorumUnmet { may_have_applied: true }, 504, "quorum_unmet", "maybe"),
+        (Rejection::DedupRecordExpired, 409, "outcome_forgotten", "no"),
+        (Rejection::Overloaded, 503, "overloaded", "no"),
+        (Rejection::NotReady("it starts".into()), 503, "not_ready", "no"),
+        (Rejection::Storage("it broke".into()), 500, "storage_failed", "no"),
     ] {
         for method in [Method::PUT, Method::GET] {
-            let problem = Problem::from(refusal.clone()).to(&method);
+            let problem = Problem::from(rejection.clone()).for_method(&method);
             let (parts, body) = problem.into_response().into_parts();
             let body = body.collect().await.unwrap().to_bytes();
-            let told: Value = serde_json::from_slice(&body).unwrap();
+            let response: Value = serde_json::from_slice(&body).unwrap();
             let expected = match method {
                 Method::GET => Value::Null,
                 _ => stored.into(),
             };
             let expected = (status, &json!(code), &expected);
-            let told = (parts.status.as_u16(), &told["code"], &told["stored"]);
-            assert_eq!(told, expected);
+            let response = (parts.status.as_u16(), &response["code"], &response["stored"]);
+            assert_eq!(response, expected);
         }
     }
 }
 
 #[tokio::test]
-async fn a_read_waits_until_the_item_is_another_one() {
-    let server = serve_strict().await;
-    let made = server.put(ITEM, &[], "a").await;
-    let (tag, waits) = (tag_of(&made), format!("{ITEM}?wait=30s"));
-    let same = [("if-none-match", tag)];
-    let short = format!("{ITEM}?wait=20ms");
-    let unchanged = server.get_with(&short, &same).await;
-    assert_eq!((unchanged.status.as_u16(), state(&unchanged)), (304, state(&made)));
+async fn long_poll_returns_when_item_changes() {
+    let server = serve_strict_table().await;
+    let created = server.put(ITEM_PATH, &[], "a").await;
+    let (etag, long_poll_path) = (etag_of(&created), format!("{ITEM_PATH}?wait=30s"));
+    let if_changed = [("if-none-match", etag)];
+    let short_poll_path = format!("{ITEM_PATH}?wait=20ms");
+    let unchanged = server.get_with_headers(&short_poll_path, &if_changed).await;
+    assert_eq!(
+        (unchanged.status.as_u16(), version_headers(&unchanged)),
+        (304, version_headers(&created))
+    );
     let change = async {
         // The response is the same whether the long poll or the write arrives first.
         tokio::task::yield_now().await;
         server.put("/v1/tables/locks/items/other", &[], "x").await;
-        server.put(ITEM, &[], "b").await
+        server.put(ITEM_PATH, &[], "b").await
     };
-    let (read, changed) = tokio::join!(server.get_with(&waits, &same), change);
+    let (read, changed) =
+        tokio::join!(server.get_with_headers(&long_poll_path, &if_changed), change);
     assert_eq!((read.status.as_u16(), &*read.body), (200, &b"b"[..]), "{read:?}");
-    assert_eq!(state(&read), state(&changed));
-    let there = [("if-none-match", "*")];
-    let (gone, deleted) = tokio::join!(server.get_with(&waits, &there), server.delete(ITEM, &[]));
-    assert_eq!((gone.status.as_u16(), deleted.status.as_u16()), (404, 204));
-    assert!(!server.gate.is_full());
+    assert_eq!(version_headers(&read), version_headers(&changed));
+    let if_absent = [("if-none-match", "*")];
+    let (missing, deleted) = tokio::join!(
+        server.get_with_headers(&long_poll_path, &if_absent),
+        server.delete(ITEM_PATH, &[])
+    );
+    assert_eq!((missing.status.as_u16(), deleted.status.as_u16()), (404, 204));
+    assert!(!server.limiter.is_full());
     for (path, headers) in [
-        (waits.clone(), &[][..]),
-        (format!("{waits}&stale=true"), &same[..]),
-        (format!("{ITEM}?wait=2min"), &same[..]),
+        (long_poll_path.clone(), &[][..]),
+        (format!("{long_poll_path}&stale=true"), &if_changed[..]),
+        (format!("{ITEM_PATH}?wait=2min"), &if_changed[..]),
     ] {
-        server.get_with(&path, headers).await.problem(400, "bad_request");
+        server.get_with_headers(&path, headers).await.assert_problem(400, "bad_request");
     }
 }
 
 /// Sends a batch and returns the HTTP response together with the per-request results.
-async fn batch(server: &Server, headers: &[(&str, &str)], requests: Value) -> (Reply, Vec<Value>) {
+async fn send_batch(
+    server: &TestServer,
+    headers: &[(&str, &str)],
+    requests: Value,
+) -> (TestResponse, Vec<Value>) {
     let body = json!({ "requests": requests }).to_string();
     let reply = server.send(Method::POST, "/v1/batch", headers, body).await;
-    let answers = reply.json()["answers"].as_array().cloned();
-    (reply, answers.unwrap_or_default())
+    let responses = reply.json()["answers"].as_array().cloned();
+    (reply, responses.unwrap_or_default())
 }
 
 #[tokio::test]
-async fn a_batch_answers_as_single_requests_do() {
-    let server = serve_strict().await;
-    let made = server.put(ITEM, &[], "a").await;
-    let tag = made.header("etag");
-    let (reply, answers) = batch(
+async fn batch_responses_match_single_requests() {
+    let server = serve_strict_table().await;
+    let created = server.put(ITEM_PATH, &[], "a").await;
+    let etag = created.header("etag");
+    let (reply, responses) = send_batch(
         &server,
         &[],
         json!([
-            {"put": {"table": "locks", "partition_key": "k", "value": 1.5, "if_match": tag}},
+            {"put": {"table": "locks", "partition_key": "k", "value": 1.5, "if_match": etag}},
             {"put": {"table": "raw", "partition_key": "k", "value": 2}},
             {"put": {"table": "locks", "partition_key": "new", "value": 3, "if_none_match": "*"}},
             {"get": {"table": "locks", "partition_key": "nothing", "r": "quorum"}},
@@ -271,152 +289,154 @@ async fn a_batch_answers_as_single_requests_do() {
     )
     .await;
     assert_eq!(reply.status, 200, "{reply:?}");
-    let statuses = answers.iter().filter_map(|one| one["status"].as_u64());
+    let statuses = responses.iter().filter_map(|response| response["status"].as_u64());
     assert_eq!(statuses.collect::<Vec<_>>(), [204, 204, 204, 404, 404, 404]);
-    assert!(answers[1].get("version").is_none(), "{answers:?}");
-    let read = server.get(ITEM).await;
+    assert!(responses[1].get("version").is_none(), "{responses:?}");
+    let read = server.get(ITEM_PATH).await;
     assert_eq!((read.header("content-type"), &*read.body), ("application/json", &b"1.5"[..]));
-    assert_eq!(answers[0]["etag"], read.header("etag"));
-    assert_eq!(answers[0]["version"].to_string(), read.header("kinfold-version"));
-    assert_eq!(answers[0]["context"], read.header("kinfold-context"));
+    assert_eq!(responses[0]["etag"], read.header("etag"));
+    assert_eq!(responses[0]["version"].to_string(), read.header("kinfold-version"));
+    assert_eq!(responses[0]["context"], read.header("kinfold-context"));
 
-    let (reply, answers) = batch(
+    let (reply, responses) = send_batch(
         &server,
         &[],
         json!([
-            {"delete": {"table": "locks", "partition_key": "k", "if_match": tag}},
+            {"delete": {"table": "locks", "partition_key": "k", "if_match": etag}},
             {"get": {"table": "locks", "partition_key": "new"}},
             {"put": {"table": "locks", "partition_key": "nothing", "value": 1,
-                "context": answers[3]["context"]}},
+                "context": responses[3]["context"]}},
         ]),
     )
     .await;
-    reply.problem(409, "batch_incomplete");
-    assert_eq!(answers[0]["code"], "precondition_failed");
-    assert_eq!(answers[0]["stored"], "no");
-    assert_eq!(answers[0]["etag"], read.header("etag"));
-    assert_eq!((&answers[1]["value"], &answers[1]["status"]), (&json!(3), &json!(200)));
-    assert_eq!(answers[2]["status"], 204);
+    reply.assert_problem(409, "batch_incomplete");
+    assert_eq!(responses[0]["code"], "precondition_failed");
+    assert_eq!(responses[0]["stored"], "no");
+    assert_eq!(responses[0]["etag"], read.header("etag"));
+    assert_eq!((&responses[1]["value"], &responses[1]["status"]), (&json!(3), &json!(200)));
+    assert_eq!(responses[2]["status"], 204);
 }
 
 #[tokio::test]
-async fn a_write_can_be_sent_again_alone_and_in_a_batch() {
-    let server = serve_strict().await;
+async fn single_write_can_be_retried_in_batch() {
+    let server = serve_strict_table().await;
     let headers = [("idempotency-key", "5c1d"), ("content-type", "application/json")];
-    let first = server.put(&format!("{ITEM}?expires=1h"), &headers, "1").await;
+    let first = server.put(&format!("{ITEM_PATH}?expires=1h"), &headers, "1").await;
     assert_eq!(first.status, 204, "{first:?}");
-    server.put(ITEM, &[], "b").await;
-    let put = |more: Value| {
+    server.put(ITEM_PATH, &[], "b").await;
+    let put = |extra: Value| {
         let mut put = json!({"table": "locks", "partition_key": "k", "value": 1, "expires": "1h"});
-        let more = more.as_object().cloned().unwrap_or_default();
-        put.as_object_mut().expect("an object").extend(more);
+        let extra = extra.as_object().cloned().unwrap_or_default();
+        put.as_object_mut().expect("an object").extend(extra);
         json!([{ "put": put }])
     };
-    let again = [("kinfold-attempt", "2")];
-    let (_, answers) = batch(&server, &again, put(json!({"idempotency_key": "5c1d"}))).await;
-    assert_eq!(answers[0]["etag"], first.header("etag"));
-    assert_eq!(server.get(ITEM).await.body, "b");
-    for (headers, more) in [
-        (&again[..], json!({})),
-        (&[][..], json!({"if_none_match": tag_of(&first)})),
+    let retry_headers = [("kinfold-attempt", "2")];
+    let (_, responses) =
+        send_batch(&server, &retry_headers, put(json!({"idempotency_key": "5c1d"}))).await;
+    assert_eq!(responses[0]["etag"], first.header("etag"));
+    assert_eq!(server.get(ITEM_PATH).await.body, "b");
+    for (headers, extra) in [
+        (&retry_headers[..], json!({})),
+        (&[][..], json!({"if_none_match": etag_of(&first)})),
         (&[][..], json!({"if_match": "what"})),
         (&[][..], json!({"r": 1})),
     ] {
-        let (refused, _) = batch(&server, headers, put(more)).await;
-        assert_eq!(refused.status, 400, "{refused:?}");
-        assert_eq!(refused.json()["request"], 0);
+        let (rejected, _) = send_batch(&server, headers, put(extra)).await;
+        assert_eq!(rejected.status, 400, "{rejected:?}");
+        assert_eq!(rejected.json()["request"], 0);
     }
     let eventual = json!([{"put": {"table": "raw", "partition_key": "k", "value": 1,
         "if_match": "*"}}]);
-    let (refused, _) = batch(&server, &[], eventual).await;
-    let detail = refused.problem(400, "bad_request");
+    let (rejected, _) = send_batch(&server, &[], eventual).await;
+    let detail = rejected.assert_problem(400, "bad_request");
     assert!(detail.contains("consistency = \"strict\""), "{detail}");
 }
 
-fn tag_of(reply: &Reply) -> &str {
+fn etag_of(reply: &TestResponse) -> &str {
     reply.header("etag")
 }
 
 /// Advances the test clock by `ms` milliseconds while ticking the nodes.
-async fn pass(server: &Server, ms: u64) {
-    let until_ms = server.world.clock.now().monotonic_ms + ms;
-    let clock = server.world.clock.clone();
-    let is_over = |_: &Node| clock.now().monotonic_ms >= until_ms;
-    server.world.pass_until(is_over).await;
+async fn advance_time(server: &TestServer, ms: u64) {
+    let until_ms = server.cluster.clock.now().monotonic_ms + ms;
+    let clock = server.cluster.clock.clone();
+    let has_elapsed = |_: &Node| clock.now().monotonic_ms >= until_ms;
+    server.cluster.advance_until(has_elapsed).await;
 }
 
 #[tokio::test]
-async fn an_item_ends_when_its_write_or_its_table_says_so() {
-    let server = serve_strict().await;
+async fn item_expires_by_write_ttl_or_table_ttl() {
+    let server = serve_strict_table().await;
     let lock = [("if-none-match", "*")];
-    let path = format!("{ITEM}?expires=30s");
-    let held = server.put(&path, &lock, "me").await;
-    assert_eq!(held.status, 204, "{held:?}");
-    server.put(&path, &lock, "you").await.problem(412, "precondition_failed");
-    let read = server.get(ITEM).await;
-    assert!(read.has("kinfold-expires"), "{read:?}");
-    pass(&server, 20_000).await;
-    let renewed = server.put(&path, &[("if-match", tag_of(&held))], "me").await;
+    let path = format!("{ITEM_PATH}?expires=30s");
+    let acquired = server.put(&path, &lock, "me").await;
+    assert_eq!(acquired.status, 204, "{acquired:?}");
+    server.put(&path, &lock, "you").await.assert_problem(412, "precondition_failed");
+    let read = server.get(ITEM_PATH).await;
+    assert!(read.has_header("kinfold-expires"), "{read:?}");
+    advance_time(&server, 20_000).await;
+    let renewed = server.put(&path, &[("if-match", etag_of(&acquired))], "me").await;
     assert_eq!(renewed.status, 204, "{renewed:?}");
-    pass(&server, 20_000).await;
-    assert_eq!(server.get(ITEM).await.status, 200);
-    pass(&server, 11_000).await;
-    let stale = format!("{ITEM}?stale=true");
+    advance_time(&server, 20_000).await;
+    assert_eq!(server.get(ITEM_PATH).await.status, 200);
+    advance_time(&server, 11_000).await;
+    let stale = format!("{ITEM_PATH}?stale=true");
     // Background expiry removes the item even though no request accesses it.
     for _ in 0..10 {
-        pass(&server, 100).await;
+        advance_time(&server, 100).await;
     }
-    server.get(&stale).await.problem(404, "not_found");
+    server.get(&stale).await.assert_problem(404, "not_found");
     let next = server.put(&path, &lock, "you").await;
     assert_eq!(next.status, 204, "{next:?}");
-    let version = |reply: &Reply| reply.header("kinfold-version").parse::<u64>().expect("a number");
+    let version =
+        |reply: &TestResponse| reply.header("kinfold-version").parse::<u64>().expect("a number");
     assert!(version(&next) > version(&renewed));
 
-    let ends = r#"{"consistency":"strict","expire_after":"1m"}"#;
-    assert_eq!(server.put(TABLE, &[], ends).await.status, 200);
-    assert_eq!(server.get(TABLE).await.json()["expire_after"], "1m");
-    server.put(ITEM, &[], "a").await;
-    let kept = format!("{ITEM}?expires=never");
-    server.put(&kept.replace("items/k", "items/kept"), &[], "a").await;
-    pass(&server, 61_000).await;
-    assert_eq!(server.get(ITEM).await.status, 404);
+    let ttl_definition = r#"{"consistency":"strict","expire_after":"1m"}"#;
+    assert_eq!(server.put(TABLE_PATH, &[], ttl_definition).await.status, 200);
+    assert_eq!(server.get(TABLE_PATH).await.json()["expire_after"], "1m");
+    server.put(ITEM_PATH, &[], "a").await;
+    let no_expiry_path = format!("{ITEM_PATH}?expires=never");
+    server.put(&no_expiry_path.replace("items/k", "items/kept"), &[], "a").await;
+    advance_time(&server, 61_000).await;
+    assert_eq!(server.get(ITEM_PATH).await.status, 404);
     assert_eq!(server.get("/v1/tables/locks/items/kept").await.status, 200);
-    let refused = server.put(&format!("{ITEM}?expires=30"), &[], "a").await;
-    refused.problem(400, "bad_request");
+    let rejected = server.put(&format!("{ITEM_PATH}?expires=30"), &[], "a").await;
+    rejected.assert_problem(400, "bad_request");
 }
 
 #[tokio::test]
-async fn parameters_may_only_say_what_is_so() {
-    let server = serve_strict().await;
-    let usual = "r=quorum&w=quorum&quorum=strict&timeout_ms=900";
-    assert_eq!(server.put(&format!("{ITEM}?{usual}"), &[], "a").await.status, 204);
-    let path = format!("{ITEM}?{usual}&siblings=false&explain=false&stale=true");
+async fn strict_table_rejects_inapplicable_query_parameters() {
+    let server = serve_strict_table().await;
+    let valid_query = "r=quorum&w=quorum&quorum=strict&timeout_ms=900";
+    assert_eq!(server.put(&format!("{ITEM_PATH}?{valid_query}"), &[], "a").await.status, 204);
+    let path = format!("{ITEM_PATH}?{valid_query}&siblings=false&explain=false&stale=true");
     assert_eq!(server.get(&path).await.status, 200);
-    for (wrong, code) in [
+    for (invalid, code) in [
         ("r=1", "invalid_quorum"),
         ("w=all", "invalid_quorum"),
         ("quorum=sloppy", "invalid_quorum"),
         ("siblings=true", "bad_request"),
         ("n=5", "bad_request"),
     ] {
-        let reply = server.get(&format!("{ITEM}?{wrong}")).await;
-        reply.problem(400, code);
+        let reply = server.get(&format!("{ITEM_PATH}?{invalid}")).await;
+        reply.assert_problem(400, code);
     }
 }
 
 #[tokio::test]
-async fn definitions_have_what_counts_and_keep_their_consistency() {
-    let server = serve_strict().await;
-    let shown = server.get(TABLE).await.json();
+async fn strict_table_rejects_inapplicable_settings_and_consistency_change() {
+    let server = serve_strict_table().await;
+    let definition = server.get(TABLE_PATH).await.json();
     let expected = json!({"name": "locks", "consistency": "strict", "max_value_bytes": 1 << 20,
         "reconciler": "none", "sort_keys": false, "check_values": false, "folds_with": null});
-    assert_eq!(shown, expected);
-    let same = server.put(TABLE, &[], shown.to_string()).await;
-    assert_eq!(same.status, 200, "{same:?}");
-    let so = r#"{"consistency":"strict","n":1,"r":"quorum","quorum":"strict"}"#;
-    let put = server.put(TABLE, &[], so).await;
+    assert_eq!(definition, expected);
+    let unchanged = server.put(TABLE_PATH, &[], definition.to_string()).await;
+    assert_eq!(unchanged.status, 200, "{unchanged:?}");
+    let explicit_defaults = r#"{"consistency":"strict","n":1,"r":"quorum","quorum":"strict"}"#;
+    let put = server.put(TABLE_PATH, &[], explicit_defaults).await;
     assert_eq!(put.status, 200, "{put:?}");
-    for (wrong, begins) in [
+    for (invalid, expected_prefix) in [
         (r#"{"consistency":"strict","n":5}"#, "n: "),
         (r#"{"consistency":"strict","r":2}"#, "r: "),
         (r#"{"consistency":"strict","max_siblings":9}"#, "max_siblings: "),
@@ -424,16 +444,17 @@ async fn definitions_have_what_counts_and_keep_their_consistency() {
         (r#"{"consistency":"eventual"}"#, "consistency: "),
         ("{}", "consistency: "),
     ] {
-        let detail = server.put(TABLE, &[], wrong).await.problem(422, "invalid_table");
-        assert!(detail.starts_with(begins), "{wrong}: {detail}");
+        let detail =
+            server.put(TABLE_PATH, &[], invalid).await.assert_problem(422, "invalid_table");
+        assert!(detail.starts_with(expected_prefix), "{invalid}: {detail}");
     }
-    for (path, wrong) in [
-        (TABLE, r#"{"consistency":"eventual"}"#),
-        (TABLE, r#"{"w":1}"#),
+    for (path, invalid) in [
+        (TABLE_PATH, r#"{"consistency":"eventual"}"#),
+        (TABLE_PATH, r#"{"w":1}"#),
         ("/v1/tables/raw", r#"{"consistency":"strict"}"#),
     ] {
-        let reply = server.send(Method::PATCH, path, &[], wrong).await;
-        reply.problem(422, "invalid_table");
+        let reply = server.send(Method::PATCH, path, &[], invalid).await;
+        reply.assert_problem(422, "invalid_table");
     }
     assert!(server.get("/v1/tables/raw").await.json().get("consistency").is_none());
 }

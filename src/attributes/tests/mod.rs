@@ -5,46 +5,50 @@ use bigdecimal::BigDecimal;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
-use crate::edit::{Action, Edit, Edited, Left, Report, Returns, carry_out};
-use crate::schema::{Index, Key, Keys, Shape};
-use crate::{Attributes, Fault, Number, Value, json, size_of_item};
+use crate::item_write::{
+    ItemChange, ItemWrite, ItemWriteOutcome, ReturnValues, WriteAction, WriteReport, execute,
+};
+use crate::schema::{Index, ItemSchema, KeyAttribute, KeySchema};
+use crate::{AttributeError, Attributes, Number, Value, json, size_of_item};
 
 /// Generates number literals. Most exponents are close together, so that sums fit in 38 digits.
-fn text() -> impl Strategy<Value = String> {
+fn number_literal() -> impl Strategy<Value = String> {
     let exponent = prop_oneof![4 => -4..4, 1 => -175..135];
     let digits = prop_oneof!["[0-9]{1,20}(\\.[0-9]{0,20})?", "\\.?[09]{1,39}", "[01]{1,2}"];
-    ("[+-]?", digits, exponent).prop_map(|(sign, digits, it)| format!("{sign}{digits}e{it}"))
+    ("[+-]?", digits, exponent)
+        .prop_map(|(sign, digits, exponent)| format!("{sign}{digits}e{exponent}"))
 }
 
 fn number() -> impl Strategy<Value = Number> {
-    text().prop_filter_map("out of range", |text| text.parse().ok())
+    number_literal().prop_filter_map("out of range", |text| text.parse().ok())
 }
 
-fn exact(number: &Number) -> BigDecimal {
+fn to_big_decimal(number: &Number) -> BigDecimal {
     number.to_string().parse().expect("a number")
 }
 
 /// Returns whether the number is within DynamoDB's range and precision.
-fn fits(number: &BigDecimal) -> bool {
-    let [least, beyond] = ["1e-130", "1e126"].map(|it| it.parse::<BigDecimal>().expect("a number"));
+fn is_representable(number: &BigDecimal) -> bool {
+    let [min, upper_bound] =
+        ["1e-130", "1e126"].map(|literal| literal.parse::<BigDecimal>().expect("a number"));
     let is_zero = *number == BigDecimal::default();
-    is_zero || number.normalized().digits() <= 38 && (least..beyond).contains(&number.abs())
+    is_zero || number.normalized().digits() <= 38 && (min..upper_bound).contains(&number.abs())
 }
 
 fn value() -> impl Strategy<Value = Value> {
     use prop::collection::{btree_map, btree_set, vec};
     let bytes = || vec(any::<u8>(), 0..5);
-    let plain = prop_oneof![
+    let leaf_value = prop_oneof![
         "(?s).{0,6}".prop_map(Value::String),
         number().prop_map(Value::Number),
         bytes().prop_map(Value::Binary),
         any::<bool>().prop_map(Value::Boolean),
         Just(Value::Null),
-        btree_set(".{0,3}", 1..3).prop_map(Value::Strings),
-        btree_set(number(), 1..3).prop_map(Value::Numbers),
-        btree_set(bytes(), 1..3).prop_map(Value::Binaries),
+        btree_set(".{0,3}", 1..3).prop_map(Value::StringSet),
+        btree_set(number(), 1..3).prop_map(Value::NumberSet),
+        btree_set(bytes(), 1..3).prop_map(Value::BinarySet),
     ];
-    plain.prop_recursive(3, 12, 3, |inner| {
+    leaf_value.prop_recursive(3, 12, 3, |inner| {
         prop_oneof![
             vec(inner.clone(), 0..3).prop_map(Value::List),
             btree_map(".{0,3}", inner, 0..3).prop_map(Value::Map),
@@ -62,50 +66,50 @@ proptest! {
     })]
 
     #[test]
-    fn a_number_is_read_exactly_or_refused(text in text()) {
+    fn number_parses_exactly_or_is_rejected(text in number_literal()) {
         let expected: BigDecimal = text.parse().expect("a number");
-        let read = text.parse::<Number>().ok();
-        prop_assert_eq!(read.as_ref().map(exact), Some(expected).filter(fits));
-        if let Some(read) = read {
-            prop_assert_eq!(read.to_string().parse(), Ok(read));
+        let parsed = text.parse::<Number>().ok();
+        prop_assert_eq!(parsed.as_ref().map(to_big_decimal), Some(expected).filter(is_representable));
+        if let Some(parsed) = parsed {
+            prop_assert_eq!(parsed.to_string().parse(), Ok(parsed));
         }
     }
 
     #[test]
-    fn sums_are_exact_or_refused(one in number(), other in number()) {
-        let sum = one.plus(&other).ok();
-        prop_assert_eq!(sum.as_ref().map(exact), Some(exact(&one) + exact(&other)).filter(fits));
-        let rest = one.plus(&other.negated()).ok();
-        prop_assert_eq!(rest.as_ref().map(exact), Some(exact(&one) - exact(&other)).filter(fits));
+    fn sums_are_exact_or_rejected(a in number(), b in number()) {
+        let sum = a.checked_add(&b).ok();
+        prop_assert_eq!(sum.as_ref().map(to_big_decimal), Some(to_big_decimal(&a) + to_big_decimal(&b)).filter(is_representable));
+        let difference = a.checked_add(&b.negated()).ok();
+        prop_assert_eq!(difference.as_ref().map(to_big_decimal), Some(to_big_decimal(&a) - to_big_decimal(&b)).filter(is_representable));
     }
 
     #[test]
-    fn keys_are_in_the_order_of_their_numbers(one in number(), other in number()) {
-        let expected = exact(&one).cmp(&exact(&other));
-        prop_assert_eq!(one.cmp(&other), expected);
-        prop_assert_eq!(one.sortable().cmp(&other.sortable()), expected);
+    fn sort_key_encoding_preserves_numeric_order(a in number(), b in number()) {
+        let expected = to_big_decimal(&a).cmp(&to_big_decimal(&b));
+        prop_assert_eq!(a.cmp(&b), expected);
+        prop_assert_eq!(a.to_sortable_bytes().cmp(&b.to_sortable_bytes()), expected);
     }
 
     #[test]
-    fn an_item_comes_back_as_it_was(value in value()) {
+    fn item_round_trips_through_json(value in value()) {
         let item = Attributes::from([("a".to_owned(), value)]);
-        prop_assert_eq!(json::read_item(json::write_item(&item).as_bytes()), Ok(item));
+        prop_assert_eq!(json::parse_item(json::serialize_item(&item).as_bytes()), Ok(item));
     }
 
     #[test]
-    fn a_damaged_item_is_refused_or_valid(value in value(), place: usize, byte: u8) {
-        let mut bytes = json::write_item(&Attributes::from([("a".to_owned(), value)])).into_bytes();
-        let place = place % bytes.len();
-        bytes[place] = byte;
-        if let Ok(item) = json::read_item(&bytes) {
-            prop_assert_eq!(json::read_item(json::write_item(&item).as_bytes()), Ok(item));
+    fn corrupt_json_is_rejected_or_parses_to_valid_item(value in value(), index: usize, byte: u8) {
+        let mut bytes = json::serialize_item(&Attributes::from([("a".to_owned(), value)])).into_bytes();
+        let index = index % bytes.len();
+        bytes[index] = byte;
+        if let Ok(item) = json::parse_item(&bytes) {
+            prop_assert_eq!(json::parse_item(json::serialize_item(&item).as_bytes()), Ok(item));
         }
     }
 }
 
 #[test]
-fn numbers_go_out_plain_unless_that_takes_more_than_38_digits() {
-    for (text, shown) in [
+fn numbers_use_plain_notation_up_to_38_digits() {
+    for (text, expected) in [
         ("1.5E2", "150"),
         ("00042", "42"),
         ("-0.0", "0"),
@@ -116,19 +120,19 @@ fn numbers_go_out_plain_unless_that_takes_more_than_38_digits() {
         ("-1.25e-130", "-1.25E-130"),
         ("0e99999999999", "0"),
     ] {
-        assert_eq!(text.parse::<Number>().expect(text).to_string(), shown);
+        assert_eq!(text.parse::<Number>().expect(text).to_string(), expected);
     }
     for text in ["", " 1", "1 ", "NaN", "0x1", ".", "1e", "1.2.3", "--1", "1e1.0"] {
-        assert_eq!(text.parse::<Number>(), Err(Fault::NoNumber(text.into())));
+        assert_eq!(text.parse::<Number>(), Err(AttributeError::NoNumber(text.into())));
     }
 }
 
 fn item(json: &str) -> Attributes {
-    json::read_item(json.as_bytes()).expect(json)
+    json::parse_item(json.as_bytes()).expect(json)
 }
 
 #[test]
-fn sizes_are_those_of_dynamodb() {
+fn item_sizes_match_dynamodb() {
     for (value, bytes) in [
         (r#"{"S":"é"}"#, 2),
         (r#"{"N":"-123.45"}"#, 5),
@@ -142,19 +146,19 @@ fn sizes_are_those_of_dynamodb() {
 }
 
 #[test]
-fn a_value_has_32_levels_at_most() {
+fn nesting_is_limited_to_32_levels() {
     let nested = |levels: usize| {
         let (open, close) = (r#"{"L":["#.repeat(levels - 1), "]}".repeat(levels - 1));
-        json::read_value(format!(r#"{open}{{"NULL":true}}{close}"#).as_bytes()).map(drop)
+        json::parse_value(format!(r#"{open}{{"NULL":true}}{close}"#).as_bytes()).map(drop)
     };
     assert_eq!(nested(32), Ok(()));
-    assert_eq!(nested(33), Err(Fault::TooDeep));
-    assert_eq!(nested(100_000), Err(Fault::TooDeep));
+    assert_eq!(nested(33), Err(AttributeError::TooDeep));
+    assert_eq!(nested(100_000), Err(AttributeError::TooDeep));
 }
 
-fn shape() -> Shape {
-    let keys = |name: &str| Keys {
-        partition: Key { name: name.into(), type_name: "S".into() },
+fn item_schema() -> ItemSchema {
+    let keys = |name: &str| KeySchema {
+        partition: KeyAttribute { name: name.into(), type_name: "S".into() },
         sort: None,
     };
     let index = Index {
@@ -164,11 +168,11 @@ fn shape() -> Shape {
         shows: Some(vec!["shown".into()]),
         throughput: None,
     };
-    Shape { keys: keys("pk"), indexes: vec![index], expires_by: Some("ttl".into()) }
+    ItemSchema { keys: keys("pk"), indexes: vec![index], expires_by: Some("ttl".into()) }
 }
 
 #[test]
-fn an_index_costs_when_its_entry_changes_and_twice_when_it_moves() {
+fn index_update_costs_one_unit_and_key_change_costs_two() {
     let old = br#"{"pk":{"S":"a"},"g":{"S":"1"}}"#;
     for (new, units) in [
         (r#""g":{"S":"1"},"hidden":{"N":"1"}"#, None),
@@ -176,26 +180,27 @@ fn an_index_costs_when_its_entry_changes_and_twice_when_it_moves() {
         (r#""g":{"S":"2"}"#, Some(2)),
         (r#""other":{"S":"2"}"#, Some(1)),
     ] {
-        let edit = Edit {
-            shape: shape(),
+        let write = ItemWrite {
+            schema: item_schema(),
             condition: None,
-            action: Action::Put(item(&format!(r#"{{"pk":{{"S":"a"}},{new}}}"#))),
-            returns: Returns::Nothing,
-            counts: true,
+            action: WriteAction::Put(item(&format!(r#"{{"pk":{{"S":"a"}},{new}}}"#))),
+            return_values: ReturnValues::Nothing,
+            returns_capacity: true,
         };
-        let Edited::Done(Left::Item(..), Some(report)) = carry_out(&edit.write(), Some(old), 0)
+        let ItemWriteOutcome::Applied(ItemChange::Written(..), Some(report)) =
+            execute(&write.encode(), Some(old), 0)
         else {
-            panic!("{new} is refused");
+            panic!("{new} was rejected");
         };
-        let cost = Report::read(&report).expect("a report").cost;
+        let cost = WriteReport::decode(&report).expect("a report").consumed_capacity;
         assert_eq!(cost.indexes.first().map(|(_, units)| *units), units, "{new}");
     }
 }
 
 #[test]
-fn an_item_ends_by_a_number_of_seconds_that_is_not_long_ago() {
+fn ttl_attribute_must_be_recent_epoch_seconds() {
     let now_us = 1_800_000_000_000_000;
-    for (value, end_us) in [
+    for (value, expected_us) in [
         (r#"{"N":"1800000100.5"}"#, Some(now_us + 100_500_000)),
         (r#"{"N":"1790000000"}"#, Some(now_us + 5_000_000)),
         (r#"{"N":"1600000000"}"#, None),
@@ -204,14 +209,14 @@ fn an_item_ends_by_a_number_of_seconds_that_is_not_long_ago() {
         (r#"{"S":"1800000100"}"#, None),
     ] {
         let item = item(&format!(r#"{{"ttl":{value}}}"#));
-        assert_eq!(shape().end_of(&item, now_us), end_us, "{value}");
+        assert_eq!(item_schema().expiry_time_us(&item, now_us), expected_us, "{value}");
     }
 }
 
 #[test]
 fn decoding_rejects_unbounded_nesting() {
     use crate::condition::{Condition, Operand};
-    use crate::update::Term;
+    use crate::update::SetOperand;
 
     fn assert_rejected<T: serde::de::DeserializeOwned>(level: &[u8]) {
         let decoded = postcard::from_bytes::<T>(&level.repeat(1_000_000));
@@ -223,7 +228,7 @@ fn decoding_rejects_unbounded_nesting() {
         assert_rejected::<Condition>(level);
     }
     for level in [&[2, 0, 0][..], &[3], &[4], &[5], &[3, 1, 4], &[4, 1, 4], &[5, 1, 4]] {
-        assert_rejected::<Term>(level);
+        assert_rejected::<SetOperand>(level);
     }
     for level in [&[8, 1][..], &[9, 1, 0]] {
         assert_rejected::<crate::Value>(level);
@@ -233,7 +238,7 @@ fn decoding_rejects_unbounded_nesting() {
 #[test]
 fn decoding_rejects_invalid_numbers() {
     let decode = |digits: &str, point: i16| {
-        let bytes = postcard::to_stdvec(&(false, digits, point)).expect("it encodes");
+        let bytes = postcard::to_stdvec(&(false, digits, point)).expect("the tuple serializes");
         postcard::from_bytes::<crate::Number>(&bytes).ok()
     };
     assert_eq!(decode("15", 1), "1.5".parse().ok());

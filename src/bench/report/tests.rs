@@ -2,66 +2,66 @@
 
 use super::*;
 use crate::bench::keys::Distribution;
-use crate::bench::pacing::Arrivals;
-use crate::bench::record::Record;
+use crate::bench::pacing::ArrivalProcess;
+use crate::bench::recorder::LatencyRecorder;
 use crate::bench::workload::Workload;
-use crate::bench::{Due, Rate};
+use crate::bench::{OpenLoopRate, ScheduleStats};
 use std::time::Duration;
 
 /// Returns a synthetic open-loop run that exercises every part of a report.
-pub fn example() -> (LoadPlan, Measured) {
-    let plan = LoadPlan {
-        servers: vec![Target::plain("n:1"), Target::plain("n:2")],
-        key: None,
+pub fn example_run() -> (BenchPlan, BenchResults) {
+    let plan = BenchPlan {
+        servers: vec![DialTarget::plain("n:1"), DialTarget::plain("n:2")],
+        authorization: None,
         table: "t<1>".to_owned(),
         has_sort_keys: false,
         query: String::new(),
         workload: Workload::A,
-        batch: 1,
+        batch_size: 1,
         distribution: Distribution::Zipfian,
-        keys: 10_000,
+        key_count: 10_000,
         value_bytes: 900,
         connections: 4,
         threads: 1,
-        seconds: Duration::from_secs(10),
+        duration: Duration::from_secs(10),
         warmup: Duration::ZERO,
-        rate: Some(Rate { per_second: 50.0, arrivals: Arrivals::Even }),
-        conflicts: 0.0,
+        rate: Some(OpenLoopRate { per_second: 50.0, arrivals: ArrivalProcess::Even }),
+        blind_write_ratio: 0.0,
         shares_contexts: false,
         seed: 1,
-        run: "r".to_owned(),
-        patience: Duration::from_secs(1),
+        run_id: "r".to_owned(),
+        timeout: Duration::from_secs(1),
         pids: vec![1, 2],
     };
-    let mut record = Record::default();
+    let mut recorder = LatencyRecorder::default();
     for latency_us in 1..=200 {
-        record.count(Operation::Read, Outcome::Ok, latency_us);
-        record.count_late(5_000);
+        recorder.record(Operation::Read, Outcome::Ok, latency_us);
+        recorder.record_send_delay(5_000);
     }
-    record.count(Operation::Read, Outcome::Siblings, 7);
-    record.count(Operation::ReadForContext, Outcome::Ok, 7);
-    record.count(Operation::Update, Outcome::Overloaded, 9);
-    record.retry_after_s = 3;
-    record.note_failure(|| "too much".to_owned());
-    let measured = Measured {
-        record,
+    recorder.record(Operation::Read, Outcome::Siblings, 7);
+    recorder.record(Operation::ReadForContext, Outcome::Ok, 7);
+    recorder.record(Operation::Update, Outcome::Overloaded, 9);
+    recorder.retry_after_s = 3;
+    recorder.record_failure(|| "too much".to_owned());
+    let results = BenchResults {
+        recorder,
         timeline: Vec::new(),
-        lasted_s: 10.0,
+        duration_s: 10.0,
         ended_early: true,
-        due: Some(Due { requests: 500, crowded_out: 290, left: 8 }),
-        cpu_span_s: 10.0,
+        schedule_stats: Some(ScheduleStats { scheduled: 500, dropped: 290, still_queued: 8 }),
+        cpu_window_s: 10.0,
         client_cpu_s: Some(9.5),
         servers_cpu_s: vec![(1, Some(2.0)), (2, None)],
     };
-    (plan, measured)
+    (plan, results)
 }
 
 #[test]
-fn everything_is_told_once_and_what_misleads_in_words() {
-    let (plan, measured) = example();
-    let told = tell(&plan, &measured, 3);
+fn text_report_has_all_rows_and_warnings() {
+    let (plan, results) = example_run();
+    let report = to_text(&plan, &results, 3);
     let rows: Vec<Vec<&str>> =
-        told.rows.iter().map(|row| row.iter().take(4).map(String::as_str).collect()).collect();
+        report.rows.iter().map(|row| row.iter().take(4).map(String::as_str).collect()).collect();
     assert_eq!(
         rows,
         [
@@ -71,9 +71,9 @@ fn everything_is_told_once_and_what_misleads_in_words() {
             ["read for context", "ok", "1", "0.1"],
         ]
     );
-    assert!(told.rows.iter().all(|row| row.len() == told.header.len()));
-    let text = [&told.heading, &told.lines.join("\n")].map(String::as_str).join("\n");
-    for said in [
+    assert!(report.rows.iter().all(|row| row.len() == report.header.len()));
+    let text = [&report.heading, &report.lines.join("\n")].map(String::as_str).join("\n");
+    for expected in [
         "ended early",
         "open loop, 50.0 a second (even)",
         "20.1 operations a second answered, 1 failed",
@@ -88,14 +88,14 @@ fn everything_is_told_once_and_what_misleads_in_words() {
         "290 requests found 65,536 waiting",
         "no connection was free",
     ] {
-        assert!(text.contains(said), "{said:?} is not in\n{text}");
+        assert!(text.contains(expected), "{expected:?} is not in\n{text}");
     }
 }
 
 #[test]
-fn scripts_are_told_the_same() {
-    let (plan, measured) = example();
-    let report = to_json(&plan, None, &measured, 3);
+fn json_report_has_counts_and_latencies() {
+    let (plan, results) = example_run();
+    let report = to_json(&plan, None, &results, 3);
     assert_eq!(report["total"]["count"], 202);
     assert_eq!(report["total"]["failed"], 1);
     assert_eq!(report["operations"]["read"]["count"], 201);
@@ -112,7 +112,7 @@ fn scripts_are_told_the_same() {
 }
 
 #[test]
-fn times_have_three_digits_and_a_unit() {
+fn durations_have_three_significant_digits_and_unit() {
     for (us, text) in [
         (0.0, "0 µs"),
         (7.0, "7 µs"),
@@ -127,15 +127,15 @@ fn times_have_three_digits_and_a_unit() {
         (999_500.0, "1.00 s"),
         (12_000_000.0, "12.0 s"),
     ] {
-        assert_eq!(duration(us), text, "{us}");
+        assert_eq!(format_duration(us), text, "{us}");
     }
 }
 
 #[test]
-fn numbers_are_grouped_and_rates_rounded() {
+fn numbers_have_thousands_separators_and_rates_are_rounded() {
     for (number, text) in [(0, "0"), (999, "999"), (1_000, "1,000")] {
-        assert_eq!(grouped(number), text);
+        assert_eq!(format_thousands(number), text);
     }
-    assert_eq!(rate(0.52), "0.5");
-    assert_eq!(rate(41_234.6), "41,235");
+    assert_eq!(format_rate(0.52), "0.5");
+    assert_eq!(format_rate(41_234.6), "41,235");
 }

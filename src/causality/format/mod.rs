@@ -47,15 +47,15 @@ use std::cell::Cell;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// The format version of kinfold 0.1, the first release.
-pub const FIRST: u32 = 3;
+pub const FIRST_VERSION: u32 = 3;
 /// The latest format version that this release supports. The `next-release` feature adds one for
 /// upgrade tests.
 pub const NEWEST: u32 = if cfg!(feature = "next-release") { 6 } else { 5 };
 
 /// Returns the name of the release that introduced a format version.
-pub fn release(version: u32) -> &'static str {
+pub fn release_name(version: u32) -> &'static str {
     match version {
-        0..=FIRST => "0.1",
+        0..=FIRST_VERSION => "0.1",
         4 => "0.2",
         5 => "0.3",
         _ => "newer than 0.3",
@@ -64,35 +64,35 @@ pub fn release(version: u32) -> &'static str {
 
 /// The error returned when the requested format version cannot represent a value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("it uses what came with kinfold {} (format version {since})", release(*since))]
-pub struct TooNew {
+#[error("it uses what came with kinfold {} (format version {since})", release_name(*since))]
+pub struct RequiresNewerFormat {
     /// The oldest format version that can represent the value.
     pub since: u32,
 }
 
 thread_local! {
     /// The format version that this thread is currently encoding or decoding.
-    static SPOKEN: Cell<u32> = const { Cell::new(NEWEST) };
+    static ACTIVE_VERSION: Cell<u32> = const { Cell::new(NEWEST) };
     /// The format version that the omitted fields require, or 0 if no required field was omitted.
-    static LACKS: Cell<u32> = const { Cell::new(0) };
+    static REQUIRED_VERSION: Cell<u32> = const { Cell::new(0) };
 }
 
 /// Restores the previous thread-local format version when dropped, even after a panic.
-struct Before {
-    spoken: u32,
-    lacks: u32,
+struct VersionGuard {
+    active_version: u32,
+    required_version: u32,
 }
 
-impl Drop for Before {
+impl Drop for VersionGuard {
     fn drop(&mut self) {
-        SPOKEN.set(self.spoken);
-        LACKS.set(self.lacks);
+        ACTIVE_VERSION.set(self.active_version);
+        REQUIRED_VERSION.set(self.required_version);
     }
 }
 
 /// Returns this thread's active format version: the latest one, except inside [`with_version`].
-pub fn spoken() -> u32 {
-    SPOKEN.get()
+pub fn active_version() -> u32 {
+    ACTIVE_VERSION.get()
 }
 
 /// Runs `work` with `version` as the active format version.
@@ -102,12 +102,15 @@ pub fn spoken() -> u32 {
 ///
 /// # Errors
 /// If `version` cannot represent a value that `work` serialized.
-pub fn in_version<T>(version: u32, work: impl FnOnce() -> T) -> Result<T, TooNew> {
-    let _before = Before { spoken: SPOKEN.replace(version), lacks: LACKS.replace(0) };
-    let done = work();
-    match LACKS.get() {
-        0 => Ok(done),
-        since => Err(TooNew { since }),
+pub fn with_version<T>(version: u32, work: impl FnOnce() -> T) -> Result<T, RequiresNewerFormat> {
+    let _guard = VersionGuard {
+        active_version: ACTIVE_VERSION.replace(version),
+        required_version: REQUIRED_VERSION.replace(0),
+    };
+    let result = work();
+    match REQUIRED_VERSION.get() {
+        0 => Ok(result),
+        since => Err(RequiresNewerFormat { since }),
     }
 }
 
@@ -115,29 +118,30 @@ pub fn in_version<T>(version: u32, work: impl FnOnce() -> T) -> Result<T, TooNew
 ///
 /// # Errors
 /// If that version cannot represent the value.
-pub fn encode<T: Serialize + ?Sized>(value: &T, version: u32) -> Result<Vec<u8>, TooNew> {
-    in_version(version, || {
-        postcard::to_stdvec(value).expect("what the protocol keeps encodes into memory")
-    })
+pub fn encode<T: Serialize + ?Sized>(
+    value: &T,
+    version: u32,
+) -> Result<Vec<u8>, RequiresNewerFormat> {
+    with_version(version, || postcard::to_stdvec(value).expect("serializing to a Vec cannot fail"))
 }
 
 /// Serializes a value in the oldest format version, at least `min_version`, that can represent it.
 /// Returns the version and the bytes.
-pub fn encode_oldest<T: Serialize + ?Sized>(value: &T, from: u32) -> (u32, Vec<u8>) {
-    let mut version = from;
+pub fn encode_oldest<T: Serialize + ?Sized>(value: &T, min_version: u32) -> (u32, Vec<u8>) {
+    let mut version = min_version;
     loop {
         match encode(value, version) {
             Ok(bytes) => return (version, bytes),
             // The loop terminates: the version increases, and the latest can represent every value.
-            Err(TooNew { since }) => version = since.max(version + 1),
+            Err(RequiresNewerFormat { since }) => version = since.max(version + 1),
         }
     }
 }
 
 /// Deserializes a value in the given format version. Rejects trailing bytes.
 pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8], version: u32) -> postcard::Result<T> {
-    let read = in_version(version, || postcard::take_from_bytes(bytes));
-    match read.unwrap_or(Err(postcard::Error::DeserializeBadEncoding))? {
+    let decoded = with_version(version, || postcard::take_from_bytes(bytes));
+    match decoded.unwrap_or(Err(postcard::Error::DeserializeBadEncoding))? {
         (value, []) => Ok(value),
         _ => Err(postcard::Error::DeserializeBadEncoding),
     }
@@ -145,22 +149,22 @@ pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8], version: u32) -> postcard
 
 /// For `skip_serializing_if`: omits an optional field in format versions before `SINCE`.
 pub fn before<const SINCE: u32, T>(_value: &T) -> bool {
-    spoken() < SINCE
+    active_version() < SINCE
 }
 
 /// For `skip_serializing_if`: omits a field in format versions before `SINCE`, and fails the
 /// encoding if the omitted value is not the default.
 pub fn needs<const SINCE: u32, T: Default + PartialEq>(value: &T) -> bool {
-    let is_older = spoken() < SINCE;
+    let is_older = active_version() < SINCE;
     if is_older && *value != T::default() {
-        lacks(SINCE);
+        require_version(SINCE);
     }
     is_older
 }
 
 /// Records that the value being serialized requires at least format version `since`.
-pub fn lacks(since: u32) {
-    LACKS.set(LACKS.get().max(since));
+pub fn require_version(since: u32) {
+    REQUIRED_VERSION.set(REQUIRED_VERSION.get().max(since));
 }
 
 /// For `deserialize_with`: decodes a field added in format version `SINCE`. Returns the default in
@@ -170,7 +174,7 @@ where
     T: Default + Deserialize<'de>,
     D: Deserializer<'de>,
 {
-    if spoken() < SINCE {
+    if active_version() < SINCE {
         return Ok(T::default());
     }
     T::deserialize(deserializer)
@@ -183,8 +187,8 @@ where
     T: Serialize,
     S: Serializer,
 {
-    if spoken() < SINCE {
-        lacks(SINCE);
+    if active_version() < SINCE {
+        require_version(SINCE);
     }
     value.serialize(serializer)
 }

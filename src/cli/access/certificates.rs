@@ -18,15 +18,15 @@ use super::files;
 use crate::clock::{Clock, SystemClock};
 
 /// Validity period of the CA certificate, in days.
-const AUTHORITY_DAYS: i64 = 3650;
+const CA_VALIDITY_DAYS: i64 = 3650;
 /// Validity period of a node certificate, in days. Some clients reject more than 398.
-const NODE_DAYS: i64 = 397;
+const NODE_CERT_VALIDITY_DAYS: i64 = 397;
 /// Certificates are backdated by this much, to tolerate clocks that are behind the issuing
 /// machine's.
-const EARLIER: Duration = Duration::days(1);
+const CLOCK_SKEW_ALLOWANCE: Duration = Duration::days(1);
 
 /// File name of the CA certificate and key, without the extension.
-const AUTHORITY: &str = "authority";
+const CA_FILE_STEM: &str = "authority";
 
 #[derive(Args, Debug)]
 pub struct CertificatesArgs {
@@ -43,12 +43,12 @@ pub struct CertificatesArgs {
 }
 
 /// A certificate authority whose certificate and key are stored in a directory.
-pub struct Authority {
+pub struct CertificateAuthority {
     dir: PathBuf,
     issuer: Issuer<'static, KeyPair>,
 }
 
-fn failed(error: rcgen::Error) -> CliError {
+fn certificate_error(error: rcgen::Error) -> CliError {
     CliError::Usage(format!("no certificate can be made of this: {error}"))
 }
 
@@ -58,38 +58,39 @@ fn now() -> OffsetDateTime {
 }
 
 fn params(hosts: &[String], name: &str, days: i64) -> Result<CertificateParams, CliError> {
-    let mut params = CertificateParams::new(hosts).map_err(failed)?;
+    let mut params = CertificateParams::new(hosts).map_err(certificate_error)?;
     params.distinguished_name.push(DnType::CommonName, name);
-    params.not_before = now() - EARLIER;
+    params.not_before = now() - CLOCK_SKEW_ALLOWANCE;
     params.not_after = now() + Duration::days(days);
     Ok(params)
 }
 
-impl Authority {
+impl CertificateAuthority {
     /// Loads the CA from `dir`, creating it if it does not exist.
     pub fn open(dir: &Path) -> Result<Self, CliError> {
-        let file = |source| CliError::File { path: dir.to_owned(), source };
-        std::fs::create_dir_all(dir).map_err(file)?;
-        let certificate = dir.join(format!("{AUTHORITY}.pem"));
-        let key = dir.join(format!("{AUTHORITY}.key"));
+        let file_error = |source| CliError::File { path: dir.to_owned(), source };
+        std::fs::create_dir_all(dir).map_err(file_error)?;
+        let certificate = dir.join(format!("{CA_FILE_STEM}.pem"));
+        let key = dir.join(format!("{CA_FILE_STEM}.key"));
         if !certificate.exists() {
-            let mut params = params(&[], "kinfold authority", AUTHORITY_DAYS)?;
+            let mut params = params(&[], "kinfold authority", CA_VALIDITY_DAYS)?;
             params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
             params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-            let pair = KeyPair::generate().map_err(failed)?;
-            let made = params.self_signed(&pair).map_err(failed)?;
-            files::create(&key, &pair.serialize_pem())?;
-            files::create(&certificate, &made.pem())?;
+            let key_pair = KeyPair::generate().map_err(certificate_error)?;
+            let issued = params.self_signed(&key_pair).map_err(certificate_error)?;
+            files::create(&key, &key_pair.serialize_pem())?;
+            files::create(&certificate, &issued.pem())?;
         }
-        let read = |path: &Path| std::fs::read_to_string(path).map_err(file);
-        let pair = KeyPair::from_pem(&read(&key)?).map_err(failed)?;
-        let issuer = Issuer::from_ca_cert_pem(&read(&certificate)?, pair).map_err(failed)?;
-        Ok(Authority { dir: dir.to_owned(), issuer })
+        let read = |path: &Path| std::fs::read_to_string(path).map_err(file_error);
+        let key_pair = KeyPair::from_pem(&read(&key)?).map_err(certificate_error)?;
+        let issuer =
+            Issuer::from_ca_cert_pem(&read(&certificate)?, key_pair).map_err(certificate_error)?;
+        Ok(CertificateAuthority { dir: dir.to_owned(), issuer })
     }
 
     /// Returns the path of the CA certificate.
-    pub fn certificate(&self) -> PathBuf {
-        self.dir.join(format!("{AUTHORITY}.pem"))
+    pub fn certificate_path(&self) -> PathBuf {
+        self.dir.join(format!("{CA_FILE_STEM}.pem"))
     }
 
     /// Issues a certificate for `hosts` and returns the paths of the certificate and its private
@@ -98,18 +99,19 @@ impl Authority {
         &self,
         name: &str,
         hosts: &[String],
-        renews: bool,
+        overwrite: bool,
     ) -> Result<[PathBuf; 2], CliError> {
-        let mut params = params(hosts, name, NODE_DAYS)?;
+        let mut params = params(hosts, name, NODE_CERT_VALIDITY_DAYS)?;
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-        let pair = KeyPair::generate().map_err(failed)?;
-        let made = params.signed_by(&pair, &self.issuer).map_err(failed)?;
-        let [certificate, key] = ["pem", "key"].map(|end| self.dir.join(format!("{name}.{end}")));
-        let write = if renews { files::replace } else { files::create };
-        write(&certificate, &made.pem())?;
-        write(&key, &pair.serialize_pem())?;
+        let key_pair = KeyPair::generate().map_err(certificate_error)?;
+        let issued = params.signed_by(&key_pair, &self.issuer).map_err(certificate_error)?;
+        let [certificate, key] =
+            ["pem", "key"].map(|extension| self.dir.join(format!("{name}.{extension}")));
+        let write = if overwrite { files::replace } else { files::create };
+        write(&certificate, &issued.pem())?;
+        write(&key, &key_pair.serialize_pem())?;
         Ok([certificate, key])
     }
 }
@@ -119,8 +121,9 @@ impl Authority {
 fn check_host(host: &str) -> Result<(), CliError> {
     let is_address = host.parse::<IpAddr>().is_ok();
     if host.contains(':') && !is_address {
-        let why = format!("{host}: a certificate names the host alone, without https:// and port");
-        return Err(CliError::Usage(why));
+        let message =
+            format!("{host}: a certificate names the host alone, without https:// and port");
+        return Err(CliError::Usage(message));
     }
     let is_name = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '*');
     match is_address || host.chars().all(is_name) {
@@ -130,15 +133,15 @@ fn check_host(host: &str) -> Result<(), CliError> {
 }
 
 pub fn run(output: &Output, args: &CertificatesArgs) -> Result<(), CliError> {
-    if args.renew && !args.dir.join(format!("{AUTHORITY}.pem")).exists() {
+    if args.renew && !args.dir.join(format!("{CA_FILE_STEM}.pem")).exists() {
         return Err(CliError::Usage(format!(
-            "{} has no {AUTHORITY}.pem: name the folder in which the first certificates were made, \
+            "{} has no {CA_FILE_STEM}.pem: name the folder in which the first certificates were made, \
              with --dir",
             args.dir.display()
         )));
     }
-    let authority = Authority::open(&args.dir)?;
-    let mut made = Vec::new();
+    let authority = CertificateAuthority::open(&args.dir)?;
+    let mut issued = Vec::new();
     for hosts in &args.hosts {
         let hosts: Vec<String> = hosts
             .split(',')
@@ -161,11 +164,11 @@ pub fn run(output: &Output, args: &CertificatesArgs) -> Result<(), CliError> {
             )));
         }
         let files = authority.issue(&name, &hosts, args.renew)?;
-        made.push((hosts, files.map(|file| file.to_string_lossy().into_owned())));
+        issued.push((hosts, files.map(|file| file.to_string_lossy().into_owned())));
     }
-    let authorities = authority.certificate();
+    let authorities = authority.certificate_path();
     if output.json {
-        let nodes: Vec<_> = made
+        let nodes: Vec<_> = issued
             .iter()
             .map(|(hosts, [certificate, key])| {
                 json!({"hosts": hosts, "certificate": certificate, "key": key})
@@ -174,15 +177,15 @@ pub fn run(output: &Output, args: &CertificatesArgs) -> Result<(), CliError> {
         let authorities = authorities.to_string_lossy();
         return output.json(&json!({"authorities": authorities, "nodes": nodes}));
     }
-    let rows = made.iter().map(|(hosts, [certificate, key])| {
+    let rows = issued.iter().map(|(hosts, [certificate, key])| {
         vec![hosts.join(", "), certificate.clone(), key.clone()]
     });
     output.table(&["node", "certificate", "key"], rows.collect())?;
     output.line(&format!(
         "Copy each node its two files and {}, and name them in its config:\n\n[tls]\n\
          certificate = \"…\"\nkey = \"…\"\nauthorities = \"…\"\n\nClients take the last one: curl \
-         --cacert, kinfold --ca. Keep {AUTHORITY}.key where you make certificates; they are good \
-         for {NODE_DAYS} days.",
+         --cacert, kinfold --ca. Keep {CA_FILE_STEM}.key where you make certificates; they are good \
+         for {NODE_CERT_VALIDITY_DAYS} days.",
         authorities.display()
     ))
 }
@@ -192,12 +195,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_are_names_and_addresses() {
+    fn only_host_names_and_ip_addresses_are_accepted() {
         for host in ["10.0.0.9", "::1", "a.internal", "*.example", "localhost"] {
             assert!(check_host(host).is_ok(), "{host}");
         }
-        for wrong in ["10.0.0.9:8101", "[::1]:1", "https://a", "bad host", "a/b"] {
-            assert!(check_host(wrong).is_err(), "{wrong}");
+        for invalid in ["10.0.0.9:8101", "[::1]:1", "https://a", "bad host", "a/b"] {
+            assert!(check_host(invalid).is_err(), "{invalid}");
         }
     }
 }

@@ -34,26 +34,27 @@ pub fn create(path: &Path, text: &str) -> Result<(), CliError> {
 
 /// Atomically creates or replaces a file, by renaming a temporary file.
 pub fn replace(path: &Path, text: &str) -> Result<(), CliError> {
-    let mut beside = path.as_os_str().to_owned();
-    beside.push(".new");
-    let beside = Path::new(&beside);
+    let mut temp_path = path.as_os_str().to_owned();
+    temp_path.push(".new");
+    let temp_path = Path::new(&temp_path);
     // Remove any temporary file left by an interrupted write.
-    let _none = std::fs::remove_file(beside);
-    create(beside, text)?;
-    std::fs::rename(beside, path).map_err(|source| CliError::File { path: path.to_owned(), source })
+    let _removed = std::fs::remove_file(temp_path);
+    create(temp_path, text)?;
+    std::fs::rename(temp_path, path)
+        .map_err(|source| CliError::File { path: path.to_owned(), source })
 }
 
 /// Appends a line to an existing file, first adding a newline if the file does not end with one.
 pub fn append(path: &Path, line: &str) -> Result<(), CliError> {
-    let failed = |source| CliError::File { path: path.to_owned(), source };
-    let bytes = std::fs::read(path).map_err(failed)?;
-    let Ok(Cow::Borrowed(there)) = text::as_utf8(&bytes) else {
+    let file_error = |source| CliError::File { path: path.to_owned(), source };
+    let bytes = std::fs::read(path).map_err(file_error)?;
+    let Ok(Cow::Borrowed(existing)) = text::as_utf8(&bytes) else {
         let utf16 = "it is UTF-16; save it as UTF-8 first";
-        return Err(failed(io::Error::other(utf16)));
+        return Err(file_error(io::Error::other(utf16)));
     };
-    let ends = there.is_empty() || there.ends_with(b"\n");
-    let before = if ends { "" } else { "\n" };
-    write(path, OpenOptions::new().append(true), &format!("{before}{line}"))
+    let ends_with_newline = existing.is_empty() || existing.ends_with(b"\n");
+    let separator = if ends_with_newline { "" } else { "\n" };
+    write(path, OpenOptions::new().append(true), &format!("{separator}{line}"))
 }
 
 #[cfg(test)]
@@ -61,17 +62,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_is_added_whatever_the_last_one_ends_with() {
-        let dir = tempfile::tempdir().expect("a folder");
+    fn append_adds_missing_newline_and_rejects_utf16() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
         let path = dir.path().join("secret");
-        for (there, expected) in [("a\n", "a\nb\n"), ("a", "a\nb\n"), ("", "b\n")] {
-            std::fs::write(&path, there).expect("written");
+        for (existing, expected) in [("a\n", "a\nb\n"), ("a", "a\nb\n"), ("", "b\n")] {
+            std::fs::write(&path, existing).expect("written");
             append(&path, "b\n").expect("appends");
             assert_eq!(std::fs::read_to_string(&path).expect("read"), expected);
         }
         let utf16 = b"\xff\xfea\0";
         std::fs::write(&path, utf16).expect("written");
-        append(&path, "b\n").expect_err("it would be neither");
+        append(&path, "b\n").expect_err("appending would mix encodings");
         assert_eq!(std::fs::read(&path).expect("read"), utf16);
     }
 }

@@ -16,10 +16,10 @@ use std::process::{Command, Stdio};
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::super::Common;
+use super::super::GlobalArgs;
 use super::super::error::CliError;
 use super::SHORT_DIGEST_CHARS;
-use super::toolchain::{self, TARGET, Toolchain, ToolchainError};
+use super::toolchain::{self, Toolchain, ToolchainError, WASM_TARGET};
 use crate::reconcile::wasm::{InvalidModule, Sandbox, SandboxError, SandboxLimits};
 
 pub const EXAMPLES: &str = "\
@@ -82,7 +82,7 @@ struct Package {
     target_dir: PathBuf,
 }
 
-pub fn run(common: &Common, args: &BuildArgs) -> Result<(), CliError> {
+pub fn run(common: &GlobalArgs, args: &BuildArgs) -> Result<(), CliError> {
     let built = build(args).map_err(CliError::from)?;
     let output = common.output();
     if output.json {
@@ -108,7 +108,7 @@ pub fn run(common: &Common, args: &BuildArgs) -> Result<(), CliError> {
 }
 
 /// The output path and metadata of a built module.
-struct Built {
+struct BuiltModule {
     name: String,
     path: PathBuf,
     size_bytes: u64,
@@ -117,21 +117,21 @@ struct Built {
     summary: String,
 }
 
-fn at(path: &Path) -> impl FnOnce(io::Error) -> BuildError {
+fn io_error(path: &Path) -> impl FnOnce(io::Error) -> BuildError {
     let path = path.to_owned();
     move |source| BuildError::Io { path, source }
 }
 
-fn build(args: &BuildArgs) -> Result<Built, BuildError> {
-    let dir = args.dir.canonicalize().map_err(at(&args.dir))?;
+fn build(args: &BuildArgs) -> Result<BuiltModule, BuildError> {
+    let dir = args.dir.canonicalize().map_err(io_error(&args.dir))?;
     if !dir.join("Cargo.toml").is_file() {
         return Err(BuildError::NoCrate { dir: args.dir.clone() });
     }
     // Find the toolchain first, because a missing compiler is the most useful error to report.
     let toolchain = toolchain::find(&dir)?;
-    let package = package(&toolchain, &dir)?;
+    let package = read_package_metadata(&toolchain, &dir)?;
     let core = compile(&toolchain, &package, &dir, &args.cargo)?;
-    let core = fs::read(&core).map_err(at(&core))?;
+    let core = fs::read(&core).map_err(io_error(&core))?;
 
     let sandbox = Sandbox::new(SandboxLimits::default(), None)?;
     let invalid = |source| BuildError::Invalid { name: package.name.clone(), source };
@@ -139,7 +139,7 @@ fn build(args: &BuildArgs) -> Result<Built, BuildError> {
     // Validate the module as a node does on upload, so that errors show up at build time.
     let loaded = sandbox.prepare(&component).map_err(invalid)?;
     for path in private_paths(&toolchain, &package, &dir) {
-        if holds(&component, path.as_bytes()) {
+        if contains_bytes(&component, path.as_bytes()) {
             return Err(BuildError::Path { path });
         }
     }
@@ -151,54 +151,56 @@ fn build(args: &BuildArgs) -> Result<Built, BuildError> {
         None => args.dir.join(file),
     };
     // Temporary files default to mode 0600, but a module should be world-readable.
-    write_whole(&path, &component, 0o644)?;
-    Ok(Built {
+    write_atomically(&path, &component, 0o644)?;
+    Ok(BuiltModule {
         name: package.name,
         size_bytes: loaded.size_bytes(),
         digest: loaded.digest().to_string(),
-        kind: loaded.kind().in_words(),
+        kind: loaded.kind().display_name(),
         summary: loaded.description().summary.clone(),
         path,
     })
 }
 
 /// Replaces a file atomically, so that readers never see a partial write.
-fn write_whole(path: &Path, bytes: &[u8], mode: u32) -> Result<(), BuildError> {
-    let folder = match path.parent() {
-        Some(folder) if folder != Path::new("") => folder,
+fn write_atomically(path: &Path, bytes: &[u8], mode: u32) -> Result<(), BuildError> {
+    let parent = match path.parent() {
+        Some(parent) if parent != Path::new("") => parent,
         _ => Path::new("."),
     };
     let mut file = tempfile::Builder::new()
         .prefix(".kinfold-build-")
         .permissions(fs::Permissions::from_mode(mode))
-        .tempfile_in(folder)
-        .map_err(at(path))?;
-    file.write_all(bytes).map_err(at(path))?;
-    file.persist(path).map_err(|error| at(path)(error.error))?;
+        .tempfile_in(parent)
+        .map_err(io_error(path))?;
+    file.write_all(bytes).map_err(io_error(path))?;
+    file.persist(path).map_err(|error| io_error(path)(error.error))?;
     Ok(())
 }
 
-fn package(toolchain: &Toolchain, dir: &Path) -> Result<Package, BuildError> {
-    let unclear = |reason: String| BuildError::Metadata { dir: dir.to_owned(), reason };
+fn read_package_metadata(toolchain: &Toolchain, dir: &Path) -> Result<Package, BuildError> {
+    let metadata_error = |reason: String| BuildError::Metadata { dir: dir.to_owned(), reason };
     let output = Command::new(&toolchain.cargo)
         .args(["metadata", "--no-deps", "--format-version", "1"])
         .current_dir(dir)
         .stdin(Stdio::null())
         .output()
-        .map_err(at(&toolchain.cargo))?;
+        .map_err(io_error(&toolchain.cargo))?;
     if !output.status.success() {
-        return Err(unclear(String::from_utf8_lossy(&output.stderr).into_owned()));
+        return Err(metadata_error(String::from_utf8_lossy(&output.stderr).into_owned()));
     }
-    let metadata: Value =
-        serde_json::from_slice(&output.stdout).map_err(|error| unclear(error.to_string()))?;
+    let metadata: Value = serde_json::from_slice(&output.stdout)
+        .map_err(|error| metadata_error(error.to_string()))?;
     let manifest = dir.join("Cargo.toml");
     let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
     let package = list(&metadata["packages"])
         .into_iter()
         .find(|package| package["manifest_path"].as_str().map(Path::new) == Some(&manifest))
-        .ok_or_else(|| unclear("it is no package".to_owned()))?;
+        .ok_or_else(|| metadata_error("it is no package".to_owned()))?;
     let name = package["name"].as_str().unwrap_or_default().to_owned();
-    let is_cdylib = |target: &Value| list(&target["crate_types"]).iter().any(|it| it == "cdylib");
+    let is_cdylib = |target: &Value| {
+        list(&target["crate_types"]).iter().any(|crate_type| crate_type == "cdylib")
+    };
     if !list(&package["targets"]).iter().any(is_cdylib) {
         return Err(BuildError::NoCdylib { name });
     }
@@ -209,20 +211,20 @@ fn package(toolchain: &Toolchain, dir: &Path) -> Result<Package, BuildError> {
 /// Writes a `RUSTC_WRAPPER` script that adds `--remap-path-prefix` flags. Passing them through
 /// `RUSTFLAGS` would override the crate's own flags. The script is identical across builds, so that
 /// cargo does not see a new compiler and rebuild.
-fn wrapper(toolchain: &Toolchain, package: &Package) -> Result<PathBuf, BuildError> {
+fn write_rustc_wrapper(toolchain: &Toolchain, package: &Package) -> Result<PathBuf, BuildError> {
     let quoted = |text: &str| format!("'{}'", text.replace('\'', "'\\''"));
-    let before = std::env::var("RUSTC_WRAPPER").unwrap_or_default();
-    let before = match before.as_str() {
+    let outer_wrapper = std::env::var("RUSTC_WRAPPER").unwrap_or_default();
+    let outer_wrapper = match outer_wrapper.as_str() {
         "" => String::new(),
         other => format!("{} ", quoted(other)),
     };
-    let renamed = flags(shared_folders(toolchain));
-    let renamed: Vec<String> = renamed.iter().map(|flag| quoted(flag)).collect();
-    let text = format!("#!/bin/sh\nexec {before}\"$@\" {}\n", renamed.join(" "));
+    let remap_args = remap_flags(global_remaps(toolchain));
+    let remap_args: Vec<String> = remap_args.iter().map(|flag| quoted(flag)).collect();
+    let text = format!("#!/bin/sh\nexec {outer_wrapper}\"$@\" {}\n", remap_args.join(" "));
     let path = package.target_dir.join("kinfold-rustc");
     if fs::read(&path).ok().as_deref() != Some(text.as_bytes()) {
-        fs::create_dir_all(&package.target_dir).map_err(at(&package.target_dir))?;
-        write_whole(&path, text.as_bytes(), 0o755)?;
+        fs::create_dir_all(&package.target_dir).map_err(io_error(&package.target_dir))?;
+        write_atomically(&path, text.as_bytes(), 0o755)?;
     }
     Ok(path)
 }
@@ -232,44 +234,44 @@ fn compile(
     toolchain: &Toolchain,
     package: &Package,
     dir: &Path,
-    more: &[String],
+    extra_args: &[String],
 ) -> Result<PathBuf, BuildError> {
     let mut command = Command::new(&toolchain.cargo);
     command
         // Use `cargo rustc` to build only the cdylib. Building an rlib as well would disable LTO.
         .args(["rustc", "--release", "--lib", "--crate-type", "cdylib"])
-        .args(["--target", TARGET, "--message-format", "json-render-diagnostics"])
+        .args(["--target", WASM_TARGET, "--message-format", "json-render-diagnostics"])
         .args(&toolchain.arguments)
-        .args(more)
+        .args(extra_args)
         .envs(toolchain.environment.iter().map(|(key, value)| (key, value)))
         .arg("--")
-        .args(flags(own_folders(package, dir)))
-        .env("RUSTC_WRAPPER", wrapper(toolchain, package)?)
+        .args(remap_flags(crate_remaps(package, dir)))
+        .env("RUSTC_WRAPPER", write_rustc_wrapper(toolchain, package)?)
         .current_dir(dir)
         .stdin(Stdio::null())
         .stdout(Stdio::piped());
     let failed = || BuildError::Cargo { name: package.name.clone() };
-    let mut child = command.spawn().map_err(at(&toolchain.cargo))?;
-    let mut made = None;
+    let mut child = command.spawn().map_err(io_error(&toolchain.cargo))?;
+    let mut wasm_path = None;
     if let Some(stdout) = child.stdout.take() {
         for line in BufReader::new(stdout).lines() {
-            let line = line.map_err(at(&toolchain.cargo))?;
+            let line = line.map_err(io_error(&toolchain.cargo))?;
             // Skip lines that are not JSON, such as build script output.
             if let Ok(message) = serde_json::from_str::<Value>(&line) {
-                made = artifact(&message, &package.manifest).or(made);
+                wasm_path = wasm_artifact(&message, &package.manifest).or(wasm_path);
             }
         }
     }
-    let status = child.wait().map_err(at(&toolchain.cargo))?;
+    let status = child.wait().map_err(io_error(&toolchain.cargo))?;
     if !status.success() {
         return Err(failed());
     }
-    made.ok_or_else(failed)
+    wasm_path.ok_or_else(failed)
 }
 
 /// Returns the `.wasm` path from a cargo JSON message, or `None` if the message is not this crate's
 /// artifact.
-fn artifact(message: &Value, manifest: &Path) -> Option<PathBuf> {
+fn wasm_artifact(message: &Value, manifest: &Path) -> Option<PathBuf> {
     if message["reason"] != "compiler-artifact"
         || Path::new(message["manifest_path"].as_str()?) != manifest
     {
@@ -280,24 +282,24 @@ fn artifact(message: &Value, manifest: &Path) -> Option<PathBuf> {
 }
 
 /// A local directory and the path that replaces it in the compiled module.
-type Renamed = (PathBuf, String);
+type PathRemap = (PathBuf, String);
 
 /// Returns the path remappings for all crates in the build. They do not depend on the crate, so
 /// builds that share a target directory can share artifacts.
-fn shared_folders(toolchain: &Toolchain) -> Vec<Renamed> {
+fn global_remaps(toolchain: &Toolchain) -> Vec<PathRemap> {
     let home = std::env::var_os("HOME").map(PathBuf::from);
     let home = home.map(|home| (home, "/home".to_owned()));
-    let known = [
+    let toolchain_dirs = [
         (toolchain.cargo_home.clone(), "/cargo".to_owned()),
         (toolchain.sysroot.clone(), "/rust".to_owned()),
     ];
-    in_order(home.into_iter().chain(known).collect())
+    sort_remaps(home.into_iter().chain(toolchain_dirs).collect())
 }
 
 /// Returns the path remappings for the root crate. Path dependencies inside its directory use
 /// relative paths and need none.
-fn own_folders(package: &Package, dir: &Path) -> Vec<Renamed> {
-    in_order(vec![
+fn crate_remaps(package: &Package, dir: &Path) -> Vec<PathRemap> {
+    sort_remaps(vec![
         (dir.to_owned(), format!("/{}", package.name)),
         (package.target_dir.clone(), "/target".to_owned()),
     ])
@@ -305,29 +307,31 @@ fn own_folders(package: &Package, dir: &Path) -> Vec<Renamed> {
 
 /// Sorts remappings so that nested directories come last, because rustc uses the last match. Drops
 /// `/`, which matches everything and reveals nothing.
-fn in_order(mut folders: Vec<Renamed>) -> Vec<Renamed> {
-    folders.retain(|(folder, _)| folder.components().count() > 1);
-    folders.sort_by_key(|(folder, _)| folder.components().count());
-    folders
+fn sort_remaps(mut remaps: Vec<PathRemap>) -> Vec<PathRemap> {
+    remaps.retain(|(source_dir, _)| source_dir.components().count() > 1);
+    remaps.sort_by_key(|(source_dir, _)| source_dir.components().count());
+    remaps
 }
 
-fn flags(folders: Vec<Renamed>) -> Vec<String> {
-    let flag = |(folder, name): Renamed| format!("--remap-path-prefix={}={name}", folder.display());
-    folders.into_iter().map(flag).collect()
+fn remap_flags(remaps: Vec<PathRemap>) -> Vec<String> {
+    let flag = |(source_dir, name): PathRemap| {
+        format!("--remap-path-prefix={}={name}", source_dir.display())
+    };
+    remaps.into_iter().map(flag).collect()
 }
 
 /// Returns the local paths that must not appear in a built module.
 fn private_paths(toolchain: &Toolchain, package: &Package, dir: &Path) -> Vec<String> {
-    let folders = [shared_folders(toolchain), own_folders(package, dir)].concat();
-    folders
+    let remaps = [global_remaps(toolchain), crate_remaps(package, dir)].concat();
+    remaps
         .iter()
-        .filter_map(|(folder, _)| folder.to_str())
-        .map(|folder| format!("{}/", folder.trim_end_matches('/')))
+        .filter_map(|(source_dir, _)| source_dir.to_str())
+        .map(|source_dir| format!("{}/", source_dir.trim_end_matches('/')))
         .collect()
 }
 
-fn holds(bytes: &[u8], part: &[u8]) -> bool {
-    bytes.windows(part.len()).any(|window| window == part)
+fn contains_bytes(bytes: &[u8], needle: &[u8]) -> bool {
+    bytes.windows(needle.len()).any(|window| window == needle)
 }
 
 #[cfg(test)]
@@ -335,48 +339,48 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_module_is_that_of_this_crate() {
+    fn artifact_is_matched_by_manifest_path() {
         let message = json!({
             "reason": "compiler-artifact",
             "manifest_path": "/a b/Cargo.toml",
             "filenames": ["/t/x.d", "/t/wish_list.wasm"],
         });
-        let found = artifact(&message, Path::new("/a b/Cargo.toml"));
+        let found = wasm_artifact(&message, Path::new("/a b/Cargo.toml"));
         assert_eq!(found, Some(PathBuf::from("/t/wish_list.wasm")));
-        assert_eq!(artifact(&message, Path::new("/other/Cargo.toml")), None);
-        assert_eq!(artifact(&json!({"reason": "build-finished"}), Path::new("/")), None);
+        assert_eq!(wasm_artifact(&message, Path::new("/other/Cargo.toml")), None);
+        assert_eq!(wasm_artifact(&json!({"reason": "build-finished"}), Path::new("/")), None);
     }
 
     #[test]
-    fn inner_folders_are_renamed_after_outer_ones() {
+    fn nested_directories_are_remapped_last() {
         let package = Package {
             name: "wish-list".to_owned(),
             manifest: PathBuf::from("/a b/wish-list/Cargo.toml"),
             target_dir: PathBuf::from("/a b/wish-list/target"),
         };
         assert_eq!(
-            flags(own_folders(&package, Path::new("/a b/wish-list"))),
+            remap_flags(crate_remaps(&package, Path::new("/a b/wish-list"))),
             [
                 "--remap-path-prefix=/a b/wish-list=/wish-list",
                 "--remap-path-prefix=/a b/wish-list/target=/target",
             ]
         );
-        let elsewhere = Package { target_dir: PathBuf::from("/target"), ..package };
+        let external_target = Package { target_dir: PathBuf::from("/target"), ..package };
         assert_eq!(
-            flags(own_folders(&elsewhere, Path::new("/a b/wish-list"))),
+            remap_flags(crate_remaps(&external_target, Path::new("/a b/wish-list"))),
             [
                 "--remap-path-prefix=/target=/target",
                 "--remap-path-prefix=/a b/wish-list=/wish-list",
             ]
         );
-        let nowhere = vec![(PathBuf::from("/"), "/home".to_owned())];
-        assert!(in_order(nowhere).is_empty());
+        let root_home = vec![(PathBuf::from("/"), "/home".to_owned())];
+        assert!(sort_remaps(root_home).is_empty());
     }
 
     #[test]
-    fn a_path_in_the_bytes_is_found() {
-        assert!(holds(b"\0/home/ann/x", b"/home/ann/"));
-        assert!(!holds(b"\0/cargo/x", b"/home/ann/"));
-        assert!(!holds(b"", b"/home/ann/"));
+    fn embedded_path_is_detected() {
+        assert!(contains_bytes(b"\0/home/ann/x", b"/home/ann/"));
+        assert!(!contains_bytes(b"\0/cargo/x", b"/home/ann/"));
+        assert!(!contains_bytes(b"", b"/home/ann/"));
     }
 }

@@ -4,9 +4,9 @@ use clap::Args;
 use kinfold_client::Request;
 use serde_json::json;
 
-use super::super::Common;
+use super::super::GlobalArgs;
 use super::super::error::{CliError, expect_success};
-use super::path;
+use super::reconciler_path;
 
 #[derive(Args, Debug)]
 pub struct DeleteArgs {
@@ -17,7 +17,7 @@ pub struct DeleteArgs {
     yes: bool,
 }
 
-pub async fn run(common: &Common, args: DeleteArgs) -> Result<(), CliError> {
+pub async fn run(common: &GlobalArgs, args: DeleteArgs) -> Result<(), CliError> {
     let name = &args.name;
     if !args.yes {
         return Err(CliError::Usage(format!(
@@ -25,7 +25,7 @@ pub async fn run(common: &Common, args: DeleteArgs) -> Result<(), CliError> {
         )));
     }
     let output = common.output();
-    let request = Request::delete(path(name)).query("confirm", name);
+    let request = Request::delete(reconciler_path(name)).query("confirm", name);
     expect_success(common.client()?.send(request).await?)?;
     if output.json {
         output.json(&json!({ "deleted": name }))

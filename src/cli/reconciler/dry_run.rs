@@ -13,11 +13,11 @@ use kinfold_client::path::segment;
 use kinfold_client::{Client, Reply, Request};
 use serde_json::{Value, json};
 
-use super::super::Common;
+use super::super::GlobalArgs;
 use super::super::error::{CliError, expect_success};
 use super::super::item;
-use super::super::output::{Output, cell, decode, list, preview};
-use super::{laws, short_digest};
+use super::super::output::{Output, array_field, cell, decode_base64, preview};
+use super::{format_law_check, short_digest};
 
 pub const EXAMPLES: &str = "\
 Nothing is changed, and a file is kept nowhere. What is stored as siblings is folded with
@@ -33,9 +33,9 @@ Exit codes: 0 the same everywhere, 7 something differs, fails, or cannot be read
 
 /// How long the response stream may be silent. Once both modules are compiled, the node reports
 /// progress several times per second.
-const PATIENCE: Duration = Duration::from_secs(120);
+const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum number of lines printed per value.
-const MAX_LINES: usize = 24;
+const MAX_VALUE_LINES: usize = 24;
 
 #[derive(Args, Debug)]
 pub struct DryRunArgs {
@@ -50,39 +50,39 @@ pub struct DryRunArgs {
 }
 
 /// The candidate module of a dry run, identified by file, digest or name.
-enum Module {
+enum ModuleRef {
     File(PathBuf),
     Digest(String),
     Name(String),
 }
 
-impl Module {
-    fn of(text: String) -> Self {
+impl ModuleRef {
+    fn parse(text: String) -> Self {
         let path = Path::new(&text);
         let is_file = path.is_file()
             || path.extension().is_some_and(|extension| extension == "wasm")
             || text.contains(std::path::MAIN_SEPARATOR);
         if is_file {
-            Module::File(path.to_owned())
+            ModuleRef::File(path.to_owned())
         } else if text.starts_with("sha256:") {
-            Module::Digest(text)
+            ModuleRef::Digest(text)
         } else {
-            Module::Name(text)
+            ModuleRef::Name(text)
         }
     }
 }
 
-pub async fn run(common: &Common, args: DryRunArgs) -> Result<(), CliError> {
+pub async fn run(common: &GlobalArgs, args: DryRunArgs) -> Result<(), CliError> {
     let output = common.output();
     let client = common.client()?;
     let path = format!("/v1/tables/{}/dry-run", segment(args.table.as_bytes()));
-    let shown = args.module.clone();
+    let module_label = args.module.clone();
     let mut body = json!({});
     if let Some(limit) = args.limit {
         body["limit"] = json!(limit);
     }
-    let request = match Module::of(args.module) {
-        Module::File(file) => {
+    let request = match ModuleRef::parse(args.module) {
+        ModuleRef::File(file) => {
             let bytes = item::read_input(Some(&file))?;
             let request = Request::post(path, bytes).content_type("application/wasm")?;
             match args.limit {
@@ -90,26 +90,29 @@ pub async fn run(common: &Common, args: DryRunArgs) -> Result<(), CliError> {
                 None => request,
             }
         }
-        Module::Digest(digest) => {
+        ModuleRef::Digest(digest) => {
             body["digest"] = json!(digest);
             Request::post(path, body.to_string()).content_type("application/json")?
         }
-        Module::Name(name) => {
+        ModuleRef::Name(name) => {
             body["reconciler"] = json!(name);
             Request::post(path, body.to_string()).content_type("application/json")?
         }
     };
-    let report = follow(&client, request).await?;
+    let report = run_with_progress(&client, request).await?;
     if output.json {
         output.json(&report)?;
     } else {
-        show(&output, &report, &shown)?;
+        print_report(&output, &report, &module_label)?;
     }
-    verdict(&report, &args.table)
+    check_report(&report, &args.table)
 }
 
 /// Sends a dry run request, displays its progress, and returns the final report.
-pub(super) async fn follow(client: &Client, request: Request) -> Result<Value, CliError> {
+pub(super) async fn run_with_progress(
+    client: &Client,
+    request: Request,
+) -> Result<Value, CliError> {
     let request = request.header(hyper::header::ACCEPT, "application/x-ndjson")?;
     // The progress bar is hidden automatically if stderr is not a terminal.
     let bar = ProgressBar::new(0);
@@ -118,40 +121,40 @@ pub(super) async fn follow(client: &Client, request: Request) -> Result<Value, C
     {
         bar.set_style(style.progress_chars("█▌ "));
     }
-    let mut last = Value::Null;
-    let mut broken = None;
+    let mut last_event = Value::Null;
+    let mut parse_error = None;
     let reply = client
-        .lines(request, PATIENCE, |line| match serde_json::from_slice::<Value>(line) {
-            Ok(event) if event["event"] == "progress" => advance(&bar, &event),
-            Ok(event) => last = event,
-            Err(source) => broken = Some(source),
+        .lines(request, STREAM_IDLE_TIMEOUT, |line| match serde_json::from_slice::<Value>(line) {
+            Ok(event) if event["event"] == "progress" => update_progress(&bar, &event),
+            Ok(event) => last_event = event,
+            Err(source) => parse_error = Some(source),
         })
         .await;
     bar.finish_and_clear();
     expect_success(reply?)?;
-    if let Some(source) = broken {
+    if let Some(source) = parse_error {
         return Err(kinfold_client::ClientError::NotJson { source }.into());
     }
-    match last["event"].as_str() {
-        Some("report") => Ok(last["report"].take()),
-        Some("error") => Err(CliError::refused_late(&last["problem"])),
-        _ => Err(CliError::CutShort),
+    match last_event["event"].as_str() {
+        Some("report") => Ok(last_event["report"].take()),
+        Some("error") => Err(CliError::from_problem(&last_event["problem"])),
+        _ => Err(CliError::TruncatedResponse),
     }
 }
 
-fn advance(bar: &ProgressBar, event: &Value) {
-    let figure = |key: &str| event[key].as_u64().unwrap_or_default();
-    bar.set_length(figure("partitions"));
-    bar.set_position(figure("partitions_done"));
+fn update_progress(bar: &ProgressBar, event: &Value) {
+    let count = |key: &str| event[key].as_u64().unwrap_or_default();
+    bar.set_length(count("partitions"));
+    bar.set_position(count("partitions_done"));
     bar.set_message(match event["stage"].as_str() {
         Some("laws") => "checking the laws".to_owned(),
-        _ => format!("{} of {} items tried", figure("tried"), figure("found")),
+        _ => format!("{} of {} items tried", count("tried"), count("found")),
     });
 }
 
 /// Returns an error if the dry run found any differences or failures.
-fn verdict(report: &Value, table: &str) -> Result<(), CliError> {
-    let figure = |key: &str| report[key].as_u64().unwrap_or_default();
+fn check_report(report: &Value, table: &str) -> Result<(), CliError> {
+    let count = |key: &str| report[key].as_u64().unwrap_or_default();
     let parts: Vec<String> = [
         ("different", "differ"),
         ("failed", "fail"),
@@ -159,59 +162,59 @@ fn verdict(report: &Value, table: &str) -> Result<(), CliError> {
         ("unreadable", "cannot be read"),
     ]
     .into_iter()
-    .filter(|(key, _)| figure(key) > 0)
-    .map(|(key, words)| format!("{} {words}", figure(key)))
+    .filter(|(key, _)| count(key) > 0)
+    .map(|(key, label)| format!("{} {label}", count(key)))
     .collect();
     if parts.is_empty() {
         return Ok(());
     }
-    Err(CliError::Differs {
+    Err(CliError::DryRunDiffers {
         table: table.to_owned(),
-        what: parts.join(", "),
-        tried: figure("sibling_sets") + figure("states"),
+        summary: parts.join(", "),
+        tried: count("sibling_sets") + count("states"),
     })
 }
 
 /// Returns the response if a table or module change was applied. If the change needs confirmation,
 /// first prints the dry run findings, which do not fit in a one-line error.
-pub fn expect_changed(output: &Output, reply: Reply) -> Result<Reply, CliError> {
+pub fn expect_change_applied(output: &Output, reply: Reply) -> Result<Reply, CliError> {
     if reply.problem().code != "needs_confirm" {
         return expect_success(reply);
     }
     let problem: Value = reply.json()?;
-    let trials = list(&problem, "trials");
-    if output.json && !trials.is_empty() {
+    let dry_runs = array_field(&problem, "trials");
+    if output.json && !dry_runs.is_empty() {
         output.json(&problem)?;
     } else {
-        for report in trials {
+        for report in dry_runs {
             output.line(&format!("{}, on some of its items", cell(&report["table"])))?;
-            figures(output, report)?;
+            print_findings(output, report)?;
             output.line("")?;
         }
     }
-    Err(CliError::refused(&reply))
+    Err(CliError::from_reply(&reply))
 }
 
-fn show(output: &Output, report: &Value, shown: &str) -> Result<(), CliError> {
+fn print_report(output: &Output, report: &Value, module_label: &str) -> Result<(), CliError> {
     let candidate = &report["candidate"];
     let stored = if candidate["stored"] == true { "" } else { ", kept nowhere" };
     output.line(&format!(
-        "candidate  {shown} {} ({}{stored}): {}",
+        "candidate  {module_label} {} ({}{stored}): {}",
         short_digest(&candidate["digest"]),
         cell(&candidate["kind"]),
-        laws(&candidate["laws"]),
+        format_law_check(&candidate["laws"]),
     ))?;
-    let present = match &report["present"] {
+    let current = match &report["present"] {
         Value::Null => "none: clients get the siblings".to_owned(),
-        present => format!(
+        current => format!(
             "{} {} ({})",
-            cell(&present["name"]),
-            short_digest(&present["digest"]),
-            cell(&present["kind"])
+            cell(&current["name"]),
+            short_digest(&current["digest"]),
+            cell(&current["kind"])
         ),
     };
-    output.line(&format!("present    {present}"))?;
-    let replicas: Vec<String> = list(report, "replicas")
+    output.line(&format!("present    {current}"))?;
+    let replicas: Vec<String> = array_field(report, "replicas")
         .iter()
         .map(|replica| format!("{} {}", cell(&replica["node"]), cell(&replica["partitions"])))
         .collect();
@@ -223,15 +226,15 @@ fn show(output: &Output, report: &Value, shown: &str) -> Result<(), CliError> {
         replicas.join(", "),
         cell(&report["elapsed_ms"]),
     ))?;
-    for note in list(report, "notes") {
+    for note in array_field(report, "notes") {
         output.line(&format!("note       {}", cell(note)))?;
     }
     output.line("")?;
-    figures(output, report)
+    print_findings(output, report)
 }
 
 /// Prints a dry run's counts, costs, failures and example items.
-fn figures(output: &Output, report: &Value) -> Result<(), CliError> {
+fn print_findings(output: &Output, report: &Value) -> Result<(), CliError> {
     let mut row = vec![cell(&report["sibling_sets"]), cell(&report["states"])];
     for key in ["same", "different", "failed", "unresolved", "unreadable"] {
         row.push(cell(&report[key]));
@@ -246,18 +249,18 @@ fn figures(output: &Output, report: &Value) -> Result<(), CliError> {
         "unreadable",
     ];
     output.table(&header, vec![row])?;
-    let newly = report["newly_folded"].as_u64().unwrap_or_default();
-    if newly > 0 {
+    let newly_merged = report["newly_folded"].as_u64().unwrap_or_default();
+    if newly_merged > 0 {
         output.line(&format!(
-            "{newly} of the different ones reach clients as siblings now, and would be folded."
+            "{newly_merged} of the different ones reach clients as siblings now, and would be folded."
         ))?;
     }
-    costs(output, report)?;
-    failures(output, report)?;
-    let printed = list(report, "printed");
+    print_costs(output, report)?;
+    print_failures(output, report)?;
+    let printed = array_field(report, "printed");
     if !printed.is_empty() {
         output.line("\nPrinted by the candidate")?;
-        let row = |one: &Value| vec![name_of(one), cell(&one["text"])];
+        let row = |entry: &Value| vec![item_name(entry), cell(&entry["text"])];
         output.table(&["item", "text"], printed.iter().map(row).collect())?;
     }
     for (key, title) in [
@@ -266,12 +269,12 @@ fn figures(output: &Output, report: &Value) -> Result<(), CliError> {
         ("unresolved_examples", "Undecided"),
         ("unreadable_examples", "Unreadable"),
     ] {
-        side_by_side(output, title, list(report, key))?;
+        print_side_by_side(output, title, array_field(report, key))?;
     }
     Ok(())
 }
 
-fn costs(output: &Output, report: &Value) -> Result<(), CliError> {
+fn print_costs(output: &Output, report: &Value) -> Result<(), CliError> {
     let rows: Vec<Vec<String>> = ["present", "candidate"]
         .into_iter()
         .map(|side| (side, &report["costs"][side]))
@@ -279,8 +282,8 @@ fn costs(output: &Output, report: &Value) -> Result<(), CliError> {
         .map(|(side, costs)| {
             let mut row = vec![side.to_owned(), cell(&costs["calls"])];
             for measure in ["fuel", "time_us"] {
-                for at in ["p50", "p99", "max"] {
-                    row.push(cell(&costs[measure][at]));
+                for percentile in ["p50", "p99", "max"] {
+                    row.push(cell(&costs[measure][percentile]));
                 }
             }
             row
@@ -294,10 +297,10 @@ fn costs(output: &Output, report: &Value) -> Result<(), CliError> {
     output.table(&header, rows)
 }
 
-fn failures(output: &Output, report: &Value) -> Result<(), CliError> {
-    let rows: Vec<Vec<String>> = list(report, "failures")
+fn print_failures(output: &Output, report: &Value) -> Result<(), CliError> {
+    let rows: Vec<Vec<String>> = array_field(report, "failures")
         .iter()
-        .map(|one| vec![cell(&one["count"]), cell(&one["reason"]), cell(&one["fuel_max"])])
+        .map(|entry| vec![cell(&entry["count"]), cell(&entry["reason"]), cell(&entry["fuel_max"])])
         .collect();
     if rows.is_empty() {
         return Ok(());
@@ -306,21 +309,22 @@ fn failures(output: &Output, report: &Value) -> Result<(), CliError> {
     output.table(&["times", "why the candidate fails", "fuel, at most"], rows)
 }
 
-fn side_by_side(output: &Output, title: &str, examples: &[Value]) -> Result<(), CliError> {
+fn print_side_by_side(output: &Output, title: &str, examples: &[Value]) -> Result<(), CliError> {
     if examples.is_empty() {
         return Ok(());
     }
     output.line(&format!("\n{title}"))?;
     let rows = examples
         .iter()
-        .map(|one| {
-            let siblings: Vec<String> = list(one, "siblings").iter().map(brief).collect();
-            let (present, candidate) = (&one["present"], &one["candidate"]);
+        .map(|entry| {
+            let siblings: Vec<String> =
+                array_field(entry, "siblings").iter().map(format_sibling).collect();
+            let (current, candidate) = (&entry["present"], &entry["candidate"]);
             vec![
-                name_of(one),
+                item_name(entry),
                 siblings.join("\n"),
-                side(present, candidate),
-                side(candidate, present),
+                format_result(current, candidate),
+                format_result(candidate, current),
             ]
         })
         .collect();
@@ -328,7 +332,7 @@ fn side_by_side(output: &Output, title: &str, examples: &[Value]) -> Result<(), 
 }
 
 /// Formats an item's key as `partition_key` or `partition_key/sort_key`.
-pub(super) fn name_of(item: &Value) -> String {
+pub(super) fn item_name(item: &Value) -> String {
     match item["sort_key"].as_str() {
         Some(sort_key) => format!("{}/{sort_key}", cell(&item["key"])),
         None => cell(&item["key"]),
@@ -336,10 +340,10 @@ pub(super) fn name_of(item: &Value) -> String {
 }
 
 /// Formats a sibling as one line: the node that wrote it and a preview of its value.
-fn brief(sibling: &Value) -> String {
+fn format_sibling(sibling: &Value) -> String {
     let value = match &sibling["value"] {
         Value::Null => "deleted".to_owned(),
-        Value::String(text) if sibling["value_base64"] == true => match decode(text) {
+        Value::String(text) if sibling["value_base64"] == true => match decode_base64(text) {
             Some(bytes) => preview(&bytes),
             None => "not base64".to_owned(),
         },
@@ -349,31 +353,31 @@ fn brief(sibling: &Value) -> String {
 }
 
 /// Formats one module's merge result, marking the lines that differ from `other`.
-fn side(mine: &Value, other: &Value) -> String {
-    match mine["outcome"].as_str() {
-        Some("value") if mine["value_base64"] == true => {
-            let bytes = mine["value"].as_str().and_then(decode);
+fn format_result(result: &Value, other: &Value) -> String {
+    match result["outcome"].as_str() {
+        Some("value") if result["value_base64"] == true => {
+            let bytes = result["value"].as_str().and_then(decode_base64);
             preview(&bytes.unwrap_or_default())
         }
         Some("value") => {
             let mut lines = Vec::new();
             let is_json = other["outcome"] == "value" && other["value_base64"] == false;
-            let theirs = match is_json {
-                true => Other::Has(&other["value"]),
-                false => Other::None,
+            let counterpart = match is_json {
+                true => Counterpart::Present(&other["value"]),
+                false => Counterpart::None,
             };
-            pretty(&mine["value"], theirs, "", 0, &mut lines);
-            if lines.len() > MAX_LINES {
-                let left = lines.len() - MAX_LINES;
-                lines.truncate(MAX_LINES);
-                lines.push(format!("  … {left} lines more"));
+            pretty_print_diff(&result["value"], counterpart, "", 0, &mut lines);
+            if lines.len() > MAX_VALUE_LINES {
+                let omitted = lines.len() - MAX_VALUE_LINES;
+                lines.truncate(MAX_VALUE_LINES);
+                lines.push(format!("  … {omitted} lines more"));
             }
-            if is_json && mine["content_type"] != other["content_type"] {
-                lines.push(format!("≠ {}", cell(&mine["content_type"])));
+            if is_json && result["content_type"] != other["content_type"] {
+                lines.push(format!("≠ {}", cell(&result["content_type"])));
             }
             lines.join("\n")
         }
-        Some("failed") => format!("failed: {}", cell(&mine["reason"])),
+        Some("failed") => format!("failed: {}", cell(&result["reason"])),
         Some("siblings") => "siblings".to_owned(),
         Some("unresolved") => "siblings: the module declines".to_owned(),
         Some(outcome) => outcome.to_owned(),
@@ -383,36 +387,44 @@ fn side(mine: &Value, other: &Value) -> String {
 
 /// The value at the same JSON position in the other module's result.
 #[derive(Clone, Copy)]
-enum Other<'a> {
+enum Counterpart<'a> {
     /// The other result is not JSON, so nothing is compared.
     None,
     /// The other result has no value at this position.
-    Lacks,
-    Has(&'a Value),
+    Missing,
+    Present(&'a Value),
 }
 
 /// Pretty-prints JSON into `lines`, marking each line that differs from `other`.
-fn pretty(value: &Value, other: Other<'_>, name: &str, depth: usize, lines: &mut Vec<String>) {
+fn pretty_print_diff(
+    value: &Value,
+    other: Counterpart<'_>,
+    name: &str,
+    depth: usize,
+    lines: &mut Vec<String>,
+) {
     let indent = "  ".repeat(depth);
     let mut line = |differs: bool, text: String| {
         let mark = if differs { "≠ " } else { "  " };
         lines.push(format!("{mark}{indent}{text}"));
     };
-    let differs = |alike: &dyn Fn(&Value) -> bool| match other {
-        Other::None => false,
-        Other::Lacks => true,
-        Other::Has(theirs) => !alike(theirs),
+    let differs = |matches: &dyn Fn(&Value) -> bool| match other {
+        Counterpart::None => false,
+        Counterpart::Missing => true,
+        Counterpart::Present(counterpart) => !matches(counterpart),
     };
     match value {
         Value::Object(fields) if !fields.is_empty() => {
             line(differs(&Value::is_object), format!("{name}{{"));
             for (key, field) in fields {
-                let theirs = match other {
-                    Other::None => Other::None,
-                    Other::Has(theirs) => theirs.get(key).map_or(Other::Lacks, Other::Has),
-                    Other::Lacks => Other::Lacks,
+                let counterpart = match other {
+                    Counterpart::None => Counterpart::None,
+                    Counterpart::Present(counterpart) => {
+                        counterpart.get(key).map_or(Counterpart::Missing, Counterpart::Present)
+                    }
+                    Counterpart::Missing => Counterpart::Missing,
                 };
-                pretty(field, theirs, &format!("{key}: "), depth + 1, lines);
+                pretty_print_diff(field, counterpart, &format!("{key}: "), depth + 1, lines);
             }
             lines.push(format!("  {indent}}}"));
         }
@@ -420,18 +432,20 @@ fn pretty(value: &Value, other: Other<'_>, name: &str, depth: usize, lines: &mut
             line(differs(&Value::is_array), format!("{name}["));
             for element in elements {
                 // Array elements are matched by value, regardless of position.
-                let theirs = match other {
-                    Other::None => Other::None,
-                    Other::Has(Value::Array(theirs)) if theirs.contains(element) => {
-                        Other::Has(element)
+                let counterpart = match other {
+                    Counterpart::None => Counterpart::None,
+                    Counterpart::Present(Value::Array(counterpart))
+                        if counterpart.contains(element) =>
+                    {
+                        Counterpart::Present(element)
                     }
-                    _ => Other::Lacks,
+                    _ => Counterpart::Missing,
                 };
-                pretty(element, theirs, "", depth + 1, lines);
+                pretty_print_diff(element, counterpart, "", depth + 1, lines);
             }
             lines.push(format!("  {indent}]"));
         }
-        scalar => line(differs(&|theirs| theirs == scalar), format!("{name}{scalar}")),
+        scalar => line(differs(&|counterpart| counterpart == scalar), format!("{name}{scalar}")),
     }
 }
 
@@ -439,46 +453,46 @@ fn pretty(value: &Value, other: Other<'_>, name: &str, depth: usize, lines: &mut
 mod tests {
     use super::*;
 
-    fn marked(mine: Value, other: Value) -> String {
+    fn render_diff(result: Value, other: Value) -> String {
         let mut lines = Vec::new();
-        pretty(&mine, Other::Has(&other), "", 0, &mut lines);
+        pretty_print_diff(&result, Counterpart::Present(&other), "", 0, &mut lines);
         lines.join("\n")
     }
 
     #[test]
-    fn what_differs_is_marked_and_nothing_else() {
-        let mine = json!({"apple": 2, "pear": 1, "tags": ["a", "b"]});
+    fn diff_marks_only_differing_lines() {
+        let result = json!({"apple": 2, "pear": 1, "tags": ["a", "b"]});
         let other = json!({"apple": 3, "tags": ["b"]});
         assert_eq!(
-            marked(mine.clone(), other.clone()),
+            render_diff(result.clone(), other.clone()),
             "  {\n≠   apple: 2\n≠   pear: 1\n    tags: [\n≠     \"a\"\n      \"b\"\n    ]\n  }"
         );
-        assert!(!marked(mine.clone(), mine.clone()).contains('≠'));
-        assert_eq!(marked(json!(3), json!(4)), "≠ 3");
-        assert_eq!(marked(json!({"a": null}), json!({})), "  {\n≠   a: null\n  }");
-        assert_eq!(marked(json!([1]), json!({"a": 1})), "≠ [\n≠   1\n  ]");
+        assert!(!render_diff(result.clone(), result.clone()).contains('≠'));
+        assert_eq!(render_diff(json!(3), json!(4)), "≠ 3");
+        assert_eq!(render_diff(json!({"a": null}), json!({})), "  {\n≠   a: null\n  }");
+        assert_eq!(render_diff(json!([1]), json!({"a": 1})), "≠ [\n≠   1\n  ]");
     }
 
     #[test]
-    fn sides_are_said_in_words() {
+    fn each_merge_outcome_is_formatted() {
         let value = json!({"outcome": "value", "value": {"a": 1}, "value_base64": false,
             "content_type": "application/json"});
         let failed = json!({"outcome": "failed", "reason": "ran out of fuel (limit 5)"});
-        assert_eq!(side(&failed, &value), "failed: ran out of fuel (limit 5)");
-        assert_eq!(side(&value, &failed), "  {\n    a: 1\n  }");
+        assert_eq!(format_result(&failed, &value), "failed: ran out of fuel (limit 5)");
+        assert_eq!(format_result(&value, &failed), "  {\n    a: 1\n  }");
         let bytes = json!({"outcome": "value", "value": "aGk=", "value_base64": true});
-        assert_eq!(side(&bytes, &failed), "hi");
-        assert_eq!(side(&json!({"outcome": "deleted"}), &value), "deleted");
+        assert_eq!(format_result(&bytes, &failed), "hi");
+        assert_eq!(format_result(&json!({"outcome": "deleted"}), &value), "deleted");
     }
 
     #[test]
-    fn only_the_same_everywhere_is_a_success() {
+    fn any_difference_fails_dry_run() {
         let report = json!({"sibling_sets": 3, "states": 0, "same": 3, "different": 0});
-        assert!(verdict(&report, "carts").is_ok());
+        assert!(check_report(&report, "carts").is_ok());
         for key in ["different", "failed", "unresolved", "unreadable"] {
             let mut report = report.clone();
             report[key] = json!(1);
-            let error = verdict(&report, "carts").expect_err("not the same");
+            let error = check_report(&report, "carts").expect_err("the results differ");
             assert_eq!(error.exit_code(), 7);
         }
     }

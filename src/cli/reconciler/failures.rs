@@ -9,10 +9,10 @@ use kinfold_client::path::segment;
 use kinfold_client::{Client, Request};
 use serde_json::{Value, json};
 
-use super::super::Common;
+use super::super::GlobalArgs;
 use super::super::error::{CliError, expect_success};
 use super::super::output::{self, cell};
-use super::{dry_run, path, short_digest};
+use super::{dry_run, reconciler_path, short_digest};
 
 pub const EXAMPLES: &str = "\
 Goes through the tables that fold with the module, and tries each item in conflict, and each
@@ -26,9 +26,9 @@ Examples:
 Exit codes: 0 there are none, 7 there are some.";
 
 /// Number of items tested per table. This is the maximum that a node allows in one dry run.
-const MAX_TRIED: u64 = 100_000;
+const MAX_TESTED_ITEMS: u64 = 100_000;
 /// Maximum number of failing items listed per table.
-const MAX_LISTED: u64 = 1_000;
+const MAX_LISTED_FAILURES: u64 = 1_000;
 
 #[derive(Args, Debug)]
 pub struct FailuresArgs {
@@ -39,29 +39,31 @@ pub struct FailuresArgs {
     table: Option<String>,
 }
 
-pub async fn run(common: &Common, args: FailuresArgs) -> Result<(), CliError> {
+pub async fn run(common: &GlobalArgs, args: FailuresArgs) -> Result<(), CliError> {
     let output = common.output();
     let client = common.client()?;
-    let known: Value = expect_success(client.get(&path(&args.name)).await?)?.json()?;
+    let module: Value = expect_success(client.get(&reconciler_path(&args.name)).await?)?.json()?;
     let tables: Vec<String> = match args.table {
         Some(table) => vec![table],
-        None => output::list(&known, "tables").iter().map(cell).collect(),
+        None => output::array_field(&module, "tables").iter().map(cell).collect(),
     };
     let (mut failures, mut failed, mut tried, mut is_complete) = (Vec::new(), 0, 0, true);
     for table in &tables {
-        let report = look(&client, &known, table).await?;
-        let figure = |key: &str| report[key].as_u64().unwrap_or_default();
-        failed += ["failed", "unresolved", "unreadable"].map(figure).iter().sum::<u64>();
-        tried += figure("sibling_sets") + figure("states");
+        let report = dry_run_table(&client, &module, table).await?;
+        let count = |key: &str| report[key].as_u64().unwrap_or_default();
+        failed += ["failed", "unresolved", "unreadable"].map(count).iter().sum::<u64>();
+        tried += count("sibling_sets") + count("states");
         is_complete &= report["complete"] == true;
         for kind in ["unreadable_examples", "failed_examples", "unresolved_examples"] {
-            failures.extend(output::list(&report, kind).iter().map(|one| failure(table, one)));
+            failures.extend(
+                output::array_field(&report, kind).iter().map(|entry| failure_entry(table, entry)),
+            );
         }
     }
     if output.json {
         output.json(&json!({
             "reconciler": args.name,
-            "digest": known["digest"],
+            "digest": module["digest"],
             "tried": tried,
             "failed": failed,
             "complete": is_complete,
@@ -69,7 +71,7 @@ pub async fn run(common: &Common, args: FailuresArgs) -> Result<(), CliError> {
         }))?;
     } else if !failures.is_empty() {
         let columns = ["table", "item", "why"];
-        let row = |one: &Value| columns.iter().map(|column| cell(&one[column])).collect();
+        let row = |entry: &Value| columns.iter().map(|column| cell(&entry[column])).collect();
         output.table(&columns, failures.iter().map(row).collect())?;
         let unlisted = failed.saturating_sub(failures.len() as u64);
         if unlisted > 0 {
@@ -77,45 +79,45 @@ pub async fn run(common: &Common, args: FailuresArgs) -> Result<(), CliError> {
         }
     }
     if !is_complete {
-        output.note("not all items could be tried: a table has very many, or nodes are away")?;
+        output.info("not all items could be tried: a table has very many, or nodes are away")?;
     }
     if failed == 0 {
-        return output.note(&format!(
+        return output.info(&format!(
             "{} takes all {tried} items that it would have to fold or read",
             args.name
         ));
     }
-    Err(CliError::Fails { name: args.name, failed, tried })
+    Err(CliError::DryRunFailed { name: args.name, failed, tried })
 }
 
 /// Dry-runs the module version that `table` uses against the table's items.
-async fn look(client: &Client, known: &Value, table: &str) -> Result<Value, CliError> {
-    let of_table = format!("/v1/tables/{}", segment(table.as_bytes()));
-    let definition: Value = expect_success(client.get(&of_table).await?)?.json()?;
+async fn dry_run_table(client: &Client, module: &Value, table: &str) -> Result<Value, CliError> {
+    let table_path = format!("/v1/tables/{}", segment(table.as_bytes()));
+    let definition: Value = expect_success(client.get(&table_path).await?)?.json()?;
     let digest = match &definition["reconciler_digest"] {
-        Value::Null => &known["digest"],
+        Value::Null => &module["digest"],
         pinned => pinned,
     };
     let body = json!({
-        "reconciler": known["name"],
+        "reconciler": module["name"],
         "digest": digest,
-        "limit": MAX_TRIED,
-        "examples": MAX_LISTED,
+        "limit": MAX_TESTED_ITEMS,
+        "examples": MAX_LISTED_FAILURES,
     });
-    let request = Request::post(format!("{of_table}/dry-run"), body.to_string());
+    let request = Request::post(format!("{table_path}/dry-run"), body.to_string());
     let request = request.content_type("application/json")?;
     tracing::debug!(table, digest = short_digest(digest), "looking for items that fail");
-    dry_run::follow(client, request).await
+    dry_run::run_with_progress(client, request).await
 }
 
 /// Builds the output entry for a failing item, including the reason.
-fn failure(table: &str, example: &Value) -> Value {
-    let item = dry_run::name_of(example);
-    let why = match &example["candidate"]["reason"] {
+fn failure_entry(table: &str, example: &Value) -> Value {
+    let item = dry_run::item_name(example);
+    let reason = match &example["candidate"]["reason"] {
         Value::String(reason) => reason.clone(),
         _ => "it declines to decide".to_owned(),
     };
-    json!({"table": table, "item": item, "path": example["path"], "why": why})
+    json!({"table": table, "item": item, "path": example["path"], "why": reason})
 }
 
 #[cfg(test)]
@@ -123,14 +125,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_item_is_told_with_its_reason() {
+    fn failure_entry_includes_item_and_reason() {
         let example = json!({
             "key": "ann", "sort_key": "1", "path": "/v1/tables/bags/items/ann/1",
             "candidate": {"outcome": "failed", "reason": "refused: no pair"},
         });
-        let told = failure("bags", &example);
-        assert_eq!((&told["item"], &told["why"]), (&json!("ann/1"), &json!("refused: no pair")));
-        let declined = failure("bags", &json!({"candidate": {"outcome": "unresolved"}}));
+        let entry = failure_entry("bags", &example);
+        assert_eq!((&entry["item"], &entry["why"]), (&json!("ann/1"), &json!("refused: no pair")));
+        let declined = failure_entry("bags", &json!({"candidate": {"outcome": "unresolved"}}));
         assert_eq!(declined["why"], "it declines to decide");
     }
 }

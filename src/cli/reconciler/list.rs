@@ -2,29 +2,30 @@
 
 use serde_json::Value;
 
-use super::super::Common;
+use super::super::GlobalArgs;
 use super::super::error::{CliError, expect_success};
 use super::super::output::{self, cell};
-use super::{kind, laws, short_digest};
+use super::{format_kind, format_law_check, short_digest};
 
-pub async fn run(common: &Common) -> Result<(), CliError> {
+pub async fn run(common: &GlobalArgs) -> Result<(), CliError> {
     let output = common.output();
     let client = common.client()?;
-    let answer: Value = expect_success(client.get("/v1/reconcilers").await?)?.json()?;
+    let response: Value = expect_success(client.get("/v1/reconcilers").await?)?.json()?;
     if output.json {
-        return output.json(&answer);
+        return output.json(&response);
     }
-    let rows = output::list(&answer, "reconcilers")
+    let rows = output::array_field(&response, "reconcilers")
         .iter()
         .map(|module| {
-            let tables: Vec<String> = output::list(module, "tables").iter().map(cell).collect();
+            let tables: Vec<String> =
+                output::array_field(module, "tables").iter().map(cell).collect();
             vec![
                 cell(&module["name"]),
-                kind(module),
+                format_kind(module),
                 short_digest(&module["digest"]),
-                output::list(module, "versions").len().to_string(),
-                laws(&module["laws"]),
-                health(&module["health"]),
+                output::array_field(module, "versions").len().to_string(),
+                format_law_check(&module["laws"]),
+                format_health(&module["health"]),
                 tables.join(" "),
             ]
         })
@@ -33,7 +34,7 @@ pub async fn run(common: &Common) -> Result<(), CliError> {
 }
 
 /// Summarizes a module's health on the responding node.
-fn health(health: &Value) -> String {
+fn format_health(health: &Value) -> String {
     if health["quarantined_since"].is_string() {
         return "QUARANTINED".to_owned();
     }

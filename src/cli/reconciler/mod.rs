@@ -7,7 +7,7 @@ use clap::Subcommand;
 use kinfold_client::path::segment;
 use serde_json::Value;
 
-use super::Common;
+use super::GlobalArgs;
 use super::check::{self, CheckArgs};
 use super::error::CliError;
 use super::output::cell;
@@ -27,9 +27,9 @@ mod toolchain;
 mod vendored;
 
 pub use build::BuildError;
-pub use dry_run::expect_changed;
-pub use new::NewError;
-pub use rollback::PATIENCE_MS;
+pub use dry_run::expect_change_applied;
+pub use new::NewCrateError;
+pub use rollback::MODULE_CHANGE_TIMEOUT_MS;
 
 /// Number of hex digits shown of a digest. Enough to distinguish the versions of a module.
 const SHORT_DIGEST_CHARS: usize = 12;
@@ -68,7 +68,7 @@ pub enum ReconcilerCommand {
     Simulate(simulate::SimulateArgs),
 }
 
-pub async fn run(common: &Common, command: ReconcilerCommand) -> Result<(), CliError> {
+pub async fn run(common: &GlobalArgs, command: ReconcilerCommand) -> Result<(), CliError> {
     match command {
         ReconcilerCommand::New(args) => new::run(common, args),
         ReconcilerCommand::Build(args) => build::run(common, &args),
@@ -86,7 +86,7 @@ pub async fn run(common: &Common, command: ReconcilerCommand) -> Result<(), CliE
 }
 
 /// Returns the HTTP path of a reconciler.
-fn path(name: &str) -> String {
+fn reconciler_path(name: &str) -> String {
     format!("/v1/reconcilers/{}", segment(name.as_bytes()))
 }
 
@@ -98,13 +98,13 @@ fn short_digest(digest: &Value) -> String {
 }
 
 /// Formats a module's kind, noting whether it is for strict tables only.
-fn kind(module: &Value) -> String {
-    let only = if module["strict_only"] == true { ", strict" } else { "" };
-    cell(&module["kind"]) + only
+fn format_kind(module: &Value) -> String {
+    let strict_suffix = if module["strict_only"] == true { ", strict" } else { "" };
+    cell(&module["kind"]) + strict_suffix
 }
 
 /// Summarizes the result of a module's law check in one phrase.
-fn laws(laws: &Value) -> String {
+fn format_law_check(laws: &Value) -> String {
     match (&laws["verdict"], &laws["law"], &laws["cases"]) {
         (_, Value::String(law), _) => format!("UNLAWFUL: not {law}"),
         (_, _, Value::Number(cases)) => format!("no counterexample in {cases} cases"),
@@ -118,8 +118,8 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn laws_are_said_in_words() {
-        for (answer, words) in [
+    fn law_check_results_are_summarized() {
+        for (response, expected) in [
             (
                 json!({"verdict": "no counterexample", "cases": 400}),
                 "no counterexample in 400 cases",
@@ -131,7 +131,7 @@ mod tests {
             ),
             (Value::Null, "-"),
         ] {
-            assert_eq!(laws(&answer), words);
+            assert_eq!(format_law_check(&response), expected);
         }
     }
 }

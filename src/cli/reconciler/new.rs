@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use serde_json::json;
 
-use super::super::Common;
+use super::super::GlobalArgs;
 use super::super::error::CliError;
 use super::vendored;
 use crate::protocol::catalog::ModuleKind;
@@ -27,7 +27,7 @@ Examples:
 /// Maximum length of a module crate's name.
 const MAX_NAME_CHARS: usize = 64;
 /// Crate names that conflict with cargo, with table settings, or with the template's dependencies.
-const TAKEN: &[&str] = &[
+const RESERVED_NAMES: &[&str] = &[
     "alloc",
     "core",
     "deps",
@@ -45,7 +45,7 @@ const TAKEN: &[&str] = &[
     "wit-bindgen",
 ];
 /// Lowercase Rust keywords, which cannot be crate names.
-const KEYWORDS: &[&str] = &[
+const RUST_KEYWORDS: &[&str] = &[
     "abstract", "as", "async", "await", "become", "box", "break", "const", "continue", "crate",
     "do", "dyn", "else", "enum", "extern", "false", "final", "fn", "for", "gen", "if", "impl",
     "in", "let", "loop", "macro", "match", "mod", "move", "mut", "override", "priv", "pub", "ref",
@@ -71,7 +71,7 @@ pub struct NewArgs {
 
 /// An error from creating a module crate.
 #[derive(Debug, thiserror::Error)]
-pub enum NewError {
+pub enum NewCrateError {
     #[error("{name:?} cannot name a crate: {reason}; try {suggestion:?}")]
     Name { name: String, reason: &'static str, suggestion: String },
     #[error("{} is there already; nothing was written: name another folder with --path", path.display())]
@@ -80,39 +80,39 @@ pub enum NewError {
     Io { path: PathBuf, source: io::Error },
 }
 
-pub fn run(common: &Common, args: NewArgs) -> Result<(), CliError> {
+pub fn run(common: &GlobalArgs, args: NewArgs) -> Result<(), CliError> {
     check_name(&args.name)?;
-    let folder = args.path.unwrap_or_else(|| PathBuf::from(&args.name));
+    let dir = args.path.unwrap_or_else(|| PathBuf::from(&args.name));
     let kind = match (args.strict, args.data_type) {
         (true, _) => ModuleKind::StrictType,
         (_, true) => ModuleKind::DataType,
         _ => ModuleKind::Reconciler,
     };
-    let files = files(&args.name, kind);
-    make(&folder, &files)?;
+    let files = render_files(&args.name, kind);
+    write_crate(&dir, &files)?;
     let output = common.output();
     if output.json {
         let files: Vec<&str> = files.iter().map(|(path, _)| path.as_str()).collect();
         return output.json(&json!({
             "name": args.name,
-            "path": folder.display().to_string(),
-            "kind": kind.in_words(),
+            "path": dir.display().to_string(),
+            "kind": kind.display_name(),
             "files": files,
         }));
     }
-    let (name, shown) = (&args.name, folder.display().to_string());
-    let begun = match kind {
+    let (name, dir_name) = (&args.name, dir.display().to_string());
+    let template_kind = match kind {
         ModuleKind::Reconciler => "a merge".to_owned(),
-        kind => format!("a {}", kind.in_words()),
+        kind => format!("a {}", kind.display_name()),
     };
-    let strict = consistency(kind);
+    let strict = consistency_flag(kind);
     output.line(&format!(
-        "made {shown}: {begun} to begin with, its test, and the SDK of kinfold {version}\n\
-         \n  {shown}/src/lib.rs    yours: change it\
-         \n  {shown}/README.md     what to do with it\
-         \n  {shown}/kinfold       the SDK: leave it\n\
+        "made {dir_name}: {template_kind} to begin with, its test, and the SDK of kinfold {version}\n\
+         \n  {dir_name}/src/lib.rs    yours: change it\
+         \n  {dir_name}/README.md     what to do with it\
+         \n  {dir_name}/kinfold       the SDK: leave it\n\
          \nnext:\
-         \n  cd {shown}\
+         \n  cd {dir_name}\
          \n  cargo test                           # your tests, and the law check\
          \n  kinfold reconciler build             # makes {name}.wasm\
          \n  kinfold reconciler check {name}.wasm\
@@ -123,17 +123,19 @@ pub fn run(common: &Common, args: NewArgs) -> Result<(), CliError> {
 }
 
 /// Checks that `name` is valid both as a crate name and as a reconciler name.
-fn check_name(name: &str) -> Result<(), NewError> {
-    match fault(name) {
+fn check_name(name: &str) -> Result<(), NewCrateError> {
+    match name_problem(name) {
         None => Ok(()),
-        Some(reason) => {
-            Err(NewError::Name { name: name.to_owned(), reason, suggestion: suggestion(name) })
-        }
+        Some(reason) => Err(NewCrateError::Name {
+            name: name.to_owned(),
+            reason,
+            suggestion: suggest_name(name),
+        }),
     }
 }
 
 /// Returns the reason why `name` is invalid, or `None` if it is valid.
-fn fault(name: &str) -> Option<&'static str> {
+fn name_problem(name: &str) -> Option<&'static str> {
     Some(if name.is_empty() {
         "it is empty"
     } else if name.len() > MAX_NAME_CHARS {
@@ -147,9 +149,9 @@ fn fault(name: &str) -> Option<&'static str> {
         "it has other than lower-case letters, digits and hyphens"
     } else if name.ends_with('-') || name.contains("--") {
         "its hyphens join nothing"
-    } else if KEYWORDS.contains(&name) {
+    } else if RUST_KEYWORDS.contains(&name) {
         "it is a word of Rust"
-    } else if TAKEN.contains(&name) {
+    } else if RESERVED_NAMES.contains(&name) {
         "it is the name of something else"
     } else {
         return None;
@@ -157,43 +159,43 @@ fn fault(name: &str) -> Option<&'static str> {
 }
 
 /// Suggests a valid crate name similar to `name`.
-fn suggestion(name: &str) -> String {
+fn suggest_name(name: &str) -> String {
     let words: Vec<String> = name
         .split(|c: char| !c.is_ascii_alphanumeric())
         .filter(|word| !word.is_empty())
         .map(str::to_ascii_lowercase)
         .collect();
-    let mut tried = words.join("-");
-    tried.truncate(MAX_NAME_CHARS / 2);
-    let tried = tried.trim_matches('-').to_owned();
-    if tried.is_empty() {
+    let mut candidate = words.join("-");
+    candidate.truncate(MAX_NAME_CHARS / 2);
+    let candidate = candidate.trim_matches('-').to_owned();
+    if candidate.is_empty() {
         return "my-merge".to_owned();
     }
-    if fault(&tried).is_none() {
-        return tried;
+    if name_problem(&candidate).is_none() {
+        return candidate;
     }
-    format!("my-{tried}")
+    format!("my-{candidate}")
 }
 
 /// Returns the `kinfold table set` flag that a table needs for this kind of module, or an empty
 /// string.
-fn consistency(kind: ModuleKind) -> &'static str {
+fn consistency_flag(kind: ModuleKind) -> &'static str {
     match kind {
         ModuleKind::StrictType => " --consistency strict",
-        ModuleKind::DataType | ModuleKind::EditedType | ModuleKind::Reconciler => "",
+        ModuleKind::DataType | ModuleKind::EditableType | ModuleKind::Reconciler => "",
     }
 }
 
 /// Returns the relative path and contents of every file in the new crate.
-fn files(name: &str, kind: ModuleKind) -> Vec<(String, String)> {
-    let (source, about, attempt) = match kind {
+fn render_files(name: &str, kind: ModuleKind) -> Vec<(String, String)> {
+    let (source, description, example_commands) = match kind {
         ModuleKind::StrictType => (
             include_str!("template/strict_type.rs"),
             "a data type for strict tables, which can refuse an operation",
             "kinfold op things one '{\"deposit\":10}'\n\
              kinfold op things one '{\"withdraw\":11}'",
         ),
-        ModuleKind::DataType | ModuleKind::EditedType => (
+        ModuleKind::DataType | ModuleKind::EditableType => (
             include_str!("template/data_type.rs"),
             "a data type, whose clients send operations",
             "kinfold op things one '{\"vote\":\"fig\"}'",
@@ -207,56 +209,58 @@ fn files(name: &str, kind: ModuleKind) -> Vec<(String, String)> {
         ),
     };
     let readme = include_str!("template/readme.md")
-        .replace("KIND", about)
-        .replace("STRICT", consistency(kind))
-        .replace("TRY", attempt)
+        .replace("KIND", description)
+        .replace("STRICT", consistency_flag(kind))
+        .replace("TRY", example_commands)
         .replace("VERSION", env!("CARGO_PKG_VERSION"));
-    let own = [
+    let generated = [
         ("Cargo.toml", include_str!("template/manifest.toml")),
         ("README.md", &readme),
         (".gitignore", "/target\n/*.wasm\n"),
         ("src/lib.rs", source),
     ];
-    let own = own.map(|(path, text)| (path.to_owned(), text.replace("NAME", name)));
-    let vendored = vendored::CRATES.iter().chain([&vendored::CONTRACT]);
+    let generated = generated.map(|(path, text)| (path.to_owned(), text.replace("NAME", name)));
+    let vendored = vendored::CRATES.iter().chain([&vendored::WIT_INTERFACE]);
     let vendored = vendored.map(|(path, text)| (format!("kinfold/{path}"), (*text).to_owned()));
-    own.into_iter().chain(vendored).collect()
+    generated.into_iter().chain(vendored).collect()
 }
 
 /// Writes the files to a temporary directory next to `dir`, then renames it into place.
-fn make(folder: &Path, files: &[(String, String)]) -> Result<(), NewError> {
-    let at = |path: &Path| {
+fn write_crate(dir: &Path, files: &[(String, String)]) -> Result<(), NewCrateError> {
+    let io_error = |path: &Path| {
         let path = path.to_owned();
-        move |source| NewError::Io { path, source }
+        move |source| NewCrateError::Io { path, source }
     };
-    let exists = || NewError::Exists { path: folder.to_owned() };
-    if folder.symlink_metadata().is_ok() && !is_empty_folder(folder) {
+    let exists = || NewCrateError::Exists { path: dir.to_owned() };
+    if dir.symlink_metadata().is_ok() && !is_empty_dir(dir) {
         return Err(exists());
     }
-    let parent = match folder.parent() {
+    let parent = match dir.parent() {
         Some(parent) if parent != Path::new("") => parent,
         _ => Path::new("."),
     };
-    fs::create_dir_all(parent).map_err(at(parent))?;
-    let draft =
-        tempfile::Builder::new().prefix(".kinfold-new-").tempdir_in(parent).map_err(at(parent))?;
-    let whole = draft.path().join("crate");
+    fs::create_dir_all(parent).map_err(io_error(parent))?;
+    let staging = tempfile::Builder::new()
+        .prefix(".kinfold-new-")
+        .tempdir_in(parent)
+        .map_err(io_error(parent))?;
+    let staged_crate = staging.path().join("crate");
     for (path, text) in files {
-        let path = whole.join(path);
+        let path = staged_crate.join(path);
         if let Some(parent) = path.parent() {
-            fs::create_dir_all(parent).map_err(at(parent))?;
+            fs::create_dir_all(parent).map_err(io_error(parent))?;
         }
-        fs::write(&path, text).map_err(at(&path))?;
+        fs::write(&path, text).map_err(io_error(&path))?;
     }
     // `rename` only replaces an empty directory, so a crate that another process created meanwhile
     // is preserved.
-    fs::rename(&whole, folder).map_err(|source| match source.kind() {
+    fs::rename(&staged_crate, dir).map_err(|source| match source.kind() {
         io::ErrorKind::DirectoryNotEmpty | io::ErrorKind::AlreadyExists => exists(),
-        _ => at(folder)(source),
+        _ => io_error(dir)(source),
     })
 }
 
-fn is_empty_folder(path: &Path) -> bool {
+fn is_empty_dir(path: &Path) -> bool {
     fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none())
 }
 
@@ -265,7 +269,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_those_of_crates_and_tables() {
+    fn invalid_names_get_valid_suggestions() {
         for name in ["a", "wish-list", "m2", "or-set-2"] {
             assert!(check_name(name).is_ok(), "{name}");
         }
@@ -282,41 +286,43 @@ mod tests {
             ("größe", "gr-e"),
         ] {
             match check_name(name) {
-                Err(NewError::Name { suggestion: it, .. }) => assert_eq!(it, suggestion),
+                Err(NewCrateError::Name { suggestion: actual, .. }) => {
+                    assert_eq!(actual, suggestion)
+                }
                 other => panic!("{name}: {other:?}"),
             }
             assert!(check_name(suggestion).is_ok(), "{suggestion}");
         }
         let long = "a".repeat(65);
         assert!(check_name(&long).is_err());
-        assert!(check_name(&suggestion(&long)).is_ok());
+        assert!(check_name(&suggest_name(&long)).is_ok());
     }
 
     #[test]
-    fn nothing_is_overwritten_and_nothing_is_left_half_done() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("deep/wish-list");
-        let files = files("wish-list", ModuleKind::Reconciler);
-        make(&path, &files).unwrap();
+    fn crate_creation_is_atomic_and_never_overwrites() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("deep/wish-list");
+        let files = render_files("wish-list", ModuleKind::Reconciler);
+        write_crate(&path, &files).unwrap();
         fs::write(path.join("src/lib.rs"), "mine").unwrap();
-        let again = make(&path, &files);
-        assert!(matches!(again, Err(NewError::Exists { .. })), "{again:?}");
+        let second_attempt = write_crate(&path, &files);
+        assert!(matches!(second_attempt, Err(NewCrateError::Exists { .. })), "{second_attempt:?}");
         assert_eq!(fs::read_to_string(path.join("src/lib.rs")).unwrap(), "mine");
-        let there: Vec<_> = fs::read_dir(folder.path().join("deep")).unwrap().collect();
-        assert_eq!(there.len(), 1, "no draft stays: {there:?}");
-        let empty = folder.path().join("empty");
+        let entries: Vec<_> = fs::read_dir(dir.path().join("deep")).unwrap().collect();
+        assert_eq!(entries.len(), 1, "the staging directory is removed: {entries:?}");
+        let empty = dir.path().join("empty");
         fs::create_dir(&empty).unwrap();
-        make(&empty, &files).unwrap();
+        write_crate(&empty, &files).unwrap();
         assert!(empty.join("Cargo.toml").exists());
-        let file = folder.path().join("file");
+        let file = dir.path().join("file");
         fs::write(&file, "").unwrap();
-        assert!(matches!(make(&file, &files), Err(NewError::Exists { .. })));
+        assert!(matches!(write_crate(&file, &files), Err(NewCrateError::Exists { .. })));
     }
 
     #[test]
-    fn no_placeholder_stays() {
+    fn all_template_placeholders_are_replaced() {
         let kinds = [ModuleKind::Reconciler, ModuleKind::DataType, ModuleKind::StrictType];
-        for (path, text) in kinds.into_iter().flat_map(|kind| files("wish-list", kind)) {
+        for (path, text) in kinds.into_iter().flat_map(|kind| render_files("wish-list", kind)) {
             if !path.starts_with("kinfold/") {
                 for placeholder in ["NAME", "KIND", "TRY", "STRICT", "VERSION"] {
                     assert!(!text.contains(placeholder), "{path} has {placeholder}");

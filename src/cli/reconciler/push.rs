@@ -7,11 +7,11 @@ use clap::Args;
 use kinfold_client::{Reply, Request};
 use serde_json::Value;
 
-use super::super::Common;
+use super::super::GlobalArgs;
 use super::super::error::CliError;
 use super::super::item;
 use super::super::output::{Output, cell};
-use super::{expect_changed, laws, path, short_digest};
+use super::{expect_change_applied, format_law_check, reconciler_path, short_digest};
 
 pub const EXAMPLES: &str = "\
 The node checks the module's laws before it takes it, and shows a counterexample if
@@ -25,10 +25,10 @@ Examples:
 
 /// Timeout for an upload, in milliseconds. The node runs the law check before responding, which can
 /// take many seconds on a busy machine.
-const PATIENCE_MS: u64 = 180_000;
+const UPLOAD_TIMEOUT_MS: u64 = 180_000;
 /// Time that the other nodes get to compile the module, in milliseconds. This is the maximum that a
 /// node accepts.
-const TIMEOUT_MS: &str = "60000";
+const PROPAGATION_TIMEOUT_MS: &str = "60000";
 
 #[derive(Args, Debug)]
 pub struct PushArgs {
@@ -46,16 +46,17 @@ pub struct PushArgs {
     confirm: Option<String>,
 }
 
-pub async fn run(common: &Common, args: PushArgs) -> Result<(), CliError> {
+pub async fn run(common: &GlobalArgs, args: PushArgs) -> Result<(), CliError> {
     let output = common.output();
-    let client = common.client_for(Some(PATIENCE_MS))?;
+    let client = common.client_with_timeout(Some(UPLOAD_TIMEOUT_MS))?;
     let name = match args.name {
         Some(name) => name,
-        None => name_from(&args.file)?,
+        None => name_from_file(&args.file)?,
     };
     let bytes = item::read_input(Some(&args.file))?;
-    let mut request = Request::put(path(&name), bytes).content_type("application/wasm")?;
-    request = request.query("timeout_ms", TIMEOUT_MS);
+    let mut request =
+        Request::put(reconciler_path(&name), bytes).content_type("application/wasm")?;
+    request = request.query("timeout_ms", PROPAGATION_TIMEOUT_MS);
     if args.accept_unlawful {
         request = request.query("accept", "unlawful");
     }
@@ -64,23 +65,23 @@ pub async fn run(common: &Common, args: PushArgs) -> Result<(), CliError> {
     }
     let reply = client.send(request).await?;
     if reply.problem().code == "law_violated" {
-        return Err(unlawful(&output, &reply, &name, &args.file)?);
+        return Err(report_law_violation(&output, &reply, &name, &args.file)?);
     }
-    let answer: Value = expect_changed(&output, reply)?.json()?;
+    let response: Value = expect_change_applied(&output, reply)?.json()?;
     if output.json {
-        return output.json(&answer);
+        return output.json(&response);
     }
     output.line(&format!(
         "{name} {} ({}, {} bytes): {}",
-        short_digest(&answer["digest"]),
-        cell(&answer["kind"]),
-        cell(&answer["size_bytes"]),
-        laws(&answer["laws"]),
+        short_digest(&response["digest"]),
+        cell(&response["kind"]),
+        cell(&response["size_bytes"]),
+        format_law_check(&response["laws"]),
     ))
 }
 
 /// Derives a module name from its file name: `target/my_merge.wasm` becomes `my-merge`.
-fn name_from(file: &Path) -> Result<String, CliError> {
+fn name_from_file(file: &Path) -> Result<String, CliError> {
     file.file_stem()
         .and_then(|stem| stem.to_str())
         .map(|stem| stem.replace('_', "-"))
@@ -89,7 +90,12 @@ fn name_from(file: &Path) -> Result<String, CliError> {
 
 /// Prints the counterexample, which does not fit in a one-line error, and returns the error to exit
 /// with.
-fn unlawful(output: &Output, reply: &Reply, name: &str, file: &Path) -> Result<CliError, CliError> {
+fn report_law_violation(
+    output: &Output,
+    reply: &Reply,
+    name: &str,
+    file: &Path,
+) -> Result<CliError, CliError> {
     let problem: Value = reply.json()?;
     if output.json {
         output.json(&problem)?;
@@ -98,7 +104,7 @@ fn unlawful(output: &Output, reply: &Reply, name: &str, file: &Path) -> Result<C
         let command = format!("check {}", file.display());
         output.line(&cell(&problem["detail"]).replacen("check FILE", &command, 1))?;
     }
-    Ok(CliError::Unlawful {
+    Ok(CliError::LawViolated {
         module: name.to_owned(),
         law: problem["counterexample"]["law"].as_str().unwrap_or("a law").to_owned(),
         advice: "mend it, or admit it with --accept-unlawful, never to be folded eagerly",
@@ -110,8 +116,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn modules_are_called_as_their_files() {
-        let name = name_from(Path::new("target/wasm32/my_merge.wasm")).unwrap();
+    fn module_name_defaults_to_file_stem() {
+        let name = name_from_file(Path::new("target/wasm32/my_merge.wasm")).unwrap();
         assert_eq!(name, "my-merge");
     }
 }

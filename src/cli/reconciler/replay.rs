@@ -12,13 +12,15 @@ use clap::Args;
 use kinfold_client::Request;
 use serde_json::{Value, json};
 
-use super::super::Common;
+use super::super::GlobalArgs;
 use super::super::check::CheckError;
 use super::super::error::{CliError, expect_success};
 use super::super::item::{self, ItemName};
-use super::super::output::{Output, cell, decode, list, preview};
+use super::super::output::{Output, array_field, cell, decode_base64, preview};
 use crate::reconcile::laws::{self, Dot, Sibling, Verdict};
-use crate::reconcile::wasm::{Failure, Loaded, Sandbox, SandboxLimits, fuel_burnt, take_words};
+use crate::reconcile::wasm::{
+    CallError, LoadedModule, Sandbox, SandboxLimits, take_debug_output, thread_fuel_consumed,
+};
 
 pub const EXAMPLES: &str = "\
 Reads the item's versions from the cluster, or from a file that `kinfold get --siblings --json`
@@ -49,33 +51,34 @@ pub struct ReplayArgs {
     save: Option<PathBuf>,
 }
 
-pub async fn run(common: &Common, args: ReplayArgs) -> Result<(), CliError> {
+pub async fn run(common: &GlobalArgs, args: ReplayArgs) -> Result<(), CliError> {
     let output = common.output();
-    let document = versions(common, &args).await?;
-    let siblings: Option<Vec<Sibling>> = list(&document, "siblings").iter().map(sibling).collect();
+    let document = fetch_siblings(common, &args).await?;
+    let siblings: Option<Vec<Sibling>> =
+        array_field(&document, "siblings").iter().map(parse_sibling).collect();
     let siblings = siblings.filter(|siblings| !siblings.is_empty()).ok_or_else(|| {
         CliError::Usage(
             "there are no versions in it: give what `kinfold get --siblings --json` says".into(),
         )
     })?;
-    if let Some(folder) = &args.save {
-        save(folder, &siblings)?;
+    if let Some(dir) = &args.save {
+        save_samples(dir, &siblings)?;
     }
     let bytes = item::read_input(Some(&args.file))?;
     let sandbox = Sandbox::new(SandboxLimits::default(), None).map_err(CheckError::from)?;
     let loaded = sandbox.prepare(&bytes);
     let loaded =
         loaded.map_err(|source| CheckError::Invalid { file: args.file.clone(), source })?;
-    let replayed = Replayed::of(&sandbox, &loaded, &siblings);
+    let replay = ReplayResult::run(&sandbox, &loaded, &siblings);
     match output.json {
-        true => output.json(&replayed.to_json())?,
-        false => replayed.show(&output, &siblings)?,
+        true => output.json(&replay.to_json())?,
+        false => replay.print(&output, &siblings)?,
     }
-    replayed.verdict(&args.file)
+    replay.check_success(&args.file)
 }
 
 /// Returns the siblings JSON, from the `--from` file or from the cluster.
-async fn versions(common: &Common, args: &ReplayArgs) -> Result<Value, CliError> {
+async fn fetch_siblings(common: &GlobalArgs, args: &ReplayArgs) -> Result<Value, CliError> {
     if let Some(file) = &args.from {
         let bytes = item::read_input((file.as_os_str() != "-").then_some(file))?;
         return serde_json::from_slice(&bytes)
@@ -91,71 +94,71 @@ async fn versions(common: &Common, args: &ReplayArgs) -> Result<Value, CliError>
 }
 
 /// Parses a sibling from its JSON form. Returns `None` if it is malformed.
-fn sibling(told: &Value) -> Option<Sibling> {
-    let value = match &told["value"] {
+fn parse_sibling(document: &Value) -> Option<Sibling> {
+    let value = match &document["value"] {
         Value::Null => None,
-        value => Some(decode(value.as_str()?)?),
+        value => Some(decode_base64(value.as_str()?)?),
     };
-    let (actor, counter) = told["dot"].as_str()?.rsplit_once(':')?;
+    let (actor, counter) = document["dot"].as_str()?.rsplit_once(':')?;
     let (node, epoch) = actor.split_once('.')?;
-    let half = |text: &str| u64::from_str_radix(text, 16).ok();
-    let written_at = humantime::parse_rfc3339(told["written_at"].as_str()?).ok()?;
-    let since = written_at.duration_since(std::time::UNIX_EPOCH).ok()?;
+    let parse_hex = |text: &str| u64::from_str_radix(text, 16).ok();
+    let written_at = humantime::parse_rfc3339(document["written_at"].as_str()?).ok()?;
+    let since_epoch = written_at.duration_since(std::time::UNIX_EPOCH).ok()?;
     Some(Sibling {
         value,
-        content_type: told["content_type"].as_str()?.to_owned(),
-        written_at_us: u64::try_from(since.as_micros()).ok()?,
+        content_type: document["content_type"].as_str()?.to_owned(),
+        written_at_us: u64::try_from(since_epoch.as_micros()).ok()?,
         dot: Dot {
-            actor: [half(node)?.to_be_bytes(), half(epoch)?.to_be_bytes()].concat(),
+            actor: [parse_hex(node)?.to_be_bytes(), parse_hex(epoch)?.to_be_bytes()].concat(),
             counter: counter.parse().ok()?,
         },
     })
 }
 
 /// Writes each sibling's value to a numbered file, skipping tombstones.
-fn save(folder: &Path, siblings: &[Sibling]) -> Result<(), CliError> {
-    let at = |path: &Path| {
+fn save_samples(dir: &Path, siblings: &[Sibling]) -> Result<(), CliError> {
+    let file_error = |path: &Path| {
         let path = path.to_owned();
         move |source| CliError::File { path, source }
     };
-    fs::create_dir_all(folder).map_err(at(folder))?;
+    fs::create_dir_all(dir).map_err(file_error(dir))?;
     let values = siblings.iter().filter_map(|sibling| sibling.value.as_ref());
-    for (place, value) in values.enumerate() {
-        let path = folder.join(format!("version-{}", place + 1));
-        fs::write(&path, value).map_err(at(&path))?;
+    for (index, value) in values.enumerate() {
+        let path = dir.join(format!("version-{}", index + 1));
+        fs::write(&path, value).map_err(file_error(&path))?;
     }
     Ok(())
 }
 
 /// The result of merging an item's siblings locally.
-struct Replayed {
+struct ReplayResult {
     /// The merged value, `None` if the result is a deletion, or the reason why the merge failed.
     result: Result<Option<Vec<u8>>, String>,
     fuel: u64,
-    printed: String,
+    debug_output: String,
     /// Whether every order and grouping of the siblings gives the same result.
-    verdict: Verdict,
+    law_check: Verdict,
 }
 
-impl Replayed {
-    fn of(sandbox: &Sandbox, loaded: &Loaded, siblings: &[Sibling]) -> Self {
-        drop(take_words());
-        let burnt = fuel_burnt();
-        let folded = laws::fold(sandbox, loaded, siblings);
-        let result = folded.and_then(|folded| match (folded, loaded.kind()) {
+impl ReplayResult {
+    fn run(sandbox: &Sandbox, loaded: &LoadedModule, siblings: &[Sibling]) -> Self {
+        drop(take_debug_output());
+        let fuel_before = thread_fuel_consumed();
+        let merged = laws::fold(sandbox, loaded, siblings);
+        let result = merged.and_then(|merged| match (merged, loaded.kind()) {
             (Some(state), kind) if kind.takes_operations() => {
                 let view = sandbox.render(loaded, &state, laws::MAX_OUTPUT_BYTES);
                 view.map(|view| Some(view.body.to_vec()))
             }
-            (folded, _) => Ok(folded),
+            (merged, _) => Ok(merged),
         });
-        let fuel = fuel_burnt().wrapping_sub(burnt);
-        let printed = take_words();
-        Replayed {
-            result: result.map_err(|failure: Failure| failure.to_string()),
+        let fuel = thread_fuel_consumed().wrapping_sub(fuel_before);
+        let debug_output = take_debug_output();
+        ReplayResult {
+            result: result.map_err(|failure: CallError| failure.to_string()),
             fuel,
-            printed,
-            verdict: laws::check_siblings(sandbox, loaded, siblings),
+            debug_output,
+            law_check: laws::check_siblings(sandbox, loaded, siblings),
         }
     }
 
@@ -165,15 +168,15 @@ impl Replayed {
             "value": self.result.as_ref().ok().and_then(|value| value.as_deref().map(text)),
             "error": self.result.as_ref().err(),
             "fuel": self.fuel,
-            "printed": self.printed,
-            "counterexample": match &self.verdict {
-                Verdict::Violated(found) => found.to_json(),
+            "printed": self.debug_output,
+            "counterexample": match &self.law_check {
+                Verdict::Violated(counterexample) => counterexample.to_json(),
                 _ => Value::Null,
             },
         })
     }
 
-    fn show(&self, output: &Output, siblings: &[Sibling]) -> Result<(), CliError> {
+    fn print(&self, output: &Output, siblings: &[Sibling]) -> Result<(), CliError> {
         let rows = siblings.iter().map(|sibling| {
             let value = sibling.value.as_deref();
             vec![
@@ -183,8 +186,8 @@ impl Replayed {
             ]
         });
         output.table(&["version", "written at, µs", "type"], rows.collect())?;
-        if !self.printed.is_empty() {
-            output.line(&format!("\nprinted\n{}", self.printed))?;
+        if !self.debug_output.is_empty() {
+            output.line(&format!("\nprinted\n{}", self.debug_output))?;
         }
         let result = match &self.result {
             Ok(Some(value)) => preview(value),
@@ -192,21 +195,23 @@ impl Replayed {
             Err(reason) => format!("no value: {reason}"),
         };
         output.line(&format!("\nfolded, with {} fuel\n{result}", self.fuel))?;
-        match &self.verdict {
-            Verdict::Violated(found) => output.line(&format!("\n{}", found.tell_case())),
+        match &self.law_check {
+            Verdict::Violated(counterexample) => {
+                output.line(&format!("\n{}", counterexample.tell_case()))
+            }
             _ => Ok(()),
         }
     }
 
-    fn verdict(&self, file: &Path) -> Result<(), CliError> {
+    fn check_success(&self, file: &Path) -> Result<(), CliError> {
         let module = file.display().to_string();
-        match (&self.verdict, &self.result) {
-            (Verdict::Violated(found), _) => Err(CliError::Unlawful {
+        match (&self.law_check, &self.result) {
+            (Verdict::Violated(counterexample), _) => Err(CliError::LawViolated {
                 module,
-                law: found.law.name().to_owned(),
+                law: counterexample.law.name().to_owned(),
                 advice: "mend the module and replay the item again",
             }),
-            (_, Err(reason)) => Err(CliError::NotFolded { module, reason: reason.clone() }),
+            (_, Err(reason)) => Err(CliError::MergeFailed { module, reason: reason.clone() }),
             _ => Ok(()),
         }
     }
@@ -217,19 +222,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_version_is_read_as_it_is_told() {
-        let told = json!({
+    fn sibling_is_parsed_from_json() {
+        let document = json!({
             "value": "e30=", "content_type": "application/json",
             "written_at": "1970-01-01T00:00:01.000002Z",
             "dot": "00000000000000ab.0000000000000001:7",
         });
-        let read = sibling(&told).expect("a version");
-        assert_eq!(read.value.as_deref(), Some(&b"{}"[..]));
-        assert_eq!((read.written_at_us, read.dot.counter), (1_000_002, 7));
-        assert_eq!((read.dot.actor[7], read.dot.actor[15]), (0xab, 1));
-        let deleted = json!({"value": null, "content_type": "", "written_at": told["written_at"],
-            "dot": told["dot"]});
-        assert_eq!(sibling(&deleted).map(|one| one.value), Some(None));
-        assert_eq!(sibling(&json!({"value": "e30="})), None);
+        let parsed = parse_sibling(&document).expect("a version");
+        assert_eq!(parsed.value.as_deref(), Some(&b"{}"[..]));
+        assert_eq!((parsed.written_at_us, parsed.dot.counter), (1_000_002, 7));
+        assert_eq!((parsed.dot.actor[7], parsed.dot.actor[15]), (0xab, 1));
+        let deleted = json!({"value": null, "content_type": "", "written_at": document["written_at"],
+            "dot": document["dot"]});
+        assert_eq!(parse_sibling(&deleted).map(|sibling| sibling.value), Some(None));
+        assert_eq!(parse_sibling(&json!({"value": "e30="})), None);
     }
 }

@@ -4,10 +4,10 @@ use clap::Args;
 use kinfold_client::Request;
 use serde_json::{Value, json};
 
-use super::super::Common;
+use super::super::GlobalArgs;
 use super::super::error::{CliError, expect_success};
 use super::super::output::{self, cell};
-use super::{expect_changed, path, short_digest};
+use super::{expect_change_applied, reconciler_path, short_digest};
 
 pub const EXAMPLES: &str = "\
 Tables that name the module fold with the earlier version from then on; those that pin
@@ -21,7 +21,7 @@ Examples:
 
 /// Timeout for changing the module version of tables, in milliseconds. The node first dry-runs the
 /// version on stored items, which can take many seconds on a busy machine.
-pub const PATIENCE_MS: u64 = 60_000;
+pub const MODULE_CHANGE_TIMEOUT_MS: u64 = 60_000;
 
 #[derive(Args, Debug)]
 pub struct RollbackArgs {
@@ -34,71 +34,77 @@ pub struct RollbackArgs {
     confirm: Option<String>,
 }
 
-pub async fn run(common: &Common, args: RollbackArgs) -> Result<(), CliError> {
+pub async fn run(common: &GlobalArgs, args: RollbackArgs) -> Result<(), CliError> {
     let output = common.output();
-    let client = common.client_for(Some(PATIENCE_MS))?;
+    let client = common.client_with_timeout(Some(MODULE_CHANGE_TIMEOUT_MS))?;
     let name = &args.name;
     let body = match &args.digest {
         None => json!({}),
-        Some(wanted) => {
-            let known: Value = expect_success(client.get(&path(name)).await?)?.json()?;
-            let versions = output::list(&known, "versions");
-            let digests: Vec<String> = versions.iter().map(|one| cell(&one["digest"])).collect();
-            json!({ "digest": the_one(&digests, wanted, name)? })
+        Some(prefix) => {
+            let module: Value =
+                expect_success(client.get(&reconciler_path(name)).await?)?.json()?;
+            let versions = output::array_field(&module, "versions");
+            let digests: Vec<String> =
+                versions.iter().map(|entry| cell(&entry["digest"])).collect();
+            json!({ "digest": resolve_digest_prefix(&digests, prefix, name)? })
         }
     };
-    let request = Request::post(format!("{}/rollback", path(name)), body.to_string());
+    let request = Request::post(format!("{}/rollback", reconciler_path(name)), body.to_string());
     let mut request = request.content_type("application/json")?;
     if let Some(confirm) = &args.confirm {
         request = request.query("confirm", confirm);
     }
-    let answer: Value = expect_changed(&output, client.send(request).await?)?.json()?;
+    let response: Value = expect_change_applied(&output, client.send(request).await?)?.json()?;
     if output.json {
-        return output.json(&answer);
+        return output.json(&response);
     }
-    output.line(&said(name, &answer))
+    output.line(&format_summary(name, &response))
 }
 
 /// Returns the digest that starts with `prefix`. Fails unless exactly one matches.
-fn the_one<'a>(digests: &'a [String], wanted: &str, name: &str) -> Result<&'a str, CliError> {
+fn resolve_digest_prefix<'a>(
+    digests: &'a [String],
+    prefix: &str,
+    name: &str,
+) -> Result<&'a str, CliError> {
     let hex = |digest: &'a String| digest.strip_prefix("sha256:").unwrap_or(digest);
-    let wanted = wanted.strip_prefix("sha256:").unwrap_or(wanted);
-    let mut fitting = digests
+    let prefix = prefix.strip_prefix("sha256:").unwrap_or(prefix);
+    let mut matches = digests
         .iter()
-        .filter(|digest| !wanted.is_empty() && hex(digest).starts_with(&wanted.to_lowercase()));
-    match (fitting.next(), fitting.next()) {
-        (Some(one), None) => Ok(one),
+        .filter(|digest| !prefix.is_empty() && hex(digest).starts_with(&prefix.to_lowercase()));
+    match (matches.next(), matches.next()) {
+        (Some(entry), None) => Ok(entry),
         (Some(_), Some(_)) => Err(CliError::Usage(format!(
-            "several versions of {name} begin with {wanted}: give more of the digest"
+            "several versions of {name} begin with {prefix}: give more of the digest"
         ))),
         (None, _) => Err(CliError::Usage(format!(
-            "no version of {name} begins with {wanted:?}: `kinfold reconciler show {name}` lists \
+            "no version of {name} begins with {prefix:?}: `kinfold reconciler show {name}` lists \
              them"
         ))),
     }
 }
 
 /// Formats a one-line summary of a rollback and the tables it affects.
-fn said(name: &str, answer: &Value) -> String {
-    let rolled = &answer["rolled_back"];
-    if rolled["changed"] != true {
-        return format!("{name} has {} current already", short_digest(&rolled["to"]));
+fn format_summary(name: &str, response: &Value) -> String {
+    let rollback = &response["rolled_back"];
+    if rollback["changed"] != true {
+        return format!("{name} has {} current already", short_digest(&rollback["to"]));
     }
-    let tables: Vec<String> = output::list(answer, "tables").iter().map(cell).collect();
-    let pins = output::list(answer, "versions")
+    let tables: Vec<String> = output::array_field(response, "tables").iter().map(cell).collect();
+    let pins = output::array_field(response, "versions")
         .iter()
-        .flat_map(|version| output::list(version, "pinned_by"))
+        .flat_map(|version| output::array_field(version, "pinned_by"))
         .map(cell)
         .collect::<Vec<_>>();
-    let (keep, follow): (Vec<_>, Vec<_>) =
+    let (pinned, unpinned): (Vec<_>, Vec<_>) =
         tables.into_iter().partition(|table| pins.contains(table));
     let mut text =
-        format!("{name}: {} → {}", short_digest(&rolled["from"]), short_digest(&rolled["to"]));
-    if !follow.is_empty() {
-        text = format!("{text}; now folds {}", follow.join(", "));
+        format!("{name}: {} → {}", short_digest(&rollback["from"]), short_digest(&rollback["to"]));
+    if !unpinned.is_empty() {
+        text = format!("{text}; now folds {}", unpinned.join(", "));
     }
-    if !keep.is_empty() {
-        text = format!("{text}; {} pin their own version", keep.join(", "));
+    if !pinned.is_empty() {
+        text = format!("{text}; {} pin their own version", pinned.join(", "));
     }
     text
 }
@@ -108,29 +114,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_version_is_named_by_the_beginning_of_its_digest() {
+    fn digest_prefix_must_match_exactly_one_version() {
         let digests = ["sha256:aabb".to_owned(), "sha256:aacc".to_owned()];
-        for wanted in ["aab", "sha256:aabb", "AABB"] {
-            assert_eq!(the_one(&digests, wanted, "m").unwrap(), "sha256:aabb");
+        for prefix in ["aab", "sha256:aabb", "AABB"] {
+            assert_eq!(resolve_digest_prefix(&digests, prefix, "m").unwrap(), "sha256:aabb");
         }
-        for wanted in ["aa", "", "x", "sha256:"] {
-            assert!(the_one(&digests, wanted, "m").is_err(), "{wanted}");
+        for prefix in ["aa", "", "x", "sha256:"] {
+            assert!(resolve_digest_prefix(&digests, prefix, "m").is_err(), "{prefix}");
         }
     }
 
     #[test]
-    fn a_rollback_says_what_it_did_and_to_whom() {
-        let answer = json!({
+    fn rollback_summary_lists_versions_and_affected_tables() {
+        let response = json!({
             "rolled_back": {"from": "sha256:aa", "to": "sha256:bb", "changed": true},
             "tables": ["carts", "old", "wishes"],
             "versions": [{"pinned_by": ["old"]}, {"pinned_by": []}],
         });
         assert_eq!(
-            said("m", &answer),
+            format_summary("m", &response),
             "m: aa → bb; now folds carts, wishes; old pin their own version"
         );
-        let same =
+        let unchanged =
             json!({"rolled_back": {"from": "sha256:aa", "to": "sha256:aa", "changed": false}});
-        assert_eq!(said("m", &same), "m has aa current already");
+        assert_eq!(format_summary("m", &unchanged), "m has aa current already");
     }
 }

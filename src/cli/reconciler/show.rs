@@ -4,10 +4,10 @@
 use clap::Args;
 use serde_json::Value;
 
-use super::super::Common;
+use super::super::GlobalArgs;
 use super::super::error::{CliError, expect_success};
 use super::super::output::{self, cell};
-use super::{kind, laws, path, short_digest};
+use super::{format_kind, format_law_check, reconciler_path, short_digest};
 
 #[derive(Args, Debug)]
 pub struct ShowArgs {
@@ -16,22 +16,24 @@ pub struct ShowArgs {
 }
 
 /// Number of recent history entries to print. `--json` includes all of them.
-const SHOWN_CHANGES: usize = 10;
+const MAX_HISTORY_ROWS: usize = 10;
 
-pub async fn run(common: &Common, args: ShowArgs) -> Result<(), CliError> {
+pub async fn run(common: &GlobalArgs, args: ShowArgs) -> Result<(), CliError> {
     let output = common.output();
     let client = common.client()?;
-    let answer: Value = expect_success(client.get(&path(&args.name)).await?)?.json()?;
+    let response: Value =
+        expect_success(client.get(&reconciler_path(&args.name)).await?)?.json()?;
     if output.json {
-        return output.json(&answer);
+        return output.json(&response);
     }
-    for line in summary(&answer) {
+    for line in summary_lines(&response) {
         output.line(&line)?;
     }
     output.line("")?;
-    let versions = output::list(&answer, "versions").iter().rev().map(version).collect();
+    let versions =
+        output::array_field(&response, "versions").iter().rev().map(version_row).collect();
     output.table(&["", "version", "uploaded", "on", "bytes", "laws", "pinned by"], versions)?;
-    let history = output::list(&answer, "history");
+    let history = output::array_field(&response, "history");
     if history.is_empty() {
         return Ok(());
     }
@@ -39,10 +41,10 @@ pub async fn run(common: &Common, args: ShowArgs) -> Result<(), CliError> {
     let changes = history
         .iter()
         .rev()
-        .take(SHOWN_CHANGES)
+        .take(MAX_HISTORY_ROWS)
         .map(|change| {
             vec![
-                when(&change["at"]),
+                format_time(&change["at"]),
                 cell(&change["node"]),
                 cell(&change["deed"]),
                 short_digest(&change["digest"]),
@@ -53,7 +55,7 @@ pub async fn run(common: &Common, args: ShowArgs) -> Result<(), CliError> {
 }
 
 /// Formats an RFC 3339 timestamp as `YYYY-MM-DD hh:mm:ss`.
-fn when(time: &Value) -> String {
+fn format_time(time: &Value) -> String {
     match time.as_str().and_then(|text| text.split_once('T')) {
         Some((day, time)) => {
             let seconds = time.split(['.', 'Z']).next().unwrap_or(time);
@@ -64,17 +66,21 @@ fn when(time: &Value) -> String {
 }
 
 /// Returns the summary printed above the version table: usage, current version and health.
-fn summary(answer: &Value) -> Vec<String> {
-    let tables: Vec<String> = output::list(answer, "tables").iter().map(cell).collect();
-    let used = match tables.is_empty() {
+fn summary_lines(response: &Value) -> Vec<String> {
+    let tables: Vec<String> = output::array_field(response, "tables").iter().map(cell).collect();
+    let usage = match tables.is_empty() {
         true => "no table uses it".to_owned(),
         false => format!("folds {}", tables.join(", ")),
     };
-    let health = &answer["health"];
+    let health = &response["health"];
     let count = |name: &str| health[name].as_u64().unwrap_or_default();
     let mut lines = vec![
-        format!("{} ({}), {used}", cell(&answer["name"]), kind(answer)),
-        format!("current {}, {}", short_digest(&answer["digest"]), laws(&answer["laws"])),
+        format!("{} ({}), {usage}", cell(&response["name"]), format_kind(response)),
+        format!(
+            "current {}, {}",
+            short_digest(&response["digest"]),
+            format_law_check(&response["laws"])
+        ),
         format!(
             "here    {} runs, {} failed, {} refused values, {} spared, {} items fail",
             cell(&health["folds"]),
@@ -88,12 +94,12 @@ fn summary(answer: &Value) -> Vec<String> {
     if failure.is_object() {
         lines.push(format!(
             "failed  {} UTC: {} ({})",
-            when(&failure["at"]),
+            format_time(&failure["at"]),
             cell(&failure["error"]),
             cell(&failure["item"])
         ));
     }
-    let back = match answer["previous"].is_string() {
+    let remedy = match response["previous"].is_string() {
         true => "`kinfold reconciler rollback` goes back",
         false => "push a version that works",
     };
@@ -101,28 +107,28 @@ fn summary(answer: &Value) -> Vec<String> {
     if regression.is_object() {
         lines.push(format!(
             "REFUSES {} items that another version takes, last {} ({}); `kinfold reconciler failures \
-             {}` lists them, {back}",
+             {}` lists them, {remedy}",
             count("regressed_items"),
             cell(&regression["item"]),
             cell(&regression["error"]),
-            cell(&answer["name"]),
+            cell(&response["name"]),
         ));
     }
     if health["quarantined_since"].is_string() {
         lines.push(format!(
-            "QUARANTINED on this node since {} UTC: siblings are served unfolded; {back}",
-            when(&health["quarantined_since"])
+            "QUARANTINED on this node since {} UTC: siblings are served unfolded; {remedy}",
+            format_time(&health["quarantined_since"])
         ));
     }
     lines
 }
 
-fn version(module: &Value) -> Vec<String> {
+fn version_row(module: &Value) -> Vec<String> {
     let mark = if module["current"] == true { "*" } else { "" };
-    let pins: Vec<String> = output::list(module, "pinned_by").iter().map(cell).collect();
+    let pins: Vec<String> = output::array_field(module, "pinned_by").iter().map(cell).collect();
     let uploaded = match (&module["uploaded_at"], &module["built_in"]) {
         (Value::Null, Value::Bool(true)) => "built in".to_owned(),
-        (time, _) => when(time),
+        (time, _) => format_time(time),
     };
     vec![
         mark.to_owned(),
@@ -130,7 +136,7 @@ fn version(module: &Value) -> Vec<String> {
         uploaded,
         cell(&module["uploaded_on"]),
         cell(&module["size_bytes"]),
-        laws(&module["laws"]),
+        format_law_check(&module["laws"]),
         pins.join(" "),
     ]
 }
@@ -141,8 +147,8 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn what_matters_is_said_first() {
-        let answer = json!({
+    fn summary_reports_usage_failures_and_quarantine() {
+        let response = json!({
             "name": "mine", "kind": "reconciler", "digest": "sha256:7692c3ad3540bb",
             "laws": {"verdict": "unchecked"}, "tables": ["carts"], "previous": "sha256:00",
             "health": {
@@ -155,7 +161,7 @@ mod tests {
             },
         });
         assert_eq!(
-            summary(&answer),
+            summary_lines(&response),
             [
                 "mine (reconciler), folds carts",
                 "current 7692c3ad3540, unchecked",

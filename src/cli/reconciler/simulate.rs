@@ -13,21 +13,23 @@ use std::sync::Arc;
 use clap::Args;
 use serde_json::json;
 
-use super::super::Common;
+use super::super::GlobalArgs;
 use super::super::error::CliError;
 use super::super::item;
 use super::super::output::Output;
-use crate::clock::Dice;
+use crate::clock::SeededRng;
 use crate::reconcile::laws::{Samples, SamplesError};
 use crate::reconcile::wasm::{Sandbox, SandboxError, SandboxLimits};
 use crate::simulation::faults::{FaultKind, FaultSet};
-use crate::simulation::trial::ledger::Figures;
-use crate::simulation::trial::module::{Untried, subject};
-use crate::simulation::trial::tell::{Story, story};
-use crate::simulation::trial::{ClusterPlan, FAULTS, Played, Subject, play, shrink};
+use crate::simulation::module_simulation::ledger::MergeStats;
+use crate::simulation::module_simulation::module::{ModuleSetupError, load_module_under_test};
+use crate::simulation::module_simulation::report::{FailureReport, build_report};
+use crate::simulation::module_simulation::{
+    ALLOWED_FAULTS, ClusterPlan, ModuleUnderTest, RoundResult, run_round, shrink,
+};
 
 /// Exclusive upper bound for random seeds, which keeps them easy to type.
-const RANDOM_SEEDS: u64 = 1 << 32;
+const MAX_RANDOM_SEED: u64 = 1 << 32;
 const MS_PER_MINUTE: f64 = 60_000.0;
 /// Maximum value of `--minutes`: one week of simulated time.
 const MAX_MINUTES: f64 = 10_080.0;
@@ -73,12 +75,12 @@ pub struct SimulateArgs {
 fn faults(text: &str) -> Result<FaultSet, String> {
     let set: FaultSet =
         text.parse().map_err(|error: crate::simulation::faults::UnknownFault| error.to_string())?;
-    let possible = FaultSet::of(&FAULTS);
-    match set.kinds().find(|kind| !possible.has(*kind)) {
+    let supported = FaultSet::of(&ALLOWED_FAULTS);
+    match set.kinds().find(|kind| !supported.contains(*kind)) {
         None => Ok(set),
         Some(kind) => Err(format!(
             "{} takes away what was written, or who holds it, which says nothing of a \
-             module; there are: {possible}",
+             module; there are: {supported}",
             kind.name()
         )),
     }
@@ -86,9 +88,9 @@ fn faults(text: &str) -> Result<FaultSet, String> {
 
 /// An error from simulating a module.
 #[derive(Debug, thiserror::Error)]
-pub enum TrialError {
+pub enum ModuleSimulationError {
     #[error("{}: {source}", file.display())]
-    Untried { file: PathBuf, source: Untried },
+    SetupFailed { file: PathBuf, source: ModuleSetupError },
     #[error(transparent)]
     Samples(#[from] SamplesError),
     #[error(transparent)]
@@ -97,111 +99,111 @@ pub enum TrialError {
     #[error("{module} does not converge; play it again: {command}")]
     Diverges { module: String, command: String },
     #[error("{module} decided none of the conflicts: {advice}")]
-    Undecided { module: String, advice: &'static str },
+    Inconclusive { module: String, advice: &'static str },
 }
 
 /// Statistics summed over all simulated clusters.
 #[derive(Default)]
-struct Total {
+struct SimulationTotals {
     clusters: u64,
-    figures: Figures,
+    stats: MergeStats,
     simulated_ms: u64,
-    asked: u64,
+    attempted: u64,
     acknowledged: u64,
     unavailable: u64,
     faults: BTreeMap<FaultKind, u64>,
 }
 
-impl Total {
+impl SimulationTotals {
     /// Adds one simulated cluster's results to the totals.
-    fn add(&mut self, played: &Played) {
+    fn add(&mut self, result: &RoundResult) {
         self.clusters += 1;
-        self.figures.join(&played.figures);
-        self.simulated_ms += played.simulated_ms;
-        self.asked += played.asked;
-        self.acknowledged += played.acknowledged;
-        self.unavailable += played.unavailable;
-        for (kind, count) in &played.faults {
+        self.stats.accumulate(&result.stats);
+        self.simulated_ms += result.simulated_ms;
+        self.attempted += result.writes_sent;
+        self.acknowledged += result.writes_acknowledged;
+        self.unavailable += result.writes_rejected;
+        for (kind, count) in &result.faults {
             *self.faults.entry(*kind).or_default() += count;
         }
     }
 }
 
 /// Runs the simulation, blocking the current thread.
-pub fn run(common: &Common, args: &SimulateArgs) -> Result<(), CliError> {
+pub fn run(common: &GlobalArgs, args: &SimulateArgs) -> Result<(), CliError> {
     let output = common.output();
     if !(0.0..=MAX_MINUTES).contains(&args.minutes) {
         return Err(CliError::Usage(format!("--minutes is a time, at most {MAX_MINUTES}")));
     }
     let bytes = item::read_input(Some(&args.file))?;
-    let given = match &args.samples {
+    let samples = match &args.samples {
         None => None,
-        Some(folder) => match Samples::from_dir(folder).map_err(TrialError::from)? {
+        Some(dir) => match Samples::from_dir(dir).map_err(ModuleSimulationError::from)? {
             Samples::Given(samples) => Some(samples),
             Samples::Module => None,
         },
     };
-    let seed = args.seed.unwrap_or_else(|| Dice::from_system().next_u64() % RANDOM_SEEDS);
-    let sandbox = Sandbox::new(SandboxLimits::default(), None).map_err(TrialError::from)?;
+    let seed = args.seed.unwrap_or_else(|| SeededRng::from_system().next_u64() % MAX_RANDOM_SEED);
+    let sandbox =
+        Sandbox::new(SandboxLimits::default(), None).map_err(ModuleSimulationError::from)?;
     let sandbox = Arc::new(sandbox);
     // Generate samples from a fixed seed, so that any cluster's run can be reproduced from that
     // cluster's seed alone.
-    let subject = subject(&sandbox, &bytes, given, 0)
-        .map_err(|source| TrialError::Untried { file: args.file.clone(), source })?;
-    let lasts_ms = (args.minutes * MS_PER_MINUTE).round() as u64;
-    let plans = ClusterPlan::rounds(seed, args.nodes as usize, lasts_ms);
-    let mut total = Total::default();
-    let is_watched = std::io::stderr().is_terminal() && !output.json;
+    let subject = load_module_under_test(&sandbox, &bytes, samples, 0)
+        .map_err(|source| ModuleSimulationError::SetupFailed { file: args.file.clone(), source })?;
+    let duration_ms = (args.minutes * MS_PER_MINUTE).round() as u64;
+    let plans = ClusterPlan::rounds(seed, args.nodes as usize, duration_ms);
+    let mut total = SimulationTotals::default();
+    let show_progress = std::io::stderr().is_terminal() && !output.json;
     for plan in &plans {
         let plan = ClusterPlan { faults: args.faults.unwrap_or(plan.faults), ..*plan };
-        let played = play(&subject, plan);
-        total.add(&played);
-        if is_watched {
-            progress(&total, plans.len());
+        let result = run_round(&subject, plan);
+        total.add(&result);
+        if show_progress {
+            print_progress(&total, plans.len());
         }
-        if played.trouble.is_some() {
+        if result.failure.is_some() {
             // An explicit seed and fault list reproduce an already shrunk run, so do not shrink
             // again.
-            let is_named = args.seed.is_some() && args.faults.is_some();
-            let (plan, played) = if is_named {
-                (plan, played)
+            let is_replay = args.seed.is_some() && args.faults.is_some();
+            let (plan, result) = if is_replay {
+                (plan, result)
             } else {
-                if is_watched {
+                if show_progress {
                     eprint!("\rmaking it smaller\x1b[K\r");
                 }
-                shrink(&subject, plan, played)
+                shrink(&subject, plan, result)
             };
-            let story = story(&subject, &played, plan.nodes);
-            if is_watched {
+            let trace = build_report(&subject, &result, plan.nodes);
+            if show_progress {
                 eprint!("\x1b[K");
             }
-            let story = story.expect("a run that fails has a story");
-            return Err(diverges(&output, args, &subject, &plan, &total, &story)?);
+            let trace = trace.expect("a failed run has a trace");
+            return Err(report_divergence(&output, args, &subject, &plan, &total, &trace)?);
         }
     }
-    if is_watched {
+    if show_progress {
         eprint!("\x1b[K");
     }
-    converges(&output, args, &subject, seed, &total, sandbox.limits().fuel)
+    report_convergence(&output, args, &subject, seed, &total, sandbox.limits().fuel)
 }
 
 /// Updates the progress line on stderr.
-fn progress(total: &Total, of: usize) {
+fn print_progress(total: &SimulationTotals, cluster_count: usize) {
     eprint!(
-        "\r{} of {of} clusters, {} writes, {} conflicts folded\x1b[K\r",
-        total.clusters, total.acknowledged, total.figures.folds
+        "\r{} of {cluster_count} clusters, {} writes, {} conflicts folded\x1b[K\r",
+        total.clusters, total.acknowledged, total.stats.merges
     );
     // Ignore errors, because progress output is optional.
     drop(std::io::stderr().flush());
 }
 
 /// Returns the command line that reproduces this run.
-fn command(args: &SimulateArgs, plan: &ClusterPlan) -> String {
+fn repro_command(args: &SimulateArgs, plan: &ClusterPlan) -> String {
     let samples = args.samples.as_ref();
-    let samples =
-        samples.map_or_else(String::new, |folder| format!(" --samples {}", folder.display()));
+    let samples = samples.map_or_else(String::new, |dir| format!(" --samples {}", dir.display()));
     // Five decimal places of a minute preserve millisecond precision.
-    let minutes = format!("{:.5}", plan.lasts_ms as f64 / MS_PER_MINUTE);
+    let minutes = format!("{:.5}", plan.duration_ms as f64 / MS_PER_MINUTE);
     format!(
         "kinfold reconciler simulate {}{samples} --seed {} --nodes {} --minutes {} --faults {}",
         args.file.display(),
@@ -212,96 +214,96 @@ fn command(args: &SimulateArgs, plan: &ClusterPlan) -> String {
     )
 }
 
-fn kind(subject: &Subject) -> &'static str {
-    subject.kind.in_words()
+fn kind(subject: &ModuleUnderTest) -> &'static str {
+    subject.kind.display_name()
 }
 
-fn figures(total: &Total) -> serde_json::Value {
+fn totals_to_json(total: &SimulationTotals) -> serde_json::Value {
     let faults: BTreeMap<&str, u64> =
         total.faults.iter().map(|(kind, count)| (kind.name(), *count)).collect();
-    let folds = &total.figures;
+    let merge_stats = &total.stats;
     json!({
         "clusters": total.clusters,
         "simulated_minutes": total.simulated_ms as f64 / MS_PER_MINUTE,
         "writes": {
-            "asked": total.asked, "acknowledged": total.acknowledged,
+            "asked": total.attempted, "acknowledged": total.acknowledged,
             "unavailable": total.unavailable,
         },
         "folds": {
-            "conflicts": folds.folds, "most_siblings": folds.most_siblings,
-            "unresolved": folds.unresolved, "refused": folds.refused,
-            "compared": folds.compared, "max_fuel": folds.max_fuel,
+            "conflicts": merge_stats.merges, "most_siblings": merge_stats.max_siblings,
+            "unresolved": merge_stats.unresolved, "refused": merge_stats.rejected,
+            "compared": merge_stats.pairs_compared, "max_fuel": merge_stats.max_fuel,
         },
         "faults": faults,
     })
 }
 
-fn diverges(
+fn report_divergence(
     output: &Output,
     args: &SimulateArgs,
-    subject: &Subject,
+    subject: &ModuleUnderTest,
     plan: &ClusterPlan,
-    total: &Total,
-    story: &Story,
+    total: &SimulationTotals,
+    trace: &FailureReport,
 ) -> Result<CliError, CliError> {
     let module = args.file.display().to_string();
-    let command = command(args, plan);
+    let command = repro_command(args, plan);
     if output.json {
         output.json(&json!({
             "verdict": "diverges", "kind": kind(subject), "digest": subject.digest.to_string(),
-            "seed": plan.seed, "divergence": story.to_json(), "command": command,
-            "figures": figures(total),
+            "seed": plan.seed, "divergence": trace.to_json(), "command": command,
+            "figures": totals_to_json(total),
         }))?;
     } else {
-        output.line(&format!("{module} does not converge: {}\n", story.headline))?;
-        for line in story.lines() {
+        output.line(&format!("{module} does not converge: {}\n", trace.headline))?;
+        for line in trace.lines() {
             output.line(&line)?;
         }
         output.line("")?;
-        let needs = match plan.faults == FaultSet::NONE {
+        let required_faults = match plan.faults == FaultSet::NONE {
             true => {
                 "no fault was needed: clients that write at the same time are enough".to_owned()
             }
             false => format!("it took these faults: {}", plan.faults),
         };
-        let left_out = story.of_writes.saturating_sub(story.steps.len());
-        let left_out = match left_out {
+        let omitted = trace.original_write_count.saturating_sub(trace.steps.len());
+        let omitted = match omitted {
             0 => String::new(),
             count => format!("; {count} more writes were in it that make no difference"),
         };
-        output.line(&format!("  {needs}{left_out}"))?;
-        if let Some(law) = story.law {
+        output.line(&format!("  {required_faults}{omitted}"))?;
+        if let Some(law) = trace.law {
             output.line(&format!(
                 "  the module is not {law}: kinfold reconciler check {module} looks for the law alone"
             ))?;
         }
         output.line(&format!("  again: {command}"))?;
         if args.trace {
-            let told = ClusterPlan { story: true, ..*plan };
+            let traced_plan = ClusterPlan { trace: true, ..*plan };
             output.line("")?;
-            for line in play(subject, told).story {
+            for line in run_round(subject, traced_plan).trace {
                 output.line(&format!("  {line}"))?;
             }
         }
     }
-    Ok(TrialError::Diverges { module, command }.into())
+    Ok(ModuleSimulationError::Diverges { module, command }.into())
 }
 
 /// Formats the numbers of merged, unresolved and rejected conflicts.
-fn conflicts(folds: &Figures) -> String {
+fn format_conflicts(merge_stats: &MergeStats) -> String {
     let mut conflicts =
-        format!("{} folded, of up to {} versions", folds.folds, folds.most_siblings);
-    if folds.unresolved > 0 {
-        conflicts.push_str(&format!("; {} left to clients", folds.unresolved));
+        format!("{} folded, of up to {} versions", merge_stats.merges, merge_stats.max_siblings);
+    if merge_stats.unresolved > 0 {
+        conflicts.push_str(&format!("; {} left to clients", merge_stats.unresolved));
     }
-    if folds.refused > 0 {
-        conflicts.push_str(&format!("; {} refused by the module", folds.refused));
+    if merge_stats.rejected > 0 {
+        conflicts.push_str(&format!("; {} refused by the module", merge_stats.rejected));
     }
     conflicts
 }
 
 /// Formats the number of injected faults of each kind.
-fn struck(faults: &BTreeMap<FaultKind, u64>) -> String {
+fn format_fault_counts(faults: &BTreeMap<FaultKind, u64>) -> String {
     let faults: Vec<String> =
         faults.iter().map(|(kind, count)| format!("{} {count}", kind.name())).collect();
     match faults.is_empty() {
@@ -310,30 +312,30 @@ fn struck(faults: &BTreeMap<FaultKind, u64>) -> String {
     }
 }
 
-fn converges(
+fn report_convergence(
     output: &Output,
     args: &SimulateArgs,
-    subject: &Subject,
+    subject: &ModuleUnderTest,
     seed: u64,
-    total: &Total,
+    total: &SimulationTotals,
     fuel: u64,
 ) -> Result<(), CliError> {
     let module = args.file.display().to_string();
-    let folds = &total.figures;
-    let undecided = folds.folds == 0 || folds.compared == 0;
-    let verdict = if undecided { "undecided" } else { "converges" };
+    let merge_stats = &total.stats;
+    let is_inconclusive = merge_stats.merges == 0 || merge_stats.pairs_compared == 0;
+    let verdict = if is_inconclusive { "undecided" } else { "converges" };
     if output.json {
         output.json(&json!({
             "verdict": verdict, "kind": kind(subject), "digest": subject.digest.to_string(),
-            "seed": seed, "figures": figures(total),
+            "seed": seed, "figures": totals_to_json(total),
         }))?;
     }
-    if undecided {
-        let advice = match subject.lenient {
+    if is_inconclusive {
+        let advice = match subject.may_reject_samples {
             true => "give it values that it accepts with --samples DIR",
             false => "play longer with --minutes, or give it other values with --samples DIR",
         };
-        return Err(TrialError::Undecided { module, advice }.into());
+        return Err(ModuleSimulationError::Inconclusive { module, advice }.into());
     }
     if output.json {
         return Ok(());
@@ -350,15 +352,18 @@ fn converges(
         format!(
             "{} acknowledged, {} not (a node or a quorum was away)",
             total.acknowledged,
-            total.asked.saturating_sub(total.acknowledged)
+            total.attempted.saturating_sub(total.acknowledged)
         ),
     )?;
-    line("conflicts", conflicts(folds))?;
+    line("conflicts", format_conflicts(merge_stats))?;
     line(
         "paths",
-        format!("{} values made of the same writes in different ways, all alike", folds.compared),
+        format!(
+            "{} values made of the same writes in different ways, all alike",
+            merge_stats.pairs_compared
+        ),
     )?;
     line("replicas", "equal byte for byte once healed; every node reads the same".to_owned())?;
-    line("faults", struck(&total.faults))?;
-    line("fuel", format!("at most {} of {fuel} for one call", folds.max_fuel))
+    line("faults", format_fault_counts(&total.faults))?;
+    line("fuel", format!("at most {} of {fuel} for one call", merge_stats.max_fuel))
 }

@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 /// The compilation target for modules. It has no system interface, so modules need no imports.
-pub const TARGET: &str = "wasm32-unknown-unknown";
+pub const WASM_TARGET: &str = "wasm32-unknown-unknown";
 /// Environment variable that points to a standalone WASM toolchain.
-const PREFIX_VARIABLE: &str = "KINFOLD_WASM_TOOLCHAIN";
+const TOOLCHAIN_DIR_ENV_VAR: &str = "KINFOLD_WASM_TOOLCHAIN";
 
 /// The cargo binary, environment and arguments for building a module.
 #[derive(Debug)]
@@ -29,30 +29,30 @@ pub struct Toolchain {
 #[derive(Debug, thiserror::Error)]
 pub enum ToolchainError {
     #[error(
-        "there is no {program} here: install Rust from https://rustup.rs, then `rustup target add {TARGET}`"
+        "there is no {program} here: install Rust from https://rustup.rs, then `rustup target add {WASM_TARGET}`"
     )]
     NoRust { program: &'static str },
     #[error(
-        "this Rust has no target {TARGET}; install it with `rustup target add {TARGET}`, or, where rustup cannot fetch, on Debian with scripts/install-wasm-toolchain.sh of kinfold's sources (looked for in {})",
-        looked.display()
+        "this Rust has no target {WASM_TARGET}; install it with `rustup target add {WASM_TARGET}`, or, where rustup cannot fetch, on Debian with scripts/install-wasm-toolchain.sh of kinfold's sources (looked for in {})",
+        searched_dir.display()
     )]
-    NoTarget { looked: PathBuf },
-    #[error("{PREFIX_VARIABLE} names {}, which holds no tool chain; unset it, or fill it with scripts/install-wasm-toolchain.sh {}", path.display(), path.display())]
+    NoTarget { searched_dir: PathBuf },
+    #[error("{TOOLCHAIN_DIR_ENV_VAR} names {}, which holds no tool chain; unset it, or fill it with scripts/install-wasm-toolchain.sh {}", path.display(), path.display())]
     NotAToolchain { path: PathBuf },
 }
 
 /// Finds the toolchain for the crate in `dir`, honouring its rust-toolchain.toml.
 pub fn find(dir: &Path) -> Result<Toolchain, ToolchainError> {
-    let sysroot = ask(dir, "rustc", &["--print", "sysroot"])
+    let sysroot = command_output(dir, "rustc", &["--print", "sysroot"])
         .ok_or(ToolchainError::NoRust { program: "rustc" })?;
     let sysroot = PathBuf::from(sysroot);
     let cargo_home = match env::var_os("CARGO_HOME") {
         Some(home) => PathBuf::from(home),
         None => home().join(".cargo"),
     };
-    let named = env::var_os(PREFIX_VARIABLE).map(PathBuf::from);
-    if sysroot.join("lib/rustlib").join(TARGET).join("lib").is_dir() {
-        if ask(dir, "cargo", &["--version"]).is_none() {
+    let configured_dir = env::var_os(TOOLCHAIN_DIR_ENV_VAR).map(PathBuf::from);
+    if sysroot.join("lib/rustlib").join(WASM_TARGET).join("lib").is_dir() {
+        if command_output(dir, "cargo", &["--version"]).is_none() {
             return Err(ToolchainError::NoRust { program: "cargo" });
         }
         return Ok(Toolchain {
@@ -63,31 +63,35 @@ pub fn find(dir: &Path) -> Result<Toolchain, ToolchainError> {
             arguments: Vec::new(),
         });
     }
-    let prefix = named.clone().unwrap_or_else(|| {
+    let prefix = configured_dir.clone().unwrap_or_else(|| {
         let cache = env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
         let cache = cache.unwrap_or_else(|| home().join(".cache"));
         cache.join("kinfold/wasm-toolchain")
     });
     if !prefix.join("complete").is_file() {
-        return Err(match named {
+        return Err(match configured_dir {
             Some(path) => ToolchainError::NotAToolchain { path },
-            None => ToolchainError::NoTarget { looked: prefix },
+            None => ToolchainError::NoTarget { searched_dir: prefix },
         });
     }
-    unpacked(dir, prefix, cargo_home)
+    standalone_toolchain(dir, prefix, cargo_home)
 }
 
 /// Configures the standalone rustc with the regular cargo. The standard library is built from
 /// source, because Debian does not ship it for this target.
-fn unpacked(dir: &Path, prefix: PathBuf, cargo_home: PathBuf) -> Result<Toolchain, ToolchainError> {
+fn standalone_toolchain(
+    dir: &Path,
+    prefix: PathBuf,
+    cargo_home: PathBuf,
+) -> Result<Toolchain, ToolchainError> {
     // Bypass rustup's proxy, which would put its own compiler's libraries first on the library
     // path.
-    let cargo = ask(dir, "rustup", &["which", "cargo"])
+    let cargo = command_output(dir, "rustup", &["which", "cargo"])
         .map(PathBuf::from)
-        .or_else(|| ask(dir, "cargo", &["--version"]).map(|_| PathBuf::from("cargo")))
+        .or_else(|| command_output(dir, "cargo", &["--version"]).map(|_| PathBuf::from("cargo")))
         .ok_or(ToolchainError::NoRust { program: "cargo" })?;
-    let linker =
-        linker(&prefix).ok_or_else(|| ToolchainError::NotAToolchain { path: prefix.clone() })?;
+    let linker = find_linker(&prefix)
+        .ok_or_else(|| ToolchainError::NotAToolchain { path: prefix.clone() })?;
     let environment = [
         ("RUSTC_BOOTSTRAP", PathBuf::from("1")),
         ("RUSTC", prefix.join("usr/bin/rustc")),
@@ -103,9 +107,9 @@ fn unpacked(dir: &Path, prefix: PathBuf, cargo_home: PathBuf) -> Result<Toolchai
     })
 }
 
-fn linker(prefix: &Path) -> Option<PathBuf> {
-    let programs = fs::read_dir(prefix.join("usr/bin")).ok()?;
-    programs
+fn find_linker(prefix: &Path) -> Option<PathBuf> {
+    let binaries = fs::read_dir(prefix.join("usr/bin")).ok()?;
+    binaries
         .filter_map(Result::ok)
         .map(|entry| entry.path())
         .filter(|path| {
@@ -121,7 +125,7 @@ fn home() -> PathBuf {
 
 /// Runs a command and returns its trimmed stdout. Returns `None` if it is missing, fails or prints
 /// nothing.
-fn ask(dir: &Path, program: &str, arguments: &[&str]) -> Option<String> {
+fn command_output(dir: &Path, program: &str, arguments: &[&str]) -> Option<String> {
     let output = Command::new(program)
         .args(arguments)
         .current_dir(dir)
@@ -129,6 +133,6 @@ fn ask(dir: &Path, program: &str, arguments: &[&str]) -> Option<String> {
         .stderr(Stdio::null())
         .output()
         .ok()?;
-    let said = String::from_utf8(output.stdout).ok()?;
-    (output.status.success() && !said.trim().is_empty()).then(|| said.trim().to_owned())
+    let stdout = String::from_utf8(output.stdout).ok()?;
+    (output.status.success() && !stdout.trim().is_empty()).then(|| stdout.trim().to_owned())
 }

@@ -28,7 +28,7 @@ macro_rules! files {
 }
 
 /// The WIT interface definition that modules implement.
-pub const CONTRACT: VendoredFile =
+pub const WIT_INTERFACE: VendoredFile =
     ("wit/reconciler.wit", include_str!("../../../wit/reconciler.wit"));
 
 /// The source files and manifests of the SDK and law check crates.
@@ -81,8 +81,8 @@ mod tests {
 
     use super::*;
 
-    fn found(folder: &Path, name: &str, into: &mut Vec<String>) {
-        for entry in fs::read_dir(folder).unwrap() {
+    fn collect_files(dir: &Path, name: &str, paths: &mut Vec<String>) {
+        for entry in fs::read_dir(dir).unwrap() {
             let entry = entry.unwrap();
             let name = format!("{name}/{}", entry.file_name().to_str().unwrap());
             if entry.file_name() == "tests" {
@@ -90,30 +90,30 @@ mod tests {
                 continue;
             }
             if entry.path().is_dir() {
-                found(&entry.path(), &name, into);
+                collect_files(&entry.path(), &name, paths);
             } else {
-                into.push(name);
+                paths.push(name);
             }
         }
     }
 
     #[test]
-    fn nothing_of_the_sdk_is_missing() {
+    fn all_sdk_files_are_vendored() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("reconcilers");
-        let mut there = Vec::new();
+        let mut on_disk = Vec::new();
         for name in ["sdk", "laws"] {
-            found(&root.join(name), name, &mut there);
+            collect_files(&root.join(name), name, &mut on_disk);
         }
-        there.sort();
+        on_disk.sort();
         let mut listed: Vec<&str> = CRATES.iter().map(|(path, _)| *path).collect();
         listed.sort_unstable();
-        assert_eq!(listed, there, "list in `CRATES` what is there");
+        assert_eq!(listed, on_disk, "`CRATES` must list every SDK file");
     }
 
     /// Vendored crates are built outside this repository, where there is no workspace to inherit
     /// from.
     #[test]
-    fn the_manifests_are_complete_in_themselves() {
+    fn vendored_manifests_do_not_inherit_from_workspace() {
         for (path, text) in CRATES.iter().filter(|(path, _)| path.ends_with("Cargo.toml")) {
             assert!(
                 !text.contains("workspace =") && !text.contains(".workspace"),

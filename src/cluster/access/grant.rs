@@ -62,7 +62,7 @@ impl Action {
     }
 
     /// Returns whether a grant can restrict this action to a partition key prefix.
-    fn takes_prefix(self) -> bool {
+    fn supports_key_prefix(self) -> bool {
         matches!(self, Action::Read | Action::Write | Action::Grant)
     }
 }
@@ -77,7 +77,7 @@ impl fmt::Display for Action {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Scope<'a> {
     /// The entire cluster, including all tables.
-    Everything,
+    Cluster,
     /// An entire table.
     Table(&'a str),
     /// The items of a table with this partition key.
@@ -93,7 +93,7 @@ pub struct Grant {
     /// A table name, or a table name prefix if `is_wildcard` is set.
     tables: Arc<str>,
     /// Whether `tables` is a name prefix (written with a trailing `*`).
-    is_open: bool,
+    is_wildcard: bool,
     /// Partition key prefix. An empty prefix matches all items.
     prefix: Arc<[u8]>,
 }
@@ -104,87 +104,87 @@ pub enum GrantError {
     #[error(
         "{0:?} is no grant: write ACTIONS:TABLES, like read,write:carts, or ACTIONS:TABLES/PREFIX"
     )]
-    Shape(String),
+    InvalidSyntax(String),
     #[error("{0:?} is no action; there are read, write, define, operate, observe and grant")]
-    Action(String),
+    UnknownAction(String),
     #[error(
         "{0:?} names no tables: write a table's name, how some begin, like carts*, or * for all; a \
          name has {NAME_RULE}"
     )]
-    Tables(String),
+    InvalidTablePattern(String),
     #[error(
         "{0:?} is no prefix: it is how partition keys begin, percent-encoded as in paths, at most \
          {MAX_PARTITION_KEY_BYTES} bytes, and needs no * at its end"
     )]
-    Prefix(String),
+    InvalidPrefix(String),
     #[error("{0} is about whole tables: give it in a grant without a prefix")]
-    WholeTables(Action),
+    RequiresTableScope(Action),
     #[error("operate is about the whole cluster: write operate:*")]
-    WholeCluster,
+    RequiresClusterScope,
 }
 
 /// The characters that are percent-encoded when a prefix is formatted, as in the URL paths that
 /// clients send.
-const PLAIN: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'~');
+const PREFIX_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'~');
 
 /// Decodes percent-encoded text. Returns `None` if a `%` is not followed by two hex digits.
-fn decode(text: &str) -> Option<Vec<u8>> {
-    let mut after = text.split('%').skip(1);
-    let is_whole = |rest: &str| {
+fn decode_percent(text: &str) -> Option<Vec<u8>> {
+    let mut escapes = text.split('%').skip(1);
+    let is_valid_escape = |rest: &str| {
         let digits = rest.as_bytes().get(..2);
         digits.is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit))
     };
-    after.all(is_whole).then(|| percent_decode_str(text).collect())
+    escapes.all(is_valid_escape).then(|| percent_decode_str(text).collect())
 }
 
 impl FromStr for Grant {
     type Err = GrantError;
 
     fn from_str(text: &str) -> Result<Self, GrantError> {
-        let shape = || GrantError::Shape(text.to_owned());
-        let (said, place) = text.split_once(':').ok_or_else(shape)?;
+        let syntax_error = || GrantError::InvalidSyntax(text.to_owned());
+        let (action_list, resource) = text.split_once(':').ok_or_else(syntax_error)?;
         let mut actions = 0;
-        for name in said.split(',').map(str::trim) {
-            let named = |action: &Action| action.as_str().eq_ignore_ascii_case(name);
-            let action = Action::ALL.into_iter().find(named);
-            let action = action.ok_or_else(|| GrantError::Action(name.to_owned()))?;
+        for name in action_list.split(',').map(str::trim) {
+            let has_name = |action: &Action| action.as_str().eq_ignore_ascii_case(name);
+            let action = Action::ALL.into_iter().find(has_name);
+            let action = action.ok_or_else(|| GrantError::UnknownAction(name.to_owned()))?;
             actions |= action.bit();
         }
-        let (tables, prefix) = match place.split_once('/') {
+        let (tables, prefix) = match resource.split_once('/') {
             Some((tables, prefix)) => (tables.trim(), prefix.trim()),
-            None => (place.trim(), ""),
+            None => (resource.trim(), ""),
         };
-        let (name, is_open) = match tables.strip_suffix('*') {
-            Some(beginning) => (beginning, true),
+        let (name, is_wildcard) = match tables.strip_suffix('*') {
+            Some(name_prefix) => (name_prefix, true),
             None => (tables, false),
         };
         // A name prefix uses the same characters as a name, but may be empty or consist only of
         // dots.
-        let fits = match is_open {
-            true => name.is_empty() || table_spec::is_name(&format!("{name}x")),
-            false => table_spec::is_name(name),
+        let is_valid = match is_wildcard {
+            true => name.is_empty() || table_spec::is_valid_name(&format!("{name}x")),
+            false => table_spec::is_valid_name(name),
         };
-        if !fits {
-            return Err(GrantError::Tables(tables.to_owned()));
+        if !is_valid {
+            return Err(GrantError::InvalidTablePattern(tables.to_owned()));
         }
-        let bytes = decode(prefix).filter(|bytes| {
+        let bytes = decode_percent(prefix).filter(|bytes| {
             // Reject a trailing `*`: `t1` is already a prefix match.
             bytes.len() <= MAX_PARTITION_KEY_BYTES && !prefix.ends_with('*')
         });
         let grant = Grant {
             actions,
             tables: name.into(),
-            is_open,
-            prefix: bytes.ok_or_else(|| GrantError::Prefix(prefix.to_owned()))?.into(),
+            is_wildcard,
+            prefix: bytes.ok_or_else(|| GrantError::InvalidPrefix(prefix.to_owned()))?.into(),
         };
-        if let Some(action) = grant.actions().find(|action| !action.takes_prefix())
+        if let Some(action) = grant.actions().find(|action| !action.supports_key_prefix())
             && !grant.prefix.is_empty()
         {
-            return Err(GrantError::WholeTables(action));
+            return Err(GrantError::RequiresTableScope(action));
         }
-        let is_everything = grant.is_open && grant.tables.is_empty();
-        if grant.has(Action::Operate) && !is_everything {
-            return Err(GrantError::WholeCluster);
+        let covers_all_tables = grant.is_wildcard && grant.tables.is_empty();
+        if grant.has_action(Action::Operate) && !covers_all_tables {
+            return Err(GrantError::RequiresClusterScope);
         }
         Ok(grant)
     }
@@ -193,38 +193,38 @@ impl FromStr for Grant {
 impl fmt::Display for Grant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let names: Vec<&str> = self.actions().map(Action::as_str).collect();
-        let star = if self.is_open { "*" } else { "" };
+        let star = if self.is_wildcard { "*" } else { "" };
         write!(f, "{}:{}{star}", names.join(","), self.tables)?;
         if self.prefix.is_empty() {
             return Ok(());
         }
-        write!(f, "/{}", percent_encode(&self.prefix, PLAIN))
+        write!(f, "/{}", percent_encode(&self.prefix, PREFIX_ENCODE_SET))
     }
 }
 
 impl Grant {
     /// Returns the grant that allows every action on every resource.
-    pub fn everything() -> Self {
+    pub fn full_access() -> Self {
         Grant {
-            actions: Action::ALL.iter().fold(0, |all, one| all | one.bit()),
+            actions: Action::ALL.iter().fold(0, |bits, action| bits | action.bit()),
             tables: "".into(),
-            is_open: true,
+            is_wildcard: true,
             prefix: [].into(),
         }
     }
 
     fn actions(&self) -> impl Iterator<Item = Action> {
-        Action::ALL.into_iter().filter(|action| self.has(*action))
+        Action::ALL.into_iter().filter(|action| self.has_action(*action))
     }
 
     /// Returns whether the grant includes `action`, regardless of scope.
-    pub fn has(&self, action: Action) -> bool {
+    pub fn has_action(&self, action: Action) -> bool {
         self.actions & action.bit() != 0
     }
 
     /// Returns whether the grant's table pattern matches `table`.
-    pub fn is_about(&self, table: &str) -> bool {
-        match self.is_open {
+    pub fn matches_table(&self, table: &str) -> bool {
+        match self.is_wildcard {
             true => table.starts_with(&*self.tables),
             false => *table == *self.tables,
         }
@@ -232,35 +232,37 @@ impl Grant {
 
     /// Returns whether the grant allows `action` on `scope`.
     pub fn allows(&self, action: Action, scope: Scope<'_>) -> bool {
-        self.has(action)
+        self.has_action(action)
             && match scope {
-                Scope::Everything => {
-                    self.is_open && self.tables.is_empty() && self.prefix.is_empty()
+                Scope::Cluster => {
+                    self.is_wildcard && self.tables.is_empty() && self.prefix.is_empty()
                 }
-                Scope::Table(table) => self.prefix.is_empty() && self.is_about(table),
-                Scope::Items(table, key) => self.is_about(table) && key.starts_with(&self.prefix),
+                Scope::Table(table) => self.prefix.is_empty() && self.matches_table(table),
+                Scope::Items(table, key) => {
+                    self.matches_table(table) && key.starts_with(&self.prefix)
+                }
             }
     }
 
     /// Returns whether this grant allows everything that `other` allows.
     pub fn covers(&self, other: &Grant) -> bool {
-        self.actions & other.actions == other.actions && self.reaches(other)
+        self.actions & other.actions == other.actions && self.contains_scope_of(other)
     }
 
     /// Returns whether this grant's tables and key prefix include those of `other`, ignoring
     /// actions.
-    fn reaches(&self, other: &Grant) -> bool {
-        let tables = match other.is_open {
-            true => self.is_open && other.tables.starts_with(&*self.tables),
-            false => self.is_about(&other.tables),
+    fn contains_scope_of(&self, other: &Grant) -> bool {
+        let tables = match other.is_wildcard {
+            true => self.is_wildcard && other.tables.starts_with(&*self.tables),
+            false => self.matches_table(&other.tables),
         };
         tables && other.prefix.starts_with(&self.prefix)
     }
 
     /// Returns whether this grant allows creating, updating or revoking an access key that has the
     /// grant `other`.
-    pub fn governs(&self, other: &Grant) -> bool {
-        self.has(Action::Grant) && self.reaches(other)
+    pub fn can_manage(&self, other: &Grant) -> bool {
+        self.has_action(Action::Grant) && self.contains_scope_of(other)
     }
 
     /// Returns whether the key prefix ends in a letter or digit, so that it also matches longer
@@ -278,11 +280,15 @@ pub fn allows(grants: &[Grant], action: Action, scope: Scope<'_>) -> bool {
 /// Checks that the holder of `creator_grants` may delegate the `requested` grants, and returns the
 /// first that it may not. Each requested grant must be covered by a single grant of the creator,
 /// and lie in the scope of one that has the `grant` action.
-pub fn may_give<'g>(maker: &[Grant], wanted: &'g [Grant]) -> Result<(), &'g Grant> {
-    let may = |grant: &Grant| {
-        maker.iter().any(|one| one.covers(grant)) && maker.iter().any(|one| one.governs(grant))
+pub fn check_delegation<'g>(
+    creator_grants: &[Grant],
+    requested: &'g [Grant],
+) -> Result<(), &'g Grant> {
+    let is_allowed = |grant: &Grant| {
+        creator_grants.iter().any(|held| held.covers(grant))
+            && creator_grants.iter().any(|held| held.can_manage(grant))
     };
-    match wanted.iter().find(|grant| !may(grant)) {
+    match requested.iter().find(|grant| !is_allowed(grant)) {
         Some(grant) => Err(grant),
         None => Ok(()),
     }
@@ -299,8 +305,8 @@ mod tests {
     }
 
     #[test]
-    fn a_grant_is_shown_in_one_way() {
-        for (written, shown) in [
+    fn grant_formats_canonically() {
+        for (input, canonical) in [
             ("read:carts", "read:carts"),
             (" Write , READ : carts* ", "read,write:carts*"),
             ("read,read:*", "read:*"),
@@ -310,38 +316,38 @@ mod tests {
             ("read:*/%C3%BC", "read:*/%C3%BC"),
             ("observe,operate:*", "operate,observe:*"),
         ] {
-            let parsed = grant(written);
-            assert_eq!(parsed.to_string(), shown);
-            assert_eq!(grant(shown), parsed);
+            let parsed = grant(input);
+            assert_eq!(parsed.to_string(), canonical);
+            assert_eq!(grant(canonical), parsed);
         }
         let all = "read,write,define,operate,observe,grant:*";
-        assert_eq!(Grant::everything(), grant(all));
+        assert_eq!(Grant::full_access(), grant(all));
     }
 
     #[test]
-    fn what_is_no_grant_is_named() {
+    fn invalid_grants_return_specific_errors() {
         use GrantError as E;
-        for (written, error) in [
-            ("carts", E::Shape("carts".into())),
-            ("", E::Shape(String::new())),
-            ("reed:carts", E::Action("reed".into())),
-            ("read,:carts", E::Action(String::new())),
-            ("*:*", E::Action("*".into())),
-            ("read:", E::Tables(String::new())),
-            ("read:ca*rts", E::Tables("ca*rts".into())),
-            ("read:my carts", E::Tables("my carts".into())),
-            ("read:..", E::Tables("..".into())),
-            ("read:carts/t1*", E::Prefix("t1*".into())),
-            ("read:carts/t%1", E::Prefix("t%1".into())),
-            ("read,define:carts/t1", E::WholeTables(Action::Define)),
-            ("operate:carts", E::WholeCluster),
+        for (input, error) in [
+            ("carts", E::InvalidSyntax("carts".into())),
+            ("", E::InvalidSyntax(String::new())),
+            ("reed:carts", E::UnknownAction("reed".into())),
+            ("read,:carts", E::UnknownAction(String::new())),
+            ("*:*", E::UnknownAction("*".into())),
+            ("read:", E::InvalidTablePattern(String::new())),
+            ("read:ca*rts", E::InvalidTablePattern("ca*rts".into())),
+            ("read:my carts", E::InvalidTablePattern("my carts".into())),
+            ("read:..", E::InvalidTablePattern("..".into())),
+            ("read:carts/t1*", E::InvalidPrefix("t1*".into())),
+            ("read:carts/t%1", E::InvalidPrefix("t%1".into())),
+            ("read,define:carts/t1", E::RequiresTableScope(Action::Define)),
+            ("operate:carts", E::RequiresClusterScope),
         ] {
-            assert_eq!(written.parse::<Grant>(), Err(error), "{written}");
+            assert_eq!(input.parse::<Grant>(), Err(error), "{input}");
         }
     }
 
     #[test]
-    fn a_prefix_is_bytes_and_no_word() {
+    fn key_prefix_matches_bytes_not_words() {
         let tenant = [grant("read:carts/t1")];
         let items = |key| Scope::Items("carts", key);
         assert!(allows(&tenant, Action::Read, items(b"t1")));
@@ -354,9 +360,9 @@ mod tests {
     }
 
     #[test]
-    fn whoever_gives_keys_gives_what_one_grant_of_theirs_allows() {
-        let maker = [grant("read,grant:carts*"), grant("write:carts")];
-        for (wanted, may) in [
+    fn delegated_grant_must_be_covered_by_single_grant() {
+        let creator_grants = [grant("read,grant:carts*"), grant("write:carts")];
+        for (requested, is_allowed) in [
             ("read:carts", true),
             ("read:carts*", true),
             ("read:carts/t1", true),
@@ -367,63 +373,71 @@ mod tests {
             ("read:*", false),
             ("read:cart*", false),
         ] {
-            let wanted = [grant(wanted)];
-            assert_eq!(may_give(&maker, &wanted).is_ok(), may, "{wanted:?}");
+            let requested = [grant(requested)];
+            assert_eq!(
+                check_delegation(&creator_grants, &requested).is_ok(),
+                is_allowed,
+                "{requested:?}"
+            );
         }
-        let no_giver = [grant("read:carts")];
-        assert!(may_give(&no_giver, &no_giver).is_err());
+        let without_grant_action = [grant("read:carts")];
+        assert!(check_delegation(&without_grant_action, &without_grant_action).is_err());
     }
 
     /// Generates strings over a two-letter alphabet, so that names and prefixes often match.
-    fn letters(range: std::ops::Range<usize>) -> impl Strategy<Value = String> {
+    fn short_string(range: std::ops::Range<usize>) -> impl Strategy<Value = String> {
         prop::collection::vec(prop::sample::select(vec!['a', 'b']), range)
-            .prop_map(|letters| letters.into_iter().collect())
+            .prop_map(|short_string| short_string.into_iter().collect())
     }
 
     fn any_grant() -> impl Strategy<Value = Grant> {
-        let parts = (1u8..64, letters(0..3), any::<bool>(), letters(0..3));
-        parts.prop_filter_map("no grant", |(actions, tables, is_open, prefix)| {
-            let grant =
-                Grant { actions, tables: tables.into(), is_open, prefix: prefix.as_bytes().into() };
+        let parts = (1u8..64, short_string(0..3), any::<bool>(), short_string(0..3));
+        parts.prop_filter_map("no grant", |(actions, tables, is_wildcard, prefix)| {
+            let grant = Grant {
+                actions,
+                tables: tables.into(),
+                is_wildcard,
+                prefix: prefix.as_bytes().into(),
+            };
             grant.to_string().parse().ok()
         })
     }
 
     proptest! {
         #[test]
-        fn what_is_shown_means_the_same(grant in any_grant()) {
+        fn grant_round_trips_through_text(grant in any_grant()) {
             prop_assert_eq!(grant.to_string().parse(), Ok(grant));
         }
 
         /// A created key never has more permissions than its creator, whichever grants are
         /// requested.
         #[test]
-        fn nothing_is_given_that_the_giver_lacks(
-            maker in prop::collection::vec(any_grant(), 1..4),
-            wanted in prop::collection::vec(any_grant(), 1..20),
-            table in letters(1..4),
-            key in letters(0..4),
+        fn delegation_never_escalates_privileges(
+            creator_grants in prop::collection::vec(any_grant(), 1..4),
+            requested in prop::collection::vec(any_grant(), 1..20),
+            table in short_string(1..4),
+            key in short_string(0..4),
         ) {
-            let is_given = |grant: &Grant| may_give(&maker, std::slice::from_ref(grant)).is_ok();
-            let wanted: Vec<Grant> = wanted.into_iter().filter(is_given).collect();
+            let is_delegable = |grant: &Grant| check_delegation(&creator_grants, std::slice::from_ref(grant)).is_ok();
+            let requested: Vec<Grant> = requested.into_iter().filter(is_delegable).collect();
             let scopes = [
-                Scope::Everything,
+                Scope::Cluster,
                 Scope::Table(&table),
                 Scope::Items(&table, key.as_bytes()),
             ];
             for scope in scopes {
                 for action in Action::ALL {
-                    prop_assert!(!allows(&wanted, action, scope) || allows(&maker, action, scope));
+                    prop_assert!(!allows(&requested, action, scope) || allows(&creator_grants, action, scope));
                 }
             }
         }
 
         /// A delegation chain never allows more than its first key does.
         #[test]
-        fn covering_goes_on(a in any_grant(), b in any_grant(), c in any_grant()) {
+        fn covers_is_reflexive_and_transitive(a in any_grant(), b in any_grant(), c in any_grant()) {
             prop_assert!(a.covers(&a));
             prop_assert!(!(a.covers(&b) && b.covers(&c)) || a.covers(&c));
-            prop_assert!(Grant::everything().covers(&a));
+            prop_assert!(Grant::full_access().covers(&a));
         }
     }
 }

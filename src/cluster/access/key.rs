@@ -17,8 +17,8 @@ use sha2::{Digest as _, Sha256};
 use subtle::ConstantTimeEq;
 
 use super::grant::{Action, Grant, Scope, allows};
-use super::limits::Limits;
-use super::signing::Sealed;
+use super::limits::RateLimits;
+use super::signing::EncryptedSecret;
 use crate::catalog::Settings;
 
 /// Maximum number of grants per access key. Nodes scan them on every request.
@@ -26,7 +26,7 @@ pub const MAX_GRANTS: usize = 64;
 /// Maximum length of an access key's name, in bytes.
 pub const MAX_KEY_NAME_BYTES: usize = 128;
 /// Prefix of every token, which lets people and secret scanners recognize one.
-const MARK: &str = "kf_";
+const TOKEN_PREFIX: &str = "kf_";
 
 /// Lowercase base32 (RFC 4648) without padding. Decoding is case-insensitive.
 pub(super) static BASE32: LazyLock<Encoding> = LazyLock::new(|| {
@@ -34,13 +34,13 @@ pub(super) static BASE32: LazyLock<Encoding> = LazyLock::new(|| {
     specification.symbols.push_str("abcdefghijklmnopqrstuvwxyz234567");
     specification.translate.from.push_str("ABCDEFGHIJKLMNOPQRSTUVWXYZ");
     specification.translate.to.push_str("abcdefghijklmnopqrstuvwxyz");
-    specification.encoding().expect("32 letters, each of them once")
+    specification.encoding().expect("the alphabet has 32 distinct symbols")
 });
 
-pub(super) fn decode<const N: usize>(text: &str) -> Option<[u8; N]> {
+pub(super) fn decode_base32<const N: usize>(text: &str) -> Option<[u8; N]> {
     let mut bytes = [0; N];
-    let fits = BASE32.decode_len(text.len()).ok() == Some(N);
-    let decoded = fits && BASE32.decode_mut(text.as_bytes(), &mut bytes).is_ok();
+    let has_expected_len = BASE32.decode_len(text.len()).ok() == Some(N);
+    let decoded = has_expected_len && BASE32.decode_mut(text.as_bytes(), &mut bytes).is_ok();
     decoded.then_some(bytes)
 }
 
@@ -69,7 +69,7 @@ impl FromStr for KeyId {
     type Err = KeyError;
 
     fn from_str(text: &str) -> Result<Self, KeyError> {
-        decode(text).map(KeyId).ok_or(KeyError)
+        decode_base32(text).map(KeyId).ok_or(KeyError)
     }
 }
 
@@ -101,7 +101,7 @@ impl Token {
     /// Formats the token including its secret. It is shown only once, to the client that created
     /// the key.
     pub fn reveal(&self) -> String {
-        format!("{MARK}{}_{}", self.id, BASE32.encode(&self.secret.0))
+        format!("{TOKEN_PREFIX}{}_{}", self.id, BASE32.encode(&self.secret.0))
     }
 }
 
@@ -109,166 +109,175 @@ impl FromStr for Token {
     type Err = KeyError;
 
     fn from_str(text: &str) -> Result<Self, KeyError> {
-        let rest = text.strip_prefix(MARK).ok_or(KeyError)?;
+        let rest = text.strip_prefix(TOKEN_PREFIX).ok_or(KeyError)?;
         let (id, secret) = rest.split_once('_').ok_or(KeyError)?;
-        Ok(Token { id: id.parse()?, secret: decode(secret).map(Secret).ok_or(KeyError)? })
+        Ok(Token { id: id.parse()?, secret: decode_base32(secret).map(Secret).ok_or(KeyError)? })
     }
 }
 
 /// The credential that was used to create an access key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Maker {
+pub enum KeyCreator {
     /// The key was created with the cluster secret.
-    Secret,
+    ClusterSecret,
     /// The key was created with this parent key.
     Key(KeyId),
 }
 
 /// The stored record of an access key.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Key {
+pub struct AccessKey {
     /// A human-readable name, not necessarily unique.
     pub name: Arc<str>,
     /// SHA-256 hash of the key's secret; see [`Secret::hash`].
-    pub hash: [u8; 32],
+    pub secret_hash: [u8; 32],
     /// The key's permissions.
-    pub allow: Vec<Grant>,
+    pub grants: Vec<Grant>,
     /// Wall-clock expiry time, or `None` if the key never expires.
-    pub expires_us: Option<u64>,
-    pub made_by: Maker,
-    pub made_us: u64,
+    pub expires_at_us: Option<u64>,
+    pub created_by: KeyCreator,
+    pub created_at_us: u64,
     /// Rate limits for requests that use this key.
-    pub limits: Limits,
+    pub limits: RateLimits,
     /// Whether the key was revoked. Revocation wins over concurrent changes to other settings.
     pub is_revoked: bool,
     /// For a revoked key, whether the keys that it created stay valid. This applies to keys created
     /// up to `created_at_us`, which then holds the revocation time.
-    pub keeps_made: bool,
+    pub keeps_children: bool,
     /// The encrypted secret for signing DynamoDB API requests, if the key has one.
-    pub signing: Option<Sealed>,
+    pub signing_secret: Option<EncryptedSecret>,
 }
 
 /// Names of an access key's settings in its catalog entry.
-const NAME: &str = "name";
-const HASH: &str = "hash";
-const ALLOW: &str = "allow";
-const EXPIRES: &str = "expires_us";
-const MADE_BY: &str = "made_by";
-const MADE: &str = "made_us";
-const LIMITS: &str = "limits";
-const REVOKED: &str = "revoked";
-const SIGNING: &str = "signing";
+const NAME_SETTING: &str = "name";
+const HASH_SETTING: &str = "hash";
+const GRANTS_SETTING: &str = "allow";
+const EXPIRES_AT_SETTING: &str = "expires_us";
+const CREATED_BY_SETTING: &str = "made_by";
+const CREATED_AT_SETTING: &str = "made_us";
+const LIMITS_SETTING: &str = "limits";
+const REVOKED_SETTING: &str = "revoked";
+const SIGNING_SETTING: &str = "signing";
 /// Value of the `revoked` setting if the keys created with the revoked key stay valid.
-const ALONE: &str = "alone";
+const REVOKED_WITHOUT_CASCADE: &str = "alone";
 
-impl Key {
+impl AccessKey {
     /// Returns whether `secret` is this key's secret, comparing in constant time.
-    pub fn has(&self, secret: &Secret) -> bool {
-        self.hash.ct_eq(&secret.hash()).into()
+    pub fn matches_secret(&self, secret: &Secret) -> bool {
+        self.secret_hash.ct_eq(&secret.hash()).into()
     }
 
     /// Returns whether the key has expired at `now_us`.
     pub fn has_expired(&self, now_us: u64) -> bool {
-        self.expires_us.is_some_and(|expires_us| expires_us <= now_us)
+        self.expires_at_us.is_some_and(|expires_at_us| expires_at_us <= now_us)
     }
 
     /// Returns whether the key allows `action` on `scope`.
     pub fn allows(&self, action: Action, scope: Scope<'_>) -> bool {
-        allows(&self.allow, action, scope)
+        allows(&self.grants, action, scope)
     }
 
     /// Returns the record that remains after revocation: enough to report the revocation to the
     /// key's holder and to name the key in logs.
-    pub(crate) fn revoked(&self, keeps_made: bool, now_us: u64) -> Key {
-        Key {
+    pub(crate) fn to_revoked(&self, keeps_children: bool, now_us: u64) -> AccessKey {
+        AccessKey {
             name: self.name.clone(),
-            hash: self.hash,
-            allow: Vec::new(),
-            expires_us: None,
-            made_by: Maker::Secret,
-            made_us: if keeps_made { now_us } else { 0 },
-            limits: Limits::default(),
+            secret_hash: self.secret_hash,
+            grants: Vec::new(),
+            expires_at_us: None,
+            created_by: KeyCreator::ClusterSecret,
+            created_at_us: if keeps_children { now_us } else { 0 },
+            limits: RateLimits::default(),
             is_revoked: true,
-            keeps_made,
-            signing: self.signing.as_ref().map(|_| Sealed::default()),
+            keeps_children,
+            signing_secret: self.signing_secret.as_ref().map(|_| EncryptedSecret::default()),
         }
     }
 
     /// Applies the settings in which `changed` differs from `base`, the version that the client had
     /// read.
-    pub(crate) fn with_changes(&self, seen: &Key, changed: &Key) -> Key {
-        fn newer<T: PartialEq + Clone>(present: &T, seen: &T, changed: &T) -> T {
-            let is_changed = seen != changed;
-            (if is_changed { changed } else { present }).clone()
+    pub(crate) fn with_changes(&self, base: &AccessKey, changed: &AccessKey) -> AccessKey {
+        fn three_way_merge<T: PartialEq + Clone>(current: &T, base: &T, changed: &T) -> T {
+            let is_changed = base != changed;
+            (if is_changed { changed } else { current }).clone()
         }
-        Key {
-            name: newer(&self.name, &seen.name, &changed.name),
-            allow: newer(&self.allow, &seen.allow, &changed.allow),
-            expires_us: newer(&self.expires_us, &seen.expires_us, &changed.expires_us),
-            limits: newer(&self.limits, &seen.limits, &changed.limits),
-            signing: newer(&self.signing, &seen.signing, &changed.signing),
+        AccessKey {
+            name: three_way_merge(&self.name, &base.name, &changed.name),
+            grants: three_way_merge(&self.grants, &base.grants, &changed.grants),
+            expires_at_us: three_way_merge(
+                &self.expires_at_us,
+                &base.expires_at_us,
+                &changed.expires_at_us,
+            ),
+            limits: three_way_merge(&self.limits, &base.limits, &changed.limits),
+            signing_secret: three_way_merge(
+                &self.signing_secret,
+                &base.signing_secret,
+                &changed.signing_secret,
+            ),
             ..self.clone()
         }
     }
 
     /// Encodes the key as named JSON settings, as the catalog stores it.
     pub(crate) fn to_settings(&self) -> Vec<(Arc<str>, Arc<str>)> {
-        let allow: Vec<String> = self.allow.iter().map(Grant::to_string).collect();
-        let made_by = match self.made_by {
-            Maker::Secret => Value::Null,
-            Maker::Key(id) => id.to_string().into(),
+        let allow: Vec<String> = self.grants.iter().map(Grant::to_string).collect();
+        let created_by = match self.created_by {
+            KeyCreator::ClusterSecret => Value::Null,
+            KeyCreator::Key(id) => id.to_string().into(),
         };
-        let revoked = match (self.is_revoked, self.keeps_made) {
+        let revoked = match (self.is_revoked, self.keeps_children) {
             (false, _) => Value::Null,
             (true, false) => true.into(),
-            (true, true) => ALONE.into(),
+            (true, true) => REVOKED_WITHOUT_CASCADE.into(),
         };
         let limits = serde_json::to_value(self.limits).unwrap_or_default();
         let settings: [(&str, Value); 8] = [
-            (NAME, (*self.name).into()),
-            (HASH, BASE32.encode(&self.hash).into()),
-            (ALLOW, allow.into()),
-            (EXPIRES, self.expires_us.into()),
-            (MADE_BY, made_by),
-            (MADE, self.made_us.into()),
-            (LIMITS, limits),
-            (REVOKED, revoked),
+            (NAME_SETTING, (*self.name).into()),
+            (HASH_SETTING, BASE32.encode(&self.secret_hash).into()),
+            (GRANTS_SETTING, allow.into()),
+            (EXPIRES_AT_SETTING, self.expires_at_us.into()),
+            (CREATED_BY_SETTING, created_by),
+            (CREATED_AT_SETTING, self.created_at_us.into()),
+            (LIMITS_SETTING, limits),
+            (REVOKED_SETTING, revoked),
         ];
-        let signing = self.signing.as_ref().map(|it| (SIGNING, it.to_json()));
-        let settings = settings.into_iter().chain(signing);
+        let signing_secret =
+            self.signing_secret.as_ref().map(|secret| (SIGNING_SETTING, secret.to_json()));
+        let settings = settings.into_iter().chain(signing_secret);
         settings.map(|(name, value)| (name.into(), value.to_string().into())).collect()
     }
 
     /// Decodes a key from its catalog settings. Returns `None` if a required setting is missing or
     /// invalid.
-    pub(crate) fn from_settings(settings: &Settings) -> Option<Key> {
+    pub(crate) fn from_settings(settings: &Settings) -> Option<AccessKey> {
         let value = |name: &str| -> Value {
             let text = settings.get(name).map(|setting| &*setting.value);
             text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
         };
-        let allow = value(ALLOW);
+        let allow = value(GRANTS_SETTING);
         let grants = allow.as_array().into_iter().flatten();
-        let made_by = value(MADE_BY);
-        let expires = value(EXPIRES);
-        Some(Key {
-            name: value(NAME).as_str().unwrap_or_default().into(),
-            hash: value(HASH).as_str().and_then(decode)?,
-            allow: grants
+        let created_by = value(CREATED_BY_SETTING);
+        let expires = value(EXPIRES_AT_SETTING);
+        Some(AccessKey {
+            name: value(NAME_SETTING).as_str().unwrap_or_default().into(),
+            secret_hash: value(HASH_SETTING).as_str().and_then(decode_base32)?,
+            grants: grants
                 .filter_map(|grant| grant.as_str()?.parse().ok())
                 .take(MAX_GRANTS)
                 .collect(),
             // Fail closed: an unparsable expiry time counts as expired.
-            expires_us: (!expires.is_null()).then(|| expires.as_u64().unwrap_or(0)),
-            made_by: match made_by.as_str() {
-                None => Maker::Secret,
-                Some(id) => Maker::Key(id.parse().ok()?),
+            expires_at_us: (!expires.is_null()).then(|| expires.as_u64().unwrap_or(0)),
+            created_by: match created_by.as_str() {
+                None => KeyCreator::ClusterSecret,
+                Some(id) => KeyCreator::Key(id.parse().ok()?),
             },
-            signing: Sealed::from_json(&value(SIGNING)),
-            made_us: value(MADE).as_u64().unwrap_or(0),
-            limits: serde_json::from_value(value(LIMITS)).unwrap_or_default(),
+            signing_secret: EncryptedSecret::from_json(&value(SIGNING_SETTING)),
+            created_at_us: value(CREATED_AT_SETTING).as_u64().unwrap_or(0),
+            limits: serde_json::from_value(value(LIMITS_SETTING)).unwrap_or_default(),
             // Any non-null value of this setting means that the key is revoked.
-            is_revoked: !value(REVOKED).is_null(),
-            keeps_made: value(REVOKED) == ALONE,
+            is_revoked: !value(REVOKED_SETTING).is_null(),
+            keeps_children: value(REVOKED_SETTING) == REVOKED_WITHOUT_CASCADE,
         })
     }
 }
@@ -276,51 +285,51 @@ impl Key {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::Entry;
+    use crate::catalog::CatalogEntry;
 
     fn token() -> Token {
-        Token { id: KeyId([7; 10]), secret: Secret(std::array::from_fn(|at| at as u8)) }
+        Token { id: KeyId([7; 10]), secret: Secret(std::array::from_fn(|index| index as u8)) }
     }
 
     #[test]
-    fn a_token_is_read_as_it_is_shown() {
+    fn token_round_trips_through_text() {
         let text = token().reveal();
         assert_eq!(text.len(), 3 + 16 + 1 + 52);
         assert_eq!(text.parse(), Ok(token()));
-        let shouted = format!("kf_{}", text[3..].to_uppercase());
-        assert_eq!(shouted.parse(), Ok(token()));
-        for wrong in ["", "kf_", "kf_a_b", &text[1..], &text[..70], &format!("{text}a")] {
-            assert_eq!(wrong.parse::<Token>(), Err(KeyError), "{wrong}");
+        let uppercase = format!("kf_{}", text[3..].to_uppercase());
+        assert_eq!(uppercase.parse(), Ok(token()));
+        for invalid in ["", "kf_", "kf_a_b", &text[1..], &text[..70], &format!("{text}a")] {
+            assert_eq!(invalid.parse::<Token>(), Err(KeyError), "{invalid}");
         }
         assert!(!format!("{:?}", token()).contains("aaaq"));
     }
 
     #[test]
-    fn a_key_travels_by_its_settings() {
-        let key = Key {
+    fn access_key_round_trips_through_settings() {
+        let key = AccessKey {
             name: "shop".into(),
-            hash: token().secret.hash(),
-            allow: vec!["read:carts".parse().expect("a grant")],
-            expires_us: Some(9),
-            made_by: Maker::Key(KeyId([1; 10])),
-            made_us: 5,
-            limits: Limits { reads_per_second: Some(7), ..Limits::default() },
+            secret_hash: token().secret.hash(),
+            grants: vec!["read:carts".parse().expect("a grant")],
+            expires_at_us: Some(9),
+            created_by: KeyCreator::Key(KeyId([1; 10])),
+            created_at_us: 5,
+            limits: RateLimits { reads_per_second: Some(7), ..RateLimits::default() },
             is_revoked: false,
-            keeps_made: false,
-            signing: None,
+            keeps_children: false,
+            signing_secret: None,
         };
-        let entry = Entry::new(1, 1, key.to_settings());
-        let mut settings = entry.settings.expect("it lives");
-        assert_eq!(Key::from_settings(&settings).as_ref(), Some(&key));
-        assert!(key.has(&token().secret) && !key.has(&Secret([0; 32])));
+        let entry = CatalogEntry::new(1, 1, key.to_settings());
+        let mut settings = entry.settings.expect("the entry is not deleted");
+        assert_eq!(AccessKey::from_settings(&settings).as_ref(), Some(&key));
+        assert!(key.matches_secret(&token().secret) && !key.matches_secret(&Secret([0; 32])));
         assert!(!key.has_expired(8) && key.has_expired(9));
         // A grant with an unknown action from a later release allows nothing.
-        let mut allow = settings[ALLOW].clone();
+        let mut allow = settings[GRANTS_SETTING].clone();
         allow.value = r#"["read:carts","fly:carts"]"#.into();
-        settings.insert(ALLOW.into(), allow);
-        let read = Key::from_settings(&settings).expect("a key");
-        assert_eq!(read.allow, key.allow);
-        settings.remove(HASH);
-        assert_eq!(Key::from_settings(&settings), None);
+        settings.insert(GRANTS_SETTING.into(), allow);
+        let decoded = AccessKey::from_settings(&settings).expect("a key");
+        assert_eq!(decoded.grants, key.grants);
+        settings.remove(HASH_SETTING);
+        assert_eq!(AccessKey::from_settings(&settings), None);
     }
 }

@@ -7,11 +7,13 @@
 mod grant;
 mod key;
 pub mod limits;
-mod posture;
+mod security_status;
 mod signing;
 
-pub use grant::{Action, Grant, GrantError, Scope, allows, may_give};
-pub use key::{Key, KeyError, KeyId, MAX_GRANTS, MAX_KEY_NAME_BYTES, Maker, Secret, Token};
-pub use limits::Limits;
-pub use posture::{Mode, Posture};
-pub use signing::{Pad, Sealed};
+pub use grant::{Action, Grant, GrantError, Scope, allows, check_delegation};
+pub use key::{
+    AccessKey, KeyCreator, KeyError, KeyId, MAX_GRANTS, MAX_KEY_NAME_BYTES, Secret, Token,
+};
+pub use limits::RateLimits;
+pub use security_status::{AuthMode, SecurityStatus};
+pub use signing::{EncryptedSecret, OneTimePad};

@@ -9,77 +9,80 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use super::key::{BASE32, KeyId, Secret, decode};
+use super::key::{BASE32, KeyId, Secret, decode_base32};
 
 /// Prefix of AWS-style access key ids, which must be alphanumeric.
-const MARK: &str = "KFAK";
+const AWS_KEY_ID_PREFIX: &str = "KFAK";
 
 /// The one-time pad that encrypts one signing secret under one cluster secret: the cluster secret's
 /// fingerprint, and 32 bytes derived from it and the access key id. The pad never encrypts anything
 /// else, because a signing secret never changes.
-pub type Pad = (u32, [u8; 32]);
+pub type OneTimePad = (u32, [u8; 32]);
 
 /// A signing secret, encrypted once per cluster secret and indexed by that secret's fingerprint.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Sealed(BTreeMap<u32, [u8; 32]>);
+pub struct EncryptedSecret(BTreeMap<u32, [u8; 32]>);
 
-fn mixed(bytes: &[u8; 32], pad: &[u8; 32]) -> [u8; 32] {
-    std::array::from_fn(|place| bytes[place] ^ pad[place])
+fn xor(bytes: &[u8; 32], pad: &[u8; 32]) -> [u8; 32] {
+    std::array::from_fn(|index| bytes[index] ^ pad[index])
 }
 
-impl Sealed {
+impl EncryptedSecret {
     /// Encrypts `secret` with each of `pads`.
-    pub fn new(secret: &Secret, pads: &[Pad]) -> Self {
-        let sealed = pads.iter().map(|(mark, pad)| (*mark, mixed(&secret.0, pad)));
-        Sealed(sealed.collect())
+    pub fn new(secret: &Secret, pads: &[OneTimePad]) -> Self {
+        let encrypted = pads.iter().map(|(fingerprint, pad)| (*fingerprint, xor(&secret.0, pad)));
+        EncryptedSecret(encrypted.collect())
     }
 
     /// Decrypts the secret. Returns `None` if it was not encrypted with any of `pads`.
-    pub fn open(&self, pads: &[Pad]) -> Option<Secret> {
-        let open = |(mark, pad): &Pad| Some(Secret(mixed(self.0.get(mark)?, pad)));
-        pads.iter().find_map(open)
+    pub fn decrypt(&self, pads: &[OneTimePad]) -> Option<Secret> {
+        let decrypt =
+            |(fingerprint, pad): &OneTimePad| Some(Secret(xor(self.0.get(fingerprint)?, pad)));
+        pads.iter().find_map(decrypt)
     }
 
     /// Encrypts the secret with all of `pads`, and keeps other ciphertexts only if their cluster
     /// secret `is_used`. Returns `None` if no pad can decrypt it.
-    pub fn renewed(&self, pads: &[Pad], is_used: impl Fn(u32) -> bool) -> Option<Self> {
-        let mut renewed = Sealed::new(&self.open(pads)?, pads);
-        let kept = self.0.iter().filter(|(mark, _)| is_used(**mark));
-        renewed.0.extend(kept);
-        Some(renewed)
+    pub fn reencrypted(&self, pads: &[OneTimePad], is_used: impl Fn(u32) -> bool) -> Option<Self> {
+        let mut reencrypted = EncryptedSecret::new(&self.decrypt(pads)?, pads);
+        let still_used = self.0.iter().filter(|(fingerprint, _)| is_used(**fingerprint));
+        reencrypted.0.extend(still_used);
+        Some(reencrypted)
     }
 
     /// Encodes the ciphertexts as the catalog and backups store them.
     pub fn to_json(&self) -> Value {
-        let all = self.0.iter();
-        all.map(|(mark, bytes)| (format!("{mark:08x}"), BASE32.encode(bytes))).collect()
+        let entries = self.0.iter();
+        entries
+            .map(|(fingerprint, bytes)| (format!("{fingerprint:08x}"), BASE32.encode(bytes)))
+            .collect()
     }
 
     /// Decodes the output of [`Self::to_json`]. Returns `None` if it is malformed.
     pub fn from_json(json: &Value) -> Option<Self> {
-        let read = |(mark, bytes): (&String, &Value)| {
-            Some((u32::from_str_radix(mark, 16).ok()?, decode(bytes.as_str()?)?))
+        let parse_entry = |(fingerprint, bytes): (&String, &Value)| {
+            Some((u32::from_str_radix(fingerprint, 16).ok()?, decode_base32(bytes.as_str()?)?))
         };
-        let all = json.as_object()?.iter().map(read);
-        all.collect::<Option<_>>().map(Sealed)
+        let entries = json.as_object()?.iter().map(parse_entry);
+        entries.collect::<Option<_>>().map(EncryptedSecret)
     }
 }
 
 impl KeyId {
     /// Formats the id as an `AWS_ACCESS_KEY_ID`.
-    pub fn for_aws(self) -> String {
-        format!("{MARK}{self}").to_ascii_uppercase()
+    pub fn to_aws_access_key_id(self) -> String {
+        format!("{AWS_KEY_ID_PREFIX}{self}").to_ascii_uppercase()
     }
 
     /// Parses an `AWS_ACCESS_KEY_ID`. Returns `None` if it is not a kinfold key id.
-    pub fn from_aws(text: &str) -> Option<Self> {
-        text.strip_prefix(MARK)?.parse().ok()
+    pub fn from_aws_access_key_id(text: &str) -> Option<Self> {
+        text.strip_prefix(AWS_KEY_ID_PREFIX)?.parse().ok()
     }
 }
 
 impl Secret {
     /// Formats the secret as an `AWS_SECRET_ACCESS_KEY`.
-    pub fn for_aws(&self) -> String {
+    pub fn to_aws_secret_access_key(&self) -> String {
         BASE32.encode(&self.0)
     }
 }
@@ -89,16 +92,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_follows_an_exchange_of_the_clusters() {
+    fn signing_secret_survives_cluster_secret_rotation() {
         let (secret, old, new) = (Secret([7; 32]), (1, [1; 32]), (2, [2; 32]));
-        let sealed = Sealed::new(&secret, &[old]);
-        assert!(!sealed.to_json().to_string().contains(&secret.for_aws()));
-        assert_eq!(sealed.renewed(&[new], |_| true), None);
-        let both = sealed.renewed(&[old, new], |_| true).expect("it opens");
+        let encrypted = EncryptedSecret::new(&secret, &[old]);
+        assert!(!encrypted.to_json().to_string().contains(&secret.to_aws_secret_access_key()));
+        assert_eq!(encrypted.reencrypted(&[new], |_| true), None);
+        let both = encrypted.reencrypted(&[old, new], |_| true).expect("the secret decrypts");
         // A node with only one cluster secret keeps the other ciphertext for the nodes that use it.
-        assert_eq!(both.renewed(&[old], |_| true).as_ref(), Some(&both));
-        let last = both.renewed(&[new], |mark| mark == 2).expect("it opens");
-        assert_eq!((last.open(&[old]), last.open(&[new])), (None, Some(secret)));
-        assert_eq!(Sealed::from_json(&last.to_json()), Some(last));
+        assert_eq!(both.reencrypted(&[old], |_| true).as_ref(), Some(&both));
+        let new_only =
+            both.reencrypted(&[new], |fingerprint| fingerprint == 2).expect("the secret decrypts");
+        assert_eq!((new_only.decrypt(&[old]), new_only.decrypt(&[new])), (None, Some(secret)));
+        assert_eq!(EncryptedSecret::from_json(&new_only.to_json()), Some(new_only));
     }
 }

@@ -9,12 +9,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::history::Deed;
+use super::history::DeployAction;
 use super::{Catalog, Digest, MAX_RECONCILERS, MAX_TABLES, ModuleInfo, TableDefinition};
-use super::{Lawfulness, MAX_MODULE_VERSIONS, SINCE_STRICT_TYPES};
+use super::{LawCheckResult, MAX_MODULE_VERSIONS, STRICT_TYPES_FORMAT_VERSION};
 use super::{MAX_KEYS, MAX_REVOKED_KEYS, keys};
-use crate::access::{Key, KeyId};
-use crate::format::release;
+use crate::access::{AccessKey, KeyId};
+use crate::format::release_name;
 
 /// A catalog change requested by an operator.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -25,7 +25,7 @@ pub enum CatalogChange {
         definition: TableDefinition,
         /// The definition that the operator had read. If set, only the settings that differ from it
         /// are updated.
-        seen: Option<Box<TableDefinition>>,
+        base: Option<Box<TableDefinition>>,
     },
     /// Drops a table.
     DeleteTable { name: Arc<str> },
@@ -42,43 +42,43 @@ pub enum CatalogChange {
     /// Creates or updates an access key.
     SetKey {
         id: KeyId,
-        key: Box<Key>,
+        key: Box<AccessKey>,
         /// The version of the key that the operator had read, or `None` to create the key.
-        seen: Option<Box<Key>>,
+        base: Option<Box<AccessKey>>,
     },
     /// Revokes access keys permanently.
     RevokeKeys {
         ids: BTreeSet<KeyId>,
         /// Whether keys created with the revoked keys stay valid.
-        keeps_made: bool,
+        keeps_children: bool,
     },
 }
 
 /// The time and node of a catalog change, for the reconciler history.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Stamp {
+pub struct ChangeOrigin {
     pub at_us: u64,
     /// Name of the node that accepted the change.
-    pub by: Arc<str>,
+    pub node_name: Arc<str>,
 }
 
 /// The result of applying a catalog change.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Applied {
+pub struct ChangeOutcome {
     /// Whether the change created the table, reconciler or key.
     pub created: bool,
     /// False if the change was a no-op.
     pub changed: bool,
     /// For a reconciler change, the digest that was current before it.
-    pub before: Option<Digest>,
-    pub current: Option<Digest>,
+    pub previous_digest: Option<Digest>,
+    pub current_digest: Option<Digest>,
     /// For an access key change, the names of the members that have not acknowledged it.
-    pub unconfirmed: Vec<Arc<str>>,
+    pub unconfirmed_nodes: Vec<Arc<str>>,
 }
 
 /// The reason why a catalog change was rejected.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum ChangeRefused {
+pub enum CatalogChangeError {
     #[error("{0}")]
     InvalidTable(String),
     #[error("{0}")]
@@ -90,30 +90,30 @@ pub enum ChangeRefused {
     #[error(
         "the reconciler {name:?} has no earlier version to go back to; upload the one you want"
     )]
-    NothingBefore { name: Arc<str> },
+    NoPreviousVersion { name: Arc<str> },
     #[error(
         "the reconciler {name:?} is used by {}; give {} another reconciler, or delete {}, first",
-        listed(tables),
-        them(tables),
-        them(tables)
+        format_table_list(tables),
+        pronoun_for(tables),
+        pronoun_for(tables)
     )]
-    InUse {
+    ReconcilerInUse {
         name: Arc<str>,
         /// Names of the tables that use the reconciler. Never empty.
         tables: Vec<Arc<str>>,
     },
     #[error(
-        "{what} came with kinfold {}, and {} of an older release: upgrade {}, then ask \
+        "{feature} came with kinfold {}, and {} of an older release: upgrade {}, then ask \
          again",
-        release(*since),
+        release_name(*min_version),
         if nodes.len() == 1 { format!("node {} is", nodes[0]) } else { format!("nodes {} are", nodes.join(", ")) },
         if nodes.len() == 1 { "it" } else { "them" }
     )]
     NodesTooOld {
         /// Human-readable name of the feature that the change uses.
-        what: Arc<str>,
+        feature: Arc<str>,
         /// The first format version that supports the feature.
-        since: u32,
+        min_version: u32,
         /// Names of the members that do not support that version. Never empty.
         nodes: Vec<Arc<str>>,
     },
@@ -134,27 +134,27 @@ pub enum ChangeRefused {
 }
 
 /// Maximum number of tables named in an error message. The rest are only counted.
-const LISTED_TABLES: usize = 8;
+const MAX_TABLES_IN_ERROR: usize = 8;
 /// Maximum number of reconcilers named in an error message: enough for the built-in ones and a few
 /// more.
-const LISTED_RECONCILERS: usize = 16;
+const MAX_RECONCILERS_IN_ERROR: usize = 16;
 
-fn listed(tables: &[Arc<str>]) -> String {
-    let names: Vec<&str> = tables.iter().take(LISTED_TABLES).map(AsRef::as_ref).collect();
+fn format_table_list(tables: &[Arc<str>]) -> String {
+    let names: Vec<&str> = tables.iter().take(MAX_TABLES_IN_ERROR).map(AsRef::as_ref).collect();
     let noun = if tables.len() == 1 { "table" } else { "tables" };
-    let more = match tables.len().saturating_sub(LISTED_TABLES) {
+    let more = match tables.len().saturating_sub(MAX_TABLES_IN_ERROR) {
         0 => String::new(),
         more => format!(" and {more} more"),
     };
     format!("the {noun} {}{more}", names.join(", "))
 }
 
-fn them(tables: &[Arc<str>]) -> &'static str {
+fn pronoun_for(tables: &[Arc<str>]) -> &'static str {
     if tables.len() == 1 { "it" } else { "them" }
 }
 
-fn too_many_versions(name: &str) -> ChangeRefused {
-    ChangeRefused::InvalidModule(format!(
+fn too_many_versions(name: &str) -> CatalogChangeError {
+    CatalogChangeError::InvalidModule(format!(
         "{name:?} has {MAX_MODULE_VERSIONS} versions, and tables pin them all; unpin one, or \
          upload under another name"
     ))
@@ -163,16 +163,18 @@ fn too_many_versions(name: &str) -> ChangeRefused {
 impl CatalogChange {
     /// Returns the newest feature that the change uses and the format version that introduced it,
     /// or `None` if all releases support the change.
-    pub fn needed(&self) -> Option<(Arc<str>, u32)> {
+    pub fn required_format(&self) -> Option<(Arc<str>, u32)> {
         match self {
             CatalogChange::SetTable { definition, .. } => {
-                let (setting, since) = definition.needed()?;
-                Some((format!("the setting {setting:?}").into(), since))
+                let (setting, min_version) = definition.required_format()?;
+                Some((format!("the setting {setting:?}").into(), min_version))
             }
-            CatalogChange::SetKey { .. } => Some(("what keys need".into(), keys::SINCE)),
+            CatalogChange::SetKey { .. } => {
+                Some(("what keys need".into(), keys::KEYS_FORMAT_VERSION))
+            }
             CatalogChange::SetReconciler { module, .. }
             | CatalogChange::AddModule { module, .. } => {
-                Some((module.kind.novelty()?.into(), SINCE_STRICT_TYPES))
+                Some((module.kind.gated_feature()?.into(), STRICT_TYPES_FORMAT_VERSION))
             }
             CatalogChange::DeleteTable { .. }
             | CatalogChange::RollBack { .. }
@@ -193,7 +195,7 @@ impl CatalogChange {
     /// A client may use a new table or access key on another node immediately. A revocation must
     /// take effect everywhere quickly, and a short wait distinguishes slow members from partitioned
     /// ones.
-    pub fn patience_ms(&self) -> u64 {
+    pub fn propagation_timeout_ms(&self) -> u64 {
         match self {
             CatalogChange::SetKey { .. } => 2_000,
             CatalogChange::RevokeKeys { .. } => 250,
@@ -205,62 +207,65 @@ impl CatalogChange {
 impl Catalog {
     /// Checks that `change` is currently valid. Returns the modules that it deploys, which a
     /// majority of nodes must store before it is applied.
-    pub fn needs(&self, change: &CatalogChange) -> Result<Vec<Digest>, ChangeRefused> {
+    pub fn validate_change(
+        &self,
+        change: &CatalogChange,
+    ) -> Result<Vec<Digest>, CatalogChangeError> {
         match change {
             CatalogChange::SetTable { name, definition, .. } => {
                 if self.table(name).is_none() && self.tables().count() >= MAX_TABLES {
-                    return Err(ChangeRefused::InvalidTable(format!(
+                    return Err(CatalogChangeError::InvalidTable(format!(
                         "there are {MAX_TABLES} tables already; delete one first"
                     )));
                 }
-                self.check_reconciler_of(definition)
+                self.check_table_reconciler(definition)
                     .map(|digest| digest.into_iter().collect())
-                    .map_err(ChangeRefused::InvalidTable)
+                    .map_err(CatalogChangeError::InvalidTable)
             }
             CatalogChange::DeleteTable { name } => match self.table(name) {
                 Some(_) => Ok(Vec::new()),
-                None => Err(ChangeRefused::NoSuchTable),
+                None => Err(CatalogChangeError::NoSuchTable),
             },
             CatalogChange::SetReconciler { name, module }
             | CatalogChange::AddModule { name, module } => {
-                let room = self.reconcilers().count() < MAX_RECONCILERS;
-                if self.reconciler(name).is_none() && !room {
-                    return Err(ChangeRefused::InvalidModule(format!(
+                let has_capacity = self.reconcilers().count() < MAX_RECONCILERS;
+                if self.reconciler(name).is_none() && !has_capacity {
+                    return Err(CatalogChangeError::InvalidModule(format!(
                         "there are {MAX_RECONCILERS} reconcilers already; delete one first"
                     )));
                 }
                 if matches!(change, CatalogChange::SetReconciler { .. }) {
-                    self.check_tables_of(name, module)?;
+                    self.check_module_fits_tables(name, module)?;
                 }
                 Ok(vec![module.digest])
             }
             CatalogChange::RollBack { name, digest } => {
-                let module = self.module_before(name, *digest)?;
-                self.check_tables_of(name, module)?;
+                let module = self.rollback_target(name, *digest)?;
+                self.check_module_fits_tables(name, module)?;
                 Ok(vec![module.digest])
             }
             CatalogChange::DeleteReconciler { name } => {
-                let known = self.reconciler(name).ok_or(ChangeRefused::NoSuchReconciler)?;
-                let built_in = |module: &ModuleInfo| module.lawfulness == Lawfulness::BuiltIn;
-                if known.modules.iter().any(built_in) {
-                    return Err(ChangeRefused::BuiltIn { name: name.clone() });
+                let existing = self.reconciler(name).ok_or(CatalogChangeError::NoSuchReconciler)?;
+                let built_in = |module: &ModuleInfo| module.lawfulness == LawCheckResult::BuiltIn;
+                if existing.modules.iter().any(built_in) {
+                    return Err(CatalogChangeError::BuiltIn { name: name.clone() });
                 }
-                let tables: Vec<Arc<str>> = self.tables_of(name).cloned().collect();
+                let tables: Vec<Arc<str>> = self.tables_using(name).cloned().collect();
                 if tables.is_empty() {
                     Ok(Vec::new())
                 } else {
                     let name = name.clone();
-                    Err(ChangeRefused::InUse { name, tables })
+                    Err(CatalogChangeError::ReconcilerInUse { name, tables })
                 }
             }
-            CatalogChange::SetKey { id, key, seen } => {
-                let made_by = seen.is_none().then_some(key.made_by);
-                self.may_set_key(*id, made_by).map(|()| Vec::new())
+            CatalogChange::SetKey { id, key, base } => {
+                let created_by = base.is_none().then_some(key.created_by);
+                self.check_set_key(*id, created_by).map(|()| Vec::new())
             }
             CatalogChange::RevokeKeys { ids, .. } => {
                 match ids.iter().any(|id| self.key(*id).is_some()) {
                     true => Ok(Vec::new()),
-                    false => Err(ChangeRefused::NoSuchKey),
+                    false => Err(CatalogChangeError::NoSuchKey),
                 }
             }
         }
@@ -268,27 +273,30 @@ impl Catalog {
 
     /// Returns the digest of the module that a table would merge with (`None` without a
     /// reconciler), or an error message if the reconciler is unusable.
-    fn check_reconciler_of(&self, definition: &TableDefinition) -> Result<Option<Digest>, String> {
+    fn check_table_reconciler(
+        &self,
+        definition: &TableDefinition,
+    ) -> Result<Option<Digest>, String> {
         let Some(reconciler) = &definition.reconciler else {
             return Ok(None);
         };
-        let Some(known) = self.reconciler(reconciler) else {
+        let Some(existing) = self.reconciler(reconciler) else {
             let names: Vec<&str> = self.reconcilers().map(|(name, _)| &**name).collect();
-            let known = match names.len() {
+            let existing = match names.len() {
                 0 => "none was uploaded yet".to_owned(),
-                1..=LISTED_RECONCILERS => format!("there are {}", names.join(", ")),
-                many => format!("there are {many}, which GET /v1/reconcilers lists"),
+                1..=MAX_RECONCILERS_IN_ERROR => format!("there are {}", names.join(", ")),
+                count => format!("there are {count}, which GET /v1/reconcilers lists"),
             };
             return Err(format!(
-                "no reconciler is named {reconciler:?}; {known}; PUT /v1/reconcilers/{reconciler} \
+                "no reconciler is named {reconciler:?}; {existing}; PUT /v1/reconcilers/{reconciler} \
                  uploads one"
             ));
         };
-        let digest = definition.reconciler_digest.unwrap_or(known.current);
-        match known.module(digest) {
-            Some(module) => match module.misfit(reconciler, definition) {
+        let digest = definition.reconciler_digest.unwrap_or(existing.current);
+        match existing.module(digest) {
+            Some(module) => match module.incompatibility_with_advice(reconciler, definition) {
                 None => Ok(Some(digest)),
-                Some((why, advice)) => Err(format!("reconciler: {why}; {advice}")),
+                Some((reason, advice)) => Err(format!("reconciler: {reason}; {advice}")),
             },
             None => Err(format!(
                 "the reconciler {reconciler:?} does not have the digest {digest}; GET \
@@ -298,109 +306,126 @@ impl Catalog {
     }
 
     /// Returns the module to roll back to: `digest` if given, and otherwise the previous version.
-    fn module_before(
+    fn rollback_target(
         &self,
         name: &Arc<str>,
         digest: Option<Digest>,
-    ) -> Result<&ModuleInfo, ChangeRefused> {
-        let known = self.reconciler(name).ok_or(ChangeRefused::NoSuchReconciler)?;
-        let nothing = || ChangeRefused::NothingBefore { name: name.clone() };
+    ) -> Result<&ModuleInfo, CatalogChangeError> {
+        let existing = self.reconciler(name).ok_or(CatalogChangeError::NoSuchReconciler)?;
+        let no_previous_version = || CatalogChangeError::NoPreviousVersion { name: name.clone() };
         let digest = match digest {
             Some(digest) => digest,
-            None => self.previous(name).ok_or_else(nothing)?,
+            None => self.previous_digest(name).ok_or_else(no_previous_version)?,
         };
-        let module = known.module(digest);
-        module.ok_or(ChangeRefused::NoSuchReconciler)
+        let module = existing.module(digest);
+        module.ok_or(CatalogChangeError::NoSuchReconciler)
     }
 
     /// Rejects `module` as a reconciler's current version if it is incompatible with a table that
     /// would use it.
-    fn check_tables_of(&self, name: &str, module: &ModuleInfo) -> Result<(), ChangeRefused> {
-        let mut following = self.tables().filter(|(_, table)| {
+    fn check_module_fits_tables(
+        &self,
+        name: &str,
+        module: &ModuleInfo,
+    ) -> Result<(), CatalogChangeError> {
+        let mut unpinned_tables = self.tables().filter(|(_, table)| {
             table.reconciler.as_deref() == Some(name) && table.reconciler_digest.is_none()
         });
-        let misfit = following.find_map(|(table, definition)| {
-            let (why, _) = module.misfit(name, definition)?;
+        let incompatibility = unpinned_tables.find_map(|(table, definition)| {
+            let (reason, _) = module.incompatibility_with_advice(name, definition)?;
             Some(format!(
-                "the table {table} uses {name:?}, but this module cannot work for it: {why}; upload \
+                "the table {table} uses {name:?}, but this module cannot work for it: {reason}; upload \
                  it under another name"
             ))
         });
-        misfit.map_or(Ok(()), |why| Err(ChangeRefused::InvalidModule(why)))
+        incompatibility.map_or(Ok(()), |reason| Err(CatalogChangeError::InvalidModule(reason)))
     }
 
     /// Validates and applies a catalog change.
     pub fn apply(
         &mut self,
         change: &CatalogChange,
-        stamp: &Stamp,
-    ) -> Result<Applied, ChangeRefused> {
-        let needed = self.needs(change)?;
-        let mut applied = Applied::default();
+        origin: &ChangeOrigin,
+    ) -> Result<ChangeOutcome, CatalogChangeError> {
+        let required_modules = self.validate_change(change)?;
+        let mut outcome = ChangeOutcome::default();
         match change {
-            CatalogChange::SetTable { name, definition, seen } => {
-                applied.created = self.table(name).is_none();
+            CatalogChange::SetTable { name, definition, base } => {
+                outcome.created = self.table(name).is_none();
                 let before = self.table(name).cloned();
                 if before.as_ref() != Some(definition) {
-                    self.change_table(name, seen.as_deref(), definition.clone());
+                    self.change_table(name, base.as_deref(), definition.clone());
                 }
-                applied.changed = before.as_ref() != self.table(name);
+                outcome.changed = before.as_ref() != self.table(name);
             }
-            CatalogChange::DeleteTable { name } => applied.changed = self.delete_table(name),
+            CatalogChange::DeleteTable { name } => outcome.changed = self.delete_table(name),
             CatalogChange::SetReconciler { name, module } => {
-                applied.before = self.reconciler(name).map(|known| known.current);
-                applied.created = applied.before.is_none();
-                applied.current = Some(module.digest);
-                applied.changed = applied.before != applied.current;
-                if applied.changed {
+                outcome.previous_digest = self.reconciler(name).map(|existing| existing.current);
+                outcome.created = outcome.previous_digest.is_none();
+                outcome.current_digest = Some(module.digest);
+                outcome.changed = outcome.previous_digest != outcome.current_digest;
+                if outcome.changed {
                     if !self.set_reconciler(name, module.clone()) {
                         return Err(too_many_versions(name));
                     }
-                    self.note(name, stamp.at_us, &stamp.by, Deed::Uploaded);
+                    self.record_deployment(
+                        name,
+                        origin.at_us,
+                        &origin.node_name,
+                        DeployAction::Uploaded,
+                    );
                 }
             }
             CatalogChange::AddModule { name, module } => {
-                let known = self.reconciler(name);
-                applied.before = known.map(|known| known.current);
-                applied.created = known.is_none();
-                applied.current = applied.before.or(Some(module.digest));
-                applied.changed = known.is_none_or(|known| known.module(module.digest).is_none());
-                if applied.changed && !self.add_module(name, module.clone(), applied.before) {
+                let existing = self.reconciler(name);
+                outcome.previous_digest = existing.map(|existing| existing.current);
+                outcome.created = existing.is_none();
+                outcome.current_digest = outcome.previous_digest.or(Some(module.digest));
+                outcome.changed =
+                    existing.is_none_or(|existing| existing.module(module.digest).is_none());
+                if outcome.changed
+                    && !self.add_module(name, module.clone(), outcome.previous_digest)
+                {
                     return Err(too_many_versions(name));
                 }
             }
             CatalogChange::RollBack { name, .. } => {
-                applied.before = self.reconciler(name).map(|known| known.current);
-                applied.current = needed.first().copied();
-                applied.changed = applied.before != applied.current;
-                if let Some(digest) = applied.current.filter(|_| applied.changed) {
+                outcome.previous_digest = self.reconciler(name).map(|existing| existing.current);
+                outcome.current_digest = required_modules.first().copied();
+                outcome.changed = outcome.previous_digest != outcome.current_digest;
+                if let Some(digest) = outcome.current_digest.filter(|_| outcome.changed) {
                     self.roll_back_reconciler(name, digest);
-                    self.note(name, stamp.at_us, &stamp.by, Deed::RolledBack);
+                    self.record_deployment(
+                        name,
+                        origin.at_us,
+                        &origin.node_name,
+                        DeployAction::RolledBack,
+                    );
                 }
             }
             CatalogChange::DeleteReconciler { name } => {
-                applied.before = self.reconciler(name).map(|known| known.current);
-                applied.changed = self.delete_reconciler(name);
+                outcome.previous_digest = self.reconciler(name).map(|existing| existing.current);
+                outcome.changed = self.delete_reconciler(name);
                 self.merge_histories(&Catalog::default());
             }
-            CatalogChange::SetKey { id, key, seen } => {
-                applied = self.set_key(*id, seen.as_deref(), key);
+            CatalogChange::SetKey { id, key, base } => {
+                outcome = self.set_key(*id, base.as_deref(), key);
             }
-            CatalogChange::RevokeKeys { ids, keeps_made } => {
-                applied = self.revoke_keys(ids, *keeps_made, stamp.at_us);
+            CatalogChange::RevokeKeys { ids, keeps_children } => {
+                outcome = self.revoke_keys(ids, *keeps_children, origin.at_us);
             }
         }
-        Ok(applied)
+        Ok(outcome)
     }
 
     /// Returns the catalog entries that `change` touches, which must be replicated for it to be
     /// durable.
-    pub fn excerpt(&self, change: &CatalogChange) -> Catalog {
-        let mut excerpt = Catalog::default();
+    pub fn delta_for(&self, change: &CatalogChange) -> Catalog {
+        let mut delta = Catalog::default();
         let reconciler = match change {
             CatalogChange::SetTable { name, .. } | CatalogChange::DeleteTable { name } => {
                 let table = self.tables.get(name);
-                excerpt.tables.extend(table.map(|table| (name.clone(), table.clone())));
+                delta.tables.extend(table.map(|table| (name.clone(), table.clone())));
                 table
                     .and_then(|table| table.definition())
                     .and_then(|definition| definition.reconciler.clone())
@@ -409,17 +434,17 @@ impl Catalog {
             | CatalogChange::AddModule { name, .. }
             | CatalogChange::RollBack { name, .. }
             | CatalogChange::DeleteReconciler { name } => Some(name.clone()),
-            CatalogChange::SetKey { id, .. } => return self.excerpt_of_keys([*id]),
+            CatalogChange::SetKey { id, .. } => return self.delta_for_keys([*id]),
             CatalogChange::RevokeKeys { ids, .. } => {
-                return self.excerpt_of_keys(ids.iter().copied());
+                return self.delta_for_keys(ids.iter().copied());
             }
         };
         if let Some(name) = reconciler {
             let register = self.reconcilers.get(&name).cloned();
             let history = self.histories.get(&name).cloned();
-            excerpt.reconcilers.extend(register.map(|register| (name.clone(), register)));
-            excerpt.histories.extend(history.map(|history| (name, history)));
+            delta.reconcilers.extend(register.map(|register| (name.clone(), register)));
+            delta.histories.extend(history.map(|history| (name, history)));
         }
-        excerpt
+        delta
     }
 }

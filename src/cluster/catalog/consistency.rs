@@ -33,31 +33,31 @@ impl Consistency {
     }
 
     /// Parses the consistency from user-supplied settings. Returns `None` if the value is invalid.
-    pub(super) fn said(settings: &Map<String, Value>) -> Option<Self> {
-        match settings.get(NAME) {
+    pub(super) fn from_settings(settings: &Map<String, Value>) -> Option<Self> {
+        match settings.get(CONSISTENCY_SETTING) {
             None | Some(Value::Null) => Some(Consistency::default()),
-            Some(said) => Consistency::deserialize(said).ok(),
+            Some(value) => Consistency::deserialize(value).ok(),
         }
     }
 }
 
 /// Name of the table setting that selects the consistency model.
-pub const NAME: &str = "consistency";
+pub const CONSISTENCY_SETTING: &str = "consistency";
 
 /// The settings that apply only to eventual tables.
-pub const OF_EVENTUAL: [&str; 7] =
+pub const EVENTUAL_ONLY_SETTINGS: [&str; 7] =
     ["n", "r", "w", "fold_above", "max_siblings", "max_actors", "quorum"];
 
 /// Error message for an eventual-only setting on a strict table.
-const MEANS_NOTHING: &str = "it means nothing in a strict table, whose items have one value each, \
+const EVENTUAL_ONLY_MESSAGE: &str = "it means nothing in a strict table, whose items have one value each, \
     decided by a majority of as many copies as the cluster has replicas; leave it out";
 
 /// Error message for a strict-only setting on an eventual table.
-const NEEDS_ORDER: &str = "that needs one order of all writes to an item; make the table with \
+const STRICT_ONLY_MESSAGE: &str = "that needs one order of all writes to an item; make the table with \
     consistency = \"strict\", or leave it out";
 
 /// Settings that strict tables do not support yet, each with the value that disables it.
-const NOT_YET: [(&str, Value); 1] = [("check_values", Value::Bool(false))];
+const UNSUPPORTED_STRICT_SETTINGS: [(&str, Value); 1] = [("check_values", Value::Bool(false))];
 
 impl TableDefinition {
     /// Returns whether this is a strict (linearizable) table.
@@ -67,29 +67,31 @@ impl TableDefinition {
 
     /// Rejects settings that are incompatible with the table's consistency model.
     pub(super) fn check_consistency(&self) -> Result<(), TableSpecError> {
-        let refused = |key: &str, message: &str| {
-            Err(TableSpecError::Unreadable { key: key.to_owned(), message: message.to_owned() })
+        let reject = |key: &str, message: &str| {
+            Err(TableSpecError::InvalidSetting { key: key.to_owned(), message: message.to_owned() })
         };
         if !self.is_strict() {
             return match (self.history.is_some(), self.indexes.is_empty()) {
-                (true, _) => refused("history", NEEDS_ORDER),
-                (_, false) => refused("indexes", NEEDS_ORDER),
+                (true, _) => reject("history", STRICT_ONLY_MESSAGE),
+                (_, false) => reject("indexes", STRICT_ONLY_MESSAGE),
                 _ => Ok(()),
             };
         }
         let defaults = TableDefinition::default();
         // Accept `quorum = "strict"`, which is redundant for a strict table.
-        let given = self.all_as_json();
-        let usual = TableDefinition { strict: self.strict, ..defaults };
-        let usual = usual.all_as_json();
-        if let Some(key) = OF_EVENTUAL.iter().find(|key| given.get(**key) != usual.get(**key)) {
-            return refused(key, MEANS_NOTHING);
+        let actual = self.all_as_json();
+        let expected = TableDefinition { strict: self.strict, ..defaults };
+        let expected = expected.all_as_json();
+        if let Some(key) =
+            EVENTUAL_ONLY_SETTINGS.iter().find(|key| actual.get(**key) != expected.get(**key))
+        {
+            return reject(key, EVENTUAL_ONLY_MESSAGE);
         }
-        for (key, none) in NOT_YET {
-            if *given.get(key).unwrap_or(&Value::Null) != none {
+        for (key, disabled_value) in UNSUPPORTED_STRICT_SETTINGS {
+            if *actual.get(key).unwrap_or(&Value::Null) != disabled_value {
                 let message = "strict tables do not take this yet; leave it out, or make the table \
                      with consistency = \"eventual\"";
-                return refused(key, message);
+                return reject(key, message);
             }
         }
         Ok(())
@@ -97,7 +99,7 @@ impl TableDefinition {
 
     /// Returns the definition as nodes store it. For a strict table, settings that do not apply are
     /// reset to their defaults.
-    pub fn settled(self) -> Self {
+    pub fn normalized(self) -> Self {
         match self.consistency {
             Consistency::Eventual => self,
             Consistency::Strict => TableDefinition {
@@ -123,12 +125,12 @@ impl TableDefinition {
 
 impl TableSpecError {
     /// Builds the error for an attempt to change a table's consistency model.
-    pub fn fixed(present: &TableDefinition) -> Self {
-        let present = match present.consistency {
+    pub fn immutable_consistency(current: &TableDefinition) -> Self {
+        let current = match current.consistency {
             Consistency::Eventual => "eventual",
             Consistency::Strict => "strict",
         };
-        TableSpecError::ConsistencyFixed { present }
+        TableSpecError::ConsistencyImmutable { current }
     }
 }
 
@@ -138,35 +140,36 @@ mod tests {
 
     use super::*;
 
-    fn read(value: Value) -> Result<TableDefinition, String> {
+    fn parse(value: Value) -> Result<TableDefinition, String> {
         let object = value.as_object().cloned().expect("an object");
         TableDefinition::from_json(object).map_err(|error| error.to_string())
     }
 
     #[test]
-    fn a_strict_definition_has_only_what_counts() {
-        let ends = read(json!({"consistency": "strict", "expire_after": "30s"})).expect("fine");
-        assert_eq!(ends.settled().expire_after, Some(30_000));
-        let kept = json!({"consistency": "strict", "changes": "7d", "restoring": "run",
+    fn strict_definition_keeps_only_applicable_settings() {
+        let with_ttl =
+            parse(json!({"consistency": "strict", "expire_after": "30s"})).expect("fine");
+        assert_eq!(with_ttl.normalized().expire_after, Some(30_000));
+        let preserved = json!({"consistency": "strict", "changes": "7d", "restoring": "run",
             "moved_to": "other"});
-        let kept = read(kept).expect("fine");
-        assert_eq!(kept.clone().settled(), kept);
-        let plain = read(json!({"consistency": "strict", "max_value_bytes": 7})).expect("fine");
-        assert!(plain.is_strict());
-        let shown = Value::Object(plain.to_json());
+        let preserved = parse(preserved).expect("fine");
+        assert_eq!(preserved.clone().normalized(), preserved);
+        let minimal = parse(json!({"consistency": "strict", "max_value_bytes": 7})).expect("fine");
+        assert!(minimal.is_strict());
+        let serialized = Value::Object(minimal.to_json());
         assert_eq!(
-            shown,
+            serialized,
             json!({"consistency": "strict", "max_value_bytes": 7, "reconciler": "none",
                 "sort_keys": false, "check_values": false})
         );
-        assert_eq!(read(shown), Ok(plain.clone()));
-        let so = json!({"consistency": "strict", "max_value_bytes": 7, "r": "quorum",
+        assert_eq!(parse(serialized), Ok(minimal.clone()));
+        let redundant = json!({"consistency": "strict", "max_value_bytes": 7, "r": "quorum",
             "w": "quorum", "quorum": "strict", "reconciler": "none"});
-        assert_eq!(read(so), Ok(plain));
+        assert_eq!(parse(redundant), Ok(minimal));
     }
 
     #[test]
-    fn what_a_strict_table_does_not_have_is_refused_by_name() {
+    fn strict_table_rejects_eventual_only_settings() {
         for (key, value) in [
             ("n", json!(5)),
             ("r", json!(1)),
@@ -176,16 +179,16 @@ mod tests {
             ("max_actors", json!(7)),
             ("check_values", json!(true)),
         ] {
-            let refused = read(json!({"consistency": "strict", key: value})).expect_err(key);
-            assert!(refused.starts_with(&format!("{key}: ")), "{refused}");
+            let error = parse(json!({"consistency": "strict", key: value})).expect_err(key);
+            assert!(error.starts_with(&format!("{key}: ")), "{error}");
         }
-        assert!(read(json!({"consistency": "loose"})).is_err());
+        assert!(parse(json!({"consistency": "loose"})).is_err());
     }
 
     #[test]
-    fn an_eventual_definition_is_shown_as_by_earlier_releases() {
-        let said = read(json!({"consistency": "eventual"})).expect("fine");
-        assert_eq!(said, TableDefinition::default());
-        assert!(!said.to_json().contains_key(NAME));
+    fn default_consistency_is_omitted_from_json() {
+        let definition = parse(json!({"consistency": "eventual"})).expect("fine");
+        assert_eq!(definition, TableDefinition::default());
+        assert!(!definition.to_json().contains_key(CONSISTENCY_SETTING));
     }
 }

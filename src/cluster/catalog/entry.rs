@@ -31,7 +31,7 @@ pub type Settings = BTreeMap<Arc<str>, Setting>;
 
 /// The versioned settings of one table or access key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Entry {
+pub struct CatalogEntry {
     /// Starts at 1 and increases each time the name is recreated after a deletion.
     pub generation: u64,
     /// Change counter within the generation. 0 is a config file's initial proposal, which loses to
@@ -41,7 +41,7 @@ pub struct Entry {
     pub settings: Option<Settings>,
 }
 
-impl Entry {
+impl CatalogEntry {
     /// Creates an entry whose settings all have the entry's `version`.
     pub fn new(
         generation: u64,
@@ -49,20 +49,20 @@ impl Entry {
         values: impl IntoIterator<Item = (Arc<str>, Arc<str>)>,
     ) -> Self {
         let settings = values.into_iter().map(|(name, value)| (name, Setting { version, value }));
-        Entry { generation, version, settings: Some(settings.collect()) }
+        CatalogEntry { generation, version, settings: Some(settings.collect()) }
     }
 
     /// Sets `values` under the next version and keeps all other settings. A deleted entry starts a
     /// new generation.
-    pub fn change(&mut self, values: impl IntoIterator<Item = (Arc<str>, Arc<str>)>) {
+    pub fn update(&mut self, values: impl IntoIterator<Item = (Arc<str>, Arc<str>)>) {
         let Some(settings) = &mut self.settings else {
-            *self = Entry::new(self.generation.saturating_add(1), 1, values);
+            *self = CatalogEntry::new(self.generation.saturating_add(1), 1, values);
             return;
         };
         self.version = self.version.saturating_add(1);
         let version = self.version;
         for (name, value) in values {
-            if settings.get(&name).is_none_or(|known| known.value != value) {
+            if settings.get(&name).is_none_or(|existing| existing.value != value) {
                 settings.insert(name, Setting { version, value });
             }
         }
@@ -70,43 +70,43 @@ impl Entry {
 
     /// Marks the entry as deleted. Returns false if it was already deleted.
     pub fn delete(&mut self) -> bool {
-        let lived = self.settings.take().is_some();
-        self.version = self.version.saturating_add(u64::from(lived));
-        lived
+        let existed = self.settings.take().is_some();
+        self.version = self.version.saturating_add(u64::from(existed));
+        existed
     }
 
     /// Merges `other` into this entry. A higher generation wins, then a deletion; otherwise the
     /// newer version of each setting wins. Returns whether anything changed.
-    pub fn merge(&mut self, other: &Entry) -> bool {
-        let life = |entry: &Entry| (entry.generation, entry.settings.is_none());
-        if life(self) != life(other) {
-            let yields = life(self) < life(other);
-            if yields {
+    pub fn merge(&mut self, other: &CatalogEntry) -> bool {
+        let precedence = |entry: &CatalogEntry| (entry.generation, entry.settings.is_none());
+        if precedence(self) != precedence(other) {
+            let remote_wins = precedence(self) < precedence(other);
+            if remote_wins {
                 *self = other.clone();
             }
-            return yields;
+            return remote_wins;
         }
-        let (Some(mine), Some(theirs)) = (&self.settings, &other.settings) else {
+        let (Some(local), Some(remote)) = (&self.settings, &other.settings) else {
             let changed = self.version < other.version;
             self.version = self.version.max(other.version);
             return changed;
         };
-        let mut joined = mine.clone();
-        for (name, setting) in theirs {
-            if joined.get(name).is_none_or(|known| known < setting) {
-                joined.insert(name.clone(), setting.clone());
+        let mut merged = local.clone();
+        for (name, setting) in remote {
+            if merged.get(name).is_none_or(|existing| existing < setting) {
+                merged.insert(name.clone(), setting.clone());
             }
         }
         // Give the result a higher version than any input with different values, so that 0.1 nodes
         // adopt it.
-        let outbids = |entry: &Entry, settings: &Settings| {
-            let differs = !same_values(settings, &joined);
+        let superseding_version = |entry: &CatalogEntry, settings: &Settings| {
+            let differs = !same_values(settings, &merged);
             entry.version.saturating_add(u64::from(differs))
         };
-        let version = outbids(self, mine).max(outbids(other, theirs));
-        let changed = version != self.version || joined != *mine;
+        let version = superseding_version(self, local).max(superseding_version(other, remote));
+        let changed = version != self.version || merged != *local;
         self.version = version;
-        self.settings = Some(joined);
+        self.settings = Some(merged);
         changed
     }
 }
@@ -130,102 +130,103 @@ mod tests {
         Arc::from(text)
     }
 
-    fn set(entry: &Entry, name: &str, value: &str) -> Entry {
+    fn with_setting(entry: &CatalogEntry, name: &str, value: &str) -> CatalogEntry {
         let mut changed = entry.clone();
-        changed.change([(text(name), text(value))]);
+        changed.update([(text(name), text(value))]);
         changed
     }
 
-    fn merged(one: &Entry, other: &Entry) -> Entry {
+    fn merged(one: &CatalogEntry, other: &CatalogEntry) -> CatalogEntry {
         let mut merged = one.clone();
         merged.merge(other);
         merged
     }
 
-    fn value<'e>(entry: &'e Entry, name: &str) -> Option<&'e str> {
+    fn value<'e>(entry: &'e CatalogEntry, name: &str) -> Option<&'e str> {
         let setting = entry.settings.as_ref()?.get(name)?;
         Some(&setting.value)
     }
 
-    fn born() -> Entry {
-        Entry::new(1, 1, [(text("n"), text("3")), (text("w"), text("2"))])
+    fn initial_entry() -> CatalogEntry {
+        CatalogEntry::new(1, 1, [(text("n"), text("3")), (text("w"), text("2"))])
     }
 
     #[test]
-    fn two_changes_at_once_both_survive_and_outbid_each() {
-        let (a, b) = (set(&born(), "n", "5"), set(&born(), "w", "1"));
-        let both = merged(&a, &b);
-        assert_eq!((value(&both, "n"), value(&both, "w")), (Some("5"), Some("1")));
-        assert!(both.version > a.version && both.version > b.version);
-        assert_eq!(both, merged(&b, &a));
-        assert_eq!(both, merged(&both, &a));
+    fn concurrent_changes_merge_into_higher_version() {
+        let (a, b) =
+            (with_setting(&initial_entry(), "n", "5"), with_setting(&initial_entry(), "w", "1"));
+        let combined = merged(&a, &b);
+        assert_eq!((value(&combined, "n"), value(&combined, "w")), (Some("5"), Some("1")));
+        assert!(combined.version > a.version && combined.version > b.version);
+        assert_eq!(combined, merged(&b, &a));
+        assert_eq!(combined, merged(&combined, &a));
         // A merge result that equals one of its inputs keeps that input's version.
-        assert_eq!(merged(&a, &born()), a);
-        assert_eq!(merged(&born(), &a), a);
+        assert_eq!(merged(&a, &initial_entry()), a);
+        assert_eq!(merged(&initial_entry(), &a), a);
     }
 
     #[test]
-    fn an_unknown_setting_stays_when_others_change() {
-        let newer = set(&born(), "from_the_future", "{\"deep\":[1]}");
-        let changed = set(&newer, "n", "4");
+    fn unknown_setting_survives_updates() {
+        let newer = with_setting(&initial_entry(), "from_the_future", "{\"deep\":[1]}");
+        let changed = with_setting(&newer, "n", "4");
         assert_eq!(value(&changed, "from_the_future"), Some("{\"deep\":[1]}"));
     }
 
     #[test]
-    fn a_deletion_beats_changes_and_a_new_life_beats_both() {
-        let mut deleted = born();
+    fn deletion_wins_over_updates_and_recreation_over_both() {
+        let mut deleted = initial_entry();
         assert!(deleted.delete() && !deleted.delete());
-        let changed = set(&set(&born(), "n", "4"), "n", "5");
+        let changed = with_setting(&with_setting(&initial_entry(), "n", "4"), "n", "5");
         assert_eq!(merged(&changed, &deleted), deleted);
-        let again = set(&deleted, "n", "1");
-        assert_eq!((again.generation, again.version), (2, 1));
-        assert_eq!(value(&again, "w"), None, "nothing is left of the life before");
-        assert_eq!(merged(&again, &changed), again);
+        let recreated = with_setting(&deleted, "n", "1");
+        assert_eq!((recreated.generation, recreated.version), (2, 1));
+        assert_eq!(value(&recreated, "w"), None, "old settings are not inherited");
+        assert_eq!(merged(&recreated, &changed), recreated);
     }
 
     /// A local change on one of three nodes, or a gossip message between two of them.
     #[derive(Clone, Debug)]
-    enum Step {
+    enum ModelStep {
         Change(usize, u8, u8),
         Delete(usize),
-        Hear(usize, usize),
+        Gossip(usize, usize),
     }
 
-    fn steps() -> impl Strategy<Value = Vec<Step>> {
+    fn steps() -> impl Strategy<Value = Vec<ModelStep>> {
         let step = prop_oneof![
-            6 => (0..3usize, 0..3u8, 0..3u8).prop_map(|(a, b, c)| Step::Change(a, b, c)),
-            1 => (0..3usize).prop_map(Step::Delete),
-            6 => (0..3usize, 0..3usize).prop_map(|(a, b)| Step::Hear(a, b)),
+            6 => (0..3usize, 0..3u8, 0..3u8).prop_map(|(a, b, c)| ModelStep::Change(a, b, c)),
+            1 => (0..3usize).prop_map(ModelStep::Delete),
+            6 => (0..3usize, 0..3usize).prop_map(|(a, b)| ModelStep::Gossip(a, b)),
         ];
         prop::collection::vec(step, 0..40)
     }
 
     proptest! {
         #[test]
-        fn all_end_with_the_same(steps in steps()) {
-            let mut nodes = [born(), born(), born()];
+        fn replicas_converge(steps in steps()) {
+            let mut nodes = [initial_entry(), initial_entry(), initial_entry()];
             for step in steps {
                 match step {
-                    Step::Change(node, name, value) => {
+                    ModelStep::Change(node, name, value) => {
                         let change = (text(&name.to_string()), text(&value.to_string()));
-                        nodes[node].change([change]);
+                        nodes[node].update([change]);
                     }
-                    Step::Delete(node) => {
+                    ModelStep::Delete(node) => {
                         nodes[node].delete();
                     }
-                    Step::Hear(by, of) => {
-                        let heard = nodes[of].clone();
-                        let both = merged(&nodes[by], &heard);
-                        prop_assert_eq!(&both, &merged(&heard, &nodes[by]));
-                        prop_assert_eq!(&both, &merged(&both, &heard));
-                        nodes[by] = both;
+                    ModelStep::Gossip(receiver, sender) => {
+                        let received = nodes[sender].clone();
+                        let combined = merged(&nodes[receiver], &received);
+                        prop_assert_eq!(&combined, &merged(&received, &nodes[receiver]));
+                        prop_assert_eq!(&combined, &merged(&combined, &received));
+                        nodes[receiver] = combined;
                     }
                 }
             }
             for _ in 0..3 {
-                for (by, of) in [(0, 1), (1, 2), (2, 0)] {
-                    let heard = nodes[of].clone();
-                    nodes[by].merge(&heard);
+                for (receiver, sender) in [(0, 1), (1, 2), (2, 0)] {
+                    let received = nodes[sender].clone();
+                    nodes[receiver].merge(&received);
                 }
             }
             prop_assert_eq!(&nodes[0], &nodes[1]);

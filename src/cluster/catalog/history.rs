@@ -16,21 +16,21 @@ use super::{Catalog, Digest};
 
 /// Number of history entries kept per reconciler. They are gossiped with the catalog, at about 60
 /// bytes each.
-pub const MAX_HISTORY: usize = 64;
+pub const MAX_HISTORY_ENTRIES: usize = 64;
 
 /// How a module version became the current one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub enum Deed {
+pub enum DeployAction {
     Uploaded,
     RolledBack,
 }
 
-impl Deed {
+impl DeployAction {
     /// Returns the action's name in the HTTP API.
     pub fn as_str(self) -> &'static str {
         match self {
-            Deed::Uploaded => "uploaded",
-            Deed::RolledBack => "rolled back",
+            DeployAction::Uploaded => "uploaded",
+            DeployAction::RolledBack => "rolled back",
         }
     }
 }
@@ -44,17 +44,17 @@ pub struct HistoryEntry {
     pub at_us: u64,
     /// Digest of the module version that became current.
     pub digest: Digest,
-    pub deed: Deed,
+    pub action: DeployAction,
     /// Name of the node that accepted the change.
-    pub by: Arc<str>,
+    pub node_name: Arc<str>,
 }
 
 /// A reconciler's uploads and rollbacks, oldest first.
-pub type History = BTreeSet<HistoryEntry>;
+pub type ReconcilerHistory = BTreeSet<HistoryEntry>;
 
 /// Drops the oldest entries beyond `MAX_HISTORY_ENTRIES`.
-fn shorten(history: &mut History) {
-    while history.len() > MAX_HISTORY {
+fn truncate_history(history: &mut ReconcilerHistory) {
+    while history.len() > MAX_HISTORY_ENTRIES {
         history.pop_first();
     }
 }
@@ -67,18 +67,24 @@ impl Catalog {
 
     /// Returns the default rollback target: the most recently current other version that the
     /// reconciler still has, or `None` if there is none.
-    pub fn previous(&self, name: &str) -> Option<Digest> {
+    pub fn previous_digest(&self, name: &str) -> Option<Digest> {
         let definition = self.reconciler(name)?;
-        let fits =
+        let is_candidate =
             |digest: &Digest| *digest != definition.current && definition.module(*digest).is_some();
-        let remembered = self.history(name).rev().map(|entry| entry.digest);
+        let from_history = self.history(name).rev().map(|entry| entry.digest);
         // Built-in modules have no upload in the history, so they are considered last.
-        let oldest_last = definition.modules.iter().rev().map(|module| module.digest);
-        remembered.chain(oldest_last).find(fits)
+        let newest_first = definition.modules.iter().rev().map(|module| module.digest);
+        from_history.chain(newest_first).find(is_candidate)
     }
 
     /// Appends the reconciler's current version to its history.
-    pub(super) fn note(&mut self, name: &str, at_us: u64, by: &Arc<str>, deed: Deed) {
+    pub(super) fn record_deployment(
+        &mut self,
+        name: &str,
+        at_us: u64,
+        node_name: &Arc<str>,
+        action: DeployAction,
+    ) {
         let Some(register) = self.reconcilers.get(name) else {
             return;
         };
@@ -89,13 +95,13 @@ impl Catalog {
             generation: register.generation,
             at_us,
             digest: definition.current,
-            deed,
-            by: by.clone(),
+            action,
+            node_name: node_name.clone(),
         };
         let history = self.histories.entry(name.into()).or_default();
         history.insert(entry);
-        shorten(history);
-        self.forget_earlier_lives(name);
+        truncate_history(history);
+        self.prune_old_generations(name);
     }
 
     /// Merges the reconciler histories of `other` into this catalog. Returns whether anything
@@ -106,23 +112,23 @@ impl Catalog {
         names.extend(self.histories.keys().cloned());
         for name in names {
             let before = self.histories.get(&name).cloned();
-            if let Some(theirs) = other.histories.get(&name) {
-                let mine = self.histories.entry(name.clone()).or_default();
-                mine.extend(theirs.iter().cloned());
-                shorten(mine);
+            if let Some(remote) = other.histories.get(&name) {
+                let local = self.histories.entry(name.clone()).or_default();
+                local.extend(remote.iter().cloned());
+                truncate_history(local);
             }
-            self.forget_earlier_lives(&name);
+            self.prune_old_generations(&name);
             changed |= before != self.histories.get(&name).cloned();
         }
         changed
     }
 
-    fn forget_earlier_lives(&mut self, name: &str) {
+    fn prune_old_generations(&mut self, name: &str) {
         let register = self.reconcilers.get(name);
-        let since = register
+        let min_generation = register
             .map_or(0, |register| register.generation + u64::from(register.value.is_none()));
         if let Some(history) = self.histories.get_mut(name) {
-            history.retain(|entry| entry.generation >= since);
+            history.retain(|entry| entry.generation >= min_generation);
             if history.is_empty() {
                 self.histories.remove(name);
             }

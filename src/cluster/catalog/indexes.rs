@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::TableDefinition;
-use super::entry::{Entry, Setting};
-use super::table_spec::{NAME_RULE, is_long_name};
+use super::entry::{CatalogEntry, Setting};
+use super::table_spec::{NAME_RULE, is_valid_long_name};
 
 /// Maximum number of indexes per table, equal to DynamoDB's limit on global indexes. One write may
 /// update every index.
@@ -26,8 +26,8 @@ pub const MAX_INDEXES: usize = 20;
 const MAX_POINTER_BYTES: usize = 256;
 /// Internal settings that record the table version at which the history and each index were
 /// created. They are hidden from users.
-const HISTORY_BORN: &str = "history born";
-const INDEXES_BORN: &str = "indexes born";
+const HISTORY_CREATED_SETTING: &str = "history born";
+const INDEXES_CREATED_SETTING: &str = "indexes born";
 
 /// A table's secondary indexes, by name.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -38,11 +38,11 @@ pub struct Indexes(pub BTreeMap<Arc<str>, IndexDefinition>);
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct IndexDefinition {
     /// JSON pointer to the field that queries look up.
-    pub first: Arc<str>,
+    pub lookup_field: Arc<str>,
     /// JSON pointer to the field that orders the results, if any.
-    pub second: Option<Arc<str>>,
+    pub sort_field: Option<Arc<str>>,
     /// Whether this is a local index, scoped to each partition key.
-    pub within: bool,
+    pub is_local: bool,
 }
 
 impl Indexes {
@@ -57,17 +57,17 @@ fn is_typed(field: &str) -> bool {
     matches!(field.split_once(':'), Some(("S" | "N" | "B", _)))
 }
 
-fn pointer(said: &Value) -> Result<Arc<str>, String> {
+fn parse_pointer(value: &Value) -> Result<Arc<str>, String> {
     let is_pointer = |text: &&str| {
         let mut escapes = text.split('~').skip(1);
         let is_escaped = escapes.all(|rest| rest.starts_with(['0', '1']));
         (text.is_empty() || text.starts_with('/')) && is_escaped && text.len() <= MAX_POINTER_BYTES
     };
-    let pointer = said.as_str().filter(|text| is_pointer(text) || is_typed(text));
+    let pointer = value.as_str().filter(|text| is_pointer(text) || is_typed(text));
     let pointer = pointer.map(Arc::from);
     pointer.ok_or_else(|| {
         format!(
-            "{said} is no JSON pointer; write one like \"/email\" or \"/address/city\", of \
+            "{value} is no JSON pointer; write one like \"/email\" or \"/address/city\", of \
              {MAX_POINTER_BYTES} bytes at most"
         )
     })
@@ -76,35 +76,36 @@ fn pointer(said: &Value) -> Result<Arc<str>, String> {
 impl IndexDefinition {
     /// Returns whether the index uses typed DynamoDB attributes instead of JSON pointers.
     pub(super) fn is_typed(&self) -> bool {
-        is_typed(&self.first) || self.second.as_deref().is_some_and(is_typed)
+        is_typed(&self.lookup_field) || self.sort_field.as_deref().is_some_and(is_typed)
     }
 
-    fn read(said: &Value) -> Result<Self, String> {
-        let (keys, within) = match said.as_object() {
-            None => (said, &Value::Null),
+    fn parse(value: &Value) -> Result<Self, String> {
+        let (keys, within) = match value.as_object() {
+            None => (value, &Value::Null),
             Some(object) => match object.keys().find(|key| *key != "keys" && *key != "within") {
                 Some(key) => {
                     return Err(format!("{key:?} is unknown; an index has keys and within"));
                 }
-                None => (&said["keys"], &said["within"]),
+                None => (&value["keys"], &value["within"]),
             },
         };
         let within = within.as_bool().or(within.is_null().then_some(false));
-        let within = within.ok_or("within is true or false")?;
+        let is_local = within.ok_or("within is true or false")?;
         let keys = keys.as_array().map_or(std::slice::from_ref(keys), Vec::as_slice);
         match keys {
             [first, rest @ ..] if rest.len() <= 1 => Ok(IndexDefinition {
-                first: pointer(first)?,
-                second: rest.first().map(pointer).transpose()?,
-                within,
+                lookup_field: parse_pointer(first)?,
+                sort_field: rest.first().map(parse_pointer).transpose()?,
+                is_local,
             }),
             _ => Err("it has one key to look up, and perhaps a second one to sort by".to_owned()),
         }
     }
 
-    fn write(&self) -> Value {
-        let keys: Vec<&Arc<str>> = [&self.first].into_iter().chain(&self.second).collect();
-        match (self.within, &keys[..]) {
+    fn to_json(&self) -> Value {
+        let keys: Vec<&Arc<str>> =
+            [&self.lookup_field].into_iter().chain(&self.sort_field).collect();
+        match (self.is_local, &keys[..]) {
             (true, _) => json!({"keys": keys, "within": true}),
             (false, [only]) => json!(only),
             (false, _) => json!(keys),
@@ -115,18 +116,19 @@ impl IndexDefinition {
 impl TryFrom<Value> for Indexes {
     type Error = String;
 
-    fn try_from(said: Value) -> Result<Self, String> {
-        let said = match said {
+    fn try_from(value: Value) -> Result<Self, String> {
+        let value = match value {
             Value::Null => return Ok(Indexes::default()),
-            Value::Object(said) => said,
+            Value::Object(value) => value,
             _ => return Err(r#"write them by their names, like {"by_email": "/email"}"#.to_owned()),
         };
         let mut indexes = BTreeMap::new();
-        for (name, index) in said.iter().filter(|(_, index)| !index.is_null()) {
-            if !is_long_name(name) {
+        for (name, index) in value.iter().filter(|(_, index)| !index.is_null()) {
+            if !is_valid_long_name(name) {
                 return Err(format!("{name:?} is no name; one has {NAME_RULE}"));
             }
-            let index = IndexDefinition::read(index).map_err(|why| format!("{name}: {why}"))?;
+            let index =
+                IndexDefinition::parse(index).map_err(|reason| format!("{name}: {reason}"))?;
             indexes.insert(Arc::from(&**name), index);
         }
         Ok(Indexes(indexes))
@@ -135,15 +137,17 @@ impl TryFrom<Value> for Indexes {
 
 impl From<Indexes> for Value {
     fn from(indexes: Indexes) -> Self {
-        let all = indexes.0.iter();
-        Value::Object(all.map(|(name, index)| (name.to_string(), index.write())).collect())
+        let definitions = indexes.0.iter();
+        Value::Object(
+            definitions.map(|(name, index)| (name.to_string(), index.to_json())).collect(),
+        )
     }
 }
 
 /// The table versions at which the change history and each index were created. 0 means created with
 /// the table.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Births {
+pub struct CreationVersions {
     /// The version of the table's latest change.
     pub revision: u64,
     /// Whether an index or the history was added or dropped after the table was created.
@@ -152,35 +156,45 @@ pub struct Births {
     pub indexes: BTreeMap<Arc<str>, u64>,
 }
 
-impl Births {
+impl CreationVersions {
     /// Reads the creation versions from a table's entry. Returns `None` if it never had a history
     /// or an index.
-    pub(super) fn of(entry: &Entry, definition: &TableDefinition) -> Option<Self> {
+    pub(super) fn from_entry(entry: &CatalogEntry, definition: &TableDefinition) -> Option<Self> {
         let settings = entry.settings.as_ref()?;
-        let [history, indexes] = [HISTORY_BORN, INDEXES_BORN].map(|name| settings.get(name));
+        let [history, indexes] =
+            [HISTORY_CREATED_SETTING, INDEXES_CREATED_SETTING].map(|name| settings.get(name));
         let has_changed = history.is_some() || indexes.is_some();
-        let read = |born: &Setting| serde_json::from_str::<BTreeMap<Arc<str>, u64>>(&born.value);
-        let known = indexes.map(|born| read(born).unwrap_or_default());
+        let parse =
+            |created: &Setting| serde_json::from_str::<BTreeMap<Arc<str>, u64>>(&created.value);
+        let recorded = indexes.map(|created| parse(created).unwrap_or_default());
         // An index may have no recorded version: of two concurrent changes, one may win the
         // `indexes` setting and the other the creation versions.
-        let last = settings.get("indexes").map_or(0, |setting| setting.version);
-        let born = |name: &Arc<str>| {
-            let known = known.as_ref();
-            (name.clone(), known.map_or(0, |known| *known.get(name).unwrap_or(&last)))
+        let last_changed_version = settings.get("indexes").map_or(0, |setting| setting.version);
+        let created = |name: &Arc<str>| {
+            let recorded = recorded.as_ref();
+            (
+                name.clone(),
+                recorded.map_or(0, |recorded| *recorded.get(name).unwrap_or(&last_changed_version)),
+            )
         };
-        let births = Births {
+        let versions = CreationVersions {
             revision: entry.version,
             has_changed,
-            history: history.map_or(0, |born| born.version),
-            indexes: definition.indexes.0.keys().map(born).collect(),
+            history: history.map_or(0, |created| created.version),
+            indexes: definition.indexes.0.keys().map(created).collect(),
         };
-        let has_some = definition.history.is_some() || !births.indexes.is_empty();
-        (has_some || has_changed).then_some(births)
+        let has_any = definition.history.is_some() || !versions.indexes.is_empty();
+        (has_any || has_changed).then_some(versions)
     }
 
     /// Records in `entry` which indexes and history its latest change added or dropped. `self`
     /// holds the versions from before that change.
-    pub(super) fn note(&self, entry: &mut Entry, before: &TableDefinition, now: &TableDefinition) {
+    pub(super) fn record_changes(
+        &self,
+        entry: &mut CatalogEntry,
+        before: &TableDefinition,
+        after: &TableDefinition,
+    ) {
         let version = entry.version;
         let Some(settings) = &mut entry.settings else {
             return;
@@ -189,16 +203,16 @@ impl Births {
             let value = value.to_string().into();
             settings.insert(name.into(), Setting { version, value });
         };
-        if before.history.is_some() != now.history.is_some() {
-            set(HISTORY_BORN, json!(version));
+        if before.history.is_some() != after.history.is_some() {
+            set(HISTORY_CREATED_SETTING, json!(version));
         }
-        if before.indexes != now.indexes {
-            let born = |(name, index): (&Arc<str>, &IndexDefinition)| {
-                let stays = before.indexes.0.get(name) == Some(index);
-                let born = self.indexes.get(name).filter(|_| stays);
-                (name.to_string(), json!(born.unwrap_or(&version)))
+        if before.indexes != after.indexes {
+            let created = |(name, index): (&Arc<str>, &IndexDefinition)| {
+                let is_unchanged = before.indexes.0.get(name) == Some(index);
+                let created = self.indexes.get(name).filter(|_| is_unchanged);
+                (name.to_string(), json!(created.unwrap_or(&version)))
             };
-            set(INDEXES_BORN, now.indexes.0.iter().map(born).collect());
+            set(INDEXES_CREATED_SETTING, after.indexes.0.iter().map(created).collect());
         }
     }
 }
@@ -208,24 +222,25 @@ mod tests {
     use super::*;
     use crate::catalog::Catalog;
 
-    fn read(indexes: Value) -> Result<TableDefinition, String> {
-        let said = json!({"consistency": "strict", "indexes": indexes});
-        let said = said.as_object().cloned().expect("an object");
-        TableDefinition::from_json(said).map_err(|error| error.to_string())
+    fn parse(indexes: Value) -> Result<TableDefinition, String> {
+        let value = json!({"consistency": "strict", "indexes": indexes});
+        let value = value.as_object().cloned().expect("an object");
+        TableDefinition::from_json(value).map_err(|error| error.to_string())
     }
 
     #[test]
-    fn what_is_shown_can_be_said_again() {
-        let all = json!({"a": "/e", "b": ["/c", "/d~1"], "c": {"keys": ["/d"], "within": true}});
-        assert_eq!(read(all.clone()).expect("fine").to_json()["indexes"], all);
-        let long = json!({"a": {"keys": "/e", "within": false}, "b": null});
-        assert_eq!(read(long), read(json!({"a": ["/e"]})));
+    fn index_definitions_round_trip_through_json() {
+        let definitions =
+            json!({"a": "/e", "b": ["/c", "/d~1"], "c": {"keys": ["/d"], "within": true}});
+        assert_eq!(parse(definitions.clone()).expect("fine").to_json()["indexes"], definitions);
+        let verbose = json!({"a": {"keys": "/e", "within": false}, "b": null});
+        assert_eq!(parse(verbose), parse(json!({"a": ["/e"]})));
     }
 
     #[test]
-    fn mistakes_are_named() {
-        let many: Value = (0..=MAX_INDEXES).map(|n| (n.to_string(), "/a")).collect();
-        for (indexes, why) in [
+    fn invalid_indexes_return_specific_errors() {
+        let too_many: Value = (0..=MAX_INDEXES).map(|n| (n.to_string(), "/a")).collect();
+        for (indexes, reason) in [
             (json!({"a": "email"}), "a: \"email\" is no JSON pointer"),
             (json!({"a": "/e~"}), "no JSON pointer"),
             (json!({"a": []}), "a: it has one key"),
@@ -234,20 +249,23 @@ mod tests {
             (json!({"a": {"keys": "/a", "within": "yes"}}), "true or false"),
             (json!({"a b": "/a"}), "is no name"),
             (json!(["/a"]), "by their names"),
-            (many, "20 at most"),
+            (too_many, "20 at most"),
         ] {
-            let refused = read(indexes).expect_err(why);
-            assert!(refused.starts_with("indexes: ") && refused.contains(why), "{refused}");
+            let error = parse(indexes).expect_err(reason);
+            assert!(error.starts_with("indexes: ") && error.contains(reason), "{error}");
         }
     }
 
     #[test]
-    fn an_index_that_is_made_again_is_another_one() {
+    fn recreated_index_gets_new_creation_version() {
         let mut catalog = Catalog::default();
         let mut set = |indexes: Value| {
-            catalog.set_table("t", read(indexes).expect("fine"));
-            let births = catalog.resolve()["t"].births.clone().expect("it has had some");
-            births.indexes.into_values().collect::<Vec<u64>>()
+            catalog.set_table("t", parse(indexes).expect("fine"));
+            let versions = catalog.resolve()["t"]
+                .creation_versions
+                .clone()
+                .expect("the table has had indexes");
+            versions.indexes.into_values().collect::<Vec<u64>>()
         };
         assert_eq!(set(json!({"a": "/a", "b": "/b"})), [0, 0]);
         assert_eq!(set(json!({"a": "/a", "c": "/c"})), [0, 2]);

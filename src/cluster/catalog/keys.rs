@@ -10,9 +10,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::parts::{PartDigest, part_of_key};
-use super::{Applied, Catalog, ChangeRefused, Entry};
-use crate::access::{Key, KeyId, Maker};
+use super::entry_digests::{EntryDigest, key_entry_digest};
+use super::{Catalog, CatalogChangeError, CatalogEntry, ChangeOutcome};
+use crate::access::{AccessKey, KeyCreator, KeyId};
 use crate::format;
 
 /// Maximum number of active access keys. Each takes about 400 bytes on every node and in each
@@ -23,25 +23,25 @@ pub const MAX_KEYS: usize = 10_000;
 pub const MAX_REVOKED_KEYS: usize = 100_000;
 /// Maximum length of a chain of access keys, each created with the previous one. Nodes walk the
 /// chain on every request.
-pub const MAX_MAKERS: usize = 32;
+pub const MAX_DELEGATION_DEPTH: usize = 32;
 /// The format version that introduced access keys.
-pub(super) const SINCE: u32 = 4;
+pub(super) const KEYS_FORMAT_VERSION: u32 = 4;
 
 /// An access key's catalog entry, with the decoded key and the digest cached from it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct KeyEntry {
-    entry: Entry,
+    entry: CatalogEntry,
     /// The decoded key, or `None` if the entry is from a later release and cannot be decoded. Such
     /// a key grants no access on this node.
-    key: Option<Key>,
-    pub(super) part: PartDigest,
+    key: Option<AccessKey>,
+    pub(super) digest: EntryDigest,
 }
 
 impl KeyEntry {
-    fn new(id: KeyId, entry: Entry) -> Self {
+    fn new(id: KeyId, entry: CatalogEntry) -> Self {
         KeyEntry {
-            key: entry.settings.as_ref().and_then(Key::from_settings),
-            part: part_of_key(id, &entry),
+            key: entry.settings.as_ref().and_then(AccessKey::from_settings),
+            digest: key_entry_digest(id, &entry),
             entry,
         }
     }
@@ -49,48 +49,48 @@ impl KeyEntry {
 
 /// Access keys by id.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Keys(BTreeMap<KeyId, Arc<KeyEntry>>);
+pub struct AccessKeys(BTreeMap<KeyId, Arc<KeyEntry>>);
 
-impl Serialize for Keys {
+impl Serialize for AccessKeys {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_map(self.0.iter().map(|(id, known)| (id, &known.entry)))
+        serializer.collect_map(self.0.iter().map(|(id, stored)| (id, &stored.entry)))
     }
 }
 
-impl<'de> Deserialize<'de> for Keys {
+impl<'de> Deserialize<'de> for AccessKeys {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let entries = BTreeMap::<KeyId, Entry>::deserialize(deserializer)?;
+        let entries = BTreeMap::<KeyId, CatalogEntry>::deserialize(deserializer)?;
         let entries = entries.into_iter();
-        let known = entries.map(|(id, entry)| (id, Arc::new(KeyEntry::new(id, entry))));
-        Ok(Keys(known.collect()))
+        let stored = entries.map(|(id, entry)| (id, Arc::new(KeyEntry::new(id, entry))));
+        Ok(AccessKeys(stored.collect()))
     }
 }
 
-impl Keys {
-    pub(super) fn parts(&self) -> impl Iterator<Item = PartDigest> {
-        self.0.values().map(|known| known.part)
+impl AccessKeys {
+    pub(super) fn digests(&self) -> impl Iterator<Item = EntryDigest> {
+        self.0.values().map(|stored| stored.digest)
     }
 
     /// Keeps only the keys whose entry digest satisfies `keep`.
-    pub(super) fn retain(&mut self, is_wanted: impl Fn(PartDigest) -> bool) {
-        self.0.retain(|_, known| is_wanted(known.part));
+    pub(super) fn retain(&mut self, keep: impl Fn(EntryDigest) -> bool) {
+        self.0.retain(|_, stored| keep(stored.digest));
     }
 
     /// Merges the keys of another catalog into these. Returns whether anything changed.
-    pub(super) fn merge(&mut self, other: &Keys) -> bool {
+    pub(super) fn merge(&mut self, other: &AccessKeys) -> bool {
         let mut changed = false;
-        for (id, theirs) in &other.0 {
-            let Some(mine) = self.0.get(id) else {
-                self.0.insert(*id, theirs.clone());
+        for (id, remote) in &other.0 {
+            let Some(local) = self.0.get(id) else {
+                self.0.insert(*id, remote.clone());
                 changed = true;
                 continue;
             };
             // Fast path for the common case: equal digests mean equal entries.
-            if mine.part == theirs.part {
+            if local.digest == remote.digest {
                 continue;
             }
-            let mut entry = mine.entry.clone();
-            if entry.merge(&theirs.entry) {
+            let mut entry = local.entry.clone();
+            if entry.merge(&remote.entry) {
                 self.0.insert(*id, Arc::new(KeyEntry::new(*id, entry)));
                 changed = true;
             }
@@ -98,12 +98,12 @@ impl Keys {
         changed
     }
 
-    fn set(&mut self, id: KeyId, key: &Key) {
+    fn set(&mut self, id: KeyId, key: &AccessKey) {
         let mut entry = match self.0.get(&id) {
-            Some(known) => known.entry.clone(),
-            None => Entry::new(1, 0, []),
+            Some(stored) => stored.entry.clone(),
+            None => CatalogEntry::new(1, 0, []),
         };
-        entry.change(key.to_settings());
+        entry.update(key.to_settings());
         self.0.insert(id, Arc::new(KeyEntry::new(id, entry)));
     }
 }
@@ -111,138 +111,144 @@ impl Keys {
 impl Catalog {
     /// Returns an access key even if it is revoked, or `None` if it is unknown or cannot be
     /// decoded.
-    pub fn key(&self, id: KeyId) -> Option<&Key> {
+    pub fn key(&self, id: KeyId) -> Option<&AccessKey> {
         self.keys.0.get(&id)?.key.as_ref()
     }
 
     /// Returns the keys that are not revoked, in id order, including expired ones.
-    pub fn keys(&self) -> impl Iterator<Item = (KeyId, &Key)> {
-        let known = self.keys.0.iter();
-        known
-            .filter_map(|(id, known)| Some((*id, known.key.as_ref()?)))
-            .filter(|(_, key)| !self.has_ended(key))
+    pub fn keys(&self) -> impl Iterator<Item = (KeyId, &AccessKey)> {
+        let stored = self.keys.0.iter();
+        stored
+            .filter_map(|(id, stored)| Some((*id, stored.key.as_ref()?)))
+            .filter(|(_, key)| !self.is_effectively_revoked(key))
     }
 
     /// Returns whether the key is revoked, directly or through a revoked ancestor.
-    pub fn has_ended(&self, key: &Key) -> bool {
+    pub fn is_effectively_revoked(&self, key: &AccessKey) -> bool {
         if key.is_revoked {
             return true;
         }
-        let mut made_us = key.made_us;
-        for maker in self.makers(key.made_by) {
-            if maker.is_revoked {
-                return !maker.keeps_made || made_us > maker.made_us;
+        let mut created_at_us = key.created_at_us;
+        for parent in self.ancestors(key.created_by) {
+            if parent.is_revoked {
+                return !parent.keeps_children || created_at_us > parent.created_at_us;
             }
-            made_us = maker.made_us;
+            created_at_us = parent.created_at_us;
         }
         false
     }
 
     /// Returns the chain of keys that created a key, parent first. The chain stops at a revoked
     /// key, which no longer records its creator.
-    fn makers(&self, made_by: Maker) -> impl Iterator<Item = &Key> {
-        let key = |made_by: Maker| match made_by {
-            Maker::Key(id) => self.key(id),
-            Maker::Secret => None,
+    fn ancestors(&self, created_by: KeyCreator) -> impl Iterator<Item = &AccessKey> {
+        let key = |created_by: KeyCreator| match created_by {
+            KeyCreator::Key(id) => self.key(id),
+            KeyCreator::ClusterSecret => None,
         };
-        let makers = std::iter::successors(key(made_by), move |maker| key(maker.made_by));
-        makers.take(MAX_MAKERS)
+        let ancestors =
+            std::iter::successors(key(created_by), move |parent| key(parent.created_by));
+        ancestors.take(MAX_DELEGATION_DEPTH)
     }
 
     /// Returns `ids` and all keys created with them, transitively.
-    pub fn with_made(&self, ids: impl IntoIterator<Item = KeyId>) -> BTreeSet<KeyId> {
-        let mut made: BTreeMap<KeyId, Vec<KeyId>> = BTreeMap::new();
+    pub fn with_descendants(&self, ids: impl IntoIterator<Item = KeyId>) -> BTreeSet<KeyId> {
+        let mut children: BTreeMap<KeyId, Vec<KeyId>> = BTreeMap::new();
         for (id, key) in self.keys() {
-            if let Maker::Key(maker) = key.made_by {
-                made.entry(maker).or_default().push(id);
+            if let KeyCreator::Key(parent) = key.created_by {
+                children.entry(parent).or_default().push(id);
             }
         }
-        let mut found = BTreeSet::new();
-        let mut left: Vec<KeyId> = ids.into_iter().collect();
-        while let Some(id) = left.pop() {
-            if found.insert(id) {
-                left.extend(made.get(&id).into_iter().flatten());
+        let mut visited = BTreeSet::new();
+        let mut remaining: Vec<KeyId> = ids.into_iter().collect();
+        while let Some(id) = remaining.pop() {
+            if visited.insert(id) {
+                remaining.extend(children.get(&id).into_iter().flatten());
             }
         }
-        found
+        visited
     }
 
     /// Checks the catalog's preconditions for creating a key (`created_by` is set) or updating one
     /// (`None`).
-    pub(super) fn may_set_key(
+    pub(super) fn check_set_key(
         &self,
         id: KeyId,
-        made_by: Option<Maker>,
-    ) -> Result<(), ChangeRefused> {
-        let known = self.keys.0.get(&id);
-        let Some(made_by) = made_by else {
-            let lives = self.key(id).is_some_and(|key| !self.has_ended(key));
-            return lives.then_some(()).ok_or(ChangeRefused::NoSuchKey);
+        created_by: Option<KeyCreator>,
+    ) -> Result<(), CatalogChangeError> {
+        let stored = self.keys.0.get(&id);
+        let Some(created_by) = created_by else {
+            let is_active = self.key(id).is_some_and(|key| !self.is_effectively_revoked(key));
+            return is_active.then_some(()).ok_or(CatalogChangeError::NoSuchKey);
         };
-        if known.is_some() {
-            return Err(ChangeRefused::KeyExists);
+        if stored.is_some() {
+            return Err(CatalogChangeError::KeyExists);
         }
-        let living = self.keys().count();
-        if self.makers(made_by).count() >= MAX_MAKERS {
-            return Err(ChangeRefused::TooManyKeys);
+        let active_count = self.keys().count();
+        if self.ancestors(created_by).count() >= MAX_DELEGATION_DEPTH {
+            return Err(CatalogChangeError::TooManyKeys);
         }
-        if living >= MAX_KEYS || self.keys.0.len() - living >= MAX_REVOKED_KEYS {
-            return Err(ChangeRefused::TooManyKeys);
+        if active_count >= MAX_KEYS || self.keys.0.len() - active_count >= MAX_REVOKED_KEYS {
+            return Err(CatalogChangeError::TooManyKeys);
         }
         Ok(())
     }
 
     /// Creates or updates a key. Applies the settings in which it differs from `base`, or from the
     /// current state if `base` is `None`.
-    pub(super) fn set_key(&mut self, id: KeyId, seen: Option<&Key>, key: &Key) -> Applied {
-        let present = self.key(id);
+    pub(super) fn set_key(
+        &mut self,
+        id: KeyId,
+        base: Option<&AccessKey>,
+        key: &AccessKey,
+    ) -> ChangeOutcome {
+        let current = self.key(id);
         // Preserve concurrent changes to other settings.
-        let key = match (present, seen) {
-            (Some(present), Some(seen)) => present.with_changes(seen, key),
+        let key = match (current, base) {
+            (Some(current), Some(base)) => current.with_changes(base, key),
             _ => key.clone(),
         };
-        let created = present.is_none();
-        let changed = present != Some(&key);
+        let created = current.is_none();
+        let changed = current != Some(&key);
         if changed {
-            self.raise(SINCE);
+            self.require_format_version(KEYS_FORMAT_VERSION);
             self.keys.set(id, &key);
         }
-        Applied { created, changed, ..Applied::default() }
+        ChangeOutcome { created, changed, ..ChangeOutcome::default() }
     }
 
     /// Revokes keys permanently. Unknown ids are ignored.
     pub(super) fn revoke_keys(
         &mut self,
         ids: &BTreeSet<KeyId>,
-        keeps_made: bool,
+        keeps_children: bool,
         now_us: u64,
-    ) -> Applied {
-        let mut applied = Applied::default();
+    ) -> ChangeOutcome {
+        let mut outcome = ChangeOutcome::default();
         for id in ids {
             if let Some(key) = self.key(*id).filter(|key| !key.is_revoked) {
-                let revoked = key.revoked(keeps_made, now_us);
+                let revoked = key.to_revoked(keeps_children, now_us);
                 self.keys.set(*id, &revoked);
-                applied.changed = true;
+                outcome.changed = true;
             }
         }
-        applied
+        outcome
     }
 
     /// Revokes a key and clears its name, as release 0.2 did. Needed to reproduce the format
     /// samples of that release.
-    pub fn revoke_unnamed(&mut self, id: KeyId, now_us: u64) {
+    pub fn revoke_in_legacy_format(&mut self, id: KeyId, now_us: u64) {
         if let Some(key) = self.key(id) {
-            let revoked = Key { name: "".into(), ..key.revoked(false, now_us) };
+            let revoked = AccessKey { name: "".into(), ..key.to_revoked(false, now_us) };
             self.keys.set(id, &revoked);
         }
     }
 
     /// Returns a catalog that contains only the given keys.
-    pub(super) fn excerpt_of_keys(&self, ids: impl IntoIterator<Item = KeyId>) -> Catalog {
-        let known = |id| Some((id, self.keys.0.get(&id)?.clone()));
+    pub(super) fn delta_for_keys(&self, ids: impl IntoIterator<Item = KeyId>) -> Catalog {
+        let stored = |id| Some((id, self.keys.0.get(&id)?.clone()));
         Catalog {
-            oldest: self.oldest.max(format::FIRST),
-            keys: Keys(ids.into_iter().filter_map(known).collect()),
+            min_format_version: self.min_format_version.max(format::FIRST_VERSION),
+            keys: AccessKeys(ids.into_iter().filter_map(stored).collect()),
             ..Catalog::default()
         }
     }
@@ -252,159 +258,174 @@ impl Catalog {
 mod tests {
     use super::*;
     use crate::access::Secret;
-    use crate::catalog::{CatalogChange, Stamp};
+    use crate::catalog::{CatalogChange, ChangeOrigin};
 
-    const SHOP: KeyId = KeyId([1; 10]);
+    const SHOP_KEY_ID: KeyId = KeyId([1; 10]);
 
-    fn key(name: &str, allow: &str, made_by: Maker) -> Box<Key> {
-        Box::new(Key {
+    fn key(name: &str, allow: &str, created_by: KeyCreator) -> Box<AccessKey> {
+        Box::new(AccessKey {
             name: name.into(),
-            hash: Secret([7; 32]).hash(),
-            allow: vec![allow.parse().expect("a grant")],
-            expires_us: None,
-            made_by,
-            made_us: 1,
+            secret_hash: Secret([7; 32]).hash(),
+            grants: vec![allow.parse().expect("a grant")],
+            expires_at_us: None,
+            created_by,
+            created_at_us: 1,
             limits: Default::default(),
             is_revoked: false,
-            keeps_made: false,
-            signing: None,
+            keeps_children: false,
+            signing_secret: None,
         })
     }
 
-    fn apply(catalog: &mut Catalog, change: CatalogChange) -> Result<Applied, ChangeRefused> {
-        let by = "a".into();
-        catalog.apply(&change, &Stamp { at_us: 1, by })
+    fn apply(
+        catalog: &mut Catalog,
+        change: CatalogChange,
+    ) -> Result<ChangeOutcome, CatalogChangeError> {
+        let node_name = "a".into();
+        catalog.apply(&change, &ChangeOrigin { at_us: 1, node_name })
     }
 
-    fn set(catalog: &mut Catalog, id: KeyId, key: Box<Key>) -> Result<Applied, ChangeRefused> {
-        let seen = catalog.key(id).cloned().map(Box::new);
-        apply(catalog, CatalogChange::SetKey { id, key, seen })
+    fn set(
+        catalog: &mut Catalog,
+        id: KeyId,
+        key: Box<AccessKey>,
+    ) -> Result<ChangeOutcome, CatalogChangeError> {
+        let base = catalog.key(id).cloned().map(Box::new);
+        apply(catalog, CatalogChange::SetKey { id, key, base })
     }
 
     fn revoke(catalog: &mut Catalog, ids: impl IntoIterator<Item = KeyId>) -> bool {
         let ids = ids.into_iter().collect();
-        let change = CatalogChange::RevokeKeys { ids, keeps_made: false };
-        let applied = apply(catalog, change);
-        applied.expect("there are some").changed
+        let change = CatalogChange::RevokeKeys { ids, keeps_children: false };
+        let outcome = apply(catalog, change);
+        outcome.expect("the keys exist").changed
     }
 
-    fn with_shop() -> Catalog {
+    fn catalog_with_key() -> Catalog {
         let mut catalog = Catalog::default();
-        let made = set(&mut catalog, SHOP, key("shop", "read:carts", Maker::Secret));
-        assert!(made.expect("there is room").created);
+        let result =
+            set(&mut catalog, SHOP_KEY_ID, key("shop", "read:carts", KeyCreator::ClusterSecret));
+        assert!(result.expect("below the key limit").created);
         catalog
     }
 
     #[test]
-    fn a_revoked_key_never_comes_back() {
-        let (mut revoked, mut changed) = (with_shop(), with_shop());
-        assert!(revoke(&mut revoked, [SHOP]));
+    fn revocation_is_permanent() {
+        let (mut revoked, mut changed) = (catalog_with_key(), catalog_with_key());
+        assert!(revoke(&mut revoked, [SHOP_KEY_ID]));
         for allow in ["read:*", "write:*", "read,write:*"] {
-            set(&mut changed, SHOP, key("shop", allow, Maker::Secret)).expect("it lives");
+            set(&mut changed, SHOP_KEY_ID, key("shop", allow, KeyCreator::ClusterSecret))
+                .expect("the key is active");
         }
-        let mut both = revoked.clone();
-        both.merge(&changed);
+        let mut merged = revoked.clone();
+        merged.merge(&changed);
         changed.merge(&revoked);
-        assert_eq!(both, changed);
-        let known = both.key(SHOP).expect("it is remembered");
-        assert!(known.is_revoked && known.has(&Secret([7; 32])));
-        assert_eq!(both.keys().count(), 0);
-        assert!(!revoke(&mut both, [SHOP]), "it is so already");
-        let again = CatalogChange::SetKey {
-            id: SHOP,
-            key: key("shop", "read:*", Maker::Secret),
-            seen: None,
+        assert_eq!(merged, changed);
+        let stored = merged.key(SHOP_KEY_ID).expect("revoked keys are retained");
+        assert!(stored.is_revoked && stored.matches_secret(&Secret([7; 32])));
+        assert_eq!(merged.keys().count(), 0);
+        assert!(!revoke(&mut merged, [SHOP_KEY_ID]), "already revoked");
+        let recreate = CatalogChange::SetKey {
+            id: SHOP_KEY_ID,
+            key: key("shop", "read:*", KeyCreator::ClusterSecret),
+            base: None,
         };
-        assert_eq!(apply(&mut both, again), Err(ChangeRefused::KeyExists));
-        let late = CatalogChange::SetKey {
-            id: SHOP,
-            key: key("shop", "read:*", Maker::Secret),
-            seen: Some(key("shop", "read:carts", Maker::Secret)),
+        assert_eq!(apply(&mut merged, recreate), Err(CatalogChangeError::KeyExists));
+        let stale_update = CatalogChange::SetKey {
+            id: SHOP_KEY_ID,
+            key: key("shop", "read:*", KeyCreator::ClusterSecret),
+            base: Some(key("shop", "read:carts", KeyCreator::ClusterSecret)),
         };
-        assert_eq!(apply(&mut both, late), Err(ChangeRefused::NoSuchKey));
+        assert_eq!(apply(&mut merged, stale_update), Err(CatalogChangeError::NoSuchKey));
     }
 
     #[test]
-    fn changes_of_different_settings_at_once_both_survive() {
-        let (mut one, mut other) = (with_shop(), with_shop());
-        let seen = key("shop", "read:carts", Maker::Secret);
-        set(&mut one, SHOP, key("till", "read:carts", Maker::Secret)).expect("it lives");
-        let mut ending = seen.clone();
-        ending.expires_us = Some(9);
-        set(&mut other, SHOP, ending.clone()).expect("it lives");
+    fn concurrent_changes_to_different_settings_both_survive() {
+        let (mut one, mut other) = (catalog_with_key(), catalog_with_key());
+        let base = key("shop", "read:carts", KeyCreator::ClusterSecret);
+        set(&mut one, SHOP_KEY_ID, key("till", "read:carts", KeyCreator::ClusterSecret))
+            .expect("the key is active");
+        let mut expiring = base.clone();
+        expiring.expires_at_us = Some(9);
+        set(&mut other, SHOP_KEY_ID, expiring.clone()).expect("the key is active");
         one.merge(&other);
-        let joined = one.key(SHOP).expect("it lives");
-        assert_eq!((&*joined.name, joined.expires_us), ("till", Some(9)));
+        let merged = one.key(SHOP_KEY_ID).expect("the key is active");
+        assert_eq!((&*merged.name, merged.expires_at_us), ("till", Some(9)));
         // Both changes also survive on one node, if the second is based on a stale read.
-        let mut alone = with_shop();
-        set(&mut alone, SHOP, key("till", "read:carts", Maker::Secret)).expect("it lives");
-        let late = CatalogChange::SetKey { id: SHOP, key: ending, seen: Some(seen) };
-        apply(&mut alone, late).expect("it lives");
-        assert_eq!(alone.key(SHOP), Some(joined));
+        let mut single_node = catalog_with_key();
+        set(&mut single_node, SHOP_KEY_ID, key("till", "read:carts", KeyCreator::ClusterSecret))
+            .expect("the key is active");
+        let stale_update =
+            CatalogChange::SetKey { id: SHOP_KEY_ID, key: expiring, base: Some(base) };
+        apply(&mut single_node, stale_update).expect("the key is active");
+        assert_eq!(single_node.key(SHOP_KEY_ID), Some(merged));
     }
 
     #[test]
-    fn what_a_key_made_is_found_to_the_last() {
-        let mut catalog = with_shop();
+    fn descendant_keys_are_found_transitively() {
+        let mut catalog = catalog_with_key();
         let ids: Vec<KeyId> = (2..6).map(|number| KeyId([number; 10])).collect();
-        let makers = [SHOP, ids[0], ids[1]].map(Maker::Key);
-        for (id, maker) in ids.iter().zip(makers.into_iter().chain([Maker::Secret])) {
-            set(&mut catalog, *id, key("made", "read:carts", maker)).expect("there is room");
+        let parents = [SHOP_KEY_ID, ids[0], ids[1]].map(KeyCreator::Key);
+        for (id, parent) in ids.iter().zip(parents.into_iter().chain([KeyCreator::ClusterSecret])) {
+            set(&mut catalog, *id, key("made", "read:carts", parent)).expect("below the key limit");
         }
-        let made = catalog.with_made([SHOP]);
-        assert_eq!(made, BTreeSet::from([SHOP, ids[0], ids[1], ids[2]]));
-        assert!(revoke(&mut catalog, made));
-        let left: Vec<KeyId> = catalog.keys().map(|(id, _)| id).collect();
-        assert_eq!(left, [ids[3]]);
+        let descendants = catalog.with_descendants([SHOP_KEY_ID]);
+        assert_eq!(descendants, BTreeSet::from([SHOP_KEY_ID, ids[0], ids[1], ids[2]]));
+        assert!(revoke(&mut catalog, descendants));
+        let remaining: Vec<KeyId> = catalog.keys().map(|(id, _)| id).collect();
+        assert_eq!(remaining, [ids[3]]);
     }
 
     #[test]
-    fn what_is_made_with_a_revoked_key_where_nobody_knows_it_is_dead() {
+    fn revocation_cascades_to_keys_created_on_stale_node() {
         // Only keys created no later than the revocation may stay valid. The `apply` helper revokes
         // at time 1.
-        for (keeps_made, made_us, left) in [(false, 1, 0), (true, 1, 2), (true, 2, 0)] {
-            let (mut here, mut there) = (with_shop(), with_shop());
-            let ids = [SHOP].into();
-            apply(&mut here, CatalogChange::RevokeKeys { ids, keeps_made }).expect("it lives");
+        for (keeps_children, created_at_us, remaining) in
+            [(false, 1, 0), (true, 1, 2), (true, 2, 0)]
+        {
+            let (mut revoking_node, mut stale_node) = (catalog_with_key(), catalog_with_key());
+            let ids = [SHOP_KEY_ID].into();
+            apply(&mut revoking_node, CatalogChange::RevokeKeys { ids, keeps_children })
+                .expect("the key is active");
             let ids = [KeyId([2; 10]), KeyId([3; 10])];
-            for (id, maker) in ids.into_iter().zip([SHOP, ids[0]]) {
-                let mut key = key("child", "read:carts", Maker::Key(maker));
-                key.made_us = made_us;
-                set(&mut there, id, key).expect("there is room");
+            for (id, parent) in ids.into_iter().zip([SHOP_KEY_ID, ids[0]]) {
+                let mut key = key("child", "read:carts", KeyCreator::Key(parent));
+                key.created_at_us = created_at_us;
+                set(&mut stale_node, id, key).expect("below the key limit");
             }
-            here.merge(&there);
-            assert_eq!(here.keys().count(), left, "keeps_made: {keeps_made}");
-            let child = here.key(ids[1]).expect("it is known");
-            assert_eq!(here.has_ended(child), left == 0);
+            revoking_node.merge(&stale_node);
+            assert_eq!(revoking_node.keys().count(), remaining, "keeps_children: {keeps_children}");
+            let child = revoking_node.key(ids[1]).expect("the key exists");
+            assert_eq!(revoking_node.is_effectively_revoked(child), remaining == 0);
         }
     }
 
     #[test]
-    fn a_key_has_a_bounded_number_of_makers() {
-        let mut catalog = with_shop();
-        let mut maker = SHOP;
-        for number in 0..MAX_MAKERS + 3 {
+    fn delegation_depth_is_bounded() {
+        let mut catalog = catalog_with_key();
+        let mut parent = SHOP_KEY_ID;
+        for number in 0..MAX_DELEGATION_DEPTH + 3 {
             let id = KeyId([10 + number as u8; 10]);
-            let made = set(&mut catalog, id, key("one", "read:carts", Maker::Key(maker)));
-            assert_eq!(made.is_ok(), number + 1 < MAX_MAKERS, "{number}");
-            if made.is_err() {
+            let result = set(&mut catalog, id, key("one", "read:carts", KeyCreator::Key(parent)));
+            assert_eq!(result.is_ok(), number + 1 < MAX_DELEGATION_DEPTH, "{number}");
+            if result.is_err() {
                 break;
             }
-            maker = id;
+            parent = id;
         }
     }
 
     #[test]
-    fn keys_travel_alone_and_shut_out_those_who_cannot_carry_them() {
-        let catalog = with_shop();
-        assert_eq!(catalog.oldest(), SINCE);
-        assert!(format::encode(&catalog, format::FIRST).is_err());
-        let excerpt = catalog.excerpt_of_keys([SHOP]);
+    fn keys_replicate_as_deltas_and_raise_min_format_version() {
+        let catalog = catalog_with_key();
+        assert_eq!(catalog.min_format_version(), KEYS_FORMAT_VERSION);
+        assert!(format::encode(&catalog, format::FIRST_VERSION).is_err());
+        let delta = catalog.delta_for_keys([SHOP_KEY_ID]);
         let mut other = Catalog::default();
-        assert!(other.merge(&excerpt) && !other.merge(&excerpt));
+        assert!(other.merge(&delta) && !other.merge(&delta));
         assert_eq!(other, catalog);
-        let (mine, theirs) = Catalog::default().compare(&catalog.part_digests());
-        assert!(mine.is_empty() && theirs.len() == 1);
-        assert_eq!(catalog.only(&theirs), catalog);
+        let (local, remote) = Catalog::default().diff(&catalog.entry_digests());
+        assert!(local.is_empty() && remote.len() == 1);
+        assert_eq!(catalog.subset(&remote), catalog);
     }
 }

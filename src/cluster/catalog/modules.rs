@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::{Catalog, Digest, Register, Table, TableDefinition};
 
 /// The format version that introduced strict-only and editable data type modules.
-pub const SINCE_STRICT_TYPES: u32 = 5;
+pub const STRICT_TYPES_FORMAT_VERSION: u32 = 5;
 
 /// The kind that a module declares; see `wit/reconciler.wit`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -22,7 +22,7 @@ pub enum ModuleKind {
     StrictType,
     /// A data type that also accepts an edited copy of its view, together with the version that the
     /// client had read. Introduced in format version 5.
-    EditedType,
+    EditableType,
 }
 
 impl ModuleKind {
@@ -33,19 +33,19 @@ impl ModuleKind {
 
     /// Returns the feature name to report if nodes are too old for this module kind, or `None` if
     /// all releases support it.
-    pub(crate) fn novelty(self) -> Option<&'static str> {
+    pub(crate) fn gated_feature(self) -> Option<&'static str> {
         match self {
             ModuleKind::Reconciler | ModuleKind::DataType => None,
             ModuleKind::StrictType => Some("a module for strict tables"),
-            ModuleKind::EditedType => Some("a data type that is edited"),
+            ModuleKind::EditableType => Some("a data type that is edited"),
         }
     }
 
     /// Returns the module kind's human-readable name.
-    pub fn in_words(self) -> &'static str {
+    pub fn display_name(self) -> &'static str {
         match self {
             ModuleKind::Reconciler => "reconciler",
-            ModuleKind::DataType | ModuleKind::EditedType => "data type",
+            ModuleKind::DataType | ModuleKind::EditableType => "data type",
             ModuleKind::StrictType => "data type for strict tables",
         }
     }
@@ -53,7 +53,7 @@ impl ModuleKind {
 
 /// The result of checking a module against the merge laws at upload.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Lawfulness {
+pub enum LawCheckResult {
     /// No counterexample was found in `cases` test cases.
     NoCounterexample { cases: u64 },
     /// The laws could not be checked, because the module rejected all sample values.
@@ -74,20 +74,24 @@ pub struct ModuleInfo {
     pub eager: bool,
     pub summary: Arc<str>,
     pub version: Arc<str>,
-    pub lawfulness: Lawfulness,
+    pub lawfulness: LawCheckResult,
     /// Whether the module is compiled into the server.
     pub built_in: bool,
 }
 
 impl ModuleInfo {
     /// Returns whether the module declares eager merging and is not known to violate a merge law.
-    pub fn folds_eagerly(&self) -> bool {
-        self.eager && !matches!(self.lawfulness, Lawfulness::Unlawful { .. })
+    pub fn merges_eagerly(&self) -> bool {
+        self.eager && !matches!(self.lawfulness, LawCheckResult::Unlawful { .. })
     }
 
     /// Returns why this module of reconciler `name` is incompatible with `table` and a suggested
     /// fix, or `None` if it is compatible.
-    pub fn misfit(&self, name: &str, table: &TableDefinition) -> Option<(String, &'static str)> {
+    pub fn incompatibility_with_advice(
+        &self,
+        name: &str,
+        table: &TableDefinition,
+    ) -> Option<(String, &'static str)> {
         let advice = match table.is_strict() {
             true => "leave it out, or name a data type, which takes operations",
             false => {
@@ -95,13 +99,13 @@ impl ModuleInfo {
                  name another reconciler"
             }
         };
-        let why = self.is_useless(table)?;
-        Some((format!("{name:?} {why}"), advice))
+        let reason = self.incompatibility(table)?;
+        Some((format!("{name:?} {reason}"), advice))
     }
 
     /// Returns why this module is incompatible with `table`, as a phrase to follow the module's
     /// name, or `None` if it is compatible.
-    pub fn is_useless(&self, table: &TableDefinition) -> Option<&'static str> {
+    pub fn incompatibility(&self, table: &TableDefinition) -> Option<&'static str> {
         match self.kind {
             ModuleKind::StrictType if !table.is_strict() => {
                 Some("is for strict tables only, because its states do not merge")
@@ -130,52 +134,54 @@ impl ReconcilerDefinition {
     /// Returns the definition without the modules that format `version` cannot represent, or `None`
     /// if the current module is one of them. Omitting them is safe: while older releases are
     /// members, all such modules are built in, and each node registers those itself.
-    pub fn as_known_to(&self, version: u32) -> Option<Cow<'_, Self>> {
-        let is_known =
-            |module: &ModuleInfo| module.kind.novelty().is_none() || version >= SINCE_STRICT_TYPES;
-        if self.modules.iter().all(is_known) {
+    pub fn for_format_version(&self, version: u32) -> Option<Cow<'_, Self>> {
+        let is_supported = |module: &ModuleInfo| {
+            module.kind.gated_feature().is_none() || version >= STRICT_TYPES_FORMAT_VERSION
+        };
+        if self.modules.iter().all(is_supported) {
             return Some(Cow::Borrowed(self));
         }
-        let mut known = self.clone();
-        known.modules.retain(is_known);
-        known.module(self.current)?;
-        Some(Cow::Owned(known))
+        let mut filtered = self.clone();
+        filtered.modules.retain(is_supported);
+        filtered.module(self.current)?;
+        Some(Cow::Owned(filtered))
     }
 }
 
 impl Catalog {
     /// Returns the [`ModuleKind::gated_feature`] of any version of the table's reconciler.
-    pub(crate) fn novelty_of(&self, table: &TableDefinition) -> Option<&'static str> {
+    pub(crate) fn gated_feature_of(&self, table: &TableDefinition) -> Option<&'static str> {
         let reconciler = self.reconcilers.get(table.reconciler.as_ref()?)?;
         let mut modules = reconciler.value.as_ref()?.modules.iter();
-        modules.find_map(|module| module.kind.novelty())
+        modules.find_map(|module| module.kind.gated_feature())
     }
 
     /// Raises the minimum format version to the one that `table` and its reconciler require.
-    pub(super) fn raise_for(&mut self, table: &TableDefinition) {
-        let of_module = self.novelty_of(table).map_or(0, |_| SINCE_STRICT_TYPES);
-        self.raise(table.since().max(of_module));
+    pub(super) fn require_format_version_for(&mut self, table: &TableDefinition) {
+        let module_format_version =
+            self.gated_feature_of(table).map_or(0, |_| STRICT_TYPES_FORMAT_VERSION);
+        self.require_format_version(table.min_format_version().max(module_format_version));
     }
 }
 
 impl Table {
     /// Returns whether clients may write edited copies of an item's view. Always false for strict
     /// tables, which keep no earlier versions.
-    pub fn is_edited(&self) -> bool {
+    pub fn is_editable(&self) -> bool {
         let kind = self.module.as_ref().map(|module| module.kind);
-        kind == Some(ModuleKind::EditedType) && !self.definition.is_strict()
+        kind == Some(ModuleKind::EditableType) && !self.definition.is_strict()
     }
 }
 
 impl Register<ReconcilerDefinition> {
     /// Returns the register as format `version` can represent it, or `None` if it cannot. Every
     /// version can represent a deletion.
-    pub(crate) fn as_known_to(
+    pub(crate) fn for_format_version(
         &self,
         version: u32,
     ) -> Option<Register<Cow<'_, ReconcilerDefinition>>> {
         let value = match &self.value {
-            Some(definition) => Some(definition.as_known_to(version)?),
+            Some(definition) => Some(definition.for_format_version(version)?),
             None => None,
         };
         Some(Register { generation: self.generation, version: self.version, value })

@@ -17,13 +17,13 @@ use kinfold_attributes::schema::Schema;
 use serde::{Deserialize, Serialize};
 
 use super::consistency::{self, Consistency};
-use super::{Digest, Indexes, QuorumSize, TableApi, table_spec, written};
-use crate::access::Limits;
-use crate::format::{self, FIRST};
+use super::{Digest, Indexes, QuorumSize, TableApi, setting_serde, table_spec};
+use crate::access::RateLimits;
+use crate::format::{self, FIRST_VERSION};
 
 /// Prefix of the `restoring` setting while `kinfold table copy` populates the table. It is followed
 /// by the source table's name and a comma.
-pub const COPY_OF: &str = "copy of ";
+pub const COPY_SOURCE_PREFIX: &str = "copy of ";
 
 /// Default limit on the number of actors in a causal context.
 pub const DEFAULT_MAX_ACTORS: u32 = 20;
@@ -34,17 +34,17 @@ pub const DEFAULT_MAX_ACTORS: u32 = 20;
 #[serde(default, deny_unknown_fields)]
 pub struct TableDefinition {
     pub n: u32,
-    #[serde(with = "written::replicas")]
+    #[serde(with = "setting_serde::replicas")]
     pub r: QuorumSize,
-    #[serde(with = "written::replicas")]
+    #[serde(with = "setting_serde::replicas")]
     pub w: QuorumSize,
     /// The reconciler's name. If `None`, reads return all siblings.
-    #[serde(with = "written::reconciler")]
+    #[serde(with = "setting_serde::reconciler")]
     pub reconciler: Option<Arc<str>>,
     /// Pins the table to this module version instead of the reconciler's current one.
-    #[serde(with = "written::digest", skip_serializing_if = "Option::is_none")]
+    #[serde(with = "setting_serde::digest", skip_serializing_if = "Option::is_none")]
     pub reconciler_digest: Option<Digest>,
-    #[serde(deserialize_with = "written::bytes")]
+    #[serde(deserialize_with = "setting_serde::bytes")]
     pub max_value_bytes: u64,
     /// Stored siblings are merged when there would be more than this many. Defaults to 16, or 1 for
     /// an eager module.
@@ -53,18 +53,21 @@ pub struct TableDefinition {
     pub max_siblings: u32,
     pub max_actors: u32,
     /// Whether only primaries count toward quorums (strict instead of sloppy quorum).
-    #[serde(rename = "quorum", with = "written::strict")]
+    #[serde(rename = "quorum", with = "setting_serde::strict")]
     pub strict: bool,
     pub sort_keys: bool,
     pub check_values: bool,
     /// Cluster-wide rate limits for the table.
-    #[serde(skip_serializing_if = "Limits::is_none")]
-    pub limits: Limits,
+    #[serde(skip_serializing_if = "RateLimits::is_none")]
+    pub limits: RateLimits,
     /// Default TTL in milliseconds, for writes that do not set their own.
-    #[serde(with = "written::span", skip_serializing_if = "Option::is_none")]
+    #[serde(with = "setting_serde::duration", skip_serializing_if = "Option::is_none")]
     pub expire_after: Option<u64>,
     /// Change feed retention in milliseconds. `None` disables the change feed.
-    #[serde(with = "written::kept", skip_serializing_if = "Option::is_none")]
+    #[serde(
+        with = "setting_serde::change_feed_retention",
+        skip_serializing_if = "Option::is_none"
+    )]
     pub changes: Option<u64>,
     /// Identifies the restore that is populating the table. Client requests are rejected until it
     /// finishes.
@@ -74,10 +77,10 @@ pub struct TableDefinition {
     #[serde(skip_serializing_if = "Consistency::is_default")]
     pub consistency: Consistency,
     /// The table that replaces this one. Writes are rejected with an error that names it.
-    #[serde(with = "written::table", skip_serializing_if = "Option::is_none")]
+    #[serde(with = "setting_serde::table", skip_serializing_if = "Option::is_none")]
     pub moved_to: Option<Arc<str>>,
     /// Retention of a strict table's full change history, in milliseconds.
-    #[serde(with = "written::history", skip_serializing_if = "Option::is_none")]
+    #[serde(with = "setting_serde::history", skip_serializing_if = "Option::is_none")]
     pub history: Option<u64>,
     #[serde(skip_serializing_if = "Indexes::is_empty")]
     pub indexes: Indexes,
@@ -107,7 +110,7 @@ impl Default for TableDefinition {
             strict: false,
             sort_keys: false,
             check_values: false,
-            limits: Limits::default(),
+            limits: RateLimits::default(),
             expire_after: None,
             changes: None,
             restoring: None,
@@ -130,25 +133,25 @@ pub struct SettingInfo {
     pub name: &'static str,
     /// The first format version that supports the setting. Use [`format::NEWEST`] for a new
     /// setting.
-    pub since: u32,
-    pub kind: Kind,
+    pub min_version: u32,
+    pub kind: SettingType,
     /// One-line description for `--help`, the OpenAPI document and the manual.
     pub help: &'static str,
 }
 
 /// The type and valid range of a table setting.
 #[derive(Clone, Copy, Debug)]
-pub enum Kind {
+pub enum SettingType {
     /// An integer from 1 to `max`.
-    Number { most: u64 },
+    Number { max: u64 },
     /// A size from 1 to `max` bytes. Error messages give `reason` for the limit.
-    Bytes { most: u64, why: &'static str },
+    Bytes { max: u64, reason: &'static str },
     /// A number of replicas: 1 to `n`, `"quorum"` or `"all"`.
-    Copies,
+    Quorum,
     /// A boolean.
     Flag,
     /// One of the listed keywords. The first is the default.
-    Word(&'static [&'static str]),
+    Choice(&'static [&'static str]),
     /// A string, such as a name.
     Text,
     /// The digest of a module.
@@ -160,158 +163,158 @@ pub enum Kind {
     /// A [`Schema`], which the DynamoDB API sets.
     Schema,
     /// A duration between the given minimum and maximum.
-    Span(&'static str, &'static str),
+    Duration(&'static str, &'static str),
 }
 
 /// All table settings, in the field order of [`TableDefinition`].
 pub const SETTINGS: &[SettingInfo] = &[
     SettingInfo {
         name: "n",
-        since: FIRST,
+        min_version: FIRST_VERSION,
         // The maximum is the length of a ring's preference lists. `n` may exceed the current number
         // of nodes.
-        kind: Kind::Number { most: 16 },
+        kind: SettingType::Number { max: 16 },
         help: "How many copies an item has",
     },
     SettingInfo {
         name: "r",
-        since: FIRST,
-        kind: Kind::Copies,
+        min_version: FIRST_VERSION,
+        kind: SettingType::Quorum,
         help: "Copies that must answer a read: a number, quorum (a majority of n) or all",
     },
     SettingInfo {
         name: "w",
-        since: FIRST,
-        kind: Kind::Copies,
+        min_version: FIRST_VERSION,
+        kind: SettingType::Quorum,
         help: "Copies that must store a write: a number, quorum (a majority of n) or all",
     },
     SettingInfo {
         name: "reconciler",
-        since: FIRST,
-        kind: Kind::Text,
+        min_version: FIRST_VERSION,
+        kind: SettingType::Text,
         help: "The module that folds siblings; none gives them to clients",
     },
     SettingInfo {
         name: "reconciler_digest",
-        since: FIRST,
-        kind: Kind::Digest,
+        min_version: FIRST_VERSION,
+        kind: SettingType::Digest,
         help: "Fold with this version of the module instead of its current one",
     },
     SettingInfo {
         name: "max_value_bytes",
-        since: FIRST,
+        min_version: FIRST_VERSION,
         // A value is sent in one frame and buffered in memory by every node on its path. Larger
         // values belong in an object store.
-        kind: Kind::Bytes { most: 16 << 20, why: "a value is held whole" },
+        kind: SettingType::Bytes { max: 16 << 20, reason: "a value is held whole" },
         help: "The largest value, like 1MiB",
     },
     SettingInfo {
         name: "fold_above",
-        since: FIRST,
-        kind: Kind::Number { most: MAX_SIBLINGS },
+        min_version: FIRST_VERSION,
+        kind: SettingType::Number { max: MAX_SIBLINGS },
         help: "Fold what is stored when there would be more siblings than this; if not set, 16, or \
                1 when the module is eager",
     },
     SettingInfo {
         name: "max_siblings",
-        since: FIRST,
-        kind: Kind::Number { most: MAX_SIBLINGS },
+        min_version: FIRST_VERSION,
+        kind: SettingType::Number { max: MAX_SIBLINGS },
         help: "Refuse writes that would leave more siblings than this",
     },
     SettingInfo {
         name: "max_actors",
-        since: FIRST,
+        min_version: FIRST_VERSION,
         // Each actor adds about 30 bytes to every row, message and context token.
-        kind: Kind::Number { most: 1_000 },
+        kind: SettingType::Number { max: 1_000 },
         help: "How many writers an item remembers",
     },
     SettingInfo {
         name: "quorum",
-        since: FIRST,
-        kind: Kind::Word(&["sloppy", "strict"]),
+        min_version: FIRST_VERSION,
+        kind: SettingType::Choice(&["sloppy", "strict"]),
         help: "Whether stand-ins count towards quorums (sloppy) or only owners (strict)",
     },
     SettingInfo {
         name: "sort_keys",
-        since: FIRST,
-        kind: Kind::Flag,
+        min_version: FIRST_VERSION,
+        kind: SettingType::Flag,
         help: "Whether items have sort keys; fixed when the table is made",
     },
     SettingInfo {
         name: "check_values",
-        since: 4,
-        kind: Kind::Flag,
+        min_version: 4,
+        kind: SettingType::Flag,
         help: "Whether a PUT of a value that the reconciler refuses gets 422",
     },
     SettingInfo {
         name: "limits",
-        since: 4,
-        kind: Kind::Limits,
+        min_version: 4,
+        kind: SettingType::Limits,
         help: "How much may be used in a second, by all clients together",
     },
     SettingInfo {
         name: "expire_after",
-        since: 4,
-        kind: Kind::Span("1s", "100y"),
+        min_version: 4,
+        kind: SettingType::Duration("1s", "100y"),
         help: "How long items live after their last write, like 30d; what was written before keeps \
                its end",
     },
     SettingInfo {
         name: "changes",
-        since: 4,
-        kind: Kind::Span("1m", "30d"),
+        min_version: 4,
+        kind: SettingType::Duration("1m", "30d"),
         help: "For how long to keep which items changed, for readers of the table's changes",
     },
     SettingInfo {
         name: "restoring",
-        since: 4,
-        kind: Kind::Text,
+        min_version: 4,
+        kind: SettingType::Text,
         help: "Set by `kinfold restore` and `kinfold table copy` while they fill the table: clients \
                are refused until it is gone",
     },
     SettingInfo {
-        name: consistency::NAME,
-        since: 5,
-        kind: Kind::Word(&["eventual", "strict"]),
+        name: consistency::CONSISTENCY_SETTING,
+        min_version: 5,
+        kind: SettingType::Choice(&["eventual", "strict"]),
         help: "Whether every node takes every write (eventual), or a majority of an item's nodes \
                agrees on one value (strict); fixed when the table is made",
     },
     SettingInfo {
         name: "moved_to",
-        since: 5,
-        kind: Kind::Text,
+        min_version: 5,
+        kind: SettingType::Text,
         help: "Set by `kinfold table copy --switch`: writes are refused with this table's name; \"\" \
                takes them again",
     },
     SettingInfo {
         name: "history",
-        since: 5,
-        kind: Kind::Span("1m", "35d"),
+        min_version: 5,
+        kind: SettingType::Duration("1m", "35d"),
         help: "For how long a strict table keeps every change, with the old value",
     },
     SettingInfo {
         name: "indexes",
-        since: 5,
-        kind: Kind::Indexes,
+        min_version: 5,
+        kind: SettingType::Indexes,
         help: "All indexes of a strict table: by which fields of their values items are looked up",
     },
     SettingInfo {
         name: "api",
-        since: 5,
-        kind: Kind::Word(&["kinfold", "dynamodb"]),
+        min_version: 5,
+        kind: SettingType::Choice(&["kinfold", "dynamodb"]),
         help: "Set by `CreateTable` of the DynamoDB API, through which alone the table is written then",
     },
     SettingInfo {
         name: "schema",
-        since: 5,
-        kind: Kind::Schema,
+        min_version: 5,
+        kind: SettingType::Schema,
         help: "Set by the DynamoDB API: the keys, indexes, stream and tags of its table",
     },
     #[cfg(feature = "next-release")]
     SettingInfo {
         name: "next_release",
-        since: format::NEWEST,
-        kind: Kind::Text,
+        min_version: format::NEWEST,
+        kind: SettingType::Text,
         help: "Stands for a setting of the next release",
     },
 ];
@@ -321,25 +324,25 @@ const MAX_SIBLINGS: u64 = 10_000;
 
 impl TableDefinition {
     /// Returns whether R = N > 1, so that reads fail if any replica is down.
-    pub fn reads_need_all(&self) -> bool {
+    pub fn reads_need_all_replicas(&self) -> bool {
         self.n > 1 && self.r.resolve(self.n) == Some(self.n)
     }
 
     /// Returns the oldest format version that supports every setting in use.
-    pub fn since(&self) -> u32 {
-        self.needed().map_or(format::FIRST, |(_, since)| since)
+    pub fn min_format_version(&self) -> u32 {
+        self.required_format().map_or(format::FIRST_VERSION, |(_, min_version)| min_version)
     }
 
     /// Returns the newest non-default setting and the format version that introduced it, or `None`
     /// if all releases support the definition.
-    pub fn needed(&self) -> Option<(Arc<str>, u32)> {
+    pub fn required_format(&self) -> Option<(Arc<str>, u32)> {
         let defaults = table_spec::to_values(&TableDefinition::default());
         let values = table_spec::to_values(self).into_iter();
         values
             .filter(|value| !defaults.contains(value))
-            .filter_map(|(name, _)| Some((table_spec::since(&name)?, name)))
-            .filter(|(since, _)| *since > format::FIRST)
+            .filter_map(|(name, _)| Some((table_spec::setting_format_version(&name)?, name)))
+            .filter(|(min_version, _)| *min_version > format::FIRST_VERSION)
             .max()
-            .map(|(since, name)| (name, since))
+            .map(|(min_version, name)| (name, min_version))
     }
 }

@@ -13,44 +13,44 @@ use crate::catalog::table_spec::TableSpecError;
 use crate::catalog::{Consistency, TableDefinition};
 
 /// New values for table settings, by name.
-pub type Settings = Map<String, Value>;
+pub type SettingsPatch = Map<String, Value>;
 
-const RECONCILER: &str = "reconciler";
-const RECONCILER_DIGEST: &str = "reconciler_digest";
+const RECONCILER_SETTING: &str = "reconciler";
+const RECONCILER_DIGEST_SETTING: &str = "reconciler_digest";
 
 /// Returns `current` with `changes` applied, or an error if the result is invalid.
 pub fn apply(
-    present: &TableDefinition,
-    changes: Settings,
+    current: &TableDefinition,
+    changes: SettingsPatch,
 ) -> Result<TableDefinition, TableSpecError> {
-    let mut merged = present.to_json();
-    let names_digest = changes.contains_key(RECONCILER_DIGEST);
-    let reconciler = merged.get(RECONCILER).cloned();
+    let mut merged = current.to_json();
+    let sets_digest = changes.contains_key(RECONCILER_DIGEST_SETTING);
+    let reconciler = merged.get(RECONCILER_SETTING).cloned();
     for (key, value) in changes {
         if value.is_null() {
-            check_name(&key)?;
+            check_setting_name(&key)?;
             merged.remove(&key);
         } else {
             merged.insert(key, value);
         }
     }
-    if !names_digest && merged.get(RECONCILER) != reconciler.as_ref() {
+    if !sets_digest && merged.get(RECONCILER_SETTING) != reconciler.as_ref() {
         // A pinned digest is valid only for its reconciler.
-        merged.remove(RECONCILER_DIGEST);
+        merged.remove(RECONCILER_DIGEST_SETTING);
     }
-    let is_other = |said| said != present.consistency;
-    if Consistency::said(&merged).is_some_and(is_other) {
-        return Err(TableSpecError::fixed(present));
+    let is_different = |requested| requested != current.consistency;
+    if Consistency::from_settings(&merged).is_some_and(is_different) {
+        return Err(TableSpecError::immutable_consistency(current));
     }
     TableDefinition::from_json(merged)
 }
 
 /// Rejects an unknown setting name. Needed for `null` values, which later validation never sees.
-fn check_name(key: &str) -> Result<(), TableSpecError> {
-    let alone = Settings::from_iter([(key.to_owned(), Value::Null)]);
-    match TableDefinition::from_json(alone) {
+fn check_setting_name(key: &str) -> Result<(), TableSpecError> {
+    let single_setting = SettingsPatch::from_iter([(key.to_owned(), Value::Null)]);
+    match TableDefinition::from_json(single_setting) {
         // Most settings reject null with a type error, which shows that the name exists.
-        Err(TableSpecError::Unreadable { message, .. })
+        Err(TableSpecError::InvalidSetting { message, .. })
             if !message.starts_with("unknown field") =>
         {
             Ok(())
@@ -60,22 +60,22 @@ fn check_name(key: &str) -> Result<(), TableSpecError> {
 }
 
 /// Returns the settings that differ between the definitions, with their values in `after`.
-pub fn edits(before: &TableDefinition, after: &TableDefinition) -> Settings {
+pub fn diff(before: &TableDefinition, after: &TableDefinition) -> SettingsPatch {
     let (before, after) = (before.to_json(), after.to_json());
     let names = before.keys().chain(after.keys());
-    let differ = names.filter(|name| before.get(*name) != after.get(*name));
-    let now = |name: &String| after.get(name).cloned().unwrap_or_default();
-    differ.map(|name| (name.clone(), now(name))).collect()
+    let changed_names = names.filter(|name| before.get(*name) != after.get(*name));
+    let new_value = |name: &String| after.get(name).cloned().unwrap_or_default();
+    changed_names.map(|name| (name.clone(), new_value(name))).collect()
 }
 
 /// Formats the differences between two definitions for display, such as `w: "quorum" → 1`.
-pub fn tell(before: &TableDefinition, after: &TableDefinition) -> String {
-    let was = before.to_json();
-    let told = edits(before, after).into_iter().map(|(name, now)| {
-        let was = was.get(&name).unwrap_or(&Value::Null);
-        format!("{name}: {was} → {now}")
+pub fn format_diff(before: &TableDefinition, after: &TableDefinition) -> String {
+    let old = before.to_json();
+    let descriptions = diff(before, after).into_iter().map(|(name, new_value)| {
+        let old = old.get(&name).unwrap_or(&Value::Null);
+        format!("{name}: {old} → {new_value}")
     });
-    told.collect::<Vec<_>>().join(", ")
+    descriptions.collect::<Vec<_>>().join(", ")
 }
 
 #[cfg(test)]
@@ -85,14 +85,14 @@ mod tests {
     use super::*;
     use crate::catalog::{Digest, QuorumSize};
 
-    fn changes(value: Value) -> Settings {
+    fn changes(value: Value) -> SettingsPatch {
         match value {
             Value::Object(changes) => changes,
-            other => panic!("{other} is no object"),
+            other => panic!("{other} is not an object"),
         }
     }
 
-    fn pinned() -> TableDefinition {
+    fn pinned_definition() -> TableDefinition {
         TableDefinition {
             n: 5,
             w: QuorumSize::Count(4),
@@ -105,68 +105,77 @@ mod tests {
     }
 
     #[test]
-    fn a_change_leaves_alone_what_it_does_not_name() {
-        let changed = apply(&pinned(), changes(json!({"w": 1, "fold_above": null})));
-        let expected = TableDefinition { w: QuorumSize::Count(1), fold_above: None, ..pinned() };
+    fn patch_preserves_other_settings() {
+        let changed = apply(&pinned_definition(), changes(json!({"w": 1, "fold_above": null})));
+        let expected =
+            TableDefinition { w: QuorumSize::Count(1), fold_above: None, ..pinned_definition() };
         assert_eq!(changed, Ok(expected));
-        assert_eq!(apply(&pinned(), Settings::new()), Ok(pinned()));
-        let same = apply(&pinned(), changes(json!({"reconciler": "lww"})));
-        assert_eq!(same, Ok(pinned()), "the digest still belongs to it");
+        assert_eq!(apply(&pinned_definition(), SettingsPatch::new()), Ok(pinned_definition()));
+        let same = apply(&pinned_definition(), changes(json!({"reconciler": "lww"})));
+        assert_eq!(same, Ok(pinned_definition()), "the digest stays pinned");
     }
 
     #[test]
-    fn a_digest_goes_with_its_reconciler() {
+    fn changing_reconciler_clears_pinned_digest() {
         for other in [json!("or-set"), json!("none"), Value::Null] {
-            let changed = apply(&pinned(), changes(json!({ "reconciler": other })));
+            let changed = apply(&pinned_definition(), changes(json!({ "reconciler": other })));
             assert_eq!(changed.expect("fine").reconciler_digest, None);
         }
         let both =
             json!({"reconciler": "or-set", "reconciler_digest": Digest::of(b"").to_string()});
-        let changed = apply(&pinned(), changes(both)).expect("fine");
+        let changed = apply(&pinned_definition(), changes(both)).expect("fine");
         assert_eq!(changed.reconciler_digest, Some(Digest::of(b"")));
     }
 
     #[test]
-    fn what_cannot_be_is_refused_by_name() {
-        for (wrong, key) in [
+    fn invalid_patch_error_names_the_setting() {
+        for (invalid, key) in [
             (json!({"replicas": 3}), "replicas: unknown field"),
             (json!({"replicas": null}), "replicas: unknown field"),
             (json!({"n": 3}), "w: 4 is not in"),
             (json!({"w": "most"}), "w: "),
         ] {
-            let error = apply(&pinned(), changes(wrong.clone())).expect_err("refused");
-            assert!(error.to_string().starts_with(key), "{wrong}: {error}");
+            let error = apply(&pinned_definition(), changes(invalid.clone())).expect_err("refused");
+            assert!(error.to_string().starts_with(key), "{invalid}: {error}");
         }
     }
 
     #[test]
-    fn the_consistency_stays() {
+    fn consistency_is_immutable() {
         let strict =
             TableDefinition { consistency: Consistency::Strict, ..TableDefinition::default() };
-        let present = [pinned(), strict.clone()];
-        for (present, other) in [
-            (&present[0], json!("strict")),
-            (&present[1], json!("eventual")),
-            (&present[1], Value::Null),
+        let current = [pinned_definition(), strict.clone()];
+        for (current, other) in [
+            (&current[0], json!("strict")),
+            (&current[1], json!("eventual")),
+            (&current[1], Value::Null),
         ] {
-            let refused = apply(present, changes(json!({ "consistency": other })));
-            let refused = refused.expect_err("fixed").to_string();
-            assert!(refused.starts_with("consistency: it is fixed"), "{refused}");
+            let error = apply(current, changes(json!({ "consistency": other })));
+            let error = error.expect_err("fixed").to_string();
+            assert!(error.starts_with("consistency: it is fixed"), "{error}");
         }
         let same = json!({"consistency": "strict", "r": "quorum", "max_value_bytes": 9});
         let same = apply(&strict, changes(same)).expect("fine");
         assert_eq!((same.is_strict(), same.max_value_bytes), (true, 9));
-        let refused = apply(&strict, changes(json!({"r": 2}))).expect_err("no such thing");
-        assert!(refused.to_string().starts_with("r: it means nothing"));
+        let error = apply(&strict, changes(json!({"r": 2}))).expect_err("no such thing");
+        assert!(error.to_string().starts_with("r: it means nothing"));
     }
 
     #[test]
-    fn edits_make_one_definition_of_the_other() {
-        let all = [pinned(), TableDefinition::default()];
-        for (before, after) in [(&all[0], &all[1]), (&all[1], &all[0]), (&all[0], &all[0])] {
-            assert_eq!(apply(before, edits(before, after)).as_ref(), Ok(after));
+    fn applying_diff_yields_target_definition() {
+        let definitions = [pinned_definition(), TableDefinition::default()];
+        for (before, after) in [
+            (&definitions[0], &definitions[1]),
+            (&definitions[1], &definitions[0]),
+            (&definitions[0], &definitions[0]),
+        ] {
+            assert_eq!(apply(before, diff(before, after)).as_ref(), Ok(after));
         }
-        let after = TableDefinition { w: QuorumSize::Quorum, fold_above: None, ..pinned() };
-        assert_eq!(tell(&pinned(), &after), "fold_above: 2 → null, w: 4 → \"quorum\"");
+        let after =
+            TableDefinition { w: QuorumSize::Quorum, fold_above: None, ..pinned_definition() };
+        assert_eq!(
+            format_diff(&pinned_definition(), &after),
+            "fold_above: 2 → null, w: 4 → \"quorum\""
+        );
     }
 }

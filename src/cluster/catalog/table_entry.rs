@@ -3,38 +3,38 @@
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 
-use super::entry::Entry;
-use super::parts::PartDigest;
+use super::entry::CatalogEntry;
+use super::entry_digests::EntryDigest;
 use super::table_spec;
-use super::{Births, Digest, TableDefinition};
+use super::{CreationVersions, Digest, TableDefinition};
 use crate::format;
 
 /// The two settings that together select a table's merge module.
-const NAME_A_MODULE: [&str; 2] = ["reconciler", "reconciler_digest"];
+const MODULE_SETTINGS: [&str; 2] = ["reconciler", "reconciler_digest"];
 
 /// A table's catalog entry and the definition decoded from it, which always change together.
 ///
 /// Entries are shared copy-on-write between catalog clones and cache their digest. Otherwise each
 /// change to one table would copy and hash all the others several times.
 #[derive(Clone, PartialEq, Eq)]
-pub struct TableEntry(Arc<Shared>);
+pub struct TableEntry(Arc<TableEntryData>);
 
 #[derive(Clone)]
-struct Shared {
-    entry: Entry,
+struct TableEntryData {
+    entry: CatalogEntry,
     /// The decoded definition, or `None` if the table was dropped.
     definition: Option<TableDefinition>,
     /// The first digest computed, with the format version that it was computed for.
-    digest: OnceLock<(u32, PartDigest)>,
+    digest: OnceLock<(u32, EntryDigest)>,
 }
 
-impl PartialEq for Shared {
+impl PartialEq for TableEntryData {
     fn eq(&self, other: &Self) -> bool {
         self.entry == other.entry && self.definition == other.definition
     }
 }
 
-impl Eq for Shared {}
+impl Eq for TableEntryData {}
 
 impl fmt::Debug for TableEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -52,35 +52,36 @@ impl TableEntry {
         let values = definition.as_ref().map(table_spec::to_values);
         let values = values.into_iter().flatten().filter(|(name, value)| {
             // Keep null values only for the settings that release 0.1 writes; see `to_values`.
-            &**value != "null" || table_spec::since(name) == Some(format::FIRST)
+            &**value != "null"
+                || table_spec::setting_format_version(name) == Some(format::FIRST_VERSION)
         });
-        let mut entry = Entry::new(generation, version, values);
+        let mut entry = CatalogEntry::new(generation, version, values);
         entry.settings = entry.settings.filter(|_| definition.is_some());
-        TableEntry::of(entry, definition)
+        TableEntry::from_parts(entry, definition)
     }
 
-    fn of(entry: Entry, definition: Option<TableDefinition>) -> Self {
+    fn from_parts(entry: CatalogEntry, definition: Option<TableDefinition>) -> Self {
         let digest = OnceLock::new();
-        TableEntry(Arc::new(Shared { entry, definition, digest }))
+        TableEntry(Arc::new(TableEntryData { entry, definition, digest }))
     }
 
     /// Returns the data for modification, cloning it if shared and clearing the cached digest. All
     /// mutations must use this method.
-    fn edit(&mut self) -> &mut Shared {
-        let shared = Arc::make_mut(&mut self.0);
-        shared.digest.take();
-        shared
+    fn make_mut(&mut self) -> &mut TableEntryData {
+        let data = Arc::make_mut(&mut self.0);
+        data.digest.take();
+        data
     }
 
     /// Returns the entry's digest for format `version`, calling `compute` if it is not cached.
-    pub(super) fn digest(&self, version: u32, make: impl Fn() -> PartDigest) -> PartDigest {
-        match self.0.digest.get_or_init(|| (version, make())) {
-            (covered, digest) if *covered == version => *digest,
-            _ => make(),
+    pub(super) fn digest(&self, version: u32, compute: impl Fn() -> EntryDigest) -> EntryDigest {
+        match self.0.digest.get_or_init(|| (version, compute())) {
+            (cached_version, digest) if *cached_version == version => *digest,
+            _ => compute(),
         }
     }
 
-    pub(crate) fn entry(&self) -> &Entry {
+    pub(crate) fn entry(&self) -> &CatalogEntry {
         &self.0.entry
     }
 
@@ -90,40 +91,44 @@ impl TableEntry {
 
     /// Updates the settings in which `definition` differs from `base`, or from the current
     /// definition if `base` is `None`.
-    pub(super) fn set(&mut self, seen: Option<&TableDefinition>, definition: &TableDefinition) {
-        let table = self.edit();
+    pub(super) fn set(&mut self, base: Option<&TableDefinition>, definition: &TableDefinition) {
+        let table = self.make_mut();
         let mut values = table_spec::to_values(definition);
-        if let (Some(known), Some(settings)) = (&table.definition, &mut table.entry.settings) {
-            let before = table_spec::to_values(seen.unwrap_or(known));
-            let is_new = |value: &NamedValue| !before.contains(value);
+        if let (Some(current), Some(settings)) = (&table.definition, &mut table.entry.settings) {
+            let before = table_spec::to_values(base.unwrap_or(current));
+            let is_changed = |value: &NamedValue| !before.contains(value);
             // A pinned digest is valid only for its reconciler, so changing either setting writes
             // both.
-            let of_module = |value: &NamedValue| NAME_A_MODULE.contains(&&*value.0);
-            let module = values.iter().any(|value| is_new(value) && of_module(value));
-            if module {
-                settings.retain(|name, _| !NAME_A_MODULE.contains(&&**name));
+            let is_module_setting = |value: &NamedValue| MODULE_SETTINGS.contains(&&*value.0);
+            let module_changed =
+                values.iter().any(|value| is_changed(value) && is_module_setting(value));
+            if module_changed {
+                settings.retain(|name, _| !MODULE_SETTINGS.contains(&&**name));
             }
-            values.retain(|value| is_new(value) || (module && of_module(value)));
+            values
+                .retain(|value| is_changed(value) || (module_changed && is_module_setting(value)));
         }
         let before = table.definition.take();
-        let births = before.as_ref().and_then(|it| Births::of(&table.entry, it));
-        table.entry.change(values);
+        let creation_versions = before
+            .as_ref()
+            .and_then(|previous| CreationVersions::from_entry(&table.entry, previous));
+        table.entry.update(values);
         table.definition = table.entry.settings.as_ref().map(table_spec::from_settings);
-        if let (Some(before), Some(now)) = (&before, &table.definition) {
-            births.unwrap_or_default().note(&mut table.entry, before, now);
+        if let (Some(before), Some(after)) = (&before, &table.definition) {
+            creation_versions.unwrap_or_default().record_changes(&mut table.entry, before, after);
         }
     }
 
     /// Keeps only the settings that the entry's sender supports, since it cannot have set the
     /// others.
-    pub(crate) fn keep(&mut self, known: impl Fn(&str) -> bool) {
-        if let Some(settings) = &mut self.edit().entry.settings {
-            settings.retain(|name, _| known(name));
+    pub(crate) fn retain_settings(&mut self, is_supported: impl Fn(&str) -> bool) {
+        if let Some(settings) = &mut self.make_mut().entry.settings {
+            settings.retain(|name, _| is_supported(name));
         }
     }
 
     pub(super) fn delete(&mut self) -> bool {
-        let table = self.edit();
+        let table = self.make_mut();
         table.definition = None;
         table.entry.delete()
     }
@@ -132,7 +137,7 @@ impl TableEntry {
         if self == other {
             return false;
         }
-        let table = self.edit();
+        let table = self.make_mut();
         let changed = table.entry.merge(&other.0.entry);
         if changed {
             table.definition = table.entry.settings.as_ref().map(table_spec::from_settings);
@@ -141,21 +146,21 @@ impl TableEntry {
     }
 }
 
-impl From<Entry> for TableEntry {
-    fn from(entry: Entry) -> Self {
+impl From<CatalogEntry> for TableEntry {
+    fn from(entry: CatalogEntry) -> Self {
         let definition = entry.settings.as_ref().map(table_spec::from_settings);
-        TableEntry::of(entry, definition)
+        TableEntry::from_parts(entry, definition)
     }
 }
 
 /// Returns the first generation of a new table. A restored table gets one derived from the restore
 /// id, because the source cluster may have had a table of the same name, and clients' causal
 /// contexts from that table must not be valid for this one.
-pub(super) fn first_life(definition: &TableDefinition) -> u64 {
+pub(super) fn first_generation(definition: &TableDefinition) -> u64 {
     match &definition.restoring {
         None => 1,
-        Some(run) => {
-            let [a, b, c, d, ..] = Digest::of(run.as_bytes()).0;
+        Some(restore_id) => {
+            let [a, b, c, d, ..] = Digest::of(restore_id.as_bytes()).0;
             2 + u64::from(u32::from_le_bytes([a, b, c, d]))
         }
     }

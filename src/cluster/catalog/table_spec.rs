@@ -8,9 +8,9 @@ use std::sync::Arc;
 
 use serde_json::{Map, Value};
 
-use super::consistency::OF_EVENTUAL;
-use super::entry::{Entry, Settings};
-use super::settings::{Kind, SETTINGS, SettingInfo};
+use super::consistency::EVENTUAL_ONLY_SETTINGS;
+use super::entry::{CatalogEntry, Settings};
+use super::settings::{SETTINGS, SettingInfo, SettingType};
 use super::table_entry::NamedValue;
 use super::{MAX_NAME_BYTES, QuorumSize, TableDefinition};
 use crate::format;
@@ -22,9 +22,9 @@ pub const NAME_RULE: &str = "1..=128 letters, digits, dots, hyphens and undersco
 
 /// Returns the first format version that supports `setting`, or `None` if this release does not
 /// know it.
-pub fn since(setting: &str) -> Option<u32> {
-    let known = SETTINGS.iter().find(|known| known.name == setting);
-    known.map(|known| known.since)
+pub fn setting_format_version(setting: &str) -> Option<u32> {
+    let info = SETTINGS.iter().find(|info| info.name == setting);
+    info.map(|info| info.min_version)
 }
 
 /// Returns every setting of a definition as a name and a JSON value, with `null` for unset ones.
@@ -32,13 +32,14 @@ pub fn since(setting: &str) -> Option<u32> {
 /// A setting added after 0.1 is also `null` if it has its default value. Release 0.1 omits such
 /// settings, and that must not count as a difference.
 pub(super) fn to_values(definition: &TableDefinition) -> Vec<NamedValue> {
-    let mut said = definition.to_json();
+    let mut object = definition.to_json();
     let defaults = TableDefinition::default().to_json();
-    let values = SETTINGS.iter().map(|SettingInfo { name, since, .. }| {
-        let value = said.remove(*name);
-        let told =
-            value.filter(|value| *since == format::FIRST || defaults.get(*name) != Some(value));
-        (Arc::from(*name), told.unwrap_or(Value::Null).to_string().into())
+    let values = SETTINGS.iter().map(|SettingInfo { name, min_version, .. }| {
+        let value = object.remove(*name);
+        let explicit = value.filter(|value| {
+            *min_version == format::FIRST_VERSION || defaults.get(*name) != Some(value)
+        });
+        (Arc::from(*name), explicit.unwrap_or(Value::Null).to_string().into())
     });
     values.collect()
 }
@@ -49,40 +50,40 @@ pub(super) fn to_values(definition: &TableDefinition) -> Vec<NamedValue> {
 /// its default. If concurrent changes produced an invalid combination, such as `r` above `n`, the
 /// values are clamped.
 pub(super) fn from_settings(settings: &Settings) -> TableDefinition {
-    let values = settings.iter().filter(|(name, _)| since(name).is_some());
-    let mut said: Map<String, Value> = values
-        .filter_map(|(name, setting)| Some((name.to_string(), parsed(&setting.value)?)))
+    let values = settings.iter().filter(|(name, _)| setting_format_version(name).is_some());
+    let mut object: Map<String, Value> = values
+        .filter_map(|(name, setting)| Some((name.to_string(), parse_non_null(&setting.value)?)))
         .collect();
     let definition = loop {
-        match read(said.clone()) {
+        match parse_unvalidated(object.clone()) {
             Ok(definition) => break definition,
             // Each iteration removes one unparsable setting.
-            Err(TableSpecError::Unreadable { key, .. }) if said.remove(&key).is_some() => {}
+            Err(TableSpecError::InvalidSetting { key, .. }) if object.remove(&key).is_some() => {}
             Err(_) => break TableDefinition::default(),
         }
     };
-    nearest_possible(definition)
+    clamp_to_valid(definition)
 }
 
 /// Returns the definition without the settings that release 0.1 does not support.
-pub fn as_first_known(definition: &TableDefinition) -> TableDefinition {
+pub fn without_newer_settings(definition: &TableDefinition) -> TableDefinition {
     let mut values = to_values(definition);
-    values.retain(|(name, _)| since(name) == Some(format::FIRST));
-    from_settings(&Entry::new(1, 1, values).settings.unwrap_or_default())
+    values.retain(|(name, _)| setting_format_version(name) == Some(format::FIRST_VERSION));
+    from_settings(&CatalogEntry::new(1, 1, values).settings.unwrap_or_default())
 }
 
-fn parsed(json: &str) -> Option<Value> {
+fn parse_non_null(json: &str) -> Option<Value> {
     let value = serde_json::from_str(json).ok();
     value.filter(|value: &Value| !value.is_null())
 }
 
 /// Returns whether `name` is a valid table or reconciler name.
-pub fn is_name(name: &str) -> bool {
-    name.len() <= MAX_NAME_BYTES && is_long_name(name)
+pub fn is_valid_name(name: &str) -> bool {
+    name.len() <= MAX_NAME_BYTES && is_valid_long_name(name)
 }
 
 /// Returns whether `name` is valid for an index or a DynamoDB table, which allow up to 255 bytes.
-pub fn is_long_name(name: &str) -> bool {
+pub fn is_valid_long_name(name: &str) -> bool {
     (1..=255).contains(&name.len())
         && name
             .bytes()
@@ -93,7 +94,7 @@ pub fn is_long_name(name: &str) -> bool {
 }
 
 /// Parses a quorum size: a number, `quorum` or `all`. Returns `None` for anything else.
-pub fn quorum_size(text: &str) -> Option<QuorumSize> {
+pub fn parse_quorum_size(text: &str) -> Option<QuorumSize> {
     match text {
         "quorum" => Some(QuorumSize::Quorum),
         "all" => Some(QuorumSize::All),
@@ -108,69 +109,74 @@ pub fn quorum_size(text: &str) -> Option<QuorumSize> {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum TableSpecError {
     #[error("{key}: {message}")]
-    Unreadable { key: String, message: String },
+    InvalidSetting { key: String, message: String },
     /// A numeric setting is out of range. `range` is text, because some ranges need an explanation.
     #[error("{key}: {given} is not in {range}")]
     OutOfRange { key: &'static str, given: u64, range: String },
     #[error("reconciler: {name:?} is no name; one has {NAME_RULE}")]
-    ReconcilerName { name: Arc<str> },
+    InvalidReconcilerName { name: Arc<str> },
     #[error("reconciler_digest: there is no reconciler that it could be one of")]
     DigestWithoutReconciler,
     #[error(
-        "consistency: it is fixed when a table is made, and this one is {present}; make another \
+        "consistency: it is fixed when a table is made, and this one is {current}; make another \
          table, or leave it as it is: a PATCH changes only what it names"
     )]
-    ConsistencyFixed { present: &'static str },
+    ConsistencyImmutable { current: &'static str },
 }
 
 /// Deserializes a definition without range checks. Serde errors do not name the offending key, so
 /// on failure each key is retried alone to find it.
-fn read(object: Map<String, Value>) -> Result<TableDefinition, TableSpecError> {
-    let whole = match serde_json::from_value(Value::Object(object.clone())) {
+fn parse_unvalidated(object: Map<String, Value>) -> Result<TableDefinition, TableSpecError> {
+    let object_error = match serde_json::from_value(Value::Object(object.clone())) {
         Ok(definition) => return Ok(definition),
         Err(error) => error,
     };
     for (key, value) in object {
-        let alone = Map::from_iter([(key.clone(), value)]);
-        if let Err(error) = serde_json::from_value::<TableDefinition>(Value::Object(alone)) {
+        let single_setting = Map::from_iter([(key.clone(), value)]);
+        if let Err(error) = serde_json::from_value::<TableDefinition>(Value::Object(single_setting))
+        {
             let message = error.to_string();
-            return Err(TableSpecError::Unreadable { key, message });
+            return Err(TableSpecError::InvalidSetting { key, message });
         }
     }
     // Should be unreachable: every key is valid alone, and a map has no duplicate keys.
-    Err(TableSpecError::Unreadable { key: "table".into(), message: whole.to_string() })
+    Err(TableSpecError::InvalidSetting { key: "table".into(), message: object_error.to_string() })
 }
 
 /// Returns a numeric setting's value and maximum, or `None` if it is unset or not numeric.
-fn number(setting: &SettingInfo, said: &Map<String, Value>) -> Option<(u64, u64)> {
-    let most = match setting.kind {
-        Kind::Number { most } | Kind::Bytes { most, .. } => most,
-        Kind::Copies => said.get("n")?.as_u64()?,
-        Kind::Flag | Kind::Word(_) | Kind::Text | Kind::Digest | Kind::Span(..) => return None,
-        Kind::Limits | Kind::Indexes | Kind::Schema => return None,
+fn numeric_value_and_max(setting: &SettingInfo, object: &Map<String, Value>) -> Option<(u64, u64)> {
+    let max = match setting.kind {
+        SettingType::Number { max } | SettingType::Bytes { max, .. } => max,
+        SettingType::Quorum => object.get("n")?.as_u64()?,
+        SettingType::Flag
+        | SettingType::Choice(_)
+        | SettingType::Text
+        | SettingType::Digest
+        | SettingType::Duration(..) => return None,
+        SettingType::Limits | SettingType::Indexes | SettingType::Schema => return None,
     };
-    Some((said.get(setting.name)?.as_u64()?, most))
+    Some((object.get(setting.name)?.as_u64()?, max))
 }
 
 /// Clamps every numeric setting to the range that [`TableDefinition::validate`] allows.
-fn nearest_possible(definition: TableDefinition) -> TableDefinition {
+fn clamp_to_valid(definition: TableDefinition) -> TableDefinition {
     let definition = match definition.schema.clone() {
         Some(schema) => definition.with_schema(schema),
         None => definition,
     };
-    let mut said = definition.settled().to_json();
+    let mut object = definition.normalized().to_json();
     // `n` is clamped first, because it is the upper bound of `r` and `w`.
     for setting in SETTINGS {
-        if let Some((given, most)) = number(setting, &said) {
-            said.insert(setting.name.to_owned(), given.clamp(1, most).into());
+        if let Some((given, max)) = numeric_value_and_max(setting, &object) {
+            object.insert(setting.name.to_owned(), given.clamp(1, max).into());
         }
     }
-    let mut nearest = read(said).unwrap_or_default();
-    if nearest.reconciler.is_none() {
-        nearest.reconciler_digest = None;
+    let mut clamped = parse_unvalidated(object).unwrap_or_default();
+    if clamped.reconciler.is_none() {
+        clamped.reconciler_digest = None;
     }
-    match nearest.check() {
-        Ok(()) => nearest,
+    match clamped.validate() {
+        Ok(()) => clamped,
         Err(_) => TableDefinition::default(),
     }
 }
@@ -182,18 +188,18 @@ impl TableDefinition {
     ///
     /// Returns an error that names the first invalid key.
     pub fn from_json(object: Map<String, Value>) -> Result<Self, TableSpecError> {
-        let definition = read(object)?;
-        definition.check()?;
-        Ok(definition.settled())
+        let definition = parse_unvalidated(object)?;
+        definition.validate()?;
+        Ok(definition.normalized())
     }
 
     /// Serializes the definition to the JSON object that [`Self::from_json`] accepts.
     pub fn to_json(&self) -> Map<String, Value> {
-        let mut all = self.all_as_json();
+        let mut object = self.all_as_json();
         if self.is_strict() {
-            OF_EVENTUAL.iter().for_each(|key| drop(all.remove(*key)));
+            EVENTUAL_ONLY_SETTINGS.iter().for_each(|key| drop(object.remove(*key)));
         }
-        all
+        object
     }
 
     /// Serializes the definition, including settings that do not apply to its consistency model.
@@ -210,26 +216,26 @@ impl TableDefinition {
     /// # Errors
     ///
     /// Returns an error that names the first invalid key.
-    pub fn check(&self) -> Result<(), TableSpecError> {
-        let said = self.to_json();
+    pub fn validate(&self) -> Result<(), TableSpecError> {
+        let object = self.to_json();
         for setting in SETTINGS {
-            if let Some((given, most)) = number(setting, &said)
-                && !(1..=most).contains(&given)
+            if let Some((given, max)) = numeric_value_and_max(setting, &object)
+                && !(1..=max).contains(&given)
             {
                 return Err(TableSpecError::OutOfRange {
                     key: setting.name,
                     given,
                     range: match setting.kind {
-                        Kind::Copies => format!("1..=n, and n is {most}"),
-                        Kind::Bytes { why, .. } => format!("1..={most}: {why}"),
-                        _ => format!("1..={most}"),
+                        SettingType::Quorum => format!("1..=n, and n is {max}"),
+                        SettingType::Bytes { reason, .. } => format!("1..={max}: {reason}"),
+                        _ => format!("1..={max}"),
                     },
                 });
             }
         }
         match &self.reconciler {
-            Some(name) if !is_name(name) => {
-                Err(TableSpecError::ReconcilerName { name: name.clone() })
+            Some(name) if !is_valid_name(name) => {
+                Err(TableSpecError::InvalidReconcilerName { name: name.clone() })
             }
             None if self.reconciler_digest.is_some() => {
                 Err(TableSpecError::DigestWithoutReconciler)
@@ -246,19 +252,19 @@ mod tests {
     use super::*;
     use crate::catalog::Digest;
 
-    fn read(value: Value) -> Result<TableDefinition, String> {
+    fn parse(value: Value) -> Result<TableDefinition, String> {
         let Value::Object(object) = value else { panic!("not an object") };
         TableDefinition::from_json(object).map_err(|error| error.to_string())
     }
 
     #[test]
-    fn nothing_said_is_the_default() {
-        assert_eq!(read(json!({})), Ok(TableDefinition::default()));
-        assert_eq!(read(json!({"reconciler": null})), Ok(TableDefinition::default()));
+    fn empty_object_parses_as_default() {
+        assert_eq!(parse(json!({})), Ok(TableDefinition::default()));
+        assert_eq!(parse(json!({"reconciler": null})), Ok(TableDefinition::default()));
     }
 
     #[test]
-    fn the_config_page_reads_as_written() {
+    fn documented_config_example_parses() {
         let text = r#"
             n = 3
             r = 2
@@ -281,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_shown_can_be_said_again() {
+    fn definition_round_trips_through_json_and_toml() {
         let definition = TableDefinition {
             n: 5,
             r: QuorumSize::All,
@@ -296,16 +302,16 @@ mod tests {
             check_values: true,
             ..TableDefinition::default()
         };
-        for one in [definition, TableDefinition::default()] {
-            assert_eq!(read(Value::Object(one.to_json())), Ok(one.clone()));
-            let toml = toml::to_string(&one).unwrap();
-            assert_eq!(toml::from_str(&toml), Ok(one));
+        for original in [definition, TableDefinition::default()] {
+            assert_eq!(parse(Value::Object(original.to_json())), Ok(original.clone()));
+            let toml = toml::to_string(&original).unwrap();
+            assert_eq!(toml::from_str(&toml), Ok(original));
         }
     }
 
     #[test]
     fn every_error_names_its_key() {
-        for (wrong, key) in [
+        for (invalid, key) in [
             (json!({"n": 0}), "n: "),
             (json!({"n": 101}), "n: "),
             (json!({"n": "three"}), "n: "),
@@ -328,31 +334,31 @@ mod tests {
             (json!({"reconciler_digest": Digest::of(b"").to_string()}), "reconciler_digest: "),
             (json!({"replicas": 3}), "replicas: unknown field"),
         ] {
-            let error = read(wrong.clone()).unwrap_err();
-            assert!(error.starts_with(key), "{wrong}: {error}");
+            let error = parse(invalid.clone()).unwrap_err();
+            assert!(error.starts_with(key), "{invalid}: {error}");
         }
     }
 
     #[test]
-    fn settings_travel_by_name_and_mean_the_same_again() {
+    fn definition_round_trips_through_settings() {
         let pinned = TableDefinition {
             reconciler: Some("lww".into()),
             reconciler_digest: Some(Digest::of(b"module")),
             fold_above: Some(2),
             ..TableDefinition::default()
         };
-        let entry = Entry::new(1, 1, to_values(&pinned));
-        let settings = entry.settings.expect("it lives");
+        let entry = CatalogEntry::new(1, 1, to_values(&pinned));
+        let settings = entry.settings.expect("the entry is not deleted");
         assert_eq!(settings.len(), SETTINGS.len());
         assert_eq!(from_settings(&settings), pinned);
     }
 
     #[test]
-    fn every_field_has_its_entry_and_every_entry_its_field() {
+    fn settings_list_matches_struct_fields() {
         let entries: Vec<String> =
             SETTINGS.iter().map(|setting| format!("`{}`", setting.name)).collect();
         // serde lists the known fields in its error about an unknown key.
-        let error = read(json!({"": 0})).unwrap_err();
+        let error = parse(json!({"": 0})).unwrap_err();
         assert_eq!(
             error,
             format!(": unknown field ``, expected one of {}", entries.join(", ")),
@@ -361,27 +367,29 @@ mod tests {
     }
 
     #[test]
-    fn settings_that_do_not_go_together_make_the_nearest_that_do() {
-        let made = |values: &[(&str, &str)]| {
+    fn invalid_merged_settings_are_clamped() {
+        let decode = |values: &[(&str, &str)]| {
             let values = values.iter().map(|(name, value)| ((*name).into(), (*value).into()));
-            from_settings(&Entry::new(1, 1, values).settings.expect("it lives"))
+            from_settings(
+                &CatalogEntry::new(1, 1, values).settings.expect("the entry is not deleted"),
+            )
         };
-        let definition = made(&[("n", "2"), ("r", "3"), ("w", "\"all\""), ("later", "[1]")]);
+        let definition = decode(&[("n", "2"), ("r", "3"), ("w", "\"all\""), ("later", "[1]")]);
         assert_eq!((definition.n, definition.r), (2, QuorumSize::Count(2)));
         assert_eq!(definition.w, QuorumSize::All);
         let definition =
-            made(&[("n", "{}"), ("max_siblings", "0"), ("reconciler_digest", "\"x\"")]);
-        let nearest = TableDefinition { max_siblings: 1, ..TableDefinition::default() };
-        assert_eq!(definition, nearest);
+            decode(&[("n", "{}"), ("max_siblings", "0"), ("reconciler_digest", "\"x\"")]);
+        let clamped = TableDefinition { max_siblings: 1, ..TableDefinition::default() };
+        assert_eq!(definition, clamped);
     }
 
     #[test]
-    fn names_are_plain() {
+    fn names_allow_only_url_safe_ascii() {
         for good in ["a", "Carts.v2_x-1", &"x".repeat(128)] {
-            assert!(is_name(good), "{good}");
+            assert!(is_valid_name(good), "{good}");
         }
         for bad in ["", ".", "..", "a/b", "a b", "é", &"x".repeat(129)] {
-            assert!(!is_name(bad), "{bad}");
+            assert!(!is_valid_name(bad), "{bad}");
         }
     }
 }

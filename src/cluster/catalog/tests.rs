@@ -9,27 +9,27 @@ fn definition(n: u32) -> TableDefinition {
 }
 
 #[test]
-fn a_file_yields_to_a_change_and_a_change_to_a_deletion() {
-    let mut file = Catalog::default();
-    file.propose_table("carts", definition(3));
-    let mut changed = file.clone();
+fn update_wins_over_config_proposal_and_drop_over_update() {
+    let mut from_config = Catalog::default();
+    from_config.propose_table("carts", definition(3));
+    let mut changed = from_config.clone();
     changed.set_table("carts", definition(5));
-    let mut deleted = file.clone();
+    let mut deleted = from_config.clone();
     assert!(deleted.delete_table("carts"));
 
     let mut merged = changed.clone();
-    assert!(!merged.merge(&file));
+    assert!(!merged.merge(&from_config));
     assert_eq!(merged.table("carts"), Some(&definition(5)));
     assert!(merged.merge(&deleted));
     assert_eq!(merged.table("carts"), None);
-    let mut other_way = deleted.clone();
-    other_way.merge(&changed);
-    other_way.merge(&file);
-    assert_eq!(merged, other_way);
+    let mut reverse_order = deleted.clone();
+    reverse_order.merge(&changed);
+    reverse_order.merge(&from_config);
+    assert_eq!(merged, reverse_order);
 }
 
 #[test]
-fn a_table_made_again_is_another_table() {
+fn recreated_table_gets_new_id() {
     let mut catalog = Catalog::default();
     catalog.set_table("carts", definition(3));
     let first = catalog.resolve()["carts"].id;
@@ -38,26 +38,26 @@ fn a_table_made_again_is_another_table() {
     catalog.set_table("carts", definition(3));
     let second = catalog.resolve()["carts"].id;
     assert_ne!(first, second);
-    assert!(!catalog.merge(&old), "an old life does not come back");
+    assert!(!catalog.merge(&old), "an old generation is ignored");
     // Two nodes that create the same table concurrently get the same table id.
-    let mut elsewhere = Catalog::default();
-    elsewhere.set_table("carts", definition(5));
-    assert_eq!(elsewhere.resolve()["carts"].id, first);
+    let mut other_node = Catalog::default();
+    other_node.set_table("carts", definition(5));
+    assert_eq!(other_node.resolve()["carts"].id, first);
 }
 
 #[test]
-fn concurrent_changes_settle_the_same_way_everywhere() {
+fn concurrent_changes_converge() {
     let mut base = Catalog::default();
     base.set_table("t", definition(3));
     let (mut a, mut b) = (base.clone(), base);
     a.set_table("t", definition(4));
     b.set_table("t", definition(5));
-    let mut left = a.clone();
-    left.merge(&b);
-    let mut right = b;
-    right.merge(&a);
-    assert_eq!(left, right);
-    assert_eq!(left.digest(), right.digest());
+    let mut a_then_b = a.clone();
+    a_then_b.merge(&b);
+    let mut b_then_a = b;
+    b_then_a.merge(&a);
+    assert_eq!(a_then_b, b_then_a);
+    assert_eq!(a_then_b.legacy_digest(), b_then_a.legacy_digest());
 }
 
 fn module(text: &str) -> ModuleInfo {
@@ -68,19 +68,19 @@ fn module(text: &str) -> ModuleInfo {
         eager: false,
         summary: "".into(),
         version: text.into(),
-        lawfulness: Lawfulness::Unchecked,
+        lawfulness: LawCheckResult::Unchecked,
         built_in: false,
     }
 }
 
-fn stamp(at_us: u64) -> Stamp {
-    let by = "a".into();
-    Stamp { at_us, by }
+fn origin(at_us: u64) -> ChangeOrigin {
+    let node_name = "a".into();
+    ChangeOrigin { at_us, node_name }
 }
 
-fn upload(catalog: &mut Catalog, name: &str, text: &str, at_us: u64) -> Applied {
+fn upload(catalog: &mut Catalog, name: &str, text: &str, at_us: u64) -> ChangeOutcome {
     let change = CatalogChange::SetReconciler { name: name.into(), module: module(text) };
-    catalog.apply(&change, &stamp(at_us)).unwrap()
+    catalog.apply(&change, &origin(at_us)).unwrap()
 }
 
 fn table(reconciler: &str, pin: Option<&str>) -> TableDefinition {
@@ -91,110 +91,111 @@ fn table(reconciler: &str, pin: Option<&str>) -> TableDefinition {
     }
 }
 
-fn set_to(name: &str, definition: TableDefinition) -> CatalogChange {
-    CatalogChange::SetTable { name: name.into(), definition, seen: None }
+fn set_table_change(name: &str, definition: TableDefinition) -> CatalogChange {
+    CatalogChange::SetTable { name: name.into(), definition, base: None }
 }
 
 #[test]
-fn a_rollback_goes_to_what_was_current_before_and_moves_no_pin() {
+fn rollback_restores_previous_version_and_keeps_pins() {
     let mut catalog = Catalog::default();
     for (at_us, text) in [(1, "one"), (2, "two"), (3, "three")] {
         assert!(upload(&mut catalog, "mine", text, at_us).changed);
     }
     assert!(!upload(&mut catalog, "mine", "three", 4).changed);
-    let pinned = set_to("pinned", table("mine", Some("three")));
-    catalog.apply(&pinned, &stamp(4)).unwrap();
-    let floating = set_to("floating", table("mine", None));
-    catalog.apply(&floating, &stamp(4)).unwrap();
+    let pinned = set_table_change("pinned", table("mine", Some("three")));
+    catalog.apply(&pinned, &origin(4)).unwrap();
+    let unpinned = set_table_change("floating", table("mine", None));
+    catalog.apply(&unpinned, &origin(4)).unwrap();
 
-    let mut back = |digest, at_us| {
+    let mut roll_back = |digest, at_us| {
         let name = "mine".into();
         let change = CatalogChange::RollBack { name, digest };
-        catalog.apply(&change, &stamp(at_us)).unwrap().current
+        catalog.apply(&change, &origin(at_us)).unwrap().current_digest
     };
-    let of = |text: &str| Some(Digest::of(text.as_bytes()));
-    assert_eq!(back(None, 5), of("two"));
+    let digest_of = |text: &str| Some(Digest::of(text.as_bytes()));
+    assert_eq!(roll_back(None, 5), digest_of("two"));
     // A second rollback undoes the first one.
-    assert_eq!(back(None, 6), of("three"));
-    assert_eq!(back(of("one"), 7), of("one"));
-    assert_eq!(back(None, 8), of("three"));
-    assert_eq!(back(of("one"), 9), of("one"));
-    let deeds: Vec<(u64, Deed)> =
-        catalog.history("mine").map(|entry| (entry.at_us, entry.deed)).collect();
-    assert_eq!(deeds.len(), 8);
-    assert_eq!(deeds[2], (3, Deed::Uploaded));
-    assert_eq!(deeds[7], (9, Deed::RolledBack));
-    let folds_with = |table: &str| Some(catalog.resolve()[table].module.as_ref().unwrap().digest);
-    assert_eq!(folds_with("pinned"), of("three"));
-    assert_eq!(folds_with("floating"), of("one"));
+    assert_eq!(roll_back(None, 6), digest_of("three"));
+    assert_eq!(roll_back(digest_of("one"), 7), digest_of("one"));
+    assert_eq!(roll_back(None, 8), digest_of("three"));
+    assert_eq!(roll_back(digest_of("one"), 9), digest_of("one"));
+    let actions: Vec<(u64, DeployAction)> =
+        catalog.history("mine").map(|entry| (entry.at_us, entry.action)).collect();
+    assert_eq!(actions.len(), 8);
+    assert_eq!(actions[2], (3, DeployAction::Uploaded));
+    assert_eq!(actions[7], (9, DeployAction::RolledBack));
+    let module_digest_of =
+        |table: &str| Some(catalog.resolve()[table].module.as_ref().unwrap().digest);
+    assert_eq!(module_digest_of("pinned"), digest_of("three"));
+    assert_eq!(module_digest_of("floating"), digest_of("one"));
 }
 
 #[test]
-fn the_oldest_version_goes_unless_somebody_needs_it() {
+fn oldest_unpinned_module_version_is_evicted() {
     let mut catalog = Catalog::default();
     upload(&mut catalog, "mine", "pinned", 0);
-    let pin = set_to("t", table("mine", Some("pinned")));
-    catalog.apply(&pin, &stamp(0)).unwrap();
+    let pin = set_table_change("t", table("mine", Some("pinned")));
+    catalog.apply(&pin, &origin(0)).unwrap();
     for number in 0..2 * MAX_MODULE_VERSIONS as u64 {
         upload(&mut catalog, "mine", &number.to_string(), number + 1);
     }
-    let known = catalog.reconciler("mine").unwrap();
-    assert_eq!(known.modules.len(), MAX_MODULE_VERSIONS);
-    assert!(known.module(Digest::of(b"pinned")).is_some());
-    assert!(known.module(Digest::of(b"0")).is_none());
-    assert!(known.module(known.current).is_some());
-    assert_eq!(catalog.history("mine").count(), MAX_HISTORY);
+    let reconciler = catalog.reconciler("mine").unwrap();
+    assert_eq!(reconciler.modules.len(), MAX_MODULE_VERSIONS);
+    assert!(reconciler.module(Digest::of(b"pinned")).is_some());
+    assert!(reconciler.module(Digest::of(b"0")).is_none());
+    assert!(reconciler.module(reconciler.current).is_some());
+    assert_eq!(catalog.history("mine").count(), MAX_HISTORY_ENTRIES);
 }
 
 #[test]
-fn a_reconciler_is_deleted_only_when_nobody_names_it() {
+fn reconciler_in_use_cannot_be_deleted() {
     let mut catalog = Catalog::default();
     upload(&mut catalog, "mine", "one", 1);
     let before = catalog.clone();
-    catalog.apply(&set_to("t", table("mine", None)), &stamp(2)).unwrap();
+    catalog.apply(&set_table_change("t", table("mine", None)), &origin(2)).unwrap();
     let delete = CatalogChange::DeleteReconciler { name: "mine".into() };
-    let refused = catalog.apply(&delete, &stamp(3)).unwrap_err();
+    let error = catalog.apply(&delete, &origin(3)).unwrap_err();
     assert_eq!(
-        refused.to_string(),
+        error.to_string(),
         "the reconciler \"mine\" is used by the table t; give it another reconciler, or delete \
          it, first"
     );
     let drop_table = CatalogChange::DeleteTable { name: "t".into() };
-    catalog.apply(&drop_table, &stamp(4)).unwrap();
-    assert!(catalog.apply(&delete, &stamp(5)).unwrap().changed);
+    catalog.apply(&drop_table, &origin(4)).unwrap();
+    assert!(catalog.apply(&delete, &origin(5)).unwrap().changed);
     assert_eq!(catalog.reconciler("mine"), None);
     assert_eq!(catalog.history("mine").count(), 0);
-    assert_eq!(catalog.apply(&delete, &stamp(6)), Err(ChangeRefused::NoSuchReconciler));
+    assert_eq!(catalog.apply(&delete, &origin(6)), Err(CatalogChangeError::NoSuchReconciler));
 
     // Merging with an older catalog does not resurrect the reconciler, in either order.
     let mut merged = catalog.clone();
     assert!(!merged.merge(&before));
-    let mut other_way = before.clone();
-    other_way.merge(&catalog);
-    assert_eq!(other_way.reconciler("mine"), None);
-    assert_eq!(other_way.history("mine").count(), 0);
+    let mut reverse_order = before.clone();
+    reverse_order.merge(&catalog);
+    assert_eq!(reverse_order.reconciler("mine"), None);
+    assert_eq!(reverse_order.history("mine").count(), 0);
 
     // Another node concurrently creates a table that uses the deleted reconciler.
-    let mut elsewhere = before;
-    elsewhere.apply(&set_to("u", table("mine", None)), &stamp(7)).unwrap();
-    merged.merge(&elsewhere);
+    let mut other_node = before;
+    other_node.apply(&set_table_change("u", table("mine", None)), &origin(7)).unwrap();
+    merged.merge(&other_node);
     let orphan = &merged.resolve()["u"];
-    assert!(orphan.is_orphaned && orphan.module.is_none());
+    assert!(orphan.reconciler_deleted && orphan.module.is_none());
     upload(&mut merged, "mine", "two", 8);
     let healed = &merged.resolve()["u"];
-    assert!(!healed.is_orphaned && healed.module.is_some());
+    assert!(!healed.reconciler_deleted && healed.module.is_some());
 }
 
 #[test]
-fn built_ins_stay() {
+fn built_in_reconciler_cannot_be_deleted() {
     let mut catalog = Catalog::default();
     let mut built_in = module("lww");
-    built_in.lawfulness = Lawfulness::BuiltIn;
+    built_in.lawfulness = LawCheckResult::BuiltIn;
     catalog.propose_reconciler("lww", built_in);
     upload(&mut catalog, "lww", "other", 1);
     upload(&mut catalog, "lww", "lww", 2);
     let delete = CatalogChange::DeleteReconciler { name: "lww".into() };
-    assert!(matches!(catalog.apply(&delete, &stamp(3)), Err(ChangeRefused::BuiltIn { .. })));
+    assert!(matches!(catalog.apply(&delete, &origin(3)), Err(CatalogChangeError::BuiltIn { .. })));
 }
 
 #[test]
@@ -206,96 +207,100 @@ fn histories_merge_in_any_order() {
         upload(&mut a, "mine", &format!("a{number}"), 10 + 2 * number);
         upload(&mut b, "mine", &format!("b{number}"), 11 + 2 * number);
     }
-    let mut left = a.clone();
-    assert!(left.merge(&b));
-    assert!(!left.merge(&b) && !left.merge(&a));
-    let mut right = b;
-    right.merge(&a);
-    assert_eq!(left, right);
-    assert_eq!(left.history("mine").count(), MAX_HISTORY);
+    let mut a_then_b = a.clone();
+    assert!(a_then_b.merge(&b));
+    assert!(!a_then_b.merge(&b) && !a_then_b.merge(&a));
+    let mut b_then_a = b;
+    b_then_a.merge(&a);
+    assert_eq!(a_then_b, b_then_a);
+    assert_eq!(a_then_b.history("mine").count(), MAX_HISTORY_ENTRIES);
 }
 
 #[test]
-fn an_excerpt_says_all_that_a_change_needs() {
+fn delta_contains_table_and_its_reconciler_only() {
     let mut catalog = Catalog::default();
     upload(&mut catalog, "mine", "one", 1);
     upload(&mut catalog, "other", "two", 1);
-    let change = set_to("t", table("mine", None));
-    catalog.apply(&change, &stamp(2)).unwrap();
-    let mut elsewhere = Catalog::default();
-    assert!(elsewhere.merge(&catalog.excerpt(&change)));
-    assert!(elsewhere.resolve()["t"].module.is_some());
-    assert_eq!(elsewhere.reconciler("other"), None);
+    let change = set_table_change("t", table("mine", None));
+    catalog.apply(&change, &origin(2)).unwrap();
+    let mut other_node = Catalog::default();
+    assert!(other_node.merge(&catalog.delta_for(&change)));
+    assert!(other_node.resolve()["t"].module.is_some());
+    assert_eq!(other_node.reconciler("other"), None);
 }
 
 #[test]
-fn two_catalogs_find_what_differs_and_send_no_more() {
+fn catalog_sync_sends_only_differing_entries() {
     let mut a = Catalog::default();
     for number in 0..1000 {
         a.set_table(&format!("t{number}"), definition(3));
     }
     upload(&mut a, "mine", "one", 1);
     let mut b = a.clone();
-    assert_eq!(a.whole_digest(), b.whole_digest());
+    assert_eq!(a.root_digest(), b.root_digest());
     a.set_table("t7", definition(5));
     b.set_table("new", definition(4));
     upload(&mut b, "mine", "two", 2);
-    assert_ne!(a.whole_digest(), b.whole_digest());
+    assert_ne!(a.root_digest(), b.root_digest());
 
     // Simulate a gossip exchange: b compares a's digests, then both merge the differing entries.
-    let (better, lacking) = b.compare(&a.part_digests());
-    assert_eq!((better.len(), lacking.len()), (3, 2));
-    let sent = b.only(&better);
-    let bytes = format::encode(&sent, format::NEWEST).expect("the newest lacks nothing");
+    let (to_send, to_fetch) = b.diff(&a.entry_digests());
+    assert_eq!((to_send.len(), to_fetch.len()), (3, 2));
+    let sent = b.subset(&to_send);
+    let bytes =
+        format::encode(&sent, format::NEWEST).expect("the newest format encodes any catalog");
     assert!(bytes.len() < 3_000, "{} bytes for three parts", bytes.len());
-    let wanted = a.only(&lacking);
+    let fetched = a.subset(&to_fetch);
     a.merge(&sent);
-    b.merge(&wanted);
+    b.merge(&fetched);
     assert_eq!(a, b);
     assert_eq!(a.table("t7"), Some(&definition(5)));
     let empty = BTreeSet::new();
-    assert_eq!(a.compare(&b.part_digests()), (empty.clone(), empty));
+    assert_eq!(a.diff(&b.entry_digests()), (empty.clone(), empty));
 }
 
 #[test]
-fn changes_to_different_settings_both_survive_a_pin_and_its_reconciler_stay_together() {
+fn concurrent_changes_keep_pinned_digest_with_its_reconciler() {
     let mut a = Catalog::default();
     a.set_table("t", table("mine", Some("one")));
     let mut b = a.clone();
     // One node changes the table's reconciler while the other pins a version of the old one.
     a.set_table("t", table("other", None));
     b.set_table("t", table("mine", Some("two")));
-    let mut more = b.table("t").cloned().unwrap();
-    more.max_siblings = 7;
-    b.set_table("t", more);
+    let mut updated = b.table("t").cloned().unwrap();
+    updated.max_siblings = 7;
+    b.set_table("t", updated);
     let mut merged = a.clone();
     merged.merge(&b);
     b.merge(&a);
     assert_eq!(merged, b);
-    let both = merged.table("t").unwrap();
-    assert_eq!(both.max_siblings, 7);
-    let is_of_mine = both.reconciler.as_deref() == Some("mine");
-    assert!(both.reconciler_digest.is_none() || is_of_mine, "{both:?}");
+    let combined = merged.table("t").unwrap();
+    assert_eq!(combined.max_siblings, 7);
+    let has_original_reconciler = combined.reconciler.as_deref() == Some("mine");
+    assert!(combined.reconciler_digest.is_none() || has_original_reconciler, "{combined:?}");
 }
 
 #[test]
-fn a_node_of_0_1_takes_what_later_ones_agreed_on() {
+fn merged_definition_supersedes_both_inputs_in_0_1_format() {
     let mut base = Catalog::default();
     base.set_table("t", definition(3));
     let (mut a, mut b) = (base.clone(), base);
     a.set_table("t", definition(4));
     let strict = TableDefinition { strict: true, ..definition(3) };
     b.set_table("t", strict);
-    let whole = |catalog: &Catalog| {
-        let bytes = format::encode(catalog, format::FIRST).expect("nothing in it is new");
-        let read: Catalog = format::decode(&bytes, format::FIRST).expect("0.1 reads it");
-        read.tables["t"].entry().version
+    let legacy_version = |catalog: &Catalog| {
+        let bytes = format::encode(catalog, format::FIRST_VERSION).expect("nothing in it is new");
+        let decoded: Catalog = format::decode(&bytes, format::FIRST_VERSION).expect("0.1 reads it");
+        decoded.tables["t"].entry().version
     };
-    let mut both = a.clone();
-    both.merge(&b);
+    let mut combined = a.clone();
+    combined.merge(&b);
     // Release 0.1 adopts the definition with the highest version.
-    assert!(whole(&both) > whole(&a) && whole(&both) > whole(&b));
-    assert!(both.table("t").is_some_and(|table| table.strict && table.n == 4));
+    assert!(
+        legacy_version(&combined) > legacy_version(&a)
+            && legacy_version(&combined) > legacy_version(&b)
+    );
+    assert!(combined.table("t").is_some_and(|table| table.strict && table.n == 4));
 }
 
 fn strict_type(text: &str) -> ModuleInfo {
@@ -307,91 +312,96 @@ fn strict(reconciler: &str) -> TableDefinition {
 }
 
 #[test]
-fn a_module_works_for_all_tables_that_use_it_or_is_refused() {
+fn module_incompatible_with_table_is_rejected() {
     let mut catalog = Catalog::default();
     catalog.propose_reconciler("counter", strict_type("counter"));
     upload(&mut catalog, "mine", "merge", 1);
     let mut set = |name: &str, definition: TableDefinition| {
-        let applied = catalog.apply(&set_to(name, definition), &stamp(2));
-        applied.map(|_| ()).map_err(|refused| refused.to_string())
+        let applied = catalog.apply(&set_table_change(name, definition), &origin(2));
+        applied.map(|_| ()).map_err(|error| error.to_string())
     };
     assert_eq!(set("stock", strict("counter")), Ok(()));
     assert_eq!(set("carts", table("mine", None)), Ok(()));
-    let refused = set("visits", table("counter", None)).unwrap_err();
-    assert!(refused.contains("strict tables only"), "{refused}");
+    let error = set("visits", table("counter", None)).unwrap_err();
+    assert!(error.contains("strict tables only"), "{error}");
     assert!(set("names", strict("mine")).is_err());
 
     let before = catalog.clone();
     for (name, module) in [("mine", strict_type("new")), ("counter", module("new"))] {
         let name = Arc::from(name);
         let change = CatalogChange::SetReconciler { name, module };
-        let refused = catalog.apply(&change, &stamp(3));
-        assert!(matches!(refused, Err(ChangeRefused::InvalidModule(_))), "{refused:?}");
+        let error = catalog.apply(&change, &origin(3));
+        assert!(matches!(error, Err(CatalogChangeError::InvalidModule(_))), "{error:?}");
     }
     assert_eq!(catalog, before);
 }
 
 #[test]
-fn earlier_releases_are_not_told_of_built_in_modules_for_strict_tables() {
+fn built_in_strict_modules_are_omitted_from_older_formats() {
     let mut catalog = Catalog::default();
     upload(&mut catalog, "mine", "merge", 1);
-    let mut knows_more = catalog.clone();
-    knows_more.propose_reconciler("counter", strict_type("counter"));
-    assert_eq!(knows_more.part_digests(), catalog.part_digests());
-    for version in format::FIRST..SINCE_STRICT_TYPES {
-        let [more, less] = [&knows_more, &catalog].map(|one| format::encode(one, version));
-        assert_eq!(more, less);
+    let mut with_strict_type = catalog.clone();
+    with_strict_type.propose_reconciler("counter", strict_type("counter"));
+    assert_eq!(with_strict_type.entry_digests(), catalog.entry_digests());
+    for version in format::FIRST_VERSION..STRICT_TYPES_FORMAT_VERSION {
+        let [bytes_with, bytes_without] =
+            [&with_strict_type, &catalog].map(|input| format::encode(input, version));
+        assert_eq!(bytes_with, bytes_without);
     }
-    let bytes = format::encode(&knows_more, SINCE_STRICT_TYPES).unwrap();
-    assert_eq!(format::decode::<Catalog>(&bytes, SINCE_STRICT_TYPES).unwrap(), knows_more);
+    let bytes = format::encode(&with_strict_type, STRICT_TYPES_FORMAT_VERSION).unwrap();
+    assert_eq!(
+        format::decode::<Catalog>(&bytes, STRICT_TYPES_FORMAT_VERSION).unwrap(),
+        with_strict_type
+    );
 
     // An uploaded strict-only module cannot be omitted, so it raises the minimum format version.
     let name = Arc::from("purse");
     let module = strict_type("purse");
     let change = CatalogChange::SetReconciler { name, module };
-    assert_eq!(change.needed().map(|(_, since)| since), Some(SINCE_STRICT_TYPES));
-    knows_more.apply(&change, &stamp(2)).unwrap();
-    assert_eq!(knows_more.oldest(), SINCE_STRICT_TYPES);
+    assert_eq!(change.required_format().map(|(_, since)| since), Some(STRICT_TYPES_FORMAT_VERSION));
+    with_strict_type.apply(&change, &origin(2)).unwrap();
+    assert_eq!(with_strict_type.min_format_version(), STRICT_TYPES_FORMAT_VERSION);
 }
 
 #[test]
-fn an_uploaded_module_keeps_the_name_of_a_built_in_one_until_it_is_deleted() {
+fn uploaded_module_shadows_built_in_until_deleted() {
     let mut catalog = Catalog::default();
     upload(&mut catalog, "counter", "mine", 1);
     catalog.propose_reconciler("counter", strict_type("counter"));
-    let current = |catalog: &Catalog| catalog.reconciler("counter").map(|known| known.current);
+    let current =
+        |catalog: &Catalog| catalog.reconciler("counter").map(|reconciler| reconciler.current);
     assert_eq!(current(&catalog), Some(Digest::of(b"mine")));
     catalog.delete_reconciler("counter");
-    let mut elsewhere = catalog.clone();
+    let mut other_node = catalog.clone();
     catalog.propose_reconciler("counter", strict_type("counter"));
     assert_eq!(current(&catalog), Some(Digest::of(b"counter")));
-    elsewhere.merge(&catalog);
-    assert_eq!(current(&elsewhere), current(&catalog));
+    other_node.merge(&catalog);
+    assert_eq!(current(&other_node), current(&catalog));
 }
 
 #[test]
-fn a_copy_of_a_catalog_keeps_its_tables_and_no_digest_outlives_a_change() {
-    let read_anew = |catalog: &Catalog| -> Catalog {
+fn change_invalidates_cached_digest_without_affecting_clones() {
+    let round_trip = |catalog: &Catalog| -> Catalog {
         let bytes = format::encode(catalog, format::NEWEST).expect("the newest has everything");
         format::decode(&bytes, format::NEWEST).expect("it was just written")
     };
     let mut catalog = Catalog::default();
     catalog.set_table("carts", definition(3));
-    let mut elsewhere = catalog.clone();
-    elsewhere.set_table("carts", definition(4));
+    let mut other_node = catalog.clone();
+    other_node.set_table("carts", definition(4));
     let changes: [&dyn Fn(&mut Catalog); 3] = [
-        &|catalog| assert!(catalog.merge(&elsewhere)),
+        &|catalog| assert!(catalog.merge(&other_node)),
         &|catalog| catalog.set_table("carts", definition(5)),
         &|catalog| assert!(catalog.delete_table("carts")),
     ];
-    for (keeps_copy, mut catalog) in [(true, read_anew(&catalog)), (false, read_anew(&catalog))] {
+    for (keeps_copy, mut catalog) in [(true, round_trip(&catalog)), (false, round_trip(&catalog))] {
         for change in changes {
-            let before = catalog.part_digests();
+            let before = catalog.entry_digests();
             let copy = keeps_copy.then(|| catalog.clone());
             change(&mut catalog);
-            assert_ne!(catalog.part_digests(), before);
-            assert_eq!(catalog.part_digests(), read_anew(&catalog).part_digests());
-            assert!(copy.is_none_or(|copy| read_anew(&copy).part_digests() == before));
+            assert_ne!(catalog.entry_digests(), before);
+            assert_eq!(catalog.entry_digests(), round_trip(&catalog).entry_digests());
+            assert!(copy.is_none_or(|copy| round_trip(&copy).entry_digests() == before));
         }
     }
 }

@@ -12,51 +12,55 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::definition::Definition3;
+use super::definition::TableDefinitionV3;
 use crate::catalog::{
-    Catalog, Entry, History, Keys, ReconcilerDefinition, Register, TableEntry, table_spec,
+    AccessKeys, Catalog, CatalogEntry, ReconcilerDefinition, ReconcilerHistory, Register,
+    TableEntry, table_spec,
 };
 
 type ByName<T> = BTreeMap<Arc<str>, T>;
 type Reconcilers = ByName<Register<ReconcilerDefinition>>;
-type KnownReconcilers<'a> = BTreeMap<&'a Arc<str>, Register<Cow<'a, ReconcilerDefinition>>>;
+type SupportedReconcilers<'a> = BTreeMap<&'a Arc<str>, Register<Cow<'a, ReconcilerDefinition>>>;
 
 /// Returns the reconcilers that the format version being written can represent.
-fn known(reconcilers: &Reconcilers) -> KnownReconcilers<'_> {
-    let all = reconcilers.iter();
-    all.filter_map(|(name, register)| Some((name, register.as_known_to(super::spoken())?)))
+fn supported_reconcilers(reconcilers: &Reconcilers) -> SupportedReconcilers<'_> {
+    let registers = reconcilers.iter();
+    registers
+        .filter_map(|(name, register)| {
+            Some((name, register.for_format_version(super::active_version())?))
+        })
         .collect()
 }
 
 #[derive(Serialize)]
-struct Catalog3<'a> {
-    tables: BTreeMap<&'a Arc<str>, Register<Definition3>>,
-    reconcilers: &'a KnownReconcilers<'a>,
-    histories: &'a ByName<History>,
+struct CatalogV3<'a> {
+    tables: BTreeMap<&'a Arc<str>, Register<TableDefinitionV3>>,
+    reconcilers: &'a SupportedReconcilers<'a>,
+    histories: &'a ByName<ReconcilerHistory>,
 }
 
 #[derive(Serialize)]
-struct Catalog4<'a> {
-    oldest: u32,
-    tables: BTreeMap<&'a Arc<str>, &'a Entry>,
-    reconcilers: &'a KnownReconcilers<'a>,
-    histories: &'a ByName<History>,
-    keys: &'a Keys,
+struct CatalogV4<'a> {
+    min_format_version: u32,
+    tables: BTreeMap<&'a Arc<str>, &'a CatalogEntry>,
+    reconcilers: &'a SupportedReconcilers<'a>,
+    histories: &'a ByName<ReconcilerHistory>,
+    keys: &'a AccessKeys,
 }
 
 /// The fields common to both catalog versions, generic over the table encoding.
 #[derive(Deserialize)]
-struct Read<T> {
+struct DecodedCatalog<T> {
     tables: ByName<T>,
     reconcilers: Reconcilers,
-    histories: ByName<History>,
+    histories: ByName<ReconcilerHistory>,
 }
 
-impl<T: Into<TableEntry>> Read<T> {
-    fn into_catalog(self, oldest: u32, keys: Keys) -> Catalog {
+impl<T: Into<TableEntry>> DecodedCatalog<T> {
+    fn into_catalog(self, min_format_version: u32, keys: AccessKeys) -> Catalog {
         let tables = self.tables.into_iter();
         Catalog {
-            oldest,
+            min_format_version,
             tables: tables.map(|(name, entry)| (name, entry.into())).collect(),
             reconcilers: self.reconcilers,
             histories: self.histories,
@@ -65,33 +69,35 @@ impl<T: Into<TableEntry>> Read<T> {
     }
 }
 
-impl From<&TableEntry> for Register<Definition3> {
+impl From<&TableEntry> for Register<TableDefinitionV3> {
     fn from(table: &TableEntry) -> Self {
         Register {
             generation: table.entry().generation,
             version: table.entry().version,
-            value: table.definition().map(Definition3::from),
+            value: table.definition().map(TableDefinitionV3::from),
         }
     }
 }
 
-impl From<Register<Definition3>> for TableEntry {
-    fn from(register: Register<Definition3>) -> Self {
+impl From<Register<TableDefinitionV3>> for TableEntry {
+    fn from(register: Register<TableDefinitionV3>) -> Self {
         let definition = register.value.map(Into::into);
         let mut table = TableEntry::new(register.generation, register.version, definition);
         // Release 0.1 did not write the newer settings, so do not record them as set.
-        table.keep(|name| table_spec::since(name) == Some(super::FIRST));
+        table.retain_settings(|name| {
+            table_spec::setting_format_version(name) == Some(super::FIRST_VERSION)
+        });
         table
     }
 }
 
 impl Serialize for Catalog {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let (reconcilers, histories) = (&known(&self.reconcilers), &self.histories);
+        let (reconcilers, histories) = (&supported_reconcilers(&self.reconcilers), &self.histories);
         let tables = self.tables.iter();
-        if super::spoken() > super::FIRST {
-            return Catalog4 {
-                oldest: self.oldest,
+        if super::active_version() > super::FIRST_VERSION {
+            return CatalogV4 {
+                min_format_version: self.min_format_version,
                 tables: tables.map(|(name, table)| (name, table.entry())).collect(),
                 reconcilers,
                 histories,
@@ -99,13 +105,13 @@ impl Serialize for Catalog {
             }
             .serialize(serializer);
         }
-        if self.oldest > super::FIRST {
+        if self.min_format_version > super::FIRST_VERSION {
             // The catalog needs a newer format. The encoder discards this output, so skip the
             // tables.
-            super::lacks(self.oldest);
+            super::require_version(self.min_format_version);
             return serializer.serialize_unit();
         }
-        Catalog3 {
+        CatalogV3 {
             tables: tables.map(|(name, table)| (name, table.into())).collect(),
             reconcilers,
             histories,
@@ -116,11 +122,12 @@ impl Serialize for Catalog {
 
 impl<'de> Deserialize<'de> for Catalog {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        if super::spoken() > super::FIRST {
-            let (oldest, read, keys) = <(u32, Read<Entry>, Keys)>::deserialize(deserializer)?;
-            return Ok(read.into_catalog(oldest.max(super::FIRST), keys));
+        if super::active_version() > super::FIRST_VERSION {
+            let (min_format_version, decoded, keys) =
+                <(u32, DecodedCatalog<CatalogEntry>, AccessKeys)>::deserialize(deserializer)?;
+            return Ok(decoded.into_catalog(min_format_version.max(super::FIRST_VERSION), keys));
         }
-        let read = Read::<Register<Definition3>>::deserialize(deserializer)?;
-        Ok(read.into_catalog(super::FIRST, Keys::default()))
+        let decoded = DecodedCatalog::<Register<TableDefinitionV3>>::deserialize(deserializer)?;
+        Ok(decoded.into_catalog(super::FIRST_VERSION, AccessKeys::default()))
     }
 }

@@ -12,7 +12,7 @@ use crate::catalog::{Digest, QuorumSize, TableDefinition};
 
 /// A table definition in format version 3.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Definition3 {
+pub struct TableDefinitionV3 {
     n: u32,
     r: QuorumSize,
     w: QuorumSize,
@@ -26,11 +26,11 @@ pub struct Definition3 {
     sort_keys: bool,
 }
 
-impl From<&TableDefinition> for Definition3 {
+impl From<&TableDefinition> for TableDefinitionV3 {
     /// Converts to format version 3. If a newer setting is in use, reports it with
     /// [`super::require_version`], so that the encoder chooses a later version.
     fn from(definition: &TableDefinition) -> Self {
-        let laid_out = Definition3 {
+        let legacy = TableDefinitionV3 {
             n: definition.n,
             r: definition.r,
             w: definition.w,
@@ -43,15 +43,15 @@ impl From<&TableDefinition> for Definition3 {
             strict: definition.strict,
             sort_keys: definition.sort_keys,
         };
-        if TableDefinition::from(laid_out.clone()) != *definition {
-            super::lacks(definition.since());
+        if TableDefinition::from(legacy.clone()) != *definition {
+            super::require_version(definition.min_format_version());
         }
-        laid_out
+        legacy
     }
 }
 
-impl From<Definition3> for TableDefinition {
-    fn from(definition: Definition3) -> Self {
+impl From<TableDefinitionV3> for TableDefinition {
+    fn from(definition: TableDefinitionV3) -> Self {
         TableDefinition {
             n: definition.n,
             r: definition.r,

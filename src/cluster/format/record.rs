@@ -13,12 +13,12 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
 
-use super::definition::Definition3;
+use super::definition::TableDefinitionV3;
 use crate::catalog::TableDefinition;
-use crate::membership::Persisted;
+use crate::membership::MembershipRecord;
 
 /// The pre-0.1 version of the membership record, whose catalog had no reconciler histories.
-const WITHOUT_HISTORIES: u8 = 2;
+const VERSION_WITHOUT_HISTORIES: u8 = 2;
 
 /// An error from decoding a membership record.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -27,20 +27,21 @@ pub enum RecordError {
         "it was written by a kinfold from before the first release (version {0}); empty the data \
          directory and let the node join anew"
     )]
-    Outdated(u8),
+    VersionTooOld(u8),
     #[error(
         "its cluster uses what came with a newer kinfold (format version {0}); start that release, \
          nothing is wrong with the data"
     )]
-    Newer(u8),
+    VersionTooNew(u8),
     #[error("it is damaged; restore the data directory, or empty it and let the node join anew")]
-    Damaged,
+    Corrupt,
 }
 
 /// Encodes the membership record in the oldest format version that the cluster allows.
-pub fn write_membership(persisted: &Persisted) -> Vec<u8> {
-    let (version, encoded) = super::encode_oldest(persisted, persisted.catalog.oldest());
-    let mut bytes = vec![u8::try_from(version).expect("there are few versions")];
+pub fn write_membership(persisted: &MembershipRecord) -> Vec<u8> {
+    let (version, encoded) =
+        super::encode_oldest(persisted, persisted.catalog.min_format_version());
+    let mut bytes = vec![u8::try_from(version).expect("format versions fit in a byte")];
     bytes.extend_from_slice(&encoded);
     bytes
 }
@@ -50,27 +51,27 @@ pub fn write_membership(persisted: &Persisted) -> Vec<u8> {
 /// # Errors
 ///
 /// Fails if the record is corrupt or its version is unsupported. The message includes the remedy.
-pub fn read_membership(bytes: &[u8]) -> Result<Persisted, RecordError> {
-    let (&version, rest) = bytes.split_first().ok_or(RecordError::Damaged)?;
+pub fn read_membership(bytes: &[u8]) -> Result<MembershipRecord, RecordError> {
+    let (&version, rest) = bytes.split_first().ok_or(RecordError::Corrupt)?;
     match u32::from(version) {
-        0 => Err(RecordError::Damaged),
-        _ if version == WITHOUT_HISTORIES => {
+        0 => Err(RecordError::Corrupt),
+        _ if version == VERSION_WITHOUT_HISTORIES => {
             // The histories are the record's last field, so append an empty map (one zero byte).
-            read_persisted(&[rest, &[0]].concat(), super::FIRST)
+            read_persisted(&[rest, &[0]].concat(), super::FIRST_VERSION)
         }
-        known @ super::FIRST..=super::NEWEST => read_persisted(rest, known),
-        older if older < super::FIRST => Err(RecordError::Outdated(version)),
-        _ => Err(RecordError::Newer(version)),
+        supported @ super::FIRST_VERSION..=super::NEWEST => read_persisted(rest, supported),
+        older if older < super::FIRST_VERSION => Err(RecordError::VersionTooOld(version)),
+        _ => Err(RecordError::VersionTooNew(version)),
     }
 }
 
-fn read_persisted(bytes: &[u8], version: u32) -> Result<Persisted, RecordError> {
+fn read_persisted(bytes: &[u8], version: u32) -> Result<MembershipRecord, RecordError> {
     // Each start increments the incarnation, so a valid record never has the maximum value.
     // Accepting it would wrap the counter.
     super::decode(bytes, version)
         .ok()
-        .filter(|persisted: &Persisted| persisted.incarnation < u64::MAX)
-        .ok_or(RecordError::Damaged)
+        .filter(|persisted: &MembershipRecord| persisted.incarnation < u64::MAX)
+        .ok_or(RecordError::Corrupt)
 }
 
 /// The table definitions in a config file, by name.
@@ -81,14 +82,14 @@ pub fn write_config_tables(tables: &ConfigTables) -> Vec<u8> {
     let by_position = || {
         let tables = tables.iter();
         tables
-            .map(|(name, definition)| (name.as_str(), Definition3::from(definition)))
+            .map(|(name, definition)| (name.as_str(), TableDefinitionV3::from(definition)))
             .collect::<BTreeMap<_, _>>()
     };
-    let first = super::in_version(super::FIRST, || {
+    let legacy_bytes = super::with_version(super::FIRST_VERSION, || {
         postcard::to_stdvec(&by_position()).expect("tables encode into memory")
     });
-    first.unwrap_or_else(|newer| {
-        let version = u8::try_from(newer.since).expect("there are few versions");
+    legacy_bytes.unwrap_or_else(|too_new| {
+        let version = u8::try_from(too_new.since).expect("format versions fit in a byte");
         let by_name: Map<String, Value> = tables
             .iter()
             .map(|(name, definition)| (name.clone(), definition.to_json().into()))
@@ -106,9 +107,9 @@ pub fn write_config_tables(tables: &ConfigTables) -> Vec<u8> {
 /// Returns a message if the record is malformed or from a newer release.
 pub fn read_config_tables(bytes: &[u8]) -> Result<ConfigTables, String> {
     let [0, version, json @ ..] = bytes else {
-        let read: BTreeMap<String, Definition3> =
-            super::decode(bytes, super::FIRST).map_err(|error| error.to_string())?;
-        let tables = read.into_iter();
+        let parsed: BTreeMap<String, TableDefinitionV3> =
+            super::decode(bytes, super::FIRST_VERSION).map_err(|error| error.to_string())?;
+        let tables = parsed.into_iter();
         return Ok(tables.map(|(name, definition)| (name, definition.into())).collect());
     };
     if u32::from(*version) > super::NEWEST {
@@ -118,9 +119,9 @@ pub fn read_config_tables(bytes: &[u8]) -> Result<ConfigTables, String> {
     }
     let by_name: BTreeMap<String, Map<String, Value>> =
         serde_json::from_slice(json).map_err(|error| error.to_string())?;
-    let read = |(name, spec)| match TableDefinition::from_json(spec) {
+    let parsed = |(name, spec)| match TableDefinition::from_json(spec) {
         Ok(definition) => Ok((name, definition)),
         Err(error) => Err(format!("{name}: {error}")),
     };
-    by_name.into_iter().map(read).collect()
+    by_name.into_iter().map(parsed).collect()
 }

@@ -7,43 +7,48 @@
 
 use std::collections::BTreeMap;
 
-use super::{Candidate, Layout, Partition, fair_shares};
+use super::{Layout, Partition, PlacementCandidate, fair_shares};
 
 /// Edge cost that marks a missing edge.
-const NEVER: i32 = i32::MAX;
+const NO_EDGE: i32 = i32::MAX;
 
 /// Returns, for each member, the minimum and maximum replicas of one partition in its zone,
 /// spreading replicas as evenly as the zone sizes allow.
-pub fn zone_limits(replicas: u32, members: &[Candidate]) -> Vec<(u32, u32)> {
-    let mut populations: BTreeMap<&str, u32> = BTreeMap::new();
+pub fn zone_limits(replicas: u32, members: &[PlacementCandidate]) -> Vec<(u32, u32)> {
+    let mut zone_sizes: BTreeMap<&str, u32> = BTreeMap::new();
     for member in members {
-        *populations.entry(&member.zone).or_default() += 1;
+        *zone_sizes.entry(&member.zone).or_default() += 1;
     }
-    let each = replicas.min(members.len() as u32);
-    let room = |limit: u32| populations.values().map(|&nodes| nodes.min(limit)).sum::<u32>();
-    let most = (1..).find(|&limit| room(limit) >= each).expect("each ≤ members");
-    let nodes = |member: &Candidate| populations[&*member.zone];
-    members.iter().map(|member| (nodes(member).min(most - 1), nodes(member).min(most))).collect()
+    let replicas_per_partition = replicas.min(members.len() as u32);
+    let capacity = |limit: u32| zone_sizes.values().map(|&nodes| nodes.min(limit)).sum::<u32>();
+    let max_per_zone = (1..)
+        .find(|&limit| capacity(limit) >= replicas_per_partition)
+        .expect("there are enough members");
+    let nodes = |member: &PlacementCandidate| zone_sizes[&*member.zone];
+    members
+        .iter()
+        .map(|member| (nodes(member).min(max_per_zone - 1), nodes(member).min(max_per_zone)))
+        .collect()
 }
 
 /// Counts the replicas that are on a new node in `after`.
-pub fn moved(before: &Layout, after: &Layout) -> usize {
-    let new = |partition| {
-        let had: Vec<_> = before.holders(partition).collect();
-        after.holders(partition).filter(|node| !had.contains(node)).count()
+pub fn count_moves(before: &Layout, after: &Layout) -> usize {
+    let count_new = |partition| {
+        let old_holders: Vec<_> = before.holders(partition).collect();
+        after.holders(partition).filter(|node| !old_holders.contains(node)).count()
     };
-    (0..after.partitions()).map(|partition| new(Partition(partition))).sum()
+    (0..after.partitions()).map(|partition| count_new(Partition(partition))).sum()
 }
 
 /// Returns the fewest replica moves of any valid successor of `before`. `after` can be any valid
 /// successor, and all members must have a nonzero weight.
-pub fn least_moved(before: &Layout, after: &Layout, members: &[Candidate]) -> usize {
+pub fn min_moves(before: &Layout, after: &Layout, members: &[PlacementCandidate]) -> usize {
     let mut members = members.to_vec();
     members.sort_by_key(|member| member.node);
     let nodes = members.len();
     let limits = zone_limits(after.replicas(), &members);
     let same_zone = |x: usize, y: usize| members[x].zone == members[y].zone;
-    let range: Vec<(u32, u32)> = fair_shares(after.partitions(), after.replicas(), &members)
+    let share_bounds: Vec<(u32, u32)> = fair_shares(after.partitions(), after.replicas(), &members)
         .iter()
         .map(|(_, share)| (share.floor() as u32, share.ceil() as u32))
         .collect();
@@ -55,74 +60,76 @@ pub fn least_moved(before: &Layout, after: &Layout, members: &[Candidate]) -> us
         };
         (0..layout.partitions()).map(holds).collect()
     };
-    let (old, mut now) = (matrix(before), matrix(after));
+    let (old, mut current) = (matrix(before), matrix(after));
     loop {
-        let mut held = vec![0u32; nodes];
-        for row in &now {
-            (0..nodes).filter(|&node| row[node]).for_each(|node| held[node] += 1);
+        let mut replica_counts = vec![0u32; nodes];
+        for row in &current {
+            (0..nodes).filter(|&node| row[node]).for_each(|node| replica_counts[node] += 1);
         }
         // `edges[x][y]` is the cheapest move of one replica from node x to node y. The last row and
         // column model rounding: which nodes may hold one replica more or one fewer.
-        let mut links = vec![vec![(NEVER, 0); nodes + 1]; nodes + 1];
+        let mut edges = vec![vec![(NO_EDGE, 0); nodes + 1]; nodes + 1];
         for node in 0..nodes {
-            if held[node] < range[node].1 {
-                links[node][nodes] = (0, 0);
+            if replica_counts[node] < share_bounds[node].1 {
+                edges[node][nodes] = (0, 0);
             }
-            if held[node] > range[node].0 {
-                links[nodes][node] = (0, 0);
+            if replica_counts[node] > share_bounds[node].0 {
+                edges[nodes][node] = (0, 0);
             }
         }
-        for (partition, (now, old)) in now.iter().zip(&old).enumerate() {
-            let there: Vec<u32> = (0..nodes)
-                .map(|x| (0..nodes).filter(|&y| now[y] && same_zone(x, y)).count() as u32)
+        for (partition, (current, old)) in current.iter().zip(&old).enumerate() {
+            let zone_replicas: Vec<u32> = (0..nodes)
+                .map(|x| (0..nodes).filter(|&y| current[y] && same_zone(x, y)).count() as u32)
                 .collect();
-            for x in (0..nodes).filter(|&x| now[x]) {
-                for y in (0..nodes).filter(|&y| !now[y]) {
-                    let price = i32::from(!old[y]) - i32::from(!old[x]);
-                    let allowed =
-                        same_zone(x, y) || (there[x] > limits[x].0 && there[y] < limits[y].1);
-                    if allowed && price < links[x][y].0 {
-                        links[x][y] = (price, partition);
+            for x in (0..nodes).filter(|&x| current[x]) {
+                for y in (0..nodes).filter(|&y| !current[y]) {
+                    let edge_cost = i32::from(!old[y]) - i32::from(!old[x]);
+                    let allowed = same_zone(x, y)
+                        || (zone_replicas[x] > limits[x].0 && zone_replicas[y] < limits[y].1);
+                    if allowed && edge_cost < edges[x][y].0 {
+                        edges[x][y] = (edge_cost, partition);
                     }
                 }
             }
         }
-        let Some(cycle) = negative_cycle(&links) else {
+        let Some(cycle) = negative_cycle(&edges) else {
             break;
         };
         for pair in cycle.windows(2).filter(|pair| pair[0] < nodes && pair[1] < nodes) {
-            let partition = links[pair[0]][pair[1]].1;
-            now[partition][pair[0]] = false;
-            now[partition][pair[1]] = true;
+            let partition = edges[pair[0]][pair[1]].1;
+            current[partition][pair[0]] = false;
+            current[partition][pair[1]] = true;
         }
     }
-    let new = |now: &Vec<bool>, old: &Vec<bool>| (0..nodes).filter(|&x| now[x] && !old[x]).count();
-    now.iter().zip(&old).map(|(now, old)| new(now, old)).sum()
+    let count_new = |current: &Vec<bool>, old: &Vec<bool>| {
+        (0..nodes).filter(|&x| current[x] && !old[x]).count()
+    };
+    current.iter().zip(&old).map(|(current, old)| count_new(current, old)).sum()
 }
 
 /// Finds a negative-cost cycle with Bellman-Ford, or returns `None`. The cycle's first node is
 /// repeated as its last.
-fn negative_cycle(links: &[Vec<(i32, usize)>]) -> Option<Vec<usize>> {
-    let mut cost = vec![0; links.len()];
-    let mut came = vec![0; links.len()];
-    let mut last = None;
-    for _ in 0..=links.len() {
-        last = None;
-        for (x, row) in links.iter().enumerate() {
-            for (y, &(price, _)) in row.iter().enumerate() {
-                if price != NEVER && cost[x] + price < cost[y] {
-                    (cost[y], came[y], last) = (cost[x] + price, x, Some(y));
+fn negative_cycle(edges: &[Vec<(i32, usize)>]) -> Option<Vec<usize>> {
+    let mut cost = vec![0; edges.len()];
+    let mut predecessors = vec![0; edges.len()];
+    let mut last_relaxed = None;
+    for _ in 0..=edges.len() {
+        last_relaxed = None;
+        for (x, row) in edges.iter().enumerate() {
+            for (y, &(edge_cost, _)) in row.iter().enumerate() {
+                if edge_cost != NO_EDGE && cost[x] + edge_cost < cost[y] {
+                    (cost[y], predecessors[y], last_relaxed) = (cost[x] + edge_cost, x, Some(y));
                 }
             }
         }
-        last?;
+        last_relaxed?;
     }
     // Following enough predecessors from the last relaxed node leads onto the cycle.
-    let mut on_cycle = last?;
-    (0..links.len()).for_each(|_| on_cycle = came[on_cycle]);
-    let mut cycle = vec![on_cycle, came[on_cycle]];
+    let mut on_cycle = last_relaxed?;
+    (0..edges.len()).for_each(|_| on_cycle = predecessors[on_cycle]);
+    let mut cycle = vec![on_cycle, predecessors[on_cycle]];
     while cycle[cycle.len() - 1] != on_cycle {
-        cycle.push(came[cycle[cycle.len() - 1]]);
+        cycle.push(predecessors[cycle[cycle.len() - 1]]);
     }
     cycle.reverse();
     Some(cycle)

@@ -23,20 +23,22 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::lease::Lease;
-use super::{Address, Fault, Identity, Persisted, Status, tag_of};
+use super::lease::HeartbeatLease;
+use super::{
+    Address, MemberStatus, MembershipFault, MembershipRecord, NodeIdentity, layout_fingerprint,
+};
 use crate::format;
 use crate::id::{ClusterId, NodeId};
-use crate::layout::{Candidate, Layout};
-use crate::sabotage::{Variant, broken};
+use crate::layout::{Layout, PlacementCandidate};
+use crate::planted_bugs::{PlantedBug, is_planted};
 
 /// Maximum number of addresses queried before startup: all seeds that a config can list, and as
 /// many members. A few responses are enough, and each query costs a connection.
-pub const MAX_ASKED: usize = 128;
+pub const MAX_QUERIED_ADDRESSES: usize = 128;
 
 /// Identifies one run of a node's process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Life {
+pub struct ProcessInstance {
     /// A random id chosen at startup, unique to this run.
     pub id: u64,
     /// Whether the data directory has been moved or copied from where it was created.
@@ -45,20 +47,20 @@ pub struct Life {
     pub began_us: u64,
 }
 
-impl Life {
+impl ProcessInstance {
     /// Returns whether this process must withdraw in favour of `other`, which has the same node
     /// name. Both sides reach the same decision.
-    pub fn yields_to(&self, other: &Life) -> bool {
-        let order = |life: &Life| (life.moved, life.began_us, life.id);
-        order(self) > order(other)
+    pub fn yields_to(&self, other: &ProcessInstance) -> bool {
+        let precedence = |process: &ProcessInstance| (process.moved, process.began_us, process.id);
+        precedence(self) > precedence(other)
     }
 }
 
 /// A peer's membership record of the queried node name.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Known {
+pub struct MemberReport {
     pub address: Address,
-    pub status: Status,
+    pub status: MemberStatus,
     pub is_up: bool,
     pub born: u64,
     pub incarnation: u64,
@@ -70,11 +72,11 @@ pub struct Known {
 
 /// A peer's response to a starting node's query about a node name.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Testimony {
+pub struct PeerReport {
     /// Name of the responding node.
     pub name: Arc<str>,
     /// The responder's process instance. `None` if it runs 0.1.
-    pub life: Option<Life>,
+    pub life: Option<ProcessInstance>,
     /// Whether the responder is active in a cluster. False during its own admission check.
     pub serves: bool,
     pub cluster: Option<ClusterId>,
@@ -85,7 +87,7 @@ pub struct Testimony {
     #[serde(default)]
     pub oldest: u32,
     #[serde(default)]
-    pub known: Option<Known>,
+    pub known: Option<MemberReport>,
     /// Whether other fully synced members hold all data assigned to the queried node.
     #[serde(default)]
     pub could_refill: bool,
@@ -93,259 +95,276 @@ pub struct Testimony {
 
 /// The result of querying one address for a peer report.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Reply {
-    Says(Box<Testimony>),
+pub enum QueryOutcome {
+    Report(Box<PeerReport>),
     /// No process listens at the address.
-    Nobody,
+    ConnectionRefused,
     /// The query timed out, or the response could not be parsed.
-    Silent,
+    NoResponse,
 }
 
 /// The query outcome for each address.
-pub type Replies = BTreeMap<Address, Reply>;
+pub type QueryOutcomes = BTreeMap<Address, QueryOutcome>;
 
 /// The node identity and membership recorded in a data directory.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Past {
+pub struct StoredIdentity {
     pub node: NodeId,
     pub cluster: Option<ClusterId>,
-    pub status: Status,
+    pub status: MemberStatus,
     /// The node's last recorded address.
     pub address: Option<Address>,
-    pub born: u64,
+    pub join_incarnation: u64,
     pub incarnation: u64,
     /// The recorded addresses of the other members.
-    pub others: Vec<Address>,
+    pub peer_addresses: Vec<Address>,
     /// An upper bound on the heartbeats that the node has announced, if one was recorded.
-    pub lease: Option<Lease>,
+    pub lease: Option<HeartbeatLease>,
 }
 
-impl Past {
+impl StoredIdentity {
     /// Extracts the identity from a membership record and its heartbeat lease.
-    pub fn of(memory: &Persisted, lease: Option<Lease>) -> Self {
-        let me = memory.members.iter().find(|m| m.node == memory.node);
-        let others =
-            memory.members.iter().filter(|m| m.node != memory.node && m.status != Status::Removed);
-        Past {
-            node: memory.node,
-            cluster: memory.cluster,
-            status: me.map_or(Status::Joining, |me| me.status),
+    pub fn from_record(record: &MembershipRecord, lease: Option<HeartbeatLease>) -> Self {
+        let me = record.members.iter().find(|member| member.node == record.node);
+        let peers = record
+            .members
+            .iter()
+            .filter(|member| member.node != record.node && member.status != MemberStatus::Removed);
+        StoredIdentity {
+            node: record.node,
+            cluster: record.cluster,
+            status: me.map_or(MemberStatus::Joining, |me| me.status),
             address: me.map(|me| me.address.clone()),
-            born: me.map_or(1, |me| me.born),
-            incarnation: memory.incarnation,
-            others: others.map(|member| member.address.clone()).collect(),
+            join_incarnation: me.map_or(1, |me| me.join_incarnation),
+            incarnation: record.incarnation,
+            peer_addresses: peers.map(|member| member.address.clone()).collect(),
             // Ignore a lease from an earlier incarnation: release 0.1 runs without renewing it.
-            lease: lease.filter(|lease| lease.incarnation == memory.incarnation),
+            lease: lease.filter(|lease| lease.incarnation == record.incarnation),
         }
     }
 
     /// Returns whether a peer has seen a heartbeat beyond the stored lease, which shows that the
     /// directory is an old copy.
-    fn is_before(&self, known: &Known) -> bool {
-        let later = |incarnation: u64, heartbeat: u64| {
+    fn is_older_than(&self, member: &MemberReport) -> bool {
+        let exceeds_lease = |incarnation: u64, heartbeat: u64| {
             let lease = self.lease.filter(|_| incarnation == self.incarnation);
             lease.is_some_and(|lease| heartbeat > lease.heartbeat)
         };
-        later(known.incarnation, known.heartbeat)
-            || known.before.is_some_and(|(life, beat)| later(life, beat))
+        exceeds_lease(member.incarnation, member.heartbeat)
+            || member
+                .before
+                .is_some_and(|(incarnation, heartbeat)| exceeds_lease(incarnation, heartbeat))
     }
 }
 
 /// The inputs of the admission check, for a starting node or for a running node that rechecks.
 #[derive(Clone, Debug)]
-pub struct Applicant<'a> {
-    pub identity: &'a Identity,
-    pub life: Life,
+pub struct AdmissionCheck<'a> {
+    pub identity: &'a NodeIdentity,
+    pub process: ProcessInstance,
     /// The identity in the data directory, or `None` if the directory is empty.
-    pub past: Option<&'a Past>,
+    pub stored: Option<&'a StoredIdentity>,
     /// Whether an operator created this cluster as an independent copy of another.
-    pub is_apart: bool,
+    pub is_forked: bool,
     /// Whether the node bootstrapped its cluster with no other seeds configured. Such a cluster is
     /// not an accident of start order, so the node never abandons it to join another.
-    pub is_own: bool,
+    pub is_standalone: bool,
     /// Minimum age of a tombstone before it may be purged.
-    pub reap_after_us: u64,
+    pub tombstone_grace_us: u64,
     pub now_us: u64,
     /// Whether the node is already active in its cluster.
-    pub serves: bool,
+    pub is_serving: bool,
 }
 
 /// The result of the admission check, for the runtime to execute.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Verdict {
+pub enum AdmissionDecision {
     /// Query these addresses too, then evaluate again.
-    Ask(Vec<Address>),
+    QueryMore(Vec<Address>),
     /// Start the node. If `is_stale`, the directory predates the node's last activity, so it must
     /// be rebuilt before its replicas count.
-    Enter { behind: bool },
+    Start { is_stale: bool },
     /// The directory is so old that tombstones may have been purged since. Move its items aside and
     /// rebuild from the other members.
-    Renew { behind_us: u64 },
+    DiscardAndRebuild { staleness_us: u64 },
     /// Abandon this single-node cluster and join a seed's cluster, keeping the data that clients
     /// wrote.
-    Join { address: Address, theirs: ClusterId },
+    Join { address: Address, peer_cluster: ClusterId },
     /// Do not start yet, and retry: the fault may be transient.
-    Wait(Fault),
+    Wait(MembershipFault),
     /// Do not start until an operator intervenes.
-    Refuse(Fault),
+    Reject(MembershipFault),
 }
 
-impl Applicant<'_> {
+impl AdmissionCheck<'_> {
     /// Returns the addresses to query first: this node's previous address, the seeds and the
     /// recorded members.
-    pub fn first(&self) -> Vec<Address> {
-        let past = self.past.into_iter();
-        let was = past.clone().filter_map(|past| past.address.as_ref());
-        let members = past.flat_map(|past| past.others.iter());
-        let mut asked = BTreeSet::from([&self.identity.address]);
-        let all = was.chain(&self.identity.seeds).chain(members);
-        let all = all.filter(|address| asked.insert(*address)).cloned();
-        all.take(MAX_ASKED).collect()
+    pub fn initial_addresses(&self) -> Vec<Address> {
+        let stored = self.stored.into_iter();
+        let previous_address = stored.clone().filter_map(|stored| stored.address.as_ref());
+        let members = stored.flat_map(|stored| stored.peer_addresses.iter());
+        let mut seen = BTreeSet::from([&self.identity.address]);
+        let addresses = previous_address.chain(&self.identity.seeds).chain(members);
+        let addresses = addresses.filter(|address| seen.insert(*address)).cloned();
+        addresses.take(MAX_QUERIED_ADDRESSES).collect()
     }
 
     /// Decides on admission from the query outcomes so far.
-    pub fn judge(&self, replies: &Replies) -> Verdict {
-        if let Some(refusal) = self.disown() {
-            return refusal;
+    pub fn evaluate(&self, outcomes: &QueryOutcomes) -> AdmissionDecision {
+        if let Some(rejection) = self.check_directory() {
+            return rejection;
         }
-        if let Some(verdict) = self.yield_name(replies) {
-            return verdict;
+        if let Some(decision) = self.check_name_conflict(outcomes) {
+            return decision;
         }
-        if let Some(verdict) = self.compare_clusters(replies) {
-            return verdict;
+        if let Some(decision) = self.check_cluster_id(outcomes) {
+            return decision;
         }
-        self.compare_deeds(replies)
+        self.check_staleness(outcomes)
     }
 
     /// Rejects a directory that belongs to another node or to a removed one. Returns `None` if the
     /// check passes.
-    fn disown(&self) -> Option<Verdict> {
-        let past = self.past.filter(|_| !self.serves)?;
-        if past.node != self.identity.node {
-            if broken(Variant::AnyonesMemory) {
+    fn check_directory(&self) -> Option<AdmissionDecision> {
+        let stored = self.stored.filter(|_| !self.is_serving)?;
+        if stored.node != self.identity.node {
+            if is_planted(PlantedBug::ForeignDataDirAccepted) {
                 return None;
             }
-            return Some(Verdict::Refuse(Fault::ForeignMemory));
+            return Some(AdmissionDecision::Reject(MembershipFault::ForeignDataDir));
         }
-        (past.status == Status::Removed).then_some(Verdict::Refuse(Fault::Removed))
+        (stored.status == MemberStatus::Removed)
+            .then_some(AdmissionDecision::Reject(MembershipFault::Removed))
     }
 
-    fn is_me(&self, testimony: &Testimony) -> bool {
-        testimony.life.is_some_and(|life| life.id == self.life.id)
+    fn is_me(&self, report: &PeerReport) -> bool {
+        report.life.is_some_and(|process| process.id == self.process.id)
     }
 
     /// Returns the other addresses at which this node reached itself.
-    pub fn aliases<'r>(&self, replies: &'r Replies) -> impl Iterator<Item = &'r Address> {
-        let (id, me) = (self.life.id, self.identity.address.clone());
-        said(replies)
-            .filter(move |(address, said)| {
-                **address != me && said.life.is_some_and(|life| life.id == id)
+    pub fn aliases<'r>(&self, outcomes: &'r QueryOutcomes) -> impl Iterator<Item = &'r Address> {
+        let (id, me) = (self.process.id, self.identity.address.clone());
+        reports(outcomes)
+            .filter(move |(address, report)| {
+                **address != me && report.life.is_some_and(|process| process.id == id)
             })
             .map(|(address, _)| address)
     }
 
     /// Checks whether another running process has a better claim to this node's name. Returns
     /// `None` if there is no conflict.
-    fn yield_name(&self, replies: &Replies) -> Option<Verdict> {
-        if broken(Variant::NamesakeIgnored) {
+    fn check_name_conflict(&self, outcomes: &QueryOutcomes) -> Option<AdmissionDecision> {
+        if is_planted(PlantedBug::DuplicateNodeNameIgnored) {
             return None;
         }
-        let in_use = |address: &Address| Fault::NameInUse { address: address.clone() };
-        let ours = self.past.and_then(|past| past.cluster);
+        let in_use = |address: &Address| MembershipFault::NameInUse { address: address.clone() };
+        let local_cluster = self.stored.and_then(|stored| stored.cluster);
         // The same name in a different cluster is not a conflict.
-        let elsewhere = |said: &Testimony| {
-            ours.is_some() && said.cluster != ours && (self.is_apart || said.cluster.is_some())
+        let is_other_cluster = |report: &PeerReport| {
+            local_cluster.is_some()
+                && report.cluster != local_cluster
+                && (self.is_forked || report.cluster.is_some())
         };
-        let namesake =
-            |said: &Testimony| NodeId::of(&said.name) == self.identity.node && !elsewhere(said);
-        for (address, said) in said(replies) {
-            if !namesake(said) || self.is_me(said) || !said.serves {
+        let has_same_name = |report: &PeerReport| {
+            NodeId::from_name(&report.name) == self.identity.node && !is_other_cluster(report)
+        };
+        for (address, report) in reports(outcomes) {
+            if !has_same_name(report) || self.is_me(report) || !report.serves {
                 continue;
             }
-            let yields = match said.life {
-                Some(life) => !self.serves || self.life.yields_to(&life),
+            let yields = match report.life {
+                Some(process) => !self.is_serving || self.process.yields_to(&process),
                 // A node running 0.1 never withdraws.
-                None => !self.serves || self.life.moved,
+                None => !self.is_serving || self.process.moved,
             };
             if yields {
-                return Some(Verdict::Refuse(in_use(address)));
+                return Some(AdmissionDecision::Reject(in_use(address)));
             }
         }
-        let mut ask = BTreeSet::new();
-        for known in said(replies).filter_map(|(_, said)| self.known(said)) {
-            if known.address == self.identity.address || known.status == Status::Removed {
+        let mut to_query = BTreeSet::new();
+        for member in reports(outcomes).filter_map(|(_, report)| self.member_report(report)) {
+            if member.address == self.identity.address || member.status == MemberStatus::Removed {
                 continue;
             }
-            match replies.get(&known.address) {
-                None if replies.len() < MAX_ASKED => {
-                    ask.insert(known.address.clone());
+            match outcomes.get(&member.address) {
+                None if outcomes.len() < MAX_QUERIED_ADDRESSES => {
+                    to_query.insert(member.address.clone());
                 }
                 // The other process may only be slow, so trust the members that still see it as up.
-                Some(Reply::Silent) if known.is_up && !self.serves => {
-                    return Some(Verdict::Wait(in_use(&known.address)));
+                Some(QueryOutcome::NoResponse) if member.is_up && !self.is_serving => {
+                    return Some(AdmissionDecision::Wait(in_use(&member.address)));
                 }
                 _ => {}
             }
         }
-        (!ask.is_empty()).then(|| Verdict::Ask(ask.into_iter().collect()))
+        (!to_query.is_empty()).then(|| AdmissionDecision::QueryMore(to_query.into_iter().collect()))
     }
 
     /// Returns the peer's record of this node. Returns `None` if it has none, or if this node
     /// belongs to a different cluster than the peer.
-    fn known<'t>(&self, said: &'t Testimony) -> Option<&'t Known> {
-        let ours = self.past.and_then(|past| past.cluster);
-        let known = said.known.as_ref()?;
-        (ours.is_none() || said.cluster == ours).then_some(known)
+    fn member_report<'t>(&self, report: &'t PeerReport) -> Option<&'t MemberReport> {
+        let local_cluster = self.stored.and_then(|stored| stored.cluster);
+        let member = report.known.as_ref()?;
+        (local_cluster.is_none() || report.cluster == local_cluster).then_some(member)
     }
 
     /// Checks that this node is in the cluster that its peers expect and supports its format.
     /// Returns `None` if the check passes.
-    fn compare_clusters(&self, replies: &Replies) -> Option<Verdict> {
-        let past = self.past?;
-        let ours = past.cluster?;
-        if let Some((address, _)) = said(replies)
-            .find(|(_, said)| said.cluster == Some(ours) && said.oldest > format::NEWEST)
-        {
+    fn check_cluster_id(&self, outcomes: &QueryOutcomes) -> Option<AdmissionDecision> {
+        let stored = self.stored?;
+        let local_cluster = stored.cluster?;
+        if let Some((address, _)) = reports(outcomes).find(|(_, report)| {
+            report.cluster == Some(local_cluster) && report.oldest > format::NEWEST
+        }) {
             let address = address.clone();
-            return Some(Verdict::Wait(Fault::ReleaseTooOld { address }));
+            return Some(AdmissionDecision::Wait(MembershipFault::ReleaseTooOld { address }));
         }
-        if self.is_apart {
+        if self.is_forked {
             return None;
         }
-        let is_ours = |said: &Testimony| said.cluster == Some(ours) && !self.is_me(said);
-        let is_alone = past.others.is_empty();
-        let has_company = said(replies).any(|(_, said)| is_ours(said));
-        for (address, said) in said(replies) {
-            let Some(theirs) = said.cluster.filter(|theirs| *theirs != ours) else {
+        let is_cluster_peer =
+            |report: &PeerReport| report.cluster == Some(local_cluster) && !self.is_me(report);
+        let is_alone = stored.peer_addresses.is_empty();
+        let has_live_peer = reports(outcomes).any(|(_, report)| is_cluster_peer(report));
+        for (address, report) in reports(outcomes) {
+            let Some(peer_cluster) =
+                report.cluster.filter(|peer_cluster| *peer_cluster != local_cluster)
+            else {
                 continue;
             };
             let (me, address) = (&self.identity.address, address.clone());
-            if is_alone && !has_company && self.identity.seeds.contains(&address) {
+            if is_alone && !has_live_peer && self.identity.seeds.contains(&address) {
                 // If both nodes would join each other, the cluster with the smaller id survives.
-                let would_come = said.would_join.contains(me);
-                if self.is_own {
+                let peer_would_join = report.would_join.contains(me);
+                if self.is_standalone {
                     // A running node keeps running, because the other node's config may be the
                     // wrong one.
-                    match self.serves || would_come {
+                    match self.is_serving || peer_would_join {
                         true => continue,
                         false => {
-                            return Some(Verdict::Wait(Fault::OwnCluster {
-                                address,
-                                theirs,
-                                ours,
-                            }));
+                            return Some(AdmissionDecision::Wait(
+                                MembershipFault::StandaloneClusterConflict {
+                                    address,
+                                    peer_cluster,
+                                    local_cluster,
+                                },
+                            ));
                         }
                     }
                 }
-                let comes = would_come && ours < theirs;
-                if comes || broken(Variant::SecondClusterStays) {
+                let peer_joins = peer_would_join && local_cluster < peer_cluster;
+                if peer_joins || is_planted(PlantedBug::SingletonClusterNeverJoins) {
                     continue;
                 }
-                return Some(Verdict::Join { address, theirs });
+                return Some(AdmissionDecision::Join { address, peer_cluster });
             }
-            let expects_me = said.known.as_ref().is_some_and(|known| known.address == *me);
-            if expects_me && !has_company {
-                return Some(Verdict::Wait(Fault::OtherCluster { address, theirs, ours }));
+            let expects_me = report.known.as_ref().is_some_and(|member| member.address == *me);
+            if expects_me && !has_live_peer {
+                return Some(AdmissionDecision::Wait(MembershipFault::ClusterIdMismatch {
+                    address,
+                    peer_cluster,
+                    local_cluster,
+                }));
             }
         }
         None
@@ -353,56 +372,62 @@ impl Applicant<'_> {
 
     /// Checks whether peers have seen later activity from this node than its data directory
     /// records.
-    fn compare_deeds(&self, replies: &Replies) -> Verdict {
-        let ahead = Verdict::Enter { behind: false };
-        let Some(past) = self.past.filter(|past| past.cluster.is_some()) else {
-            return ahead;
+    fn check_staleness(&self, outcomes: &QueryOutcomes) -> AdmissionDecision {
+        let up_to_date = AdmissionDecision::Start { is_stale: false };
+        let Some(stored) = self.stored.filter(|stored| stored.cluster.is_some()) else {
+            return up_to_date;
         };
-        let witnesses = || said(replies).filter(|(_, said)| self.known(said).is_some());
-        let known = || witnesses().filter_map(|(_, said)| self.known(said));
-        let is_removed = |known: &Known| known.status == Status::Removed && known.born >= past.born;
-        if !self.serves && known().any(is_removed) {
-            return Verdict::Refuse(Fault::Removed);
+        let relevant_reports =
+            || reports(outcomes).filter(|(_, report)| self.member_report(report).is_some());
+        let reported = || relevant_reports().filter_map(|(_, report)| self.member_report(report));
+        let is_removed = |reported: &MemberReport| {
+            reported.status == MemberStatus::Removed && reported.born >= stored.join_incarnation
+        };
+        if !self.is_serving && reported().any(is_removed) {
+            return AdmissionDecision::Reject(MembershipFault::Removed);
         }
-        let has_later_life = |known: &Known| {
-            (known.born, known.incarnation) > (past.born, past.incarnation) && !self.serves
+        let has_later_incarnation = |reported: &MemberReport| {
+            (reported.born, reported.incarnation) > (stored.join_incarnation, stored.incarnation)
+                && !self.is_serving
         };
-        if !known().any(|known| has_later_life(known) || past.is_before(known))
-            || broken(Variant::SnapshotUnnoticed)
+        if !reported()
+            .any(|reported| has_later_incarnation(reported) || stored.is_older_than(reported))
+            || is_planted(PlantedBug::DiskRollbackUndetected)
         {
-            return ahead;
+            return up_to_date;
         }
-        let behind_us = past.lease.map_or(0, |lease| self.now_us.saturating_sub(lease.alive_us));
-        if behind_us <= self.reap_after_us || broken(Variant::OldCopyMerged) {
-            return Verdict::Enter { behind: true };
+        let staleness_us =
+            stored.lease.map_or(0, |lease| self.now_us.saturating_sub(lease.alive_us));
+        if staleness_us <= self.tombstone_grace_us || is_planted(PlantedBug::StaleDiskMerged) {
+            return AdmissionDecision::Start { is_stale: true };
         }
-        if witnesses().all(|(_, said)| said.could_refill) {
-            Verdict::Renew { behind_us }
+        if relevant_reports().all(|(_, report)| report.could_refill) {
+            AdmissionDecision::DiscardAndRebuild { staleness_us }
         } else {
-            let hours = behind_us / 3_600_000_000;
-            Verdict::Wait(Fault::TooOld { hours })
+            let hours = staleness_us / 3_600_000_000;
+            AdmissionDecision::Wait(MembershipFault::DataDirTooOld { hours })
         }
     }
 }
 
-fn said(replies: &Replies) -> impl Iterator<Item = (&Address, &Testimony)> {
-    replies.iter().filter_map(|(address, reply)| match reply {
-        Reply::Says(said) => Some((address, &**said)),
-        Reply::Nobody | Reply::Silent => None,
+fn reports(outcomes: &QueryOutcomes) -> impl Iterator<Item = (&Address, &PeerReport)> {
+    outcomes.iter().filter_map(|(address, outcome)| match outcome {
+        QueryOutcome::Report(report) => Some((address, &**report)),
+        QueryOutcome::ConnectionRefused | QueryOutcome::NoResponse => None,
     })
 }
 
 /// Derives the id of a cluster forked from `original`. All copies forked under the same `name` get
 /// the same id.
-pub fn cluster_of_copy(original: ClusterId, name: &str) -> ClusterId {
-    ClusterId(NodeId::of(&format!("copy\0{original}\0{name}")).0)
+pub fn forked_cluster_id(original: ClusterId, name: &str) -> ClusterId {
+    ClusterId(NodeId::from_name(&format!("copy\0{original}\0{name}")).0)
 }
 
-impl Persisted {
+impl MembershipRecord {
     /// Converts this record into that of a new single-node cluster. Keeps the catalog, and drops
     /// the other members and the layouts. Returns false if the record has no cluster.
-    pub fn set_apart(&mut self, name: &str) -> bool {
-        let (Some(original), Some(last)) = (self.cluster, self.layouts.last()) else {
+    pub fn fork_cluster(&mut self, name: &str) -> bool {
+        let (Some(original), Some(last_layout)) = (self.cluster, self.layouts.last()) else {
             return false;
         };
         let node = self.node;
@@ -410,13 +435,15 @@ impl Persisted {
         let Some(me) = self.members.first_mut() else {
             return false;
         };
-        let founder = Candidate { node, weight_milli: me.weight_milli, zone: me.zone.clone() };
-        let layout = Layout::founding(last.partitions(), last.replicas(), founder);
-        me.status = Status::Up;
+        let bootstrap_node =
+            PlacementCandidate { node, weight_milli: me.weight_milli, zone: me.zone.clone() };
+        let layout =
+            Layout::bootstrap(last_layout.partitions(), last_layout.replicas(), bootstrap_node);
+        me.status = MemberStatus::Up;
         (me.layout_seen, me.layout_synced, me.layout_read) = (1, 1, 1);
-        me.synced_tag = tag_of(layout.digest());
+        me.synced_fingerprint = layout_fingerprint(layout.digest());
         self.layouts = vec![layout];
-        self.cluster = Some(cluster_of_copy(original, name));
+        self.cluster = Some(forked_cluster_id(original, name));
         true
     }
 }

@@ -7,14 +7,14 @@
 use std::collections::VecDeque;
 
 use super::Membership;
-use crate::expiry::base_us;
+use crate::expiry::wall_clock_offset_us;
 use crate::id::NodeId;
 use crate::time::Now;
 
 /// Number of round trips kept for estimating a peer's clock offset.
 const CLOCK_SAMPLES: usize = 8;
 /// Samples with a longer round trip are too imprecise and are discarded.
-const LONGEST_ROUND_TRIP_US: u64 = 10_000_000;
+const MAX_ROUND_TRIP_US: u64 = 10_000_000;
 
 /// Estimates the offset of a peer's wall clock from the local monotonic clock, using the fastest
 /// recent round trip (NTP's clock filter, RFC 5905, section 10).
@@ -27,24 +27,30 @@ pub(super) struct ClockFilter {
 impl ClockFilter {
     /// Adds a round trip measured with the local wall clock, which is `local_offset_us` ahead of
     /// the monotonic clock.
-    pub(super) fn add(&mut self, sent_us: u64, theirs_us: u64, now_us: u64, base_us: i64) {
-        let Some(trip_us) = now_us.checked_sub(sent_us) else {
+    pub(super) fn add_sample(
+        &mut self,
+        sent_us: u64,
+        peer_us: u64,
+        now_us: u64,
+        local_offset_us: i64,
+    ) {
+        let Some(round_trip_us) = now_us.checked_sub(sent_us) else {
             return;
         };
-        if trip_us <= LONGEST_ROUND_TRIP_US {
-            let middle_us = sent_us + trip_us / 2;
+        if round_trip_us <= MAX_ROUND_TRIP_US {
+            let midpoint_us = sent_us + round_trip_us / 2;
             // Use wrapping arithmetic, because a peer may report any time. The median limits the
             // effect of one bad clock.
-            let offset_us = theirs_us.wrapping_sub(middle_us) as i64;
-            self.samples.push_back((trip_us, offset_us.wrapping_add(base_us)));
+            let offset_us = peer_us.wrapping_sub(midpoint_us) as i64;
+            self.samples.push_back((round_trip_us, offset_us.wrapping_add(local_offset_us)));
             if self.samples.len() > CLOCK_SAMPLES {
                 self.samples.pop_front();
             }
         }
     }
 
-    pub(super) fn base_us(&self) -> Option<i64> {
-        self.samples.iter().min().map(|&(_, base_us)| base_us)
+    pub(super) fn offset_us(&self) -> Option<i64> {
+        self.samples.iter().min().map(|&(_, offset_us)| offset_us)
     }
 }
 
@@ -52,22 +58,22 @@ impl Membership {
     /// Returns how far the peer's wall clock is ahead of the local one, in microseconds, or `None`
     /// before its first gossip response.
     pub fn clock_offset_us(&self, node: NodeId, now: Now) -> Option<i64> {
-        let theirs_us = self.clocks.get(&node)?.base_us()?;
-        Some(theirs_us.wrapping_sub(base_us(now)))
+        let peer_us = self.clocks.get(&node)?.offset_us()?;
+        Some(peer_us.wrapping_sub(wall_clock_offset_us(now)))
     }
 
     /// Returns how far the median wall clock of the members sampled since startup is ahead of the
     /// local monotonic clock, in microseconds. Returns `None` if there are peers but no samples
     /// yet. Uses the lower median, so that nothing expires early.
-    pub fn shared_clock_us(&self, now: Now) -> Option<i64> {
-        let (mut clocks, mut is_alone) = (vec![base_us(now)], true);
-        for member in self.others() {
+    pub fn median_clock_offset_us(&self, now: Now) -> Option<i64> {
+        let (mut clocks, mut is_alone) = (vec![wall_clock_offset_us(now)], true);
+        for member in self.peers() {
             let clock = self.clocks.get(&member.node);
-            clocks.extend(clock.and_then(ClockFilter::base_us));
+            clocks.extend(clock.and_then(ClockFilter::offset_us));
             is_alone = false;
         }
-        let middle = (clocks.len() - 1) / 2;
-        (is_alone || clocks.len() > 1).then(|| *clocks.select_nth_unstable(middle).1)
+        let median_index = (clocks.len() - 1) / 2;
+        (is_alone || clocks.len() > 1).then(|| *clocks.select_nth_unstable(median_index).1)
     }
 }
 
@@ -76,17 +82,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_quickest_round_trip_tells_the_clock() {
+    fn fastest_round_trip_determines_offset() {
         let mut clock = ClockFilter::default();
-        assert_eq!(clock.base_us(), None);
-        clock.add(1_000, 6_500, 10_000, 0); // 9 ms there and back: off by up to 4.5 ms
-        clock.add(20_000, 25_500, 21_000, 0); // 1 ms
-        clock.add(40_000, 49_000, 47_000, 0);
-        clock.add(60_000, 0, 50_000, 0); // stepped back meanwhile
-        assert_eq!(clock.base_us(), Some(5_000));
+        assert_eq!(clock.offset_us(), None);
+        clock.add_sample(1_000, 6_500, 10_000, 0); // 9 ms round trip: error up to 4.5 ms
+        clock.add_sample(20_000, 25_500, 21_000, 0); // 1 ms round trip
+        clock.add_sample(40_000, 49_000, 47_000, 0);
+        clock.add_sample(60_000, 0, 50_000, 0); // ignored: the local clock stepped back
+        assert_eq!(clock.offset_us(), Some(5_000));
         for sent_us in (100_000..).step_by(10_000).take(CLOCK_SAMPLES) {
-            clock.add(sent_us, sent_us + 1_000 - 7_000, sent_us + 2_000, 0);
+            clock.add_sample(sent_us, sent_us + 1_000 - 7_000, sent_us + 2_000, 0);
         }
-        assert_eq!(clock.base_us(), Some(-7_000), "the past is forgotten");
+        assert_eq!(clock.offset_us(), Some(-7_000), "old samples are evicted");
     }
 }

@@ -8,57 +8,58 @@
 //! The operator is responsible for the removed node really being dead. If it returns, it learns
 //! that it was removed and serves no clients.
 
-use super::{Gossip, LeaveRefused, Member, Membership, RemoveRefused, Status};
+use super::{LeaveError, Member, MemberStatus, Membership, MembershipEffect, RemoveError};
 use crate::id::NodeId;
 
 impl Membership {
     /// Starts decommissioning this node. Idempotent.
-    pub fn leave(&mut self) -> (Result<(), LeaveRefused>, Vec<Gossip>) {
-        let result = self.begin_to_leave();
-        self.settle_layouts();
-        (result, self.take())
+    pub fn leave(&mut self) -> (Result<(), LeaveError>, Vec<MembershipEffect>) {
+        let result = self.start_leaving();
+        self.advance_layouts();
+        (result, self.take_effects())
     }
 
-    fn begin_to_leave(&mut self) -> Result<(), LeaveRefused> {
-        if self.cluster().is_none() || !self.is_fit() {
-            return Err(LeaveRefused::NoCluster);
+    fn start_leaving(&mut self) -> Result<(), LeaveError> {
+        if self.cluster().is_none() || !self.can_participate() {
+            return Err(LeaveError::NoCluster);
         }
-        if self.me().status >= Status::Leaving {
+        if self.me().status >= MemberStatus::Leaving {
             return Ok(());
         }
-        let stays = |member: &Member| member.status == Status::Up && self.is_up(member.node);
-        if !self.others().any(stays) {
-            return Err(LeaveRefused::LastMember);
+        let can_take_over =
+            |member: &Member| member.status == MemberStatus::Up && self.is_up(member.node);
+        if !self.peers().any(can_take_over) {
+            return Err(LeaveError::LastMember);
         }
         let me = self.me_mut();
-        me.status = Status::Leaving;
+        me.status = MemberStatus::Leaving;
         me.heartbeat += 1;
         self.members_changed();
         Ok(())
     }
 
     /// Immediately marks a dead member as removed.
-    pub fn remove(&mut self, node: NodeId) -> (Result<(), RemoveRefused>, Vec<Gossip>) {
+    pub fn remove(&mut self, node: NodeId) -> (Result<(), RemoveError>, Vec<MembershipEffect>) {
         let result = self.mark_removed(node);
-        self.settle_layouts();
-        (result, self.take())
+        self.advance_layouts();
+        (result, self.take_effects())
     }
 
-    fn mark_removed(&mut self, node: NodeId) -> Result<(), RemoveRefused> {
-        if self.cluster().is_none() || !self.is_fit() {
-            return Err(RemoveRefused::NoCluster);
+    fn mark_removed(&mut self, node: NodeId) -> Result<(), RemoveError> {
+        if self.cluster().is_none() || !self.can_participate() {
+            return Err(RemoveError::NoCluster);
         }
         let is_up = self.is_up(node);
-        let member = self.members.get_mut(&node).ok_or(RemoveRefused::Unknown)?;
-        if member.status == Status::Removed {
+        let member = self.members.get_mut(&node).ok_or(RemoveError::UnknownNode)?;
+        if member.status == MemberStatus::Removed {
             return Ok(());
         }
         if is_up {
             let name = member.name.clone();
-            return Err(RemoveRefused::IsUp { name });
+            return Err(RemoveError::NodeIsUp { name });
         }
-        member.status = Status::Removed;
-        self.detector.forget(node);
+        member.status = MemberStatus::Removed;
+        self.detector.remove_peer(node);
         self.clocks.remove(&node);
         self.members_changed();
         Ok(())
@@ -67,31 +68,31 @@ impl Membership {
     /// Completes decommissioning once this node is not in the newest layout, every live member that
     /// counts toward layout changes has synced that layout and reads from it, and the caller
     /// reports that no data is left to hand off (`is_drained`). Call periodically.
-    pub fn try_depart(&mut self, holds_nothing: bool) -> Vec<Gossip> {
-        if self.me().status == Status::Leaving && holds_nothing && self.is_done_without() {
+    pub fn try_finish_leaving(&mut self, is_drained: bool) -> Vec<MembershipEffect> {
+        if self.me().status == MemberStatus::Leaving && is_drained && self.is_handoff_complete() {
             let me = self.me_mut();
-            me.status = Status::Removed;
+            me.status = MemberStatus::Removed;
             me.heartbeat += 1;
-            self.farewell = Some(self.gossip.upcoming());
+            self.leave_announcement_round = Some(self.gossip.peek_next_round());
             self.members_changed();
         }
-        self.take()
+        self.take_effects()
     }
 
-    fn is_done_without(&self) -> bool {
+    fn is_handoff_complete(&self) -> bool {
         let Some(newest) = self.history.newest() else {
             return false;
         };
-        let named = newest.layout.nodes().contains(&self.identity.node);
+        let is_in_layout = newest.layout.nodes().contains(&self.identity.node);
         // If this node already reads from the newest layout, the members that are down must have
         // synced it too.
-        let mut others =
-            self.others().filter(|member| self.counts(member) && self.is_up(member.node));
-        !named
-            && self.is_fit()
-            && self.me().layout_read == newest.stamp.0
-            && others.all(|member| {
-                member.has_synced(newest.stamp) && member.layout_read == newest.stamp.0
-            })
+        let mut live_peers = self
+            .peers()
+            .filter(|member| self.is_required_member(member) && self.is_up(member.node));
+        !is_in_layout
+            && self.can_participate()
+            && self.me().layout_read == newest.id.0
+            && live_peers
+                .all(|member| member.has_synced(newest.id) && member.layout_read == newest.id.0)
     }
 }

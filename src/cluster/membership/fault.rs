@@ -7,40 +7,44 @@ use crate::id::ClusterId;
 
 /// A membership problem that needs an operator's attention.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, thiserror::Error)]
-pub enum Fault {
+pub enum MembershipFault {
     #[error(
-        "{address} belongs to cluster {theirs}, this node to {ours}: one of them has a wrong seed \
+        "{address} belongs to cluster {peer_cluster}, this node to {local_cluster}: one of them has a wrong seed \
          list, or its data directory comes from elsewhere"
     )]
-    OtherCluster { address: Address, theirs: ClusterId, ours: ClusterId },
+    ClusterIdMismatch { address: Address, peer_cluster: ClusterId, local_cluster: ClusterId },
     #[error(
-        "the data directory holds the cluster {ours}, which was founded without other seeds, and \
-         the seed {address} belongs to cluster {theirs}; nothing was changed. To go on with the \
+        "the data directory holds the cluster {local_cluster}, which was founded without other seeds, and \
+         the seed {address} belongs to cluster {peer_cluster}; nothing was changed. To go on with the \
          cluster in it, take that seed out of node.seeds. To have this node join the other one, \
          give it an empty data_dir; `kinfold backup` and `kinfold restore` take its items along"
     )]
-    OwnCluster { address: Address, theirs: ClusterId, ours: ClusterId },
+    StandaloneClusterConflict {
+        address: Address,
+        peer_cluster: ClusterId,
+        local_cluster: ClusterId,
+    },
     #[error(
-        "the names {known} and {refused} give the same node id; {refused} is not a member until \
+        "the names {existing} and {rejected} give the same node id; {rejected} is not a member until \
          its node has another name"
     )]
-    NameTaken { known: Arc<str>, refused: Arc<str> },
+    NodeIdCollision { existing: Arc<str>, rejected: Arc<str> },
     #[error("another node, at {address}, uses this node's name; give each node its own")]
-    SameName { address: Address },
+    DuplicateName { address: Address },
     #[error(
         "the cluster has {partitions} partitions and {replicas} replicas since its birth; what \
          this node's config says of them is ignored"
     )]
-    RingDiffers { partitions: u32, replicas: u32 },
+    RingConfigMismatch { partitions: u32, replicas: u32 },
     #[error("{address} sent a layout for another ring; it was ignored")]
-    ForeignLayout { address: Address },
+    IncompatibleLayout { address: Address },
     #[error("the member list is full; {name} was not added")]
     TooManyMembers { name: Arc<str> },
     #[error(
         "the data directory belongs to another node; nothing in it was changed. Give this node \
          its own directory, or start it under the name that the directory has"
     )]
-    ForeignMemory,
+    ForeignDataDir,
     #[error(
         "a node that runs at {address} has this node's name and keeps it; nothing was changed \
          here. If this is another node, give it a name of its own; if its directory was moved \
@@ -54,13 +58,13 @@ pub enum Fault {
          the other owners of all its data are up and filled. Without them: restore a newer copy, \
          or empty the directory and lose what only this node had"
     )]
-    TooOld { hours: u64 },
+    DataDirTooOld { hours: u64 },
     #[error("{address} and the cluster use what came with a newer release; upgrade this node")]
     ReleaseTooOld { address: Address },
     #[error("asking the others whether this node may be who its data directory says")]
-    Asking,
+    AdmissionPending,
     #[error("{address} sent an impossible incarnation of this node; it was ignored")]
-    Exhausted { address: Address },
+    InvalidIncarnation { address: Address },
     #[error(
         "this node was removed from the cluster; to let it join anew, stop it, empty its data \
          directory, start it"
@@ -70,20 +74,20 @@ pub enum Fault {
 
 /// The reason why a node is not ready to serve clients.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum NotReady {
+pub enum NotReadyReason {
     #[error("asking the seeds for a cluster")]
-    Seeking,
+    DiscoveringCluster,
     #[error("no seed answers: {seeds}; check that one of them runs, and the seed list")]
-    NoSeedAnswers { seeds: String },
+    SeedsUnreachable { seeds: String },
     #[error(
-        "the seeds know no cluster yet; {first} founds one when it is the first seed of its own \
+        "the seeds know no cluster yet; {first_seed} founds one when it is the first seed of its own \
          list"
     )]
-    NoClusterYet { first: Address },
+    NoClusterYet { first_seed: Address },
     #[error("the cluster that this node founded is being stored")]
-    Founding,
+    Bootstrapping,
     #[error("the cluster is forming: members wait for the next layout")]
-    Forming,
+    AwaitingLayout,
     #[error("joining: waiting for a layout that counts on this node, then for its data")]
     Joining,
     #[error("waiting for the first gossip round since this node was away")]
@@ -92,20 +96,20 @@ pub enum NotReady {
         "no other member answers this node any more, so that requests which need more than one \
          node fail here; check the network, and that the others run"
     )]
-    Alone,
+    Isolated,
     #[error("the others are filling this node; until then its copies count for nothing")]
-    Filling,
+    Rebuilding,
     #[error("this node has left the cluster, and tells the others so")]
-    TakingLeave,
+    AnnouncingDeparture,
     #[error("this node has left the cluster and may be stopped")]
     Left,
     #[error("{0}")]
-    Fault(Fault),
+    Fault(MembershipFault),
 }
 
 /// The reason why this node cannot be decommissioned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum LeaveRefused {
+pub enum LeaveError {
     #[error(
         "this is the last node that is up in the cluster: nobody could take over its data; stop \
          it instead, or let another node join first"
@@ -117,14 +121,14 @@ pub enum LeaveRefused {
 
 /// The reason why a node cannot be removed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum RemoveRefused {
+pub enum RemoveError {
     #[error("no member has this name or id; GET /v1/cluster lists them")]
-    Unknown,
+    UnknownNode,
     #[error(
         "{name} is up as seen from here, and only a dead node is removed: let it leave \
          (`kinfold cluster leave` at that node), or stop it and try again when it is seen down"
     )]
-    IsUp { name: Arc<str> },
+    NodeIsUp { name: Arc<str> },
     #[error("this node is in no cluster")]
     NoCluster,
 }

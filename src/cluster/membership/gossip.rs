@@ -21,8 +21,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Address, Fault, Gossip, MAX_LAYOUTS, MAX_MEMBERS, Member, Membership, Pulse};
-use crate::catalog::{Catalog, PartDigest};
+use super::{
+    Address, HeartbeatState, MAX_LAYOUTS, MAX_MEMBERS, Member, Membership, MembershipEffect,
+    MembershipFault,
+};
+use crate::catalog::{Catalog, EntryDigest};
 use crate::expiry;
 use crate::format;
 use crate::id::{ClusterId, NodeId};
@@ -34,27 +37,27 @@ use crate::time::Now;
 const FANOUT: usize = 3;
 /// Average number of rounds between contacts with a seed that is not a live member. Such a seed may
 /// be on the other side of a network partition.
-const ROUNDS_PER_SEED: u64 = 8;
+const ROUNDS_PER_SEED_CONTACT: u64 = 8;
 /// A restarted or paused node resumes serving after this many gossip rounds without a response. All
 /// peers then appear to be down, which must not make it reject writes.
-const ROUNDS_ALONE: u32 = 3;
+const MAX_CATCH_UP_ROUNDS: u32 = 3;
 /// A gap between ticks counts as a process pause if it exceeds this many gossip intervals and
 /// `MIN_PAUSE_THRESHOLD_MS`.
-const ROUNDS_AWAY: u64 = 5;
+const PAUSE_THRESHOLD_ROUNDS: u64 = 5;
 /// Minimum gap between ticks that counts as a process pause. Matters when the gossip interval is
 /// short.
-const AWAY_MS: u64 = 1_000;
+const MIN_PAUSE_THRESHOLD_MS: u64 = 1_000;
 /// A message of the gossip protocol.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum GossipMessage {
-    Summary(Box<Summary>),
-    News(Box<News>),
+    Digest(Box<GossipDigest>),
+    Delta(Box<GossipDelta>),
 }
 
 /// Opens a gossip exchange by summarizing the sender's state. A node without a cluster also sends
 /// it to poll its seeds.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Summary {
+pub struct GossipDigest {
     /// The sender's round number, echoed in the response.
     pub round: u64,
     /// The sender's cluster, or `None` if it is still discovering one.
@@ -64,25 +67,25 @@ pub struct Summary {
     /// The sender's wall clock.
     pub wall_us: u64,
     /// Whether the sender would bootstrap a cluster if no seed has one.
-    pub may_found: bool,
+    pub may_bootstrap: bool,
     /// The heartbeat state of all members, in id order.
-    pub members: Vec<Pulse>,
+    pub members: Vec<HeartbeatState>,
     /// Version and digest of the sender's newest layout, or (0, 0) if it has none.
     pub layout: (u64, u128),
     /// The catalog digest as release 0.1 computes it.
-    pub catalog: u64,
+    pub legacy_catalog_digest: u64,
     /// The catalog digest as later releases compute it. `None` from a 0.1 node.
     #[serde(
         skip_serializing_if = "format::before::<4, _>",
         deserialize_with = "format::since::<4, _, _>"
     )]
-    pub parts: Option<u64>,
+    pub catalog_digest: Option<u64>,
 }
 
 /// Sent in response to a gossip digest or to another delta, with the state that the receiver is
 /// missing.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub struct News {
+pub struct GossipDelta {
     /// The sender's cluster, or `None` if it has none yet.
     pub cluster: Option<ClusterId>,
     /// The sender's advertised address.
@@ -90,33 +93,33 @@ pub struct News {
     /// The sender's wall clock.
     pub wall_us: u64,
     /// Whether the sender would bootstrap a cluster if no seed has one.
-    pub may_found: bool,
+    pub may_bootstrap: bool,
     /// The digest that this delta responds to. `None` in the later messages of an exchange.
-    pub answers: Option<Answered>,
+    pub in_reply_to: Option<DigestAck>,
     /// Full entries of members that the receiver does not know, or knows only in an older
     /// incarnation.
     pub members: Vec<Member>,
     /// Newer heartbeat state for members that the receiver already knows.
-    pub pulses: Vec<Pulse>,
+    pub heartbeats: Vec<HeartbeatState>,
     /// The sender's retained layouts in ascending order, if the receiver does not have the newest.
     /// At most `MAX_LAYOUTS`.
     pub layouts: Vec<Layout>,
     /// The catalog entries that the receiver needs, or the full catalog if either side runs 0.1.
     pub catalog: Option<Catalog>,
     /// The state that the sender requests in return.
-    pub wants: Wants,
+    pub requested: RequestedState,
     /// The sender's catalog entry digests, if the catalogs differ. The receiver sends its differing
     /// entries and requests the sender's.
     #[serde(
         skip_serializing_if = "format::before::<4, _>",
         deserialize_with = "format::since::<4, _, _>"
     )]
-    pub parts: Option<Vec<PartDigest>>,
+    pub entry_digests: Option<Vec<EntryDigest>>,
 }
 
 /// Identifies the gossip digest that a delta responds to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Answered {
+pub struct DigestAck {
     pub round: u64,
     /// The digest's `wall_us`, echoed for estimating the clock offset.
     pub wall_us: u64,
@@ -124,74 +127,77 @@ pub struct Answered {
 
 /// The state that one side of a gossip exchange requests from the other.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Wants {
+pub struct RequestedState {
     pub members: Vec<NodeId>,
     pub layouts: bool,
     /// Requests the full catalog. Used only if either side runs 0.1.
-    pub catalog: bool,
+    pub full_catalog: bool,
     /// Ids of the requested catalog entries.
     #[serde(
         skip_serializing_if = "format::before::<4, _>",
         deserialize_with = "format::since::<4, _, _>"
     )]
-    pub parts: BTreeSet<u64>,
+    pub catalog_entries: BTreeSet<u64>,
 }
 
-impl Wants {
+impl RequestedState {
     fn is_empty(&self) -> bool {
-        self.members.is_empty() && !self.layouts && !self.catalog && self.parts.is_empty()
+        self.members.is_empty()
+            && !self.layouts
+            && !self.full_catalog
+            && self.catalog_entries.is_empty()
     }
 }
 
 /// Schedules gossip rounds and tracks whether this node has caught up with the cluster state.
 #[derive(Debug)]
-pub(super) struct Rounds {
-    first: u64,
-    next: u64,
+pub(super) struct GossipSchedule {
+    first_round: u64,
+    next_round: u64,
     due_ms: u64,
     urgent_due_ms: u64,
     urgent: bool,
-    greet_seeds: bool,
+    contact_all_seeds: bool,
     caught_up: bool,
     /// Whether only the requested catalog entries are missing before this node has caught up.
-    awaits_parts: bool,
-    alone: u32,
-    ticked_ms: Option<u64>,
+    awaits_catalog_entries: bool,
+    catch_up_rounds: u32,
+    last_tick_ms: Option<u64>,
 }
 
-impl Rounds {
+impl GossipSchedule {
     /// Creates a schedule whose round numbers start at a random value, so that responses to a
     /// previous incarnation are not mistaken for current ones.
-    pub(super) fn new(start_dice: u64) -> Self {
+    pub(super) fn new(round_seed: u64) -> Self {
         // Start in the lower half of the range, so that round numbers never overflow.
-        let first = start_dice >> 1;
-        Rounds {
-            first,
-            next: first,
+        let first_round = round_seed >> 1;
+        GossipSchedule {
+            first_round,
+            next_round: first_round,
             due_ms: 0,
             urgent_due_ms: 0,
             urgent: true,
-            greet_seeds: true,
+            contact_all_seeds: true,
             caught_up: false,
-            awaits_parts: false,
-            alone: 0,
-            ticked_ms: None,
+            awaits_catalog_entries: false,
+            catch_up_rounds: 0,
+            last_tick_ms: None,
         }
     }
 
     /// Schedules an early gossip round to spread a change.
-    pub(super) fn hurry(&mut self) {
+    pub(super) fn expedite(&mut self) {
         self.urgent = true;
     }
 
     /// Makes the next gossip round also contact all seeds.
-    pub(super) fn greet_seeds(&mut self) {
-        self.greet_seeds = true;
+    pub(super) fn contact_all_seeds(&mut self) {
+        self.contact_all_seeds = true;
     }
 
-    pub(super) fn caught_up(&mut self) {
+    pub(super) fn mark_caught_up(&mut self) {
         self.caught_up = true;
-        self.alone = 0;
+        self.catch_up_rounds = 0;
     }
 
     pub(super) fn is_caught_up(&self) -> bool {
@@ -199,72 +205,82 @@ impl Rounds {
     }
 
     /// Returns the next round's number without allocating it.
-    pub(super) fn upcoming(&self) -> u64 {
-        self.next
+    pub(super) fn peek_next_round(&self) -> u64 {
+        self.next_round
     }
 
-    fn next_round(&mut self) -> u64 {
-        self.next += 1;
-        self.next - 1
+    fn allocate_round(&mut self) -> u64 {
+        self.next_round += 1;
+        self.next_round - 1
     }
 
-    fn is_mine(&self, round: u64) -> bool {
-        (self.first..self.next).contains(&round)
+    fn is_own_round(&self, round: u64) -> bool {
+        (self.first_round..self.next_round).contains(&round)
     }
 }
 
 impl Membership {
     /// Starts a regular or expedited gossip round if one is due.
-    pub(super) fn gossip(&mut self, now_ms: u64, now_us: u64, dice: &mut dyn FnMut() -> u64) {
+    pub(super) fn run_gossip_round(
+        &mut self,
+        now_ms: u64,
+        now_us: u64,
+        rng: &mut dyn FnMut() -> u64,
+    ) {
         let regular = now_ms >= self.gossip.due_ms;
         let urgent = self.gossip.urgent && now_ms >= self.gossip.urgent_due_ms;
         if !regular && !urgent {
             return;
         }
         let caught_up = self.gossip.caught_up;
-        let peers = self.draw_peers(if urgent || !caught_up { FANOUT } else { 1 }, dice);
+        let peers = self.sample_peers(if urgent || !caught_up { FANOUT } else { 1 }, rng);
         if regular {
             // Add up to 1/8 interval of jitter, so that nodes that started together do not stay
             // synchronized.
-            let jitter_ms = dice() % (self.pace.gossip_interval_ms / 8).max(1);
-            self.gossip.due_ms = now_ms + self.pace.gossip_interval_ms + jitter_ms;
+            let jitter_ms = rng() % (self.timing.gossip_interval_ms / 8).max(1);
+            self.gossip.due_ms = now_ms + self.timing.gossip_interval_ms + jitter_ms;
             self.me_mut().heartbeat += 1;
-            if self.history.awaits_disk() {
+            if self.history.awaits_persist() {
                 // Request persistence again, in case the store write failed.
-                self.asked_revision = 0;
+                self.requested_revision = 0;
             }
             if !caught_up {
-                self.gossip.alone += 1;
-                if self.gossip.alone > ROUNDS_ALONE {
-                    self.gossip.caught_up();
+                self.gossip.catch_up_rounds += 1;
+                if self.gossip.catch_up_rounds > MAX_CATCH_UP_ROUNDS {
+                    self.gossip.mark_caught_up();
                 }
             }
         }
         self.gossip.urgent = false;
-        self.gossip.urgent_due_ms = now_ms + self.pace.urgent_interval_ms;
+        self.gossip.urgent_due_ms = now_ms + self.timing.urgent_interval_ms;
         for (to, address) in &peers {
-            let message = GossipMessage::Summary(Box::new(self.summary(now_us)));
-            self.out.push(Gossip::Send { to: *to, address: address.clone(), message });
+            let message = GossipMessage::Digest(Box::new(self.build_digest(now_us)));
+            self.effects.push(MembershipEffect::Send {
+                to: *to,
+                address: address.clone(),
+                message,
+            });
         }
-        let greet_all = std::mem::take(&mut self.gossip.greet_seeds);
-        let greet_one = regular && (peers.is_empty() || dice().is_multiple_of(ROUNDS_PER_SEED));
-        if greet_all || greet_one {
-            self.contact_seeds(greet_all, now_us, dice);
+        let contact_all = std::mem::take(&mut self.gossip.contact_all_seeds);
+        let contact_one =
+            regular && (peers.is_empty() || rng().is_multiple_of(ROUNDS_PER_SEED_CONTACT));
+        if contact_all || contact_one {
+            self.contact_seeds(contact_all, now_us, rng);
         }
     }
 
     /// Picks up to `count` random live peers, or random peers of any state if none is up.
-    fn draw_peers(&self, count: usize, dice: &mut dyn FnMut() -> u64) -> Vec<(NodeId, Address)> {
-        let all = || self.others().map(|member| (member.node, member.address.clone()));
+    fn sample_peers(&self, count: usize, rng: &mut dyn FnMut() -> u64) -> Vec<(NodeId, Address)> {
+        let all_peers = || self.peers().map(|member| (member.node, member.address.clone()));
         let mut peers: Vec<(NodeId, Address)> =
-            all().filter(|(node, _)| self.detector.is_up(*node)).collect();
+            all_peers().filter(|(node, _)| self.detector.is_up(*node)).collect();
         if peers.is_empty() {
-            peers = all().collect();
+            peers = all_peers().collect();
         }
         let count = count.min(peers.len());
-        for place in 0..count {
-            let rest = (peers.len() - place) as u64;
-            peers.swap(place, place + (dice() % rest) as usize);
+        for index in 0..count {
+            let remaining = (peers.len() - index) as u64;
+            peers.swap(index, index + (rng() % remaining) as usize);
         }
         peers.truncate(count);
         peers
@@ -272,192 +288,222 @@ impl Membership {
 
     /// Sends a digest to all seeds that are not live members, or to a random one, and to any nodes
     /// waiting to join.
-    fn contact_seeds(&mut self, all: bool, now_us: u64, dice: &mut dyn FnMut() -> u64) {
+    fn contact_seeds(&mut self, all: bool, now_us: u64, rng: &mut dyn FnMut() -> u64) {
         let is_live_member = |address: &Address| {
-            self.others().any(|m| m.address == *address && self.detector.is_up(m.node))
+            self.peers()
+                .any(|member| member.address == *address && self.detector.is_up(member.node))
         };
-        let mut seeds: Vec<Address> =
-            self.birth.addresses().filter(|address| !is_live_member(address)).cloned().collect();
+        let mut seeds: Vec<Address> = self
+            .bootstrap
+            .seed_addresses()
+            .filter(|address| !is_live_member(address))
+            .cloned()
+            .collect();
         if !all && !seeds.is_empty() {
-            let index = (dice() % seeds.len() as u64) as usize;
+            let index = (rng() % seeds.len() as u64) as usize;
             seeds = vec![seeds.swap_remove(index)];
         }
         for address in seeds {
-            let message = GossipMessage::Summary(Box::new(self.summary(now_us)));
-            self.out.push(Gossip::Contact { address, message });
+            let message = GossipMessage::Digest(Box::new(self.build_digest(now_us)));
+            self.effects.push(MembershipEffect::SendToAddress { address, message });
         }
-        for (to, address) in self.birth.waiting() {
-            let message = GossipMessage::Summary(Box::new(self.summary(now_us)));
-            self.out.push(Gossip::Send { to, address, message });
+        for (to, address) in self.bootstrap.take_waiting_nodes() {
+            let message = GossipMessage::Digest(Box::new(self.build_digest(now_us)));
+            self.effects.push(MembershipEffect::Send { to, address, message });
         }
     }
 
     /// Marks this node as not caught up if its process was paused. On the first tick, registers the
     /// persisted members with the failure detector instead.
-    pub(super) fn notice_pause(&mut self, now_ms: u64) {
-        let Some(ticked_ms) = self.gossip.ticked_ms.replace(now_ms) else {
-            let remembered: Vec<NodeId> = self.others().map(|member| member.node).collect();
-            remembered.into_iter().for_each(|node| self.detector.expect(node, now_ms));
+    pub(super) fn detect_local_pause(&mut self, now_ms: u64) {
+        let Some(last_tick_ms) = self.gossip.last_tick_ms.replace(now_ms) else {
+            let persisted_peers: Vec<NodeId> = self.peers().map(|member| member.node).collect();
+            persisted_peers.into_iter().for_each(|node| self.detector.add_peer(node, now_ms));
             return;
         };
-        let slept_ms = now_ms.saturating_sub(ticked_ms);
-        if slept_ms > AWAY_MS.max(ROUNDS_AWAY * self.pace.gossip_interval_ms) {
+        let tick_gap_ms = now_ms.saturating_sub(last_tick_ms);
+        if tick_gap_ms
+            > MIN_PAUSE_THRESHOLD_MS.max(PAUSE_THRESHOLD_ROUNDS * self.timing.gossip_interval_ms)
+        {
             self.gossip.caught_up = false;
-            self.gossip.alone = 0;
-            self.gossip.hurry();
+            self.gossip.catch_up_rounds = 0;
+            self.gossip.expedite();
         }
     }
 
-    fn newest_stamp(&self) -> (u64, u128) {
-        self.history.newest().map_or((0, 0), |placed| placed.stamp)
+    fn newest_layout_id(&self) -> (u64, u128) {
+        self.history.newest().map_or((0, 0), |entry| entry.id)
     }
 
     /// Builds a digest of this node's state with a new round number.
-    pub(super) fn summary(&mut self, now_us: u64) -> Summary {
-        let round = self.gossip.next_round();
-        Summary {
+    pub(super) fn build_digest(&mut self, now_us: u64) -> GossipDigest {
+        let round = self.gossip.allocate_round();
+        GossipDigest {
             round,
             cluster: self.cluster(),
             address: self.identity.address.clone(),
             wall_us: now_us,
-            may_found: self.birth.may_found(),
-            members: self.members.values().map(Member::pulse).collect(),
-            layout: self.newest_stamp(),
-            catalog: self.catalog_digest.whole,
-            parts: Some(self.catalog_digest.parts),
+            may_bootstrap: self.bootstrap.may_bootstrap(),
+            members: self.members.values().map(Member::heartbeat_state).collect(),
+            layout: self.newest_layout_id(),
+            legacy_catalog_digest: self.catalog_digest.legacy,
+            catalog_digest: Some(self.catalog_digest.current),
         }
     }
 
-    pub(super) fn on_summary(&mut self, from: NodeId, summary: Summary, now_ms: u64, now_us: u64) {
+    pub(super) fn on_digest(
+        &mut self,
+        from: NodeId,
+        digest: GossipDigest,
+        now_ms: u64,
+        now_us: u64,
+    ) {
         if from == self.identity.node {
-            self.on_namesake(summary);
+            self.on_digest_with_own_id(digest);
             return;
         }
-        if !self.birth.is_durable() {
+        if !self.bootstrap.is_durable() {
             // Do not respond until the bootstrap is durable: a crash could falsify either response.
             // The peer will retry.
             return;
         }
-        match (self.cluster, summary.cluster) {
+        match (self.cluster, digest.cluster) {
             (None, None) => {
-                self.meet_founder(from, summary.may_found, now_ms);
-                self.birth.on_asked(from, &summary.address);
-                let news = self.news(Some(&summary), now_us);
-                self.send_news(from, summary.address, news);
+                self.on_bootstrap_candidate(from, digest.may_bootstrap, now_ms);
+                self.bootstrap.on_join_request(from, &digest.address);
+                let delta = self.empty_delta(Some(&digest), now_us);
+                self.send_delta(from, digest.address, delta);
             }
             (None, Some(_)) => {
                 // The peer is in a cluster. Join only through a seed, or through a peer that
                 // already lists this node as a member.
-                self.birth.ask_soon();
-                if summary.members.iter().any(|pulse| pulse.node == self.identity.node) {
-                    let message = GossipMessage::Summary(Box::new(self.summary(now_us)));
-                    self.out.push(Gossip::Send { to: from, address: summary.address, message });
+                self.bootstrap.poll_seeds_now();
+                if digest.members.iter().any(|heartbeat| heartbeat.node == self.identity.node) {
+                    let message = GossipMessage::Digest(Box::new(self.build_digest(now_us)));
+                    self.effects.push(MembershipEffect::Send {
+                        to: from,
+                        address: digest.address,
+                        message,
+                    });
                 }
             }
-            (Some(ours), Some(theirs)) if ours != theirs => {
-                self.fault(Fault::OtherCluster { address: summary.address.clone(), theirs, ours });
+            (Some(local_cluster), Some(peer_cluster)) if local_cluster != peer_cluster => {
+                self.report_fault(MembershipFault::ClusterIdMismatch {
+                    address: digest.address.clone(),
+                    peer_cluster,
+                    local_cluster,
+                });
                 // Respond anyway, so that the peer also reports the cluster id mismatch.
-                let news = self.news(Some(&summary), now_us);
-                self.send_news(from, summary.address, news);
+                let delta = self.empty_delta(Some(&digest), now_us);
+                self.send_delta(from, digest.address, delta);
             }
-            (Some(_), theirs) => {
-                let mut news = self.news(Some(&summary), now_us);
-                if theirs.is_some() {
-                    news.wants.members = self.merge_pulses(&summary.members, now_ms);
-                    self.on_heard(from, now_ms);
+            (Some(_), peer_cluster) => {
+                let mut delta = self.empty_delta(Some(&digest), now_us);
+                if peer_cluster.is_some() {
+                    delta.requested.members = self.merge_heartbeats(&digest.members, now_ms);
+                    self.on_message_from(from, now_ms);
                 } else {
                     // Request the peer's full entry, because its incarnation may change when it
                     // joins.
-                    news.wants.members = vec![from];
+                    delta.requested.members = vec![from];
                 }
-                let seeks = theirs.is_none();
-                self.add_missing(&mut news, &summary, seeks);
-                self.send_news(from, summary.address, news);
+                let is_joining = peer_cluster.is_none();
+                self.fill_delta(&mut delta, &digest, is_joining);
+                self.send_delta(from, digest.address, delta);
             }
         }
     }
 
-    pub(super) fn on_news(&mut self, from: NodeId, news: News, now_ms: u64, now_us: u64) {
-        if from == self.identity.node || !self.birth.is_durable() {
+    pub(super) fn on_delta(&mut self, from: NodeId, delta: GossipDelta, now_ms: u64, now_us: u64) {
+        if from == self.identity.node || !self.bootstrap.is_durable() {
             return;
         }
-        let answered = news.answers.filter(|answered| self.gossip.is_mine(answered.round));
-        if !self.is_of_cluster(from, &news, answered, now_ms) {
+        let in_reply_to =
+            delta.in_reply_to.filter(|in_reply_to| self.gossip.is_own_round(in_reply_to.round));
+        if !self.check_or_join_cluster(from, &delta, in_reply_to, now_ms) {
             return;
         }
-        for member in news.members {
+        for member in delta.members {
             self.merge_member(member, now_ms);
         }
         // Missing member entries are not requested here; the next round delivers them.
-        let _wanted = self.merge_pulses(&news.pulses, now_ms);
-        for layout in news.layouts.into_iter().take(MAX_LAYOUTS) {
-            self.merge_layout(layout, &news.address);
+        let _missing = self.merge_heartbeats(&delta.heartbeats, now_ms);
+        for layout in delta.layouts.into_iter().take(MAX_LAYOUTS) {
+            self.merge_layout(layout, &delta.address);
         }
-        let mut their_catalog = None;
-        if let Some(catalog) = news.catalog {
-            their_catalog = Some(catalog.digest());
+        let mut peer_catalog_digest = None;
+        if let Some(catalog) = delta.catalog {
+            peer_catalog_digest = Some(catalog.legacy_digest());
             self.catalog.merge(&catalog);
-            self.catalog_may_have_changed();
-            if std::mem::take(&mut self.gossip.awaits_parts) {
-                self.gossip.caught_up();
+            self.refresh_catalog_digest();
+            if std::mem::take(&mut self.gossip.awaits_catalog_entries) {
+                self.gossip.mark_caught_up();
             }
         }
-        let theirs = news.parts.unwrap_or_default();
-        let (better, lacking) = self.catalog.compare(&theirs);
-        self.on_heard(from, now_ms);
-        if let Some(answered) = answered {
+        let peer_digests = delta.entry_digests.unwrap_or_default();
+        let (to_send, to_fetch) = self.catalog.diff(&peer_digests);
+        self.on_message_from(from, now_ms);
+        if let Some(in_reply_to) = in_reply_to {
             // A response proves that the peer has merged that round's digest, including any
             // departure announced in it.
-            self.farewell = self.farewell.filter(|&first| answered.round < first);
+            self.leave_announcement_round = self
+                .leave_announcement_round
+                .filter(|&first_round| in_reply_to.round < first_round);
             // This node must not serve until it has the peer's catalog entries.
-            self.gossip.awaits_parts = !lacking.is_empty() && !self.gossip.caught_up;
-            if lacking.is_empty() {
-                self.gossip.caught_up();
+            self.gossip.awaits_catalog_entries = !to_fetch.is_empty() && !self.gossip.caught_up;
+            if to_fetch.is_empty() {
+                self.gossip.mark_caught_up();
             }
             let clock = self.clocks.entry(from).or_default();
-            let base_us = expiry::base_us(Now { wall_us: now_us, monotonic_ms: now_ms });
-            clock.add(answered.wall_us, news.wall_us, now_us, base_us);
+            let base_us =
+                expiry::wall_clock_offset_us(Now { wall_us: now_us, monotonic_ms: now_ms });
+            clock.add_sample(in_reply_to.wall_us, delta.wall_us, now_us, base_us);
         }
-        if news.wants.is_empty() && better.is_empty() && lacking.is_empty() {
+        if delta.requested.is_empty() && to_send.is_empty() && to_fetch.is_empty() {
             return;
         }
-        let mut reply = self.news(None, now_us);
-        let wanted = news.wants.members.iter().take(MAX_MEMBERS);
-        reply.members = wanted.filter_map(|node| self.members.get(node).cloned()).collect();
-        if news.wants.layouts {
+        let mut reply = self.empty_delta(None, now_us);
+        let requested_members = delta.requested.members.iter().take(MAX_MEMBERS);
+        reply.members =
+            requested_members.filter_map(|node| self.members.get(node).cloned()).collect();
+        if delta.requested.layouts {
             reply.layouts = self.layouts();
         }
-        if news.wants.catalog && their_catalog != Some(self.catalog_digest.whole) {
+        if delta.requested.full_catalog && peer_catalog_digest != Some(self.catalog_digest.legacy) {
             reply.catalog = Some(self.catalog.clone());
         }
-        let parts: BTreeSet<u64> = &news.wants.parts | &better;
-        if !parts.is_empty() {
-            reply.catalog = Some(self.catalog.only(&parts));
+        let entry_ids: BTreeSet<u64> = &delta.requested.catalog_entries | &to_send;
+        if !entry_ids.is_empty() {
+            reply.catalog = Some(self.catalog.subset(&entry_ids));
         }
-        reply.wants.parts = lacking;
-        self.send_news(from, news.address, reply);
+        reply.requested.catalog_entries = to_fetch;
+        self.send_delta(from, delta.address, reply);
     }
 
     /// Returns whether `delta` comes from this node's cluster. A node without a cluster may join
     /// the sender's as a result.
-    fn is_of_cluster(
+    fn check_or_join_cluster(
         &mut self,
         from: NodeId,
-        news: &News,
-        answered: Option<Answered>,
+        delta: &GossipDelta,
+        in_reply_to: Option<DigestAck>,
         now_ms: u64,
     ) -> bool {
-        match (self.cluster, news.cluster) {
+        match (self.cluster, delta.cluster) {
             (None, None) => {
-                self.meet_founder(from, news.may_found, now_ms);
-                if let Some(answered) = answered {
-                    self.birth.on_no_cluster(answered.round);
+                self.on_bootstrap_candidate(from, delta.may_bootstrap, now_ms);
+                if let Some(in_reply_to) = in_reply_to {
+                    self.bootstrap.on_no_cluster(in_reply_to.round);
                 }
                 false
             }
-            (None, Some(cluster)) => answered.is_some() && self.adopt(cluster, news),
-            (Some(ours), Some(theirs)) if ours != theirs => {
-                self.fault(Fault::OtherCluster { address: news.address.clone(), theirs, ours });
+            (None, Some(cluster)) => in_reply_to.is_some() && self.join_cluster(cluster, delta),
+            (Some(local_cluster), Some(peer_cluster)) if local_cluster != peer_cluster => {
+                self.report_fault(MembershipFault::ClusterIdMismatch {
+                    address: delta.address.clone(),
+                    peer_cluster,
+                    local_cluster,
+                });
                 false
             }
             // The peer had no cluster when it sent this delta, and will join later.
@@ -468,66 +514,72 @@ impl Membership {
 
     /// Handles a digest from this node's own id: either its own seed poll, or another node with the
     /// same name.
-    fn on_namesake(&mut self, summary: Summary) {
-        if self.gossip.is_mine(summary.round) {
-            self.birth.on_myself(summary.round);
-        } else if summary.address != self.identity.address {
-            self.fault(Fault::SameName { address: summary.address });
+    fn on_digest_with_own_id(&mut self, digest: GossipDigest) {
+        if self.gossip.is_own_round(digest.round) {
+            self.bootstrap.on_own_request(digest.round);
+        } else if digest.address != self.identity.address {
+            self.report_fault(MembershipFault::DuplicateName { address: digest.address });
         }
     }
 
     /// Builds a delta that has only the sender's details and the digest that it responds to.
-    fn news(&self, answers: Option<&Summary>, now_us: u64) -> News {
-        News {
+    fn empty_delta(&self, in_reply_to: Option<&GossipDigest>, now_us: u64) -> GossipDelta {
+        GossipDelta {
             cluster: self.cluster(),
             address: self.identity.address.clone(),
             wall_us: now_us,
-            may_found: self.birth.may_found(),
-            answers: answers
-                .map(|summary| Answered { round: summary.round, wall_us: summary.wall_us }),
+            may_bootstrap: self.bootstrap.may_bootstrap(),
+            in_reply_to: in_reply_to
+                .map(|digest| DigestAck { round: digest.round, wall_us: digest.wall_us }),
             members: Vec::new(),
-            pulses: Vec::new(),
+            heartbeats: Vec::new(),
             layouts: Vec::new(),
             catalog: None,
-            wants: Wants::default(),
-            parts: None,
+            requested: RequestedState::default(),
+            entry_digests: None,
         }
     }
 
     /// Sends a delta to the address that the peer just advertised, which may be newer than the one
     /// in the member list.
-    fn send_news(&mut self, to: NodeId, address: Address, news: News) {
-        self.out.push(Gossip::Send { to, address, message: GossipMessage::News(Box::new(news)) });
+    fn send_delta(&mut self, to: NodeId, address: Address, delta: GossipDelta) {
+        self.effects.push(MembershipEffect::Send {
+            to,
+            address,
+            message: GossipMessage::Delta(Box::new(delta)),
+        });
     }
 
     /// Adds the state that the digest's sender is missing, and requests the state that this node is
     /// missing. A joining node gets everything and contributes only its catalog.
-    fn add_missing(&self, news: &mut News, summary: &Summary, seeks: bool) {
-        let theirs: BTreeMap<NodeId, &Pulse> = if seeks {
+    fn fill_delta(&self, delta: &mut GossipDelta, digest: &GossipDigest, is_joining: bool) {
+        let peer_heartbeats: BTreeMap<NodeId, &HeartbeatState> = if is_joining {
             BTreeMap::new()
         } else {
-            summary.members.iter().map(|pulse| (pulse.node, pulse)).collect()
+            digest.members.iter().map(|heartbeat| (heartbeat.node, heartbeat)).collect()
         };
         for member in self.members.values() {
-            match theirs.get(&member.node) {
-                Some(pulse) if pulse.rank() >= member.rank() => {}
-                Some(pulse) if pulse.life() == member.pulse().life() => {
-                    news.pulses.push(member.pulse());
+            match peer_heartbeats.get(&member.node) {
+                Some(heartbeat) if heartbeat.precedence() >= member.precedence() => {}
+                Some(heartbeat)
+                    if heartbeat.incarnation_id() == member.heartbeat_state().incarnation_id() =>
+                {
+                    delta.heartbeats.push(member.heartbeat_state());
                 }
-                _ => news.members.push(member.clone()),
+                _ => delta.members.push(member.clone()),
             }
         }
-        news.wants.layouts = !seeks && self.newest_stamp() < summary.layout;
-        if seeks || self.newest_stamp() > summary.layout {
-            news.layouts = self.layouts();
+        delta.requested.layouts = !is_joining && self.newest_layout_id() < digest.layout;
+        if is_joining || self.newest_layout_id() > digest.layout {
+            delta.layouts = self.layouts();
         }
-        match summary.parts {
-            Some(parts) if parts != self.catalog_digest.parts => {
-                news.parts = Some(self.catalog.part_digests());
+        match digest.catalog_digest {
+            Some(peer_digest) if peer_digest != self.catalog_digest.current => {
+                delta.entry_digests = Some(self.catalog.entry_digests());
             }
-            None if summary.catalog != self.catalog_digest.whole => {
-                news.wants.catalog = true;
-                news.catalog = Some(self.catalog.clone());
+            None if digest.legacy_catalog_digest != self.catalog_digest.legacy => {
+                delta.requested.full_catalog = true;
+                delta.catalog = Some(self.catalog.clone());
             }
             _ => {}
         }

@@ -23,8 +23,8 @@
 //!
 //! This module moves no data. The protocol state machine reports when a transfer is complete.
 
-use super::member::tag_of;
-use super::{Gossip, Member, Membership, Status};
+use super::member::layout_fingerprint;
+use super::{Member, MemberStatus, Membership, MembershipEffect};
 use crate::id::NodeId;
 use crate::layout::Layout;
 
@@ -35,303 +35,308 @@ pub const MAX_LAYOUTS: usize = 8;
 
 /// A layout with its (version, digest) id, cached because the digest is expensive to compute.
 #[derive(Debug)]
-pub(super) struct Placed {
+pub(super) struct LayoutEntry {
     pub layout: Layout,
-    pub stamp: (u64, u128),
+    pub id: (u64, u128),
 }
 
-impl Placed {
+impl LayoutEntry {
     fn new(layout: Layout) -> Self {
-        let stamp = (layout.version(), layout.digest());
-        Placed { layout, stamp }
+        let id = (layout.version(), layout.digest());
+        LayoutEntry { layout, id }
     }
 }
 
 /// The retained layouts, one per version, in ascending order.
 #[derive(Debug, Default)]
-pub(super) struct History {
-    placed: Vec<Placed>,
+pub(super) struct LayoutHistory {
+    entries: Vec<LayoutEntry>,
     /// The layout version that this node reads from, or 0 if there is none yet.
-    reading: u64,
+    read_version: u64,
     /// The revision that must be durable before the new read version is gossiped, so that a crash
     /// cannot undo what peers rely on.
-    announce: Option<u64>,
+    announce_after_revision: Option<u64>,
     /// Whether members or layouts changed since `advance_layouts` last ran.
-    unsettled: bool,
+    dirty: bool,
 }
 
-impl History {
+impl LayoutHistory {
     /// Restores the history from the persisted layouts and read version.
-    pub(super) fn remembered(layouts: Vec<Layout>, read: u64) -> Self {
-        let mut history = History::default();
+    pub(super) fn from_persisted(layouts: Vec<Layout>, read_version: u64) -> Self {
+        let mut history = LayoutHistory::default();
         for layout in layouts {
-            history.insert(Placed::new(layout));
+            history.insert(LayoutEntry::new(layout));
         }
-        history.reading = read;
-        history.unsettled = true;
+        history.read_version = read_version;
+        history.dirty = true;
         history
     }
 
-    pub(super) fn newest(&self) -> Option<&Placed> {
-        self.placed.last()
+    pub(super) fn newest(&self) -> Option<&LayoutEntry> {
+        self.entries.last()
     }
 
     /// Returns the layout version that this node reads from, or 0 if there is none yet.
-    pub(super) fn read(&self) -> u64 {
-        self.reading
+    pub(super) fn read_version(&self) -> u64 {
+        self.read_version
     }
 
     /// Returns whether a new read version is waiting to be persisted before it is gossiped.
-    pub(super) fn awaits_disk(&self) -> bool {
-        self.announce.is_some()
+    pub(super) fn awaits_persist(&self) -> bool {
+        self.announce_after_revision.is_some()
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.placed.len() >= MAX_LAYOUTS
+        self.entries.len() >= MAX_LAYOUTS
     }
 
-    pub(super) fn all(&self) -> impl DoubleEndedIterator<Item = &Placed> {
-        self.placed.iter()
+    pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = &LayoutEntry> {
+        self.entries.iter()
     }
 
-    fn at(&self, version: u64) -> Option<&Placed> {
-        self.placed.iter().find(|placed| placed.stamp.0 == version)
+    fn get(&self, version: u64) -> Option<&LayoutEntry> {
+        self.entries.iter().find(|entry| entry.id.0 == version)
     }
 
-    fn names(&self, node: NodeId) -> bool {
-        self.placed.iter().any(|placed| placed.layout.nodes().binary_search(&node).is_ok())
+    fn contains_node(&self, node: NodeId) -> bool {
+        self.entries.iter().any(|entry| entry.layout.nodes().binary_search(&node).is_ok())
     }
 
     /// Requests a re-evaluation of which layout to read from and which to drop.
-    pub(super) fn unsettle(&mut self) {
-        self.unsettled = true;
+    pub(super) fn mark_dirty(&mut self) {
+        self.dirty = true;
     }
 
     /// Adds a layout. Of two with the same version, the greater digest wins. Returns false if
     /// nothing changed.
-    fn insert(&mut self, placed: Placed) -> bool {
-        let version = placed.stamp.0;
-        let place = self.placed.partition_point(|old| old.stamp.0 < version);
-        match self.placed.get_mut(place) {
-            Some(old) if old.stamp.0 == version => {
-                if old.stamp >= placed.stamp {
+    fn insert(&mut self, entry: LayoutEntry) -> bool {
+        let version = entry.id.0;
+        let index = self.entries.partition_point(|old| old.id.0 < version);
+        match self.entries.get_mut(index) {
+            Some(old) if old.id.0 == version => {
+                if old.id >= entry.id {
                     return false;
                 }
-                *old = placed;
+                *old = entry;
             }
-            _ => self.placed.insert(place, placed),
+            _ => self.entries.insert(index, entry),
         }
-        self.unsettled = true;
+        self.dirty = true;
         true
     }
 
     /// Drops the oldest layouts beyond `MAX_LAYOUTS`, except the read layout.
-    fn curb(&mut self) {
-        while self.placed.len() > MAX_LAYOUTS {
-            let reading = self.reading;
-            let oldest = self.placed.iter().position(|old| old.stamp.0 != reading);
-            self.placed.remove(oldest.unwrap_or(0));
+    fn enforce_limit(&mut self) {
+        while self.entries.len() > MAX_LAYOUTS {
+            let read_version = self.read_version;
+            let oldest = self.entries.iter().position(|old| old.id.0 != read_version);
+            self.entries.remove(oldest.unwrap_or(0));
         }
     }
 }
 
 impl Membership {
     /// Returns the layout that reads use, or `None` until this node is in a cluster.
-    pub fn reading(&self) -> Option<&Layout> {
-        let reading = self.history.at(self.history.reading);
+    pub fn read_layout(&self) -> Option<&Layout> {
+        let current = self.history.get(self.history.read_version);
         // Until a read layout is chosen, the oldest layout is the safest.
-        let placed = reading.or_else(|| self.history.placed.first());
-        placed.map(|placed| &placed.layout)
+        let entry = current.or_else(|| self.history.entries.first());
+        entry.map(|entry| &entry.layout)
     }
 
     /// Returns the layouts that a write must reach: all retained layouts, newest first.
-    pub fn writing(&self) -> impl Iterator<Item = &Layout> {
-        self.history.all().rev().map(|placed| &placed.layout)
+    pub fn write_layouts(&self) -> impl Iterator<Item = &Layout> {
+        self.history.iter().rev().map(|entry| &entry.layout)
     }
 
     /// Returns whether this node holds all data that the read layout assigns to it. A wiped or
     /// restored node does not, and must not serve reads, because it would report missing items as
     /// absent.
-    pub fn is_filled(&self) -> bool {
-        self.me().layout_synced >= self.history.reading
+    pub fn is_synced_for_reads(&self) -> bool {
+        self.me().layout_synced >= self.history.read_version
     }
 
     /// Returns the newest layout version if this node should sync it now, which requires that every
     /// live required member has seen it. A transfer started then fetches all data that the layouts
     /// in [`Membership::write_layouts`] assign to this node. Call `on_synced` when it completes.
-    pub fn sync_wanted(&self) -> Option<u64> {
+    pub fn version_to_sync(&self) -> Option<u64> {
         let newest = self.history.newest()?;
         let me = self.me();
-        if me.has_synced(newest.stamp)
-            || me.status == Status::Removed
-            || self.fatal.is_some()
-            || !self.birth.is_durable()
+        if me.has_synced(newest.id)
+            || me.status == MemberStatus::Removed
+            || self.fatal_fault.is_some()
+            || !self.bootstrap.is_durable()
         {
             return None;
         }
-        let version = newest.stamp.0;
-        let waits_for = |member: &Member| {
-            self.counts(member) && self.is_up(member.node) && member.layout_seen < version
+        let version = newest.id.0;
+        let has_not_seen = |member: &Member| {
+            self.is_required_member(member)
+                && self.is_up(member.node)
+                && member.layout_seen < version
         };
-        (!self.members.values().any(waits_for)).then_some(version)
+        (!self.members.values().any(has_not_seen)).then_some(version)
     }
 
     /// Records that this node holds all data assigned to it by the given layout and the older
     /// retained ones. Ignored if the layout has since lost to another proposal of the same version.
-    pub fn on_synced(&mut self, version: u64, digest: u128) -> Vec<Gossip> {
-        let named = match self.history.at(version) {
-            Some(placed) if placed.stamp == (version, digest) => {
-                let nodes = placed.layout.nodes();
+    pub fn on_synced(&mut self, version: u64, digest: u128) -> Vec<MembershipEffect> {
+        let is_in_layout = match self.history.get(version) {
+            Some(entry) if entry.id == (version, digest) => {
+                let nodes = entry.layout.nodes();
                 nodes.binary_search(&self.identity.node).is_ok()
             }
-            _ => return self.take(),
+            _ => return self.take_effects(),
         };
         let me = self.me_mut();
-        let known = me.layout_synced > version || me.has_synced((version, digest));
-        if known || me.status == Status::Removed {
-            return self.take();
+        let already_synced = me.layout_synced > version || me.has_synced((version, digest));
+        if already_synced || me.status == MemberStatus::Removed {
+            return self.take_effects();
         }
         me.layout_synced = version;
-        me.synced_tag = tag_of(digest);
+        me.synced_fingerprint = layout_fingerprint(digest);
         me.heartbeat += 1;
-        if named && me.status == Status::Joining {
-            me.status = Status::Up;
+        if is_in_layout && me.status == MemberStatus::Joining {
+            me.status = MemberStatus::Up;
             self.members_changed();
         }
-        self.standing_changed();
-        self.settle_layouts();
-        self.take()
+        self.on_layout_progress();
+        self.advance_layouts();
+        self.take_effects()
     }
 
     /// Adds a layout that was received from a peer or proposed by this node.
-    pub(super) fn take_layout(&mut self, layout: Layout) {
-        let placed = Placed::new(layout);
-        let version = placed.stamp.0;
-        let over = self.history.at(self.history.reading).is_some()
-            && version < self.history.placed[0].stamp.0;
-        if over || !self.history.insert(placed) {
+    pub(super) fn add_layout(&mut self, layout: Layout) {
+        let entry = LayoutEntry::new(layout);
+        let version = entry.id.0;
+        let is_obsolete = self.history.get(self.history.read_version).is_some()
+            && version < self.history.entries[0].id.0;
+        if is_obsolete || !self.history.insert(entry) {
             // The layout is already known, or is older than all retained ones and so no longer
             // read.
             return;
         }
-        self.history.curb();
-        let newest = self.history.newest().map_or(0, |placed| placed.stamp.0);
-        let (reading, me) = (self.history.reading, self.me());
+        self.history.enforce_limit();
+        let newest = self.history.newest().map_or(0, |entry| entry.id.0);
+        let (read_version, me) = (self.history.read_version, self.me());
         // If the new layout replaces a same-version layout that this node had synced, retract that
         // claim.
-        let synced = self.history.at(me.layout_synced);
-        let retracts = me.layout_synced == version
-            && synced.is_some_and(|placed| !me.has_synced(placed.stamp));
-        let fallback = self.history.at(reading).filter(|_| reading < version);
-        let (synced, tag) = match (retracts, fallback) {
-            (false, _) => (me.layout_synced, me.synced_tag),
-            (true, Some(placed)) => (placed.stamp.0, tag_of(placed.stamp.1)),
+        let synced = self.history.get(me.layout_synced);
+        let must_retract =
+            me.layout_synced == version && synced.is_some_and(|entry| !me.has_synced(entry.id));
+        let fallback = self.history.get(read_version).filter(|_| read_version < version);
+        let (synced, fingerprint) = match (must_retract, fallback) {
+            (false, _) => (me.layout_synced, me.synced_fingerprint),
+            (true, Some(entry)) => (entry.id.0, layout_fingerprint(entry.id.1)),
             (true, None) => (0, 0),
         };
         let me = self.me_mut();
         me.layout_seen = newest;
         me.layout_synced = synced;
-        me.synced_tag = tag;
+        me.synced_fingerprint = fingerprint;
         me.heartbeat += 1;
-        self.out.push(Gossip::LayoutChanged);
-        self.standing_changed();
+        self.effects.push(MembershipEffect::LayoutChanged);
+        self.on_layout_progress();
     }
 
     /// Marks the newest layout as synced without a transfer: it assigns this node no data, or this
     /// node just bootstrapped the cluster.
-    pub(super) fn take_as_synced(&mut self) {
+    pub(super) fn mark_newest_synced(&mut self) {
         let newest = self.history.newest();
-        let stamp = newest.map_or((0, 0), |placed| placed.stamp);
+        let id = newest.map_or((0, 0), |entry| entry.id);
         let me = self.me_mut();
-        me.layout_synced = stamp.0;
-        me.synced_tag = tag_of(stamp.1);
-        me.status = Status::Up;
+        me.layout_synced = id.0;
+        me.synced_fingerprint = layout_fingerprint(id.1);
+        me.status = MemberStatus::Up;
         me.heartbeat += 1;
         self.members_changed();
-        self.standing_changed();
+        self.on_layout_progress();
     }
 
     /// Schedules this node's changed layout progress to be persisted and gossiped promptly, since
     /// other members wait for it.
-    fn standing_changed(&mut self) {
-        self.history.unsettle();
+    fn on_layout_progress(&mut self) {
+        self.history.mark_dirty();
         self.revision += 1;
-        self.gossip.hurry();
+        self.gossip.expedite();
     }
 
     /// Returns whether a layout change must wait for `member`.
-    pub(super) fn counts(&self, member: &Member) -> bool {
+    pub(super) fn is_required_member(&self, member: &Member) -> bool {
         match member.status {
-            Status::Up | Status::Leaving => true,
-            Status::Joining => self.history.names(member.node),
-            Status::Removed => false,
+            MemberStatus::Up | MemberStatus::Leaving => true,
+            MemberStatus::Joining => self.history.contains_node(member.node),
+            MemberStatus::Removed => false,
         }
     }
 
     /// Returns whether every node in the retained layouts is in the member list. Missing entries
     /// arrive later by gossip.
-    fn knows_all_named(&self) -> bool {
-        let mut named = self.history.all().flat_map(|placed| placed.layout.nodes());
-        named.all(|node| self.members.contains_key(node))
+    fn knows_all_layout_nodes(&self) -> bool {
+        let mut layout_nodes = self.history.iter().flat_map(|entry| entry.layout.nodes());
+        layout_nodes.all(|node| self.members.contains_key(node))
     }
 
     /// Advances the read layout if that is safe, and drops the layouts that no member reads from
     /// any more.
-    pub(super) fn settle_layouts(&mut self) {
-        if !std::mem::take(&mut self.history.unsettled) {
+    pub(super) fn advance_layouts(&mut self) {
+        if !std::mem::take(&mut self.history.dirty) {
             return;
         }
-        let Some(newest) = self.history.newest().map(|placed| placed.stamp) else {
+        let Some(newest) = self.history.newest().map(|entry| entry.id) else {
             return;
         };
-        let oldest = self.history.placed[0].stamp.0;
-        let counted = || self.members.values().filter(|member| self.counts(member));
-        let all_synced = self.knows_all_named() && counted().all(|m| m.has_synced(newest));
-        let so_far = self.history.at(self.history.reading);
-        let mut reading = so_far.map_or(0, |placed| placed.stamp.0);
+        let oldest = self.history.entries[0].id.0;
+        let required = || self.members.values().filter(|member| self.is_required_member(member));
+        let all_synced =
+            self.knows_all_layout_nodes() && required().all(|member| member.has_synced(newest));
+        let current = self.history.get(self.history.read_version);
+        let mut read_version = current.map_or(0, |entry| entry.id.0);
         if all_synced {
-            reading = reading.max(newest.0);
+            read_version = read_version.max(newest.0);
         }
         // It is safe to follow another member's read layout: every member has synced it, and all
         // writes still reach it.
-        let serves = |member: &&Member| matches!(member.status, Status::Up | Status::Leaving);
-        for member in self.members.values().filter(serves) {
-            if self.history.at(member.layout_read).is_some() {
-                reading = reading.max(member.layout_read);
+        let is_serving =
+            |member: &&Member| matches!(member.status, MemberStatus::Up | MemberStatus::Leaving);
+        for member in self.members.values().filter(is_serving) {
+            if self.history.get(member.layout_read).is_some() {
+                read_version = read_version.max(member.layout_read);
             }
         }
-        if self.history.at(reading).is_none() {
+        if self.history.get(read_version).is_none() {
             // This node is new and has not learned the peers' read layout yet, or its disk was
             // restored from an old copy.
-            reading = oldest;
+            read_version = oldest;
         }
-        let moved = reading != self.history.reading;
-        self.history.reading = reading;
-        let knows_all = self.knows_all_named();
-        let counted = self.members.values().filter(|member| self.counts(member));
-        let read_by_all = counted.map(|member| member.layout_read).min();
-        let keep_from = read_by_all.filter(|_| knows_all).unwrap_or(0).min(reading);
-        let before = self.history.placed.len();
-        self.history.placed.retain(|placed| placed.stamp.0 >= keep_from);
-        if moved || self.history.placed.len() < before {
-            self.out.push(Gossip::LayoutChanged);
-            self.standing_changed();
-            if moved {
-                self.history.announce = Some(self.revision);
+        let read_version_changed = read_version != self.history.read_version;
+        self.history.read_version = read_version;
+        let knows_all = self.knows_all_layout_nodes();
+        let required = self.members.values().filter(|member| self.is_required_member(member));
+        let min_read_version = required.map(|member| member.layout_read).min();
+        let keep_from = min_read_version.filter(|_| knows_all).unwrap_or(0).min(read_version);
+        let previous_len = self.history.entries.len();
+        self.history.entries.retain(|entry| entry.id.0 >= keep_from);
+        if read_version_changed || self.history.entries.len() < previous_len {
+            self.effects.push(MembershipEffect::LayoutChanged);
+            self.on_layout_progress();
+            if read_version_changed {
+                self.history.announce_after_revision = Some(self.revision);
             }
         }
     }
 
     /// Gossips this node's new read version once it is durable.
-    pub(super) fn announce_reading(&mut self, durable: u64) {
-        if self.history.announce.is_some_and(|revision| durable >= revision) {
-            self.history.announce = None;
-            let reading = self.history.reading;
+    pub(super) fn announce_read_layout(&mut self, durable_revision: u64) {
+        if self.history.announce_after_revision.is_some_and(|revision| durable_revision >= revision)
+        {
+            self.history.announce_after_revision = None;
+            let read_version = self.history.read_version;
             let me = self.me_mut();
-            me.layout_read = reading;
+            me.layout_read = read_version;
             me.heartbeat += 1;
-            self.history.unsettle();
-            self.gossip.hurry();
+            self.history.mark_dirty();
+            self.gossip.expedite();
         }
     }
 }

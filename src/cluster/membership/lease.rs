@@ -13,18 +13,18 @@ use serde::{Deserialize, Serialize};
 pub const LEASE_RECORD: &str = "lease";
 /// Minimum number of heartbeats per lease: four seconds at the default interval. A longer lease
 /// would need fewer writes, but would miss more recent copies.
-const AHEAD: u64 = 4;
+const MIN_LEASE_HEARTBEATS: u64 = 4;
 /// Minimum duration of a lease with short gossip intervals. A slow disk has half of it to write the
 /// next lease. If a layout change exhausts the lease just before a crash, the only cost is one
 /// unnecessary resync.
-const AHEAD_MS: u64 = 2_000;
+const MIN_LEASE_DURATION_MS: u64 = 2_000;
 /// Number of heartbeats in the lease written at shutdown: more than a shutdown can use. Later
 /// copies are detected by the next incarnation instead.
-const LAST_AHEAD: u64 = 10_000;
+const SHUTDOWN_LEASE_HEARTBEATS: u64 = 10_000;
 
 /// A persisted upper bound on the heartbeats that a node may announce.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Lease {
+pub struct HeartbeatLease {
     /// The incarnation that the lease applies to.
     pub incarnation: u64,
     /// The highest heartbeat that the node may announce.
@@ -33,24 +33,29 @@ pub struct Lease {
     pub alive_us: u64,
 }
 
-impl Lease {
+impl HeartbeatLease {
     /// Returns a new lease for a node at the heartbeat in `current`, or `None` if at least half of
     /// `last` remains. `last` is the latest lease submitted to the store.
-    pub fn next(last: Option<Lease>, interval_ms: u64, now: Lease) -> Option<Lease> {
-        let ahead = AHEAD.max(AHEAD_MS / interval_ms.max(1));
-        let suffices = |last: Lease| {
-            last.incarnation == now.incarnation && last.heartbeat >= now.heartbeat + ahead / 2
+    pub fn renew_if_due(
+        last: Option<HeartbeatLease>,
+        interval_ms: u64,
+        current: HeartbeatLease,
+    ) -> Option<HeartbeatLease> {
+        let heartbeats_ahead = MIN_LEASE_HEARTBEATS.max(MIN_LEASE_DURATION_MS / interval_ms.max(1));
+        let is_sufficient = |last: HeartbeatLease| {
+            last.incarnation == current.incarnation
+                && last.heartbeat >= current.heartbeat + heartbeats_ahead / 2
         };
-        (!last.is_some_and(suffices)).then_some(now.reaching(ahead))
+        (!last.is_some_and(is_sufficient)).then_some(current.extended_by(heartbeats_ahead))
     }
 
     /// Returns the final lease to write at a clean shutdown.
-    pub fn last(now: Lease) -> Lease {
-        now.reaching(LAST_AHEAD)
+    pub fn for_shutdown(current: HeartbeatLease) -> HeartbeatLease {
+        current.extended_by(SHUTDOWN_LEASE_HEARTBEATS)
     }
 
-    fn reaching(self, ahead: u64) -> Lease {
-        Lease { heartbeat: self.heartbeat + ahead, ..self }
+    fn extended_by(self, heartbeats_ahead: u64) -> HeartbeatLease {
+        HeartbeatLease { heartbeat: self.heartbeat + heartbeats_ahead, ..self }
     }
 
     /// Encodes the lease as JSON, so that later releases can add fields.
@@ -60,7 +65,7 @@ impl Lease {
 
     /// Decodes the output of [`HeartbeatLease::to_bytes`]. Returns `None` if it is malformed, which
     /// is treated as having no lease.
-    pub fn from_bytes(bytes: &[u8]) -> Option<Lease> {
+    pub fn from_bytes(bytes: &[u8]) -> Option<HeartbeatLease> {
         serde_json::from_slice(bytes).ok()
     }
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::Address;
-use crate::access::Posture;
+use crate::access::SecurityStatus;
 use crate::format;
 use crate::id::NodeId;
 
@@ -19,7 +19,7 @@ use crate::id::NodeId;
 pub const MAX_MEMBERS: usize = 1024;
 /// A member's lifecycle state. Within an incarnation, later variants supersede earlier ones.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
-pub enum Status {
+pub enum MemberStatus {
     /// The member is waiting to be included in a layout, and then for its data. It accepts writes
     /// as soon as it is included.
     Joining,
@@ -32,14 +32,14 @@ pub enum Status {
     Removed,
 }
 
-impl Status {
+impl MemberStatus {
     /// Returns the status name used in the HTTP API.
     pub fn as_str(self) -> &'static str {
         match self {
-            Status::Joining => "joining",
-            Status::Up => "up",
-            Status::Leaving => "leaving",
-            Status::Removed => "removed",
+            MemberStatus::Joining => "joining",
+            MemberStatus::Up => "up",
+            MemberStatus::Leaving => "leaving",
+            MemberStatus::Removed => "removed",
         }
     }
 }
@@ -52,11 +52,11 @@ pub struct Member {
     pub name: Arc<str>,
     /// The incarnation at which the node joined with an empty data directory. Constant for the
     /// lifetime of that directory.
-    pub born: u64,
+    pub join_incarnation: u64,
     /// Incremented at each start of the node. Name, address, weight, zone and wire version are
     /// constant within an incarnation.
     pub incarnation: u64,
-    pub status: Status,
+    pub status: MemberStatus,
     pub address: Address,
     pub weight_milli: u32,
     pub zone: Arc<str>,
@@ -69,7 +69,7 @@ pub struct Member {
     pub layout_synced: u64,
     /// Identifies the synced layout among concurrent proposals of the same version; see
     /// [`layout_fingerprint`].
-    pub synced_tag: u32,
+    pub synced_fingerprint: u32,
     /// The version of the layout that the member reads from.
     pub layout_read: u64,
     /// The member's authentication mode and cluster secret fingerprints.
@@ -77,127 +77,134 @@ pub struct Member {
         skip_serializing_if = "format::before::<4, _>",
         deserialize_with = "format::since::<4, _, _>"
     )]
-    pub posture: Posture,
+    pub security_status: SecurityStatus,
 }
 
 /// The sort key for merging two entries of a member: (join incarnation, removed, incarnation,
 /// status, heartbeat).
-pub(super) type Rank = (u64, bool, u64, Status, u64);
+pub(super) type EntryPrecedence = (u64, bool, u64, MemberStatus, u64);
 
 /// Truncates a layout digest to 32 bits. That is enough to distinguish concurrent proposals of one
 /// version, and small enough to gossip for every member.
-pub fn tag_of(digest: u128) -> u32 {
+pub fn layout_fingerprint(digest: u128) -> u32 {
     (digest >> 96) as u32
 }
 
 impl Member {
     /// Creates the entry of a starting node from its `previous` persisted entry and the newest
     /// persisted layout version.
-    pub(super) fn starting(
-        identity: &Identity,
+    pub(super) fn at_startup(
+        identity: &NodeIdentity,
         incarnation: u64,
         layout_seen: u64,
-        before: Option<&Member>,
+        previous: Option<&Member>,
     ) -> Self {
         Member {
             node: identity.node,
             name: identity.name.clone(),
-            born: before.map_or(1, |entry| entry.born),
+            join_incarnation: previous.map_or(1, |entry| entry.join_incarnation),
             incarnation,
-            status: before.map_or(Status::Joining, |entry| entry.status),
+            status: previous.map_or(MemberStatus::Joining, |entry| entry.status),
             address: identity.address.clone(),
             weight_milli: identity.weight_milli,
             zone: identity.zone.clone(),
             wire_version: identity.wire_version,
             heartbeat: 0,
             layout_seen,
-            layout_synced: before.map_or(0, |entry| entry.layout_synced),
-            synced_tag: before.map_or(0, |entry| entry.synced_tag),
-            layout_read: before.map_or(0, |entry| entry.layout_read),
-            posture: Posture::default(),
+            layout_synced: previous.map_or(0, |entry| entry.layout_synced),
+            synced_fingerprint: previous.map_or(0, |entry| entry.synced_fingerprint),
+            layout_read: previous.map_or(0, |entry| entry.layout_read),
+            security_status: SecurityStatus::default(),
         }
     }
 
     /// Returns the sort key that decides which of two entries for a member is newer.
-    pub(super) fn rank(&self) -> Rank {
-        self.pulse().rank()
+    pub(super) fn precedence(&self) -> EntryPrecedence {
+        self.heartbeat_state().precedence()
     }
 
     /// Returns whether the member reports having synced the layout with this version and digest.
-    pub(super) fn has_synced(&self, stamp: (u64, u128)) -> bool {
-        self.layout_synced == stamp.0 && self.synced_tag == tag_of(stamp.1)
+    pub(super) fn has_synced(&self, layout_id: (u64, u128)) -> bool {
+        self.layout_synced == layout_id.0
+            && self.synced_fingerprint == layout_fingerprint(layout_id.1)
     }
 
     /// Returns the fields that affect the progress of a layout change.
-    pub(super) fn standing(&self) -> (u64, u64, Status, [u64; 3], u32) {
+    pub(super) fn layout_progress(&self) -> (u64, u64, MemberStatus, [u64; 3], u32) {
         let layouts = [self.layout_seen, self.layout_synced, self.layout_read];
         let status = self.status;
-        (self.born, self.incarnation, status, layouts, self.synced_tag)
+        (self.join_incarnation, self.incarnation, status, layouts, self.synced_fingerprint)
     }
 
-    pub(super) fn pulse(&self) -> Pulse {
-        Pulse {
+    pub(super) fn heartbeat_state(&self) -> HeartbeatState {
+        HeartbeatState {
             node: self.node,
-            born: self.born,
+            join_incarnation: self.join_incarnation,
             incarnation: self.incarnation,
             status: self.status,
             heartbeat: self.heartbeat,
             layout_seen: self.layout_seen,
             layout_synced: self.layout_synced,
-            synced_tag: self.synced_tag,
+            synced_fingerprint: self.synced_fingerprint,
             layout_read: self.layout_read,
-            posture: self.posture,
+            security_status: self.security_status,
         }
     }
 
     /// Applies a newer heartbeat state from the same incarnation.
-    pub(super) fn follow(&mut self, pulse: &Pulse) {
-        self.status = pulse.status;
-        self.heartbeat = pulse.heartbeat;
-        self.layout_seen = pulse.layout_seen;
-        self.layout_synced = pulse.layout_synced;
-        self.synced_tag = pulse.synced_tag;
-        self.layout_read = pulse.layout_read;
-        self.posture = pulse.posture;
+    pub(super) fn apply_heartbeat(&mut self, state: &HeartbeatState) {
+        self.status = state.status;
+        self.heartbeat = state.heartbeat;
+        self.layout_seen = state.layout_seen;
+        self.layout_synced = state.layout_synced;
+        self.synced_fingerprint = state.synced_fingerprint;
+        self.layout_read = state.layout_read;
+        self.security_status = state.security_status;
     }
 }
 
 /// The fields of a member entry that change within an incarnation. They are enough to update a
 /// known entry, so a heartbeat costs a few bytes and no extra round trip.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Pulse {
+pub struct HeartbeatState {
     pub node: NodeId,
-    pub born: u64,
+    pub join_incarnation: u64,
     pub incarnation: u64,
-    pub status: Status,
+    pub status: MemberStatus,
     pub heartbeat: u64,
     pub layout_seen: u64,
     pub layout_synced: u64,
-    pub synced_tag: u32,
+    pub synced_fingerprint: u32,
     pub layout_read: u64,
     /// The member's authentication mode and cluster secret fingerprints.
     #[serde(
         skip_serializing_if = "format::before::<4, _>",
         deserialize_with = "format::since::<4, _, _>"
     )]
-    pub posture: Posture,
+    pub security_status: SecurityStatus,
 }
 
-impl Pulse {
-    pub(super) fn rank(&self) -> Rank {
-        (self.born, self.status == Status::Removed, self.incarnation, self.status, self.heartbeat)
+impl HeartbeatState {
+    pub(super) fn precedence(&self) -> EntryPrecedence {
+        (
+            self.join_incarnation,
+            self.status == MemberStatus::Removed,
+            self.incarnation,
+            self.status,
+            self.heartbeat,
+        )
     }
 
     /// Returns (join incarnation, incarnation). Entries with the same pair differ only in their
     /// heartbeat state.
-    pub(super) fn life(&self) -> (u64, u64) {
-        (self.born, self.incarnation)
+    pub(super) fn incarnation_id(&self) -> (u64, u64) {
+        (self.join_incarnation, self.incarnation)
     }
 }
 
 /// A node's identity and cluster settings from its configuration.
 #[derive(Clone, Debug)]
-pub struct Identity {
+pub struct NodeIdentity {
     pub name: Arc<str>,
     pub node: NodeId,
     /// The address that the node advertises to its peers.
@@ -217,36 +224,36 @@ pub struct Identity {
 /// Membership intervals and timeouts. All derive from the gossip interval, so that a short interval
 /// speeds up everything in tests and demos.
 #[derive(Clone, Copy, Debug)]
-pub struct Pace {
+pub struct GossipTiming {
     /// Interval between a node's regular gossip rounds.
     pub gossip_interval_ms: u64,
     /// Interval between polls of the seeds during discovery. At most 500 ms.
-    pub seek_interval_ms: u64,
+    pub seed_poll_interval_ms: u64,
     /// How long the first seed waits for unreachable seeds before it bootstraps a cluster: at most
     /// 1 s, doubled for seeds that time out instead of refusing the connection. Nodes started
     /// together do not begin listening simultaneously, and a wiped seed must find the existing
     /// cluster.
-    pub patience_ms: u64,
+    pub seed_timeout_ms: u64,
     /// Minimum interval between the extra gossip rounds that spread a change.
     pub urgent_interval_ms: u64,
 }
 
-impl Pace {
+impl GossipTiming {
     /// Derives all timings from the gossip interval.
     pub fn new(gossip_interval_ms: u64) -> Self {
         let gossip_interval_ms = gossip_interval_ms.max(1);
-        Pace {
+        GossipTiming {
             gossip_interval_ms,
-            seek_interval_ms: (gossip_interval_ms / 2).clamp(20, 500),
-            patience_ms: gossip_interval_ms.clamp(100, 1_000),
+            seed_poll_interval_ms: (gossip_interval_ms / 2).clamp(20, 500),
+            seed_timeout_ms: gossip_interval_ms.clamp(100, 1_000),
             urgent_interval_ms: (gossip_interval_ms / 20).clamp(5, 50),
         }
     }
 }
 
-impl Default for Pace {
+impl Default for GossipTiming {
     /// Returns the timings for one gossip round per second.
     fn default() -> Self {
-        Pace::new(1_000)
+        GossipTiming::new(1_000)
     }
 }

@@ -8,105 +8,107 @@
 //! Concurrent proposals are harmless. The greater (version, digest) wins, and the next version
 //! includes the loser's changes, because they are still in the member list.
 
-use super::{Member, Membership, Status};
-use crate::layout::Candidate;
+use super::{Member, MemberStatus, Membership};
+use crate::layout::PlacementCandidate;
 
 /// Number of gossip rounds for which the member list must be stable before a layout is proposed.
-const QUIET_ROUNDS: u64 = 2;
+const DEBOUNCE_ROUNDS: u64 = 2;
 /// Divides the proposal delay while the layout has fewer nodes than replicas.
-const FORMING_HURRY: u64 = 8;
+const INITIAL_DEBOUNCE_DIVISOR: u64 = 8;
 
 /// Tracks how long the member list has been stable, to debounce layout proposals.
 #[derive(Debug, Default)]
-pub(super) struct Quiet {
-    disturbed: bool,
-    since_ms: Option<u64>,
+pub(super) struct ProposalDebouncer {
+    members_changed: bool,
+    stable_since_ms: Option<u64>,
     /// The candidates, layout id and proposer flag that were last evaluated. Avoids recomputing a
     /// layout, which is expensive, on ticks where nothing changed.
-    checked: Option<(Vec<Candidate>, (u64, u128), bool)>,
+    last_inputs: Option<(Vec<PlacementCandidate>, (u64, u128), bool)>,
 }
 
-impl Quiet {
+impl ProposalDebouncer {
     /// Restarts the debounce timer on the next tick.
-    pub(super) fn disturb(&mut self) {
-        self.disturbed = true;
+    pub(super) fn on_members_changed(&mut self) {
+        self.members_changed = true;
     }
 }
 
 impl Membership {
     /// Proposes a new layout if the member list is stable, the assignment would change and this
     /// node is the proposer.
-    pub(super) fn propose(&mut self, now_ms: u64) {
-        if std::mem::take(&mut self.placement.disturbed) {
-            self.placement.since_ms = Some(now_ms);
+    pub(super) fn propose_layout_if_due(&mut self, now_ms: u64) {
+        if std::mem::take(&mut self.placement.members_changed) {
+            self.placement.stable_since_ms = Some(now_ms);
         }
-        let since_ms = *self.placement.since_ms.get_or_insert(now_ms);
-        let Some(placed) = self.history.newest() else {
+        let stable_since_ms = *self.placement.stable_since_ms.get_or_insert(now_ms);
+        let Some(newest) = self.history.newest() else {
             return;
         };
-        let forming = placed.layout.nodes().len() < placed.layout.replicas() as usize;
-        let hurry = if forming { FORMING_HURRY } else { 1 };
-        let quiet_ms = QUIET_ROUNDS * self.pace.gossip_interval_ms / hurry;
+        let is_forming = newest.layout.nodes().len() < newest.layout.replicas() as usize;
+        let divisor = if is_forming { INITIAL_DEBOUNCE_DIVISOR } else { 1 };
+        let debounce_ms = DEBOUNCE_ROUNDS * self.timing.gossip_interval_ms / divisor;
         // A node that has not caught up through gossip would propose from stale state.
-        if now_ms < since_ms + quiet_ms || !self.gossip.is_caught_up() {
+        if now_ms < stable_since_ms + debounce_ms || !self.gossip.is_caught_up() {
             return;
         }
-        let is_mine = self.is_my_turn() && !self.history.is_full();
-        let is_joining = self.me().status == Status::Joining;
-        if !is_mine && !is_joining {
+        let may_propose = self.is_proposer() && !self.history.is_full();
+        let is_joining = self.me().status == MemberStatus::Joining;
+        if !may_propose && !is_joining {
             return;
         }
         let candidates = self.candidates();
-        let situation = (candidates, placed.stamp, is_mine);
-        if self.placement.checked.as_ref() == Some(&situation) {
+        let inputs = (candidates, newest.id, may_propose);
+        if self.placement.last_inputs.as_ref() == Some(&inputs) {
             return;
         }
-        let next = placed.layout.next(&situation.0);
-        let suits = next.same_places(&placed.layout);
-        let named = placed.layout.nodes().contains(&self.identity.node);
-        self.placement.checked = Some(situation);
-        if suits {
+        let next = newest.layout.next(&inputs.0);
+        let is_unchanged = next.has_same_assignment(&newest.layout);
+        let is_in_layout = newest.layout.nodes().contains(&self.identity.node);
+        self.placement.last_inputs = Some(inputs);
+        if is_unchanged {
             // A joining node with weight 0, or a share below one partition, will get no data, so it
             // is already synced.
-            if is_joining && !named {
-                self.take_as_synced();
+            if is_joining && !is_in_layout {
+                self.mark_newest_synced();
             }
-        } else if is_mine {
-            self.take_layout(next);
+        } else if may_propose {
+            self.add_layout(next);
         }
     }
 
     /// Returns whether this node is the layout proposer: the first live member by status and id.
     /// Nodes in the layout rank first, so that proposals rarely come from a node that its peers do
     /// not count yet.
-    fn is_my_turn(&self) -> bool {
-        let placed = self.layout().map_or(&[][..], |layout| layout.nodes());
-        let order = |member: &Member| {
-            let named = placed.binary_search(&member.node).is_ok();
-            (!named, member.status != Status::Up, member.node)
+    fn is_proposer(&self) -> bool {
+        let layout_nodes = self.layout().map_or(&[][..], |layout| layout.nodes());
+        let priority = |member: &Member| {
+            let is_in_layout = layout_nodes.binary_search(&member.node).is_ok();
+            (!is_in_layout, member.status != MemberStatus::Up, member.node)
         };
-        let mine = order(self.me());
-        self.me().status != Status::Removed
-            && !self.others().any(|member| order(member) < mine && self.is_up(member.node))
+        let own_priority = priority(self.me());
+        self.me().status != MemberStatus::Removed
+            && !self
+                .peers()
+                .any(|member| priority(member) < own_priority && self.is_up(member.node))
     }
 
     /// Returns the members eligible to hold data. A member that has joined stays eligible while it
     /// is down, because a crash is not a departure. A joining member must be up or already in the
     /// layout.
-    fn candidates(&self) -> Vec<Candidate> {
-        let placed = self.layout().map_or(&[][..], |layout| layout.nodes());
-        let counts = |member: &&Member| match member.status {
-            Status::Up => true,
-            Status::Joining => {
-                self.is_up(member.node) || placed.binary_search(&member.node).is_ok()
+    fn candidates(&self) -> Vec<PlacementCandidate> {
+        let layout_nodes = self.layout().map_or(&[][..], |layout| layout.nodes());
+        let is_eligible = |member: &&Member| match member.status {
+            MemberStatus::Up => true,
+            MemberStatus::Joining => {
+                self.is_up(member.node) || layout_nodes.binary_search(&member.node).is_ok()
             }
-            Status::Leaving | Status::Removed => false,
+            MemberStatus::Leaving | MemberStatus::Removed => false,
         };
-        self.members.values().filter(counts).map(|member| self.candidate_of(member)).collect()
+        self.members.values().filter(is_eligible).map(|member| self.candidate_of(member)).collect()
     }
 
-    pub(super) fn candidate_of(&self, member: &Member) -> Candidate {
-        Candidate {
+    pub(super) fn candidate_of(&self, member: &Member) -> PlacementCandidate {
+        PlacementCandidate {
             node: member.node,
             weight_milli: member.weight_milli,
             zone: member.zone.clone(),

@@ -1,39 +1,41 @@
 //! Readiness checks based on cluster membership.
 
-use super::{Membership, NotReady, Status};
+use super::{MemberStatus, Membership, NotReadyReason};
 
 impl Membership {
     /// Returns whether the node was restarted or paused and only needs a gossip response to become
     /// ready, which usually takes milliseconds.
     pub fn is_catching_up(&self, now_ms: u64) -> bool {
-        !self.gossip.is_caught_up() && self.is_ready(now_ms) == Err(NotReady::CatchingUp)
+        !self.gossip.is_caught_up() && self.is_ready(now_ms) == Err(NotReadyReason::CatchingUp)
     }
 
     /// Checks whether the node can serve clients, and returns the reason if not.
-    pub fn is_ready(&self, now_ms: u64) -> Result<(), NotReady> {
-        if let Some(fault) = &self.fatal {
-            return Err(NotReady::Fault(fault.clone()));
+    pub fn is_ready(&self, now_ms: u64) -> Result<(), NotReadyReason> {
+        if let Some(fault) = &self.fatal_fault {
+            return Err(NotReadyReason::Fault(fault.clone()));
         }
         if self.cluster.is_none() {
-            return Err(self.birth.not_ready());
+            return Err(self.bootstrap.not_ready_reason());
         }
-        if !self.birth.is_durable() {
-            return Err(NotReady::Founding);
+        if !self.bootstrap.is_durable() {
+            return Err(NotReadyReason::Bootstrapping);
         }
         match self.me().status {
-            Status::Removed if self.farewell.is_some() => return Err(NotReady::TakingLeave),
-            Status::Removed => return Err(NotReady::Left),
-            Status::Joining => return Err(NotReady::Joining),
-            Status::Up | Status::Leaving => {}
+            MemberStatus::Removed if self.leave_announcement_round.is_some() => {
+                return Err(NotReadyReason::AnnouncingDeparture);
+            }
+            MemberStatus::Removed => return Err(NotReadyReason::Left),
+            MemberStatus::Joining => return Err(NotReadyReason::Joining),
+            MemberStatus::Up | MemberStatus::Leaving => {}
         }
         // While the cluster is forming, writes would be stored only on the bootstrap node.
-        let alone = self.layout().is_some_and(|layout| layout.nodes().len() == 1);
-        let others_wait = self.others().any(|member| member.status == Status::Joining);
-        if alone && (others_wait || self.birth.expects_others(now_ms)) {
-            return Err(NotReady::Forming);
+        let is_single_node_layout = self.layout().is_some_and(|layout| layout.nodes().len() == 1);
+        let has_joining_peers = self.peers().any(|member| member.status == MemberStatus::Joining);
+        if is_single_node_layout && (has_joining_peers || self.bootstrap.expects_joins(now_ms)) {
+            return Err(NotReadyReason::AwaitingLayout);
         }
-        if !self.gossip.is_caught_up() && self.others().next().is_some() {
-            return Err(NotReady::CatchingUp);
+        if !self.gossip.is_caught_up() && self.peers().next().is_some() {
+            return Err(NotReadyReason::CatchingUp);
         }
         Ok(())
     }
@@ -41,46 +43,46 @@ impl Membership {
     /// Checks whether clients should be routed to this node: requests with default settings succeed
     /// here, and a rolling restart can stop the next node without failing reads. A node that fails
     /// this check still serves the requests that it receives.
-    pub fn invites(&self, now_ms: u64) -> Result<(), NotReady> {
+    pub fn check_traffic_readiness(&self, now_ms: u64) -> Result<(), NotReadyReason> {
         self.is_ready(now_ms)?;
         // A node with no peer contact may be the first to start after a full shutdown. Report
         // ready, because some orchestrators start the next node only then.
-        if !self.detector.has_heard() {
+        if !self.detector.has_any_contact() {
             return Ok(());
         }
-        if !self.others().any(|other| self.is_up(other.node)) {
-            return Err(NotReady::Alone);
+        if !self.peers().any(|peer| self.is_up(peer.node)) {
+            return Err(NotReadyReason::Isolated);
         }
         // To avoid blocking sequential starts, do not wait for a rebuild while a peer is down,
         // unless this node started empty.
-        let all_run = self.others().all(|other| self.is_up(other.node));
-        if !self.is_filled() && (self.came_empty || all_run) {
-            return Err(NotReady::Filling);
+        let all_peers_up = self.peers().all(|peer| self.is_up(peer.node));
+        if !self.is_synced_for_reads() && (self.started_empty || all_peers_up) {
+            return Err(NotReadyReason::Rebuilding);
         }
         // In a newly bootstrapped cluster, all reads, including those of table metadata, go to one
         // node until every node uses the next layout. Wait for that only if this node has never
         // been ready.
-        let is_new = self.came_empty && !self.has_invited;
-        match is_new && !self.is_read_together() {
-            true => Err(NotReady::Forming),
+        let is_new = self.started_empty && !self.has_been_ready;
+        match is_new && !self.peers_share_read_layout() {
+            true => Err(NotReadyReason::AwaitingLayout),
             false => Ok(()),
         }
     }
 
     /// Returns whether the read layout has several nodes, and every live serving peer reads from it
     /// or from a newer one.
-    fn is_read_together(&self) -> bool {
-        let read = self.history.read();
-        let mut serving = self.others().filter(|other| {
-            let serves = matches!(other.status, Status::Up | Status::Leaving);
-            serves && self.is_up(other.node)
+    fn peers_share_read_layout(&self) -> bool {
+        let read_version = self.history.read_version();
+        let mut serving = self.peers().filter(|peer| {
+            let is_serving = matches!(peer.status, MemberStatus::Up | MemberStatus::Leaving);
+            is_serving && self.is_up(peer.node)
         });
-        let nodes = self.reading().map_or(0, |layout| layout.nodes().len());
-        nodes > 1 && serving.all(|other| other.layout_read >= read)
+        let node_count = self.read_layout().map_or(0, |layout| layout.nodes().len());
+        node_count > 1 && serving.all(|peer| peer.layout_read >= read_version)
     }
 
     /// Records whether this node has ever been ready for client traffic.
-    pub(super) fn note_invitation(&mut self, now_ms: u64) {
-        self.has_invited = self.has_invited || self.invites(now_ms).is_ok();
+    pub(super) fn record_readiness(&mut self, now_ms: u64) {
+        self.has_been_ready = self.has_been_ready || self.check_traffic_readiness(now_ms).is_ok();
     }
 }

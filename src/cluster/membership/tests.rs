@@ -3,147 +3,154 @@
 
 use super::*;
 use crate::catalog::TableDefinition;
-use crate::layout::Candidate;
+use crate::layout::PlacementCandidate;
 
-mod birth;
-mod change;
-mod life;
+mod bootstrap;
+mod layout_changes;
 mod network;
 mod random;
-use network::{Faults, Network};
+mod steady_state;
+use network::{NetworkFaults, TestCluster};
 
-const ABC: [&str; 3] = ["a", "b", "c"];
+const THREE_NODES: [&str; 3] = ["a", "b", "c"];
 
 #[test]
-fn twenty_join_at_once_with_few_layouts() {
+fn twenty_concurrent_joins_cause_few_layout_changes() {
     let names: Vec<String> = (0..20).map(|number| format!("node-{number}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
-    let mut network = Network::new(3, Faults::default());
+    let mut network = TestCluster::new(3, NetworkFaults::default());
     network.add_all(&names, &names[..2]);
     names.iter().for_each(|name| network.start(name));
-    let settled_ms = network.settle(&names, 5_000).expect("twenty settle");
-    println!("twenty nodes: {settled_ms} ms");
+    let converged_ms = network.run_until_converged(&names, 5_000).expect("the nodes converge");
+    println!("twenty nodes: {converged_ms} ms");
     let layout = network.node(names[0]).layout().expect("in a cluster");
     assert_eq!(layout.nodes().len(), 20);
     assert!(layout.version() <= 3, "one change, not twenty: {layout:?}");
-    assert!(settled_ms < 700, "those who wait are told at once");
+    assert!(converged_ms < 700, "waiting nodes are notified immediately");
 }
 
 #[test]
-fn ten_that_join_one_after_another_make_one_layout() {
+fn ten_staggered_joins_cause_one_layout_change() {
     let newcomers: Vec<String> = (0..10).map(|number| format!("new-{number}")).collect();
-    let mut network = Network::new(23, Faults::default());
-    network.add_all(&ABC, &ABC);
-    ABC.iter().for_each(|name| network.start(name));
-    network.settle(&ABC, 3_000).expect("three settle");
-    let version = |network: &Network| network.node("a").layout().expect("in a cluster").version();
+    let mut network = TestCluster::new(23, NetworkFaults::default());
+    network.add_all(&THREE_NODES, &THREE_NODES);
+    THREE_NODES.iter().for_each(|name| network.start(name));
+    network.run_until_converged(&THREE_NODES, 3_000).expect("the nodes converge");
+    let version =
+        |network: &TestCluster| network.node("a").layout().expect("in a cluster").version();
     let before = version(&network);
     for name in &newcomers {
-        network.add(name, &ABC);
+        network.add(name, &THREE_NODES);
         network.start(name);
         let now_ms = network.now_ms();
         network.run_until(now_ms + 300);
     }
-    let mut all: Vec<&str> = newcomers.iter().map(String::as_str).collect();
-    all.extend(ABC);
+    let mut all_nodes: Vec<&str> = newcomers.iter().map(String::as_str).collect();
+    all_nodes.extend(THREE_NODES);
     let now_ms = network.now_ms();
-    network.settle(&all, now_ms + 3_000).expect("all settle");
+    network.run_until_converged(&all_nodes, now_ms + 3_000).expect("the nodes converge");
     assert_eq!(version(&network), before + 1);
 }
 
 #[test]
-fn of_two_layouts_of_one_version_everyone_keeps_the_same() {
-    let candidate =
-        |name: &str| Candidate { node: NodeId::of(name), weight_milli: 1_000, zone: "z".into() };
-    let founding = Layout::founding(32, 3, candidate("a"));
-    let rivals = ["b", "c"].map(|name| founding.next(&[candidate("a"), candidate(name)]));
-    let kept = |order: [&Layout; 3]| {
-        let mut membership = network::lone_membership("a");
-        order.into_iter().for_each(|layout| membership.take_layout(layout.clone()));
-        membership.layout().expect("one was taken").digest()
+fn same_version_layouts_resolve_to_greater_digest() {
+    let candidate = |name: &str| PlacementCandidate {
+        node: NodeId::from_name(name),
+        weight_milli: 1_000,
+        zone: "z".into(),
     };
-    let greater = rivals[0].digest().max(rivals[1].digest());
-    assert_eq!(kept([&founding, &rivals[0], &rivals[1]]), greater);
-    assert_eq!(kept([&rivals[1], &rivals[0], &founding]), greater);
+    let initial = Layout::bootstrap(32, 3, candidate("a"));
+    let proposals = ["b", "c"].map(|name| initial.next(&[candidate("a"), candidate(name)]));
+    let winning_digest = |order: [&Layout; 3]| {
+        let mut membership = network::standalone_membership("a");
+        order.into_iter().for_each(|layout| membership.add_layout(layout.clone()));
+        membership.layout().expect("a layout was added").digest()
+    };
+    let greater = proposals[0].digest().max(proposals[1].digest());
+    assert_eq!(winning_digest([&initial, &proposals[0], &proposals[1]]), greater);
+    assert_eq!(winning_digest([&proposals[1], &proposals[0], &initial]), greater);
 }
 
 #[test]
 fn a_restart_needs_no_seed() {
-    let mut network = Network::new(4, Faults::default());
-    network.add_all(&ABC, &ABC);
-    ABC.iter().for_each(|name| network.start(name));
-    network.settle(&ABC, 3_000).expect("three settle");
+    let mut network = TestCluster::new(4, NetworkFaults::default());
+    network.add_all(&THREE_NODES, &THREE_NODES);
+    THREE_NODES.iter().for_each(|name| network.start(name));
+    network.run_until_converged(&THREE_NODES, 3_000).expect("the nodes converge");
     let cluster = network.node("a").cluster();
     let (version, incarnation) = {
         let c = network.node("c");
         (c.layout().expect("in a cluster").version(), c.me().incarnation)
     };
-    ABC.iter().for_each(|name| network.stop(name));
+    THREE_NODES.iter().for_each(|name| network.stop(name));
     // Node c restarts on another port, with a seed list that has only a dead address.
     network.reconfigure("c", "c:2", &["nowhere:1"]);
     network.start("b");
     network.start("c");
-    assert!(matches!(network.node("b").is_ready(network.now_ms()), Err(NotReady::CatchingUp)));
+    assert!(matches!(
+        network.node("b").is_ready(network.now_ms()),
+        Err(NotReadyReason::CatchingUp)
+    ));
     let now_ms = network.now_ms();
-    network.settle(&["b", "c"], now_ms + 3_000).expect("two find one another");
+    network.run_until_converged(&["b", "c"], now_ms + 3_000).expect("two find one another");
     let c = network.node("c");
     assert_eq!(c.cluster(), cluster);
     assert_eq!(c.layout().expect("in a cluster").version(), version, "a crash is not a leave");
     assert_eq!(c.me().incarnation, incarnation + 1);
-    assert_eq!(network.node("b").address(NodeId::of("c")).map(|a| &**a), Some("c:2"));
-    assert_eq!(network.renewals("c"), 0);
+    assert_eq!(network.node("b").address(NodeId::from_name("c")).map(|a| &**a), Some("c:2"));
+    assert_eq!(network.incarnation_renewals("c"), 0);
     assert_eq!(c.is_ready(network.now_ms()), Ok(()));
 }
 
 #[test]
-fn the_last_one_alive_serves() {
-    let mut network = Network::new(5, Faults::default());
-    network.add_all(&ABC, &ABC);
-    ABC.iter().for_each(|name| network.start(name));
-    network.settle(&ABC, 3_000).expect("three settle");
-    ABC.iter().for_each(|name| network.stop(name));
+fn last_surviving_node_becomes_ready() {
+    let mut network = TestCluster::new(5, NetworkFaults::default());
+    network.add_all(&THREE_NODES, &THREE_NODES);
+    THREE_NODES.iter().for_each(|name| network.start(name));
+    network.run_until_converged(&THREE_NODES, 3_000).expect("the nodes converge");
+    THREE_NODES.iter().for_each(|name| network.stop(name));
     network.start("b");
     let now_ms = network.now_ms();
     network.run_until(now_ms + 5_000);
     let b = network.node("b");
     assert_eq!(b.is_ready(network.now_ms()), Ok(()));
-    assert!(!b.is_up(NodeId::of("a")) && !b.is_up(NodeId::of("c")));
+    assert!(!b.is_up(NodeId::from_name("a")) && !b.is_up(NodeId::from_name("c")));
 }
 
 #[test]
 fn two_clusters_never_mix() {
-    let mut network = Network::new(9, Faults::default());
+    let mut network = TestCluster::new(9, NetworkFaults::default());
     network.add_all(&["a", "b"], &["a", "b"]);
     network.add_all(&["x", "y"], &["x", "y"]);
     for name in ["a", "b", "x", "y"] {
         network.start(name);
     }
-    network.settle(&["a", "b"], 3_000).expect("ab settle");
-    network.settle(&["x", "y"], 3_000).expect("xy settle");
+    network.run_until_converged(&["a", "b"], 3_000).expect("the nodes converge");
+    network.run_until_converged(&["x", "y"], 3_000).expect("the nodes converge");
     // The operator of y adds a seed of the other cluster.
     network.stop("y");
     network.reconfigure("y", "y:1", &["a", "x"]);
     network.start("y");
     let now_ms = network.now_ms();
     network.run_until(now_ms + 30_000);
-    assert!(network.is_settled(&["a", "b"]) && network.is_settled(&["x", "y"]));
+    assert!(network.has_converged(&["a", "b"]) && network.has_converged(&["x", "y"]));
     assert_ne!(network.node("a").cluster(), network.node("x").cluster());
     assert_eq!(network.node("a").members().count(), 2);
     assert_eq!(network.node("y").members().count(), 2);
     let faults = network.faults();
-    let other = |name| {
-        let mine = |(node, fault): &&(String, Fault)| {
-            node == name && matches!(fault, Fault::OtherCluster { .. })
+    let mismatch_count = |name| {
+        let is_mismatch = |(node, fault): &&(String, MembershipFault)| {
+            node == name && matches!(fault, MembershipFault::ClusterIdMismatch { .. })
         };
-        faults.iter().filter(mine).count()
+        faults.iter().filter(is_mismatch).count()
     };
-    assert_eq!((other("y"), other("a")), (1, 1), "once each: {faults:?}");
+    assert_eq!((mismatch_count("y"), mismatch_count("a")), (1, 1), "once each: {faults:?}");
 }
 
 #[test]
-fn a_seeking_node_is_not_drawn_into_a_cluster_that_merely_spoke_to_it() {
-    let mut network = Network::new(10, Faults::default());
-    network.add("stranger", &["stranger", "b"]); // a wrong list: b is no friend
+fn unsolicited_gossip_does_not_make_node_join() {
+    let mut network = TestCluster::new(10, NetworkFaults::default());
+    network.add("stranger", &["stranger", "b"]); // misconfigured: b has other seeds
     network.add("b", &["a", "b"]);
     network.start("b");
     network.start("stranger");
@@ -153,166 +160,178 @@ fn a_seeking_node_is_not_drawn_into_a_cluster_that_merely_spoke_to_it() {
 }
 
 #[test]
-fn an_answer_to_someone_else_is_nobodys_invitation() {
-    let founder_out = |summary: Summary| {
-        let mut founder = network::lone_membership("founder");
-        let founding = founder.tick(10, 10, &mut || 7);
-        let Some(Gossip::Persist { revision }) = founding.first() else {
-            panic!("a founder stores its cluster first: {founding:?}");
+fn response_to_previous_process_does_not_trigger_join() {
+    let seed_response = |digest: GossipDigest| {
+        let mut seed = network::standalone_membership("seed");
+        let bootstrap_effects = seed.tick(10, 10, &mut || 7);
+        let Some(MembershipEffect::Persist { revision }) = bootstrap_effects.first() else {
+            panic!("expected a Persist effect first: {bootstrap_effects:?}");
         };
-        founder.on_persisted(*revision, 20);
-        let asked = GossipMessage::Summary(Box::new(summary));
-        let mut out = founder.on_message(NodeId::of("b"), asked, 30, 30);
-        match out.pop() {
-            Some(Gossip::Send { message, .. }) => message,
-            other => panic!("a question is answered: {other:?}"),
+        seed.on_persisted(*revision, 20);
+        let request = GossipMessage::Digest(Box::new(digest));
+        let mut effects = seed.on_message(NodeId::from_name("b"), request, 30, 30);
+        match effects.pop() {
+            Some(MembershipEffect::Send { message, .. }) => message,
+            other => panic!("expected a response: {other:?}"),
         }
     };
-    let question = |membership: &mut Membership| {
-        let out = membership.tick(10, 10, &mut || 7);
-        out.into_iter()
-            .find_map(|gossip| match gossip {
-                Gossip::Contact { message: GossipMessage::Summary(summary), .. } => Some(*summary),
+    let poll_seed = |membership: &mut Membership| {
+        let effects = membership.tick(10, 10, &mut || 7);
+        effects
+            .into_iter()
+            .find_map(|effect| match effect {
+                MembershipEffect::SendToAddress {
+                    message: GossipMessage::Digest(digest), ..
+                } => Some(*digest),
                 _ => None,
             })
-            .expect("a node without a cluster asks")
+            .expect("the node polls its seed")
     };
-    let mut past = network::seeking_membership("b", 1);
-    let mut present = network::seeking_membership("b", 1_000);
-    let answer = founder_out(question(&mut past));
-    question(&mut present);
-    present.on_message(NodeId::of("founder"), answer.clone(), 40, 40);
-    assert_eq!(present.cluster(), None);
-    past.on_message(NodeId::of("founder"), answer, 40, 40);
-    assert_eq!(past.cluster(), Some(ClusterId(7)));
+    let mut old_process = network::joining_membership("b", 1);
+    let mut new_process = network::joining_membership("b", 1_000);
+    let response = seed_response(poll_seed(&mut old_process));
+    poll_seed(&mut new_process);
+    new_process.on_message(NodeId::from_name("seed"), response.clone(), 40, 40);
+    assert_eq!(new_process.cluster(), None);
+    old_process.on_message(NodeId::from_name("seed"), response, 40, 40);
+    assert_eq!(old_process.cluster(), Some(ClusterId(7)));
 }
 
 #[test]
-fn two_names_with_one_id_are_refused() {
-    let mut network = Network::new(11, Faults::default());
+fn node_id_collision_is_rejected() {
+    let mut network = TestCluster::new(11, NetworkFaults::default());
     network.add_all(&["a", "b"], &["a"]);
     network.start("a");
     network.start("b");
-    network.settle(&["a", "b"], 3_000).expect("two settle");
+    network.run_until_converged(&["a", "b"], 3_000).expect("the nodes converge");
     network.add("double", &["a"]);
-    network.impersonate("double", NodeId::of("b"));
+    network.set_node_id("double", NodeId::from_name("b"));
     network.start("double");
     let now_ms = network.now_ms();
     network.run_until(now_ms + 5_000);
     assert_eq!(network.node("double").cluster(), None);
     let not_ready = network.node("double").is_ready(network.now_ms()).unwrap_err();
-    assert!(matches!(not_ready, NotReady::Fault(Fault::NameTaken { .. })), "{not_ready:?}");
-    assert!(network.is_settled(&["a", "b"]));
-    assert_eq!(&*network.node("a").member(NodeId::of("b")).expect("a member").name, "b");
+    assert!(
+        matches!(not_ready, NotReadyReason::Fault(MembershipFault::NodeIdCollision { .. })),
+        "{not_ready:?}"
+    );
+    assert!(network.has_converged(&["a", "b"]));
+    assert_eq!(&*network.node("a").member(NodeId::from_name("b")).expect("a member").name, "b");
 }
 
 #[test]
-fn one_name_used_twice_is_reported() {
-    let mut network = Network::new(12, Faults::default());
+fn duplicate_node_name_is_reported() {
+    let mut network = TestCluster::new(12, NetworkFaults::default());
     network.add_all(&["a", "b"], &["a"]);
     network.start("a");
     network.start("b");
-    network.settle(&["a", "b"], 3_000).expect("two settle");
+    network.run_until_converged(&["a", "b"], 3_000).expect("the nodes converge");
     network.add("b2", &["a"]);
     network.rename("b2", "b");
     network.start("b2");
     let now_ms = network.now_ms();
     network.run_until(now_ms + 20_000);
     let faults = network.faults();
-    assert!(faults.iter().any(|(_, fault)| matches!(fault, Fault::SameName { .. })), "{faults:?}");
+    assert!(
+        faults.iter().any(|(_, fault)| matches!(fault, MembershipFault::DuplicateName { .. })),
+        "{faults:?}"
+    );
 }
 
 #[test]
 fn a_restored_node_takes_a_higher_incarnation() {
-    let mut network = Network::new(13, Faults::default());
-    network.add_all(&ABC, &ABC);
-    ABC.iter().for_each(|name| network.start(name));
-    network.settle(&ABC, 3_000).expect("three settle");
+    let mut network = TestCluster::new(13, NetworkFaults::default());
+    network.add_all(&THREE_NODES, &THREE_NODES);
+    THREE_NODES.iter().for_each(|name| network.start(name));
+    network.run_until_converged(&THREE_NODES, 3_000).expect("the nodes converge");
     let backup = network.disk("b");
     for _ in 0..3 {
         network.stop("b");
         network.start("b");
         let now_ms = network.now_ms();
-        network.settle(&ABC, now_ms + 3_000).expect("three settle");
+        network.run_until_converged(&THREE_NODES, now_ms + 3_000).expect("the nodes converge");
     }
     let before = network.node("b").me().incarnation;
-    assert_eq!(network.renewals("b"), 0);
+    assert_eq!(network.incarnation_renewals("b"), 0);
     network.stop("b");
     network.restore("b", backup);
     network.start("b");
     let now_ms = network.now_ms();
     network.run_until(now_ms + 3_000);
-    assert!(network.is_settled(&ABC));
+    assert!(network.has_converged(&THREE_NODES));
     assert!(network.node("b").me().incarnation > before);
-    assert_eq!(network.renewals("b"), 1);
+    assert_eq!(network.incarnation_renewals("b"), 1);
 }
 
 #[test]
-fn the_catalog_spreads_and_settles() {
-    let mut network = Network::new(14, Faults::default());
-    network.add_all(&ABC, &ABC);
-    ABC.iter().for_each(|name| network.start(name));
+fn catalog_changes_converge_quickly() {
+    let mut network = TestCluster::new(14, NetworkFaults::default());
+    network.add_all(&THREE_NODES, &THREE_NODES);
+    THREE_NODES.iter().for_each(|name| network.start(name));
     // A config file can propose tables before the cluster exists.
-    network.change_catalog("c", |c| c.propose_table("carts", TableDefinition::default()));
-    network.settle(&ABC, 3_000).expect("three settle");
+    network
+        .change_catalog("c", |catalog| catalog.propose_table("carts", TableDefinition::default()));
+    network.run_until_converged(&THREE_NODES, 3_000).expect("the nodes converge");
     assert!(network.node("a").catalog().table("carts").is_some());
     let changed_ms = network.now_ms();
-    network.change_catalog("a", |c| c.set_table("one", TableDefinition::default()));
-    network.change_catalog("b", |c| c.set_table("two", TableDefinition::default()));
-    let settled_ms = network.settle(&ABC, changed_ms + 1_000).expect("at once, not at a round");
-    for name in ABC {
+    network.change_catalog("a", |catalog| catalog.set_table("one", TableDefinition::default()));
+    network.change_catalog("b", |catalog| catalog.set_table("two", TableDefinition::default()));
+    let converged_ms = network
+        .run_until_converged(&THREE_NODES, changed_ms + 1_000)
+        .expect("changes are pushed immediately");
+    for name in THREE_NODES {
         let catalog = network.node(name).catalog();
         assert!(catalog.table("one").is_some() && catalog.table("two").is_some());
     }
-    assert!(settled_ms - changed_ms < 500, "{} ms", settled_ms - changed_ms);
+    assert!(converged_ms - changed_ms < 500, "{} ms", converged_ms - changed_ms);
 }
 
 #[test]
-fn two_proposals_at_once_settle() {
-    let mut network = Network::new(15, Faults::default());
+fn concurrent_layout_proposals_converge() {
+    let mut network = TestCluster::new(15, NetworkFaults::default());
     let names = ["a", "b", "c", "d", "e", "f"];
     network.add_all(&names, &["a", "d"]);
     for name in ["a", "b", "c", "d"] {
         network.start(name);
     }
-    network.settle(&["a", "b", "c", "d"], 4_000).expect("four settle");
+    network.run_until_converged(&["a", "b", "c", "d"], 4_000).expect("the nodes converge");
     let version = network.node("a").layout().expect("in a cluster").version();
     // On each side of the network partition, a new node joins and a layout is proposed.
-    network.split(&["a", "b", "e"]);
+    network.partition_network(&["a", "b", "e"]);
     network.start("e");
     network.start("f");
     let now_ms = network.now_ms();
     network.run_until(now_ms + 20_000);
-    let stamp = |network: &Network, name| {
+    let layout_id = |network: &TestCluster, name| {
         let layout = network.node(name).layout().expect("in a cluster");
         (layout.version(), layout.digest())
     };
-    assert_eq!(stamp(&network, "a").0, version + 1);
-    assert_eq!(stamp(&network, "d").0, version + 1);
-    assert_ne!(stamp(&network, "a"), stamp(&network, "d"));
+    assert_eq!(layout_id(&network, "a").0, version + 1);
+    assert_eq!(layout_id(&network, "d").0, version + 1);
+    assert_ne!(layout_id(&network, "a"), layout_id(&network, "d"));
     network.heal();
     let now_ms = network.now_ms();
     // The winning proposal has only one side's new node; the next version has both.
     network.run_until(now_ms + 10_000);
-    assert!(network.is_settled(&names), "{}", network.describe());
+    assert!(network.has_converged(&names), "{}", network.describe());
     assert_eq!(network.node("a").layout().expect("in a cluster").nodes().len(), 6);
 }
 
 #[test]
-fn a_weightless_node_takes_part_without_data() {
-    let mut network = Network::new(20, Faults::default());
-    network.add_all(&ABC, &ABC);
-    network.weigh("c", 0);
-    ABC.iter().for_each(|name| network.start(name));
-    network.settle(&ABC, 6_000).expect("three settle");
+fn zero_weight_node_joins_without_data() {
+    let mut network = TestCluster::new(20, NetworkFaults::default());
+    network.add_all(&THREE_NODES, &THREE_NODES);
+    network.set_weight("c", 0);
+    THREE_NODES.iter().for_each(|name| network.start(name));
+    network.run_until_converged(&THREE_NODES, 6_000).expect("the nodes converge");
     let c = network.node("c");
-    assert_eq!(c.me().status, Status::Up);
-    assert!(!c.layout().expect("in a cluster").nodes().contains(&NodeId::of("c")));
+    assert_eq!(c.me().status, MemberStatus::Up);
+    assert!(!c.layout().expect("in a cluster").nodes().contains(&NodeId::from_name("c")));
 }
 
 #[test]
-fn memory_of_another_node_is_refused() {
-    let mut network = Network::new(21, Faults::default());
+fn membership_record_of_another_node_is_rejected() {
+    let mut network = TestCluster::new(21, NetworkFaults::default());
     network.add_all(&["a", "b"], &["a"]);
     network.start("a");
     network.run_until(1_000);
@@ -320,5 +339,5 @@ fn memory_of_another_node_is_refused() {
     network.restore("b", disk);
     network.start("b");
     let not_ready = network.node("b").is_ready(1_000);
-    assert_eq!(not_ready, Err(NotReady::Fault(Fault::ForeignMemory)));
+    assert_eq!(not_ready, Err(NotReadyReason::Fault(MembershipFault::ForeignDataDir)));
 }

@@ -5,37 +5,40 @@
 use kinfold_attributes::Value;
 use kinfold_attributes::condition::{Comparison, Condition, Operand};
 
-use super::parser::{Parser, shown};
+use super::parser::{Parser, format_path};
 use crate::error::{self, Result};
 
-const COMPARISONS: [(&str, Comparison); 7] = [
+const COMPARISON_OPERATORS: [(&str, Comparison); 7] = [
     ("=", Comparison::Equal),
-    ("<>", Comparison::Unequal),
-    ("!=", Comparison::Unequal),
+    ("<>", Comparison::NotEqual),
+    ("!=", Comparison::NotEqual),
     ("<", Comparison::Less),
-    ("<=", Comparison::AtMost),
+    ("<=", Comparison::LessOrEqual),
     (">", Comparison::Greater),
-    (">=", Comparison::AtLeast),
+    (">=", Comparison::GreaterOrEqual),
 ];
 /// The expression functions that return a boolean.
-pub(super) const TESTS: [&str; 5] =
+pub(super) const CONDITION_FUNCTIONS: [&str; 5] =
     ["attribute_exists", "attribute_not_exists", "attribute_type", "begins_with", "contains"];
 /// The attribute types that support `<`, `>` and `BETWEEN`.
-pub(super) const ORDERED: [&str; 3] = ["S", "N", "B"];
+pub(super) const ORDERED_TYPES: [&str; 3] = ["S", "N", "B"];
 /// Maximum number of operands in an `IN` list.
-const MAX_CHOICES: usize = 100;
+const MAX_IN_OPERANDS: usize = 100;
 
 /// Combines `conditions` with `join` (AND or OR). A single condition is returned as is.
-pub(super) fn joined(mut all: Vec<Condition>, join: fn(Vec<Condition>) -> Condition) -> Condition {
-    match all.len() {
-        1 => all.remove(0),
-        _ => join(all),
+pub(super) fn join_conditions(
+    mut conditions: Vec<Condition>,
+    join: fn(Vec<Condition>) -> Condition,
+) -> Condition {
+    match conditions.len() {
+        1 => conditions.remove(0),
+        _ => join(conditions),
     }
 }
 
 /// Fails if the bounds of a `BETWEEN` have different types or are reversed.
-pub(super) fn check_limits(low: &Value, high: &Value) -> Result<()> {
-    match low.order(high) {
+pub(super) fn check_between_bounds(low: &Value, high: &Value) -> Result<()> {
+    match low.compare(high) {
         None => Err(error::bounds_differ()),
         Some(order) if order.is_gt() => Err(error::bounds_reversed()),
         Some(_) => Ok(()),
@@ -43,91 +46,100 @@ pub(super) fn check_limits(low: &Value, high: &Value) -> Result<()> {
 }
 
 impl Parser<'_> {
-    pub fn condition(&mut self) -> Result<Condition> {
-        let all =
-            |parser: &mut Self| Ok(joined(parser.several("AND", Self::negation)?, Condition::All));
-        Ok(joined(self.several("OR", all)?, Condition::Any))
+    pub fn parse_condition(&mut self) -> Result<Condition> {
+        let conjunction = |parser: &mut Self| {
+            Ok(join_conditions(
+                parser.parse_separated("AND", Self::parse_negation)?,
+                Condition::All,
+            ))
+        };
+        Ok(join_conditions(self.parse_separated("OR", conjunction)?, Condition::Any))
     }
 
-    fn negation(&mut self) -> Result<Condition> {
+    fn parse_negation(&mut self) -> Result<Condition> {
         if self.eat("NOT") {
-            return Ok(self.deeper(Self::negation)?.negated());
+            return Ok(self.parse_nested(Self::parse_negation)?.negated());
         }
-        let open = self.next;
+        let open_index = self.position;
         if !self.eat("(") {
-            return self.test();
+            return self.parse_predicate();
         }
-        let condition = self.deeper(Self::condition)?;
-        if self.group == Some((open + 1, self.next - 1)) && !self.is_statement() {
-            self.flaw(error::redundant_brackets());
+        let condition = self.parse_nested(Self::parse_condition)?;
+        if self.last_parentheses == Some((open_index + 1, self.position - 1)) && !self.is_partiql()
+        {
+            self.defer_error(error::redundant_parentheses());
         }
-        self.group = Some((open, self.next));
+        self.last_parentheses = Some((open_index, self.position));
         self.expect(")").map(|()| condition)
     }
 
     /// Parses a single predicate: a comparison, function call, `BETWEEN`, `IN` or `IS`.
-    fn test(&mut self) -> Result<Condition> {
-        if let Some(name) = self.function().filter(|name| name != "size") {
-            let arguments = self.arguments(Self::operand)?;
-            return Ok(self.call(&name, arguments).unwrap_or_else(|error| {
-                self.flaw(error);
+    fn parse_predicate(&mut self) -> Result<Condition> {
+        if let Some(name) = self.peek_function_name().filter(|name| name != "size") {
+            let arguments = self.parse_arguments(Self::parse_operand)?;
+            return Ok(self.function_condition(&name, arguments).unwrap_or_else(|error| {
+                self.defer_error(error);
                 Condition::All(Vec::new())
             }));
         }
-        let first = self.operand()?;
-        if let Some((sign, comparison)) = COMPARISONS.into_iter().find(|(sign, _)| self.eat(sign)) {
-            let second = self.operand()?;
-            if !matches!(comparison, Comparison::Equal | Comparison::Unequal) {
-                self.require_types(sign, [&first, &second], &ORDERED);
+        let first = self.parse_operand()?;
+        if let Some((operator, comparison)) =
+            COMPARISON_OPERATORS.into_iter().find(|(operator, _)| self.eat(operator))
+        {
+            let second = self.parse_operand()?;
+            if !matches!(comparison, Comparison::Equal | Comparison::NotEqual) {
+                self.require_types(operator, [&first, &second], &ORDERED_TYPES);
             }
-            return Ok(self.compare(sign, first, comparison, second));
+            return Ok(self.build_comparison(operator, first, comparison, second));
         }
-        if !self.is_statement() {
-            return self.range(first);
+        if !self.is_partiql() {
+            return self.parse_between_or_in(first);
         }
-        let (is, not) = (self.eat("IS"), self.eat("NOT"));
+        let (has_is, is_negated) = (self.eat("IS"), self.eat("NOT"));
         let condition = match first {
-            Operand::Path(path) if is && self.eat("MISSING") => Condition::Exists(path).negated(),
-            first if is => {
+            Operand::Path(path) if has_is && self.eat("MISSING") => {
+                Condition::Exists(path).negated()
+            }
+            first if has_is => {
                 self.expect("NULL")?;
                 Condition::Compare(first, Comparison::Equal, Operand::Value(Value::Null))
             }
-            first => self.range(first)?,
+            first => self.parse_between_or_in(first)?,
         };
-        Ok(if not { condition.negated() } else { condition })
+        Ok(if is_negated { condition.negated() } else { condition })
     }
 
     /// Parses the `BETWEEN` or `IN` clause that follows the operand `first`.
-    fn range(&mut self, first: Operand) -> Result<Condition> {
+    fn parse_between_or_in(&mut self, first: Operand) -> Result<Condition> {
         if self.eat("BETWEEN") {
-            let low = self.operand()?;
+            let low = self.parse_operand()?;
             self.expect("AND")?;
-            let high = self.operand()?;
-            self.require_types("BETWEEN", [&first, &low, &high], &ORDERED);
+            let high = self.parse_operand()?;
+            self.require_types("BETWEEN", [&first, &low, &high], &ORDERED_TYPES);
             if let (Operand::Value(low), Operand::Value(high)) = (&low, &high) {
-                check_limits(low, high).unwrap_or_else(|error| self.flaw(error));
+                check_between_bounds(low, high).unwrap_or_else(|error| self.defer_error(error));
             }
             return Ok(Condition::Between(first, low, high));
         }
         if !self.eat("IN") {
             return Err(match first {
                 Operand::Size(_) => error::misplaced_function("size"),
-                _ => self.unexpected(),
+                _ => self.syntax_error(),
             });
         }
-        let close = match self.is_statement() && self.eat("[") {
+        let close = match self.is_partiql() && self.eat("[") {
             true => "]",
             false => self.expect("(").map(|()| ")")?,
         };
-        let choices = self.several(",", Self::operand)?;
-        if choices.len() > MAX_CHOICES {
-            self.flaw(error::too_many_choices(choices.len()));
+        let candidates = self.parse_separated(",", Self::parse_operand)?;
+        if candidates.len() > MAX_IN_OPERANDS {
+            self.defer_error(error::too_many_in_operands(candidates.len()));
         }
-        self.expect(close).map(|()| Condition::In(first, choices))
+        self.expect(close).map(|()| Condition::In(first, candidates))
     }
 
     /// Validates a call of a boolean function and converts it into a condition.
-    fn call(&mut self, name: &str, arguments: Vec<Operand>) -> Result<Condition> {
+    fn function_condition(&mut self, name: &str, arguments: Vec<Operand>) -> Result<Condition> {
         let count = arguments.len();
         let mut arguments = arguments.into_iter();
         let (first, comparison, second) = match (name, arguments.next(), arguments.next(), count) {
@@ -147,30 +159,32 @@ impl Parser<'_> {
             ("contains", Some(first), Some(second), 2) => (first, Comparison::Contains, second),
             ("attribute_type", Some(first), Some(second), 2) => {
                 self.require_types(name, [&second], &["S"]);
-                if let Operand::Value(Value::String(wanted)) = &second
-                    && !Value::TYPES.contains(&&**wanted)
+                if let Operand::Value(Value::String(type_name)) = &second
+                    && !Value::TYPE_NAMES.contains(&&**type_name)
                 {
-                    return Err(error::unknown_type(wanted));
+                    return Err(error::unknown_type(type_name));
                 }
                 (first, Comparison::HasType, second)
             }
-            _ if TESTS.contains(&name) => return Err(error::operand_count(name, count)),
-            _ => return Err(no_such_function(name)),
+            _ if CONDITION_FUNCTIONS.contains(&name) => {
+                return Err(error::operand_count(name, count));
+            }
+            _ => return Err(invalid_function_error(name)),
         };
-        Ok(self.compare(name, first, comparison, second))
+        Ok(self.build_comparison(name, first, comparison, second))
     }
 
-    fn compare(
+    fn build_comparison(
         &mut self,
         name: &str,
         first: Operand,
-        how: Comparison,
+        comparison: Comparison,
         second: Operand,
     ) -> Condition {
         if let (Operand::Path(path), true) = (&first, first == second) {
-            self.flaw(error::same_operands(name, shown(path)));
+            self.defer_error(error::same_operands(name, format_path(path)));
         }
-        Condition::Compare(first, how, second)
+        Condition::Compare(first, comparison, second)
     }
 
     fn require_types<const N: usize>(
@@ -186,29 +200,31 @@ impl Parser<'_> {
         }
     }
 
-    fn operand(&mut self) -> Result<Operand> {
-        let Some(name) = self.function() else {
-            return Ok(match self.value()? {
+    fn parse_operand(&mut self) -> Result<Operand> {
+        let Some(name) = self.peek_function_name() else {
+            return Ok(match self.parse_value()? {
                 Some(value) => Operand::Value(value),
-                None => Operand::Path(self.path()?),
+                None => Operand::Path(self.parse_path()?),
             });
         };
-        let mut arguments = self.arguments(Self::operand)?;
+        let mut arguments = self.parse_arguments(Self::parse_operand)?;
         match (&*name, &arguments[..]) {
-            ("size", [Operand::Size(_)]) => self.flaw(error::operand_type(name, "N")),
-            ("size", [of]) => {
-                self.require_types(&name, [of], &["S", "B", "SS", "NS", "BS", "L", "M"])
+            ("size", [Operand::Size(_)]) => self.defer_error(error::operand_type(name, "N")),
+            ("size", [argument]) => {
+                self.require_types(&name, [argument], &["S", "B", "SS", "NS", "BS", "L", "M"])
             }
-            ("size", _) => self.flaw(error::operand_count(name, arguments.len())),
-            _ => self.flaw(no_such_function(&name)),
+            ("size", _) => self.defer_error(error::operand_count(name, arguments.len())),
+            _ => self.defer_error(invalid_function_error(&name)),
         }
         Ok(Operand::Size(Box::new(arguments.remove(0))))
     }
 }
 
 /// Returns the error for a function that is unknown or not allowed in this position.
-pub(super) fn no_such_function(name: &str) -> error::Error {
-    match TESTS.contains(&name) || ["size", "if_not_exists", "list_append"].contains(&name) {
+pub(super) fn invalid_function_error(name: &str) -> error::Error {
+    match CONDITION_FUNCTIONS.contains(&name)
+        || ["size", "if_not_exists", "list_append"].contains(&name)
+    {
         true => error::misplaced_function(name),
         false => error::unknown_function(name),
     }

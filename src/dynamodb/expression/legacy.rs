@@ -7,14 +7,14 @@
 use kinfold_attributes::Value;
 use kinfold_attributes::condition::{Comparison, Condition, Operand};
 use kinfold_attributes::path::Path;
-use kinfold_attributes::update::{Change, Term, Update};
+use kinfold_attributes::update::{SetOperand, Update, UpdateAction};
 
-use super::conditions::{ORDERED, check_limits, joined};
-use super::updates::{ADDED, SETS};
+use super::conditions::{ORDERED_TYPES, check_between_bounds, join_conditions};
+use super::updates::{ADD_OPERAND_TYPES, SET_TYPES};
 use crate::error::{self, Result};
-use crate::members::{Bounds, Members};
+use crate::params::{ParamValidator, Params};
 
-const OPERATORS: [&str; 13] = [
+const COMPARISON_OPERATORS: [&str; 13] = [
     "IN",
     "NULL",
     "BETWEEN",
@@ -31,44 +31,49 @@ const OPERATORS: [&str; 13] = [
 ];
 
 /// Reads an optional enum parameter. Fails if its value is not in `allowed`.
-fn word(members: &Members<'_>, name: &str, words: &[&'static str]) -> Result<Option<&'static str>> {
-    let mut bounds = Bounds::default();
-    let word = bounds.word(members, name, words)?;
-    bounds.done().map(|()| word)
+fn parse_enum(
+    params: &Params<'_>,
+    name: &str,
+    allowed: &[&'static str],
+) -> Result<Option<&'static str>> {
+    let mut validator = ParamValidator::default();
+    let word = validator.enum_value(params, name, allowed)?;
+    validator.finish().map(|()| word)
 }
 
 /// Combines the legacy conditions in `param` into one. Returns `None` if there are no conditions.
-pub fn condition(request: &Members<'_>, member: &str) -> Result<Option<Condition>> {
-    let Some(attributes) = request.object(member)? else {
+pub fn parse_condition(request: &Params<'_>, param: &str) -> Result<Option<Condition>> {
+    let Some(attributes) = request.object(param)? else {
         return Ok(None);
     };
-    let one = |name| {
-        let said = attributes.object(name)?.unwrap_or_default();
-        let (operator, values) = match word(&said, "ComparisonOperator", &OPERATORS)? {
-            operator if member == "Expected" => expected(name, &said, operator)?,
-            Some(operator) => (operator, said.values("AttributeValueList")?),
-            None => return Err(error::required("ComparisonOperator")),
-        };
-        compare(Path::of(name), operator, values)
+    let parse_entry = |name| {
+        let entry = attributes.object(name)?.unwrap_or_default();
+        let (operator, values) =
+            match parse_enum(&entry, "ComparisonOperator", &COMPARISON_OPERATORS)? {
+                operator if param == "Expected" => parse_expected(name, &entry, operator)?,
+                Some(operator) => (operator, entry.values("AttributeValueList")?),
+                None => return Err(error::required("ComparisonOperator")),
+            };
+        build_comparison(Path::top_level(name), operator, values)
     };
-    let all = attributes.names().map(one).collect::<Result<Vec<_>>>()?;
-    let join = match word(request, "ConditionalOperator", &["OR", "AND"])? {
-        Some("OR") if member != "KeyConditions" => Condition::Any,
+    let conditions = attributes.names().map(parse_entry).collect::<Result<Vec<_>>>()?;
+    let join = match parse_enum(request, "ConditionalOperator", &["OR", "AND"])? {
+        Some("OR") if param != "KeyConditions" => Condition::Any,
         _ => Condition::All,
     };
-    Ok((!all.is_empty()).then(|| joined(all, join)))
+    Ok((!conditions.is_empty()).then(|| join_conditions(conditions, join)))
 }
 
 /// Returns the operator and operands of an `Expected` entry. Also accepts the older
 /// `Value`/`Exists` form.
-fn expected(
+fn parse_expected(
     name: &str,
-    said: &Members<'_>,
+    entry: &Params<'_>,
     operator: Option<&'static str>,
 ) -> Result<(&'static str, Vec<Value>)> {
-    let (value, exists) = (said.value("Value")?, said.get::<bool>("Exists")?);
-    match (operator, said.has("AttributeValueList"), value, exists) {
-        (Some(operator), _, None, None) => Ok((operator, said.values("AttributeValueList")?)),
+    let (value, exists) = (entry.value("Value")?, entry.get::<bool>("Exists")?);
+    match (operator, entry.has("AttributeValueList"), value, exists) {
+        (Some(operator), _, None, None) => Ok((operator, entry.values("AttributeValueList")?)),
         (Some(operator), false, Some(value), None) => Ok((operator, vec![value])),
         (Some(_), ..) | (_, true, ..) => Err(error::expected_mixed(name)),
         (.., None, Some(false)) => Ok(("NULL", Vec::new())),
@@ -79,82 +84,91 @@ fn expected(
     }
 }
 
-fn compare(path: Path, operator: &str, values: Vec<Value>) -> Result<Condition> {
+fn build_comparison(path: Path, operator: &str, values: Vec<Value>) -> Result<Condition> {
     let types: &[&str] = match operator {
-        "EQ" | "NE" | "IN" => &Value::TYPES,
+        "EQ" | "NE" | "IN" => &Value::TYPE_NAMES,
         "CONTAINS" | "NOT_CONTAINS" => &["S", "N", "B", "BOOL", "NULL"],
         "BEGINS_WITH" => &["S", "B"],
-        _ => &ORDERED,
+        _ => &ORDERED_TYPES,
     };
-    if let Some(wrong) = values.iter().find(|value| !types.contains(&value.type_name())) {
-        return Err(error::argument_type(operator, wrong.type_name()));
+    if let Some(invalid) = values.iter().find(|value| !types.contains(&value.type_name())) {
+        return Err(error::argument_type(operator, invalid.type_name()));
     }
-    let it = Operand::Path(path.clone());
+    let attribute = Operand::Path(path.clone());
     let operand = |value: &Value| Operand::Value(value.clone());
     let (comparison, value) = match (operator, &values[..]) {
         ("NULL", []) => return Ok(Condition::Exists(path).negated()),
         ("NOT_NULL", []) => return Ok(Condition::Exists(path)),
-        ("IN", [_, ..]) => return Ok(Condition::In(it, values.iter().map(operand).collect())),
+        ("IN", [_, ..]) => {
+            return Ok(Condition::In(attribute, values.iter().map(operand).collect()));
+        }
         ("BETWEEN", [low, high]) => {
-            check_limits(low, high).map_err(|error| error::invalid(error.message))?;
-            return Ok(Condition::Between(it, operand(low), operand(high)));
+            check_between_bounds(low, high).map_err(|error| error::invalid(error.message))?;
+            return Ok(Condition::Between(attribute, operand(low), operand(high)));
         }
         ("NOT_CONTAINS", [value]) => {
-            let contains = Condition::Compare(it, Comparison::Contains, operand(value));
+            let contains = Condition::Compare(attribute, Comparison::Contains, operand(value));
             return Ok(Condition::All(vec![Condition::Exists(path), contains.negated()]));
         }
         ("EQ", [value]) => (Comparison::Equal, value),
-        ("NE", [value]) => (Comparison::Unequal, value),
+        ("NE", [value]) => (Comparison::NotEqual, value),
         ("LT", [value]) => (Comparison::Less, value),
-        ("LE", [value]) => (Comparison::AtMost, value),
+        ("LE", [value]) => (Comparison::LessOrEqual, value),
         ("GT", [value]) => (Comparison::Greater, value),
-        ("GE", [value]) => (Comparison::AtLeast, value),
+        ("GE", [value]) => (Comparison::GreaterOrEqual, value),
         ("CONTAINS", [value]) => (Comparison::Contains, value),
         ("BEGINS_WITH", [value]) => (Comparison::BeginsWith, value),
         _ => return Err(error::argument_count(operator)),
     };
-    Ok(Condition::Compare(it, comparison, operand(value)))
+    Ok(Condition::Compare(attribute, comparison, operand(value)))
 }
 
 /// Converts the legacy `AttributeUpdates` parameter into an update.
-pub fn update(request: &Members<'_>) -> Result<Update> {
+pub fn parse_update(request: &Params<'_>) -> Result<Update> {
     let attributes = request.object("AttributeUpdates")?.unwrap_or_default();
-    let one = |name: &str| {
+    let parse_entry = |name: &str| {
         if name.is_empty() {
             return Err(error::bad_name());
         }
-        let (said, path) = (attributes.object(name)?.unwrap_or_default(), Path::of(name));
-        let action = word(&said, "Action", &["ADD", "DELETE", "PUT"])?.unwrap_or("PUT");
-        let change = match (action, said.value("Value")?) {
-            ("DELETE", None) => Change::Remove,
-            (_, None) => return Err(error::action_lacks_value()),
-            ("PUT", Some(value)) => Change::Set(Term::Value(value)),
-            ("DELETE", Some(set)) if SETS.contains(&set.type_name()) => Change::Delete(set),
-            ("ADD", Some(more)) if ADDED.contains(&more.type_name()) => Change::Add(more),
+        let (entry, path) = (attributes.object(name)?.unwrap_or_default(), Path::top_level(name));
+        let action = parse_enum(&entry, "Action", &["ADD", "DELETE", "PUT"])?.unwrap_or("PUT");
+        let change = match (action, entry.value("Value")?) {
+            ("DELETE", None) => UpdateAction::Remove,
+            (_, None) => return Err(error::action_missing_value()),
+            ("PUT", Some(value)) => UpdateAction::Set(SetOperand::Value(value)),
+            ("DELETE", Some(set)) if SET_TYPES.contains(&set.type_name()) => {
+                UpdateAction::Delete(set)
+            }
+            ("ADD", Some(addend)) if ADD_OPERAND_TYPES.contains(&addend.type_name()) => {
+                UpdateAction::Add(addend)
+            }
             ("ADD", Some(list @ Value::List(_))) => {
-                let none = Term::Value(Value::List(Vec::new()));
-                let old = Term::IfMissing(path.clone(), Box::new(none));
-                Change::Set(Term::Append(Box::new(old), Box::new(Term::Value(list))))
+                let empty_list = SetOperand::Value(Value::List(Vec::new()));
+                let old = SetOperand::IfNotExists(path.clone(), Box::new(empty_list));
+                UpdateAction::Set(SetOperand::ListAppend(
+                    Box::new(old),
+                    Box::new(SetOperand::Value(list)),
+                ))
             }
             (_, Some(value)) => return Err(error::action_type(action, value.type_name())),
         };
         Ok((path, change))
     };
-    attributes.names().map(one).collect::<Result<_>>().map(Update)
+    attributes.names().map(parse_entry).collect::<Result<_>>().map(Update)
 }
 
 /// Converts the legacy `AttributesToGet` parameter into a projection. Returns `None` if it is
 /// absent.
-pub fn projection(request: &Members<'_>) -> Result<Option<Vec<Path>>> {
+pub fn parse_projection(request: &Params<'_>) -> Result<Option<Vec<Path>>> {
     let Some(mut names) = request.get::<Vec<String>>("AttributesToGet")? else {
         return Ok(None);
     };
-    let mut bounds = Bounds::default();
-    bounds.length("attributesToGet", "[]", names.len(), 1..=i64::MAX);
-    bounds.done()?;
+    let mut validator = ParamValidator::default();
+    validator.check_length("attributesToGet", "[]", names.len(), 1..=i64::MAX);
+    validator.finish()?;
     names.sort_unstable();
     match names.windows(2).find(|pair| pair[0] == pair[1]) {
-        Some(pair) => Err(error::attribute_twice(&pair[0])),
-        None => Ok(Some(names.iter().map(|name| Path::of(name)).collect())),
+        Some(pair) => Err(error::duplicate_attribute(&pair[0])),
+        None => Ok(Some(names.iter().map(|name| Path::top_level(name)).collect())),
     }
 }

@@ -18,14 +18,14 @@ use kinfold_attributes::condition::Condition;
 use kinfold_attributes::path::Path;
 use kinfold_attributes::update::Update;
 
-use self::parser::{Parser, Source};
-use crate::error::{self, Kind, Result};
-use crate::members::Members;
+use self::parser::{Parser, ValueSource};
+use crate::error::{self, ErrorKind, Result};
+use crate::params::Params;
 
-const NAMES: &str = "ExpressionAttributeNames";
-const VALUES: &str = "ExpressionAttributeValues";
+const ATTRIBUTE_NAMES_PARAM: &str = "ExpressionAttributeNames";
+const ATTRIBUTE_VALUES_PARAM: &str = "ExpressionAttributeValues";
 /// Maximum length of an expression, in bytes.
-const MAX_BYTES: usize = 4 << 10;
+const MAX_EXPRESSION_BYTES: usize = 4 << 10;
 const MAX_PLACEHOLDER_BYTES: usize = 255;
 
 /// The `#name` and `:value` substitutions that a request defines.
@@ -33,50 +33,57 @@ const MAX_PLACEHOLDER_BYTES: usize = 255;
 pub struct Placeholders {
     names: BTreeMap<String, String>,
     values: Attributes,
-    used: BTreeSet<String>,
+    used_placeholders: BTreeSet<String>,
     /// Total size of the names and values substituted so far, in bytes.
-    bytes: usize,
+    substituted_bytes: usize,
 }
 
 /// Parses the expressions of one request, falling back to the equivalent legacy parameters.
-pub struct Expressions<'r, 'j> {
-    request: &'r Members<'j>,
+pub struct RequestExpressions<'r, 'j> {
+    request: &'r Params<'j>,
     placeholders: Placeholders,
 }
 
 /// Returns the placeholder definitions in `param`. Fails if the map is empty, or if a key is
 /// malformed or does not start with `sigil`.
-fn defined<'j>(request: &Members<'j>, member: &str, sign: char) -> Result<Members<'j>> {
-    let Some(all) = request.object(member)? else {
-        return Ok(Members::default());
+fn placeholder_definitions<'j>(
+    request: &Params<'j>,
+    param: &str,
+    sigil: char,
+) -> Result<Params<'j>> {
+    let Some(definitions) = request.object(param)? else {
+        return Ok(Params::default());
     };
-    let is_word = |word: &str| !word.is_empty() && word.chars().all(tokens::is_of_word);
-    let fits = |key: &&str| {
-        key.len() <= MAX_PLACEHOLDER_BYTES && key.strip_prefix(sign).is_some_and(is_word)
+    let is_word = |word: &str| !word.is_empty() && word.chars().all(tokens::is_identifier_char);
+    let is_valid = |key: &&str| {
+        key.len() <= MAX_PLACEHOLDER_BYTES && key.strip_prefix(sigil).is_some_and(is_word)
     };
-    if let Some(key) = all.names().find(|key| !fits(key)) {
-        return Err(error::bad_placeholder(member, key));
+    if let Some(key) = definitions.names().find(|key| !is_valid(key)) {
+        return Err(error::bad_placeholder(param, key));
     }
-    let is_empty = all.names().next().is_none();
+    let is_empty = definitions.names().next().is_none();
     match is_empty {
-        true => Err(error::no_placeholders(member)),
-        false => Ok(all),
+        true => Err(error::no_placeholders(param)),
+        false => Ok(definitions),
     }
 }
 
 impl Placeholders {
-    fn of(request: &Members<'_>) -> Result<Self> {
+    fn from_request(request: &Params<'_>) -> Result<Self> {
         let mut placeholders = Placeholders::default();
-        let (names, values) = (defined(request, NAMES, '#')?, defined(request, VALUES, ':')?);
+        let (names, values) = (
+            placeholder_definitions(request, ATTRIBUTE_NAMES_PARAM, '#')?,
+            placeholder_definitions(request, ATTRIBUTE_VALUES_PARAM, ':')?,
+        );
         for key in names.names() {
-            let name = names.text(key)?.filter(|name| !name.is_empty());
+            let name = names.string(key)?.filter(|name| !name.is_empty());
             let name = name.ok_or_else(|| error::empty_name(key))?;
             placeholders.names.insert(key.to_owned(), name);
         }
         for key in values.names() {
             let value = values.value(key).and_then(|value| value.ok_or_else(error::no_type));
             let value = value.map_err(|error| match error.kind {
-                Kind::Validation => error::bad_value(error.message, key),
+                ErrorKind::Validation => error::bad_value(error.message, key),
                 _ => error,
             })?;
             placeholders.values.insert(key.to_owned(), value);
@@ -85,52 +92,59 @@ impl Placeholders {
     }
 }
 
-impl<'r, 'j> Expressions<'r, 'j> {
+impl<'r, 'j> RequestExpressions<'r, 'j> {
     /// Reads the request's placeholders. Fails if the request mixes `legacy_params` with
     /// `expression_params`, or defines placeholders without an expression.
-    pub fn of(request: &'r Members<'j>, legacy: &[&str], modern: &[&str]) -> Result<Self> {
-        let given = |all: &[&str]| {
-            let given: Vec<&str> = all.iter().copied().filter(|it| request.has(it)).collect();
-            given.join(", ")
+    pub fn from_request(
+        request: &'r Params<'j>,
+        legacy_params: &[&str],
+        expression_params: &[&str],
+    ) -> Result<Self> {
+        let present = |names: &[&str]| {
+            let present: Vec<&str> =
+                names.iter().copied().filter(|name| request.has(name)).collect();
+            present.join(", ")
         };
-        let (old, new) = (given(legacy), given(modern));
-        if !old.is_empty() && !new.is_empty() {
-            return Err(error::mixed(old, new));
+        let (legacy_present, expressions_present) =
+            (present(legacy_params), present(expression_params));
+        if !legacy_present.is_empty() && !expressions_present.is_empty() {
+            return Err(error::mixed_legacy_and_expressions(legacy_present, expressions_present));
         }
-        if new.is_empty() && request.has(NAMES) {
-            return Err(error::names_alone());
+        if expressions_present.is_empty() && request.has(ATTRIBUTE_NAMES_PARAM) {
+            return Err(error::names_without_expression());
         }
-        if new.is_empty() && request.has(VALUES) {
-            let are = if modern.len() == 1 { "is" } else { "are" };
-            return Err(error::values_alone(modern.join(" and "), are));
+        if expressions_present.is_empty() && request.has(ATTRIBUTE_VALUES_PARAM) {
+            let verb = if expression_params.len() == 1 { "is" } else { "are" };
+            return Err(error::values_without_expression(expression_params.join(" and "), verb));
         }
-        Ok(Expressions { request, placeholders: Placeholders::of(request)? })
+        Ok(RequestExpressions { request, placeholders: Placeholders::from_request(request)? })
     }
 
     /// Parses the expression in `param` with `grammar`. Returns `None` if the parameter is absent.
     fn parse<T>(
         &mut self,
-        member: &str,
+        param: &str,
         grammar: impl FnOnce(&mut Parser<'_>) -> Result<T>,
     ) -> Result<Option<T>> {
-        let Some(text) = self.request.text(member)? else {
+        let Some(text) = self.request.string(param)? else {
             return Ok(None);
         };
         let parsed = match text.len() {
             0 => Err(error::empty_expression()),
-            1..=MAX_BYTES => {
-                Parser::new(&text, Source::Placeholders(&mut self.placeholders)).all(grammar)
+            1..=MAX_EXPRESSION_BYTES => {
+                Parser::new(&text, ValueSource::Placeholders(&mut self.placeholders))
+                    .parse_all(grammar)
             }
             bytes => Err(error::expression_too_long(bytes)),
         };
-        parsed.map(Some).map_err(|error| error::in_expression(member, error.message))
+        parsed.map(Some).map_err(|error| error::invalid_expression(param, error.message))
     }
 
     /// Parses the condition expression in `param`, or else its `legacy` equivalent. Returns `None`
     /// if both are absent.
-    pub fn condition(&mut self, member: &str, legacy: &str) -> Result<Option<Condition>> {
-        match self.parse(member, |parser| parser.condition())? {
-            None => legacy::condition(self.request, legacy),
+    pub fn condition(&mut self, param: &str, legacy: &str) -> Result<Option<Condition>> {
+        match self.parse(param, |parser| parser.parse_condition())? {
+            None => legacy::parse_condition(self.request, legacy),
             condition => Ok(condition),
         }
     }
@@ -138,26 +152,28 @@ impl<'r, 'j> Expressions<'r, 'j> {
     /// Parses `UpdateExpression`, or else `AttributeUpdates`. Returns an empty update if both are
     /// absent.
     pub fn update(&mut self) -> Result<Update> {
-        let update = self.parse("UpdateExpression", |parser| parser.update())?;
-        update.map_or_else(|| legacy::update(self.request), Ok)
+        let update = self.parse("UpdateExpression", |parser| parser.parse_update())?;
+        update.map_or_else(|| legacy::parse_update(self.request), Ok)
     }
 
     pub fn projection(&mut self) -> Result<Option<Vec<Path>>> {
-        match self.parse("ProjectionExpression", |parser| parser.paths())? {
-            None => legacy::projection(self.request),
+        match self.parse("ProjectionExpression", |parser| parser.parse_paths())? {
+            None => legacy::parse_projection(self.request),
             paths => Ok(paths),
         }
     }
 
     /// Fails if the request defines a placeholder that no expression used.
-    pub fn done(self) -> Result<()> {
-        let Placeholders { names, values, used, .. } = self.placeholders;
-        let defined: [(_, Vec<String>); 2] =
-            [(NAMES, names.into_keys().collect()), (VALUES, values.into_keys().collect())];
-        for (member, mut keys) in defined {
-            keys.retain(|key| !used.contains(key));
+    pub fn check_all_used(self) -> Result<()> {
+        let Placeholders { names, values, used_placeholders, .. } = self.placeholders;
+        let defined: [(_, Vec<String>); 2] = [
+            (ATTRIBUTE_NAMES_PARAM, names.into_keys().collect()),
+            (ATTRIBUTE_VALUES_PARAM, values.into_keys().collect()),
+        ];
+        for (param, mut keys) in defined {
+            keys.retain(|key| !used_placeholders.contains(key));
             if !keys.is_empty() {
-                return Err(error::unused(member, keys.join(", ")));
+                return Err(error::unused_placeholders(param, keys.join(", ")));
             }
         }
         Ok(())

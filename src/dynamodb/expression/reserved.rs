@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
 
-const WORDS: &str = "
+const RESERVED_WORDS: &str = "
 ABORT ABSOLUTE ACTION ADD AFTER AGENT AGGREGATE ALL ALLOCATE ALTER ANALYZE AND ANY ARCHIVE ARE
 ARRAY AS ASC ASCII ASENSITIVE ASSERTION ASYMMETRIC AT ATOMIC ATTACH ATTRIBUTE AUTH AUTHORIZATION
 AUTHORIZE AUTO AVG BACK BACKUP BASE BATCH BEFORE BEGIN BETWEEN BIGINT BINARY BIT BLOB BLOCK
@@ -54,6 +54,7 @@ ZONE
 
 /// Returns whether `name` is a DynamoDB reserved word, ignoring case.
 pub fn is_reserved(name: &str) -> bool {
-    static ALL: LazyLock<BTreeSet<&str>> = LazyLock::new(|| WORDS.split_whitespace().collect());
-    ALL.contains(&*name.to_ascii_uppercase())
+    static RESERVED_WORD_SET: LazyLock<BTreeSet<&str>> =
+        LazyLock::new(|| RESERVED_WORDS.split_whitespace().collect());
+    RESERVED_WORD_SET.contains(&*name.to_ascii_uppercase())
 }

@@ -2,32 +2,32 @@
 //! becomes a symbol token, which the parser rejects.
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Class {
+pub enum TokenKind {
     /// An identifier or keyword: a letter followed by letters, digits and underscores.
-    Word,
+    Identifier,
     /// An expression attribute name, such as `#name`.
-    Name,
+    NamePlaceholder,
     /// An expression attribute value, such as `:value`.
-    Placeholder,
+    ValuePlaceholder,
     Number,
     /// A PartiQL string literal such as `'text'`, including the quotes.
-    Text,
+    StringLiteral,
     /// A PartiQL quoted identifier such as `"name"`, including the quotes.
-    Quoted,
-    Sign,
-    End,
+    QuotedIdentifier,
+    Symbol,
+    EndOfInput,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub struct Token<'t> {
-    pub class: Class,
+    pub kind: TokenKind,
     pub text: &'t str,
     /// Byte offset of the token in the input.
-    pub at: usize,
+    pub offset: usize,
 }
 
-pub fn is_of_word(letter: char) -> bool {
-    letter.is_ascii_alphanumeric() || letter == '_'
+pub fn is_identifier_char(ch: char) -> bool {
+    ch.is_ascii_alphanumeric() || ch == '_'
 }
 
 impl Token<'_> {
@@ -40,53 +40,61 @@ impl Token<'_> {
 
 /// Splits `text` into tokens, followed by an end-of-input token. Literals are only recognized in
 /// PartiQL, and placeholders only in expressions.
-pub fn tokens(text: &str, is_statement: bool) -> Vec<Token<'_>> {
-    let (mut all, mut rest) = (Vec::new(), text.trim_start());
+pub fn tokenize(text: &str, is_partiql: bool) -> Vec<Token<'_>> {
+    let (mut tokens, mut rest) = (Vec::new(), text.trim_start());
     loop {
-        let (class, length) = first(rest, is_statement);
-        all.push(Token { class, text: &rest[..length], at: text.len() - rest.len() });
-        if class == Class::End {
-            return all;
+        let (kind, length) = scan_token(rest, is_partiql);
+        tokens.push(Token { kind, text: &rest[..length], offset: text.len() - rest.len() });
+        if kind == TokenKind::EndOfInput {
+            return tokens;
         }
         rest = rest[length..].trim_start();
     }
 }
 
 /// Returns the kind and byte length of the first token in `text`.
-fn first(text: &str, is_statement: bool) -> (Class, usize) {
-    let run = |from: usize, fits: fn(char) -> bool| {
-        text[from..].find(|it| !fits(it)).map_or(text.len(), |length| from + length)
+fn scan_token(text: &str, is_partiql: bool) -> (TokenKind, usize) {
+    let scan_while = |from: usize, predicate: fn(char) -> bool| {
+        text[from..].find(|ch| !predicate(ch)).map_or(text.len(), |length| from + length)
     };
-    let digits = |from| run(from, |it| it.is_ascii_digit());
-    let Some(letter) = text.chars().next() else {
-        return (Class::End, 0);
+    let digits = |from| scan_while(from, |ch| ch.is_ascii_digit());
+    let Some(ch) = text.chars().next() else {
+        return (TokenKind::EndOfInput, 0);
     };
-    match (letter, is_statement) {
-        ('a'..='z' | 'A'..='Z', _) | ('_', true) => (Class::Word, run(0, is_of_word)),
-        ('#', false) if run(1, is_of_word) > 1 => (Class::Name, run(1, is_of_word)),
-        (':', false) if run(1, is_of_word) > 1 => (Class::Placeholder, run(1, is_of_word)),
-        ('0'..='9', false) => (Class::Number, digits(0)),
+    match (ch, is_partiql) {
+        ('a'..='z' | 'A'..='Z', _) | ('_', true) => {
+            (TokenKind::Identifier, scan_while(0, is_identifier_char))
+        }
+        ('#', false) if scan_while(1, is_identifier_char) > 1 => {
+            (TokenKind::NamePlaceholder, scan_while(1, is_identifier_char))
+        }
+        (':', false) if scan_while(1, is_identifier_char) > 1 => {
+            (TokenKind::ValuePlaceholder, scan_while(1, is_identifier_char))
+        }
+        ('0'..='9', false) => (TokenKind::Number, digits(0)),
         ('0'..='9', true) => {
             let mut end = digits(0);
-            for marks in [&["."][..], &["e-", "E-", "e+", "E+", "e", "E"]] {
-                let mark = marks.iter().find(|mark| text[end..].starts_with(**mark));
-                end = mark.map_or(end, |mark| digits(end + mark.len()));
+            for markers in [&["."][..], &["e-", "E-", "e+", "E+", "e", "E"]] {
+                let marker = markers.iter().find(|marker| text[end..].starts_with(**marker));
+                end = marker.map_or(end, |marker| digits(end + marker.len()));
             }
-            (Class::Number, end)
+            (TokenKind::Number, end)
         }
-        ('\'', true) => quoted(text, '\'').map_or((Class::Sign, 1), |end| (Class::Text, end)),
-        ('"', true) => quoted(text, '"').map_or((Class::Sign, 1), |end| (Class::Quoted, end)),
+        ('\'', true) => quoted_length(text, '\'')
+            .map_or((TokenKind::Symbol, 1), |end| (TokenKind::StringLiteral, end)),
+        ('"', true) => quoted_length(text, '"')
+            .map_or((TokenKind::Symbol, 1), |end| (TokenKind::QuotedIdentifier, end)),
         _ => {
-            let signs = &["<=", ">=", "<>", "!=", "<<", ">>"][..if is_statement { 6 } else { 3 }];
-            let is_pair = signs.iter().any(|sign| text.starts_with(sign));
-            (Class::Sign, if is_pair { 2 } else { letter.len_utf8() })
+            let symbols = &["<=", ">=", "<>", "!=", "<<", ">>"][..if is_partiql { 6 } else { 3 }];
+            let is_pair = symbols.iter().any(|symbol| text.starts_with(symbol));
+            (TokenKind::Symbol, if is_pair { 2 } else { ch.len_utf8() })
         }
     }
 }
 
 /// Returns the byte length of the quoted token at the start of `text`, or `None` if it is
 /// unterminated.
-fn quoted(text: &str, quote: char) -> Option<usize> {
+fn quoted_length(text: &str, quote: char) -> Option<usize> {
     let mut end = 0;
     while text[end..].starts_with(quote) {
         end += 2 + text[end + 1..].find(quote)?;

@@ -3,70 +3,73 @@
 
 use kinfold_attributes::Value;
 use kinfold_attributes::path::Path;
-use kinfold_attributes::update::{Change, Term, Update};
+use kinfold_attributes::update::{SetOperand, Update, UpdateAction};
 
-use super::conditions::no_such_function;
+use super::conditions::invalid_function_error;
 use super::parser::Parser;
-use super::tokens::Class;
+use super::tokens::TokenKind;
 use crate::error::{self, Result};
 
 /// The string, number and binary set types.
-pub const SETS: [&str; 3] = ["SS", "NS", "BS"];
+pub const SET_TYPES: [&str; 3] = ["SS", "NS", "BS"];
 /// The attribute types that the `ADD` clause accepts.
-pub const ADDED: [&str; 4] = ["N", "SS", "NS", "BS"];
+pub const ADD_OPERAND_TYPES: [&str; 4] = ["N", "SS", "NS", "BS"];
 /// Maximum number of operators and function calls in an update expression.
 const MAX_OPERATORS: usize = 300;
 
-fn operators(term: &Term) -> usize {
+fn count_operators(term: &SetOperand) -> usize {
     match term {
-        Term::Path(_) | Term::Value(_) => 0,
-        Term::IfMissing(_, other) => 1 + operators(other),
-        Term::Append(one, other) | Term::Plus(one, other) | Term::Minus(one, other) => {
-            1 + operators(one) + operators(other)
-        }
+        SetOperand::Path(_) | SetOperand::Value(_) => 0,
+        SetOperand::IfNotExists(_, right) => 1 + count_operators(right),
+        SetOperand::ListAppend(left, right)
+        | SetOperand::Plus(left, right)
+        | SetOperand::Minus(left, right) => 1 + count_operators(left) + count_operators(right),
     }
 }
 
 impl Parser<'_> {
     /// Parses an update expression. PartiQL only allows `SET` and `REMOVE` clauses, but they may
     /// repeat.
-    pub fn update(&mut self) -> Result<Update> {
-        let sections =
-            &["SET", "REMOVE", "ADD", "DELETE"][..if self.is_statement() { 2 } else { 4 }];
+    pub fn parse_update(&mut self) -> Result<Update> {
+        let clauses = &["SET", "REMOVE", "ADD", "DELETE"][..if self.is_partiql() { 2 } else { 4 }];
         let (mut changes, mut seen) = (Vec::new(), Vec::new());
-        while let Some(section) = sections.iter().find(|section| self.eat(section)) {
-            if seen.contains(section) && !self.is_statement() {
-                self.flaw(error::section_twice(section));
+        while let Some(clause) = clauses.iter().find(|clause| self.eat(clause)) {
+            if seen.contains(clause) && !self.is_partiql() {
+                self.defer_error(error::duplicate_clause(clause));
             }
-            seen.push(section);
-            changes.extend(self.several(",", |parser| parser.change(section))?);
+            seen.push(clause);
+            changes.extend(self.parse_separated(",", |parser| parser.parse_update_action(clause))?);
         }
         if seen.is_empty() {
-            return Err(self.unexpected());
+            return Err(self.syntax_error());
         }
-        self.keep_apart(changes.iter().map(|(path, _)| path));
+        self.check_paths_disjoint(changes.iter().map(|(path, _)| path));
         let counts = changes.iter().map(|(_, change)| match change {
-            Change::Set(term) => operators(term),
+            UpdateAction::Set(term) => count_operators(term),
             _ => 0,
         });
         if counts.sum::<usize>() > MAX_OPERATORS {
-            self.flaw(error::too_many_operators());
+            self.defer_error(error::too_many_operators());
         }
         Ok(Update(changes))
     }
 
-    fn change(&mut self, section: &str) -> Result<(Path, Change)> {
-        let path = self.path()?;
-        let change = match section {
-            "REMOVE" => Change::Remove,
-            "ADD" => Change::Add(self.typed(section, &ADDED)?),
-            "DELETE" => Change::Delete(self.typed(section, &SETS)?),
+    fn parse_update_action(&mut self, clause: &str) -> Result<(Path, UpdateAction)> {
+        let path = self.parse_path()?;
+        let change = match clause {
+            "REMOVE" => UpdateAction::Remove,
+            "ADD" => UpdateAction::Add(self.parse_typed_value(clause, &ADD_OPERAND_TYPES)?),
+            "DELETE" => UpdateAction::Delete(self.parse_typed_value(clause, &SET_TYPES)?),
             _ => {
                 self.expect("=")?;
-                match self.function().filter(|_| self.is_statement()).as_deref() {
-                    Some(name @ "set_add") => Change::Add(self.members(name, &path)?),
-                    Some(name @ "set_delete") => Change::Delete(self.members(name, &path)?),
-                    _ => Change::Set(self.sum()?),
+                match self.peek_function_name().filter(|_| self.is_partiql()).as_deref() {
+                    Some(name @ "set_add") => {
+                        UpdateAction::Add(self.parse_set_function(name, &path)?)
+                    }
+                    Some(name @ "set_delete") => {
+                        UpdateAction::Delete(self.parse_set_function(name, &path)?)
+                    }
+                    _ => UpdateAction::Set(self.parse_additive()?),
                 }
             }
         };
@@ -74,70 +77,75 @@ impl Parser<'_> {
     }
 
     /// Parses a value and checks that it has one of `types`.
-    fn typed(&mut self, name: &str, types: &[&str]) -> Result<Value> {
-        let value = self.value()?.ok_or_else(|| self.unexpected())?;
+    fn parse_typed_value(&mut self, name: &str, types: &[&str]) -> Result<Value> {
+        let value = self.parse_value()?.ok_or_else(|| self.syntax_error())?;
         self.require_type(name, &value, types);
         Ok(value)
     }
 
     /// Parses PartiQL's `set_add(path, set)` or `set_delete(path, set)` and returns the set.
-    fn members(&mut self, name: &str, path: &Path) -> Result<Value> {
-        match &self.arguments(Self::term)?[..] {
-            [Term::Path(same), Term::Value(set)] if same == path => {
-                self.require_type(name, set, &SETS);
+    fn parse_set_function(&mut self, name: &str, path: &Path) -> Result<Value> {
+        match &self.parse_arguments(Self::parse_term)?[..] {
+            [SetOperand::Path(target), SetOperand::Value(set)] if target == path => {
+                self.require_type(name, set, &SET_TYPES);
                 Ok(set.clone())
             }
             _ => Err(error::misplaced_function(name)),
         }
     }
 
-    fn sum(&mut self) -> Result<Term> {
-        let first = self.term()?;
+    fn parse_additive(&mut self) -> Result<SetOperand> {
+        let first = self.parse_term()?;
         let Some(sign) = ["+", "-"].into_iter().find(|sign| self.eat(sign)) else {
             return Ok(first);
         };
-        let join = if sign == "+" { Term::Plus } else { Term::Minus };
-        let second = self.term()?;
-        Ok(self.join(sign, "N", [first, second], join))
+        let join = if sign == "+" { SetOperand::Plus } else { SetOperand::Minus };
+        let second = self.parse_term()?;
+        Ok(self.build_binary_term(sign, "N", [first, second], join))
     }
 
-    fn join(
+    fn build_binary_term(
         &mut self,
         name: &str,
-        of_type: &str,
-        terms: [Term; 2],
-        join: fn(Box<Term>, Box<Term>) -> Term,
-    ) -> Term {
+        operand_type: &str,
+        terms: [SetOperand; 2],
+        join: fn(Box<SetOperand>, Box<SetOperand>) -> SetOperand,
+    ) -> SetOperand {
         for term in &terms {
-            if let Term::Value(value) = term {
-                self.require_type(name, value, &[of_type]);
+            if let SetOperand::Value(value) = term {
+                self.require_type(name, value, &[operand_type]);
             }
         }
         let [first, second] = terms.map(Box::new);
         join(first, second)
     }
 
-    fn term(&mut self) -> Result<Term> {
-        if self.peek().class == Class::Sign && self.eat("(") {
-            let term = self.deeper(Self::sum)?;
+    fn parse_term(&mut self) -> Result<SetOperand> {
+        if self.peek().kind == TokenKind::Symbol && self.eat("(") {
+            let term = self.parse_nested(Self::parse_additive)?;
             return self.expect(")").map(|()| term);
         }
-        let Some(name) = self.function() else {
-            return Ok(match self.value()? {
-                Some(value) => Term::Value(value),
-                None => Term::Path(self.path()?),
+        let Some(name) = self.peek_function_name() else {
+            return Ok(match self.parse_value()? {
+                Some(value) => SetOperand::Value(value),
+                None => SetOperand::Path(self.parse_path()?),
             });
         };
-        let flaw = match (&*name, <[Term; 2]>::try_from(self.arguments(Self::term)?)) {
-            ("list_append", Ok(lists)) => return Ok(self.join(&name, "L", lists, Term::Append)),
-            ("if_not_exists", Ok([Term::Path(path), other])) => {
-                return Ok(Term::IfMissing(path, Box::new(other)));
-            }
-            ("if_not_exists", Ok(_)) => error::needs_path(name),
-            ("if_not_exists" | "list_append", Err(all)) => error::operand_count(name, all.len()),
-            _ => no_such_function(&name),
-        };
-        self.flaw(flaw);
-        Ok(Term::Value(Value::Null))
+        let call_error =
+            match (&*name, <[SetOperand; 2]>::try_from(self.parse_arguments(Self::parse_term)?)) {
+                ("list_append", Ok(lists)) => {
+                    return Ok(self.build_binary_term(&name, "L", lists, SetOperand::ListAppend));
+                }
+                ("if_not_exists", Ok([SetOperand::Path(path), default])) => {
+                    return Ok(SetOperand::IfNotExists(path, Box::new(default)));
+                }
+                ("if_not_exists", Ok(_)) => error::needs_path(name),
+                ("if_not_exists" | "list_append", Err(arguments)) => {
+                    error::operand_count(name, arguments.len())
+                }
+                _ => invalid_function_error(&name),
+            };
+        self.defer_error(call_error);
+        Ok(SetOperand::Value(Value::Null))
     }
 }

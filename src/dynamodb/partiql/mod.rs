@@ -9,228 +9,292 @@ mod select;
 pub mod statements;
 
 use kinfold_attributes::condition::Condition;
-use kinfold_attributes::edit::Returns;
+use kinfold_attributes::item_write::ReturnValues;
 use kinfold_attributes::path::Path;
 use kinfold_attributes::{Attributes, json};
 use kinfold_protocol::access::Action;
 
-use self::select::{choices, selected};
-use self::statements::{Act, Statement};
-use crate::context::Context;
-use crate::cost::Bill;
-use crate::error::{self, Error, Kind, Result};
-use crate::members::{Bounds, Members, table_name};
-use crate::query::Listing;
-use crate::reads::Showing;
-use crate::reply::Reply;
-use crate::transactions::{Token, actions, read_all, responses, write_all};
-use crate::writes::{Verb, Wish, wants_obstacle};
+use self::select::{possible_values, project_selection};
+use self::statements::{Statement, StatementKind};
+use crate::context::RequestContext;
+use crate::cost::ConsumedCapacity;
+use crate::error::{self, Error, ErrorKind, Result};
+use crate::params::{ParamValidator, Params, parse_table_name};
+use crate::query::ScanParams;
+use crate::reads::ReadOptions;
+use crate::reply::JsonObject;
+use crate::transactions::{
+    IdempotencyToken, build_response, parse_actions, read_snapshot, write_atomically,
+};
+use crate::writes::{WriteKind, WriteRequest, wants_item_on_failure};
 
 /// Maximum length of a PartiQL statement, in characters.
-const MAX_LENGTH: i64 = 8_192;
-const MAX_BATCH: i64 = 25;
+const MAX_STATEMENT_CHARS: i64 = 8_192;
+const MAX_BATCH_STATEMENTS: i64 = 25;
 
 /// A parsed PartiQL statement and its per-statement options.
-struct Asked {
+struct StatementRequest {
     statement: Statement,
-    is_strong: bool,
-    shows_obstacle: bool,
+    is_consistent: bool,
+    return_item_on_failure: bool,
 }
 
-impl Asked {
-    fn of(request: &Members<'_>, mut bounds: Bounds) -> Result<Self> {
-        let text = bounds.text(request, "Statement", 1..=MAX_LENGTH)?;
-        let shows_obstacle = wants_obstacle(&mut bounds, request)?;
-        bounds.done()?;
+impl StatementRequest {
+    fn from_request(request: &Params<'_>, mut validator: ParamValidator) -> Result<Self> {
+        let text = validator.required_string(request, "Statement", 1..=MAX_STATEMENT_CHARS)?;
+        let return_item_on_failure = wants_item_on_failure(&mut validator, request)?;
+        validator.finish()?;
         let mut statement = Statement::parse(&text, request.values("Parameters")?)?;
-        statement.table = table_name(&statement.table, "tableName")?;
-        Ok(Asked {
+        statement.table = parse_table_name(&statement.table, "tableName")?;
+        Ok(StatementRequest {
             statement,
-            is_strong: request.get("ConsistentRead")?.unwrap_or(false),
-            shows_obstacle,
+            is_consistent: request.get("ConsistentRead")?.unwrap_or(false),
+            return_item_on_failure,
         })
     }
 
-    fn reads(&self) -> bool {
-        matches!(self.statement.act, Act::Select { .. })
+    fn is_read(&self) -> bool {
+        matches!(self.statement.kind, StatementKind::Select { .. })
     }
 
-    fn inserts(&self) -> bool {
-        matches!(self.statement.act, Act::Insert(_))
+    fn is_insert(&self) -> bool {
+        matches!(self.statement.kind, StatementKind::Insert(_))
     }
 
     /// Extracts the primary key from the `WHERE` clause. Fails unless the clause identifies exactly
     /// one item.
-    fn key(&self, context: &Context<'_>, action: Action) -> Result<Attributes> {
+    fn primary_key(&self, context: &RequestContext<'_>, action: Action) -> Result<Attributes> {
         let table = context.table(&self.statement.table, action)?;
         let condition =
             self.statement.condition.as_ref().filter(|_| self.statement.index.is_none());
-        let only = |name: &String| match &choices(condition?, name)?[..] {
+        let single_value = |name: &String| match &possible_values(condition?, name)?[..] {
             [value] => Some((name.clone(), value.clone())),
             _ => None,
         };
         let key: Option<Attributes> =
-            table.shape().keys.iter().map(|key| only(&key.name)).collect();
-        key.ok_or_else(error::where_lacks_key)
+            table.shape().keys.iter().map(|key| single_value(&key.name)).collect();
+        key.ok_or_else(error::where_missing_key)
     }
 
     /// Converts a single-item `SELECT` into the table name, key and options of a point read.
-    fn get(&self, context: &Context<'_>, is_strong: bool) -> Result<(String, Attributes, Showing)> {
-        let showing = Showing { projection: None, is_strong };
-        Ok((self.statement.table.clone(), self.key(context, Action::Read)?, showing))
+    fn to_point_read(
+        &self,
+        context: &RequestContext<'_>,
+        is_consistent: bool,
+    ) -> Result<(String, Attributes, ReadOptions)> {
+        let read_options = ReadOptions { projection: None, is_consistent };
+        Ok((self.statement.table.clone(), self.primary_key(context, Action::Read)?, read_options))
     }
 
     /// Applies a `SELECT`'s filter and projection to the item that was read. Returns `None` if the
     /// item is absent or does not match.
-    fn shown(&self, found: Option<String>) -> Result<Option<String>> {
-        let (Some(found), Act::Select { paths, .. }) = (found, &self.statement.act) else {
+    fn filter_and_project(&self, found: Option<String>) -> Result<Option<String>> {
+        let (Some(found), StatementKind::Select { paths, .. }) = (found, &self.statement.kind)
+        else {
             return Ok(None);
         };
-        let item = json::read_item(found.as_bytes())?;
-        let holds = self.statement.condition.as_ref().is_none_or(|it| it.holds(&item));
-        Ok(holds.then(|| selected(paths.as_deref(), &item)))
+        let item = json::parse_item(found.as_bytes())?;
+        let matches =
+            self.statement.condition.as_ref().is_none_or(|condition| condition.evaluate(&item));
+        Ok(matches.then(|| project_selection(paths.as_deref(), &item)))
     }
 
     /// Converts an `INSERT`, `UPDATE`, `DELETE` or `EXISTS` statement into a write request.
-    fn wish(self, context: &Context<'_>) -> Result<Wish> {
+    fn request(self, context: &RequestContext<'_>) -> Result<WriteRequest> {
         let table = context.table(&self.statement.table, Action::Write)?;
-        let is_absent = Condition::Exists(Path::of(&table.shape().keys.partition.name)).negated();
-        let key = self.key(context, Action::Write);
-        let plain = |verb, attributes| Wish::plain(&table.name, verb, attributes);
+        let is_absent =
+            Condition::Exists(Path::top_level(&table.shape().keys.partition.name)).negated();
+        let key = self.primary_key(context, Action::Write);
+        let unconditional =
+            |verb, attributes| WriteRequest::unconditional(&table.name, verb, attributes);
         // The `WHERE` clause includes the key attributes, so the condition fails if the item does
         // not exist.
         let condition = self.statement.condition;
-        let (wish, condition) = match self.statement.act {
-            Act::Insert(item) => (plain(Verb::Put, item)?, Some(is_absent)),
-            Act::Update(update, returns) => {
-                (Wish { update, returns, ..plain(Verb::Update, key?)? }, condition)
+        let (request, condition) = match self.statement.kind {
+            StatementKind::Insert(item) => (unconditional(WriteKind::Put, item)?, Some(is_absent)),
+            StatementKind::Update(update, return_values) => (
+                WriteRequest { update, return_values, ..unconditional(WriteKind::Update, key?)? },
+                condition,
+            ),
+            StatementKind::Delete(
+                return_values @ (ReturnValues::Nothing | ReturnValues::AllOld),
+            ) => {
+                let absent_or_matches =
+                    Condition::Any([is_absent].into_iter().chain(condition).collect());
+                (
+                    WriteRequest { return_values, ..unconditional(WriteKind::Delete, key?)? },
+                    Some(absent_or_matches),
+                )
             }
-            Act::Delete(returns @ (Returns::Nothing | Returns::AllOld)) => {
-                let either = Condition::Any([is_absent].into_iter().chain(condition).collect());
-                (Wish { returns, ..plain(Verb::Delete, key?)? }, Some(either))
+            StatementKind::Delete(_) => return Err(error::bad_return_values()),
+            StatementKind::Exists | StatementKind::Select { .. } => {
+                (unconditional(WriteKind::ConditionCheck, key?)?, condition)
             }
-            Act::Delete(_) => return Err(error::bad_return_values()),
-            Act::Exists | Act::Select { .. } => (plain(Verb::Check, key?)?, condition),
         };
-        Ok(Wish { condition, shows_obstacle: self.shows_obstacle, ..wish })
+        Ok(WriteRequest {
+            condition,
+            return_item_on_failure: self.return_item_on_failure,
+            ..request
+        })
     }
 
     /// Executes a single-item statement outside a transaction. Returns the JSON of the item to
     /// return, if any.
-    async fn run(self, context: &Context<'_>, bill: &mut Bill) -> Result<Option<String>> {
-        if self.reads() {
-            let (table, key, showing) = self.get(context, self.is_strong)?;
-            let place = context.readable(&table, &key)?;
-            let found = context.get(&place).await?;
-            return self.shown(showing.show(context, bill, &place, found.as_ref())?);
+    async fn execute(
+        self,
+        context: &RequestContext<'_>,
+        capacity: &mut ConsumedCapacity,
+    ) -> Result<Option<String>> {
+        if self.is_read() {
+            let (table, key, read_options) = self.to_point_read(context, self.is_consistent)?;
+            let location = context.prepare_read(&table, &key)?;
+            let found = context.read_item(&location).await?;
+            return self.filter_and_project(read_options.render_item(
+                context,
+                capacity,
+                &location,
+                found.as_ref(),
+            )?);
         }
-        if matches!(self.statement.act, Act::Exists) {
-            return Err(error::check_alone());
+        if matches!(self.statement.kind, StatementKind::Exists) {
+            return Err(error::exists_outside_transaction());
         }
-        let inserts = self.inserts();
-        let write = context.prepare(self.wish(context)?, bill)?;
-        context.write(&write, bill).await.map_err(|error| of_insert(inserts, error))
+        let is_insert = self.is_insert();
+        let write = context.prepare_write(self.request(context)?, capacity)?;
+        context
+            .execute_write(&write, capacity)
+            .await
+            .map_err(|error| map_insert_error(is_insert, error))
     }
 }
 
 /// Maps the failed condition of an `INSERT` to `DuplicateItemException`.
-fn of_insert(inserts: bool, error: Error) -> Error {
+fn map_insert_error(is_insert: bool, error: Error) -> Error {
     match error.kind {
-        Kind::ConditionFailed if inserts => error::duplicate_item(),
+        ErrorKind::ConditionFailed if is_insert => error::duplicate_item(),
         _ => error,
     }
 }
 
 /// Returns true if all statements are reads and false if all are writes. Fails on a mix of both.
-fn all_read<'a>(all: impl Iterator<Item = &'a Asked>) -> Result<bool> {
-    let reads: Vec<bool> = all.map(Asked::reads).collect();
-    match (reads.contains(&true), reads.contains(&false)) {
+fn is_read_only<'a>(requests: impl Iterator<Item = &'a StatementRequest>) -> Result<bool> {
+    let is_read: Vec<bool> = requests.map(StatementRequest::is_read).collect();
+    match (is_read.contains(&true), is_read.contains(&false)) {
         (true, true) => Err(error::reads_and_writes()),
-        (reads, _) => Ok(reads),
+        (is_read, _) => Ok(is_read),
     }
 }
 
-pub async fn statement(context: &Context<'_>, request: &Members<'_>) -> Result<Reply> {
-    let mut bounds = Bounds::default();
-    let mut bill = Bill::of(&mut bounds, request)?;
-    let limit = bounds.number(request, "Limit", 1..=i64::MAX)?;
-    let asked = Asked::of(request, bounds)?;
-    let Statement { table, index, condition, act: Act::Select { paths, order } } = asked.statement
+pub async fn execute_statement(
+    context: &RequestContext<'_>,
+    request: &Params<'_>,
+) -> Result<JsonObject> {
+    let mut validator = ParamValidator::default();
+    let mut capacity = ConsumedCapacity::from_request(&mut validator, request)?;
+    let limit = validator.integer(request, "Limit", 1..=i64::MAX)?;
+    let parsed = StatementRequest::from_request(request, validator)?;
+    let Statement { table, index, condition, kind: StatementKind::Select { paths, order } } =
+        parsed.statement
     else {
-        let shown = asked.run(context, &mut bill).await?;
-        return Ok(bill.add_to(Reply::default().with_list("Items", shown)));
+        let item_json = parsed.execute(context, &mut capacity).await?;
+        return Ok(capacity.add_to_response(JsonObject::default().with_list("Items", item_json)));
     };
-    let listing = Listing {
+    let scan_params = ScanParams {
         table,
         index,
         select: None,
         limit,
-        start: request.text("NextToken")?.as_deref().map(select::start).transpose()?,
+        exclusive_start_key: request
+            .string("NextToken")?
+            .as_deref()
+            .map(select::decode_next_token)
+            .transpose()?,
         filter: condition,
-        showing: Showing { projection: paths, is_strong: asked.is_strong },
-        bill,
+        read_options: ReadOptions { projection: paths, is_consistent: parsed.is_consistent },
+        capacity,
     };
-    select::select(context, listing, &order).await
+    select::select(context, scan_params, &order).await
 }
 
-pub async fn batch(context: &Context<'_>, request: &Members<'_>) -> Result<Reply> {
-    let mut bounds = Bounds::default();
-    let statements = bounds.list(request, "Statements", 1..=MAX_BATCH)?;
-    let mut bill = Bill::of(&mut bounds, request)?;
-    bounds.done()?;
-    let all: Vec<Result<Asked>> =
-        statements.iter().map(|it| Asked::of(it, Bounds::default())).collect();
-    all_read(all.iter().flatten())?;
-    let mut written = std::collections::BTreeSet::new();
-    for asked in all.iter().flatten().filter(|asked| !asked.reads()) {
-        let table = context.find(&asked.statement.table);
-        let key = match (&asked.statement.act, table) {
-            (Act::Insert(item), Some(table)) => {
-                Some(crate::keys::only(item, table.shape().keys.iter()))
+pub async fn batch_execute_statement(
+    context: &RequestContext<'_>,
+    request: &Params<'_>,
+) -> Result<JsonObject> {
+    let mut validator = ParamValidator::default();
+    let statements = validator.required_list(request, "Statements", 1..=MAX_BATCH_STATEMENTS)?;
+    let mut capacity = ConsumedCapacity::from_request(&mut validator, request)?;
+    validator.finish()?;
+    let requests: Vec<Result<StatementRequest>> = statements
+        .iter()
+        .map(|entry| StatementRequest::from_request(entry, ParamValidator::default()))
+        .collect();
+    is_read_only(requests.iter().flatten())?;
+    let mut written_keys = std::collections::BTreeSet::new();
+    for parsed in requests.iter().flatten().filter(|parsed| !parsed.is_read()) {
+        let table = context.find_table(&parsed.statement.table);
+        let key = match (&parsed.statement.kind, table) {
+            (StatementKind::Insert(item), Some(table)) => {
+                Some(crate::keys::key_attributes(item, table.shape().keys.iter()))
             }
-            _ => asked.key(context, Action::Write).ok(),
+            _ => parsed.primary_key(context, Action::Write).ok(),
         };
-        if key.is_some_and(|key| !written.insert((&asked.statement.table, json::write_item(&key))))
-        {
-            return Err(error::key_twice());
+        if key.is_some_and(|key| {
+            !written_keys.insert((&parsed.statement.table, json::serialize_item(&key)))
+        }) {
+            return Err(error::duplicate_keys());
         }
     }
-    let mut told = Vec::new();
-    for asked in all {
-        let table = asked.as_ref().ok().map(|asked| asked.statement.table.clone());
-        let outcome = match asked {
-            Ok(asked) => asked.run(context, &mut bill).await,
+    let mut responses = Vec::new();
+    for parsed in requests {
+        let table = parsed.as_ref().ok().map(|parsed| parsed.statement.table.clone());
+        let outcome = match parsed {
+            Ok(parsed) => parsed.execute(context, &mut capacity).await,
             Err(error) => Err(error),
         };
-        let reply = Reply::of("TableName", table);
-        told.push(match outcome {
-            Ok(shown) => reply.with_json("Item", shown),
-            Err(Error { kind, message, more }) => {
-                reply.with_object("Error", more.with("Code", kind.code()).with("Message", message))
-            }
+        let reply = JsonObject::from_field("TableName", table);
+        responses.push(match outcome {
+            Ok(item_json) => reply.with_json("Item", item_json),
+            Err(Error { kind, message, extra_fields }) => reply.with_object(
+                "Error",
+                extra_fields.with("Code", kind.reason_code()).with("Message", message),
+            ),
         });
     }
-    Ok(bill.list_in(Reply::default().with_list("Responses", told.into_iter().map(Reply::json))))
+    Ok(capacity.add_list_to_response(
+        JsonObject::default()
+            .with_list("Responses", responses.into_iter().map(JsonObject::into_json)),
+    ))
 }
 
-pub async fn transaction(context: &Context<'_>, request: &Members<'_>) -> Result<Reply> {
-    let mut bounds = Bounds::default();
-    let (statements, bill) = actions(&mut bounds, request, "TransactStatements")?;
-    let token = Token::of(context, &mut bounds, request, "TransactStatements")?;
-    bounds.done()?;
-    let all = statements.iter().map(|it| Asked::of(it, Bounds::default()));
-    let all = all.collect::<Result<Vec<Asked>>>()?;
-    let reads = all_read(all.iter())?;
-    let mut bill = bill.of_transaction(!reads);
-    if reads {
-        let gets = all.iter().map(|it| it.get(context, true)).collect::<Result<Vec<_>>>()?;
-        let found = read_all(context, &gets, &mut bill).await?;
-        let shown = all.iter().zip(found).map(|(asked, found)| asked.shown(found));
-        return Ok(responses(shown.collect::<Result<_>>()?, &bill));
+pub async fn execute_transaction(
+    context: &RequestContext<'_>,
+    request: &Params<'_>,
+) -> Result<JsonObject> {
+    let mut validator = ParamValidator::default();
+    let (statements, capacity) = parse_actions(&mut validator, request, "TransactStatements")?;
+    let token =
+        IdempotencyToken::from_request(context, &mut validator, request, "TransactStatements")?;
+    validator.finish()?;
+    let requests = statements
+        .iter()
+        .map(|entry| StatementRequest::from_request(entry, ParamValidator::default()));
+    let requests = requests.collect::<Result<Vec<StatementRequest>>>()?;
+    let is_read = is_read_only(requests.iter())?;
+    let mut capacity = capacity.for_transaction(!is_read);
+    if is_read {
+        let gets = requests
+            .iter()
+            .map(|entry| entry.to_point_read(context, true))
+            .collect::<Result<Vec<_>>>()?;
+        let found = read_snapshot(context, &gets, &mut capacity).await?;
+        let item_json =
+            requests.iter().zip(found).map(|(parsed, found)| parsed.filter_and_project(found));
+        return Ok(build_response(item_json.collect::<Result<_>>()?, &capacity));
     }
-    let inserts: Vec<bool> = all.iter().map(Asked::inserts).collect();
-    let wishes = all.into_iter().map(|it| it.wish(context)).collect::<Result<_>>()?;
-    let reason = |place: usize, error| of_insert(inserts[place], error);
-    write_all(context, wishes, (token, &mut bill), reason).await?;
-    Ok(responses(Vec::new(), &bill))
+    let is_insert: Vec<bool> = requests.iter().map(StatementRequest::is_insert).collect();
+    let write_requests =
+        requests.into_iter().map(|entry| entry.request(context)).collect::<Result<_>>()?;
+    let map_error = |index: usize, error| map_insert_error(is_insert[index], error);
+    write_atomically(context, write_requests, (token, &mut capacity), map_error).await?;
+    Ok(build_response(Vec::new(), &capacity))
 }

@@ -4,14 +4,14 @@
 use std::collections::BTreeSet;
 
 use kinfold_attributes::condition::Condition;
-use kinfold_attributes::edit::Returns;
+use kinfold_attributes::item_write::ReturnValues;
 use kinfold_attributes::path::Path;
 use kinfold_attributes::update::Update;
 use kinfold_attributes::{Attributes, Value, json};
 
 use crate::error::{self, Result};
-use crate::expression::parser::{Parser, Source};
-use crate::expression::tokens::Class;
+use crate::expression::parser::{Parser, ValueSource};
+use crate::expression::tokens::TokenKind;
 
 #[derive(Debug)]
 pub struct Statement {
@@ -19,11 +19,11 @@ pub struct Statement {
     pub index: Option<String>,
     /// The `WHERE` clause, if any.
     pub condition: Option<Condition>,
-    pub act: Act,
+    pub kind: StatementKind,
 }
 
 #[derive(Debug)]
-pub enum Act {
+pub enum StatementKind {
     Select {
         /// The selected paths, or `None` for `SELECT *`.
         paths: Option<Vec<Path>>,
@@ -31,8 +31,8 @@ pub enum Act {
         order: Vec<(String, bool)>,
     },
     Insert(Attributes),
-    Update(Update, Returns),
-    Delete(Returns),
+    Update(Update, ReturnValues),
+    Delete(ReturnValues),
     /// `EXISTS(SELECT …)`, a condition check within a transaction.
     Exists,
 }
@@ -40,12 +40,12 @@ pub enum Act {
 impl Statement {
     /// Parses a PartiQL statement, binding one of `parameters` to each `?`.
     pub fn parse(text: &str, parameters: Vec<Value>) -> Result<Self> {
-        let parser = Parser::new(text, Source::Parameters(parameters.into_iter()));
-        let statement = parser.all(|parser| {
-            let statement = parser.statement()?;
+        let parser = Parser::new(text, ValueSource::Parameters(parameters.into_iter()));
+        let statement = parser.parse_all(|parser| {
+            let statement = parser.parse_statement()?;
             parser.eat(";");
-            if matches!(&parser.source, Source::Parameters(left) if left.len() > 0) {
-                parser.flaw(error::parameter_count());
+            if matches!(&parser.source, ValueSource::Parameters(remaining) if remaining.len() > 0) {
+                parser.defer_error(error::parameter_count());
             }
             Ok(statement)
         });
@@ -54,121 +54,131 @@ impl Statement {
 }
 
 impl Parser<'_> {
-    fn statement(&mut self) -> Result<Statement> {
+    fn parse_statement(&mut self) -> Result<Statement> {
         let verbs = ["SELECT", "INSERT", "UPDATE", "DELETE", "EXISTS"];
         let verb = verbs.into_iter().find(|verb| self.eat(verb));
-        let (table, condition, act) = match verb.ok_or_else(|| self.unexpected())? {
-            "SELECT" => return self.select(),
+        let (table, condition, kind) = match verb.ok_or_else(|| self.syntax_error())? {
+            "SELECT" => return self.parse_select(),
             "EXISTS" => {
                 self.expect("(").and_then(|()| self.expect("SELECT"))?;
-                let (select, act) = (self.select()?, Act::Exists);
-                return self.expect(")").map(|()| Statement { act, ..select });
+                let (select, kind) = (self.parse_select()?, StatementKind::Exists);
+                return self.expect(")").map(|()| Statement { kind, ..select });
             }
             "INSERT" => {
-                let table = self.expect("INTO").and_then(|()| self.name())?;
+                let table = self.expect("INTO").and_then(|()| self.parse_name())?;
                 self.expect("VALUE")?;
-                let Some(Value::Map(item)) = self.literal()? else {
-                    return Err(self.unexpected());
+                let Some(Value::Map(item)) = self.parse_literal()? else {
+                    return Err(self.syntax_error());
                 };
                 // Round-trip through JSON to apply the same validation as for `PutItem`.
-                let item = json::read_item(json::write_item(&item).as_bytes())?;
-                (table, None, Act::Insert(item))
+                let item = json::parse_item(json::serialize_item(&item).as_bytes())?;
+                (table, None, StatementKind::Insert(item))
             }
             "UPDATE" => {
-                let (table, update) = (self.name()?, self.update()?);
-                (table, self.filter()?, Act::Update(update, self.returning()?))
+                let (table, update) = (self.parse_name()?, self.parse_update()?);
+                (table, self.parse_where()?, StatementKind::Update(update, self.parse_returning()?))
             }
             _ => {
-                let table = self.expect("FROM").and_then(|()| self.name())?;
-                (table, self.filter()?, Act::Delete(self.returning()?))
+                let table = self.expect("FROM").and_then(|()| self.parse_name())?;
+                (table, self.parse_where()?, StatementKind::Delete(self.parse_returning()?))
             }
         };
-        Ok(Statement { table, index: None, condition, act })
+        Ok(Statement { table, index: None, condition, kind })
     }
 
-    fn select(&mut self) -> Result<Statement> {
-        let paths = (!self.eat("*")).then(|| self.several(",", Self::path)).transpose()?;
-        let table = self.expect("FROM").and_then(|()| self.name())?;
-        let index = self.eat(".").then(|| self.name()).transpose()?;
-        let (condition, mut order) = (self.filter()?, Vec::new());
+    fn parse_select(&mut self) -> Result<Statement> {
+        let paths =
+            (!self.eat("*")).then(|| self.parse_separated(",", Self::parse_path)).transpose()?;
+        let table = self.expect("FROM").and_then(|()| self.parse_name())?;
+        let index = self.eat(".").then(|| self.parse_name()).transpose()?;
+        let (condition, mut order) = (self.parse_where()?, Vec::new());
         if self.eat("ORDER") {
             self.expect("BY")?;
-            order = self.several(",", |it| Ok((it.name()?, !it.eat("ASC") && it.eat("DESC"))))?;
+            order = self.parse_separated(",", |parser| {
+                Ok((parser.parse_name()?, !parser.eat("ASC") && parser.eat("DESC")))
+            })?;
         }
-        Ok(Statement { table, index, condition, act: Act::Select { paths, order } })
+        Ok(Statement { table, index, condition, kind: StatementKind::Select { paths, order } })
     }
 
-    fn filter(&mut self) -> Result<Option<Condition>> {
-        self.eat("WHERE").then(|| self.condition()).transpose()
+    fn parse_where(&mut self) -> Result<Option<Condition>> {
+        self.eat("WHERE").then(|| self.parse_condition()).transpose()
     }
 
-    fn returning(&mut self) -> Result<Returns> {
+    fn parse_returning(&mut self) -> Result<ReturnValues> {
         if !self.eat("RETURNING") {
-            return Ok(Returns::Nothing);
+            return Ok(ReturnValues::Nothing);
         }
         let is_all = self.eat("ALL") || self.expect("MODIFIED").map(|()| false)?;
         let is_old = self.eat("OLD") || self.expect("NEW").map(|()| false)?;
         self.expect("*")?;
         Ok(match (is_all, is_old) {
-            (true, true) => Returns::AllOld,
-            (true, false) => Returns::AllNew,
-            (false, true) => Returns::UpdatedOld,
-            (false, false) => Returns::UpdatedNew,
+            (true, true) => ReturnValues::AllOld,
+            (true, false) => ReturnValues::AllNew,
+            (false, true) => ReturnValues::UpdatedOld,
+            (false, false) => ReturnValues::UpdatedNew,
         })
     }
 
     /// Parses a literal or a `?` parameter. Returns `None` if the next token starts neither.
-    pub fn literal(&mut self) -> Result<Option<Value>> {
+    pub fn parse_literal(&mut self) -> Result<Option<Value>> {
         let is_negative = self.eat("-");
-        let value = match self.peek().class {
-            Class::Number => {
-                let number: kinfold_attributes::Number = self.take().text.parse()?;
+        let value = match self.peek().kind {
+            TokenKind::Number => {
+                let number: kinfold_attributes::Number = self.next_token().text.parse()?;
                 Value::Number(if is_negative { number.negated() } else { number })
             }
-            _ if is_negative => return Err(self.unexpected()),
-            Class::Text => Value::String(self.take().unquoted()),
+            _ if is_negative => return Err(self.syntax_error()),
+            TokenKind::StringLiteral => Value::String(self.next_token().unquoted()),
             _ if self.eat("TRUE") => Value::Boolean(true),
             _ if self.eat("FALSE") => Value::Boolean(false),
             _ if self.eat("NULL") => Value::Null,
             _ if self.eat("?") => match &mut self.source {
-                Source::Parameters(left) => left.next().ok_or_else(error::parameter_count)?,
-                Source::Placeholders(_) => return Err(self.unexpected()),
+                ValueSource::Parameters(remaining) => {
+                    remaining.next().ok_or_else(error::parameter_count)?
+                }
+                ValueSource::Placeholders(_) => return Err(self.syntax_error()),
             },
-            _ if self.eat("[") => Value::List(self.until("]", Self::element)?),
-            _ if self.eat("<<") => {
-                set(self.until(">>", Self::element)?).ok_or_else(error::bad_set)?
+            _ if self.eat("[") => Value::List(self.parse_list_until("]", Self::expect_literal)?),
+            _ if self.eat("<<") => build_set(self.parse_list_until(">>", Self::expect_literal)?)
+                .ok_or_else(error::bad_set)?,
+            _ if self.eat("{") => {
+                Value::Map(self.parse_list_until("}", Self::parse_map_entry)?.into_iter().collect())
             }
-            _ if self.eat("{") => Value::Map(self.until("}", Self::member)?.into_iter().collect()),
             _ => return Ok(None),
         };
         Ok(Some(value))
     }
 
-    fn element(&mut self) -> Result<Value> {
-        self.literal()?.ok_or_else(|| self.unexpected())
+    fn expect_literal(&mut self) -> Result<Value> {
+        self.parse_literal()?.ok_or_else(|| self.syntax_error())
     }
 
-    fn member(&mut self) -> Result<(String, Value)> {
-        let Value::String(name) = self.element()? else {
-            return Err(self.unexpected());
+    fn parse_map_entry(&mut self) -> Result<(String, Value)> {
+        let Value::String(name) = self.expect_literal()? else {
+            return Err(self.syntax_error());
         };
         self.expect(":")?;
-        Ok((name, self.element()?))
+        Ok((name, self.expect_literal()?))
     }
 
     /// Parses zero or more comma-separated elements, followed by the token `close`.
-    fn until<T>(&mut self, close: &str, one: impl Fn(&mut Self) -> Result<T>) -> Result<Vec<T>> {
+    fn parse_list_until<T>(
+        &mut self,
+        close: &str,
+        parse_element: impl Fn(&mut Self) -> Result<T>,
+    ) -> Result<Vec<T>> {
         if self.eat(close) {
             return Ok(Vec::new());
         }
-        let all = self.deeper(|parser| parser.several(",", one))?;
-        self.expect(close).map(|()| all)
+        let elements = self.parse_nested(|parser| parser.parse_separated(",", parse_element))?;
+        self.expect(close).map(|()| elements)
     }
 }
 
 /// Builds a set value. Returns `None` unless `members` is non-empty, free of duplicates, and all
 /// strings, all numbers or all binaries.
-fn set(members: Vec<Value>) -> Option<Value> {
+fn build_set(members: Vec<Value>) -> Option<Value> {
     let (mut strings, mut numbers, mut binaries) =
         (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
     let count = members.len();
@@ -182,8 +192,8 @@ fn set(members: Vec<Value>) -> Option<Value> {
     }
     match count {
         0 => None,
-        _ if strings.len() == count => Some(Value::Strings(strings)),
-        _ if numbers.len() == count => Some(Value::Numbers(numbers)),
-        _ => (binaries.len() == count).then_some(Value::Binaries(binaries)),
+        _ if strings.len() == count => Some(Value::StringSet(strings)),
+        _ if numbers.len() == count => Some(Value::NumberSet(numbers)),
+        _ => (binaries.len() == count).then_some(Value::BinarySet(binaries)),
     }
 }

@@ -13,93 +13,98 @@ use kinfold_node::Node;
 use kinfold_protocol::id::TableId;
 use tokio::time::Instant;
 
-use crate::context::Known;
-use crate::pages::Source;
+use crate::context::DynamoTable;
+use crate::pages::ScanTarget;
 
 /// How long `DescribeTable` waits for a recount before it uses the cached counts.
-const PATIENCE: Duration = Duration::from_millis(250);
+const COUNT_WAIT_TIMEOUT: Duration = Duration::from_millis(250);
 /// A count is cached for this multiple of the time it took, or for `SLOW_COUNT_CACHE_TTL` if it
 /// took longer than `SLOW_COUNT_THRESHOLD`.
-const GOOD_FOR: u32 = 10;
-const QUICK: Duration = Duration::from_secs(5);
-const LONG: Duration = Duration::from_secs(6 * 3_600);
+const CACHE_TTL_FACTOR: u32 = 10;
+const SLOW_COUNT_THRESHOLD: Duration = Duration::from_secs(5);
+const SLOW_COUNT_CACHE_TTL: Duration = Duration::from_secs(6 * 3_600);
 
 /// The item count and size in bytes of a table and of each of its indexes.
 #[derive(Clone, Debug, Default)]
-pub struct Counted {
+pub struct TableStats {
     pub table: (u64, u64),
     pub indexes: BTreeMap<String, (u64, u64)>,
 }
 
 /// Each table's cached stats and their expiry time. The expiry time is `None` while a recount is in
 /// progress.
-type ByTable = BTreeMap<TableId, (Counted, Option<Instant>)>;
+type StatsByTable = BTreeMap<TableId, (TableStats, Option<Instant>)>;
 
 #[derive(Clone, Default)]
-pub struct Counts(Arc<Mutex<ByTable>>);
+pub struct TableStatsCache(Arc<Mutex<StatsByTable>>);
 
-impl Counts {
-    fn lock(&self) -> MutexGuard<'_, ByTable> {
+impl TableStatsCache {
+    fn lock(&self) -> MutexGuard<'_, StatsByTable> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the table's cached stats, or zeros if it has not been counted yet.
-    pub fn known(&self, table: &Known) -> Counted {
-        self.lock().get(&table.id).map(|(counted, _)| counted.clone()).unwrap_or_default()
+    pub fn cached(&self, table: &DynamoTable) -> TableStats {
+        self.lock().get(&table.id).map(|(stats, _)| stats.clone()).unwrap_or_default()
     }
 
     /// Starts a recount if the cached stats have expired, and waits up to `COUNT_WAIT_TIMEOUT` for
     /// it.
-    pub async fn renew(&self, node: &Arc<Node>, table: &Known) {
-        let begun = Instant::now();
+    pub async fn refresh(&self, node: &Arc<Node>, table: &DynamoTable) {
+        let started_at = Instant::now();
         {
-            let (mut all, tables) = (self.lock(), node.tables());
-            if all.len() > 2 * tables.len() {
-                all.retain(|id, _| tables.values().any(|table| table.id == *id));
+            let (mut entries, tables) = (self.lock(), node.tables());
+            if entries.len() > 2 * tables.len() {
+                entries.retain(|id, _| tables.values().any(|table| table.id == *id));
             }
-            let (_, good_until) = all.entry(table.id).or_insert((Counted::default(), Some(begun)));
-            if good_until.take_if(|until| *until <= begun).is_none() {
+            let (_, valid_until) =
+                entries.entry(table.id).or_insert((TableStats::default(), Some(started_at)));
+            if valid_until.take_if(|until| *until <= started_at).is_none() {
                 return;
             }
         }
-        let (counts, node, table) = (self.clone(), Arc::downgrade(node), table.clone());
-        let counting = tokio::spawn(async move {
-            let counted = count(&node, &table).await;
-            let took = begun.elapsed();
-            let good_for = if took > QUICK && counted.is_some() { LONG } else { took * GOOD_FOR };
-            if let Some((known, good_until)) = counts.lock().get_mut(&table.id) {
-                *known = counted.unwrap_or_else(|| known.clone());
-                *good_until = Some(Instant::now() + good_for);
+        let (cache, node, table) = (self.clone(), Arc::downgrade(node), table.clone());
+        let task = tokio::spawn(async move {
+            let stats = count_items(&node, &table).await;
+            let elapsed = started_at.elapsed();
+            let ttl = if elapsed > SLOW_COUNT_THRESHOLD && stats.is_some() {
+                SLOW_COUNT_CACHE_TTL
+            } else {
+                elapsed * CACHE_TTL_FACTOR
+            };
+            if let Some((cached, valid_until)) = cache.lock().get_mut(&table.id) {
+                *cached = stats.unwrap_or_else(|| cached.clone());
+                *valid_until = Some(Instant::now() + ttl);
             }
         });
-        let _later = tokio::time::timeout(PATIENCE, counting).await;
+        let _timed_out = tokio::time::timeout(COUNT_WAIT_TIMEOUT, task).await;
     }
 }
 
 /// Scans a table to count its items and bytes. Returns `None` if the scan fails or the node has
 /// shut down.
-async fn count(node: &Weak<Node>, table: &Known) -> Option<Counted> {
-    let (source, mut counted) = (Source::of(table.clone()), Counted::default());
-    let mut reading = source.scan(&*node.upgrade()?, None);
+async fn count_items(node: &Weak<Node>, table: &DynamoTable) -> Option<TableStats> {
+    let (target, mut stats) = (ScanTarget::from_table(table.clone()), TableStats::default());
+    let mut paginator = target.scan(&*node.upgrade()?, None);
     let add = |sum: &mut (u64, u64), item: &Attributes| {
         *sum = (sum.0 + 1, sum.1 + size_of_item(item) as u64)
     };
     loop {
-        let (node, begun) = (node.upgrade()?, Instant::now());
-        let page = reading.page(&node).await.ok()?;
+        let (node, started_at) = (node.upgrade()?, Instant::now());
+        let page = paginator.next_page(&node).await.ok()?;
         for (item, _) in &page.items {
-            add(&mut counted.table, item);
+            add(&mut stats.table, item);
             for index in &table.shape().indexes {
-                if let Some(entry) = table.shape().entry(index, item) {
-                    add(counted.indexes.entry(index.name.clone()).or_default(), &entry);
+                if let Some(entry) = table.shape().index_entry(index, item) {
+                    add(stats.indexes.entry(index.name.clone()).or_default(), &entry);
                 }
             }
         }
-        if !page.is_cut {
-            return Some(counted);
+        if !page.has_more {
+            return Some(stats);
         }
         // After the first page, throttle the scan so that client requests take priority.
-        reading.background = true;
-        tokio::time::sleep(begun.elapsed()).await;
+        paginator.background = true;
+        tokio::time::sleep(started_at.elapsed()).await;
     }
 }

@@ -6,47 +6,50 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use kinfold_attributes::schema::{Key, Schema, Shape};
+use kinfold_attributes::schema::{ItemSchema, KeyAttribute, Schema};
 use kinfold_protocol::access::Action;
 use kinfold_protocol::catalog::{CatalogChange, TableDefinition};
 
-use super::describe::{description, key_attributes};
-use super::parts::{self, Sketch};
+use super::describe::{key_attributes, table_description};
+use super::schema_params::{self, IndexSpec};
 use super::tags;
-use crate::context::Context;
+use crate::context::RequestContext;
 use crate::error::{self, Result};
-use crate::members::{Bounds, Members, table_of_arn};
-use crate::reply::Reply;
+use crate::params::{ParamValidator, Params, table_name_from_arn};
+use crate::reply::JsonObject;
 
 /// The request parameters that define secondary indexes, each paired with whether its indexes are
 /// local.
-const INDEXES: [(&str, bool); 2] =
+const INDEX_PARAMS: [(&str, bool); 2] =
     [("LocalSecondaryIndexes", true), ("GlobalSecondaryIndexes", false)];
 
-fn schema(request: &Members<'_>, now_us: u64) -> Result<Schema> {
-    let mut bounds = Bounds::default();
-    bounds.require(request, "AttributeDefinitions");
-    let defined = parts::definitions(&mut bounds, request)?;
-    let elements = parts::elements(&mut bounds, request)?;
-    let is_on_demand = parts::billing(&mut bounds, request)?.unwrap_or(false);
-    let throughput = parts::throughput(&mut bounds, request, is_on_demand)?;
-    let stream = parts::stream(&mut bounds, request)?.flatten();
-    let tags = tags::read(&mut bounds, request)?;
-    let sketches = INDEXES.map(|(member, _)| parts::each(&mut bounds, request, member, Sketch::of));
-    bounds.done()?;
+fn parse_schema(request: &Params<'_>, now_us: u64) -> Result<Schema> {
+    let mut validator = ParamValidator::default();
+    validator.require(request, "AttributeDefinitions");
+    let definitions = schema_params::parse_attribute_definitions(&mut validator, request)?;
+    let elements = schema_params::parse_key_schema(&mut validator, request)?;
+    let is_on_demand = schema_params::parse_billing_mode(&mut validator, request)?.unwrap_or(false);
+    let throughput = schema_params::parse_throughput(&mut validator, request, is_on_demand)?;
+    let stream = schema_params::parse_stream_specification(&mut validator, request)?.flatten();
+    let tags = tags::parse_tags(&mut validator, request)?;
+    let index_specs = INDEX_PARAMS.map(|(param, _)| {
+        schema_params::parse_each(&mut validator, request, param, IndexSpec::from_request)
+    });
+    validator.finish()?;
     match (is_on_demand, throughput) {
-        (true, Some(_)) => return Err(error::needless_throughput()),
+        (true, Some(_)) => return Err(error::unexpected_throughput()),
         (false, None) => return Err(error::no_throughput()),
-        _ if elements.len() > defined.len() => return Err(error::keys_undefined()),
+        _ if elements.len() > definitions.len() => return Err(error::keys_undefined()),
         _ => {}
     }
     let mut names = BTreeSet::new();
-    if let Some(Key { name, .. }) = defined.iter().find(|key| !names.insert(&key.name)) {
+    if let Some(KeyAttribute { name, .. }) = definitions.iter().find(|key| !names.insert(&key.name))
+    {
         return Err(error::redefined(name));
     }
     let mut schema = Schema {
-        shape: Shape {
-            keys: parts::keys(&elements, &defined)?,
+        shape: ItemSchema {
+            keys: schema_params::resolve_keys(&elements, &definitions)?,
             indexes: Vec::new(),
             expires_by: None,
         },
@@ -54,50 +57,60 @@ fn schema(request: &Members<'_>, now_us: u64) -> Result<Schema> {
         throughput,
         is_protected: request.get("DeletionProtectionEnabled")?.unwrap_or(false),
         tags: BTreeMap::new(),
-        stream: stream.map(|view| parts::new_stream(view, now_us, false)),
+        stream: stream.map(|view| schema_params::new_stream(view, now_us, false)),
         expiry_changed_us: 0,
         shown: BTreeMap::new(),
     };
-    for ((member, is_local), sketches) in INDEXES.into_iter().zip(sketches) {
-        let sketches = sketches?;
-        if sketches.is_empty() && request.has(member) {
-            return Err(error::no_indexes(member));
+    for ((param, is_local), index_specs) in INDEX_PARAMS.into_iter().zip(index_specs) {
+        let index_specs = index_specs?;
+        if index_specs.is_empty() && request.has(param) {
+            return Err(error::no_indexes(param));
         }
-        sketches.into_iter().try_for_each(|it| it.add(&mut schema, &defined, is_local))?;
+        index_specs
+            .into_iter()
+            .try_for_each(|spec| spec.add_to_schema(&mut schema, &definitions, is_local))?;
     }
-    if key_attributes(&schema.shape).len() < defined.len() {
+    if key_attributes(&schema.shape).len() < definitions.len() {
         return Err(error::unused_definitions());
     }
-    tags::put(&mut schema, tags)?;
-    parts::note_shown(&mut schema, request)?;
+    tags::insert_tags(&mut schema, tags)?;
+    schema_params::store_informational_settings(&mut schema, request)?;
     Ok(schema)
 }
 
-pub async fn table(context: &Context<'_>, request: &Members<'_>) -> Result<Reply> {
-    let name = request.text("TableName")?.ok_or_else(|| error::required("TableName"))?;
-    let name = table_of_arn(&name).unwrap_or(&name);
-    let mut bounds = Bounds::default();
-    bounds.name("tableName", name);
-    bounds.done()?;
-    let schema = Arc::new(schema(request, context.node.shared_us())?);
-    context.may(Action::Define, name)?;
+pub async fn create_table(
+    context: &RequestContext<'_>,
+    request: &Params<'_>,
+) -> Result<JsonObject> {
+    let name = request.string("TableName")?.ok_or_else(|| error::required("TableName"))?;
+    let name = table_name_from_arn(&name).unwrap_or(&name);
+    let mut validator = ParamValidator::default();
+    validator.check_name("tableName", name);
+    validator.finish()?;
+    let schema = Arc::new(parse_schema(request, context.node.cluster_time_us())?);
+    context.authorize_table(Action::Define, name)?;
     // Succeeds if the name is unused, or belongs to the table that this request created.
-    let is_free = || match context.node.tables().get(name).map(|it| it.definition.schema.as_ref()) {
+    let check_name_available = || match context
+        .node
+        .tables()
+        .get(name)
+        .map(|existing| existing.definition.schema.as_ref())
+    {
         Some(None) => Err(error::name_taken(name)),
         Some(Some(other)) if other.created_us != schema.created_us => {
             Err(error::table_exists(name))
         }
         _ => Ok(()),
     };
-    is_free()?;
+    check_name_available()?;
     let change = CatalogChange::SetTable {
         name: name.into(),
         definition: TableDefinition::default().with_schema(schema.clone()),
-        seen: None,
+        base: None,
     };
-    let made = context.publish(change).await;
-    is_free().and(made)?;
-    let table = context.find(name).ok_or_else(|| error::no_table_called(name))?;
-    let description = description(context, &table, "CREATING", &|_| "CREATING");
-    Ok(Reply::default().with_object("TableDescription", description))
+    let published = context.publish(change).await;
+    check_name_available().and(published)?;
+    let table = context.find_table(name).ok_or_else(|| error::table_not_found(name))?;
+    let description = table_description(context, &table, "CREATING", &|_| "CREATING");
+    Ok(JsonObject::default().with_object("TableDescription", description))
 }

@@ -9,146 +9,168 @@ use std::collections::BTreeMap;
 use std::sync::Weak;
 use std::time::Duration;
 
-use kinfold_attributes::edit::{Action as Edited, Edit, Returns};
+use kinfold_attributes::item_write::{ItemWrite, ReturnValues, WriteAction as EditAction};
 use kinfold_attributes::schema::Schema;
 use kinfold_node::Node;
 use kinfold_protocol::access::Action;
 use kinfold_protocol::id::{ItemKey, TableId};
-use kinfold_protocol::strict::request::{Ask, Condition, Ends, Response};
+use kinfold_protocol::strict::request::{Condition, ExpiryPolicy, RequestKind, Response};
 use serde_json::json;
 
-use crate::context::{Context, Known, question, refused};
+use crate::context::{DynamoTable, RequestContext, response_error, strict_request};
 use crate::error::{self, Result};
-use crate::keys::Place;
-use crate::members::{Bounds, Members};
-use crate::pages::Source;
-use crate::reads::found;
-use crate::reply::Reply;
+use crate::keys::ItemLocation;
+use crate::pages::ScanTarget;
+use crate::params::{ParamValidator, Params};
+use crate::reads::item_from_response;
+use crate::reply::JsonObject;
 
 /// Interval at which a node checks for changed TTL settings.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long after a TTL change writes may still use the old setting, in microseconds. The table is
 /// backfilled immediately, and again after this delay.
-const SETTLED_US: u64 = 15_000_000;
+const TTL_PROPAGATION_US: u64 = 15_000_000;
 /// Number of items whose expiry times are updated per batch.
-const AT_ONCE: usize = 256;
+const BACKFILL_BATCH_SIZE: usize = 256;
 
-pub async fn update(context: &Context<'_>, request: &Members<'_>) -> Result<Reply> {
-    let (name, mut bounds) = (request.table()?, Bounds::default());
-    bounds.require(request, "TimeToLiveSpecification");
-    let wanted = request.object("TimeToLiveSpecification")?.unwrap_or_default();
-    let attribute = bounds.at("timeToLiveSpecification", |bounds| {
-        bounds.require(&wanted, "Enabled");
-        bounds.text(&wanted, "AttributeName", 1..=255)
+pub async fn update_time_to_live(
+    context: &RequestContext<'_>,
+    request: &Params<'_>,
+) -> Result<JsonObject> {
+    let (name, mut validator) = (request.table_name()?, ParamValidator::default());
+    validator.require(request, "TimeToLiveSpecification");
+    let specification = request.object("TimeToLiveSpecification")?.unwrap_or_default();
+    let attribute = validator.with_path("timeToLiveSpecification", |validator| {
+        validator.require(&specification, "Enabled");
+        validator.required_string(&specification, "AttributeName", 1..=255)
     })?;
-    bounds.done()?;
-    let is_on: bool = wanted.get("Enabled")?.unwrap_or_default();
-    let change = |schema: &mut Schema, _: &Known| {
-        match (&schema.shape.expires_by, is_on) {
-            (Some(other), _) if *other != attribute => return Err(error::expiry_by_other()),
-            (Some(_), true) => return Err(error::expiry_is("enabled")),
-            (None, false) => return Err(error::expiry_is("disabled")),
+    validator.finish()?;
+    let is_enabled: bool = specification.get("Enabled")?.unwrap_or_default();
+    let change = |schema: &mut Schema, _: &DynamoTable| {
+        match (&schema.shape.expires_by, is_enabled) {
+            (Some(other), _) if *other != attribute => return Err(error::ttl_attribute_mismatch()),
+            (Some(_), true) => return Err(error::ttl_unchanged("enabled")),
+            (None, false) => return Err(error::ttl_unchanged("disabled")),
             _ => {}
         }
-        schema.shape.expires_by = is_on.then(|| attribute.clone());
-        schema.expiry_changed_us = context.node.shared_us().max(schema.expiry_changed_us + 1);
+        schema.shape.expires_by = is_enabled.then(|| attribute.clone());
+        schema.expiry_changed_us = context.node.cluster_time_us().max(schema.expiry_changed_us + 1);
         Ok(())
     };
-    context.change(&name, change).await?;
-    Ok(Reply::of("TimeToLiveSpecification", json!({"AttributeName": attribute, "Enabled": is_on})))
+    context.update_schema(&name, change).await?;
+    Ok(JsonObject::from_field(
+        "TimeToLiveSpecification",
+        json!({"AttributeName": attribute, "Enabled": is_enabled}),
+    ))
 }
 
-pub async fn describe(context: &Context<'_>, request: &Members<'_>) -> Result<Reply> {
-    let table = context.defined(&request.table()?, Action::Observe)?;
+pub async fn describe_time_to_live(
+    context: &RequestContext<'_>,
+    request: &Params<'_>,
+) -> Result<JsonObject> {
+    let table = context.authorized_table(&request.table_name()?, Action::Observe)?;
     let attribute = &table.shape().expires_by;
     let status = if attribute.is_some() { "ENABLED" } else { "DISABLED" };
-    let description = Reply::of("TimeToLiveStatus", status).with("AttributeName", attribute);
-    Ok(Reply::default().with_object("TimeToLiveDescription", description))
+    let description =
+        JsonObject::from_field("TimeToLiveStatus", status).with("AttributeName", attribute);
+    Ok(JsonObject::default().with_object("TimeToLiveDescription", description))
 }
 
 /// Backfills expiry times whenever a table's TTL setting changes. Runs until the node is dropped.
-pub async fn follow(node: Weak<Node>) {
+pub async fn run_ttl_backfill(node: Weak<Node>) {
     // Per table: the timestamp of the TTL change that was last backfilled, and whether that pass
     // ran after the propagation delay.
-    let mut done: BTreeMap<TableId, (u64, bool)> = BTreeMap::new();
+    let mut completed: BTreeMap<TableId, (u64, bool)> = BTreeMap::new();
     loop {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let Some(node) = node.upgrade() else { return };
         let tables = node.tables();
-        let tables = tables.values().filter_map(Known::of);
-        let has_changed =
-            |it: &Known| it.schema.expiry_changed_us > 0 && it.definition.restoring.is_none();
-        let tables: Vec<Known> = tables.filter(has_changed).collect();
-        let mut before = std::mem::take(&mut done);
+        let tables = tables.values().filter_map(DynamoTable::from_table);
+        let has_changed = |table: &DynamoTable| {
+            table.schema.expiry_changed_us > 0 && table.definition.restoring.is_none()
+        };
+        let tables: Vec<DynamoTable> = tables.filter(has_changed).collect();
+        let mut previous = std::mem::take(&mut completed);
         for table in tables {
             let changed_us = table.schema.expiry_changed_us;
-            let due = (changed_us, node.shared_us() > changed_us + SETTLED_US);
-            let is_done = before.remove(&table.id) == Some(due)
-                || node.is_first_up()
+            let required_pass =
+                (changed_us, node.cluster_time_us() > changed_us + TTL_PROPAGATION_US);
+            let is_done = previous.remove(&table.id) == Some(required_pass)
+                || node.is_maintenance_leader()
                     && {
-                        let retimed = retime(&node, &table, due.1).await;
-                        let later = |error: &error::Error| {
-                            tracing::debug!(table = %table.name, error.message, "items get their ends later");
+                        let result = backfill_expiry_times(&node, &table, required_pass.1).await;
+                        let log_failure = |error: &error::Error| {
+                            tracing::debug!(table = %table.name, error.message, "TTL backfill failed; will retry");
                         };
-                        retimed.inspect_err(later).is_ok()
+                        result.inspect_err(log_failure).is_ok()
                     };
-            done.extend(is_done.then_some((table.id, due)));
+            completed.extend(is_done.then_some((table.id, required_pass)));
         }
     }
 }
 
 /// Recomputes every item's expiry time from the table's TTL attribute, unless the final pass has
 /// already completed.
-async fn retime(node: &Node, table: &Known, is_last: bool) -> Result<()> {
+async fn backfill_expiry_times(
+    node: &Node,
+    table: &DynamoTable,
+    is_final_pass: bool,
+) -> Result<()> {
     // Markers outlive their tables, so they are keyed by table name to keep them from accumulating.
-    let note = ItemKey::new(TableId::of("", 3), table.name.as_bytes(), None);
-    let about_note = |ask| question(node.partition("", table.name.as_bytes()), note.clone(), ask);
+    let marker = ItemKey::new(TableId::from_name("", 3), table.name.as_bytes(), None);
+    let marker_request =
+        |kind| strict_request(node.partition("", table.name.as_bytes()), marker.clone(), kind);
     let change = [table.id.0, table.schema.expiry_changed_us].map(u64::to_be_bytes).concat();
-    if found(node.strict(about_note(Ask::Get)).await)?.is_some_and(|note| note.value == change) {
+    if item_from_response(node.execute_strict(marker_request(RequestKind::Get)).await)?
+        .is_some_and(|marker| marker.value == change)
+    {
         return Ok(());
     }
-    let edit = Edit {
-        shape: table.shape().clone(),
+    let edit = ItemWrite {
+        schema: table.shape().clone(),
         condition: None,
-        action: Edited::Retime,
-        returns: Returns::Nothing,
-        counts: false,
+        action: EditAction::RecomputeExpiry,
+        return_values: ReturnValues::Nothing,
+        returns_capacity: false,
     };
-    let (edit, source) = (Ask::Edit(edit.write().into()), Source::of(table.clone()));
-    let mut reading = source.scan(node, None);
-    (reading.limit, reading.background) = (AT_ONCE, true);
+    let (edit, target) =
+        (RequestKind::DynamoDbWrite(edit.encode().into()), ScanTarget::from_table(table.clone()));
+    let mut paginator = target.scan(node, None);
+    (paginator.limit, paginator.background) = (BACKFILL_BATCH_SIZE, true);
     loop {
-        let present = node.tables().get(&table.name).and_then(Known::of);
-        if present.is_none_or(|it| it.schema.expiry_changed_us != table.schema.expiry_changed_us) {
+        let current = node.tables().get(&table.name).and_then(DynamoTable::from_table);
+        if current
+            .is_none_or(|latest| latest.schema.expiry_changed_us != table.schema.expiry_changed_us)
+        {
             return Err(error::no_table());
         }
-        let (page, now_us) = (reading.page(node).await?, node.shared_us());
-        let wrong = page
-            .items
-            .iter()
-            .filter(|(item, ends_us)| !table.shape().has_its_end(item, *ends_us, now_us));
-        let edits = wrong.map(|(item, _)| Ok(Place::of_item(node, table, item)?.ask(edit.clone())));
+        let (page, now_us) = (paginator.next_page(node).await?, node.cluster_time_us());
+        let stale = page.items.iter().filter(|(item, expires_at_us)| {
+            !table.shape().has_correct_expiry(item, *expires_at_us, now_us)
+        });
+        let edits = stale
+            .map(|(item, _)| Ok(ItemLocation::from_item(node, table, item)?.request(edit.clone())));
         let edits = edits.collect::<Result<_>>()?;
-        node.stricts(edits).await.into_iter().try_for_each(written)?;
-        if !page.is_cut {
+        node.execute_strict_batch(edits).await.into_iter().try_for_each(check_written)?;
+        if !page.has_more {
             break;
         }
     }
-    let put = Ask::Put {
+    let put = RequestKind::Put {
         value: change.into(),
         content_type: "application/octet-stream".into(),
-        ends: Ends::Never,
+        expiry: ExpiryPolicy::Never,
         condition: Condition::None,
     };
-    match is_last {
-        true => written(node.strict(about_note(put)).await),
+    match is_final_pass {
+        true => check_written(node.execute_strict(marker_request(put)).await),
         false => Ok(()),
     }
 }
 
-fn written(response: Response) -> Result<()> {
+fn check_written(response: Response) -> Result<()> {
     match response {
         Response::Written { .. } => Ok(()),
-        other => Err(refused(other)),
+        other => Err(response_error(other)),
     }
 }

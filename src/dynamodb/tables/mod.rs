@@ -8,61 +8,62 @@ pub mod counts;
 pub mod create;
 pub mod describe;
 pub mod expiry;
-mod parts;
+mod schema_params;
 pub mod tags;
 pub mod update;
 
 use std::sync::Arc;
 
-use kinfold_api::tables::{publish, turn};
+use kinfold_api::tables::{acquire, publish};
 use kinfold_attributes::schema::Schema;
 use kinfold_protocol::access::Action;
-use kinfold_protocol::catalog::{CatalogChange, STREAM_MS};
+use kinfold_protocol::catalog::{CatalogChange, STREAM_RETENTION_MS};
 
-use crate::context::{Context, Known};
+use crate::context::{DynamoTable, RequestContext};
 use crate::error::{self, Result};
 
 /// Timeout for a table change, in milliseconds. Dropping a table writes to every Raft group, and
 /// some may need a leader election first.
-const CHANGE_MS: u64 = 20_000;
+const TABLE_CHANGE_TIMEOUT_MS: u64 = 20_000;
 
-impl Context<'_> {
+impl RequestContext<'_> {
     /// Looks up a table after checking that the caller has permission for `action` on it.
-    fn defined(&self, name: &str, action: Action) -> Result<Known> {
-        self.may(action, name)?;
-        self.find(name).ok_or_else(|| error::no_table_called(name))
+    fn authorized_table(&self, name: &str, action: Action) -> Result<DynamoTable> {
+        self.authorize_table(action, name)?;
+        self.find_table(name).ok_or_else(|| error::table_not_found(name))
     }
 
     async fn publish(&self, change: CatalogChange) -> Result<()> {
-        publish(self.node, self.call, change, CHANGE_MS).await?;
+        publish(self.node, self.call, change, TABLE_CHANGE_TIMEOUT_MS).await?;
         Ok(())
     }
 
     /// Applies `change` to a table's schema and publishes the result. Returns the table before and
     /// after the change.
-    async fn change(
+    async fn update_schema(
         &self,
         name: &str,
-        change: impl FnOnce(&mut Schema, &Known) -> Result<()>,
-    ) -> Result<(Known, Known)> {
-        self.may(Action::Define, name)?;
-        let _turn = turn(self.node, CHANGE_MS).await?;
-        let before = self.defined(name, Action::Define)?;
+        change: impl FnOnce(&mut Schema, &DynamoTable) -> Result<()>,
+    ) -> Result<(DynamoTable, DynamoTable)> {
+        self.authorize_table(Action::Define, name)?;
+        let _lock = acquire(self.node, TABLE_CHANGE_TIMEOUT_MS).await?;
+        let before = self.authorized_table(name, Action::Define)?;
         let mut schema = Schema::clone(&before.schema);
         change(&mut schema, &before)?;
         let mut definition = before.definition.clone();
-        let streams = |schema: &Schema| schema.stream.as_ref().is_some_and(|it| it.is_on);
-        if streams(&before.schema) && !streams(&schema) {
+        let has_stream =
+            |schema: &Schema| schema.stream.as_ref().is_some_and(|stream| stream.is_on);
+        if has_stream(&before.schema) && !has_stream(&schema) {
             // Disable the change history along with the stream, unless an operator configured a
             // longer retention.
-            definition.history.take_if(|history| *history == STREAM_MS);
+            definition.history.take_if(|history| *history == STREAM_RETENTION_MS);
         }
         let change = CatalogChange::SetTable {
             name: before.name.clone(),
             definition: definition.with_schema(Arc::new(schema)),
-            seen: Some(Box::new(before.definition.clone())),
+            base: Some(Box::new(before.definition.clone())),
         };
         self.publish(change).await?;
-        Ok((before, self.defined(name, Action::Define)?))
+        Ok((before, self.authorized_table(name, Action::Define)?))
     }
 }

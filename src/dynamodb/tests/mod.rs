@@ -1,59 +1,64 @@
 //! Property tests that compare expression evaluation with a reference model and feed random input
 //! to the parsers. End-to-end tests with the AWS SDKs are in `tests/dynamodb`.
 
-mod naive;
+mod reference_model;
 
 use kinfold_attributes::condition::Condition;
 use kinfold_attributes::path::project;
-use kinfold_attributes::{Attributes, Fault, json};
+use kinfold_attributes::{AttributeError, Attributes, json};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use serde_json::{Value, json};
 
 use crate::error::Result;
-use crate::expression::Expressions;
-use crate::members::Members;
+use crate::expression::RequestExpressions;
+use crate::params::Params;
 use crate::partiql::statements::Statement;
 
 /// Parses `text` as the expression parameter `param`, with the reference model's values defined as
 /// placeholders.
 fn parse<T>(
-    member: &str,
+    param: &str,
     text: &str,
-    read: impl Fn(&mut Expressions<'_, '_>) -> Result<T>,
+    read: impl Fn(&mut RequestExpressions<'_, '_>) -> Result<T>,
 ) -> Result<T> {
-    let values: Value =
-        naive::values().into_iter().zip(0..).map(|(it, nth)| (format!(":v{nth}"), it)).collect();
+    let values: Value = reference_model::values()
+        .into_iter()
+        .zip(0..)
+        .map(|(value, index)| (format!(":v{index}"), value))
+        .collect();
     let names = json!({"#a": "a"});
-    let request = json!({member: text, "ExpressionAttributeValues": values, "ExpressionAttributeNames": names});
+    let request = json!({param: text, "ExpressionAttributeValues": values, "ExpressionAttributeNames": names});
     let request = request.to_string();
-    let request = Members::parse(request.as_bytes())?;
-    read(&mut Expressions::of(&request, &[], &[member])?)
+    let request = Params::parse(request.as_bytes())?;
+    read(&mut RequestExpressions::from_request(&request, &[], &[param])?)
 }
 
-fn condition(text: &str) -> Result<Condition> {
-    let parsed = parse("FilterExpression", text, |it| it.condition("FilterExpression", ""));
-    parsed.map(|condition| condition.expect("there is one"))
+fn parse_condition(text: &str) -> Result<Condition> {
+    let parsed = parse("FilterExpression", text, |expressions| {
+        expressions.condition("FilterExpression", "")
+    });
+    parsed.map(|condition| condition.expect("the request has a filter"))
 }
 
-fn item(json: &Value) -> Attributes {
-    json::read_item(json.to_string().as_bytes()).expect("an item")
+fn item_from_json(json: &Value) -> Attributes {
+    json::parse_item(json.to_string().as_bytes()).expect("an item")
 }
 
-fn updated(text: &str, old: &Value) -> std::result::Result<Attributes, Fault> {
-    let update = parse("UpdateExpression", text, |it| it.update()).expect(text);
-    update.apply(&item(old))
+fn apply_update(text: &str, old: &Value) -> std::result::Result<Attributes, AttributeError> {
+    let update = parse("UpdateExpression", text, |input| input.update()).expect(text);
+    update.apply(&item_from_json(old))
 }
 
 /// Generates random sequences of valid and invalid tokens.
-fn soup() -> impl Strategy<Value = String> {
+fn random_token_sequence() -> impl Strategy<Value = String> {
     let words = "a b #a #x :v0 :v3 :v7 :x ( ) ( ) [ ] [0] . , , = <> <= + - AND OR NOT IN BETWEEN SET REMOVE ADD \
         DELETE size( contains( list_append( if_not_exists( attribute_exists( SELECT * FROM WHERE INSERT INTO VALUE \
         UPDATE { } : << >> ? ' '' 'x' \" \"t\" 1 1e 1.5e- é # IS MISSING ORDER BY RETURNING EXISTS( ;";
     let words: Vec<&str> = words.split_whitespace().collect();
     let word = (prop::sample::select(words), prop::sample::select(&["", " ", " "][..]));
     prop::collection::vec(word, 0..12)
-        .prop_map(|all| all.into_iter().flat_map(<[&str; 2]>::from).collect())
+        .prop_map(|elements| elements.into_iter().flat_map(<[&str; 2]>::from).collect())
 }
 
 proptest! {
@@ -65,38 +70,38 @@ proptest! {
     })]
 
     #[test]
-    fn a_condition_holds_where_the_naive_one_does(test in naive::test(), stored in naive::item()) {
-        let text = test.text(0);
-        let parsed = condition(&text).map_err(|error| TestCaseError::fail(format!("{text}: {error:?}")))?;
-        prop_assert_eq!(parsed.holds(&item(&stored)), test.holds(&stored), "{}", text);
+    fn condition_matches_reference_model(test in reference_model::arbitrary_condition(), stored in reference_model::arbitrary_item()) {
+        let text = test.to_expression(0);
+        let parsed = parse_condition(&text).map_err(|error| TestCaseError::fail(format!("{text}: {error:?}")))?;
+        prop_assert_eq!(parsed.evaluate(&item_from_json(&stored)), test.evaluate(&stored), "{}", text);
     }
 
     #[test]
-    fn an_update_makes_what_the_naive_one_does(changes in naive::changes(), stored in naive::item()) {
-        let text = naive::update_text(&changes);
-        let expected = naive::update(&changes, &stored).map(|new| item(&new));
-        prop_assert_eq!(updated(&text, &stored).ok(), expected, "{}", text);
+    fn update_matches_reference_model(changes in reference_model::arbitrary_update(), stored in reference_model::arbitrary_item()) {
+        let text = reference_model::update_text(&changes);
+        let expected = reference_model::apply_update(&changes, &stored).map(|new| item_from_json(&new));
+        prop_assert_eq!(apply_update(&text, &stored).ok(), expected, "{}", text);
     }
 
     #[test]
-    fn no_text_makes_a_parser_panic(text in soup(), stored in naive::item()) {
-        let stored = item(&stored);
-        let _ = condition(&text).map(|it| it.holds(&stored));
-        let _ = parse("ProjectionExpression", &text, |it| it.projection()).map(|it| project(&stored, it.iter().flatten()));
-        for first in ["", "SET a = ", "REMOVE "] {
-            let _ = parse("UpdateExpression", &format!("{first}{text}"), |it| it.update()).map(|it| it.apply(&stored));
+    fn parsers_never_panic(text in random_token_sequence(), stored in reference_model::arbitrary_item()) {
+        let stored = item_from_json(&stored);
+        let _ = parse_condition(&text).map(|input| input.evaluate(&stored));
+        let _ = parse("ProjectionExpression", &text, |input| input.projection()).map(|input| project(&stored, input.iter().flatten()));
+        for prefix in ["", "SET a = ", "REMOVE "] {
+            let _ = parse("UpdateExpression", &format!("{prefix}{text}"), |input| input.update()).map(|input| input.apply(&stored));
         }
-        for first in ["", "SELECT * FROM t WHERE ", "INSERT INTO t VALUE {'a': ", "UPDATE t SET a = "] {
-            let _ = Statement::parse(&format!("{first}{text}"), Vec::new());
+        for prefix in ["", "SELECT * FROM t WHERE ", "INSERT INTO t VALUE {'a': ", "UPDATE t SET a = "] {
+            let _ = Statement::parse(&format!("{prefix}{text}"), Vec::new());
         }
     }
 }
 
 #[test]
-fn no_text_takes_a_parser_too_deep() {
+fn parser_nesting_depth_is_limited() {
     for open in ["(", "NOT ", "size("] {
-        let refused = condition(&open.repeat(4_096 / open.len())).expect_err(open);
-        assert!(refused.message.contains("too many operators"), "{refused:?}");
+        let rejected = parse_condition(&open.repeat(4_096 / open.len())).expect_err(open);
+        assert!(rejected.message.contains("too many operators"), "{rejected:?}");
     }
     assert!(
         Statement::parse(&format!("INSERT INTO t VALUE {}", "[".repeat(8_000)), Vec::new())
@@ -104,12 +109,12 @@ fn no_text_takes_a_parser_too_deep() {
     );
     // Client libraries nest parentheses like this when they chain 290 conditions.
     let chain = format!("{}a=b{}", "(".repeat(290), " OR a=b)".repeat(290));
-    assert!(condition(&chain).is_ok());
+    assert!(parse_condition(&chain).is_ok());
 }
 
 #[test]
-fn the_gravest_flaw_is_told() {
-    for (text, why) in [
+fn highest_priority_error_is_reported() {
+    for (text, expected_text) in [
         ("name = :x AND", r#"Syntax error; token: "<EOF>", near: "AND""#),
         ("a = :x AND name = :v0", "reserved keyword: name"),
         ("a = a AND b = :x", "not defined; attribute value: :x"),
@@ -121,22 +126,26 @@ fn the_gravest_flaw_is_told() {
         ("Contains(a, :v0)", "Invalid function name; function: Contains"),
         ("size(a)", "not allowed to be used this way"),
     ] {
-        let refused = condition(text).expect_err(text).message;
+        let rejected = parse_condition(text).expect_err(text).message;
         assert!(
-            refused.starts_with("Invalid FilterExpression: ") && refused.contains(why),
-            "{refused}"
+            rejected.starts_with("Invalid FilterExpression: ") && rejected.contains(expected_text),
+            "{rejected}"
         );
     }
 }
 
 #[test]
-fn places_in_a_list_are_those_of_the_old_list() {
-    let list = |all: &[&str]| json!({"l": {"L": all.iter().map(|it| json!({"S": it})).collect::<Vec<_>>()}});
-    for (text, left) in [
+fn list_indexes_refer_to_list_before_update() {
+    let list = |elements: &[&str]| json!({"l": {"L": elements.iter().map(|element| json!({"S": element})).collect::<Vec<_>>()}});
+    for (text, expected) in [
         ("REMOVE l[0], l[2]", &["y"][..]),
         ("SET l[9] = :v1, l[5] = :v0 REMOVE l[3]", &["x", "y", "z", "a", "ab"]),
         ("REMOVE l[0] SET l[1] = l[2], l[2] = l[1]", &["z", "y"]),
     ] {
-        assert_eq!(updated(text, &list(&["x", "y", "z"])), Ok(item(&list(left))), "{text}");
+        assert_eq!(
+            apply_update(text, &list(&["x", "y", "z"])),
+            Ok(item_from_json(&list(expected))),
+            "{text}"
+        );
     }
 }

@@ -3,31 +3,31 @@
 
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::family::Family as Labelled;
+use prometheus_client::metrics::family::Family as LabelledMetric;
 use prometheus_client::registry::Registry;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Labels {
+struct UnauthorizedLabels {
     action: &'static str,
     reason: &'static str,
 }
 
 /// Counter of unauthorized requests, by action and reason.
-pub(super) struct Insufficient(Labelled<Labels, Counter>);
+pub(super) struct UnauthorizedCounter(LabelledMetric<UnauthorizedLabels, Counter>);
 
-impl Insufficient {
+impl UnauthorizedCounter {
     /// Registers the counter, initially without any series.
     pub(super) fn new(registry: &mut Registry) -> Self {
-        let counted = Labelled::default();
+        let counter = LabelledMetric::default();
         registry.register(
             "insufficient_keys",
             "Requests without a key that allows them, served or refused",
-            counted.clone(),
+            counter.clone(),
         );
-        Insufficient(counted)
+        UnauthorizedCounter(counter)
     }
 
-    pub(super) fn count(&self, action: &'static str, reason: &'static str) {
-        self.0.get_or_create(&Labels { action, reason }).inc();
+    pub(super) fn increment(&self, action: &'static str, reason: &'static str) {
+        self.0.get_or_create(&UnauthorizedLabels { action, reason }).inc();
     }
 }

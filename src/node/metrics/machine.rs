@@ -1,29 +1,29 @@
 //! Exports the protocol state machine's counters to `/metrics`.
 
-use super::{Family, Samples, gauge};
-use crate::protocol::machine::{Counters, Kind};
+use super::{MetricFamily, MetricSamples, gauge};
+use crate::protocol::machine::{Counters, MetricKind};
 
 /// Converts the state machine's counters to metric families.
-pub fn of_machine(counters: &Counters) -> Vec<Family> {
-    let mut families: Vec<Family> = Vec::new();
-    for measure in counters.measures() {
-        if measure.kind == Kind::Gauge {
-            families.push(gauge(measure.name, measure.help, measure.value));
+pub fn protocol_metrics(counters: &Counters) -> Vec<MetricFamily> {
+    let mut families: Vec<MetricFamily> = Vec::new();
+    for metric in counters.measures() {
+        if metric.kind == MetricKind::Gauge {
+            families.push(gauge(metric.name, metric.help, metric.value));
             continue;
         }
-        let labels = measure.label.into_iter();
-        let labels = labels.map(|(label, which)| (label, which.to_owned()));
-        let sample = (labels.collect(), measure.value);
+        let labels = metric.label.into_iter();
+        let labels = labels.map(|(label, value)| (label, value.to_owned()));
+        let sample = (labels.collect(), metric.value);
         match families.last_mut() {
-            Some(Family { name, samples: Samples::Counter(samples), .. })
-                if *name == measure.name =>
+            Some(MetricFamily { name, samples: MetricSamples::Counter(samples), .. })
+                if *name == metric.name =>
             {
                 samples.push(sample)
             }
-            _ => families.push(Family {
-                name: measure.name,
-                help: measure.help,
-                samples: Samples::Counter(vec![sample]),
+            _ => families.push(MetricFamily {
+                name: metric.name,
+                help: metric.help,
+                samples: MetricSamples::Counter(vec![sample]),
             }),
         }
     }

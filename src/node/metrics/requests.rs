@@ -7,13 +7,13 @@ use std::sync::OnceLock;
 
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::family::Family as Labelled;
+use prometheus_client::metrics::family::Family as LabelledMetric;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
 /// The `kind` label of a request in the metrics.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Kind {
+pub enum EndpointKind {
     Get,
     Head,
     Put,
@@ -24,21 +24,21 @@ pub enum Kind {
 }
 
 /// Number of single-item request kinds, whose metric series are cached.
-const OF_ITEMS: usize = 5;
+const ITEM_ENDPOINT_COUNT: usize = 5;
 
-impl Kind {
+impl EndpointKind {
     /// The label for requests that match no endpoint.
-    pub const UNKNOWN: Self = Kind::Other("unknown");
+    pub const UNKNOWN: Self = EndpointKind::Other("unknown");
 
     /// Returns the index of the cached series (single-item requests only) and the label value.
-    fn place(self) -> (Option<usize>, &'static str) {
+    fn index_and_label(self) -> (Option<usize>, &'static str) {
         match self {
-            Kind::Get => (Some(0), "get"),
-            Kind::Head => (Some(1), "head"),
-            Kind::Put => (Some(2), "put"),
-            Kind::Delete => (Some(3), "delete"),
-            Kind::Operation => (Some(4), "operation"),
-            Kind::Other(name) => (None, name),
+            EndpointKind::Get => (Some(0), "get"),
+            EndpointKind::Head => (Some(1), "head"),
+            EndpointKind::Put => (Some(2), "put"),
+            EndpointKind::Delete => (Some(3), "delete"),
+            EndpointKind::Operation => (Some(4), "operation"),
+            EndpointKind::Other(name) => (None, name),
         }
     }
 }
@@ -57,53 +57,54 @@ struct KindLabels {
 
 /// Lazily cached handles to the most frequently updated series of one request kind.
 #[derive(Default)]
-struct Usual {
+struct CachedSeries {
     ok: OnceLock<Counter>,
     no_content: OnceLock<Counter>,
     seconds: OnceLock<Histogram>,
 }
 
 /// Counters and latency histograms of completed HTTP requests.
-pub(super) struct Requests {
-    counted: Labelled<RequestLabels, Counter>,
-    seconds: Labelled<KindLabels, Histogram>,
-    usual: [Usual; OF_ITEMS],
+pub(super) struct RequestMetrics {
+    totals: LabelledMetric<RequestLabels, Counter>,
+    seconds: LabelledMetric<KindLabels, Histogram>,
+    cached: [CachedSeries; ITEM_ENDPOINT_COUNT],
 }
 
-impl Requests {
+impl RequestMetrics {
     /// Registers the request metrics, initially without any series.
     pub(super) fn new(registry: &mut Registry) -> Self {
-        let counted = Labelled::default();
-        registry.register("requests", "HTTP requests answered", counted.clone());
-        let seconds = Labelled::<KindLabels, Histogram>::new_with_constructor(super::latency);
+        let totals = LabelledMetric::default();
+        registry.register("requests", "HTTP requests answered", totals.clone());
+        let seconds =
+            LabelledMetric::<KindLabels, Histogram>::new_with_constructor(super::latency_histogram);
         registry.register("request_seconds", "How long HTTP requests took", seconds.clone());
-        Requests { counted, seconds, usual: Default::default() }
+        RequestMetrics { totals, seconds, cached: Default::default() }
     }
 
     /// Increments the counter for a completed request.
-    pub(super) fn count(&self, kind: Kind, status: u16, code: &'static str) {
-        let (place, kind) = kind.place();
+    pub(super) fn count(&self, kind: EndpointKind, status: u16, code: &'static str) {
+        let (cache_index, kind) = kind.index_and_label();
         let labels = RequestLabels { kind, status, code };
-        let usual = match (place, status, code) {
-            (Some(place), 200, "") => &self.usual[place].ok,
-            (Some(place), 204, "") => &self.usual[place].no_content,
+        let cached = match (cache_index, status, code) {
+            (Some(cache_index), 200, "") => &self.cached[cache_index].ok,
+            (Some(cache_index), 204, "") => &self.cached[cache_index].no_content,
             _ => {
-                self.counted.get_or_create(&labels).inc();
+                self.totals.get_or_create(&labels).inc();
                 return;
             }
         };
-        usual.get_or_init(|| self.counted.get_or_create_owned(&labels)).inc();
+        cached.get_or_init(|| self.totals.get_or_create_owned(&labels)).inc();
     }
 
     /// Records a request's latency.
-    pub(super) fn observe(&self, kind: Kind, seconds: f64) {
-        let (place, kind) = kind.place();
+    pub(super) fn observe(&self, kind: EndpointKind, seconds: f64) {
+        let (cache_index, kind) = kind.index_and_label();
         let labels = KindLabels { kind };
-        let Some(place) = place else {
+        let Some(cache_index) = cache_index else {
             self.seconds.get_or_create(&labels).observe(seconds);
             return;
         };
-        self.usual[place]
+        self.cached[cache_index]
             .seconds
             .get_or_init(|| self.seconds.get_or_create_owned(&labels))
             .observe(seconds);

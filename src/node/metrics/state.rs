@@ -2,7 +2,7 @@
 //!
 //! Process metrics use the standard names of the Prometheus client libraries.
 
-use super::{Family, Labels, Samples, gauge};
+use super::{Labels, MetricFamily, MetricSamples, gauge};
 use crate::ClusterView;
 
 /// The node status that is exported as gauges.
@@ -11,32 +11,36 @@ pub struct NodeState {
     /// Whether load balancers should send clients to this node.
     pub is_ready: bool,
     /// The node's start time, in seconds since the Unix epoch.
-    pub started_s: f64,
+    pub start_time_s: f64,
 }
 
-fn labelled(name: &'static str, help: &'static str, samples: Vec<(Labels, f64)>) -> Family {
-    Family { name, help, samples: Samples::Gauge(samples) }
+fn labelled_gauge(
+    name: &'static str,
+    help: &'static str,
+    samples: Vec<(Labels, f64)>,
+) -> MetricFamily {
+    MetricFamily { name, help, samples: MetricSamples::Gauge(samples) }
 }
 
 /// Converts the node's status and cluster view to metric families.
-pub fn of_node(state: &NodeState) -> Vec<Family> {
-    let NodeState { cluster, is_ready, started_s } = state;
+pub fn node_metrics(state: &NodeState) -> Vec<MetricFamily> {
+    let NodeState { cluster, is_ready, start_time_s } = state;
     let info = vec![
         ("node", cluster.node.to_string()),
         ("release", env!("CARGO_PKG_VERSION").to_owned()),
         ("cluster", cluster.cluster.clone().unwrap_or_default()),
     ];
-    let clocks = cluster.members.iter().filter_map(|member| {
+    let clock_offsets = cluster.members.iter().filter_map(|member| {
         let offset_us = member.clock_offset_us?;
         let labels = vec![("node", member.node.to_string())];
         Some((labels, offset_us as f64 / 1e6))
     });
     let transfers = cluster.transfers.iter().map(|transfer| {
-        let left = transfer.partitions.saturating_sub(transfer.partitions_done);
-        (vec![("from", transfer.from.to_string())], left as f64)
+        let remaining = transfer.partitions.saturating_sub(transfer.partitions_done);
+        (vec![("from", transfer.from.to_string())], remaining as f64)
     });
     vec![
-        labelled(
+        labelled_gauge(
             "kinfold_info",
             "The node's release, and its cluster; always 1",
             vec![(info, 1.0)],
@@ -46,31 +50,31 @@ pub fn of_node(state: &NodeState) -> Vec<Family> {
             "Whether load balancers are to send clients here",
             u64::from(*is_ready),
         ),
-        labelled(
+        labelled_gauge(
             "process_start_time_seconds",
             "When the node started, in seconds since 1970",
-            vec![(Vec::new(), *started_s)],
+            vec![(Vec::new(), *start_time_s)],
         ),
         gauge(
             "kinfold_under_replicated_partitions",
             "Partitions with fewer live copies than there should be, as this node sees it",
             cluster.under_replicated,
         ),
-        labelled(
+        labelled_gauge(
             "kinfold_transfer_partitions_left",
             "Partitions that this node is still to be filled with, by who fills it",
             transfers.collect(),
         ),
-        labelled(
+        labelled_gauge(
             "kinfold_clock_offset_seconds",
             "How far each member's clock is ahead of this node's",
-            clocks.collect(),
+            clock_offsets.collect(),
         ),
     ]
 }
 
 /// Returns the process's memory and file descriptor metrics. Empty on systems without `/proc`.
-pub fn of_process() -> Vec<Family> {
+pub fn process_metrics() -> Vec<MetricFamily> {
     let mut families = Vec::new();
     let mut add = |name, help, value: Option<u64>| {
         families.extend(value.map(|value| gauge(name, help, value)));
@@ -82,7 +86,7 @@ pub fn of_process() -> Vec<Family> {
         "Files and connections that the process has open",
         files.map(|files| files.count() as u64),
     );
-    add("process_max_fds", "How many it may have open", max_files());
+    add("process_max_fds", "How many it may have open", max_open_files());
     families
 }
 
@@ -94,7 +98,7 @@ fn resident_bytes() -> Option<u64> {
 }
 
 /// Returns the process's limit on open files, or `None` if it is unknown or unlimited.
-pub fn max_files() -> Option<u64> {
+pub fn max_open_files() -> Option<u64> {
     let limits = std::fs::read_to_string("/proc/self/limits").ok()?;
     let line = limits.lines().find_map(|line| line.strip_prefix("Max open files"))?;
     line.split_whitespace().next()?.parse().ok()
@@ -105,11 +109,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_knows_its_size() {
-        let families = of_process();
+    fn process_metrics_report_memory_and_file_descriptors() {
+        let families = process_metrics();
         assert_eq!(families.len(), 3, "{families:?}");
         for family in families {
-            let Samples::Gauge(samples) = &family.samples else { panic!("{family:?}") };
+            let MetricSamples::Gauge(samples) = &family.samples else { panic!("{family:?}") };
             assert!(samples[0].1 > 2.0, "{family:?}");
         }
     }

@@ -3,38 +3,40 @@
 
 use super::super::effect::StoreRequest;
 use super::super::io::{Io, Job};
-use super::super::membership::lease::{LEASE_RECORD, Lease};
+use super::super::membership::lease::{HeartbeatLease, LEASE_RECORD};
 
 /// Renews this node's durable reservation of heartbeat numbers.
 #[derive(Default)]
-pub(crate) struct Leasing {
-    lease: Option<Lease>,
+pub(crate) struct HeartbeatLeaseRenewer {
+    lease: Option<HeartbeatLease>,
     /// The incarnation and heartbeat at which the lease was last checked.
-    looked_at: (u64, u64),
+    last_checked: (u64, u64),
     /// Whether the final lease before shutdown has been requested.
-    has_last: bool,
+    has_final_lease: bool,
 }
 
-impl Leasing {
+impl HeartbeatLeaseRenewer {
     /// Renews the lease if needed. A draining node writes a final lease while its store is still
     /// open.
     pub fn tick(&mut self, io: &mut Io<'_>) {
         let membership = &io.cluster.membership;
         let me = membership.me();
-        let now = Lease {
+        let current = HeartbeatLease {
             incarnation: me.incarnation,
             heartbeat: me.heartbeat,
             alive_us: io.now.wall_us,
         };
-        let at = (now.incarnation, now.heartbeat);
-        if self.has_last || at == self.looked_at && !io.draining {
+        let version = (current.incarnation, current.heartbeat);
+        if self.has_final_lease || version == self.last_checked && !io.draining {
             return;
         }
-        self.looked_at = at;
-        self.has_last = io.draining;
+        self.last_checked = version;
+        self.has_final_lease = io.draining;
         let next = match io.draining {
-            true => Some(Lease::last(now)),
-            false => Lease::next(self.lease, membership.gossip_interval_ms(), now),
+            true => Some(HeartbeatLease::for_shutdown(current)),
+            false => {
+                HeartbeatLease::renew_if_due(self.lease, membership.gossip_interval_ms(), current)
+            }
         };
         if let Some(lease) = next {
             self.lease = next;

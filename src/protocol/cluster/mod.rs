@@ -6,9 +6,9 @@
 
 pub(super) mod lease;
 pub(super) mod modules;
+mod peer_report;
 pub(super) mod publisher;
 pub(super) mod record;
-mod testimony;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,64 +17,64 @@ use super::catalog::{DEFAULT_MAX_ACTORS, Digest, Table};
 use super::id::{ItemKey, NodeId, Partition, TableId};
 use super::layout::Layout;
 use super::membership::Membership;
+use super::planted_bugs::{PlantedBug, is_planted};
 use super::ring::Ring;
-use super::sabotage::{Variant, broken};
 use super::siblings::SiblingSet;
-use super::trees::{Class, NO_CLASS};
+use super::trees::{ReplicationFactor, UNKNOWN_REPLICATION_FACTOR};
 
 /// The cluster's tables, by name.
 pub type Tables = BTreeMap<Arc<str>, Arc<Table>>;
 
 /// Returns a partition's primaries for tables with the replication factor `class`.
-pub(super) fn owners(ring: &Ring, partition: Partition, class: Class) -> &[NodeId] {
+pub(super) fn primaries(ring: &Ring, partition: Partition, class: ReplicationFactor) -> &[NodeId] {
     ring.primaries(partition, class as usize)
 }
 
 /// The first format version in which nodes pass operation ids to modules for deduplication.
-const NAMES_SINCE: u32 = 5;
+const OPERATION_IDS_MIN_VERSION: u32 = 5;
 
 /// The effect of a catalog change on the tables' replication factors.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Reclassed {
+pub(super) enum ReplicationChange {
     /// No table's replication factor changed.
-    Not,
+    Unchanged,
     /// Tables were added. Any of their rows that arrived earlier were hashed under `NO_CLASS`.
-    Grown,
+    TablesAdded,
     /// A table was dropped, or its replication factor changed.
-    Changed,
+    TablesAltered,
 }
 
 /// This node's view of cluster membership, rings and tables.
-pub(super) struct Cluster {
+pub(super) struct ClusterView {
     pub membership: Membership,
     /// The ring that reads use. Its primaries are known to have all their data.
-    reading: Option<Arc<Ring>>,
+    read_ring: Option<Arc<Ring>>,
     /// The rings that writes must reach, newest layout first; at most `MAX_LAYOUTS`.
-    writing: Vec<Arc<Ring>>,
+    write_rings: Vec<Arc<Ring>>,
     tables: Arc<Tables>,
-    by_id: BTreeMap<TableId, Arc<Table>>,
-    ended: BTreeSet<TableId>,
+    tables_by_id: BTreeMap<TableId, Arc<Table>>,
+    dropped_tables: BTreeSet<TableId>,
     /// The distinct replication factors of eventual tables.
-    classes: BTreeSet<Class>,
+    replication_classes: BTreeSet<ReplicationFactor>,
     /// During a rebuild, the partitions that still miss data; `None` until they are known.
-    lacking: Option<BTreeSet<Partition>>,
+    incomplete_partitions: Option<BTreeSet<Partition>>,
     /// Modules that deduplicate retried operations themselves.
-    counting_once: BTreeSet<Digest>,
+    deduplicating_modules: BTreeSet<Digest>,
 }
 
-impl Cluster {
+impl ClusterView {
     /// Builds the view from the membership's layouts and catalog.
     pub fn new(membership: Membership) -> Self {
-        let mut cluster = Cluster {
+        let mut cluster = ClusterView {
             membership,
-            reading: None,
-            writing: Vec::new(),
+            read_ring: None,
+            write_rings: Vec::new(),
             tables: Arc::default(),
-            by_id: BTreeMap::new(),
-            ended: BTreeSet::new(),
-            classes: BTreeSet::new(),
-            lacking: None,
-            counting_once: BTreeSet::new(),
+            tables_by_id: BTreeMap::new(),
+            dropped_tables: BTreeSet::new(),
+            replication_classes: BTreeSet::new(),
+            incomplete_partitions: None,
+            deduplicating_modules: BTreeSet::new(),
         };
         cluster.on_layout_changed();
         cluster.on_catalog_changed();
@@ -83,7 +83,7 @@ impl Cluster {
 
     /// Returns the ring of the newest layout, or `None` if no layout is known.
     pub fn ring(&self) -> Option<&Arc<Ring>> {
-        self.writing.first()
+        self.write_rings.first()
     }
 
     /// Returns false if the layout is known and has no such partition. Ring lookups panic for those.
@@ -92,18 +92,18 @@ impl Cluster {
     }
 
     /// Returns the ring that reads use, or `None` if no layout is known.
-    pub fn reading_ring(&self) -> Option<&Arc<Ring>> {
-        self.reading.as_ref()
+    pub fn read_ring(&self) -> Option<&Arc<Ring>> {
+        self.read_ring.as_ref()
     }
 
     /// Returns the rings that writes must reach, newest layout first.
-    pub fn writing_rings(&self) -> &[Arc<Ring>] {
-        &self.writing
+    pub fn write_rings(&self) -> &[Arc<Ring>] {
+        &self.write_rings
     }
 
     /// Returns the ring, or `None` if no layout is known or a layout change is in progress.
-    pub fn only_ring(&self) -> Option<&Arc<Ring>> {
-        match &self.writing[..] {
+    pub fn stable_ring(&self) -> Option<&Arc<Ring>> {
+        match &self.write_rings[..] {
             [ring] => Some(ring),
             _ => None,
         }
@@ -116,33 +116,33 @@ impl Cluster {
 
     /// Returns the table with this id, or `None` if it is unknown or dropped.
     pub fn table(&self, id: TableId) -> Option<&Arc<Table>> {
-        self.by_id.get(&id)
+        self.tables_by_id.get(&id)
     }
 
     /// Returns whether the table was dropped. False for a table that this node does not know yet.
-    pub fn is_ended(&self, id: TableId) -> bool {
-        self.ended.contains(&id)
+    pub fn is_dropped(&self, id: TableId) -> bool {
+        self.dropped_tables.contains(&id)
     }
 
     /// Returns whether the item has expired at `now_us`.
-    pub fn has_ended(&self, key: &ItemKey, set: &SiblingSet, now_us: u64) -> bool {
+    pub fn is_expired(&self, key: &ItemKey, set: &SiblingSet, now_us: u64) -> bool {
         match self.table(key.table()) {
-            Some(table) => table.has_ended(set, now_us),
-            None => set.has_ended(now_us),
+            Some(table) => table.has_expired(set, now_us),
+            None => set.is_expired(now_us),
         }
     }
 
     /// Registers modules that deduplicate retried operations themselves.
-    pub fn count_once(&mut self, modules: Vec<Digest>) {
-        self.counting_once.extend(modules);
+    pub fn add_deduplicating_modules(&mut self, modules: Vec<Digest>) {
+        self.deduplicating_modules.extend(modules);
     }
 
     /// Returns whether the table's module deduplicates operations, even if several nodes apply
     /// them. False unless all members support operation ids.
-    pub fn counts_once(&self, table: &Table) -> bool {
+    pub fn deduplicates_operations(&self, table: &Table) -> bool {
         let module = table.module.as_ref();
-        module.is_some_and(|module| self.counting_once.contains(&module.digest))
-            && self.membership.all_speak(NAMES_SINCE)
+        module.is_some_and(|module| self.deduplicating_modules.contains(&module.digest))
+            && self.membership.all_support_format(OPERATION_IDS_MIN_VERSION)
     }
 
     /// Returns the limit on actors in the item's causal context, or the default if its table is
@@ -153,13 +153,13 @@ impl Cluster {
     }
 
     /// Returns the distinct replication factors of eventual tables.
-    pub fn classes(&self) -> &BTreeSet<Class> {
-        &self.classes
+    pub fn replication_classes(&self) -> &BTreeSet<ReplicationFactor> {
+        &self.replication_classes
     }
 
     /// Returns the table's replication factor, or `NO_CLASS` if the table is unknown.
-    pub fn class_of(&self, table: TableId) -> Class {
-        self.table(table).map_or(NO_CLASS, |table| class(table))
+    pub fn replication_class_of(&self, table: TableId) -> ReplicationFactor {
+        self.table(table).map_or(UNKNOWN_REPLICATION_FACTOR, |table| replication_class(table))
     }
 
     /// Returns whether the local failure detector considers the peer up.
@@ -168,91 +168,100 @@ impl Cluster {
     }
 
     /// Returns whether the peer has unanswered probes or is considered down.
-    pub fn is_silent(&self, node: NodeId, now_ms: u64) -> bool {
-        self.membership.is_silent(node, now_ms)
+    pub fn is_unresponsive(&self, node: NodeId, now_ms: u64) -> bool {
+        self.membership.is_unresponsive(node, now_ms)
     }
 
     /// Returns whether this node is not a primary of the partition in any active layout, for the
     /// replication factor `class`.
-    pub fn is_stray(&self, partition: Partition, class: Class) -> bool {
+    pub fn is_misplaced(&self, partition: Partition, class: ReplicationFactor) -> bool {
         let me = self.membership.me().node;
-        let owned = |ring: &Arc<Ring>| owners(ring, partition, class).contains(&me);
-        class != NO_CLASS && !self.writing.iter().any(owned)
+        let is_primary = |ring: &Arc<Ring>| primaries(ring, partition, class).contains(&me);
+        class != UNKNOWN_REPLICATION_FACTOR && !self.write_rings.iter().any(is_primary)
     }
 
     /// Returns whether the local replica of the partition may count towards read quorums. False
     /// while it is being rebuilt, since a missing row may not have been transferred yet.
-    pub fn is_filled(&self, partition: Partition) -> bool {
+    pub fn has_complete_replica(&self, partition: Partition) -> bool {
         if !self.has_partition(partition) {
             return false;
         }
-        if self.membership.is_filled() || broken(Variant::UnfilledCounts) {
+        if self.membership.is_synced_for_reads() || is_planted(PlantedBug::RebuildingReplicaCounts)
+        {
             return true;
         }
         let me = self.membership.me().node;
-        let owns = |ring: &Arc<Ring>| {
-            let mut classes = self.classes.iter();
-            classes.any(|&class| owners(ring, partition, class).contains(&me))
+        let is_primary = |ring: &Arc<Ring>| {
+            let mut replication_classes = self.replication_classes.iter();
+            replication_classes.any(|&class| primaries(ring, partition, class).contains(&me))
         };
-        let has_it = |lacking: &BTreeSet<Partition>| !lacking.contains(&partition);
-        !self.reading.as_ref().is_some_and(owns) || self.lacking.as_ref().is_some_and(has_it)
+        let is_rebuilt = |incomplete_partitions: &BTreeSet<Partition>| {
+            !incomplete_partitions.contains(&partition)
+        };
+        !self.read_ring.as_ref().is_some_and(is_primary)
+            || self.incomplete_partitions.as_ref().is_some_and(is_rebuilt)
     }
 
     /// Returns `Ok` if this node can serve clients, and otherwise the reason.
     pub fn readiness(&self, now_ms: u64) -> Result<(), String> {
-        self.membership.is_ready(now_ms).map_err(|why| why.to_string())?;
-        match self.writing.is_empty() {
+        self.membership.is_ready(now_ms).map_err(|reason| reason.to_string())?;
+        match self.write_rings.is_empty() {
             true => Err("no layout is known yet".to_owned()),
             false => Ok(()),
         }
     }
 
     /// Records which partitions the rebuild has not finished.
-    pub fn set_lacking(&mut self, lacking: Option<BTreeSet<Partition>>) {
-        self.lacking = lacking;
+    pub fn set_incomplete_partitions(
+        &mut self,
+        incomplete_partitions: Option<BTreeSet<Partition>>,
+    ) {
+        self.incomplete_partitions = incomplete_partitions;
     }
 
     /// Recomputes the read and write rings from the membership's layouts.
     pub fn on_layout_changed(&mut self) {
-        let known = std::mem::take(&mut self.writing);
+        let old_rings = std::mem::take(&mut self.write_rings);
         // Reuse existing rings, since building one is expensive.
         let ring_of = |layout: &Layout| {
-            let same = |ring: &&Arc<Ring>| **ring.layout() == *layout;
-            match known.iter().find(same) {
+            let has_layout = |ring: &&Arc<Ring>| **ring.layout() == *layout;
+            match old_rings.iter().find(has_layout) {
                 Some(ring) => ring.clone(),
                 None => Arc::new(Ring::new(Arc::new(layout.clone()))),
             }
         };
-        self.writing = self.membership.writing().map(ring_of).collect();
-        let reading = self.membership.reading().map(Layout::version);
-        let mut rings = self.writing.iter();
-        self.reading = rings.find(|ring| Some(ring.layout().version()) == reading).cloned();
+        self.write_rings = self.membership.write_layouts().map(ring_of).collect();
+        let read_version = self.membership.read_layout().map(Layout::version);
+        let mut rings = self.write_rings.iter();
+        self.read_ring = rings.find(|ring| Some(ring.layout().version()) == read_version).cloned();
     }
 
     /// Reloads the tables from the catalog, and returns how their replication factors changed.
-    pub fn on_catalog_changed(&mut self) -> Reclassed {
+    pub fn on_catalog_changed(&mut self) -> ReplicationChange {
         let tables = self.membership.catalog().resolve();
-        let by_id: BTreeMap<TableId, Arc<Table>> =
+        let tables_by_id: BTreeMap<TableId, Arc<Table>> =
             tables.values().map(|table| (table.id, table.clone())).collect();
         let keeps_class = |(id, before): (&TableId, &Arc<Table>)| {
-            by_id.get(id).is_some_and(|now| class(now) == class(before))
+            tables_by_id
+                .get(id)
+                .is_some_and(|current| replication_class(current) == replication_class(before))
         };
-        let reclassed = match self.by_id.iter().all(keeps_class) {
-            false => Reclassed::Changed,
-            true if by_id.len() > self.by_id.len() => Reclassed::Grown,
-            true => Reclassed::Not,
+        let change = match self.tables_by_id.iter().all(keeps_class) {
+            false => ReplicationChange::TablesAltered,
+            true if tables_by_id.len() > self.tables_by_id.len() => ReplicationChange::TablesAdded,
+            true => ReplicationChange::Unchanged,
         };
         // Strict tables are replicated by Raft and take no part in anti-entropy.
-        let eventual = by_id.values().filter(|table| !table.definition.is_strict());
-        self.classes = eventual.map(|table| class(table)).collect();
-        self.by_id = by_id;
-        self.ended = self.membership.catalog().ended_tables().collect();
+        let eventual = tables_by_id.values().filter(|table| !table.definition.is_strict());
+        self.replication_classes = eventual.map(|table| replication_class(table)).collect();
+        self.tables_by_id = tables_by_id;
+        self.dropped_tables = self.membership.catalog().dropped_table_ids().collect();
         self.tables = Arc::new(tables);
-        reclassed
+        change
     }
 }
 
 /// Returns the table's replication factor N, which selects its Merkle trees.
-fn class(table: &Table) -> Class {
-    table.definition.n.min(u32::from(Class::MAX)) as Class
+fn replication_class(table: &Table) -> ReplicationFactor {
+    table.definition.n.min(u32::from(ReplicationFactor::MAX)) as ReplicationFactor
 }

@@ -15,72 +15,76 @@ use super::super::io::Io;
 use super::super::message::Message;
 
 /// Delay before a module fetch is retried.
-const RETRY_MS: u64 = 1_000;
+const FETCH_RETRY_MS: u64 = 1_000;
 
 /// How long an unreferenced module stays loaded, for example after its reconciler was deleted or
 /// its upload missed the quorum. Longer than any catalog change takes, so that no pending change
 /// loses its module.
-pub const KEEP_IDLE_MS: u64 = 600_000;
+pub const MODULE_IDLE_TIMEOUT_MS: u64 = 600_000;
 
 /// The WASM modules that this node has loaded or is fetching.
 #[derive(Default)]
-pub(crate) struct Modules {
-    held: BTreeSet<Digest>,
+pub(crate) struct ModuleTracker {
+    loaded: BTreeSet<Digest>,
     /// When each missing module was last requested.
-    asked_ms: BTreeMap<Digest, u64>,
+    requested_at_ms: BTreeMap<Digest, u64>,
     /// Fetched modules that are being written to disk.
-    coming: BTreeSet<Digest>,
+    pending_writes: BTreeSet<Digest>,
     /// When each unused module became unused.
     idle_since_ms: BTreeMap<Digest, u64>,
 }
 
-impl Modules {
+impl ModuleTracker {
     /// Returns whether the module is ready to run on this node.
-    pub fn holds(&self, digest: Digest) -> bool {
-        self.held.contains(&digest)
+    pub fn is_loaded(&self, digest: Digest) -> bool {
+        self.loaded.contains(&digest)
     }
 
     /// Returns whether all of these modules are ready to run on this node.
-    pub fn hold_all(&self, digests: &[Digest]) -> bool {
-        digests.iter().all(|digest| self.held.contains(digest))
+    pub fn are_all_loaded(&self, digests: &[Digest]) -> bool {
+        digests.iter().all(|digest| self.loaded.contains(digest))
     }
 
     /// Marks modules as ready to run.
-    pub fn on_held(&mut self, digests: Vec<Digest>) {
-        self.coming.retain(|digest| !digests.contains(digest));
-        self.held.extend(digests);
+    pub fn on_loaded(&mut self, digests: Vec<Digest>) {
+        self.pending_writes.retain(|digest| !digests.contains(digest));
+        self.loaded.extend(digests);
     }
 
     /// Handles a failure to write a fetched module to disk, so that it is fetched again.
-    pub fn on_not_kept(&mut self, digest: Digest) {
-        self.coming.remove(&digest);
+    pub fn on_save_failed(&mut self, digest: Digest) {
+        self.pending_writes.remove(&digest);
     }
 
     /// Saves a module that a peer sent. `bytes` is `None` if the peer does not have it.
-    pub fn on_bytes(&mut self, io: &mut Io<'_>, digest: Digest, bytes: Option<Bytes>) {
-        let wanted = self.asked_ms.contains_key(&digest);
-        if let (Some(bytes), true) = (bytes, wanted)
+    pub fn on_fetch_response(&mut self, io: &mut Io<'_>, digest: Digest, bytes: Option<Bytes>) {
+        let was_requested = self.requested_at_ms.contains_key(&digest);
+        if let (Some(bytes), true) = (bytes, was_requested)
             // Ignore duplicate responses while the module is being written to disk.
-            && self.coming.insert(digest)
+            && self.pending_writes.insert(digest)
         {
-            io.effects.push(Effect::KeepModule { digest, bytes });
+            io.effects.push(Effect::SaveModule { digest, bytes });
         }
     }
 
     /// Requests each missing module from the peer that offered it, or else from a random live peer.
-    pub fn fetch(&mut self, io: &mut Io<'_>, offered: impl Iterator<Item = (NodeId, Digest)>) {
+    pub fn fetch_missing(
+        &mut self,
+        io: &mut Io<'_>,
+        offered: impl Iterator<Item = (NodeId, Digest)>,
+    ) {
         let now_ms = io.now.monotonic_ms;
         let cluster = io.cluster;
         let offered: BTreeMap<Digest, NodeId> =
             offered.map(|(from, digest)| (digest, from)).collect();
-        let known = cluster.membership.catalog().digests();
-        let lacking: BTreeSet<Digest> = known
+        let catalog_digests = cluster.membership.catalog().digests();
+        let missing: BTreeSet<Digest> = catalog_digests
             .into_iter()
             .chain(offered.keys().copied())
-            .filter(|digest| !self.held.contains(digest))
+            .filter(|digest| !self.loaded.contains(digest))
             .collect();
-        self.asked_ms.retain(|digest, _| lacking.contains(digest));
-        self.coming.retain(|digest| lacking.contains(digest));
+        self.requested_at_ms.retain(|digest, _| missing.contains(digest));
+        self.pending_writes.retain(|digest| missing.contains(digest));
         let peers: Vec<NodeId> = cluster
             .membership
             .members()
@@ -90,16 +94,17 @@ impl Modules {
         if peers.is_empty() {
             return;
         }
-        for digest in lacking {
-            let asked_ms = self.asked_ms.get(&digest);
-            let is_due = asked_ms.is_none_or(|asked_ms| now_ms >= asked_ms + RETRY_MS);
-            if self.coming.contains(&digest) || !is_due {
+        for digest in missing {
+            let requested_at_ms = self.requested_at_ms.get(&digest);
+            let is_due = requested_at_ms
+                .is_none_or(|requested_at_ms| now_ms >= requested_at_ms + FETCH_RETRY_MS);
+            if self.pending_writes.contains(&digest) || !is_due {
                 continue;
             }
-            self.asked_ms.insert(digest, now_ms);
+            self.requested_at_ms.insert(digest, now_ms);
             let peer = match offered.get(&digest) {
-                Some(offering) if peers.contains(offering) => *offering,
-                _ => peers[((io.dice)() % peers.len() as u64) as usize],
+                Some(proposer) if peers.contains(proposer) => *proposer,
+                _ => peers[((io.rng)() % peers.len() as u64) as usize],
             };
             io.send(peer, Message::FetchModule { digest });
         }
@@ -107,18 +112,18 @@ impl Modules {
 
     /// Evicts modules that have been idle too long. `needed` lists the modules of pending catalog
     /// changes.
-    pub fn forget_idle(&mut self, io: &mut Io<'_>, wanted: impl Iterator<Item = Digest>) {
+    pub fn evict_idle(&mut self, io: &mut Io<'_>, needed: impl Iterator<Item = Digest>) {
         let now_ms = io.now.monotonic_ms;
-        let mut of_use: BTreeSet<Digest> = wanted.collect();
-        of_use.extend(io.cluster.membership.catalog().digests());
-        let idle: Vec<Digest> = self.held.difference(&of_use).copied().collect();
+        let mut in_use: BTreeSet<Digest> = needed.collect();
+        in_use.extend(io.cluster.membership.catalog().digests());
+        let idle: Vec<Digest> = self.loaded.difference(&in_use).copied().collect();
         let since_ms = &mut self.idle_since_ms;
         since_ms.retain(|digest, _| idle.contains(digest));
         for digest in idle {
-            if now_ms >= *since_ms.entry(digest).or_insert(now_ms) + KEEP_IDLE_MS {
+            if now_ms >= *since_ms.entry(digest).or_insert(now_ms) + MODULE_IDLE_TIMEOUT_MS {
                 since_ms.remove(&digest);
-                self.held.remove(&digest);
-                io.effects.push(Effect::ForgetModule { digest });
+                self.loaded.remove(&digest);
+                io.effects.push(Effect::EvictModule { digest });
             }
         }
     }

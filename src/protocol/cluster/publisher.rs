@@ -22,99 +22,101 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::super::catalog::{Applied, Catalog, CatalogChange, ChangeRefused, Digest, Stamp};
+use super::super::catalog::{
+    Catalog, CatalogChange, CatalogChangeError, ChangeOrigin, ChangeOutcome, Digest,
+};
 use super::super::effect::{Effect, RequestId};
 use super::super::id::NodeId;
-use super::super::io::{Desk, Io, Job};
-use super::super::membership::{Gossip, Status};
+use super::super::io::{Io, Job, NodeState};
+use super::super::membership::{MemberStatus, MembershipEffect};
 use super::super::message::{Message, MessageId};
-use super::super::sabotage::{Variant, broken};
-use super::Cluster;
-use super::modules::Modules;
+use super::super::planted_bugs::{PlantedBug, is_planted};
+use super::ClusterView;
+use super::modules::ModuleTracker;
 
 /// Maximum number of concurrent catalog changes per node. They are rare, and each holds a
 /// definition in memory.
-pub const MAX_PUBLICATIONS: usize = 64;
+pub const MAX_PENDING_CHANGES: usize = 64;
 /// Maximum number of peers' offers that wait for a module fetch. Further offers are dropped, and
 /// the peer retries.
-pub const MAX_OFFERS: usize = 64;
+pub const MAX_PENDING_OFFERS: usize = 64;
 /// Maximum number of catalog acknowledgements that wait for the disk. Further ones are dropped, and
 /// the peer retries.
-pub const MAX_ADOPTIONS: usize = 256;
+pub const MAX_PENDING_ACKS: usize = 256;
 /// Delay before resending a phase's message to members that have not acknowledged it.
-pub const REPEAT_MS: u64 = 500;
+pub const RETRY_INTERVAL_MS: u64 = 500;
 /// Time after which an offer that is not retried is discarded, because its sender has timed out or
 /// failed.
-pub const OFFER_KEEP_MS: u64 = 10 * REPEAT_MS;
+pub const OFFER_TTL_MS: u64 = 10 * RETRY_INTERVAL_MS;
 
 /// The reason why a catalog change failed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum PublishRefused {
+pub enum PublishError {
     #[error(transparent)]
-    Change(#[from] ChangeRefused),
+    Change(#[from] CatalogChangeError),
     #[error(
         "{got} of the {needed} nodes needed {} in time{}",
-        if *.may_be_taken { "stored the change" } else { "had what the change needs" },
-        if *.may_be_taken {
+        if *.may_be_applied { "stored the change" } else { "had what the change needs" },
+        if *.may_be_applied {
             "; it may still be taken, so look before you ask again"
         } else {
             ", and nothing was changed; try again when more nodes are reachable"
         }
     )]
-    Unmet { needed: u32, got: u32, may_be_taken: bool },
+    QuorumUnmet { needed: u32, got: u32, may_be_applied: bool },
     #[error("this node has more changes in hand than it can take; try again after a moment")]
     Overloaded,
     #[error("this node is not ready: {0}")]
     NotReady(String),
 }
 
-enum Round {
+enum PublishPhase {
     /// Phase 1: members fetch the required modules.
-    Offering { digests: Vec<Digest> },
+    DistributeModules { digests: Vec<Digest> },
     /// Phase 2: members merge and persist the changed catalog entries.
-    Adopting {
-        excerpt: Box<Catalog>,
+    ReplicateCatalog {
+        catalog_delta: Box<Catalog>,
         /// The catalog revision that must be durable locally.
         revision: u64,
-        applied: Applied,
+        applied: ChangeOutcome,
         /// How long to keep waiting for other live members once a majority has acknowledged.
-        patient_until_ms: u64,
+        straggler_deadline_ms: u64,
     },
 }
 
 /// A catalog change that this node is coordinating.
-struct Publication {
+struct PendingCatalogChange {
     change: CatalogChange,
     /// Whether the change creates a strict table, whose name is already reserved. Half of the nodes
     /// then suffice, so that one side of an even network partition can create it. The other side
     /// cannot create an eventual table of that name, since that needs a majority.
-    has_name: bool,
-    round: Round,
+    has_reserved_name: bool,
+    phase: PublishPhase,
     /// The message id of the current phase.
     id: MessageId,
-    accepted: BTreeSet<NodeId>,
+    acked_by: BTreeSet<NodeId>,
     deadline_ms: u64,
-    repeat_ms: u64,
+    retry_at_ms: u64,
 }
 
 /// A peer's offer of modules, to be acknowledged once they are fetched.
-struct Offer {
+struct ModuleOffer {
     digests: Vec<Digest>,
-    forget_ms: u64,
+    expires_at_ms: u64,
 }
 
 /// The node state that the catalog publisher may modify. Catalog changes append their gossip
 /// effects to `gossip`.
-pub(crate) struct Office<'a> {
-    pub desk: &'a mut Desk,
-    pub cluster: &'a mut Cluster,
-    pub modules: &'a Modules,
-    pub gossip: &'a mut Vec<Gossip>,
+pub(crate) struct PublisherContext<'a> {
+    pub node_state: &'a mut NodeState,
+    pub cluster: &'a mut ClusterView,
+    pub modules: &'a ModuleTracker,
+    pub gossip: &'a mut Vec<MembershipEffect>,
 }
 
-impl Office<'_> {
+impl PublisherContext<'_> {
     fn io(&mut self) -> Io<'_> {
-        Io::new(self.desk, self.cluster)
+        Io::new(self.node_state, self.cluster)
     }
 
     fn send(&mut self, to: NodeId, message: Message) {
@@ -122,332 +124,351 @@ impl Office<'_> {
     }
 
     fn now_ms(&self) -> u64 {
-        self.desk.now.monotonic_ms
+        self.node_state.now.monotonic_ms
     }
 
-    fn published(&mut self, request: RequestId, outcome: Result<Applied, PublishRefused>) {
-        let published = Effect::Published { request, outcome };
-        self.desk.effects.push(published);
+    fn respond(&mut self, request: RequestId, outcome: Result<ChangeOutcome, PublishError>) {
+        let effect = Effect::CatalogChangeResult { request, outcome };
+        self.node_state.effects.push(effect);
     }
 
     /// Persists the current catalog, unless it is already durable or being written.
-    fn insist_on_disk(&mut self, durable: u64) {
+    fn ensure_persisted(&mut self, durable_revision: u64) {
         let revision = self.cluster.membership.revision();
-        let on_its_way = |job: &Job| matches!(job, Job::Persist { revision: r } if *r >= revision);
-        if durable < revision && !self.desk.is_under_way(on_its_way) {
-            self.io().persist(revision);
+        let is_in_flight =
+            |job: &Job| matches!(job, Job::PersistMembership { revision: r } if *r >= revision);
+        if durable_revision < revision && !self.node_state.has_pending_job(is_in_flight) {
+            self.io().persist_membership(revision);
         }
     }
 }
 
 /// Returns the name and liveness of each member that has not acknowledged the current phase.
-fn unconfirmed<'a>(
-    office: &'a Office<'_>,
-    publication: &'a Publication,
+fn unconfirmed_members<'a>(
+    ctx: &'a PublisherContext<'_>,
+    pending: &'a PendingCatalogChange,
 ) -> impl Iterator<Item = (&'a Arc<str>, bool)> {
-    let membership = &office.cluster.membership;
-    let silent = membership.members().filter(|member| {
-        member.status != Status::Removed
-            && member.node != office.desk.me
-            && !publication.accepted.contains(&member.node)
+    let membership = &ctx.cluster.membership;
+    let unconfirmed = membership.members().filter(|member| {
+        member.status != MemberStatus::Removed
+            && member.node != ctx.node_state.me
+            && !pending.acked_by.contains(&member.node)
     });
-    silent.map(|member| (&member.name, membership.is_up(member.node)))
+    unconfirmed.map(|member| (&member.name, membership.is_up(member.node)))
 }
 
 /// Coordinates this node's catalog changes and acknowledges those of its peers.
 #[derive(Default)]
-pub(crate) struct Publisher {
-    publications: BTreeMap<RequestId, Publication>,
-    offers: BTreeMap<(NodeId, MessageId), Offer>,
+pub(crate) struct CatalogPublisher {
+    pending_changes: BTreeMap<RequestId, PendingCatalogChange>,
+    offers: BTreeMap<(NodeId, MessageId), ModuleOffer>,
     /// For each catalog update from a peer, the revision that must be durable before it is
     /// acknowledged.
-    adoptions: BTreeMap<(NodeId, MessageId), u64>,
-    durable: u64,
+    pending_acks: BTreeMap<(NodeId, MessageId), u64>,
+    durable_revision: u64,
 }
 
-impl Publisher {
+impl CatalogPublisher {
     /// Returns the number of catalog changes in progress.
     pub fn len(&self) -> usize {
-        self.publications.len()
+        self.pending_changes.len()
     }
 
     /// Returns each offered module with the peer that offered it.
-    pub fn offered(&self) -> impl Iterator<Item = (NodeId, Digest)> {
+    pub fn offered_modules(&self) -> impl Iterator<Item = (NodeId, Digest)> {
         self.offers
             .iter()
             .flat_map(|((from, _), offer)| offer.digests.iter().map(|digest| (*from, *digest)))
     }
 
     /// Returns the modules that local and remote pending changes need.
-    pub fn needed(&self) -> impl Iterator<Item = Digest> {
-        let own = self.publications.values();
-        let own = own.filter_map(|publication| match &publication.round {
-            Round::Offering { digests } => Some(digests),
-            Round::Adopting { .. } => None,
+    pub fn needed_modules(&self) -> impl Iterator<Item = Digest> {
+        let local = self.pending_changes.values();
+        let local = local.filter_map(|pending| match &pending.phase {
+            PublishPhase::DistributeModules { digests } => Some(digests),
+            PublishPhase::ReplicateCatalog { .. } => None,
         });
-        let offered = self.offered().map(|(_, digest)| digest);
-        own.flatten().copied().chain(offered)
+        let offered = self.offered_modules().map(|(_, digest)| digest);
+        local.flatten().copied().chain(offered)
     }
 
     /// Validates an operator's catalog change and starts its first phase.
     pub fn on_publish(
         &mut self,
-        office: &mut Office<'_>,
+        ctx: &mut PublisherContext<'_>,
         request: RequestId,
         change: CatalogChange,
         timeout_ms: u64,
     ) {
-        let now_ms = office.now_ms();
-        let membership = &office.cluster.membership;
-        if let Err(why) = office.cluster.readiness(now_ms) {
-            return office.published(request, Err(PublishRefused::NotReady(why)));
+        let now_ms = ctx.now_ms();
+        let membership = &ctx.cluster.membership;
+        if let Err(reason) = ctx.cluster.readiness(now_ms) {
+            return ctx.respond(request, Err(PublishError::NotReady(reason)));
         }
-        if self.publications.len() >= MAX_PUBLICATIONS {
-            return office.published(request, Err(PublishRefused::Overloaded));
+        if self.pending_changes.len() >= MAX_PENDING_CHANGES {
+            return ctx.respond(request, Err(PublishError::Overloaded));
         }
-        if let Err(refused) = membership.all_know(&change) {
-            return office.published(request, Err(refused.into()));
+        if let Err(error) = membership.check_members_support(&change) {
+            return ctx.respond(request, Err(error.into()));
         }
-        let digests = match membership.catalog().needs(&change) {
+        let digests = match membership.catalog().validate_change(&change) {
             Ok(digests) => digests,
-            Err(refused) => return office.published(request, Err(refused.into())),
+            Err(error) => return ctx.respond(request, Err(error.into())),
         };
-        let publication = Publication {
-            has_name: matches!(&change, CatalogChange::SetTable { name, definition, .. }
+        let pending = PendingCatalogChange {
+            has_reserved_name: matches!(&change, CatalogChange::SetTable { name, definition, .. }
                 if definition.is_strict() && membership.catalog().table(name).is_none()),
             change,
-            round: Round::Offering { digests },
-            id: MessageId(office.desk.next_id()),
-            accepted: BTreeSet::new(),
+            phase: PublishPhase::DistributeModules { digests },
+            id: MessageId(ctx.node_state.next_id()),
+            acked_by: BTreeSet::new(),
             deadline_ms: now_ms + timeout_ms.max(1),
-            repeat_ms: now_ms + REPEAT_MS,
+            retry_at_ms: now_ms + RETRY_INTERVAL_MS,
         };
-        self.publications.insert(request, publication);
-        self.tell_round(office, request);
-        self.advance(office, request);
+        self.pending_changes.insert(request, pending);
+        self.broadcast_phase(ctx, request);
+        self.advance(ctx, request);
     }
 
     /// Sends the current phase's message to every member that has not acknowledged it.
-    fn tell_round(&self, office: &mut Office<'_>, request: RequestId) {
-        let Some(publication) = self.publications.get(&request) else {
+    fn broadcast_phase(&self, ctx: &mut PublisherContext<'_>, request: RequestId) {
+        let Some(pending) = self.pending_changes.get(&request) else {
             return;
         };
-        let id = publication.id;
-        let message = match &publication.round {
-            Round::Offering { digests } => Message::Offer { id, digests: digests.clone() },
-            Round::Adopting { excerpt, .. } => Message::Adopt { id, catalog: excerpt.clone() },
+        let id = pending.id;
+        let message = match &pending.phase {
+            PublishPhase::DistributeModules { digests } => {
+                Message::OfferModules { id, digests: digests.clone() }
+            }
+            PublishPhase::ReplicateCatalog { catalog_delta, .. } => {
+                Message::CatalogUpdate { id, catalog: catalog_delta.clone() }
+            }
         };
-        let me = office.desk.me;
-        let members = office.cluster.membership.members();
-        let asked: Vec<NodeId> = members
-            .filter(|member| member.status != Status::Removed && member.node != me)
+        let me = ctx.node_state.me;
+        let members = ctx.cluster.membership.members();
+        let recipients: Vec<NodeId> = members
+            .filter(|member| member.status != MemberStatus::Removed && member.node != me)
             .map(|member| member.node)
-            .filter(|node| !publication.accepted.contains(node))
+            .filter(|node| !pending.acked_by.contains(node))
             .collect();
-        for node in asked {
-            office.send(node, message.clone());
+        for node in recipients {
+            ctx.send(node, message.clone());
         }
     }
 
     /// Returns the numbers of received and required acknowledgements from nodes in the newest
     /// layout. This node counts once it has completed the phase locally.
-    fn support(&self, office: &Office<'_>, publication: &Publication) -> (u32, u32) {
-        let done_here = match &publication.round {
-            Round::Offering { digests } => office.modules.hold_all(digests),
-            Round::Adopting { revision, .. } => self.durable >= *revision,
+    fn quorum_progress(
+        &self,
+        ctx: &PublisherContext<'_>,
+        pending: &PendingCatalogChange,
+    ) -> (u32, u32) {
+        let done_locally = match &pending.phase {
+            PublishPhase::DistributeModules { digests } => ctx.modules.are_all_loaded(digests),
+            PublishPhase::ReplicateCatalog { revision, .. } => self.durable_revision >= *revision,
         };
-        let layout = office.cluster.membership.layout();
+        let layout = ctx.cluster.membership.layout();
         let nodes = layout.map_or(&[][..], |layout| layout.nodes());
-        let has_done = |node: &&NodeId| {
-            publication.accepted.contains(node) || **node == office.desk.me && done_here
+        let has_acked = |node: &&NodeId| {
+            pending.acked_by.contains(node) || **node == ctx.node_state.me && done_locally
         };
-        let is_alone = broken(Variant::PublishedByOne) || !publication.change.needs_majority();
-        let needed = match is_alone {
+        let skips_majority =
+            is_planted(PlantedBug::PublishedWithoutQuorum) || !pending.change.needs_majority();
+        let needed = match skips_majority {
             true => 1,
-            false if publication.has_name => nodes.len().div_ceil(2),
+            false if pending.has_reserved_name => nodes.len().div_ceil(2),
             false => nodes.len() / 2 + 1,
         };
-        (nodes.iter().filter(has_done).count() as u32, needed as u32)
+        (nodes.iter().filter(has_acked).count() as u32, needed as u32)
     }
 
     /// Starts the next phase or responds to the operator, if a quorum has acknowledged.
-    fn advance(&mut self, office: &mut Office<'_>, request: RequestId) {
-        let Some(publication) = self.publications.get(&request) else {
+    fn advance(&mut self, ctx: &mut PublisherContext<'_>, request: RequestId) {
+        let Some(pending) = self.pending_changes.get(&request) else {
             return;
         };
-        let (got, needed) = self.support(office, publication);
-        if got < needed {
+        let (acks, needed) = self.quorum_progress(ctx, pending);
+        if acks < needed {
             return;
         }
-        match &publication.round {
-            Round::Offering { .. } => self.make_change(office, request),
-            Round::Adopting { applied, patient_until_ms, .. } => {
-                let is_patient = office.now_ms() < *patient_until_ms;
-                if is_patient && unconfirmed(office, publication).any(|(_, is_up)| is_up) {
+        match &pending.phase {
+            PublishPhase::DistributeModules { .. } => self.apply_change(ctx, request),
+            PublishPhase::ReplicateCatalog { applied, straggler_deadline_ms, .. } => {
+                let waits_for_stragglers = ctx.now_ms() < *straggler_deadline_ms;
+                if waits_for_stragglers && unconfirmed_members(ctx, pending).any(|(_, is_up)| is_up)
+                {
                     return;
                 }
                 let mut applied = applied.clone();
-                let names = unconfirmed(office, publication).map(|(name, _)| name.clone());
-                applied.unconfirmed = names.collect();
-                self.publications.remove(&request);
-                office.published(request, Ok(applied));
+                let names = unconfirmed_members(ctx, pending).map(|(name, _)| name.clone());
+                applied.unconfirmed_nodes = names.collect();
+                self.pending_changes.remove(&request);
+                ctx.respond(request, Ok(applied));
             }
         }
     }
 
     /// Applies the change to the local catalog and starts phase 2. Called once a majority has the
     /// modules.
-    fn make_change(&mut self, office: &mut Office<'_>, request: RequestId) {
-        let Some(mut publication) = self.publications.remove(&request) else {
+    fn apply_change(&mut self, ctx: &mut PublisherContext<'_>, request: RequestId) {
+        let Some(mut pending) = self.pending_changes.remove(&request) else {
             return;
         };
-        let Round::Offering { digests: offered } = &publication.round else {
-            unreachable!("a change is made once")
+        let PublishPhase::DistributeModules { digests: offered } = &pending.phase else {
+            unreachable!("a change is applied only once")
         };
-        let change = &publication.change;
-        let membership = &mut office.cluster.membership;
-        let stamp = Stamp { at_us: office.desk.now.wall_us, by: membership.me().name.clone() };
-        let needed = membership.all_know(change);
-        match needed.and_then(|()| membership.catalog().needs(change)) {
-            Err(refused) => return office.published(request, Err(refused.into())),
+        let change = &pending.change;
+        let membership = &mut ctx.cluster.membership;
+        let stamp = ChangeOrigin {
+            at_us: ctx.node_state.now.wall_us,
+            node_name: membership.me().name.clone(),
+        };
+        let needed = membership.check_members_support(change);
+        match needed.and_then(|()| membership.catalog().validate_change(change)) {
+            Err(error) => return ctx.respond(request, Err(error.into())),
             // A concurrent catalog change altered the required modules, so repeat phase 1.
             Ok(needed) if needed != *offered => {
-                publication.round = Round::Offering { digests: needed };
+                pending.phase = PublishPhase::DistributeModules { digests: needed };
             }
             Ok(_) => {
                 let (result, gossip) =
                     membership.change_catalog(|catalog| catalog.apply(change, &stamp));
                 let applied = match result {
                     Ok(applied) => applied,
-                    Err(refused) => return office.published(request, Err(refused.into())),
+                    Err(error) => return ctx.respond(request, Err(error.into())),
                 };
-                publication.round = Round::Adopting {
-                    excerpt: Box::new(membership.catalog().excerpt(change)),
+                pending.phase = PublishPhase::ReplicateCatalog {
+                    catalog_delta: Box::new(membership.catalog().delta_for(change)),
                     revision: membership.revision(),
                     applied,
-                    patient_until_ms: (office.desk.now.monotonic_ms + change.patience_ms())
-                        .min(publication.deadline_ms),
+                    straggler_deadline_ms: (ctx.node_state.now.monotonic_ms
+                        + change.propagation_timeout_ms())
+                    .min(pending.deadline_ms),
                 };
-                office.gossip.extend(gossip);
-                office.insist_on_disk(self.durable);
+                ctx.gossip.extend(gossip);
+                ctx.ensure_persisted(self.durable_revision);
             }
         }
-        publication.id = MessageId(office.desk.next_id());
-        publication.accepted.clear();
-        self.publications.insert(request, publication);
-        self.tell_round(office, request);
-        self.advance(office, request);
+        pending.id = MessageId(ctx.node_state.next_id());
+        pending.acked_by.clear();
+        self.pending_changes.insert(request, pending);
+        self.broadcast_phase(ctx, request);
+        self.advance(ctx, request);
     }
 
     /// Acknowledges the catalog updates that are durable now that `revision` is on disk.
-    pub fn on_durable(&mut self, office: &mut Office<'_>, revision: u64) {
-        self.durable = self.durable.max(revision);
-        let durable = self.durable;
-        self.adoptions.retain(|(from, id), revision| {
-            let is_done = *revision <= durable;
+    pub fn on_durable(&mut self, ctx: &mut PublisherContext<'_>, revision: u64) {
+        self.durable_revision = self.durable_revision.max(revision);
+        let durable_revision = self.durable_revision;
+        self.pending_acks.retain(|(from, id), revision| {
+            let is_done = *revision <= durable_revision;
             if is_done {
-                office.send(*from, Message::Accepted { id: *id });
+                ctx.send(*from, Message::CatalogAck { id: *id });
             }
             !is_done
         });
-        self.advance_all(office);
+        self.advance_all(ctx);
     }
 
     /// Acknowledges the offers whose modules have all arrived.
-    pub fn on_modules_held(&mut self, office: &mut Office<'_>) {
+    pub fn on_modules_loaded(&mut self, ctx: &mut PublisherContext<'_>) {
         self.offers.retain(|(from, id), offer| {
-            let is_done = office.modules.hold_all(&offer.digests);
+            let is_done = ctx.modules.are_all_loaded(&offer.digests);
             if is_done {
-                office.send(*from, Message::Accepted { id: *id });
+                ctx.send(*from, Message::CatalogAck { id: *id });
             }
             !is_done
         });
-        self.advance_all(office);
+        self.advance_all(ctx);
     }
 
-    fn advance_all(&mut self, office: &mut Office<'_>) {
-        let requests: Vec<RequestId> = self.publications.keys().copied().collect();
+    fn advance_all(&mut self, ctx: &mut PublisherContext<'_>) {
+        let requests: Vec<RequestId> = self.pending_changes.keys().copied().collect();
         for request in requests {
-            self.advance(office, request);
+            self.advance(ctx, request);
         }
     }
 
     /// Handles a peer's offer of modules. Returns whether any must be fetched.
     pub fn on_offer(
         &mut self,
-        office: &mut Office<'_>,
+        ctx: &mut PublisherContext<'_>,
         from: NodeId,
         id: MessageId,
         digests: Vec<Digest>,
     ) -> bool {
-        if office.modules.hold_all(&digests) || broken(Variant::OfferUnheld) {
-            office.send(from, Message::Accepted { id });
+        if ctx.modules.are_all_loaded(&digests) || is_planted(PlantedBug::MissingModuleAcknowledged)
+        {
+            ctx.send(from, Message::CatalogAck { id });
             return false;
         }
-        if self.offers.len() >= MAX_OFFERS && !self.offers.contains_key(&(from, id)) {
+        if self.offers.len() >= MAX_PENDING_OFFERS && !self.offers.contains_key(&(from, id)) {
             return false;
         }
-        let forget_ms = office.now_ms() + OFFER_KEEP_MS;
-        self.offers.insert((from, id), Offer { digests, forget_ms });
+        let expires_at_ms = ctx.now_ms() + OFFER_TTL_MS;
+        self.offers.insert((from, id), ModuleOffer { digests, expires_at_ms });
         true
     }
 
     /// Merges a peer's catalog update, and acknowledges it once it is durable.
-    pub fn on_adopt(
+    pub fn on_catalog_update(
         &mut self,
-        office: &mut Office<'_>,
+        ctx: &mut PublisherContext<'_>,
         from: NodeId,
         id: MessageId,
-        theirs: &Catalog,
+        update: &Catalog,
     ) {
-        let membership = &mut office.cluster.membership;
-        let (_, gossip) = membership.change_catalog(|catalog| catalog.merge(theirs));
+        let membership = &mut ctx.cluster.membership;
+        let (_, gossip) = membership.change_catalog(|catalog| catalog.merge(update));
         let revision = membership.revision();
-        office.gossip.extend(gossip);
-        if self.durable >= revision || broken(Variant::AdoptInMemory) {
-            return office.send(from, Message::Accepted { id });
+        ctx.gossip.extend(gossip);
+        if self.durable_revision >= revision || is_planted(PlantedBug::CatalogAckBeforePersist) {
+            return ctx.send(from, Message::CatalogAck { id });
         }
-        if self.adoptions.len() < MAX_ADOPTIONS || self.adoptions.contains_key(&(from, id)) {
+        if self.pending_acks.len() < MAX_PENDING_ACKS || self.pending_acks.contains_key(&(from, id))
+        {
             // On a retry, keep the original revision: later ones come from unrelated changes.
-            self.adoptions.entry((from, id)).or_insert(revision);
+            self.pending_acks.entry((from, id)).or_insert(revision);
         }
-        office.insist_on_disk(self.durable);
+        ctx.ensure_persisted(self.durable_revision);
     }
 
     /// Records a peer's acknowledgement of the current phase.
-    pub fn on_accepted(&mut self, office: &mut Office<'_>, from: NodeId, id: MessageId) {
-        let mut publications = self.publications.iter_mut();
-        if let Some((&request, publication)) = publications.find(|(_, one)| one.id == id) {
-            publication.accepted.insert(from);
-            self.advance(office, request);
+    pub fn on_ack(&mut self, ctx: &mut PublisherContext<'_>, from: NodeId, id: MessageId) {
+        let mut pending_changes = self.pending_changes.iter_mut();
+        if let Some((&request, pending)) = pending_changes.find(|(_, candidate)| candidate.id == id)
+        {
+            pending.acked_by.insert(from);
+            self.advance(ctx, request);
         }
     }
 
     /// Retries unacknowledged phases and fails changes that have timed out.
-    pub fn tick(&mut self, office: &mut Office<'_>) {
-        let now_ms = office.now_ms();
-        self.offers.retain(|_, offer| now_ms < offer.forget_ms);
-        let requests: Vec<RequestId> = self.publications.keys().copied().collect();
+    pub fn tick(&mut self, ctx: &mut PublisherContext<'_>) {
+        let now_ms = ctx.now_ms();
+        self.offers.retain(|_, offer| now_ms < offer.expires_at_ms);
+        let requests: Vec<RequestId> = self.pending_changes.keys().copied().collect();
         for request in requests {
             // Recheck the quorum, since the layout may have changed.
-            self.advance(office, request);
-            let Some(publication) = self.publications.get_mut(&request) else {
+            self.advance(ctx, request);
+            let Some(pending) = self.pending_changes.get_mut(&request) else {
                 continue;
             };
-            let adopting = matches!(publication.round, Round::Adopting { .. });
-            if now_ms >= publication.deadline_ms {
-                let Some(publication) = self.publications.remove(&request) else {
+            let is_replicating = matches!(pending.phase, PublishPhase::ReplicateCatalog { .. });
+            if now_ms >= pending.deadline_ms {
+                let Some(pending) = self.pending_changes.remove(&request) else {
                     continue;
                 };
-                let (got, needed) = self.support(office, &publication);
-                let unmet = PublishRefused::Unmet { needed, got, may_be_taken: adopting };
-                office.published(request, Err(unmet));
-            } else if now_ms >= publication.repeat_ms {
-                publication.repeat_ms = now_ms + REPEAT_MS;
-                if adopting {
-                    office.insist_on_disk(self.durable);
+                let (got, needed) = self.quorum_progress(ctx, &pending);
+                let error =
+                    PublishError::QuorumUnmet { needed, got, may_be_applied: is_replicating };
+                ctx.respond(request, Err(error));
+            } else if now_ms >= pending.retry_at_ms {
+                pending.retry_at_ms = now_ms + RETRY_INTERVAL_MS;
+                if is_replicating {
+                    ctx.ensure_persisted(self.durable_revision);
                 }
-                self.tell_round(office, request);
+                self.broadcast_phase(ctx, request);
             }
         }
     }

@@ -2,24 +2,26 @@
 
 use super::super::effect::StoreRequest;
 use super::super::io::{Io, Job};
-use super::Cluster;
+use super::ClusterView;
 use crate::format::record;
 
 /// The store's metadata key for the membership record.
 pub const MEMBERSHIP_RECORD: &str = "membership";
 
-impl Cluster {
+impl ClusterView {
     /// Serializes the membership record.
-    pub fn record(&self) -> Vec<u8> {
-        record::write_membership(&self.membership.persisted())
+    pub fn encode_membership_record(&self) -> Vec<u8> {
+        record::write_membership(&self.membership.to_record())
     }
 }
 
 impl Io<'_> {
     /// Writes the membership record to the store. `revision` is reported back once it is durable.
-    pub fn persist(&mut self, revision: u64) {
-        let request =
-            StoreRequest::PutMeta { name: MEMBERSHIP_RECORD, bytes: self.cluster.record().into() };
-        self.store(Job::Persist { revision }, request);
+    pub fn persist_membership(&mut self, revision: u64) {
+        let request = StoreRequest::PutMeta {
+            name: MEMBERSHIP_RECORD,
+            bytes: self.cluster.encode_membership_record().into(),
+        };
+        self.store(Job::PersistMembership { revision }, request);
     }
 }

@@ -28,8 +28,8 @@ use bytes::{Buf, BytesMut};
 use postcard::ser_flavors::Flavor;
 
 use super::well_formed::is_well_formed;
-use super::{TooNew, earlier};
-use crate::message::{Message, MessageId, ReadAnswer};
+use super::{RequiresNewerFormat, legacy_messages};
+use crate::message::{Message, MessageId, ReadResponse};
 
 /// Maximum payload size. Fits 64 values at the default 1 MiB limit, which covers any likely sibling
 /// set in a table with a reconciler. It does not fit 100 full siblings, but both sides buffer
@@ -40,16 +40,16 @@ pub const MAX_FRAME_BYTES: usize = 64 << 20;
 pub const HEADER_BYTES: usize = 8;
 
 /// Set in the length word to indicate a timestamp marker instead of a frame.
-const STAMP: u32 = 1 << 31;
+const TIMESTAMP_FLAG: u32 = 1 << 31;
 /// Mixed into a timestamp marker's check value to distinguish it from corrupt data.
-const STAMP_MARK: u32 = u32::from_be_bytes(*b"kinf");
+const TIMESTAMP_MAGIC: u32 = u32::from_be_bytes(*b"kinf");
 
 /// Buffer space reserved before each read. Allows many small frames per system call, and bounds the
 /// memory of an idle connection.
-const READ_STEP_BYTES: usize = 64 << 10;
+const READ_RESERVE_BYTES: usize = 64 << 10;
 
 /// A decoder releases a buffer larger than this once it is empty.
-const KEEP_BYTES: usize = 1 << 20;
+const MAX_RETAINED_BUFFER_BYTES: usize = 1 << 20;
 
 /// An error in encoding or decoding a frame.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -58,21 +58,21 @@ pub enum FrameError {
     #[error("the message is larger than {MAX_FRAME_BYTES} bytes, the most that a frame holds")]
     TooLarge,
     /// The length in the header is out of range.
-    #[error("a frame claims a payload of {claimed} bytes; 1 to {MAX_FRAME_BYTES} are allowed")]
-    BadLength { claimed: u32 },
+    #[error("a frame claims a payload of {declared} bytes; 1 to {MAX_FRAME_BYTES} are allowed")]
+    BadLength { declared: u32 },
     /// The payload does not match its checksum.
-    #[error("a frame's checksum is {found:08x} where its header says {claimed:08x}")]
-    BadChecksum { claimed: u32, found: u32 },
+    #[error("a frame's checksum is {found:08x} where its header says {declared:08x}")]
+    BadChecksum { declared: u32, found: u32 },
     /// The peer's format version cannot represent the message. Nothing was written.
-    #[error("the message cannot be said to this peer: {0}")]
-    TooNew(#[from] TooNew),
+    #[error("the message cannot be encoded for this peer: {0}")]
+    TooNew(#[from] RequiresNewerFormat),
     /// The checksum matches, but the payload does not decode. The peer uses a newer format than it
     /// negotiated, or has a bug.
     #[error(
         "a peer sent a message that this release cannot read (kind {kind}: {error}); if the peer \
          is of a newer release, upgrade this node"
     )]
-    NotAMessage {
+    UndecodableMessage {
         /// The message's variant tag.
         kind: u32,
         /// The message's id, if the payload begins with one.
@@ -92,12 +92,12 @@ impl FrameError {
 }
 
 /// A postcard output that appends to a buffer up to a size limit.
-struct Appender<'a> {
+struct BoundedWriter<'a> {
     buffer: &'a mut BytesMut,
-    end: usize,
+    max_len: usize,
 }
 
-impl Flavor for Appender<'_> {
+impl Flavor for BoundedWriter<'_> {
     type Output = ();
 
     fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
@@ -105,7 +105,7 @@ impl Flavor for Appender<'_> {
     }
 
     fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
-        if self.end - self.buffer.len() < bytes.len() {
+        if self.max_len - self.buffer.len() < bytes.len() {
             return Err(postcard::Error::SerializeBufferFull);
         }
         self.buffer.extend_from_slice(bytes);
@@ -118,9 +118,9 @@ impl Flavor for Appender<'_> {
 }
 
 /// A postcard output that only counts bytes.
-struct Counter(usize);
+struct ByteCounter(usize);
 
-impl Flavor for Counter {
+impl Flavor for ByteCounter {
     type Output = usize;
 
     fn try_push(&mut self, _: u8) -> postcard::Result<()> {
@@ -141,32 +141,32 @@ impl Flavor for Counter {
 /// Returns the exact frame size including the header, even if it exceeds the limit. Does not copy
 /// values.
 fn frame_bytes(message: &Message) -> usize {
-    postcard::serialize_with_flavor(message, Counter(HEADER_BYTES))
-        .expect("messages hold nothing that postcard cannot encode")
+    postcard::serialize_with_flavor(message, ByteCounter(HEADER_BYTES))
+        .expect("messages are always serializable")
 }
 
 /// Returns an upper bound on the frame size, for send queue accounting. Avoids serializing hot-path
 /// messages.
-pub fn room_for(message: &Message) -> usize {
-    let room = match message {
+pub fn max_frame_bytes(message: &Message) -> usize {
+    let estimate = match message {
         Message::Read { key, .. } => MAX_SMALL_FRAME_BYTES + key.as_bytes().len(),
         Message::Write { key, set, .. } => {
-            MAX_SMALL_FRAME_BYTES + key.as_bytes().len() + set.room_bytes()
+            MAX_SMALL_FRAME_BYTES + key.as_bytes().len() + set.max_encoded_bytes()
         }
-        Message::ReadAnswer { answer: Ok(ReadAnswer::State(set)), .. } => {
-            MAX_SMALL_FRAME_BYTES + set.room_bytes()
+        Message::ReadResponse { response: Ok(ReadResponse::State(set)), .. } => {
+            MAX_SMALL_FRAME_BYTES + set.max_encoded_bytes()
         }
-        Message::ReadAnswer { answer: Ok(ReadAnswer::Hash { .. }), .. }
-        | Message::WriteAnswer { answer: Ok(()), .. }
+        Message::ReadResponse { response: Ok(ReadResponse::Hash { .. }), .. }
+        | Message::WriteResponse { response: Ok(()), .. }
         | Message::Probe { .. }
-        | Message::ProbeAnswer { .. } => MAX_SMALL_FRAME_BYTES,
+        | Message::ProbeResponse { .. } => MAX_SMALL_FRAME_BYTES,
         other => return frame_bytes(other),
     };
     // Measure exactly near the limit, so that no message is rejected because of an overestimate.
-    if room > MAX_FRAME_BYTES {
+    if estimate > MAX_FRAME_BYTES {
         return frame_bytes(message);
     }
-    room
+    estimate
 }
 
 /// Upper bound on a frame without keys or values: five 10-byte varints and a hash.
@@ -177,21 +177,21 @@ pub fn encode(message: &Message, version: u32, buffer: &mut BytesMut) -> Result<
     let start = buffer.len();
     let payload_start = start + HEADER_BYTES;
     buffer.extend_from_slice(&[0; HEADER_BYTES]);
-    let appender = Appender { end: payload_start + MAX_FRAME_BYTES, buffer };
-    let written = super::in_version(version, || earlier::write(message, appender));
-    let failed = match written {
+    let writer = BoundedWriter { max_len: payload_start + MAX_FRAME_BYTES, buffer };
+    let written = super::with_version(version, || legacy_messages::encode_message(message, writer));
+    let failure = match written {
         Ok(Ok(())) => None,
         Ok(Err(error)) => {
             assert_eq!(
                 error,
                 postcard::Error::SerializeBufferFull,
-                "messages hold nothing that postcard cannot encode"
+                "messages are always serializable"
             );
             Some(FrameError::TooLarge)
         }
         Err(too_new) => Some(too_new.into()),
     };
-    if let Some(error) = failed {
+    if let Some(error) = failure {
         buffer.truncate(start);
         return Err(error);
     }
@@ -204,14 +204,14 @@ pub fn encode(message: &Message, version: u32, buffer: &mut BytesMut) -> Result<
 }
 
 /// Appends a timestamp marker with the send time of the following frames.
-pub fn stamp(sent_ms: u32, buffer: &mut BytesMut) {
-    let stamp = u64::from(stamp_head(sent_ms)) << 32 | u64::from(sent_ms);
-    buffer.extend_from_slice(&stamp.to_be_bytes());
+pub fn encode_timestamp(sent_ms: u32, buffer: &mut BytesMut) {
+    let marker = u64::from(timestamp_check_word(sent_ms)) << 32 | u64::from(sent_ms);
+    buffer.extend_from_slice(&marker.to_be_bytes());
 }
 
 /// Returns the first word of a timestamp marker. It detects any single-bit error in the marker.
-fn stamp_head(sent_ms: u32) -> u32 {
-    STAMP | sent_ms ^ sent_ms >> 31 ^ STAMP_MARK
+fn timestamp_check_word(sent_ms: u32) -> u32 {
+    TIMESTAMP_FLAG | sent_ms ^ sent_ms >> 31 ^ TIMESTAMP_MAGIC
 }
 
 /// An incremental decoder that splits a byte stream into messages.
@@ -236,11 +236,11 @@ impl Decoder {
 
     /// Returns the receive buffer, with space reserved for one read.
     pub fn buffer(&mut self) -> &mut BytesMut {
-        if self.buffer.is_empty() && self.buffer.capacity() > KEEP_BYTES {
+        if self.buffer.is_empty() && self.buffer.capacity() > MAX_RETAINED_BUFFER_BYTES {
             self.buffer = BytesMut::new();
         }
         // Reserve a fixed amount, never the untrusted length from a frame header.
-        self.buffer.reserve(READ_STEP_BYTES);
+        self.buffer.reserve(READ_RESERVE_BYTES);
         &mut self.buffer
     }
 
@@ -253,22 +253,22 @@ impl Decoder {
     /// [ends the stream](FrameError::ends_stream), the decoder is unusable. Other errors skip one
     /// frame.
     pub fn next_message(&mut self) -> Result<Option<Message>, FrameError> {
-        while let Some((claimed, checksum)) = self.header() {
-            if claimed & STAMP != 0 && claimed == stamp_head(checksum) {
+        while let Some((declared, checksum)) = self.header() {
+            if declared & TIMESTAMP_FLAG != 0 && declared == timestamp_check_word(checksum) {
                 self.sent_ms = Some(checksum);
                 self.buffer.advance(HEADER_BYTES);
                 continue;
             }
-            let length = claimed as usize;
+            let length = declared as usize;
             if !(1..=MAX_FRAME_BYTES).contains(&length) {
-                return Err(FrameError::BadLength { claimed });
+                return Err(FrameError::BadLength { declared });
             }
             let Some(payload) = self.buffer.get(HEADER_BYTES..HEADER_BYTES + length) else {
                 return Ok(None);
             };
             let found = crc32c::crc32c(payload);
             if found != checksum {
-                return Err(FrameError::BadChecksum { claimed: checksum, found });
+                return Err(FrameError::BadChecksum { declared: checksum, found });
             }
             let message = decode_payload(payload, self.version);
             self.buffer.advance(HEADER_BYTES + length);
@@ -293,12 +293,12 @@ pub fn decode_one(frame: &[u8], version: u32) -> Result<Option<Message>, FrameEr
 }
 
 fn decode_payload(payload: &[u8], version: u32) -> Result<Message, FrameError> {
-    let read = super::in_version(version, || earlier::read(payload));
-    let read = read.unwrap_or(Err(postcard::Error::DeserializeBadEncoding));
-    let (message, rest) = read.map_err(|error| {
+    let decoded = super::with_version(version, || legacy_messages::decode_message(payload));
+    let decoded = decoded.unwrap_or(Err(postcard::Error::DeserializeBadEncoding));
+    let (message, rest) = decoded.map_err(|error| {
         // Messages added by later releases start with their id, so it can still be extracted.
         let start = postcard::take_from_bytes::<(u32, MessageId)>(payload).ok();
-        FrameError::NotAMessage {
+        FrameError::UndecodableMessage {
             kind: start.map_or(u32::MAX, |((kind, _), _)| kind),
             id: start.map(|((_, id), _)| id),
             error,

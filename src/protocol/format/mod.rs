@@ -1,10 +1,10 @@
 //! Versioned storage and wire formats; see [`kinfold_causality::format`].
 
-pub mod copies;
-mod earlier;
+pub mod backup_stream;
 pub mod frame;
 #[cfg(test)]
-mod pins;
+mod golden_tests;
+mod legacy_messages;
 pub mod samples;
 mod well_formed;
 

@@ -1,48 +1,51 @@
 //! Sample messages for tests: one of each kind, with every field set. The server does not use them.
 
-mod exchanges;
+mod change_feed;
 mod expiries;
-mod following;
 pub mod release_0_3;
+mod repair_messages;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::access::limits::{ShareId, Usage};
-use crate::access::{Key, KeyId, Limits, Maker, Mode, Posture, Secret};
+use crate::access::limits::{BucketId, Usage};
+use crate::access::{AccessKey, AuthMode, KeyCreator, KeyId, RateLimits, Secret, SecurityStatus};
+use crate::anti_entropy;
 use crate::catalog::{
-    Catalog, CatalogChange, Digest, Lawfulness, ModuleInfo, ModuleKind, QuorumSize, Stamp,
-    TableDefinition,
+    Catalog, CatalogChange, ChangeOrigin, Digest, LawCheckResult, ModuleInfo, ModuleKind,
+    QuorumSize, TableDefinition,
 };
 use crate::context::Context;
 use crate::dot::{Actor, Dot, Epoch};
-use crate::effect::{GuestCost, StoreError};
-use crate::exchange;
+use crate::effect::{ModuleCost, StoreError};
 use crate::id::{ClusterId, ItemKey, NodeId, Partition, TableId};
-use crate::layout::{Candidate, Layout};
-use crate::membership::{Answered, Member, News, Persisted, Pulse, Status, Summary, Wants};
-use crate::merkle::Sum;
-use crate::message::{
-    Ask, Explanation, FoldOutcome, FoldReport, ItemRequest, Message, MessageId, ReadAnswer,
-    Refusal, Response, Saw, ValueResponse, Witness,
+use crate::idempotency::IdempotencyRecord;
+use crate::layout::{Layout, PlacementCandidate};
+use crate::membership::{
+    DigestAck, GossipDelta, GossipDigest, HeartbeatState, Member, MemberStatus, MembershipRecord,
+    RequestedState,
 };
-use crate::once::Once;
-use crate::questions::{Answer, Question};
-use crate::scan::{self, Buckets, KeyRange, SortKeys};
+use crate::merkle::MerkleHash;
+use crate::message::{
+    Explanation, ItemOperation, ItemRequest, MergeOutcome, MergeReport, Message, MessageId,
+    ReadResponse, Rejection, ReplicaObservation, ReplicaReport, Response, ValueResponse,
+};
+use crate::rpc::{PeerRequest, PeerResponse};
+use crate::scan::{self, BucketFilter, KeyRange, SortKeyBounds};
 use crate::siblings::{SiblingSet, StateHash, Version};
 
-use self::exchanges::exchanges;
-pub use self::expiries::expiring;
+pub use self::expiries::expiring_set;
+use self::repair_messages::anti_entropy_messages;
 
 fn dot(counter: u64) -> Dot {
-    let actor = Actor { node: NodeId::of("a"), epoch: Epoch(0xfeed_beef) };
+    let actor = Actor { node: NodeId::from_name("a"), epoch: Epoch(0xfeed_beef) };
     Dot { actor, counter }
 }
 
 fn key() -> ItemKey {
-    ItemKey::new(TableId::of("carts", 1), b"alice\0", Some(b"\xff"))
+    ItemKey::new(TableId::from_name("carts", 1), b"alice\0", Some(b"\xff"))
 }
 
 fn context() -> Context {
@@ -52,12 +55,12 @@ fn context() -> Context {
     context
 }
 
-fn set(value: &[u8]) -> SiblingSet {
+fn sibling_set(value: &[u8]) -> SiblingSet {
     let version = Version {
         value: Some(Bytes::copy_from_slice(value)),
         content_type: Arc::from("text/plain"),
         written_at_us: 30,
-        stands_for: Some(dot(7)),
+        origin_dot: Some(dot(7)),
         expires: None,
     };
     SiblingSet::delta(&context(), dot(9), version)
@@ -69,14 +72,14 @@ pub fn write(value: &[u8]) -> Message {
         id: MessageId(u64::MAX),
         partition: Partition(255),
         key: key(),
-        set: set(value),
-        hint_for: Some(NodeId::of("b")),
+        set: sibling_set(value),
+        hint_for: Some(NodeId::from_name("b")),
     }
 }
 
 /// Returns a module transfer message of the given size.
 pub fn module(size_bytes: usize) -> Message {
-    Message::Module {
+    Message::FetchModuleResponse {
         digest: Digest::of(b"module"),
         bytes: Some(Bytes::from(vec![0x61; size_bytes])),
     }
@@ -87,62 +90,65 @@ pub fn probe(id: u64) -> Message {
     Message::Probe { id: MessageId(id) }
 }
 
-fn forward(id: u64, ask: Ask) -> Message {
+fn forward(id: u64, operation: ItemOperation) -> Message {
     Message::Forward {
         id: MessageId(id),
         item: Box::new(ItemRequest {
-            table: TableId::of("carts", 1),
+            table: TableId::from_name("carts", 1),
             partition: Partition(3),
             key: key(),
-            ask,
+            operation,
             r: 2,
             w: 1,
-            strict: true,
+            strict_quorum: true,
             timeout_ms: 5000,
-            once: None,
-            ends_us: None,
+            idempotency: None,
+            expires_at_us: None,
         }),
     }
 }
 
-fn forwarded(id: u64, response: Response) -> Message {
-    Message::ForwardAnswer { id: MessageId(id), response: Box::new(response) }
+fn forward_response(id: u64, response: Response) -> Message {
+    Message::ForwardResponse { id: MessageId(id), response: Box::new(response) }
 }
 
-fn pulse() -> Pulse {
-    Pulse {
-        node: NodeId::of("a"),
-        born: 3,
+fn heartbeat() -> HeartbeatState {
+    HeartbeatState {
+        node: NodeId::from_name("a"),
+        join_incarnation: 3,
         incarnation: u64::MAX,
-        status: Status::Up,
+        status: MemberStatus::Up,
         heartbeat: 4,
         layout_seen: 3,
         layout_synced: 2,
-        synced_tag: u32::MAX,
+        synced_fingerprint: u32::MAX,
         layout_read: 1,
-        posture: Posture { mode: Mode::Enforce, secrets: [u32::MAX, 0, 0, 0] },
+        security_status: SecurityStatus {
+            mode: AuthMode::Enforce,
+            secret_fingerprints: [u32::MAX, 0, 0, 0],
+        },
     }
 }
 
-fn summary() -> Summary {
-    Summary {
+fn summary() -> GossipDigest {
+    GossipDigest {
         round: 9,
         cluster: Some(ClusterId(5)),
         address: Arc::from("127.0.0.1:8101"),
         wall_us: 1_000_000,
-        may_found: true,
-        members: vec![pulse()],
+        may_bootstrap: true,
+        members: vec![heartbeat()],
         layout: (1, u128::MAX),
-        catalog: 3,
-        parts: Some(4),
+        legacy_catalog_digest: 3,
+        catalog_digest: Some(4),
     }
 }
 
-fn member(name: &str, status: Status) -> Member {
+fn member(name: &str, status: MemberStatus) -> Member {
     Member {
-        node: NodeId::of(name),
+        node: NodeId::from_name(name),
         name: Arc::from(name),
-        born: 1,
+        join_incarnation: 1,
         incarnation: 2,
         status,
         address: Arc::from("127.0.0.1:8102"),
@@ -152,19 +158,23 @@ fn member(name: &str, status: Status) -> Member {
         heartbeat: 99,
         layout_seen: 1,
         layout_synced: 1,
-        synced_tag: 7,
+        synced_fingerprint: 7,
         layout_read: 1,
-        posture: Posture::default(),
+        security_status: SecurityStatus::default(),
     }
 }
 
 /// Returns the layout of a newly bootstrapped cluster.
 fn layout() -> Layout {
-    let founder = Candidate { node: NodeId::of("a"), weight_milli: 1000, zone: Arc::from("z1") };
-    Layout::founding(4, 3, founder)
+    let first_node = PlacementCandidate {
+        node: NodeId::from_name("a"),
+        weight_milli: 1000,
+        zone: Arc::from("z1"),
+    };
+    Layout::bootstrap(4, 3, first_node)
 }
 
-fn module_info(text: &str, kind: ModuleKind, lawfulness: Lawfulness) -> ModuleInfo {
+fn module_info(text: &str, kind: ModuleKind, lawfulness: LawCheckResult) -> ModuleInfo {
     ModuleInfo {
         digest: Digest::of(text.as_bytes()),
         size_bytes: text.len() as u64,
@@ -172,7 +182,7 @@ fn module_info(text: &str, kind: ModuleKind, lawfulness: Lawfulness) -> ModuleIn
         eager: kind == ModuleKind::DataType,
         summary: Arc::from("Says what it does"),
         version: Arc::from(text),
-        built_in: lawfulness == Lawfulness::BuiltIn,
+        built_in: lawfulness == LawCheckResult::BuiltIn,
         lawfulness,
     }
 }
@@ -183,16 +193,16 @@ pub fn catalog() -> Catalog {
     let mut at_us = 1_000_000;
     let mut change = |change| {
         at_us += 1;
-        let by = Arc::from("a");
-        catalog.apply(&change, &Stamp { at_us, by }).expect("a change that can be made");
+        let node_name = Arc::from("a");
+        catalog.apply(&change, &ChangeOrigin { at_us, node_name }).expect("the change is valid");
     };
     let unlawful =
-        Lawfulness::Unlawful { law: Arc::from("commutative"), counterexample: Arc::from("{}") };
+        LawCheckResult::Unlawful { law: Arc::from("commutative"), counterexample: Arc::from("{}") };
     for (name, text, kind, lawfulness) in [
-        ("mine", "1.0", ModuleKind::Reconciler, Lawfulness::Unchecked),
+        ("mine", "1.0", ModuleKind::Reconciler, LawCheckResult::Unchecked),
         ("mine", "1.1", ModuleKind::Reconciler, unlawful),
-        ("counts", "2.0", ModuleKind::DataType, Lawfulness::NoCounterexample { cases: 1000 }),
-        ("gone", "3.0", ModuleKind::Reconciler, Lawfulness::Unchecked),
+        ("counts", "2.0", ModuleKind::DataType, LawCheckResult::NoCounterexample { cases: 1000 }),
+        ("gone", "3.0", ModuleKind::Reconciler, LawCheckResult::Unchecked),
     ] {
         change(CatalogChange::SetReconciler {
             name: Arc::from(name),
@@ -220,46 +230,50 @@ pub fn catalog() -> Catalog {
         ("plain", TableDefinition::default()),
         ("gone", TableDefinition::default()),
     ] {
-        change(CatalogChange::SetTable { name: Arc::from(name), definition, seen: None });
+        change(CatalogChange::SetTable { name: Arc::from(name), definition, base: None });
     }
     change(CatalogChange::DeleteTable { name: Arc::from("gone") });
     catalog.propose_table("proposed", TableDefinition::default());
-    let built_in = module_info("lww", ModuleKind::Reconciler, Lawfulness::BuiltIn);
+    let built_in = module_info("lww", ModuleKind::Reconciler, LawCheckResult::BuiltIn);
     catalog.propose_reconciler("lww", built_in);
     catalog
 }
 
 /// Returns a catalog with two access keys, one of them revoked. Requires format version 4.
-pub fn keys() -> Catalog {
+pub fn access_keys() -> Catalog {
     let mut catalog = Catalog::default();
-    let by = || Stamp { at_us: 1, by: "a".into() };
+    let stamp = || ChangeOrigin { at_us: 1, node_name: "a".into() };
     for number in [1, 2] {
-        let key = Key {
+        let key = AccessKey {
             name: "shop".into(),
-            hash: Secret([number; 32]).hash(),
-            allow: vec!["read,write:carts/t1".parse().expect("a grant")],
-            expires_us: Some(9_000_000),
-            made_by: Maker::Key(KeyId([3; 10])),
-            made_us: 1_000_000,
-            limits: Limits { reads_per_second: Some(100), ..Limits::default() },
+            secret_hash: Secret([number; 32]).hash(),
+            grants: vec!["read,write:carts/t1".parse().expect("a grant")],
+            expires_at_us: Some(9_000_000),
+            created_by: KeyCreator::Key(KeyId([3; 10])),
+            created_at_us: 1_000_000,
+            limits: RateLimits { reads_per_second: Some(100), ..RateLimits::default() },
             is_revoked: false,
-            keeps_made: false,
-            signing: None,
+            keeps_children: false,
+            signing_secret: None,
         };
         let change =
-            CatalogChange::SetKey { id: KeyId([number; 10]), key: Box::new(key), seen: None };
-        catalog.apply(&change, &by()).expect("there is room");
+            CatalogChange::SetKey { id: KeyId([number; 10]), key: Box::new(key), base: None };
+        catalog.apply(&change, &stamp()).expect("the key limit is not reached");
     }
-    catalog.revoke_unnamed(KeyId([2; 10]), by().at_us);
+    catalog.revoke_in_legacy_format(KeyId([2; 10]), stamp().at_us);
     catalog
 }
 
 /// Returns a sample of the membership state that a node persists.
-pub fn persisted() -> Persisted {
-    let statuses =
-        [("a", Status::Up), ("b", Status::Joining), ("c", Status::Leaving), ("d", Status::Removed)];
-    Persisted {
-        node: NodeId::of("a"),
+pub fn persisted_membership() -> MembershipRecord {
+    let statuses = [
+        ("a", MemberStatus::Up),
+        ("b", MemberStatus::Joining),
+        ("c", MemberStatus::Leaving),
+        ("d", MemberStatus::Removed),
+    ];
+    MembershipRecord {
+        node: NodeId::from_name("a"),
         incarnation: 8,
         cluster: Some(ClusterId(5)),
         members: statuses.map(|(name, status)| member(name, status)).into_iter().collect(),
@@ -269,83 +283,88 @@ pub fn persisted() -> Persisted {
 }
 
 /// Returns one of each rejection that release 0.1 supports.
-fn refusals() -> Vec<Refusal> {
+fn rejections() -> Vec<Rejection> {
     vec![
-        Refusal::NoSuchTable,
-        Refusal::QuorumUnmet { needed: 2, got: 1, may_be_stored: true },
-        Refusal::Overloaded,
-        Refusal::NotReady("joining".into()),
-        Refusal::TooManySiblings { siblings: 101 },
-        Refusal::BadOperation("no such field".into()),
-        Refusal::ReconcileFailed("trap".into()),
-        Refusal::Storage(StoreError::Overloaded),
-        Refusal::Storage(StoreError::Full),
-        Refusal::Storage(StoreError::Corrupt("row 3".into())),
-        Refusal::Storage(StoreError::Io("sync".into())),
-        Refusal::Quarantined("trap".into()),
+        Rejection::NoSuchTable,
+        Rejection::QuorumUnmet { needed: 2, got: 1, may_be_stored: true },
+        Rejection::Overloaded,
+        Rejection::NotReady("joining".into()),
+        Rejection::TooManySiblings { siblings: 101 },
+        Rejection::BadOperation("no such field".into()),
+        Rejection::ReconcileFailed("trap".into()),
+        Rejection::Storage(StoreError::Overloaded),
+        Rejection::Storage(StoreError::Full),
+        Rejection::Storage(StoreError::Corrupt("row 3".into())),
+        Rejection::Storage(StoreError::Io("sync".into())),
+        Rejection::Quarantined("trap".into()),
     ]
 }
 
 /// Returns explain responses that cover each merge outcome and each replica result without a state.
 fn explanations() -> Vec<Response> {
     let outcomes = [
-        FoldOutcome::Done,
-        FoldOutcome::Deleted,
-        FoldOutcome::Unresolved,
-        FoldOutcome::Failed,
-        FoldOutcome::Missing,
-        FoldOutcome::Overloaded,
-        FoldOutcome::Quarantined,
+        MergeOutcome::Done,
+        MergeOutcome::Deleted,
+        MergeOutcome::Unresolved,
+        MergeOutcome::Failed,
+        MergeOutcome::Missing,
+        MergeOutcome::Overloaded,
+        MergeOutcome::Quarantined,
     ];
-    let saw = [Saw::Silent, Saw::Failed, Saw::Nothing];
-    let witness = |saw: &Saw| Witness { node: NodeId::of("c"), primary: false, saw: saw.clone() };
+    let observation =
+        [ReplicaObservation::NoResponse, ReplicaObservation::Failed, ReplicaObservation::Empty];
+    let replica_report = |observation: &ReplicaObservation| ReplicaReport {
+        node: NodeId::from_name("c"),
+        is_primary: false,
+        observation: observation.clone(),
+    };
     let explain = |outcome| Explanation {
-        told: Response::Absent { context: None },
+        response: Response::Absent { context: None },
         set: SiblingSet::new(),
-        witnesses: saw.iter().map(witness).collect(),
+        replicas: observation.iter().map(replica_report).collect(),
         module: None,
-        fold: Some(FoldReport { outcome, cost: GuestCost { fuel: 300, time_us: 0 } }),
+        merge: Some(MergeReport { outcome, cost: ModuleCost { fuel: 300, time_us: 0 } }),
     };
     let explained = |outcome| Response::Explained(Box::new(explain(outcome)));
     outcomes.into_iter().map(explained).collect()
 }
 
 /// Returns one message of each kind, including each peer request and response.
-pub fn one_of_each() -> Vec<Message> {
+pub fn all_message_kinds() -> Vec<Message> {
     let id = MessageId(128);
-    let mut all = vec![
+    let mut messages = vec![
         Message::Read {
             id,
             partition: Partition(0),
             key: key(),
             hash_only: true,
-            once: Some(Once::of_numbers(300, 2)),
+            idempotency: Some(IdempotencyRecord::from_hashes(300, 2)),
         },
-        Message::ReadAnswer { id, answer: Ok(ReadAnswer::State(set(b"value"))) },
-        Message::ReadAnswer {
+        Message::ReadResponse { id, response: Ok(ReadResponse::State(sibling_set(b"value"))) },
+        Message::ReadResponse {
             id,
-            answer: Ok(ReadAnswer::Hash { hash: StateHash([7; 16]), is_empty: false }),
+            response: Ok(ReadResponse::Hash { hash: StateHash([7; 16]), is_empty: false }),
         },
-        Message::ReadAnswer {
+        Message::ReadResponse {
             id,
-            answer: Err(Refusal::Storage(StoreError::Corrupt("row 3".into()))),
+            response: Err(Rejection::Storage(StoreError::Corrupt("row 3".into()))),
         },
         write(b"\0\xff"),
-        Message::WriteAnswer { id, answer: Ok(()) },
-        Message::WriteAnswer { id, answer: Err(Refusal::Overloaded) },
-        forward(1, Ask::Get { raw: true }),
+        Message::WriteResponse { id, response: Ok(()) },
+        Message::WriteResponse { id, response: Err(Rejection::Overloaded) },
+        forward(1, ItemOperation::Get { raw: true }),
         forward(
             2,
-            Ask::Put {
-                client: context(),
+            ItemOperation::Put {
+                client_context: context(),
                 value: Bytes::from_static(b"value"),
                 content_type: Arc::from("text/plain"),
-                representation: true,
+                return_item: true,
             },
         ),
-        forward(3, Ask::Delete { client: Some(context()) }),
-        forward(4, Ask::Operate { operation: Bytes::from_static(b"{}") }),
-        forwarded(
+        forward(3, ItemOperation::Delete { client_context: Some(context()) }),
+        forward(4, ItemOperation::ApplyOperation { operation: Bytes::from_static(b"{}") }),
+        forward_response(
             5,
             Response::Value(ValueResponse {
                 value: Bytes::from_static(b"value"),
@@ -353,105 +372,112 @@ pub fn one_of_each() -> Vec<Message> {
                 context: context(),
                 siblings: 2,
                 hash: StateHash([9; 16]),
-                folded_by: Some((Arc::from("cart-union"), Digest::of(b"module"))),
-                ends_us: None,
+                merged_by: Some((Arc::from("cart-union"), Digest::of(b"module"))),
+                expires_at_us: None,
                 written_at_us: None,
             }),
         ),
-        forwarded(
+        forward_response(
             6,
-            Response::Siblings { set: set(b"value"), reason: Some("trap".into()), raw: false },
+            Response::Siblings {
+                set: sibling_set(b"value"),
+                reason: Some("trap".into()),
+                raw: false,
+            },
         ),
-        forwarded(7, Response::Absent { context: Some(context()) }),
-        forwarded(8, Response::Written { context: context() }),
-        forwarded(
+        forward_response(7, Response::Absent { context: Some(context()) }),
+        forward_response(8, Response::Written { context: context() }),
+        forward_response(
             9,
-            Response::Refused(Refusal::QuorumUnmet { needed: 2, got: 1, may_be_stored: true }),
+            Response::Rejected(Rejection::QuorumUnmet { needed: 2, got: 1, may_be_stored: true }),
         ),
-        forward(10, Ask::Explain),
-        forwarded(
+        forward(10, ItemOperation::Explain),
+        forward_response(
             11,
             Response::Explained(Box::new(Explanation {
-                told: Response::Absent { context: Some(context()) },
-                set: set(b"value"),
-                witnesses: vec![Witness {
-                    node: NodeId::of("b"),
-                    primary: true,
-                    saw: Saw::State { hash: StateHash([9; 16]), siblings: vec![dot(9)] },
+                response: Response::Absent { context: Some(context()) },
+                set: sibling_set(b"value"),
+                replicas: vec![ReplicaReport {
+                    node: NodeId::from_name("b"),
+                    is_primary: true,
+                    observation: ReplicaObservation::State {
+                        hash: StateHash([9; 16]),
+                        siblings: vec![dot(9)],
+                    },
                 }],
                 module: Some((Arc::from("cart-union"), Digest::of(b"module"))),
-                fold: Some(FoldReport {
-                    outcome: FoldOutcome::Deleted,
-                    cost: GuestCost { fuel: 7, time_us: 8 },
+                merge: Some(MergeReport {
+                    outcome: MergeOutcome::Deleted,
+                    cost: ModuleCost { fuel: 7, time_us: 8 },
                 }),
             })),
         ),
         probe(10),
-        Message::ProbeAnswer { id },
+        Message::ProbeResponse { id },
         Message::GossipSummary(Box::new(summary())),
-        Message::GossipNews(Box::new(News {
+        Message::GossipUpdate(Box::new(GossipDelta {
             cluster: Some(ClusterId(5)),
             address: Arc::from("127.0.0.1:8102"),
             wall_us: 2_000_000,
-            may_found: false,
-            answers: Some(Answered { round: 9, wall_us: 1_000_000 }),
-            members: vec![member("b", Status::Leaving)],
-            pulses: vec![pulse()],
+            may_bootstrap: false,
+            in_reply_to: Some(DigestAck { round: 9, wall_us: 1_000_000 }),
+            members: vec![member("b", MemberStatus::Leaving)],
+            heartbeats: vec![heartbeat()],
             layouts: vec![layout()],
             catalog: Some(catalog()),
-            wants: Wants {
-                members: vec![NodeId::of("c")],
+            requested: RequestedState {
+                members: vec![NodeId::from_name("c")],
                 layouts: true,
-                catalog: false,
-                parts: [7, u64::MAX].into(),
+                full_catalog: false,
+                catalog_entries: [7, u64::MAX].into(),
             },
-            parts: Some(vec![(7, 8)]),
+            entry_digests: Some(vec![(7, 8)]),
         })),
         Message::FetchModule { digest: Digest::of(b"module") },
         module(3),
-        Message::Module { digest: Digest::of(b"module"), bytes: None },
+        Message::FetchModuleResponse { digest: Digest::of(b"module"), bytes: None },
     ];
-    all.extend([
-        Message::Offer { id, digests: vec![Digest::of(b"module")] },
-        Message::Adopt { id, catalog: Box::new(catalog()) },
-        Message::Accepted { id },
+    messages.extend([
+        Message::OfferModules { id, digests: vec![Digest::of(b"module")] },
+        Message::CatalogUpdate { id, catalog: Box::new(catalog()) },
+        Message::CatalogAck { id },
     ]);
-    let refused = refusals().into_iter().map(Response::Refused);
-    all.extend(refused.chain(explanations()).map(|response| forwarded(12, response)));
-    all.extend(exchanges());
-    all.push(Message::NotUnderstood { id, kind: 99, why: "upgrade it".to_owned() });
-    all.push(Message::Used {
+    let rejected = rejections().into_iter().map(Response::Rejected);
+    messages.extend(rejected.chain(explanations()).map(|response| forward_response(12, response)));
+    messages.extend(anti_entropy_messages());
+    messages.push(Message::UnsupportedMessage { id, kind: 99, reason: "upgrade it".to_owned() });
+    messages.push(Message::RateLimitUsage {
         id,
-        used: vec![(ShareId(7), Usage { reads: 300, writes: 1, bytes: 70_000 })],
+        usage: vec![(BucketId(7), Usage { reads: 300, writes: 1, bytes: 70_000 })],
     });
-    let sort_keys = SortKeys { end: Some(vec![0xff]), ..SortKeys::default() };
-    all.push(Message::Ask {
+    let sort_keys = SortKeyBounds { end: Some(vec![0xff]), ..SortKeyBounds::default() };
+    messages.push(Message::PeerRequest {
         id,
-        question: Question::Scan(scan::Ask {
+        request: PeerRequest::Scan(scan::ScanRequest {
             partition: Partition(3),
-            range: KeyRange::of_partition_key(key().table(), b"alice", &sort_keys),
-            buckets: Some(Buckets::new(4096, BTreeSet::from([7, 4095]))),
+            range: KeyRange::for_partition_key(key().table(), b"alice", &sort_keys),
+            buckets: Some(BucketFilter::new(4096, BTreeSet::from([7, 4095]))),
             reverse: true,
             limit: 101,
             background: true,
-            brief: true,
+            hashes_only: true,
         })
         .into(),
     });
-    all.push(Message::Answer {
+    messages.push(Message::PeerResponse {
         id,
-        answer: Answer::Scan(Ok(scan::Rows {
-            rows: vec![scan::Row {
+        response: PeerResponse::Scan(Ok(scan::ScanResponse {
+            rows: vec![scan::ScanRow {
                 key: key(),
-                state: set(b"value").hash(),
-                set: Some(set(b"value")),
-                until_us: Some(5_000_000),
+                state_hash: sibling_set(b"value").hash(),
+                set: Some(sibling_set(b"value")),
+                visible_until_us: Some(5_000_000),
             }],
             done: true,
         })),
     });
-    all.extend(expiries::messages(id));
-    all.extend(following::messages(id));
-    all.push(Message::Strict { id, message: Box::default() });
-    all
+    messages.extend(expiries::messages(id));
+    messages.extend(change_feed::messages(id));
+    messages.push(Message::Strict { id, message: Box::default() });
+    messages
 }

@@ -6,127 +6,140 @@
 //! The response and side effects, including read repair, are those of a normal read. Replicas that
 //! respond after the quorum is met are not included; use `r=all` to wait for them.
 
-use super::super::effect::{GuestCost, GuestReply};
+use super::super::effect::{ModuleCost, ModuleResponse};
 use super::super::id::NodeId;
 use super::super::io::Io;
 use super::super::message::{
-    Explanation, FoldOutcome, FoldReport, ReadAnswer, Response, Saw, Witness,
+    Explanation, MergeOutcome, MergeReport, ReadResponse, ReplicaObservation, ReplicaReport,
+    Response,
 };
 use super::super::siblings::SiblingSet;
-use super::{Items, Slot, SlotId};
+use super::{ItemCoordinator, PendingRequest, PendingRequestId};
 
 /// The replica responses and merge result recorded for an explain request.
 #[derive(Debug, Default)]
-pub(super) struct Notebook {
-    witnesses: Vec<(NodeId, Saw)>,
+pub(super) struct ReadTrace {
+    replicas: Vec<(NodeId, ReplicaObservation)>,
     set: SiblingSet,
-    fold: Option<FoldReport>,
+    merge: Option<MergeReport>,
 }
 
 /// Classifies a module's response for the explanation.
-fn outcome(reply: &GuestReply) -> FoldOutcome {
+fn outcome(reply: &ModuleResponse) -> MergeOutcome {
     match reply {
-        GuestReply::Done { value: Some(_), .. } => FoldOutcome::Done,
-        GuestReply::Done { value: None, .. } => FoldOutcome::Deleted,
-        GuestReply::Unresolved => FoldOutcome::Unresolved,
-        GuestReply::Failed(_) | GuestReply::Refused(_) | GuestReply::BadOperation { .. } => {
-            FoldOutcome::Failed
-        }
-        GuestReply::Missing => FoldOutcome::Missing,
-        GuestReply::Overloaded => FoldOutcome::Overloaded,
-        GuestReply::Quarantined(_) => FoldOutcome::Quarantined,
+        ModuleResponse::Done { value: Some(_), .. } => MergeOutcome::Done,
+        ModuleResponse::Done { value: None, .. } => MergeOutcome::Deleted,
+        ModuleResponse::Unresolved => MergeOutcome::Unresolved,
+        ModuleResponse::Failed(_)
+        | ModuleResponse::Rejected(_)
+        | ModuleResponse::BadOperation { .. } => MergeOutcome::Failed,
+        ModuleResponse::Missing => MergeOutcome::Missing,
+        ModuleResponse::Overloaded => MergeOutcome::Overloaded,
+        ModuleResponse::Quarantined(_) => MergeOutcome::Quarantined,
     }
 }
 
-impl Slot {
+impl PendingRequest {
     /// Returns whether replicas may respond with only a hash. False for explain requests.
-    pub(super) fn takes_hashes(&self) -> bool {
-        self.notebook.is_none()
+    pub(super) fn allows_digest_reads(&self) -> bool {
+        self.trace.is_none()
     }
 
     /// Records that a replica was queried.
-    pub(super) fn note_asked(&mut self, node: NodeId) {
-        if let Some(notebook) = &mut self.notebook
-            && notebook.witnesses.iter().all(|(known, _)| *known != node)
+    pub(super) fn trace_request(&mut self, node: NodeId) {
+        if let Some(trace) = &mut self.trace
+            && trace.replicas.iter().all(|(entry, _)| *entry != node)
         {
-            notebook.witnesses.push((node, Saw::Silent));
+            trace.replicas.push((node, ReplicaObservation::NoResponse));
         }
     }
 
-    fn note(&mut self, node: NodeId, saw: impl FnOnce() -> Saw) {
-        if let Some(notebook) = &mut self.notebook
-            && let Some((_, known)) =
-                notebook.witnesses.iter_mut().find(|(known, _)| *known == node)
+    fn trace_replica(&mut self, node: NodeId, observation: impl FnOnce() -> ReplicaObservation) {
+        if let Some(trace) = &mut self.trace
+            && let Some((_, entry)) = trace.replicas.iter_mut().find(|(entry, _)| *entry == node)
         {
-            *known = saw();
+            *entry = observation();
         }
     }
 
-    fn note_answer(&mut self, node: NodeId, answer: &ReadAnswer) {
-        self.note(node, || match answer {
-            ReadAnswer::State(set) if set.is_empty() => Saw::Nothing,
-            ReadAnswer::State(set) => Saw::State {
+    fn trace_response(&mut self, node: NodeId, response: &ReadResponse) {
+        self.trace_replica(node, || match response {
+            ReadResponse::State(set) if set.is_empty() => ReplicaObservation::Empty,
+            ReadResponse::State(set) => ReplicaObservation::State {
                 hash: set.hash(),
                 siblings: set.siblings().map(|(dot, _)| dot).collect(),
             },
-            ReadAnswer::Hash { is_empty: true, .. } => Saw::Nothing,
-            ReadAnswer::Hash { hash, .. } => Saw::State { hash: *hash, siblings: Vec::new() },
+            ReadResponse::Hash { is_empty: true, .. } => ReplicaObservation::Empty,
+            ReadResponse::Hash { hash, .. } => {
+                ReplicaObservation::State { hash: *hash, siblings: Vec::new() }
+            }
         });
     }
 
     /// Records the joined state of the read quorum.
-    pub(super) fn note_read(&mut self, set: &SiblingSet) {
-        if let Some(notebook) = &mut self.notebook {
-            notebook.set = set.clone();
+    pub(super) fn trace_joined_state(&mut self, set: &SiblingSet) {
+        if let Some(trace) = &mut self.trace {
+            trace.set = set.clone();
         }
     }
 
     /// Records the outcome and cost of the module call.
-    pub(super) fn note_fold(&mut self, reply: &GuestReply, cost: GuestCost) {
-        if let Some(notebook) = &mut self.notebook {
+    pub(super) fn trace_merge(&mut self, reply: &ModuleResponse, cost: ModuleCost) {
+        if let Some(trace) = &mut self.trace {
             let outcome = outcome(reply);
-            notebook.fold = Some(FoldReport { outcome, cost });
+            trace.merge = Some(MergeReport { outcome, cost });
         }
     }
 }
 
-impl Items {
-    pub(super) fn note_answer(&mut self, id: SlotId, node: NodeId, answer: &ReadAnswer) {
-        if let Some(slot) = self.slots.get_mut(&id) {
-            slot.note_answer(node, answer);
+impl ItemCoordinator {
+    pub(super) fn trace_response(
+        &mut self,
+        id: PendingRequestId,
+        node: NodeId,
+        response: &ReadResponse,
+    ) {
+        if let Some(pending) = self.requests.get_mut(&id) {
+            pending.trace_response(node, response);
         }
     }
 
-    pub(super) fn note_failure(&mut self, id: SlotId, node: NodeId) {
-        if let Some(slot) = self.slots.get_mut(&id) {
-            slot.note(node, || Saw::Failed);
+    pub(super) fn trace_failure(&mut self, id: PendingRequestId, node: NodeId) {
+        if let Some(pending) = self.requests.get_mut(&id) {
+            pending.trace_replica(node, || ReplicaObservation::Failed);
         }
     }
 
     /// Wraps the response in an explanation if the client requested one.
-    pub(super) fn explained(&mut self, io: &mut Io<'_>, id: SlotId, told: Response) -> Response {
-        let ring = io.cluster.reading_ring();
-        let Some(slot) = self.slots.get_mut(&id) else {
-            return told;
+    pub(super) fn attach_explanation(
+        &mut self,
+        io: &mut Io<'_>,
+        id: PendingRequestId,
+        response: Response,
+    ) -> Response {
+        let ring = io.cluster.read_ring();
+        let Some(pending) = self.requests.get_mut(&id) else {
+            return response;
         };
-        let Some(notebook) = slot.notebook.take() else {
-            return told;
+        let Some(trace) = pending.trace.take() else {
+            return response;
         };
-        let n = slot.table.definition.n as usize;
-        let partition = slot.item.partition;
+        let n = pending.table.definition.n as usize;
+        let partition = pending.item.partition;
         let is_primary = |node: NodeId| {
             let ring = ring.as_ref();
             ring.is_some_and(|ring| ring.primaries(partition, n).contains(&node))
         };
-        let witness = |(node, saw)| Witness { node, primary: is_primary(node), saw };
-        let name = slot.table.definition.reconciler.clone();
-        let digest = slot.table.module.as_ref().map(|module| module.digest);
+        let to_report =
+            |(node, observation)| ReplicaReport { node, is_primary: is_primary(node), observation };
+        let name = pending.table.definition.reconciler.clone();
+        let digest = pending.table.module.as_ref().map(|module| module.digest);
         Response::Explained(Box::new(Explanation {
-            told,
-            set: notebook.set,
-            witnesses: notebook.witnesses.into_iter().map(witness).collect(),
+            response,
+            set: trace.set,
+            replicas: trace.replicas.into_iter().map(to_report).collect(),
             module: name.zip(digest),
-            fold: notebook.fold,
+            merge: trace.merge,
         }))
     }
 }

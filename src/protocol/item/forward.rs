@@ -8,18 +8,18 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::super::effect::StoreError;
 use super::super::id::NodeId;
-use super::super::io::{Asked, Io};
-use super::super::message::{Ask, ItemRequest, Message, MessageId, Refusal, Response};
-use super::super::sabotage::{Variant, broken};
-use super::{Items, Origin, Slot, SlotId, Stage};
+use super::super::io::{Io, PendingRpc};
+use super::super::message::{ItemOperation, ItemRequest, Message, MessageId, Rejection, Response};
+use super::super::planted_bugs::{PlantedBug, is_planted};
+use super::{ItemCoordinator, PendingRequest, PendingRequestId, RequestOrigin, RequestStage};
 
 /// Number of forwarded request ids kept to detect network duplicates. Duplicates arrive within
 /// milliseconds, and this covers at least a second.
-const MAX_FORWARDS_REMEMBERED: usize = 65_536;
+const FORWARD_DEDUP_CAPACITY: usize = 65_536;
 
 /// How long to avoid forwarding to a node that reported it was not ready. By then it has finished
 /// stopping or starting.
-const PASS_OVER_MS: u64 = 1_000;
+const NOT_READY_BACKOFF_MS: u64 = 1_000;
 
 /// Delay before a forwarded idempotent write is hedged to another coordinator. Longer than the
 /// coordinator's own delay for hedging to fallbacks.
@@ -27,30 +27,30 @@ const FORWARD_HEDGE_MS: u64 = 500;
 
 /// The ids of recently received forwards, and the backoff for nodes that rejected one.
 #[derive(Default)]
-pub(super) struct Forwards {
-    taken: BTreeSet<(NodeId, MessageId)>,
-    in_order: VecDeque<(NodeId, MessageId)>,
-    passed_over_until_ms: BTreeMap<NodeId, u64>,
+pub(super) struct ForwardingState {
+    received: BTreeSet<(NodeId, MessageId)>,
+    arrival_order: VecDeque<(NodeId, MessageId)>,
+    backoff_until_ms: BTreeMap<NodeId, u64>,
 }
 
-impl Forwards {
+impl ForwardingState {
     /// Records a forwarded request's id. Returns false for a duplicate, which must not be applied
     /// again.
-    fn is_first(&mut self, from: NodeId, id: MessageId) -> bool {
-        if !self.taken.insert((from, id)) && !broken(Variant::ForwardTwice) {
+    fn record_if_new(&mut self, from: NodeId, id: MessageId) -> bool {
+        if !self.received.insert((from, id)) && !is_planted(PlantedBug::DuplicateForwardApplied) {
             return false;
         }
-        self.in_order.push_back((from, id));
-        if self.in_order.len() > MAX_FORWARDS_REMEMBERED
-            && let Some(oldest) = self.in_order.pop_front()
+        self.arrival_order.push_back((from, id));
+        if self.arrival_order.len() > FORWARD_DEDUP_CAPACITY
+            && let Some(oldest) = self.arrival_order.pop_front()
         {
-            self.taken.remove(&oldest);
+            self.received.remove(&oldest);
         }
         true
     }
 }
 
-impl Items {
+impl ItemCoordinator {
     /// Handles a client request that a peer forwarded.
     pub fn on_forwarded(
         &mut self,
@@ -59,61 +59,65 @@ impl Items {
         id: MessageId,
         item: ItemRequest,
     ) {
-        if self.forwards.is_first(from, id) {
-            self.on_request(io, Origin::Peer { node: from, id }, item);
+        if self.forwards.record_if_new(from, id) {
+            self.on_request(io, RequestOrigin::Peer { node: from, id }, item);
         }
     }
 
     /// Returns true if this node coordinates the write. Otherwise forwards or rejects it.
-    pub(super) fn coordinates(&mut self, io: &mut Io<'_>, id: SlotId) -> bool {
-        let Some(slot) = self.slots.get(&id) else {
+    pub(super) fn coordinate_or_forward(&mut self, io: &mut Io<'_>, id: PendingRequestId) -> bool {
+        let Some(pending) = self.requests.get(&id) else {
             return false;
         };
         // Never forward a request twice, to avoid loops.
-        if matches!(slot.origin, Origin::Peer { .. }) {
+        if matches!(pending.origin, RequestOrigin::Peer { .. }) {
             return true;
         }
         // Use the read ring: a node that is still receiving its data would mint dots without
         // knowing the existing siblings.
-        let Some(ring) = io.cluster.reading_ring() else {
+        let Some(ring) = io.cluster.read_ring() else {
             return false;
         };
-        let preference = ring.preference(slot.item.partition);
-        let n = (slot.table.definition.n as usize).min(preference.len());
-        let usable = if slot.item.strict { &preference[..n] } else { preference };
+        let preference = ring.preference(pending.item.partition);
+        let n = (pending.table.definition.n as usize).min(preference.len());
+        let eligible = if pending.item.strict_quorum { &preference[..n] } else { preference };
         let reachable: Vec<NodeId> =
-            usable.iter().copied().filter(|&node| io.cluster.is_up(node)).take(n).collect();
+            eligible.iter().copied().filter(|&node| io.cluster.is_up(node)).take(n).collect();
         // Route all attempts of an operation to one node, which serializes and deduplicates them.
         // Not needed if the module deduplicates.
-        let meets = slot.item.once.is_some()
-            && match slot.item.ask {
-                Ask::Operate { .. } => !io.cluster.counts_once(&slot.table),
-                Ask::Edit(_) => true,
+        let needs_single_coordinator = pending.item.idempotency.is_some()
+            && match pending.item.operation {
+                ItemOperation::ApplyOperation { .. } => {
+                    !io.cluster.deduplicates_operations(&pending.table)
+                }
+                ItemOperation::Edit(_) => true,
                 _ => false,
             };
-        let is_mine = match reachable.first() {
-            Some(first) if meets && slot.forwarded_to.is_empty() => *first == io.me,
+        let is_local_coordinator = match reachable.first() {
+            Some(first) if needs_single_coordinator && pending.forwarded_to.is_empty() => {
+                *first == io.me
+            }
             _ => reachable.contains(&io.me),
         };
-        if is_mine && slot.unfit.is_none() {
+        if is_local_coordinator && pending.local_store_error.is_none() {
             return true;
         }
-        let untried = |node: &NodeId| *node != io.me && !slot.forwarded_to.contains(node);
+        let untried = |node: &NodeId| *node != io.me && !pending.forwarded_to.contains(node);
         let now_ms = io.now.monotonic_ms;
         let ready = |node: &NodeId| {
-            let until_ms = self.forwards.passed_over_until_ms.get(node);
+            let until_ms = self.forwards.backoff_until_ms.get(node);
             until_ms.is_none_or(|until_ms| now_ms >= *until_ms)
         };
-        let candidates = || reachable.iter().chain(usable).copied().filter(untried);
+        let candidates = || reachable.iter().chain(eligible).copied().filter(untried);
         let chosen = candidates().find(ready).or_else(|| candidates().next());
         let Some(node) = chosen else {
-            let refusal = match &slot.unfit {
-                None if usable.contains(&io.me) => return true,
-                None if slot.met_full_disk => Refusal::Storage(StoreError::Full),
-                None => Refusal::unmet(slot.item.w, 0, slot.may_be_done),
-                Some(error) => Refusal::Storage(error.clone()),
+            let rejection = match &pending.local_store_error {
+                None if eligible.contains(&io.me) => return true,
+                None if pending.peer_disk_full => Rejection::Storage(StoreError::Full),
+                None => Rejection::quorum_unmet(pending.item.w, 0, pending.may_be_applied),
+                Some(error) => Rejection::Storage(error.clone()),
             };
-            self.refuse(io, id, refusal);
+            self.reject(io, id, rejection);
             return false;
         };
         self.forward(io, id, node);
@@ -121,30 +125,33 @@ impl Items {
     }
 
     /// Forwards a request to `node`.
-    fn forward(&mut self, io: &mut Io<'_>, id: SlotId, node: NodeId) {
-        let Some(slot) = self.slots.get_mut(&id) else {
+    fn forward(&mut self, io: &mut Io<'_>, id: PendingRequestId, node: NodeId) {
+        let Some(pending) = self.requests.get_mut(&id) else {
             return;
         };
         io.counters.forwarded += 1;
-        slot.forwarded_to.push(node);
-        slot.forwarded_ms = io.now.monotonic_ms;
-        slot.stage = Stage::Forwarded;
-        let mut item = Box::new(slot.item.clone());
+        pending.forwarded_to.push(node);
+        pending.forwarded_ms = io.now.monotonic_ms;
+        pending.stage = RequestStage::Forwarded;
+        let mut item = Box::new(pending.item.clone());
         // Give the coordinator a shorter timeout, so that its error arrives before the local
         // deadline.
-        let left_ms = slot.deadline_ms.saturating_sub(io.now.monotonic_ms);
-        item.timeout_ms = (left_ms * 9 / 10).max(1);
+        let remaining_ms = pending.deadline_ms.saturating_sub(io.now.monotonic_ms);
+        item.timeout_ms = (remaining_ms * 9 / 10).max(1);
         let forward = |id| Message::Forward { id, item };
-        self.ask(io, node, Asked::Forward(id), id, forward);
+        self.send_rpc(io, node, PendingRpc::Forward(id), id, forward);
     }
 
     /// Returns whether the request is deduplicated even if several coordinators apply it.
-    fn is_one_anywhere(&self, io: &Io<'_>, id: SlotId) -> bool {
-        self.slots.get(&id).is_some_and(|slot| {
-            slot.item.once.is_some()
-                && match slot.item.ask {
-                    Ask::Put { .. } | Ask::Delete { client: Some(_) } => true,
-                    Ask::Operate { .. } => io.cluster.counts_once(&slot.table),
+    fn is_idempotent(&self, io: &Io<'_>, id: PendingRequestId) -> bool {
+        self.requests.get(&id).is_some_and(|pending| {
+            pending.item.idempotency.is_some()
+                && match pending.item.operation {
+                    ItemOperation::Put { .. }
+                    | ItemOperation::Delete { client_context: Some(_) } => true,
+                    ItemOperation::ApplyOperation { .. } => {
+                        io.cluster.deduplicates_operations(&pending.table)
+                    }
                     _ => false,
                 }
         })
@@ -152,64 +159,66 @@ impl Items {
 
     /// Hedges a slow forwarded write to another coordinator, if it is idempotent, and schedules the
     /// next hedge.
-    pub(super) fn hedge_forward(&mut self, io: &mut Io<'_>, id: SlotId) {
-        if !self.is_one_anywhere(io, id) {
+    pub(super) fn hedge_forward(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
+        if !self.is_idempotent(io, id) {
             return;
         }
         let now_ms = io.now.monotonic_ms;
-        let (Some(slot), Some(ring)) = (self.slots.get_mut(&id), io.cluster.reading_ring()) else {
+        let (Some(pending), Some(ring)) = (self.requests.get_mut(&id), io.cluster.read_ring())
+        else {
             return;
         };
-        if !matches!(slot.stage, Stage::Forwarded) {
+        if !matches!(pending.stage, RequestStage::Forwarded) {
             return;
         }
-        let due_ms = slot.forwarded_ms + FORWARD_HEDGE_MS;
+        let due_ms = pending.forwarded_ms + FORWARD_HEDGE_MS;
         if now_ms < due_ms {
-            slot.timer_ms = due_ms.min(slot.deadline_ms);
+            pending.timer_ms = due_ms.min(pending.deadline_ms);
             return;
         }
-        let owners = ring.preference(slot.item.partition);
-        let n = (slot.table.definition.n as usize).min(owners.len());
-        let usable = if slot.item.strict { &owners[..n] } else { owners };
+        let preference = ring.preference(pending.item.partition);
+        let n = (pending.table.definition.n as usize).min(preference.len());
+        let eligible = if pending.item.strict_quorum { &preference[..n] } else { preference };
         let is_up = |node: &NodeId| io.cluster.is_up(*node);
-        let mut reachable = usable.iter().copied().filter(is_up).take(n);
-        let untried = |node: &NodeId| *node != io.me && !slot.forwarded_to.contains(node);
+        let mut reachable = eligible.iter().copied().filter(is_up).take(n);
+        let untried = |node: &NodeId| *node != io.me && !pending.forwarded_to.contains(node);
         if let Some(node) = reachable.find(untried) {
-            slot.timer_ms = (now_ms + FORWARD_HEDGE_MS).min(slot.deadline_ms);
+            pending.timer_ms = (now_ms + FORWARD_HEDGE_MS).min(pending.deadline_ms);
             self.forward(io, id, node);
         }
     }
 
     /// Handles the coordinator's response to a forwarded request.
-    pub fn on_forward_answer(
+    pub fn on_forward_response(
         &mut self,
         io: &mut Io<'_>,
-        slot: SlotId,
+        request_id: PendingRequestId,
         id: MessageId,
         from: NodeId,
         response: Response,
     ) {
-        let is_full = matches!(response, Response::Refused(Refusal::Storage(StoreError::Full)));
-        if is_full || matches!(response, Response::Refused(Refusal::NotReady(_))) {
+        let is_disk_full =
+            matches!(response, Response::Rejected(Rejection::Storage(StoreError::Full)));
+        if is_disk_full || matches!(response, Response::Rejected(Rejection::NotReady(_))) {
             // The coordinator did not apply the request, so try another.
-            if let Some(slot) = self.slots.get_mut(&slot) {
-                slot.met_full_disk |= is_full;
+            if let Some(request_id) = self.requests.get_mut(&request_id) {
+                request_id.peer_disk_full |= is_disk_full;
             }
-            let until_ms = io.now.monotonic_ms + PASS_OVER_MS;
-            self.forwards.passed_over_until_ms.insert(from, until_ms);
-            return self.on_forward_lost(io, slot, id, true);
+            let until_ms = io.now.monotonic_ms + NOT_READY_BACKOFF_MS;
+            self.forwards.backoff_until_ms.insert(from, until_ms);
+            return self.on_forward_lost(io, request_id, id, true);
         }
-        self.forget_message(slot, id);
-        if let (Some(state), Response::Refused(Refusal::QuorumUnmet { may_be_stored, .. })) =
-            (self.slots.get_mut(&slot), &response)
-            && !state.awaited.is_empty()
+        self.clear_pending_rpc(request_id, id);
+        if let (Some(pending), Response::Rejected(Rejection::QuorumUnmet { may_be_stored, .. })) =
+            (self.requests.get_mut(&request_id), &response)
+            && !pending.pending_rpcs.is_empty()
         {
             // Wait for the other hedged attempt, which may still reach a quorum.
-            state.may_be_done |= may_be_stored;
+            pending.may_be_applied |= may_be_stored;
             return;
         }
-        self.answer(io, slot, response);
-        self.retire(io, slot);
+        self.respond_once(io, request_id, response);
+        self.remove_if_finished(io, request_id);
     }
 
     /// Retries or fails a forwarded request that will get no response. `undelivered` means that it
@@ -217,49 +226,54 @@ impl Items {
     pub fn on_forward_lost(
         &mut self,
         io: &mut Io<'_>,
-        slot: SlotId,
+        request_id: PendingRequestId,
         id: MessageId,
         undelivered: bool,
     ) {
-        self.forget_message(slot, id);
-        let is_one = self.is_one_anywhere(io, slot);
-        let Some(state) = self.slots.get_mut(&slot) else {
+        self.clear_pending_rpc(request_id, id);
+        let is_idempotent = self.is_idempotent(io, request_id);
+        let Some(pending) = self.requests.get_mut(&request_id) else {
             return;
         };
-        state.may_be_done |= !undelivered;
-        let is_at_it = !matches!(state.stage, Stage::Forwarded) || !state.awaited.is_empty();
-        if is_one && !state.answered && is_at_it {
+        pending.may_be_applied |= !undelivered;
+        let has_other_attempt =
+            !matches!(pending.stage, RequestStage::Forwarded) || !pending.pending_rpcs.is_empty();
+        if is_idempotent && !pending.has_responded && has_other_attempt {
             // Another attempt is still in progress, locally or on a peer.
             return;
         }
-        let retries = undelivered || is_one || broken(Variant::ForwardRetriedBlindly);
-        if retries && !state.answered {
-            state.stage = Stage::Open;
-            self.begin(io, slot);
+        let can_retry =
+            undelivered || is_idempotent || is_planted(PlantedBug::ForwardRetriedBlindly);
+        if can_retry && !pending.has_responded {
+            pending.stage = RequestStage::AwaitingReplicas;
+            self.start_request(io, request_id);
         } else {
             // The write may have been applied, so a retry could duplicate it.
-            let unmet = Refusal::unmet(state.item.w, 0, true);
-            self.refuse(io, slot, unmet);
+            let rejection = Rejection::quorum_unmet(pending.item.w, 0, true);
+            self.reject(io, request_id, rejection);
         }
     }
 }
 
-impl Slot {
+impl PendingRequest {
     /// Turns a node-specific failure into "may be stored" if another coordinator may have applied
     /// the write.
-    pub(super) fn after_forwards(&self, response: Response) -> Response {
-        let is_awaited = matches!(self.stage, Stage::Forwarded) && !self.awaited.is_empty();
+    pub(super) fn mark_if_indeterminate(&self, response: Response) -> Response {
+        let has_pending_forward =
+            matches!(self.stage, RequestStage::Forwarded) && !self.pending_rpcs.is_empty();
         match response {
-            Response::Refused(refusal) if self.may_be_done || is_awaited => {
-                Response::Refused(match refusal {
-                    Refusal::QuorumUnmet { needed, got, .. } => Refusal::unmet(needed, got, true),
-                    Refusal::Overloaded
-                    | Refusal::NotReady(_)
-                    | Refusal::Storage(_)
-                    | Refusal::ReconcileFailed(_)
-                    | Refusal::Quarantined(_) => Refusal::unmet(self.item.w, 0, true),
+            Response::Rejected(rejection) if self.may_be_applied || has_pending_forward => {
+                Response::Rejected(match rejection {
+                    Rejection::QuorumUnmet { needed, got, .. } => {
+                        Rejection::quorum_unmet(needed, got, true)
+                    }
+                    Rejection::Overloaded
+                    | Rejection::NotReady(_)
+                    | Rejection::Storage(_)
+                    | Rejection::ReconcileFailed(_)
+                    | Rejection::Quarantined(_) => Rejection::quorum_unmet(self.item.w, 0, true),
                     // Other rejections are the same on every node.
-                    refusal => refusal,
+                    rejection => rejection,
                 })
             }
             response => response,

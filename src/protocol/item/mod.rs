@@ -9,47 +9,47 @@
 //! replicated regardless of that response, and every replica that does not acknowledge it gets a
 //! hint. No item data is cached between requests.
 
-mod checking;
-mod early;
+mod deadlines;
+mod deferred;
 mod explain;
-mod fold;
 mod forward;
-mod late;
-mod operate;
+mod idempotency_lookup;
+mod locks;
+mod merge;
+mod operations;
 mod read;
-mod recall;
-pub(super) mod show;
+pub(super) mod rendering;
 mod timers;
-mod turns;
+mod validation;
 mod write;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use self::early::Early;
-use self::forward::Forwards;
-use self::recall::Absence;
-use self::timers::{Line, Timers};
+use self::deferred::DeferredRequest;
+use self::forward::ForwardingState;
+use self::idempotency_lookup::OutageTracker;
+use self::timers::{HedgeQueue, RequestTimers};
 use super::catalog::Table;
 use super::dot::Dot;
 use super::effect::{RequestId, StoreError};
 use super::expiry::Expiry;
-use super::get::Get;
+use super::get::QuorumRead;
 use super::id::{ItemKey, NodeId, Partition};
-use super::io::{Asked, Errand, Io};
-use super::message::{Ask, ItemRequest, Message, MessageId, Refusal, Response};
-use super::pending::Pending;
-use super::put::Put;
-use super::replica::{Minting, Row, Written};
+use super::io::{InternalEvent, Io, PendingRpc};
+use super::message::{ItemOperation, ItemRequest, Message, MessageId, Rejection, Response};
+use super::pending::PendingMap;
+use super::put::QuorumWrite;
+use super::replica::{AppliedWrite, MintParams, Row};
 use super::siblings::SiblingSet;
 
 /// Maximum in-flight requests per node; more are rejected immediately. Each takes a few kilobytes
 /// plus its value, so this bounds memory, not throughput.
-pub const MAX_REQUESTS: usize = 8_192;
+pub const MAX_IN_FLIGHT_REQUESTS: usize = 8_192;
 /// Maximum total payload of in-flight requests; more are rejected, except that an idle node accepts
 /// any size. A write is retained until every replica has responded or been replaced by a fallback,
 /// so one slow replica can exhaust this limit.
-pub const MAX_REQUEST_BYTES: usize = 256 << 20;
+pub const MAX_IN_FLIGHT_BYTES: usize = 256 << 20;
 /// Delay before a read is hedged to another replica. Dynamo's p99.9 latency was ten times its mean,
 /// and kinfold's is a few milliseconds.
 const READ_HEDGE_MS: u64 = 50;
@@ -57,58 +57,58 @@ const READ_HEDGE_MS: u64 = 50;
 /// the disk.
 const WRITE_HEDGE_MS: u64 = 200;
 /// How long a write's replication continues after the client's request has timed out.
-const GRACE_MS: u64 = 10_000;
+const REPLICATION_GRACE_MS: u64 = 10_000;
 /// The first format version that supports idempotency keys.
-const KEYS_SINCE: u32 = 4;
+const IDEMPOTENCY_MIN_VERSION: u32 = 4;
 
 /// The id of a request that this node is coordinating or forwarding.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct SlotId(u64);
+pub(crate) struct PendingRequestId(u64);
 
-impl From<SlotId> for u64 {
-    fn from(slot: SlotId) -> u64 {
-        slot.0
+impl From<PendingRequestId> for u64 {
+    fn from(id: PendingRequestId) -> u64 {
+        id.0
     }
 }
 
 /// The client or forwarding peer that receives a request's response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Origin {
+enum RequestOrigin {
     Client(RequestId),
     Peer { node: NodeId, id: MessageId },
 }
 
-impl Origin {
+impl RequestOrigin {
     fn is_client(self) -> bool {
-        matches!(self, Origin::Client(_))
+        matches!(self, RequestOrigin::Client(_))
     }
 }
 
 /// The processing stage of an item request.
 #[derive(Debug)]
-enum Stage {
+enum RequestStage {
     /// The request waits only for replicas, if for anything.
-    Open,
+    AwaitingReplicas,
     /// The request was forwarded to another coordinator.
     Forwarded,
     /// The request is queued behind others on the same item.
-    Queued,
+    AwaitingItemLock,
     /// The module is merging or rendering the result of a read.
-    FoldingRead { set: SiblingSet },
+    MergingForRead { set: SiblingSet },
     /// Other primaries are being queried for the write's idempotency key, before a merge.
-    AskingForKey,
+    CheckingIdempotencyKey,
     /// The module is validating the value.
-    Checking,
+    ValidatingValue,
     /// The local store is minting a dot and applying the write.
-    Storing,
+    WritingLocally,
     /// The module is merging the write with the existing siblings.
-    FoldingWrite { base: Row, planned: Row, written: Written, minting: Minting },
+    MergingForWrite { base: Row, planned: Row, written: AppliedWrite, mint_params: MintParams },
     /// The store is replacing the row with the merge result by compare-and-swap.
-    Swapping { written: Written, row: Row },
+    StoringMerge { written: AppliedWrite, row: Row },
     /// The store is reading the row that an operation applies to.
-    LoadingRow { read: SiblingSet },
+    LoadingRow { quorum_state: SiblingSet },
     /// The module is applying the operation.
-    Applying {
+    ApplyingOperation {
         base: Row,
         planned: Row,
         event: (Dot, u64),
@@ -117,110 +117,111 @@ enum Stage {
     },
     /// The store is merging `set` into the local row: a restored item, or the quorum's state for a
     /// retried operation.
-    Remembering { set: SiblingSet },
+    SyncingLocalRow { set: SiblingSet },
     /// The store is replacing the row with the operation's result by compare-and-swap.
-    SwappingOperation { row: Row, response: Response },
+    StoringOperation { row: Row, response: Response },
 }
 
 /// The state of an in-flight item request.
-struct Slot {
-    origin: Origin,
+struct PendingRequest {
+    origin: RequestOrigin,
     item: ItemRequest,
     table: Arc<Table>,
     deadline_ms: u64,
     timer_ms: u64,
-    stage: Stage,
-    answered: bool,
+    stage: RequestStage,
+    has_responded: bool,
     /// The response for the client if the write succeeds.
-    result: Option<Response>,
+    success_response: Option<Response>,
     /// The state to replicate: only the new version, or the full sibling set.
     delta: Option<SiblingSet>,
-    get: Option<Get>,
+    quorum_read: Option<QuorumRead>,
     /// Boxed to keep this struct under the allocator's 1 KiB fast path; reads do not use it.
-    put: Option<Box<Put>>,
+    quorum_write: Option<Box<QuorumWrite>>,
     /// The primaries for which a hint is stored in the same transaction as the local write.
-    hints_here: Vec<NodeId>,
+    local_hints: Vec<NodeId>,
     /// Ids of outstanding peer requests, oldest first; about one per replica.
-    awaited: Vec<MessageId>,
+    pending_rpcs: Vec<MessageId>,
     /// The nodes to which this node forwarded the request.
     forwarded_to: Vec<NodeId>,
     /// When the request was last forwarded.
     forwarded_ms: u64,
     /// Whether a node that the request was forwarded to may have applied it without responding.
-    may_be_done: bool,
+    may_be_applied: bool,
     /// Whether the table's module deduplicates the operation; see
     /// [`ClusterView::deduplicates_operations`].
     ///
     /// [`ClusterView::deduplicates_operations`]: super::cluster::ClusterView::deduplicates_operations
-    counts_once: bool,
+    module_deduplicates: bool,
     attempts: u32,
-    begun_ms: u64,
-    holds_item: bool,
+    started_ms: u64,
+    holds_item_lock: bool,
     /// Whether to store the write as a sibling, because merging failed or is unnecessary.
-    unfolded: bool,
+    skips_merge: bool,
     /// The store error that prevents this node from coordinating the request.
-    unfit: Option<StoreError>,
+    local_store_error: Option<StoreError>,
     /// Whether the value was already submitted to the module for validation.
-    checked: bool,
+    is_validated: bool,
     /// Whether other primaries were already queried for the idempotency key.
-    asked_for_key: bool,
+    checked_idempotency_key: bool,
     /// Whether the request is a retry of an operation that was already applied.
-    sent_again: bool,
+    is_duplicate: bool,
     /// Whether a node rejected the forwarded request because its disk was full.
-    met_full_disk: bool,
+    peer_disk_full: bool,
     /// Whether a store or module request is in flight.
-    working: bool,
+    has_pending_job: bool,
     /// Payload size, counted against `MAX_IN_FLIGHT_BYTES`.
     bytes: usize,
     /// The trace of an explain request.
-    notebook: Option<Box<explain::Notebook>>,
+    trace: Option<Box<explain::ReadTrace>>,
 }
 
 /// Tracks and coordinates this node's in-flight item requests.
 #[derive(Default)]
-pub(super) struct Items {
-    slots: Pending<SlotId, Box<Slot>>,
+pub(super) struct ItemCoordinator {
+    requests: PendingMap<PendingRequestId, Box<PendingRequest>>,
     /// Requests that wait until this node may serve clients.
-    early: VecDeque<Early>,
+    deferred: VecDeque<DeferredRequest>,
     /// Total payload size of `requests` and `deferred`.
     bytes: usize,
-    timers: Timers,
+    timers: RequestTimers,
     /// Items locked by a merge or an operation, each with its queue of waiting requests.
-    busy: BTreeMap<ItemKey, VecDeque<SlotId>>,
-    forwards: Forwards,
-    absence: Absence,
+    item_locks: BTreeMap<ItemKey, VecDeque<PendingRequestId>>,
+    forwards: ForwardingState,
+    outages: OutageTracker,
 }
 
-impl Items {
+impl ItemCoordinator {
     /// Returns the number of in-flight and deferred requests.
     pub fn len(&self) -> usize {
-        self.slots.len() + self.early.len()
+        self.requests.len() + self.deferred.len()
     }
 
     /// Returns the number of requests that have not been responded to.
-    pub fn unanswered(&self) -> usize {
-        let slots = self.slots.values();
-        self.early.len() + slots.filter(|slot| !slot.answered).count()
+    pub fn pending_count(&self) -> usize {
+        let requests = self.requests.values();
+        self.deferred.len() + requests.filter(|pending| !pending.has_responded).count()
     }
 
     /// Returns whether an in-flight request on this partition started at or before `cutoff_ms`.
-    pub fn has_since(&self, partition: Partition, begun_by_ms: u64) -> bool {
-        let mut slots = self.slots.values();
-        slots.any(|slot| slot.item.partition == partition && slot.begun_ms <= begun_by_ms)
+    pub fn has_request_started_by(&self, partition: Partition, cutoff_ms: u64) -> bool {
+        let mut requests = self.requests.values();
+        requests
+            .any(|pending| pending.item.partition == partition && pending.started_ms <= cutoff_ms)
     }
 
     /// Returns whether another request of this size can be admitted. An idle node admits any size.
-    fn has_room_for(&self, bytes: usize) -> bool {
-        let is_small = self.bytes + bytes <= MAX_REQUEST_BYTES;
-        self.len() < MAX_REQUESTS && (is_small || self.len() == 0)
+    fn has_capacity_for(&self, bytes: usize) -> bool {
+        let fits = self.bytes + bytes <= MAX_IN_FLIGHT_BYTES;
+        self.len() < MAX_IN_FLIGHT_REQUESTS && (fits || self.len() == 0)
     }
 
     /// Resumes deferred requests, and fires due hedge and deadline timers.
     pub fn tick(&mut self, io: &mut Io<'_>) {
-        self.absence.tick(io);
-        self.on_early(io);
-        while let Some(slot) = self.timers.take_due(io.now.monotonic_ms) {
-            self.on_timer(io, slot);
+        self.outages.tick(io);
+        self.resume_deferred(io);
+        while let Some(pending) = self.timers.take_due(io.now.monotonic_ms) {
+            self.on_timer(io, pending);
         }
     }
 
@@ -228,272 +229,284 @@ impl Items {
     fn admit(
         &self,
         io: &Io<'_>,
-        origin: Origin,
+        origin: RequestOrigin,
         item: &ItemRequest,
-    ) -> Result<Arc<Table>, Refusal> {
+    ) -> Result<Arc<Table>, Rejection> {
         if item.timeout_ms == 0 {
-            return Err(late::came_late());
+            return Err(deadlines::deadline_exceeded());
         }
-        let table = io.cluster.table(item.table).ok_or(Refusal::NoSuchTable)?;
+        let table = io.cluster.table(item.table).ok_or(Rejection::NoSuchTable)?;
         if io.draining && !origin.is_client() {
-            return Err(Refusal::NotReady("it is shutting down".to_owned()));
+            return Err(Rejection::NotReady("it is shutting down".to_owned()));
         }
         let readiness = io.cluster.readiness(io.now.monotonic_ms);
-        readiness.map_err(Refusal::NotReady)?;
+        readiness.map_err(Rejection::NotReady)?;
         if !io.cluster.has_partition(item.partition) {
-            return Err(Refusal::NotReady("the layout has no such partition".to_owned()));
+            return Err(Rejection::NotReady("the layout has no such partition".to_owned()));
         }
-        match self.has_room_for(item.ask.size_bytes()) {
+        match self.has_capacity_for(item.operation.size_bytes()) {
             true => Ok(table.clone()),
-            false => Err(Refusal::Overloaded),
+            false => Err(Rejection::Overloaded),
         }
     }
 
-    fn on_request(&mut self, io: &mut Io<'_>, origin: Origin, mut item: ItemRequest) {
+    fn on_request(&mut self, io: &mut Io<'_>, origin: RequestOrigin, mut item: ItemRequest) {
         let table = match self.admit(io, origin, &item) {
             Ok(table) => table,
-            Err(refusal) => return self.turn_away(io, origin, refusal),
+            Err(rejection) => return self.reject_unadmitted(io, origin, rejection),
         };
-        if item.once.is_some() && !io.cluster.membership.all_speak(KEYS_SINCE) {
-            item.once = None;
+        if item.idempotency.is_some()
+            && !io.cluster.membership.all_support_format(IDEMPOTENCY_MIN_VERSION)
+        {
+            item.idempotency = None;
         }
-        let bytes = item.ask.size_bytes();
+        let bytes = item.operation.size_bytes();
         self.bytes += bytes;
-        let id = SlotId(io.next_id());
+        let id = PendingRequestId(io.next_id());
         let now_ms = io.now.monotonic_ms;
         let deadline_ms = now_ms + item.timeout_ms;
-        let (line, hedge_ms) = match item.ask {
-            Ask::Get { .. } | Ask::Explain => (Line::ReadHedge, READ_HEDGE_MS),
-            _ => (Line::WriteHedge, WRITE_HEDGE_MS),
+        let (queue, hedge_ms) = match item.operation {
+            ItemOperation::Get { .. } | ItemOperation::Explain => {
+                (HedgeQueue::ReadHedge, READ_HEDGE_MS)
+            }
+            _ => (HedgeQueue::WriteHedge, WRITE_HEDGE_MS),
         };
         let timer_ms = now_ms + hedge_ms;
-        let notebook = matches!(item.ask, Ask::Explain).then(Box::default);
-        let slot = Box::new(Slot {
+        let trace = matches!(item.operation, ItemOperation::Explain).then(Box::default);
+        let pending = Box::new(PendingRequest {
             origin,
             item,
             table,
             deadline_ms,
             timer_ms: timer_ms.min(deadline_ms),
-            stage: Stage::Open,
-            answered: false,
-            result: None,
+            stage: RequestStage::AwaitingReplicas,
+            has_responded: false,
+            success_response: None,
             delta: None,
-            get: None,
-            put: None,
-            hints_here: Vec::new(),
-            awaited: Vec::new(),
+            quorum_read: None,
+            quorum_write: None,
+            local_hints: Vec::new(),
+            pending_rpcs: Vec::new(),
             forwarded_to: Vec::new(),
             forwarded_ms: 0,
-            may_be_done: false,
-            counts_once: false,
+            may_be_applied: false,
+            module_deduplicates: false,
             attempts: 0,
-            begun_ms: now_ms,
-            holds_item: false,
-            unfolded: false,
-            unfit: None,
-            checked: false,
-            asked_for_key: false,
-            sent_again: false,
-            met_full_disk: false,
-            working: false,
+            started_ms: now_ms,
+            holds_item_lock: false,
+            skips_merge: false,
+            local_store_error: None,
+            is_validated: false,
+            checked_idempotency_key: false,
+            is_duplicate: false,
+            peer_disk_full: false,
+            has_pending_job: false,
             bytes,
-            notebook,
+            trace,
         });
         if timer_ms <= deadline_ms {
-            let slots = &self.slots;
-            let has_ended = |slot| slots.get(&slot).is_none();
-            self.timers.stand(line, (timer_ms, id), has_ended);
+            let requests = &self.requests;
+            let is_finished = |pending| requests.get(&pending).is_none();
+            self.timers.set_hedge(queue, (timer_ms, id), is_finished);
         } else {
             self.timers.set((deadline_ms, id));
         }
-        self.slots.insert(id, slot);
-        self.begin(io, id);
+        self.requests.insert(id, pending);
+        self.start_request(io, id);
     }
 
     /// Starts or restarts a request. A delete without a context comes here again after its quorum
     /// read.
-    fn begin(&mut self, io: &mut Io<'_>, id: SlotId) {
-        let Some(slot) = self.slots.get(&id) else {
+    fn start_request(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
+        let Some(pending) = self.requests.get(&id) else {
             return;
         };
-        if !slot.item.ask.is_read() && !self.is_awaited(io, id) {
+        if !pending.item.operation.is_read() && !self.check_deadline(io, id) {
             return;
         }
-        let Some(slot) = self.slots.get(&id) else {
+        let Some(pending) = self.requests.get(&id) else {
             return;
         };
-        match &slot.item.ask {
-            Ask::Get { .. } | Ask::Delete { client: None } | Ask::Explain => self.start_get(io, id),
-            Ask::Put { .. } | Ask::Delete { client: Some(_) } => {
-                if self.coordinates(io, id) && !self.checks_value(io, id) {
+        match &pending.item.operation {
+            ItemOperation::Get { .. }
+            | ItemOperation::Delete { client_context: None }
+            | ItemOperation::Explain => self.start_quorum_read(io, id),
+            ItemOperation::Put { .. } | ItemOperation::Delete { client_context: Some(_) } => {
+                if self.coordinate_or_forward(io, id) && !self.start_validation(io, id) {
                     self.start_write(io, id);
                 }
             }
-            Ask::Operate { .. } | Ask::Edit(_) => {
-                if self.coordinates(io, id) {
+            ItemOperation::ApplyOperation { .. } | ItemOperation::Edit(_) => {
+                if self.coordinate_or_forward(io, id) {
                     self.start_operation(io, id);
                 }
             }
-            Ask::Restore { .. } => {
-                if self.coordinates(io, id) {
+            ItemOperation::Restore { .. } => {
+                if self.coordinate_or_forward(io, id) {
                     self.start_restore(io, id);
                 }
             }
         }
     }
 
-    fn on_timer(&mut self, io: &mut Io<'_>, id: SlotId) {
+    fn on_timer(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
         let now_ms = io.now.monotonic_ms;
-        let Some(slot) = self.slots.get_mut(&id) else {
+        let Some(pending) = self.requests.get_mut(&id) else {
             return;
         };
-        if now_ms < slot.deadline_ms {
-            slot.timer_ms = slot.deadline_ms;
+        if now_ms < pending.deadline_ms {
+            pending.timer_ms = pending.deadline_ms;
             self.hedge_forward(io, id);
-            let Some(slot) = self.slots.get(&id) else {
+            let Some(pending) = self.requests.get(&id) else {
                 return;
             };
-            self.timers.set((slot.timer_ms, id));
+            self.timers.set((pending.timer_ms, id));
             io.counters.hedged += 1;
-            if self.asks_no_longer(io, id) {
+            if self.abandon_idempotency_lookup(io, id) {
                 return;
             }
-            self.with_get(io, id, Get::on_hedge);
+            self.step_quorum_read(io, id, QuorumRead::on_hedge);
             // Hedge a write only after the local store has committed it.
-            if self.slots.get(&id).is_some_and(|slot| slot.delta.is_some()) {
-                self.with_put(io, id, Put::on_hedge);
+            if self.requests.get(&id).is_some_and(|pending| pending.delta.is_some()) {
+                self.step_quorum_write(io, id, QuorumWrite::on_hedge);
             }
             return;
         }
         // The deadline has passed: treat peers that have not responded as failed.
-        let silent: Vec<NodeId> =
-            slot.awaited.iter().filter_map(|message| io.awaited_node(*message)).collect();
-        let answered = slot.answered;
-        let stored = slot.delta.is_some();
-        let writes = !slot.item.ask.is_read();
-        let needed = if writes { slot.item.w } else { slot.item.r };
-        for node in silent {
-            io.errand(Errand::Silent(node));
+        let unresponsive: Vec<NodeId> = pending
+            .pending_rpcs
+            .iter()
+            .filter_map(|message| io.pending_rpc_target(*message))
+            .collect();
+        let has_responded = pending.has_responded;
+        let stored = pending.delta.is_some();
+        let is_write = !pending.item.operation.is_read();
+        let needed = if is_write { pending.item.w } else { pending.item.r };
+        for node in unresponsive {
+            io.queue_event(InternalEvent::PeerTimedOut(node));
         }
-        self.with_get(io, id, Get::on_timeout);
+        self.step_quorum_read(io, id, QuorumRead::on_timeout);
         if stored {
-            self.with_put(io, id, Put::on_timeout);
+            self.step_quorum_write(io, id, QuorumWrite::on_timeout);
         }
-        let Some(slot) = self.slots.get_mut(&id) else {
+        let Some(pending) = self.requests.get_mut(&id) else {
             return;
         };
-        if !slot.answered && !answered {
-            let may_be_stored =
-                writes && (slot.working || stored || matches!(slot.stage, Stage::Forwarded));
-            let folds = matches!(slot.stage, Stage::FoldingRead { .. });
-            let refusal = match folds && slot.origin.is_client() {
-                true => Refusal::StillFolding,
+        if !pending.has_responded && !has_responded {
+            let may_be_stored = is_write
+                && (pending.has_pending_job
+                    || stored
+                    || matches!(pending.stage, RequestStage::Forwarded));
+            let is_merging = matches!(pending.stage, RequestStage::MergingForRead { .. });
+            let rejection = match is_merging && pending.origin.is_client() {
+                true => Rejection::MergeTimedOut,
                 false => {
                     io.counters.quorum_unmet += 1;
-                    Refusal::unmet(needed, 0, may_be_stored)
+                    Rejection::quorum_unmet(needed, 0, may_be_stored)
                 }
             };
-            self.refuse(io, id, refusal);
+            self.reject(io, id, rejection);
         }
-        let Some(slot) = self.slots.get_mut(&id) else {
+        let Some(pending) = self.requests.get_mut(&id) else {
             return;
         };
-        if slot.working {
+        if pending.has_pending_job {
             // Keep the request while a local job is pending, since a committed write must still be
             // replicated.
-            slot.deadline_ms = now_ms + GRACE_MS;
-            slot.timer_ms = slot.deadline_ms;
-            self.timers.set((slot.timer_ms, id));
+            pending.deadline_ms = now_ms + REPLICATION_GRACE_MS;
+            pending.timer_ms = pending.deadline_ms;
+            self.timers.set((pending.timer_ms, id));
         } else {
-            self.abandon(io, id);
+            self.remove_request(io, id);
         }
     }
 
     /// Sends the response, unless one was already sent.
-    fn answer(&mut self, io: &mut Io<'_>, id: SlotId, response: Response) {
-        let Some(slot) = self.slots.get_mut(&id) else {
+    fn respond_once(&mut self, io: &mut Io<'_>, id: PendingRequestId, response: Response) {
+        let Some(pending) = self.requests.get_mut(&id) else {
             return;
         };
-        if !slot.answered {
-            slot.answered = true;
-            let origin = slot.origin;
-            let response = match slot.notebook {
-                Some(_) => self.explained(io, id, response),
-                None if slot.forwarded_to.is_empty() => response,
-                None => slot.after_forwards(response),
+        if !pending.has_responded {
+            pending.has_responded = true;
+            let origin = pending.origin;
+            let response = match pending.trace {
+                Some(_) => self.attach_explanation(io, id, response),
+                None if pending.forwarded_to.is_empty() => response,
+                None => pending.mark_if_indeterminate(response),
             };
             self.respond(io, origin, response);
         }
     }
 
     /// Rejects a request, and removes it if it has no work in flight.
-    fn refuse(&mut self, io: &mut Io<'_>, id: SlotId, refusal: Refusal) {
-        self.answer(io, id, Response::Refused(refusal));
-        self.retire(io, id);
+    fn reject(&mut self, io: &mut Io<'_>, id: PendingRequestId, rejection: Rejection) {
+        self.respond_once(io, id, Response::Rejected(rejection));
+        self.remove_if_finished(io, id);
     }
 
     /// Rejects a request that was never admitted.
-    fn turn_away(&self, io: &mut Io<'_>, origin: Origin, refusal: Refusal) {
-        self.respond(io, origin, Response::Refused(refusal));
+    fn reject_unadmitted(&self, io: &mut Io<'_>, origin: RequestOrigin, rejection: Rejection) {
+        self.respond(io, origin, Response::Rejected(rejection));
     }
 
-    fn respond(&self, io: &mut Io<'_>, origin: Origin, response: Response) {
+    fn respond(&self, io: &mut Io<'_>, origin: RequestOrigin, response: Response) {
         match origin {
-            Origin::Client(request) => io.respond(request, response),
-            Origin::Peer { node, id } => {
+            RequestOrigin::Client(request) => io.respond(request, response),
+            RequestOrigin::Peer { node, id } => {
                 let response = Box::new(response);
-                io.send(node, Message::ForwardAnswer { id, response });
+                io.send(node, Message::ForwardResponse { id, response });
             }
         }
     }
 
     /// Removes a request if it has been responded to and has no work in flight.
-    fn retire(&mut self, io: &mut Io<'_>, id: SlotId) {
-        let Some(slot) = self.slots.get(&id) else {
+    fn remove_if_finished(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
+        let Some(pending) = self.requests.get(&id) else {
             return;
         };
-        let done = slot.answered
-            && !slot.working
-            && slot.get.as_ref().is_none_or(Get::is_finished)
-            && (slot.delta.is_none() || slot.put.as_deref().is_none_or(Put::is_finished));
+        let done = pending.has_responded
+            && !pending.has_pending_job
+            && pending.quorum_read.as_ref().is_none_or(QuorumRead::is_finished)
+            && (pending.delta.is_none()
+                || pending.quorum_write.as_deref().is_none_or(QuorumWrite::is_finished));
         if done {
-            self.abandon(io, id);
+            self.remove_request(io, id);
         }
     }
 
-    fn abandon(&mut self, io: &mut Io<'_>, id: SlotId) {
-        self.release_item(io, id);
-        if let Some(slot) = self.slots.remove(&id) {
-            self.bytes -= slot.bytes;
-            self.timers.forget((slot.timer_ms, id));
-            for message in slot.awaited {
-                io.take_asked(message);
+    fn remove_request(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
+        self.unlock_item(io, id);
+        if let Some(pending) = self.requests.remove(&id) {
+            self.bytes -= pending.bytes;
+            self.timers.cancel((pending.timer_ms, id));
+            for message in pending.pending_rpcs {
+                io.take_pending_rpc(message);
             }
         }
     }
 
     /// Sends a message to a peer, and records that request `id` awaits the response.
-    fn ask(
+    fn send_rpc(
         &mut self,
         io: &mut Io<'_>,
         node: NodeId,
-        of: Asked,
-        id: SlotId,
+        caller: PendingRpc,
+        id: PendingRequestId,
         message: impl FnOnce(MessageId) -> Message,
     ) {
-        let message = io.ask(node, of, message);
-        if let Some(slot) = self.slots.get_mut(&id) {
-            slot.awaited.push(message);
+        let message = io.send_rpc(node, caller, message);
+        if let Some(pending) = self.requests.get_mut(&id) {
+            pending.pending_rpcs.push(message);
         }
     }
 
-    fn forget_message(&mut self, slot: SlotId, id: MessageId) {
-        if let Some(slot) = self.slots.get_mut(&slot) {
-            slot.awaited.retain(|awaited| *awaited != id);
+    fn clear_pending_rpc(&mut self, pending: PendingRequestId, id: MessageId) {
+        if let Some(pending) = self.requests.get_mut(&pending) {
+            pending.pending_rpcs.retain(|pending_rpcs| *pending_rpcs != id);
         }
     }
 
-    fn stage(&self, id: SlotId) -> Option<&Stage> {
-        self.slots.get(&id).map(|slot| &slot.stage)
+    fn stage(&self, id: PendingRequestId) -> Option<&RequestStage> {
+        self.requests.get(&id).map(|pending| &pending.stage)
     }
 }

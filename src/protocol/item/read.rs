@@ -3,98 +3,113 @@
 //! A replica that cannot respond counts as failed, never as empty.
 
 use super::super::context::Context;
-use super::super::effect::{StoreError, StoreReply, StoreRequest, Stored};
-use super::super::get::{Get, GetAction};
+use super::super::effect::{StoreError, StoreReply, StoreRequest, StoreResult};
+use super::super::get::{GetAction, QuorumRead};
 use super::super::id::NodeId;
-use super::super::io::{Asked, Errand, Io, Job};
-use super::super::message::{Ask, Message, MessageId, ReadAnswer, Refusal, Response};
-use super::super::once::Recall;
-use super::super::sabotage::{Variant, broken};
+use super::super::idempotency::IdempotencyStatus;
+use super::super::io::{InternalEvent, Io, Job, PendingRpc};
+use super::super::message::{ItemOperation, Message, MessageId, ReadResponse, Rejection, Response};
+use super::super::planted_bugs::{PlantedBug, is_planted};
 use super::super::siblings::{SiblingSet, StateHash};
-use super::{Items, SlotId, Stage};
+use super::{ItemCoordinator, PendingRequestId, RequestStage};
 
-impl Items {
-    pub(super) fn start_get(&mut self, io: &mut Io<'_>, id: SlotId) {
-        let (Some(ring), Some(slot)) = (io.cluster.reading_ring(), self.slots.get(&id)) else {
+impl ItemCoordinator {
+    pub(super) fn start_quorum_read(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
+        let (Some(ring), Some(pending)) = (io.cluster.read_ring(), self.requests.get(&id)) else {
             return;
         };
-        let preference = ring.preference(slot.item.partition);
-        let n = (slot.table.definition.n as usize).min(preference.len());
-        let (get, actions) =
-            Get::new(preference, n, slot.item.r as usize, slot.item.strict, io.me, |node| {
-                io.cluster.is_up(node)
-            });
-        if let Some(slot) = self.slots.get_mut(&id) {
-            slot.get = Some(get);
+        let preference = ring.preference(pending.item.partition);
+        let n = (pending.table.definition.n as usize).min(preference.len());
+        let (get, actions) = QuorumRead::new(
+            preference,
+            n,
+            pending.item.r as usize,
+            pending.item.strict_quorum,
+            io.me,
+            |node| io.cluster.is_up(node),
+        );
+        if let Some(pending) = self.requests.get_mut(&id) {
+            pending.quorum_read = Some(get);
         }
-        self.do_get(io, id, actions);
+        self.execute_read_actions(io, id, actions);
     }
 
-    fn do_get(&mut self, io: &mut Io<'_>, id: SlotId, actions: Vec<GetAction>) {
-        let mut cannot_say = false;
+    fn execute_read_actions(
+        &mut self,
+        io: &mut Io<'_>,
+        id: PendingRequestId,
+        actions: Vec<GetAction>,
+    ) {
+        let mut is_rebuilding = false;
         for action in actions {
-            let Some(slot) = self.slots.get_mut(&id) else {
+            let Some(pending) = self.requests.get_mut(&id) else {
                 return;
             };
-            let partition = slot.item.partition;
-            let key = slot.item.key.clone();
-            let (needed, may_be_stored) = (slot.item.r, slot.result.is_some());
-            let takes_hashes = slot.takes_hashes();
-            let once = slot.read_for();
-            if let GetAction::Ask { node, .. } = &action {
-                slot.note_asked(*node);
+            let partition = pending.item.partition;
+            let key = pending.item.key.clone();
+            let (needed, may_be_stored) = (pending.item.r, pending.success_response.is_some());
+            let allows_digest_reads = pending.allows_digest_reads();
+            let idempotency = pending.idempotency_to_look_up();
+            if let GetAction::ReadReplica { node, .. } = &action {
+                pending.trace_request(*node);
             }
             match action {
                 // The local replica is being rebuilt, so a missing row must not count as absent.
-                GetAction::Ask { node, .. }
-                    if node == io.me && !io.cluster.is_filled(partition) =>
+                GetAction::ReadReplica { node, .. }
+                    if node == io.me && !io.cluster.has_complete_replica(partition) =>
                 {
-                    cannot_say = true;
+                    is_rebuilding = true;
                 }
-                GetAction::Ask { node, .. } if node == io.me => {
-                    let request = StoreRequest::read(partition, key, once, false);
-                    io.store(Job::SlotRead(id), request);
+                GetAction::ReadReplica { node, .. } if node == io.me => {
+                    let request = StoreRequest::read(partition, key, idempotency, false);
+                    io.store(Job::CoordinatorRead(id), request);
                 }
-                GetAction::Ask { node, hash_only } => {
-                    let hash_only = hash_only && takes_hashes;
-                    let read = |id| Message::Read { id, partition, key, hash_only, once };
-                    self.ask(io, node, Asked::Read(id), id, read);
+                GetAction::ReadReplica { node, hash_only } => {
+                    let hash_only = hash_only && allows_digest_reads;
+                    let read = |id| Message::Read { id, partition, key, hash_only, idempotency };
+                    self.send_rpc(io, node, PendingRpc::Read(id), id, read);
                 }
-                GetAction::Answer { set, hash } => self.on_read(io, id, set, hash),
-                GetAction::Unmet { .. } if self.asks_no_longer(io, id) => {}
-                GetAction::Unmet { got } => {
+                GetAction::Respond { set, hash } => self.on_read_quorum(io, id, set, hash),
+                GetAction::QuorumUnmet { .. } if self.abandon_idempotency_lookup(io, id) => {}
+                GetAction::QuorumUnmet { responses } => {
                     io.counters.quorum_unmet += 1;
-                    let unmet = Refusal::unmet(needed, got, may_be_stored);
-                    self.answer(io, id, Response::Refused(unmet));
+                    let rejection = Rejection::quorum_unmet(needed, responses, may_be_stored);
+                    self.respond_once(io, id, Response::Rejected(rejection));
                 }
                 GetAction::Repair { node, set } => {
                     io.counters.read_repairs += 1;
-                    self.repair(io, node, id, set);
+                    self.read_repair(io, node, id, set);
                 }
             }
         }
-        if cannot_say {
+        if is_rebuilding {
             let me = io.me;
-            self.note_failure(id, me);
-            self.with_get(io, id, |get| get.on_failure(me));
+            self.trace_failure(id, me);
+            self.step_quorum_read(io, id, |get| get.on_failure(me));
         }
-        self.retire(io, id);
+        self.remove_if_finished(io, id);
     }
 
-    fn repair(&mut self, io: &mut Io<'_>, node: NodeId, id: SlotId, set: SiblingSet) {
-        let Some(slot) = self.slots.get(&id) else {
+    fn read_repair(
+        &mut self,
+        io: &mut Io<'_>,
+        node: NodeId,
+        id: PendingRequestId,
+        set: SiblingSet,
+    ) {
+        let Some(pending) = self.requests.get(&id) else {
             return;
         };
-        if broken(Variant::RepairReachesNobody) {
+        if is_planted(PlantedBug::ReadRepairSkipped) {
             return;
         }
-        let (partition, key) = (slot.item.partition, slot.item.key.clone());
+        let (partition, key) = (pending.item.partition, pending.item.key.clone());
         if node == io.me {
             let max_actors = io.cluster.max_actors(&key);
             let request = StoreRequest::sync(partition, key, set, max_actors, Vec::new());
-            io.store(Job::RepairHere, request);
+            io.store(Job::LocalReadRepair, request);
         } else {
-            io.ask(node, Asked::Nothing, |id| Message::Write {
+            io.send_rpc(node, PendingRpc::ReadRepair, |id| Message::Write {
                 id,
                 partition,
                 key,
@@ -105,11 +120,11 @@ impl Items {
     }
 
     /// Handles the result of reading the local row.
-    pub fn on_slot_read(&mut self, io: &mut Io<'_>, id: SlotId, reply: Stored) {
-        self.note_damage(io, id, &reply);
+    pub fn on_local_read(&mut self, io: &mut Io<'_>, id: PendingRequestId, reply: StoreResult) {
+        self.report_if_corrupt(io, id, &reply);
         match reply {
             Ok(StoreReply::Row(row))
-                if matches!(self.stage(id), Some(Stage::LoadingRow { .. })) =>
+                if matches!(self.stage(id), Some(RequestStage::LoadingRow { .. })) =>
             {
                 let row = row.map(|(row, _)| row);
                 self.on_operation_row(io, id, row.unwrap_or_default());
@@ -118,121 +133,153 @@ impl Items {
                 let me = io.me;
                 let (set, hash) = match row {
                     Some((row, state)) => (row.set, state),
-                    None => (SiblingSet::new(), StateHash::OF_NOTHING),
+                    None => (SiblingSet::new(), StateHash::EMPTY),
                 };
-                let answer = ReadAnswer::State(set);
-                self.note_answer(id, me, &answer);
-                self.with_get(io, id, |get| get.on_hashed_answer(me, answer, hash));
+                let response = ReadResponse::State(set);
+                self.trace_response(id, me, &response);
+                self.step_quorum_read(io, id, |get| get.on_response_with_hash(me, response, hash));
             }
-            Ok(other) => unreachable!("a read is answered by a row, not {other:?}"),
-            Err(error) if matches!(self.stage(id), Some(Stage::LoadingRow { .. })) => {
+            Ok(other) => unreachable!("unexpected reply to a row read: {other:?}"),
+            Err(error) if matches!(self.stage(id), Some(RequestStage::LoadingRow { .. })) => {
                 self.fail_write(io, id, error);
             }
-            Err(_) if broken(Variant::FailedReadIsAbsent) => {
-                let (me, nothing) = (io.me, ReadAnswer::State(SiblingSet::new()));
-                self.with_get(io, id, |get| get.on_answer(me, nothing));
+            Err(_) if is_planted(PlantedBug::FailedReadIsAbsent) => {
+                let (me, empty) = (io.me, ReadResponse::State(SiblingSet::new()));
+                self.step_quorum_read(io, id, |get| get.on_response(me, empty));
             }
             Err(_) => {
                 let me = io.me;
-                self.note_failure(id, me);
-                self.with_get(io, id, |get| get.on_failure(me));
+                self.trace_failure(id, me);
+                self.step_quorum_read(io, id, |get| get.on_failure(me));
             }
         }
     }
 
     /// Schedules a scrub of the partition if the row is corrupt, so that anti-entropy repairs it.
-    pub(super) fn note_damage(&self, io: &mut Io<'_>, id: SlotId, reply: &Stored) {
-        if let (Err(StoreError::Corrupt(_)), Some(slot)) = (reply, self.slots.get(&id)) {
-            io.errand(Errand::Suspect(slot.item.partition));
+    pub(super) fn report_if_corrupt(
+        &self,
+        io: &mut Io<'_>,
+        id: PendingRequestId,
+        reply: &StoreResult,
+    ) {
+        if let (Err(StoreError::Corrupt(_)), Some(pending)) = (reply, self.requests.get(&id)) {
+            io.queue_event(InternalEvent::ScrubPartition(pending.item.partition));
         }
     }
 
     /// Handles a replica's read response.
-    pub fn on_read_answer(
+    pub fn on_read_response(
         &mut self,
         io: &mut Io<'_>,
-        slot: SlotId,
+        request_id: PendingRequestId,
         id: MessageId,
         from: NodeId,
-        answer: Result<ReadAnswer, Refusal>,
+        response: Result<ReadResponse, Rejection>,
     ) {
-        match answer {
-            Ok(ReadAnswer::State(set)) if !set.is_well_formed() => {
-                self.on_read_lost(io, slot, id, from);
+        match response {
+            Ok(ReadResponse::State(set)) if !set.is_well_formed() => {
+                self.on_read_lost(io, request_id, id, from);
             }
-            Ok(answer) => {
-                self.forget_message(slot, id);
-                self.note_answer(slot, from, &answer);
-                self.with_get(io, slot, |get| get.on_answer(from, answer));
+            Ok(response) => {
+                self.clear_pending_rpc(request_id, id);
+                self.trace_response(request_id, from, &response);
+                self.step_quorum_read(io, request_id, |get| get.on_response(from, response));
             }
-            Err(_) => self.on_read_lost(io, slot, id, from),
+            Err(_) => self.on_read_lost(io, request_id, id, from),
         }
     }
 
     /// Handles a failed or lost replica read.
-    pub fn on_read_lost(&mut self, io: &mut Io<'_>, slot: SlotId, id: MessageId, node: NodeId) {
-        self.forget_message(slot, id);
-        self.note_failure(slot, node);
-        self.with_get(io, slot, |get| get.on_failure(node));
-    }
-
-    pub(super) fn with_get(
+    pub fn on_read_lost(
         &mut self,
         io: &mut Io<'_>,
-        id: SlotId,
-        step: impl FnOnce(&mut Get) -> Vec<GetAction>,
+        request_id: PendingRequestId,
+        id: MessageId,
+        node: NodeId,
     ) {
-        if let Some(get) = self.slots.get_mut(&id).and_then(|slot| slot.get.as_mut()) {
+        self.clear_pending_rpc(request_id, id);
+        self.trace_failure(request_id, node);
+        self.step_quorum_read(io, request_id, |get| get.on_failure(node));
+    }
+
+    pub(super) fn step_quorum_read(
+        &mut self,
+        io: &mut Io<'_>,
+        id: PendingRequestId,
+        step: impl FnOnce(&mut QuorumRead) -> Vec<GetAction>,
+    ) {
+        if let Some(get) =
+            self.requests.get_mut(&id).and_then(|pending| pending.quorum_read.as_mut())
+        {
             let actions = step(get);
-            self.do_get(io, id, actions);
+            self.execute_read_actions(io, id, actions);
         }
     }
 
     /// Continues a request with the joined state of R replicas.
-    fn on_read(&mut self, io: &mut Io<'_>, id: SlotId, set: SiblingSet, hash: StateHash) {
-        let Some(slot) = self.slots.get_mut(&id) else {
+    fn on_read_quorum(
+        &mut self,
+        io: &mut Io<'_>,
+        id: PendingRequestId,
+        set: SiblingSet,
+        hash: StateHash,
+    ) {
+        let Some(pending) = self.requests.get_mut(&id) else {
             return;
         };
-        if matches!(slot.stage, Stage::AskingForKey) {
-            return self.on_key_asked(io, id, set);
+        if matches!(pending.stage, RequestStage::CheckingIdempotencyKey) {
+            return self.on_idempotency_lookup(io, id, set);
         }
-        match &slot.item.ask {
-            Ask::Get { raw: true } => {
-                let response = if set.is_empty() || slot.table.has_ended(&set, io.shared_us()) {
-                    let context = (!set.is_empty()).then(|| set.context().clone());
-                    Response::Absent { context }
-                } else {
-                    Response::Siblings { set, reason: None, raw: true }
-                };
+        match &pending.item.operation {
+            ItemOperation::Get { raw: true } => {
+                let response =
+                    if set.is_empty() || pending.table.has_expired(&set, io.cluster_time_us()) {
+                        let context = (!set.is_empty()).then(|| set.context().clone());
+                        Response::Absent { context }
+                    } else {
+                        Response::Siblings { set, reason: None, raw: true }
+                    };
                 io.counters.quorum_met += 1;
-                self.answer(io, id, response);
+                self.respond_once(io, id, response);
             }
-            Ask::Get { raw: false } | Ask::Put { .. } | Ask::Explain => {
-                slot.note_read(&set);
+            ItemOperation::Get { raw: false }
+            | ItemOperation::Put { .. }
+            | ItemOperation::Explain => {
+                pending.trace_joined_state(&set);
                 io.counters.quorum_met += 1;
-                self.show(io, id, set, hash);
+                self.respond_with_item(io, id, set, hash);
             }
-            Ask::Delete { .. } => {
-                let once = slot.item.once;
-                let was_done = once.is_some_and(|once| once.recall(set.context()) == Recall::Done);
-                let is_gone = set.is_absent() || slot.table.has_ended(&set, io.shared_us());
-                if is_gone && !was_done {
+            ItemOperation::Delete { .. } => {
+                let idempotency = pending.item.idempotency;
+                let is_duplicate = idempotency.is_some_and(|idempotency| {
+                    idempotency.status_in(set.context()) == IdempotencyStatus::AlreadyApplied
+                });
+                let is_absent =
+                    set.is_absent() || pending.table.has_expired(&set, io.cluster_time_us());
+                if is_absent && !is_duplicate {
                     let context = (!set.is_empty()).then(|| set.context().clone());
-                    self.answer(io, id, Response::Absent { context });
+                    self.respond_once(io, id, Response::Absent { context });
                 } else {
                     // A retried delete must not remove writes made since its first attempt.
-                    let client = match was_done {
+                    let client_context = match is_duplicate {
                         true => Context::new(),
                         false => set.context().clone(),
                     };
-                    slot.item.ask = Ask::Delete { client: Some(client) };
-                    self.begin(io, id);
+                    pending.item.operation =
+                        ItemOperation::Delete { client_context: Some(client_context) };
+                    self.start_request(io, id);
                 }
             }
             // Restores do not perform a quorum read.
-            Ask::Restore { .. } => {}
-            Ask::Operate { .. } | Ask::Edit(_) if slot.sent_again => self.show(io, id, set, hash),
-            Ask::Operate { .. } | Ask::Edit(_) => self.load_row(io, id, set),
+            ItemOperation::Restore { .. } => {}
+            ItemOperation::ApplyOperation { .. } | ItemOperation::Edit(_)
+                if pending.is_duplicate =>
+            {
+                self.respond_with_item(io, id, set, hash)
+            }
+            ItemOperation::ApplyOperation { .. } | ItemOperation::Edit(_) => {
+                self.load_row(io, id, set)
+            }
         }
     }
 }

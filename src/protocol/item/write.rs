@@ -8,30 +8,30 @@
 use std::sync::Arc;
 
 use super::super::context::Context;
-use super::super::effect::{StoreError, StoreReply, StoreRequest, Stored};
+use super::super::effect::{StoreError, StoreReply, StoreRequest, StoreResult};
 use super::super::id::NodeId;
-use super::super::io::{Asked, Errand, Io, Job};
-use super::super::message::{Ask, Message, MessageId, Refusal, Response};
-use super::super::once::Once;
-use super::super::put::{Put, PutAction};
-use super::super::replica::{Draft, Mutation, Outcome, Written};
+use super::super::idempotency::IdempotencyRecord;
+use super::super::io::{InternalEvent, Io, Job, PendingRpc};
+use super::super::message::{ItemOperation, Message, MessageId, Rejection, Response};
+use super::super::planted_bugs::{PlantedBug, is_planted};
+use super::super::put::{PutAction, QuorumWrite};
+use super::super::replica::{AppliedWrite, ClientWrite, Mutation, MutationOutcome};
 use super::super::ring::Ring;
-use super::super::sabotage::{Variant, broken};
 use super::super::siblings::SiblingSet;
-use super::{Items, Slot, SlotId, Stage};
+use super::{ItemCoordinator, PendingRequest, PendingRequestId, RequestStage};
 
-impl Items {
+impl ItemCoordinator {
     /// Selects the write's targets: the primaries in every active layout, so that any read quorum
     /// overlaps. Returns false if no layout is known.
-    pub(super) fn plan_put(&mut self, io: &mut Io<'_>, id: SlotId) -> bool {
-        let Some(slot) = self.slots.get(&id) else {
+    pub(super) fn plan_replication(&mut self, io: &mut Io<'_>, id: PendingRequestId) -> bool {
+        let Some(pending) = self.requests.get(&id) else {
             return false;
         };
-        if io.cluster.writing_rings().is_empty() {
+        if io.cluster.write_rings().is_empty() {
             return false;
         }
-        let (partition, w) = (slot.item.partition, slot.item.w as usize);
-        let n = slot.table.definition.n as usize;
+        let (partition, w) = (pending.item.partition, pending.item.w as usize);
+        let n = pending.table.definition.n as usize;
         // Skip removed nodes. The next node in the preference list takes the replica, without a
         // hint.
         let members = |ring: &'_ Arc<Ring>| {
@@ -39,137 +39,154 @@ impl Items {
             let members = preference.filter(|node| !io.cluster.membership.is_removed(*node));
             members.collect::<Vec<NodeId>>()
         };
-        let mut groups: Vec<Vec<NodeId>> = io.cluster.writing_rings().iter().map(members).collect();
-        let mut others = Vec::new();
-        for group in &mut groups {
-            others.extend(group.split_off(n.min(group.len())));
+        let mut replica_sets: Vec<Vec<NodeId>> =
+            io.cluster.write_rings().iter().map(members).collect();
+        let mut fallbacks = Vec::new();
+        for replica_set in &mut replica_sets {
+            fallbacks.extend(replica_set.split_off(n.min(replica_set.len())));
         }
-        let (put, hints_here) =
-            Put::new(&groups, others, w, slot.item.strict, io.me, |node| io.cluster.is_up(node));
-        if let Some(slot) = self.slots.get_mut(&id) {
-            slot.put = Some(Box::new(put));
-            slot.hints_here = hints_here;
+        let (put, local_hints) = QuorumWrite::new(
+            &replica_sets,
+            fallbacks,
+            w,
+            pending.item.strict_quorum,
+            io.me,
+            |node| io.cluster.is_up(node),
+        );
+        if let Some(pending) = self.requests.get_mut(&id) {
+            pending.quorum_write = Some(Box::new(put));
+            pending.local_hints = local_hints;
         }
         true
     }
 
     /// Submits the write to the local store, which either applies it or reports that a merge is
     /// needed first.
-    pub(super) fn start_write(&mut self, io: &mut Io<'_>, id: SlotId) {
-        if !self.is_awaited(io, id) || !self.plan_put(io, id) {
+    pub(super) fn start_write(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
+        if !self.check_deadline(io, id) || !self.plan_replication(io, id) {
             return;
         }
-        let minting = io.fresh_minting();
-        let Some(slot) = self.slots.get_mut(&id) else {
+        let mint_params = io.mint_params();
+        let Some(pending) = self.requests.get_mut(&id) else {
             return;
         };
-        let Some(draft) = slot.draft(io) else { return };
-        let mut limits = slot.table.limits();
-        if slot.unfolded {
-            limits.fold_above = None;
+        let Some(client_write) = pending.client_write(io) else { return };
+        let mut limits = pending.table.limits();
+        if pending.skips_merge {
+            limits.merge_threshold = None;
         }
-        slot.work(Stage::Storing);
+        pending.start_job(RequestStage::WritingLocally);
         let request = StoreRequest::Update {
-            partition: slot.item.partition,
-            key: slot.item.key.clone(),
-            mutation: Mutation::Write { draft, minting, limits },
-            hints: slot.hints_here.clone(),
+            partition: pending.item.partition,
+            key: pending.item.key.clone(),
+            mutation: Mutation::Write { write: client_write, mint_params, limits },
+            hints: pending.local_hints.clone(),
         };
-        io.store(Job::SlotStore(id), request);
+        io.store(Job::CoordinatorWrite(id), request);
     }
 
     /// Merges a restored item into the local row. Its versions already have dots, so none is
     /// minted.
-    pub(super) fn start_restore(&mut self, io: &mut Io<'_>, id: SlotId) {
-        if !self.plan_put(io, id) {
+    pub(super) fn start_restore(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
+        if !self.plan_replication(io, id) {
             return;
         }
-        let Some(slot) = self.slots.get_mut(&id) else {
+        let Some(pending) = self.requests.get_mut(&id) else {
             return;
         };
-        let Ask::Restore { set } = &slot.item.ask else {
+        let ItemOperation::Restore { set } = &pending.item.operation else {
             return;
         };
         let set = set.clone();
-        slot.result = Some(Response::Written { context: set.context().clone() });
-        remember(io, id, slot, set);
+        pending.success_response = Some(Response::Written { context: set.context().clone() });
+        sync_local_row(io, id, pending, set);
     }
 
     /// Continues a request with the outcome of its local row update.
-    pub fn on_slot_stored(&mut self, io: &mut Io<'_>, id: SlotId, reply: Stored) {
-        let Some(slot) = self.slots.get_mut(&id) else {
+    pub fn on_local_write(&mut self, io: &mut Io<'_>, id: PendingRequestId, reply: StoreResult) {
+        let Some(pending) = self.requests.get_mut(&id) else {
             return;
         };
-        slot.working = false;
+        pending.has_pending_job = false;
         let outcome = match reply {
             Ok(StoreReply::Updated(outcome, _)) => outcome,
-            Ok(other) => unreachable!("a change is answered by its outcome, not {other:?}"),
+            Ok(other) => unreachable!("unexpected reply to a row update: {other:?}"),
             Err(error) => return self.fail_write(io, id, error),
         };
-        match (outcome, std::mem::replace(&mut slot.stage, Stage::Open)) {
-            (Outcome::Written(written), Stage::Storing) => {
-                let context = slot.token(&written);
-                slot.result = Some(Response::Written { context });
+        match (outcome, std::mem::replace(&mut pending.stage, RequestStage::AwaitingReplicas)) {
+            (MutationOutcome::Written(written), RequestStage::WritingLocally) => {
+                let context = pending.response_context(&written);
+                pending.success_response = Some(Response::Written { context });
                 self.replicate(io, id, written.delta);
             }
-            (Outcome::WantsFold(row), Stage::Storing) => self.fold_write(io, id, row),
-            (Outcome::Synced { .. }, Stage::Remembering { set }) => self.replicate(io, id, set),
-            (Outcome::KeyReused, Stage::Storing) => {
-                self.refuse(io, id, Refusal::KeyReused);
+            (MutationOutcome::NeedsMerge(row), RequestStage::WritingLocally) => {
+                self.merge_for_write(io, id, row)
             }
-            (Outcome::TooManySiblings(siblings), Stage::Storing) => {
-                let refusal = Refusal::TooManySiblings { siblings: siblings as u32 };
-                self.refuse(io, id, refusal);
+            (MutationOutcome::Synced { .. }, RequestStage::SyncingLocalRow { set }) => {
+                self.replicate(io, id, set)
             }
-            (Outcome::Replaced, Stage::Swapping { written, row }) => {
-                let context = slot.token(&written);
-                slot.result = Some(Response::Written { context });
+            (MutationOutcome::KeyReused, RequestStage::WritingLocally) => {
+                self.reject(io, id, Rejection::KeyReused);
+            }
+            (MutationOutcome::TooManySiblings(siblings), RequestStage::WritingLocally) => {
+                let rejection = Rejection::TooManySiblings { siblings: siblings as u32 };
+                self.reject(io, id, rejection);
+            }
+            (MutationOutcome::Replaced, RequestStage::StoringMerge { written, row }) => {
+                let context = pending.response_context(&written);
+                pending.success_response = Some(Response::Written { context });
                 self.replicate(io, id, row.set);
             }
-            (Outcome::Replaced, Stage::SwappingOperation { row, response }) => {
-                slot.result = Some(response);
+            (MutationOutcome::Replaced, RequestStage::StoringOperation { row, response }) => {
+                pending.success_response = Some(response);
                 self.replicate(io, id, row.set);
             }
-            (Outcome::Conflict(row), stage) => {
-                io.counters.swap_conflicts += 1;
+            (MutationOutcome::Conflict(row), stage) => {
+                io.counters.cas_conflicts += 1;
                 self.on_conflict(io, id, row, &stage);
             }
-            (outcome, stage) => unreachable!("{outcome:?} does not answer {stage:?}"),
+            (outcome, stage) => unreachable!("unexpected outcome {outcome:?} in stage {stage:?}"),
         }
     }
 
     /// Sends a locally durable write to the other replicas.
-    fn replicate(&mut self, io: &mut Io<'_>, id: SlotId, delta: SiblingSet) {
-        self.release_item(io, id);
-        let Some(slot) = self.slots.get_mut(&id) else {
+    fn replicate(&mut self, io: &mut Io<'_>, id: PendingRequestId, delta: SiblingSet) {
+        self.unlock_item(io, id);
+        let Some(pending) = self.requests.get_mut(&id) else {
             return;
         };
-        slot.delta = Some(delta);
-        let hints_here = std::mem::take(&mut slot.hints_here);
-        let actions = slot.put.as_deref_mut().map(Put::on_stored).unwrap_or_default();
-        if !hints_here.is_empty() {
-            io.errand(Errand::HintsNoted(hints_here));
+        pending.delta = Some(delta);
+        let local_hints = std::mem::take(&mut pending.local_hints);
+        let actions =
+            pending.quorum_write.as_deref_mut().map(QuorumWrite::on_stored).unwrap_or_default();
+        if !local_hints.is_empty() {
+            io.queue_event(InternalEvent::HintsStored(local_hints));
         }
-        self.do_put(io, id, actions);
+        self.execute_write_actions(io, id, actions);
     }
 
-    fn do_put(&mut self, io: &mut Io<'_>, id: SlotId, actions: Vec<PutAction>) {
+    fn execute_write_actions(
+        &mut self,
+        io: &mut Io<'_>,
+        id: PendingRequestId,
+        actions: Vec<PutAction>,
+    ) {
         for action in actions {
-            let Some(slot) = self.slots.get_mut(&id) else {
+            let Some(pending) = self.requests.get_mut(&id) else {
                 return;
             };
-            let partition = slot.item.partition;
-            let key = slot.item.key.clone();
+            let partition = pending.item.partition;
+            let key = pending.item.key.clone();
             match action {
                 PutAction::Store { node, hint_for } => {
-                    let Some(set) = slot.delta.clone() else {
+                    let Some(set) = pending.delta.clone() else {
                         continue;
                     };
                     let write = |id| Message::Write { id, partition, key, set, hint_for };
-                    self.ask(io, node, Asked::Write(id), id, write);
+                    self.send_rpc(io, node, PendingRpc::Write(id), id, write);
                 }
-                PutAction::HintHere { primary } => {
-                    let Some(set) = slot.delta.clone() else {
+                PutAction::StoreLocalHint { primary } => {
+                    let Some(set) = pending.delta.clone() else {
                         continue;
                     };
                     // Store the write again with the hint. If this node is a fallback, it may have
@@ -178,136 +195,152 @@ impl Items {
                     let max_actors = io.cluster.max_actors(&key);
                     let hints = vec![primary];
                     let request = StoreRequest::sync(partition, key, set, max_actors, hints);
-                    io.store(Job::SlotHint(primary), request);
+                    io.store(Job::CoordinatorHint(primary), request);
                 }
-                PutAction::Answer => {
+                PutAction::RespondSuccess => {
                     io.counters.quorum_met += 1;
-                    if slot.answered {
+                    if pending.has_responded {
                         continue;
                     }
-                    let wants_item = matches!(slot.item.ask, Ask::Put { representation: true, .. });
-                    if wants_item || slot.sent_again {
-                        self.start_get(io, id);
-                    } else if let Some(result) = slot.result.clone() {
-                        self.answer(io, id, result);
+                    let returns_item = matches!(
+                        pending.item.operation,
+                        ItemOperation::Put { return_item: true, .. }
+                    );
+                    if returns_item || pending.is_duplicate {
+                        self.start_quorum_read(io, id);
+                    } else if let Some(result) = pending.success_response.clone() {
+                        self.respond_once(io, id, result);
                     }
                 }
-                PutAction::Unmet { got } => {
+                PutAction::QuorumUnmet { acks } => {
                     io.counters.quorum_unmet += 1;
-                    let unmet = Refusal::unmet(slot.item.w, got, true);
-                    self.answer(io, id, Response::Refused(unmet));
+                    let rejection = Rejection::quorum_unmet(pending.item.w, acks, true);
+                    self.respond_once(io, id, Response::Rejected(rejection));
                 }
             }
         }
-        self.retire(io, id);
+        self.remove_if_finished(io, id);
     }
 
     /// Handles a replica's acknowledgement or rejection of a write.
-    pub fn on_write_answer(
+    pub fn on_write_response(
         &mut self,
         io: &mut Io<'_>,
-        slot: SlotId,
+        request_id: PendingRequestId,
         id: MessageId,
         from: NodeId,
-        answer: Result<(), Refusal>,
+        response: Result<(), Rejection>,
     ) {
-        match answer {
+        match response {
             Ok(()) => {
-                self.forget_message(slot, id);
-                self.with_put(io, slot, |put| put.on_ack(from));
+                self.clear_pending_rpc(request_id, id);
+                self.step_quorum_write(io, request_id, |put| put.on_ack(from));
             }
-            Err(_) => self.on_write_lost(io, slot, id, from),
+            Err(_) => self.on_write_lost(io, request_id, id, from),
         }
     }
 
     /// Handles a failed or lost replica write.
-    pub fn on_write_lost(&mut self, io: &mut Io<'_>, slot: SlotId, id: MessageId, node: NodeId) {
-        self.forget_message(slot, id);
-        self.with_put(io, slot, |put| put.on_failure(node));
-    }
-
-    pub(super) fn with_put(
+    pub fn on_write_lost(
         &mut self,
         io: &mut Io<'_>,
-        id: SlotId,
-        step: impl FnOnce(&mut Put) -> Vec<PutAction>,
+        request_id: PendingRequestId,
+        id: MessageId,
+        node: NodeId,
     ) {
-        if let Some(put) = self.slots.get_mut(&id).and_then(|slot| slot.put.as_mut()) {
+        self.clear_pending_rpc(request_id, id);
+        self.step_quorum_write(io, request_id, |put| put.on_failure(node));
+    }
+
+    pub(super) fn step_quorum_write(
+        &mut self,
+        io: &mut Io<'_>,
+        id: PendingRequestId,
+        step: impl FnOnce(&mut QuorumWrite) -> Vec<PutAction>,
+    ) {
+        if let Some(put) =
+            self.requests.get_mut(&id).and_then(|pending| pending.quorum_write.as_mut())
+        {
             let actions = step(put);
-            self.do_put(io, id, actions);
+            self.execute_write_actions(io, id, actions);
         }
     }
 
     /// Handles a local store failure, in which nothing was written: forwards the request if
     /// possible, and otherwise rejects it.
-    pub(super) fn fail_write(&mut self, io: &mut Io<'_>, id: SlotId, error: StoreError) {
-        self.release_item(io, id);
-        let Some(slot) = self.slots.get_mut(&id) else {
+    pub(super) fn fail_write(&mut self, io: &mut Io<'_>, id: PendingRequestId, error: StoreError) {
+        self.unlock_item(io, id);
+        let Some(pending) = self.requests.get_mut(&id) else {
             return;
         };
-        slot.put = None;
-        slot.get = None;
-        slot.hints_here.clear();
-        slot.stage = Stage::Open;
-        slot.working = false;
-        let refusal = match error {
-            StoreError::Overloaded => Refusal::Overloaded,
+        pending.quorum_write = None;
+        pending.quorum_read = None;
+        pending.local_hints.clear();
+        pending.stage = RequestStage::AwaitingReplicas;
+        pending.has_pending_job = false;
+        let rejection = match error {
+            StoreError::Overloaded => Rejection::Overloaded,
             // Another primary may have an intact row and free space, so forward the request.
             StoreError::Corrupt(_) | StoreError::Io(_) | StoreError::Full
-                if slot.unfit.is_none() && !slot.answered && slot.origin.is_client() =>
+                if pending.local_store_error.is_none()
+                    && !pending.has_responded
+                    && pending.origin.is_client() =>
             {
-                slot.unfit = Some(error);
-                return self.begin(io, id);
+                pending.local_store_error = Some(error);
+                return self.start_request(io, id);
             }
-            error => Refusal::Storage(error),
+            error => Rejection::Storage(error),
         };
-        self.refuse(io, id, refusal);
+        self.reject(io, id, rejection);
     }
 }
 
-impl Slot {
+impl PendingRequest {
     /// Returns the causal context that the client sent, or an empty one.
-    pub(super) fn client(&self) -> Context {
-        match &self.item.ask {
-            Ask::Put { client, .. } | Ask::Delete { client: Some(client) } => client.clone(),
+    pub(super) fn client_context(&self) -> Context {
+        match &self.item.operation {
+            ItemOperation::Put { client_context, .. }
+            | ItemOperation::Delete { client_context: Some(client_context) } => {
+                client_context.clone()
+            }
             _ => Context::new(),
         }
     }
 
     /// Returns the write's expiry time from the request or else the table's TTL, in microseconds
     /// since the Unix epoch. Returns `None` if neither sets one.
-    pub(super) fn ends_us(&self, io: &Io<'_>) -> Option<u64> {
-        self.item.ends_us.or_else(|| {
-            let after_ms = self.table.definition.expire_after?;
-            let now_us = match io.shared_us() {
+    pub(super) fn expires_at_us(&self, io: &Io<'_>) -> Option<u64> {
+        self.item.expires_at_us.or_else(|| {
+            let ttl_ms = self.table.definition.expire_after?;
+            let now_us = match io.cluster_time_us() {
                 0 => io.now.wall_us,
-                shared_us => shared_us,
+                cluster_time_us => cluster_time_us,
             };
-            Some(now_us.saturating_add(after_ms.saturating_mul(1_000)))
+            Some(now_us.saturating_add(ttl_ms.saturating_mul(1_000)))
         })
     }
 
     /// Builds the write to store. Returns `None` unless the request is a put, or a delete with a
     /// context.
-    pub(super) fn draft(&self, io: &Io<'_>) -> Option<Draft> {
-        let now_us = io.shared_us();
-        match &self.item.ask {
-            Ask::Put { client, value, content_type, .. } => Some(Draft {
-                client: client.clone(),
+    pub(super) fn client_write(&self, io: &Io<'_>) -> Option<ClientWrite> {
+        let now_us = io.cluster_time_us();
+        match &self.item.operation {
+            ItemOperation::Put { client_context, value, content_type, .. } => Some(ClientWrite {
+                client_context: client_context.clone(),
                 value: Some(value.clone()),
                 content_type: content_type.clone(),
-                once: self.item.once,
-                ends_us: self.ends_us(io),
+                idempotency: self.item.idempotency,
+                expires_at_us: self.expires_at_us(io),
                 now_us,
                 #[cfg(feature = "next-release")]
                 next_release: self.table.definition.next_release.clone(),
             }),
-            Ask::Delete { client: Some(client) } => Some(Draft {
-                client: client.clone(),
+            ItemOperation::Delete { client_context: Some(client_context) } => Some(ClientWrite {
+                client_context: client_context.clone(),
                 value: None,
                 content_type: Arc::from(""),
-                once: self.item.once,
-                ends_us: None,
+                idempotency: self.item.idempotency,
+                expires_at_us: None,
                 now_us,
                 #[cfg(feature = "next-release")]
                 next_release: None,
@@ -317,13 +350,15 @@ impl Slot {
     }
 
     /// Returns the client's context plus its own write. It must never cover a concurrent sibling.
-    fn token(&self, written: &Written) -> Context {
-        let mut context = self.client();
-        let Written { dot, delta } = written;
-        for name in [Some(*dot), self.item.once.map(Once::dot)].into_iter().flatten() {
-            context.add(name, delta.context().newest_of(name.actor));
+    fn response_context(&self, written: &AppliedWrite) -> Context {
+        let mut context = self.client_context();
+        let AppliedWrite { dot, delta } = written;
+        for covered_dot in
+            [Some(*dot), self.item.idempotency.map(IdempotencyRecord::dot)].into_iter().flatten()
+        {
+            context.add(covered_dot, delta.context().last_write_us(covered_dot.actor));
         }
-        if broken(Variant::TokenCoversUnseen) {
+        if is_planted(PlantedBug::TokenCoversUnseen) {
             for counter in 1..written.dot.counter {
                 let actor = written.dot.actor;
                 context.add(crate::dot::Dot { actor, counter }, 0);
@@ -334,14 +369,19 @@ impl Slot {
 }
 
 /// Merges `set` into the local row, after which it is replicated.
-pub(super) fn remember(io: &mut Io<'_>, id: SlotId, slot: &mut Slot, set: SiblingSet) {
+pub(super) fn sync_local_row(
+    io: &mut Io<'_>,
+    id: PendingRequestId,
+    pending: &mut PendingRequest,
+    set: SiblingSet,
+) {
     let request = StoreRequest::sync(
-        slot.item.partition,
-        slot.item.key.clone(),
+        pending.item.partition,
+        pending.item.key.clone(),
         set.clone(),
-        slot.table.definition.max_actors as usize,
-        slot.hints_here.clone(),
+        pending.table.definition.max_actors as usize,
+        pending.local_hints.clone(),
     );
-    slot.work(Stage::Remembering { set });
-    io.store(Job::SlotStore(id), request);
+    pending.start_job(RequestStage::SyncingLocalRow { set });
+    io.store(Job::CoordinatorWrite(id), request);
 }

@@ -2,7 +2,7 @@
 
 use super::super::effect::StoreRequest;
 use super::super::id::NodeId;
-use super::super::io::{Asked, Job};
+use super::super::io::{Job, PendingRpc};
 use super::super::membership::GossipMessage;
 use super::super::message::{Message, MessageId};
 use super::super::replica::peers;
@@ -10,116 +10,132 @@ use super::{Effect, Machine, io};
 
 impl Machine {
     pub(super) fn on_message(&mut self, from: NodeId, message: Message) {
-        if let Some(refusal) = peers::refuses(io!(self), &message) {
-            io!(self).send(from, refusal);
+        if let Some(rejection) = peers::reject_if_not_ready(io!(self), &message) {
+            io!(self).send(from, rejection);
             return;
         }
-        let now = self.desk.now;
-        self.cluster.membership.on_heard(from, now.monotonic_ms);
-        self.strict.on_heard(io!(self), from);
-        self.notice_liveness();
+        let now = self.node_state.now;
+        self.cluster.membership.on_message_from(from, now.monotonic_ms);
+        self.strict.on_peer_alive(io!(self), from);
+        self.handle_liveness_changes();
         match message {
-            Message::Read { id, partition, key, hash_only, once } => {
+            Message::Read { id, partition, key, hash_only, idempotency } => {
                 // Restores do not read, so a replica read always indicates client load.
-                self.desk.budget.on_client();
+                self.node_state.budget.on_client_request();
                 let job = Job::PeerRead { from, id, partition };
-                let request = StoreRequest::read(partition, key, once, hash_only);
+                let request = StoreRequest::read(partition, key, idempotency, hash_only);
                 io!(self).store(job, request);
             }
             Message::Write { id, partition, key, set, hint_for } => {
-                self.desk.budget.on_request();
+                self.node_state.budget.on_request();
                 peers::on_write(io!(self), (from, id), partition, key, set, hint_for);
             }
-            Message::ReadAnswer { id, answer } => {
-                if let Some(Asked::Read(slot)) = self.asked(from, id) {
-                    self.items.on_read_answer(io!(self), slot, id, from, answer);
+            Message::ReadResponse { id, response } => {
+                if let Some(PendingRpc::Read(request_id)) = self.take_pending_rpc(from, id) {
+                    self.coordinator.on_read_response(io!(self), request_id, id, from, response);
                 }
             }
-            Message::WriteAnswer { id, answer } => match self.asked(from, id) {
-                Some(Asked::Write(slot)) => {
-                    self.items.on_write_answer(io!(self), slot, id, from, answer);
+            Message::WriteResponse { id, response } => match self.take_pending_rpc(from, id) {
+                Some(PendingRpc::Write(request_id)) => {
+                    self.coordinator.on_write_response(io!(self), request_id, id, from, response);
                 }
-                Some(Asked::Hint(delivered)) => {
-                    self.hints.on_answer(io!(self), from, delivered, answer);
+                Some(PendingRpc::Hint(delivered)) => {
+                    self.hints.on_response(io!(self), from, delivered, response);
                 }
                 _ => {}
             },
-            Message::Forward { id, item } => self.items.on_forwarded(io!(self), from, id, *item),
-            Message::ForwardAnswer { id, response } => {
-                if let Some(Asked::Forward(slot)) = self.asked(from, id) {
-                    self.items.on_forward_answer(io!(self), slot, id, from, *response);
+            Message::Forward { id, item } => {
+                self.coordinator.on_forwarded(io!(self), from, id, *item)
+            }
+            Message::ForwardResponse { id, response } => {
+                if let Some(PendingRpc::Forward(request_id)) = self.take_pending_rpc(from, id) {
+                    self.coordinator.on_forward_response(
+                        io!(self),
+                        request_id,
+                        id,
+                        from,
+                        *response,
+                    );
                 }
             }
             Message::Probe { id } => {
-                io!(self).send(from, Message::ProbeAnswer { id });
+                io!(self).send(from, Message::ProbeResponse { id });
             }
-            Message::ProbeAnswer { .. } => {}
+            Message::ProbeResponse { .. } => {}
             Message::GossipSummary(summary) => {
-                self.on_gossip_message(from, GossipMessage::Summary(summary));
+                self.on_gossip_message(from, GossipMessage::Digest(summary));
             }
-            Message::GossipNews(news) => self.on_gossip_message(from, GossipMessage::News(news)),
+            Message::GossipUpdate(news) => self.on_gossip_message(from, GossipMessage::Delta(news)),
             Message::FetchModule { digest } => {
                 if let Some(address) = self.cluster.membership.address(from).cloned() {
-                    self.desk.effects.push(Effect::ServeModule { to: from, address, digest });
+                    self.node_state.effects.push(Effect::ServeModule { to: from, address, digest });
                 }
             }
-            Message::Module { digest, bytes } => self.modules.on_bytes(io!(self), digest, bytes),
-            Message::Offer { id, digests } if self.is_member() => {
-                let mut has_to_fetch = false;
-                self.publish(|publisher, office| {
-                    has_to_fetch = publisher.on_offer(office, from, id, digests);
+            Message::FetchModuleResponse { digest, bytes } => {
+                self.modules.on_fetch_response(io!(self), digest, bytes)
+            }
+            Message::OfferModules { id, digests } if self.is_member() => {
+                let mut needs_fetch = false;
+                self.with_publisher(|publisher, ctx| {
+                    needs_fetch = publisher.on_offer(ctx, from, id, digests);
                 });
-                if has_to_fetch {
+                if needs_fetch {
                     self.fetch_modules();
                 }
             }
-            Message::Adopt { id, catalog } if self.is_member() => {
-                self.publish(|publisher, office| publisher.on_adopt(office, from, id, &catalog));
+            Message::CatalogUpdate { id, catalog } if self.is_member() => {
+                self.with_publisher(|publisher, ctx| {
+                    publisher.on_catalog_update(ctx, from, id, &catalog)
+                });
             }
             // A node that is not a cluster member ignores catalog changes.
-            Message::Offer { .. } | Message::Adopt { .. } => {}
-            Message::Accepted { id } => {
-                self.publish(|publisher, office| publisher.on_accepted(office, from, id));
+            Message::OfferModules { .. } | Message::CatalogUpdate { .. } => {}
+            Message::CatalogAck { id } => {
+                self.with_publisher(|publisher, ctx| publisher.on_ack(ctx, from, id));
             }
-            Message::Used { used, .. } => self.desk.effects.push(Effect::UsedElsewhere { used }),
+            Message::RateLimitUsage { usage, .. } => {
+                self.node_state.effects.push(Effect::RemoteUsage { usage })
+            }
             // If the peer failed to decode a response, `id` is one of its own. Ids start at random
             // values, so it matches no local request.
-            Message::NotUnderstood { id, why, .. } => {
-                if self.desk.awaited_node(id) == Some(from) {
-                    self.desk.effects.push(Effect::Fault { text: why });
+            Message::UnsupportedMessage { id, reason, .. } => {
+                if self.node_state.pending_rpc_target(id) == Some(from) {
+                    self.node_state.effects.push(Effect::ReportFault { text: reason });
                     self.on_lost(id, true);
                 }
             }
             Message::Strict { message, .. } => self.strict.on_message(io!(self), from, *message),
-            Message::Ask { .. } | Message::Answer { .. } => self.on_question(from, message),
+            Message::PeerRequest { .. } | Message::PeerResponse { .. } => {
+                self.on_rpc_message(from, message)
+            }
         }
     }
 
     fn is_member(&self) -> bool {
         let membership = &self.cluster.membership;
-        membership.is_fit() && membership.cluster().is_some()
+        membership.can_participate() && membership.cluster().is_some()
     }
 
     /// Removes and returns the pending request that a response belongs to. Returns `None` if no
     /// request with this id was sent to that node.
-    fn asked(&mut self, from: NodeId, id: MessageId) -> Option<Asked> {
-        if self.desk.awaited_node(id) != Some(from) {
+    fn take_pending_rpc(&mut self, from: NodeId, id: MessageId) -> Option<PendingRpc> {
+        if self.node_state.pending_rpc_target(id) != Some(from) {
             return None;
         }
-        self.desk.take_asked(id).map(|(_, asked)| asked)
+        self.node_state.take_pending_rpc(id).map(|(_, pending)| pending)
     }
 
     /// Dispatches a generic peer request or response, including those that this node sends to
     /// itself.
-    pub(super) fn on_question(&mut self, from: NodeId, message: Message) {
+    pub(super) fn on_rpc_message(&mut self, from: NodeId, message: Message) {
         match message {
-            Message::Ask { id, question } => question.answer(self, (from, id)),
-            Message::Answer { id, answer } => {
-                if let Some(Asked::Question(asker)) = self.asked(from, id) {
-                    asker.tell(self, (from, id), Some(answer));
+            Message::PeerRequest { id, request } => request.handle(self, (from, id)),
+            Message::PeerResponse { id, response } => {
+                if let Some(PendingRpc::PeerRequest(caller)) = self.take_pending_rpc(from, id) {
+                    caller.deliver_response(self, (from, id), Some(response));
                 }
             }
-            other => unreachable!("no part has this node send itself {other:?}"),
+            other => unreachable!("unexpected loopback message: {other:?}"),
         }
     }
 
@@ -127,55 +143,59 @@ impl Machine {
     ///
     /// `undelivered` means that the request was never sent, so it had no effect.
     pub(super) fn on_lost(&mut self, id: MessageId, undelivered: bool) {
-        let Some((node, asked)) = self.desk.take_asked(id) else {
+        let Some((node, pending)) = self.node_state.take_pending_rpc(id) else {
             return;
         };
-        match asked {
-            Asked::Read(slot) => self.items.on_read_lost(io!(self), slot, id, node),
-            Asked::Write(slot) => self.items.on_write_lost(io!(self), slot, id, node),
-            Asked::Forward(slot) => {
-                self.items.on_forward_lost(io!(self), slot, id, undelivered);
+        match pending {
+            PendingRpc::Read(request_id) => {
+                self.coordinator.on_read_lost(io!(self), request_id, id, node)
             }
-            Asked::Hint(delivered) => self.hints.on_lost(node, &delivered),
-            Asked::Nothing => {}
-            Asked::Question(asker) => asker.tell(self, (node, id), None),
+            PendingRpc::Write(request_id) => {
+                self.coordinator.on_write_lost(io!(self), request_id, id, node)
+            }
+            PendingRpc::Forward(request_id) => {
+                self.coordinator.on_forward_lost(io!(self), request_id, id, undelivered);
+            }
+            PendingRpc::Hint(delivered) => self.hints.on_lost(node, &delivered),
+            PendingRpc::ReadRepair => {}
+            PendingRpc::PeerRequest(caller) => caller.deliver_response(self, (node, id), None),
         }
     }
 
     fn on_gossip_message(&mut self, from: NodeId, message: GossipMessage) {
-        let now = self.desk.now;
+        let now = self.node_state.now;
         let membership = &mut self.cluster.membership;
         let gossip = membership.on_message(from, message, now.monotonic_ms, now.wall_us);
-        self.on_gossip(gossip);
-        self.items.on_early(io!(self));
+        self.execute_gossip_effects(gossip);
+        self.coordinator.resume_deferred(io!(self));
     }
 
     pub(super) fn on_undelivered(&mut self, to: NodeId, message: &Message, overloaded: bool) {
         if !overloaded {
-            let now_ms = self.desk.now.monotonic_ms;
+            let now_ms = self.node_state.now.monotonic_ms;
             let round = match message {
                 Message::GossipSummary(summary) => Some(summary.round),
                 _ => None,
             };
             self.cluster.membership.on_undelivered(to, round, now_ms);
-            self.notice_liveness();
-            self.strict.on_away(io!(self), to);
+            self.handle_liveness_changes();
+            self.strict.on_peer_down(io!(self), to);
         }
         if let Message::Strict { message, .. } = message {
             let message = (**message).clone();
             self.strict.on_undelivered(io!(self), to, message);
         }
-        if let Some(id) = message.awaits() {
+        if let Some(id) = message.pending_request_id() {
             self.on_lost(id, true);
         }
     }
 
     pub(super) fn on_disconnected(&mut self, peer: NodeId) {
-        let now_ms = self.desk.now.monotonic_ms;
+        let now_ms = self.node_state.now.monotonic_ms;
         self.cluster.membership.on_disconnected(peer, now_ms);
-        self.notice_liveness();
-        self.strict.on_away(io!(self), peer);
-        for id in self.desk.awaited_from(peer) {
+        self.handle_liveness_changes();
+        self.strict.on_peer_down(io!(self), peer);
+        for id in self.node_state.pending_rpcs_to(peer) {
             self.on_lost(id, false);
         }
     }

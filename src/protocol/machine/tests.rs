@@ -8,43 +8,44 @@ use bytes::Bytes;
 
 use super::*;
 use crate::catalog::{Consistency, QuorumSize, TableDefinition};
-use crate::catalog::{Digest, Lawfulness, ModuleInfo, ModuleKind};
-use crate::changes::Reached;
+use crate::catalog::{Digest, LawCheckResult, ModuleInfo, ModuleKind};
+use crate::changes::ChangeLogPosition;
 use crate::context::Context;
 use crate::dot::{Actor, Dot, Epoch};
 use crate::effect::{
-    GuestCost, GuestReply, GuestRequest, JobId, RequestId, StoreError, StoreReply, StoreRequest,
+    JobId, ModuleCost, ModuleRequest, ModuleResponse, RequestId, StoreError, StoreReply,
+    StoreRequest,
 };
-use crate::groups::StrictItem;
 use crate::id::{ItemKey, NodeId, Partition};
-use crate::item::MAX_REQUEST_BYTES;
-use crate::message::{Ask, ItemRequest, Refusal, Response};
+use crate::item::MAX_IN_FLIGHT_BYTES;
+use crate::message::{ItemOperation, ItemRequest, Rejection, Response};
 use crate::replica::Row;
 use crate::siblings::{SiblingSet, Version};
 use crate::strict;
-use crate::strict::storage::{StrictReply, StrictRequest};
+use crate::strict::storage::{StrictStoreReply, StrictStoreRequest};
+use crate::strict_tables::StrictItemRequest;
 
 /// A node without peers. Its mock store holds writes until the test completes them.
-struct Alone {
+struct TestNode {
     machine: Machine,
     now: Now,
     /// Writes that the mock store has not completed yet.
-    stored_later: VecDeque<(JobId, StoreRequest)>,
-    answers: Vec<(RequestId, Response)>,
-    strict_answers: Vec<strict::request::Response>,
+    pending_writes: VecDeque<(JobId, StoreRequest)>,
+    responses: Vec<(RequestId, Response)>,
+    strict_responses: Vec<strict::request::Response>,
     /// Whether the node has sent any strict table request to the store.
-    asked_for_strict: bool,
+    used_strict_store: bool,
     /// The row that every store read returns.
     row: Option<Row>,
     /// Module calls that have not been completed yet.
-    guests: VecDeque<(JobId, GuestRequest)>,
+    module_requests: VecDeque<(JobId, ModuleRequest)>,
 }
 
-impl Alone {
+impl TestNode {
     fn new() -> Self {
-        let identity = Identity {
+        let identity = NodeIdentity {
             name: "a".into(),
-            node: NodeId::of("a"),
+            node: NodeId::from_name("a"),
             address: "a:1".into(),
             weight_milli: 1000,
             zone: "z".into(),
@@ -54,23 +55,23 @@ impl Alone {
             replicas: 1,
         };
         let now = Now::default();
-        let mut number = 0;
-        let dice = Box::new(move || {
-            number += 1;
-            number
+        let mut counter = 0;
+        let rng = Box::new(move || {
+            counter += 1;
+            counter
         });
-        let (machine, effects) = Machine::new(identity, Pace::new(100), None, 1, now, dice);
-        let mut alone = Alone {
+        let (machine, effects) = Machine::new(identity, GossipTiming::new(100), None, 1, now, rng);
+        let mut node = TestNode {
             machine,
             now,
-            stored_later: VecDeque::new(),
-            answers: Vec::new(),
-            strict_answers: Vec::new(),
-            asked_for_strict: false,
+            pending_writes: VecDeque::new(),
+            responses: Vec::new(),
+            strict_responses: Vec::new(),
+            used_strict_store: false,
             row: None,
-            guests: VecDeque::new(),
+            module_requests: VecDeque::new(),
         };
-        alone.carry_out(effects);
+        node.execute_effects(effects);
         let definition = TableDefinition {
             n: 1,
             r: QuorumSize::Count(1),
@@ -78,72 +79,74 @@ impl Alone {
             ..TableDefinition::default()
         };
         let (_, effects) =
-            alone.machine.change_catalog(alone.now, |catalog| catalog.set_table("t", definition));
-        alone.carry_out(effects);
-        while alone.machine.readiness().is_err() {
-            assert!(alone.now.monotonic_ms < 60_000, "it never gets ready");
-            alone.now.monotonic_ms += 100;
-            alone.now.wall_us += 100_000;
-            alone.step(Input::Tick);
+            node.machine.change_catalog(node.now, |catalog| catalog.set_table("t", definition));
+        node.execute_effects(effects);
+        while node.machine.readiness().is_err() {
+            assert!(node.now.monotonic_ms < 60_000, "the node did not become ready");
+            node.now.monotonic_ms += 100;
+            node.now.wall_us += 100_000;
+            node.step(Input::Tick);
         }
-        alone
+        node
     }
 
     fn step(&mut self, input: Input) {
         let effects = self.machine.step(self.now, input);
-        self.carry_out(effects);
+        self.execute_effects(effects);
     }
 
-    fn carry_out(&mut self, effects: Vec<Effect>) {
+    fn execute_effects(&mut self, effects: Vec<Effect>) {
         for effect in effects {
             match effect {
                 Effect::Store { job, request } => match request {
-                    StoreRequest::Update { .. } => self.stored_later.push_back((job, request)),
-                    StoreRequest::Read { .. } | StoreRequest::Recall { .. } => {
+                    StoreRequest::Update { .. } => self.pending_writes.push_back((job, request)),
+                    StoreRequest::Read { .. } | StoreRequest::ReadForDedup { .. } => {
                         let reply = Ok(StoreReply::Row(self.row.clone().map(|row| {
                             let hash = row.set.hash();
                             (row, hash)
                         })));
-                        self.step(Input::Stored { job, reply });
+                        self.step(Input::StoreResult { job, reply });
                     }
-                    StoreRequest::KeepChanges(_) => {
-                        let reply = Ok(StoreReply::Kept(Reached::default()));
-                        self.step(Input::Stored { job, reply });
+                    StoreRequest::SetChangeRetention(_) => {
+                        let reply = Ok(StoreReply::RetentionApplied(ChangeLogPosition::default()));
+                        self.step(Input::StoreResult { job, reply });
                     }
-                    StoreRequest::ReadState { .. } => {
+                    StoreRequest::ReadStateHash { .. } => {
                         let state = self.row.as_ref().map(|row| row.set.hash());
-                        let reply = Ok(StoreReply::State(state));
-                        self.step(Input::Stored { job, reply });
+                        let reply = Ok(StoreReply::StateHash(state));
+                        self.step(Input::StoreResult { job, reply });
                     }
                     // The mock store leaves scans pending.
                     StoreRequest::Scan { .. } => {}
                     StoreRequest::CountHints => {
                         let reply = Ok(StoreReply::HintCounts(Vec::new()));
-                        self.step(Input::Stored { job, reply });
+                        self.step(Input::StoreResult { job, reply });
                     }
-                    StoreRequest::Derive { .. } => {
+                    StoreRequest::ScanLeaves { .. } => {
                         let reply = Ok(StoreReply::Leaves { leaves: Vec::new(), done: true });
-                        self.step(Input::Stored { job, reply });
+                        self.step(Input::StoreResult { job, reply });
                     }
                     StoreRequest::Strict(request) => {
-                        self.asked_for_strict = true;
+                        self.used_strict_store = true;
                         let reply = match request {
-                            StrictRequest::Read { .. } => {
-                                StrictReply::Item { item: None, answer: None }
+                            StrictStoreRequest::Read { .. } => {
+                                StrictStoreReply::Item { item: None, dedup_record: None }
                             }
-                            _ => StrictReply::Done,
+                            _ => StrictStoreReply::Done,
                         };
                         let reply = Ok(StoreReply::Strict(reply));
-                        self.step(Input::Stored { job, reply });
+                        self.step(Input::StoreResult { job, reply });
                     }
                     _ => {
                         let reply = Ok(StoreReply::Done);
-                        self.step(Input::Stored { job, reply });
+                        self.step(Input::StoreResult { job, reply });
                     }
                 },
-                Effect::Respond { request, response } => self.answers.push((request, response)),
-                Effect::Strict { response, .. } => self.strict_answers.push(*response),
-                Effect::Guest { job, request } => self.guests.push_back((job, request)),
+                Effect::Respond { request, response } => self.responses.push((request, response)),
+                Effect::Strict { response, .. } => self.strict_responses.push(*response),
+                Effect::RunModule { job, request } => {
+                    self.module_requests.push_back((job, request))
+                }
                 _ => {}
             }
         }
@@ -155,91 +158,91 @@ impl Alone {
             table,
             partition: Partition(0),
             key: ItemKey::new(table, format!("k{request}").as_bytes(), None),
-            ask: Ask::Put {
-                client: Context::default(),
+            operation: ItemOperation::Put {
+                client_context: Context::default(),
                 value: Bytes::from(vec![0; bytes]),
                 content_type: Arc::from("a/b"),
-                representation: false,
+                return_item: false,
             },
             r: 1,
             w: 1,
-            strict: false,
+            strict_quorum: false,
             timeout_ms: 1_000,
-            once: None,
-            ends_us: None,
+            idempotency: None,
+            expires_at_us: None,
         };
         let request = RequestId(request);
         self.step(Input::Client { request, item });
     }
 
     /// Fails the oldest pending write with a disk-full error.
-    fn fail_one(&mut self) {
-        let (job, _) = self.stored_later.pop_front().expect("a write waits");
+    fn fail_next_write(&mut self) {
+        let (job, _) = self.pending_writes.pop_front().expect("a pending write");
         let reply = Err(StoreError::Full);
-        self.step(Input::Stored { job, reply });
+        self.step(Input::StoreResult { job, reply });
     }
 }
 
 #[test]
-fn bytes_in_hand_are_bounded_and_given_back() {
-    let mut alone = Alone::new();
-    alone.put(1, MAX_REQUEST_BYTES - 10);
-    alone.put(2, 11);
-    let refused = Response::Refused(Refusal::Overloaded);
-    assert_eq!(alone.answers, [(RequestId(2), refused)]);
-    alone.put(3, 10);
-    assert_eq!((alone.answers.len(), alone.stored_later.len()), (1, 2));
-    alone.fail_one();
-    alone.put(4, MAX_REQUEST_BYTES - 10);
-    alone.fail_one();
+fn in_flight_bytes_are_bounded_and_released() {
+    let mut node = TestNode::new();
+    node.put(1, MAX_IN_FLIGHT_BYTES - 10);
+    node.put(2, 11);
+    let rejected = Response::Rejected(Rejection::Overloaded);
+    assert_eq!(node.responses, [(RequestId(2), rejected)]);
+    node.put(3, 10);
+    assert_eq!((node.responses.len(), node.pending_writes.len()), (1, 2));
+    node.fail_next_write();
+    node.put(4, MAX_IN_FLIGHT_BYTES - 10);
+    node.fail_next_write();
     // Only ten bytes of capacity are free, so this write is rejected.
-    alone.put(5, MAX_REQUEST_BYTES - 9);
-    assert_eq!((alone.answers.len(), alone.stored_later.len()), (4, 1));
-    alone.fail_one();
+    node.put(5, MAX_IN_FLIGHT_BYTES - 9);
+    assert_eq!((node.responses.len(), node.pending_writes.len()), (4, 1));
+    node.fail_next_write();
     // An idle node accepts a write of any size.
-    alone.put(6, MAX_REQUEST_BYTES + 1);
-    assert_eq!((alone.answers.len(), alone.stored_later.len()), (5, 1));
+    node.put(6, MAX_IN_FLIGHT_BYTES + 1);
+    assert_eq!((node.responses.len(), node.pending_writes.len()), (5, 1));
 }
 
 #[test]
-fn a_node_takes_part_in_strict_tables_from_the_first_one_on() {
-    let mut alone = Alone::new();
-    alone.put(1, 10);
-    assert!(!alone.asked_for_strict);
+fn raft_groups_start_with_first_strict_table() {
+    let mut node = TestNode::new();
+    node.put(1, 10);
+    assert!(!node.used_strict_store);
     let definition =
         TableDefinition { consistency: Consistency::Strict, ..TableDefinition::default() };
     let (_, effects) =
-        alone.machine.change_catalog(alone.now, |catalog| catalog.set_table("s", definition));
-    alone.carry_out(effects);
-    let item = StrictItem {
+        node.machine.change_catalog(node.now, |catalog| catalog.set_table("s", definition));
+    node.execute_effects(effects);
+    let item = StrictItemRequest {
         partition: Partition(3),
-        key: ItemKey::new(alone.machine.tables()["s"].id, b"k", None),
-        ask: strict::request::Ask::Put {
+        key: ItemKey::new(node.machine.tables()["s"].id, b"k", None),
+        kind: strict::request::RequestKind::Put {
             value: Bytes::from_static(b"value"),
             content_type: "a/b".into(),
-            ends: strict::request::Ends::Never,
+            expiry: strict::request::ExpiryPolicy::Never,
             condition: strict::request::Condition::Absent,
         },
         attempt: None,
         timeout_ms: 5_000,
     };
-    alone.step(Input::Strict { request: RequestId(2), item: Box::new(item) });
-    assert_eq!(alone.machine.unanswered(), 1);
+    node.step(Input::Strict { request: RequestId(2), item: Box::new(item) });
+    assert_eq!(node.machine.pending_request_count(), 1);
     for _ in 0..1_000 {
-        alone.now.monotonic_ms += 10;
-        alone.now.wall_us += 10_000;
-        alone.step(Input::Tick);
+        node.now.monotonic_ms += 10;
+        node.now.wall_us += 10_000;
+        node.step(Input::Tick);
     }
-    assert!(alone.asked_for_strict);
-    let told = &alone.strict_answers[..];
-    let [strict::request::Response::Written { verdict, .. }] = told else {
-        panic!("one answer to one write: {told:?}")
+    assert!(node.used_strict_store);
+    let responses = &node.strict_responses[..];
+    let [strict::request::Response::Written { outcome, .. }] = responses else {
+        panic!("expected one write response: {responses:?}")
     };
-    assert!(matches!(verdict, strict::request::Verdict::Done { .. }));
-    assert_eq!(alone.machine.unanswered(), 0);
+    assert!(matches!(outcome, strict::request::WriteOutcome::Done { .. }));
+    assert_eq!(node.machine.pending_request_count(), 0);
 }
 
-fn module(text: &str) -> ModuleInfo {
+fn module_info(text: &str) -> ModuleInfo {
     ModuleInfo {
         digest: Digest::of(text.as_bytes()),
         size_bytes: 1,
@@ -247,36 +250,36 @@ fn module(text: &str) -> ModuleInfo {
         eager: false,
         summary: "".into(),
         version: text.into(),
-        lawfulness: Lawfulness::Unchecked,
+        lawfulness: LawCheckResult::Unchecked,
         built_in: false,
     }
 }
 
 /// Returns a row with two concurrent siblings.
-fn conflict() -> Row {
+fn row_with_siblings() -> Row {
     let sibling = |counter| {
-        let actor = Actor { node: NodeId::of("a"), epoch: Epoch(counter) };
+        let actor = Actor { node: NodeId::from_name("a"), epoch: Epoch(counter) };
         let version = Version {
             value: Some(Bytes::from(counter.to_string())),
             content_type: "a/b".into(),
             written_at_us: 1,
-            stands_for: None,
+            origin_dot: None,
             expires: None,
         };
         SiblingSet::delta(&Context::new(), Dot { actor, counter: 1 }, version)
     };
     let mut set = sibling(1);
     set.sync(&sibling(2));
-    let minted = None;
-    Row { minted, set }
+    let last_minted = None;
+    Row { last_minted, set }
 }
 
 #[test]
-fn a_request_folds_with_the_digest_that_its_table_had_when_it_began() {
-    let mut alone = Alone::new();
-    let change = |alone: &mut Alone, text: &str| {
-        let module = module(text);
-        let (_, effects) = alone.machine.change_catalog(alone.now, |catalog| {
+fn request_merges_with_module_version_current_at_its_start() {
+    let mut node = TestNode::new();
+    let set_module = |node: &mut TestNode, text: &str| {
+        let module = module_info(text);
+        let (_, effects) = node.machine.change_catalog(node.now, |catalog| {
             catalog.set_reconciler("mine", module);
             let definition = TableDefinition {
                 reconciler: Some("mine".into()),
@@ -284,107 +287,108 @@ fn a_request_folds_with_the_digest_that_its_table_had_when_it_began() {
             };
             catalog.set_table("t", definition);
         });
-        alone.carry_out(effects);
+        node.execute_effects(effects);
     };
-    change(&mut alone, "first");
-    alone.row = Some(conflict());
-    let table = alone.machine.tables()["t"].id;
-    let get = |alone: &mut Alone, request: u64| {
+    set_module(&mut node, "first");
+    node.row = Some(row_with_siblings());
+    let table = node.machine.tables()["t"].id;
+    let get = |node: &mut TestNode, request: u64| {
         let item = ItemRequest {
             table,
             partition: Partition(0),
             key: ItemKey::new(table, b"k", None),
-            ask: Ask::Get { raw: false },
+            operation: ItemOperation::Get { raw: false },
             r: 1,
             w: 1,
-            strict: false,
+            strict_quorum: false,
             timeout_ms: 1_000,
-            once: None,
-            ends_us: None,
+            idempotency: None,
+            expires_at_us: None,
         };
         let request = RequestId(request);
-        alone.step(Input::Client { request, item });
+        node.step(Input::Client { request, item });
     };
-    get(&mut alone, 1);
-    change(&mut alone, "second");
-    get(&mut alone, 2);
+    get(&mut node, 1);
+    set_module(&mut node, "second");
+    get(&mut node, 2);
     for text in ["first", "second"] {
-        let (job, request) = alone.guests.pop_front().expect("it folds");
+        let (job, request) = node.module_requests.pop_front().expect("a merge request");
         assert_eq!(request.digest, Digest::of(text.as_bytes()));
-        let reply = GuestReply::Done { value: Some(Bytes::from_static(b"folded")), view: None };
-        let cost = GuestCost::default();
-        alone.step(Input::Guest { job, reply, cost });
-        let Some((_, Response::Value(answer))) = alone.answers.pop() else {
+        let reply = ModuleResponse::Done { value: Some(Bytes::from_static(b"folded")), view: None };
+        let cost = ModuleCost::default();
+        node.step(Input::ModuleResult { job, reply, cost });
+        let Some((_, Response::Value(response))) = node.responses.pop() else {
             panic!("no value");
         };
-        let by = answer.folded_by.expect("a module");
-        assert_eq!(by.1, Digest::of(text.as_bytes()));
+        let merged_by = response.merged_by.expect("a module");
+        assert_eq!(merged_by.1, Digest::of(text.as_bytes()));
     }
 }
 
 #[test]
-fn a_record_from_before_histories_is_read() {
-    let mut alone = Alone::new();
-    let (_, effects) = alone.machine.change_catalog(alone.now, |catalog| {
-        catalog.set_reconciler("mine", module("first"));
+fn legacy_record_without_module_history_decodes() {
+    let mut node = TestNode::new();
+    let (_, effects) = node.machine.change_catalog(node.now, |catalog| {
+        catalog.set_reconciler("mine", module_info("first"));
     });
-    alone.carry_out(effects);
-    let mut record = alone.machine.record();
+    node.execute_effects(effects);
+    let mut record = node.machine.encode_membership_record();
     assert_eq!((record[0], record.pop()), (3, Some(0)), "no history yet");
     record[0] = 2;
-    let read = Machine::read_record(&record).expect("it is read");
-    assert_eq!(read.catalog, *alone.machine.catalog());
-    let mut merged = read.catalog;
-    assert!(!merged.merge(alone.machine.catalog()), "nothing to tell");
+    let decoded = Machine::decode_membership_record(&record).expect("the record decodes");
+    assert_eq!(decoded.catalog, *node.machine.catalog());
+    let mut merged = decoded.catalog;
+    assert!(!merged.merge(node.machine.catalog()), "the catalogs are equal");
     record.pop();
-    assert!(Machine::read_record(&record).is_err(), "damaged");
+    assert!(Machine::decode_membership_record(&record).is_err(), "truncated record");
 }
 
 /// Builds a get request for one item of table `t`.
-fn read_of(alone: &Alone, partition: Partition) -> ItemRequest {
-    let table = alone.machine.tables()["t"].id;
+fn get_request(node: &TestNode, partition: Partition) -> ItemRequest {
+    let table = node.machine.tables()["t"].id;
     ItemRequest {
         table,
         partition,
         key: ItemKey::new(table, b"k", None),
-        ask: Ask::Get { raw: false },
+        operation: ItemOperation::Get { raw: false },
         r: 1,
         w: 1,
-        strict: false,
+        strict_quorum: false,
         timeout_ms: 1_000,
-        once: None,
-        ends_us: None,
+        idempotency: None,
+        expires_at_us: None,
     }
 }
 
 #[test]
 fn peer_requests_for_a_nonexistent_partition_do_not_reach_the_store() {
-    let mut alone = Alone::new();
+    let mut node = TestNode::new();
     let (id, partition) = (MessageId(1), Partition(8));
-    let item = Box::new(read_of(&alone, partition));
+    let item = Box::new(get_request(&node, partition));
     let key = item.key.clone();
     for message in [
         Message::Forward { id, item },
-        Message::Read { id, partition, key: key.clone(), hash_only: false, once: None },
-        Message::Write { id, partition, key, set: conflict().set, hint_for: None },
+        Message::Read { id, partition, key: key.clone(), hash_only: false, idempotency: None },
+        Message::Write { id, partition, key, set: row_with_siblings().set, hint_for: None },
     ] {
-        let from = NodeId::of("b");
-        let effects = alone.machine.step(alone.now, Input::Peer { from, message });
-        assert!(!effects.iter().any(|it| matches!(it, Effect::Store { .. })));
+        let from = NodeId::from_name("b");
+        let effects = node.machine.step(node.now, Input::Peer { from, message });
+        assert!(!effects.iter().any(|effect| matches!(effect, Effect::Store { .. })));
     }
 }
 
 #[test]
 fn response_from_another_node_leaves_the_request_pending() {
-    let mut alone = Alone::new();
-    let (asked, machine) = (NodeId::of("b"), &mut alone.machine);
-    let id = io!(machine).ask(asked, crate::io::Asked::Nothing, |id| Message::Probe { id });
+    let mut node = TestNode::new();
+    let (peer, machine) = (NodeId::from_name("b"), &mut node.machine);
+    let id =
+        io!(machine).send_rpc(peer, crate::io::PendingRpc::ReadRepair, |id| Message::Probe { id });
     // Drop the queued events, so that the request does not fail merely because the peer has no
     // address.
-    while machine.desk.next_errand().is_some() {}
-    let (from, message) = (NodeId::of("c"), Message::WriteAnswer { id, answer: Ok(()) });
-    alone.step(Input::Peer { from, message });
-    assert_eq!(alone.machine.desk.awaited_node(id), Some(asked));
+    while machine.node_state.next_internal_event().is_some() {}
+    let (from, message) = (NodeId::from_name("c"), Message::WriteResponse { id, response: Ok(()) });
+    node.step(Input::Peer { from, message });
+    assert_eq!(node.machine.node_state.pending_rpc_target(id), Some(peer));
 }
 
 #[test]
@@ -395,7 +399,7 @@ fn frames_that_would_overflow_are_rejected() {
         frame::encode(&message, NEWEST, &mut bytes).expect("the message is small");
         frame::decode_one(&bytes, NEWEST).is_ok()
     };
-    let (id, read) = (MessageId(1), read_of(&Alone::new(), Partition(0)));
+    let (id, read) = (MessageId(1), get_request(&TestNode::new(), Partition(0)));
     for (number, is_valid) in [(1_000, true), (u64::MAX, false)] {
         let item = Box::new(ItemRequest { timeout_ms: number, ..read.clone() });
         assert_eq!(decodes(Message::Forward { id, item }), is_valid);

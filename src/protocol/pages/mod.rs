@@ -4,8 +4,8 @@
 //! ([`range_read`]). Merkle bucket hashes ([`bucket_hashes`]) let incremental backups skip
 //! unchanged data. [`change_feed`] serves change feed consumers.
 
-pub(super) mod change_readers;
+pub(super) mod bucket_hashes;
+pub(super) mod change_feed;
 pub(super) mod page;
-mod run;
-mod showing;
-pub(super) mod sums;
+mod range_read;
+mod renderer;

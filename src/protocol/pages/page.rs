@@ -12,23 +12,25 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::super::anti_entropy::estimate_row_bytes;
 use super::super::catalog::Table;
-use super::super::effect::{Effect, GuestReply, Page, PageAsk, PageItem, Place, RequestId};
-use super::super::exchange::bytes_of_row;
+use super::super::effect::{
+    Effect, ModuleResponse, PageItem, RequestId, ScanPage, ScanPageRequest, ScanPosition,
+};
 use super::super::id::NodeId;
-use super::super::io::{Errand, Io, Job};
-use super::super::message::{MessageId, Refusal, Response};
-use super::super::sabotage::{Variant, broken};
-use super::super::scan::{Ask, KeyRange, Rows};
-use super::run::{JoinedRow, Run, RunState};
-use super::showing::Showing;
+use super::super::io::{InternalEvent, Io, Job};
+use super::super::message::{MessageId, Rejection, Response};
+use super::super::planted_bugs::{PlantedBug, is_planted};
+use super::super::scan::{KeyRange, ScanRequest, ScanResponse};
+use super::range_read::{JoinedRow, QuorumRangeRead, QuorumStatus};
+use super::renderer::PageRenderer;
 
 /// Maximum concurrent scan pages per node; more are rejected. Each reads about 256 KiB per primary
 /// at a time.
-pub const MAX_PAGES: usize = 512;
+pub const MAX_CONCURRENT_PAGES: usize = 512;
 /// Soft limit on the bytes buffered by all unfinished pages. At the limit, pages are returned early
 /// and new requests are rejected.
-const MAX_HELD_BYTES: u64 = 256 << 20;
+const MAX_BUFFERED_BYTES: u64 = 256 << 20;
 /// Soft limit on the size of a page. The last item may exceed it.
 const MAX_PAGE_BYTES: u64 = 4 << 20;
 /// Maximum rows scanned per page, including tombstones. Reading them takes tens of milliseconds.
@@ -37,335 +39,346 @@ const MAX_PAGE_ROWS: usize = 20_000;
 const MAX_PAGE_MS: u64 = 1_000;
 /// Delay before a range read is hedged to another primary. It normally takes a few milliseconds,
 /// but 100 times as long as a point read if the data is not cached.
-const HEDGE_MS: u64 = 250;
+const HEDGE_DELAY_MS: u64 = 250;
 
 /// The state of a scan page that is being built.
-struct Making {
+struct PendingPage {
     request: RequestId,
-    ask: PageAsk,
+    params: ScanPageRequest,
     table: Arc<Table>,
     /// The current scan position.
-    place: Place,
+    position: ScanPosition,
     range: KeyRange,
-    run: Option<Run>,
-    awaited: Vec<MessageId>,
+    range_read: Option<QuorumRangeRead>,
+    pending_rpcs: Vec<MessageId>,
     /// The items collected so far, in scan order.
-    found: Vec<JoinedRow>,
+    items: Vec<JoinedRow>,
     /// Includes tombstones and expired items.
-    rows: usize,
+    rows_scanned: usize,
     bytes: u64,
-    from: Option<NodeId>,
-    begun_ms: u64,
+    source_node: Option<NodeId>,
+    started_ms: u64,
     hedge_ms: u64,
     deadline_ms: u64,
     /// The start of the next page, set once this page has been read.
-    next: Option<Place>,
-    showing: Showing,
+    next: Option<ScanPosition>,
+    renderer: PageRenderer,
 }
 
 /// Tracks the scan pages that this node is building.
 #[derive(Default)]
-pub(crate) struct Pages {
-    by_number: BTreeMap<u64, Making>,
-    held_bytes: u64,
+pub(crate) struct ScanCoordinator {
+    pages: BTreeMap<u64, PendingPage>,
+    buffered_bytes: u64,
 }
 
-impl Pages {
+impl ScanCoordinator {
     /// Returns the number of pages in progress.
     pub fn len(&self) -> usize {
-        self.by_number.len()
+        self.pages.len()
     }
 
     /// Starts building a scan page, or rejects the request.
-    pub fn on_page(&mut self, io: &mut Io<'_>, request: RequestId, ask: PageAsk) {
-        let is_full = self.by_number.len() >= MAX_PAGES || self.held_bytes >= MAX_HELD_BYTES;
-        let table = match (io.cluster.table(ask.table), io.cluster.readiness(io.now.monotonic_ms)) {
-            (None, _) => Err(Refusal::NoSuchTable),
-            (_, Err(why)) => Err(Refusal::NotReady(why)),
-            _ if is_full => Err(Refusal::Overloaded),
-            (Some(table), Ok(())) => Ok(table.clone()),
-        };
+    pub fn on_request(&mut self, io: &mut Io<'_>, request: RequestId, params: ScanPageRequest) {
+        let is_full =
+            self.pages.len() >= MAX_CONCURRENT_PAGES || self.buffered_bytes >= MAX_BUFFERED_BYTES;
+        let table =
+            match (io.cluster.table(params.table), io.cluster.readiness(io.now.monotonic_ms)) {
+                (None, _) => Err(Rejection::NoSuchTable),
+                (_, Err(reason)) => Err(Rejection::NotReady(reason)),
+                _ if is_full => Err(Rejection::Overloaded),
+                (Some(table), Ok(())) => Ok(table.clone()),
+            };
         let table = match table {
             Ok(table) => table,
-            Err(refusal) => {
-                let page = Err(refusal);
-                return io.effects.push(Effect::Page { request, page });
+            Err(rejection) => {
+                let page = Err(rejection);
+                return io.effects.push(Effect::ScanPage { request, page });
             }
         };
-        let number = io.next_id();
-        let begun_ms = io.now.monotonic_ms;
-        let place = ask.place.clone();
-        let making = Making {
+        let page_id = io.next_id();
+        let started_ms = io.now.monotonic_ms;
+        let position = params.position.clone();
+        let pending = PendingPage {
             request,
             table,
-            range: remaining(&ask, &place),
-            place,
-            run: None,
-            awaited: Vec::new(),
-            found: Vec::new(),
-            rows: 0,
+            range: remaining_range(&params, &position),
+            position,
+            range_read: None,
+            pending_rpcs: Vec::new(),
+            items: Vec::new(),
+            rows_scanned: 0,
             bytes: 0,
-            from: None,
-            begun_ms,
+            source_node: None,
+            started_ms,
             hedge_ms: u64::MAX,
-            deadline_ms: begun_ms + ask.timeout_ms.max(1),
+            deadline_ms: started_ms + params.timeout_ms.max(1),
             next: None,
-            showing: Showing::default(),
-            ask,
+            renderer: PageRenderer::default(),
+            params,
         };
-        self.by_number.insert(number, making);
-        self.begin_run(io, number);
+        self.pages.insert(page_id, pending);
+        self.start_range_read(io, page_id);
     }
 
     /// Starts a quorum range read at the current position, or completes the page if no partitions
     /// remain.
-    fn begin_run(&mut self, io: &mut Io<'_>, number: u64) {
-        let Some(making) = self.by_number.get_mut(&number) else {
+    fn start_range_read(&mut self, io: &mut Io<'_>, page_id: u64) {
+        let Some(pending) = self.pages.get_mut(&page_id) else {
             return;
         };
-        let Some(ring) = io.cluster.reading_ring() else {
-            let refusal = Refusal::NotReady("no layout is known yet".to_owned());
-            return self.finish(io, number, Err(refusal));
+        let Some(ring) = io.cluster.read_ring() else {
+            let rejection = Rejection::NotReady("no layout is known yet".to_owned());
+            return self.finish(io, page_id, Err(rejection));
         };
-        if making.place.partition > making.ask.last
-            || making.place.partition.0 >= ring.layout().partitions()
+        if pending.position.partition > pending.params.last_partition
+            || pending.position.partition.0 >= ring.layout().partitions()
         {
-            return self.show(io, number, None);
+            return self.render_page(io, page_id, None);
         }
-        let preference = ring.preference(making.place.partition);
-        let n = (making.table.definition.n as usize).min(preference.len());
-        let (r, strict) = (making.ask.r as usize, making.ask.strict);
+        let preference = ring.preference(pending.position.partition);
+        let n = (pending.table.definition.n as usize).min(preference.len());
+        let (r, strict) = (pending.params.r as usize, pending.params.strict_quorum);
         let is_up = |node| io.cluster.is_up(node);
-        let run = Run::new(preference, n, r, strict, io.me, is_up);
-        making.run = Some(match making.ask.brief {
-            true => run.of_states(),
-            false => run,
+        let range_read = QuorumRangeRead::new(preference, n, r, strict, io.me, is_up);
+        pending.range_read = Some(match pending.params.hash_only {
+            true => range_read.hashes_only(),
+            false => range_read,
         });
-        making.hedge_ms = io.now.monotonic_ms + HEDGE_MS;
-        self.go_on(io, number);
+        pending.hedge_ms = io.now.monotonic_ms + HEDGE_DELAY_MS;
+        self.advance(io, page_id);
     }
 
     /// Sends the replica requests that the range read needs, and consumes its rows once the quorum
     /// is met.
-    fn go_on(&mut self, io: &mut Io<'_>, number: u64) {
-        let Some(making) = self.by_number.get_mut(&number) else {
+    fn advance(&mut self, io: &mut Io<'_>, page_id: u64) {
+        let Some(pending) = self.pages.get_mut(&page_id) else {
             return;
         };
-        let Some(run) = &mut making.run else {
+        let Some(range_read) = &mut pending.range_read else {
             return;
         };
-        if run.state() == RunState::Met {
-            run.differ();
+        if range_read.quorum_status() == QuorumStatus::Met {
+            range_read.refetch_mismatches();
         }
-        for (node, brief) in run.next() {
-            let ask = Ask {
-                partition: making.place.partition,
-                range: making.range.clone(),
-                buckets: making.ask.buckets.clone(),
-                reverse: making.ask.reverse,
+        for (node, hash_only) in range_read.next_requests() {
+            let params = ScanRequest {
+                partition: pending.position.partition,
+                range: pending.range.clone(),
+                buckets: pending.params.buckets.clone(),
+                reverse: pending.params.reverse,
                 // Request one extra item to detect whether there is a next page.
-                limit: (making.ask.limit + 1).saturating_sub(making.found.len() as u32),
-                background: making.ask.background,
-                brief,
+                limit: (pending.params.limit + 1).saturating_sub(pending.items.len() as u32),
+                background: pending.params.background,
+                hashes_only: hash_only,
             };
-            let message = io.question(node, number, ask);
-            making.awaited.push(message);
+            let message = io.send_request(node, page_id, params);
+            pending.pending_rpcs.push(message);
         }
-        match run.state() {
-            RunState::Waiting => {}
-            RunState::Unmet(got) => {
+        match range_read.quorum_status() {
+            QuorumStatus::Waiting => {}
+            QuorumStatus::Unmet(responses) => {
                 io.counters.quorum_unmet += 1;
-                let refusal = Refusal::unmet(making.ask.r, got, false);
-                self.finish(io, number, Err(refusal));
+                let rejection = Rejection::quorum_unmet(pending.params.r, responses, false);
+                self.finish(io, page_id, Err(rejection));
             }
-            RunState::Met => self.take_run(io, number),
+            QuorumStatus::Met => self.finish_range_read(io, page_id),
         }
     }
 
     /// Adds the joined rows to the page, and starts another range read unless the page is full.
-    fn take_run(&mut self, io: &mut Io<'_>, number: u64) {
-        let Some(making) = self.by_number.get_mut(&number) else {
+    fn finish_range_read(&mut self, io: &mut Io<'_>, page_id: u64) {
+        let Some(pending) = self.pages.get_mut(&page_id) else {
             return;
         };
-        let Some(run) = making.run.take() else {
+        let Some(range_read) = pending.range_read.take() else {
             return;
         };
-        for message in making.awaited.drain(..) {
-            io.take_asked(message);
+        for message in pending.pending_rpcs.drain(..) {
+            io.take_pending_rpc(message);
         }
-        making.from = run.read_from();
-        let joined = run.join(making.ask.reverse);
-        making.rows += joined.rows.len();
-        let limit = making.ask.limit as usize;
-        let (had, went) = (making.found.len(), !joined.rows.is_empty());
-        let now_us = io.shared_us();
+        pending.source_node = range_read.source_node();
+        let joined = range_read.join(pending.params.reverse);
+        pending.rows_scanned += joined.rows.len();
+        let limit = pending.params.limit as usize;
+        let (previous_count, scanned_any) = (pending.items.len(), !joined.rows.is_empty());
+        let now_us = io.cluster_time_us();
         for row in joined.rows {
             let key = row.key.clone();
-            let is_there = row.until_us.is_none_or(|until_us| until_us > now_us);
-            if is_there || making.ask.deleted {
-                if making.found.len() == limit {
+            let is_visible = row.until_us.is_none_or(|until_us| until_us > now_us);
+            if is_visible || pending.params.include_deleted {
+                if pending.items.len() == limit {
                     // The page is full, so this item starts the next one.
-                    let mut next = making.place.clone();
-                    if broken(Variant::CursorSkips) {
+                    let mut next = pending.position.clone();
+                    if is_planted(PlantedBug::CursorSkips) {
                         next.after = Some(key);
                     }
-                    return self.show(io, number, Some(next));
+                    return self.render_page(io, page_id, Some(next));
                 }
                 let set = row.set.as_ref();
-                let bytes = set.map_or(0, |set| bytes_of_row(&key, set));
-                making.bytes += bytes;
-                self.held_bytes += bytes;
-                making.found.push(row);
+                let bytes = set.map_or(0, |set| estimate_row_bytes(&key, set));
+                pending.bytes += bytes;
+                self.buffered_bytes += bytes;
+                pending.items.push(row);
             }
-            making.place.after = Some(key);
+            pending.position.after = Some(key);
         }
-        if went && making.found.len() == had && broken(Variant::StopsAtTombstones) {
-            return self.show(io, number, None);
+        if scanned_any
+            && pending.items.len() == previous_count
+            && is_planted(PlantedBug::StopsAtTombstones)
+        {
+            return self.render_page(io, page_id, None);
         }
-        match joined.reached {
-            Some(key) => making.place.after = Some(key),
+        match joined.last_key {
+            Some(key) => pending.position.after = Some(key),
             None => {
-                making.place.partition.0 += 1;
-                making.place.after = None;
+                pending.position.partition.0 += 1;
+                pending.position.after = None;
             }
         }
-        making.range = remaining(&making.ask, &making.place);
-        let is_through = making.place.partition > making.ask.last;
-        let is_enough = making.rows >= MAX_PAGE_ROWS
-            || making.bytes >= MAX_PAGE_BYTES
-            || self.held_bytes >= MAX_HELD_BYTES
-            || io.now.monotonic_ms >= making.begun_ms + MAX_PAGE_MS;
-        if is_enough && !is_through {
-            let place = making.place.clone();
-            return self.show(io, number, Some(place));
+        pending.range = remaining_range(&pending.params, &pending.position);
+        let is_scan_complete = pending.position.partition > pending.params.last_partition;
+        let is_page_full = pending.rows_scanned >= MAX_PAGE_ROWS
+            || pending.bytes >= MAX_PAGE_BYTES
+            || self.buffered_bytes >= MAX_BUFFERED_BYTES
+            || io.now.monotonic_ms >= pending.started_ms + MAX_PAGE_MS;
+        if is_page_full && !is_scan_complete {
+            let position = pending.position.clone();
+            return self.render_page(io, page_id, Some(position));
         }
-        self.begin_run(io, number);
+        self.start_range_read(io, page_id);
     }
 
     /// Starts rendering the collected rows, merging siblings where needed.
-    fn show(&mut self, io: &mut Io<'_>, number: u64, next: Option<Place>) {
-        let Some(making) = self.by_number.get_mut(&number) else {
+    fn render_page(&mut self, io: &mut Io<'_>, page_id: u64, next: Option<ScanPosition>) {
+        let Some(pending) = self.pages.get_mut(&page_id) else {
             return;
         };
-        making.next = next;
-        for row in std::mem::take(&mut making.found) {
+        pending.next = next;
+        for row in std::mem::take(&mut pending.items) {
             let set = row.set.unwrap_or_default();
             let state = row.state.unwrap_or_else(|| set.hash());
             let item = (row.key, state, set);
-            making.showing.add(io, &making.table, item, making.ask.raw);
+            pending.renderer.add(io, &pending.table, item, pending.params.raw);
         }
-        self.fold(io, number);
+        self.merge_next(io, page_id);
     }
 
     /// Submits the next merges, or returns the page once all are done.
-    fn fold(&mut self, io: &mut Io<'_>, number: u64) {
-        let Some(making) = self.by_number.get_mut(&number) else {
+    fn merge_next(&mut self, io: &mut Io<'_>, page_id: u64) {
+        let Some(pending) = self.pages.get_mut(&page_id) else {
             return;
         };
-        let job = |place| Job::PageGuest(number, place);
-        if making.showing.fold(io, job) {
-            let items = making.showing.take().into_iter();
-            let is_there = |item: &PageItem| !matches!(item.response, Response::Absent { .. });
-            let page = Page {
-                items: items.filter(is_there).collect(),
-                next: making.next.take(),
-                rows: making.rows as u64,
-                from: making.from,
+        let job = |index| Job::ScanMerge(page_id, index);
+        if pending.renderer.submit_merges(io, job) {
+            let items = pending.renderer.take_items().into_iter();
+            let is_visible = |item: &PageItem| !matches!(item.response, Response::Absent { .. });
+            let page = ScanPage {
+                items: items.filter(is_visible).collect(),
+                next: pending.next.take(),
+                rows_scanned: pending.rows_scanned as u64,
+                source_node: pending.source_node,
             };
-            self.finish(io, number, Ok(page));
+            self.finish(io, page_id, Ok(page));
         }
     }
 
     /// Handles the merge result for one item of a page.
-    pub fn on_guest(&mut self, io: &mut Io<'_>, number: u64, place: usize, reply: GuestReply) {
-        let Some(making) = self.by_number.get_mut(&number) else {
+    pub fn on_module_response(
+        &mut self,
+        io: &mut Io<'_>,
+        page_id: u64,
+        index: usize,
+        reply: ModuleResponse,
+    ) {
+        let Some(pending) = self.pages.get_mut(&page_id) else {
             return;
         };
-        making.showing.on_guest(io, &making.table, place, reply);
-        self.fold(io, number);
+        pending.renderer.on_module_response(io, &pending.table, index, reply);
+        self.merge_next(io, page_id);
     }
 
     /// Handles a replica's response to a range read.
-    pub fn on_answer(
+    pub fn on_response(
         &mut self,
         io: &mut Io<'_>,
-        number: u64,
+        page_id: u64,
         from: NodeId,
-        answer: Result<Rows, Refusal>,
+        response: Result<ScanResponse, Rejection>,
     ) {
-        let Some(making) = self.by_number.get_mut(&number) else {
+        let Some(pending) = self.pages.get_mut(&page_id) else {
             return;
         };
-        if let Some(run) = &mut making.run {
-            match answer {
-                Ok(rows) => run.on_rows(from, &making.range, making.ask.reverse, rows),
-                Err(_) => run.on_failure(from),
+        if let Some(range_read) = &mut pending.range_read {
+            match response {
+                Ok(rows) => range_read.on_rows(from, &pending.range, pending.params.reverse, rows),
+                Err(_) => range_read.on_failure(from),
             }
         }
-        self.go_on(io, number);
+        self.advance(io, page_id);
     }
 
     /// Handles a range read request that will get no response.
-    pub fn on_lost(&mut self, io: &mut Io<'_>, number: u64, node: NodeId) {
-        let making = self.by_number.get_mut(&number);
-        if let Some(run) = making.and_then(|making| making.run.as_mut()) {
-            run.on_failure(node);
+    pub fn on_lost(&mut self, io: &mut Io<'_>, page_id: u64, node: NodeId) {
+        let pending = self.pages.get_mut(&page_id);
+        if let Some(range_read) = pending.and_then(|pending| pending.range_read.as_mut()) {
+            range_read.on_failure(node);
         }
-        self.go_on(io, number);
+        self.advance(io, page_id);
     }
 
     /// Hedges slow range reads, and ends pages whose deadline has passed.
     pub fn tick(&mut self, io: &mut Io<'_>) {
         let now_ms = io.now.monotonic_ms;
-        let is_due =
-            |(_, making): &(&u64, &Making)| now_ms >= making.hedge_ms.min(making.deadline_ms);
-        let due: Vec<u64> =
-            self.by_number.iter().filter(is_due).map(|(number, _)| *number).collect();
-        for number in due {
-            let Some(making) = self.by_number.get_mut(&number) else {
+        let is_due = |(_, pending): &(&u64, &PendingPage)| {
+            now_ms >= pending.hedge_ms.min(pending.deadline_ms)
+        };
+        let due: Vec<u64> = self.pages.iter().filter(is_due).map(|(page_id, _)| *page_id).collect();
+        for page_id in due {
+            let Some(pending) = self.pages.get_mut(&page_id) else {
                 continue;
             };
-            if now_ms < making.deadline_ms {
-                making.hedge_ms = u64::MAX;
-                if let Some(run) = &mut making.run {
+            if now_ms < pending.deadline_ms {
+                pending.hedge_ms = u64::MAX;
+                if let Some(range_read) = &mut pending.range_read {
                     io.counters.hedged += 1;
-                    run.on_hedge();
+                    range_read.on_hedge();
                 }
-                self.go_on(io, number);
+                self.advance(io, page_id);
                 continue;
             }
-            let Some(_) = &making.run else {
-                making.showing.give_up(io, &making.table);
-                self.fold(io, number);
+            let Some(_) = &pending.range_read else {
+                pending.renderer.on_timeout(io, &pending.table);
+                self.merge_next(io, page_id);
                 continue;
             };
-            for message in &making.awaited {
-                if let Some(node) = io.awaited_node(*message) {
-                    io.errand(Errand::Silent(node));
+            for message in &pending.pending_rpcs {
+                if let Some(node) = io.pending_rpc_target(*message) {
+                    io.queue_event(InternalEvent::PeerTimedOut(node));
                 }
             }
             io.counters.quorum_unmet += 1;
-            let refusal = Refusal::unmet(making.ask.r, 0, false);
-            self.finish(io, number, Err(refusal));
+            let rejection = Rejection::quorum_unmet(pending.params.r, 0, false);
+            self.finish(io, page_id, Err(rejection));
         }
     }
 
-    fn finish(&mut self, io: &mut Io<'_>, number: u64, page: Result<Page, Refusal>) {
-        if let Some(making) = self.by_number.remove(&number) {
-            self.held_bytes -= making.bytes;
-            for message in making.awaited {
-                io.take_asked(message);
+    fn finish(&mut self, io: &mut Io<'_>, page_id: u64, page: Result<ScanPage, Rejection>) {
+        if let Some(pending) = self.pages.remove(&page_id) {
+            self.buffered_bytes -= pending.bytes;
+            for message in pending.pending_rpcs {
+                io.take_pending_rpc(message);
             }
-            let request = making.request;
-            io.effects.push(Effect::Page { request, page });
+            let request = pending.request;
+            io.effects.push(Effect::ScanPage { request, page });
         }
     }
 }
 
 /// Returns the key range that remains to be scanned after `position`.
-fn remaining(ask: &PageAsk, place: &Place) -> KeyRange {
-    match &place.after {
-        Some(after) => ask.range.clone().beyond(after, ask.reverse),
-        None => ask.range.clone(),
+fn remaining_range(params: &ScanPageRequest, position: &ScanPosition) -> KeyRange {
+    match &position.after {
+        Some(after) => params.range.clone().advance_past(after, params.reverse),
+        None => params.range.clone(),
     }
 }

@@ -7,109 +7,111 @@ use super::*;
 
 /// Creates a write coordinated by node 1. Nodes 1 to 3 are the primaries, and the rest are
 /// fallbacks.
-fn put(nodes: u64, w: usize, strict: bool, down: &[u64]) -> (Put, Vec<NodeId>) {
+fn new_put(nodes: u64, w: usize, strict: bool, down: &[u64]) -> (QuorumWrite, Vec<NodeId>) {
     let preference: Vec<NodeId> = (1..=nodes).map(NodeId).collect();
-    let (primaries, others) = preference.split_at(3);
-    let groups = [primaries.to_vec()];
-    Put::new(&groups, others.to_vec(), w, strict, NodeId(1), |node| !down.contains(&node.0))
+    let (primaries, fallbacks) = preference.split_at(3);
+    let replica_sets = [primaries.to_vec()];
+    QuorumWrite::new(&replica_sets, fallbacks.to_vec(), w, strict, NodeId(1), |node| {
+        !down.contains(&node.0)
+    })
 }
 
-fn store(node: u64, hint_for: Option<u64>) -> PutAction {
+fn store_action(node: u64, hint_for: Option<u64>) -> PutAction {
     PutAction::Store { node: NodeId(node), hint_for: hint_for.map(NodeId) }
 }
 
-fn hint(primary: u64) -> PutAction {
-    PutAction::HintHere { primary: NodeId(primary) }
+fn hint_action(primary: u64) -> PutAction {
+    PutAction::StoreLocalHint { primary: NodeId(primary) }
 }
 
 #[test]
-fn the_client_hears_of_it_with_the_wth_ack_and_not_before() {
-    let (mut put, hints_here) = put(3, 3, false, &[]);
-    assert_eq!(hints_here, []);
-    assert_eq!(put.on_stored(), [store(2, None), store(3, None)]);
+fn client_is_acknowledged_after_exactly_w_acks() {
+    let (mut put, local_hints) = new_put(3, 3, false, &[]);
+    assert_eq!(local_hints, []);
+    assert_eq!(put.on_stored(), [store_action(2, None), store_action(3, None)]);
     assert_eq!(put.on_ack(NodeId(3)), []);
     assert_eq!(put.on_ack(NodeId(3)), [], "a repeated ack is one ack");
     assert!(!put.is_finished());
-    assert_eq!(put.on_ack(NodeId(2)), [PutAction::Answer]);
+    assert_eq!(put.on_ack(NodeId(2)), [PutAction::RespondSuccess]);
     assert!(put.is_finished());
 }
 
 #[test]
-fn with_w_1_the_coordinators_own_copy_is_enough_and_the_others_follow() {
-    let (mut put, _) = put(3, 1, false, &[]);
+fn w_1_acknowledges_after_local_write() {
+    let (mut put, _) = new_put(3, 1, false, &[]);
     let actions = put.on_stored();
-    assert_eq!(actions, [store(2, None), store(3, None), PutAction::Answer]);
+    assert_eq!(actions, [store_action(2, None), store_action(3, None), PutAction::RespondSuccess]);
     assert!(!put.is_finished());
 }
 
 #[test]
 fn a_dead_primary_is_replaced_by_the_next_fallback_with_a_hint() {
-    let (mut put, hints_here) = put(5, 2, false, &[2]);
-    assert_eq!(hints_here, []);
-    assert_eq!(put.on_stored(), [store(4, Some(2)), store(3, None)]);
-    assert_eq!(put.on_ack(NodeId(4)), [PutAction::Answer]);
+    let (mut put, local_hints) = new_put(5, 2, false, &[2]);
+    assert_eq!(local_hints, []);
+    assert_eq!(put.on_stored(), [store_action(4, Some(2)), store_action(3, None)]);
+    assert_eq!(put.on_ack(NodeId(4)), [PutAction::RespondSuccess]);
 }
 
 #[test]
-fn where_no_fallback_is_left_the_coordinator_keeps_the_hint() {
+fn coordinator_stores_hint_when_no_fallback_remains() {
     // If the primaries are already known to be down, the hints are stored in the same transaction
     // as the write.
-    let (mut known, hints_here) = put(3, 1, false, &[2, 3]);
-    assert_eq!(hints_here, [NodeId(2), NodeId(3)]);
-    assert_eq!(known.on_stored(), [PutAction::Answer]);
+    let (mut known_down, local_hints) = new_put(3, 1, false, &[2, 3]);
+    assert_eq!(local_hints, [NodeId(2), NodeId(3)]);
+    assert_eq!(known_down.on_stored(), [PutAction::RespondSuccess]);
     // If the primaries fail during the write, the hints are stored afterwards.
-    let (mut found, _) = put(3, 1, false, &[]);
-    found.on_stored();
-    assert_eq!(found.on_failure(NodeId(2)), [hint(2)]);
-    assert_eq!(found.on_timeout(), [hint(3)]);
-    assert!(found.is_finished());
+    let (mut fails_later, _) = new_put(3, 1, false, &[]);
+    fails_later.on_stored();
+    assert_eq!(fails_later.on_failure(NodeId(2)), [hint_action(2)]);
+    assert_eq!(fails_later.on_timeout(), [hint_action(3)]);
+    assert!(fails_later.is_finished());
 }
 
 #[test]
-fn a_fallback_that_fails_is_replaced_too() {
-    let (mut put, _) = put(5, 2, false, &[2]);
+fn failed_fallback_is_replaced() {
+    let (mut put, _) = new_put(5, 2, false, &[2]);
     put.on_stored();
-    assert_eq!(put.on_failure(NodeId(4)), [store(5, Some(2))]);
-    assert_eq!(put.on_failure(NodeId(5)), [hint(2)]);
-    assert_eq!(put.on_ack(NodeId(3)), [PutAction::Answer]);
+    assert_eq!(put.on_failure(NodeId(4)), [store_action(5, Some(2))]);
+    assert_eq!(put.on_failure(NodeId(5)), [hint_action(2)]);
+    assert_eq!(put.on_ack(NodeId(3)), [PutAction::RespondSuccess]);
 }
 
 #[test]
-fn strict_counts_primaries_only_and_hints_all_the_same() {
-    let (mut put, _) = put(5, 2, true, &[2]);
+fn strict_quorum_counts_only_primaries_but_still_writes_hints() {
+    let (mut put, _) = new_put(5, 2, true, &[2]);
     put.on_stored();
     assert_eq!(put.on_ack(NodeId(4)), [], "a fallback does not count");
-    assert_eq!(put.on_ack(NodeId(3)), [PutAction::Answer]);
+    assert_eq!(put.on_ack(NodeId(3)), [PutAction::RespondSuccess]);
 }
 
 #[test]
-fn too_few_alive_are_tried_all_the_same_and_then_said_to_be_too_few() {
-    let (mut put, hints_here) = put(3, 2, false, &[2, 3]);
-    assert_eq!(hints_here, [NodeId(2), NodeId(3)]);
-    assert_eq!(put.on_stored(), [store(2, None), store(3, None)]);
+fn down_primaries_are_tried_before_quorum_failure() {
+    let (mut put, local_hints) = new_put(3, 2, false, &[2, 3]);
+    assert_eq!(local_hints, [NodeId(2), NodeId(3)]);
+    assert_eq!(put.on_stored(), [store_action(2, None), store_action(3, None)]);
     assert_eq!(put.on_failure(NodeId(2)), []);
-    assert_eq!(put.on_failure(NodeId(3)), [PutAction::Unmet { got: 1 }]);
+    assert_eq!(put.on_failure(NodeId(3)), [PutAction::QuorumUnmet { acks: 1 }]);
 }
 
 #[test]
-fn a_slow_primary_is_hedged_once_and_may_still_answer() {
-    let (mut put, _) = put(4, 2, false, &[]);
+fn slow_primary_is_hedged_once_and_its_ack_counts() {
+    let (mut put, _) = new_put(4, 2, false, &[]);
     put.on_stored();
-    assert_eq!(put.on_hedge(), [store(4, Some(2))]);
+    assert_eq!(put.on_hedge(), [store_action(4, Some(2))]);
     assert_eq!(put.on_hedge(), [], "there is no further fallback");
-    assert_eq!(put.on_ack(NodeId(2)), [PutAction::Answer]);
+    assert_eq!(put.on_ack(NodeId(2)), [PutAction::RespondSuccess]);
     assert_eq!(put.on_ack(NodeId(4)), []);
     assert_eq!(put.on_ack(NodeId(3)), []);
     assert!(put.is_finished());
 }
 
 #[test]
-fn a_hedge_that_failed_before_its_primary_leaves_a_hint() {
-    let (mut put, _) = put(4, 1, false, &[]);
+fn hint_is_stored_when_hedge_and_primary_both_fail() {
+    let (mut put, _) = new_put(4, 1, false, &[]);
     put.on_stored();
     put.on_hedge();
     assert_eq!(put.on_failure(NodeId(4)), []);
-    assert_eq!(put.on_failure(NodeId(2)), [hint(2)]);
+    assert_eq!(put.on_failure(NodeId(2)), [hint_action(2)]);
 }
 
 fn nodes(ids: &[u64]) -> Vec<NodeId> {
@@ -117,111 +119,119 @@ fn nodes(ids: &[u64]) -> Vec<NodeId> {
 }
 
 #[test]
-fn while_layouts_overlap_each_of_them_needs_its_own_w() {
-    let groups = [nodes(&[1, 4, 5]), nodes(&[1, 2, 3])];
-    let (mut put, hints_here) = Put::new(&groups, [], 2, false, NodeId(1), |_| true);
-    assert_eq!(hints_here, []);
-    let everyone = [4, 5, 2, 3].map(|node| store(node, None));
-    assert_eq!(put.on_stored(), everyone);
+fn overlapping_layouts_each_need_write_quorum() {
+    let replica_sets = [nodes(&[1, 4, 5]), nodes(&[1, 2, 3])];
+    let (mut put, local_hints) = QuorumWrite::new(&replica_sets, [], 2, false, NodeId(1), |_| true);
+    assert_eq!(local_hints, []);
+    let all_writes = [4, 5, 2, 3].map(|node| store_action(node, None));
+    assert_eq!(put.on_stored(), all_writes);
     assert_eq!(put.on_ack(NodeId(2)), [], "the newer layout has one copy");
     assert_eq!(put.on_ack(NodeId(3)), []);
-    assert_eq!(put.on_ack(NodeId(5)), [PutAction::Answer]);
+    assert_eq!(put.on_ack(NodeId(5)), [PutAction::RespondSuccess]);
     assert!(!put.is_finished());
 }
 
 #[test]
-fn who_is_in_both_layouts_counts_in_both_and_so_does_who_stands_in_for_it() {
-    let groups = [nodes(&[1, 2, 4]), nodes(&[1, 2, 3])];
+fn fallback_for_shared_primary_counts_in_both_layouts() {
+    let replica_sets = [nodes(&[1, 2, 4]), nodes(&[1, 2, 3])];
     let is_up = |node: NodeId| node != NodeId(2);
-    let (mut put, _) = Put::new(&groups, nodes(&[3, 6]), 2, false, NodeId(1), is_up);
+    let (mut put, _) = QuorumWrite::new(&replica_sets, nodes(&[3, 6]), 2, false, NodeId(1), is_up);
     put.on_stored();
-    assert_eq!(put.on_ack(NodeId(6)), [PutAction::Answer]);
+    assert_eq!(put.on_ack(NodeId(6)), [PutAction::RespondSuccess]);
 }
 
 #[test]
-fn a_smaller_layout_of_the_past_gives_what_it_has() {
+fn quorum_of_older_layout_is_capped_at_its_size() {
     // A newly formed cluster: the bootstrap node was the only replica, and W is 2.
-    let groups = [nodes(&[1, 2, 3]), nodes(&[1])];
-    let (mut put, _) = Put::new(&groups, [], 2, false, NodeId(1), |_| true);
+    let replica_sets = [nodes(&[1, 2, 3]), nodes(&[1])];
+    let (mut put, _) = QuorumWrite::new(&replica_sets, [], 2, false, NodeId(1), |_| true);
     put.on_stored();
-    assert_eq!(put.on_ack(NodeId(3)), [PutAction::Answer]);
+    assert_eq!(put.on_ack(NodeId(3)), [PutAction::RespondSuccess]);
     // The quorum of the newest layout is never capped.
-    let groups = [nodes(&[1]), nodes(&[1, 2, 3])];
-    let (mut put, _) = Put::new(&groups, [], 2, false, NodeId(1), |_| true);
-    assert!(put.on_stored().contains(&PutAction::Unmet { got: 1 }));
+    let replica_sets = [nodes(&[1]), nodes(&[1, 2, 3])];
+    let (mut put, _) = QuorumWrite::new(&replica_sets, [], 2, false, NodeId(1), |_| true);
+    assert!(put.on_stored().contains(&PutAction::QuorumUnmet { acks: 1 }));
 }
 
 /// An event that affects a write in flight.
 #[derive(Clone, Copy, Debug)]
-enum Event {
+enum WriteEvent {
     Ack(prop::sample::Index),
     Fail(prop::sample::Index),
     Hedge,
 }
 
-fn event() -> impl Strategy<Value = Event> {
+fn event() -> impl Strategy<Value = WriteEvent> {
     prop_oneof![
-        4 => any::<prop::sample::Index>().prop_map(Event::Ack),
-        3 => any::<prop::sample::Index>().prop_map(Event::Fail),
-        1 => Just(Event::Hedge),
+        4 => any::<prop::sample::Index>().prop_map(WriteEvent::Ack),
+        3 => any::<prop::sample::Index>().prop_map(WriteEvent::Fail),
+        1 => Just(WriteEvent::Hedge),
     ]
 }
 
 /// Reference model that tracks which nodes hold a write, and on behalf of which primary.
-struct Book {
-    groups: Vec<Vec<NodeId>>,
+struct WriteModel {
+    replica_sets: Vec<Vec<NodeId>>,
     w: usize,
     strict: bool,
     me: NodeId,
-    under_way: Vec<(NodeId, Option<NodeId>)>,
+    in_flight: Vec<(NodeId, Option<NodeId>)>,
     durable: Vec<(NodeId, Option<NodeId>)>,
     hinted: Vec<NodeId>,
-    told: Option<PutAction>,
+    client_response: Option<PutAction>,
 }
 
-impl Book {
+impl WriteModel {
     /// Returns whether every replica set has its write quorum if `holders` have the write.
-    fn is_met(&self, holders: &[(NodeId, Option<NodeId>)]) -> bool {
-        self.groups.iter().enumerate().all(|(number, group)| {
-            let counts = |node: NodeId, stands_for: Option<NodeId>| {
-                group.contains(&node)
+    fn is_quorum_met(&self, holders: &[(NodeId, Option<NodeId>)]) -> bool {
+        self.replica_sets.iter().enumerate().all(|(number, replica_set)| {
+            let counts_toward_quorum = |node: NodeId, covered_primary: Option<NodeId>| {
+                replica_set.contains(&node)
                     || !self.strict
-                        && (node == self.me || stands_for.is_some_and(|p| group.contains(&p)))
+                        && (node == self.me
+                            || covered_primary.is_some_and(|p| replica_set.contains(&p)))
             };
             let mut counted: Vec<NodeId> = vec![];
-            for &(node, stands_for) in holders.iter().chain(&[(self.me, None)]) {
-                if counts(node, stands_for) && !counted.contains(&node) {
+            for &(node, covered_primary) in holders.iter().chain(&[(self.me, None)]) {
+                if counts_toward_quorum(node, covered_primary) && !counted.contains(&node) {
                     counted.push(node);
                 }
             }
-            let need = if number == 0 { self.w } else { self.w.min(group.len()) };
-            counted.len() >= need
+            let required = if number == 0 { self.w } else { self.w.min(replica_set.len()) };
+            counted.len() >= required
         })
     }
 
-    fn note(&mut self, actions: Vec<PutAction>) -> Result<(), TestCaseError> {
+    fn apply_and_check(&mut self, actions: Vec<PutAction>) -> Result<(), TestCaseError> {
         for action in actions {
             match action {
                 PutAction::Store { node, hint_for } => {
                     prop_assert_ne!(node, self.me);
-                    let mut known = self.under_way.iter().chain(&self.durable);
-                    prop_assert!(known.all(|(other, _)| *other != node), "{node} twice");
-                    self.under_way.push((node, hint_for));
+                    let mut contacted = self.in_flight.iter().chain(&self.durable);
+                    prop_assert!(contacted.all(|(other, _)| *other != node), "{node} twice");
+                    self.in_flight.push((node, hint_for));
                 }
-                PutAction::HintHere { primary } => self.hinted.push(primary),
-                told => {
-                    prop_assert_eq!(self.told.replace(told), None, "told twice");
+                PutAction::StoreLocalHint { primary } => self.hinted.push(primary),
+                client_response => {
+                    prop_assert_eq!(
+                        self.client_response.replace(client_response),
+                        None,
+                        "two client responses"
+                    );
                 }
             }
         }
-        let met = self.is_met(&self.durable);
-        match &self.told {
-            Some(PutAction::Unmet { .. }) => {}
-            Some(_) => prop_assert!(met),
+        let quorum_met = self.is_quorum_met(&self.durable);
+        match &self.client_response {
+            Some(PutAction::QuorumUnmet { .. }) => {}
+            Some(_) => prop_assert!(quorum_met),
             None => {
-                prop_assert!(!met, "enough have it, and nobody was told");
-                let may_be = [self.under_way.clone(), self.durable.clone()].concat();
-                prop_assert!(self.is_met(&may_be), "hopeless, and nobody was told");
+                prop_assert!(!quorum_met, "quorum met without a client response");
+                let possible_holders = [self.in_flight.clone(), self.durable.clone()].concat();
+                prop_assert!(
+                    self.is_quorum_met(&possible_holders),
+                    "quorum unreachable without a client response"
+                );
             }
         }
         Ok(())
@@ -234,65 +244,65 @@ proptest! {
     /// For any layouts and events, the client gets exactly one correct response, and every primary
     /// either stores the write or has a hint.
     #[test]
-    fn no_primary_of_any_group_is_forgotten(
-        groups in prop::collection::vec(prop::sample::subsequence((1..=8).collect::<Vec<u64>>(), 1..5), 1..4),
-        others in prop::sample::subsequence((1..=11).collect::<Vec<u64>>(), 0..8),
+    fn every_primary_gets_write_or_hint(
+        replica_sets in prop::collection::vec(prop::sample::subsequence((1..=8).collect::<Vec<u64>>(), 1..5), 1..4),
+        fallbacks in prop::sample::subsequence((1..=11).collect::<Vec<u64>>(), 0..8),
         down in prop::sample::subsequence((1..=11).collect::<Vec<u64>>(), 0..6),
         me in 1u64..=11,
         w in 1usize..5,
         strict: bool,
         events in prop::collection::vec(event(), 0..24),
     ) {
-        let groups: Vec<Vec<NodeId>> = groups.iter().map(|group| nodes(group)).collect();
+        let replica_sets: Vec<Vec<NodeId>> = replica_sets.iter().map(|replica_set| nodes(replica_set)).collect();
         let me = NodeId(me);
-        let (mut put, hints_here) = Put::new(&groups, nodes(&others), w, strict, me, |node| {
+        let (mut put, local_hints) = QuorumWrite::new(&replica_sets, nodes(&fallbacks), w, strict, me, |node| {
             !down.contains(&node.0)
         });
-        let mut book = Book {
-            groups: groups.clone(),
+        let mut model = WriteModel {
+            replica_sets: replica_sets.clone(),
             w,
             strict,
             me,
-            under_way: vec![],
+            in_flight: vec![],
             durable: vec![],
-            hinted: hints_here,
-            told: None,
+            hinted: local_hints,
+            client_response: None,
         };
-        book.note(put.on_stored())?;
+        model.apply_and_check(put.on_stored())?;
         for event in events {
             let actions = match event {
-                Event::Hedge => put.on_hedge(),
-                Event::Ack(_) | Event::Fail(_) if book.under_way.is_empty() => continue,
-                Event::Ack(at) => {
-                    let deed = book.under_way.swap_remove(at.index(book.under_way.len()));
-                    book.durable.push(deed);
-                    put.on_ack(deed.0)
+                WriteEvent::Hedge => put.on_hedge(),
+                WriteEvent::Ack(_) | WriteEvent::Fail(_) if model.in_flight.is_empty() => continue,
+                WriteEvent::Ack(choice) => {
+                    let write = model.in_flight.swap_remove(choice.index(model.in_flight.len()));
+                    model.durable.push(write);
+                    put.on_ack(write.0)
                 }
-                Event::Fail(at) => {
-                    let deed = book.under_way.swap_remove(at.index(book.under_way.len()));
-                    put.on_failure(deed.0)
+                WriteEvent::Fail(choice) => {
+                    let write = model.in_flight.swap_remove(choice.index(model.in_flight.len()));
+                    put.on_failure(write.0)
                 }
             };
             // The model does not track failures, so a failed node may be retried.
-            book.note(actions)?;
-            prop_assert_eq!(put.is_finished(), book.under_way.is_empty());
+            model.apply_and_check(actions)?;
+            prop_assert_eq!(put.is_finished(), model.in_flight.is_empty());
         }
         let finished = put.is_finished();
         let actions = put.on_timeout();
         prop_assert!(!finished || actions.is_empty());
         for action in actions {
             match action {
-                PutAction::HintHere { primary } => book.hinted.push(primary),
-                PutAction::Unmet { .. } => prop_assert_eq!(book.told.replace(action), None),
+                PutAction::StoreLocalHint { primary } => model.hinted.push(primary),
+                PutAction::QuorumUnmet { .. } => prop_assert_eq!(model.client_response.replace(action), None),
                 other => prop_assert!(false, "{other:?} after the end"),
             }
         }
-        prop_assert!(book.told.is_some());
-        for primary in groups.iter().flatten() {
-            let has_it = *primary == me || book.durable.contains(&(*primary, None));
-            let hinted = book.hinted.contains(primary)
-                || book.durable.iter().any(|(_, stands_for)| *stands_for == Some(*primary));
-            prop_assert!(has_it || hinted, "{primary} is forgotten");
+        prop_assert!(model.client_response.is_some());
+        for primary in replica_sets.iter().flatten() {
+            let has_write = *primary == me || model.durable.contains(&(*primary, None));
+            let hinted = model.hinted.contains(primary)
+                || model.durable.iter().any(|(_, covered_primary)| *covered_primary == Some(*primary));
+            prop_assert!(has_write || hinted, "{primary} has neither the write nor a hint");
         }
     }
 }

@@ -16,59 +16,59 @@
 
 use std::collections::VecDeque;
 
-use super::super::exchange::MAX_BATCH_BYTES;
+use super::super::anti_entropy::MAX_BATCH_BYTES;
 
 /// Default percentage of store time for background work under continuous client load. The goal is
 /// to raise client p99 latency by at most 20%; docs/performance.md has the measurements.
 pub const DEFAULT_BACKGROUND_PERCENT: u32 = 20;
 /// Maximum delay after one step. At 64 rows per step, an overloaded store still ingests about 300
 /// rows per second.
-const MAX_REST_MS: u64 = 200;
+const MAX_DELAY_MS: u64 = 200;
 /// Maximum unused budget that carries over: one tick interval, because most steps start on a tick.
 const MAX_CREDIT_US: u64 = 10_000;
 /// The latest step has weight 1/N in the moving average of its task's cost.
-const COST_MEMORY: u64 = 8;
+const COST_EWMA_WINDOW: u64 = 8;
 /// Fixed cost of a step on an idle store: waking the store, and starting and committing a
 /// transaction.
-const STEP_US: u64 = 100;
+const STEP_OVERHEAD_US: u64 = 100;
 /// Approximate store read/write throughput, in value bytes per microsecond.
 const BYTES_PER_US: u64 = 100;
 /// Caps the charge for a step at this multiple of its nominal cost. A step that takes longer was
 /// mostly waiting, usually for client commits, and charging for that would starve steps of one or
 /// two rows.
-const MOST_TIMES: u64 = 4;
+const MAX_COST_FACTOR: u64 = 4;
 /// The latest tick has weight 1/N in the moving average of the load, so a pause in client traffic
 /// shows after 100 to 200 ms.
-const PRESSURE_MEMORY: u64 = 16;
+const LOAD_EWMA_WINDOW: u64 = 16;
 /// Approximate value bytes per batch read for a peer under client load: about 70 typical rows, or
 /// one millisecond.
-const POLITE_BATCH_BYTES: usize = 64 << 10;
+const THROTTLED_BATCH_BYTES: usize = 64 << 10;
 /// Cost of restoring one item, in microseconds: commits on three nodes, plus the time that clients
 /// wait for them. With half this value, client p99 latency was 1.4 times as high.
-const RESTORED_ITEM_US: u64 = 2_000;
+const RESTORE_ITEM_COST_US: u64 = 2_000;
 /// Fixed-point load value that means requests arrived in every tick interval.
-const WHOLE: u64 = 1_000;
+const FULL_LOAD: u64 = 1_000;
 
 /// The kinds of background work. Each has its own cost estimate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Chore {
+pub(crate) enum BackgroundTask {
     /// Storing rows received from peers.
-    TakingIn,
+    RowIngest,
     /// Reading rows for a peer.
-    Reading,
+    PeerRead,
     /// Reading rows for a low-priority scan, such as a backup.
-    Paging,
+    BackgroundScan,
     /// Computing Merkle leaves from rows.
-    TreeBuilder,
+    MerkleBuild,
     /// Delivering a batch of hints to its target node.
-    Hinting,
+    HintedHandoff,
     /// Offering a batch of misplaced rows to their primaries.
-    Sweeping,
+    MisplacedHandoff,
     /// Voting on and removing tombstones or expired items.
-    Reaper,
+    TombstoneGc,
 }
 
-const KINDS: usize = Chore::Reaper as usize + 1;
+const TASK_KIND_COUNT: usize = BackgroundTask::TombstoneGc as usize + 1;
 
 /// Nominal cost per item in microseconds, indexed by `BackgroundTask`.
 ///
@@ -77,168 +77,176 @@ const KINDS: usize = Chore::Reaper as usize + 1;
 /// time, because other nodes also work on them and wait for the writer. With a seventh of the hint
 /// cost, client p99 latency was 50% higher. Errors here have a bounded effect: a step is charged
 /// its measured time, clamped to between 1 and `MAX_COST_FACTOR` times the nominal cost.
-const ITEM_US: [u64; KINDS] = [25, 10, 100, 25, 300, 10, 5];
+const ITEM_COST_US: [u64; TASK_KIND_COUNT] = [25, 10, 100, 25, 300, 10, 5];
 
 /// Returns the expected cost of a background step on an otherwise idle store.
-fn price_us(chore: Chore, items: usize, bytes: u64) -> u64 {
-    let items_us = (items as u64).saturating_mul(ITEM_US[chore as usize]);
-    (STEP_US + bytes / BYTES_PER_US).saturating_add(items_us)
+fn nominal_cost_us(task: BackgroundTask, items: usize, bytes: u64) -> u64 {
+    let items_us = (items as u64).saturating_mul(ITEM_COST_US[task as usize]);
+    (STEP_OVERHEAD_US + bytes / BYTES_PER_US).saturating_add(items_us)
 }
 
 /// Start and end time of a background step.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Took {
-    pub begun_ms: u64,
+pub(crate) struct StepTiming {
+    pub started_ms: u64,
     pub now_ms: u64,
 }
 
 /// A node's time budget for background work.
 #[derive(Debug)]
-pub(crate) struct Budget {
+pub(crate) struct BackgroundBudget {
     /// Whether a client or coordinator request arrived since the last tick.
-    asked: bool,
+    saw_request: bool,
     /// Whether a request other than a restore write arrived since the last tick.
-    served: bool,
+    saw_client_request: bool,
     /// Moving average of the fraction of ticks with a non-restore request, scaled to `FULL_LOAD`.
-    serving: u64,
+    client_load: u64,
     /// Moving average of the fraction of ticks with any request, scaled to `FULL_LOAD`.
-    pressure: u64,
+    request_load: u64,
     /// Percentage of time for background work under continuous client load.
     percent: u64,
     /// Earliest monotonic time at which the next step may start.
-    free_us: u64,
+    next_step_at_us: u64,
     /// Estimated cost of one step, per task kind.
-    cost_us: [u64; KINDS],
+    estimated_cost_us: [u64; TASK_KIND_COUNT],
     /// FIFO queue of the tasks that wait to run a step, without duplicates.
-    line: VecDeque<Chore>,
+    wait_queue: VecDeque<BackgroundTask>,
     /// Whether each task has called `may_start_step` since the last tick.
-    asks: [bool; KINDS],
+    polled_since_tick: [bool; TASK_KIND_COUNT],
 }
 
-impl Default for Budget {
+impl Default for BackgroundBudget {
     fn default() -> Self {
-        Budget {
-            asked: false,
-            served: false,
-            serving: 0,
-            pressure: 0,
+        BackgroundBudget {
+            saw_request: false,
+            saw_client_request: false,
+            client_load: 0,
+            request_load: 0,
             percent: DEFAULT_BACKGROUND_PERCENT.into(),
-            free_us: 0,
-            cost_us: [STEP_US; KINDS],
-            line: VecDeque::new(),
-            asks: [false; KINDS],
+            next_step_at_us: 0,
+            estimated_cost_us: [STEP_OVERHEAD_US; TASK_KIND_COUNT],
+            wait_queue: VecDeque::new(),
+            polled_since_tick: [false; TASK_KIND_COUNT],
         }
     }
 }
 
-impl Budget {
+impl BackgroundBudget {
     /// Sets the percentage of time for background work. Panics unless it is 1 to 100.
     pub fn set_percent(&mut self, percent: u32) {
-        assert!((1..=100).contains(&percent), "work that never ends");
+        assert!((1..=100).contains(&percent), "background percentage must be 1 to 100");
         self.percent = percent.into();
     }
 
     /// Records a request from a client, or from another node on behalf of a client.
     pub fn on_request(&mut self) {
-        self.asked = true;
+        self.saw_request = true;
     }
 
     /// Records a client request other than a restore, or a peer's read on behalf of such a request.
-    pub fn on_client(&mut self) {
-        self.asked = true;
-        self.served = true;
+    pub fn on_client_request(&mut self) {
+        self.saw_request = true;
+        self.saw_client_request = true;
     }
 
     /// Returns how many milliseconds the runtime should sleep after restoring `items` items.
     /// Returns 0 if no other client uses this node.
-    pub fn rest_after_restoring_ms(&self, items: usize) -> u64 {
-        let work_us = RESTORED_ITEM_US * items as u64;
-        work_us * (100 - self.percent) / self.percent * self.serving / WHOLE / 1_000
+    pub fn restore_delay_ms(&self, items: usize) -> u64 {
+        let work_us = RESTORE_ITEM_COST_US * items as u64;
+        work_us * (100 - self.percent) / self.percent * self.client_load / FULL_LOAD / 1_000
     }
 
     /// Updates the load averages and dequeues tasks that stopped polling. Called every few
     /// milliseconds.
     pub fn on_tick(&mut self) {
-        let share = |was: bool| if was { WHOLE } else { 0 };
-        let latest = share(std::mem::take(&mut self.asked));
-        let served = share(std::mem::take(&mut self.served));
-        self.serving = (self.serving * (PRESSURE_MEMORY - 1) + served) / PRESSURE_MEMORY;
-        let asks = std::mem::take(&mut self.asks);
-        self.line.retain(|chore| asks[*chore as usize]);
+        let load_sample = |active: bool| if active { FULL_LOAD } else { 0 };
+        let request_sample = load_sample(std::mem::take(&mut self.saw_request));
+        let client_sample = load_sample(std::mem::take(&mut self.saw_client_request));
+        self.client_load =
+            (self.client_load * (LOAD_EWMA_WINDOW - 1) + client_sample) / LOAD_EWMA_WINDOW;
+        let polled_since_tick = std::mem::take(&mut self.polled_since_tick);
+        self.wait_queue.retain(|task| polled_since_tick[*task as usize]);
         // The division rounds down, so that the load can decay to zero.
-        self.pressure = (self.pressure * (PRESSURE_MEMORY - 1) + latest) / PRESSURE_MEMORY;
+        self.request_load =
+            (self.request_load * (LOAD_EWMA_WINDOW - 1) + request_sample) / LOAD_EWMA_WINDOW;
     }
 
     /// Returns whether there is recent client load, in which case background work is throttled.
-    pub fn is_pressed(&self) -> bool {
-        self.pressure > 0
+    pub fn is_under_load(&self) -> bool {
+        self.request_load > 0
     }
 
     /// Returns `throttled_size` under client load and `idle_size` otherwise.
-    pub fn step_size(&self, alone: usize, pressed: usize) -> usize {
-        if self.is_pressed() { pressed } else { alone }
+    pub fn step_size(&self, idle_size: usize, throttled_size: usize) -> usize {
+        if self.is_under_load() { throttled_size } else { idle_size }
     }
 
     /// Returns the approximate limit on value bytes per batch read for a peer.
     pub fn batch_bytes(&self) -> usize {
-        self.step_size(MAX_BATCH_BYTES, POLITE_BATCH_BYTES)
+        self.step_size(MAX_BATCH_BYTES, THROTTLED_BATCH_BYTES)
     }
 
     /// Returns whether `task` may start a step now. Tasks that must wait are served in FIFO order,
     /// provided that they poll on every tick.
-    pub fn may_begin(&mut self, chore: Chore, now_ms: u64) -> bool {
-        if !self.is_pressed() {
+    pub fn may_start_step(&mut self, task: BackgroundTask, now_ms: u64) -> bool {
+        if !self.is_under_load() {
             return true;
         }
-        self.asks[chore as usize] = true;
-        let is_time = now_ms.saturating_mul(1_000) >= self.free_us;
-        let first = self.line.front().copied();
-        if is_time && first.is_none_or(|first| first == chore) {
-            self.line.pop_front();
+        self.polled_since_tick[task as usize] = true;
+        let is_due = now_ms.saturating_mul(1_000) >= self.next_step_at_us;
+        let first = self.wait_queue.front().copied();
+        if is_due && first.is_none_or(|first| first == task) {
+            self.wait_queue.pop_front();
             return true;
         }
-        if !self.line.contains(&chore) {
-            self.line.push_back(chore);
+        if !self.wait_queue.contains(&task) {
+            self.wait_queue.push_back(task);
         }
         false
     }
 
     /// Charges the budget the estimated cost of a step that starts now.
-    pub fn begin(&mut self, chore: Chore, now_ms: u64) {
+    pub fn start_step(&mut self, task: BackgroundTask, now_ms: u64) {
         let now_us = now_ms.saturating_mul(1_000);
-        let rest_us = self.with_rest(self.cost_us[chore as usize]);
+        let delay_us = self.cost_with_delay_us(self.estimated_cost_us[task as usize]);
         let credit_from_us = now_us.saturating_sub(MAX_CREDIT_US);
-        self.free_us = self
-            .free_us
+        self.next_step_at_us = self
+            .next_step_at_us
             .max(credit_from_us)
-            .saturating_add(rest_us)
-            .min(now_us.saturating_add(MAX_REST_MS * 1_000));
+            .saturating_add(delay_us)
+            .min(now_us.saturating_add(MAX_DELAY_MS * 1_000));
     }
 
     /// Charges or refunds the difference between a finished step's actual and estimated cost, and
     /// updates the estimate. Does nothing without client load: steps then run concurrently, so
     /// their durations are not meaningful.
-    pub fn on_done(&mut self, chore: Chore, items: usize, bytes: u64, took: Took) {
-        if !self.is_pressed() {
+    pub fn finish_step(
+        &mut self,
+        task: BackgroundTask,
+        items: usize,
+        bytes: u64,
+        timing: StepTiming,
+    ) {
+        if !self.is_under_load() {
             return;
         }
-        let price_us = price_us(chore, items, bytes);
-        let most_us = price_us.saturating_mul(MOST_TIMES);
-        let took_us = took.now_ms.saturating_sub(took.begun_ms) * 1_000;
-        let cost_us = took_us.clamp(price_us, most_us);
-        let thought_us = self.cost_us[chore as usize];
-        let most_free_us = (took.now_ms + MAX_REST_MS).saturating_mul(1_000);
-        self.free_us = (self.free_us + self.with_rest(cost_us))
-            .saturating_sub(self.with_rest(thought_us))
-            .min(most_free_us);
-        self.cost_us[chore as usize] =
-            (thought_us * (COST_MEMORY - 1)).saturating_add(cost_us) / COST_MEMORY;
+        let nominal_cost_us = nominal_cost_us(task, items, bytes);
+        let max_cost_us = nominal_cost_us.saturating_mul(MAX_COST_FACTOR);
+        let elapsed_us = timing.now_ms.saturating_sub(timing.started_ms) * 1_000;
+        let cost_us = elapsed_us.clamp(nominal_cost_us, max_cost_us);
+        let estimated_us = self.estimated_cost_us[task as usize];
+        let latest_next_step_us = (timing.now_ms + MAX_DELAY_MS).saturating_mul(1_000);
+        self.next_step_at_us = (self.next_step_at_us + self.cost_with_delay_us(cost_us))
+            .saturating_sub(self.cost_with_delay_us(estimated_us))
+            .min(latest_next_step_us);
+        self.estimated_cost_us[task as usize] =
+            (estimated_us * (COST_EWMA_WINDOW - 1)).saturating_add(cost_us) / COST_EWMA_WINDOW;
     }
 
     /// Returns `work_us` plus the throttling delay that it incurs at the current load.
-    fn with_rest(&self, work_us: u64) -> u64 {
-        let rest_us = work_us.saturating_mul(100 - self.percent) / self.percent;
-        work_us.saturating_add(rest_us * self.pressure / WHOLE)
+    fn cost_with_delay_us(&self, work_us: u64) -> u64 {
+        let delay_us = work_us.saturating_mul(100 - self.percent) / self.percent;
+        work_us.saturating_add(delay_us * self.request_load / FULL_LOAD)
     }
 }
 
@@ -246,13 +254,13 @@ impl Budget {
 mod tests {
     use super::*;
 
-    fn took(now_ms: u64, ms: u64) -> Took {
-        Took { begun_ms: now_ms - ms, now_ms }
+    fn timing(now_ms: u64, ms: u64) -> StepTiming {
+        StepTiming { started_ms: now_ms - ms, now_ms }
     }
 
     /// Returns the budget of a node under continuous client load.
-    fn pressed(percent: u32) -> Budget {
-        let mut budget = Budget::default();
+    fn budget_under_load(percent: u32) -> BackgroundBudget {
+        let mut budget = BackgroundBudget::default();
         budget.set_percent(percent);
         for _ in 0..200 {
             budget.on_request();
@@ -263,116 +271,117 @@ mod tests {
 
     /// Counts the sequential steps that start during ten seconds of client load, if each handles
     /// `rows` rows and takes `step_duration_ms`.
-    fn steps(percent: u32, rows: usize, took_ms: u64) -> u64 {
-        let mut budget = pressed(percent);
-        let mut begun = 0;
-        let mut under_way_since = None;
+    fn count_steps(percent: u32, rows: usize, step_duration_ms: u64) -> u64 {
+        let mut budget = budget_under_load(percent);
+        let mut steps_started = 0;
+        let mut step_started_ms = None;
         for now_ms in 100_000..110_000 {
             if now_ms % 10 == 0 {
                 budget.on_request();
                 budget.on_tick();
             }
-            if let Some(begun_ms) = under_way_since
-                && now_ms >= begun_ms + took_ms
+            if let Some(started_ms) = step_started_ms
+                && now_ms >= started_ms + step_duration_ms
             {
-                let took = Took { begun_ms, now_ms };
-                budget.on_done(Chore::TakingIn, rows, 0, took);
-                under_way_since = None;
+                let timing = StepTiming { started_ms, now_ms };
+                budget.finish_step(BackgroundTask::RowIngest, rows, 0, timing);
+                step_started_ms = None;
             }
-            if under_way_since.is_none() && budget.may_begin(Chore::TakingIn, now_ms) {
-                budget.begin(Chore::TakingIn, now_ms);
-                under_way_since = Some(now_ms);
-                begun += 1;
+            if step_started_ms.is_none() && budget.may_start_step(BackgroundTask::RowIngest, now_ms)
+            {
+                budget.start_step(BackgroundTask::RowIngest, now_ms);
+                step_started_ms = Some(now_ms);
+                steps_started += 1;
             }
         }
-        begun
+        steps_started
     }
 
     #[test]
-    fn clients_that_ask_all_the_time_leave_a_share_of_time() {
+    fn background_work_gets_configured_percentage_under_load() {
         // A 5 ms step plus a 20 ms delay gives 400 steps in ten seconds.
-        let begun = steps(20, 100, 5);
-        assert!((380..=440).contains(&begun), "{begun}");
+        let steps_started = count_steps(20, 100, 5);
+        assert!((380..=440).contains(&steps_started), "{steps_started}");
         // A store that takes twice as long gets half as many steps.
-        let slow = steps(20, 100, 10);
-        assert!((190..=220).contains(&slow), "{slow}");
+        let slow_store_steps = count_steps(20, 100, 10);
+        assert!((190..=220).contains(&slow_store_steps), "{slow_store_steps}");
         // Budgets of 50% and 100% allow proportionally more steps.
-        let half = steps(50, 100, 5);
-        assert!((950..=1_050).contains(&half), "{half}");
-        let all = steps(100, 100, 5);
-        assert!((1_900..=2_000).contains(&all), "{all}");
+        let half_budget_steps = count_steps(50, 100, 5);
+        assert!((950..=1_050).contains(&half_budget_steps), "{half_budget_steps}");
+        let full_budget_steps = count_steps(100, 100, 5);
+        assert!((1_900..=2_000).contains(&full_budget_steps), "{full_budget_steps}");
     }
 
     #[test]
     fn time_spent_waiting_is_not_charged() {
         // Two rows cost 150 us; the rest of the 10 ms is contention with clients. Charging all of
         // it would allow only one step per 50 ms.
-        let begun = steps(20, 2, 10);
-        assert!(begun >= 900, "{begun}");
+        let steps_started = count_steps(20, 2, 10);
+        assert!(steps_started >= 900, "{steps_started}");
         // A large batch is charged its nominal cost even if it took no measurable time.
-        let quick = steps(20, 400, 0);
-        assert!(quick <= 220, "{quick}");
+        let instant_steps = count_steps(20, 400, 0);
+        assert!(instant_steps <= 220, "{instant_steps}");
     }
 
     #[test]
-    fn bytes_are_work() {
-        let mut budget = pressed(20);
-        budget.begin(Chore::Reading, 60_000);
-        let megabyte = took(60_010, 10);
-        budget.on_done(Chore::Reading, 1, 1 << 20, megabyte);
-        assert!(!budget.may_begin(Chore::Reading, 60_030));
-        assert!(budget.may_begin(Chore::Reading, 60_060));
+    fn step_cost_includes_bytes() {
+        let mut budget = budget_under_load(20);
+        budget.start_step(BackgroundTask::PeerRead, 60_000);
+        let read_timing = timing(60_010, 10);
+        budget.finish_step(BackgroundTask::PeerRead, 1, 1 << 20, read_timing);
+        assert!(!budget.may_start_step(BackgroundTask::PeerRead, 60_030));
+        assert!(budget.may_start_step(BackgroundTask::PeerRead, 60_060));
     }
 
     #[test]
-    fn work_comes_to_its_end_however_slow_the_store_is() {
-        let begun = {
-            let mut budget = pressed(1);
-            let mut begun = 0;
+    fn background_work_progresses_on_slow_store() {
+        let steps_started = {
+            let mut budget = budget_under_load(1);
+            let mut steps_started = 0;
             for now_ms in 100_000..110_000 {
                 budget.on_request();
-                if budget.may_begin(Chore::TakingIn, now_ms) {
-                    budget.begin(Chore::TakingIn, now_ms);
-                    let long = took(now_ms, 60_000);
-                    budget.on_done(Chore::TakingIn, 1_000_000, 1 << 40, long);
-                    begun += 1;
+                if budget.may_start_step(BackgroundTask::RowIngest, now_ms) {
+                    budget.start_step(BackgroundTask::RowIngest, now_ms);
+                    let slow_timing = timing(now_ms, 60_000);
+                    budget.finish_step(BackgroundTask::RowIngest, 1_000_000, 1 << 40, slow_timing);
+                    steps_started += 1;
                 }
             }
-            begun
+            steps_started
         };
-        assert!(begun >= 10_000 / (MAX_REST_MS + 1), "{begun}");
+        assert!(steps_started >= 10_000 / (MAX_DELAY_MS + 1), "{steps_started}");
     }
 
     #[test]
-    fn nobody_rests_for_clients_that_are_gone() {
-        let mut budget = pressed(20);
-        budget.begin(Chore::Hinting, 1_000);
-        budget.on_done(Chore::Hinting, 1_000, 0, took(1_000, 100));
-        assert!(!budget.may_begin(Chore::Hinting, 1_000));
+    fn throttling_stops_when_client_load_stops() {
+        let mut budget = budget_under_load(20);
+        budget.start_step(BackgroundTask::HintedHandoff, 1_000);
+        budget.finish_step(BackgroundTask::HintedHandoff, 1_000, 0, timing(1_000, 100));
+        assert!(!budget.may_start_step(BackgroundTask::HintedHandoff, 1_000));
         for _ in 0..100 {
             budget.on_tick();
         }
-        assert!(!budget.is_pressed());
-        assert!(budget.may_begin(Chore::Hinting, 1_000));
+        assert!(!budget.is_under_load());
+        assert!(budget.may_start_step(BackgroundTask::HintedHandoff, 1_000));
         assert_eq!(budget.step_size(512, 64), 512);
     }
 
     #[test]
-    fn a_restore_rests_for_clients_and_not_for_itself() {
-        let mut budget = pressed(20);
-        assert_eq!(budget.rest_after_restoring_ms(100), 0);
+    fn restore_is_throttled_only_by_other_clients() {
+        let mut budget = budget_under_load(20);
+        assert_eq!(budget.restore_delay_ms(100), 0);
         for _ in 0..200 {
-            budget.on_client();
+            budget.on_client_request();
             budget.on_tick();
         }
         // With a 20% budget, 20 ms of work incurs an 80 ms delay.
-        let rest_ms = budget.rest_after_restoring_ms(10);
-        assert!((78..=80).contains(&rest_ms), "{rest_ms}");
+        let delay_ms = budget.restore_delay_ms(10);
+        assert!((78..=80).contains(&delay_ms), "{delay_ms}");
     }
 
     #[test]
-    fn few_requests_hold_up_little() {
-        let mut budget = Budget::default();
+    fn light_load_causes_little_throttling() {
+        let mut budget = BackgroundBudget::default();
         // One request a second.
         for tick in 0..1_000 {
             if tick % 100 == 0 {
@@ -381,46 +390,55 @@ mod tests {
             budget.on_tick();
         }
         for _ in 0..8 {
-            budget.begin(Chore::TreeBuilder, 10_000);
-            budget.on_done(Chore::TreeBuilder, 256, 0, took(10_000, 1));
+            budget.start_step(BackgroundTask::MerkleBuild, 10_000);
+            budget.finish_step(BackgroundTask::MerkleBuild, 256, 0, timing(10_000, 1));
         }
-        assert!(budget.may_begin(Chore::TreeBuilder, 10_010), "{budget:?}");
+        assert!(budget.may_start_step(BackgroundTask::MerkleBuild, 10_010), "{budget:?}");
     }
 
     #[test]
-    fn kinds_do_not_pay_for_one_another() {
-        let mut budget = pressed(20);
+    fn cost_estimates_are_per_task() {
+        let mut budget = budget_under_load(20);
         for now_ms in 1..100 {
-            budget.on_done(Chore::Sweeping, 100_000, 0, took(now_ms * 10_000, 1_000));
-            budget.on_done(Chore::TreeBuilder, 1, 0, took(now_ms * 10_000, 1));
+            budget.finish_step(
+                BackgroundTask::MisplacedHandoff,
+                100_000,
+                0,
+                timing(now_ms * 10_000, 1_000),
+            );
+            budget.finish_step(BackgroundTask::MerkleBuild, 1, 0, timing(now_ms * 10_000, 1));
         }
-        budget.begin(Chore::TreeBuilder, 2_000_000);
-        assert!(budget.may_begin(Chore::Sweeping, 2_000_010), "{budget:?}");
-        budget.begin(Chore::Sweeping, 2_000_010);
-        assert!(!budget.may_begin(Chore::TreeBuilder, 2_000_100), "{budget:?}");
+        budget.start_step(BackgroundTask::MerkleBuild, 2_000_000);
+        assert!(budget.may_start_step(BackgroundTask::MisplacedHandoff, 2_000_010), "{budget:?}");
+        budget.start_step(BackgroundTask::MisplacedHandoff, 2_000_010);
+        assert!(!budget.may_start_step(BackgroundTask::MerkleBuild, 2_000_100), "{budget:?}");
     }
 
     #[test]
-    fn no_kind_keeps_another_from_its_turn() {
-        let mut budget = pressed(20);
-        let mut turns = [0; KINDS];
+    fn no_task_starves_another() {
+        let mut budget = budget_under_load(20);
+        let mut turns = [0; TASK_KIND_COUNT];
         for tick in 0..1_000 {
             let now_ms = 100_000 + tick * 10;
             budget.on_request();
             budget.on_tick();
             // The first task always polls first; the last task stops polling after 100 ticks.
-            for chore in [Chore::TreeBuilder, Chore::TakingIn, Chore::Reaper] {
-                let gone = chore == Chore::Reaper && tick > 100;
-                if !gone && budget.may_begin(chore, now_ms) {
-                    budget.begin(chore, now_ms);
-                    budget.on_done(chore, 10_000, 0, took(now_ms, 100));
-                    turns[chore as usize] += 1;
+            for task in [
+                BackgroundTask::MerkleBuild,
+                BackgroundTask::RowIngest,
+                BackgroundTask::TombstoneGc,
+            ] {
+                let stopped_polling = task == BackgroundTask::TombstoneGc && tick > 100;
+                if !stopped_polling && budget.may_start_step(task, now_ms) {
+                    budget.start_step(task, now_ms);
+                    budget.finish_step(task, 10_000, 0, timing(now_ms, 100));
+                    turns[task as usize] += 1;
                 }
             }
         }
-        let [taking_in, deriving] =
-            [Chore::TakingIn, Chore::TreeBuilder].map(|chore| turns[chore as usize]);
-        assert!(taking_in >= 20 && deriving >= 20, "{turns:?}");
-        assert!(deriving <= taking_in + 2, "{turns:?}");
+        let [ingest_turns, merkle_turns] = [BackgroundTask::RowIngest, BackgroundTask::MerkleBuild]
+            .map(|task| turns[task as usize]);
+        assert!(ingest_turns >= 20 && merkle_turns >= 20, "{turns:?}");
+        assert!(merkle_turns <= ingest_turns + 2, "{turns:?}");
     }
 }

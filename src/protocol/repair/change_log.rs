@@ -9,26 +9,28 @@
 
 use std::collections::BTreeMap;
 
-use super::super::changes::{Agreed, Question, Reached, Retention, Stretch};
-use super::super::effect::{StoreReply, StoreRequest, Stored};
+use super::super::changes::{
+    ChangeBatch, ChangeLogPosition, ChangeLogRequest, ChangeRetention, LogSyncPoint,
+};
+use super::super::effect::{StoreReply, StoreRequest, StoreResult};
 use super::super::id::{NodeId, Partition, TableId};
 use super::super::io::{Io, Job};
 use super::super::message::MessageId;
-use super::super::trees::Class;
+use super::super::trees::ReplicationFactor;
 
 /// Interval at which the store prunes old changes. Frequent small batches avoid blocking writes for
 /// long.
-const INTERVAL_MS: u64 = 1_000;
+const PRUNE_INTERVAL_MS: u64 = 1_000;
 /// Number of periods into which the retention time is divided. The store keeps peers' log positions
 /// per period.
-const PERIODS: u64 = 16;
+const PERIODS_PER_RETENTION: u64 = 16;
 /// Maximum number of cached sync points. An evicted sync point is simply written to the store
 /// again.
-const MAX_NOTED: usize = 1 << 18;
+const MAX_CACHED_SYNC_POINTS: usize = 1 << 18;
 
 /// Returns the cluster time, or the local wall clock while the cluster time is unknown.
 pub(crate) fn now_us(io: &Io<'_>) -> u64 {
-    match io.shared_us() {
+    match io.cluster_time_us() {
         0 => io.now.wall_us,
         now_us => now_us,
     }
@@ -39,19 +41,19 @@ pub(crate) fn now_us(io: &Io<'_>) -> u64 {
 pub(crate) struct ChangeLog {
     /// Retention per table in microseconds, as last sent to the store. `None` before the first
     /// request and after a failure.
-    told: Option<Vec<(TableId, u64)>>,
-    is_asked: bool,
+    applied_retention: Option<Vec<(TableId, u64)>>,
+    request_in_flight: bool,
     due_ms: u64,
     /// The last recorded (peer, local) log positions, by peer log id, partition and replication
     /// factor.
-    noted: BTreeMap<(u64, Partition, Class), (u64, u64)>,
+    recorded_sync_points: BTreeMap<(u64, Partition, ReplicationFactor), (u64, u64)>,
     /// Number of changes per table since this node started.
-    changes: BTreeMap<TableId, u64>,
+    change_counts: BTreeMap<TableId, u64>,
 }
 
 impl ChangeLog {
     /// Reapplies the retention settings immediately after a catalog change.
-    pub fn on_tables(&mut self, io: &mut Io<'_>) {
+    pub fn on_tables_changed(&mut self, io: &mut Io<'_>) {
         self.due_ms = 0;
         self.tick(io);
     }
@@ -61,37 +63,37 @@ impl ChangeLog {
         if io.now.monotonic_ms < self.due_ms {
             return;
         }
-        self.due_ms = io.now.monotonic_ms + INTERVAL_MS;
+        self.due_ms = io.now.monotonic_ms + PRUNE_INTERVAL_MS;
         let tables = io.cluster.tables().values();
-        let kept = tables.filter_map(|table| {
-            let for_ms = table.definition.changes?;
-            Some((table.id, for_ms.saturating_mul(1_000)))
+        let retentions = tables.filter_map(|table| {
+            let retention_ms = table.definition.changes?;
+            Some((table.id, retention_ms.saturating_mul(1_000)))
         });
-        let wanted: Vec<(TableId, u64)> = kept.collect();
-        let is_new = self.told.as_ref() != Some(&wanted);
-        if !is_new && (wanted.is_empty() || self.is_asked) {
+        let desired_retention: Vec<(TableId, u64)> = retentions.collect();
+        let has_changed = self.applied_retention.as_ref() != Some(&desired_retention);
+        if !has_changed && (desired_retention.is_empty() || self.request_in_flight) {
             return;
         }
-        self.is_asked = true;
-        self.told = Some(wanted.clone());
-        let request = StoreRequest::KeepChanges(Retention {
+        self.request_in_flight = true;
+        self.applied_retention = Some(desired_retention.clone());
+        let request = StoreRequest::SetChangeRetention(ChangeRetention {
             now_us: now_us(io),
-            begins: is_new && !wanted.is_empty(),
-            tables: wanted,
+            advances_sequence: has_changed && !desired_retention.is_empty(),
+            tables: desired_retention,
         });
-        io.store(Job::Keep, request);
+        io.store(Job::SetChangeRetention, request);
     }
 
     /// Handles the store's reply to a retention request. Returns the current log position, or
     /// `None` if the request failed.
-    pub fn on_kept(&mut self, reply: Stored) -> Option<Reached> {
-        self.is_asked = false;
+    pub fn on_retention_applied(&mut self, reply: StoreResult) -> Option<ChangeLogPosition> {
+        self.request_in_flight = false;
         match reply {
-            Ok(StoreReply::Kept(reached)) => Some(reached),
-            Ok(other) => unreachable!("a store that keeps changes says how many, not {other:?}"),
+            Ok(StoreReply::RetentionApplied(position)) => Some(position),
+            Ok(other) => unreachable!("expected a change log position, got {other:?}"),
             Err(_) => {
                 // Resend the retention settings on the next tick.
-                self.told = None;
+                self.applied_retention = None;
                 None
             }
         }
@@ -99,49 +101,55 @@ impl ChangeLog {
 
     /// Persists the pairs of log positions at which a peer's Merkle trees matched the local ones,
     /// skipping unchanged pairs.
-    pub fn on_agreed(&mut self, io: &mut Io<'_>, log: u64, mut agreed: Vec<Agreed>) {
-        let longest_us = self.told.iter().flatten().map(|(_, for_us)| *for_us).max();
-        let Some(longest_us) = longest_us else {
+    pub fn record_sync_points(
+        &mut self,
+        io: &mut Io<'_>,
+        peer_log_id: u64,
+        mut sync_points: Vec<LogSyncPoint>,
+    ) {
+        let max_retention_us =
+            self.applied_retention.iter().flatten().map(|(_, retention_us)| *retention_us).max();
+        let Some(max_retention_us) = max_retention_us else {
             return;
         };
-        if self.noted.len() > MAX_NOTED {
-            self.noted.clear();
+        if self.recorded_sync_points.len() > MAX_CACHED_SYNC_POINTS {
+            self.recorded_sync_points.clear();
         }
-        agreed.retain(|agreed| {
-            let of = (log, agreed.partition, agreed.class);
-            let now = (agreed.theirs, agreed.mine);
-            self.noted.insert(of, now) != Some(now)
+        sync_points.retain(|sync_points| {
+            let cache_key = (peer_log_id, sync_points.partition, sync_points.class);
+            let positions = (sync_points.peer_sequence, sync_points.local_sequence);
+            self.recorded_sync_points.insert(cache_key, positions) != Some(positions)
         });
-        if !agreed.is_empty() {
-            let request = StoreRequest::NoteAgreed {
-                log,
-                period: now_us(io) / (longest_us / PERIODS),
-                agreed,
+        if !sync_points.is_empty() {
+            let request = StoreRequest::RecordSyncPoints {
+                peer_log_id,
+                period: now_us(io) / (max_retention_us / PERIODS_PER_RETENTION),
+                sync_points,
             };
-            io.store(Job::Agreed, request);
+            io.store(Job::RecordSyncPoints, request);
         }
     }
 
     /// Clears the sync point cache after a failed store write, so that the next tree comparison
     /// retries it.
-    pub fn on_unnoted(&mut self) {
-        self.noted.clear();
+    pub fn on_sync_point_write_failed(&mut self) {
+        self.recorded_sync_points.clear();
     }
 
     /// Increments the table's change counter.
     pub fn on_change(&mut self, table: TableId) {
-        *self.changes.entry(table).or_default() += 1;
+        *self.change_counts.entry(table).or_default() += 1;
     }
 
     /// Responds to a poll with the table's change counter. The sender detects changes by comparing
     /// consecutive responses.
-    pub fn on_peek(&self, io: &mut Io<'_>, asker: (NodeId, MessageId), table: TableId) {
-        let changes = self.changes.get(&table).copied().unwrap_or_default();
-        let answer = Ok(Stretch {
+    pub fn on_peek(&self, io: &mut Io<'_>, sender: (NodeId, MessageId), table: TableId) {
+        let change_count = self.change_counts.get(&table).copied().unwrap_or_default();
+        let response = Ok(ChangeBatch {
             rows: Vec::new(),
-            reached: Reached { log: io.incarnation, after: vec![changes] },
+            position: ChangeLogPosition { log_id: io.incarnation, sequences: vec![change_count] },
             done: true,
         });
-        io.answer::<Question>(asker, answer);
+        io.send_response::<ChangeLogRequest>(sender, response);
     }
 }

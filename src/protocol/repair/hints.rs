@@ -5,34 +5,34 @@
 
 use std::collections::BTreeMap;
 
-use super::super::effect::{Hint, StoreReply, StoreRequest, Stored};
-use super::super::hint::{Delivered, Deliveries, HINT_BATCH, HINT_INTERVAL_MS};
+use super::super::effect::{Hint, StoreReply, StoreRequest, StoreResult};
+use super::super::hint::{DeliveredHint, HINT_BATCH_SIZE, HINT_INTERVAL_MS, HintScheduler};
 use super::super::id::NodeId;
-use super::super::io::{Asked, Io, Job};
-use super::super::message::{Message, Refusal};
-use super::super::sabotage::{Variant, broken};
+use super::super::io::{Io, Job, PendingRpc};
+use super::super::message::{Message, Rejection};
+use super::super::planted_bugs::{PlantedBug, is_planted};
 use super::super::time::Now;
-use super::budget::{Chore, Took};
+use super::budget::{BackgroundTask, StepTiming};
 
 /// Delivery state of the hints that this node holds for other nodes.
 #[derive(Default)]
-pub(crate) struct Hints {
-    deliveries: Deliveries,
-    looked_ms: u64,
+pub(crate) struct HintedHandoff {
+    deliveries: HintScheduler,
+    last_poll_ms: u64,
     /// Whether hints are ready for delivery and wait only for the background budget.
-    is_due: bool,
+    awaits_budget: bool,
     /// Number of outstanding store requests to delete hints.
-    drops: usize,
+    deletes_in_flight: usize,
     /// Whether the hint counts have been loaded from the store.
-    is_counted: bool,
+    counts_loaded: bool,
     /// Monotonic time since which the hint backlog has been continuously non-empty.
-    since_ms: Option<u64>,
+    backlog_since_ms: Option<u64>,
 }
 
-impl Hints {
+impl HintedHandoff {
     /// Returns the approximate number of hints held for `node`.
-    pub fn held(&self, node: NodeId) -> u64 {
-        self.deliveries.held(node)
+    pub fn count_for(&self, node: NodeId) -> u64 {
+        self.deliveries.hint_count(node)
     }
 
     /// Returns the approximate total number of hints held.
@@ -41,59 +41,60 @@ impl Hints {
     }
 
     /// Returns how long the hint backlog has been continuously non-empty, in milliseconds.
-    pub fn waiting_ms(&self, now: Now) -> u64 {
-        self.since_ms.map_or(0, |since_ms| now.monotonic_ms.saturating_sub(since_ms))
+    pub fn backlog_age_ms(&self, now: Now) -> u64 {
+        self.backlog_since_ms
+            .map_or(0, |backlog_since_ms| now.monotonic_ms.saturating_sub(backlog_since_ms))
     }
 
     /// Records that one new hint was stored for each of `targets`.
-    pub fn on_noted(&mut self, io: &mut Io<'_>, targets: &[NodeId]) {
-        io.counters.hints_noted += targets.len() as u64;
+    pub fn on_hints_stored(&mut self, io: &mut Io<'_>, targets: &[NodeId]) {
+        io.counters.hints_stored += targets.len() as u64;
         self.deliveries.on_added(targets);
     }
 
     /// Resumes hint delivery to a node that came back up.
-    pub fn on_up(&mut self, node: NodeId) {
-        self.deliveries.on_up(node);
+    pub fn on_node_up(&mut self, node: NodeId) {
+        self.deliveries.on_node_up(node);
     }
 
     /// Schedules a recount of hints after a corrupt row was replaced. The row's hints were skipped
     /// while it was unreadable, so they may be missing from the counts.
-    pub fn on_mended(&mut self) {
-        self.is_counted = false;
+    pub fn on_row_repaired(&mut self) {
+        self.counts_loaded = false;
     }
 
     /// Drives hint delivery. Returns true once per polling interval, when it checks for deliverable
     /// hints.
     pub fn tick(&mut self, io: &mut Io<'_>) -> bool {
         let now_ms = io.now.monotonic_ms;
-        let looks = now_ms >= self.looked_ms + HINT_INTERVAL_MS;
-        if looks {
-            self.looked_ms = now_ms;
-            self.since_ms = match self.total() {
+        let poll_due = now_ms >= self.last_poll_ms + HINT_INTERVAL_MS;
+        if poll_due {
+            self.last_poll_ms = now_ms;
+            self.backlog_since_ms = match self.total() {
                 0 => None,
-                _ => self.since_ms.or(Some(now_ms)),
+                _ => self.backlog_since_ms.or(Some(now_ms)),
             };
-            if !self.is_counted && !io.is_under_way(|job| matches!(job, Job::HintCount)) {
-                self.count(io);
+            if !self.counts_loaded && !io.has_pending_job(|job| matches!(job, Job::HintCount)) {
+                self.request_counts(io);
             }
         }
-        if looks || self.is_due {
+        if poll_due || self.awaits_budget {
             self.deliver(io);
         }
-        self.finish(io);
-        looks
+        self.finish_batches(io);
+        poll_due
     }
 
     /// Requests the number of hints per target node from the store.
-    pub fn count(&self, io: &mut Io<'_>) {
+    pub fn request_counts(&self, io: &mut Io<'_>) {
         io.store(Job::HintCount, StoreRequest::CountHints);
     }
 
     /// Handles the store's hint counts. A failed count is retried, because uncounted hints would
     /// not be delivered until the next restart.
-    pub fn on_count(&mut self, reply: Stored) {
+    pub fn on_counts_loaded(&mut self, reply: StoreResult) {
         if let Ok(StoreReply::HintCounts(counts)) = reply {
-            self.is_counted = true;
+            self.counts_loaded = true;
             self.deliveries.on_counts(&counts);
         }
     }
@@ -102,35 +103,35 @@ impl Hints {
     /// at a time and only if the budget allows it.
     fn deliver(&mut self, io: &mut Io<'_>) {
         let now_ms = io.now.monotonic_ms;
-        self.is_due = false;
+        self.awaits_budget = false;
         if self.deliveries.total() == 0 {
             return;
         }
-        if !io.budget.may_begin(Chore::Hinting, now_ms) {
-            self.is_due = true;
+        if !io.budget.may_start_step(BackgroundTask::HintedHandoff, now_ms) {
+            self.awaits_budget = true;
             return;
         }
         let membership = &io.cluster.membership;
-        let most = io.budget.step_size(usize::MAX, 1);
+        let max_targets = io.budget.step_size(usize::MAX, 1);
         // Hints for removed nodes are loaded too, so that they can be deleted.
-        let due = self.deliveries.due(now_ms, most, |node| {
+        let due_targets = self.deliveries.start_due_batches(now_ms, max_targets, |node| {
             membership.is_removed(node)
                 || membership.is_up(node) && membership.address(node).is_some()
         });
         // If the limit was reached, more targets may be due.
-        self.is_due = !due.is_empty() && due.len() == most;
-        for target in due {
-            io.budget.begin(Chore::Hinting, now_ms);
-            let request = StoreRequest::Hints { target, limit: HINT_BATCH };
+        self.awaits_budget = !due_targets.is_empty() && due_targets.len() == max_targets;
+        for target in due_targets {
+            io.budget.start_step(BackgroundTask::HintedHandoff, now_ms);
+            let request = StoreRequest::ReadHints { target, limit: HINT_BATCH_SIZE };
             io.store(Job::HintBatch(target), request);
         }
     }
 
     /// Sends a batch of hints loaded from the store to `target`.
-    pub fn on_loaded(&mut self, io: &mut Io<'_>, target: NodeId, reply: Stored) {
+    pub fn on_batch_loaded(&mut self, io: &mut Io<'_>, target: NodeId, reply: StoreResult) {
         let mut hints = match reply {
             Ok(StoreReply::Hints(hints)) => hints,
-            Ok(other) => unreachable!("hints were asked for, not {other:?}"),
+            Ok(other) => unreachable!("expected hints, got {other:?}"),
             Err(_) => return self.deliveries.on_failed(target, None),
         };
         if io.cluster.membership.is_removed(target) {
@@ -138,16 +139,16 @@ impl Hints {
             // transfer, and any rows left here are handed off as misplaced.
             hints.iter_mut().for_each(|hint| hint.row = None);
         }
-        let gone = self.deliveries.on_loaded(target, &hints);
-        self.forget(io, gone);
+        let obsolete_hints = self.deliveries.on_loaded(target, &hints);
+        self.delete_hints(io, obsolete_hints);
         for Hint { id: hint, partition, key, row } in hints {
             let Some(row) = row else { continue };
             let delivered =
-                Delivered { id: hint, partition, key: key.clone(), hash: Some(row.set.hash()) };
-            if broken(Variant::HintDroppedEarly) {
-                self.forget(io, vec![delivered.clone()]);
+                DeliveredHint { id: hint, partition, key: key.clone(), hash: Some(row.set.hash()) };
+            if is_planted(PlantedBug::HintDroppedEarly) {
+                self.delete_hints(io, vec![delivered.clone()]);
             }
-            io.ask(target, Asked::Hint(delivered), |id| Message::Write {
+            io.send_rpc(target, PendingRpc::Hint(delivered), |id| Message::Write {
                 id,
                 partition,
                 key,
@@ -155,66 +156,66 @@ impl Hints {
                 hint_for: None,
             });
         }
-        self.finish(io);
+        self.finish_batches(io);
     }
 
     /// Handles the target's acknowledgement or rejection of a hinted write.
-    pub fn on_answer(
+    pub fn on_response(
         &mut self,
         io: &mut Io<'_>,
         target: NodeId,
-        delivered: Delivered,
-        answer: Result<(), Refusal>,
+        delivered: DeliveredHint,
+        response: Result<(), Rejection>,
     ) {
-        match answer {
+        match response {
             Ok(()) => {
                 io.counters.hints_delivered += 1;
                 self.deliveries.on_delivered(target, delivered);
             }
             Err(_) => self.on_lost(target, &delivered),
         }
-        self.finish(io);
+        self.finish_batches(io);
     }
 
     /// Marks a hint's delivery as failed because the target will not respond.
-    pub fn on_lost(&mut self, target: NodeId, delivered: &Delivered) {
+    pub fn on_lost(&mut self, target: NodeId, delivered: &DeliveredHint) {
         self.deliveries.on_failed(target, Some(delivered.id));
     }
 
     /// Deletes the delivered hints of finished batches. The next batch is loaded once the store has
     /// deleted them.
-    fn finish(&mut self, io: &mut Io<'_>) {
+    fn finish_batches(&mut self, io: &mut Io<'_>) {
         let now_ms = io.now.monotonic_ms;
-        for (begun_ms, delivered) in self.deliveries.take_done(now_ms) {
-            let took = Took { begun_ms, now_ms };
-            io.budget.on_done(Chore::Hinting, delivered.len(), 0, took);
-            self.forget(io, delivered);
+        for (started_ms, delivered) in self.deliveries.take_finished_batches(now_ms) {
+            let timing = StepTiming { started_ms, now_ms };
+            io.budget.finish_step(BackgroundTask::HintedHandoff, delivered.len(), 0, timing);
+            self.delete_hints(io, delivered);
         }
     }
 
     /// Deletes hints from the store. If this node is not a primary of the item in any layout that
     /// receives writes, the row is deleted with its last hint.
-    fn forget(&mut self, io: &mut Io<'_>, delivered: Vec<Delivered>) {
+    fn delete_hints(&mut self, io: &mut Io<'_>, delivered: Vec<DeliveredHint>) {
         let mut by_file = BTreeMap::<u32, Vec<_>>::new();
-        for Delivered { id, partition, key, hash } in delivered {
+        for DeliveredHint { id, partition, key, hash } in delivered {
             let cluster = io.cluster;
             // Keep the row if its table or the ring is unknown.
-            let is_stray = !cluster.writing_rings().is_empty()
-                && cluster.is_stray(partition, cluster.class_of(key.table()));
-            let hint = (id, partition, key, hash.filter(|_| is_stray));
+            let is_misplaced = !cluster.write_rings().is_empty()
+                && cluster.is_misplaced(partition, cluster.replication_class_of(key.table()));
+            let hint = (id, partition, key, hash.filter(|_| is_misplaced));
             by_file.entry(id.file).or_default().push(hint);
         }
         for hints in by_file.into_values() {
-            self.drops += 1;
+            self.deletes_in_flight += 1;
             io.store(Job::HintDrop, StoreRequest::DropHints { hints });
         }
     }
 
     /// Handles a completed hint deletion. The next batch is loaded only after all deletions finish;
     /// otherwise the same hints would be loaded again.
-    pub fn on_forgotten(&mut self, io: &mut Io<'_>) {
-        self.drops -= 1;
-        if self.drops == 0 {
+    pub fn on_hints_deleted(&mut self, io: &mut Io<'_>) {
+        self.deletes_in_flight -= 1;
+        if self.deletes_in_flight == 0 {
             self.deliver(io);
         }
     }

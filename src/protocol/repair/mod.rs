@@ -12,40 +12,40 @@
 //!
 //! These tasks share one time [`budget`], so that client requests take priority.
 
+pub(super) mod anti_entropy_rounds;
 pub(super) mod budget;
 pub(super) mod change_log;
-pub(super) mod ended_tables;
+pub(super) mod dropped_tables;
 pub(super) mod expired_items;
 pub(super) mod hints;
-pub(super) mod intake;
-mod looks;
-pub(super) mod old_keys;
-pub(super) mod reaper;
-pub(super) mod refill;
-pub(super) mod rounds;
-pub(super) mod strays;
+pub(super) mod idempotency_expiry;
+pub(super) mod ingest;
+pub(super) mod misplaced;
+pub(super) mod rebuild;
+pub(super) mod tombstone_gc;
+mod tombstone_votes;
 pub(super) mod tree_builder;
 
 pub use self::budget::DEFAULT_BACKGROUND_PERCENT;
 
 /// A node's settings for anti-entropy, tombstone GC and background throttling.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Upkeep {
+pub struct RepairSettings {
     /// Interval between anti-entropy comparisons of a partition by each pair of its replicas.
-    pub exchange_interval_ms: u64,
+    pub anti_entropy_interval_ms: u64,
     /// Minimum age of a tombstone before it may be purged.
-    pub reap_after_ms: u64,
+    pub tombstone_grace_ms: u64,
     /// Percentage (1 to 100) of store time that background work may use under continuous client
     /// load.
     pub background_percent: u32,
 }
 
-impl Default for Upkeep {
+impl Default for RepairSettings {
     /// Returns the same defaults as the config file.
     fn default() -> Self {
-        Upkeep {
-            exchange_interval_ms: 60_000,
-            reap_after_ms: 3_600_000,
+        RepairSettings {
+            anti_entropy_interval_ms: 60_000,
+            tombstone_grace_ms: 3_600_000,
             background_percent: DEFAULT_BACKGROUND_PERCENT,
         }
     }

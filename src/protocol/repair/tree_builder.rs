@@ -5,56 +5,56 @@
 
 use std::collections::BTreeSet;
 
-use super::super::changes::Reached;
-use super::super::effect::{LeafChange, StoreReply, StoreRequest, Stored};
+use super::super::changes::ChangeLogPosition;
+use super::super::effect::{LeafChange, StoreReply, StoreRequest, StoreResult};
 use super::super::id::{ItemKey, Partition};
-use super::super::io::{Errand, Io, Job};
-use super::super::trees::{LEAVES_PER_REQUEST, Trees};
-use super::budget::{Chore, Took};
+use super::super::io::{InternalEvent, Io, Job};
+use super::super::trees::{LEAVES_PER_REQUEST, MerkleTrees};
+use super::budget::{BackgroundTask, StepTiming};
 
 /// Number of anti-entropy intervals between full rescans of the rows. With a one-minute interval
 /// and a million rows, this costs a few CPU seconds every ten minutes.
-const INTERVALS_PER_DERIVATION: u64 = 10;
+const INTERVALS_PER_SCRUB: u64 = 10;
 
 /// Merkle leaves computed per batch under client load. A batch blocks the writer of the partition's
 /// file for a fraction of a millisecond.
-const POLITE_LEAVES: usize = 64;
+const THROTTLED_LEAF_BATCH_SIZE: usize = 64;
 
 /// Owns a node's Merkle trees and drives the store scans that build them.
 #[derive(Default)]
-pub(crate) struct TreeBuilder {
-    trees: Trees,
+pub(crate) struct MerkleTreeBuilder {
+    trees: MerkleTrees,
     /// Corrupt rows found by the current partition scan.
-    damaged: BTreeSet<ItemKey>,
+    corrupt_keys: BTreeSet<ItemKey>,
     /// When the latest request for leaves was sent to the store.
-    begun_ms: u64,
+    request_started_ms: u64,
 }
 
-impl TreeBuilder {
+impl MerkleTreeBuilder {
     /// Returns the current Merkle trees.
-    pub fn trees(&self) -> &Trees {
+    pub fn trees(&self) -> &MerkleTrees {
         &self.trees
     }
 
     /// Discards all trees so that they are rebuilt, because replication factors may have changed.
-    pub fn forget_all(&mut self) {
-        self.trees.forget_all();
+    pub fn invalidate_all(&mut self) {
+        self.trees.invalidate_all();
     }
 
     /// Records the change log position reported by the store.
-    pub fn set_reached(&mut self, reached: Reached) {
-        self.trees.set_reached(reached);
+    pub fn set_log_position(&mut self, position: ChangeLogPosition) {
+        self.trees.set_log_position(position);
     }
 
     /// Applies a local row change to its Merkle tree.
     pub fn on_change(&mut self, io: &mut Io<'_>, change: &LeafChange) {
-        let class = io.cluster.class_of(change.key.table());
+        let class = io.cluster.replication_class_of(change.key.table());
         self.trees.on_change(change, class);
     }
 
     /// Schedules an early scan of a partition that may have corrupt rows.
-    pub fn suspect(&mut self, partition: Partition) {
-        self.trees.suspect(partition);
+    pub fn schedule_scrub(&mut self, partition: Partition) {
+        self.trees.schedule_scrub(partition);
     }
 
     /// Picks up the ring's partition count and continues building trees.
@@ -62,56 +62,57 @@ impl TreeBuilder {
         if let Some(ring) = io.cluster.ring() {
             self.trees.set_partitions(ring.layout().partitions());
         }
-        self.derive(io);
+        self.request_leaves(io);
     }
 
     /// Requests the next batch of leaves from the store, if one is due and the budget allows it.
-    fn derive(&mut self, io: &mut Io<'_>) {
-        let upkeep = io.upkeep;
-        let every_ms = upkeep
-            .exchange_interval_ms
-            .saturating_mul(INTERVALS_PER_DERIVATION)
-            .min(upkeep.reap_after_ms.max(upkeep.exchange_interval_ms));
+    fn request_leaves(&mut self, io: &mut Io<'_>) {
+        let settings = io.repair_settings;
+        let scrub_interval_ms = settings
+            .anti_entropy_interval_ms
+            .saturating_mul(INTERVALS_PER_SCRUB)
+            .min(settings.tombstone_grace_ms.max(settings.anti_entropy_interval_ms));
         let now_ms = io.now.monotonic_ms;
-        if !io.budget.may_begin(Chore::TreeBuilder, now_ms) {
+        if !io.budget.may_start_step(BackgroundTask::MerkleBuild, now_ms) {
             return;
         }
-        if let Some((partition, after)) = self.trees.next_request(now_ms, every_ms) {
-            io.budget.begin(Chore::TreeBuilder, now_ms);
-            let request = StoreRequest::Derive {
+        if let Some((partition, after)) = self.trees.next_request(now_ms, scrub_interval_ms) {
+            io.budget.start_step(BackgroundTask::MerkleBuild, now_ms);
+            let request = StoreRequest::ScanLeaves {
                 partition,
                 after,
-                limit: io.budget.step_size(LEAVES_PER_REQUEST, POLITE_LEAVES),
+                limit: io.budget.step_size(LEAVES_PER_REQUEST, THROTTLED_LEAF_BATCH_SIZE),
             };
-            self.begun_ms = now_ms;
-            io.store(Job::Derive(partition), request);
+            self.request_started_ms = now_ms;
+            io.store(Job::BuildMerkleTree(partition), request);
         }
     }
 
     /// Adds a batch of leaves from the store to the trees, and reports corrupt rows once the
     /// partition is complete.
-    pub fn on_leaves(&mut self, io: &mut Io<'_>, reply: Stored) {
-        let took = Took { begun_ms: self.begun_ms, now_ms: io.now.monotonic_ms };
+    pub fn on_leaves(&mut self, io: &mut Io<'_>, reply: StoreResult) {
+        let timing =
+            StepTiming { started_ms: self.request_started_ms, now_ms: io.now.monotonic_ms };
         let (leaves, done) = match reply {
             Ok(StoreReply::Leaves { leaves, done }) => (leaves, done),
-            Ok(other) => unreachable!("leaves were asked for, not {other:?}"),
+            Ok(other) => unreachable!("expected leaves, got {other:?}"),
             Err(_) => {
-                io.budget.on_done(Chore::TreeBuilder, 0, 0, took);
-                self.damaged.clear();
-                return self.trees.on_failed();
+                io.budget.finish_step(BackgroundTask::MerkleBuild, 0, 0, timing);
+                self.corrupt_keys.clear();
+                return self.trees.on_scan_failed();
             }
         };
-        io.budget.on_done(Chore::TreeBuilder, leaves.len(), 0, took);
-        let damaged = leaves.iter().filter(|leaf| leaf.hash.is_none());
-        self.damaged.extend(damaged.map(|leaf| leaf.key.clone()));
+        io.budget.finish_step(BackgroundTask::MerkleBuild, leaves.len(), 0, timing);
+        let corrupt_keys = leaves.iter().filter(|leaf| leaf.hash.is_none());
+        self.corrupt_keys.extend(corrupt_keys.map(|leaf| leaf.key.clone()));
         let cluster = io.cluster;
-        let class_of = |table| cluster.class_of(table);
-        if let Some(found) = self.trees.on_leaves(&leaves, done, class_of) {
-            io.counters.partitions_derived += 1;
-            io.counters.trees_corrected += u64::from(found.differed);
-            let damaged = std::mem::take(&mut self.damaged).into_iter().collect();
-            io.errand(Errand::Damaged(found.partition, damaged));
+        let class_of = |table| cluster.replication_class_of(table);
+        if let Some(result) = self.trees.on_leaves(&leaves, done, class_of) {
+            io.counters.partitions_scrubbed += 1;
+            io.counters.trees_corrected += u64::from(result.had_diverged);
+            let corrupt_keys = std::mem::take(&mut self.corrupt_keys).into_iter().collect();
+            io.queue_event(InternalEvent::CorruptRowsFound(result.partition, corrupt_keys));
         }
-        self.derive(io);
+        self.request_leaves(io);
     }
 }

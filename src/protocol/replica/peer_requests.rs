@@ -10,444 +10,565 @@ mod scans;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::super::cluster::owners;
-use super::super::effect::{Leaf, StoreError, StoreReply, StoreRequest, Stored};
-use super::super::exchange::{
-    self, Answer, Answered, Ask, MAX_BATCH_BYTES, MAX_BATCH_ROWS, MAX_LEAVES,
+use super::super::anti_entropy::{
+    self, AntiEntropyRequest, AntiEntropyResponse, AntiEntropyResult, MAX_BATCH_BYTES,
+    MAX_BATCH_ROWS, MAX_LEAVES_PER_MESSAGE,
 };
+use super::super::cluster::primaries;
+use super::super::effect::{MerkleLeaf, StoreError, StoreReply, StoreRequest, StoreResult};
 use super::super::id::{ItemKey, NodeId, Partition, TableId};
-use super::super::io::{Errand, Io, Job};
+use super::super::io::{InternalEvent, Io, Job};
 use super::super::merkle;
-use super::super::message::{MessageId, Refusal};
-use super::super::repair::budget::{Chore, Took};
-use super::super::repair::intake::Bringer;
-use super::super::scan::Scan;
+use super::super::message::{MessageId, Rejection};
+use super::super::repair::budget::{BackgroundTask, StepTiming};
+use super::super::repair::ingest::RowSource;
+use super::super::scan::StoreScan;
 use super::super::siblings::{SiblingSet, StateHash};
-use super::super::trees::{Class, Trees};
+use super::super::trees::{MerkleTrees, ReplicationFactor};
 
 /// Maximum number of pending peer requests that need the store, including deferred ones. Each holds
 /// up to `MAX_BATCH_BYTES` of values, plus the excess of its last row.
-pub const MAX_ANSWERING: usize = 32;
+pub const MAX_PENDING_REQUESTS: usize = 32;
 
 /// A gap this long between ticks means that the process was paused: stopped, swapped out or starved
 /// of CPU.
-const ASLEEP_MS: u64 = 1_000;
+const PAUSE_THRESHOLD_MS: u64 = 1_000;
 
 /// The node that sent a request, and the request's id. The sender may be this node, which is a
 /// replica like any other.
-type Asker = (NodeId, MessageId);
+type RequestSender = (NodeId, MessageId);
 
 /// A peer request that is waiting for the store.
 #[derive(Debug)]
-struct Question {
-    asker: Asker,
-    what: What,
-    begun_ms: u64,
+struct PendingRequest {
+    sender: RequestSender,
+    operation: PendingOperation,
+    started_ms: u64,
 }
 
 #[derive(Debug)]
-enum What {
-    Compare {
-        class: Class,
+enum PendingOperation {
+    CompareLeaves {
+        class: ReplicationFactor,
         partition: Partition,
-        theirs: Vec<(ItemKey, StateHash)>,
+        peer_leaves: Vec<(ItemKey, StateHash)>,
     },
     /// The leaves have been compared, and the store is reading the rows to send back.
-    Compared {
-        wants: Vec<u32>,
-        more: bool,
+    ReadDifferingRows {
+        wanted_indexes: Vec<u32>,
+        has_more: bool,
     },
-    Pull {
-        class: Class,
+    PullRows {
+        class: ReplicationFactor,
     },
-    Give {
-        left: usize,
-        failed: Option<StoreError>,
+    StorePushedRows {
+        rows_remaining: usize,
+        first_error: Option<StoreError>,
     },
-    Holds {
+    FindMissingItems {
         items: Vec<(ItemKey, StateHash)>,
     },
     /// First stage of a tombstone GC vote: the store counts the partition's hints. The tombstones
     /// are read next.
-    VoteHints {
+    GcVoteCountHints {
         partition: Partition,
         items: Vec<(ItemKey, StateHash)>,
-        is_owner: bool,
+        is_primary: bool,
     },
-    VoteRows {
+    GcVoteReadRows {
         items: Vec<(ItemKey, StateHash)>,
     },
-    Reap,
-    Ended {
+    PurgeTombstones,
+    ExpiryVote {
         items: Vec<(ItemKey, StateHash)>,
     },
-    Survey {
+    LegacyScan {
         table: TableId,
-        singles: bool,
+        include_single_versions: bool,
     },
     Scan {
         partition: Partition,
         /// The task that the scan is charged to, or `None` for a foreground scan.
-        chore: Option<Chore>,
+        background_task: Option<BackgroundTask>,
     },
-    Follow,
+    ReadChanges,
 }
 
-impl What {
+impl PendingOperation {
     /// Returns the background task that this operation's store work is charged to. Returns `None`
     /// if it is not charged here: pushed rows are charged on ingest, and a client waits for a
     /// legacy scan.
-    fn chore(&self) -> Option<Chore> {
+    fn background_task(&self) -> Option<BackgroundTask> {
         match self {
-            What::Compare { .. } | What::Compared { .. } | What::Pull { .. } => {
-                Some(Chore::Reading)
-            }
-            What::Scan { chore, .. } => *chore,
-            What::VoteHints { .. } | What::VoteRows { .. } | What::Reap | What::Ended { .. } => {
-                Some(Chore::Reaper)
-            }
-            What::Give { .. } | What::Holds { .. } | What::Survey { .. } | What::Follow => None,
+            PendingOperation::CompareLeaves { .. }
+            | PendingOperation::ReadDifferingRows { .. }
+            | PendingOperation::PullRows { .. } => Some(BackgroundTask::PeerRead),
+            PendingOperation::Scan { background_task, .. } => *background_task,
+            PendingOperation::GcVoteCountHints { .. }
+            | PendingOperation::GcVoteReadRows { .. }
+            | PendingOperation::PurgeTombstones
+            | PendingOperation::ExpiryVote { .. } => Some(BackgroundTask::TombstoneGc),
+            PendingOperation::StorePushedRows { .. }
+            | PendingOperation::FindMissingItems { .. }
+            | PendingOperation::LegacyScan { .. }
+            | PendingOperation::ReadChanges => None,
         }
     }
 }
 
 /// Returns the indexes of the `items` whose state hash matches their entry in `leaves`.
-fn same(items: &[(ItemKey, StateHash)], leaves: &[Leaf]) -> Vec<u32> {
-    let holds = |(key, hash): &(ItemKey, StateHash)| {
+fn matching_leaf_indexes(items: &[(ItemKey, StateHash)], leaves: &[MerkleLeaf]) -> Vec<u32> {
+    let has_same_hash = |(key, hash): &(ItemKey, StateHash)| {
         leaves
             .binary_search_by(|leaf| leaf.key.cmp(key))
-            .is_ok_and(|place| leaves[place].hash == Some(*hash))
+            .is_ok_and(|index| leaves[index].hash == Some(*hash))
     };
-    items.iter().zip(0u32..).filter(|(item, _)| holds(item)).map(|(_, place)| place).collect()
+    items
+        .iter()
+        .zip(0u32..)
+        .filter(|(item, _)| has_same_hash(item))
+        .map(|(_, index)| index)
+        .collect()
 }
 
 /// Serves requests from peers and tracks the pending ones.
 #[derive(Default)]
-pub(crate) struct PeerRequests {
-    questions: BTreeMap<u64, Question>,
+pub(crate) struct PeerRequestHandler {
+    in_flight: BTreeMap<u64, PendingRequest>,
     /// Requests that wait for the background budget.
-    deferred: VecDeque<(Asker, What, StoreRequest)>,
+    deferred: VecDeque<(RequestSender, PendingOperation, StoreRequest)>,
     /// Number of pending requests that are scans or change feed reads, which have a separate limit.
-    scans: usize,
+    pending_scans: usize,
     /// Monotonic time since which this process has run without a pause.
-    awake_since_ms: u64,
-    ticked_ms: u64,
+    unpaused_since_ms: u64,
+    last_tick_ms: u64,
 }
 
-impl PeerRequests {
+impl PeerRequestHandler {
     /// Creates the handler for a node that starts at `now_ms`.
     pub fn new(now_ms: u64) -> Self {
-        PeerRequests { awake_since_ms: now_ms, ticked_ms: now_ms, ..PeerRequests::default() }
+        PeerRequestHandler {
+            unpaused_since_ms: now_ms,
+            last_tick_ms: now_ms,
+            ..PeerRequestHandler::default()
+        }
     }
 
     /// Returns the number of pending requests, excluding scans and change feed reads.
     pub fn len(&self) -> usize {
-        self.questions.len() + self.deferred.len() - self.scans
+        self.in_flight.len() + self.deferred.len() - self.pending_scans
     }
 
     /// Detects process pauses and starts deferred requests. A process that was paused may have
     /// stale messages in its buffers, so it must object in tombstone GC votes.
     pub fn tick(&mut self, io: &mut Io<'_>) {
         let now_ms = io.now.monotonic_ms;
-        if now_ms > self.ticked_ms + ASLEEP_MS {
-            self.awake_since_ms = now_ms;
+        if now_ms > self.last_tick_ms + PAUSE_THRESHOLD_MS {
+            self.unpaused_since_ms = now_ms;
         }
-        self.ticked_ms = now_ms;
-        self.begin_deferred(io);
+        self.last_tick_ms = now_ms;
+        self.start_deferred(io);
     }
 
     /// Handles a repair request from a peer. `has_pending_work` is called only for tombstone GC
     /// votes: it returns whether the partition's misplaced rows are being handed off, or work on it
     /// that started by the given time is still in flight.
-    pub fn on_ask(
+    pub fn on_request(
         &mut self,
         io: &mut Io<'_>,
-        trees: &Trees,
-        asker: Asker,
-        ask: Ask,
-        is_unsettled: impl Fn(Partition, Option<u64>) -> bool,
+        trees: &MerkleTrees,
+        sender: RequestSender,
+        peer_request: AntiEntropyRequest,
+        has_pending_work: impl Fn(Partition, Option<u64>) -> bool,
     ) {
-        let not_ready = |why: &str| Err(Refusal::NotReady(why.to_owned()));
-        let is_full = self.len() >= MAX_ANSWERING && asker.0 != io.me;
-        match ask {
-            Ask::Roots { width, roots, reached } => {
-                let answer = changes::compare_roots(io, trees, width, &roots, reached);
-                reply(io, asker, Ok(answer));
+        let not_ready = |reason: &str| Err(Rejection::NotReady(reason.to_owned()));
+        let is_full = self.len() >= MAX_PENDING_REQUESTS && sender.0 != io.me;
+        match peer_request {
+            AntiEntropyRequest::CompareRoots { width, roots, log_positions } => {
+                let response = changes::compare_roots(io, trees, width, &roots, log_positions);
+                send_response(io, sender, Ok(response));
             }
-            Ask::Branches { partition, class, level, nodes } => {
+            AntiEntropyRequest::CompareBranches { partition, class, level, nodes } => {
                 let differing =
-                    exchange::differing_children(trees, partition, class, level, &nodes);
-                let answer = match differing {
-                    Some(differing) => Ok(Answer::Branches(differing)),
+                    anti_entropy::differing_children(trees, partition, class, level, &nodes);
+                let response = match differing {
+                    Some(differing) => Ok(AntiEntropyResponse::DifferingBranches(differing)),
                     None => not_ready("its trees are being made from its rows"),
                 };
-                reply(io, asker, answer);
+                send_response(io, sender, response);
             }
-            Ask::Compare { width, .. } if width == 0 || width != trees.width() => {
-                reply(io, asker, not_ready("its trees have another width"));
+            AntiEntropyRequest::CompareLeaves { width, .. }
+                if width == 0 || width != trees.width() =>
+            {
+                send_response(io, sender, not_ready("its trees have another width"));
             }
-            _ if is_full => reply(io, asker, Err(Refusal::Overloaded)),
-            Ask::Compare { partition, class, width, buckets, leaves: theirs } => {
-                let request = StoreRequest::Leaves { partition, buckets, width, limit: MAX_LEAVES };
-                let what = What::Compare { class, partition, theirs };
-                self.defer(io, asker, what, request);
+            _ if is_full => send_response(io, sender, Err(Rejection::Overloaded)),
+            AntiEntropyRequest::CompareLeaves {
+                partition,
+                class,
+                width,
+                buckets,
+                leaves: peer_leaves,
+            } => {
+                let request = StoreRequest::ReadBucketLeaves {
+                    partition,
+                    buckets,
+                    width,
+                    limit: MAX_LEAVES_PER_MESSAGE,
+                };
+                let operation = PendingOperation::CompareLeaves { class, partition, peer_leaves };
+                self.defer(io, sender, operation, request);
             }
-            Ask::Pull { partition, class, after } => {
+            AntiEntropyRequest::PullRows { partition, class, after } => {
                 let max_bytes = io.budget.batch_bytes();
-                let scan = Scan::after(after.as_ref(), MAX_BATCH_ROWS, max_bytes);
+                let scan = StoreScan::after(after.as_ref(), MAX_BATCH_ROWS, max_bytes);
                 let request = StoreRequest::Scan { partition, scan };
-                self.defer(io, asker, What::Pull { class }, request);
+                self.defer(io, sender, PendingOperation::PullRows { class }, request);
             }
-            Ask::Give { partition, rows } => self.take_in(io, asker, partition, rows),
-            Ask::Holds { partition, items } => {
-                let request = leaves_of(trees, partition, &items);
-                self.look_up(io, asker, What::Holds { items }, request);
+            AntiEntropyRequest::PushRows { partition, rows } => {
+                self.ingest_rows(io, sender, partition, rows)
             }
-            Ask::Vote { partition, class, layout, aged_ms, items } => {
-                let may_vote = self.may_vote(io, trees, partition, class, layout, aged_ms);
+            AntiEntropyRequest::FindMissing { partition, items } => {
+                let request = read_leaves_request(trees, partition, &items);
+                self.submit_to_store(
+                    io,
+                    sender,
+                    PendingOperation::FindMissingItems { items },
+                    request,
+                );
+            }
+            AntiEntropyRequest::RequestGcVote {
+                partition,
+                class,
+                layout_version,
+                since_first_vote_ms,
+                items,
+            } => {
+                let may_vote = self.check_gc_preconditions(
+                    io,
+                    trees,
+                    partition,
+                    class,
+                    layout_version,
+                    since_first_vote_ms,
+                );
                 // The first GC vote checks only that all primaries hold the same tombstones, so it
                 // ignores the age of in-flight work.
-                let old_ms = io.now.monotonic_ms.saturating_sub(io.upkeep.reap_after_ms);
-                let old_ms = (aged_ms > 0).then_some(old_ms);
-                match may_vote.filter(|_| !is_unsettled(partition, old_ms)) {
-                    Some(is_owner) => {
-                        let what = What::VoteHints { partition, items, is_owner };
-                        let request = StoreRequest::CountHintsOf { partition };
-                        self.look_up(io, asker, what, request);
+                let cutoff_ms =
+                    io.now.monotonic_ms.saturating_sub(io.repair_settings.tombstone_grace_ms);
+                let cutoff_ms = (since_first_vote_ms > 0).then_some(cutoff_ms);
+                match may_vote.filter(|_| !has_pending_work(partition, cutoff_ms)) {
+                    Some(is_primary) => {
+                        let operation =
+                            PendingOperation::GcVoteCountHints { partition, items, is_primary };
+                        let request = StoreRequest::CountPartitionHints { partition };
+                        self.submit_to_store(io, sender, operation, request);
                     }
-                    None => reply(io, asker, Ok(vote(false, Vec::new()))),
+                    None => send_response(io, sender, Ok(vote_response(false, Vec::new()))),
                 }
             }
-            Ask::Reap { partition, items } => {
-                let request = StoreRequest::Forget { partition, items, hints: false };
-                self.look_up(io, asker, What::Reap, request);
+            AntiEntropyRequest::PurgeTombstones { partition, items } => {
+                let request = StoreRequest::DeleteRows { partition, items, hints: false };
+                self.submit_to_store(io, sender, PendingOperation::PurgeTombstones, request);
             }
-            Ask::Ended { partition, items } => {
-                let request = rows_of(partition, &items);
-                self.look_up(io, asker, What::Ended { items }, request);
+            AntiEntropyRequest::ConfirmExpired { partition, items } => {
+                let request = read_rows_request(partition, &items);
+                self.submit_to_store(io, sender, PendingOperation::ExpiryVote { items }, request);
             }
             // The partition is being rebuilt, so a row not copied yet would be reported as absent.
-            Ask::Survey { partition, .. } if !io.cluster.is_filled(partition) => {
-                reply(io, asker, not_ready("it does not hold its data yet"));
+            AntiEntropyRequest::LegacyScan { partition, .. }
+                if !io.cluster.has_complete_replica(partition) =>
+            {
+                send_response(io, sender, not_ready("it does not hold its data yet"));
             }
-            Ask::Survey { table, partition, after, singles } => {
+            AntiEntropyRequest::LegacyScan {
+                table,
+                partition,
+                after,
+                include_single_version: include_single_versions,
+            } => {
                 let after = after.or_else(|| ItemKey::before_table(table));
-                let scan = Scan::after(after.as_ref(), MAX_BATCH_ROWS, MAX_BATCH_BYTES);
+                let scan = StoreScan::after(after.as_ref(), MAX_BATCH_ROWS, MAX_BATCH_BYTES);
                 let request = StoreRequest::Scan { partition, scan };
-                self.look_up(io, asker, What::Survey { table, singles }, request);
+                self.submit_to_store(
+                    io,
+                    sender,
+                    PendingOperation::LegacyScan { table, include_single_versions },
+                    request,
+                );
             }
         }
     }
 
     /// Queues a store request until the background budget allows it.
-    fn defer(&mut self, io: &mut Io<'_>, asker: Asker, what: What, request: StoreRequest) {
-        self.deferred.push_back((asker, what, request));
-        self.begin_deferred(io);
+    fn defer(
+        &mut self,
+        io: &mut Io<'_>,
+        sender: RequestSender,
+        operation: PendingOperation,
+        request: StoreRequest,
+    ) {
+        self.deferred.push_back((sender, operation, request));
+        self.start_deferred(io);
     }
 
     /// Starts deferred requests as far as the background budget allows.
-    fn begin_deferred(&mut self, io: &mut Io<'_>) {
+    fn start_deferred(&mut self, io: &mut Io<'_>) {
         let now_ms = io.now.monotonic_ms;
         // Background scans are expensive, so repair reads must not queue behind them.
-        for chore in [Chore::Reading, Chore::Paging] {
-            let is_such = |(_, what, _): &(Asker, What, StoreRequest)| what.chore() == Some(chore);
-            while let Some(place) = self.deferred.iter().position(is_such) {
-                if !io.budget.may_begin(chore, now_ms) {
+        for background_task in [BackgroundTask::PeerRead, BackgroundTask::BackgroundScan] {
+            let matches_task =
+                |(_, operation, _): &(RequestSender, PendingOperation, StoreRequest)| {
+                    operation.background_task() == Some(background_task)
+                };
+            while let Some(index) = self.deferred.iter().position(matches_task) {
+                if !io.budget.may_start_step(background_task, now_ms) {
                     break;
                 }
-                io.budget.begin(chore, now_ms);
-                if let Some((asker, what, request)) = self.deferred.remove(place) {
-                    self.look_up(io, asker, what, request);
+                io.budget.start_step(background_task, now_ms);
+                if let Some((sender, operation, request)) = self.deferred.remove(index) {
+                    self.submit_to_store(io, sender, operation, request);
                 }
             }
         }
     }
 
     /// Queues rows pushed by a peer. The response is sent once they are stored.
-    fn take_in(
+    fn ingest_rows(
         &mut self,
         io: &mut Io<'_>,
-        asker: Asker,
+        sender: RequestSender,
         partition: Partition,
         rows: Vec<(ItemKey, SiblingSet)>,
     ) {
         if rows.is_empty() {
-            return reply(io, asker, Ok(Answer::Given));
+            return send_response(io, sender, Ok(AntiEntropyResponse::PushAck));
         }
-        let what = What::Give { left: rows.len(), failed: None };
-        let number = self.keep(io, asker, what);
-        io.errand(Errand::TakeIn(Bringer::Question(number), partition, rows));
+        let operation =
+            PendingOperation::StorePushedRows { rows_remaining: rows.len(), first_error: None };
+        let request_id = self.register_request(io, sender, operation);
+        io.queue_event(InternalEvent::IngestRows(
+            RowSource::PeerRequest(request_id),
+            partition,
+            rows,
+        ));
     }
 
     /// Returns `None` if this node must vote against purging tombstones, and otherwise whether it
     /// is a primary of the partition.
-    fn may_vote(
+    fn check_gc_preconditions(
         &self,
         io: &Io<'_>,
-        trees: &Trees,
+        trees: &MerkleTrees,
         partition: Partition,
-        class: Class,
-        layout: u64,
-        aged_ms: u64,
+        class: ReplicationFactor,
+        layout_version: u64,
+        since_first_vote_ms: u64,
     ) -> Option<bool> {
         let cluster = io.cluster;
-        let ring = cluster.only_ring()?;
+        let ring = cluster.stable_ring()?;
         // This node may hold rows of a table that is not in its catalog yet.
-        if !cluster.classes().contains(&class) {
+        if !cluster.replication_classes().contains(&class) {
             return None;
         }
-        let awake_ms = io.now.monotonic_ms.saturating_sub(self.awake_since_ms);
+        let unpaused_ms = io.now.monotonic_ms.saturating_sub(self.unpaused_since_ms);
         let (_, items) = trees.root(partition, class)?;
-        let is_owner = owners(ring, partition, class).contains(&io.me);
-        let agrees = ring.layout().version() == layout
-            && awake_ms >= aged_ms
-            && cluster.is_filled(partition)
-            && (is_owner || items == 0);
-        agrees.then_some(is_owner)
+        let is_primary = primaries(ring, partition, class).contains(&io.me);
+        let agrees = ring.layout().version() == layout_version
+            && unpaused_ms >= since_first_vote_ms
+            && cluster.has_complete_replica(partition)
+            && (is_primary || items == 0);
+        agrees.then_some(is_primary)
     }
 
-    fn keep(&mut self, io: &mut Io<'_>, asker: Asker, what: What) -> u64 {
-        let number = io.next_id();
-        let question = Question { asker, what, begun_ms: io.now.monotonic_ms };
-        self.questions.insert(number, question);
-        number
+    fn register_request(
+        &mut self,
+        io: &mut Io<'_>,
+        sender: RequestSender,
+        operation: PendingOperation,
+    ) -> u64 {
+        let request_id = io.next_id();
+        let pending = PendingRequest { sender, operation, started_ms: io.now.monotonic_ms };
+        self.in_flight.insert(request_id, pending);
+        request_id
     }
 
-    fn look_up(&mut self, io: &mut Io<'_>, asker: Asker, what: What, request: StoreRequest) {
-        if what.chore() == Some(Chore::Reaper) {
+    fn submit_to_store(
+        &mut self,
+        io: &mut Io<'_>,
+        sender: RequestSender,
+        operation: PendingOperation,
+        request: StoreRequest,
+    ) {
+        if operation.background_task() == Some(BackgroundTask::TombstoneGc) {
             let now_ms = io.now.monotonic_ms;
-            io.budget.begin(Chore::Reaper, now_ms);
+            io.budget.start_step(BackgroundTask::TombstoneGc, now_ms);
         }
-        let number = self.keep(io, asker, what);
-        io.store(Job::Answer(number), request);
+        let request_id = self.register_request(io, sender, operation);
+        io.store(Job::ServePeerRequest(request_id), request);
     }
 
     /// Handles the result of storing one pushed row, and responds after the last one.
-    pub fn on_taken_in(&mut self, io: &mut Io<'_>, number: u64, stored: Stored) {
-        let Some(question) = self.questions.get_mut(&number) else {
+    pub fn on_row_ingested(&mut self, io: &mut Io<'_>, request_id: u64, store_reply: StoreResult) {
+        let Some(pending) = self.in_flight.get_mut(&request_id) else {
             return;
         };
-        let What::Give { left, failed } = &mut question.what else {
+        let PendingOperation::StorePushedRows { rows_remaining, first_error } =
+            &mut pending.operation
+        else {
             return;
         };
-        *left -= 1;
-        *failed = failed.take().or(stored.err());
-        if *left == 0 {
-            let answer = failed.take().map_or(Ok(Answer::Given), |e| Err(refusal(e)));
-            let asker = question.asker;
-            self.questions.remove(&number);
-            reply(io, asker, answer);
+        *rows_remaining -= 1;
+        *first_error = first_error.take().or(store_reply.err());
+        if *rows_remaining == 0 {
+            let response = first_error
+                .take()
+                .map_or(Ok(AntiEntropyResponse::PushAck), |e| Err(rejection_for(e)));
+            let sender = pending.sender;
+            self.in_flight.remove(&request_id);
+            send_response(io, sender, response);
         }
     }
 
     /// Continues a pending request with the store's reply: sends the response or issues the next
     /// store request.
-    pub fn on_stored(&mut self, io: &mut Io<'_>, number: u64, stored: Stored) {
-        let Some(question) = self.questions.remove(&number) else {
+    pub fn on_store_reply(&mut self, io: &mut Io<'_>, request_id: u64, store_reply: StoreResult) {
+        let Some(pending) = self.in_flight.remove(&request_id) else {
             return;
         };
-        let Question { asker, what, begun_ms } = question;
-        if let Some(chore) = what.chore() {
+        let PendingRequest { sender, operation, started_ms } = pending;
+        if let Some(background_task) = operation.background_task() {
             let now_ms = io.now.monotonic_ms;
-            let (items, bytes) = stored.as_ref().map_or((0, 0), StoreReply::extent);
-            let took = Took { begun_ms, now_ms };
-            io.budget.on_done(chore, items, bytes, took);
+            let (items, bytes) = store_reply.as_ref().map_or((0, 0), StoreReply::rows_and_bytes);
+            let timing = StepTiming { started_ms, now_ms };
+            io.budget.finish_step(background_task, items, bytes, timing);
         }
-        if let What::Scan { partition, .. } = what {
-            self.scans -= 1;
-            let answer = scans::rows_of(io, partition, stored);
-            return scans::tell_rows(io, asker, answer);
+        if let PendingOperation::Scan { partition, .. } = operation {
+            self.pending_scans -= 1;
+            let response = scans::scan_response(io, partition, store_reply);
+            return scans::send_scan_response(io, sender, response);
         }
-        if let What::Follow = what {
-            self.scans -= 1;
-            return changes::tell_changes(io, asker, stored);
+        if let PendingOperation::ReadChanges = operation {
+            self.pending_scans -= 1;
+            return changes::respond_with_changes(io, sender, store_reply);
         }
         let cluster = io.cluster;
-        let stored = match stored {
-            Ok(stored) => stored,
-            Err(error) => return reply(io, asker, Err(refusal(error))),
+        let store_reply = match store_reply {
+            Ok(store_reply) => store_reply,
+            Err(error) => return send_response(io, sender, Err(rejection_for(error))),
         };
-        let answer = match (what, stored) {
-            (What::Compare { class, partition, theirs }, StoreReply::Leaves { leaves, done }) => {
-                let mine: Vec<(ItemKey, StateHash)> = leaves
+        let response = match (operation, store_reply) {
+            (
+                PendingOperation::CompareLeaves { class, partition, peer_leaves },
+                StoreReply::Leaves { leaves, done },
+            ) => {
+                let local_leaves: Vec<(ItemKey, StateHash)> = leaves
                     .into_iter()
-                    .filter(|leaf| cluster.class_of(leaf.key.table()) == class)
+                    .filter(|leaf| cluster.replication_class_of(leaf.key.table()) == class)
                     .filter_map(|leaf| leaf.hash.map(|hash| (leaf.key, hash)))
                     .collect();
-                let (wants, gives) = exchange::compare(&mine, &theirs);
-                let more = !done;
-                if !gives.is_empty() {
+                let (wanted_indexes, keys_to_send) =
+                    anti_entropy::diff_leaves(&local_leaves, &peer_leaves);
+                let has_more = !done;
+                if !keys_to_send.is_empty() {
                     let request = StoreRequest::ReadMany {
                         partition,
-                        keys: gives,
+                        keys: keys_to_send,
                         max_bytes: io.budget.batch_bytes(),
                     };
-                    return self.look_up(io, asker, What::Compared { wants, more }, request);
+                    return self.submit_to_store(
+                        io,
+                        sender,
+                        PendingOperation::ReadDifferingRows { wanted_indexes, has_more },
+                        request,
+                    );
                 }
-                Answer::Compared { wants, rows: Vec::new(), more }
+                AntiEntropyResponse::LeafDiff {
+                    needed_indexes: wanted_indexes,
+                    rows: Vec::new(),
+                    has_more,
+                }
             }
-            (What::Compared { wants, more }, StoreReply::Rows { rows, done }) => {
-                io.counters.rows_given += rows.len() as u64;
-                let more = more || !done;
-                Answer::Compared { wants, rows, more }
+            (
+                PendingOperation::ReadDifferingRows { wanted_indexes, has_more },
+                StoreReply::Rows { rows, done },
+            ) => {
+                io.counters.rows_sent += rows.len() as u64;
+                let has_more = has_more || !done;
+                AntiEntropyResponse::LeafDiff { needed_indexes: wanted_indexes, rows, has_more }
             }
-            (What::Pull { class }, StoreReply::Rows { mut rows, done }) => {
+            (PendingOperation::PullRows { class }, StoreReply::Rows { mut rows, done }) => {
                 let last = rows.last().map(|(key, _)| key.clone());
-                rows.retain(|(key, _)| cluster.class_of(key.table()) == class);
-                io.counters.rows_given += rows.len() as u64;
+                rows.retain(|(key, _)| cluster.replication_class_of(key.table()) == class);
+                io.counters.rows_sent += rows.len() as u64;
                 let next = last.filter(|_| !done);
-                Answer::Pulled { rows, next }
+                AntiEntropyResponse::PulledRows { rows, next }
             }
-            (What::Holds { items }, StoreReply::Leaves { leaves, .. }) => {
-                let held = same(&items, &leaves);
-                let lacking = (0..items.len() as u32)
-                    .filter(|place| held.binary_search(place).is_err())
+            (PendingOperation::FindMissingItems { items }, StoreReply::Leaves { leaves, .. }) => {
+                let matching = matching_leaf_indexes(&items, &leaves);
+                let missing = (0..items.len() as u32)
+                    .filter(|index| matching.binary_search(index).is_err())
                     .collect();
-                Answer::Lacking(lacking)
+                AntiEntropyResponse::MissingItems(missing)
             }
-            (What::VoteHints { .. }, StoreReply::Count(1..)) => vote(false, Vec::new()),
-            (What::VoteHints { partition, items, is_owner: true }, StoreReply::Count(0)) => {
-                let request = rows_of(partition, &items);
-                return self.look_up(io, asker, What::VoteRows { items }, request);
+            (PendingOperation::GcVoteCountHints { .. }, StoreReply::Count(1..)) => {
+                vote_response(false, Vec::new())
             }
-            (What::VoteHints { .. }, StoreReply::Count(0)) => vote(true, Vec::new()),
-            (What::VoteRows { items }, StoreReply::Rows { rows, .. }) => {
-                vote(true, held(&items, &rows, |_, _| true))
+            (
+                PendingOperation::GcVoteCountHints { partition, items, is_primary: true },
+                StoreReply::Count(0),
+            ) => {
+                let request = read_rows_request(partition, &items);
+                return self.submit_to_store(
+                    io,
+                    sender,
+                    PendingOperation::GcVoteReadRows { items },
+                    request,
+                );
             }
-            (What::Ended { items }, StoreReply::Rows { rows, .. }) => {
-                let has_ended = |key: &_, set: &_| cluster.has_ended(key, set, io.now.wall_us);
-                vote(true, held(&items, &rows, has_ended))
+            (PendingOperation::GcVoteCountHints { .. }, StoreReply::Count(0)) => {
+                vote_response(true, Vec::new())
             }
-            (What::Reap, StoreReply::Dropped(changes)) => {
-                io.counters.tombstones_reaped += changes.len() as u64;
-                Answer::Reaped
+            (PendingOperation::GcVoteReadRows { items }, StoreReply::Rows { rows, .. }) => {
+                vote_response(true, matching_row_indexes(&items, &rows, |_, _| true))
             }
-            (What::Survey { table, singles }, StoreReply::Rows { rows, done }) => {
-                surveyed(table, singles, rows, done)
+            (PendingOperation::ExpiryVote { items }, StoreReply::Rows { rows, .. }) => {
+                let has_expired = |key: &_, set: &_| cluster.is_expired(key, set, io.now.wall_us);
+                vote_response(true, matching_row_indexes(&items, &rows, has_expired))
             }
-            (what, stored) => unreachable!("{stored:?} does not answer {what:?}"),
+            (PendingOperation::PurgeTombstones, StoreReply::RowsDeleted(changes)) => {
+                io.counters.tombstones_purged += changes.len() as u64;
+                AntiEntropyResponse::PurgeAck
+            }
+            (
+                PendingOperation::LegacyScan { table, include_single_versions },
+                StoreReply::Rows { rows, done },
+            ) => legacy_scan_response(table, include_single_versions, rows, done),
+            (operation, store_reply) => {
+                unreachable!("unexpected store reply {store_reply:?} for {operation:?}")
+            }
         };
-        reply(io, asker, Ok(answer));
+        send_response(io, sender, Ok(response));
     }
 }
 
 /// Returns the indexes of the `items` whose row has the same state hash and satisfies `predicate`.
-fn held(
+fn matching_row_indexes(
     items: &[(ItemKey, StateHash)],
     rows: &[(ItemKey, SiblingSet)],
-    is_wanted: impl Fn(&ItemKey, &SiblingSet) -> bool,
+    predicate: impl Fn(&ItemKey, &SiblingSet) -> bool,
 ) -> Vec<u32> {
     let rows: BTreeMap<&ItemKey, &SiblingSet> = rows.iter().map(|(key, set)| (key, set)).collect();
-    let is_held = |(key, hash): &(ItemKey, StateHash)| {
+    let is_match = |(key, hash): &(ItemKey, StateHash)| {
         let set = rows.get(key);
-        set.is_some_and(|set| is_wanted(key, set) && set.hash() == *hash)
+        set.is_some_and(|set| predicate(key, set) && set.hash() == *hash)
     };
-    let places = items.iter().zip(0u32..);
-    places.filter(|(item, _)| is_held(item)).map(|(_, place)| place).collect()
+    let indexed_items = items.iter().zip(0u32..);
+    indexed_items.filter(|(item, _)| is_match(item)).map(|(_, index)| index).collect()
 }
 
 /// Builds the store request that reads the rows of `items`.
-fn rows_of(partition: Partition, items: &[(ItemKey, StateHash)]) -> StoreRequest {
+fn read_rows_request(partition: Partition, items: &[(ItemKey, StateHash)]) -> StoreRequest {
     StoreRequest::ReadMany {
         partition,
         keys: items.iter().map(|(key, _)| key.clone()).collect(),
@@ -456,50 +577,54 @@ fn rows_of(partition: Partition, items: &[(ItemKey, StateHash)]) -> StoreRequest
 }
 
 /// Builds the store request that reads the Merkle leaves of all buckets that contain `items`.
-fn leaves_of(trees: &Trees, partition: Partition, items: &[(ItemKey, StateHash)]) -> StoreRequest {
+fn read_leaves_request(
+    trees: &MerkleTrees,
+    partition: Partition,
+    items: &[(ItemKey, StateHash)],
+) -> StoreRequest {
     let width = trees.width().max(merkle::MIN_WIDTH);
     let mut buckets: Vec<u32> =
         items.iter().map(|(key, _)| merkle::bucket_of(key, width)).collect();
     buckets.sort_unstable();
     buckets.dedup();
-    StoreRequest::Leaves {
+    StoreRequest::ReadBucketLeaves {
         partition,
         buckets,
         width,
         // The buckets also contain other items. An item beyond the limit is reported as missing,
         // which only costs a redundant transfer.
-        limit: 8 * MAX_LEAVES,
+        limit: 8 * MAX_LEAVES_PER_MESSAGE,
     }
 }
 
 /// Builds a response with the rows of `table` that have siblings, or all of its rows if
 /// `include_single_versions` is set.
-fn surveyed(
+fn legacy_scan_response(
     table: TableId,
-    singles: bool,
+    include_single_versions: bool,
     mut rows: Vec<(ItemKey, SiblingSet)>,
     done: bool,
-) -> Answer {
-    let ends = done || rows.iter().any(|(key, _)| key.table() > table);
+) -> AntiEntropyResponse {
+    let is_last_page = done || rows.iter().any(|(key, _)| key.table() > table);
     let last = rows.last().map(|(key, _)| key.clone());
     rows.retain(|(key, _)| key.table() == table);
     let scanned = rows.len() as u64;
-    rows.retain(|(_, set)| singles || set.len() > 1);
-    Answer::Surveyed { scanned, rows, next: last.filter(|_| !ends) }
+    rows.retain(|(_, set)| include_single_versions || set.len() > 1);
+    AntiEntropyResponse::LegacyScanRows { scanned, rows, next: last.filter(|_| !is_last_page) }
 }
 
-fn vote(clean: bool, same: Vec<u32>) -> Answer {
-    Answer::Vote { clean, same }
+fn vote_response(is_safe_to_purge: bool, matching: Vec<u32>) -> AntiEntropyResponse {
+    AntiEntropyResponse::Vote { is_safe_to_purge, matching_indexes: matching }
 }
 
-fn reply(io: &mut Io<'_>, asker: Asker, answer: Answered) {
-    io.answer::<Ask>(asker, answer);
+fn send_response(io: &mut Io<'_>, sender: RequestSender, response: AntiEntropyResult) {
+    io.send_response::<AntiEntropyRequest>(sender, response);
 }
 
-fn refusal(error: StoreError) -> Refusal {
+fn rejection_for(error: StoreError) -> Rejection {
     match error {
-        StoreError::Overloaded => Refusal::Overloaded,
-        error => Refusal::Storage(error),
+        StoreError::Overloaded => Rejection::Overloaded,
+        error => Rejection::Storage(error),
     }
 }
 

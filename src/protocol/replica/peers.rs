@@ -3,61 +3,65 @@
 //! Guarantees: a replica acknowledges only committed writes. A failed read is reported as an error,
 //! never as an absent item.
 
-use super::super::effect::{StoreError, StoreReply, StoreRequest, Stored};
+use super::super::effect::{StoreError, StoreReply, StoreRequest, StoreResult};
 use super::super::id::{ItemKey, NodeId, Partition};
-use super::super::io::{Errand, Io, Job};
-use super::super::message::{Message, MessageId, ReadAnswer, Refusal};
-use super::super::sabotage::{Variant, broken};
+use super::super::io::{InternalEvent, Io, Job};
+use super::super::message::{Message, MessageId, ReadResponse, Rejection};
+use super::super::planted_bugs::{PlantedBug, is_planted};
 use super::super::siblings::{SiblingSet, StateHash};
 
 /// Returns the rejection to send if this node cannot serve `message`, or `None` if it can. A node
 /// that is not an active cluster member rejects all data requests. A rebuilding node accepts writes
 /// but rejects reads, because a missing row may not have been copied yet.
-pub(crate) fn refuses(io: &mut Io<'_>, message: &Message) -> Option<Message> {
-    let fit = io.cluster.membership.is_fit();
-    let refusal = |why: &str| Refusal::NotReady(why.to_owned());
+pub(crate) fn reject_if_not_ready(io: &mut Io<'_>, message: &Message) -> Option<Message> {
+    let can_serve = io.cluster.membership.can_participate();
+    let not_ready = |reason: &str| Rejection::NotReady(reason.to_owned());
     match message {
-        Message::Read { id, partition, .. } if !fit || !io.cluster.is_filled(*partition) => {
-            let answer = Err(refusal("it does not hold its data yet"));
-            Some(Message::ReadAnswer { id: *id, answer })
+        Message::Read { id, partition, .. }
+            if !can_serve || !io.cluster.has_complete_replica(*partition) =>
+        {
+            let response = Err(not_ready("it does not hold its data yet"));
+            Some(Message::ReadResponse { id: *id, response })
         }
-        Message::Write { id, .. } if !fit => {
-            let answer = Err(refusal("it is not in the cluster"));
-            Some(Message::WriteAnswer { id: *id, answer })
+        Message::Write { id, .. } if !can_serve => {
+            let response = Err(not_ready("it is not in the cluster"));
+            Some(Message::WriteResponse { id: *id, response })
         }
         Message::Write { id, partition, .. } if !io.cluster.has_partition(*partition) => {
-            let answer = Err(refusal("the layout has no such partition"));
-            Some(Message::WriteAnswer { id: *id, answer })
+            let response = Err(not_ready("the layout has no such partition"));
+            Some(Message::WriteResponse { id: *id, response })
         }
-        Message::Ask { id, question } if !fit => {
-            let answer = question.refuse(refusal("it is not in the cluster"));
-            Some(Message::Answer { id: *id, answer })
+        Message::PeerRequest { id, request } if !can_serve => {
+            let response = request.reject(not_ready("it is not in the cluster"));
+            Some(Message::PeerResponse { id: *id, response })
         }
         _ => None,
     }
 }
 
 /// Responds to a coordinator's read with the store's result.
-pub(crate) fn on_row(
+pub(crate) fn on_row_read(
     io: &mut Io<'_>,
     (from, id): (NodeId, MessageId),
     partition: Partition,
-    reply: Stored,
+    reply: StoreResult,
 ) {
-    let answer = match reply {
+    let response = match reply {
         Ok(StoreReply::Row(row)) => {
-            Ok(ReadAnswer::State(row.map(|(row, _)| row.set).unwrap_or_default()))
+            Ok(ReadResponse::State(row.map(|(row, _)| row.set).unwrap_or_default()))
         }
-        Ok(StoreReply::State(state)) => {
+        Ok(StoreReply::StateHash(state)) => {
             // A row may hold only its dot allocation record and no item state.
-            let hash = state.unwrap_or(StateHash::OF_NOTHING);
-            Ok(ReadAnswer::Hash { hash, is_empty: hash == StateHash::OF_NOTHING })
+            let hash = state.unwrap_or(StateHash::EMPTY);
+            Ok(ReadResponse::Hash { hash, is_empty: hash == StateHash::EMPTY })
         }
-        Ok(other) => unreachable!("a read is answered by a row, not {other:?}"),
-        Err(_) if broken(Variant::FailedReadIsAbsent) => Ok(ReadAnswer::State(SiblingSet::new())),
-        Err(error) => Err(refusal(io, partition, error)),
+        Ok(other) => unreachable!("expected a row, got {other:?}"),
+        Err(_) if is_planted(PlantedBug::FailedReadIsAbsent) => {
+            Ok(ReadResponse::State(SiblingSet::new()))
+        }
+        Err(error) => Err(rejection_for(io, partition, error)),
     };
-    io.send(from, Message::ReadAnswer { id, answer });
+    io.send(from, Message::ReadResponse { id, response });
 }
 
 /// Stores a write from a coordinator. If `hint_for` is set, this node is a fallback for that
@@ -72,15 +76,15 @@ pub(crate) fn on_write(
 ) {
     if !set.is_well_formed() {
         let malformed = StoreError::Corrupt("a peer sent a malformed state".to_owned());
-        let answer = Err(Refusal::Storage(malformed));
-        io.send(from, Message::WriteAnswer { id, answer });
+        let response = Err(Rejection::Storage(malformed));
+        io.send(from, Message::WriteResponse { id, response });
         return;
     }
     // A node needs no hint for itself: the write has reached its target.
     let hint_for = hint_for.filter(|primary| *primary != io.me);
-    if broken(Variant::AckBeforeCommit) {
-        let answer = Ok(());
-        io.send(from, Message::WriteAnswer { id, answer });
+    if is_planted(PlantedBug::AckBeforeCommit) {
+        let response = Ok(());
+        io.send(from, Message::WriteResponse { id, response });
     }
     let job = Job::PeerWrite { from, id, partition, hint_for };
     let max_actors = io.cluster.max_actors(&key);
@@ -90,35 +94,35 @@ pub(crate) fn on_write(
 }
 
 /// Responds to a coordinator's write with the store's result.
-pub(crate) fn on_written(
+pub(crate) fn on_write_finished(
     io: &mut Io<'_>,
     (from, id): (NodeId, MessageId),
     partition: Partition,
     hint_for: Option<NodeId>,
-    reply: Stored,
+    reply: StoreResult,
 ) {
-    let answer = match reply {
+    let response = match reply {
         Ok(_) => {
             if let Some(primary) = hint_for {
-                io.errand(Errand::HintsNoted(vec![primary]));
+                io.queue_event(InternalEvent::HintsStored(vec![primary]));
             }
             Ok(())
         }
-        Err(error) => Err(refusal(io, partition, error)),
+        Err(error) => Err(rejection_for(io, partition, error)),
     };
-    io.send(from, Message::WriteAnswer { id, answer });
+    io.send(from, Message::WriteResponse { id, response });
 }
 
 /// Converts a store error into a rejection for the coordinator. On corruption, schedules a
 /// partition scrub so that anti-entropy replaces the row.
-fn refusal(io: &mut Io<'_>, partition: Partition, error: StoreError) -> Refusal {
+fn rejection_for(io: &mut Io<'_>, partition: Partition, error: StoreError) -> Rejection {
     match error {
-        StoreError::Overloaded => Refusal::Overloaded,
+        StoreError::Overloaded => Rejection::Overloaded,
         error => {
             if matches!(error, StoreError::Corrupt(_)) {
-                io.errand(Errand::Suspect(partition));
+                io.queue_event(InternalEvent::ScrubPartition(partition));
             }
-            Refusal::Storage(error)
+            Rejection::Storage(error)
         }
     }
 }

@@ -6,80 +6,92 @@ use std::fmt::Write;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::tests::Ready;
+use super::tests::LawCheckFixture;
 use super::{Counterexample, Law, Verdict};
 use crate::wasm::SandboxLimits;
 
 /// Every bug must be found with each of these seeds. The first is used for the generated page.
 const SEEDS: [u64; 2] = [1, 1 << 40];
 /// Enough test cases to find every bug.
-const CASES: u64 = 400;
+const CASE_COUNT: u64 = 400;
 /// Fuel limit per call, kept low so that infinite loops are detected quickly.
-const FUEL: u64 = 60_000_000;
+const FUEL_LIMIT: u64 = 60_000_000;
 /// The `memory_hog` module needs extra fuel to reach the memory limit.
-const HOG_FUEL: u64 = 2_000_000_000;
+const MEMORY_HOG_FUEL_LIMIT: u64 = 2_000_000_000;
 
 /// A deliberately buggy example module, and the law violation expected from it.
-struct Mistake {
+struct BuggyModule {
     name: &'static str,
     /// The laws that the module violates. The seed determines which violation is found first.
-    laws: &'static [Law],
+    violated_laws: &'static [Law],
     /// A substring expected in the counterexample's hint or error message.
-    says: &'static str,
+    expected_text: &'static str,
     fuel: u64,
 }
 
-const fn mistake(name: &'static str, laws: &'static [Law], says: &'static str) -> Mistake {
-    Mistake { name, laws, says, fuel: FUEL }
+const fn buggy_module(
+    name: &'static str,
+    violated_laws: &'static [Law],
+    expected_text: &'static str,
+) -> BuggyModule {
+    BuggyModule { name, violated_laws, expected_text, fuel: FUEL_LIMIT }
 }
 
-const MISTAKES: [Mistake; 16] = {
+const BUGGY_MODULES: [BuggyModule; 16] = {
     use Law::{Closed, Idempotent, OrderFree, Regroupable};
     [
-        mistake("concatenation", &[Idempotent, OrderFree], "one after the other"),
-        mistake("sum", &[Idempotent, Regroupable], "counted twice"),
-        mistake("mean", &[Idempotent, Regroupable], "a mean"),
-        mistake("first_wins", &[OrderFree], "comes first"),
-        mistake("no_tie_break", &[OrderFree], "tie-break"),
-        mistake("keeps_duplicates", &[Idempotent], "duplicates"),
-        mistake("float_total", &[OrderFree, Regroupable, Idempotent], "floats"),
-        mistake("hash_order", &[OrderFree, Idempotent, Regroupable], "names in the order"),
-        mistake("truncation", &[Idempotent, Regroupable], ""),
-        mistake("ignores_deletes", &[Regroupable, Idempotent], "deletions"),
-        mistake("unreadable_output", &[Closed], "write what you read"),
-        mistake("endless_loop", &[Closed], "ran out of fuel"),
-        Mistake { fuel: HOG_FUEL, ..mistake("memory_hog", &[Closed], "ran out of memory") },
-        mistake("endless_recursion", &[Closed], "stack"),
-        mistake("giant_output", &[Closed], "bytes of output"),
-        mistake("traps_on_third", &[Closed], "unreachable"),
+        buggy_module("concatenation", &[Idempotent, OrderFree], "one after the other"),
+        buggy_module("sum", &[Idempotent, Regroupable], "counted twice"),
+        buggy_module("mean", &[Idempotent, Regroupable], "a mean"),
+        buggy_module("first_wins", &[OrderFree], "comes first"),
+        buggy_module("no_tie_break", &[OrderFree], "tie-break"),
+        buggy_module("keeps_duplicates", &[Idempotent], "duplicates"),
+        buggy_module("float_total", &[OrderFree, Regroupable, Idempotent], "floats"),
+        buggy_module("hash_order", &[OrderFree, Idempotent, Regroupable], "names in the order"),
+        buggy_module("truncation", &[Idempotent, Regroupable], ""),
+        buggy_module("ignores_deletes", &[Regroupable, Idempotent], "deletions"),
+        buggy_module("unreadable_output", &[Closed], "write what you read"),
+        buggy_module("endless_loop", &[Closed], "ran out of fuel"),
+        BuggyModule {
+            fuel: MEMORY_HOG_FUEL_LIMIT,
+            ..buggy_module("memory_hog", &[Closed], "ran out of memory")
+        },
+        buggy_module("endless_recursion", &[Closed], "stack"),
+        buggy_module("giant_output", &[Closed], "bytes of output"),
+        buggy_module("traps_on_third", &[Closed], "unreachable"),
     ]
 };
 
-fn below_root(path: &str) -> PathBuf {
+fn repo_path(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path)
 }
 
-impl Mistake {
-    fn module(&self) -> Ready {
+impl BuggyModule {
+    fn module(&self) -> LawCheckFixture {
         let path = format!("reconcilers/prebuilt/test/mistakes/{}.wasm", self.name);
-        let bytes = fs::read(below_root(&path)).expect("scripts/build-reconcilers.sh builds it");
-        Ready::new(&bytes, self.fuel)
+        let bytes = fs::read(repo_path(&path)).expect("scripts/build-reconcilers.sh builds it");
+        LawCheckFixture::new(&bytes, self.fuel)
     }
 
     /// Returns the first two paragraphs of the module's doc comment: the bug, and why the code
     /// looks correct.
-    fn told(&self) -> (String, String) {
+    fn read_description(&self) -> (String, String) {
         let path = format!("reconcilers/bad/mistakes/examples/{}.rs", self.name);
-        let source = fs::read_to_string(below_root(&path)).expect("its source");
+        let source = fs::read_to_string(repo_path(&path)).expect("its source");
         let lines = source.lines().map_while(|line| line.strip_prefix("//!"));
         let text: Vec<&str> = lines.map(str::trim).collect();
         let mut paragraphs = text.split(|line| line.is_empty()).map(|lines| lines.join(" "));
         (paragraphs.next().unwrap_or_default(), paragraphs.next().unwrap_or_default())
     }
 
-    fn found(&self, module: &Ready, seed: u64, cases: u64) -> Box<Counterexample> {
-        match module.report(seed, cases).verdict {
-            Verdict::Violated(found) => found,
+    fn find_counterexample(
+        &self,
+        module: &LawCheckFixture,
+        seed: u64,
+        cases: u64,
+    ) -> Box<Counterexample> {
+        match module.run_check(seed, cases).verdict {
+            Verdict::Violated(counterexample) => counterexample,
             other => panic!("{}, seed {seed}: {other:?}", self.name),
         }
     }
@@ -87,26 +99,29 @@ impl Mistake {
 
 #[test]
 #[ignore = "full tier"]
-fn every_mistake_is_found_on_every_seed_and_shown_small() {
-    for mistake in &MISTAKES {
-        let module = mistake.module();
+fn every_merge_bug_yields_small_reproducible_counterexample() {
+    for buggy_module in &BUGGY_MODULES {
+        let module = buggy_module.module();
         for seed in SEEDS {
-            let found = mistake.found(&module, seed, CASES);
-            let told = format!("{}, seed {seed}: {found}", mistake.name);
-            assert!(mistake.laws.contains(&found.law), "{told}");
-            let text = found.to_string();
-            assert!(text.contains(mistake.says), "{told}");
-            assert!(found.siblings.len() <= 3, "{told}");
-            let sizes = found.siblings.iter().filter_map(|one| one.value.as_ref());
-            assert!(sizes.map(Vec::len).max() <= Some(48), "{told}");
+            let counterexample = buggy_module.find_counterexample(&module, seed, CASE_COUNT);
+            let context = format!("{}, seed {seed}: {counterexample}", buggy_module.name);
+            assert!(buggy_module.violated_laws.contains(&counterexample.law), "{context}");
+            let text = counterexample.to_string();
+            assert!(text.contains(buggy_module.expected_text), "{context}");
+            assert!(counterexample.siblings.len() <= 3, "{context}");
+            let sizes = counterexample.siblings.iter().filter_map(|sibling| sibling.value.as_ref());
+            assert!(sizes.map(Vec::len).max() <= Some(48), "{context}");
             // The same seed reproduces exactly the same counterexample.
-            assert_eq!(mistake.found(&module, seed, found.case + 1), found);
+            assert_eq!(
+                buggy_module.find_counterexample(&module, seed, counterexample.case + 1),
+                counterexample
+            );
         }
     }
 }
 
 /// Generates the documentation page from the modules' doc comments and law check reports.
-fn page() -> String {
+fn render_page() -> String {
     let mut page = String::from(
         "# Mistakes, and what the law check says of them
 
@@ -121,23 +136,24 @@ no longer what it says.
 ",
     );
     let mut details = String::new();
-    for mistake in &MISTAKES {
-        let found = mistake.found(&mistake.module(), SEEDS[0], CASES);
-        let (title, why) = mistake.told();
-        let name = mistake.name;
-        let law = found.law.name();
-        let looks = found.hint.unwrap_or("nothing that it knows by name");
+    for buggy_module in &BUGGY_MODULES {
+        let counterexample =
+            buggy_module.find_counterexample(&buggy_module.module(), SEEDS[0], CASE_COUNT);
+        let (title, explanation) = buggy_module.read_description();
+        let name = buggy_module.name;
+        let law = counterexample.law.name();
+        let hint = counterexample.hint.unwrap_or("nothing that it knows by name");
         let anchor = name.replace('_', "-");
-        writeln!(page, "| [{title}](#{anchor}) | {law} | {looks} |").expect("a string");
+        writeln!(page, "| [{title}](#{anchor}) | {law} | {hint} |").expect("a string");
         let heading = name.replace('_', " ");
         let file = format!("reconcilers/prebuilt/test/mistakes/{name}.wasm");
-        let text = found.tell(&format!("kinfold reconciler check {file}"));
+        let text = counterexample.tell(&format!("kinfold reconciler check {file}"));
         // Show the production fuel limit instead of the test's lower one.
-        let theirs = SandboxLimits::default().fuel;
-        let text = text.replace(&format!("limit {FUEL}"), &format!("limit {theirs}"));
+        let default_fuel = SandboxLimits::default().fuel;
+        let text = text.replace(&format!("limit {FUEL_LIMIT}"), &format!("limit {default_fuel}"));
         writeln!(
             details,
-            "\n## {heading}\n\n{title} {why}\n([source](../reconcilers/bad/mistakes/examples/{name}.rs))\n\n```text\n{text}\n```"
+            "\n## {heading}\n\n{title} {explanation}\n([source](../reconcilers/bad/mistakes/examples/{name}.rs))\n\n```text\n{text}\n```"
         )
         .expect("a string");
     }
@@ -146,10 +162,10 @@ no longer what it says.
 
 #[test]
 #[ignore = "full tier"]
-fn the_page_is_what_the_check_says() {
-    let written = fs::read_to_string(below_root("docs/mistakes.md")).expect("docs/mistakes.md");
+fn generated_page_is_up_to_date() {
+    let written = fs::read_to_string(repo_path("docs/mistakes.md")).expect("docs/mistakes.md");
     assert!(
-        written == page(),
+        written == render_page(),
         "docs/mistakes.md is stale: cargo test -p kinfold-reconcile -- --ignored write_the_page"
     );
 }
@@ -157,5 +173,5 @@ fn the_page_is_what_the_check_says() {
 #[test]
 #[ignore = "manual: writes docs/mistakes.md"]
 fn write_the_page() {
-    fs::write(below_root("docs/mistakes.md"), page()).expect("written");
+    fs::write(repo_path("docs/mistakes.md"), render_page()).expect("written");
 }

@@ -4,292 +4,300 @@ use bytes::Bytes;
 
 use super::*;
 use crate::protocol::dot::{Actor, Dot, Epoch};
-use crate::protocol::effect::{GuestSibling, Operation};
+use crate::protocol::effect::{ModuleSibling, Operation};
 use crate::protocol::id::{NodeId, TableId};
 use crate::protocol::siblings::Version;
 
 /// A quarantine tracker with a manual clock and a count of admitted requests.
 #[derive(Default)]
-struct World {
-    ward: Ward,
+struct Fixture {
+    tracker: QuarantineTracker,
     now: Now,
     runs: u64,
 }
 
-const BAD: Fared<'static> = Fared::Badly("ran out of fuel");
+const OUT_OF_FUEL: CallOutcome<'static> = CallOutcome::Failed("ran out of fuel");
 
 fn test_dot(counter: u64) -> Dot {
     let actor = Actor { node: NodeId(1), epoch: Epoch(1) };
     Dot { actor, counter }
 }
 
-fn request(module: &str, key: &str, dots: &[u64]) -> GuestRequest {
-    let sibling = |dot: &u64| GuestSibling {
+fn request(module: &str, key: &str, dots: &[u64]) -> ModuleRequest {
+    let sibling = |dot: &u64| ModuleSibling {
         dot: test_dot(*dot),
         version: Version {
             value: Some(Bytes::from_static(b"v")),
             content_type: "".into(),
             written_at_us: 1,
-            stands_for: None,
+            origin_dot: None,
             expires: None,
         },
     };
-    GuestRequest {
+    ModuleRequest {
         digest: Digest::of(module.as_bytes()),
         table: "t".into(),
         key: ItemKey::new(TableId(1), key.as_bytes(), None),
         siblings: dots.iter().map(sibling).collect(),
         operation: None,
-        check: false,
+        validate_only: false,
         render: false,
         max_output_bytes: 1,
-        others: Arc::default(),
-        is_stand_in: false,
+        other_versions: Arc::default(),
+        is_substitute: false,
     }
 }
 
-impl World {
+impl Fixture {
     /// Submits a request, and reports `outcome` if it is admitted.
-    fn ask(&mut self, request: &GuestRequest, fared: Fared<'_>) -> Admission {
-        let case = Case::of(request);
-        let admission = self.ward.admit(&case, self.now);
-        if let Admission::Run { probe } = admission {
+    fn submit(&mut self, request: &ModuleRequest, outcome: CallOutcome<'_>) -> Admission {
+        let summary = RequestSummary::from_request(request);
+        let admission = self.tracker.admit(&summary, self.now);
+        if let Admission::Run { is_probe } = admission {
             self.runs += 1;
-            self.ward.report(&case, probe, fared, self.now);
+            self.tracker.report(&summary, is_probe, outcome, self.now);
         }
         admission
     }
 
-    fn wait(&mut self, ms: u64) {
+    fn advance_ms(&mut self, ms: u64) {
         self.now.monotonic_ms += ms;
         self.now.wall_us += ms * 1_000;
     }
 
     fn is_quarantined(&self, module: &str) -> bool {
-        let troubles = self.ward.troubles();
-        let trouble = troubles.get(&Digest::of(module.as_bytes()));
-        trouble.is_some_and(|trouble| trouble.quarantined_since_us.is_some())
+        let health_by_module = self.tracker.module_health();
+        let health = health_by_module.get(&Digest::of(module.as_bytes()));
+        health.is_some_and(|health| health.quarantined_since_us.is_some())
     }
 
     /// Reports failures for enough items to quarantine `module`.
-    fn break_module(&mut self, module: &str) {
-        for key in 0..QUARANTINE_ITEMS {
-            self.ask(&request(module, &key.to_string(), &[1, 2]), BAD);
+    fn trigger_quarantine(&mut self, module: &str) {
+        for key in 0..QUARANTINE_THRESHOLD_ITEMS {
+            self.submit(&request(module, &key.to_string(), &[1, 2]), OUT_OF_FUEL);
         }
         assert!(self.is_quarantined(module));
     }
 }
 
-fn is_spared(admission: &Admission) -> bool {
-    matches!(admission, Admission::Spare(_))
+fn is_short_circuited(admission: &Admission) -> bool {
+    matches!(admission, Admission::ShortCircuit(_))
 }
 
 #[test]
-fn a_poisoned_item_costs_little_and_harms_no_other() {
-    let mut world = World::default();
+fn poison_item_backs_off_without_affecting_others() {
+    let mut fixture = Fixture::default();
     let poison = request("m", "poison", &[1, 2]);
     for round in 0..1_000u32 {
-        world.ask(&poison, BAD);
+        fixture.submit(&poison, OUT_OF_FUEL);
         let healthy = request("m", &round.to_string(), &[1, 2]);
-        assert_eq!(world.ask(&healthy, Fared::Well), Admission::Run { probe: false });
-        world.wait(10);
+        assert_eq!(
+            fixture.submit(&healthy, CallOutcome::Succeeded),
+            Admission::Run { is_probe: false }
+        );
+        fixture.advance_ms(10);
     }
-    assert!(!world.is_quarantined("m"));
-    let runs = world.runs - 1_000;
-    assert!((TRIES as u64..8).contains(&runs), "{runs} runs in ten seconds");
-    let answer = world.ask(&poison, BAD);
-    let Admission::Spare(GuestReply::Failed(text)) = answer else {
-        panic!("{answer:?}");
+    assert!(!fixture.is_quarantined("m"));
+    let runs = fixture.runs - 1_000;
+    assert!((SAME_INPUT_FAILURE_LIMIT as u64..8).contains(&runs), "{runs} runs in ten seconds");
+    let admission = fixture.submit(&poison, OUT_OF_FUEL);
+    let Admission::ShortCircuit(ModuleResponse::Failed(text)) = admission else {
+        panic!("{admission:?}");
     };
     assert!(text.contains("ran out of fuel"), "{text}");
 }
 
 #[test]
-fn an_item_that_nobody_else_is_asked_beside_quarantines_nothing() {
-    let mut world = World::default();
+fn single_failing_item_never_quarantines_module() {
+    let mut fixture = Fixture::default();
     for dot in 0..3_000 {
-        world.ask(&request("m", "poison", &[dot, dot + 1]), BAD);
-        assert!(!world.is_quarantined("m"), "one item counts once");
-        world.wait(100);
+        fixture.submit(&request("m", "poison", &[dot, dot + 1]), OUT_OF_FUEL);
+        assert!(!fixture.is_quarantined("m"), "one item counts once");
+        fixture.advance_ms(100);
     }
-    let runs = world.runs;
-    assert!(runs > QUARANTINE_ITEMS as u64, "{runs} are too few to show it");
+    let runs = fixture.runs;
+    assert!(runs > QUARANTINE_THRESHOLD_ITEMS as u64, "{runs} are too few to show it");
     assert!(runs < 24, "{runs} runs of ever new siblings in five minutes");
     // A request with fewer siblings than any failed one is admitted, because a client may have
     // repaired the item.
-    let mended = world.ask(&request("m", "poison", &[5_000]), Fared::Well);
-    assert_eq!(mended, Admission::Run { probe: false });
-    let after = world.ask(&request("m", "poison", &[5_000, 5_001]), Fared::Well);
-    assert_eq!(after, Admission::Run { probe: false }, "and it has");
+    let repaired = fixture.submit(&request("m", "poison", &[5_000]), CallOutcome::Succeeded);
+    assert_eq!(repaired, Admission::Run { is_probe: false });
+    let after = fixture.submit(&request("m", "poison", &[5_000, 5_001]), CallOutcome::Succeeded);
+    assert_eq!(after, Admission::Run { is_probe: false }, "a success clears the backoff");
 }
 
 #[test]
-fn other_siblings_of_a_failing_item_are_tried_at_once() {
-    let mut world = World::default();
+fn new_siblings_of_failing_item_bypass_backoff() {
+    let mut fixture = Fixture::default();
     for _ in 0..3 {
-        world.ask(&request("m", "k", &[1, 2]), BAD);
+        fixture.submit(&request("m", "k", &[1, 2]), OUT_OF_FUEL);
     }
-    assert!(is_spared(&world.ask(&request("m", "k", &[1, 2]), BAD)));
-    let other = world.ask(&request("m", "k", &[2, 3]), Fared::Well);
-    assert!(!is_spared(&other));
+    assert!(is_short_circuited(&fixture.submit(&request("m", "k", &[1, 2]), OUT_OF_FUEL)));
+    let other = fixture.submit(&request("m", "k", &[2, 3]), CallOutcome::Succeeded);
+    assert!(!is_short_circuited(&other));
 }
 
 #[test]
-fn a_module_that_fails_widely_is_quarantined_and_probed() {
-    let mut world = World::default();
-    world.break_module("m");
-    let before = world.runs;
+fn module_failing_on_many_items_is_quarantined_and_probed() {
+    let mut fixture = Fixture::default();
+    fixture.trigger_quarantine("m");
+    let runs_before = fixture.runs;
     for key in 0..1_000 {
-        let answer = world.ask(&request("m", &format!("x{key}"), &[1, 2]), BAD);
-        let Admission::Spare(GuestReply::Quarantined(text)) = answer else {
-            panic!("{answer:?}");
+        let admission = fixture.submit(&request("m", &format!("x{key}"), &[1, 2]), OUT_OF_FUEL);
+        let Admission::ShortCircuit(ModuleResponse::Quarantined(text)) = admission else {
+            panic!("{admission:?}");
         };
         assert!(text.contains("ran out of fuel"), "{text}");
     }
-    assert_eq!(world.runs, before);
-    assert!(world.ward.troubles()[&Digest::of(b"m")].spared >= 1_000);
+    assert_eq!(fixture.runs, runs_before);
+    assert!(fixture.tracker.module_health()[&Digest::of(b"m")].short_circuited >= 1_000);
     // While probes keep failing, the backoff settles at about one probe per minute.
-    for tenth in 0..36_000u32 {
-        world.ask(&request("m", &format!("y{tenth}"), &[1, 2]), BAD);
-        world.wait(100);
+    for tick in 0..36_000u32 {
+        fixture.submit(&request("m", &format!("y{tick}"), &[1, 2]), OUT_OF_FUEL);
+        fixture.advance_ms(100);
     }
-    let probes = world.runs - before;
+    let probes = fixture.runs - runs_before;
     assert!((50..80).contains(&probes), "{probes} probes in an hour");
     // Once the module works again, three back-to-back probes lift the quarantine.
-    world.wait(MAX_PROBE_WAIT_MS);
-    for key in 0..PROBES {
-        assert!(world.is_quarantined("m"));
-        let probe = world.ask(&request("m", &format!("z{key}"), &[1, 2]), Fared::Well);
-        assert_eq!(probe, Admission::Run { probe: true });
+    fixture.advance_ms(MAX_PROBE_BACKOFF_MS);
+    for key in 0..REQUIRED_PROBE_SUCCESSES {
+        assert!(fixture.is_quarantined("m"));
+        let probe =
+            fixture.submit(&request("m", &format!("z{key}"), &[1, 2]), CallOutcome::Succeeded);
+        assert_eq!(probe, Admission::Run { is_probe: true });
     }
-    assert!(!world.is_quarantined("m"));
-    let folded = world.ask(&request("m", "z", &[1, 2]), Fared::Well);
-    assert_eq!(folded, Admission::Run { probe: false });
+    assert!(!fixture.is_quarantined("m"));
+    let admission = fixture.submit(&request("m", "z", &[1, 2]), CallOutcome::Succeeded);
+    assert_eq!(admission, Admission::Run { is_probe: false });
     // The last failure is still reported.
-    let trouble = &world.ward.troubles()[&Digest::of(b"m")];
-    assert_eq!(trouble.last_failure.as_ref().unwrap().error, "ran out of fuel");
+    let health = &fixture.tracker.module_health()[&Digest::of(b"m")];
+    assert_eq!(health.last_failure.as_ref().unwrap().error, "ran out of fuel");
 }
 
 #[test]
-fn one_probe_at_a_time_and_a_lost_one_is_replaced() {
-    let mut world = World::default();
-    world.break_module("m");
-    world.wait(PROBE_WAIT_MS);
-    let case = |key: &str| Case::of(&request("m", key, &[1, 2]));
-    let run = Admission::Run { probe: true };
-    assert_eq!(world.ward.admit(&case("a"), world.now), run);
-    assert!(is_spared(&world.ward.admit(&case("b"), world.now)));
+fn only_one_probe_runs_until_it_times_out() {
+    let mut fixture = Fixture::default();
+    fixture.trigger_quarantine("m");
+    fixture.advance_ms(PROBE_BACKOFF_MS);
+    let summary = |key: &str| RequestSummary::from_request(&request("m", key, &[1, 2]));
+    let admitted = Admission::Run { is_probe: true };
+    assert_eq!(fixture.tracker.admit(&summary("a"), fixture.now), admitted);
+    assert!(is_short_circuited(&fixture.tracker.admit(&summary("b"), fixture.now)));
     // The probe did not run because the queue was full, so the next request becomes the probe.
-    world.ward.report(&case("a"), true, Fared::Not, world.now);
-    assert_eq!(world.ward.admit(&case("b"), world.now), run);
-    assert!(is_spared(&world.ward.admit(&case("c"), world.now)));
-    world.wait(PROBE_LOST_MS);
-    assert_eq!(world.ward.admit(&case("c"), world.now), run);
+    fixture.tracker.report(&summary("a"), true, CallOutcome::NotRun, fixture.now);
+    assert_eq!(fixture.tracker.admit(&summary("b"), fixture.now), admitted);
+    assert!(is_short_circuited(&fixture.tracker.admit(&summary("c"), fixture.now)));
+    fixture.advance_ms(PROBE_TIMEOUT_MS);
+    assert_eq!(fixture.tracker.admit(&summary("c"), fixture.now), admitted);
 }
 
 #[test]
-fn another_digest_and_operations_are_judged_by_themselves() {
-    let mut world = World::default();
-    world.break_module("m");
-    let other = world.ask(&request("better", "0", &[1, 2]), Fared::Well);
-    assert_eq!(other, Admission::Run { probe: false });
+fn quarantine_is_per_digest_and_call_kind() {
+    let mut fixture = Fixture::default();
+    fixture.trigger_quarantine("m");
+    let other = fixture.submit(&request("better", "0", &[1, 2]), CallOutcome::Succeeded);
+    assert_eq!(other, Admission::Run { is_probe: false });
     let mut operation = request("m", "0", &[1, 2]);
     operation.operation = Some(Operation {
-        basis: None,
+        edit_base: None,
         body: Bytes::from_static(b"{}"),
         dot: test_dot(9),
         written_at_us: 1,
-        name: None,
+        operation_id: None,
     });
-    let operated = world.ask(&operation, Fared::Well);
-    assert_eq!(operated, Admission::Run { probe: false });
+    let admission = fixture.submit(&operation, CallOutcome::Succeeded);
+    assert_eq!(admission, Admission::Run { is_probe: false });
 }
 
 #[test]
-fn failures_among_many_good_folds_quarantine_nothing() {
-    let mut world = World::default();
+fn failure_rate_below_half_does_not_quarantine() {
+    let mut fixture = Fixture::default();
     for round in 0..10_000u64 {
-        let fared = if round % 3 == 0 { BAD } else { Fared::Well };
-        world.ask(&request("m", &round.to_string(), &[1, 2]), fared);
-        assert!(!world.is_quarantined("m"), "after {round}");
+        let outcome = if round % 3 == 0 { OUT_OF_FUEL } else { CallOutcome::Succeeded };
+        fixture.submit(&request("m", &round.to_string(), &[1, 2]), outcome);
+        assert!(!fixture.is_quarantined("m"), "after {round}");
     }
-    let trouble = &world.ward.troubles()[&Digest::of(b"m")];
-    assert!(trouble.failing_items <= MAX_FAILING_ITEMS as u64);
+    let health = &fixture.tracker.module_health()[&Digest::of(b"m")];
+    assert!(health.failing_items <= MAX_FAILING_ITEMS as u64);
 }
 
 #[test]
-fn what_was_not_run_counts_for_nothing() {
-    for reply in [GuestReply::Missing, GuestReply::Overloaded] {
-        let mut world = World::default();
+fn unexecuted_requests_are_not_failures() {
+    for reply in [ModuleResponse::Missing, ModuleResponse::Overloaded] {
+        let mut fixture = Fixture::default();
         for key in 0..100 {
-            let case = request("m", &key.to_string(), &[1, 2]);
-            world.ask(&case, Fared::of(&reply));
+            let module_request = request("m", &key.to_string(), &[1, 2]);
+            fixture.submit(&module_request, CallOutcome::from_response(&reply));
         }
-        assert!(world.ward.troubles().is_empty());
+        assert!(fixture.tracker.module_health().is_empty());
     }
-    let refused = GuestReply::BadOperation { why: "no".into(), is_wrong: false };
-    assert_eq!(Fared::of(&refused), Fared::Well);
-    assert_eq!(Fared::of(&GuestReply::Unresolved), Fared::Well);
+    let rejected = ModuleResponse::BadOperation { reason: "no".into(), is_always_invalid: false };
+    assert_eq!(CallOutcome::from_response(&rejected), CallOutcome::Succeeded);
+    assert_eq!(CallOutcome::from_response(&ModuleResponse::Unresolved), CallOutcome::Succeeded);
 }
 
 #[test]
-fn refused_values_cost_their_own_items_and_never_the_module() {
-    let refused = GuestReply::Refused("refused: no cart".into());
-    let refused = Fared::of(&refused);
-    let mut world = World::default();
+fn rejected_values_back_off_item_without_quarantine() {
+    let rejected = ModuleResponse::Rejected("refused: no cart".into());
+    let rejected = CallOutcome::from_response(&rejected);
+    let mut fixture = Fixture::default();
     for key in 0..100 {
-        let case = request("m", &key.to_string(), &[1, 2]);
-        for _ in 0..2 * TRIES {
-            world.ask(&case, refused);
+        let module_request = request("m", &key.to_string(), &[1, 2]);
+        for _ in 0..2 * SAME_INPUT_FAILURE_LIMIT {
+            fixture.submit(&module_request, rejected);
         }
-        assert!(is_spared(&world.ask(&case, refused)), "they are refused again");
-        assert!(!world.is_quarantined("m"));
+        assert!(
+            is_short_circuited(&fixture.submit(&module_request, rejected)),
+            "they are refused again"
+        );
+        assert!(!fixture.is_quarantined("m"));
     }
     let healthy = request("m", "healthy", &[1, 2]);
-    let run = Admission::Run { probe: false };
-    assert_eq!(world.ask(&healthy, Fared::Well), run);
+    let admitted = Admission::Run { is_probe: false };
+    assert_eq!(fixture.submit(&healthy, CallOutcome::Succeeded), admitted);
     // A rejection counts as a successful probe, so it can lift a quarantine.
-    world.break_module("other");
-    for probe in 0..PROBES {
-        world.wait(MAX_PROBE_WAIT_MS);
-        let case = request("other", &format!("probe {probe}"), &[1, 2]);
-        assert_eq!(world.ask(&case, refused), Admission::Run { probe: true });
+    fixture.trigger_quarantine("other");
+    for probe in 0..REQUIRED_PROBE_SUCCESSES {
+        fixture.advance_ms(MAX_PROBE_BACKOFF_MS);
+        let module_request = request("other", &format!("probe {probe}"), &[1, 2]);
+        assert_eq!(fixture.submit(&module_request, rejected), Admission::Run { is_probe: true });
     }
-    assert!(!world.is_quarantined("other"));
+    assert!(!fixture.is_quarantined("other"));
 }
 
 #[test]
-fn every_value_is_checked_however_many_were_refused() {
-    let mut world = World::default();
-    let refused = Fared::Refused("refused: no cart");
-    let run = Admission::Run { probe: false };
-    for dot in 1..=u64::from(4 * STRIKES) {
-        let check = GuestRequest { check: true, ..request("m", "k", &[dot]) };
-        assert_eq!(world.ask(&check, refused), run);
+fn rejected_writes_do_not_block_later_validation() {
+    let mut fixture = Fixture::default();
+    let rejected = CallOutcome::Rejected("refused: no cart");
+    let admitted = Admission::Run { is_probe: false };
+    for dot in 1..=u64::from(4 * ITEM_FAILURE_LIMIT) {
+        let check = ModuleRequest { validate_only: true, ..request("m", "k", &[dot]) };
+        assert_eq!(fixture.submit(&check, rejected), admitted);
     }
     // Rejected writes do not affect merges of the item's stored siblings.
-    assert_eq!(world.ask(&request("m", "k", &[1, 2]), Fared::Well), run);
-    assert!(world.ward.troubles().is_empty());
+    assert_eq!(fixture.submit(&request("m", "k", &[1, 2]), CallOutcome::Succeeded), admitted);
+    assert!(fixture.tracker.module_health().is_empty());
 }
 
 #[test]
-fn a_table_with_bad_values_does_not_stop_the_folds_of_another() {
-    let mut world = World::default();
-    world.break_module("m");
-    let elsewhere = GuestRequest { table: "other".into(), ..request("m", "healthy", &[1, 2]) };
-    let run = Admission::Run { probe: false };
-    assert_eq!(world.ask(&elsewhere, Fared::Well), run);
-    assert!(is_spared(&world.ask(&request("m", "healthy", &[1, 2]), BAD)));
-    assert!(world.is_quarantined("m"), "an operator is told all the same");
+fn quarantine_is_per_table() {
+    let mut fixture = Fixture::default();
+    fixture.trigger_quarantine("m");
+    let other_table_request =
+        ModuleRequest { table: "other".into(), ..request("m", "healthy", &[1, 2]) };
+    let admitted = Admission::Run { is_probe: false };
+    assert_eq!(fixture.submit(&other_table_request, CallOutcome::Succeeded), admitted);
+    assert!(is_short_circuited(&fixture.submit(&request("m", "healthy", &[1, 2]), OUT_OF_FUEL)));
+    assert!(fixture.is_quarantined("m"), "the quarantine is still reported");
 }
 
 #[test]
-fn memories_are_bounded() {
-    let mut world = World::default();
-    for module in 0..MAX_MODULES + 10 {
-        world.ask(&request(&module.to_string(), "k", &[1, 2]), BAD);
-        world.wait(1);
+fn circuit_breaker_count_is_bounded() {
+    let mut fixture = Fixture::default();
+    for module in 0..MAX_TRACKED_MODULES + 10 {
+        fixture.submit(&request(&module.to_string(), "k", &[1, 2]), OUT_OF_FUEL);
+        fixture.advance_ms(1);
     }
-    assert_eq!(world.ward.records.len(), MAX_MODULES);
-    assert!(!world.ward.troubles().contains_key(&Digest::of(b"0")));
+    assert_eq!(fixture.tracker.breakers.len(), MAX_TRACKED_MODULES);
+    assert!(!fixture.tracker.module_health().contains_key(&Digest::of(b"0")));
 }

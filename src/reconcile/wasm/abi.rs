@@ -5,28 +5,28 @@
 
 use wasmtime::component::{ComponentType, Lift, Lower};
 
-use crate::protocol::editing::Basis;
-use crate::protocol::effect::GuestSibling;
+use crate::protocol::editing::EditBase;
+use crate::protocol::effect::ModuleSibling;
 
 /// The WIT interface that every module must export.
-pub const RECONCILE: &str = "kinfold:reconciler/reconcile@1.0.0";
+pub const RECONCILE_INTERFACE: &str = "kinfold:reconciler/reconcile@1.0.0";
 /// The optional WIT interface that generates sample values for the law check.
-pub const SAMPLES: &str = "kinfold:reconciler/samples@1.0.0";
+pub const SAMPLES_INTERFACE: &str = "kinfold:reconciler/samples@1.0.0";
 /// The optional WIT interface of data types, which apply operations and render their state.
-pub const DATA_TYPE: &str = "kinfold:reconciler/data-type@1.0.0";
+pub const DATA_TYPE_INTERFACE: &str = "kinfold:reconciler/data-type@1.0.0";
 
 /// The optional WIT interface with which a data type deduplicates retried operations.
-pub const ONCE: &str = "kinfold:reconciler/once@1.0.0";
+pub const IDEMPOTENCY_INTERFACE: &str = "kinfold:reconciler/once@1.0.0";
 
 /// The optional WIT interface for data types in strict tables.
-pub const STRICT: &str = "kinfold:reconciler/strict@1.0.0";
+pub const STRICT_INTERFACE: &str = "kinfold:reconciler/strict@1.0.0";
 
 /// The optional WIT interface for data types that apply edits relative to a version that the client
 /// has read.
-pub const EDITING: &str = "kinfold:reconciler/editing@1.0.0";
+pub const EDITING_INTERFACE: &str = "kinfold:reconciler/editing@1.0.0";
 
 /// The optional WIT interface that tests two values for semantic equality.
-pub const MEANING: &str = "kinfold:reconciler/meaning@1.0.0";
+pub const EQUIVALENCE_INTERFACE: &str = "kinfold:reconciler/meaning@1.0.0";
 
 /// The unique id of a write: an actor and its sequence number.
 #[derive(ComponentType, Lower, Clone, Copy)]
@@ -61,7 +61,7 @@ pub struct Sibling<'a> {
 
 impl<'a> Sibling<'a> {
     /// Converts a sibling to its WIT form. `actor` is the serialized actor of its dot.
-    pub fn of(sibling: &'a GuestSibling, actor: &'a [u8]) -> Self {
+    pub fn new(sibling: &'a ModuleSibling, actor: &'a [u8]) -> Self {
         Sibling {
             value: sibling.version.value.as_deref(),
             content_type: &sibling.version.content_type,
@@ -74,7 +74,7 @@ impl<'a> Sibling<'a> {
 /// The dot and timestamp of an operation.
 #[derive(ComponentType, Lower, Clone, Copy)]
 #[component(record)]
-pub struct Event<'a> {
+pub struct OperationMetadata<'a> {
     pub dot: Dot<'a>,
     #[component(name = "written-at")]
     pub written_at: u64,
@@ -83,7 +83,7 @@ pub struct Event<'a> {
 /// The dot, timestamp and idempotency key (`name`) of an operation.
 #[derive(ComponentType, Lower, Clone, Copy)]
 #[component(record)]
-pub struct Attempt<'a> {
+pub struct IdempotentOperationMetadata<'a> {
     pub dot: Dot<'a>,
     #[component(name = "written-at")]
     pub written_at: u64,
@@ -93,7 +93,7 @@ pub struct Attempt<'a> {
 /// An inclusive range of one actor's dot counters.
 #[derive(ComponentType, Lower, Clone)]
 #[component(record)]
-pub struct Span {
+pub struct DotRange {
     pub actor: Vec<u8>,
     pub first: u64,
     pub last: u64,
@@ -102,28 +102,28 @@ pub struct Span {
 /// A client's edit, with the ranges of writes that the client had not seen when making it.
 #[derive(ComponentType, Lower, Clone)]
 #[component(record)]
-pub struct Change<'a> {
+pub struct ClientEdit<'a> {
     pub body: &'a [u8],
     #[component(name = "is-whole")]
     pub is_whole: bool,
-    pub unseen: Vec<Span>,
+    pub unseen: Vec<DotRange>,
 }
 
-impl<'a> Change<'a> {
-    pub fn of(body: &'a [u8], basis: &Basis) -> Self {
-        let unseen = basis.unseen.iter().map(|span| Span {
-            actor: span.actor.to_bytes().into(),
-            first: span.first,
-            last: span.last,
+impl<'a> ClientEdit<'a> {
+    pub fn new(body: &'a [u8], basis: &EditBase) -> Self {
+        let unseen = basis.unseen_writes.iter().map(|range| DotRange {
+            actor: range.actor.to_bytes().into(),
+            first: range.first,
+            last: range.last,
         });
-        Change { body, is_whole: basis.is_whole, unseen: unseen.collect() }
+        ClientEdit { body, is_whole: basis.is_full_document, unseen: unseen.collect() }
     }
 }
 
 /// The result of merging siblings.
 #[derive(ComponentType, Lift, Clone, PartialEq, Eq, Debug)]
 #[component(variant)]
-pub enum Outcome {
+pub enum MergeOutcome {
     #[component(name = "merged")]
     Merged(Vec<u8>),
     #[component(name = "deleted")]
@@ -135,7 +135,7 @@ pub enum Outcome {
 /// The metadata returned by a module's `describe` export.
 #[derive(ComponentType, Lift, Clone, PartialEq, Eq, Debug)]
 #[component(record)]
-pub struct Description {
+pub struct ModuleDescription {
     /// A one-line, human-readable summary.
     pub summary: String,
     /// The version string declared by the module.
@@ -147,27 +147,28 @@ pub struct Description {
 /// The client-facing representation of a data type's state.
 #[derive(ComponentType, Lift, Clone, PartialEq, Eq, Debug)]
 #[component(record)]
-pub struct View {
+pub struct RenderedView {
     pub body: Vec<u8>,
     #[component(name = "content-type")]
     pub content_type: String,
 }
 
 pub type DescribeParams = ();
-pub type DescribeResult = (Description,);
+pub type DescribeResult = (ModuleDescription,);
 pub type FoldParams<'a> = (Item<'a>, &'a [Sibling<'a>]);
-pub type FoldResult = (Result<Outcome, String>,);
+pub type FoldResult = (Result<MergeOutcome, String>,);
 pub type GenerateParams = (u64, u32);
 pub type GenerateResult = (Vec<Vec<u8>>,);
-pub type ApplyParams<'a> = (Item<'a>, Option<&'a [u8]>, &'a [u8], Event<'a>);
-pub type ApplyOnceParams<'a> = (Item<'a>, Option<&'a [u8]>, &'a [u8], Attempt<'a>);
-pub type EditParams<'a> = (Item<'a>, Option<&'a [u8]>, Change<'a>, Dot<'a>, u64);
+pub type ApplyParams<'a> = (Item<'a>, Option<&'a [u8]>, &'a [u8], OperationMetadata<'a>);
+pub type ApplyIdempotentParams<'a> =
+    (Item<'a>, Option<&'a [u8]>, &'a [u8], IdempotentOperationMetadata<'a>);
+pub type EditParams<'a> = (Item<'a>, Option<&'a [u8]>, ClientEdit<'a>, Dot<'a>, u64);
 pub type EqualParams<'a> = (&'a [u8], &'a [u8]);
 pub type EqualResult = (bool,);
 pub type ApplyResult = (Result<Vec<u8>, String>,);
-pub type IsOnlyParams = ();
-pub type IsOnlyResult = (bool,);
+pub type IsStrictOnlyParams = ();
+pub type IsStrictOnlyResult = (bool,);
 pub type CheckParams<'a> = (&'a [u8],);
 pub type CheckResult = (Result<(), String>,);
 pub type RenderParams<'a> = (&'a [u8],);
-pub type RenderResult = (Result<View, String>,);
+pub type RenderResult = (Result<RenderedView, String>,);

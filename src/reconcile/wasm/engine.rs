@@ -4,12 +4,12 @@
 
 use wasmtime::{Config, Engine, InstanceAllocationStrategy, OptLevel, PoolingAllocationConfig};
 
-use super::lanes::MAX_SLOW_CALLS;
 use super::limits::{MAX_WORKERS, SandboxLimits};
+use super::scheduler::MAX_SLOW_CALLS;
 
 /// Maximum number of concurrent calls outside the worker pool, for law checks and dry runs. Further
 /// calls fail with [`CallError::Busy`](super::CallError::Busy).
-const MAX_OTHER_CALLS: usize = 16;
+const MAX_NON_WORKER_CALLS: usize = 16;
 /// Maximum core instances per component. Wrapping one core module needs up to three. A component
 /// that embeds an interpreter needs one per stubbed import interface: 13 for QuickJS.
 pub(super) const MAX_CORE_INSTANCES: u32 = 16;
@@ -25,38 +25,41 @@ pub(super) const WASM_PAGE_BYTES: usize = 64 << 10;
 
 /// How virtual address space is reserved for module memories.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Room {
+pub(super) enum MemoryStrategy {
     /// Reserves each memory's full address range up front, so that guard pages replace bounds
     /// checks. Needs about 600 GB of virtual address space, but no physical memory.
-    Usual,
+    Pooled,
     /// Reserves only the memory limit, and only during a call. Needs explicit bounds checks, which
     /// slow modules down.
-    Little,
+    OnDemand,
 }
 
 /// Maximum number of concurrent module calls in one sandbox.
-pub(super) const MAX_CALLS: usize = MAX_WORKERS + MAX_SLOW_CALLS + MAX_OTHER_CALLS;
+pub(super) const MAX_CONCURRENT_CALLS: usize = MAX_WORKERS + MAX_SLOW_CALLS + MAX_NON_WORKER_CALLS;
 
 /// Creates an engine for `limits`. Falls back to on-demand allocation if address space is limited,
 /// by `ulimit -v` or a CPU with 39-bit addresses.
 pub(super) fn engine(limits: &SandboxLimits) -> wasmtime::Result<Engine> {
-    engine_with(limits, Room::Usual).or_else(|error| {
-        let engine = engine_with(limits, Room::Little)?;
+    engine_with_strategy(limits, MemoryStrategy::Pooled).or_else(|error| {
+        let engine = engine_with_strategy(limits, MemoryStrategy::OnDemand)?;
         tracing::warn!(
             %error,
-            "this process has few addresses for its memory (see ulimit -v); modules run slower"
+            "not enough virtual address space (see ulimit -v); modules run slower"
         );
         Ok(engine)
     })
 }
 
-pub(super) fn engine_with(limits: &SandboxLimits, room: Room) -> wasmtime::Result<Engine> {
+pub(super) fn engine_with_strategy(
+    limits: &SandboxLimits,
+    strategy: MemoryStrategy,
+) -> wasmtime::Result<Engine> {
     let mut config = Config::new();
-    match room {
-        Room::Usual => {
+    match strategy {
+        MemoryStrategy::Pooled => {
             config.allocation_strategy(InstanceAllocationStrategy::Pooling(pool(limits)))
         }
-        Room::Little => config
+        MemoryStrategy::OnDemand => config
             .allocation_strategy(InstanceAllocationStrategy::OnDemand)
             .memory_reservation(limits.memory_bytes.next_multiple_of(WASM_PAGE_BYTES) as u64)
             .memory_guard_size(WASM_PAGE_BYTES as u64)
@@ -79,7 +82,7 @@ pub(super) fn engine_with(limits: &SandboxLimits, room: Room) -> wasmtime::Resul
 
 /// Configures an instance pool sized for the maximum number of concurrent calls.
 fn pool(limits: &SandboxLimits) -> PoolingAllocationConfig {
-    let calls = MAX_CALLS as u32;
+    let calls = MAX_CONCURRENT_CALLS as u32;
     let mut pool = PoolingAllocationConfig::new();
     pool.total_component_instances(calls)
         .total_core_instances(calls * MAX_CORE_INSTANCES)

@@ -17,100 +17,102 @@ use wasmtime::{Engine, EngineWeak};
 pub const EPOCH_MS: u64 = 10;
 /// The number of idle epochs after which the ticker parks. Waking it costs as much as a merge, so
 /// that happens at most once a second.
-const REST_AFTER_EPOCHS: u32 = 100;
+const PARK_AFTER_IDLE_EPOCHS: u32 = 100;
 
 /// Advances the engine's epoch on a background thread, which exits when this value is dropped.
-pub struct Epochs {
-    calls: Arc<Calls>,
+pub struct EpochTicker {
+    state: Arc<TickerState>,
     thread: Thread,
 }
 
 #[derive(Default)]
-struct Calls {
-    begun: AtomicU64,
-    in_hand: AtomicU64,
-    is_resting: AtomicBool,
-    has_ended: AtomicBool,
+struct TickerState {
+    started_calls: AtomicU64,
+    active_calls: AtomicU64,
+    is_parked: AtomicBool,
+    is_shut_down: AtomicBool,
 }
 
 /// Marks a module call as running until dropped.
-pub struct InHand<'e> {
-    calls: &'e Calls,
+pub struct ActiveCallGuard<'e> {
+    state: &'e TickerState,
     /// The number of running calls when this one started, including itself.
-    pub running: u64,
+    pub concurrent_calls: u64,
 }
 
-impl Drop for InHand<'_> {
+impl Drop for ActiveCallGuard<'_> {
     fn drop(&mut self) {
-        self.calls.in_hand.fetch_sub(1, Ordering::SeqCst);
+        self.state.active_calls.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
-impl Epochs {
+impl EpochTicker {
     /// Starts the ticker thread for `engine`.
-    pub fn of(engine: &Engine) -> io::Result<Self> {
-        let calls = Arc::new(Calls::default());
+    pub fn start(engine: &Engine) -> io::Result<Self> {
+        let state = Arc::new(TickerState::default());
         let engine = engine.weak();
-        let theirs = calls.clone();
+        let thread_state = state.clone();
         let spawned = thread::Builder::new()
             .name("guest-epochs".to_owned())
-            .spawn(move || theirs.count(&engine))?;
+            .spawn(move || thread_state.run_ticker(&engine))?;
         let thread = spawned.thread().clone();
-        Ok(Epochs { calls, thread })
+        Ok(EpochTicker { state, thread })
     }
 
     /// Registers a call. The ticker keeps running until the returned guard is dropped.
-    pub fn begin(&self) -> InHand<'_> {
-        self.calls.begun.fetch_add(1, Ordering::Relaxed);
+    pub fn begin_call(&self) -> ActiveCallGuard<'_> {
+        self.state.started_calls.fetch_add(1, Ordering::Relaxed);
         // No wakeup is lost: each side writes its own variable before reading the other's, with
         // `SeqCst`. Either this call sees `is_parked`, or the ticker sees the call.
-        let running = self.calls.in_hand.fetch_add(1, Ordering::SeqCst) + 1;
-        if self.calls.is_resting.load(Ordering::SeqCst) {
+        let concurrent_calls = self.state.active_calls.fetch_add(1, Ordering::SeqCst) + 1;
+        if self.state.is_parked.load(Ordering::SeqCst) {
             self.thread.unpark();
         }
-        InHand { calls: &self.calls, running }
+        ActiveCallGuard { state: &self.state, concurrent_calls }
     }
 
     /// Returns true if the ticker thread has parked because it was idle.
     #[cfg(test)]
-    pub fn are_resting(&self) -> bool {
-        self.calls.is_resting.load(Ordering::SeqCst)
+    pub fn is_parked(&self) -> bool {
+        self.state.is_parked.load(Ordering::SeqCst)
     }
 }
 
-impl Drop for Epochs {
+impl Drop for EpochTicker {
     fn drop(&mut self) {
-        self.calls.has_ended.store(true, Ordering::SeqCst);
+        self.state.is_shut_down.store(true, Ordering::SeqCst);
         self.thread.unpark();
     }
 }
 
-impl Calls {
-    fn count(&self, engine: &EngineWeak) {
-        let (mut begun_before, mut idle_epochs) = (0, 0);
-        while !self.has_ended.load(Ordering::SeqCst) {
+impl TickerState {
+    fn run_ticker(&self, engine: &EngineWeak) {
+        let (mut previous_started_calls, mut idle_epochs) = (0, 0);
+        while !self.is_shut_down.load(Ordering::SeqCst) {
             thread::park_timeout(Duration::from_millis(EPOCH_MS));
             match engine.upgrade() {
                 Some(engine) => engine.increment_epoch(),
                 None => return,
             }
-            let begun = self.begun.load(Ordering::Relaxed);
+            let started_calls = self.started_calls.load(Ordering::Relaxed);
             // A single long call also counts as idle here, but `park_while_idle` then returns
             // immediately.
-            idle_epochs = if begun == begun_before { idle_epochs + 1 } else { 0 };
-            begun_before = begun;
-            if idle_epochs >= REST_AFTER_EPOCHS {
-                self.rest();
+            idle_epochs = if started_calls == previous_started_calls { idle_epochs + 1 } else { 0 };
+            previous_started_calls = started_calls;
+            if idle_epochs >= PARK_AFTER_IDLE_EPOCHS {
+                self.park_while_idle();
                 idle_epochs = 0;
             }
         }
     }
 
-    fn rest(&self) {
-        self.is_resting.store(true, Ordering::SeqCst);
-        while self.in_hand.load(Ordering::SeqCst) == 0 && !self.has_ended.load(Ordering::SeqCst) {
+    fn park_while_idle(&self) {
+        self.is_parked.store(true, Ordering::SeqCst);
+        while self.active_calls.load(Ordering::SeqCst) == 0
+            && !self.is_shut_down.load(Ordering::SeqCst)
+        {
             thread::park();
         }
-        self.is_resting.store(false, Ordering::SeqCst);
+        self.is_parked.store(false, Ordering::SeqCst);
     }
 }

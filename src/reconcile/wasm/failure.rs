@@ -20,20 +20,20 @@ pub enum InvalidModule {
     #[error("the module does not compile: {0}")]
     NotCompilable(String),
     #[error("the module imports {0}; a reconciler imports nothing")]
-    Import(String),
+    ForbiddenImport(String),
     #[error("the module does not export {0}")]
     MissingExport(&'static str),
     #[error("the export {export} is not as in wit/reconciler.wit: {reason}")]
     MistypedExport { export: String, reason: String },
     #[error("the module cannot describe itself: {0}")]
-    NoDescription(Failure),
+    DescribeFailed(CallError),
     #[error("{limit} modules are loaded already, as many as a node keeps; delete some reconcilers")]
-    TooMany { limit: usize },
+    TooManyModules { limit: usize },
 }
 
 /// The reason that a module call failed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum Failure {
+pub enum CallError {
     #[error("ran out of fuel (limit {limit})")]
     OutOfFuel { limit: u64 },
     #[error("ran out of time (limit {limit_ms} ms)")]
@@ -51,28 +51,30 @@ pub enum Failure {
     Malformed(String),
     /// The module returned an error with this message.
     #[error("refused: {0}")]
-    Refused(String),
+    Rejected(String),
     /// The sandbox currently has no capacity for another instance.
     #[error("too many instances run at once")]
     Busy,
 }
 
 /// The start of a Rust panic message.
-const PANIC: &str = "panicked at";
+const PANIC_PREFIX: &str = "panicked at";
 
-impl Failure {
+impl CallError {
     /// Replaces a trap's description with the module's panic message, if `output` contains one.
-    pub(super) fn in_its_words(self, words: &[u8]) -> Self {
-        let words = String::from_utf8_lossy(words);
-        match (&self, words.rfind(PANIC)) {
-            (Failure::Trapped(_), Some(panic)) => Failure::Trapped(one_line(&words[panic..])),
+    pub(super) fn with_panic_message(self, output: &[u8]) -> Self {
+        let output = String::from_utf8_lossy(output);
+        match (&self, output.rfind(PANIC_PREFIX)) {
+            (CallError::Trapped(_), Some(panic)) => {
+                CallError::Trapped(to_single_line(&output[panic..]))
+            }
             _ => self,
         }
     }
 }
 
 /// The resource limits of a call, for use in error messages.
-pub(super) struct Bounds {
+pub(super) struct CallLimits {
     pub fuel: u64,
     pub deadline_ms: u64,
     pub memory_bytes: usize,
@@ -81,30 +83,34 @@ pub(super) struct Bounds {
 
 /// Converts a wasmtime error to a [`CallError`]. `memory_denied` is true if an allocation was
 /// denied; modules then trap with `unreachable`, which would hide the real cause.
-pub(super) fn classify(error: &wasmtime::Error, memory_denied: bool, bounds: &Bounds) -> Failure {
+pub(super) fn classify(
+    error: &wasmtime::Error,
+    memory_denied: bool,
+    limits: &CallLimits,
+) -> CallError {
     // An OS error means that the host is out of memory or address space, which is not the module's
     // fault.
-    let has_no_room = error.is::<rustix::io::Errno>();
-    if has_no_room || error.is::<PoolConcurrencyLimitError>() {
-        return Failure::Busy;
+    let is_host_exhausted = error.is::<rustix::io::Errno>();
+    if is_host_exhausted || error.is::<PoolConcurrencyLimitError>() {
+        return CallError::Busy;
     }
-    let out_of_memory = Failure::OutOfMemory { limit_bytes: bounds.memory_bytes };
+    let out_of_memory = CallError::OutOfMemory { limit_bytes: limits.memory_bytes };
     match error.downcast_ref::<Trap>() {
-        Some(Trap::OutOfFuel) => Failure::OutOfFuel { limit: bounds.fuel },
-        Some(Trap::Interrupt) => Failure::OutOfTime { limit_ms: bounds.deadline_ms },
-        Some(Trap::StackOverflow) => Failure::OutOfStack,
+        Some(Trap::OutOfFuel) => CallError::OutOfFuel { limit: limits.fuel },
+        Some(Trap::Interrupt) => CallError::OutOfTime { limit_ms: limits.deadline_ms },
+        Some(Trap::StackOverflow) => CallError::OutOfStack,
         Some(_) if memory_denied => out_of_memory,
-        Some(Trap::UnreachableCodeReached) => Failure::Trapped("unreachable".to_owned()),
-        Some(trap) => Failure::Trapped(trap.to_string()),
+        Some(Trap::UnreachableCodeReached) => CallError::Trapped("unreachable".to_owned()),
+        Some(trap) => CallError::Trapped(trap.to_string()),
         None => {
             let text = format!("{error:#}");
             // Wasmtime 48 reports oversized output only through this message. A test covers it.
             if text.contains("fuel allocated for hostcalls") {
-                Failure::OutputTooLarge { limit_bytes: bounds.output_bytes }
+                CallError::OutputTooLarge { limit_bytes: limits.output_bytes }
             } else if memory_denied {
                 out_of_memory
             } else {
-                Failure::Malformed(one_line(&text))
+                CallError::Malformed(to_single_line(&text))
             }
         }
     }
@@ -112,7 +118,7 @@ pub(super) fn classify(error: &wasmtime::Error, memory_denied: bool, bounds: &Bo
 
 /// Collapses whitespace, removes control characters and truncates `text`, for use in an HTTP header
 /// or log line.
-pub fn one_line(text: &str) -> String {
+pub fn to_single_line(text: &str) -> String {
     let mut line = String::new();
     for (count, word) in text.split_whitespace().enumerate() {
         if count > 0 {
@@ -121,8 +127,8 @@ pub fn one_line(text: &str) -> String {
         line.extend(word.chars().filter(|char| !char.is_control()));
     }
     match line.char_indices().nth(MAX_REASON_CHARS) {
-        Some((cut, _)) => {
-            line.truncate(cut);
+        Some((offset, _)) => {
+            line.truncate(offset);
             line.push('…');
             line
         }
@@ -132,7 +138,7 @@ pub fn one_line(text: &str) -> String {
 
 /// Returns the limit that an error message reports as exceeded (`fuel`, `time`, `memory` or
 /// `output`), or `None`. Needed because errors are sent between nodes as text.
-pub fn limit_named(reason: &str) -> Option<&'static str> {
+pub fn exceeded_limit(reason: &str) -> Option<&'static str> {
     [
         ("ran out of fuel", "fuel"),
         ("ran out of time", "time"),
@@ -149,23 +155,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts_name_their_limits() {
+    fn exceeded_limit_is_parsed_from_error_message() {
         for (failure, limit) in [
-            (Failure::OutOfFuel { limit: 1 }, Some("fuel")),
-            (Failure::OutOfTime { limit_ms: 1 }, Some("time")),
-            (Failure::OutOfMemory { limit_bytes: 1 }, Some("memory")),
-            (Failure::OutputTooLarge { limit_bytes: 1 }, Some("output")),
-            (Failure::Trapped("unreachable".to_owned()), None),
-            (Failure::Refused("ran out of fuel".to_owned()), None),
+            (CallError::OutOfFuel { limit: 1 }, Some("fuel")),
+            (CallError::OutOfTime { limit_ms: 1 }, Some("time")),
+            (CallError::OutOfMemory { limit_bytes: 1 }, Some("memory")),
+            (CallError::OutputTooLarge { limit_bytes: 1 }, Some("output")),
+            (CallError::Trapped("unreachable".to_owned()), None),
+            (CallError::Rejected("ran out of fuel".to_owned()), None),
         ] {
-            assert_eq!(limit_named(&failure.to_string()), limit, "{failure}");
+            assert_eq!(exceeded_limit(&failure.to_string()), limit, "{failure}");
         }
     }
 
     #[test]
-    fn words_become_one_short_line() {
-        assert_eq!(one_line(" a\r\n b\tc\u{7} "), "a b c");
-        let long = one_line(&"é".repeat(1000));
+    fn message_is_sanitized_and_truncated() {
+        assert_eq!(to_single_line(" a\r\n b\tc\u{7} "), "a b c");
+        let long = to_single_line(&"é".repeat(1000));
         assert_eq!(long.chars().count(), MAX_REASON_CHARS + 1);
         assert!(long.ends_with('…'));
     }

@@ -13,11 +13,11 @@ use wasmtime::component::{
 use wasmtime::{Engine, Module};
 use wit_component::ComponentEncoder;
 
-use super::abi::{self, Description};
-use super::contract;
-use super::failure::{InvalidModule, one_line};
-use super::run::Guest;
-use crate::ModuleFigures;
+use super::abi::{self, ModuleDescription};
+use super::failure::{InvalidModule, to_single_line};
+use super::sandbox::InstanceState;
+use super::wit_metadata;
+use crate::ModuleStats;
 use crate::protocol::catalog::{Digest, ModuleKind};
 
 /// Maximum module size. Each module is sent to every node and held in memory during the transfer.
@@ -29,13 +29,13 @@ const CORE_PREAMBLE: &[u8; 8] = b"\0asm\x01\0\0\0";
 const COMPONENT_PREAMBLE: &[u8; 8] = b"\0asm\x0d\0\x01\0";
 
 /// A compiled and linked module, ready to be instantiated.
-pub struct Loaded {
+pub struct LoadedModule {
     pub(super) digest: Digest,
     pub(super) size_bytes: u64,
-    pub(super) description: Description,
+    pub(super) description: ModuleDescription,
     /// Whether the module is for strict tables only.
-    pub(super) is_for_strict: bool,
-    pub(super) pre: InstancePre<Guest>,
+    pub(super) is_strict_only: bool,
+    pub(super) instance_pre: InstancePre<InstanceState>,
     pub(super) exports: Exports,
     pub(super) counters: Counters,
 }
@@ -62,7 +62,7 @@ pub(super) struct DataTypeExports {
 /// The functions that a module exports for strict tables.
 #[derive(Clone, Copy)]
 pub(super) struct StrictExports {
-    pub is_only: ComponentExportIndex,
+    pub is_strict_only: ComponentExportIndex,
     pub check: ComponentExportIndex,
 }
 
@@ -70,13 +70,13 @@ pub(super) struct StrictExports {
 pub(super) struct Counters {
     pub folds: AtomicU64,
     pub failures: AtomicU64,
-    pub refusals: AtomicU64,
+    pub rejections: AtomicU64,
     pub fuel: AtomicU64,
     pub fuel_peak: AtomicU64,
     pub memory_peak: AtomicU64,
 }
 
-impl Loaded {
+impl LoadedModule {
     /// Returns the SHA-256 digest of the uploaded binary.
     pub fn digest(&self) -> Digest {
         self.digest
@@ -88,22 +88,22 @@ impl Loaded {
     }
 
     /// Returns the metadata from the module's `describe` export.
-    pub fn description(&self) -> &Description {
+    pub fn description(&self) -> &ModuleDescription {
         &self.description
     }
 
     /// Returns the module's kind, derived from the interfaces that it exports.
     pub fn kind(&self) -> ModuleKind {
         match &self.exports.data_type {
-            Some(_) if self.is_for_strict => ModuleKind::StrictType,
-            Some(exports) if exports.edit.is_some() => ModuleKind::EditedType,
+            Some(_) if self.is_strict_only => ModuleKind::StrictType,
+            Some(exports) if exports.edit.is_some() => ModuleKind::EditableType,
             Some(_) => ModuleKind::DataType,
             None => ModuleKind::Reconciler,
         }
     }
 
     /// Returns true if the module deduplicates retried operations.
-    pub fn counts_once(&self) -> bool {
+    pub fn supports_idempotency(&self) -> bool {
         let exports = self.exports.data_type.as_ref();
         exports.is_some_and(|exports| exports.apply_once.is_some())
     }
@@ -115,7 +115,7 @@ impl Loaded {
     }
 
     /// Returns the peak fuel and the peak memory in bytes used by any single call.
-    pub fn peaks(&self) -> (u64, u64) {
+    pub fn peak_usage(&self) -> (u64, u64) {
         (
             self.counters.fuel_peak.load(Ordering::Relaxed),
             self.counters.memory_peak.load(Ordering::Relaxed),
@@ -123,11 +123,11 @@ impl Loaded {
     }
 
     /// Returns the module's execution statistics since it was loaded.
-    pub fn figures(&self) -> ModuleFigures {
-        ModuleFigures {
+    pub fn stats(&self) -> ModuleStats {
+        ModuleStats {
             folds: self.counters.folds.load(Ordering::Relaxed),
             failures: self.counters.failures.load(Ordering::Relaxed),
-            refusals: self.counters.refusals.load(Ordering::Relaxed),
+            rejections: self.counters.rejections.load(Ordering::Relaxed),
             fuel: self.counters.fuel.load(Ordering::Relaxed),
         }
     }
@@ -146,64 +146,77 @@ pub(super) fn encode(engine: &Engine, bytes: &[u8]) -> Result<Vec<u8>, InvalidMo
     }
     // The encoder expects a valid module.
     Module::validate(engine, bytes)
-        .map_err(|error| InvalidModule::NotCompilable(one_line(&format!("{error:#}"))))?;
+        .map_err(|error| InvalidModule::NotCompilable(to_single_line(&format!("{error:#}"))))?;
     // Encoding rejects a module with untyped imports, and the error names the import.
-    contract::with_types(bytes)
+    wit_metadata::embed_wit_types(bytes)
         .and_then(|typed| ComponentEncoder::default().module(&typed))
         .and_then(|encoder| encoder.validate(true).encode())
-        .map_err(|error| InvalidModule::NotEncodable(one_line(&format!("{error:#}"))))
+        .map_err(|error| InvalidModule::NotEncodable(to_single_line(&format!("{error:#}"))))
 }
 
 /// Compiles a component.
 pub(super) fn compile(engine: &Engine, component: &[u8]) -> Result<Component, InvalidModule> {
     Component::from_binary(engine, component)
-        .map_err(|error| InvalidModule::NotCompilable(one_line(&format!("{error:#}"))))
+        .map_err(|error| InvalidModule::NotCompilable(to_single_line(&format!("{error:#}"))))
 }
 
 /// Type-checks a component's imports and exports, and pre-links it for fast instantiation.
 pub(super) fn link(
     engine: &Engine,
     component: &Component,
-) -> Result<(InstancePre<Guest>, Exports), InvalidModule> {
+) -> Result<(InstancePre<InstanceState>, Exports), InvalidModule> {
     check_imports(engine, component)?;
-    let interface = Interface { component, name: abi::RECONCILE };
-    if !interface.is_there() {
-        return Err(InvalidModule::MissingExport(abi::RECONCILE));
+    let interface = ExportedInterface { component, name: abi::RECONCILE_INTERFACE };
+    if !interface.is_exported() {
+        return Err(InvalidModule::MissingExport(abi::RECONCILE_INTERFACE));
     }
     let mut exports = Exports {
         describe: interface.func::<abi::DescribeParams, abi::DescribeResult>("describe")?,
         fold: interface.func::<abi::FoldParams, abi::FoldResult>("fold")?,
-        generate: interface
-            .optional::<abi::GenerateParams, abi::GenerateResult>(abi::SAMPLES, "generate")?,
-        equal: interface.optional::<abi::EqualParams, abi::EqualResult>(abi::MEANING, "equal")?,
+        generate: interface.optional_func::<abi::GenerateParams, abi::GenerateResult>(
+            abi::SAMPLES_INTERFACE,
+            "generate",
+        )?,
+        equal: interface.optional_func::<abi::EqualParams, abi::EqualResult>(
+            abi::EQUIVALENCE_INTERFACE,
+            "equal",
+        )?,
         data_type: None,
     };
-    let interface = Interface { name: abi::DATA_TYPE, ..interface };
-    if interface.is_there() {
+    let interface = ExportedInterface { name: abi::DATA_TYPE_INTERFACE, ..interface };
+    if interface.is_exported() {
         exports.data_type = Some(DataTypeExports {
-            apply_once: interface
-                .optional::<abi::ApplyOnceParams, abi::ApplyResult>(abi::ONCE, "apply-once")?,
-            edit: interface.optional::<abi::EditParams, abi::ApplyResult>(abi::EDITING, "edit")?,
-            strict: strict(interface)?,
+            apply_once: interface.optional_func::<abi::ApplyIdempotentParams, abi::ApplyResult>(
+                abi::IDEMPOTENCY_INTERFACE,
+                "apply-once",
+            )?,
+            edit: interface.optional_func::<abi::EditParams, abi::ApplyResult>(
+                abi::EDITING_INTERFACE,
+                "edit",
+            )?,
+            strict: strict_exports(interface)?,
             apply: interface.func::<abi::ApplyParams, abi::ApplyResult>("apply")?,
             render: interface.func::<abi::RenderParams, abi::RenderResult>("render")?,
             operations: interface.func::<abi::GenerateParams, abi::GenerateResult>("operations")?,
         });
     }
-    let pre = Linker::new(engine)
+    let instance_pre = Linker::new(engine)
         .instantiate_pre(component)
-        .map_err(|error| InvalidModule::Import(one_line(&format!("{error:#}"))))?;
-    Ok((pre, exports))
+        .map_err(|error| InvalidModule::ForbiddenImport(to_single_line(&format!("{error:#}"))))?;
+    Ok((instance_pre, exports))
 }
 
 /// Looks up the exports for strict tables. Returns `None` if the component lacks that interface.
-fn strict(interface: Interface<'_>) -> Result<Option<StrictExports>, InvalidModule> {
-    let interface = Interface { name: abi::STRICT, ..interface };
-    if !interface.is_there() {
+fn strict_exports(
+    interface: ExportedInterface<'_>,
+) -> Result<Option<StrictExports>, InvalidModule> {
+    let interface = ExportedInterface { name: abi::STRICT_INTERFACE, ..interface };
+    if !interface.is_exported() {
         return Ok(None);
     }
     Ok(Some(StrictExports {
-        is_only: interface.func::<abi::IsOnlyParams, abi::IsOnlyResult>("is-only")?,
+        is_strict_only: interface
+            .func::<abi::IsStrictOnlyParams, abi::IsStrictOnlyResult>("is-only")?,
         check: interface.func::<abi::CheckParams<'_>, abi::CheckResult>("check")?,
     }))
 }
@@ -216,19 +229,19 @@ fn check_imports(engine: &Engine, component: &Component) -> Result<(), InvalidMo
         match import.ty {
             ComponentItem::Type(_) => {}
             ComponentItem::ComponentInstance(instance) => {
-                let wanted: Vec<&str> = instance
+                let non_type_imports: Vec<&str> = instance
                     .exports(engine)
                     .filter(|(_, item)| !matches!(item.ty, ComponentItem::Type(_)))
                     .map(|(item, _)| item)
                     .collect();
-                if !wanted.is_empty() {
-                    return Err(InvalidModule::Import(one_line(&format!(
+                if !non_type_imports.is_empty() {
+                    return Err(InvalidModule::ForbiddenImport(to_single_line(&format!(
                         "{name} ({})",
-                        wanted.join(", ")
+                        non_type_imports.join(", ")
                     ))));
                 }
             }
-            _ => return Err(InvalidModule::Import(one_line(name))),
+            _ => return Err(InvalidModule::ForbiddenImport(to_single_line(name))),
         }
     }
     Ok(())
@@ -236,19 +249,19 @@ fn check_imports(engine: &Engine, component: &Component) -> Result<(), InvalidMo
 
 /// A named WIT interface to look up among a component's exports.
 #[derive(Clone, Copy)]
-struct Interface<'a> {
+struct ExportedInterface<'a> {
     component: &'a Component,
     name: &'static str,
 }
 
-impl Interface<'_> {
-    fn is_there(&self) -> bool {
+impl ExportedInterface<'_> {
+    fn is_exported(&self) -> bool {
         self.component.get_export_index(None, self.name).is_some()
     }
 
     /// Looks up `function` in the optional interface `name`. Returns `None` if that interface is
     /// not exported.
-    fn optional<Params, Return>(
+    fn optional_func<Params, Return>(
         self,
         name: &'static str,
         function: &str,
@@ -257,8 +270,8 @@ impl Interface<'_> {
         Params: ComponentNamedList + Lower,
         Return: ComponentNamedList + Lift,
     {
-        let other = Interface { name, ..self };
-        let found = other.is_there().then(|| other.func::<Params, Return>(function));
+        let other = ExportedInterface { name, ..self };
+        let found = other.is_exported().then(|| other.func::<Params, Return>(function));
         found.transpose()
     }
 
@@ -281,7 +294,7 @@ impl Interface<'_> {
             return Err(mistyped("it is no function".to_owned()));
         };
         self.typecheck::<Params, Return>(&func)
-            .map_err(|error| mistyped(one_line(&format!("{error:#}"))))?;
+            .map_err(|error| mistyped(to_single_line(&format!("{error:#}"))))?;
         Ok(index)
     }
 

@@ -7,22 +7,26 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::engine::{Room, engine_with};
+use super::engine::{MemoryStrategy, engine_with_strategy};
 use super::*;
 use crate::protocol::catalog::{Digest, ModuleKind};
 use crate::protocol::dot::{Actor, Dot, Epoch};
-use crate::protocol::effect::{GuestReply, GuestRequest, GuestSibling, Operation, View};
+use crate::protocol::effect::{
+    ModuleRequest, ModuleResponse, ModuleSibling, Operation, RenderedView,
+};
 use crate::protocol::id::{ItemKey, NodeId, TableId};
 use crate::protocol::siblings::Version;
-use crate::{Guests, patience};
+use crate::{ModuleRunner, cancellation};
 
-mod slow;
+mod slow_lane;
 mod strict;
 
-const MISBEHAVE: &[u8] = include_bytes!("../../../reconcilers/prebuilt/test/misbehave.wasm");
-const MISBEHAVE_CORE: &[u8] =
+const MISBEHAVING_MODULE: &[u8] =
+    include_bytes!("../../../reconcilers/prebuilt/test/misbehave.wasm");
+const MISBEHAVING_CORE_MODULE: &[u8] =
     include_bytes!("../../../reconcilers/prebuilt/test/misbehave.core.wasm");
-const IMPORTS: &[u8] = include_bytes!("../../../reconcilers/prebuilt/test/imports.wasm");
+const MODULE_WITH_IMPORTS: &[u8] =
+    include_bytes!("../../../reconcilers/prebuilt/test/imports.wasm");
 
 fn limits() -> SandboxLimits {
     SandboxLimits {
@@ -39,150 +43,149 @@ fn sandbox() -> Sandbox {
 
 fn built_in(name: &str) -> &'static [u8] {
     let built_ins = crate::registry::built_ins();
-    let found = built_ins.iter().find(|(known, _)| *known == name);
+    let found = built_ins.iter().find(|(candidate, _)| *candidate == name);
     found.expect("a built-in").1
 }
 
-fn sibling(value: Option<&str>, written_at_us: u64, actor: u64, counter: u64) -> GuestSibling {
-    GuestSibling {
+fn sibling(value: Option<&str>, written_at_us: u64, actor: u64, counter: u64) -> ModuleSibling {
+    ModuleSibling {
         dot: Dot { actor: Actor { node: NodeId(actor), epoch: Epoch(9) }, counter },
         version: Version {
             value: value.map(|value| Bytes::copy_from_slice(value.as_bytes())),
             content_type: "text/plain".into(),
             written_at_us,
-            stands_for: None,
+            origin_dot: None,
             expires: None,
         },
     }
 }
 
-fn request(module: &[u8], siblings: Vec<GuestSibling>) -> GuestRequest {
-    GuestRequest {
+fn request(module: &[u8], siblings: Vec<ModuleSibling>) -> ModuleRequest {
+    ModuleRequest {
         digest: Digest::of(module),
         table: "carts".into(),
         key: ItemKey::new(TableId(1), b"alice", Some(b"2026")),
         siblings,
         operation: None,
-        check: false,
+        validate_only: false,
         render: false,
         max_output_bytes: 1 << 20,
-        others: Arc::default(),
-        is_stand_in: false,
+        other_versions: Arc::default(),
+        is_substitute: false,
     }
 }
 
 fn operation(body: &str, counter: u64) -> Operation {
     Operation {
-        basis: None,
+        edit_base: None,
         body: Bytes::copy_from_slice(body.as_bytes()),
         dot: sibling(None, 0, 1, counter).dot,
         written_at_us: counter,
-        name: None,
+        operation_id: None,
     }
 }
 
-fn ask(workers: &Workers, request: GuestRequest) -> GuestReply {
-    let (answered, answer) = mpsc::channel();
-    workers
-        .submit(request, Box::new(move |reply, _| answered.send(reply).expect("the test waits")));
-    answer.recv().expect("an answer")
+fn submit_and_wait(workers: &WorkerPool, request: ModuleRequest) -> ModuleResponse {
+    let (tx, rx) = mpsc::channel();
+    workers.submit(request, Box::new(move |reply, _| tx.send(reply).expect("the test waits")));
+    rx.recv().expect("a response")
 }
 
 #[test]
-fn an_answer_says_what_it_took() {
-    let workers = workers(&[MISBEHAVE]);
+fn response_reports_fuel_consumed() {
+    let workers = workers(&[MISBEHAVING_MODULE]);
     let fuel = |text: &'static str| {
         let siblings = vec![sibling(Some(text), 1, 1, 1), sibling(Some("x"), 1, 2, 1)];
-        let (answered, answer) = mpsc::channel();
-        let done = move |_, fuel: u64| answered.send(fuel).expect("the test waits");
-        workers.submit(request(MISBEHAVE, siblings), Box::new(done));
-        answer.recv().expect("an answer")
+        let (tx, rx) = mpsc::channel();
+        let callback = move |_, fuel: u64| tx.send(fuel).expect("the test waits");
+        workers.submit(request(MISBEHAVING_MODULE, siblings), Box::new(callback));
+        rx.recv().expect("a response")
     };
     let short = fuel("a");
     assert!(short > 0);
     assert_eq!(fuel("a"), short, "fuel does not depend on what ran before");
     assert!(fuel("a longer value burns more, since its bytes are copied") > short);
-    assert!(fuel("spin") >= workers.sandbox().limits().fuel, "all of it");
+    assert!(fuel("spin") >= workers.sandbox().limits().fuel, "an infinite loop consumes all fuel");
 }
 
-fn workers(modules: &[&[u8]]) -> Workers {
+fn workers(modules: &[&[u8]]) -> WorkerPool {
     let sandbox = Arc::new(sandbox());
     for module in modules {
         sandbox.load(module).expect("a module");
     }
-    Workers::start(sandbox).expect("threads")
+    WorkerPool::start(sandbox).expect("threads")
 }
 
 /// Runs a merge with the misbehaving test module. The first sibling's value selects the behaviour.
-fn misbehave(workers: &Workers, first: &str) -> GuestReply {
+fn run_misbehaving(workers: &WorkerPool, first: &str) -> ModuleResponse {
     let siblings = vec![sibling(Some(first), 1, 1, 1), sibling(Some("x"), 1, 2, 1)];
-    ask(workers, request(MISBEHAVE, siblings))
+    submit_and_wait(workers, request(MISBEHAVING_MODULE, siblings))
 }
 
-fn done(value: &str) -> GuestReply {
-    GuestReply::Done { value: Some(Bytes::copy_from_slice(value.as_bytes())), view: None }
+fn success(value: &str) -> ModuleResponse {
+    ModuleResponse::Done { value: Some(Bytes::copy_from_slice(value.as_bytes())), view: None }
 }
 
-fn failed(reason: &str) -> GuestReply {
-    GuestReply::Failed(reason.to_owned())
+fn failed(reason: &str) -> ModuleResponse {
+    ModuleResponse::Failed(reason.to_owned())
 }
 
 /// Runs under both memory strategies, which must be indistinguishable to modules and callers.
 #[test]
-fn every_way_to_misbehave_costs_one_answer_and_no_more() {
-    for room in [Room::Usual, Room::Little] {
-        let engine = engine_with(&limits(), room).expect("an engine");
-        let sandbox = Sandbox::on(engine, limits(), None).expect("a sandbox");
-        sandbox.load(MISBEHAVE).expect("a module");
-        misbehaves_in_every_way(&Workers::start(Arc::new(sandbox)).expect("threads"));
+fn module_failure_affects_only_its_own_request() {
+    for strategy in [MemoryStrategy::Pooled, MemoryStrategy::OnDemand] {
+        let engine = engine_with_strategy(&limits(), strategy).expect("an engine");
+        let sandbox = Sandbox::with_engine(engine, limits(), None).expect("a sandbox");
+        sandbox.load(MISBEHAVING_MODULE).expect("a module");
+        assert_all_failure_modes(&WorkerPool::start(Arc::new(sandbox)).expect("threads"));
     }
 }
 
-fn misbehaves_in_every_way(workers: &Workers) {
-    assert_eq!(misbehave(workers, "spin"), failed("ran out of fuel (limit 50000000)"));
-    assert_eq!(misbehave(workers, "hog"), failed("ran out of memory (limit 16777216 bytes)"));
-    assert_eq!(misbehave(workers, "huge"), failed("gave more than 1048576 bytes of output"));
-    assert_eq!(misbehave(workers, "trap"), failed("trapped: unreachable"));
+fn assert_all_failure_modes(workers: &WorkerPool) {
+    assert_eq!(run_misbehaving(workers, "spin"), failed("ran out of fuel (limit 50000000)"));
+    assert_eq!(run_misbehaving(workers, "hog"), failed("ran out of memory (limit 16777216 bytes)"));
+    assert_eq!(run_misbehaving(workers, "huge"), failed("gave more than 1048576 bytes of output"));
+    assert_eq!(run_misbehaving(workers, "trap"), failed("trapped: unreachable"));
     assert_eq!(
-        misbehave(workers, "error"),
-        GuestReply::Refused("refused: asked to fail".to_owned())
+        run_misbehaving(workers, "error"),
+        ModuleResponse::Rejected("refused: asked to fail".to_owned())
     );
-    assert_eq!(misbehave(workers, "unresolved"), GuestReply::Unresolved);
-    let deleted = GuestReply::Done { value: None, view: None };
-    assert_eq!(misbehave(workers, "delete"), deleted);
-    assert_eq!(misbehave(workers, "fine"), done("finex"));
+    assert_eq!(run_misbehaving(workers, "unresolved"), ModuleResponse::Unresolved);
+    let deleted = ModuleResponse::Done { value: None, view: None };
+    assert_eq!(run_misbehaving(workers, "delete"), deleted);
+    assert_eq!(run_misbehaving(workers, "fine"), success("finex"));
 
-    let figures = workers.sandbox().figures()[&Digest::of(MISBEHAVE)];
-    assert_eq!((figures.folds, figures.failures, figures.refusals), (8, 5, 1));
-    assert!(figures.fuel > 50_000_000, "the spin alone burns as much");
+    let stats = workers.sandbox().stats()[&Digest::of(MISBEHAVING_MODULE)];
+    assert_eq!((stats.folds, stats.failures, stats.rejections), (8, 5, 1));
+    assert!(stats.fuel > 50_000_000, "the spin alone burns as much");
 }
 
 #[test]
-fn an_output_just_over_the_tables_limit_is_no_fault_of_the_module() {
-    let workers = workers(&[MISBEHAVE]);
+fn output_just_over_limit_is_rejection_not_failure() {
+    let workers = workers(&[MISBEHAVING_MODULE]);
     let siblings = vec![sibling(Some("abc"), 1, 1, 1), sibling(Some("de"), 1, 2, 1)];
-    let mut asked = request(MISBEHAVE, siblings);
-    asked.max_output_bytes = 5;
-    assert_eq!(ask(&workers, asked.clone()), done("abcde"));
-    asked.max_output_bytes = 4;
-    let refused = ask(&workers, asked);
-    let GuestReply::Refused(reason) = &refused else {
-        panic!("{refused:?}");
+    let mut module_request = request(MISBEHAVING_MODULE, siblings);
+    module_request.max_output_bytes = 5;
+    assert_eq!(submit_and_wait(&workers, module_request.clone()), success("abcde"));
+    module_request.max_output_bytes = 4;
+    let rejected = submit_and_wait(&workers, module_request);
+    let ModuleResponse::Rejected(reason) = &rejected else {
+        panic!("{rejected:?}");
     };
     assert!(reason.contains("more than 4 bytes"), "{reason}");
 }
 
 #[test]
-fn the_clock_stops_what_fuel_does_not() {
+fn wall_clock_timeout_stops_call_with_unlimited_fuel() {
     let limits = SandboxLimits { fuel: u64::MAX / 2, deadline_ms: 1, ..limits() };
     let sandbox = Arc::new(Sandbox::new(limits, None).expect("a sandbox"));
-    sandbox.load(MISBEHAVE).expect("a module");
-    let workers = Workers::start(sandbox).expect("threads");
-    assert_eq!(misbehave(&workers, "spin"), failed("ran out of time (limit 1 ms)"));
+    sandbox.load(MISBEHAVING_MODULE).expect("a module");
+    let workers = WorkerPool::start(sandbox).expect("threads");
+    assert_eq!(run_misbehaving(&workers, "spin"), failed("ran out of time (limit 1 ms)"));
 }
 
 #[test]
-fn the_clock_rests_while_nobody_calls_and_runs_again_for_who_does() {
+fn epoch_ticker_parks_when_idle_and_resumes_on_call() {
     let limits = SandboxLimits {
         // Fuel for a few seconds, so that the test terminates even if the epoch ticker stays
         // parked.
@@ -191,48 +194,51 @@ fn the_clock_rests_while_nobody_calls_and_runs_again_for_who_does() {
         ..limits()
     };
     let sandbox = Arc::new(Sandbox::new(limits, None).expect("a sandbox"));
-    sandbox.load(MISBEHAVE).expect("a module");
-    let workers = Workers::start(sandbox.clone()).expect("threads");
+    sandbox.load(MISBEHAVING_MODULE).expect("a module");
+    let workers = WorkerPool::start(sandbox.clone()).expect("threads");
     for _ in 0..2 {
-        let patience = 60_000;
-        let rests = (0..patience).any(|_| {
+        let timeout_ms = 60_000;
+        let is_parked = (0..timeout_ms).any(|_| {
             std::thread::sleep(std::time::Duration::from_millis(1));
-            sandbox.epochs.are_resting()
+            sandbox.epoch_ticker.is_parked()
         });
-        assert!(rests);
-        assert_eq!(misbehave(&workers, "spin"), failed("ran out of time (limit 30 ms)"));
+        assert!(is_parked);
+        assert_eq!(run_misbehaving(&workers, "spin"), failed("ran out of time (limit 30 ms)"));
     }
 }
 
 #[test]
-fn no_call_remembers_another() {
-    let workers = workers(&[MISBEHAVE]);
+fn module_state_does_not_persist_between_calls() {
+    let workers = workers(&[MISBEHAVING_MODULE]);
     for _ in 0..20 {
-        assert_eq!(misbehave(&workers, "remember"), done("0"));
+        assert_eq!(run_misbehaving(&workers, "remember"), success("0"));
     }
 }
 
 #[test]
-fn one_sibling_is_not_folded_and_none_is_no_state() {
-    let workers = workers(&[MISBEHAVE]);
+fn merge_is_skipped_for_zero_or_one_sibling() {
+    let workers = workers(&[MISBEHAVING_MODULE]);
     let one = vec![sibling(Some("trap"), 1, 1, 1)];
-    assert_eq!(ask(&workers, request(MISBEHAVE, one)), done("trap"));
-    let nothing = GuestReply::Done { value: None, view: None };
-    assert_eq!(ask(&workers, request(MISBEHAVE, vec![])), nothing);
+    assert_eq!(submit_and_wait(&workers, request(MISBEHAVING_MODULE, one)), success("trap"));
+    let empty_response = ModuleResponse::Done { value: None, view: None };
+    assert_eq!(submit_and_wait(&workers, request(MISBEHAVING_MODULE, vec![])), empty_response);
     let tombstone = vec![sibling(None, 1, 1, 1)];
-    assert_eq!(ask(&workers, request(MISBEHAVE, tombstone)), nothing);
+    assert_eq!(submit_and_wait(&workers, request(MISBEHAVING_MODULE, tombstone)), empty_response);
 }
 
 #[test]
-fn a_core_module_is_encoded_on_arrival() {
-    let workers = workers(&[MISBEHAVE_CORE]);
+fn core_module_is_wrapped_in_component_on_load() {
+    let workers = workers(&[MISBEHAVING_CORE_MODULE]);
     let siblings = vec![sibling(Some("a"), 1, 1, 1), sibling(Some("b"), 1, 2, 1)];
-    assert_eq!(ask(&workers, request(MISBEHAVE_CORE, siblings)), done("ab"));
+    assert_eq!(
+        submit_and_wait(&workers, request(MISBEHAVING_CORE_MODULE, siblings)),
+        success("ab")
+    );
 }
 
 #[test]
-fn an_import_is_refused_by_its_name() {
-    let error = sandbox().load(IMPORTS).err().expect("refused");
+fn forbidden_import_is_named_in_error() {
+    let error = sandbox().load(MODULE_WITH_IMPORTS).err().expect("refused");
     assert_eq!(
         error.to_string(),
         "the module imports bad:clock/wall@0.1.0 (now); a reconciler imports nothing"
@@ -240,78 +246,78 @@ fn an_import_is_refused_by_its_name() {
 }
 
 #[test]
-fn garbage_is_refused_with_a_reason() {
+fn invalid_binary_is_rejected_with_reason() {
     let sandbox = sandbox();
-    let refused = |bytes: &[u8]| sandbox.load(bytes).err().expect("refused");
-    assert_eq!(refused(b""), InvalidModule::NotWasm);
-    assert_eq!(refused(b"not wasm at all"), InvalidModule::NotWasm);
-    let cut_short = &MISBEHAVE[..MISBEHAVE.len() / 2];
-    assert!(matches!(refused(cut_short), InvalidModule::NotCompilable(_)));
+    let load_error = |bytes: &[u8]| sandbox.load(bytes).err().expect("refused");
+    assert_eq!(load_error(b""), InvalidModule::NotWasm);
+    assert_eq!(load_error(b"not wasm at all"), InvalidModule::NotWasm);
+    let truncated = &MISBEHAVING_MODULE[..MISBEHAVING_MODULE.len() / 2];
+    assert!(matches!(load_error(truncated), InvalidModule::NotCompilable(_)));
     let empty_component = b"\0asm\x0d\0\x01\0";
     let missing = InvalidModule::MissingExport("kinfold:reconciler/reconcile@1.0.0");
-    assert_eq!(refused(empty_component), missing);
+    assert_eq!(load_error(empty_component), missing);
     // An empty core module, which has no type metadata either.
-    let empty_core = refused(b"\0asm\x01\0\0\0");
+    let empty_core = load_error(b"\0asm\x01\0\0\0");
     assert!(
         matches!(empty_core, InvalidModule::MissingExport(_) | InvalidModule::NotEncodable(_)),
         "{empty_core}"
     );
     let too_large = vec![0; MAX_MODULE_BYTES as usize + 1];
-    assert!(matches!(refused(&too_large), InvalidModule::TooLarge { .. }));
+    assert!(matches!(load_error(&too_large), InvalidModule::TooLarge { .. }));
 }
 
 #[test]
-fn a_module_that_is_not_here_is_missing() {
+fn request_for_unloaded_module_returns_missing() {
     let workers = workers(&[]);
-    assert_eq!(misbehave(&workers, "fine"), GuestReply::Missing);
+    assert_eq!(run_misbehaving(&workers, "fine"), ModuleResponse::Missing);
 }
 
 #[test]
-fn a_full_queue_answers_at_once_and_closing_answers_the_rest() {
+fn full_queue_rejects_immediately_and_close_completes_pending() {
     let limits = SandboxLimits { workers: 1, queue: 2, ..limits() };
     let sandbox = Arc::new(Sandbox::new(limits, None).expect("a sandbox"));
-    sandbox.load(MISBEHAVE).expect("a module");
-    let workers = Workers::start(sandbox).expect("threads");
-    let ask = |done: crate::Done| {
+    sandbox.load(MISBEHAVING_MODULE).expect("a module");
+    let workers = WorkerPool::start(sandbox).expect("threads");
+    let submit = |callback: crate::ModuleCallback| {
         let siblings = vec![sibling(Some("a"), 1, 1, 1), sibling(Some("b"), 1, 2, 1)];
-        workers.submit(request(MISBEHAVE, siblings), done);
+        workers.submit(request(MISBEHAVING_MODULE, siblings), callback);
     };
     // Block the only worker thread inside the first request's callback.
-    let (entered, thread_is_held) = mpsc::channel();
+    let (entered_tx, entered_rx) = mpsc::channel();
     let (release, released) = mpsc::channel::<()>();
-    ask(Box::new(move |_, _| {
-        entered.send(()).expect("the test waits");
+    submit(Box::new(move |_, _| {
+        entered_tx.send(()).expect("the test waits");
         released.recv().expect("the test releases");
     }));
-    thread_is_held.recv().expect("the thread came");
-    let (answered, answers) = mpsc::channel();
+    entered_rx.recv().expect("the thread came");
+    let (tx, rx) = mpsc::channel();
     for _ in 0..3 {
-        let answered = answered.clone();
-        ask(Box::new(move |reply, _| answered.send(reply).expect("the test waits")));
+        let tx = tx.clone();
+        submit(Box::new(move |reply, _| tx.send(reply).expect("the test waits")));
     }
-    assert_eq!(answers.recv().expect("at once"), GuestReply::Overloaded);
-    assert_eq!((workers.queue_depth(), workers.refused()), (2, 1));
+    assert_eq!(rx.recv().expect("at once"), ModuleResponse::Overloaded);
+    assert_eq!((workers.queue_depth(), workers.rejected()), (2, 1));
     release.send(()).expect("the thread waits");
     workers.close();
     // Each queued request got exactly one response: a result, or a rejection due to shutdown.
-    let rest: Vec<GuestReply> = answers.try_iter().collect();
-    assert_eq!(rest.len(), 2);
-    let legal = [GuestReply::Overloaded, done("ab")];
-    assert!(rest.iter().all(|reply| legal.contains(reply)), "{rest:?}");
-    let late = super::tests::ask(&workers, request(MISBEHAVE, vec![]));
-    assert_eq!(late, GuestReply::Overloaded);
+    let remaining: Vec<ModuleResponse> = rx.try_iter().collect();
+    assert_eq!(remaining.len(), 2);
+    let allowed = [ModuleResponse::Overloaded, success("ab")];
+    assert!(remaining.iter().all(|reply| allowed.contains(reply)), "{remaining:?}");
+    let late = super::tests::submit_and_wait(&workers, request(MISBEHAVING_MODULE, vec![]));
+    assert_eq!(late, ModuleResponse::Overloaded);
 }
 
 #[test]
-fn compiled_code_is_kept_and_a_damaged_file_is_made_again() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let cache = folder.path().join("code");
+fn code_cache_is_reused_and_recompiled_when_corrupt() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let cache = dir.path().join("code");
     let open = || Sandbox::new(limits(), Some(cache.clone())).expect("a sandbox");
     let files = || -> Vec<std::path::PathBuf> {
         let entries = std::fs::read_dir(&cache).expect("the cache");
         entries.map(|entry| entry.expect("an entry").path()).collect()
     };
-    open().load(MISBEHAVE).expect("compiled");
+    open().load(MISBEHAVING_MODULE).expect("compiled");
     let [file] = &files()[..] else {
         panic!("one file: {:?}", files());
     };
@@ -319,19 +325,19 @@ fn compiled_code_is_kept_and_a_damaged_file_is_made_again() {
 
     // A recompilation would rewrite the file and change its modification time.
     let before = std::fs::metadata(file).expect("a file").modified().expect("a time");
-    open().load(MISBEHAVE).expect("from the cache");
+    open().load(MISBEHAVING_MODULE).expect("from the cache");
     let after = std::fs::metadata(file).expect("a file").modified().expect("a time");
     assert_eq!(before, after, "a hit writes nothing");
 
-    for damage in [0, 20, 41, good.len() / 2, good.len() - 1] {
+    for offset in [0, 20, 41, good.len() / 2, good.len() - 1] {
         let mut bad = good.clone();
-        bad[damage] ^= 1;
+        bad[offset] ^= 1;
         std::fs::write(file, &bad).expect("damaged");
-        open().load(MISBEHAVE).expect("compiled again");
-        assert_eq!(std::fs::read(file).expect("compiled code"), good, "byte {damage}");
+        open().load(MISBEHAVING_MODULE).expect("compiled again");
+        assert_eq!(std::fs::read(file).expect("compiled code"), good, "byte {offset}");
     }
     std::fs::write(file, &good[..good.len() / 2]).expect("cut short");
-    open().load(MISBEHAVE).expect("compiled again");
+    open().load(MISBEHAVING_MODULE).expect("compiled again");
     assert_eq!(std::fs::read(file).expect("compiled code"), good);
 
     #[cfg(unix)]
@@ -343,157 +349,160 @@ fn compiled_code_is_kept_and_a_damaged_file_is_made_again() {
         };
         assert_eq!((mode(&cache), mode(file)), (0o700, 0o600));
         // A world-writable cache file is not trusted, even if its contents are valid.
-        let open_to_all = std::fs::Permissions::from_mode(0o666);
-        std::fs::set_permissions(file, open_to_all).expect("a mode");
-        open().load(MISBEHAVE).expect("compiled again");
+        let world_writable = std::fs::Permissions::from_mode(0o666);
+        std::fs::set_permissions(file, world_writable).expect("a mode");
+        open().load(MISBEHAVING_MODULE).expect("compiled again");
         assert_eq!(mode(file), 0o600);
     }
 }
 
 #[test]
-fn lww_takes_the_newest_then_the_greatest_dot() {
+fn lww_picks_latest_timestamp_then_greatest_dot() {
     let lww = built_in("lww");
     let workers = workers(&[lww]);
-    let fold = |siblings: Vec<GuestSibling>| ask(&workers, request(lww, siblings));
+    let fold = |siblings: Vec<ModuleSibling>| submit_and_wait(&workers, request(lww, siblings));
     let old = sibling(Some("old"), 1, 9, 9);
     let new = sibling(Some("new"), 2, 1, 1);
-    assert_eq!(fold(vec![new.clone(), old.clone()]), done("new"));
+    assert_eq!(fold(vec![new.clone(), old.clone()]), success("new"));
     let tie = sibling(Some("greater dot"), 2, 1, 2);
-    assert_eq!(fold(vec![new.clone(), tie, old]), done("greater dot"));
+    assert_eq!(fold(vec![new.clone(), tie, old]), success("greater dot"));
     let tombstone = sibling(None, 3, 2, 1);
-    let deleted = GuestReply::Done { value: None, view: None };
+    let deleted = ModuleResponse::Done { value: None, view: None };
     assert_eq!(fold(vec![new, tombstone]), deleted);
 }
 
 #[test]
-fn cart_union_keeps_the_larger_quantity_of_everything() {
+fn cart_union_keeps_max_quantity_per_product() {
     let cart = built_in("cart-union");
     let workers = workers(&[cart]);
     let siblings = vec![
         sibling(Some(r#"{"pear":1,"apple":2}"#), 1, 1, 1),
         sibling(Some(r#"{"apple":5}"#), 1, 2, 1),
     ];
-    assert_eq!(ask(&workers, request(cart, siblings)), done(r#"{"apple":5,"pear":1}"#));
+    assert_eq!(
+        submit_and_wait(&workers, request(cart, siblings)),
+        success(r#"{"apple":5,"pear":1}"#)
+    );
     let siblings = vec![sibling(Some("no cart"), 1, 1, 1), sibling(Some("{}"), 1, 2, 1)];
-    let reply = ask(&workers, request(cart, siblings));
+    let reply = submit_and_wait(&workers, request(cart, siblings));
     assert!(
-        matches!(&reply, GuestReply::Refused(reason) if reason.starts_with("refused: ")),
+        matches!(&reply, ModuleResponse::Rejected(reason) if reason.starts_with("refused: ")),
         "{reply:?}"
     );
 }
 
 /// Applies an operation to a state, and returns the new state and its view.
-fn operate(
-    workers: &Workers,
+fn apply_operation(
+    workers: &WorkerPool,
     module: &[u8],
-    siblings: Vec<GuestSibling>,
+    siblings: Vec<ModuleSibling>,
     operation: Operation,
-) -> (Bytes, View) {
-    let mut asked = request(module, siblings);
-    asked.operation = Some(operation);
-    asked.render = true;
-    match ask(workers, asked) {
-        GuestReply::Done { value: Some(value), view: Some(view) } => (value, view),
+) -> (Bytes, RenderedView) {
+    let mut module_request = request(module, siblings);
+    module_request.operation = Some(operation);
+    module_request.render = true;
+    match submit_and_wait(workers, module_request) {
+        ModuleResponse::Done { value: Some(value), view: Some(view) } => (value, view),
         other => panic!("{other:?}"),
     }
 }
 
-fn state(bytes: &Bytes, counter: u64, actor: u64) -> GuestSibling {
+fn state(bytes: &Bytes, counter: u64, actor: u64) -> ModuleSibling {
     let mut state = sibling(None, counter, actor, counter);
     state.version.value = Some(bytes.clone());
     state
 }
 
 #[test]
-fn or_cart_folds_applies_and_renders_in_one_request() {
+fn or_cart_merges_applies_and_renders_in_one_request() {
     let cart = built_in("or-cart");
     let workers = workers(&[cart]);
-    let (one, view) =
-        operate(&workers, cart, vec![], operation(r#"{"add":"apple","quantity":2}"#, 1));
+    let (state_a, view) =
+        apply_operation(&workers, cart, vec![], operation(r#"{"add":"apple","quantity":2}"#, 1));
     assert_eq!(&view.body[..], br#"{"apple":2}"#);
     assert_eq!(&*view.content_type, "application/json");
     // Another node concurrently adds a pear. A client that has seen both states then removes the
     // apple.
-    let mut elsewhere = operation(r#"{"add":"pear"}"#, 1);
-    elsewhere.dot.actor.node = NodeId(2);
-    let (two, _) = operate(&workers, cart, vec![], elsewhere);
-    let (_, view) = operate(
+    let mut concurrent_op = operation(r#"{"add":"pear"}"#, 1);
+    concurrent_op.dot.actor.node = NodeId(2);
+    let (state_b, _) = apply_operation(&workers, cart, vec![], concurrent_op);
+    let (_, view) = apply_operation(
         &workers,
         cart,
-        vec![state(&one, 1, 1), state(&two, 1, 2)],
+        vec![state(&state_a, 1, 1), state(&state_b, 1, 2)],
         operation(r#"{"remove":"apple"}"#, 2),
     );
     assert_eq!(&view.body[..], br#"{"pear":1}"#);
 
-    let mut nonsense = request(cart, vec![]);
-    nonsense.operation = Some(operation("nonsense", 1));
-    let reply = ask(&workers, nonsense);
-    assert!(matches!(reply, GuestReply::BadOperation { .. }), "{reply:?}");
+    let mut invalid_request = request(cart, vec![]);
+    invalid_request.operation = Some(operation("nonsense", 1));
+    let reply = submit_and_wait(&workers, invalid_request);
+    assert!(matches!(reply, ModuleResponse::BadOperation { .. }), "{reply:?}");
 }
 
 #[test]
-fn pn_counter_counts_both_sides() {
+fn pn_counter_merges_concurrent_updates() {
     let counter = built_in("pn-counter");
     let workers = workers(&[counter]);
-    let (one, view) = operate(&workers, counter, vec![], operation(r#"{"add":5}"#, 1));
+    let (state_a, view) = apply_operation(&workers, counter, vec![], operation(r#"{"add":5}"#, 1));
     assert_eq!(&view.body[..], b"5");
-    let mut elsewhere = operation(r#"{"add":-7}"#, 1);
-    elsewhere.dot.actor.node = NodeId(2);
-    let (two, _) = operate(&workers, counter, vec![], elsewhere);
-    let mut asked = request(counter, vec![state(&one, 1, 1), state(&two, 1, 2)]);
-    asked.render = true;
-    let GuestReply::Done { view, .. } = ask(&workers, asked) else {
+    let mut concurrent_op = operation(r#"{"add":-7}"#, 1);
+    concurrent_op.dot.actor.node = NodeId(2);
+    let (state_b, _) = apply_operation(&workers, counter, vec![], concurrent_op);
+    let mut module_request = request(counter, vec![state(&state_a, 1, 1), state(&state_b, 1, 2)]);
+    module_request.render = true;
+    let ModuleResponse::Done { view, .. } = submit_and_wait(&workers, module_request) else {
         panic!("no view");
     };
     assert_eq!(&view.expect("a view").body[..], b"-2");
 }
 
 #[test]
-fn a_plain_reconciler_takes_no_operations_and_renders_nothing() {
-    let workers = workers(&[MISBEHAVE]);
-    let mut asked = request(MISBEHAVE, vec![sibling(Some("a"), 1, 1, 1)]);
-    asked.render = true;
-    assert_eq!(ask(&workers, asked.clone()), done("a"));
-    asked.operation = Some(operation("x", 1));
-    let reply = ask(&workers, asked);
+fn plain_reconciler_has_no_operations_or_view() {
+    let workers = workers(&[MISBEHAVING_MODULE]);
+    let mut module_request = request(MISBEHAVING_MODULE, vec![sibling(Some("a"), 1, 1, 1)]);
+    module_request.render = true;
+    assert_eq!(submit_and_wait(&workers, module_request.clone()), success("a"));
+    module_request.operation = Some(operation("x", 1));
+    let reply = submit_and_wait(&workers, module_request);
     assert!(
-        matches!(&reply, GuestReply::Failed(reason) if reason.contains("takes no operations")),
+        matches!(&reply, ModuleResponse::Failed(reason) if reason.contains("takes no operations")),
         "{reply:?}"
     );
 }
 
 #[test]
-fn modules_say_what_they_are() {
+fn loaded_module_reports_kind_and_description() {
     let sandbox = sandbox();
     let kind = |name| sandbox.load(built_in(name)).expect("a module").kind();
     assert_eq!(kind("lww"), ModuleKind::Reconciler);
     assert_eq!(kind("or-cart"), ModuleKind::DataType);
-    let lww = sandbox.loaded(Digest::of(built_in("lww"))).expect("loaded");
+    let lww = sandbox.get_module(Digest::of(built_in("lww"))).expect("loaded");
     assert!(lww.description().eager && lww.has_samples());
     assert!(!lww.description().summary.is_empty());
     sandbox.unload(lww.digest());
-    assert!(sandbox.loaded(lww.digest()).is_none());
+    assert!(sandbox.get_module(lww.digest()).is_none());
 }
 
 #[test]
-fn a_call_ends_when_nobody_wants_it_any_more() {
+fn cancellation_interrupts_running_call() {
     let limits =
         SandboxLimits { fuel: u64::MAX / 2, deadline_ms: 3_600_000, ..SandboxLimits::default() };
     let sandbox = Sandbox::new(limits, None).expect("a sandbox");
-    let loaded = sandbox.load(MISBEHAVE).expect("a module");
+    let loaded = sandbox.load(MISBEHAVING_MODULE).expect("a module");
     let key = ItemKey::new(TableId(1), b"k", None);
     let siblings = [sibling(Some("spin"), 1, 1, 1), sibling(Some("spin"), 1, 2, 1)];
     let count = Rc::new(Cell::new(0));
-    let looks = count.clone();
+    let poll_count = count.clone();
     // Simulate a client disconnect during the call. The fuel limit and timeout are too high to stop
     // it.
-    let is_wanted = move || {
-        looks.set(looks.get() + 1);
-        looks.get() < 3
+    let should_continue = move || {
+        poll_count.set(poll_count.get() + 1);
+        poll_count.get() < 3
     };
-    let folded = patience::while_wanted(Duration::from_secs(3_600), is_wanted, || {
-        sandbox.fold(&loaded, &Call::new("t", &key, 1), &siblings)
+    let result = cancellation::run_cancellable(Duration::from_secs(3_600), should_continue, || {
+        sandbox.fold(&loaded, &CallContext::new("t", &key, 1), &siblings)
     });
-    assert!(matches!(folded, Err(Failure::Busy)), "{folded:?}");
+    assert!(matches!(result, Err(CallError::Busy)), "{result:?}");
     assert_eq!(count.get(), 3);
 }

@@ -13,25 +13,25 @@ use std::thread::{self, JoinHandle};
 
 use bytes::Bytes;
 
-use super::abi::Outcome;
-use super::failure::Failure;
-use super::lanes::{About, Lanes, Overrun};
-use super::module::Loaded;
-use super::run::{Call, Sandbox, SandboxError, fuel_burnt};
+use super::abi::MergeOutcome;
+use super::failure::CallError;
+use super::module::LoadedModule;
+use super::sandbox::{CallContext, Sandbox, SandboxError, thread_fuel_consumed};
+use super::scheduler::{JobKey, OverrunDecision, Scheduler};
 use crate::clock::{Clock, SystemClock};
-use crate::protocol::effect::{GuestReply, GuestRequest, GuestSibling};
-use crate::{Done, Guests, amendments, patience, sharing};
+use crate::protocol::effect::{ModuleRequest, ModuleResponse, ModuleSibling};
+use crate::{ModuleCallback, ModuleRunner, cancellation, extra_validation, single_flight};
 
 /// Maximum time that a request may queue in the slow lane. After that, its client has timed out, so
 /// the request is rejected.
-const MAX_WAIT_MS: u64 = 10_000;
+const MAX_SLOW_LANE_WAIT_MS: u64 = 10_000;
 /// Niceness of slow-lane threads. Under contention they get about 1/30 of a core (Linux weight 36
 /// against 1,024), enough that they do not hold locks for long.
 #[cfg(target_os = "linux")]
-const SLOW_NICENESS: i32 = 15;
+const SLOW_LANE_NICENESS: i32 = 15;
 
 /// A pool of threads that execute module requests from a bounded queue.
-pub struct Workers {
+pub struct WorkerPool {
     shared: Arc<Shared>,
 }
 
@@ -39,53 +39,53 @@ struct Shared {
     sandbox: Arc<Sandbox>,
     queue: Mutex<Queue>,
     wake: Condvar,
-    refused: AtomicU64,
+    rejected: AtomicU64,
     clock: SystemClock,
     /// Join handles of all worker threads that may still be running.
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
 struct Queue {
-    lanes: Lanes<Job>,
+    scheduler: Scheduler<Job>,
     closed: bool,
 }
 
 struct Job {
-    about: About,
-    request: GuestRequest,
-    done: Done,
-    since_ms: u64,
+    key: JobKey,
+    request: ModuleRequest,
+    callback: ModuleCallback,
+    enqueued_at_ms: u64,
 }
 
 /// A worker thread's scheduling state for its current request.
-struct Place {
+struct WorkerState {
     shared: Arc<Shared>,
     /// The module and item of the current call.
-    about: About,
+    key: JobKey,
     /// Whether the thread has been demoted to the slow lane. Demotion is permanent.
     is_slow: bool,
     /// Whether a call for the current request has exceeded its time slice.
     has_overrun: bool,
     /// Whether the call was aborted because the slow lane was full.
-    has_no_room: bool,
+    slow_lane_was_full: bool,
 }
 
 thread_local! {
-    static PLACE: RefCell<Option<Place>> = const { RefCell::new(None) };
+    static WORKER_STATE: RefCell<Option<WorkerState>> = const { RefCell::new(None) };
 }
 
 /// Handles a call on this thread that has exceeded its time slice. Returns false if the call must
 /// be aborted.
-pub(super) fn may_go_on() -> bool {
-    PLACE.with_borrow_mut(|place| match place {
+pub(super) fn on_time_slice_expired() -> bool {
+    WORKER_STATE.with_borrow_mut(|worker| match worker {
         // Not a worker thread: law checks and dry runs continue unless they are cancelled.
-        None => !patience::is_over(),
-        Some(place) => place.may_go_on(),
+        None => !cancellation::is_cancelled(),
+        Some(worker) => worker.on_time_slice_expired(),
     })
 }
 
-impl Place {
-    fn may_go_on(&mut self) -> bool {
+impl WorkerState {
+    fn on_time_slice_expired(&mut self) -> bool {
         self.has_overrun = true;
         if self.shared.queue().closed {
             return false;
@@ -93,32 +93,33 @@ impl Place {
         if self.is_slow {
             return true;
         }
-        let Overrun::GoesOn(excess) = self.shared.queue().lanes.overran(self.about) else {
-            self.has_no_room = true;
+        let OverrunDecision::Demote(excess) = self.shared.queue().scheduler.on_overrun(self.key)
+        else {
+            self.slow_lane_was_full = true;
             return false;
         };
         for job in excess {
-            self.shared.refuse(job.done);
+            self.shared.reject(job.callback);
         }
         if let Err(error) = start_thread(&self.shared) {
-            tracing::error!(%error, "a slow call is cut short: no thread can take its place");
-            let none = self.shared.queue().lanes.next_slow(self.about.0, true);
-            debug_assert!(none.is_none(), "its module is let back");
+            tracing::error!(%error, "failed to spawn a replacement worker; aborting the slow call");
+            let next_job = self.shared.queue().scheduler.next_slow_job(self.key.0, true);
+            debug_assert!(next_job.is_none(), "the module returns to the fast lane");
             return false;
         }
         self.is_slow = true;
-        step_back();
-        tracing::debug!(digest = %self.about.0, "a call takes long: its item waits in the slow lane");
+        lower_thread_priority();
+        tracing::debug!(digest = %self.key.0, "module call exceeded its time slice; moved to the slow lane");
         true
     }
 }
 
 /// Permanently lowers this thread's scheduling priority.
-fn step_back() {
+fn lower_thread_priority() {
     // On Linux, `setpriority(2)` on "the calling process" affects only the calling thread.
     #[cfg(target_os = "linux")]
-    if let Err(error) = rustix::process::setpriority_process(None, SLOW_NICENESS) {
-        tracing::warn!(%error, "a slow call keeps its priority");
+    if let Err(error) = rustix::process::setpriority_process(None, SLOW_LANE_NICENESS) {
+        tracing::warn!(%error, "failed to lower the priority of a slow call");
     }
 }
 
@@ -138,16 +139,16 @@ impl Shared {
             if queue.closed {
                 return None;
             }
-            if let Some((_, job)) = queue.lanes.pop() {
+            if let Some((_, job)) = queue.scheduler.pop() {
                 return Some(job);
             }
             queue = self.wake.wait(queue).unwrap_or_else(PoisonError::into_inner);
         }
     }
 
-    fn refuse(&self, done: Done) {
-        self.refused.fetch_add(1, Ordering::Relaxed);
-        done(GuestReply::Overloaded, 0);
+    fn reject(&self, callback: ModuleCallback) {
+        self.rejected.fetch_add(1, Ordering::Relaxed);
+        callback(ModuleResponse::Overloaded, 0);
     }
 }
 
@@ -155,10 +156,10 @@ impl Shared {
 fn start_thread(shared: &Arc<Shared>) -> Result<(), SandboxError> {
     let mut threads = shared.threads();
     threads.retain(|thread| !thread.is_finished());
-    let mine = shared.clone();
+    let thread_shared = shared.clone();
     let thread = thread::Builder::new()
         .name("guest".to_owned())
-        .spawn(move || serve(&mine))
+        .spawn(move || worker_loop(&thread_shared))
         .map_err(SandboxError::Thread)?;
     threads.push(thread);
     Ok(())
@@ -166,72 +167,74 @@ fn start_thread(shared: &Arc<Shared>) -> Result<(), SandboxError> {
 
 /// Runs fast-lane requests until shutdown or until this thread is demoted. A demoted thread runs
 /// its module's deferred requests and then exits.
-fn serve(shared: &Arc<Shared>) {
+fn worker_loop(shared: &Arc<Shared>) {
     while let Some(job) = shared.next() {
-        let digest = job.about.0;
-        let mut place = run_job(shared, job, false);
-        while place.is_slow {
+        let digest = job.key.0;
+        let mut worker = run_job(shared, job, false);
+        while worker.is_slow {
             let next = {
                 let mut queue = shared.queue();
                 if queue.closed {
                     return;
                 }
-                queue.lanes.next_slow(digest, !place.has_overrun)
+                queue.scheduler.next_slow_job(digest, !worker.has_overrun)
             };
             let now_ms = shared.clock.now().monotonic_ms;
             // Wake the workers, because deferred requests may have returned to the fast lane.
             shared.wake.notify_all();
             match next {
                 None => return,
-                Some((_, job)) if now_ms.saturating_sub(job.since_ms) > MAX_WAIT_MS => {
-                    shared.refuse(job.done);
-                    place.has_overrun = true;
+                Some((_, job))
+                    if now_ms.saturating_sub(job.enqueued_at_ms) > MAX_SLOW_LANE_WAIT_MS =>
+                {
+                    shared.reject(job.callback);
+                    worker.has_overrun = true;
                 }
-                Some((_, job)) => place = run_job(shared, job, true),
+                Some((_, job)) => worker = run_job(shared, job, true),
             }
         }
     }
 }
 
 /// Runs one request and sends its response, or requeues it. Returns the worker's resulting state.
-fn run_job(shared: &Arc<Shared>, job: Job, is_slow: bool) -> Place {
-    PLACE.set(Some(Place {
+fn run_job(shared: &Arc<Shared>, job: Job, is_slow: bool) -> WorkerState {
+    WORKER_STATE.set(Some(WorkerState {
         shared: shared.clone(),
-        about: job.about,
+        key: job.key,
         is_slow,
         has_overrun: false,
-        has_no_room: false,
+        slow_lane_was_full: false,
     }));
-    let burnt = fuel_burnt();
-    let reply = run(&shared.sandbox, &job.request);
-    let fuel = fuel_burnt().wrapping_sub(burnt);
-    let place = PLACE.take().expect("nobody else takes it");
+    let fuel_before = thread_fuel_consumed();
+    let reply = run_blocking(&shared.sandbox, &job.request);
+    let fuel = thread_fuel_consumed().wrapping_sub(fuel_before);
+    let worker = WORKER_STATE.take().expect("worker state was set above");
     let mut job = Some(job);
-    if place.has_no_room && reply == GuestReply::Overloaded {
+    if worker.slow_lane_was_full && reply == ModuleResponse::Overloaded {
         // The slow lane was full, so retry the request after the module's other slow calls.
         let mut queue = shared.queue();
         job = match job.take() {
-            Some(job) if !queue.closed => queue.lanes.push_again(job.about, job).err(),
+            Some(job) if !queue.closed => queue.scheduler.requeue(job.key, job).err(),
             job => job,
         };
     }
     if let Some(job) = job {
-        (job.done)(reply, fuel);
+        (job.callback)(reply, fuel);
     }
-    place
+    worker
 }
 
-impl Workers {
+impl WorkerPool {
     /// Starts the number of worker threads configured in the sandbox's limits.
     pub fn start(sandbox: Arc<Sandbox>) -> Result<Self, SandboxError> {
         let count = sandbox.limits().worker_count();
-        let lanes = Lanes::new(sandbox.limits().queue);
-        let workers = Workers {
+        let scheduler = Scheduler::new(sandbox.limits().queue);
+        let workers = WorkerPool {
             shared: Arc::new(Shared {
                 sandbox,
-                queue: Mutex::new(Queue { lanes, closed: false }),
+                queue: Mutex::new(Queue { scheduler, closed: false }),
                 wake: Condvar::new(),
-                refused: AtomicU64::new(0),
+                rejected: AtomicU64::new(0),
                 clock: SystemClock::new(),
                 threads: Mutex::default(),
             }),
@@ -250,17 +253,17 @@ impl Workers {
     /// Returns the number of queued requests.
     #[cfg(test)]
     pub fn queue_depth(&self) -> u64 {
-        self.shared.queue().lanes.waiting() as u64
+        self.shared.queue().scheduler.queued() as u64
     }
 
     /// Returns the number of running calls that have exceeded their time slice.
     pub fn slow_calls(&self) -> u64 {
-        self.shared.queue().lanes.slow_calls() as u64
+        self.shared.queue().scheduler.slow_calls() as u64
     }
 
     /// Returns the number of requests rejected because of overload.
-    pub fn refused(&self) -> u64 {
-        self.shared.refused.load(Ordering::Relaxed)
+    pub fn rejected(&self) -> u64 {
+        self.shared.rejected.load(Ordering::Relaxed)
     }
 
     /// Shuts the pool down: rejects queued requests, aborts slow calls, lets fast calls finish and
@@ -269,13 +272,13 @@ impl Workers {
         let waiting = {
             let mut queue = self.shared.queue();
             queue.closed = true;
-            queue.lanes.drain()
+            queue.scheduler.drain()
         };
         self.shared.wake.notify_all();
         for job in waiting {
-            (job.done)(GuestReply::Overloaded, 0);
+            (job.callback)(ModuleResponse::Overloaded, 0);
         }
-        let me = thread::current().id();
+        let current_thread = thread::current().id();
         loop {
             // Repeat, because a call that is being demoted concurrently may have spawned another
             // thread.
@@ -286,29 +289,30 @@ impl Workers {
             for thread in threads {
                 // Do not join the current thread: a callback on a worker may be dropping the last
                 // reference to the pool.
-                if thread.thread().id() != me && thread.join().is_err() {
-                    tracing::error!("a thread that ran guests had panicked");
+                if thread.thread().id() != current_thread && thread.join().is_err() {
+                    tracing::error!("a module worker thread panicked");
                 }
             }
         }
     }
 }
 
-impl Guests for Workers {
-    fn submit(&self, request: GuestRequest, done: Done) {
+impl ModuleRunner for WorkerPool {
+    fn submit(&self, request: ModuleRequest, callback: ModuleCallback) {
         let mut queue = self.shared.queue();
-        let about = (request.digest, sharing::item_of(&request));
-        let job = Job { about, request, done, since_ms: self.shared.clock.now().monotonic_ms };
-        let refused = if queue.closed { Some(job) } else { queue.lanes.push(about, job).err() };
+        let key = (request.digest, single_flight::hash_item(&request));
+        let job =
+            Job { key, request, callback, enqueued_at_ms: self.shared.clock.now().monotonic_ms };
+        let rejected = if queue.closed { Some(job) } else { queue.scheduler.push(key, job).err() };
         drop(queue);
-        match refused {
-            Some(job) => self.shared.refuse(job.done),
+        match rejected {
+            Some(job) => self.shared.reject(job.callback),
             None => self.shared.wake.notify_one(),
         }
     }
 }
 
-impl Drop for Workers {
+impl Drop for WorkerPool {
     fn drop(&mut self) {
         self.close();
     }
@@ -316,56 +320,60 @@ impl Drop for Workers {
 
 /// Executes a request on the current thread and updates the module's statistics. Can be called
 /// without a worker pool.
-pub fn run(sandbox: &Sandbox, request: &GuestRequest) -> GuestReply {
-    let Some(loaded) = sandbox.loaded(request.digest) else {
-        return GuestReply::Missing;
+pub fn run_blocking(sandbox: &Sandbox, request: &ModuleRequest) -> ModuleResponse {
+    let Some(loaded) = sandbox.get_module(request.digest) else {
+        return ModuleResponse::Missing;
     };
-    let answer = catch_unwind(AssertUnwindSafe(|| answer(sandbox, &loaded, request)));
-    let reply = match answer {
+    let result = catch_unwind(AssertUnwindSafe(|| execute_request(sandbox, &loaded, request)));
+    let reply = match result {
         Ok(Ok(reply)) => reply,
-        Ok(Err(Failure::Busy)) => return GuestReply::Overloaded,
-        Ok(Err(refused @ Failure::Refused(_))) => GuestReply::Refused(refused.to_string()),
-        Ok(Err(Failure::OutputTooLarge { limit_bytes })) if is_large(request) => {
+        Ok(Err(CallError::Busy)) => return ModuleResponse::Overloaded,
+        Ok(Err(rejected @ CallError::Rejected(_))) => {
+            ModuleResponse::Rejected(rejected.to_string())
+        }
+        Ok(Err(CallError::OutputTooLarge { limit_bytes })) if has_large_input(request) => {
             let text = format!(
                 "the item would have more than {limit_bytes} bytes, the most that its table takes \
                  (max_value_bytes); write a smaller value in the place of its versions, or have the \
                  table take more"
             );
             match request.operation {
-                Some(_) => refused(text, false),
-                None => GuestReply::Refused(text),
+                Some(_) => bad_operation(text, false),
+                None => ModuleResponse::Rejected(text),
             }
         }
-        Ok(Err(failure)) => GuestReply::Failed(failure.to_string()),
-        Err(_) => GuestReply::Failed("the sandbox itself failed; see this node's log".to_owned()),
+        Ok(Err(failure)) => ModuleResponse::Failed(failure.to_string()),
+        Err(_) => {
+            ModuleResponse::Failed("the sandbox itself failed; see this node's log".to_owned())
+        }
     };
-    if request.is_stand_in {
+    if request.is_substitute {
         // Do not count fallback requests: failing on another version's state is not this module's
         // fault.
         return reply;
     }
     loaded.counters.folds.fetch_add(1, Ordering::Relaxed);
     match &reply {
-        GuestReply::Failed(reason) => {
+        ModuleResponse::Failed(reason) => {
             loaded.counters.failures.fetch_add(1, Ordering::Relaxed);
-            tracing::debug!(digest = %request.digest, table = %request.table, reason, "a guest failed");
+            tracing::debug!(digest = %request.digest, table = %request.table, reason, "module call failed");
         }
-        GuestReply::Refused(_) => {
+        ModuleResponse::Rejected(_) => {
             loaded.counters.failures.fetch_add(1, Ordering::Relaxed);
-            loaded.counters.refusals.fetch_add(1, Ordering::Relaxed);
+            loaded.counters.rejections.fetch_add(1, Ordering::Relaxed);
         }
         _ => {}
     }
     reply
 }
 
-fn refused(why: String, is_wrong: bool) -> GuestReply {
-    GuestReply::BadOperation { why, is_wrong }
+fn bad_operation(reason: String, is_malformed: bool) -> ModuleResponse {
+    ModuleResponse::BadOperation { reason, is_always_invalid: is_malformed }
 }
 
 /// Returns true if the input is at least half the output limit, in which case oversized output is
 /// not the module's fault.
-fn is_large(request: &GuestRequest) -> bool {
+fn has_large_input(request: &ModuleRequest) -> bool {
     let values = request.siblings.iter();
     let values = values.filter_map(|sibling| sibling.version.value.as_ref());
     let operation = request.operation.as_ref();
@@ -376,68 +384,70 @@ fn is_large(request: &GuestRequest) -> bool {
 
 /// Checks that this module version could have written a state: merging the state alone must return
 /// an equal value. Otherwise the state contains data that this version would lose.
-fn is_own(
+fn check_state_round_trips(
     sandbox: &Sandbox,
-    loaded: &Loaded,
-    call: &Call<'_>,
-    sibling: &GuestSibling,
-) -> Result<(), Failure> {
+    loaded: &LoadedModule,
+    call: &CallContext<'_>,
+    sibling: &ModuleSibling,
+) -> Result<(), CallError> {
     let Some(state) = &sibling.version.value else {
         return Ok(());
     };
     match sandbox.fold(loaded, call, std::slice::from_ref(sibling))? {
-        Outcome::Merged(it) if it == state[..] || sandbox.calls_equal(loaded, &it, state)? => {
+        MergeOutcome::Merged(merged)
+            if merged == state[..] || sandbox.values_equal(loaded, &merged, state)? =>
+        {
             Ok(())
         }
-        _ => Err(Failure::Refused("another version left this state".to_owned())),
+        _ => Err(CallError::Rejected("another version left this state".to_owned())),
     }
 }
 
 /// Merges the request's siblings, then applies its operation and renders the result if requested.
-fn answer(
+fn execute_request(
     sandbox: &Sandbox,
-    loaded: &Loaded,
-    request: &GuestRequest,
-) -> Result<GuestReply, Failure> {
-    let call = Call::new(&request.table, &request.key, request.max_output_bytes);
-    if request.is_stand_in && loaded.kind().takes_operations() {
+    loaded: &LoadedModule,
+    request: &ModuleRequest,
+) -> Result<ModuleResponse, CallError> {
+    let call = CallContext::new(&request.table, &request.key, request.max_output_bytes);
+    if request.is_substitute && loaded.kind().takes_operations() {
         for sibling in &request.siblings {
-            is_own(sandbox, loaded, &call, sibling)?;
+            check_state_round_trips(sandbox, loaded, &call, sibling)?;
         }
     }
     let mut state: Option<Bytes> = match &request.siblings[..] {
         [] => None,
-        [only] if request.check => {
+        [only] if request.validate_only => {
             sandbox.fold(loaded, &call, std::slice::from_ref(only))?;
             None
         }
         // A single sibling needs no merge.
         [only] => only.version.value.clone(),
         siblings => match sandbox.fold(loaded, &call, siblings)? {
-            Outcome::Merged(value) => Some(value.into()),
-            Outcome::Deleted => None,
-            Outcome::Unresolved => return Ok(GuestReply::Unresolved),
+            MergeOutcome::Merged(value) => Some(value.into()),
+            MergeOutcome::Deleted => None,
+            MergeOutcome::Unresolved => return Ok(ModuleResponse::Unresolved),
         },
     };
     if let Some(operation) = &request.operation {
-        if let Some(reason) = amendments::refusal(request.digest, &operation.body) {
-            return Ok(refused(reason.to_owned(), true));
+        if let Some(reason) = extra_validation::rejection_reason(request.digest, &operation.body) {
+            return Ok(bad_operation(reason.to_owned(), true));
         }
         match sandbox.apply(loaded, &call, state.as_deref(), operation) {
-            Ok(changed) => state = Some(changed),
-            Err(Failure::Refused(reason)) => {
+            Ok(new_state) => state = Some(new_state),
+            Err(CallError::Rejected(reason)) => {
                 // Render the state to distinguish an unreadable state from a rejected operation.
                 if let Some(state) = &state {
                     sandbox.render(loaded, state, request.max_output_bytes)?;
                 }
                 // Skip validation for edits: only strict tables distinguish malformed operations,
                 // and they do not support edits.
-                let fault = match operation.basis {
+                let validation_error = match operation.edit_base {
                     Some(_) => None,
-                    None => sandbox.fault_of(loaded, &operation.body)?,
+                    None => sandbox.validate_operation(loaded, &operation.body)?,
                 };
-                let is_wrong = fault.is_some();
-                return Ok(refused(fault.unwrap_or(reason), is_wrong));
+                let is_malformed = validation_error.is_some();
+                return Ok(bad_operation(validation_error.unwrap_or(reason), is_malformed));
             }
             Err(failure) => return Err(failure),
         }
@@ -449,5 +459,5 @@ fn answer(
         }
         _ => None,
     };
-    Ok(GuestReply::Done { value: state, view })
+    Ok(ModuleResponse::Done { value: state, view })
 }

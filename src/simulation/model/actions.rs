@@ -7,82 +7,92 @@
 use std::sync::OnceLock;
 
 use super::node::{FALLBACK, NODES, PARTITION, PRIMARIES, id, key};
-use super::reaping::Reaping;
-use super::state::{Action, Because, Message, State};
-use super::{Broken, Crash, Model};
+use super::state::{ModelAction, ModelMessage, ModelState, SendReason};
+use super::tombstone_gc::GcProposal;
+use super::{CrashKind, ModelBug, ReplicationModel};
 use crate::protocol::effect::{HintId, StoreRequest};
-use crate::protocol::put::Put;
+use crate::protocol::put::QuorumWrite;
 use crate::protocol::replica::Mutation;
 use crate::protocol::siblings::{SiblingSet, StateHash};
 
-impl Model {
+impl ReplicationModel {
     /// Appends all actions that are enabled in `state`.
-    pub(super) fn possible(&self, state: &State, actions: &mut Vec<Action>) {
-        self.of_clients(state, actions);
-        actions.extend((0..state.folds.len()).map(Action::FinishFold));
-        self.of_network(state, actions);
-        for (place, slot) in state.puts.iter().enumerate() {
-            if self.bounds.give_ups {
-                actions.push(Action::GiveUp(place));
+    pub(super) fn enabled_actions(&self, state: &ModelState, actions: &mut Vec<ModelAction>) {
+        self.client_actions(state, actions);
+        actions.extend((0..state.merges.len()).map(ModelAction::FinishMerge));
+        self.network_actions(state, actions);
+        for (index, pending) in state.puts.iter().enumerate() {
+            if self.bounds.timeouts {
+                actions.push(ModelAction::TimeOut(index));
             }
-            if self.bounds.hedges && !slot.hedged {
-                actions.push(Action::Hedge(place));
+            if self.bounds.hedges && !pending.hedged {
+                actions.push(ModelAction::Hedge(index));
             }
         }
         for from in 0..NODES {
             for to in (0..PRIMARIES).filter(|to| *to != from) {
                 if state.nodes[from].hints.contains(&id(to)) && !is_hint_sent(state, from, to) {
-                    actions.push(Action::SendHint { from, to });
+                    actions.push(ModelAction::SendHint { from, to });
                 }
-                let news = !state.nodes[from].set().is_empty()
-                    && state.nodes[from].known != state.nodes[to].known;
-                if from < PRIMARIES && state.exchanges_left > 0 && news {
-                    actions.push(Action::Exchange { from, to });
+                let differs = !state.nodes[from].set().is_empty()
+                    && state.nodes[from].observed_writes != state.nodes[to].observed_writes;
+                if from < PRIMARIES && state.syncs_left > 0 && differs {
+                    actions.push(ModelAction::AntiEntropy { from, to });
                 }
             }
         }
-        self.of_fate(state, actions);
-        for at in (0..PRIMARIES).filter(|at| self.may_begin_reap(state, *at)) {
-            let orders = self.bounds.reap_orders.iter();
-            actions.extend(orders.map(|&order| Action::BeginReap { at, order }));
+        self.crash_actions(state, actions);
+        for node_index in
+            (0..PRIMARIES).filter(|node_index| self.may_propose_gc(state, *node_index))
+        {
+            let orders = self.bounds.gc_vote_orders.iter();
+            actions.extend(orders.map(|&order| ModelAction::ProposeGc { node: node_index, order }));
         }
-        let ending = (0..PRIMARIES).filter(|at| self.may_end(state, *at));
-        actions.extend(ending.map(Action::End));
-        if self.may_say_yes(state) {
-            actions.push(Action::AskForReap);
+        let expirable = (0..PRIMARIES).filter(|node_index| self.may_expire(state, *node_index));
+        actions.extend(expirable.map(ModelAction::Expire));
+        if self.next_vote_is_yes(state) {
+            actions.push(ModelAction::VoteOnGc);
         }
-        if self.may_agree(state) {
-            actions.push(Action::AgreeOnReap);
+        if self.may_commit_gc(state) {
+            actions.push(ModelAction::CommitGc);
         }
     }
 
-    fn of_clients(&self, state: &State, actions: &mut Vec<Action>) {
+    fn client_actions(&self, state: &ModelState, actions: &mut Vec<ModelAction>) {
         if state.writes_left == 0 {
             return;
         }
-        for (session, held) in state.sessions.iter().enumerate() {
-            for (at, node) in state.nodes.iter().enumerate() {
-                if self.bounds.reads && node.known != held.known && node.row.is_some() {
-                    actions.push(Action::Read { session, at });
+        for (session, client) in state.sessions.iter().enumerate() {
+            for (node_index, node) in state.nodes.iter().enumerate() {
+                if self.bounds.reads
+                    && node.observed_writes != client.observed_writes
+                    && node.row.is_some()
+                {
+                    actions.push(ModelAction::Read { session, node: node_index });
                 }
             }
         }
-        if state.puts.len() + state.folds.len() >= self.bounds.puts {
+        if state.puts.len() + state.merges.len() >= self.bounds.concurrent_puts {
             return;
         }
-        for &at in self.bounds.coordinators {
-            for &down in self.bounds.down.iter().filter(|down| !down.contains(&at)) {
+        for &node_index in self.bounds.coordinators {
+            for &down in self.bounds.down_sets.iter().filter(|down| !down.contains(&node_index)) {
                 // The fallback node coordinates only if it considers a primary down.
-                if at == FALLBACK && down.is_empty() {
+                if node_index == FALLBACK && down.is_empty() {
                     continue;
                 }
-                let write = |session, delete| Action::Write { session, at, delete, down };
-                if self.bounds.blind {
+                let write = |session, delete| ModelAction::Write {
+                    session,
+                    node: node_index,
+                    delete,
+                    down,
+                };
+                if self.bounds.blind_writes {
                     actions.push(write(None, false));
                 }
-                for (session, held) in state.sessions.iter().enumerate() {
+                for (session, client) in state.sessions.iter().enumerate() {
                     actions.push(write(Some(session), false));
-                    if !held.token.is_empty() {
+                    if !client.token.is_empty() {
                         actions.push(write(Some(session), true));
                     }
                 }
@@ -90,52 +100,53 @@ impl Model {
         }
     }
 
-    fn of_network(&self, state: &State, actions: &mut Vec<Action>) {
-        for (message, sent) in state.network.iter().enumerate() {
-            let deliver = |acked, stays| Action::Deliver { message, acked, stays };
+    fn network_actions(&self, state: &ModelState, actions: &mut Vec<ModelAction>) {
+        for (message, in_transit) in state.network.iter().enumerate() {
+            let deliver = |acked, duplicate| ModelAction::Deliver { message, acked, duplicate };
             actions.push(deliver(true, false));
-            match sent {
-                Message::Store { because, .. } => {
+            match in_transit {
+                ModelMessage::Store { reason, .. } => {
                     if self.bounds.lost_acks
-                        && matches!(because, Because::Write(write) if state.slot(*write).is_some())
+                        && matches!(reason, SendReason::Write(write) if state.pending_put_index(*write).is_some())
                     {
                         actions.push(deliver(false, false));
                     }
-                    if state.repeats_left > 0 {
+                    if state.duplicates_left > 0 {
                         actions.push(deliver(true, true));
                     }
                     if state.losses_left > 0 {
-                        actions.push(Action::Lose(message));
+                        actions.push(ModelAction::Lose(message));
                     }
                 }
-                Message::HintAck { .. } if state.losses_left > 0 => {
-                    actions.push(Action::Lose(message));
+                ModelMessage::HintAck { .. } if state.losses_left > 0 => {
+                    actions.push(ModelAction::Lose(message));
                 }
-                Message::HintAck { .. } | Message::Reap { .. } => {}
+                ModelMessage::HintAck { .. } | ModelMessage::PurgeTombstone { .. } => {}
             }
         }
     }
 
-    fn of_fate(&self, state: &State, actions: &mut Vec<Action>) {
+    fn crash_actions(&self, state: &ModelState, actions: &mut Vec<ModelAction>) {
         if state.crashes_left == 0 {
             return;
         }
-        let past_reap = state.reaping.is_some() || state.ghost.writes.iter().any(|w| w.reaped);
+        let gc_started =
+            state.gc_proposal.is_some() || state.ghost.writes.iter().any(|w| w.garbage_collected);
         for &kind in self.bounds.crash_kinds {
             match (kind, &state.backup) {
-                (Crash::Restore, None) => {
-                    let holding = |at: &usize| state.nodes[*at].row.is_some();
-                    actions.extend((0..NODES).filter(holding).map(Action::Copy));
+                (CrashKind::Restore, None) => {
+                    let has_row = |node_index: &usize| state.nodes[*node_index].row.is_some();
+                    actions.extend((0..NODES).filter(has_row).map(ModelAction::TakeBackup));
                 }
-                (Crash::Restore, Some((at, _))) => {
-                    if !past_reap || self.is(Broken::RestorePastReap) {
-                        actions.push(Action::Crash(kind, *at));
+                (CrashKind::Restore, Some((node_index, _))) => {
+                    if !gc_started || self.has_bug(ModelBug::RestoreFromBeforeGc) {
+                        actions.push(ModelAction::Crash(kind, *node_index));
                     }
                 }
-                (Crash::Wipe | Crash::Restart, _) => {
-                    let holding = |at: &usize| state.nodes[*at].row.is_some();
-                    let nodes = (0..NODES).filter(holding);
-                    actions.extend(nodes.map(|at| Action::Crash(kind, at)));
+                (CrashKind::Wipe | CrashKind::Restart, _) => {
+                    let has_row = |node_index: &usize| state.nodes[*node_index].row.is_some();
+                    let nodes = (0..NODES).filter(has_row);
+                    actions.extend(nodes.map(|node_index| ModelAction::Crash(kind, node_index)));
                 }
             }
         }
@@ -143,139 +154,148 @@ impl Model {
 
     /// Returns the successor state, or `None` if the action is not applicable or exceeds the
     /// bounds.
-    pub(super) fn take(&self, last: &State, action: Action) -> Option<State> {
+    pub(super) fn apply_action(
+        &self,
+        last: &ModelState,
+        action: ModelAction,
+    ) -> Option<ModelState> {
         let mut state = last.clone();
-        state.verdict = OnceLock::new();
+        state.cached_invariants = OnceLock::new();
         match action {
-            Action::End(at) => self.end(&mut state, at),
-            Action::Read { session, at } => {
-                let node = &state.nodes[at];
+            ModelAction::Expire(node_index) => self.expire(&mut state, node_index),
+            ModelAction::Read { session, node: node_index } => {
+                let node = &state.nodes[node_index];
                 state.sessions[session].token = node.set().context().clone();
-                state.sessions[session].known = node.known;
+                state.sessions[session].observed_writes = node.observed_writes;
             }
-            Action::Write { session, at, delete, down } => {
+            ModelAction::Write { session, node: node_index, delete, down } => {
                 state.writes_left -= 1;
-                self.write(&mut state, session, at, delete, down);
+                self.write(&mut state, session, node_index, delete, down);
             }
-            Action::FinishFold(place) => self.finish_fold(&mut state, place),
-            Action::Deliver { message, acked, stays } => {
-                let sent = if stays {
-                    state.repeats_left -= 1;
+            ModelAction::FinishMerge(index) => self.finish_merge(&mut state, index),
+            ModelAction::Deliver { message, acked, duplicate } => {
+                let in_transit = if duplicate {
+                    state.duplicates_left -= 1;
                     state.network[message].clone()
                 } else {
                     state.network.remove(message)
                 };
-                self.deliver(&mut state, sent, acked);
+                self.deliver(&mut state, in_transit, acked);
             }
-            Action::Lose(message) => {
+            ModelAction::Lose(message) => {
                 state.losses_left -= 1;
-                if let Message::Store { to, because: Because::Write(write), .. } =
+                if let ModelMessage::Store { to, reason: SendReason::Write(write), .. } =
                     state.network.remove(message)
                 {
                     self.with_put(&mut state, write, |put| put.on_failure(id(to)));
                 }
             }
-            Action::Hedge(place) => {
-                state.puts[place].hedged = true;
-                let write = state.puts[place].write;
-                self.with_put(&mut state, write, Put::on_hedge);
+            ModelAction::Hedge(index) => {
+                state.puts[index].hedged = true;
+                let write = state.puts[index].write;
+                self.with_put(&mut state, write, QuorumWrite::on_hedge);
             }
-            Action::GiveUp(place) => {
-                let write = state.puts[place].write;
-                self.with_put(&mut state, write, Put::on_timeout);
+            ModelAction::TimeOut(index) => {
+                let write = state.puts[index].write;
+                self.with_put(&mut state, write, QuorumWrite::on_timeout);
             }
-            Action::SendHint { from, to } => self.send_hint(&mut state, from, to),
-            Action::Exchange { from, to } => {
-                state.exchanges_left -= 1;
-                let because = Because::Exchange;
-                state.send_state(from, to, because);
+            ModelAction::SendHint { from, to } => self.send_hint(&mut state, from, to),
+            ModelAction::AntiEntropy { from, to } => {
+                state.syncs_left -= 1;
+                let reason = SendReason::AntiEntropy;
+                state.send_state(from, to, reason);
             }
-            Action::Crash(kind, at) => self.crash(&mut state, kind, at),
-            Action::Copy(at) => state.backup = Some((at, state.nodes[at].clone())),
-            Action::BeginReap { at, order } => {
-                state.reaps_left -= 1;
-                state.reaping = Some(Reaping {
-                    order,
-                    expected: state.nodes[at].held.hash,
-                    known: state.nodes[at].known,
-                    said: Default::default(),
+            ModelAction::Crash(kind, node_index) => self.crash(&mut state, kind, node_index),
+            ModelAction::TakeBackup(node_index) => {
+                state.backup = Some((node_index, state.nodes[node_index].clone()))
+            }
+            ModelAction::ProposeGc { node: node_index, order: vote_order } => {
+                state.gc_rounds_left -= 1;
+                state.gc_proposal = Some(GcProposal {
+                    vote_order,
+                    expected: state.nodes[node_index].replica_state.hash,
+                    covered_writes: state.nodes[node_index].observed_writes,
+                    votes: Default::default(),
                 });
             }
-            Action::AskForReap => state.reaping.as_mut()?.said += 1,
-            Action::AgreeOnReap => self.agree(&mut state)?,
+            ModelAction::VoteOnGc => state.gc_proposal.as_mut()?.votes += 1,
+            ModelAction::CommitGc => self.commit_gc(&mut state)?,
         }
-        let counts = |message: &&Message| !matches!(message, Message::Reap { .. });
-        let in_flight = state.network.iter().filter(counts).count();
+        let counts_to_limit =
+            |message: &&ModelMessage| !matches!(message, ModelMessage::PurgeTombstone { .. });
+        let in_flight = state.network.iter().filter(counts_to_limit).count();
         (in_flight <= self.bounds.in_flight).then_some(state)
     }
 
-
-    fn deliver(&self, state: &mut State, message: Message, acked: bool) {
+    fn deliver(&self, state: &mut ModelState, message: ModelMessage, acked: bool) {
         match message {
-            Message::Store { from, to, set, carries, hint_for, because } => {
-                let set = self.received(state, to, &set.set);
+            ModelMessage::Store { from, to, set, covered_writes, hint_for, reason } => {
+                let set = self.interpret_delta(state, to, &set.set);
                 let hints = hint_for.filter(|primary| *primary != id(to));
                 let sync = Mutation::Sync { set, max_actors: usize::MAX };
                 state.nodes[to].update(sync, hints.into_iter().collect());
-                state.nodes[to].known.add(carries);
-                match because {
-                    Because::Write(write) if acked => {
+                state.nodes[to].observed_writes.union_with(covered_writes);
+                match reason {
+                    SendReason::Write(write) if acked => {
                         self.with_put(state, write, |put| put.on_ack(id(to)));
                     }
-                    Because::Hint(hint, delivered) => {
-                        state.network.push(Message::HintAck {
+                    SendReason::Hint(hint, delivered) => {
+                        state.network.push(ModelMessage::HintAck {
                             from: to,
                             to: from,
                             hint,
                             delivered,
                         });
                     }
-                    Because::Write(_) | Because::Exchange => {}
+                    SendReason::Write(_) | SendReason::AntiEntropy => {}
                 }
             }
-            Message::HintAck { from, to, hint, delivered } => {
+            ModelMessage::HintAck { from, to, hint, delivered } => {
                 self.drop_hint(state, (to, from), hint, delivered)
             }
-            Message::Reap { to, expected } => {
-                let held = state.nodes[to].held.hash;
-                let expected = if self.is(Broken::ReapUncompared) { held } else { expected };
-                let before = state.nodes[to].row.is_some();
+            ModelMessage::PurgeTombstone { to, expected } => {
+                let local_state = state.nodes[to].replica_state.hash;
+                let expected =
+                    if self.has_bug(ModelBug::GcWithoutCompare) { local_state } else { expected };
+                let had_row = state.nodes[to].row.is_some();
                 state.nodes[to].drop_row(expected);
-                state.reaped_rows += u32::from(before && state.nodes[to].row.is_none());
+                state.purged_rows += u32::from(had_row && state.nodes[to].row.is_none());
             }
         }
     }
 
     /// Returns the delta unchanged, or with a widened causal context if the `SyncDropsUnseen` bug
     /// is planted.
-    fn received(&self, state: &State, to: usize, set: &SiblingSet) -> SiblingSet {
-        let held = state.nodes[to].set();
-        let (mut siblings, one) = (set.siblings(), set.len() == 1);
+    fn interpret_delta(&self, state: &ModelState, to: usize, set: &SiblingSet) -> SiblingSet {
+        let local_state = state.nodes[to].set();
+        let (mut siblings, is_single) = (set.siblings(), set.len() == 1);
         match siblings.next() {
             Some((dot, version))
-                if one && self.is(Broken::SyncDropsUnseen) && !held.context().covers(dot) =>
+                if is_single
+                    && self.has_bug(ModelBug::SyncDropsUnseen)
+                    && !local_state.context().covers(dot) =>
             {
-                let mut wide = set.context().clone();
-                wide.join(held.context());
-                SiblingSet::delta(&wide, dot, version.clone())
+                let mut widened = set.context().clone();
+                widened.join(local_state.context());
+                SiblingSet::delta(&widened, dot, version.clone())
             }
             _ => set.clone(),
         }
     }
 
-    fn send_hint(&self, state: &mut State, from: usize, to: usize) {
+    fn send_hint(&self, state: &mut ModelState, from: usize, to: usize) {
         let Some(hint) = state.nodes[from].hint_for(id(to)) else {
             return;
         };
         let Some(row) = hint.row else {
             // The row no longer exists, so the hint is obsolete.
-            let gone = vec![(hint.id, PARTITION, key(), None)];
-            state.nodes[from].ask(StoreRequest::DropHints { hints: gone });
+            let obsolete = vec![(hint.id, PARTITION, key(), None)];
+            state.nodes[from].execute(StoreRequest::DropHints { hints: obsolete });
             return;
         };
         let delivered = row.set.hash();
-        state.send_state(from, to, Because::Hint(hint.id, delivered));
-        if self.is(Broken::HintDroppedBeforeAck) {
+        state.send_state(from, to, SendReason::Hint(hint.id, delivered));
+        if self.has_bug(ModelBug::HintDroppedBeforeAck) {
             self.drop_hint(state, (from, to), hint.id, delivered);
         }
     }
@@ -284,53 +304,52 @@ impl Model {
     /// node also deletes its row if it is unchanged.
     fn drop_hint(
         &self,
-        state: &mut State,
-        (at, target): (usize, usize),
+        state: &mut ModelState,
+        (node_index, target): (usize, usize),
         hint: HintId,
         delivered: StateHash,
     ) {
-        let node = &mut state.nodes[at];
-        let (hint, delivered) = if self.is(Broken::HintDroppedByTarget) {
+        let node = &mut state.nodes[node_index];
+        let (hint, delivered) = if self.has_bug(ModelBug::HintDroppedByTarget) {
             let renewed = node.hint_for(id(target));
-            (renewed.map_or(hint, |hint| hint.id), node.held.hash)
+            (renewed.map_or(hint, |hint| hint.id), node.replica_state.hash)
         } else {
             (hint, delivered)
         };
-        let then_drop = (at == FALLBACK).then_some(delivered);
+        let then_drop = (node_index == FALLBACK).then_some(delivered);
         let hints = vec![(hint, PARTITION, key(), then_drop)];
-        node.ask(StoreRequest::DropHints { hints });
+        node.execute(StoreRequest::DropHints { hints });
     }
 
-
-    fn crash(&self, state: &mut State, kind: Crash, at: usize) {
+    fn crash(&self, state: &mut ModelState, kind: CrashKind, node_index: usize) {
         state.crashes_left -= 1;
         state.crashed = true;
-        state.puts.retain(|slot| slot.at != at);
-        state.folds.retain(|fold| fold.at != at);
+        state.puts.retain(|pending| pending.coordinator != node_index);
+        state.merges.retain(|fold| fold.coordinator != node_index);
         // A restarted node ignores acknowledgements of hints that it sent before the crash.
-        state
-            .network
-            .retain(|message| !matches!(message, Message::HintAck { to, .. } if *to == at));
+        state.network.retain(
+            |message| !matches!(message, ModelMessage::HintAck { to, .. } if *to == node_index),
+        );
         for message in &mut state.network {
-            if let Message::Store { from, because, .. } = message
-                && *from == at
-                && matches!(because, Because::Hint(..))
+            if let ModelMessage::Store { from, reason, .. } = message
+                && *from == node_index
+                && matches!(reason, SendReason::Hint(..))
             {
-                *because = Because::Exchange;
+                *reason = SendReason::AntiEntropy;
             }
         }
-        let node = &mut state.nodes[at];
+        let node = &mut state.nodes[node_index];
         match kind {
-            Crash::Restart => {}
-            Crash::Wipe => {
-                if self.is(Broken::WipedNodeGoesOn) {
-                    node.draws = 0;
+            CrashKind::Restart => {}
+            CrashKind::Wipe => {
+                if self.has_bug(ModelBug::WipedNodeReusesEpoch) {
+                    node.epochs_drawn = 0;
                 }
                 node.incarnation += 1;
                 node.wipe();
             }
-            Crash::Restore => {
-                if !self.is(Broken::RestoredNodeGoesOn) {
+            CrashKind::Restore => {
+                if !self.has_bug(ModelBug::RestoreKeepsIncarnation) {
                     node.incarnation += 1;
                 }
                 if let Some((_, backup)) = state.backup.take() {
@@ -341,27 +360,27 @@ impl Model {
     }
 }
 
-fn is_hint_sent(state: &State, from: usize, to: usize) -> bool {
+fn is_hint_sent(state: &ModelState, from: usize, to: usize) -> bool {
     state.network.iter().any(|message| {
-        matches!(message, Message::Store { from: f, to: t, because: Because::Hint(..), .. } if (*f, *t) == (from, to))
+        matches!(message, ModelMessage::Store { from: f, to: t, reason: SendReason::Hint(..), .. } if (*f, *t) == (from, to))
     })
 }
 
-impl State {
+impl ModelState {
     /// Returns the index of the write's replication state machine, or `None` if it has finished.
-    pub(super) fn slot(&self, write: usize) -> Option<usize> {
-        self.puts.iter().position(|slot| slot.write == write)
+    pub(super) fn pending_put_index(&self, write: usize) -> Option<usize> {
+        self.puts.iter().position(|pending| pending.write == write)
     }
 
     /// Sends a node's full state for the item to another node.
-    fn send_state(&mut self, from: usize, to: usize, because: Because) {
-        self.network.push(Message::Store {
+    fn send_state(&mut self, from: usize, to: usize, reason: SendReason) {
+        self.network.push(ModelMessage::Store {
             from,
             to,
-            set: self.nodes[from].held.clone(),
-            carries: self.nodes[from].known,
+            set: self.nodes[from].replica_state.clone(),
+            covered_writes: self.nodes[from].observed_writes,
             hint_for: None,
-            because,
+            reason,
         });
     }
 }

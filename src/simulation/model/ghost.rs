@@ -8,83 +8,86 @@ use crate::protocol::dot::Dot;
 
 /// A bit set of indices into [`GhostHistory::writes`].
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, PartialOrd, Ord)]
-pub struct Known(pub u32);
+pub struct WriteMask(pub u32);
 
-impl Known {
-    pub fn has(self, write: usize) -> bool {
+impl WriteMask {
+    pub fn contains(self, write: usize) -> bool {
         self.0 & (1 << write) != 0
     }
 
-    pub fn add(&mut self, other: Known) {
+    pub fn union_with(&mut self, other: WriteMask) {
         self.0 |= other.0;
     }
 
-    pub fn with(self, write: usize) -> Known {
-        Known(self.0 | 1 << write)
+    pub fn with(self, write: usize) -> WriteMask {
+        WriteMask(self.0 | 1 << write)
     }
 
-    pub fn meets(self, other: Known) -> bool {
+    pub fn intersects(self, other: WriteMask) -> bool {
         self.0 & other.0 != 0
     }
 }
 
-impl std::fmt::Debug for Known {
+impl std::fmt::Debug for WriteMask {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_set().entries((0..32).filter(|write| self.has(*write))).finish()
+        f.debug_set().entries((0..32).filter(|write| self.contains(*write))).finish()
     }
 }
 
 /// The true record of one stored write.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub struct Written {
+pub struct GhostWrite {
     pub dot: Dot,
     /// Writes that the client, or the merge that produced this write, had observed.
-    pub covers: Known,
-    pub deletes: bool,
+    pub supersedes: WriteMask,
+    pub is_delete: bool,
     /// Whether the write was acknowledged to the client.
     pub acked: bool,
     /// Whether a tombstone GC vote allowed replicas to purge this delete.
-    pub reaped: bool,
+    pub garbage_collected: bool,
     /// Whether a majority agreed that the write has expired.
-    pub ended: bool,
+    pub expired: bool,
 }
 
 /// All writes of a run, in order of creation.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
-pub struct Ghost {
-    pub writes: Vec<Written>,
+pub struct GhostHistory {
+    pub writes: Vec<GhostWrite>,
     /// Whether two writes were assigned the same dot.
-    pub minted_twice: bool,
+    pub has_duplicate_dot: bool,
 }
 
-impl Ghost {
+impl GhostHistory {
     /// Records a stored write and returns its index.
-    pub fn note(&mut self, dot: Dot, covers: Known, deletes: bool) -> usize {
-        self.minted_twice |= self.writes.iter().any(|write| write.dot == dot);
-        self.writes.push(Written {
+    pub fn record_write(&mut self, dot: Dot, supersedes: WriteMask, is_delete: bool) -> usize {
+        self.has_duplicate_dot |= self.writes.iter().any(|write| write.dot == dot);
+        self.writes.push(GhostWrite {
             dot,
-            covers,
-            deletes,
+            supersedes,
+            is_delete,
             acked: false,
-            reaped: false,
-            ended: false,
+            garbage_collected: false,
+            expired: false,
         });
         self.writes.len() - 1
     }
 
     /// Returns true if a write is live, garbage-collected, expired, or superseded by a write that
     /// is itself preserved.
-    pub fn is_safe(&self, write: usize, lives: &[bool]) -> bool {
-        let it = &self.writes[write];
-        it.reaped
-            || it.ended
-            || lives[write]
-            || (write + 1..self.writes.len())
-                .any(|later| self.writes[later].covers.has(write) && self.is_safe(later, lives))
+    pub fn is_preserved(&self, write: usize, is_live: &[bool]) -> bool {
+        let entry = &self.writes[write];
+        entry.garbage_collected
+            || entry.expired
+            || is_live[write]
+            || (write + 1..self.writes.len()).any(|later| {
+                self.writes[later].supersedes.contains(write) && self.is_preserved(later, is_live)
+            })
     }
 
     /// Returns true if an acknowledged or garbage-collected write supersedes this one.
-    pub fn is_over(&self, write: usize) -> bool {
-        self.writes.iter().any(|later| later.covers.has(write) && (later.acked || later.reaped))
+    pub fn is_superseded(&self, write: usize) -> bool {
+        self.writes.iter().any(|later| {
+            later.supersedes.contains(write) && (later.acked || later.garbage_collected)
+        })
     }
 }

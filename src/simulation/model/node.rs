@@ -7,13 +7,13 @@ use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
-use super::super::disk::ask_now;
-use super::ghost::Known;
+use super::super::disk::execute_sync;
+use super::ghost::WriteMask;
 use crate::protocol::effect::{Hint, StoreReply, StoreRequest};
 use crate::protocol::id::{ItemKey, NodeId, Partition, TableId};
-use crate::protocol::replica::{Minting, Mutation, Outcome, Row, SiblingLimits};
+use crate::protocol::replica::{MintParams, Mutation, MutationOutcome, Row, SiblingLimits};
 use crate::protocol::siblings::{SiblingSet, StateHash};
-use crate::store::memory::{MemoryStore, Snapshot};
+use crate::store::memory::{MemoryStore, StoreSnapshot};
 
 /// Partition of the model's only item.
 pub const PARTITION: Partition = Partition(0);
@@ -41,137 +41,137 @@ pub fn index(id: NodeId) -> usize {
 
 /// A full state or delta with its precomputed hash, shared between model states.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Packet {
+pub struct HashedSiblingSet {
     pub set: SiblingSet,
     pub hash: StateHash,
 }
 
-impl Packet {
+impl HashedSiblingSet {
     pub fn new(set: SiblingSet) -> Arc<Self> {
         let hash = set.hash();
-        Arc::new(Packet { set, hash })
+        Arc::new(HashedSiblingSet { set, hash })
     }
 }
 
 /// A store snapshot, with the item's row and hints extracted from it.
 #[derive(PartialEq, Eq, Debug)]
-pub struct Content {
-    stored: Snapshot,
+pub struct StoreContents {
+    snapshot: StoreSnapshot,
     pub row: Option<Row>,
     /// The item's sibling set. Empty if the node has no row.
-    pub held: Arc<Packet>,
+    pub replica_state: Arc<HashedSiblingSet>,
     pub hints: BTreeSet<NodeId>,
-    mark: u64,
+    fingerprint: u64,
 }
 
-impl Content {
-    fn of(store: &MemoryStore) -> Arc<Self> {
+impl StoreContents {
+    fn capture(store: &MemoryStore) -> Arc<Self> {
         let row = store.rows().pop().map(|(_, _, row)| row);
-        let mut mark = DefaultHasher::new();
-        postcard::to_stdvec(&row).expect("rows always encode into memory").hash(&mut mark);
+        let mut fingerprint = DefaultHasher::new();
+        postcard::to_stdvec(&row).expect("rows always encode into memory").hash(&mut fingerprint);
         let mut hints = BTreeSet::new();
-        let counts = match ask_now(store, StoreRequest::CountHints) {
+        let counts = match execute_sync(store, StoreRequest::CountHints) {
             Ok(StoreReply::HintCounts(counts)) => counts,
-            other => unreachable!("hints were counted, not {other:?}"),
+            other => unreachable!("expected hint counts, got {other:?}"),
         };
         for (target, _) in counts {
-            let oldest = oldest_hint(store, target).expect("it was counted");
-            (target, oldest.id).hash(&mut mark);
+            let oldest = oldest_hint(store, target).expect("a counted hint exists");
+            (target, oldest.id).hash(&mut fingerprint);
             hints.insert(target);
         }
         let set = row.as_ref().map(|row| row.set.clone());
-        Arc::new(Content {
-            stored: store.snapshot(),
-            held: Packet::new(set.unwrap_or_default()),
+        Arc::new(StoreContents {
+            snapshot: store.snapshot(),
+            replica_state: HashedSiblingSet::new(set.unwrap_or_default()),
             row,
             hints,
-            mark: mark.finish(),
+            fingerprint: fingerprint.finish(),
         })
     }
 }
 
 fn oldest_hint(store: &MemoryStore, target: NodeId) -> Option<Hint> {
-    match ask_now(store, StoreRequest::Hints { target, limit: 1 }) {
+    match execute_sync(store, StoreRequest::ReadHints { target, limit: 1 }) {
         Ok(StoreReply::Hints(mut hints)) => hints.pop(),
-        other => unreachable!("hints were asked for, not {other:?}"),
+        other => unreachable!("expected hints, got {other:?}"),
     }
 }
 
 /// A node's store contents and ghost state.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Node {
-    content: Arc<Content>,
+pub struct ModelNode {
+    content: Arc<StoreContents>,
     /// Writes that the node has received since it last had no row.
-    pub known: Known,
+    pub observed_writes: WriteMask,
     pub incarnation: u64,
     /// Number of dot epochs that the node has generated. Real epochs are random and never repeat,
     /// so a wipe or restore does not reset this.
-    pub draws: u64,
+    pub epochs_drawn: u64,
 }
 
-impl std::ops::Deref for Node {
-    type Target = Content;
+impl std::ops::Deref for ModelNode {
+    type Target = StoreContents;
 
-    fn deref(&self) -> &Content {
+    fn deref(&self) -> &StoreContents {
         &self.content
     }
 }
 
-impl Hash for Node {
+impl Hash for ModelNode {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        (self.mark, self.known, self.incarnation, self.draws).hash(state);
+        (self.fingerprint, self.observed_writes, self.incarnation, self.epochs_drawn).hash(state);
     }
 }
 
-impl Node {
+impl ModelNode {
     /// Creates a node with an empty store.
     pub fn new() -> Self {
-        Node {
-            content: Content::of(&MemoryStore::new(1)),
-            known: Known::default(),
+        ModelNode {
+            content: StoreContents::capture(&MemoryStore::new(1)),
+            observed_writes: WriteMask::default(),
             incarnation: 1,
-            draws: 0,
+            epochs_drawn: 0,
         }
     }
 
     /// Erases the store, keeping the epoch counter.
     pub fn wipe(&mut self) {
-        self.take(&MemoryStore::new(self.incarnation));
+        self.capture_store(&MemoryStore::new(self.incarnation));
     }
 
     /// Replaces the store's contents with a backup.
-    pub fn restore(&mut self, backup: &Node) {
+    pub fn restore(&mut self, backup: &ModelNode) {
         self.content = backup.content.clone();
-        self.known = backup.known;
+        self.observed_writes = backup.observed_writes;
     }
 
     fn store(&self) -> MemoryStore {
         let store = MemoryStore::new(0);
-        store.restore(self.content.stored.clone());
+        store.restore(self.content.snapshot.clone());
         store
     }
 
-    fn take(&mut self, store: &MemoryStore) {
-        self.content = Content::of(store);
+    fn capture_store(&mut self, store: &MemoryStore) {
+        self.content = StoreContents::capture(store);
         if self.row.is_none() {
-            self.known = Known::default();
+            self.observed_writes = WriteMask::default();
         }
     }
 
     /// Executes a store request and captures the resulting contents.
-    pub fn ask(&mut self, request: StoreRequest) -> StoreReply {
+    pub fn execute(&mut self, request: StoreRequest) -> StoreReply {
         let store = self.store();
-        let reply = ask_now(&store, request).expect("memory does not fail");
-        self.take(&store);
+        let reply = execute_sync(&store, request).expect("the in-memory store cannot fail");
+        self.capture_store(&store);
         reply
     }
 
     /// Applies a mutation to the row and stores the given hints atomically with it.
-    pub fn update(&mut self, mutation: Mutation, hints: Vec<NodeId>) -> Outcome {
+    pub fn update(&mut self, mutation: Mutation, hints: Vec<NodeId>) -> MutationOutcome {
         let request = StoreRequest::Update { partition: PARTITION, key: key(), mutation, hints };
-        match self.ask(request) {
+        match self.execute(request) {
             StoreReply::Updated(outcome, _) => outcome,
-            other => unreachable!("a change is answered by its outcome, not {other:?}"),
+            other => unreachable!("expected an update outcome, got {other:?}"),
         }
     }
 
@@ -187,25 +187,25 @@ impl Node {
         let request = StoreRequest::AddHints {
             partition: PARTITION,
             key: key(),
-            hints: vec![NodeId::NOBODY],
+            hints: vec![NodeId::UNSPECIFIED],
         };
-        self.ask(request);
-        let hint = self.hint_for(NodeId::NOBODY).expect("it was just noted");
-        let place = (hint.id, PARTITION, key(), Some(expected));
-        self.ask(StoreRequest::DropHints { hints: vec![place] });
+        self.execute(request);
+        let hint = self.hint_for(NodeId::UNSPECIFIED).expect("the hint was just added");
+        let entry = (hint.id, PARTITION, key(), Some(expected));
+        self.execute(StoreRequest::DropHints { hints: vec![entry] });
         // If the hash did not match, the dummy hint still has to be removed.
-        let place = (hint.id, PARTITION, key(), None);
-        self.ask(StoreRequest::DropHints { hints: vec![place] });
+        let entry = (hint.id, PARTITION, key(), None);
+        self.execute(StoreRequest::DropHints { hints: vec![entry] });
     }
 
     /// Returns the item's sibling set on this node.
     pub fn set(&self) -> &SiblingSet {
-        &self.held.set
+        &self.replica_state.set
     }
 
     /// Returns the parameters that the node needs to create a new dot.
-    pub fn minting(&self, node: usize, fresh_epoch: u64) -> Minting {
-        Minting {
+    pub fn dot_params(&self, node: usize, fresh_epoch: u64) -> MintParams {
+        MintParams {
             node: id(node),
             incarnation: self.incarnation,
             // Use a constant time, because correctness must not depend on the clock.
@@ -216,6 +216,6 @@ impl Node {
 }
 
 /// Returns sibling limits that are unbounded except for the merge threshold.
-pub fn limits(fold_above: Option<usize>) -> SiblingLimits {
-    SiblingLimits { fold_above, max_siblings: usize::MAX, max_actors: usize::MAX }
+pub fn limits(merge_threshold: Option<usize>) -> SiblingLimits {
+    SiblingLimits { merge_threshold, max_siblings: usize::MAX, max_actors: usize::MAX }
 }

@@ -10,208 +10,213 @@ use stateright::{Checker, HasDiscoveries, Model as _};
 use super::*;
 
 /// Defaults for all other bounds: two writes and no faults.
-const SMALL: Bounds = Bounds {
+const BASE_BOUNDS: ModelBounds = ModelBounds {
     writes: 2,
-    puts: 2,
+    concurrent_puts: 2,
     sessions: 1,
     reads: true,
-    blind: true,
+    blind_writes: true,
     coordinators: &[0, 1],
-    down: &[&[]],
+    down_sets: &[&[]],
     in_flight: 4,
-    repeats: 0,
+    duplicates: 0,
     losses: 0,
     lost_acks: false,
-    give_ups: false,
+    timeouts: false,
     hedges: false,
-    exchanges: 0,
+    anti_entropy_syncs: 0,
     crashes: 0,
     crash_kinds: &[],
-    reaps: 0,
-    reap_orders: &[[3, 0, 1, 2]],
-    ends: 0,
-    folds: false,
+    gc_rounds: 0,
+    gc_vote_orders: &[[3, 0, 1, 2]],
+    expirations: 0,
+    merges: false,
 };
 
-const ANY_CRASH: &[Crash] = &[Crash::Restart, Crash::Wipe, Crash::Restore];
+const ALL_CRASH_KINDS: &[CrashKind] = &[CrashKind::Restart, CrashKind::Wipe, CrashKind::Restore];
 
 /// Writes and deletes, with and without causal contexts, on two coordinators in any order.
-const CONTEXTS: Bounds = Bounds { writes: 3, ..SMALL };
+const CONTEXT_BOUNDS: ModelBounds = ModelBounds { writes: 3, ..BASE_BOUNDS };
 
 /// A node restarts, loses its disk or is restored from an old copy.
-const EPOCHS: Bounds = Bounds {
+const EPOCH_BOUNDS: ModelBounds = ModelBounds {
     writes: 3,
     sessions: 0,
     coordinators: &[0],
     crashes: 1,
-    crash_kinds: ANY_CRASH,
-    ..SMALL
+    crash_kinds: ALL_CRASH_KINDS,
+    ..BASE_BOUNDS
 };
 
 /// Crashes, plus clients whose causal contexts contain dots that the crashed node has lost.
-const EPOCHS_AND_CONTEXTS: Bounds = Bounds { puts: 1, crashes: 1, crash_kinds: ANY_CRASH, ..SMALL };
+const EPOCH_CONTEXT_BOUNDS: ModelBounds =
+    ModelBounds { concurrent_puts: 1, crashes: 1, crash_kinds: ALL_CRASH_KINDS, ..BASE_BOUNDS };
 
 /// A hint is updated while hinted handoff is delivering it.
-const HINTS: Bounds = Bounds { puts: 1, coordinators: &[0, 3], down: &[&[1]], ..SMALL };
+const HINT_BOUNDS: ModelBounds =
+    ModelBounds { concurrent_puts: 1, coordinators: &[0, 3], down_sets: &[&[1]], ..BASE_BOUNDS };
 
 /// One write with slow primaries, a fallback as coordinator, hedged requests, coordinator timeouts
 /// and an unreliable network.
-const HEDGES: Bounds = Bounds {
+const HEDGING_BOUNDS: ModelBounds = ModelBounds {
     writes: 1,
     sessions: 0,
     coordinators: &[0, 3],
-    down: &[&[], &[1], &[1, 2]],
+    down_sets: &[&[], &[1], &[1, 2]],
     in_flight: 3,
     losses: 1,
     lost_acks: true,
-    give_ups: true,
+    timeouts: true,
     hedges: true,
-    ..SMALL
+    ..BASE_BOUNDS
 };
 
 /// Hinted handoff combined with a restart or a lost disk.
-const HINTS_AND_CRASHES: Bounds = Bounds {
-    puts: 1,
+const HINT_CRASH_BOUNDS: ModelBounds = ModelBounds {
+    concurrent_puts: 1,
     coordinators: &[0],
-    down: &[&[], &[1]],
+    down_sets: &[&[], &[1]],
     crashes: 1,
-    crash_kinds: &[Crash::Restart, Crash::Wipe],
-    ..SMALL
+    crash_kinds: &[CrashKind::Restart, CrashKind::Wipe],
+    ..BASE_BOUNDS
 };
 
 /// Siblings are merged before they are stored.
-const FOLDS: Bounds = Bounds { writes: 3, folds: true, ..SMALL };
+const MERGE_BOUNDS: ModelBounds = ModelBounds { writes: 3, merges: true, ..BASE_BOUNDS };
 
 /// An item is written, deleted, garbage-collected and written again.
-const REAPING: Bounds = Bounds {
+const GC_BOUNDS: ModelBounds = ModelBounds {
     writes: 3,
-    puts: 1,
+    concurrent_puts: 1,
     reads: false,
-    blind: false,
+    blind_writes: false,
     coordinators: &[0],
-    reaps: 1,
-    ..SMALL
+    gc_rounds: 1,
+    ..BASE_BOUNDS
 };
 
 /// Tombstone GC where a primary appears down during the write or the delete.
-const REAPING_AND_HINTS: Bounds = Bounds { down: &[&[], &[1]], ..REAPING };
+const GC_HINT_BOUNDS: ModelBounds = ModelBounds { down_sets: &[&[], &[1]], ..GC_BOUNDS };
 
 /// Tombstone GC with one duplicated message.
-const REAPING_AND_REPEATS: Bounds = Bounds { writes: 2, repeats: 1, ..REAPING };
+const GC_DUPLICATE_BOUNDS: ModelBounds = ModelBounds { writes: 2, duplicates: 1, ..GC_BOUNDS };
 
 /// Tombstone GC where a value is deleted while its replication is still in flight.
-const REAPING_AMID_WRITES: Bounds = Bounds { writes: 2, puts: 2, hedges: true, ..REAPING };
+const GC_CONCURRENT_WRITE_BOUNDS: ModelBounds =
+    ModelBounds { writes: 2, concurrent_puts: 2, hedges: true, ..GC_BOUNDS };
 
 /// Tombstone GC where a store is restored from an old copy.
-const REAPING_AND_CRASHES: Bounds =
-    Bounds { writes: 2, crashes: 1, crash_kinds: &[Crash::Restore], ..REAPING };
+const GC_CRASH_BOUNDS: ModelBounds =
+    ModelBounds { writes: 2, crashes: 1, crash_kinds: &[CrashKind::Restore], ..GC_BOUNDS };
 
 /// An item expires concurrently with writes and merges.
-const EXPIRING: Bounds = Bounds { in_flight: 5, ends: 1, folds: true, ..SMALL };
+const EXPIRY_BOUNDS: ModelBounds =
+    ModelBounds { in_flight: 5, expirations: 1, merges: true, ..BASE_BOUNDS };
 
 /// Explores all states within `bounds`, prints their count and panics if a property is violated.
-fn check(name: &str, bounds: Bounds) {
-    let reaps = bounds.reaps > 0;
-    let model = Model { bounds, broken: Broken::Nothing };
+fn check_model(name: &str, bounds: ModelBounds) {
+    let expects_gc = bounds.gc_rounds > 0;
+    let model = ReplicationModel { bounds, bug: ModelBug::NoBug };
     let checker = model.checker().finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join();
     println!(
-        "{name}: {} states, {} steps between them, at most {} from the beginning",
+        "{name}: {} states, {} transitions, max depth {}",
         checker.unique_state_count(),
         checker.state_count(),
         checker.max_depth() - 1
     );
-    let mut reaped = false;
-    for (found, path) in checker.discoveries() {
-        if found == A_REAP {
-            reaped = true;
+    let mut saw_gc = false;
+    for (property, path) in checker.discoveries() {
+        if property == GC_IS_REACHABLE {
+            saw_gc = true;
         } else {
-            panic!("{name}: it is not so that {found}: {:#?}", path.into_actions());
+            panic!("{name}: property violated: {property}: {:#?}", path.into_actions());
         }
     }
-    assert!(checker.is_done(), "{name}: all states were walked");
-    assert_eq!(reaped, reaps, "{name}: something is reaped");
+    assert!(checker.is_done(), "{name}: the search is incomplete");
+    assert_eq!(saw_gc, expects_gc, "{name}: tombstone GC must occur if and only if it is enabled");
 }
 
 /// Finds the shortest counterexample with a planted bug, and asserts that the correct model has none
 /// of that length.
-fn finds(broken: Broken, bounds: Bounds, harm: &'static str) {
-    let search = |broken| {
+fn assert_bug_detected(bug: ModelBug, bounds: ModelBounds, property: &'static str) {
+    let search = |bug| {
         let bounds = bounds.clone();
-        let checker = Model { bounds, broken }.checker();
+        let checker = ReplicationModel { bounds, bug }.checker();
         checker.finish_when(HasDiscoveries::AnyFailures)
     };
-    let checker = search(broken).spawn_bfs().join();
-    let found = checker.discoveries();
-    let path = found.get(harm).cloned();
-    let path = path.unwrap_or_else(|| panic!("{broken:?} went unseen: {:?}", found.keys()));
+    let checker = search(bug).spawn_bfs().join();
+    let discoveries = checker.discoveries();
+    let path = discoveries.get(property).cloned();
+    let path = path.unwrap_or_else(|| panic!("{bug:?} was not detected: {:?}", discoveries.keys()));
     let actions = path.into_actions().len();
     println!(
-        "{broken:?}: {harm:?} does not hold after {actions} actions; found within {} states",
+        "{bug:?}: {property:?} does not hold after {actions} actions; found within {} states",
         checker.unique_state_count()
     );
-    let control = search(Broken::Nothing).target_max_depth(depth_covering(actions));
-    let found = control.spawn_bfs().join().discovery(harm);
-    assert!(found.is_none(), "{harm:?} fails without {broken:?} too");
+    let control = search(ModelBug::NoBug).target_max_depth(depth_covering(actions));
+    let discoveries = control.spawn_bfs().join().discovery(property);
+    assert!(discoveries.is_none(), "{property:?} fails without {bug:?} too");
 }
 
 #[test]
 #[ignore = "full tier"]
-fn contexts_hold() {
-    check("contexts", CONTEXTS);
+fn causal_contexts_preserve_invariants() {
+    check_model("contexts", CONTEXT_BOUNDS);
 }
 
 #[test]
 #[ignore = "full tier"]
-fn epochs_hold() {
-    check("epochs", EPOCHS);
-    check("epochs and contexts", EPOCHS_AND_CONTEXTS);
+fn crashes_preserve_invariants() {
+    check_model("epochs", EPOCH_BOUNDS);
+    check_model("epochs and contexts", EPOCH_CONTEXT_BOUNDS);
 }
 
 #[test]
 #[ignore = "full tier"]
-fn hints_hold() {
-    check("hints", HINTS);
-    check("hints and crashes", HINTS_AND_CRASHES);
+fn hinted_handoff_preserves_invariants() {
+    check_model("hints", HINT_BOUNDS);
+    check_model("hints and crashes", HINT_CRASH_BOUNDS);
 }
 
 #[test]
 #[ignore = "full tier"]
-fn hedges_hold() {
-    check("hedges", HEDGES);
+fn hedged_writes_preserve_invariants() {
+    check_model("hedges", HEDGING_BOUNDS);
 }
 
 #[test]
 #[ignore = "full tier"]
-fn folds_hold() {
-    check("folds", FOLDS);
+fn merges_preserve_invariants() {
+    check_model("merges", MERGE_BOUNDS);
 }
 
 #[test]
 #[ignore = "full tier"]
-fn expiring_holds() {
-    check("expiring", EXPIRING);
-    let one = Bounds { writes: 3, coordinators: &[0], in_flight: 4, ..EXPIRING };
-    check("expiring among three writes", one);
+fn expiry_preserves_invariants() {
+    check_model("expiring", EXPIRY_BOUNDS);
+    let single_coordinator =
+        ModelBounds { writes: 3, coordinators: &[0], in_flight: 4, ..EXPIRY_BOUNDS };
+    check_model("expiring among three writes", single_coordinator);
 }
 
 #[test]
 #[ignore = "full tier"]
-fn reaping_holds() {
-    check("reaping", REAPING);
-    check("reaping and hints", REAPING_AND_HINTS);
-    check("reaping and repeats", REAPING_AND_REPEATS);
+fn tombstone_gc_preserves_invariants() {
+    check_model("tombstone GC", GC_BOUNDS);
+    check_model("tombstone GC with hints", GC_HINT_BOUNDS);
+    check_model("tombstone GC with duplicates", GC_DUPLICATE_BOUNDS);
 }
 
 #[test]
 #[ignore = "full tier"]
-fn reaping_amid_writes_holds() {
-    check("reaping amid writes", REAPING_AMID_WRITES);
+fn tombstone_gc_with_concurrent_writes_preserves_invariants() {
+    check_model("tombstone GC with concurrent writes", GC_CONCURRENT_WRITE_BOUNDS);
 }
 
 #[test]
 #[ignore = "full tier"]
-fn reaping_and_crashes_hold() {
-    check("reaping and crashes", REAPING_AND_CRASHES);
+fn tombstone_gc_with_crashes_preserves_invariants() {
+    check_model("tombstone GC with crashes", GC_CRASH_BOUNDS);
 }
 
 // Long exhaustive runs: `cargo test --release --lib at_length -- --ignored --nocapture`. The full
@@ -219,68 +224,68 @@ fn reaping_and_crashes_hold() {
 // by orders of magnitude. Runs of around 100,000 states finish in minutes even in a debug build;
 // each `ignore` reason gives the size.
 
-const BOTH_ORDERS: &[[usize; 4]] = &[[3, 0, 1, 2], [0, 1, 2, 3]];
+const BOTH_GC_ORDERS: &[[usize; 4]] = &[[3, 0, 1, 2], [0, 1, 2, 3]];
 
 macro_rules! at_length {
     ($($test:ident, $why:literal: $bounds:expr;)*) => {
         $(#[test]
         #[ignore = $why]
         fn $test() {
-            check(stringify!($test), $bounds);
+            check_model(stringify!($test), $bounds);
         })*
     };
 }
 
 at_length! {
-    epochs_with_exchange_at_length, "long tier: walks 119,865 states, at most 13 from the beginning":
-    Bounds { exchanges: 1, ..EPOCHS };
-    epochs_and_contexts_with_exchange_at_length,
-    "long tier: walks 96,765 states, at most 10 from the beginning":
-    Bounds { exchanges: 1, ..EPOCHS_AND_CONTEXTS };
-    two_clients_at_length, "long tier: walks 42,391 states, at most 11 from the beginning":
-    Bounds { sessions: 2, ..CONTEXTS };
-    hedges_at_length, "long tier: walks some millions of states: in a release build":
-    Bounds { writes: 2, puts: 1, losses: 0, lost_acks: false, ..HEDGES };
-    reaping_hints_and_a_new_value_at_length,
-    "long tier: walks some millions of states: in a release build":
-    Bounds { writes: 3, repeats: 1, reap_orders: BOTH_ORDERS, ..REAPING_AND_HINTS };
-    reaping_amid_given_up_writes_at_length,
-    "long tier: walks some millions of states: in a release build":
-    Bounds { give_ups: true, exchanges: 1, reap_orders: BOTH_ORDERS, ..REAPING_AMID_WRITES };
-    reaping_and_any_crash_at_length, "long tier: walks some millions of states: in a release build":
-    Bounds {
-        crash_kinds: ANY_CRASH,
-        down: &[&[], &[1]],
-        reap_orders: BOTH_ORDERS,
-        ..REAPING_AND_CRASHES
+    epochs_with_anti_entropy_at_length, "long tier: explores 119,865 states, max depth 13":
+    ModelBounds { anti_entropy_syncs: 1, ..EPOCH_BOUNDS };
+    epochs_and_contexts_with_anti_entropy_at_length,
+    "long tier: explores 96,765 states, max depth 10":
+    ModelBounds { anti_entropy_syncs: 1, ..EPOCH_CONTEXT_BOUNDS };
+    two_clients_at_length, "long tier: explores 42,391 states, max depth 11":
+    ModelBounds { sessions: 2, ..CONTEXT_BOUNDS };
+    hedges_at_length, "long tier: explores millions of states; use a release build":
+    ModelBounds { writes: 2, concurrent_puts: 1, losses: 0, lost_acks: false, ..HEDGING_BOUNDS };
+    gc_with_hints_and_rewrite_at_length,
+    "long tier: explores millions of states; use a release build":
+    ModelBounds { writes: 3, duplicates: 1, gc_vote_orders: BOTH_GC_ORDERS, ..GC_HINT_BOUNDS };
+    gc_with_timed_out_writes_at_length,
+    "long tier: explores millions of states; use a release build":
+    ModelBounds { timeouts: true, anti_entropy_syncs: 1, gc_vote_orders: BOTH_GC_ORDERS, ..GC_CONCURRENT_WRITE_BOUNDS };
+    gc_with_any_crash_at_length, "long tier: explores millions of states; use a release build":
+    ModelBounds {
+        crash_kinds: ALL_CRASH_KINDS,
+        down_sets: &[&[], &[1]],
+        gc_vote_orders: BOTH_GC_ORDERS,
+        ..GC_CRASH_BOUNDS
     };
 }
 
-macro_rules! found {
+macro_rules! planted_bug_tests {
     ($($test:ident: $broken:ident within $bounds:ident breaks $harm:ident;)*) => {
         $(#[test]
         #[ignore = "full tier"]
         fn $test() {
-            finds(Broken::$broken, $bounds, $harm);
+            assert_bug_detected(ModelBug::$broken, $bounds, $harm);
         })*
     };
 }
 
-found! {
-    a_reused_epoch: ReusedEpoch within EPOCHS_AND_CONTEXTS breaks MINTED_ONCE;
-    a_wiped_node_that_goes_on: WipedNodeGoesOn within EPOCHS breaks MINTED_ONCE;
-    a_restored_node_that_goes_on: RestoredNodeGoesOn within EPOCHS breaks MINTED_ONCE;
-    a_vector_that_covers_the_cloud: VectorCoversCloud within CONTEXTS breaks NOTHING_LOST;
-    a_token_that_covers_the_unseen: TokenCoversUnseen within CONTEXTS breaks NOTHING_LOST;
-    a_sync_that_drops_the_unseen: SyncDropsUnseen within CONTEXTS breaks NOTHING_LOST;
-    a_hint_dropped_before_the_ack: HintDroppedBeforeAck within HINTS_AND_CRASHES breaks NOTHING_LOST;
-    a_renewed_hint_dropped_by_an_old_ack: HintDroppedByTarget within HINTS breaks NOBODY_FORGOTTEN;
-    a_hint_beside_no_write: HintWithoutWrite within HEDGES breaks NOBODY_FORGOTTEN;
-    a_reap_by_time_alone: ReapByTimeAlone within REAPING breaks NOTHING_BACK;
-    a_reap_that_ignores_hints: ReapIgnoresHints within REAPING_AND_HINTS breaks NOTHING_BACK;
-    a_reap_in_one_round: ReapInOneRound within REAPING_AMID_WRITES breaks NOTHING_BACK;
-    a_reap_among_late_messages: ReapAmongLateMessages within REAPING_AND_REPEATS breaks NOTHING_BACK;
-    a_reap_that_does_not_compare: ReapUncompared within REAPING breaks NOTHING_LOST;
-    a_removal_that_covers_the_unseen: RemovalCoversUnseen within EXPIRING breaks COVERS_WHAT_WAS_SEEN;
-    a_store_put_back_to_before_a_reap: RestorePastReap within REAPING_AND_CRASHES breaks NOTHING_BACK;
+planted_bug_tests! {
+    detects_reused_epoch: ReusedEpoch within EPOCH_CONTEXT_BOUNDS breaks UNIQUE_DOTS;
+    detects_wiped_node_keeping_epoch: WipedNodeReusesEpoch within EPOCH_BOUNDS breaks UNIQUE_DOTS;
+    detects_restored_node_keeping_epoch: RestoreKeepsIncarnation within EPOCH_BOUNDS breaks UNIQUE_DOTS;
+    detects_version_vector_covering_gaps: ContextCoversGaps within CONTEXT_BOUNDS breaks NO_LOST_WRITES;
+    detects_token_covering_unseen_writes: TokenCoversUnseen within CONTEXT_BOUNDS breaks NO_LOST_WRITES;
+    detects_sync_dropping_unseen_writes: SyncDropsUnseen within CONTEXT_BOUNDS breaks NO_LOST_WRITES;
+    detects_hint_dropped_before_ack: HintDroppedBeforeAck within HINT_CRASH_BOUNDS breaks NO_LOST_WRITES;
+    detects_updated_hint_dropped_by_stale_ack: HintDroppedByTarget within HINT_BOUNDS breaks HINTS_COVER_PRIMARIES;
+    detects_hint_without_write: HintWithoutWrite within HEDGING_BOUNDS breaks HINTS_COVER_PRIMARIES;
+    detects_gc_by_age_only: GcWithoutVote within GC_BOUNDS breaks NO_RESURRECTION;
+    detects_gc_ignoring_hints: GcIgnoresHints within GC_HINT_BOUNDS breaks NO_RESURRECTION;
+    detects_single_round_gc: GcInOneRound within GC_CONCURRENT_WRITE_BOUNDS breaks NO_RESURRECTION;
+    detects_gc_with_delayed_messages: GcIgnoresLateMessages within GC_DUPLICATE_BOUNDS breaks NO_RESURRECTION;
+    detects_gc_without_comparison: GcWithoutCompare within GC_BOUNDS breaks NO_LOST_WRITES;
+    detects_expiry_covering_unseen_writes: RemovalCoversUnseen within EXPIRY_BOUNDS breaks EXACT_CONTEXTS;
+    detects_store_restored_to_before_gc: RestoreFromBeforeGc within GC_CRASH_BOUNDS breaks NO_RESURRECTION;
 }

@@ -3,241 +3,261 @@
 
 use bytes::Bytes;
 
-use super::ghost::Known;
-use super::node::{NODES, PARTITION, PRIMARIES, Packet, id, index, key, limits};
-use super::state::{Because, Folding, Message, Slot, State};
-use super::{Broken, Model};
+use super::ghost::WriteMask;
+use super::node::{HashedSiblingSet, NODES, PARTITION, PRIMARIES, id, index, key, limits};
+use super::state::{ModelMessage, ModelState, PendingMerge, PendingPut, SendReason};
+use super::{ModelBug, ReplicationModel};
 use crate::protocol::context::Context;
 use crate::protocol::dot::{Actor, Dot};
 use crate::protocol::effect::StoreRequest;
 use crate::protocol::id::NodeId;
-use crate::protocol::put::{Put, PutAction};
-use crate::protocol::replica::{Draft, Mutation, Outcome, Written, plan_fold, plan_write};
+use crate::protocol::put::{PutAction, QuorumWrite};
+use crate::protocol::replica::{
+    AppliedWrite, ClientWrite, Mutation, MutationOutcome, plan_merge, plan_write,
+};
 use crate::protocol::siblings::SiblingSet;
 
-const W: usize = 2;
+const WRITE_QUORUM: usize = 2;
 
-impl Model {
+impl ReplicationModel {
     pub(super) fn write(
         &self,
-        state: &mut State,
+        state: &mut ModelState,
         session: Option<usize>,
-        at: usize,
-        deletes: bool,
+        coordinator: usize,
+        is_delete: bool,
         down: &[usize],
     ) {
-        let held = session.map(|session| state.sessions[session].clone()).unwrap_or_default();
-        let draft = Draft {
-            client: held.token.clone(),
-            value: (!deletes).then(|| Bytes::from_static(b"v")),
+        let client = session.map(|session| state.sessions[session].clone()).unwrap_or_default();
+        let draft = ClientWrite {
+            client_context: client.token.clone(),
+            value: (!is_delete).then(|| Bytes::from_static(b"v")),
             content_type: "".into(),
-            once: None,
-            ends_us: None,
+            idempotency: None,
+            expires_at_us: None,
             now_us: 0,
         };
         let primaries: Vec<NodeId> = (0..PRIMARIES).map(id).collect();
         let fallbacks = (PRIMARIES..NODES).map(id);
         let is_up = |node: NodeId| !down.contains(&index(node));
-        let (put, hints_here) = Put::new(&[primaries], fallbacks, W, false, id(at), is_up);
-        let minting = state.nodes[at].minting(at, self.fresh_epoch(state, at));
+        let (put, local_hints) =
+            QuorumWrite::new(&[primaries], fallbacks, WRITE_QUORUM, false, id(coordinator), is_up);
+        let dot_params =
+            state.nodes[coordinator].dot_params(coordinator, self.fresh_epoch(state, coordinator));
         // Detect a locally visible duplicate dot here, because the sibling set would panic on it in
         // debug builds.
-        let first = Dot { actor: Actor { node: id(at), epoch: minting.fresh_epoch }, counter: 1 };
-        let remembers = state.nodes[at].row.as_ref().is_some_and(|row| row.minted.is_some());
-        let seen = |context: &Context| context.covers(first);
-        if !remembers && (seen(state.nodes[at].set().context()) || seen(&held.token)) {
-            state.ghost.minted_twice = true;
+        let first_dot = Dot {
+            actor: Actor { node: id(coordinator), epoch: dot_params.fresh_epoch },
+            counter: 1,
+        };
+        let has_epoch =
+            state.nodes[coordinator].row.as_ref().is_some_and(|row| row.last_minted.is_some());
+        let covers_first_dot = |context: &Context| context.covers(first_dot);
+        if !has_epoch
+            && (covers_first_dot(state.nodes[coordinator].set().context())
+                || covers_first_dot(&client.token))
+        {
+            state.ghost.has_duplicate_dot = true;
             return;
         }
-        let fold_above = self.bounds.folds.then_some(1);
-        let mutation =
-            Mutation::Write { draft: draft.clone(), minting, limits: limits(fold_above) };
-        match state.nodes[at].update(mutation, hints_here.clone()) {
-            Outcome::Written(written) => {
-                state.drawn(at, &written);
-                let write = state.ghost.note(written.dot, held.known, deletes);
-                let carries = held.known.with(write);
-                state.nodes[at].known.add(carries);
-                let delta = Packet::new(self.shipped(&held.token, &written));
-                self.tell(state, session, at, &written, carries);
-                let slot = Slot {
-                    at,
+        let fold_above = self.bounds.merges.then_some(1);
+        let mutation = Mutation::Write {
+            write: draft.clone(),
+            mint_params: dot_params,
+            limits: limits(fold_above),
+        };
+        match state.nodes[coordinator].update(mutation, local_hints.clone()) {
+            MutationOutcome::Written(written) => {
+                state.count_new_epoch(coordinator, &written);
+                let write =
+                    state.ghost.record_write(written.dot, client.observed_writes, is_delete);
+                let covered_writes = client.observed_writes.with(write);
+                state.nodes[coordinator].observed_writes.union_with(covered_writes);
+                let delta = HashedSiblingSet::new(self.outgoing_delta(&client.token, &written));
+                self.update_session(state, session, coordinator, &written, covered_writes);
+                let pending = PendingPut {
+                    coordinator,
                     put,
                     delta,
                     write,
-                    acks: Known::default().with(write),
-                    carries,
+                    acked_writes: WriteMask::default().with(write),
+                    covered_writes,
                     hedged: false,
                 };
-                self.replicate(state, slot);
+                self.replicate(state, pending);
             }
-            Outcome::WantsFold(base) => {
-                let fold = Folding {
-                    at,
+            MutationOutcome::NeedsMerge(base) => {
+                let merge = PendingMerge {
+                    coordinator,
                     base,
                     draft,
-                    covers: held.known,
+                    supersedes: client.observed_writes,
                     session,
                     put,
-                    hints_here,
-                    planned: None,
+                    local_hints,
+                    planned_result: None,
                 };
-                self.plan(state, fold);
+                self.plan_merge(state, merge);
             }
             other => unreachable!("a write without limits gave {other:?}"),
         }
     }
 
-    fn fresh_epoch(&self, state: &State, at: usize) -> u64 {
-        let node = &state.nodes[at];
-        let forgot = node.row.as_ref().is_none_or(|row| row.minted.is_none());
-        if self.is(Broken::ReusedEpoch) && forgot {
+    fn fresh_epoch(&self, state: &ModelState, coordinator: usize) -> u64 {
+        let node = &state.nodes[coordinator];
+        let has_no_epoch = node.row.as_ref().is_none_or(|row| row.last_minted.is_none());
+        if self.has_bug(ModelBug::ReusedEpoch) && has_no_epoch {
             return 1;
         }
-        node.draws + 1
+        node.epochs_drawn + 1
     }
 
     /// Returns the delta to replicate, with the gaps in its context filled if that bug is planted.
-    fn shipped(&self, client: &Context, written: &Written) -> SiblingSet {
-        if !self.is(Broken::VectorCoversCloud) {
+    fn outgoing_delta(&self, client: &Context, written: &AppliedWrite) -> SiblingSet {
+        if !self.has_bug(ModelBug::ContextCoversGaps) {
             return written.delta.clone();
         }
-        let mut wide = client.clone();
+        let mut widened = client.clone();
         for (actor, seen) in written.delta.context().iter() {
-            for counter in 1..=seen.highest() {
+            for counter in 1..=seen.max_counter() {
                 let dot = Dot { actor, counter };
                 if dot != written.dot {
-                    wide.add(dot, seen.newest_us);
+                    widened.add(dot, seen.newest_us);
                 }
             }
         }
         let (dot, version) = written.delta.siblings().next().expect("a delta has its write");
-        SiblingSet::delta(&wide, dot, version.clone())
+        SiblingSet::delta(&widened, dot, version.clone())
     }
 
     /// Adds the write to its client's causal context.
-    fn tell(
+    fn update_session(
         &self,
-        state: &mut State,
+        state: &mut ModelState,
         session: Option<usize>,
-        at: usize,
-        written: &Written,
-        known: Known,
+        coordinator: usize,
+        written: &AppliedWrite,
+        observed: WriteMask,
     ) {
         let Some(session) = session else { return };
-        let seen = state.nodes[at].held.clone();
-        let held = &mut state.sessions[session];
-        held.token.join(written.delta.context());
-        held.known.add(known);
-        if self.is(Broken::TokenCoversUnseen) {
-            held.token.join(seen.set.context());
+        let local_state = state.nodes[coordinator].replica_state.clone();
+        let client = &mut state.sessions[session];
+        client.token.join(written.delta.context());
+        client.observed_writes.union_with(observed);
+        if self.has_bug(ModelBug::TokenCoversUnseen) {
+            client.token.join(local_state.set.context());
         }
     }
 
-    fn plan(&self, state: &mut State, mut fold: Folding) {
-        let minting = state.nodes[fold.at].minting(fold.at, self.fresh_epoch(state, fold.at));
-        let (planned, written) = plan_write(fold.base.clone(), &fold.draft, &minting);
-        let folded = Some(Bytes::from_static(b"f"));
-        let (row, dot) = plan_fold(planned, (folded, "".into()), None, &minting, usize::MAX);
-        state.drawn(fold.at, &written);
-        fold.planned = Some((row, written, dot));
-        state.folds.push(fold);
+    fn plan_merge(&self, state: &mut ModelState, mut merge: PendingMerge) {
+        let dot_params = state.nodes[merge.coordinator]
+            .dot_params(merge.coordinator, self.fresh_epoch(state, merge.coordinator));
+        let (planned, written) = plan_write(merge.base.clone(), &merge.draft, &dot_params);
+        let merged_value = Some(Bytes::from_static(b"f"));
+        let (row, dot) =
+            plan_merge(planned, (merged_value, "".into()), None, &dot_params, usize::MAX);
+        state.count_new_epoch(merge.coordinator, &written);
+        merge.planned_result = Some((row, written, dot));
+        state.merges.push(merge);
     }
 
-    pub(super) fn finish_fold(&self, state: &mut State, place: usize) {
-        let mut fold = state.folds.remove(place);
-        let at = fold.at;
-        let (row, written, dot) = fold.planned.take().expect("a fold is planned when it is kept");
-        let expected = fold.base.set.hash();
+    pub(super) fn finish_merge(&self, state: &mut ModelState, position: usize) {
+        let mut merge = state.merges.remove(position);
+        let coordinator = merge.coordinator;
+        let (row, written, dot) =
+            merge.planned_result.take().expect("a pending merge has a planned result");
+        let expected = merge.base.set.hash();
         let swap = Mutation::Replace { expected, row: row.clone() };
-        match state.nodes[at].update(swap, fold.hints_here.clone()) {
-            Outcome::Replaced => {
-                let deletes = fold.draft.value.is_none();
-                let seen = state.nodes[at].known;
-                let write = state.ghost.note(written.dot, fold.covers, deletes);
-                let carries = fold.covers.with(write);
-                self.tell(state, fold.session, at, &written, carries);
-                let known = Known(seen.0 | carries.0);
-                let stored = state.ghost.note(dot, known, false);
-                state.nodes[at].known = known.with(stored);
-                let slot = Slot {
-                    at,
-                    put: fold.put,
-                    delta: Packet::new(row.set),
+        match state.nodes[coordinator].update(swap, merge.local_hints.clone()) {
+            MutationOutcome::Replaced => {
+                let is_delete = merge.draft.value.is_none();
+                let previously_observed = state.nodes[coordinator].observed_writes;
+                let write = state.ghost.record_write(written.dot, merge.supersedes, is_delete);
+                let covered_writes = merge.supersedes.with(write);
+                self.update_session(state, merge.session, coordinator, &written, covered_writes);
+                let observed = WriteMask(previously_observed.0 | covered_writes.0);
+                let merge_write = state.ghost.record_write(dot, observed, false);
+                state.nodes[coordinator].observed_writes = observed.with(merge_write);
+                let pending = PendingPut {
+                    coordinator,
+                    put: merge.put,
+                    delta: HashedSiblingSet::new(row.set),
                     write,
-                    acks: Known::default().with(write).with(stored),
-                    carries: known.with(stored),
+                    acked_writes: WriteMask::default().with(write).with(merge_write),
+                    covered_writes: observed.with(merge_write),
                     hedged: false,
                 };
-                self.replicate(state, slot);
+                self.replicate(state, pending);
             }
-            Outcome::Conflict(row) => {
-                fold.base = row;
-                self.plan(state, fold);
+            MutationOutcome::Conflict(row) => {
+                merge.base = row;
+                self.plan_merge(state, merge);
             }
             other => unreachable!("a swap gave {other:?}"),
         }
     }
 
-    fn replicate(&self, state: &mut State, slot: Slot) {
-        let write = slot.write;
-        state.puts.push(slot);
-        self.with_put(state, write, Put::on_stored);
+    fn replicate(&self, state: &mut ModelState, pending: PendingPut) {
+        let write = pending.write;
+        state.puts.push(pending);
+        self.with_put(state, write, QuorumWrite::on_stored);
     }
 
     pub(super) fn with_put(
         &self,
-        state: &mut State,
+        state: &mut ModelState,
         write: usize,
-        step: impl FnOnce(&mut Put) -> Vec<PutAction>,
+        step: impl FnOnce(&mut QuorumWrite) -> Vec<PutAction>,
     ) {
-        let Some(place) = state.slot(write) else {
+        let Some(position) = state.pending_put_index(write) else {
             return;
         };
-        let slot = &mut state.puts[place];
-        for action in step(&mut slot.put) {
+        let pending = &mut state.puts[position];
+        for action in step(&mut pending.put) {
             match action {
-                PutAction::Store { node, hint_for } => state.network.push(Message::Store {
-                    from: slot.at,
+                PutAction::Store { node, hint_for } => state.network.push(ModelMessage::Store {
+                    from: pending.coordinator,
                     to: index(node),
-                    set: slot.delta.clone(),
-                    carries: slot.carries,
+                    set: pending.delta.clone(),
+                    covered_writes: pending.covered_writes,
                     hint_for,
-                    because: Because::Write(write),
+                    reason: SendReason::Write(write),
                 }),
                 // Store the write together with the hint, as the real node does.
-                PutAction::HintHere { primary } if !self.is(Broken::HintWithoutWrite) => {
-                    let node = &mut state.nodes[slot.at];
+                PutAction::StoreLocalHint { primary }
+                    if !self.has_bug(ModelBug::HintWithoutWrite) =>
+                {
+                    let node = &mut state.nodes[pending.coordinator];
                     let sync =
-                        Mutation::Sync { set: slot.delta.set.clone(), max_actors: usize::MAX };
+                        Mutation::Sync { set: pending.delta.set.clone(), max_actors: usize::MAX };
                     node.update(sync, vec![primary]);
-                    node.known.add(slot.carries);
+                    node.observed_writes.union_with(pending.covered_writes);
                 }
-                PutAction::HintHere { primary } => {
-                    state.nodes[slot.at].ask(StoreRequest::AddHints {
+                PutAction::StoreLocalHint { primary } => {
+                    state.nodes[pending.coordinator].execute(StoreRequest::AddHints {
                         partition: PARTITION,
                         key: key(),
                         hints: vec![primary],
                     });
                 }
-                PutAction::Answer => {
-                    for (place, write) in state.ghost.writes.iter_mut().enumerate() {
-                        write.acked |= slot.acks.has(place);
+                PutAction::RespondSuccess => {
+                    for (position, write) in state.ghost.writes.iter_mut().enumerate() {
+                        write.acked |= pending.acked_writes.contains(position);
                     }
                 }
-                PutAction::Unmet { .. } => {}
+                PutAction::QuorumUnmet { .. } => {}
             }
         }
-        if slot.put.is_finished() {
-            state.puts.remove(place);
+        if pending.put.is_finished() {
+            state.puts.remove(position);
         }
     }
 }
 
-impl State {
+impl ModelState {
     /// Advances the node's epoch counter if the write used a new epoch.
-    fn drawn(&mut self, at: usize, written: &Written) {
-        let node = &mut self.nodes[at];
-        node.draws += u64::from(written.dot.actor.epoch.0 == node.draws + 1);
+    fn count_new_epoch(&mut self, coordinator: usize, written: &AppliedWrite) {
+        let node = &mut self.nodes[coordinator];
+        node.epochs_drawn += u64::from(written.dot.actor.epoch.0 == node.epochs_drawn + 1);
     }
 }

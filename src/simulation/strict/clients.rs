@@ -9,338 +9,378 @@
 use bytes::Bytes;
 
 use super::super::coverage::Check;
-use super::super::{Violation, World};
-use super::{ACCOUNTS, Place, REGISTERS};
-use crate::clock::Dice;
+use super::super::{Simulation, Violation};
+use super::{ACCOUNT_COUNT, REGISTER_COUNT, StrictItemLocation};
+use crate::clock::SeededRng;
 use crate::protocol::effect::RequestId;
-use crate::protocol::groups::StrictItem;
-use crate::protocol::strict::history::{self, Asked, Operation, Told};
-use crate::protocol::strict::request::{
-    Ask, Attempt, Condition, Ends, Item, Name, Refusal, Response, Verdict, Version,
+use crate::protocol::strict::linearizability::{
+    self, Operation, RegisterRequest, RegisterResponse,
 };
-use crate::protocol::strict::transactions::{Part, Transaction};
+use crate::protocol::strict::request::{
+    Condition, ExpiryPolicy, Item, Rejection, RequestAttempt, RequestKind, Response,
+    StrictRequestId, Version, WriteOutcome,
+};
+use crate::protocol::strict::transactions::{Transaction, TransactionPart};
+use crate::protocol::strict_tables::StrictItemRequest;
 
 /// Number of clients that read and write single items.
-const WRITERS: usize = 4;
+const REGISTER_CLIENTS: usize = 4;
 /// Number of clients that transfer money between accounts.
-const TELLERS: usize = 2;
+const BANK_CLIENTS: usize = 2;
 /// Server-side request timeout. The client waits slightly longer.
-const TIMEOUT_MS: u64 = 2_000;
-const PATIENCE_MS: u64 = TIMEOUT_MS + 200;
+const REQUEST_TIMEOUT_MS: u64 = 2_000;
+const CLIENT_TIMEOUT_MS: u64 = REQUEST_TIMEOUT_MS + 200;
 /// The client abandons one in this many attempts early, while the attempt is still in flight.
-const IMPATIENT_ONE_IN: u64 = 10;
+const EARLY_TIMEOUT_ONE_IN: u64 = 10;
 /// Maximum time that a healed cluster may take to respond.
-const ANSWERS_WITHIN_MS: u64 = 60_000;
-const STEP_MS: u64 = 20;
+const RECOVERY_TIMEOUT_MS: u64 = 60_000;
+const POLL_INTERVAL_MS: u64 = 20;
 
 /// Invariant number under which strict-table consistency violations are reported.
-const ONE_ORDER: u8 = 11;
+const LINEARIZABILITY_INVARIANT: u8 = 11;
 
 /// A request that a client retries until it gets a response.
-struct Task {
+struct PendingRequest {
     /// Index of the target item, or of a transaction's first item.
     item: usize,
-    ask: Ask,
-    attempt: Attempt,
-    begun: u64,
+    kind: RequestKind,
+    attempt: RequestAttempt,
+    started_at: u64,
     /// Request id and client-side deadline of the latest attempt.
-    awaited: Option<(RequestId, u64)>,
+    current_attempt: Option<(RequestId, u64)>,
     /// Whether an earlier attempt may have been applied or may still be in flight.
-    may_be_done: bool,
+    may_be_applied: bool,
 }
 
 #[derive(Default)]
 struct Client {
-    task: Option<Task>,
+    pending: Option<PendingRequest>,
     /// The latest version that this client observed for each register.
-    seen: [Option<Version>; REGISTERS],
+    last_seen_versions: [Option<Version>; REGISTER_COUNT],
     /// The accounts as returned by this bank client's latest read-only transaction.
-    picture: Option<Vec<Option<Item>>>,
+    account_snapshot: Option<Vec<Option<Item>>>,
 }
 
 /// All simulated clients of the strict table, with the operation history of each register.
 pub struct StrictClients {
-    dice: Dice,
+    rng: SeededRng,
     clients: Vec<Client>,
-    histories: [Vec<Operation>; REGISTERS],
+    histories: [Vec<Operation>; REGISTER_COUNT],
     /// Logical clock that gives every invocation and response a unique timestamp.
-    moment: u64,
+    logical_time: u64,
     /// Describes the first snapshot whose account balances did not sum to zero.
-    wrong_picture: Option<String>,
+    balance_violation: Option<String>,
     /// Number of requests that completed with a definite read or write result.
-    pub answered: u64,
+    pub completed_requests: u64,
 }
 
-fn put(value: String, condition: Condition) -> Ask {
-    Ask::Put {
+fn put(value: String, condition: Condition) -> RequestKind {
+    RequestKind::Put {
         value: Bytes::from(value),
         content_type: "text/plain".into(),
-        ends: Ends::Never,
+        expiry: ExpiryPolicy::Never,
         condition,
     }
 }
 
-fn unchanged(version: Option<Version>) -> Condition {
-    version.map_or(Condition::Absent, |version| Condition::Is(vec![version]))
+fn if_version_matches(version: Option<Version>) -> Condition {
+    version.map_or(Condition::Absent, |version| Condition::VersionIn(vec![version]))
 }
 
 /// Returns an account's balance, which may be negative. An unwritten account has balance 0.
 fn balance(account: Option<&Item>) -> i64 {
     account.map_or(0, |item| {
         let text = String::from_utf8_lossy(&item.value);
-        text.parse().expect("tellers write numbers")
+        text.parse().expect("balances are integers")
     })
 }
 
-fn transaction(places: &[Place], parts: impl Iterator<Item = (usize, Ask)>) -> Ask {
-    let part = |(account, ask): (usize, Ask)| {
-        let (partition, key) = places[REGISTERS + account].clone();
-        Part { partition, key, ask }
+fn transaction(
+    item_locations: &[StrictItemLocation],
+    parts: impl Iterator<Item = (usize, RequestKind)>,
+) -> RequestKind {
+    let part = |(account, kind): (usize, RequestKind)| {
+        let (partition, key) = item_locations[REGISTER_COUNT + account].clone();
+        TransactionPart { partition, key, kind }
     };
     let parts = parts.map(part).collect();
-    Ask::Transact(Box::new(Transaction { parts }))
+    RequestKind::Transact(Box::new(Transaction { parts }))
 }
 
-fn picture(places: &[Place]) -> Ask {
-    transaction(places, (0..ACCOUNTS).map(|account| (account, Ask::Get)))
+fn read_all_accounts(item_locations: &[StrictItemLocation]) -> RequestKind {
+    transaction(item_locations, (0..ACCOUNT_COUNT).map(|account| (account, RequestKind::Get)))
 }
 
 impl StrictClients {
     /// Creates the strict table and its clients. The cluster must already have formed.
-    pub fn new(seed: u64, world: &mut World) -> Result<Self, String> {
-        world.make_strict_table()?;
+    pub fn new(seed: u64, sim: &mut Simulation) -> Result<Self, String> {
+        sim.create_strict_table()?;
         Ok(StrictClients {
-            dice: Dice::from_seed(seed ^ 0x7374_7269_6374_2121),
-            clients: (0..WRITERS + TELLERS).map(|_| Client::default()).collect(),
+            rng: SeededRng::from_seed(seed ^ 0x7374_7269_6374_2121),
+            clients: (0..REGISTER_CLIENTS + BANK_CLIENTS).map(|_| Client::default()).collect(),
             histories: Default::default(),
-            moment: 0,
-            wrong_picture: None,
-            answered: 0,
+            logical_time: 0,
+            balance_violation: None,
+            completed_requests: 0,
         })
     }
 
-    fn below(&mut self, bound: usize) -> usize {
-        (self.dice.next_u64() % bound as u64) as usize
+    fn random_index(&mut self, bound: usize) -> usize {
+        (self.rng.next_u64() % bound as u64) as usize
     }
 
     /// Handles received responses and retries timed-out requests. With `start_new_requests`, idle
     /// clients may also start a request.
-    pub fn step(&mut self, world: &mut World, begins: bool) {
-        let mut responses = std::mem::take(&mut world.strict_responses);
+    pub fn step(&mut self, sim: &mut Simulation, start_new_requests: bool) {
+        let mut responses = std::mem::take(&mut sim.strict_responses);
         for client in 0..self.clients.len() {
-            let Some(mut task) = self.clients[client].task.take() else {
-                if begins && self.below(2) == 0 {
-                    let (item, ask) = self.choose(client, &world.strict_places);
-                    self.begin(world, client, item, ask);
+            let Some(mut pending) = self.clients[client].pending.take() else {
+                if start_new_requests && self.random_index(2) == 0 {
+                    let (item, kind) = self.choose_request(client, &sim.strict_items);
+                    self.start_request(sim, client, item, kind);
                 }
                 continue;
             };
-            if let Some((request, until_ms)) = task.awaited {
+            if let Some((request, deadline_ms)) = pending.current_attempt {
                 let response = responses.remove(&request);
-                if response.is_some() || world.now_ms >= until_ms {
-                    task.awaited = None;
+                if response.is_some() || sim.now_ms >= deadline_ms {
+                    pending.current_attempt = None;
                 }
                 match response {
-                    Some(response) if self.ends(client, &mut task, &response) => continue,
+                    Some(response) if self.handle_response(client, &mut pending, &response) => {
+                        continue;
+                    }
                     Some(_) => {}
-                    None => task.may_be_done |= task.awaited.is_none(),
+                    None => pending.may_be_applied |= pending.current_attempt.is_none(),
                 }
             }
-            if task.awaited.is_none() {
-                self.send(world, &mut task);
+            if pending.current_attempt.is_none() {
+                self.send(sim, &mut pending);
             }
-            self.clients[client].task = Some(task);
+            self.clients[client].pending = Some(pending);
         }
     }
 
     /// Picks a client's next request at random. Returns the item index and the request.
-    fn choose(&mut self, client: usize, places: &[Place]) -> (usize, Ask) {
-        if client >= WRITERS {
-            let Some(seen) = self.clients[client].picture.take() else {
-                return (REGISTERS, picture(places));
+    fn choose_request(
+        &mut self,
+        client: usize,
+        item_locations: &[StrictItemLocation],
+    ) -> (usize, RequestKind) {
+        if client >= REGISTER_CLIENTS {
+            let Some(accounts) = self.clients[client].account_snapshot.take() else {
+                return (REGISTER_COUNT, read_all_accounts(item_locations));
             };
-            let from = self.below(ACCOUNTS);
-            let to = (from + 1 + self.below(ACCOUNTS - 1)) % ACCOUNTS;
-            let amount = 1 + self.below(100) as i64;
-            let parts = [(from, -amount), (to, amount)].map(|(account, more)| {
-                let item = seen[account].as_ref();
-                let condition = unchanged(item.map(|item| item.version));
-                (account, put((balance(item) + more).to_string(), condition))
+            let from = self.random_index(ACCOUNT_COUNT);
+            let to = (from + 1 + self.random_index(ACCOUNT_COUNT - 1)) % ACCOUNT_COUNT;
+            let amount = 1 + self.random_index(100) as i64;
+            let parts = [(from, -amount), (to, amount)].map(|(account, delta)| {
+                let item = accounts[account].as_ref();
+                let condition = if_version_matches(item.map(|item| item.version));
+                (account, put((balance(item) + delta).to_string(), condition))
             });
-            return (REGISTERS + from, transaction(places, parts.into_iter()));
+            return (REGISTER_COUNT + from, transaction(item_locations, parts.into_iter()));
         }
-        let item = self.below(REGISTERS);
-        let condition = match self.below(6) {
+        let item = self.random_index(REGISTER_COUNT);
+        let condition = match self.random_index(6) {
             0 | 1 => Condition::None,
             2 => Condition::Exists,
             3 => Condition::Absent,
-            _ => unchanged(self.clients[client].seen[item]),
+            _ => if_version_matches(self.clients[client].last_seen_versions[item]),
         };
-        let ask = match self.below(10) {
-            0..4 => Ask::Get,
-            4 => Ask::GetStale,
-            5 => Ask::Delete { condition },
-            _ => put(format!("{client}/{}", self.moment), condition),
+        let kind = match self.random_index(10) {
+            0..4 => RequestKind::Get,
+            4 => RequestKind::GetStale,
+            5 => RequestKind::Delete { condition },
+            _ => put(format!("{client}/{}", self.logical_time), condition),
         };
-        (item, ask)
+        (item, kind)
     }
 
-    fn begin(&mut self, world: &mut World, client: usize, item: usize, ask: Ask) {
-        self.moment += 1;
-        let name = u128::from(self.moment) << 64 | u128::from(self.dice.next_u64());
-        let mut task = Task {
+    fn start_request(
+        &mut self,
+        sim: &mut Simulation,
+        client: usize,
+        item: usize,
+        kind: RequestKind,
+    ) {
+        self.logical_time += 1;
+        let unique_id = u128::from(self.logical_time) << 64 | u128::from(self.rng.next_u64());
+        let mut pending = PendingRequest {
             item,
-            ask,
-            attempt: Attempt {
-                name: Name(name.to_be_bytes()),
+            kind,
+            attempt: RequestAttempt {
+                request_id: StrictRequestId(unique_id.to_be_bytes()),
                 digest: 1,
                 sent_us: 0,
                 is_first: true,
             },
-            begun: self.moment,
-            awaited: None,
-            may_be_done: false,
+            started_at: self.logical_time,
+            current_attempt: None,
+            may_be_applied: false,
         };
-        self.send(world, &mut task);
-        self.clients[client].task = Some(task);
+        self.send(sim, &mut pending);
+        self.clients[client].pending = Some(pending);
     }
 
     /// Sends or retries a request on a random node. Does nothing if that node is down.
-    fn send(&mut self, world: &mut World, task: &mut Task) {
-        let node = self.below(world.len());
-        let Some(machine) = world.machine(node) else {
+    fn send(&mut self, sim: &mut Simulation, pending: &mut PendingRequest) {
+        let node = self.random_index(sim.len());
+        let Some(machine) = sim.machine(node) else {
             return;
         };
-        if task.attempt.is_first {
+        if pending.attempt.is_first {
             // Use the node's cluster time, which real clients learn from responses.
-            task.attempt.sent_us = machine.shared_us(world.now(node));
+            pending.attempt.sent_us = machine.cluster_time_us(sim.now(node));
         }
-        let (partition, key) = world.strict_places[task.item].clone();
-        let item = StrictItem {
+        let (partition, key) = sim.strict_items[pending.item].clone();
+        let item = StrictItemRequest {
             partition,
             key,
-            ask: task.ask.clone(),
-            attempt: Some(task.attempt),
-            timeout_ms: TIMEOUT_MS,
+            kind: pending.kind.clone(),
+            attempt: Some(pending.attempt),
+            timeout_ms: REQUEST_TIMEOUT_MS,
         };
-        let Some(request) = world.ask_strict(node, item) else {
+        let Some(request) = sim.send_strict_request(node, item) else {
             return;
         };
-        task.attempt.is_first = false;
-        let patience_ms = match self.dice.next_u64() % IMPATIENT_ONE_IN {
-            0 => self.below(100) as u64,
-            _ => PATIENCE_MS,
+        pending.attempt.is_first = false;
+        let timeout_ms = match self.rng.next_u64() % EARLY_TIMEOUT_ONE_IN {
+            0 => self.random_index(100) as u64,
+            _ => CLIENT_TIMEOUT_MS,
         };
-        task.awaited = Some((request, world.now_ms + patience_ms));
+        pending.current_attempt = Some((request, sim.now_ms + timeout_ms));
     }
 
     /// Handles the response to a request's latest attempt. Returns false if the request must be
     /// retried.
-    fn ends(&mut self, client: usize, task: &mut Task, response: &Response) -> bool {
-        let told = match response {
-            Response::Refused(Refusal::OutcomeForgotten) => None,
-            Response::Refused(refusal) => {
-                assert_ne!(*refusal, Refusal::KeyReused, "no name is used twice");
-                task.may_be_done |= *refusal == Refusal::QuorumUnmet { may_be_done: true };
+    fn handle_response(
+        &mut self,
+        client: usize,
+        pending: &mut PendingRequest,
+        response: &Response,
+    ) -> bool {
+        let outcome = match response {
+            Response::Rejected(Rejection::DedupRecordExpired) => None,
+            Response::Rejected(rejection) => {
+                assert_ne!(*rejection, Rejection::IdempotencyKeyReused, "request ids are unique");
+                pending.may_be_applied |=
+                    *rejection == Rejection::QuorumUnmet { may_have_applied: true };
                 // After a definite rejection, the client gives up half of the time instead of
                 // retrying.
-                return !task.may_be_done && self.below(2) == 0;
+                return !pending.may_be_applied && self.random_index(2) == 0;
             }
             Response::Item(item) => {
                 let item = item.clone().map(|item| (item.version, item.value));
-                Some(Told::Item(item))
+                Some(RegisterResponse::Item(item))
             }
-            Response::Written { verdict, .. } => Some(Told::Verdict(verdict.clone())),
-            Response::Transacted { answers, .. } => {
-                if task.ask.is_read() {
-                    self.on_picture(client, answers);
+            Response::Written { outcome, .. } => Some(RegisterResponse::Write(outcome.clone())),
+            Response::Transaction { responses, .. } => {
+                if pending.kind.is_read() {
+                    self.check_account_snapshot(client, responses);
                 }
-                self.answered += 1;
+                self.completed_requests += 1;
                 return true;
             }
-            other => unreachable!("nobody asked for {other:?}"),
+            other => unreachable!("unexpected response: {other:?}"),
         };
-        self.record(client, task, told);
+        self.record_operation(client, pending, outcome);
         true
     }
 
-    fn on_picture(&mut self, client: usize, answers: &[Option<Response>]) {
-        let item = |answer: &Option<Response>| match answer {
+    fn check_account_snapshot(&mut self, client: usize, responses: &[Option<Response>]) {
+        let item = |response: &Option<Response>| match response {
             Some(Response::Item(item)) => item.clone(),
-            other => unreachable!("a picture has items, not {other:?}"),
+            other => unreachable!("expected an item from a read-only transaction, got {other:?}"),
         };
-        let accounts: Vec<Option<Item>> = answers.iter().map(item).collect();
-        if accounts.iter().map(|it| balance(it.as_ref())).sum::<i64>() != 0 {
-            let wrong = || format!("the accounts do not add up: {accounts:?}");
-            self.wrong_picture.get_or_insert_with(wrong);
+        let accounts: Vec<Option<Item>> = responses.iter().map(item).collect();
+        if accounts.iter().map(|account| balance(account.as_ref())).sum::<i64>() != 0 {
+            let describe_violation = || format!("the accounts do not add up: {accounts:?}");
+            self.balance_violation.get_or_insert_with(describe_violation);
         }
-        self.clients[client].picture = Some(accounts);
+        self.clients[client].account_snapshot = Some(accounts);
     }
 
     /// Appends a single-item operation to the item's history. `outcome` is `None` if the result is
     /// indeterminate.
-    fn record(&mut self, client: usize, task: &Task, told: Option<Told>) {
-        let ask = match task.ask.clone() {
-            Ask::Get | Ask::GetStale => Asked::Get,
-            Ask::Put { value, condition, .. } => Asked::Put { value, condition },
-            Ask::Delete { condition } => Asked::Delete { condition },
+    fn record_operation(
+        &mut self,
+        client: usize,
+        pending: &PendingRequest,
+        outcome: Option<RegisterResponse>,
+    ) {
+        let kind = match pending.kind.clone() {
+            RequestKind::Get | RequestKind::GetStale => RegisterRequest::Get,
+            RequestKind::Put { value, condition, .. } => RegisterRequest::Put { value, condition },
+            RequestKind::Delete { condition } => RegisterRequest::Delete { condition },
             _ => return,
         };
-        self.moment += 1;
-        self.answered += u64::from(told.is_some());
-        self.clients[client].seen[task.item] = match &told {
-            Some(Told::Item(Some((version, _))) | Told::Verdict(Verdict::Done { version })) => {
-                Some(*version)
-            }
-            Some(Told::Verdict(Verdict::Unmet { version })) => *version,
+        self.logical_time += 1;
+        self.completed_requests += u64::from(outcome.is_some());
+        self.clients[client].last_seen_versions[pending.item] = match &outcome {
+            Some(
+                RegisterResponse::Item(Some((version, _)))
+                | RegisterResponse::Write(WriteOutcome::Done { version }),
+            ) => Some(*version),
+            Some(RegisterResponse::Write(WriteOutcome::ConditionFailed { version })) => *version,
             _ => None,
         };
-        let is_stale = task.ask == Ask::GetStale;
-        self.histories[task.item].push(Operation {
+        let is_stale = pending.kind == RequestKind::GetStale;
+        self.histories[pending.item].push(Operation {
             client: format!("client {client}"),
-            begun: if is_stale { 0 } else { task.begun },
-            ask,
-            answer: told.map(|told| (self.moment, told)),
+            invoked_at: if is_stale { 0 } else { pending.started_at },
+            request: kind,
+            response: outcome.map(|outcome| (self.logical_time, outcome)),
         });
     }
 
     /// Runs the simulation until no client has a pending request. Fails on timeout.
-    fn finish(&mut self, world: &mut World) -> Result<(), String> {
-        let until_ms = world.now_ms + ANSWERS_WITHIN_MS;
-        while let Some(task) = self.clients.iter().find_map(|it| it.task.as_ref()) {
-            if world.now_ms >= until_ms {
-                return Err(format!("a healed cluster does not answer {:?}", task.ask));
+    fn drain_pending_requests(&mut self, sim: &mut Simulation) -> Result<(), String> {
+        let deadline_ms = sim.now_ms + RECOVERY_TIMEOUT_MS;
+        while let Some(pending) = self.clients.iter().find_map(|client| client.pending.as_ref()) {
+            if sim.now_ms >= deadline_ms {
+                return Err(format!("a healed cluster does not answer {:?}", pending.kind));
             }
-            world.run(STEP_MS);
-            self.step(world, false);
+            sim.run(POLL_INTERVAL_MS);
+            self.step(sim, false);
         }
         Ok(())
     }
 
     /// Retries a request on a healed cluster until it is not rejected. Fails on timeout.
-    fn insist(&mut self, world: &mut World, item: usize, ask: &Ask) -> Result<(), String> {
-        let (answered, until_ms) = (self.answered, world.now_ms + ANSWERS_WITHIN_MS);
-        while self.answered == answered {
-            if world.now_ms >= until_ms {
-                return Err(format!("a healed cluster refuses {ask:?}"));
+    fn retry_until_success(
+        &mut self,
+        sim: &mut Simulation,
+        item: usize,
+        kind: &RequestKind,
+    ) -> Result<(), String> {
+        let (completed_requests, deadline_ms) =
+            (self.completed_requests, sim.now_ms + RECOVERY_TIMEOUT_MS);
+        while self.completed_requests == completed_requests {
+            if sim.now_ms >= deadline_ms {
+                return Err(format!("a healed cluster refuses {kind:?}"));
             }
-            self.begin(world, 0, item, ask.clone());
-            self.finish(world)?;
+            self.start_request(sim, 0, item, kind.clone());
+            self.drain_pending_requests(sim)?;
         }
         Ok(())
     }
 
     /// Reads all registers and accounts in a healed cluster. With `include_writes`, also writes
     /// each register.
-    fn use_all(&mut self, world: &mut World, writes: bool) -> Result<(), String> {
-        self.finish(world)?;
-        for item in 0..REGISTERS {
-            self.insist(world, item, &Ask::Get)?;
-            if writes {
-                self.insist(world, item, &put("last".to_owned(), Condition::None))?;
+    fn access_all_items(
+        &mut self,
+        sim: &mut Simulation,
+        include_writes: bool,
+    ) -> Result<(), String> {
+        self.drain_pending_requests(sim)?;
+        for item in 0..REGISTER_COUNT {
+            self.retry_until_success(sim, item, &RequestKind::Get)?;
+            if include_writes {
+                self.retry_until_success(sim, item, &put("last".to_owned(), Condition::None))?;
             }
         }
-        self.insist(world, REGISTERS, &picture(&world.strict_places))
+        self.retry_until_success(sim, REGISTER_COUNT, &read_all_accounts(&sim.strict_items))
     }
 
     /// Checks availability, linearizability, account balances and replica equality in a healed
@@ -350,33 +390,35 @@ impl StrictClients {
     /// most clocks were correct, so that no write is rejected as too old.
     pub fn check(
         &mut self,
-        world: &mut World,
-        has_order: bool,
-        has_time: bool,
+        sim: &mut Simulation,
+        expect_linearizable: bool,
+        clocks_are_accurate: bool,
     ) -> Result<(), Violation> {
-        let served = self.use_all(world, has_time);
-        world.coverage.record(Check::StrictAvailability);
-        if has_order {
-            world.coverage.record(Check::Linearizability);
-            world.coverage.record(Check::Transactions);
-            world.coverage.record(Check::StrictReplicas);
+        let availability = self.access_all_items(sim, clocks_are_accurate);
+        sim.coverage.record(Check::StrictAvailability);
+        if expect_linearizable {
+            sim.coverage.record(Check::Linearizability);
+            sim.coverage.record(Check::Transactions);
+            sim.coverage.record(Check::StrictReplicas);
         }
-        let violation = |invariant, item: Option<usize>, what| Violation {
+        let violation = |invariant, item: Option<usize>, message| Violation {
             invariant,
-            item: item.map(|item| world.strict_places[item].1.clone()),
-            at_ms: world.now_ms,
-            what,
+            item: item.map(|item| sim.strict_items[item].1.clone()),
+            at_ms: sim.now_ms,
+            message,
         };
-        served.map_err(|what| violation(0, None, what))?;
-        if !has_order {
+        availability.map_err(|message| violation(0, None, message))?;
+        if !expect_linearizable {
             return Ok(());
         }
         for (item, operations) in self.histories.iter().enumerate() {
-            let checked = history::check(operations);
-            checked.map_err(|wrong| violation(ONE_ORDER, Some(item), wrong.to_string()))?;
+            let result = linearizability::check(operations);
+            result.map_err(|error| {
+                violation(LINEARIZABILITY_INVARIANT, Some(item), error.to_string())
+            })?;
         }
-        let pictures = self.wrong_picture.take().map_or(Ok(()), Err);
-        let checked = pictures.and_then(|()| world.compare_strict_copies());
-        checked.map_err(|what| violation(ONE_ORDER, None, what))
+        let balance_check = self.balance_violation.take().map_or(Ok(()), Err);
+        let result = balance_check.and_then(|()| sim.compare_strict_replicas());
+        result.map_err(|message| violation(LINEARIZABILITY_INVARIANT, None, message))
     }
 }

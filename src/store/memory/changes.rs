@@ -2,208 +2,232 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::{FILES, Snapshot, file_of};
-use crate::protocol::changes::{Agreed, Ask, From, Logged, Reached, Retention, Row, Stretch};
+use super::{FILE_COUNT, StoreSnapshot, file_of};
+use crate::protocol::changes::{
+    ChangeBatch, ChangeLogEntry, ChangeLogPosition, ChangeLogRead, ChangeLogStart, ChangeRetention,
+    ChangedRow, LogSyncPoint,
+};
 use crate::protocol::effect::StoreReply;
 use crate::protocol::id::{ItemKey, Partition, TableId};
-use crate::protocol::sabotage::{Variant, broken};
+use crate::protocol::planted_bugs::{PlantedBug, is_planted};
 use crate::protocol::siblings::{SiblingSet, StateHash};
-use crate::protocol::trees::Class;
-use crate::{PLACES_A_TURN, TURNS};
+use crate::protocol::trees::ReplicationFactor;
+use crate::{RETENTION_PERIODS, SYNC_POINTS_PER_PERIOD};
 
-type Heads = [u64; FILES as usize];
+type FileSequences = [u64; FILE_COUNT as usize];
 
 /// Log positions at which this replica and a peer had the same data. Maps (partition, replication
 /// factor, peer log id, peer sequence) to (local sequence, period recorded).
-type Places = BTreeMap<(Partition, Class, u64, u64), (u64, u64)>;
+type SyncPoints = BTreeMap<(Partition, ReplicationFactor, u64, u64), (u64, u64)>;
 
 /// The change log of an in-memory store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Changes {
+pub(super) struct MemoryChangeLog {
     /// The last sequence number assigned in each file.
-    heads: Heads,
+    heads: FileSequences,
     /// For each logged table, the start time of each retention period and each file's last sequence
     /// number then. All changes after the first entry are retained.
-    turns: BTreeMap<TableId, VecDeque<(u64, Heads)>>,
-    by_number: BTreeMap<(TableId, u32, u64), (Partition, ItemKey, StateHash)>,
-    agreed: Places,
+    periods: BTreeMap<TableId, VecDeque<(u64, FileSequences)>>,
+    entries: BTreeMap<(TableId, u32, u64), (Partition, ItemKey, StateHash)>,
+    sync_points: SyncPoints,
 }
 
-impl Changes {
+impl MemoryChangeLog {
     /// Appends a change to the log. Returns `None` if the table has no change feed.
-    pub fn log(
+    pub fn append(
         &mut self,
         partition: Partition,
         key: &ItemKey,
         state: StateHash,
         set: &SiblingSet,
-    ) -> Option<Logged> {
-        if !self.turns.contains_key(&key.table()) {
+    ) -> Option<ChangeLogEntry> {
+        if !self.periods.contains_key(&key.table()) {
             return None;
         }
         let file = file_of(partition);
         let head = &mut self.heads[file as usize];
         *head += 1;
         let sequence = *head;
-        let of = (key.table(), file, sequence);
-        self.by_number.insert(of, (partition, key.clone(), state));
-        let ends = set.ends();
-        Some(Logged { sequence, ends })
+        let entry_key = (key.table(), file, sequence);
+        self.entries.insert(entry_key, (partition, key.clone(), state));
+        let expiry = set.expiry();
+        Some(ChangeLogEntry { sequence, expiry })
     }
 
     /// Replaces the log of one simulated file with its contents in `other`.
-    pub fn take_file(&mut self, file: u32, other: &Changes) {
+    pub fn restore_file(&mut self, file: u32, other: &MemoryChangeLog) {
         self.heads[file as usize] = other.heads[file as usize];
-        self.by_number.retain(|(_, of, _), _| *of != file);
-        let theirs = other.by_number.iter().filter(|((_, of, _), _)| *of == file);
-        self.by_number.extend(theirs.map(|(of, change)| (*of, change.clone())));
-        self.agreed.retain(|(of, ..), _| file_of(*of) != file);
-        let theirs = other.agreed.iter().filter(|((of, ..), _)| file_of(*of) == file);
-        self.agreed.extend(theirs.map(|(of, places)| (*of, *places)));
+        self.entries.retain(|(_, id, _), _| *id != file);
+        let restored = other.entries.iter().filter(|((_, id, _), _)| *id == file);
+        self.entries.extend(restored.map(|(id, change)| (*id, change.clone())));
+        self.sync_points.retain(|(id, ..), _| file_of(*id) != file);
+        let restored = other.sync_points.iter().filter(|((id, ..), _)| file_of(*id) == file);
+        self.sync_points.extend(restored.map(|(id, sync_point)| (*id, *sync_point)));
         if file == 0 {
-            self.turns = other.turns.clone();
+            self.periods = other.periods.clone();
         }
     }
 
-    pub fn keep(&mut self, retention: &Retention, is_empty: bool) -> Reached {
-        let is_kept = |table: &TableId| retention.tables.iter().any(|(kept, _)| kept == table);
-        self.turns.retain(|table, _| is_kept(table));
-        self.by_number.retain(|(table, ..), _| is_kept(table));
+    pub fn apply_retention(
+        &mut self,
+        retention: &ChangeRetention,
+        is_empty: bool,
+    ) -> ChangeLogPosition {
+        let is_logged = |table: &TableId| retention.tables.iter().any(|(id, _)| id == table);
+        self.periods.retain(|table, _| is_logged(table));
+        self.entries.retain(|(table, ..), _| is_logged(table));
         // A store that never held a row has missed no changes, so its log is complete from time 0.
-        let is_fresh = is_empty && self.heads == Heads::default();
-        let begun_us = if is_fresh { 0 } else { retention.now_us };
-        if retention.begins {
+        let is_fresh = is_empty && self.heads == FileSequences::default();
+        let started_us = if is_fresh { 0 } else { retention.now_us };
+        if retention.advances_sequence {
             // The periods of all files are stored in the first file, so after a power loss they may
             // be ahead of another file's sequence.
-            let turns = self.turns.values().flatten().flat_map(|(_, heads)| *heads);
-            let least = turns.fold(retention.now_us, u64::max);
-            self.heads = self.heads.map(|head| head.max(least));
+            let periods = self.periods.values().flatten().flat_map(|(_, heads)| *heads);
+            let min_sequence = periods.fold(retention.now_us, u64::max);
+            self.heads = self.heads.map(|head| head.max(min_sequence));
         }
-        for &(table, for_us) in &retention.tables {
-            if !self.turns.contains_key(&table) {
+        for &(table, retention_us) in &retention.tables {
+            if !self.periods.contains_key(&table) {
                 // Skip a sequence number, so that cursors from before the change feed was
                 // re-enabled are detected as too old.
                 self.heads.iter_mut().for_each(|head| *head += 1);
-                let begun = VecDeque::from([(begun_us, self.heads)]);
-                self.turns.insert(table, begun);
+                let initial_periods = VecDeque::from([(started_us, self.heads)]);
+                self.periods.insert(table, initial_periods);
             }
-            let turns = self.turns.entry(table).or_default();
-            let (last_us, mut heads) = turns.back().copied().unwrap_or_default();
-            if retention.now_us >= last_us.saturating_add(for_us / TURNS) {
+            let periods = self.periods.entry(table).or_default();
+            let (last_us, mut heads) = periods.back().copied().unwrap_or_default();
+            if retention.now_us >= last_us.saturating_add(retention_us / RETENTION_PERIODS) {
                 for (file, head) in (0..).zip(&mut heads) {
                     let changes = (table, file, 0)..=(table, file, u64::MAX);
-                    let last = self.by_number.range(changes).next_back();
+                    let last = self.entries.range(changes).next_back();
                     *head = last.map_or(*head, |((.., sequence), _)| *sequence);
                 }
-                turns.push_back((retention.now_us, heads));
+                periods.push_back((retention.now_us, heads));
             }
-            let is_over = |turn: &(u64, Heads)| turn.0.saturating_add(for_us) <= retention.now_us;
-            while turns.get(1).is_some_and(is_over) {
-                turns.pop_front();
+            let is_expired = |period: &(u64, FileSequences)| {
+                period.0.saturating_add(retention_us) <= retention.now_us
+            };
+            while periods.get(1).is_some_and(is_expired) {
+                periods.pop_front();
             }
-            let floor = turns.front().map_or(self.heads, |turn| turn.1);
-            self.by_number.retain(|(of, file, sequence), _| {
-                *of != table || *sequence > floor[*file as usize]
+            let pruned_through = periods.front().map_or(self.heads, |period| period.1);
+            self.entries.retain(|(entry_table, file, sequence), _| {
+                *entry_table != table || *sequence > pruned_through[*file as usize]
             });
         }
-        Reached { log: 0, after: self.heads.to_vec() }
+        ChangeLogPosition { log_id: 0, sequences: self.heads.to_vec() }
     }
 
-    pub fn note_agreed(&mut self, log: u64, period: u64, agreed: Vec<Agreed>) {
-        for agreed in agreed {
-            let of = |theirs| (agreed.partition, agreed.class, log, theirs);
-            self.agreed.insert(of(agreed.theirs), (agreed.mine, period));
-            let all = self.agreed.range(of(0)..=of(u64::MAX));
-            let now = all.rev().filter(|(_, (_, at))| *at == period);
-            let over = now.skip(PLACES_A_TURN).map(|(of, _)| *of);
-            for of in over.collect::<Vec<_>>() {
-                self.agreed.remove(&of);
+    pub fn record_sync_points(&mut self, log: u64, period: u64, sync_points: Vec<LogSyncPoint>) {
+        for sync_points in sync_points {
+            let entry_key =
+                |peer_sequence| (sync_points.partition, sync_points.class, log, peer_sequence);
+            self.sync_points
+                .insert(entry_key(sync_points.peer_sequence), (sync_points.local_sequence, period));
+            let for_peer_log = self.sync_points.range(entry_key(0)..=entry_key(u64::MAX));
+            let in_period =
+                for_peer_log.rev().filter(|(_, (_, recorded_period))| *recorded_period == period);
+            let excess = in_period.skip(SYNC_POINTS_PER_PERIOD).map(|(entry_key, _)| *entry_key);
+            for entry_key in excess.collect::<Vec<_>>() {
+                self.sync_points.remove(&entry_key);
             }
         }
-        self.agreed.retain(|_, (_, at)| at.saturating_add(TURNS + 1) >= period);
+        self.sync_points.retain(|_, (_, recorded_period)| {
+            recorded_period.saturating_add(RETENTION_PERIODS + 1) >= period
+        });
     }
 
     /// Returns the sequence number in each file after which a reader resumes, or `None` if some
     /// changes after its cursor are not retained.
-    fn begin(&self, ask: &Ask, class: Class, log: u64) -> Option<Heads> {
-        let (since_us, floor) = self.turns.get(&ask.table)?.front()?;
-        let reached = match &ask.from {
-            From::Now => return Some(self.heads),
-            From::Start => return Some(*floor),
-            From::After(reached) => reached,
+    fn start_sequences(
+        &self,
+        request: &ChangeLogRead,
+        class: ReplicationFactor,
+        log: u64,
+    ) -> Option<FileSequences> {
+        let (since_us, pruned_through) = self.periods.get(&request.table)?.front()?;
+        let position = match &request.start {
+            ChangeLogStart::Now => return Some(self.heads),
+            ChangeLogStart::Start => return Some(*pruned_through),
+            ChangeLogStart::After(position) => position,
         };
-        let mut begin = self.heads;
-        for partition in ask.partitions.iter() {
+        let mut start = self.heads;
+        for partition in request.partitions.iter() {
             let file = file_of(partition) as usize;
-            let sequence = match reached.log == log {
-                true => reached.of(partition),
+            let sequence = match position.log_id == log {
+                true => position.sequence_for(partition),
                 false => {
-                    let up_to = |theirs| (partition, class, reached.log, theirs);
-                    let last = up_to(reached.of(partition));
-                    let noted = self.agreed.range(up_to(0)..=last).next_back();
-                    let is_whole = *since_us <= ask.since_us && ask.is_recent;
-                    let whole = is_whole.then_some(floor[file]);
-                    let noted = noted.map(|(_, (mine, _))| *mine);
-                    noted.filter(|mine| *mine >= floor[file]).or(whole)?
+                    let sync_key =
+                        |peer_sequence| (partition, class, position.log_id, peer_sequence);
+                    let last = sync_key(position.sequence_for(partition));
+                    let sync_point = self.sync_points.range(sync_key(0)..=last).next_back();
+                    let has_full_history =
+                        *since_us <= request.subscribed_at_us && request.is_within_retention;
+                    let log_start = has_full_history.then_some(pruned_through[file]);
+                    let sync_point = sync_point.map(|(_, (local_sequence, _))| *local_sequence);
+                    sync_point
+                        .filter(|local_sequence| *local_sequence >= pruned_through[file])
+                        .or(log_start)?
                 }
             };
-            if sequence < floor[file] {
+            if sequence < pruned_through[file] {
                 return None;
             }
-            begin[file] = begin[file].min(sequence);
+            start[file] = start[file].min(sequence);
         }
-        Some(begin)
+        Some(start)
     }
 }
 
-impl Snapshot {
-    pub(super) fn changes(
+impl StoreSnapshot {
+    pub(super) fn read_changes(
         &self,
-        ask: &Ask,
-        class: Class,
+        request: &ChangeLogRead,
+        class: ReplicationFactor,
         max_bytes: usize,
-        damaged: &mut u64,
+        corruption_count: &mut u64,
     ) -> StoreReply {
-        let log = self.incarnation;
+        let log_id = self.incarnation;
         let changes = &self.changes;
-        let Some(mut after) = changes.begin(ask, class, log) else {
+        let Some(mut after) = changes.start_sequences(request, class, log_id) else {
             return StoreReply::Changes(None);
         };
         let (mut rows, mut bytes) = (Vec::new(), 0);
-        let reached = |after: Heads| Reached { log, after: after.to_vec() };
-        for file in 0..FILES {
-            let place = &mut after[file as usize];
-            let first = (ask.table, file, *place + 1);
-            let last = (ask.table, file, u64::MAX);
-            for ((.., sequence), (partition, key, state)) in changes.by_number.range(first..=last) {
-                if rows.len() >= ask.limit as usize || bytes >= max_bytes {
-                    let reached = reached(after);
+        let position =
+            |after: FileSequences| ChangeLogPosition { log_id, sequences: after.to_vec() };
+        for file in 0..FILE_COUNT {
+            let cursor = &mut after[file as usize];
+            let first = (request.table, file, *cursor + 1);
+            let last = (request.table, file, u64::MAX);
+            for ((.., sequence), (partition, key, state)) in changes.entries.range(first..=last) {
+                if rows.len() >= request.limit as usize || bytes >= max_bytes {
+                    let position = position(after);
                     let done = false;
-                    return StoreReply::Changes(Some(Stretch { rows, reached, done }));
+                    return StoreReply::Changes(Some(ChangeBatch { rows, position, done }));
                 }
-                *place = *sequence;
-                if !ask.partitions.contain(*partition) {
+                *cursor = *sequence;
+                if !request.partitions.contains(*partition) {
                     continue;
                 }
-                let kept = self.rows.get(&(*partition, key.clone()));
-                let (state, set) = match kept {
-                    None => (StateHash::OF_NOTHING, SiblingSet::new()),
-                    Some(kept) if kept.damaged => {
-                        *damaged += 1;
+                let entry = self.rows.get(&(*partition, key.clone()));
+                let (state, set) = match entry {
+                    None => (StateHash::EMPTY, SiblingSet::new()),
+                    Some(entry) if entry.is_corrupt => {
+                        *corruption_count += 1;
                         continue;
                     }
                     // The item was changed again, so a later log entry reports it.
-                    Some(kept) if kept.state != *state => continue,
-                    Some(kept) => (kept.state, kept.row.set.clone()),
+                    Some(entry) if entry.state_hash != *state => continue,
+                    Some(entry) => (entry.state_hash, entry.row.set.clone()),
                 };
-                bytes += set.room_bytes();
-                rows.push(Row { key: key.clone(), state, set });
+                bytes += set.max_encoded_bytes();
+                rows.push(ChangedRow { key: key.clone(), state, set });
             }
-            *place = (*place).max(changes.heads[file as usize]);
-            if broken(Variant::PlaceOutrunsCommit) {
-                *place += 8;
+            *cursor = (*cursor).max(changes.heads[file as usize]);
+            if is_planted(PlantedBug::CursorAheadOfCommit) {
+                *cursor += 8;
             }
         }
-        StoreReply::Changes(Some(Stretch { rows, reached: reached(after), done: true }))
+        StoreReply::Changes(Some(ChangeBatch { rows, position: position(after), done: true }))
     }
 }

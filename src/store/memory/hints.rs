@@ -2,48 +2,48 @@
 
 use std::collections::BTreeMap;
 
-use super::{Snapshot, file_of, sound_or_corrupt};
+use super::{StoreSnapshot, check_readable, file_of};
 use crate::protocol::effect::{Hint, HintId, LeafChange};
 use crate::protocol::id::{ItemKey, NodeId, Partition};
 use crate::protocol::siblings::StateHash;
 
-impl Snapshot {
+impl StoreSnapshot {
     pub(super) fn drop_hint(
         &mut self,
         id: HintId,
         partition: Partition,
         key: ItemKey,
-        then_drop: Option<StateHash>,
-        damaged: &mut u64,
+        delivered_hash: Option<StateHash>,
+        corruption_count: &mut u64,
     ) -> Option<LeafChange> {
         let item = (partition, key);
-        if let Some(delivered) = then_drop {
-            match sound_or_corrupt(self.rows.get(&item), &item.1, damaged) {
-                Ok(Some(kept)) if kept.state != delivered => return None,
+        if let Some(delivered) = delivered_hash {
+            match check_readable(self.rows.get(&item), &item.1, corruption_count) {
+                Ok(Some(entry)) if entry.state_hash != delivered => return None,
                 Err(_) => return None,
                 Ok(_) => {}
             }
         }
         let dropped = self.remove_hint(id, partition, &item.1);
-        let delivered = then_drop.filter(|_| dropped && !self.is_hinted(&item))?;
-        self.remove_at(&item, delivered, damaged).0
+        let delivered = delivered_hash.filter(|_| dropped && !self.has_hints(&item))?;
+        self.remove_if_unchanged(&item, delivered, corruption_count).0
     }
 
     pub(super) fn drop_hints_of(&mut self, (partition, key): &(Partition, ItemKey)) {
         let first = (*partition, key.clone(), NodeId(0));
         let last = (*partition, key.clone(), NodeId(u64::MAX));
-        for (_, sequence) in self.sequences.extract_if(first..=last, |_, _| true) {
+        for (_, sequence) in self.hint_sequences.extract_if(first..=last, |_, _| true) {
             self.hints.remove(&sequence);
         }
     }
 
     pub(super) fn add_hints(&mut self, partition: Partition, key: &ItemKey, hints: &[NodeId]) {
         for &target in hints {
-            self.last_sequence += 1;
-            let sequence = self.last_sequence;
-            let named = (partition, key.clone(), target);
-            if let Some(older) = self.sequences.insert(named, sequence) {
-                self.hints.remove(&older);
+            self.last_hint_sequence += 1;
+            let sequence = self.last_hint_sequence;
+            let hint_key = (partition, key.clone(), target);
+            if let Some(previous_sequence) = self.hint_sequences.insert(hint_key, sequence) {
+                self.hints.remove(&previous_sequence);
             }
             self.hints.insert(sequence, (target, partition, key.clone()));
         }
@@ -51,38 +51,46 @@ impl Snapshot {
 
     /// Removes a hint. Returns whether it existed.
     pub(super) fn remove_hint(&mut self, id: HintId, partition: Partition, key: &ItemKey) -> bool {
-        let named = self.hints.get(&id.sequence);
-        let here = id.file == file_of(partition);
-        let named = named.filter(|hint| hint.1 == partition && hint.2 == *key && here);
-        let Some(&(target, ..)) = named else {
+        let stored_hint = self.hints.get(&id.sequence);
+        let is_same_file = id.file == file_of(partition);
+        let stored_hint =
+            stored_hint.filter(|hint| hint.1 == partition && hint.2 == *key && is_same_file);
+        let Some(&(target, ..)) = stored_hint else {
             return false;
         };
-        self.sequences.remove(&(partition, key.clone(), target));
+        self.hint_sequences.remove(&(partition, key.clone(), target));
         self.hints.remove(&id.sequence);
         true
     }
 
-    pub(super) fn is_hinted(&self, (partition, key): &(Partition, ItemKey)) -> bool {
+    pub(super) fn has_hints(&self, (partition, key): &(Partition, ItemKey)) -> bool {
         let first = (*partition, key.clone(), NodeId(0));
-        let next = self.sequences.range(first..).next();
-        next.is_some_and(|((p, k, _), _)| (p, k) == (partition, key))
+        let next = self.hint_sequences.range(first..).next();
+        next.is_some_and(|((hint_partition, hinted_key, _), _)| {
+            (hint_partition, hinted_key) == (partition, key)
+        })
     }
 
     /// Returns up to `limit` hints for `target`. Hints for corrupt rows are skipped but not
     /// deleted.
-    pub(super) fn hints_for(&self, target: NodeId, limit: usize, damaged: &mut u64) -> Vec<Hint> {
+    pub(super) fn hints_for(
+        &self,
+        target: NodeId,
+        limit: usize,
+        corruption_count: &mut u64,
+    ) -> Vec<Hint> {
         let hints = self.hints.iter().filter(|(_, hint)| hint.0 == target);
-        let sound = hints.filter_map(|(&sequence, (_, partition, key))| {
-            let kept = self.rows.get(&(*partition, key.clone()));
-            let row = sound_or_corrupt(kept, key, damaged).ok()?;
+        let readable = hints.filter_map(|(&sequence, (_, partition, key))| {
+            let entry = self.rows.get(&(*partition, key.clone()));
+            let row = check_readable(entry, key, corruption_count).ok()?;
             Some(Hint {
                 id: HintId { file: file_of(*partition), sequence },
                 partition: *partition,
                 key: key.clone(),
-                row: row.map(|kept| kept.row.clone()),
+                row: row.map(|entry| entry.row.clone()),
             })
         });
-        sound.take(limit).collect()
+        readable.take(limit).collect()
     }
 
     pub(super) fn count_hints(&self) -> Vec<(NodeId, u64)> {

@@ -8,273 +8,295 @@ use bytes::Bytes;
 
 use crate::protocol::effect::StoreError;
 use crate::protocol::id::{ItemKey, Partition, TableId};
-use crate::protocol::strict::entry::{Answer, Entry, Index};
-use crate::protocol::strict::in_memory::{Notes, Rows, list};
-use crate::protocol::strict::request::{Item, Listing, Name, Version};
+use crate::protocol::strict::entry::{DedupRecord, Entry, Index};
+use crate::protocol::strict::in_memory::{ChangeRecords, GroupRows, scan_items};
+use crate::protocol::strict::request::{Item, RangeScan, StrictRequestId, Version};
 use crate::protocol::strict::storage::{
-    Commit, Copied, Kept, Mark, Page, StrictReply, StrictRequest,
+    Commit, SnapshotCursor, SnapshotPage, SnapshotUpdate, StoredNode, StrictStoreReply,
+    StrictStoreRequest,
 };
-use crate::strict::{Group, size_bytes, unknown};
+use crate::strict::{GroupRecord, entry_size_bytes, unknown_group_error};
 
 /// In-memory storage for all Raft groups of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Strict {
-    pub life: u64,
-    founding: Option<Bytes>,
-    groups: BTreeMap<Partition, Kin>,
+pub struct StrictMemoryStore {
+    pub store_id: u64,
+    bootstrap_record: Option<Bytes>,
+    groups: BTreeMap<Partition, GroupStorage>,
 }
 
 /// The Raft state, log, items, deduplication table and change records of one Raft group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Kin {
-    group: Group,
+struct GroupStorage {
+    group: GroupRecord,
     /// Index of the first entry in `log`, or of the next entry to append if `log` is empty.
-    first: Index,
+    first_index: Index,
     log: VecDeque<Arc<Entry>>,
     items: BTreeMap<ItemKey, Item>,
-    answers: BTreeMap<Name, Answer>,
+    responses: BTreeMap<StrictRequestId, DedupRecord>,
     /// Keys of the items whose rows are simulated as corrupt.
-    damaged: BTreeSet<ItemKey>,
-    notes: Notes,
+    corrupt_keys: BTreeSet<ItemKey>,
+    change_records: ChangeRecords,
 }
 
-impl Kin {
-    fn last(&self) -> Index {
-        self.first + self.log.len() as Index - 1
+impl GroupStorage {
+    fn last_index(&self) -> Index {
+        self.first_index + self.log.len() as Index - 1
     }
 
     /// Installs a snapshot chunk received from another member of the Raft group.
-    fn copy(&mut self, copied: &Copied) {
-        self.group.copy(copied);
-        if let Some((state, keeps)) = &copied.state {
+    fn install_snapshot_chunk(&mut self, snapshot_chunk: &SnapshotUpdate) {
+        self.group.install_snapshot_chunk(snapshot_chunk);
+        if let Some((state, keep_log)) = &snapshot_chunk.state {
             let applied = state.applied.0;
-            self.log.retain(|entry| *keeps && entry.index > applied);
-            self.first = applied + 1;
-            self.notes = Notes::default();
+            self.log.retain(|entry| *keep_log && entry.index > applied);
+            self.first_index = applied + 1;
+            self.change_records = ChangeRecords::default();
         }
-        self.notes.copy(copied.notes.iter().cloned());
-        for key in &copied.gone {
+        self.change_records.merge(snapshot_chunk.change_records.iter().cloned());
+        for key in &snapshot_chunk.deleted_keys {
             self.items.remove(key);
-            self.damaged.remove(key);
+            self.corrupt_keys.remove(key);
         }
-        for (key, item) in &copied.items {
+        for (key, item) in &snapshot_chunk.items {
             self.items.insert(key.clone(), item.clone());
-            self.damaged.remove(key);
+            self.corrupt_keys.remove(key);
         }
-        let answers = copied.answers.iter().cloned();
-        self.answers.extend(answers.map(|answer| (answer.name, answer)));
+        let responses = snapshot_chunk.dedup_records.iter().cloned();
+        self.responses.extend(responses.map(|response| (response.request_id, response)));
     }
 
     /// Reads one snapshot page of items or deduplicated responses, starting at `from`.
-    fn page(&self, from: &Mark, max_bytes: usize) -> Result<Page, StoreError> {
-        let mut page = Page {
+    fn read_snapshot_page(
+        &self,
+        from: &SnapshotCursor,
+        max_bytes: usize,
+    ) -> Result<SnapshotPage, StoreError> {
+        let mut page = SnapshotPage {
             state: self.group.state.clone(),
             items: Vec::new(),
-            answers: Vec::new(),
-            notes: Vec::new(),
+            dedup_records: Vec::new(),
+            change_records: Vec::new(),
             next: None,
-            until: self.group.state.applied.0,
+            catch_up_index: self.group.state.applied.0,
         };
         let mut bytes = 0;
         match from {
-            Mark::Items { after } => {
-                let begin = after.clone().map_or(Bound::Unbounded, Bound::Excluded);
-                let mut items = self.items.range((begin, Bound::Unbounded)).peekable();
+            SnapshotCursor::Items { after } => {
+                let start = after.clone().map_or(Bound::Unbounded, Bound::Excluded);
+                let mut items = self.items.range((start, Bound::Unbounded)).peekable();
                 while let Some((key, item)) = items.next_if(|_| bytes < max_bytes) {
-                    if self.damaged.contains(key) {
-                        return Err(super::corrupt(key));
+                    if self.corrupt_keys.contains(key) {
+                        return Err(super::corruption_error(key));
                     }
                     bytes += key.as_bytes().len() + item.value.len();
                     page.items.push((key.clone(), item.clone()));
                 }
                 let last = page.items.last().map(|(key, _)| key.clone());
                 page.next = Some(match items.peek() {
-                    Some(_) => Mark::Items { after: last },
-                    None => Mark::Answers { after: 0 },
+                    Some(_) => SnapshotCursor::Items { after: last },
+                    None => SnapshotCursor::DedupRecords { after: 0 },
                 });
             }
-            Mark::State => {}
-            Mark::Answers { after } => {
+            SnapshotCursor::StateOnly => {}
+            SnapshotCursor::DedupRecords { after } => {
                 // A position is the request id plus 1, so that position 0 precedes every request
                 // id.
-                let place = |name: &Name| u128::from_be_bytes(name.0).saturating_add(1);
-                let rest = self.answers.range(Name(after.to_be_bytes())..);
-                let mut rest = rest.filter(|(name, _)| place(name) > *after).peekable();
-                while let Some((_, answer)) = rest.next_if(|_| bytes < max_bytes) {
-                    bytes += size_of::<Answer>();
-                    page.answers.push(answer.clone());
+                let position =
+                    |name: &StrictRequestId| u128::from_be_bytes(name.0).saturating_add(1);
+                let remaining = self.responses.range(StrictRequestId(after.to_be_bytes())..);
+                let mut remaining =
+                    remaining.filter(|(name, _)| position(name) > *after).peekable();
+                while let Some((_, response)) = remaining.next_if(|_| bytes < max_bytes) {
+                    bytes += size_of::<DedupRecord>();
+                    page.dedup_records.push(response.clone());
                 }
-                let last = page.answers.last().map(|answer| place(&answer.name));
-                page.next = rest.peek().and(last).map(|after| Mark::Answers { after });
+                let last = page.dedup_records.last().map(|response| position(&response.request_id));
+                page.next =
+                    remaining.peek().and(last).map(|after| SnapshotCursor::DedupRecords { after });
                 if page.next.is_none() {
-                    page.notes = self.notes.all();
+                    page.change_records = self.change_records.to_vec();
                 }
             }
         }
         Ok(page)
     }
 
-    fn entries(&self, from: Index, max_bytes: usize) -> StrictReply {
-        let skipped = from.checked_sub(self.first);
+    fn read_log_entries(&self, from: Index, max_bytes: usize) -> StrictStoreReply {
+        let skipped = from.checked_sub(self.first_index);
         let skipped = skipped.map_or(usize::MAX, |skipped| skipped as usize);
         let mut bytes = 0;
         let entries = self.log.iter().skip(skipped).take_while(|entry| {
             let is_first = bytes == 0;
-            bytes += size_bytes(entry);
+            bytes += entry_size_bytes(entry);
             is_first || bytes <= max_bytes
         });
-        StrictReply::Entries(entries.map(|entry| Entry::clone(entry)).collect())
+        StrictStoreReply::Entries(entries.map(|entry| Entry::clone(entry)).collect())
     }
 
-    fn list(&self, listing: &Listing) -> Result<StrictReply, StoreError> {
-        let listed = list(&self.items, listing);
-        let mut keys = listed.items.iter().map(|(key, _)| key);
-        match keys.find(|key| self.damaged.contains(*key)) {
-            Some(key) => Err(super::corrupt(key)),
-            None => Ok(StrictReply::Listed(listed)),
+    fn list(&self, request: &RangeScan) -> Result<StrictStoreReply, StoreError> {
+        let page = scan_items(&self.items, request);
+        let mut keys = page.items.iter().map(|(key, _)| key);
+        match keys.find(|key| self.corrupt_keys.contains(*key)) {
+            Some(key) => Err(super::corruption_error(key)),
+            None => Ok(StrictStoreReply::ScanPage(page)),
         }
     }
 
-    fn damaged(&self, after: Option<&ItemKey>) -> StrictReply {
-        let damaged = self.damaged.iter().filter(|key| Some(*key) > after);
-        StrictReply::Damaged { keys: damaged.cloned().collect(), reached: None }
+    fn find_corrupt_keys(&self, after: Option<&ItemKey>) -> StrictStoreReply {
+        let corrupt = self.corrupt_keys.iter().filter(|key| Some(*key) > after);
+        StrictStoreReply::CorruptRows { keys: corrupt.cloned().collect(), resume_after: None }
     }
 
-    fn changes(&self, of: (TableId, Option<Version>), most: (u32, u32)) -> StrictReply {
-        let applied = Version(self.group.state.applied.0 + self.group.state.offset);
-        let known = (&self.group.state.followed, applied);
-        StrictReply::Changes(self.notes.read(&self.items, known, of, most))
+    fn read_changes(
+        &self,
+        cursor: (TableId, Option<Version>),
+        limits: (u32, u32),
+    ) -> StrictStoreReply {
+        let applied = Version(self.group.state.applied.0 + self.group.state.version_offset);
+        let feed_state = (&self.group.state.tracked_tables, applied);
+        StrictStoreReply::Changes(self.change_records.read(&self.items, feed_state, cursor, limits))
     }
 
     fn commit(&mut self, commit: &Commit) -> Result<(), StoreError> {
-        self.group.admit(commit, self.last())?;
-        if let Some(copied) = &commit.copied {
-            self.copy(copied);
+        self.group.validate_commit(commit, self.last_index())?;
+        if let Some(snapshot_chunk) = &commit.snapshot_update {
+            self.install_snapshot_chunk(snapshot_chunk);
         }
-        if let Some(vote) = commit.vote {
-            self.group.vote = vote;
+        if let Some(vote) = commit.hard_state {
+            self.group.hard_state = vote;
         }
         if let Some(first) = commit.append.first() {
-            self.log.truncate((first.index - self.first) as usize);
+            self.log.truncate((first.index - self.first_index) as usize);
             self.log.extend(commit.append.iter().cloned());
         }
-        let mut rows = Rows {
+        let mut rows = GroupRows {
             items: &mut self.items,
-            answers: &mut self.answers,
-            damaged: &mut self.damaged,
-            notes: &mut self.notes,
+            dedup_records: &mut self.responses,
+            corrupt_keys: &mut self.corrupt_keys,
+            change_records: &mut self.change_records,
         };
         for entry in &commit.apply {
             let applied = self.group.apply(entry);
-            rows.store(applied, &self.group.state.followed);
+            rows.store(applied, &self.group.state.tracked_tables);
         }
-        let forgotten_us = self.group.state.forgotten_us;
-        self.answers.retain(|_, answer| answer.sent_us >= forgotten_us);
-        let trim_before = commit.trim_before.min(self.group.state.applied.0 + 1);
-        while self.first < trim_before && self.log.pop_front().is_some() {
-            self.first += 1;
+        let dedup_cutoff_us = self.group.state.dedup_horizon_us;
+        self.responses.retain(|_, response| response.sent_us >= dedup_cutoff_us);
+        let compact_before = commit.compact_before.min(self.group.state.applied.0 + 1);
+        while self.first_index < compact_before && self.log.pop_front().is_some() {
+            self.first_index += 1;
         }
         Ok(())
     }
 }
 
-impl Strict {
+impl StrictMemoryStore {
     /// Creates an empty store with the given store id.
-    pub fn new(life: u64) -> Self {
-        Strict { life, ..Strict::default() }
+    pub fn new(store_id: u64) -> Self {
+        StrictMemoryStore { store_id, ..StrictMemoryStore::default() }
     }
 
     /// Returns whether the request modifies the store.
-    pub fn is_change(request: &StrictRequest) -> bool {
-        matches!(request, StrictRequest::Note { .. } | StrictRequest::Commit(_))
+    pub fn is_write(request: &StrictStoreRequest) -> bool {
+        matches!(request, StrictStoreRequest::SaveBootstrap { .. } | StrictStoreRequest::Commit(_))
     }
 
     /// Returns the persisted state that a node loads at startup: store id, bootstrap record and
     /// Raft groups.
-    pub fn kept(&self) -> Kept {
-        let groups = self.groups.iter().map(|(partition, kin)| {
-            let applied = kin.group.state.applied.0;
-            let tail = kin.log.iter().filter(|entry| entry.index > applied);
-            let tail = tail.map(|entry| Entry::clone(entry)).collect();
-            kin.group.saved(*partition, kin.first, tail)
+    pub fn stored_node(&self) -> StoredNode {
+        let groups = self.groups.iter().map(|(partition, storage)| {
+            let applied = storage.group.state.applied.0;
+            let unapplied = storage.log.iter().filter(|entry| entry.index > applied);
+            let unapplied = unapplied.map(|entry| Entry::clone(entry)).collect();
+            storage.group.to_stored_group(*partition, storage.first_index, unapplied)
         });
-        Kept { life: self.life, founding: self.founding.clone(), groups: groups.collect() }
+        StoredNode {
+            store_id: self.store_id,
+            bootstrap_record: self.bootstrap_record.clone(),
+            groups: groups.collect(),
+        }
     }
 
-    fn kin(&self, group: Partition) -> Result<&Kin, StoreError> {
-        self.groups.get(&group).ok_or_else(|| unknown(group))
+    fn group_storage(&self, group: Partition) -> Result<&GroupStorage, StoreError> {
+        self.groups.get(&group).ok_or_else(|| unknown_group_error(group))
     }
 
     /// Returns up to `limit` items that expire at or after `from_us`, earliest first.
-    fn ends(&self, from_us: u64, limit: usize) -> Vec<(u64, Partition, ItemKey)> {
-        let items = self.groups.iter().flat_map(|(group, kin)| {
-            let items = kin.items.iter();
-            items.map(move |(key, item)| (item.ends_us, *group, key.clone()))
+    fn expirations(&self, from_us: u64, limit: usize) -> Vec<(u64, Partition, ItemKey)> {
+        let items = self.groups.iter().flat_map(|(group, storage)| {
+            let items = storage.items.iter();
+            items.map(move |(key, item)| (item.expires_at_us, *group, key.clone()))
         });
-        let ends = items.filter_map(|(ends_us, group, key)| Some((ends_us?, group, key)));
-        let mut ends: Vec<_> = ends.filter(|(ends_us, ..)| *ends_us >= from_us).collect();
-        ends.sort_unstable();
-        ends.truncate(limit);
-        ends
+        let expirations =
+            items.filter_map(|(expires_at_us, group, key)| Some((expires_at_us?, group, key)));
+        let mut expirations: Vec<_> =
+            expirations.filter(|(expires_at_us, ..)| *expires_at_us >= from_us).collect();
+        expirations.sort_unstable();
+        expirations.truncate(limit);
+        expirations
     }
 
-    pub fn carry_out(&mut self, request: StrictRequest) -> Result<StrictReply, StoreError> {
+    pub fn execute(&mut self, request: StrictStoreRequest) -> Result<StrictStoreReply, StoreError> {
         match request {
-            StrictRequest::Note { founding, groups, offset } => {
-                self.founding = Some(founding);
+            StrictStoreRequest::SaveBootstrap { bootstrap_record, groups, version_offset } => {
+                self.bootstrap_record = Some(bootstrap_record);
                 for (partition, members) in groups {
-                    self.groups.entry(partition).or_insert_with(|| Kin {
-                        group: Group::founded(members, offset),
-                        first: 1,
-                        ..Kin::default()
+                    self.groups.entry(partition).or_insert_with(|| GroupStorage {
+                        group: GroupRecord::bootstrap(members, version_offset),
+                        first_index: 1,
+                        ..GroupStorage::default()
                     });
                 }
-                Ok(StrictReply::Done)
+                Ok(StrictStoreReply::Done)
             }
-            StrictRequest::Commit(commit) => {
-                let kin = self.groups.get_mut(&commit.group);
-                kin.ok_or_else(|| unknown(commit.group))?.commit(&commit)?;
-                Ok(StrictReply::Done)
+            StrictStoreRequest::Commit(commit) => {
+                let storage = self.groups.get_mut(&commit.group);
+                storage.ok_or_else(|| unknown_group_error(commit.group))?.commit(&commit)?;
+                Ok(StrictStoreReply::Done)
             }
-            StrictRequest::Read { group, key, name } => {
-                let kin = self.kin(group)?;
-                if kin.damaged.contains(&key) {
-                    return Err(super::corrupt(&key));
+            StrictStoreRequest::Read { group, key, request_id } => {
+                let storage = self.group_storage(group)?;
+                if storage.corrupt_keys.contains(&key) {
+                    return Err(super::corruption_error(&key));
                 }
-                Ok(StrictReply::Item {
-                    item: kin.items.get(&key).cloned(),
-                    answer: name.and_then(|name| kin.answers.get(&name).cloned()),
+                Ok(StrictStoreReply::Item {
+                    item: storage.items.get(&key).cloned(),
+                    dedup_record: request_id.and_then(|name| storage.responses.get(&name).cloned()),
                 })
             }
-            StrictRequest::Entries { group, from, max_bytes } => {
-                Ok(self.kin(group)?.entries(from, max_bytes))
+            StrictStoreRequest::ReadEntries { group, from, max_bytes } => {
+                Ok(self.group_storage(group)?.read_log_entries(from, max_bytes))
             }
-            StrictRequest::Ends { from_us, limit } => {
-                Ok(StrictReply::Ends(self.ends(from_us, limit)))
+            StrictStoreRequest::NextExpiries { from_us, limit } => {
+                Ok(StrictStoreReply::Expiries(self.expirations(from_us, limit)))
             }
-            StrictRequest::Page { group, from, max_bytes } => {
-                let page = self.kin(group)?.page(&from, max_bytes)?;
-                Ok(StrictReply::Page(Box::new(page)))
+            StrictStoreRequest::ReadSnapshotPage { group, from, max_bytes } => {
+                let page = self.group_storage(group)?.read_snapshot_page(&from, max_bytes)?;
+                Ok(StrictStoreReply::SnapshotPage(Box::new(page)))
             }
-            StrictRequest::Clean => Ok(StrictReply::Done),
-            StrictRequest::Kept => Ok(StrictReply::Kept(Box::new(self.kept()))),
-            StrictRequest::Keys { group, limit } => {
-                let keys = self.kin(group)?.items.keys().take(limit);
-                Ok(StrictReply::Keys(keys.cloned().collect()))
+            StrictStoreRequest::CollectGarbage => Ok(StrictStoreReply::Done),
+            StrictStoreRequest::LoadNode => {
+                Ok(StrictStoreReply::StoredNode(Box::new(self.stored_node())))
             }
-            StrictRequest::Damaged { group, after } => Ok(self.kin(group)?.damaged(after.as_ref())),
-            StrictRequest::List { group, listing } => self.kin(group)?.list(&listing),
-            StrictRequest::Changes { group, table, after, limit, max_bytes } => {
-                Ok(self.kin(group)?.changes((table, after), (limit, max_bytes)))
+            StrictStoreRequest::ListKeys { group, limit } => {
+                let keys = self.group_storage(group)?.items.keys().take(limit);
+                Ok(StrictStoreReply::Keys(keys.cloned().collect()))
+            }
+            StrictStoreRequest::FindCorruptRows { group, after } => {
+                Ok(self.group_storage(group)?.find_corrupt_keys(after.as_ref()))
+            }
+            StrictStoreRequest::Scan { group, scan } => self.group_storage(group)?.list(&scan),
+            StrictStoreRequest::ReadChanges { group, table, after, limit, max_bytes } => {
+                Ok(self.group_storage(group)?.read_changes((table, after), (limit, max_bytes)))
             }
         }
     }
 
     /// Simulates corruption: the item's row is unreadable until it is overwritten. Returns false if
     /// the item does not exist.
-    pub fn damage(&mut self, group: Partition, key: &ItemKey) -> bool {
-        let kin = self.groups.get_mut(&group);
-        let kin = kin.filter(|kin| kin.items.contains_key(key));
-        kin.map(|kin| kin.damaged.insert(key.clone())).is_some()
+    pub fn corrupt_item(&mut self, group: Partition, key: &ItemKey) -> bool {
+        let storage = self.groups.get_mut(&group);
+        let storage = storage.filter(|storage| storage.items.contains_key(key));
+        storage.map(|storage| storage.corrupt_keys.insert(key.clone())).is_some()
     }
 }

@@ -20,18 +20,18 @@
 //! Rows have a checksum but index pages do not, so a key on a corrupt index page may appear absent
 //! until the next Merkle tree rebuild.
 
-mod figures;
+mod dispatch;
+mod evicted_keys;
 mod files;
-mod heavy;
-mod older;
+mod large_rows;
 mod queue;
-mod reading;
-mod requests;
+mod read_path;
+mod stats;
 mod strict;
 #[cfg(test)]
 mod tests;
-mod unfiled;
-mod writing;
+mod unindexed;
+mod write_path;
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -39,128 +39,130 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, mpsc};
 use std::thread::{self, JoinHandle};
 
-pub use self::files::aside::{set_aside, set_strict_aside, take_strict_back};
+pub use self::files::archive::{archive_store, archive_strict_store, restore_strict_store};
+use self::files::corruption::CorruptionTracker;
+pub use self::files::disk_full_marker::has_disk_full_marker;
 use self::files::file::{self, Database};
-pub use self::files::glimpse::records;
 pub use self::files::open::{
     Durability, MAX_FILES, MAX_QUEUED_CHANGE_BYTES, MAX_QUEUED_CHANGES, MAX_QUEUED_READS,
-    OnFailedCommit, OpenError, Options,
+    OnFailedCommit, OpenError, StoreOptions,
 };
-use self::files::open::{Opened, REFILLED, lock, open_files, rest, wake};
-use self::files::suspicion::Suspicion;
-pub use self::files::unrecorded::lacks_records;
-use self::files::warm;
-use self::heavy::Heavy;
-use self::queue::{Queue, Refused};
-use self::reading::here::Here;
-use self::reading::reader::{self, Part, Query, Reader, Survey};
-use self::reading::states::States;
-use self::strict::answers::Answers;
-use self::strict::{Kind, Strict};
-use self::unfiled::Unfiled;
-use self::writing::change::{Change, Delivered};
-use self::writing::checkpoints::Checkpointer;
-use self::writing::logging;
-use self::writing::reserve::Disk;
-use self::writing::times::CommitTimes;
-use self::writing::writer::{Job, Look, Post, Work, Writer};
-use super::{Done, Figures, Store};
+use self::files::open::{
+    OpenedFiles, REBUILT_PROPERTY, lock_data_dir, open_files, record_clean_shutdown, record_startup,
+};
+pub use self::files::peek::peek_metadata;
+use self::files::prefetch;
+use self::large_rows::LargeRowTracker;
+use self::queue::{PushError, Queue};
+use self::read_path::inline::InlineReaders;
+use self::read_path::reader::{self, BulkRead, ReadQuery, ReaderThread, RowProjection};
+use self::read_path::state_cache::StateHashCache;
+use self::strict::dedup::DedupTable;
+use self::strict::{LazyStrictStore, StoreKind};
+use self::unindexed::UnindexedRows;
+use self::write_path::change_log;
+use self::write_path::checkpoints::Checkpointer;
+use self::write_path::commit_latency::CommitLatencyHistogram;
+use self::write_path::disk_reserve::DiskSpaceMonitor;
+use self::write_path::write_op::{DeliveredHint, WriteOp};
+use self::write_path::writer::{OrderedRead, Writer, WriterContext, WriterJob, WriterRequest};
+use super::{ReplyCallback, Store, StoreStats};
 use crate::protocol::effect::{StoreError, StoreReply, StoreRequest};
 use crate::protocol::id::{ItemKey, Partition, TableId};
 use crate::protocol::replica::Row;
-use crate::protocol::strict::storage::{Kept, StrictRequest};
+use crate::protocol::strict::storage::{StoredNode, StrictStoreRequest};
 
 /// Number of reader threads. With more than one, a read that blocks on disk I/O does not delay
 /// cached reads.
-const READERS: usize = 2;
+const READER_THREADS: usize = 2;
 
 /// Capacity of the queue that feeds the bulk read thread.
-const MAX_QUEUED_SURVEYS: usize = 256;
+const MAX_QUEUED_BULK_READS: usize = 256;
 
 /// Wraps a request's completion callback. If dropped unused, it calls the callback with an error,
 /// so that the caller gets a response even when a store thread panics.
-pub(crate) struct Answer(Option<Done>);
+pub(crate) struct Responder(Option<ReplyCallback>);
 
-impl Answer {
-    pub(crate) fn give(mut self, reply: Result<StoreReply, StoreError>) {
+impl Responder {
+    pub(crate) fn send(mut self, reply: Result<StoreReply, StoreError>) {
         if let Some(done) = self.0.take() {
             done(reply);
         }
     }
 }
 
-impl Drop for Answer {
+impl Drop for Responder {
     fn drop(&mut self) {
         if let Some(done) = self.0.take() {
-            done(Err(closed()));
+            done(Err(closed_error()));
         }
     }
 }
 
-fn closed() -> StoreError {
+fn closed_error() -> StoreError {
     StoreError::Io("the store is closed".into())
 }
 
 /// State shared by the store's reader and writer threads.
-pub(crate) struct Shared {
+pub(crate) struct SharedState {
     /// Number of database files.
-    files: u32,
+    file_count: u32,
     incarnation: AtomicU64,
     commits: AtomicU64,
-    changes: AtomicU64,
-    damaged: AtomicU64,
+    committed_changes: AtomicU64,
+    corrupt_rows: AtomicU64,
     batch_sizes: [AtomicU64; 11],
-    commit_times: CommitTimes,
+    commit_times: CommitLatencyHistogram,
     on_failed_commit: Option<OnFailedCommit>,
-    suspicion: Suspicion,
-    states: States,
-    heavy: Heavy,
-    disk: Disk,
+    corruption: CorruptionTracker,
+    state_hashes: StateHashCache,
+    large_rows: LargeRowTracker,
+    disk_space: DiskSpaceMonitor,
     /// Per database file: the recently inserted rows that are not in the on-disk key index yet.
-    unfiled: Vec<Unfiled>,
+    unindexed: Vec<UnindexedRows>,
     /// Per database file: the change log sequence number of the last committed write.
-    last_changes: Vec<AtomicU64>,
+    last_change_sequences: Vec<AtomicU64>,
     /// Per database file: the current generation of its table of evicted idempotency keys.
-    older_turns: Vec<AtomicU64>,
+    evicted_key_generations: Vec<AtomicU64>,
     /// Per database file: the bytes in free pages, which new writes can reuse.
-    room_bytes: Vec<AtomicU64>,
-    replaced: AtomicBool,
+    free_bytes: Vec<AtomicU64>,
+    needs_rebuild: AtomicBool,
     /// Request deduplication table of the Raft groups.
-    answers: Answers,
+    dedup_table: DedupTable,
     /// Lock file of the data directory, held while the store is open.
-    lock: Mutex<Option<File>>,
+    dir_lock: Mutex<Option<File>>,
 }
 
-impl Shared {
+impl SharedState {
     pub(crate) fn incarnation(&self) -> u64 {
         self.incarnation.load(Ordering::SeqCst)
     }
 
-    pub(crate) fn note_commit(&self, changes: usize) {
+    pub(crate) fn record_commit(&self, changes: usize) {
         let changes = changes as u64;
         self.commits.fetch_add(1, Ordering::Relaxed);
-        self.changes.fetch_add(changes, Ordering::Relaxed);
+        self.committed_changes.fetch_add(changes, Ordering::Relaxed);
         let bucket = changes.next_power_of_two().trailing_zeros() as usize;
         self.batch_sizes[bucket.min(10)].fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(crate) fn count_damage(&self) {
-        self.damaged.fetch_add(1, Ordering::Relaxed);
+    pub(crate) fn count_corrupt_row(&self) {
+        self.corrupt_rows.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(crate) fn tell_failed_commit(&self, error: &StoreError) {
-        if let Some(tell) = &self.on_failed_commit {
-            tell(error);
+    pub(crate) fn report_failed_commit(&self, error: &StoreError) {
+        if let Some(callback) = &self.on_failed_commit {
+            callback(error);
         }
     }
 }
 
 /// Returns the index of the database file that stores `partition`.
-pub(crate) fn file_of(partition: Partition, files: usize) -> u32 {
-    partition.0 % files as u32
+pub(crate) fn file_for_partition(partition: Partition, file_count: usize) -> u32 {
+    partition.0 % file_count as u32
 }
 
-struct Threads {
+struct StoreThreads {
     readers: Vec<JoinHandle<()>>,
     writers: Vec<JoinHandle<Option<Database>>>,
     /// The WAL checkpoint thread, which exits after the writer threads.
@@ -170,82 +172,83 @@ struct Threads {
 /// A [`Store`] backed by SQLite database files.
 pub struct SqliteStore {
     data_dir: PathBuf,
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
     /// One write queue per database file.
-    changes: Vec<Arc<Queue<Job>>>,
-    queries: Arc<Queue<Query>>,
+    write_queues: Vec<Arc<Queue<WriterJob>>>,
+    read_queue: Arc<Queue<ReadQuery>>,
     /// Queue of background multi-row reads, served by a dedicated thread.
-    surveys: Arc<Queue<Query>>,
-    here: Arc<Here>,
+    bulk_read_queue: Arc<Queue<ReadQuery>>,
+    inline_readers: Arc<InlineReaders>,
     /// The nested store for strict tables. Always empty in the nested store itself.
-    strict: Strict,
-    threads: Mutex<Option<Threads>>,
+    strict: LazyStrictStore,
+    threads: Mutex<Option<StoreThreads>>,
 }
 
 impl SqliteStore {
     /// Opens the store in `options.data_dir`, creating it if it does not exist.
-    pub fn open(options: Options) -> Result<Arc<Self>, OpenError> {
-        SqliteStore::open_one(options, Kind::Usual)
+    pub fn open(options: StoreOptions) -> Result<Arc<Self>, OpenError> {
+        SqliteStore::open_with_kind(options, StoreKind::Main)
     }
 
-    fn open_one(options: Options, kind: Kind) -> Result<Arc<Self>, OpenError> {
+    fn open_with_kind(options: StoreOptions, kind: StoreKind) -> Result<Arc<Self>, OpenError> {
         let dir = &options.data_dir;
-        let lock = lock(dir)?;
-        let Opened { files: opened, replaced } = open_files(&options)?;
-        if replaced {
+        let lock = lock_data_dir(dir)?;
+        let OpenedFiles { files: databases, needs_rebuild } = open_files(&options)?;
+        if needs_rebuild {
             tracing::warn!(
-                "the store lacks items that it once held until the peers have sent them"
+                "the store has lost items and is incomplete until it is rebuilt from peers"
             );
         }
-        let first = file::path(dir, 0);
-        let incarnation =
-            wake(&opened[0].0, &options).map_err(|source| OpenError::sqlite(&first, source))?;
-        let files = opened.len() as u32;
-        let answers = Answers::default();
-        let strict = strict::beside(&opened[0].0, &answers, &options, kind)?;
+        let first_path = file::path(dir, 0);
+        let incarnation = record_startup(&databases[0].0, &options)
+            .map_err(|source| OpenError::sqlite_error(&first_path, source))?;
+        let file_count = databases.len() as u32;
+        let dedup_table = DedupTable::default();
+        let strict = strict::open_or_prepare(&databases[0].0, &dedup_table, &options, kind)?;
         let mut connections = Vec::new();
-        let mut unfiled = Vec::new();
-        let mut last_changes = Vec::new();
-        let mut older_turns = Vec::new();
-        for ((connection, loaded), file) in opened.into_iter().zip(0..) {
-            let sqlite = |source| OpenError::sqlite(&file::path(dir, file), source);
-            let last_change = logging::open(&connection).map_err(sqlite)?;
-            older_turns.push(older::turn(&connection).map_err(sqlite)?.into());
-            connections.push((connection, loaded.next_id, last_change));
-            unfiled.push(loaded.unfiled);
-            last_changes.push(AtomicU64::new(last_change));
+        let mut unindexed = Vec::new();
+        let mut last_change_sequences = Vec::new();
+        let mut evicted_key_generations = Vec::new();
+        for ((connection, loaded), file) in databases.into_iter().zip(0..) {
+            let sqlite_error = |source| OpenError::sqlite_error(&file::path(dir, file), source);
+            let last_change_sequence = change_log::open(&connection).map_err(sqlite_error)?;
+            evicted_key_generations
+                .push(evicted_keys::current_generation(&connection).map_err(sqlite_error)?.into());
+            connections.push((connection, loaded.next_row_id, last_change_sequence));
+            unindexed.push(loaded.unindexed);
+            last_change_sequences.push(AtomicU64::new(last_change_sequence));
         }
-        let shared = Arc::new(Shared {
-            files,
+        let shared = Arc::new(SharedState {
+            file_count,
             incarnation: AtomicU64::new(incarnation),
             commits: AtomicU64::new(0),
-            changes: AtomicU64::new(0),
-            damaged: AtomicU64::new(0),
+            committed_changes: AtomicU64::new(0),
+            corrupt_rows: AtomicU64::new(0),
             batch_sizes: Default::default(),
-            commit_times: CommitTimes::default(),
+            commit_times: CommitLatencyHistogram::default(),
             on_failed_commit: options.on_failed_commit.clone(),
-            suspicion: Suspicion::new(dir, files as usize),
-            states: States::default(),
-            heavy: Heavy::default(),
-            disk: Disk::new(dir),
-            unfiled,
-            last_changes,
-            older_turns,
-            room_bytes: (0..files).map(|_| AtomicU64::new(0)).collect(),
-            replaced: AtomicBool::new(replaced),
-            answers,
-            lock: Mutex::new(Some(lock)),
+            corruption: CorruptionTracker::new(dir, file_count as usize),
+            state_hashes: StateHashCache::default(),
+            large_rows: LargeRowTracker::default(),
+            disk_space: DiskSpaceMonitor::new(dir),
+            unindexed,
+            last_change_sequences,
+            evicted_key_generations,
+            free_bytes: (0..file_count).map(|_| AtomicU64::new(0)).collect(),
+            needs_rebuild: AtomicBool::new(needs_rebuild),
+            dedup_table,
+            dir_lock: Mutex::new(Some(lock)),
         });
-        let queries = Arc::new(Queue::new(options.max_queued_reads, usize::MAX));
-        let surveys = Arc::new(Queue::new(MAX_QUEUED_SURVEYS, usize::MAX));
+        let read_queue = Arc::new(Queue::new(options.max_queued_reads, usize::MAX));
+        let bulk_read_queue = Arc::new(Queue::new(MAX_QUEUED_BULK_READS, usize::MAX));
         let mut readers = Vec::new();
-        for number in 0..=READERS {
-            let (queue, max_batch) = match number {
-                READERS => (&surveys, 1),
-                _ => (&queries, reader::MAX_BATCH),
+        for reader_index in 0..=READER_THREADS {
+            let (queue, max_batch) = match reader_index {
+                READER_THREADS => (&bulk_read_queue, 1),
+                _ => (&read_queue, reader::MAX_READ_BATCH_SIZE),
             };
-            readers.push(Reader {
-                connections: (0..files)
+            readers.push(ReaderThread {
+                connections: (0..file_count)
                     .map(|file| file::open_reader(&file::path(dir, file), file::READER_CACHE_KIB))
                     .collect::<Result<_, _>>()?,
                 queue: queue.clone(),
@@ -253,17 +256,18 @@ impl SqliteStore {
                 max_batch,
             });
         }
-        let here = Arc::new(Here::open(dir, files, shared.clone())?);
-        let readers_here = here.clone();
-        let let_go = Box::new(move |file| readers_here.let_go_of_old(file));
-        let (checkpointer, checkpoints) = Checkpointer::open(dir, files, let_go)?;
+        let inline_readers = Arc::new(InlineReaders::open(dir, file_count, shared.clone())?);
+        let checkpoint_readers = inline_readers.clone();
+        let release_snapshots =
+            Box::new(move |file| checkpoint_readers.release_stale_snapshots(file));
+        let (checkpointer, checkpoints) = Checkpointer::open(dir, file_count, release_snapshots)?;
         let mut writers = Vec::new();
-        for (((connection, next_id, last_change), checkpoints), file) in
+        for (((connection, next_row_id, last_change_sequence), checkpoints), file) in
             connections.into_iter().zip(checkpoints).zip(0..)
         {
             file::set_durability(&connection, options.durability)
-                .map_err(|source| OpenError::sqlite(&file::path(dir, file), source))?;
-            let post = Post {
+                .map_err(|source| OpenError::sqlite_error(&file::path(dir, file), source))?;
+            let writer_context = WriterContext {
                 file,
                 durability: options.durability,
                 queue: Arc::new(Queue::new(
@@ -271,75 +275,77 @@ impl SqliteStore {
                     options.max_queued_change_bytes,
                 )),
                 shared: shared.clone(),
-                next_id,
-                last_change,
-                here: here.clone(),
+                next_row_id,
+                last_change_sequence,
+                inline_readers: inline_readers.clone(),
                 checkpoints,
             };
-            writers.push((post, connection));
+            writers.push((writer_context, connection));
         }
-        let changes: Vec<_> = writers.iter().map(|(post, _)| post.queue.clone()).collect();
+        let write_queues: Vec<_> =
+            writers.iter().map(|(writer_context, _)| writer_context.queue.clone()).collect();
         let store = Arc::new(SqliteStore {
             data_dir: dir.clone(),
-            strict: Strict::new(&options, changes[0].clone(), strict),
+            strict: LazyStrictStore::new(&options, write_queues[0].clone(), strict),
             shared,
-            changes,
-            queries,
-            surveys,
-            here,
-            threads: Mutex::new(Some(Threads {
+            write_queues,
+            read_queue,
+            bulk_read_queue,
+            inline_readers,
+            threads: Mutex::new(Some(StoreThreads {
                 readers: Vec::new(),
                 writers: Vec::new(),
                 checkpointer: None,
             })),
         });
-        store.start(readers, writers, checkpointer)?;
-        warm::read_ahead(dir, files, Arc::downgrade(&store.shared));
+        store.spawn_threads(readers, writers, checkpointer)?;
+        prefetch::read_ahead(dir, file_count, Arc::downgrade(&store.shared));
         Ok(store)
     }
 
     /// Spawns the reader, writer and checkpoint threads. If a spawn fails, dropping the store stops
     /// the others.
-    fn start(
+    fn spawn_threads(
         &self,
-        readers: Vec<Reader>,
-        writers: Vec<(Post, Database)>,
+        readers: Vec<ReaderThread>,
+        writers: Vec<(WriterContext, Database)>,
         checkpointer: Checkpointer,
     ) -> Result<(), OpenError> {
-        let failed = |source| OpenError::io(&self.data_dir, source);
+        let io_error = |source| OpenError::io(&self.data_dir, source);
         let mut threads = self.threads();
-        let threads = threads.as_mut().expect("the store was just made");
+        let threads = threads.as_mut().expect("a new store is not closed");
         for (reader, number) in readers.into_iter().zip(0..) {
             let thread = thread::Builder::new().name(format!("store-read-{number}"));
             let thread = thread.spawn(|| {
-                let _leaving = Leaving(reader.queue.clone());
+                let _panic_guard = QueuePanicGuard(reader.queue.clone());
                 reader.run();
             });
-            threads.readers.push(thread.map_err(failed)?);
+            threads.readers.push(thread.map_err(io_error)?);
         }
-        for (post, connection) in writers {
-            let thread = thread::Builder::new().name(format!("store-write-{}", post.file));
+        for (writer_context, connection) in writers {
+            let thread =
+                thread::Builder::new().name(format!("store-write-{}", writer_context.file));
             let thread = thread.spawn(move || {
-                let _leaving = Leaving(post.queue.clone());
-                let sound = Writer::new(post, &connection).run();
-                sound.then_some(connection)
+                let _panic_guard = QueuePanicGuard(writer_context.queue.clone());
+                let is_healthy = Writer::new(writer_context, &connection).run();
+                is_healthy.then_some(connection)
             });
-            threads.writers.push(thread.map_err(failed)?);
+            threads.writers.push(thread.map_err(io_error)?);
         }
         let thread = thread::Builder::new().name("store-checkpoint".into());
         let thread = thread.spawn(|| checkpointer.run());
-        threads.checkpointer = Some(thread.map_err(failed)?);
+        threads.checkpointer = Some(thread.map_err(io_error)?);
         Ok(())
     }
 
-    fn threads(&self) -> MutexGuard<'_, Option<Threads>> {
+    fn threads(&self) -> MutexGuard<'_, Option<StoreThreads>> {
         self.threads.lock().expect("no code panics under this lock")
     }
 
     /// Returns all rows of a partition, ordered by table, partition key and sort key. Blocks and
     /// loads them all into memory, so use it only for checks and repair.
     pub fn scan(&self, partition: Partition) -> Result<Vec<(ItemKey, Row)>, StoreError> {
-        let file = file_of(partition, self.changes.len());
+        let file = file_for_partition(partition, self.write_queues.len());
         let connection =
             file::open_reader(&file::path(&self.data_dir, file), file::READER_CACHE_KIB)
                 .map_err(|error| StoreError::Io(error.to_string()))?;
@@ -352,120 +358,137 @@ impl SqliteStore {
     ///
     /// Lost items read as absent, so the node must be rebuilt as if its disk had been wiped. If
     /// file 0 was lost, the node's metadata records are lost too.
-    pub fn was_replaced(&self) -> bool {
-        self.shared.replaced.load(Ordering::SeqCst)
+    pub fn needs_rebuild(&self) -> bool {
+        self.shared.needs_rebuild.load(Ordering::SeqCst)
     }
 
     /// Durably records that the rebuild from peers has finished. Blocks until the commit.
-    pub fn refilled(&self) -> Result<(), StoreError> {
-        self.set_number(REFILLED)?;
-        self.shared.replaced.store(false, Ordering::SeqCst);
+    pub fn mark_rebuilt(&self) -> Result<(), StoreError> {
+        self.set_property(REBUILT_PROPERTY)?;
+        self.shared.needs_rebuild.store(false, Ordering::SeqCst);
         Ok(())
     }
 
-    fn set_number(&self, (name, number): (&'static str, u64)) -> Result<(), StoreError> {
-        let (answer, answered) = mpsc::sync_channel(1);
+    fn set_property(&self, (name, value): (&'static str, u64)) -> Result<(), StoreError> {
+        let (sender, receiver) = mpsc::sync_channel(1);
         let done = move |reply| {
-            if answer.send(reply).is_err() {
-                tracing::debug!("the one who set a number has gone");
+            if sender.send(reply).is_err() {
+                tracing::debug!("caller stopped waiting for a store property update");
             }
         };
-        self.change(0, Change::SetNumber(name, number), Box::new(done));
-        let reply = answered.recv().unwrap_or_else(|_| Err(closed()));
+        self.enqueue_write(0, WriteOp::SetProperty(name, value), Box::new(done));
+        let reply = receiver.recv().unwrap_or_else(|_| Err(closed_error()));
         reply.map(drop)
     }
 
-    fn change(&self, file: u32, change: Change, done: Done) {
-        self.work(file, Work::Change(change), Answer(Some(done)));
+    fn enqueue_write(&self, file: u32, change: WriteOp, done: ReplyCallback) {
+        self.enqueue_writer_job(file, WriterRequest::Write(change), Responder(Some(done)));
     }
 
-    fn look(&self, partition: Partition, look: Look, done: Done) {
-        let file = file_of(partition, self.changes.len());
-        self.work(file, Work::Look(look), Answer(Some(done)));
+    fn enqueue_ordered_read(
+        &self,
+        partition: Partition,
+        ordered_read: OrderedRead,
+        done: ReplyCallback,
+    ) {
+        let file = file_for_partition(partition, self.write_queues.len());
+        self.enqueue_writer_job(
+            file,
+            WriterRequest::OrderedRead(ordered_read),
+            Responder(Some(done)),
+        );
     }
 
-    fn work(&self, file: u32, work: Work, answer: Answer) {
-        let bytes = work.size_bytes();
-        match self.changes[file as usize].push(Job { work, answer }, bytes) {
+    fn enqueue_writer_job(&self, file: u32, request: WriterRequest, responder: Responder) {
+        let bytes = request.size_bytes();
+        match self.write_queues[file as usize].push(WriterJob { request, responder }, bytes) {
             Ok(()) => {}
-            Err(Refused::Full(job)) => job.answer.give(Err(StoreError::Overloaded)),
-            Err(Refused::Closed(job)) => job.answer.give(Err(closed())),
+            Err(PushError::Full(job)) => job.responder.send(Err(StoreError::Overloaded)),
+            Err(PushError::Closed(job)) => job.responder.send(Err(closed_error())),
         }
     }
 
-    fn survey(&self, partition: Partition, survey: Survey, done: Done) {
-        self.ask(Query::Survey { partition, survey, answer: Answer(Some(done)) });
+    fn enqueue_bulk_read(&self, partition: Partition, bulk_read: BulkRead, done: ReplyCallback) {
+        self.enqueue_read(ReadQuery::BulkRead {
+            partition,
+            bulk_read,
+            responder: Responder(Some(done)),
+        });
     }
 
-    fn ask(&self, query: Query) {
+    fn enqueue_read(&self, query: ReadQuery) {
         let queue = match &query {
-            Query::Survey { survey: Survey::Scan(scan), .. } if scan.urgent => &self.queries,
-            Query::Survey { survey: Survey::List(listing), .. } if !listing.background => {
-                &self.queries
+            ReadQuery::BulkRead { bulk_read: BulkRead::Scan(scan), .. } if scan.high_priority => {
+                &self.read_queue
             }
-            Query::Survey { survey: Survey::Changes { .. }, .. } => &self.queries,
-            Query::Survey { .. } => &self.surveys,
-            _ => &self.queries,
+            ReadQuery::BulkRead { bulk_read: BulkRead::StrictScan(listing), .. }
+                if !listing.background =>
+            {
+                &self.read_queue
+            }
+            ReadQuery::BulkRead { bulk_read: BulkRead::Changes { .. }, .. } => &self.read_queue,
+            ReadQuery::BulkRead { .. } => &self.bulk_read_queue,
+            _ => &self.read_queue,
         };
         let (query, error) = match queue.push(query, 0) {
             Ok(()) => return,
-            Err(Refused::Full(query)) => (query, StoreError::Overloaded),
-            Err(Refused::Closed(query)) => (query, closed()),
+            Err(PushError::Full(query)) => (query, StoreError::Overloaded),
+            Err(PushError::Closed(query)) => (query, closed_error()),
         };
         match query {
-            Query::Read { answer, .. }
-            | Query::Survey { answer, .. }
-            | Query::Hints { answer, .. }
-            | Query::Changes { answer, .. }
-            | Query::Strict { answer, .. }
-            | Query::CountHints { answer } => answer.give(Err(error)),
-            Query::Meta { answer, .. } => {
-                if answer.send(Err(error)).is_err() {
-                    tracing::debug!("the one who asked for a record has gone");
+            ReadQuery::Read { responder, .. }
+            | ReadQuery::BulkRead { responder, .. }
+            | ReadQuery::Hints { responder, .. }
+            | ReadQuery::Changes { responder, .. }
+            | ReadQuery::StrictRead { responder, .. }
+            | ReadQuery::CountHints { responder } => responder.send(Err(error)),
+            ReadQuery::Meta { responder, .. } => {
+                if responder.send(Err(error)).is_err() {
+                    tracing::debug!("caller stopped waiting for a metadata record");
                 }
             }
         }
     }
 
     /// Queues the deletion of delivered hints. Fails unless they are all in the same database file.
-    fn drop_hints(&self, mut hints: Vec<Delivered>, done: Done) {
+    fn drop_hints(&self, mut hints: Vec<DeliveredHint>, done: ReplyCallback) {
         // Ignore invalid hint ids: a hint is always stored in the same file as its item.
-        let files = self.changes.len();
-        hints.retain(|(id, partition, ..)| id.file == file_of(*partition, files));
+        let files = self.write_queues.len();
+        hints.retain(|(id, partition, ..)| id.file == file_for_partition(*partition, files));
         let Some(file) = hints.first().map(|hint| hint.0.file) else {
-            return done(Ok(StoreReply::Dropped(vec![])));
+            return done(Ok(StoreReply::RowsDeleted(vec![])));
         };
         if hints.iter().any(|hint| hint.0.file != file) {
             return done(Err(StoreError::Io(
-                "hints of several files were to be dropped by one request".into(),
+                "cannot drop hints of several files in one request".into(),
             )));
         }
-        self.change(file, Change::DropHints(hints), done);
+        self.enqueue_write(file, WriteOp::DropHints(hints), done);
     }
 
     /// Closes the queues and waits for the threads to finish the queued requests.
     ///
     /// With `clean`, also truncates every WAL and records a clean shutdown. When called on one of
     /// the store's own threads, which cannot join itself, it only signals the threads to stop.
-    fn end(&self, clean: bool) {
-        self.strict.end(clean);
+    fn shut_down(&self, clean: bool) {
+        self.strict.shut_down(clean);
         let Some(threads) = self.threads().take() else {
             return;
         };
-        self.queries.close();
-        self.surveys.close();
-        self.here.close();
-        self.changes.iter().for_each(|queue| queue.close());
-        let me = thread::current().id();
-        let mut ids = threads.readers.iter().map(|thread| thread.thread().id());
+        self.read_queue.close();
+        self.bulk_read_queue.close();
+        self.inline_readers.close();
+        self.write_queues.iter().for_each(|queue| queue.close());
+        let current_thread = thread::current().id();
+        let mut reader_ids = threads.readers.iter().map(|thread| thread.thread().id());
         let mut writer_ids = threads.writers.iter().map(|thread| thread.thread().id());
-        if ids.any(|id| id == me) || writer_ids.any(|id| id == me) {
-            tracing::error!("the store was dropped on its own thread; it ends uncleanly");
+        if reader_ids.any(|id| id == current_thread) || writer_ids.any(|id| id == current_thread) {
+            tracing::error!("the store was dropped on its own thread; shutdown is unclean");
             return;
         }
         for thread in threads.readers {
             if thread.join().is_err() {
-                tracing::error!("a reading thread had panicked");
+                tracing::error!("a reader thread panicked");
             }
         }
         let writers: Vec<Option<Database>> =
@@ -473,64 +496,68 @@ impl SqliteStore {
         if let Some(thread) = threads.checkpointer
             && thread.join().is_err()
         {
-            tracing::error!("the thread of checkpoints had panicked");
+            tracing::error!("the checkpoint thread panicked");
         }
         if clean {
             match writers.into_iter().collect::<Option<Vec<_>>>() {
                 Some(connections) => {
-                    if let Err(error) = rest(&connections) {
-                        tracing::error!(%error, "the store did not come to rest");
+                    if let Err(error) = record_clean_shutdown(&connections) {
+                        tracing::error!(%error, "failed to shut down the store cleanly");
                     }
                 }
-                None => tracing::error!("a writing thread had failed; the end is not clean"),
+                None => tracing::error!("a writer thread failed; shutdown is unclean"),
             }
         }
-        let lock = self.shared.lock.lock();
+        let lock = self.shared.dir_lock.lock();
         lock.expect("no code panics under this lock").take();
     }
 }
 
 /// Closes and drains a thread's queue if the thread panics, so that queued requests fail and new
 /// ones are rejected.
-struct Leaving<T>(Arc<Queue<T>>);
+struct QueuePanicGuard<T>(Arc<Queue<T>>);
 
-impl<T> Drop for Leaving<T> {
+impl<T> Drop for QueuePanicGuard<T> {
     fn drop(&mut self) {
         if thread::panicking() {
-            drop(self.0.abandon());
+            drop(self.0.close_and_drain());
         }
     }
 }
 
 impl Store for SqliteStore {
-    fn submit(&self, request: StoreRequest, done: Done) {
-        self.take(request, done);
+    fn submit(&self, request: StoreRequest, done: ReplyCallback) {
+        self.dispatch(request, done);
     }
 
-    fn read_now(&self, request: &StoreRequest) -> Option<Result<StoreReply, StoreError>> {
+    fn try_read_inline(&self, request: &StoreRequest) -> Option<Result<StoreReply, StoreError>> {
         let (partition, key, part) = match request {
-            StoreRequest::Strict(StrictRequest::Read { group, key, name }) => {
+            StoreRequest::Strict(StrictStoreRequest::Read { group, key, request_id }) => {
                 let item = (*group, key);
-                return self.strict.get()?.here.read_strict(item, *name);
+                return self.strict.get()?.inline_readers.read_strict(item, *request_id);
             }
-            StoreRequest::Read { partition, key } => (*partition, key, Part::Whole),
-            StoreRequest::ReadState { partition, key } => (*partition, key, Part::State),
-            StoreRequest::Recall { partition, key, once, brief } => {
-                (*partition, key, self.shared.recall(*partition, *once, *brief))
+            StoreRequest::Read { partition, key } => (*partition, key, RowProjection::Full),
+            StoreRequest::ReadStateHash { partition, key } => {
+                (*partition, key, RowProjection::StateHash)
             }
+            StoreRequest::ReadForDedup { partition, key, idempotency, hash_only } => (
+                *partition,
+                key,
+                self.shared.projection_for_write(*partition, *idempotency, *hash_only),
+            ),
             _ => return None,
         };
-        self.here.read(partition, key, part)
+        self.inline_readers.read(partition, key, part)
     }
 
-    fn weight(&self, key: &ItemKey) -> u64 {
-        let strict = self.strict.get().map(|store| store.weight(key));
-        self.shared.heavy.weight(key).max(strict.unwrap_or_default())
+    fn large_row_bytes(&self, key: &ItemKey) -> u64 {
+        let strict = self.strict.get().map(|store| store.large_row_bytes(key));
+        self.shared.large_rows.large_row_bytes(key).max(strict.unwrap_or_default())
     }
 
-    fn heaviest(&self, table: TableId) -> u64 {
-        let strict = self.strict.get().map(|store| store.heaviest(table));
-        self.shared.heavy.heaviest(table).max(strict.unwrap_or_default())
+    fn largest_row_bytes(&self, table: TableId) -> u64 {
+        let strict = self.strict.get().map(|store| store.largest_row_bytes(table));
+        self.shared.large_rows.max_large_row_bytes(table).max(strict.unwrap_or_default())
     }
 
     fn incarnation(&self) -> u64 {
@@ -538,32 +565,32 @@ impl Store for SqliteStore {
     }
 
     fn renew_incarnation(&self, incarnation: u64) -> Result<(), StoreError> {
-        self.set_number(("incarnation", incarnation))?;
+        self.set_property(("incarnation", incarnation))?;
         self.shared.incarnation.store(incarnation, Ordering::SeqCst);
         Ok(())
     }
 
-    fn meta(&self, name: &str) -> Result<Option<Vec<u8>>, StoreError> {
-        let (answer, answered) = mpsc::sync_channel(1);
-        self.ask(Query::Meta { name: name.to_owned(), answer });
-        answered.recv().unwrap_or_else(|_| Err(closed()))
+    fn read_metadata(&self, name: &str) -> Result<Option<Vec<u8>>, StoreError> {
+        let (responder, receiver) = mpsc::sync_channel(1);
+        self.enqueue_read(ReadQuery::Meta { name: name.to_owned(), responder });
+        receiver.recv().unwrap_or_else(|_| Err(closed_error()))
     }
 
-    fn strict(&self) -> Result<Kept, StoreError> {
-        self.strict.kept()
+    fn load_strict_state(&self) -> Result<StoredNode, StoreError> {
+        self.strict.stored_node()
     }
 
-    fn figures(&self) -> Figures {
-        self.measured()
+    fn stats(&self) -> StoreStats {
+        self.collect_stats()
     }
 
     fn close(&self) {
-        self.end(true);
+        self.shut_down(true);
     }
 }
 
 impl Drop for SqliteStore {
     fn drop(&mut self) {
-        self.end(false);
+        self.shut_down(false);
     }
 }

@@ -6,52 +6,52 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::super::id::{ItemKey, TableId};
-use super::super::request::{Item, Left, Name, Version};
-use super::{Shelf, hidden};
+use super::super::request::{Item, ItemAfterChange, StrictRequestId, Version};
+use super::{KeyPrefix, hidden_table_id};
 
 /// The key prefix and retention period of a table's change history.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
-pub struct History {
-    pub shelf: Shelf,
+pub struct HistoryDefinition {
+    pub key_prefix: KeyPrefix,
     /// How long a history record is retained, in microseconds.
-    pub for_us: u64,
+    pub retention_us: u64,
 }
 
 /// A history record: an item before and after one change.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Record {
+pub struct HistoryRecord {
     pub key: ItemKey,
     /// The version that was returned to the writing client.
     pub version: Version,
     /// The item before the change. Includes the data type's internal state, which point-in-time
     /// restore needs.
     pub old: Option<Item>,
-    pub new: Left,
+    pub new: ItemAfterChange,
     /// The id of the transaction that made the change, if any.
-    pub transaction: Option<Name>,
+    pub transaction: Option<StrictRequestId>,
 }
 
-impl Shelf {
+impl KeyPrefix {
     /// Returns the key of the history record at this group version.
-    pub fn record(self, table: TableId, at: Version) -> ItemKey {
-        ItemKey::new(hidden(table), &[self.0, at.0.to_be_bytes()].concat(), None)
+    pub fn history_key(self, table: TableId, version: Version) -> ItemKey {
+        ItemKey::new(hidden_table_id(table), &[self.0, version.0.to_be_bytes()].concat(), None)
     }
 }
 
 /// Returns the group version of a history or outbox row, which is encoded in the last bytes of its
 /// partition key.
-pub fn place(row: &ItemKey) -> Version {
+pub fn row_version(row: &ItemKey) -> Version {
     let (_, key, _) = row.parts();
-    Version(key.last_chunk().map_or(0, |at| u64::from_be_bytes(*at)))
+    Version(key.last_chunk().map_or(0, |version| u64::from_be_bytes(*version)))
 }
 
-impl Record {
+impl HistoryRecord {
     /// Decodes the value of a history row. Returns `None` if it is malformed.
-    pub fn read(value: &[u8]) -> Option<Self> {
+    pub fn decode(value: &[u8]) -> Option<Self> {
         postcard::from_bytes(value).ok()
     }
 
-    pub(super) fn write(&self) -> Bytes {
+    pub(super) fn encode(&self) -> Bytes {
         let bytes = postcard::to_stdvec(self).expect("a record encodes into memory");
         bytes.into()
     }

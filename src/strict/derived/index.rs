@@ -14,62 +14,62 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use super::super::id::{ItemKey, MAX_SORT_KEY_BYTES, Partition, Position, TableId};
+use super::super::id::{ItemKey, MAX_SORT_KEY_BYTES, Partition, RingPosition, TableId};
 use super::super::range::KeyRange;
 use super::super::request::Item;
-use super::field::{Field, NoField};
-use super::{Shelf, hidden};
+use super::field::{FieldError, IndexedValue};
+use super::{KeyPrefix, hidden_table_id};
 
 /// The length of the truncated hash that replaces a lookup value or the tail of a long key.
 const HASH_BYTES: usize = 16;
 /// The largest item value that is inlined in a local index entry, so that a page of results takes
 /// one read. Larger items are fetched separately, because twenty indexes would store twenty copies.
-const MAX_COPY_BYTES: usize = 4 << 10;
+const MAX_INLINE_ITEM_BYTES: usize = 4 << 10;
 
 /// The definition of a secondary index.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
-pub struct Index {
+pub struct SecondaryIndex {
     pub name: Arc<str>,
-    pub shelf: Shelf,
+    pub key_prefix: KeyPrefix,
     /// The JSON pointer to the field that queries look up.
-    pub first: Arc<str>,
+    pub lookup_field: Arc<str>,
     /// The JSON pointer to the field that orders entries with the same lookup value.
-    pub second: Option<Arc<str>>,
+    pub sort_field: Option<Arc<str>>,
     /// True for a local index, which is scoped to a partition key; false for a global index.
-    pub is_within: bool,
+    pub is_local: bool,
     /// True if the index was created together with its table, and so needs no backfill.
-    pub is_born_with_table: bool,
+    pub created_with_table: bool,
 }
 
 /// The value stored in a secondary index row.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Entry {
+pub struct IndexEntry {
     pub key: ItemKey,
     /// An inline copy of the indexed item. Present only for small items in a local index.
     pub item: Option<Item>,
 }
 
-impl Entry {
+impl IndexEntry {
     /// Decodes the value of an index row. Returns `None` if it is malformed.
-    pub fn read(value: &[u8]) -> Option<Self> {
+    pub fn decode(value: &[u8]) -> Option<Self> {
         postcard::from_bytes(value).ok()
     }
 }
 
 /// The conditions of a secondary index query.
 #[derive(Clone, Debug, Default)]
-pub struct Lookup {
+pub struct IndexLookup {
     /// The partition key to search. Used by local indexes only.
     pub partition_key: Vec<u8>,
     /// The value of the lookup field. Optional only if the index [sorts by that
     /// field](SecondaryIndex::sorts_by_lookup_field).
-    pub value: Option<Field>,
+    pub value: Option<IndexedValue>,
     /// A string prefix that the sort field must have.
-    pub prefix: Option<Field>,
+    pub prefix: Option<IndexedValue>,
     /// The inclusive lower bound of the sort field.
-    pub start: Option<Field>,
+    pub start: Option<IndexedValue>,
     /// The exclusive upper bound of the sort field.
-    pub end: Option<Field>,
+    pub end: Option<IndexedValue>,
 }
 
 fn hash(parts: &[&[u8]]) -> [u8; HASH_BYTES] {
@@ -78,115 +78,121 @@ fn hash(parts: &[&[u8]]) -> [u8; HASH_BYTES] {
         hash.update((part.len() as u64).to_be_bytes());
         hash.update(part);
     }
-    let mut short = [0; HASH_BYTES];
-    short.copy_from_slice(&hash.finalize()[..HASH_BYTES]);
-    short
+    let mut truncated = [0; HASH_BYTES];
+    truncated.copy_from_slice(&hash.finalize()[..HASH_BYTES]);
+    truncated
 }
 
-impl Shelf {
+impl KeyPrefix {
     /// Derives a key prefix by hashing the parts that identify a history or an index.
-    pub fn of(words: &[&[u8]]) -> Self {
-        let [a, b, c, d, e, f, g, h, ..] = hash(words);
-        Shelf([a, b, c, d, e, f, g, h])
+    pub fn from_parts(parts: &[&[u8]]) -> Self {
+        let [a, b, c, d, e, f, g, h, ..] = hash(parts);
+        KeyPrefix([a, b, c, d, e, f, g, h])
     }
 }
 
 /// Returns the item's value as text, or `None` unless it is UTF-8 with a JSON content type.
-fn document(item: &Item) -> Option<&str> {
-    let essence = item.content_type.split(';').next()?.trim();
-    let essence = essence.to_ascii_lowercase();
-    let is_json = essence == "application/json" || essence.ends_with("+json");
+fn json_text(item: &Item) -> Option<&str> {
+    let media_type = item.content_type.split(';').next()?.trim();
+    let media_type = media_type.to_ascii_lowercase();
+    let is_json = media_type == "application/json" || media_type.ends_with("+json");
     let text = std::str::from_utf8(&item.value).ok().filter(|_| is_json)?;
     Some(text.trim_start_matches('\u{feff}'))
 }
 
 /// Returns the partition that holds the global index entries with this lookup prefix.
-fn group_of(head: &[u8], partitions: u32) -> Partition {
-    Position::of("", head).partition(partitions)
+fn partition_of_prefix(lookup_prefix: &[u8], partitions: u32) -> Partition {
+    RingPosition::from_key("", lookup_prefix).partition(partitions)
 }
 
 /// Returns the partition that holds a global index entry.
-pub fn home(entry: &ItemKey, partitions: u32) -> Partition {
+pub fn entry_partition(entry: &ItemKey, partitions: u32) -> Partition {
     let (_, key, _) = entry.parts();
-    let head = size_of::<Shelf>() + HASH_BYTES;
-    group_of(&key[..head.min(key.len())], partitions)
+    let prefix_len = size_of::<KeyPrefix>() + HASH_BYTES;
+    partition_of_prefix(&key[..prefix_len.min(key.len())], partitions)
 }
 
-impl Index {
+impl SecondaryIndex {
     /// Returns true for a local index with a single field: queries look up the partition key, and
     /// the field orders the entries.
-    pub fn sorts_by_first(&self) -> bool {
-        self.is_within && self.second.is_none()
+    pub fn sorts_by_lookup_field(&self) -> bool {
+        self.is_local && self.sort_field.is_none()
     }
 
     /// Returns the key prefix shared by all index entries for this partition key and lookup value.
-    fn head(&self, partition_key: &[u8], value: Option<&Field>) -> Vec<u8> {
-        let within = if self.is_within { partition_key } else { &[] };
-        let value = value.filter(|_| !self.sorts_by_first());
-        let looked_up = hash(&[within, value.map_or(&[], Field::bytes)]);
-        [&self.shelf.0[..], &looked_up].concat()
+    fn lookup_prefix(&self, partition_key: &[u8], value: Option<&IndexedValue>) -> Vec<u8> {
+        let scope = if self.is_local { partition_key } else { &[] };
+        let value = value.filter(|_| !self.sorts_by_lookup_field());
+        let lookup_hash = hash(&[scope, value.map_or(&[], IndexedValue::bytes)]);
+        [&self.key_prefix.0[..], &lookup_hash].concat()
     }
 
     /// Returns the key of an item's index entry, or `None` if the item is not indexed. Fails with
     /// the pointer of a field that is too long.
-    pub fn key(&self, key: &ItemKey, item: &Item) -> Result<Option<ItemKey>, &str> {
-        let Some(document) = document(item) else {
+    pub fn entry_key(&self, key: &ItemKey, item: &Item) -> Result<Option<ItemKey>, &str> {
+        let Some(document) = json_text(item) else {
             return Ok(None);
         };
         let mut fields = Vec::new();
-        for pointer in [&self.first].into_iter().chain(&self.second) {
-            match Field::at(document, pointer) {
-                Err(NoField::TooLong) => return Err(pointer),
+        for pointer in [&self.lookup_field].into_iter().chain(&self.sort_field) {
+            match IndexedValue::extract(document, pointer) {
+                Err(FieldError::TooLong) => return Err(pointer),
                 field => fields.push(field.ok()),
             }
         }
-        let Some(fields) = fields.into_iter().collect::<Option<Vec<Field>>>() else {
+        let Some(fields) = fields.into_iter().collect::<Option<Vec<IndexedValue>>>() else {
             return Ok(None);
         };
         let (table, partition_key, _) = key.parts();
-        let mut first = self.head(&partition_key, fields.first());
-        if self.sorts_by_first() || self.second.is_some() {
-            if fields.last().is_some_and(Field::is_too_long) {
-                return Err(self.second.as_ref().unwrap_or(&self.first));
+        let mut entry_partition_key = self.lookup_prefix(&partition_key, fields.first());
+        if self.sorts_by_lookup_field() || self.sort_field.is_some() {
+            if fields.last().is_some_and(IndexedValue::is_too_long) {
+                return Err(self.sort_field.as_ref().unwrap_or(&self.lookup_field));
             }
-            first.extend(fields.last().map_or(&[][..], Field::bytes));
+            entry_partition_key.extend(fields.last().map_or(&[][..], IndexedValue::bytes));
         }
-        let mut second = key.as_bytes()[size_of::<TableId>()..].to_vec();
-        if second.len() >= MAX_SORT_KEY_BYTES {
-            let end = hash(&[&second]);
-            second.truncate(MAX_SORT_KEY_BYTES - HASH_BYTES);
-            second.extend(end);
+        let mut entry_sort_key = key.as_bytes()[size_of::<TableId>()..].to_vec();
+        if entry_sort_key.len() >= MAX_SORT_KEY_BYTES {
+            let tail_hash = hash(&[&entry_sort_key]);
+            entry_sort_key.truncate(MAX_SORT_KEY_BYTES - HASH_BYTES);
+            entry_sort_key.extend(tail_hash);
         }
-        Ok(Some(ItemKey::new(hidden(table), &first, Some(&second))))
+        Ok(Some(ItemKey::new(hidden_table_id(table), &entry_partition_key, Some(&entry_sort_key))))
     }
 
     /// Encodes the row value of an item's index entry.
-    pub fn value(&self, key: &ItemKey, item: &Item) -> Bytes {
-        let has_copy = self.is_within && item.value.len() <= MAX_COPY_BYTES;
-        let entry = Entry {
+    pub fn entry_value(&self, key: &ItemKey, item: &Item) -> Bytes {
+        let is_inlined = self.is_local && item.value.len() <= MAX_INLINE_ITEM_BYTES;
+        let entry = IndexEntry {
             key: key.clone(),
-            item: has_copy.then(|| Item { state: None, ..item.clone() }),
+            item: is_inlined.then(|| Item { state: None, ..item.clone() }),
         };
         let bytes = postcard::to_stdvec(&entry).expect("an entry encodes into memory");
         bytes.into()
     }
 
     /// Returns the key range of the index entries that match a query.
-    pub fn range(&self, table: TableId, lookup: &Lookup) -> KeyRange {
-        let head = self.head(&lookup.partition_key, lookup.value.as_ref());
-        let with = |field: &Field| [&head, field.bytes()].concat();
-        let prefix = lookup.prefix.as_ref().map_or_else(|| head.clone(), with);
-        let (mut start, mut end) = (lookup.start.as_ref().map(with), lookup.end.as_ref().map(with));
-        if let Some(value) = lookup.value.as_ref().filter(|_| self.sorts_by_first()) {
-            let next = with(&value.next());
-            start = start.max(Some(with(value)));
+    pub fn range(&self, table: TableId, lookup: &IndexLookup) -> KeyRange {
+        let lookup_prefix = self.lookup_prefix(&lookup.partition_key, lookup.value.as_ref());
+        let key_for = |field: &IndexedValue| [&lookup_prefix, field.bytes()].concat();
+        let prefix = lookup.prefix.as_ref().map_or_else(|| lookup_prefix.clone(), key_for);
+        let (mut start, mut end) =
+            (lookup.start.as_ref().map(key_for), lookup.end.as_ref().map(key_for));
+        if let Some(value) = lookup.value.as_ref().filter(|_| self.sorts_by_lookup_field()) {
+            let next = key_for(&value.successor());
+            start = start.max(Some(key_for(value)));
             end = end.into_iter().chain([next]).min();
         }
-        KeyRange::of_partition_keys(hidden(table), &prefix, start.as_deref(), end.as_deref())
+        KeyRange::for_partition_keys(
+            hidden_table_id(table),
+            &prefix,
+            start.as_deref(),
+            end.as_deref(),
+        )
     }
 
     /// Returns the partition that holds the global index entries for a query's lookup value.
-    pub fn home(&self, lookup: &Lookup, partitions: u32) -> Partition {
-        group_of(&self.head(&[], lookup.value.as_ref()), partitions)
+    pub fn lookup_partition(&self, lookup: &IndexLookup, partitions: u32) -> Partition {
+        partition_of_prefix(&self.lookup_prefix(&[], lookup.value.as_ref()), partitions)
     }
 }

@@ -33,9 +33,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use self::history::History;
-use self::index::Index;
-use self::outbox::Letter;
+use self::history::HistoryDefinition;
+use self::index::SecondaryIndex;
+use self::outbox::OutboxRecord;
 use super::id::{ItemKey, Partition, TableId};
 use super::range::KeyRange;
 
@@ -45,45 +45,45 @@ pub struct Derivation {
     pub table: TableId,
     /// Increases with each change of the table definition.
     pub revision: u64,
-    pub history: Option<History>,
-    pub indexes: Vec<Index>,
+    pub history: Option<HistoryDefinition>,
+    pub indexes: Vec<SecondaryIndex>,
 }
 
 /// The common key prefix of all rows of one history or index. A history or index that is dropped
 /// and recreated gets a new prefix.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
-pub struct Shelf(pub [u8; 8]);
+pub struct KeyPrefix(pub [u8; 8]);
 
 /// Returns the id of the hidden table that holds the history and index rows of `table`.
-pub fn hidden(table: TableId) -> TableId {
+pub fn hidden_table_id(table: TableId) -> TableId {
     TableId(!table.0)
 }
 
-impl Shelf {
+impl KeyPrefix {
     /// Returns the key range of the derived rows of `table` that have this prefix.
     pub fn range(self, table: TableId) -> KeyRange {
-        KeyRange::of_partition_keys(hidden(table), &self.0, None, None)
+        KeyRange::for_partition_keys(hidden_table_id(table), &self.0, None, None)
     }
 }
 
 impl Derivation {
     /// Returns the index with this key prefix, or `None` if the table has no such index.
-    pub fn index(&self, shelf: Shelf) -> Option<&Index> {
-        self.indexes.iter().find(|index| index.shelf == shelf)
+    pub fn index(&self, key_prefix: KeyPrefix) -> Option<&SecondaryIndex> {
+        self.indexes.iter().find(|index| index.key_prefix == key_prefix)
     }
 
     /// Returns the key ranges that may hold leftover rows of dropped histories and indexes.
-    pub fn unused(&self) -> Vec<KeyRange> {
-        let history = self.history.iter().map(|history| history.shelf);
-        let indexes = self.indexes.iter().map(|index| index.shelf);
-        let used: BTreeSet<Shelf> = history.chain(indexes).collect();
+    pub fn unused_ranges(&self) -> Vec<KeyRange> {
+        let history = self.history.iter().map(|history| history.key_prefix);
+        let indexes = self.indexes.iter().map(|index| index.key_prefix);
+        let used: BTreeSet<KeyPrefix> = history.chain(indexes).collect();
         let range = |from: Option<&[u8]>, until: Option<&[u8]>| {
-            KeyRange::of_partition_keys(hidden(self.table), &[], from, until)
+            KeyRange::for_partition_keys(hidden_table_id(self.table), &[], from, until)
         };
         let (mut ranges, mut from) = (Vec::new(), [0; 8]);
-        for Shelf(shelf) in used {
-            ranges.push(range(Some(&from), Some(&shelf)));
-            match u64::from_be_bytes(shelf).checked_add(1) {
+        for KeyPrefix(key_prefix) in used {
+            ranges.push(range(Some(&from), Some(&key_prefix)));
+            match u64::from_be_bytes(key_prefix).checked_add(1) {
                 Some(next) => from = next.to_be_bytes(),
                 None => return ranges,
             }
@@ -95,53 +95,58 @@ impl Derivation {
 
 /// The history and index definitions that a Raft group currently applies to a table's writes.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
-pub struct Adopted {
+pub struct ActiveDerivation {
     pub derivation: Arc<Derivation>,
     /// The indexes whose backfill is complete in this group.
-    pub built: BTreeSet<Shelf>,
+    pub built_indexes: BTreeSet<KeyPrefix>,
 }
 
 /// The history and index definitions in effect in a Raft group, by table.
-pub type Adoptions = BTreeMap<TableId, Arc<Adopted>>;
+pub type ActiveDerivations = BTreeMap<TableId, Arc<ActiveDerivation>>;
 
-impl Adopted {
+impl ActiveDerivation {
     /// Creates the state that results from replacing `previous` with `derivation`. Indexes that
     /// were built stay built.
-    pub fn after(before: Option<&Adopted>, derivation: Arc<Derivation>) -> Self {
-        let is_built = |index: &&Index| match before {
-            Some(before) => before.built.contains(&index.shelf),
+    pub fn replacing(previous: Option<&ActiveDerivation>, derivation: Arc<Derivation>) -> Self {
+        let is_built = |index: &&SecondaryIndex| match previous {
+            Some(previous) => previous.built_indexes.contains(&index.key_prefix),
             // Every write carries its table's derivation, so this group has had no write that would
             // need a backfill.
-            None => index.is_born_with_table,
+            None => index.created_with_table,
         };
         let built = derivation.indexes.iter().filter(is_built);
-        Adopted { built: built.map(|index| index.shelf).collect(), derivation }
+        ActiveDerivation {
+            built_indexes: built.map(|index| index.key_prefix).collect(),
+            derivation,
+        }
     }
 }
 
 /// An internal, idempotent maintenance request for history and index rows.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
-pub enum Chore {
+pub enum IndexTask {
     /// Makes the group log the latest known derivation of the request's table and report which
     /// indexes are built. Also marks `built_index` as built, if given.
-    Adopt { built: Option<Shelf> },
+    SetDerivation { built_index: Option<KeyPrefix> },
     /// Rewrites the index entry of the request's item, and deletes `stale_entry` unless it is the
     /// current entry.
-    Mend { index: Shelf, stale: Option<ItemKey> },
+    RepairEntry { index: KeyPrefix, stale_entry: Option<ItemKey> },
     /// Delivers global index updates from another group's outbox. The request's key is the
     /// watermark row for that group.
-    Deliver { from: Partition, letters: Vec<Letter> },
+    DeliverOutbox { from: Partition, records: Vec<OutboxRecord> },
     /// Deletes derived rows, unless the group knows a later revision of the request's table.
-    Remove { keys: Vec<ItemKey>, revision: u64 },
+    RemoveRows { keys: Vec<ItemKey>, revision: u64 },
 }
 
-impl Chore {
+impl IndexTask {
     /// Returns the approximate payload size in bytes.
     pub fn size_bytes(&self) -> usize {
         match self {
-            Chore::Adopt { .. } | Chore::Mend { .. } => 0,
-            Chore::Deliver { letters, .. } => letters.iter().map(Letter::size_bytes).sum(),
-            Chore::Remove { keys, .. } => keys.iter().map(|key| key.as_bytes().len()).sum(),
+            IndexTask::SetDerivation { .. } | IndexTask::RepairEntry { .. } => 0,
+            IndexTask::DeliverOutbox { records, .. } => {
+                records.iter().map(OutboxRecord::size_bytes).sum()
+            }
+            IndexTask::RemoveRows { keys, .. } => keys.iter().map(|key| key.as_bytes().len()).sum(),
         }
     }
 }

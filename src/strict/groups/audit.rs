@@ -17,90 +17,92 @@ use std::ops::Bound;
 
 use super::super::entry::{Command, Entry, Index};
 use super::super::id::{ItemKey, NodeId, Partition};
-use super::super::sabotage::{Variant, broken};
-use super::super::storage::{Mark, Page, StrictReply, StrictRequest};
-use super::Groups;
-use super::copying::PAGE_BYTES;
-use super::group::Group;
-use super::messages::Talk;
-use super::shell::{Job, Shell};
+use super::super::planted_bugs::{PlantedBug, is_planted};
+use super::super::storage::{SnapshotCursor, SnapshotPage, StrictStoreReply, StrictStoreRequest};
+use super::RaftGroups;
+use super::context::{GroupContext, Job};
+use super::group::RaftGroup;
+use super::messages::SnapshotMessage;
+use super::snapshot::SNAPSHOT_PAGE_BYTES;
 
 /// The interval between audited pages, in milliseconds. Each member reads and sends the page, which
 /// should be negligible next to client traffic.
-const EVERY_MS: u64 = 10_000;
+const AUDIT_INTERVAL_MS: u64 = 10_000;
 /// The time that members get to apply the chosen entry, and again to send their page, in
 /// milliseconds. Covers a heartbeat and a store commit, with a margin.
-const PATIENCE_MS: u64 = 400;
+const AUDIT_STEP_DELAY_MS: u64 = 400;
 /// The audit runs only if the node has committed a write within this many milliseconds.
-const BUSY_MS: u64 = 200;
+const RECENT_WRITE_WINDOW_MS: u64 = 200;
 /// The size limit of the changed keys tracked for one page. If it is exceeded, the page is left for
 /// a later pass.
-const MAX_CHANGED_BYTES: usize = 1 << 20;
+const MAX_CHANGED_KEY_BYTES: usize = 1 << 20;
 
 /// A follower's node and the key of a row on which it differs from the leader.
-type Difference = (NodeId, ItemKey);
+type RowMismatch = (NodeId, ItemKey);
 
 /// The progress of a node's replica consistency check.
 #[derive(Debug)]
-pub(super) struct Audit {
+pub(super) struct ReplicaAudit {
     /// The group being audited, and the key after which its next page starts.
-    place: (Partition, Option<ItemKey>),
+    cursor: (Partition, Option<ItemKey>),
     due_ms: u64,
     /// The interval between pages. Tests shorten it.
-    pub every_ms: u64,
+    pub interval_ms: u64,
     /// The mismatches from the previous read of this page, which a second read must confirm.
-    suspected: BTreeSet<Difference>,
+    unconfirmed: BTreeSet<RowMismatch>,
     /// The number of mismatches reported so far.
-    found: u64,
+    mismatch_count: u64,
 }
 
-impl Default for Audit {
+impl Default for ReplicaAudit {
     fn default() -> Self {
-        Audit {
-            place: (Partition(0), None),
+        ReplicaAudit {
+            cursor: (Partition(0), None),
             due_ms: 0,
-            every_ms: EVERY_MS,
-            suspected: BTreeSet::new(),
-            found: 0,
+            interval_ms: AUDIT_INTERVAL_MS,
+            unconfirmed: BTreeSet::new(),
+            mismatch_count: 0,
         }
     }
 }
 
 /// The leader's state while comparing one page of rows across replicas.
 #[derive(Debug)]
-pub(super) struct Comparison {
+pub(super) struct PageComparison {
     /// The log index at which the rows are compared.
-    at: Index,
+    log_index: Index,
     /// The keys changed after `log_index`, which are excluded from the comparison.
-    changed: BTreeSet<ItemKey>,
+    changed_keys: BTreeSet<ItemKey>,
     changed_bytes: usize,
     /// The id of the page requests, or `None` until they are sent.
-    number: Option<u64>,
-    pages: BTreeMap<NodeId, Page>,
+    rpc_id: Option<u64>,
+    pages: BTreeMap<NodeId, SnapshotPage>,
 }
 
 /// Returns the key after which the replica has more items, or `None` if this page has the last
 /// ones.
-fn reached(page: &Page) -> Option<&ItemKey> {
+fn resume_key(page: &SnapshotPage) -> Option<&ItemKey> {
     match &page.next {
-        Some(Mark::Items { after }) => after.as_ref(),
+        Some(SnapshotCursor::Items { after }) => after.as_ref(),
         _ => None,
     }
 }
 
-impl Comparison {
+impl PageComparison {
     /// Records the keys that a newly committed entry changes.
-    pub fn note(&mut self, entry: &Entry) {
-        if self.changed_bytes > MAX_CHANGED_BYTES || broken(Variant::AuditForgetsWrites) {
+    pub fn on_committed(&mut self, entry: &Entry) {
+        if self.changed_bytes > MAX_CHANGED_KEY_BYTES
+            || is_planted(PlantedBug::AuditIgnoresConcurrentWrites)
+        {
             return;
         }
         let dropped = match &entry.command {
-            Command::Drop(dropped) => &dropped.keys[..],
+            Command::DropTable(dropped) => &dropped.keys[..],
             _ => &[],
         };
         let written = entry.command.writes().iter().map(|write| &write.key);
         for key in written.chain(dropped) {
-            if self.changed.insert(key.clone()) {
+            if self.changed_keys.insert(key.clone()) {
                 self.changed_bytes += key.as_bytes().len();
             }
         }
@@ -108,82 +110,98 @@ impl Comparison {
 
     /// Returns the rows that differ from the local page, and the key after which the next page
     /// starts. Returns `None` if the local page is missing or too many keys have changed.
-    fn outcome(&self, me: NodeId) -> Option<(BTreeSet<Difference>, Option<ItemKey>)> {
-        let is_complete = self.changed_bytes <= MAX_CHANGED_BYTES;
-        let own = self.pages.get(&me).filter(|_| is_complete)?;
-        let end = self.pages.values().filter_map(reached).min();
-        let counts =
-            |key: &ItemKey| end.is_none_or(|end| key <= end) && !self.changed.contains(key);
+    fn find_mismatches(&self, me: NodeId) -> Option<(BTreeSet<RowMismatch>, Option<ItemKey>)> {
+        let is_complete = self.changed_bytes <= MAX_CHANGED_KEY_BYTES;
+        let local_page = self.pages.get(&me).filter(|_| is_complete)?;
+        let end = self.pages.values().filter_map(resume_key).min();
+        let is_comparable =
+            |key: &ItemKey| end.is_none_or(|end| key <= end) && !self.changed_keys.contains(key);
         let mut differences = BTreeSet::new();
         for (node, page) in &self.pages {
-            for (one, other) in [(own, page), (page, own)] {
-                let lacking = one.items.iter().filter(|(key, item)| {
-                    let place = other.items.binary_search_by(|(it, _)| it.cmp(key));
-                    counts(key) && !place.is_ok_and(|place| other.items[place].1 == *item)
+            for (one, other) in [(local_page, page), (page, local_page)] {
+                let mismatched = one.items.iter().filter(|(key, item)| {
+                    let position =
+                        other.items.binary_search_by(|(other_key, _)| other_key.cmp(key));
+                    is_comparable(key)
+                        && !position.is_ok_and(|position| other.items[position].1 == *item)
                 });
-                differences.extend(lacking.map(|(key, _)| (*node, key.clone())));
+                differences.extend(mismatched.map(|(key, _)| (*node, key.clone())));
             }
         }
         Some((differences, end.cloned()))
     }
 }
 
-impl Group {
+impl RaftGroup {
     /// Requests the page after this key from every live full replica, including the local one.
-    fn ask_for_pages(&mut self, shell: &mut Shell, after: Option<ItemKey>) {
-        let Some(comparison) = &mut self.comparison else {
+    fn request_audit_pages(&mut self, ctx: &mut GroupContext, after: Option<ItemKey>) {
+        let Some(comparison) = &mut self.audit_comparison else {
             return;
         };
-        let (group, number, from) = (self.id, (shell.dice)(), Mark::Items { after });
-        comparison.number = Some(number);
+        let (group, rpc_id, from) = (self.id, (ctx.rng)(), SnapshotCursor::Items { after });
+        comparison.rpc_id = Some(rpc_id);
         let members = self.raft.members();
         for member in &members.voters {
-            let is_away = shell.down.contains(&member.node);
-            if member.node != shell.me.node && !is_away && !members.keeps_log_alone(*member) {
-                let ask = Talk::Ask { number, from: from.clone(), applied: comparison.at };
-                shell.talk(member.node, group, ask);
+            let is_down = ctx.down_nodes.contains(&member.node);
+            if member.node != ctx.me.node && !is_down && !members.is_witness(*member) {
+                let request = SnapshotMessage::PageRequest {
+                    rpc_id,
+                    from: from.clone(),
+                    applied: comparison.log_index,
+                };
+                ctx.message(member.node, group, request);
             }
         }
-        let read = StrictRequest::Page { group, from, max_bytes: PAGE_BYTES };
-        shell.store(read, Job::Audit(group, number));
+        let read =
+            StrictStoreRequest::ReadSnapshotPage { group, from, max_bytes: SNAPSHOT_PAGE_BYTES };
+        ctx.submit_to_store(read, Job::Audit(group, rpc_id));
     }
 
     /// Consumes a page that was requested for the audit. Returns any other page to the caller.
-    pub fn take_audited(&mut self, from: NodeId, number: u64, page: Page) -> Option<Page> {
-        let comparison = self.comparison.as_mut();
-        let Some(comparison) = comparison.filter(|it| it.number == Some(number)) else {
+    pub fn accept_audit_page(
+        &mut self,
+        from: NodeId,
+        rpc_id: u64,
+        page: SnapshotPage,
+    ) -> Option<SnapshotPage> {
+        let comparison = self.audit_comparison.as_mut();
+        let Some(comparison) = comparison.filter(|comparison| comparison.rpc_id == Some(rpc_id))
+        else {
             return Some(page);
         };
-        if page.state.applied.0 >= comparison.at && page.until <= self.committed {
+        if page.state.applied.0 >= comparison.log_index && page.catch_up_index <= self.commit_index
+        {
             comparison.pages.insert(from, page);
         }
         None
     }
 }
 
-impl Groups {
+impl RaftGroups {
     /// Runs the next step of the replica audit if it is due.
-    pub(super) fn audit(&mut self) {
-        let now_ms = self.shell.now_ms();
+    pub(super) fn tick_audit(&mut self) {
+        let now_ms = self.ctx.now_ms();
         if now_ms < self.audit.due_ms {
             return;
         }
-        let is_busy = (self.shell.written_ms).is_some_and(|at_ms| now_ms < at_ms + BUSY_MS);
-        let (partition, after) = self.audit.place.clone();
+        let has_recent_write =
+            (self.ctx.last_write_ms).is_some_and(|at_ms| now_ms < at_ms + RECENT_WRITE_WINDOW_MS);
+        let (partition, after) = self.audit.cursor.clone();
         let group = self.groups.get_mut(&partition);
-        let Some(group) = group.filter(|group| group.comparison.is_some()) else {
-            if is_busy {
+        let Some(group) = group.filter(|group| group.audit_comparison.is_some()) else {
+            if has_recent_write {
                 self.begin_comparison();
             }
             return;
         };
-        let is_asked = (group.comparison.as_ref()).is_some_and(|it| it.number.is_some());
-        if !is_asked && is_busy && group.leads {
-            self.audit.due_ms = now_ms + PATIENCE_MS;
-            return group.ask_for_pages(&mut self.shell, after);
+        let is_requested =
+            (group.audit_comparison.as_ref()).is_some_and(|comparison| comparison.rpc_id.is_some());
+        if !is_requested && has_recent_write && group.is_leader {
+            self.audit.due_ms = now_ms + AUDIT_STEP_DELAY_MS;
+            return group.request_audit_pages(&mut self.ctx, after);
         }
-        self.audit.due_ms = now_ms + self.audit.every_ms;
-        if let Some(comparison) = group.comparison.take().filter(|_| is_asked) {
+        self.audit.due_ms = now_ms + self.audit.interval_ms;
+        if let Some(comparison) = group.audit_comparison.take().filter(|_| is_requested) {
             self.end_comparison(&comparison);
         }
     }
@@ -191,71 +209,73 @@ impl Groups {
     /// Starts a comparison at the commit index of the next group that this node leads, beginning at
     /// the audit cursor.
     fn begin_comparison(&mut self) {
-        let present = self.audit.place.0;
-        let later = self.groups.range(present..);
-        let earlier = self.groups.range((Bound::Unbounded, Bound::Excluded(present)));
-        let led = later.chain(earlier).find(|(_, group)| group.leads);
-        let led = led.map(|(partition, _)| *partition);
-        self.audit.due_ms = self.shell.now_ms() + PATIENCE_MS;
-        let Some(group) = led.and_then(|partition| self.groups.get_mut(&partition)) else {
+        let current = self.audit.cursor.0;
+        let later = self.groups.range(current..);
+        let earlier = self.groups.range((Bound::Unbounded, Bound::Excluded(current)));
+        let led_partition = later.chain(earlier).find(|(_, group)| group.is_leader);
+        let led_partition = led_partition.map(|(partition, _)| *partition);
+        self.audit.due_ms = self.ctx.now_ms() + AUDIT_STEP_DELAY_MS;
+        let Some(group) = led_partition.and_then(|partition| self.groups.get_mut(&partition))
+        else {
             return;
         };
-        if group.id != present {
-            self.audit.place = (group.id, None);
-            self.audit.suspected.clear();
+        if group.id != current {
+            self.audit.cursor = (group.id, None);
+            self.audit.unconfirmed.clear();
         }
-        group.comparison = Some(Box::new(Comparison {
-            at: group.committed,
-            changed: BTreeSet::new(),
+        group.audit_comparison = Some(Box::new(PageComparison {
+            log_index: group.commit_index,
+            changed_keys: BTreeSet::new(),
             changed_bytes: 0,
-            number: None,
+            rpc_id: None,
             pages: BTreeMap::new(),
         }));
     }
 
     /// Reports rows that differed twice in a row. After a first mismatch, compares the same page
     /// again.
-    fn end_comparison(&mut self, comparison: &Comparison) {
-        let partition = self.audit.place.0;
-        let (differences, end) = comparison.outcome(self.shell.me.node).unwrap_or_default();
-        let suspected = std::mem::take(&mut self.audit.suspected);
-        if suspected.is_empty() && !differences.is_empty() {
+    fn end_comparison(&mut self, comparison: &PageComparison) {
+        let partition = self.audit.cursor.0;
+        let (differences, end) = comparison.find_mismatches(self.ctx.me.node).unwrap_or_default();
+        let unconfirmed = std::mem::take(&mut self.audit.unconfirmed);
+        if unconfirmed.is_empty() && !differences.is_empty() {
             // A single mismatch may be transient: the member may be deleting its rows, or have
             // repaired one with a newer item.
-            self.audit.suspected = differences;
+            self.audit.unconfirmed = differences;
             return;
         }
-        let sure: Vec<&Difference> = differences.intersection(&suspected).collect();
-        self.audit.found += sure.len() as u64;
-        for of_node in sure.chunk_by(|one, other| one.0 == other.0) {
-            let (node, key) = of_node[0];
-            self.shell.fault(format!(
+        let confirmed: Vec<&RowMismatch> = differences.intersection(&unconfirmed).collect();
+        self.audit.mismatch_count += confirmed.len() as u64;
+        for node_mismatches in confirmed.chunk_by(|one, other| one.0 == other.0) {
+            let (node, key) = node_mismatches[0];
+            self.ctx.log_fault(format!(
                 "copies of strict items differ: in partition {}, node {node} does not have {} rows as \
                  this node has them, first {key:?}; see \"Copies differ\" in docs/operating.md",
                 partition.0,
-                of_node.len()
+                node_mismatches.len()
             ));
         }
-        self.audit.place = match end {
+        self.audit.cursor = match end {
             Some(key) => (partition, Some(key)),
             None => (Partition(partition.0.wrapping_add(1)), None),
         };
     }
 
     /// Handles the audit page read from the local store.
-    pub(super) fn on_audited(
+    pub(super) fn on_audit_page_read(
         &mut self,
-        (partition, number): (Partition, u64),
-        reply: Result<StrictReply, String>,
+        (partition, rpc_id): (Partition, u64),
+        reply: Result<StrictStoreReply, String>,
     ) {
-        if let (Some(group), Ok(StrictReply::Page(page))) = (self.groups.get_mut(&partition), reply)
+        if let (Some(group), Ok(StrictStoreReply::SnapshotPage(page))) =
+            (self.groups.get_mut(&partition), reply)
         {
-            group.take_audited(self.shell.me.node, number, *page);
+            group.accept_audit_page(self.ctx.me.node, rpc_id, *page);
         }
     }
 
     /// Returns how many rows the audit has found to differ between this node and another replica.
     pub fn rows_differing(&self) -> u64 {
-        self.audit.found
+        self.audit.mismatch_count
     }
 }

@@ -14,29 +14,29 @@ use super::super::time::Now;
 
 /// Estimates the cluster time from the clock readings of all nodes.
 #[derive(Debug, Default)]
-pub(super) struct Clocks {
+pub(super) struct ClusterClock {
     /// The latest offset of each node's wall clock from the local monotonic clock, in microseconds.
-    ahead_us: BTreeMap<NodeId, u64>,
-    median_us: u64,
+    offsets_us: BTreeMap<NodeId, u64>,
+    median_offset_us: u64,
 }
 
-impl Clocks {
+impl ClusterClock {
     /// Records a node's wall clock reading, and updates the median.
-    pub fn on_time(&mut self, now: Now, node: NodeId, wall_us: u64) {
-        let ahead_us = wall_us.saturating_sub(now.monotonic_ms * 1_000);
-        let before_us = self.ahead_us.insert(node, ahead_us);
+    pub fn observe(&mut self, now: Now, node: NodeId, wall_us: u64) {
+        let offset_us = wall_us.saturating_sub(now.monotonic_ms * 1_000);
+        let previous_us = self.offsets_us.insert(node, offset_us);
         // Changes smaller than the typical network latency are noise.
-        const ABOUT_US: u64 = 1_000;
-        if before_us.is_none_or(|before_us| before_us.abs_diff(ahead_us) > ABOUT_US) {
-            let mut all: Vec<u64> = self.ahead_us.values().copied().collect();
-            all.sort_unstable();
-            self.median_us = all[(all.len() - 1) / 2];
+        const JITTER_US: u64 = 1_000;
+        if previous_us.is_none_or(|previous_us| previous_us.abs_diff(offset_us) > JITTER_US) {
+            let mut offsets: Vec<u64> = self.offsets_us.values().copied().collect();
+            offsets.sort_unstable();
+            self.median_offset_us = offsets[(offsets.len() - 1) / 2];
         }
     }
 
     /// Returns the cluster time, in microseconds since the Unix epoch.
     pub fn now_us(&self, now: Now) -> u64 {
-        now.monotonic_ms * 1_000 + self.median_us
+        now.monotonic_ms * 1_000 + self.median_offset_us
     }
 }
 
@@ -45,14 +45,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_wrong_clock_among_three_changes_nothing() {
+    fn median_ignores_one_wrong_clock_of_three() {
         let now = |wall_us| Now { wall_us, monotonic_ms: 5 };
         let hour_us = 3_600_000_000;
-        let mut clocks = Clocks::default();
-        clocks.on_time(now(9 * hour_us), NodeId(1), 9 * hour_us);
+        let mut clocks = ClusterClock::default();
+        clocks.observe(now(9 * hour_us), NodeId(1), 9 * hour_us);
         assert_eq!(clocks.now_us(now(0)), 9 * hour_us);
-        clocks.on_time(now(0), NodeId(2), 2 * hour_us);
-        clocks.on_time(now(0), NodeId(3), 2 * hour_us + 70);
+        clocks.observe(now(0), NodeId(2), 2 * hour_us);
+        clocks.observe(now(0), NodeId(3), 2 * hour_us + 70);
         assert_eq!(clocks.now_us(now(0)), 2 * hour_us + 70);
     }
 }

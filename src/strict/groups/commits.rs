@@ -11,149 +11,149 @@ use std::sync::Arc;
 
 use super::super::entry::Entry;
 use super::super::id::Partition;
-use super::super::storage::{Commit, StrictReply, StrictRequest};
-use super::group::Group;
-use super::shell::{Job, Shell, Work};
+use super::super::storage::{Commit, StrictStoreReply, StrictStoreRequest};
+use super::context::{GroupContext, Job, PendingCommit};
+use super::group::RaftGroup;
 
 /// The delay before failed store commits are retried, in milliseconds. A full disk does not recover
 /// faster, and the other members continue meanwhile.
-const RETRY_MS: u64 = 1_000;
+const COMMIT_RETRY_DELAY_MS: u64 = 1_000;
 
 /// A member's store commits that are in flight or awaiting a retry.
 #[derive(Debug, Default)]
-pub(super) struct Commits {
+pub(super) struct CommitPipeline {
     /// The sequence number of the most recent commit.
-    last: u64,
-    under_way: usize,
+    last_sequence: u64,
+    in_flight: usize,
     /// When failed commits are retried, or `None` if none has failed.
     pub retry_ms: Option<u64>,
     error: String,
     /// The first failed commit and all later ones, by sequence number.
-    waiting: BTreeMap<u64, Box<Work>>,
+    retry_queue: BTreeMap<u64, Box<PendingCommit>>,
 }
 
-impl Commits {
+impl CommitPipeline {
     /// Creates a pipeline whose sequence numbers start after the node's last job id, and so exceed
     /// those of any earlier instance of the group in this process.
-    pub fn after(last_job: u64) -> Self {
-        Commits { last: last_job, ..Commits::default() }
+    pub fn starting_after(last_job: u64) -> Self {
+        CommitPipeline { last_sequence: last_job, ..CommitPipeline::default() }
     }
 }
 
-impl Group {
+impl RaftGroup {
     /// Submits the store changes accumulated in this step, or queues them behind failed commits.
-    pub fn submit(&mut self, shell: &mut Shell) {
-        let Some(mut work) = self.work.take() else {
+    pub fn flush_commit(&mut self, ctx: &mut GroupContext) {
+        let Some(mut batch) = self.pending_commit.take() else {
             return;
         };
-        work.commit.trim_before = self.raft.trim_before();
-        self.commits.last += 1;
-        work.commit.number = self.commits.last;
+        batch.commit.compact_before = self.raft.compaction_index();
+        self.commits.last_sequence += 1;
+        batch.commit.sequence = self.commits.last_sequence;
         if self.commits.retry_ms.is_some() {
-            self.commits.waiting.insert(work.commit.number, work);
+            self.commits.retry_queue.insert(batch.commit.sequence, batch);
         } else {
-            self.commit(shell, work);
+            self.send_commit(ctx, batch);
         }
     }
 
-    fn commit(&mut self, shell: &mut Shell, mut work: Box<Work>) {
-        work.commit.follows = self.commits.under_way > 0;
-        self.commits.under_way += 1;
-        let request = StrictRequest::Commit(work.commit.clone());
-        shell.store(request, Job::Commit(self.id, work));
+    fn send_commit(&mut self, ctx: &mut GroupContext, mut batch: Box<PendingCommit>) {
+        batch.commit.depends_on_previous = self.commits.in_flight > 0;
+        self.commits.in_flight += 1;
+        let request = StrictStoreRequest::Commit(batch.commit.clone());
+        ctx.submit_to_store(request, Job::Commit(self.id, batch));
     }
 
     /// Returns the store's error if it is failing and this member is the only voter, so that no
     /// other member can take over.
-    pub fn trouble(&self) -> Option<String> {
-        let is_alone = self.raft.members().voters.len() == 1;
-        (is_alone && self.has_trouble()).then(|| self.commits.error.clone())
+    pub fn blocking_store_error(&self) -> Option<String> {
+        let is_sole_voter = self.raft.members().voters.len() == 1;
+        (is_sole_voter && self.is_store_failing()).then(|| self.commits.error.clone())
     }
 
     /// Handles the completion or failure of a store commit.
-    pub fn on_committed(
+    pub fn on_store_commit(
         &mut self,
-        shell: &mut Shell,
-        work: Box<Work>,
-        reply: Result<StrictReply, String>,
+        ctx: &mut GroupContext,
+        batch: Box<PendingCommit>,
+        reply: Result<StrictStoreReply, String>,
     ) {
-        self.commits.under_way -= 1;
+        self.commits.in_flight -= 1;
         if let Err(error) = reply {
             if self.commits.retry_ms.is_none() {
-                shell.report(&error);
+                ctx.report_store_error(&error);
                 self.commits.error = error;
-                self.commits.retry_ms = Some(shell.now_ms() + RETRY_MS);
-                self.raft.hand_over(shell.now_ms(), None, &mut self.deeds);
+                self.commits.retry_ms = Some(ctx.now_ms() + COMMIT_RETRY_DELAY_MS);
+                self.raft.transfer_leadership(ctx.now_ms(), None, &mut self.actions);
             }
-            self.commits.waiting.insert(work.commit.number, work);
-            return self.carry_out(shell);
+            self.commits.retry_queue.insert(batch.commit.sequence, batch);
+            return self.execute_actions(ctx);
         }
-        if let Some(copied) = &work.commit.copied {
-            if let Some((state, _)) = &copied.state {
-                self.stored = state.applied;
+        if let Some(update) = &batch.commit.snapshot_update {
+            if let Some((state, _)) = &update.state {
+                self.store_applied = state.applied;
             }
-            let ends = copied.items.iter().filter_map(|(_, item)| item.ends_us);
-            ends.for_each(|ends_us| shell.sweep.note(ends_us));
+            let expiries = update.items.iter().filter_map(|(_, item)| item.expires_at_us);
+            expiries.for_each(|expires_at_us| ctx.expiry_sweep.record_expiry(expires_at_us));
         }
-        if let Some(last) = work.commit.apply.last() {
-            self.stored = self.stored.max((last.index, last.term));
-            self.overlay.apply(last.index, shell.last_job());
-            let ends = work.commit.apply.iter().filter_map(|entry| entry.ends_us());
-            ends.for_each(|ends_us| shell.sweep.note(ends_us));
-            self.go_on(shell);
+        if let Some(last) = batch.commit.apply.last() {
+            self.store_applied = self.store_applied.max((last.index, last.term));
+            self.overlay.apply(last.index, ctx.last_job());
+            let expiries = batch.commit.apply.iter().filter_map(|entry| entry.earliest_expiry_us());
+            expiries.for_each(|expires_at_us| ctx.expiry_sweep.record_expiry(expires_at_us));
+            self.resume_parked(ctx);
         }
-        if let Some(number) = work.saved {
-            self.raft.on_saved(shell.now_ms(), number, &mut self.deeds);
+        if let Some(write_id) = batch.raft_write_id {
+            self.raft.on_persisted(ctx.now_ms(), write_id, &mut self.actions);
         }
-        if work.commit.copied.is_some() {
-            self.on_copied(shell, work.step);
+        if batch.commit.snapshot_update.is_some() {
+            self.on_snapshot_update_stored(ctx, batch.snapshot_step_id);
         }
-        self.carry_out(shell);
+        self.execute_actions(ctx);
     }
 
     /// Resubmits the failed commits once the retry delay has passed.
-    pub fn commit_again(&mut self, shell: &mut Shell) {
-        let is_due = |retry_ms: &mut u64| *retry_ms <= shell.now_ms();
-        if self.commits.under_way == 0 && self.commits.retry_ms.take_if(is_due).is_some() {
-            for work in std::mem::take(&mut self.commits.waiting).into_values() {
-                self.commit(shell, work);
+    pub fn retry_commits(&mut self, ctx: &mut GroupContext) {
+        let is_due = |retry_ms: &mut u64| *retry_ms <= ctx.now_ms();
+        if self.commits.in_flight == 0 && self.commits.retry_ms.take_if(is_due).is_some() {
+            for batch in std::mem::take(&mut self.commits.retry_queue).into_values() {
+                self.send_commit(ctx, batch);
             }
         }
     }
 
     /// Returns true if failed commits are awaiting a retry.
-    pub fn has_trouble(&self) -> bool {
-        self.commits.retry_ms.is_some() || !self.commits.waiting.is_empty()
+    pub fn is_store_failing(&self) -> bool {
+        self.commits.retry_ms.is_some() || !self.commits.retry_queue.is_empty()
     }
 
     /// Returns true if the group has no store commit in flight or awaiting a retry.
     pub fn is_idle(&self) -> bool {
-        self.commits.under_way == 0 && self.commits.waiting.is_empty()
+        self.commits.in_flight == 0 && self.commits.retry_queue.is_empty()
     }
 }
 
-impl Work {
+impl PendingCommit {
     pub fn new(group: Partition) -> Box<Self> {
-        Box::new(Work {
+        Box::new(PendingCommit {
             commit: Commit {
                 group,
-                number: 0,
-                follows: false,
-                copied: None,
-                vote: None,
+                sequence: 0,
+                depends_on_previous: false,
+                snapshot_update: None,
+                hard_state: None,
                 append: Vec::new(),
                 apply: Vec::new(),
-                may_wait: true,
-                trim_before: 0,
+                can_defer_sync: true,
+                compact_before: 0,
             },
-            saved: None,
-            step: 0,
+            raft_write_id: None,
+            snapshot_step_id: 0,
         })
     }
 
     /// Returns true if the entries directly follow those in this commit. Otherwise they overwrite a
     /// log suffix and need a separate commit.
-    pub fn takes(&self, append: &[Arc<Entry>]) -> bool {
+    pub fn can_append(&self, append: &[Arc<Entry>]) -> bool {
         match (self.commit.append.last(), append.first()) {
             (Some(last), Some(first)) => first.index == last.index + 1,
             _ => true,

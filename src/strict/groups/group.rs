@@ -3,154 +3,161 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use super::super::entry::{Command, Entry, Index, Member, Members, Term};
+use super::super::entry::{Command, Entry, Index, Member, Membership, Term};
 use super::super::id::{ItemKey, NodeId, Partition};
-use super::super::raft::{self, Deed, Raft};
+use super::super::raft::{self, Action, Raft};
 use super::super::request::Version;
-use super::super::storage::{Ended, Followings, Lack, Saved, State, StrictRequest};
-use super::Reply;
-use super::audit::Comparison;
-use super::claims::Claims;
-use super::commits::Commits;
-use super::copying::Copying;
-use super::deriving::Deriving;
-use super::dropping::Dropping;
-use super::ends::Steady;
-use super::mending::Mending;
-use super::messages::Talk;
-use super::operating::Matter;
-use super::overlay::Overlay;
-use super::polls::{Count, Voucher};
-use super::post::Post;
-use super::remembered::Remembered;
-use super::shell::{Job, Served, Shell, Work};
-use super::together::Gathering;
-use super::waits::{Ready, Waits};
+use super::super::storage::{
+    DroppedTables, GroupState, MissingState, StoredGroup, StrictStoreRequest, TrackedTables,
+};
+use super::MemberReply;
+use super::audit::PageComparison;
+use super::commits::CommitPipeline;
+use super::context::{GroupContext, Job, PendingCommit, PendingRequest};
+use super::dedup::DedupUsage;
+use super::derived::PendingDerivations;
+use super::drop_table::GroupPurge;
+use super::expiry::LeaseTracker;
+use super::intents::IntentTracker;
+use super::messages::SnapshotMessage;
+use super::operations::LoadedRequest;
+use super::outbox::OutboxDelivery;
+use super::overlay::WriteOverlay;
+use super::read_index::{LeadershipAck, TermChangeCount};
+use super::response_queue::{PendingResponse, ResponseQueue};
+use super::row_repair::RowRepair;
+use super::single_group::TransactionReads;
+use super::snapshot::SnapshotTransfer;
 
 /// A group used within this many milliseconds holds an election as soon as its leader seems down.
 /// Other groups wait for a request.
-const RECENT_MS: u64 = 5 * 60 * 1_000;
+const RECENT_USE_WINDOW_MS: u64 = 5 * 60 * 1_000;
 
 #[derive(Debug)]
-pub(super) struct Group {
+pub(super) struct RaftGroup {
     pub id: Partition,
     pub raft: Raft,
-    pub overlay: Overlay,
-    pub waits: Waits,
+    pub overlay: WriteOverlay,
+    pub responses: ResponseQueue,
     /// Requests that wait for a leader, or for backpressure to ease.
-    pub parked: Vec<Served>,
+    pub parked_requests: Vec<PendingRequest>,
     /// The leadership epoch, incremented on every leadership change. Identifies asynchronous work
     /// that was started before the change.
-    pub reign: u64,
+    pub epoch: u64,
     /// The index of the last committed entry.
-    pub committed: Index,
+    pub commit_index: Index,
     /// The index of the last entry that this member proposed as leader.
-    pub proposed: Index,
+    pub last_proposed_index: Index,
     /// True if this member is the leader. Stays true during a leadership transfer, when it cannot
     /// serve.
-    pub leads: bool,
+    pub is_leader: bool,
     /// The replicated state as of the last committed entry.
-    pub state: State,
-    /// Like [`State::forgotten_us`], but including the entries that this leader has proposed.
-    pub forgetting_us: u64,
-    pub remembered: Remembered,
-    pub used_ms: u64,
+    pub state: GroupState,
+    /// Like [`GroupState::dedup_horizon_us`], but including the entries that this leader has proposed.
+    pub proposed_dedup_horizon_us: u64,
+    pub dedup_usage: DedupUsage,
+    pub last_used_ms: u64,
     /// When a request last timed out while waiting for a leader.
-    pub vain_ms: Option<u64>,
+    pub last_leaderless_ms: Option<u64>,
     /// The follower acknowledgement that lets this leader use batched ReadIndex.
-    pub voucher: Option<Voucher>,
+    pub leadership_ack: Option<LeadershipAck>,
     /// The last term of this member that is included in the node's term change counter.
-    term: Term,
-    pub steady: Steady,
+    last_counted_term: Term,
+    pub leases: LeaseTracker,
     /// The items with an operation running in a module, each with its queued operations.
-    pub operating: BTreeMap<ItemKey, VecDeque<Matter>>,
+    pub operation_queues: BTreeMap<ItemKey, VecDeque<LoadedRequest>>,
     /// The deadline that is registered for this group in the shared timer set.
     deadline_ms: Option<u64>,
-    pub deeds: Vec<Deed>,
+    pub actions: Vec<Action>,
     /// The store changes accumulated during the current step.
-    pub work: Option<Box<Work>>,
-    pub commits: Commits,
+    pub pending_commit: Option<Box<PendingCommit>>,
+    pub commits: CommitPipeline,
     /// The index and term of the last entry that the store has applied.
-    pub stored: (Index, Term),
+    pub store_applied: (Index, Term),
     /// The incoming snapshot transfer, or `None` if this replica has full state.
-    pub copying: Option<Box<Copying>>,
+    pub snapshot: Option<Box<SnapshotTransfer>>,
     /// The state of repairing corrupt rows, if any were found.
-    pub mending: Option<Box<Mending>>,
+    pub row_repair: Option<Box<RowRepair>>,
     /// The page comparison in progress, if the replica audit is checking this group.
-    pub comparison: Option<Box<Comparison>>,
+    pub audit_comparison: Option<Box<PageComparison>>,
     /// When this member last transferred leadership because of a row that it cannot repair.
-    pub lame_ms: Option<u64>,
+    pub last_corruption_transfer_ms: Option<u64>,
     /// True if this member is leaving the group and must send no more messages.
-    pub leaves: bool,
-    pub claims: Claims,
+    pub is_leaving: bool,
+    pub intents: IntentTracker,
     /// The single-group transactions whose items are being read, by the job id of their first read.
-    pub gathering: BTreeMap<u64, Gathering>,
-    pub dropping: Dropping,
-    pub deriving: Deriving,
-    pub post: Post,
+    pub transaction_reads: BTreeMap<u64, TransactionReads>,
+    pub purge: GroupPurge,
+    pub pending_derivations: PendingDerivations,
+    pub outbox: OutboxDelivery,
 }
 
-impl Group {
-    pub fn new(shell: &mut Shell, saved: &Saved) -> Self {
-        let dice = (shell.dice)();
-        let mut raft = Raft::new(shell.me, saved, shell.now_ms(), dice);
-        if shell.stops {
-            raft.retire();
+impl RaftGroup {
+    pub fn new(ctx: &mut GroupContext, stored: &StoredGroup) -> Self {
+        let rng = (ctx.rng)();
+        let mut raft = Raft::new(ctx.me, stored, ctx.now_ms(), rng);
+        if ctx.is_stopping {
+            raft.begin_shutdown();
         }
-        Group {
-            id: saved.group,
+        RaftGroup {
+            id: stored.group,
             raft,
-            overlay: Overlay::new(saved.offset),
-            waits: Waits::default(),
-            parked: Vec::new(),
+            overlay: WriteOverlay::new(stored.version_offset),
+            responses: ResponseQueue::default(),
+            parked_requests: Vec::new(),
             // Start at a fresh epoch, because reads for an earlier instance of this group may still
             // complete.
-            reign: shell.last_job(),
-            committed: saved.applied.0,
-            proposed: 0,
-            leads: false,
-            state: saved.state(),
-            forgetting_us: saved.forgotten_us,
-            remembered: Remembered::since(saved.forgotten_us),
-            used_ms: shell.now_ms(),
-            vain_ms: None,
-            voucher: None,
-            term: saved.vote.term,
-            steady: Steady::default(),
-            operating: BTreeMap::new(),
+            epoch: ctx.last_job(),
+            commit_index: stored.applied.0,
+            last_proposed_index: 0,
+            is_leader: false,
+            state: stored.state(),
+            proposed_dedup_horizon_us: stored.dedup_horizon_us,
+            dedup_usage: DedupUsage::from_horizon(stored.dedup_horizon_us),
+            last_used_ms: ctx.now_ms(),
+            last_leaderless_ms: None,
+            leadership_ack: None,
+            last_counted_term: stored.hard_state.term,
+            leases: LeaseTracker::default(),
+            operation_queues: BTreeMap::new(),
             deadline_ms: None,
-            deeds: Vec::new(),
-            work: None,
-            commits: Commits::after(shell.last_job()),
-            stored: saved.applied,
-            copying: (saved.lack.clone()).map(|lack| Copying::new(lack, saved.applied.0)),
-            mending: None,
-            comparison: None,
-            lame_ms: None,
-            leaves: false,
-            claims: Claims::default(),
-            gathering: BTreeMap::new(),
-            dropping: Dropping::default(),
-            deriving: Deriving::default(),
-            post: Post::default(),
+            actions: Vec::new(),
+            pending_commit: None,
+            commits: CommitPipeline::starting_after(ctx.last_job()),
+            store_applied: stored.applied,
+            snapshot: (stored.missing.clone())
+                .map(|missing| SnapshotTransfer::new(missing, stored.applied.0)),
+            row_repair: None,
+            audit_comparison: None,
+            last_corruption_transfer_ms: None,
+            is_leaving: false,
+            intents: IntentTracker::default(),
+            transaction_reads: BTreeMap::new(),
+            purge: GroupPurge::default(),
+            pending_derivations: PendingDerivations::default(),
+            outbox: OutboxDelivery::default(),
         }
     }
 
     /// Returns the stored state of a newly created group with an empty log.
-    pub fn founded(group: Partition, members: Members, offset: u64) -> Saved {
-        Saved {
+    pub fn initial_state(
+        group: Partition,
+        members: Membership,
+        version_offset: u64,
+    ) -> StoredGroup {
+        StoredGroup {
             group,
-            vote: Default::default(),
-            offset,
-            forgotten_us: 0,
+            hard_state: Default::default(),
+            version_offset,
+            dedup_horizon_us: 0,
             applied: (0, 0),
-            tail: Vec::new(),
-            first: 1,
-            lack: members.voters.is_empty().then_some(Lack::Everything),
+            unapplied_entries: Vec::new(),
+            first_index: 1,
+            missing: members.voters.is_empty().then_some(MissingState::Everything),
             members,
-            followed: Followings::new(),
-            ended: Ended::default(),
-            adopted: Default::default(),
+            tracked_tables: TrackedTables::new(),
+            dropped_tables: DroppedTables::default(),
+            derivations: Default::default(),
         }
     }
 
@@ -160,252 +167,265 @@ impl Group {
     }
 
     /// Runs `callback` on the Raft state machine, and executes the resulting actions.
-    pub fn call<T>(
+    pub fn with_raft<T>(
         &mut self,
-        shell: &mut Shell,
-        what: impl FnOnce(&mut Raft, u64, &mut Vec<Deed>) -> T,
+        ctx: &mut GroupContext,
+        callback: impl FnOnce(&mut Raft, u64, &mut Vec<Action>) -> T,
     ) -> T {
-        let result = what(&mut self.raft, shell.now_ms(), &mut self.deeds);
-        self.carry_out(shell);
+        let result = callback(&mut self.raft, ctx.now_ms(), &mut self.actions);
+        self.execute_actions(ctx);
         result
     }
 
     /// Executes all pending Raft actions, including any that they trigger, and submits the store
     /// changes as one commit.
-    pub fn carry_out(&mut self, shell: &mut Shell) {
-        while !self.deeds.is_empty() || self.waits.wants_round() {
+    pub fn execute_actions(&mut self, ctx: &mut GroupContext) {
+        while !self.actions.is_empty() || self.responses.needs_round() {
             // Newly triggered actions run in the next iteration. The vector's allocation is not
             // reused: by this group's next step it has left the CPU cache, unlike freshly freed
             // memory.
-            for deed in std::mem::take(&mut self.deeds) {
-                self.carry_out_one(shell, deed);
+            for action in std::mem::take(&mut self.actions) {
+                self.execute_action(ctx, action);
             }
-            if self.waits.wants_round() {
-                let number = self.raft.confirm(shell.now_ms(), &mut self.deeds);
-                self.waits.begin(number);
+            if self.responses.needs_round() {
+                let read_round = self.raft.request_read_index(ctx.now_ms(), &mut self.actions);
+                self.responses.start_round(read_round);
             }
         }
-        let term = self.raft.vote().term;
-        if term != self.term {
-            self.term = term;
-            shell.terms.on_entered();
+        let term = self.raft.hard_state().term;
+        if term != self.last_counted_term {
+            self.last_counted_term = term;
+            ctx.term_changes.on_term_change();
         }
-        self.submit(shell);
-        self.note_deadline(shell);
+        self.flush_commit(ctx);
+        self.schedule_deadline(ctx);
     }
 
-    fn carry_out_one(&mut self, shell: &mut Shell, deed: Deed) {
-        match deed {
-            Deed::Save { number, vote, append } => {
-                if !self.work.as_ref().is_none_or(|work| work.takes(&append)) {
-                    self.submit(shell);
+    fn execute_action(&mut self, ctx: &mut GroupContext, action: Action) {
+        match action {
+            Action::Persist { write_id, hard_state, append } => {
+                if !self.pending_commit.as_ref().is_none_or(|batch| batch.can_append(&append)) {
+                    self.flush_commit(ctx);
                 }
-                let work = self.work.get_or_insert_with(|| Work::new(self.id));
-                work.commit.vote = vote.or(work.commit.vote);
-                work.commit.append.extend(append);
-                work.commit.may_wait = false;
-                work.saved = Some(number);
+                let batch = self.pending_commit.get_or_insert_with(|| PendingCommit::new(self.id));
+                batch.commit.hard_state = hard_state.or(batch.commit.hard_state);
+                batch.commit.append.extend(append);
+                batch.commit.can_defer_sync = false;
+                batch.raft_write_id = Some(write_id);
             }
-            Deed::Send { to, message } => shell.send_raft(to.node, self.id, message),
-            Deed::Apply { entries } => self.apply(shell, entries),
-            Deed::Lead { .. } => self.lead(shell),
-            Deed::Follow { leader } => self.follow(shell, leader),
-            Deed::Confirmed { round, .. } => {
-                let mut given = Vec::new();
-                self.waits.on_confirmed(round, &mut given);
-                give(shell, given);
+            Action::Send { to, message } => ctx.send_raft(to.node, self.id, message),
+            Action::Apply { entries } => self.apply(ctx, entries),
+            Action::BecameLeader { .. } => self.on_became_leader(ctx),
+            Action::BecameFollower { leader } => self.on_became_follower(ctx, leader),
+            Action::ReadReady { read_round, .. } => {
+                let mut released = Vec::new();
+                self.responses.on_confirmed(read_round, &mut released);
+                send_responses(ctx, released);
             }
-            Deed::Fetch { from } => {
+            Action::FetchEntries { from } => {
                 let group = self.id;
-                let request = StrictRequest::Entries { group, from, max_bytes: raft::FETCH_BYTES };
-                shell.store(request, Job::Entries { group, from });
+                let request = StrictStoreRequest::ReadEntries {
+                    group,
+                    from,
+                    max_bytes: raft::MAX_FETCH_BYTES,
+                };
+                ctx.submit_to_store(request, Job::FetchEntries { group, from });
             }
             // A leader without full state cannot send a snapshot. Transfer leadership without
             // waiting for the term's first commit, which may depend on the lagging follower.
-            Deed::Behind { .. } if self.copying.is_some() => {
-                self.raft.hand_over(shell.now_ms(), None, &mut self.deeds);
+            Action::NeedsSnapshot { .. } if self.snapshot.is_some() => {
+                self.raft.transfer_leadership(ctx.now_ms(), None, &mut self.actions);
             }
-            Deed::Behind { member } => {
-                let applied = self.stored;
-                let keeps_log = self.raft.members().keeps_log_alone(member);
-                let behind = Talk::Behind { applied, keeps_log };
-                shell.talk(member.node, self.id, behind);
+            Action::NeedsSnapshot { member } => {
+                let applied = self.store_applied;
+                let is_witness = self.raft.members().is_witness(member);
+                let message = SnapshotMessage::NeedsSnapshot { applied, is_witness };
+                ctx.message(member.node, self.id, message);
             }
         }
     }
 
     /// Applies committed entries to the in-memory state, queues them for the store, and releases
     /// the responses that waited for them.
-    fn apply(&mut self, shell: &mut Shell, entries: Vec<Arc<Entry>>) {
+    fn apply(&mut self, ctx: &mut GroupContext, entries: Vec<Arc<Entry>>) {
         let Some(last) = entries.last() else {
             return;
         };
-        self.committed = last.index;
+        self.commit_index = last.index;
         for entry in &entries {
-            if let Some(comparison) = &mut self.comparison {
-                comparison.note(entry);
+            if let Some(audit_comparison) = &mut self.audit_comparison {
+                audit_comparison.on_committed(entry);
             }
-            if let Some(mending) = &mut self.mending {
-                mending.on_committed(&entry.command);
+            if let Some(row_repair) = &mut self.row_repair {
+                row_repair.on_committed(&entry.command);
             }
             self.state.apply(entry, None);
             // The rest updates only volatile state: caches and scheduled work.
             match &entry.command {
-                Command::Write(_) | Command::Together(_) => {
-                    shell.written_ms = Some(shell.now_ms());
+                Command::Write(_) | Command::WriteBatch(_) => {
+                    ctx.last_write_ms = Some(ctx.now_ms());
                     for write in entry.command.writes() {
-                        (write.remembered().iter()).for_each(|answer| self.remembered.add(answer));
+                        (write.record_to_store().iter())
+                            .for_each(|record| self.dedup_usage.add(record));
                     }
-                    self.note_letters(shell, entry.command.writes());
-                    self.overlay.grow(entry.index, entry.command.raises());
+                    self.schedule_outbox_delivery(ctx, entry.command.writes());
+                    self.overlay.reserve_versions(entry.index, entry.command.extra_versions());
                 }
-                Command::Forget { before_us } => {
-                    self.forgetting_us = self.forgetting_us.max(*before_us);
-                    self.remembered.forget(*before_us);
+                Command::ExpireResponses { before_us } => {
+                    self.proposed_dedup_horizon_us = self.proposed_dedup_horizon_us.max(*before_us);
+                    self.dedup_usage.expire_before(*before_us);
                 }
-                Command::Members(_) => shell.compare_members = true,
-                Command::Raise { offset } => self.overlay.raise(entry.index, *offset),
-                Command::Drop(dropped) => {
-                    shell.wished.remove(&dropped.table);
-                    shell.drops.add(self.id);
+                Command::SetMembership(_) => ctx.needs_membership_check = true,
+                Command::BumpVersions { offset: version_offset } => {
+                    self.overlay.set_version_offset(entry.index, *version_offset)
                 }
-                Command::Begin | Command::Follow(_) | Command::Adopt(_) => {}
+                Command::DropTable(dropped) => {
+                    ctx.known_derivations.remove(&dropped.table);
+                    ctx.purges.add(self.id);
+                }
+                Command::Noop | Command::TrackChanges(_) | Command::SetDerivation(_) => {}
             }
         }
         self.overlay.commit(&entries);
-        let keeps_log = self.copying.is_some() && self.keeps_log() == Some(true);
-        let ready = match &mut self.copying {
-            Some(copying) => copying.take(entries, keeps_log),
+        let is_witness = self.snapshot.is_some() && self.is_witness() == Some(true);
+        let applicable = match &mut self.snapshot {
+            Some(snapshot) => snapshot.buffer_entries(entries, is_witness),
             None => entries,
         };
-        self.hand_to_store(ready);
-        let mut given = Vec::new();
-        self.waits.on_committed(self.committed, &mut given);
-        give(shell, given);
-        self.go_on(shell);
+        self.queue_for_apply(applicable);
+        let mut released = Vec::new();
+        self.responses.on_committed(self.commit_index, &mut released);
+        send_responses(ctx, released);
+        self.resume_parked(ctx);
     }
 
     /// Adds committed entries to the pending store commit.
-    pub fn hand_to_store(&mut self, entries: Vec<Arc<Entry>>) {
+    pub fn queue_for_apply(&mut self, entries: Vec<Arc<Entry>>) {
         if !entries.is_empty() {
-            let work = self.work.get_or_insert_with(|| Work::new(self.id));
-            work.commit.apply.extend(entries);
+            let batch = self.pending_commit.get_or_insert_with(|| PendingCommit::new(self.id));
+            batch.commit.apply.extend(entries);
         }
     }
 
-    pub fn lead(&mut self, shell: &mut Shell) {
-        shell.compare_members = true;
-        if !self.is_whole() {
+    pub fn on_became_leader(&mut self, ctx: &mut GroupContext) {
+        ctx.needs_membership_check = true;
+        if !self.has_full_state() {
             // Without full state, this leader can only catch up another member and transfer
             // leadership.
-            return self.raft.hand_over(shell.now_ms(), None, &mut self.deeds);
+            return self.raft.transfer_leadership(ctx.now_ms(), None, &mut self.actions);
         }
-        self.reign += 1;
-        self.voucher = None;
-        self.dropping.follow();
-        self.post = Post::default();
+        self.epoch += 1;
+        self.leadership_ack = None;
+        self.purge.reset();
+        self.outbox = OutboxDelivery::default();
         // Only a group that derives rows can have outbox records.
-        if !self.state.adopted.is_empty() {
-            self.post.on_letters(shell.now_ms());
+        if !self.state.derivations.is_empty() {
+            self.outbox.schedule(ctx.now_ms());
         }
         // A member without full state may transfer leadership back to a node that is shutting down.
-        let is_back = shell.stops && !self.leads;
-        if self.leads {
+        let must_transfer = ctx.is_stopping && !self.is_leader;
+        if self.is_leader {
             // The leadership transfer was aborted, so resume the pending ReadIndex rounds.
-            self.waits.renew();
+            self.responses.retry_round();
         } else {
-            self.leads = true;
-            self.forgetting_us = self.state.forgotten_us;
-            self.overlay.lead();
-            self.steady.lead(shell.now_ms());
+            self.is_leader = true;
+            self.proposed_dedup_horizon_us = self.state.dedup_horizon_us;
+            self.overlay.on_became_leader();
+            self.leases.on_became_leader(ctx.now_ms());
         }
-        self.serve_parked(shell);
-        if is_back {
-            self.raft.hand_over(shell.now_ms(), None, &mut self.deeds);
+        self.serve_parked(ctx);
+        if must_transfer {
+            self.raft.transfer_leadership(ctx.now_ms(), None, &mut self.actions);
         }
     }
 
     /// Handles the loss of leadership or a change of leader. Pending requests are redirected, and
     /// their senders retry on the new leader.
-    fn follow(&mut self, shell: &mut Shell, leader: Option<Member>) {
-        self.reign += 1;
-        self.leads = false;
-        self.dropping.follow();
+    fn on_became_follower(&mut self, ctx: &mut GroupContext, leader: Option<Member>) {
+        self.epoch += 1;
+        self.is_leader = false;
+        self.purge.reset();
         // The new leader may overwrite the uncommitted proposals with a shorter log.
-        self.proposed = self.committed;
-        self.deriving.proposed.clear();
-        self.post = Post::default();
-        self.overlay.follow(self.committed);
-        self.parked.extend(self.claims.end());
+        self.last_proposed_index = self.commit_index;
+        self.pending_derivations.proposed.clear();
+        self.outbox = OutboxDelivery::default();
+        self.overlay.on_became_follower(self.commit_index);
+        self.parked_requests.extend(self.intents.drain());
         let leader = leader.map(|leader| leader.node);
-        for ready in self.waits.end() {
-            let reply = Reply::Elsewhere { leader, may_be_done: ready.is_logged };
-            shell.reply(ready.asker, reply);
+        for ready in self.responses.drain() {
+            let reply = MemberReply::NotLeader { leader, may_have_applied: ready.is_logged };
+            ctx.reply(ready.sender, reply);
         }
-        self.give_back_damaged(shell, leader);
+        self.redirect_repair_waiters(ctx, leader);
         if leader.is_some() {
             // The new leader has just sent a message, so redirect to it even if the failure
             // detector suspects it.
-            for served in std::mem::take(&mut self.parked) {
-                let reply = Reply::Elsewhere { leader, may_be_done: false };
-                shell.reply(served.asker, reply);
+            for pending in std::mem::take(&mut self.parked_requests) {
+                let reply = MemberReply::NotLeader { leader, may_have_applied: false };
+                ctx.reply(pending.sender, reply);
             }
         }
     }
 
     /// Runs all of the group's timers after its registered deadline has passed.
-    pub fn on_deadline(&mut self, shell: &mut Shell, due_ms: u64) {
-        self.deadline_ms = self.deadline_ms.filter(|noted_ms| *noted_ms != due_ms);
-        self.commit_again(shell);
-        self.give_up(shell);
-        self.attend_claims(shell);
-        self.attend_post(shell);
-        self.go_on_copying(shell);
-        self.go_on_mending(shell);
-        self.call(shell, |raft, now_ms, deeds| raft.tick(now_ms, deeds));
+    pub fn on_deadline(&mut self, ctx: &mut GroupContext, due_ms: u64) {
+        self.deadline_ms = self.deadline_ms.filter(|scheduled_ms| *scheduled_ms != due_ms);
+        self.retry_commits(ctx);
+        self.time_out_parked(ctx);
+        self.tick_intents(ctx);
+        self.tick_outbox(ctx);
+        self.advance_snapshot(ctx);
+        self.advance_row_repair(ctx);
+        self.with_raft(ctx, |raft, now_ms, actions| raft.tick(now_ms, actions));
     }
 
     /// Registers the group's earliest deadline. An earlier registration is kept, because a
     /// premature wakeup is cheap.
-    fn note_deadline(&mut self, shell: &mut Shell) {
+    fn schedule_deadline(&mut self, ctx: &mut GroupContext) {
         let retry_ms = self.commits.retry_ms;
-        let copying = self.copying.as_ref();
-        let copy_ms = copying.and_then(|copying| copying.due_ms());
-        let mend_ms = self.mending.as_ref().and_then(|mending| mending.due_ms());
-        let agreement_ms = self.raft.next_deadline_ms();
-        let wanted =
-            [agreement_ms, retry_ms, copy_ms, mend_ms, self.claims.due_ms(), self.post.due_ms()];
-        let Some(wanted_ms) = wanted.into_iter().flatten().min() else {
+        let snapshot = self.snapshot.as_ref();
+        let snapshot_ms = snapshot.and_then(|snapshot| snapshot.due_ms());
+        let repair_ms = self.row_repair.as_ref().and_then(|row_repair| row_repair.due_ms());
+        let raft_ms = self.raft.next_deadline_ms();
+        let deadlines = [
+            raft_ms,
+            retry_ms,
+            snapshot_ms,
+            repair_ms,
+            self.intents.due_ms(),
+            self.outbox.due_ms(),
+        ];
+        let Some(earliest_ms) = deadlines.into_iter().flatten().min() else {
             return;
         };
-        if self.deadline_ms.is_none_or(|noted_ms| wanted_ms < noted_ms) {
-            if let Some(noted_ms) = self.deadline_ms {
-                shell.deadlines.remove(&(noted_ms, self.id));
+        if self.deadline_ms.is_none_or(|scheduled_ms| earliest_ms < scheduled_ms) {
+            if let Some(scheduled_ms) = self.deadline_ms {
+                ctx.deadlines.remove(&(scheduled_ms, self.id));
             }
-            shell.deadlines.insert((wanted_ms, self.id));
-            self.deadline_ms = Some(wanted_ms);
+            ctx.deadlines.insert((earliest_ms, self.id));
+            self.deadline_ms = Some(earliest_ms);
         }
     }
 
     /// Handles a Raft message. `term_changes` is the term change counter of the sender's node.
     pub fn on_message(
         &mut self,
-        shell: &mut Shell,
+        ctx: &mut GroupContext,
         from: Member,
         message: raft::Message,
-        terms: Count,
+        term_changes: TermChangeCount,
     ) {
-        if self.leaves {
+        if self.is_leaving {
             return;
         }
-        self.used_ms = shell.now_ms();
-        let followed = message.followed_term();
-        self.raft.on_message(shell.now_ms(), from, message, &mut self.deeds);
-        if followed == Some(self.raft.vote().term) && terms != 0 {
-            self.take_voucher(shell, from, terms);
+        self.last_used_ms = ctx.now_ms();
+        let acknowledged_term = message.acknowledged_term();
+        self.raft.on_message(ctx.now_ms(), from, message, &mut self.actions);
+        if acknowledged_term == Some(self.raft.hard_state().term) && term_changes != 0 {
+            self.record_leadership_ack(ctx, from, term_changes);
         }
-        self.go_on_copying(shell);
-        self.carry_out(shell);
+        self.advance_snapshot(ctx);
+        self.execute_actions(ctx);
     }
 
     /// Returns the nodes of all members.
@@ -415,20 +435,20 @@ impl Group {
 
     /// Reports a suspected node to Raft. An idle group ignores the failure of its leader until it
     /// is used.
-    pub fn on_suspected(&mut self, shell: &mut Shell, node: NodeId) {
-        let leads = self.raft.leader().is_some_and(|leader| leader.node == node);
-        let is_used = shell.now_ms() < self.used_ms + RECENT_MS;
-        if !leads || is_used || !self.parked.is_empty() {
-            self.call(shell, |raft, now_ms, deeds| {
-                raft.suspect(now_ms, node, deeds);
+    pub fn on_node_down(&mut self, ctx: &mut GroupContext, node: NodeId) {
+        let hosts_leader = self.raft.leader().is_some_and(|leader| leader.node == node);
+        let is_used = ctx.now_ms() < self.last_used_ms + RECENT_USE_WINDOW_MS;
+        if !hosts_leader || is_used || !self.parked_requests.is_empty() {
+            self.with_raft(ctx, |raft, now_ms, actions| {
+                raft.on_node_down(now_ms, node, actions);
             });
         }
     }
 }
 
 /// Sends responses that have been released from the response queue.
-pub(super) fn give(shell: &mut Shell, given: Vec<Ready>) {
-    for ready in given {
-        shell.respond(ready.asker, ready.response);
+pub(super) fn send_responses(ctx: &mut GroupContext, released: Vec<PendingResponse>) {
+    for ready in released {
+        ctx.respond(ready.sender, ready.response);
     }
 }

@@ -48,38 +48,38 @@
 //! the layout must take part in both phases, so no two nodes can learn different decisions. Each
 //! node persists its Paxos state before responding.
 
-mod absent;
-mod asking;
 mod audit;
-mod begin;
-mod claims;
+mod bootstrap;
+mod bootstrap_driver;
+mod change_feed;
 mod clocks;
 mod commits;
-mod copying;
-mod deriving;
-mod dropping;
-mod ends;
-mod following;
-mod founding;
+mod context;
+mod coordinators;
+mod dedup;
+mod derived;
+mod drop_table;
+mod expiry;
 mod group;
+mod intents;
 mod layout;
-mod listing;
-mod looks;
-mod mending;
 mod messages;
-mod operating;
+mod operations;
+mod outbox;
 mod overlay;
-pub(crate) mod polls;
-mod post;
-mod recovering;
-mod remembered;
+pub(crate) mod read_index;
+mod recovery;
+mod requests;
+mod response_queue;
+mod router;
+mod row_repair;
+mod scan;
 mod scrub;
-mod serving;
-mod shell;
-mod stored;
-mod together;
-mod transacting;
-mod waits;
+mod single_group;
+mod snapshot;
+mod status;
+mod store_replies;
+mod witness;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -88,71 +88,71 @@ use bytes::Bytes;
 
 use super::derived::Derivation;
 use super::entry::Member;
+use super::evaluate::OperationResult;
 use super::id::{NodeId, Partition};
-use super::judge::Made;
 use super::raft::Raft;
-use super::request::{Refusal, Request, Response};
-use super::storage::{Kept, Saved, StrictReply, StrictRequest};
+use super::request::{Rejection, Request, Response};
+use super::storage::{StoredGroup, StoredNode, StrictStoreReply, StrictStoreRequest};
 use super::time::Now;
-use asking::{Asking, Origin};
-use audit::Audit;
-use begin::Stranger;
-use clocks::Clocks;
-use dropping::Drops;
-use founding::{Founding, Wish};
-use group::Group;
-use layout::Layout;
-use looks::Looks;
-pub use looks::Poor;
+use audit::ReplicaAudit;
+use bootstrap::{Bootstrap, TargetLayout};
+use bootstrap_driver::MismatchedPeer;
+use clocks::ClusterClock;
+use context::{GroupContext, Job, PendingRequest, RequestSender};
+use coordinators::Coordinators;
+use drop_table::PurgeScheduler;
+use group::RaftGroup;
+use layout::PlacementState;
 pub use messages::Message;
-use messages::{Ask, Call, Reply};
-pub use operating::Run;
-use recovering::{Anew, Renewal};
-use scrub::Scrub;
-use shell::{Asker, Job, Served, Shell};
-use transacting::Transacting;
+use messages::{ControlMessage, ForwardedRequest, MemberReply};
+pub use operations::OperationCall;
+use recovery::{GroupReset, PendingReset};
+use router::{RequestOrigin, RequestRouter};
+use scrub::ScrubProgress;
+use status::StatusChecks;
+pub use status::UnderReplicated;
 
 /// An input to the state machine of a node's Raft groups.
 #[derive(Debug)]
 pub enum Event {
     /// A client request arrived. The client waits for `timeout_ms`.
-    Client { request: u64, ask: Arc<Request>, timeout_ms: u64 },
+    Client { client_request_id: u64, request: Arc<Request>, timeout_ms: u64 },
     /// A message arrived from the Raft groups of another node.
     Peer { from: NodeId, message: Message },
     /// The transport could not send a message, so the peer certainly did not receive it.
     Undelivered { to: NodeId, message: Message },
     /// The store has completed a request.
-    Stored { job: u64, reply: Result<StrictReply, String> },
+    StoreReply { job: u64, reply: Result<StrictStoreReply, String> },
     /// A data type module has run an operation, or failed to.
-    Ran { job: u64, made: Made },
+    OperationFinished { job: u64, result: OperationResult },
     /// A peer stopped responding, or its connection broke.
-    Suspected { node: NodeId },
+    NodeDown { node: NodeId },
     /// A suspected peer is responding again.
-    Back { node: NodeId },
+    NodeUp { node: NodeId },
     /// Strict tables exist, and `primaries` lists the nodes that should hold each partition,
     /// preferred leader first. `nodes` includes leaving nodes, which may know of a bootstrap that
     /// the others missed. The runtime sends this on every layout change.
-    Wanted {
-        owners: Vec<(Partition, Vec<NodeId>)>,
+    LayoutChanged {
+        primaries: Vec<(Partition, Vec<NodeId>)>,
         nodes: Vec<NodeId>,
         cluster: u64,
         /// True if this node is the first seed, which initiates the recovery of a cloned cluster.
-        is_first: bool,
+        is_first_seed: bool,
     },
     /// The catalog's definitions for tables that have or had a history or indexes. The runtime
     /// sends them before any request for these tables.
-    Derive(Vec<Arc<Derivation>>),
+    SetDerivations(Vec<Arc<Derivation>>),
     /// Starts a replication status check, see [`RaftGroups::under_replicated`].
-    Look,
+    CheckStatus,
     /// Declares nodes permanently lost, and forces a reconfiguration of the groups that have no
     /// quorum without them. `None` cancels the recovery. [`RaftGroups::recovered_partitions`]
     /// returns the result.
-    Recover { lost: Option<Vec<NodeId>> },
+    Recover { lost_nodes: Option<Vec<NodeId>> },
     /// The node is shutting down, so its leaders transfer leadership.
     Stopping,
     /// The event queue is empty, so the accumulated reads are confirmed in one ReadIndex batch.
     /// Needed only while [`RaftGroups::has_batched_reads`].
-    Pause,
+    Idle,
     /// A timer tick: every 10 ms while [`RaftGroups::is_busy`], and otherwise at least every 100
     /// ms.
     Tick,
@@ -164,392 +164,416 @@ pub enum Effect {
     /// Send a message. Each step emits at most one message per peer, which covers all groups.
     Send { to: NodeId, message: Message },
     /// Submit a store request, and return its reply with this job id.
-    Store { job: u64, request: StrictRequest },
+    Store { job: u64, client_request_id: StrictStoreRequest },
     /// Run an operation in the table's data type module, and return its result with this job id.
-    Run { job: u64, run: Box<Run> },
+    RunOperation { job: u64, run: Box<OperationCall> },
     /// Send a response to a client.
-    Respond { request: u64, response: Response },
+    Respond { client_request_id: u64, response: Response },
     /// Log a problem for the operator.
     Fault { text: String },
 }
 
 /// The state machine for all Raft groups of a node.
 #[derive(Debug)]
-pub struct Groups {
+pub struct RaftGroups {
     /// The error from decoding the stored bootstrap record. If set, the node stays passive, since
     /// it could otherwise take part in a second bootstrap.
-    damage: Option<String>,
-    shell: Shell,
-    clocks: Clocks,
-    founding: Founding,
+    bootstrap_error: Option<String>,
+    ctx: GroupContext,
+    clocks: ClusterClock,
+    bootstrap: Bootstrap,
     /// Peers whose bootstrap id differs from this node's.
-    strangers: BTreeMap<NodeId, Stranger>,
+    mismatched_peers: BTreeMap<NodeId, MismatchedPeer>,
     /// Messages received before this node learned the bootstrap decision, with their arrival times.
-    early: Vec<(u64, NodeId, Message)>,
+    early_messages: Vec<(u64, NodeId, Message)>,
     /// The bootstrap record most recently submitted to the store.
-    noted: Bytes,
-    notes: usize,
+    last_bootstrap_record: Bytes,
+    pending_bootstrap_writes: usize,
     /// Groups that have not been used since startup, and so have no running Raft instance.
-    resting: BTreeMap<Partition, Saved>,
-    groups: BTreeMap<Partition, Group>,
+    dormant_groups: BTreeMap<Partition, StoredGroup>,
+    groups: BTreeMap<Partition, RaftGroup>,
     /// Groups whose forced reconfiguration is not yet persisted.
-    renewing: BTreeMap<Partition, Renewal>,
+    pending_resets: BTreeMap<Partition, PendingReset>,
     /// Groups cloned from another cluster's disk. They stay inactive until a forced
     /// reconfiguration.
-    copies: BTreeMap<Partition, Saved>,
+    cloned_groups: BTreeMap<Partition, StoredGroup>,
     /// When to retry reloading the groups from the store. `None` unless a reload is pending.
-    reading_ms: Option<u64>,
+    reload_due_ms: Option<u64>,
     /// The forced reconfigurations that preceded the latest recovery request.
-    anew_before: Vec<Anew>,
-    layout: Layout,
-    asking: Asking,
-    transacting: Transacting,
-    looks: Looks,
-    scrub: Scrub,
-    audit: Audit,
+    earlier_resets: Vec<GroupReset>,
+    layout: PlacementState,
+    router: RequestRouter,
+    coordinators: Coordinators,
+    status_checks: StatusChecks,
+    scrub: ScrubProgress,
+    audit: ReplicaAudit,
     /// The groups that this node led when shutdown began, each with its leadership epoch.
-    handed_over: Option<Vec<(Partition, u64)>>,
+    shutdown_transfers: Option<Vec<(Partition, u64)>>,
     /// The size limit for the deduplication records of all groups on this node.
-    max_answer_bytes: usize,
-    look_at_answers_ms: u64,
+    max_dedup_bytes: usize,
+    next_dedup_check_ms: u64,
 }
 
-impl Groups {
+impl RaftGroups {
     /// Restores a node's groups from the stored state.
-    pub fn new(me: NodeId, kept: Kept, now: Now, mut dice: Box<dyn FnMut() -> u64 + Send>) -> Self {
-        let me = Member { node: me, life: kept.life };
-        let (founding, damage) = match Founding::new(me, kept.founding.as_ref()) {
-            Ok(founding) => (founding, None),
-            Err(error) => (Founding::unknown(me), Some(error)),
-        };
+    pub fn new(
+        me: NodeId,
+        stored_node: StoredNode,
+        now: Now,
+        mut rng: Box<dyn FnMut() -> u64 + Send>,
+    ) -> Self {
+        let me = Member { node: me, store_id: stored_node.store_id };
+        let (bootstrap, bootstrap_error) =
+            match Bootstrap::new(me, stored_node.bootstrap_record.as_ref()) {
+                Ok(bootstrap) => (bootstrap, None),
+                Err(error) => (Bootstrap::empty(me), Some(error)),
+            };
         // Clear the top bit, so that incrementing the id cannot overflow.
-        let first_question = dice() >> 1;
-        let mut shell = Shell::new(me, now, dice);
-        shell.know(founding.founded());
-        let mut clocks = Clocks::default();
-        clocks.on_time(now, me.node, now.wall_us);
-        let groups = kept.groups.into_iter();
-        let mut resting = groups.map(|saved| (saved.group, saved)).collect();
-        let (renewing, copies) = recovering::take_old(me, founding.founded(), &mut resting);
-        shell.drops = Drops::new(resting.values());
-        Groups {
-            layout: Layout::new(&mut resting),
-            resting,
-            damage,
+        let first_rpc_id = rng() >> 1;
+        let mut ctx = GroupContext::new(me, now, rng);
+        ctx.set_bootstrap(bootstrap.decision());
+        let mut clocks = ClusterClock::default();
+        clocks.observe(now, me.node, now.wall_us);
+        let groups = stored_node.groups.into_iter();
+        let mut dormant_groups = groups.map(|stored| (stored.group, stored)).collect();
+        let (pending_resets, cloned_groups) =
+            recovery::extract_outdated_groups(me, bootstrap.decision(), &mut dormant_groups);
+        ctx.purges = PurgeScheduler::new(dormant_groups.values());
+        RaftGroups {
+            layout: PlacementState::unknown_nodes(&mut dormant_groups),
+            dormant_groups,
+            bootstrap_error,
             clocks,
-            strangers: BTreeMap::new(),
-            renewing,
-            copies,
-            reading_ms: None,
-            anew_before: Vec::new(),
-            early: Vec::new(),
-            noted: founding.note(),
-            notes: 0,
-            founding,
+            mismatched_peers: BTreeMap::new(),
+            pending_resets,
+            cloned_groups,
+            reload_due_ms: None,
+            earlier_resets: Vec::new(),
+            early_messages: Vec::new(),
+            last_bootstrap_record: bootstrap.encode_record(),
+            pending_bootstrap_writes: 0,
+            bootstrap,
             groups: BTreeMap::new(),
-            asking: Asking::new(first_question),
-            transacting: Transacting::default(),
-            looks: Looks::default(),
-            scrub: Scrub::default(),
-            audit: Audit::default(),
-            handed_over: None,
-            max_answer_bytes: remembered::MAX_BYTES,
-            look_at_answers_ms: 0,
-            shell,
+            router: RequestRouter::new(first_rpc_id),
+            coordinators: Coordinators::default(),
+            status_checks: StatusChecks::default(),
+            scrub: ScrubProgress::default(),
+            audit: ReplicaAudit::default(),
+            shutdown_transfers: None,
+            max_dedup_bytes: dedup::MAX_DEDUP_BYTES,
+            next_dedup_check_ms: 0,
+            ctx,
         }
     }
 
     /// Handles one event, and appends the resulting effects to `effects`.
     pub fn step(&mut self, now: Now, event: Event, effects: &mut Vec<Effect>) {
-        if self.damage.is_some() && !matches!(event, Event::Client { .. } | Event::Tick) {
+        if self.bootstrap_error.is_some() && !matches!(event, Event::Client { .. } | Event::Tick) {
             return;
         }
-        self.shell.now = now;
-        self.shell.terms.begin_step();
+        self.ctx.now = now;
+        self.ctx.term_changes.begin_step();
         if matches!(event, Event::Tick) {
-            self.clocks.on_time(now, self.shell.me.node, now.wall_us);
+            self.clocks.observe(now, self.ctx.me.node, now.wall_us);
         }
-        self.shell.time_us = self.clocks.now_us(now);
-        std::mem::swap(&mut self.shell.effects, effects);
+        self.ctx.time_us = self.clocks.now_us(now);
+        std::mem::swap(&mut self.ctx.effects, effects);
         match event {
-            Event::Client { request, ask, timeout_ms } => self.on_client(request, ask, timeout_ms),
+            Event::Client { client_request_id, request: incoming, timeout_ms } => {
+                self.on_client_request(client_request_id, incoming, timeout_ms)
+            }
             Event::Peer { from, message } => self.on_peer(from, message),
             Event::Undelivered { to, message } => {
-                for ask in message.asks {
-                    self.on_unasked(to, ask.question);
+                for incoming in message.requests {
+                    self.on_request_undelivered(to, incoming.rpc_id);
                 }
-                self.poll_in_vain(to);
+                self.fail_probes_to(to);
             }
-            Event::Stored { job, reply } => self.on_stored(job, reply),
-            Event::Ran { job, made } => self.on_made(job, made),
-            Event::Suspected { node } => self.on_suspected(node),
-            Event::Back { node } => self.on_back(node),
-            Event::Wanted { owners, nodes, cluster, is_first } => {
-                let wish = Wish { owners, nodes, cluster };
-                self.on_wish(wish, is_first);
+            Event::StoreReply { job, reply } => self.on_store_reply(job, reply),
+            Event::OperationFinished { job, result } => self.on_operation_finished(job, result),
+            Event::NodeDown { node } => self.on_node_down(node),
+            Event::NodeUp { node } => self.on_node_up(node),
+            Event::LayoutChanged { primaries, nodes, cluster, is_first_seed } => {
+                let target_layout = TargetLayout { primaries, nodes, cluster };
+                self.on_layout_changed(target_layout, is_first_seed);
             }
-            Event::Derive(all) => all.into_iter().for_each(|it| self.shell.wish(it)),
-            Event::Look => self.on_look(),
-            Event::Recover { lost } => self.on_recover(lost),
+            Event::SetDerivations(derivations) => {
+                derivations.into_iter().for_each(|derivation| self.ctx.learn_derivation(derivation))
+            }
+            Event::CheckStatus => self.start_status_check(),
+            Event::Recover { lost_nodes } => self.on_recover(lost_nodes),
             Event::Stopping => self.on_stopping(),
-            Event::Pause => self.shell.begin_polls(),
+            Event::Idle => self.ctx.send_read_index_probes(),
             Event::Tick => self.on_tick(),
         }
-        self.forget_left();
-        self.settle();
-        self.shell.flush();
-        std::mem::swap(&mut self.shell.effects, effects);
+        self.remove_left_groups();
+        self.drain_local_messages();
+        self.ctx.flush();
+        std::mem::swap(&mut self.ctx.effects, effects);
     }
 
     /// Processes the messages and replies that this node addressed to itself, until none remain.
-    fn settle(&mut self) {
+    fn drain_local_messages(&mut self) {
         loop {
-            while let Some((question, reply)) = self.shell.replies.pop() {
-                self.on_reply(self.shell.me.node, question, reply);
+            while let Some((rpc_id, reply)) = self.ctx.local_replies.pop() {
+                self.on_reply(self.ctx.me.node, rpc_id, reply);
             }
-            if self.run_errands() {
+            if self.process_internal_requests() {
                 continue;
             }
-            let Some(message) = self.shell.own_post() else {
+            let Some(message) = self.ctx.take_loopback_message() else {
                 return;
             };
-            self.on_letters(self.shell.me.node, message.founding_talk);
-            self.on_calls(message.calls);
+            self.on_bootstrap_messages(self.ctx.me.node, message.bootstrap);
+            self.on_control_messages(message.controls);
         }
     }
 
     /// Returns the group of a partition, starting it on first use. Returns `None` if this node is
     /// not a member.
-    fn group(&mut self, partition: Partition) -> Option<&mut Group> {
-        if let Some(saved) = self.resting.remove(&partition) {
-            let group = Group::new(&mut self.shell, &saved);
+    fn group(&mut self, partition: Partition) -> Option<&mut RaftGroup> {
+        if let Some(stored) = self.dormant_groups.remove(&partition) {
+            let group = RaftGroup::new(&mut self.ctx, &stored);
             self.groups.insert(partition, group);
         }
         self.groups.get_mut(&partition)
     }
 
     fn is_member(&self, partition: Partition) -> bool {
-        self.groups.contains_key(&partition) || self.resting.contains_key(&partition)
+        self.groups.contains_key(&partition) || self.dormant_groups.contains_key(&partition)
     }
 
     /// Runs `callback` on a partition's group. Returns false if this node is not a member.
-    fn with(&mut self, partition: Partition, what: impl FnOnce(&mut Group, &mut Shell)) -> bool {
-        if !self.resting.is_empty() {
+    fn with_group(
+        &mut self,
+        partition: Partition,
+        callback: impl FnOnce(&mut RaftGroup, &mut GroupContext),
+    ) -> bool {
+        if !self.dormant_groups.is_empty() {
             self.group(partition);
         }
         let group = self.groups.get_mut(&partition);
-        group.map(|group| what(group, &mut self.shell)).is_some()
+        group.map(|group| callback(group, &mut self.ctx)).is_some()
     }
 
     fn on_peer(&mut self, from: NodeId, message: Message) {
-        if self.shell.founding == 0 && message.founding != 0 {
-            return self.on_early(from, message);
+        if self.ctx.bootstrap_id == 0 && message.bootstrap_id != 0 {
+            return self.on_early_message(from, message);
         }
         let Message {
-            founding,
-            life,
+            bootstrap_id,
+            store_id,
             wall_us,
-            founding_talk,
+            bootstrap,
             raft,
-            talk,
-            greets,
-            calls,
-            asks,
+            snapshot,
+            hello,
+            controls,
+            requests,
             replies,
-            polls,
+            read_index,
         } = message;
-        self.clocks.on_time(self.shell.now, from, wall_us);
-        self.on_letters(from, founding_talk);
-        if founding != self.shell.founding {
-            return self.on_stranger(from, founding);
+        self.clocks.observe(self.ctx.now, from, wall_us);
+        self.on_bootstrap_messages(from, bootstrap);
+        if bootstrap_id != self.ctx.bootstrap_id {
+            return self.on_bootstrap_mismatch(from, bootstrap_id);
         }
-        self.strangers.remove(&from);
-        let from = Member { node: from, life };
-        self.on_heard(from);
-        if greets {
-            self.on_greeted(from.node);
+        self.mismatched_peers.remove(&from);
+        let from = Member { node: from, store_id };
+        self.record_store_id(from);
+        if hello {
+            self.on_hello(from.node);
         }
         for (partition, message) in raft {
             if !self.is_member(partition) && !self.join(partition, &message) {
                 continue;
             }
-            self.with(partition, |group, shell| {
-                group.on_message(shell, from, message, polls.terms);
+            self.with_group(partition, |group, ctx| {
+                group.on_message(ctx, from, message, read_index.term_changes);
             });
         }
-        self.on_polls(from.node, polls);
-        for (partition, talk) in talk {
-            self.with(partition, |group, shell| {
-                group.on_talk(shell, from.node, talk);
+        self.on_read_index_header(from.node, read_index);
+        for (partition, snapshot) in snapshot {
+            self.with_group(partition, |group, ctx| {
+                group.on_snapshot_message(ctx, from.node, snapshot);
             });
         }
-        self.on_calls(calls);
-        for ask in asks {
-            self.on_ask(from.node, ask);
+        self.on_control_messages(controls);
+        for forwarded in requests {
+            self.on_forwarded_request(from.node, forwarded);
         }
-        for (question, reply) in replies {
-            self.on_reply(from.node, question, reply);
+        for (rpc_id, reply) in replies {
+            self.on_reply(from.node, rpc_id, reply);
         }
     }
 
-    fn on_calls(&mut self, calls: Vec<(Partition, Call)>) {
-        for (partition, call) in calls {
-            self.with(partition, |group, shell| {
-                if group.leaves {
+    fn on_control_messages(&mut self, controls: Vec<(Partition, ControlMessage)>) {
+        for (partition, control) in controls {
+            self.with_group(partition, |group, ctx| {
+                if group.is_leaving {
                     return;
                 }
-                match call {
-                    Call::Lead => group.call(shell, Raft::campaign),
-                    Call::Wake => group.call(shell, Raft::wake),
-                    Call::Forget { before_us } => group.forget_before(shell, before_us),
+                match control {
+                    ControlMessage::Campaign => group.with_raft(ctx, Raft::campaign),
+                    ControlMessage::Wake => group.with_raft(ctx, Raft::wake),
+                    ControlMessage::ExpireResponses { before_us } => {
+                        group.expire_dedup_before(ctx, before_us)
+                    }
                 }
             });
         }
     }
 
     /// Handles a request forwarded by another node.
-    fn on_ask(&mut self, from: NodeId, ask: Ask) {
-        let asker = Asker { node: from, question: ask.question };
-        if !ask.request.ask.is_read() && !self.shell.is_new(asker) {
+    fn on_forwarded_request(&mut self, from: NodeId, forwarded: ForwardedRequest) {
+        let sender = RequestSender { node: from, rpc_id: forwarded.rpc_id };
+        if !forwarded.request.kind.is_read() && !self.ctx.is_first_delivery(sender) {
             return;
         }
-        for derivation in ask.derivations {
-            self.shell.wish(derivation);
+        for derivation in forwarded.derivations {
+            self.ctx.learn_derivation(derivation);
         }
-        if ask.relays {
-            return self.begin(Origin::Node(asker), ask.request, ask.timeout_ms);
+        if forwarded.should_relay {
+            return self.start_request(
+                RequestOrigin::Node(sender),
+                forwarded.request,
+                forwarded.timeout_ms,
+            );
         }
-        let room = self.shell.room(&ask.request);
-        if room.is_none() {
-            let response = Response::Refused(Refusal::Overloaded);
-            return self.shell.respond(asker, response);
+        let permit = self.ctx.try_acquire_permit(&forwarded.request);
+        if permit.is_none() {
+            let response = Response::Rejected(Rejection::Overloaded);
+            return self.ctx.respond(sender, response);
         }
-        self.serve(Served {
-            asker,
-            request: ask.request,
-            deadline_ms: self.shell.now_ms() + ask.timeout_ms,
-            _room: room,
+        self.serve(PendingRequest {
+            sender,
+            request: forwarded.request,
+            deadline_ms: self.ctx.now_ms() + forwarded.timeout_ms,
+            _permit: permit,
         });
     }
 
     /// Passes a request to the local member of its group, or redirects the sender if there is none.
-    fn serve(&mut self, served: Served) {
-        let partition = served.request.partition;
-        let asker = served.asker;
-        if matches!(served.request.ask, super::request::Ask::GetStale) {
-            let read = StrictRequest::Read {
+    fn serve(&mut self, pending: PendingRequest) {
+        let partition = pending.request.partition;
+        let sender = pending.sender;
+        if matches!(pending.request.kind, super::request::RequestKind::GetStale) {
+            let read = StrictStoreRequest::Read {
                 group: partition,
-                key: served.request.key.clone(),
-                name: None,
+                key: pending.request.key.clone(),
+                request_id: None,
             };
-            if self.may_show(partition) {
-                self.shell.store(read, Job::Stale(served));
+            if self.can_serve_stale_read(partition) {
+                self.ctx.submit_to_store(read, Job::StaleRead(pending));
                 return;
             }
-        } else if self.with(partition, |group, shell| group.serve(shell, served)) {
+        } else if self.with_group(partition, |group, ctx| group.serve(ctx, pending)) {
             return;
         }
-        let reply = Reply::Elsewhere { leader: None, may_be_done: false };
-        self.shell.reply(asker, reply);
+        let reply = MemberReply::NotLeader { leader: None, may_have_applied: false };
+        self.ctx.reply(sender, reply);
     }
 
     /// Returns true if this node is a voter with a complete, possibly stale, replica of the
     /// partition.
-    fn may_show(&self, partition: Partition) -> bool {
-        let me = self.shell.me;
+    fn can_serve_stale_read(&self, partition: Partition) -> bool {
+        let me = self.ctx.me;
         let group = self.groups.get(&partition);
-        let is_shown = |group: &Group| {
-            group.is_whole() && !group.leaves && group.raft.members().voters.contains(&me)
+        let is_readable = |group: &RaftGroup| {
+            group.has_full_state() && !group.is_leaving && group.raft.members().voters.contains(&me)
         };
-        let rests = self.resting.get(&partition);
-        let is_there = |saved: &Saved| saved.lack.is_none() && saved.members.voters.contains(&me);
-        group.is_some_and(is_shown) || rests.is_some_and(is_there)
+        let dormant = self.dormant_groups.get(&partition);
+        let is_stored_readable =
+            |stored: &StoredGroup| stored.missing.is_none() && stored.members.voters.contains(&me);
+        group.is_some_and(is_readable) || dormant.is_some_and(is_stored_readable)
     }
 
-    fn on_suspected(&mut self, node: NodeId) {
-        self.shell.down.insert(node);
-        let now_ms = self.shell.now_ms();
-        self.layout.note_presence(node, false, now_ms);
-        self.shell.compare_members = true;
+    fn on_node_down(&mut self, node: NodeId) {
+        self.ctx.down_nodes.insert(node);
+        let now_ms = self.ctx.now_ms();
+        self.layout.record_liveness(node, false, now_ms);
+        self.ctx.needs_membership_check = true;
         for group in self.groups.values_mut() {
-            group.on_suspected(&mut self.shell, node);
+            group.on_node_down(&mut self.ctx, node);
         }
-        self.poll_in_vain(node);
-        self.ask_elsewhere(node);
-        self.end_look();
+        self.fail_probes_to(node);
+        self.reroute_from(node);
+        self.try_finish_status_check();
     }
 
-    fn on_back(&mut self, node: NodeId) {
-        self.shell.down.remove(&node);
-        let now_ms = self.shell.now_ms();
-        self.layout.note_presence(node, true, now_ms);
-        self.shell.compare_members = true;
+    fn on_node_up(&mut self, node: NodeId) {
+        self.ctx.down_nodes.remove(&node);
+        let now_ms = self.ctx.now_ms();
+        self.layout.record_liveness(node, true, now_ms);
+        self.ctx.needs_membership_check = true;
         for group in self.groups.values_mut() {
-            group.call(&mut self.shell, |raft, now_ms, deeds| {
-                raft.back(now_ms, node, deeds);
+            group.with_raft(&mut self.ctx, |raft, now_ms, actions| {
+                raft.on_node_up(now_ms, node, actions);
             });
         }
     }
 
     fn on_stopping(&mut self) {
-        let mut handed_over = Vec::new();
-        self.shell.stops = true;
+        let mut shutdown_transfers = Vec::new();
+        self.ctx.is_stopping = true;
         for group in self.groups.values_mut() {
-            group.raft.retire();
-            if group.leads && group.raft.members().voters.len() > 1 {
-                handed_over.push((group.id, group.reign));
-                group.call(&mut self.shell, |raft, now_ms, deeds| {
-                    raft.hand_over(now_ms, None, deeds);
+            group.raft.begin_shutdown();
+            if group.is_leader && group.raft.members().voters.len() > 1 {
+                shutdown_transfers.push((group.id, group.epoch));
+                group.with_raft(&mut self.ctx, |raft, now_ms, actions| {
+                    raft.transfer_leadership(now_ms, None, actions);
                 });
             }
         }
-        self.handed_over = Some(handed_over);
+        self.shutdown_transfers = Some(shutdown_transfers);
     }
 
     fn on_tick(&mut self) {
-        let now_ms = self.shell.now_ms();
-        self.begin_founding();
-        self.renew();
+        let now_ms = self.ctx.now_ms();
+        self.tick_bootstrap();
+        self.advance_resets();
         // Each deadline fires once. A group that is still due afterwards, for example while waiting
         // for the store before a retry, runs on the next tick.
-        let later = self.shell.deadlines.split_off(&(now_ms + 1, Partition(0)));
-        for (due_ms, partition) in std::mem::replace(&mut self.shell.deadlines, later) {
-            self.with(partition, |group, shell| group.on_deadline(shell, due_ms));
+        let later = self.ctx.deadlines.split_off(&(now_ms + 1, Partition(0)));
+        for (due_ms, partition) in std::mem::replace(&mut self.ctx.deadlines, later) {
+            self.with_group(partition, |group, ctx| group.on_deadline(ctx, due_ms));
         }
-        self.end_late_polls();
-        self.attend();
-        self.attend_transactions();
-        self.sweep();
-        self.scrub();
-        self.audit();
-        self.go_on_dropping();
-        self.bound_answers();
-        self.end_look();
-        self.follow_layout();
+        self.time_out_probes();
+        self.tick_router();
+        self.tick_coordinators();
+        self.tick_expiry();
+        self.tick_scrub();
+        self.tick_audit();
+        self.tick_purges();
+        self.enforce_dedup_limits();
+        self.try_finish_status_check();
+        self.reconcile_layout();
     }
 
     /// Returns true if work is in progress that needs frequent ticks.
     pub fn is_busy(&self) -> bool {
-        let is_new = self.shell.founding == 0 && self.founding.is_wanted();
-        let founds = is_new || self.founding.is_open() || self.is_renewing();
-        let asks = self.asking.is_busy() || self.shell.polls.is_busy();
-        let works = asks || self.transacting.is_busy();
-        founds || works || !self.shell.deadlines.is_empty()
+        let needs_bootstrap = self.ctx.bootstrap_id == 0 && self.bootstrap.is_participant();
+        let is_bootstrapping =
+            needs_bootstrap || self.bootstrap.is_in_progress() || self.is_resetting();
+        let has_requests = self.router.is_busy() || self.ctx.read_index.is_busy();
+        let has_work = has_requests || self.coordinators.is_busy();
+        is_bootstrapping || has_work || !self.ctx.deadlines.is_empty()
     }
 
     /// Returns true if reads are waiting for [`Event::Idle`] to start their ReadIndex batch.
-    pub fn has_gathered(&self) -> bool {
-        self.shell.polls.has_gathered()
+    pub fn has_batched_reads(&self) -> bool {
+        self.ctx.read_index.has_batched_reads()
     }
 
     /// Returns true once every leadership transfer started by [`Event::Stopping`] has completed or
     /// been aborted.
     pub fn may_stop(&self) -> bool {
-        let is_over = |(partition, reign): &(Partition, u64)| {
+        let has_finished = |(partition, epoch): &(Partition, u64)| {
             let group = self.groups.get(partition);
-            group.is_none_or(|group| group.reign != *reign)
+            group.is_none_or(|group| group.epoch != *epoch)
         };
-        (self.handed_over.as_ref()).is_some_and(|handed_over| handed_over.iter().all(is_over))
+        (self.shutdown_transfers.as_ref())
+            .is_some_and(|shutdown_transfers| shutdown_transfers.iter().all(has_finished))
     }
 }
 

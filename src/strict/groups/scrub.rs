@@ -9,32 +9,32 @@
 use std::ops::Bound;
 
 use super::super::id::{ItemKey, Partition};
-use super::super::storage::{StrictReply, StrictRequest};
-use super::Groups;
-use super::shell::Job;
+use super::super::storage::{StrictStoreReply, StrictStoreRequest};
+use super::RaftGroups;
+use super::context::Job;
 
 /// The interval between scrub batches, in milliseconds. A batch has up to a thousand rows, so a
 /// million rows take under an hour, with no noticeable effect on clients.
-const PAUSE_MS: u64 = 2_000;
+const SCRUB_INTERVAL_MS: u64 = 2_000;
 
 /// The position and timer of a node's background scrub.
 #[derive(Debug, Default)]
-pub(super) struct Scrub {
+pub(super) struct ScrubProgress {
     /// The group scrubbed last, and the key after which it has more rows.
-    last: Option<(Partition, Option<ItemKey>)>,
+    cursor: Option<(Partition, Option<ItemKey>)>,
     /// When the next batch is due, even if the store never replies to the previous one.
     due_ms: u64,
 }
 
-impl Groups {
+impl RaftGroups {
     /// Starts the next scrub batch if it is due.
-    pub(super) fn scrub(&mut self) {
-        let now_ms = self.shell.now_ms();
+    pub(super) fn tick_scrub(&mut self) {
+        let now_ms = self.ctx.now_ms();
         if now_ms < self.scrub.due_ms {
             return;
         }
-        self.scrub.due_ms = now_ms + PAUSE_MS;
-        let next = match self.scrub.last.take() {
+        self.scrub.due_ms = now_ms + SCRUB_INTERVAL_MS;
+        let next = match self.scrub.cursor.take() {
             Some((group, Some(after))) if self.is_member(group) => Some((group, Some(after))),
             last => {
                 let last = last.map_or(Bound::Unbounded, |(group, _)| Bound::Excluded(group));
@@ -44,9 +44,9 @@ impl Groups {
             }
         };
         if let Some((group, after)) = next {
-            self.scrub.last = Some((group, None));
-            let look = StrictRequest::Damaged { group, after };
-            self.shell.store(look, Job::Scrub(group));
+            self.scrub.cursor = Some((group, None));
+            let request = StrictStoreRequest::FindCorruptRows { group, after };
+            self.ctx.submit_to_store(request, Job::Scrub(group));
         }
     }
 
@@ -54,19 +54,23 @@ impl Groups {
     fn group_after(&self, last: Bound<Partition>) -> Option<Partition> {
         let range = (last, Bound::Unbounded);
         let running = self.groups.range(range).map(|(group, _)| *group).next();
-        let resting = self.resting.range(range).map(|(group, _)| *group).next();
-        running.into_iter().chain(resting).min()
+        let dormant = self.dormant_groups.range(range).map(|(group, _)| *group).next();
+        running.into_iter().chain(dormant).min()
     }
 
     /// Starts repairs for the corrupt rows in a scrub batch. If the read failed, the scrub moves to
     /// the next group.
-    pub(super) fn on_scrubbed(&mut self, group: Partition, reply: Result<StrictReply, String>) {
-        let Ok(StrictReply::Damaged { keys, reached }) = reply else {
+    pub(super) fn on_scrubbed(
+        &mut self,
+        group: Partition,
+        reply: Result<StrictStoreReply, String>,
+    ) {
+        let Ok(StrictStoreReply::CorruptRows { keys, resume_after }) = reply else {
             return;
         };
-        self.scrub.last = Some((group, reached));
+        self.scrub.cursor = Some((group, resume_after));
         for key in &keys {
-            self.on_damage(group, Some(key));
+            self.on_corruption(group, Some(key));
         }
     }
 }

@@ -7,154 +7,160 @@
 
 use super::super::entry::{Index, Member, Term};
 use super::super::id::NodeId;
-use super::super::sabotage::{Variant, broken};
-use super::super::storage::Vote;
-use super::following::Following;
-use super::progress::reached;
-use super::{Body, Deed, Message, Raft, Role};
+use super::super::planted_bugs::{PlantedBug, is_planted};
+use super::super::storage::HardState;
+use super::follower::FollowerState;
+use super::progress::quorum_value;
+use super::{Action, Message, MessageBody, Raft, Role};
 
 /// The minimum election timeout, and how long a leader waits for a majority before stepping down.
 /// Followers randomize up to twice this value to avoid split votes (thesis §3.4). Far above the
 /// response time of a busy node.
-pub const ELECTION_MS: u64 = 1000;
+pub const ELECTION_TIMEOUT_MS: u64 = 1000;
 
 /// The maximum random election delay when the group is known to have no leader. Longer than a
 /// message plus a disk write, so that split votes are rare.
-const SOON_MS: u64 = 150;
+const FAST_ELECTION_TIMEOUT_MS: u64 = 150;
 
 /// After this many failed elections, a member campaigns again only when a request arrives or a node
 /// recovers, since it may have been removed without knowing.
-const TRIES: u32 = 8;
+const MAX_ELECTION_ATTEMPTS: u32 = 8;
 
 impl Raft {
     /// Sets the first election deadline after startup.
-    pub(super) fn wait_for_first_leader(&mut self) {
+    pub(super) fn init_election_timer(&mut self) {
         let voters = &self.members().voters;
         if *voters == [self.me] {
             self.deadline_ms = Some(self.now_ms);
-        } else if self.vote.given_to == Some(self.me) {
+        } else if self.hard_state.voted_for == Some(self.me) {
             // This member was probably the leader before the restart, and quiescent followers still
             // rely on it.
-            self.stand_soon();
+            self.schedule_fast_election();
         } else {
-            self.wait_for_leader();
+            self.reset_election_timer();
         }
     }
 
     /// Restarts the election timer with a random timeout.
-    pub(super) fn wait_for_leader(&mut self) {
-        let wait = ELECTION_MS + self.roll(ELECTION_MS);
-        self.deadline_ms = self.may_stand().then_some(self.now_ms + wait);
+    pub(super) fn reset_election_timer(&mut self) {
+        let timeout_ms = ELECTION_TIMEOUT_MS + self.random_below(ELECTION_TIMEOUT_MS);
+        self.deadline_ms = self.can_campaign().then_some(self.now_ms + timeout_ms);
     }
 
     /// Shortens the election timer, for when the group is known to need a leader.
-    fn stand_soon(&mut self) {
+    fn schedule_fast_election(&mut self) {
         // A member without full state campaigns later, because as leader it could only transfer
         // leadership.
-        let pause = if self.is_whole { 0 } else { SOON_MS };
-        let soon = self.now_ms + pause + self.roll(SOON_MS);
-        let earliest = self.deadline_ms.map_or(soon, |deadline| deadline.min(soon));
-        self.deadline_ms = self.may_stand().then_some(earliest);
+        let delay_ms = if self.has_full_state { 0 } else { FAST_ELECTION_TIMEOUT_MS };
+        let fast_deadline_ms = self.now_ms + delay_ms + self.random_below(FAST_ELECTION_TIMEOUT_MS);
+        let earliest =
+            self.deadline_ms.map_or(fast_deadline_ms, |deadline| deadline.min(fast_deadline_ms));
+        self.deadline_ms = self.can_campaign().then_some(earliest);
     }
 
     /// Returns a random number below `bound` (SplitMix64).
-    fn roll(&mut self, below: u64) -> u64 {
-        self.dice = self.dice.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.dice;
+    fn random_below(&mut self, bound: u64) -> u64 {
+        self.rng = self.rng.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut mixed = self.rng;
         mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (mixed ^ (mixed >> 31)) % below
+        (mixed ^ (mixed >> 31)) % bound
     }
 
     /// Returns true if this member is a voter. A removed voter may campaign until its removal is
     /// committed, because it may be the only member with that entry (thesis §4.2.2).
-    fn may_stand(&self) -> bool {
-        self.dismissed.is_none() && self.log.has_voter(self.me)
+    fn can_campaign(&self) -> bool {
+        self.removed_as_of.is_none() && self.log.has_voter(self.me)
     }
 
     pub(super) fn is_down(&self, member: Member) -> bool {
-        self.down.contains(&member.node)
+        self.down_nodes.contains(&member.node)
     }
 
     /// Changes role, and notifies the runtime if the known leader changes as a result.
-    pub(super) fn become_role(&mut self, role: Role, deeds: &mut Vec<Deed>) {
-        let before = self.leader();
+    pub(super) fn become_role(&mut self, role: Role, actions: &mut Vec<Action>) {
+        let previous_leader = self.leader();
         self.role = role;
         let leader = self.leader();
-        if leader != before && leader != Some(self.me) {
-            deeds.push(Deed::Follow { leader });
+        if leader != previous_leader && leader != Some(self.me) {
+            actions.push(Action::BecameFollower { leader });
         }
     }
 
     /// Becomes a follower in a higher term seen in a message (thesis §3.3).
-    pub(super) fn enter(&mut self, term: Term, deeds: &mut Vec<Deed>) {
-        let led = matches!(self.role, Role::Leader(_));
-        self.vote = Vote { term, given_to: None };
-        self.is_vote_new = true;
-        self.become_role(Role::Follower(Following::default()), deeds);
-        if led {
+    pub(super) fn enter_term(&mut self, term: Term, actions: &mut Vec<Action>) {
+        let was_leader = matches!(self.role, Role::Leader(_));
+        self.hard_state = HardState { term, voted_for: None };
+        self.is_hard_state_dirty = true;
+        self.become_role(Role::Follower(FollowerState::default()), actions);
+        if was_leader {
             // No new leader is known yet, and the deposed leader has the most up-to-date log.
             self.deadline_ms = None;
-            self.stand_soon();
+            self.schedule_fast_election();
         } else if self.deadline_ms.is_none() {
-            self.wait_for_leader();
+            self.reset_election_timer();
         }
     }
 
     /// Starts a pre-vote, or stops the election timer if an election is unlikely to succeed and no
     /// request is waiting.
-    pub(super) fn on_silence(&mut self, deeds: &mut Vec<Deed>) {
+    pub(super) fn on_election_timeout(&mut self, actions: &mut Vec<Action>) {
         let is_up = |member| u64::from(member == self.me || !self.is_down(member));
-        let has_majority = reached(self.members(), is_up) > 0;
-        let is_hopeful = has_majority && self.tries < TRIES;
-        if self.may_stand() && (is_hopeful || self.is_wanted) {
-            self.is_wanted = false;
-            self.tries += 1;
-            self.try_election(deeds);
+        let has_majority = quorum_value(self.members(), is_up) > 0;
+        let can_win = has_majority && self.election_attempts < MAX_ELECTION_ATTEMPTS;
+        if self.can_campaign() && (can_win || self.needs_leader) {
+            self.needs_leader = false;
+            self.election_attempts += 1;
+            self.start_pre_vote(actions);
         } else {
             // The runtime restarts the timer when a node recovers or a request is waiting.
-            self.become_role(Role::Follower(Following::default()), deeds);
+            self.become_role(Role::Follower(FollowerState::default()), actions);
             self.deadline_ms = None;
         }
     }
 
     /// Becomes a pre-candidate and requests pre-votes (thesis §9.6).
-    fn try_election(&mut self, deeds: &mut Vec<Deed>) {
-        let granted = Vec::new();
-        self.become_role(Role::Trial { granted }, deeds);
-        self.wait_for_leader();
+    fn start_pre_vote(&mut self, actions: &mut Vec<Action>) {
+        let votes = Vec::new();
+        self.become_role(Role::PreCandidate { votes }, actions);
+        self.reset_election_timer();
         let message = Message {
-            term: self.vote.term + 1,
-            body: Body::Ask { last: self.log.last(), trial: true, urged: false },
+            term: self.hard_state.term + 1,
+            body: MessageBody::RequestVote {
+                last_log: self.log.last(),
+                pre_vote: true,
+                transfer: false,
+            },
         };
         for to in self.other_voters() {
             let message = message.clone();
-            deeds.push(Deed::Send { to, message });
+            actions.push(Action::Send { to, message });
         }
     }
 
     /// Increments the term and requests votes (thesis §3.4). `transfer` marks a leadership
     /// transfer.
-    pub(super) fn stand(&mut self, urged: bool, deeds: &mut Vec<Deed>) {
-        if !self.may_stand() {
+    pub(super) fn start_election(&mut self, transfer: bool, actions: &mut Vec<Action>) {
+        if !self.can_campaign() {
             return;
         }
-        self.vote = Vote { term: self.vote.term + 1, given_to: Some(self.me) };
-        self.is_vote_new = true;
-        let granted = Vec::new();
-        self.become_role(Role::Candidate { granted }, deeds);
-        self.wait_for_leader();
+        self.hard_state = HardState { term: self.hard_state.term + 1, voted_for: Some(self.me) };
+        self.is_hard_state_dirty = true;
+        let votes = Vec::new();
+        self.become_role(Role::Candidate { votes }, actions);
+        self.reset_election_timer();
         for to in self.other_voters() {
-            let ask = Body::Ask { last: self.log.last(), trial: false, urged };
-            self.send_saved(to, ask, deeds);
+            let request =
+                MessageBody::RequestVote { last_log: self.log.last(), pre_vote: false, transfer };
+            self.send_after_persist(to, request, actions);
         }
     }
 
     fn other_voters(&self) -> Vec<Member> {
         let members = self.members();
         let mut others = members.voters.clone();
-        others.extend(&members.outgoing);
-        if broken(Variant::VoteCountsTwice) {
+        others.extend(&members.outgoing_voters);
+        if is_planted(PlantedBug::VoteCountsTwice) {
             others.extend(&members.learners);
         }
         others.sort_unstable();
@@ -165,15 +171,17 @@ impl Raft {
 
     /// Promotes a pre-candidate or candidate that has a quorum. A candidate's own vote counts only
     /// once it is durable.
-    pub(super) fn win(&mut self, deeds: &mut Vec<Deed>) {
+    pub(super) fn tally_votes(&mut self, actions: &mut Vec<Action>) {
         let has_majority = |granted: &[Member]| {
-            let is_for = |member| u64::from(member == self.me || granted.contains(&member));
-            reached(self.members(), is_for) > 0
+            let has_voted = |member| u64::from(member == self.me || granted.contains(&member));
+            quorum_value(self.members(), has_voted) > 0
         };
         match &self.role {
-            Role::Trial { granted } if has_majority(granted) => self.stand(false, deeds),
-            Role::Candidate { granted } if self.is_vote_saved() && has_majority(granted) => {
-                self.lead(deeds);
+            Role::PreCandidate { votes } if has_majority(votes) => {
+                self.start_election(false, actions)
+            }
+            Role::Candidate { votes } if self.is_hard_state_persisted() && has_majority(votes) => {
+                self.become_leader(actions);
             }
             _ => {}
         }
@@ -181,182 +189,187 @@ impl Raft {
 
     /// Returns true if this member believes that a leader other than the candidate is alive (thesis
     /// §4.2.3).
-    fn trusts_another(&self, candidate: Member) -> bool {
+    fn has_other_live_leader(&self, candidate: Member) -> bool {
         match &self.role {
-            Role::Follower(following) => {
-                let other = following.leader.filter(|leader| *leader != candidate);
-                let is_recent = self.now_ms < following.heard_ms + ELECTION_MS;
-                other.is_some_and(|leader| !self.is_down(leader)) && (following.rests || is_recent)
+            Role::Follower(follower) => {
+                let other = follower.leader.filter(|leader| *leader != candidate);
+                let is_recent = self.now_ms < follower.last_contact_ms + ELECTION_TIMEOUT_MS;
+                other.is_some_and(|leader| !self.is_down(leader))
+                    && (follower.is_quiescent || is_recent)
             }
-            Role::Trial { .. } | Role::Candidate { .. } => false,
+            Role::PreCandidate { .. } | Role::Candidate { .. } => false,
             Role::Leader(_) => true,
         }
     }
 
     /// Handles a vote or pre-vote request. Only a candidate with an up-to-date log gets the vote
     /// (thesis §3.6.1).
-    pub(super) fn on_ask(
+    pub(super) fn on_request_vote(
         &mut self,
         from: Member,
         term: Term,
-        last: (Index, Term),
-        (trial, urged): (bool, bool),
-        deeds: &mut Vec<Deed>,
+        last_log: (Index, Term),
+        (pre_vote, transfer): (bool, bool),
+        actions: &mut Vec<Action>,
     ) {
-        if self.log.has_left(from, last) {
-            let by = self.reached();
-            return self.send(from, Body::Dismissed { member: from, by }, deeds);
+        if self.log.is_removed_member(from, last_log) {
+            let as_of = self.last_known_committed();
+            return self.send(from, MessageBody::Removed { member: from, as_of }, actions);
         }
-        if !urged && self.trusts_another(from) {
-            return self.on_knock(from, deeds);
+        if !transfer && self.has_other_live_leader(from) {
+            return self.on_probe_leader(from, actions);
         }
-        if term < self.vote.term || trial && term == self.vote.term {
+        if term < self.hard_state.term || pre_vote && term == self.hard_state.term {
             // Inform the stale candidate of the current term.
-            return self.send(from, Body::Knock, deeds);
+            return self.send(from, MessageBody::ProbeLeader, actions);
         }
-        let (index, newest) = self.log.last();
-        let has_all = (last.1, last.0) >= (newest, index);
-        if !has_all && self.leader().is_none_or(|leader| leader == from) {
+        let (index, last_term) = self.log.last();
+        let is_up_to_date = (last_log.1, last_log.0) >= (last_term, index);
+        if !is_up_to_date && self.leader().is_none_or(|leader| leader == from) {
             // The candidate's log is behind, so campaign instead, even after too many failed
             // elections.
-            self.is_wanted = true;
-            self.stand_soon();
+            self.needs_leader = true;
+            self.schedule_fast_election();
         }
-        if trial {
-            if has_all {
-                let body = Body::Answer { trial, granted: true };
+        if pre_vote {
+            if is_up_to_date {
+                let body = MessageBody::VoteResponse { pre_vote, granted: true };
                 let message = Message { term, body };
-                deeds.push(Deed::Send { to: from, message });
+                actions.push(Action::Send { to: from, message });
             }
             return;
         }
-        if term > self.vote.term {
-            self.enter(term, deeds);
+        if term > self.hard_state.term {
+            self.enter_term(term, actions);
         }
-        if has_all {
-            self.vote_for(from, deeds);
+        if is_up_to_date {
+            self.vote_for(from, actions);
         }
     }
 
     /// Grants the vote to the candidate, unless this member has voted for another in this term.
-    fn vote_for(&mut self, candidate: Member, deeds: &mut Vec<Deed>) {
-        let granted = *self.vote.given_to.get_or_insert(candidate) == candidate;
-        let trial = false;
+    fn vote_for(&mut self, candidate: Member, actions: &mut Vec<Action>) {
+        let granted = *self.hard_state.voted_for.get_or_insert(candidate) == candidate;
+        let pre_vote = false;
         if granted {
-            self.is_vote_new = true;
-            self.wait_for_leader();
-            self.send_saved(candidate, Body::Answer { trial, granted }, deeds);
+            self.is_hard_state_dirty = true;
+            self.reset_election_timer();
+            self.send_after_persist(
+                candidate,
+                MessageBody::VoteResponse { pre_vote, granted },
+                actions,
+            );
         } else {
-            self.send(candidate, Body::Answer { trial, granted }, deeds);
+            self.send(candidate, MessageBody::VoteResponse { pre_vote, granted }, actions);
         }
     }
 
     /// Handles a vote or pre-vote response.
-    pub(super) fn on_answer(&mut self, from: Member, is_trial: bool, is_granted: bool) {
+    pub(super) fn on_vote_response(&mut self, from: Member, is_pre_vote: bool, is_granted: bool) {
         match &mut self.role {
-            Role::Trial { granted } if is_trial && is_granted => granted.push(from),
-            Role::Candidate { granted } if !is_trial && is_granted => granted.push(from),
+            Role::PreCandidate { votes } if is_pre_vote && is_granted => votes.push(from),
+            Role::Candidate { votes } if !is_pre_vote && is_granted => votes.push(from),
             // The vote may be split, so retry soon.
-            Role::Candidate { .. } if !is_trial => self.stand_soon(),
+            Role::Candidate { .. } if !is_pre_vote => self.schedule_fast_election(),
             _ => {}
         }
     }
 
     /// Handles a leader probe. A leader responds with a heartbeat; a quiescent follower wakes up
     /// and probes its own leader.
-    pub(super) fn on_knock(&mut self, from: Member, deeds: &mut Vec<Deed>) {
+    pub(super) fn on_probe_leader(&mut self, from: Member, actions: &mut Vec<Action>) {
         if matches!(self.role, Role::Leader(_)) {
-            return self.show_itself(from, deeds);
+            return self.respond_to_probe(from, actions);
         }
-        if let Some(leader) = self.doubt() {
-            self.send(leader, Body::Knock, deeds);
+        if let Some(leader) = self.unquiesce_follower() {
+            self.send(leader, MessageBody::ProbeLeader, actions);
         }
     }
 
     /// Wakes a quiescent follower, starts its election timer and returns its leader. Returns `None`
     /// for any other member.
-    fn doubt(&mut self) -> Option<Member> {
-        let Role::Follower(following) = &mut self.role else {
+    fn unquiesce_follower(&mut self) -> Option<Member> {
+        let Role::Follower(follower) = &mut self.role else {
             return None;
         };
-        if !std::mem::take(&mut following.rests) {
+        if !std::mem::take(&mut follower.is_quiescent) {
             return None;
         }
-        following.heard_ms = self.now_ms;
-        let leader = following.leader;
-        self.wait_for_leader();
+        follower.last_contact_ms = self.now_ms;
+        let leader = follower.leader;
+        self.reset_election_timer();
         leader
     }
 
     /// Handles a removal notice, unless a later entry has added this member again.
-    pub(super) fn on_dismissed(&mut self, member: Member, by: (Index, Term)) {
+    pub(super) fn on_removed(&mut self, member: Member, as_of: (Index, Term)) {
         let (index, members) = self.log.members();
-        let is_back = *index > by.0 && members.all().any(|other| other == self.me);
-        if member == self.me && !is_back && !matches!(self.role, Role::Leader(_)) {
-            self.dismissed = Some(by);
+        let was_added_again = *index > as_of.0 && members.all().any(|other| other == self.me);
+        if member == self.me && !was_added_again && !matches!(self.role, Role::Leader(_)) {
+            self.removed_as_of = Some(as_of);
             self.deadline_ms = None;
         }
     }
 
     /// Starts a pre-vote immediately unless a leader is known, for example on the preferred leader
     /// after bootstrap. A candidate does not restart, since that would discard the votes in flight.
-    pub fn campaign(&mut self, now_ms: u64, deeds: &mut Vec<Deed>) {
+    pub fn campaign(&mut self, now_ms: u64, actions: &mut Vec<Action>) {
         self.now_ms = now_ms;
-        let stands = matches!(self.role, Role::Candidate { .. });
-        if self.leader().is_none() && self.may_stand() && !stands {
-            self.try_election(deeds);
-            self.settle(deeds);
+        let is_candidate = matches!(self.role, Role::Candidate { .. });
+        if self.leader().is_none() && self.can_campaign() && !is_candidate {
+            self.start_pre_vote(actions);
+            self.advance(actions);
         }
     }
 
     /// Marks a node as suspected. If it hosts the leader, an election starts after a short random
     /// delay. The runtime may defer this call for idle groups until they are used.
-    pub fn suspect(&mut self, now_ms: u64, node: NodeId, deeds: &mut Vec<Deed>) {
+    pub fn on_node_down(&mut self, now_ms: u64, node: NodeId, actions: &mut Vec<Action>) {
         self.now_ms = now_ms;
-        if !self.down.contains(&node) {
-            self.down.push(node);
+        if !self.down_nodes.contains(&node) {
+            self.down_nodes.push(node);
         }
-        let follows = self.leader().is_some_and(|leader| leader.node == node);
-        if follows && !matches!(self.role, Role::Leader(_)) {
-            self.become_role(Role::Follower(Following::default()), deeds);
-            self.stand_soon();
+        let hosts_leader = self.leader().is_some_and(|leader| leader.node == node);
+        if hosts_leader && !matches!(self.role, Role::Leader(_)) {
+            self.become_role(Role::Follower(FollowerState::default()), actions);
+            self.schedule_fast_election();
         }
     }
 
     /// Marks a node as reachable again. A leader resumes replication to it.
-    pub fn back(&mut self, now_ms: u64, node: NodeId, deeds: &mut Vec<Deed>) {
+    pub fn on_node_up(&mut self, now_ms: u64, node: NodeId, actions: &mut Vec<Action>) {
         self.now_ms = now_ms;
-        self.down.retain(|other| *other != node);
-        self.tries = 0;
+        self.down_nodes.retain(|other| *other != node);
+        self.election_attempts = 0;
         if matches!(self.role, Role::Leader(_)) {
-            self.stay_awake();
-            let returned = |member: &Member| member.node == node;
-            let returned: Vec<Member> = self.members().all().filter(returned).collect();
-            for member in returned {
-                self.show_itself(member, deeds);
+            self.unquiesce();
+            let on_node = |member: &Member| member.node == node;
+            let on_node: Vec<Member> = self.members().all().filter(on_node).collect();
+            for member in on_node {
+                self.respond_to_probe(member, actions);
             }
         } else if self.leader().is_none() && self.deadline_ms.is_none() {
-            self.stand_soon();
+            self.schedule_fast_election();
         }
     }
 
     /// Wakes the group after a request has had no response for an election timeout. All members
     /// then verify that there is a leader, regardless of the failure detector.
-    pub fn wake(&mut self, now_ms: u64, deeds: &mut Vec<Deed>) {
+    pub fn wake(&mut self, now_ms: u64, actions: &mut Vec<Action>) {
         self.now_ms = now_ms;
-        self.is_wanted = true;
-        self.tries = 0;
-        self.dismissed = None;
+        self.needs_leader = true;
+        self.election_attempts = 0;
+        self.removed_as_of = None;
         if matches!(self.role, Role::Leader(_)) {
-            self.stay_awake();
-            self.beat(deeds);
-        } else if self.doubt().is_some() {
+            self.unquiesce();
+            self.on_heartbeat_timer(actions);
+        } else if self.unquiesce_follower().is_some() {
             for to in self.other_voters() {
-                self.send(to, Body::Knock, deeds);
+                self.send(to, MessageBody::ProbeLeader, actions);
             }
         } else if self.leader().is_none() && self.deadline_ms.is_none() {
-            self.stand_soon();
+            self.schedule_fast_election();
         }
-        self.settle(deeds);
+        self.advance(actions);
     }
 }

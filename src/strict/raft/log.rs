@@ -6,113 +6,117 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::super::entry::{Command, Entry, Index, Member, Members, Term};
-use super::super::storage::Saved;
+use super::super::entry::{Command, Entry, Index, Member, Membership, Term};
+use super::super::storage::StoredGroup;
 
 /// The size limit of applied entries cached for lagging followers. Small, because a node has
 /// hundreds of groups and the entries are also on disk.
-const CACHED_BYTES: usize = 256 * 1024;
+const MAX_CACHED_BYTES: usize = 256 * 1024;
 
 /// The capacity, in entries, that an empty log keeps allocated.
-const IDLE_ENTRIES: usize = 8;
+const IDLE_CAPACITY: usize = 8;
 
 /// The number of log segments of [`SEGMENT_BYTES`] that are retained for lagging followers. A
 /// follower that lags further gets a snapshot. With hundreds of groups, a long outage of one node
 /// costs the others a few gigabytes of disk at most.
-const KEPT_STEPS: usize = if cfg!(test) { 4 } else { 16 };
-pub const STEP_BYTES: usize = if cfg!(test) { 1024 } else { 1024 * 1024 };
+const MAX_RETAINED_SEGMENTS: usize = if cfg!(test) { 4 } else { 16 };
+pub const SEGMENT_BYTES: usize = if cfg!(test) { 1024 } else { 1024 * 1024 };
 
 /// The estimated memory of an entry excluding its values: roughly a key and a deduplication record.
-const ENTRY_BYTES: usize = 256;
+const ENTRY_OVERHEAD_BYTES: usize = 256;
 
 /// The in-memory tail of the Raft log, with its commit, apply and persistence positions.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub struct Log {
+pub struct RaftLog {
     /// Index and term of the entry before the first one in memory.
-    before: (Index, Term),
+    before_first: (Index, Term),
     entries: VecDeque<Arc<Entry>>,
     bytes: usize,
     /// The highest index known to be committed.
-    committed: Index,
+    commit_index: Index,
     /// The highest committed index that was handed to the runtime to apply.
-    applied: Index,
+    applied_index: Index,
     /// The highest index that is durable on the local disk.
-    saved: Index,
+    persisted_index: Index,
     /// The first index that was not yet handed to the runtime to persist.
-    unwritten: Index,
+    first_unwritten: Index,
     /// In-flight disk writes: each write id with the last index that the write makes durable.
-    writes: VecDeque<(u64, Index)>,
+    pending_writes: VecDeque<(u64, Index)>,
     /// Entries before this index are no longer needed and may be deleted from disk.
-    floor: Index,
+    compaction_index: Index,
     /// The indexes at which the most recent segments of [`SEGMENT_BYTES`] end.
-    steps: VecDeque<Index>,
-    grown_bytes: usize,
+    segment_ends: VecDeque<Index>,
+    open_segment_bytes: usize,
     /// The last committed membership, followed by any uncommitted ones, each with its log index.
-    members: Vec<(Index, Members)>,
+    memberships: Vec<(Index, Membership)>,
 }
 
-impl Log {
+impl RaftLog {
     /// Restores the log from a group's stored state.
-    pub fn new(saved: &Saved) -> Self {
-        let applied = saved.applied.0;
-        let mut log = Log {
-            before: saved.applied,
+    pub fn new(stored: &StoredGroup) -> Self {
+        let applied_index = stored.applied.0;
+        let mut log = RaftLog {
+            before_first: stored.applied,
             entries: VecDeque::new(),
             bytes: 0,
-            committed: applied,
-            applied,
-            saved: applied,
-            unwritten: applied + 1,
-            writes: VecDeque::new(),
-            floor: if saved.first <= 1 { 0 } else { saved.first.min(applied) },
-            steps: VecDeque::new(),
-            grown_bytes: 0,
-            members: vec![(applied, saved.members.clone())],
+            commit_index: applied_index,
+            applied_index,
+            persisted_index: applied_index,
+            first_unwritten: applied_index + 1,
+            pending_writes: VecDeque::new(),
+            compaction_index: if stored.first_index <= 1 {
+                0
+            } else {
+                stored.first_index.min(applied_index)
+            },
+            segment_ends: VecDeque::new(),
+            open_segment_bytes: 0,
+            memberships: vec![(applied_index, stored.members.clone())],
         };
-        for entry in &saved.tail {
+        for entry in &stored.unapplied_entries {
             log.push(Arc::new(entry.clone()));
         }
-        log.saved = log.last().0;
-        log.unwritten = log.saved + 1;
+        log.persisted_index = log.last().0;
+        log.first_unwritten = log.persisted_index + 1;
         log
     }
 
     /// Returns the index and term of the last entry.
     pub fn last(&self) -> (Index, Term) {
-        self.entries.back().map_or(self.before, |entry| (entry.index, entry.term))
+        self.entries.back().map_or(self.before_first, |entry| (entry.index, entry.term))
     }
 
     /// Returns the term of an entry, or `None` unless the entry is in memory or directly precedes
     /// those in memory.
     pub fn term(&self, index: Index) -> Option<Term> {
-        if index == self.before.0 {
-            return Some(self.before.1);
+        if index == self.before_first.0 {
+            return Some(self.before_first.1);
         }
         self.get(index).map(|entry| entry.term)
     }
 
     /// Returns true if the entry at `index` is in memory.
-    pub fn has(&self, index: Index) -> bool {
+    pub fn is_in_memory(&self, index: Index) -> bool {
         self.get(index).is_some()
     }
 
     fn get(&self, index: Index) -> Option<&Arc<Entry>> {
-        let place = index.checked_sub(self.before.0 + 1)?;
-        self.entries.get(usize::try_from(place).ok()?)
+        let position = index.checked_sub(self.before_first.0 + 1)?;
+        self.entries.get(usize::try_from(position).ok()?)
     }
 
     /// Appends an entry, whose index must be the next one.
     pub fn push(&mut self, entry: Arc<Entry>) {
-        if let Command::Members(members) = &entry.command {
-            self.members.push((entry.index, members.clone()));
+        if let Command::SetMembership(members) = &entry.command {
+            self.memberships.push((entry.index, members.clone()));
         }
-        self.bytes += bytes(&entry);
-        self.grown_bytes += bytes(&entry);
-        if self.grown_bytes >= STEP_BYTES {
-            self.grown_bytes = 0;
-            self.steps.push_back(entry.index);
-            if self.steps.len() > KEPT_STEPS {
-                self.steps.pop_front();
+        self.bytes += entry_size_bytes(&entry);
+        self.open_segment_bytes += entry_size_bytes(&entry);
+        if self.open_segment_bytes >= SEGMENT_BYTES {
+            self.open_segment_bytes = 0;
+            self.segment_ends.push_back(entry.index);
+            if self.segment_ends.len() > MAX_RETAINED_SEGMENTS {
+                self.segment_ends.pop_front();
             }
         }
         self.entries.push_back(entry);
@@ -120,138 +124,145 @@ impl Log {
 
     /// Returns the index up to which the log is compacted even if followers still need it, or 0
     /// while the log is within its retention limit.
-    pub fn dispensable(&self) -> Index {
+    pub fn forced_compaction_index(&self) -> Index {
         // Uncommitted entries do not show that a follower is lagging.
-        let is_long = self.steps.len() >= KEPT_STEPS
-            && self.steps.back().is_some_and(|last| *last <= self.committed);
-        let first = self.steps.front().copied();
-        first.filter(|_| is_long).unwrap_or_default()
+        let exceeds_retention = self.segment_ends.len() >= MAX_RETAINED_SEGMENTS
+            && self.segment_ends.back().is_some_and(|last| *last <= self.commit_index);
+        let first = self.segment_ends.front().copied();
+        first.filter(|_| exceeds_retention).unwrap_or_default()
     }
 
     /// Moves the log to a snapshot at this committed entry, which is durable once `write_id`
     /// completes. Returns true if the log contained the entry, in which case later entries are
     /// retained (thesis §5.1).
-    pub fn skip_to(&mut self, (index, term): (Index, Term), members: &Members, write: u64) -> bool {
-        let has_it = self.term(index) == Some(term);
+    pub fn install_snapshot(
+        &mut self,
+        (index, term): (Index, Term),
+        members: &Membership,
+        write_id: u64,
+    ) -> bool {
+        let has_entry = self.term(index) == Some(term);
         // The disk still holds the old log until the snapshot write completes.
-        let kept = if has_it { Index::MAX } else { self.applied };
-        self.saved = self.saved.min(kept);
-        for (_, last) in &mut self.writes {
-            *last = (*last).min(kept);
+        let max_valid_index = if has_entry { Index::MAX } else { self.applied_index };
+        self.persisted_index = self.persisted_index.min(max_valid_index);
+        for (_, last) in &mut self.pending_writes {
+            *last = (*last).min(max_valid_index);
         }
-        if !has_it {
+        if !has_entry {
             self.entries.clear();
-            self.steps.clear();
+            self.segment_ends.clear();
             self.bytes = 0;
-            self.members.clear();
-            self.unwritten = index + 1;
+            self.memberships.clear();
+            self.first_unwritten = index + 1;
         }
         while let Some(entry) = self.entries.pop_front_if(|entry| entry.index <= index) {
-            self.bytes -= bytes(&entry);
+            self.bytes -= entry_size_bytes(&entry);
         }
-        self.unwritten = self.unwritten.max(index + 1);
-        self.before = (index, term);
-        self.committed = self.committed.max(index);
-        self.applied = index;
-        self.floor = self.floor.max(index);
-        self.members.retain(|(since, _)| *since > index);
-        self.members.insert(0, (index, members.clone()));
-        self.writes.push_back((write, index));
-        has_it
+        self.first_unwritten = self.first_unwritten.max(index + 1);
+        self.before_first = (index, term);
+        self.commit_index = self.commit_index.max(index);
+        self.applied_index = index;
+        self.compaction_index = self.compaction_index.max(index);
+        self.memberships.retain(|(since, _)| *since > index);
+        self.memberships.insert(0, (index, members.clone()));
+        self.pending_writes.push_back((write_id, index));
+        has_entry
     }
 
     /// Removes the uncommitted entries from index `from` on, which conflict with the leader's log.
     pub fn truncate(&mut self, from: Index) {
         while let Some(entry) = self.entries.pop_back_if(|entry| entry.index >= from) {
-            self.bytes -= bytes(&entry);
+            self.bytes -= entry_size_bytes(&entry);
         }
-        self.members.retain(|(index, _)| *index < from);
-        self.steps.retain(|index| *index < from);
-        self.unwritten = self.unwritten.min(from);
-        self.saved = self.saved.min(from - 1);
-        for (_, last) in &mut self.writes {
+        self.memberships.retain(|(index, _)| *index < from);
+        self.segment_ends.retain(|index| *index < from);
+        self.first_unwritten = self.first_unwritten.min(from);
+        self.persisted_index = self.persisted_index.min(from - 1);
+        for (_, last) in &mut self.pending_writes {
             *last = (*last).min(from - 1);
         }
     }
 
     /// Returns the entries not yet submitted for persistence, and assigns them to the disk write
     /// `write_id`.
-    pub fn write(&mut self, number: u64) -> Vec<Arc<Entry>> {
-        let entries = self.from(self.unwritten, usize::MAX);
-        self.unwritten = self.last().0 + 1;
-        self.writes.push_back((number, self.last().0));
+    pub fn begin_write(&mut self, write_id: u64) -> Vec<Arc<Entry>> {
+        let entries = self.entries_from(self.first_unwritten, usize::MAX);
+        self.first_unwritten = self.last().0 + 1;
+        self.pending_writes.push_back((write_id, self.last().0));
         entries
     }
 
     /// Returns true if some entries have not been submitted for persistence.
-    pub fn is_unwritten(&self) -> bool {
-        self.unwritten <= self.last().0
+    pub fn has_unwritten(&self) -> bool {
+        self.first_unwritten <= self.last().0
     }
 
     /// Marks this disk write and all earlier ones as complete.
-    pub fn on_saved(&mut self, number: u64) {
-        while let Some((_, last)) = self.writes.pop_front_if(|(other, _)| *other <= number) {
-            self.saved = self.saved.max(last);
+    pub fn on_persisted(&mut self, write_id: u64) {
+        while let Some((_, last)) =
+            self.pending_writes.pop_front_if(|(other, _)| *other <= write_id)
+        {
+            self.persisted_index = self.persisted_index.max(last);
         }
     }
 
     /// Returns true if a disk write is in flight.
     pub fn is_writing(&self) -> bool {
-        !self.writes.is_empty()
+        !self.pending_writes.is_empty()
     }
 
     /// Returns the highest index that is durable on the local disk.
-    pub fn saved(&self) -> Index {
-        self.saved
+    pub fn persisted_index(&self) -> Index {
+        self.persisted_index
     }
 
     /// Returns the highest index that was handed to the runtime to apply.
-    pub fn applied(&self) -> Index {
-        self.applied
+    pub fn applied_index(&self) -> Index {
+        self.applied_index
     }
 
     /// Returns the highest index known to be committed.
-    pub fn committed(&self) -> Index {
-        self.committed
+    pub fn commit_index(&self) -> Index {
+        self.commit_index
     }
 
     /// Advances the commit index to `index`, but not past the last entry.
     pub fn commit(&mut self, index: Index) {
-        self.committed = self.committed.max(index.min(self.last().0));
+        self.commit_index = self.commit_index.max(index.min(self.last().0));
     }
 
     /// Returns the newly committed entries and marks them as applied. If they change the
     /// membership, also returns the previous membership.
-    pub fn apply(&mut self) -> (Vec<Arc<Entry>>, Option<Members>) {
-        if self.applied == self.committed {
+    pub fn take_committed(&mut self) -> (Vec<Arc<Entry>>, Option<Membership>) {
+        if self.applied_index == self.commit_index {
             return (Vec::new(), None);
         }
-        let count = self.committed - self.applied;
-        let mut entries = self.from(self.applied + 1, usize::MAX);
+        let count = self.commit_index - self.applied_index;
+        let mut entries = self.entries_from(self.applied_index + 1, usize::MAX);
         entries.truncate(usize::try_from(count).unwrap_or(usize::MAX));
-        self.applied = self.committed;
-        let decided = |(index, _): &&(Index, Members)| *index <= self.committed;
-        let old = self.members.iter().take_while(decided).count() - 1;
-        let replaced = self.members.drain(..old).next();
+        self.applied_index = self.commit_index;
+        let is_committed = |(index, _): &&(Index, Membership)| *index <= self.commit_index;
+        let superseded_count = self.memberships.iter().take_while(is_committed).count() - 1;
+        let replaced = self.memberships.drain(..superseded_count).next();
         (entries, replaced.map(|(_, members)| members))
     }
 
     /// Returns up to `max_bytes` of entries, but at least one if any exists, starting at the
     /// in-memory index `from`.
-    pub fn from(&self, from: Index, max_bytes: usize) -> Vec<Arc<Entry>> {
-        let skipped = usize::try_from(from - self.before.0 - 1).unwrap_or(usize::MAX);
-        let mut room = max_bytes;
-        let mut fitting = 0;
+    pub fn entries_from(&self, from: Index, max_bytes: usize) -> Vec<Arc<Entry>> {
+        let skipped = usize::try_from(from - self.before_first.0 - 1).unwrap_or(usize::MAX);
+        let mut remaining_bytes = max_bytes;
+        let mut count = 0;
         let rest = self.entries.iter().skip(skipped);
         for entry in rest.clone() {
-            let size = bytes(entry);
-            if size > room && fitting > 0 {
+            let size = entry_size_bytes(entry);
+            if size > remaining_bytes && count > 0 {
                 break;
             }
-            room = room.saturating_sub(size);
-            fitting += 1;
+            remaining_bytes = remaining_bytes.saturating_sub(size);
+            count += 1;
         }
-        rest.take(fitting).cloned().collect()
+        rest.take(count).cloned().collect()
     }
 
     /// Returns the total size of the entries in memory.
@@ -260,55 +271,55 @@ impl Log {
     }
 
     /// Returns the index before which the log may be compacted.
-    pub fn floor(&self) -> Index {
-        self.floor
+    pub fn compaction_index(&self) -> Index {
+        self.compaction_index
     }
 
     /// Advances the compaction index, and evicts entries from memory that are no longer needed.
-    pub fn raise_floor(&mut self, index: Index) {
-        self.floor = self.floor.max(index.min(self.committed));
-        let kept = self.applied.min(self.saved);
+    pub fn compact_to(&mut self, index: Index) {
+        self.compaction_index = self.compaction_index.max(index.min(self.commit_index));
+        let evictable_index = self.applied_index.min(self.persisted_index);
         while let Some(first) = self.entries.front() {
-            let needed = first.index > self.floor && self.bytes <= CACHED_BYTES;
-            if first.index > kept || needed {
+            let needed = first.index > self.compaction_index && self.bytes <= MAX_CACHED_BYTES;
+            if first.index > evictable_index || needed {
                 return;
             }
-            self.before = (first.index, first.term);
-            self.bytes -= bytes(first);
+            self.before_first = (first.index, first.term);
+            self.bytes -= entry_size_bytes(first);
             self.entries.pop_front();
         }
         // Release the buffer, because most groups are idle most of the time.
-        self.entries.shrink_to(IDLE_ENTRIES);
+        self.entries.shrink_to(IDLE_CAPACITY);
     }
 
     /// Returns the latest membership, committed or not, with its log index.
-    pub fn members(&self) -> &(Index, Members) {
-        self.members.last().expect("a log always has members")
+    pub fn members(&self) -> &(Index, Membership) {
+        self.memberships.last().expect("a log always has members")
     }
 
     /// Returns true if the member is a voter in the last committed membership or a later one.
     pub fn has_voter(&self, member: Member) -> bool {
-        let mut known = self.members.iter();
-        known.any(|(_, members)| {
-            members.voters.contains(&member) || members.outgoing.contains(&member)
+        let mut memberships = self.memberships.iter();
+        memberships.any(|(_, members)| {
+            members.voters.contains(&member) || members.outgoing_voters.contains(&member)
         })
     }
 
     /// Returns true if the committed membership excludes the member, and the member's log, which
     /// ends at `last`, lacks that entry or is older than the local log.
-    pub fn has_left(&self, member: Member, last: (Index, Term)) -> bool {
-        let (index, members) = &self.members[0];
-        let (mine, term) = self.last();
-        let has_it = |members: &Members| members.all().any(|other| other == member);
+    pub fn is_removed_member(&self, member: Member, last: (Index, Term)) -> bool {
+        let (index, members) = &self.memberships[0];
+        let (last_index, term) = self.last();
+        let contains_member = |members: &Membership| members.all().any(|other| other == member);
         // A member that has just joined does not know the membership yet.
         let is_known = !members.voters.is_empty();
-        let is_older = (last.1, last.0) < (term, mine) && !has_it(&self.members().1);
-        is_known && (last.0 < *index || is_older) && !has_it(members)
+        let is_older = (last.1, last.0) < (term, last_index) && !contains_member(&self.members().1);
+        is_known && (last.0 < *index || is_older) && !contains_member(members)
     }
 }
 
 /// Returns the approximate memory size of an entry.
-pub fn bytes(entry: &Entry) -> usize {
+pub fn entry_size_bytes(entry: &Entry) -> usize {
     let writes = entry.command.writes().iter();
-    ENTRY_BYTES + writes.map(|it| it.change.value_bytes()).sum::<usize>()
+    ENTRY_OVERHEAD_BYTES + writes.map(|write| write.change.value_bytes()).sum::<usize>()
 }

@@ -38,10 +38,10 @@
 //! | `tests/` | a model that tries every order of events, random runs, and broken variants |
 
 mod election;
-mod following;
-mod leading;
+mod follower;
+mod leader;
 mod log;
-mod members;
+mod membership;
 mod progress;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -50,89 +50,100 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use self::following::Following;
-use self::leading::Leading;
-use self::log::Log;
-pub use self::log::bytes as size_bytes;
-use super::entry::{Command, Entry, Index, Member, Members, Term};
+use self::follower::FollowerState;
+use self::leader::LeaderState;
+use self::log::RaftLog;
+pub use self::log::entry_size_bytes as size_bytes;
+use super::entry::{Command, Entry, Index, Member, Membership, Term};
 use super::id::NodeId;
-use super::sabotage::{Variant, broken};
-use super::storage::{Saved, Vote};
+use super::planted_bugs::{PlantedBug, is_planted};
+use super::storage::{HardState, StoredGroup};
 use super::well_formed::in_range;
 
 /// The maximum number of bytes that the runtime should read for [`Action::FetchEntries`].
-pub const FETCH_BYTES: usize = 512 * 1024;
+pub const MAX_FETCH_BYTES: usize = 512 * 1024;
 
 /// The limit on uncommitted entries, in bytes. Provides backpressure when the leader cannot reach a
 /// majority.
-const WAITING_BYTES: usize = 16 * 1024 * 1024;
+const MAX_UNCOMMITTED_BYTES: usize = 16 * 1024 * 1024;
 
 impl Message {
     /// Returns true if all indexes and terms are within bounds, and any entries are consecutive.
     pub(crate) fn is_well_formed(&self) -> bool {
         in_range(&[self.term])
             && match &self.body {
-                Body::Append { before, entries, committed, common, .. } => {
-                    let follows = |(entry, index): (&Arc<Entry>, Index)| {
+                MessageBody::AppendEntries {
+                    prev_log,
+                    entries,
+                    commit_index,
+                    compaction_index,
+                    ..
+                } => {
+                    let is_consecutive = |(entry, index): (&Arc<Entry>, Index)| {
                         entry.index == index && entry.is_well_formed()
                     };
-                    in_range(&[before.0, before.1, *committed, *common])
-                        && entries.iter().zip(before.0 + 1..).all(follows)
+                    in_range(&[prev_log.0, prev_log.1, *commit_index, *compaction_index])
+                        && entries.iter().zip(prev_log.0 + 1..).all(is_consecutive)
                 }
-                Body::Appended { matched, refused, floor, .. } => {
-                    in_range(&[*matched, refused.unwrap_or(0), *floor])
-                }
-                Body::Ask { last: (index, term), .. }
-                | Body::Dismissed { by: (index, term), .. } => in_range(&[*index, *term]),
-                Body::Answer { .. } | Body::Stand | Body::Knock => true,
+                MessageBody::AppendResponse {
+                    match_index,
+                    rejected_index,
+                    compaction_index,
+                    ..
+                } => in_range(&[*match_index, rejected_index.unwrap_or(0), *compaction_index]),
+                MessageBody::RequestVote { last_log: (index, term), .. }
+                | MessageBody::Removed { as_of: (index, term), .. } => in_range(&[*index, *term]),
+                MessageBody::VoteResponse { .. }
+                | MessageBody::TimeoutNow
+                | MessageBody::ProbeLeader => true,
             }
     }
 
     /// Returns true for AppendEntries, which only a leader sends, and only to current or newly
     /// added members.
-    pub fn is_of_leader(&self) -> bool {
-        matches!(self.body, Body::Append { .. })
+    pub fn is_append_entries(&self) -> bool {
+        matches!(self.body, MessageBody::AppendEntries { .. })
     }
 
     /// Returns true for a vote or pre-vote request.
-    pub fn asks_for_vote(&self) -> bool {
-        matches!(self.body, Body::Ask { .. })
+    pub fn is_vote_request(&self) -> bool {
+        matches!(self.body, MessageBody::RequestVote { .. })
     }
 
     /// Returns the sender's current term if the message is an AppendEntries response, and `None`
     /// otherwise.
-    pub fn followed_term(&self) -> Option<Term> {
-        matches!(self.body, Body::Appended { .. }).then_some(self.term)
+    pub fn acknowledged_term(&self) -> Option<Term> {
+        matches!(self.body, MessageBody::AppendResponse { .. }).then_some(self.term)
     }
 }
 
 /// An effect that the Raft state machine requests from its runtime. Actions must be executed in
 /// order.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Deed {
+pub enum Action {
     /// Persist the hard state and entries atomically, then call [`Raft::on_persisted`] with
     /// `write_id`. Ids increase. Several writes may be in flight, and must reach the disk in order.
-    Save { number: u64, vote: Option<Vote>, append: Vec<Arc<Entry>> },
+    Persist { write_id: u64, hard_state: Option<HardState>, append: Vec<Arc<Entry>> },
     /// Send a message. The network may drop, duplicate or reorder it.
     Send { to: Member, message: Message },
     /// Apply these newly committed entries.
     Apply { entries: Vec<Arc<Entry>> },
     /// This member is the leader and has applied every committed entry, so it may serve requests.
-    Lead { term: Term },
+    BecameLeader { term: Term },
     /// This member has stepped down, or its known leader has changed. Its pending proposals may or
     /// may not be committed.
-    Follow { leader: Option<Member> },
+    BecameFollower { leader: Option<Member> },
     /// A ReadIndex round has completed (thesis §6.4): this member was the leader at some point
     /// after [`Raft::request_read_index`] returned `read_round`. All entries committed by then are
     /// at or below `index`, and were already emitted in [`Action::Apply`]. Completes all lower
     /// rounds too. Rounds still pending at [`Action::BecameFollower`] never complete.
-    Confirmed { round: u64, index: Index },
+    ReadReady { read_round: u64, index: Index },
     /// A follower needs entries that are no longer in memory. Read up to [`MAX_FETCH_BYTES`] from
     /// this index, and call [`Raft::on_entries`].
-    Fetch { from: Index },
+    FetchEntries { from: Index },
     /// This follower needs compacted entries. Its runtime must fetch a snapshot and call
     /// [`Raft::install_snapshot`]. Repeated while the follower remains behind.
-    Behind { member: Member },
+    NeedsSnapshot { member: Member },
 }
 
 /// A Raft message between two members of a group.
@@ -140,86 +151,86 @@ pub enum Deed {
 pub struct Message {
     /// The sender's term. Pre-vote messages carry the term that the election would have.
     term: Term,
-    body: Body,
+    body: MessageBody,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
-enum Body {
+enum MessageBody {
     /// Sent by the leader to replicate entries, or without entries as a heartbeat (thesis §3.5).
-    Append {
+    AppendEntries {
         /// The index and term of the entry that precedes `entries`.
-        before: (Index, Term),
+        prev_log: (Index, Term),
         entries: Vec<Arc<Entry>>,
-        committed: Index,
+        commit_index: Index,
         /// The receiver may compact its log before this index.
-        common: Index,
+        compaction_index: Index,
         /// The leader's latest ReadIndex round.
-        round: u64,
+        read_round: u64,
         /// No entries are in flight, so a follower that has caught up may quiesce.
-        rest: bool,
+        quiesce: bool,
     },
     /// Sent by a follower in response to `AppendEntries`.
-    Appended {
+    AppendResponse {
         /// The follower has persisted the leader's log up to this index.
-        matched: Index,
+        match_index: Index,
         /// The index of `prev_log`, if the follower rejected the request because it lacks that
         /// entry.
-        refused: Option<Index>,
-        round: u64,
+        rejected_index: Option<Index>,
+        read_round: u64,
         /// True if the follower has all items and could lead. Without them a voter keeps its vote,
         /// but a learner is not promoted.
-        whole: bool,
+        has_full_state: bool,
         /// The follower may have compacted the entries before this index.
-        floor: Index,
+        compaction_index: Index,
     },
     /// Sent by a candidate or pre-candidate to all other voters (thesis §3.4).
-    Ask {
-        last: (Index, Term),
+    RequestVote {
+        last_log: (Index, Term),
         /// True for a pre-vote, which changes no term or vote (thesis §9.6).
-        trial: bool,
+        pre_vote: bool,
         /// True if the election is a leadership transfer, so voters take part even though they have
         /// a live leader (thesis §4.2.3).
-        urged: bool,
+        transfer: bool,
     },
     /// Sent by a voter in response to `RequestVote`.
-    Answer { trial: bool, granted: bool },
+    VoteResponse { pre_vote: bool, granted: bool },
     /// Sent by the leader to transfer leadership: the receiver starts an election immediately
     /// (thesis §3.10).
-    Stand,
+    TimeoutNow,
     /// Sent by any member to request a heartbeat from the leader, or to inform the receiver of a
     /// newer term.
-    Knock,
+    ProbeLeader,
     /// Sent to a former member: it is removed as of the committed entry `as_of`, and must stop
     /// campaigning.
-    Dismissed { member: Member, by: (Index, Term) },
+    Removed { member: Member, as_of: (Index, Term) },
 }
 
 /// A member's Raft role.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 enum Role {
     /// Follows a leader, or waits for one to be elected.
-    Follower(Following),
+    Follower(FollowerState),
     /// Collects pre-votes before incrementing its term (thesis §9.6).
-    Trial {
-        granted: Vec<Member>,
+    PreCandidate {
+        votes: Vec<Member>,
     },
     /// Collects votes for its current term.
     Candidate {
-        granted: Vec<Member>,
+        votes: Vec<Member>,
     },
-    Leader(Box<Leading>),
+    Leader(Box<LeaderState>),
 }
 
 /// Tracks in-flight disk writes, and the messages that must wait until the hard state is durable.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
-struct Writes {
+struct PendingWrites {
     /// The id of the last disk write requested from the runtime.
-    asked: u64,
+    last_requested: u64,
     /// The id of the last completed disk write.
-    done: u64,
+    last_persisted: u64,
     /// The id of the last disk write that included the hard state.
-    vote: u64,
-    held: Vec<(u64, Member, Message)>,
+    last_hard_state_write: u64,
+    held_messages: Vec<(u64, Member, Message)>,
 }
 
 /// The Raft state machine of one member of one group.
@@ -229,30 +240,30 @@ struct Writes {
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Raft {
     me: Member,
-    vote: Vote,
+    hard_state: HardState,
     /// True if the term or vote has changed since the last persist request.
-    is_vote_new: bool,
-    log: Log,
+    is_hard_state_dirty: bool,
+    log: RaftLog,
     role: Role,
-    writes: Writes,
+    writes: PendingWrites,
     /// The nodes that the failure detector suspects.
-    down: Vec<NodeId>,
+    down_nodes: Vec<NodeId>,
     now_ms: u64,
     /// When the election timeout expires or, on a leader, the next heartbeat is due.
     deadline_ms: Option<u64>,
     /// The state of the random number generator for election timeouts.
-    dice: u64,
+    rng: u64,
     /// The number of elections started since the last contact with a leader.
-    tries: u32,
+    election_attempts: u32,
     /// True if a request is waiting for a leader, so this member campaigns even if a majority seems
     /// down.
-    is_wanted: bool,
+    needs_leader: bool,
     /// The committed entry as of which this member was reported to be removed from the group.
-    dismissed: Option<(Index, Term)>,
+    removed_as_of: Option<(Index, Term)>,
     /// True if the local replica has all items of the group.
-    is_whole: bool,
+    has_full_state: bool,
     /// True if the node is shutting down.
-    retires: bool,
+    is_shutting_down: bool,
 }
 
 impl Raft {
@@ -260,25 +271,25 @@ impl Raft {
     ///
     /// A node learns that it has joined a group when it receives a message for that group. It then
     /// creates a member with empty [`membership`](StoredGroup::members), log and hard state.
-    pub fn new(me: Member, saved: &Saved, now_ms: u64, dice: u64) -> Self {
+    pub fn new(me: Member, stored: &StoredGroup, now_ms: u64, rng: u64) -> Self {
         let mut raft = Raft {
             me,
-            vote: saved.vote,
-            is_vote_new: false,
-            log: Log::new(saved),
-            role: Role::Follower(Following::default()),
-            writes: Writes::default(),
-            down: Vec::new(),
+            hard_state: stored.hard_state,
+            is_hard_state_dirty: false,
+            log: RaftLog::new(stored),
+            role: Role::Follower(FollowerState::default()),
+            writes: PendingWrites::default(),
+            down_nodes: Vec::new(),
             now_ms,
             deadline_ms: None,
-            dice,
-            tries: 0,
-            is_wanted: false,
-            dismissed: None,
-            is_whole: saved.lack.is_none(),
-            retires: false,
+            rng,
+            election_attempts: 0,
+            needs_leader: false,
+            removed_as_of: None,
+            has_full_state: stored.missing.is_none(),
+            is_shutting_down: false,
         };
-        raft.wait_for_first_leader();
+        raft.init_election_timer();
         raft
     }
 
@@ -289,16 +300,16 @@ impl Raft {
     }
 
     /// Advances the clock, and fires the heartbeat or election timer if it is due.
-    pub fn tick(&mut self, now_ms: u64, deeds: &mut Vec<Deed>) {
+    pub fn tick(&mut self, now_ms: u64, actions: &mut Vec<Action>) {
         self.now_ms = now_ms;
         if self.deadline_ms.is_none_or(|deadline| now_ms < deadline) {
             return;
         }
         match self.role {
-            Role::Leader(_) => self.beat(deeds),
-            _ => self.on_silence(deeds),
+            Role::Leader(_) => self.on_heartbeat_timer(actions),
+            _ => self.on_election_timeout(actions),
         }
-        self.settle(deeds);
+        self.advance(actions);
     }
 
     /// Handles a Raft message. `from` is the node and store id that the sender reports. Messages
@@ -309,48 +320,60 @@ impl Raft {
         now_ms: u64,
         from: Member,
         message: Message,
-        deeds: &mut Vec<Deed>,
+        actions: &mut Vec<Action>,
     ) {
         self.now_ms = now_ms;
-        let from = self.recognise(from);
+        let from = self.identify_sender(from);
         let Message { term, body } = message;
-        if let Body::Ask { last, trial, urged } = body {
-            self.on_ask(from, term, last, (trial, urged), deeds);
-            return self.settle(deeds);
+        if let MessageBody::RequestVote { last_log, pre_vote, transfer } = body {
+            self.on_request_vote(from, term, last_log, (pre_vote, transfer), actions);
+            return self.advance(actions);
         }
-        let is_trial = matches!(body, Body::Answer { trial: true, granted: true });
-        if term > self.vote.term && !is_trial {
-            self.enter(term, deeds);
+        let is_granted_pre_vote =
+            matches!(body, MessageBody::VoteResponse { pre_vote: true, granted: true });
+        if term > self.hard_state.term && !is_granted_pre_vote {
+            self.enter_term(term, actions);
         }
-        if let Body::Dismissed { member, by } = body {
-            self.on_dismissed(member, by);
-        } else if term < self.vote.term {
-            if matches!(body, Body::Append { .. } | Body::Knock) {
+        if let MessageBody::Removed { member, as_of } = body {
+            self.on_removed(member, as_of);
+        } else if term < self.hard_state.term {
+            if matches!(body, MessageBody::AppendEntries { .. } | MessageBody::ProbeLeader) {
                 // Inform the stale sender of the current term.
-                self.send(from, Body::Knock, deeds);
+                self.send(from, MessageBody::ProbeLeader, actions);
             }
-            return self.settle(deeds);
+            return self.advance(actions);
         }
         match body {
-            Body::Append { .. } => self.on_append(from, body, deeds),
-            Body::Appended { matched, refused, round, whole, floor } => {
-                self.on_appended(from, (matched, refused), round, (whole, floor))
+            MessageBody::AppendEntries { .. } => self.on_append_entries(from, body, actions),
+            MessageBody::AppendResponse {
+                match_index,
+                rejected_index,
+                read_round,
+                has_full_state,
+                compaction_index,
+            } => self.on_append_response(
+                from,
+                (match_index, rejected_index),
+                read_round,
+                (has_full_state, compaction_index),
+            ),
+            MessageBody::VoteResponse { pre_vote, granted } => {
+                self.on_vote_response(from, pre_vote, granted)
             }
-            Body::Answer { trial, granted } => self.on_answer(from, trial, granted),
-            Body::Stand => self.stand(true, deeds),
-            Body::Knock => self.on_knock(from, deeds),
-            Body::Ask { .. } | Body::Dismissed { .. } => {}
+            MessageBody::TimeoutNow => self.start_election(true, actions),
+            MessageBody::ProbeLeader => self.on_probe_leader(from, actions),
+            MessageBody::RequestVote { .. } | MessageBody::Removed { .. } => {}
         }
-        self.settle(deeds);
+        self.advance(actions);
     }
 
     /// Handles the completion of the [`Action::Persist`] with this id and of all earlier ones.
-    pub fn on_saved(&mut self, now_ms: u64, number: u64, deeds: &mut Vec<Deed>) {
+    pub fn on_persisted(&mut self, now_ms: u64, write_id: u64, actions: &mut Vec<Action>) {
         self.now_ms = now_ms;
-        self.writes.done = self.writes.done.max(number);
-        self.log.on_saved(number);
-        self.release(deeds);
-        self.settle(deeds);
+        self.writes.last_persisted = self.writes.last_persisted.max(write_id);
+        self.log.on_persisted(write_id);
+        self.release_held_messages(actions);
+        self.advance(actions);
     }
 
     /// Handles the result of [`Action::FetchEntries`]. `entries` is empty if index `from` has been
@@ -360,11 +383,11 @@ impl Raft {
         now_ms: u64,
         from: Index,
         entries: Vec<Entry>,
-        deeds: &mut Vec<Deed>,
+        actions: &mut Vec<Action>,
     ) {
         self.now_ms = now_ms;
-        self.on_fetched(from, entries, deeds);
-        self.settle(deeds);
+        self.on_fetched(from, entries, actions);
+        self.advance(actions);
     }
 
     /// Returns the index that the next proposal will get. Callers need it in advance, because the
@@ -374,7 +397,7 @@ impl Raft {
     }
 
     /// Returns the index and term of the last log entry.
-    pub fn last(&self) -> (Index, Term) {
+    pub fn last_log(&self) -> (Index, Term) {
         self.log.last()
     }
 
@@ -384,35 +407,35 @@ impl Raft {
         &mut self,
         now_ms: u64,
         command: Command,
-        deeds: &mut Vec<Deed>,
+        actions: &mut Vec<Action>,
     ) -> Option<Index> {
         self.now_ms = now_ms;
-        if !self.serves() || self.log.bytes() > WAITING_BYTES {
+        if !self.can_serve() || self.log.bytes() > MAX_UNCOMMITTED_BYTES {
             return None;
         }
         let index = self.append(command);
-        self.settle(deeds);
+        self.advance(actions);
         Some(index)
     }
 
     /// Requests a ReadIndex round to confirm leadership before a read or rejection (thesis §6.4).
     /// [`Action::ReadReady`] follows, possibly immediately, with the returned round or a higher
     /// one. Returns `None` if this member cannot serve.
-    pub fn confirm(&mut self, now_ms: u64, deeds: &mut Vec<Deed>) -> Option<u64> {
+    pub fn request_read_index(&mut self, now_ms: u64, actions: &mut Vec<Action>) -> Option<u64> {
         self.now_ms = now_ms;
-        if !self.serves() {
+        if !self.can_serve() {
             return None;
         }
-        let round = self.ask_for_round()?;
-        self.settle(deeds);
-        Some(round)
+        let read_round = self.request_read_round()?;
+        self.advance(actions);
+        Some(read_round)
     }
 
     /// Returns the current leader, or `None` if this member knows of none.
     pub fn leader(&self) -> Option<Member> {
         match &self.role {
-            Role::Follower(following) => following.leader,
-            Role::Trial { .. } | Role::Candidate { .. } => None,
+            Role::Follower(follower) => follower.leader,
+            Role::PreCandidate { .. } | Role::Candidate { .. } => None,
             Role::Leader(_) => Some(self.me),
         }
     }
@@ -420,192 +443,207 @@ impl Raft {
     /// Returns true if this member is a leader with full state that accepts proposals and reads:
     /// from [`Action::BecameLeader`] until [`Action::BecameFollower`] or
     /// [`Raft::transfer_leadership`].
-    pub fn serves(&self) -> bool {
-        let has_items = self.is_whole || broken(Variant::UnfilledServes);
-        matches!(&self.role, Role::Leader(leading) if leading.serves() && has_items)
+    pub fn can_serve(&self) -> bool {
+        let has_items = self.has_full_state || is_planted(PlantedBug::ServesWithoutFullState);
+        matches!(&self.role, Role::Leader(leader_state) if leader_state.can_serve() && has_items)
     }
 
     /// Returns the latest membership in the log, committed or not.
-    pub fn members(&self) -> &Members {
+    pub fn members(&self) -> &Membership {
         &self.log.members().1
     }
 
     /// Returns whether this member is a witness (log-only voter), or `None` if it is not in the
     /// membership yet.
-    pub fn keeps_log_alone(&self) -> Option<bool> {
+    pub fn is_witness(&self) -> Option<bool> {
         let members = self.members();
         let is_member = members.all().any(|member| member == self.me);
-        is_member.then(|| members.keeps_log_alone(self.me))
+        is_member.then(|| members.is_witness(self.me))
     }
 
     /// Returns true if this member is the leader and `member` is a caught-up voter that could take
     /// over immediately.
-    pub fn may_succeed(&self, member: Member) -> bool {
-        let Role::Leader(leading) = &self.role else {
+    pub fn can_transfer_to(&self, member: Member) -> bool {
+        let Role::Leader(leader_state) = &self.role else {
             return false;
         };
-        let other = leading.find(member);
-        other.is_some_and(|other| other.filled >= leading.mark.max(1))
+        let progress = leader_state.progress_of(member);
+        progress
+            .is_some_and(|progress| progress.full_state_index >= leader_state.catch_up_index.max(1))
             && self.members().voters.contains(&member)
-            && self.members().outgoing.is_empty()
-            && leading.successor.is_none()
+            && self.members().outgoing_voters.is_empty()
+            && leader_state.transfer.is_none()
     }
 
     /// Returns the committed index before which the store may compact the log, once it has applied
     /// all entries from [`Action::Apply`]. A follower that needs earlier entries gets a snapshot.
-    pub fn trim_before(&self) -> Index {
-        self.log.floor()
+    pub fn compaction_index(&self) -> Index {
+        self.log.compaction_index()
     }
 
     /// Returns the current term and vote, which may not be durable yet.
-    pub fn vote(&self) -> Vote {
-        self.vote
+    pub fn hard_state(&self) -> HardState {
+        self.hard_state
     }
 
     /// Returns true if this member was notified of its removal and has had no contact with a leader
     /// since.
-    pub fn is_dismissed(&self) -> bool {
-        self.dismissed.is_some()
+    pub fn is_removed(&self) -> bool {
+        self.removed_as_of.is_some()
     }
 
     /// Returns the last entry known to be committed. A member that leaves the group must persist it
     /// with its hard state, or it could later vote for a candidate that does not know of the
     /// removal.
-    pub fn reached(&self) -> (Index, Term) {
-        let known = self.log.committed();
-        let known = (known, self.log.term(known).unwrap_or_default());
-        known.max(self.dismissed.unwrap_or_default())
+    pub fn last_known_committed(&self) -> (Index, Term) {
+        let committed = self.log.commit_index();
+        let committed = (committed, self.log.term(committed).unwrap_or_default());
+        committed.max(self.removed_as_of.unwrap_or_default())
     }
 
     /// Sets whether the local replica has all items of the group. Without them, a member must not
     /// serve and is not promoted to voter.
-    pub fn set_whole(&mut self, now_ms: u64, is_whole: bool, deeds: &mut Vec<Deed>) {
+    pub fn set_has_full_state(
+        &mut self,
+        now_ms: u64,
+        has_full_state: bool,
+        actions: &mut Vec<Action>,
+    ) {
         self.now_ms = now_ms;
-        self.is_whole = is_whole;
-        if let Role::Follower(following) = &mut self.role {
-            following.owe_answer();
+        self.has_full_state = has_full_state;
+        if let Role::Follower(follower) = &mut self.role {
+            follower.schedule_response();
         }
-        self.settle(deeds);
+        self.advance(actions);
     }
 
     /// Marks the node as shutting down, so that it is not chosen for a leadership transfer.
-    pub fn retire(&mut self) {
-        self.retires = true;
+    pub fn begin_shutdown(&mut self) {
+        self.is_shutting_down = true;
     }
 
     /// Returns true if the log contains this committed entry, or has committed past it.
-    pub fn has(&self, (index, term): (Index, Term)) -> bool {
-        index <= self.log.committed() || self.log.term(index) == Some(term)
+    pub fn has_entry(&self, (index, term): (Index, Term)) -> bool {
+        index <= self.log.commit_index() || self.log.term(index) == Some(term)
     }
 
     /// Moves the log to a snapshot taken at the committed entry `applied`, with the membership at
     /// that entry (thesis §5.1). Returns the write id for [`Raft::on_persisted`], and whether later
     /// entries are retained. Returns `None` and changes nothing if this member is the leader or has
     /// applied later entries.
-    pub fn skip_to(&mut self, applied: (Index, Term), members: &Members) -> Option<(u64, bool)> {
-        if matches!(self.role, Role::Leader(_)) || applied.0 < self.log.applied() {
+    pub fn install_snapshot(
+        &mut self,
+        applied: (Index, Term),
+        members: &Membership,
+    ) -> Option<(u64, bool)> {
+        if matches!(self.role, Role::Leader(_)) || applied.0 < self.log.applied_index() {
             return None;
         }
-        self.writes.asked += 1;
-        let number = self.writes.asked;
-        let keeps = self.log.skip_to(applied, members, number);
-        Some((number, keeps))
+        self.writes.last_requested += 1;
+        let write_id = self.writes.last_requested;
+        let keeps_log_tail = self.log.install_snapshot(applied, members, write_id);
+        Some((write_id, keeps_log_tail))
     }
 
     /// Returns true if this member has no running timer, in-flight disk write or held message.
-    pub fn is_quiet(&self) -> bool {
-        self.deadline_ms.is_none() && !self.log.is_writing() && self.writes.held.is_empty()
+    pub fn is_quiescent(&self) -> bool {
+        self.deadline_ms.is_none() && !self.log.is_writing() && self.writes.held_messages.is_empty()
     }
 
     /// Returns the member to which a message is attributed. A node that lost its disk is a
     /// different member than before.
-    fn recognise(&self, from: Member) -> Member {
+    fn identify_sender(&self, from: Member) -> Member {
         let mut members = self.members().all();
-        let namesake = members.find(|member| member.node == from.node);
-        match namesake {
-            Some(member) if broken(Variant::WipedMemberCounts) => member,
+        let same_node = members.find(|member| member.node == from.node);
+        match same_node {
+            Some(member) if is_planted(PlantedBug::WipedMemberCounts) => member,
             _ => from,
         }
     }
 
     /// Advances the state machine after any event: counts votes, persists, commits, applies and
     /// sends messages, based only on the current state.
-    fn settle(&mut self, deeds: &mut Vec<Deed>) {
+    fn advance(&mut self, actions: &mut Vec<Action>) {
         loop {
-            self.win(deeds);
-            self.save(deeds);
-            self.count();
-            self.apply(deeds);
-            if !self.go_on_with_change() {
+            self.tally_votes(actions);
+            self.persist(actions);
+            self.advance_commit_index();
+            self.apply(actions);
+            if !self.advance_membership_change() {
                 break;
             }
         }
-        self.replicate(deeds);
-        self.acknowledge(deeds);
+        self.replicate(actions);
+        self.acknowledge(actions);
     }
 
     /// Requests one disk write for the changed hard state and all new entries.
-    fn save(&mut self, deeds: &mut Vec<Deed>) {
-        if !self.is_vote_new && !self.log.is_unwritten() {
+    fn persist(&mut self, actions: &mut Vec<Action>) {
+        if !self.is_hard_state_dirty && !self.log.has_unwritten() {
             return;
         }
-        self.writes.asked += 1;
-        let number = self.writes.asked;
-        let is_vote_new = std::mem::take(&mut self.is_vote_new);
-        if is_vote_new {
-            self.writes.vote = number;
+        self.writes.last_requested += 1;
+        let write_id = self.writes.last_requested;
+        let is_hard_state_dirty = std::mem::take(&mut self.is_hard_state_dirty);
+        if is_hard_state_dirty {
+            self.writes.last_hard_state_write = write_id;
         }
-        deeds.push(Deed::Save {
-            number,
-            vote: is_vote_new.then_some(self.vote),
-            append: self.log.write(number),
+        actions.push(Action::Persist {
+            write_id,
+            hard_state: is_hard_state_dirty.then_some(self.hard_state),
+            append: self.log.begin_write(write_id),
         });
-        if broken(Variant::EntryBeforeSync) {
-            self.log.on_saved(number);
+        if is_planted(PlantedBug::EntryBeforeSync) {
+            self.log.on_persisted(write_id);
         }
-        if broken(Variant::VoteBeforeSync) {
-            self.writes.done = number;
-            self.release(deeds);
+        if is_planted(PlantedBug::VoteBeforeSync) {
+            self.writes.last_persisted = write_id;
+            self.release_held_messages(actions);
         }
     }
 
     /// Emits newly committed entries to the runtime.
-    fn apply(&mut self, deeds: &mut Vec<Deed>) {
-        let (entries, replaced) = self.log.apply();
+    fn apply(&mut self, actions: &mut Vec<Action>) {
+        let (entries, old_membership) = self.log.take_committed();
         if !entries.is_empty() {
-            deeds.push(Deed::Apply { entries });
+            actions.push(Action::Apply { entries });
         }
-        self.open(deeds);
-        if let Some(replaced) = replaced {
-            self.dismiss(&replaced, deeds);
+        self.start_serving(actions);
+        if let Some(old_membership) = old_membership {
+            self.notify_removed_members(&old_membership, actions);
         }
     }
 
-    fn send(&self, to: Member, body: Body, deeds: &mut Vec<Deed>) {
-        let term = self.vote.term;
+    fn send(&self, to: Member, body: MessageBody, actions: &mut Vec<Action>) {
+        let term = self.hard_state.term;
         let message = Message { term, body };
-        deeds.push(Deed::Send { to, message });
+        actions.push(Action::Send { to, message });
     }
 
     /// Sends a message once the current hard state and all earlier writes are durable.
-    fn send_saved(&mut self, to: Member, body: Body, deeds: &mut Vec<Deed>) {
-        let term = self.vote.term;
+    fn send_after_persist(&mut self, to: Member, body: MessageBody, actions: &mut Vec<Action>) {
+        let term = self.hard_state.term;
         let message = Message { term, body };
-        let after = if self.is_vote_new { self.writes.asked + 1 } else { self.writes.vote };
-        self.writes.held.push((after, to, message));
-        self.release(deeds);
+        let required_write = if self.is_hard_state_dirty {
+            self.writes.last_requested + 1
+        } else {
+            self.writes.last_hard_state_write
+        };
+        self.writes.held_messages.push((required_write, to, message));
+        self.release_held_messages(actions);
     }
 
-    fn is_vote_saved(&self) -> bool {
-        !self.is_vote_new && self.writes.vote <= self.writes.done
+    fn is_hard_state_persisted(&self) -> bool {
+        !self.is_hard_state_dirty && self.writes.last_hard_state_write <= self.writes.last_persisted
     }
 
     /// Sends the held messages whose disk writes have completed.
-    fn release(&mut self, deeds: &mut Vec<Deed>) {
-        let done = self.writes.done;
-        let ready = |(after, _, _): &mut (u64, Member, Message)| *after <= done;
-        for (_, to, message) in self.writes.held.extract_if(.., ready) {
-            deeds.push(Deed::Send { to, message });
+    fn release_held_messages(&mut self, actions: &mut Vec<Action>) {
+        let last_persisted = self.writes.last_persisted;
+        let ready =
+            |(required_write, _, _): &mut (u64, Member, Message)| *required_write <= last_persisted;
+        for (_, to, message) in self.writes.held_messages.extract_if(.., ready) {
+            actions.push(Action::Send { to, message });
         }
     }
 }

@@ -3,118 +3,118 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::super::entry::{Entry, Index, Member, Members, Term};
-use super::super::sabotage::{Variant, broken};
-use super::election::ELECTION_MS;
+use super::super::entry::{Entry, Index, Member, Membership, Term};
+use super::super::planted_bugs::{PlantedBug, is_planted};
+use super::election::ELECTION_TIMEOUT_MS;
 use super::log;
 
 /// The limit on unacknowledged entry bytes per follower. Enough to saturate a fast disk, and small
 /// compared with the network's buffers.
-const FLYING_BYTES: usize = 1024 * 1024;
+const MAX_IN_FLIGHT_BYTES: usize = 1024 * 1024;
 
 /// The limit on unacknowledged AppendEntries messages per follower. Further entries are batched.
-const FLYING_MESSAGES: usize = 32;
+const MAX_IN_FLIGHT_MESSAGES: usize = 32;
 
 /// The leader's replication state for one follower.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub struct Progress {
+pub struct FollowerProgress {
     pub member: Member,
     /// The follower has persisted the leader's log up to this index.
-    pub matched: Index,
+    pub match_index: Index,
     /// The index of the next entry to send.
-    pub next: Index,
+    pub next_index: Index,
     /// Index and term of the last entry that was sent.
-    sent: (Index, Term),
+    last_sent: (Index, Term),
     /// True while the leader searches for the point where the logs diverge, sending one message at
     /// a time.
     probing: bool,
     /// The `prev_log` index of the last message that carried entries.
-    asked: Index,
+    last_prev_index: Index,
     /// The last index and byte size of each unacknowledged message.
-    flying: VecDeque<(Index, usize)>,
-    flying_bytes: usize,
+    in_flight: VecDeque<(Index, usize)>,
+    in_flight_bytes: usize,
     /// The highest match index at which the follower reported having full state. An index rather
     /// than a flag, because responses can be reordered.
-    pub filled: Index,
+    pub full_state_index: Index,
     /// The follower may have compacted the entries before this index.
-    pub floor: Index,
+    pub compaction_index: Index,
     /// When the follower last responded.
-    pub heard_ms: u64,
+    pub last_contact_ms: u64,
     /// The latest ReadIndex round sent to the follower.
-    pub told: u64,
-    pub answered: u64,
+    pub sent_round: u64,
+    pub acknowledged_round: u64,
     /// True if a message was sent to the follower since the last heartbeat.
-    pub spoken: bool,
+    pub sent_since_heartbeat: bool,
     /// The compacted index that the follower needs, and when the leader requested a snapshot for
     /// it.
-    pub lost: Option<(Index, u64)>,
+    pub snapshot_request: Option<(Index, u64)>,
     /// Since when every response of the follower has rejected entries that it acknowledged earlier.
-    pub denies_ms: Option<u64>,
+    pub regressed_since_ms: Option<u64>,
 }
 
-impl Progress {
+impl FollowerProgress {
     /// Creates the progress of a follower whose log is unknown. `last` is the leader's last index.
-    pub fn new(member: Member, last: Index, now_ms: u64) -> Self {
-        Progress {
+    pub fn incoming_value(member: Member, last: Index, now_ms: u64) -> Self {
+        FollowerProgress {
             member,
-            matched: 0,
-            next: last + 1,
-            sent: (0, 0),
+            match_index: 0,
+            next_index: last + 1,
+            last_sent: (0, 0),
             probing: true,
-            asked: 0,
-            flying: VecDeque::new(),
-            flying_bytes: 0,
-            filled: 0,
-            floor: 0,
-            heard_ms: now_ms,
-            told: 0,
-            answered: 0,
-            spoken: false,
-            lost: None,
-            denies_ms: None,
+            last_prev_index: 0,
+            in_flight: VecDeque::new(),
+            in_flight_bytes: 0,
+            full_state_index: 0,
+            compaction_index: 0,
+            last_contact_ms: now_ms,
+            sent_round: 0,
+            acknowledged_round: 0,
+            sent_since_heartbeat: false,
+            snapshot_request: None,
+            regressed_since_ms: None,
         }
     }
 
     /// Returns true if flow control allows sending more entries.
-    pub fn has_room(&self) -> bool {
+    pub fn can_send(&self) -> bool {
         if self.probing {
-            return self.flying.is_empty();
+            return self.in_flight.is_empty();
         }
-        self.flying.len() < FLYING_MESSAGES && self.flying_bytes < FLYING_BYTES
+        self.in_flight.len() < MAX_IN_FLIGHT_MESSAGES && self.in_flight_bytes < MAX_IN_FLIGHT_BYTES
     }
 
     /// Returns the index and term of the entry before `next_index`, or `None` if that entry is not
     /// in memory.
-    pub fn before(&self, log: &log::Log) -> Option<(Index, Term)> {
-        let before = self.next - 1;
-        if before == 0 || self.sent.0 == before {
-            return Some((before, if before == 0 { 0 } else { self.sent.1 }));
+    pub fn prev_index(&self, log: &log::RaftLog) -> Option<(Index, Term)> {
+        let prev_index = self.next_index - 1;
+        if prev_index == 0 || self.last_sent.0 == prev_index {
+            return Some((prev_index, if prev_index == 0 { 0 } else { self.last_sent.1 }));
         }
-        log.term(before).map(|term| (before, term))
+        log.term(prev_index).map(|term| (prev_index, term))
     }
 
     /// Records the index and term of the entry before `next_index`.
-    pub fn is_after(&mut self, before: (Index, Term)) {
-        self.sent = before;
+    pub fn set_prev_log(&mut self, prev_log: (Index, Term)) {
+        self.last_sent = prev_log;
     }
 
     /// Marks entries that start at `next_index` as in flight.
     pub fn on_sent(&mut self, entries: &[Arc<Entry>]) {
         let Some(last) = entries.last() else { return };
-        self.asked = self.next - 1;
-        let bytes = entries.iter().map(|entry| log::bytes(entry)).sum();
-        self.flying.push_back((last.index, bytes));
-        self.flying_bytes += bytes;
-        self.sent = (last.index, last.term);
-        self.next = last.index + 1;
+        self.last_prev_index = self.next_index - 1;
+        let bytes = entries.iter().map(|entry| log::entry_size_bytes(entry)).sum();
+        self.in_flight.push_back((last.index, bytes));
+        self.in_flight_bytes += bytes;
+        self.last_sent = (last.index, last.term);
+        self.next_index = last.index + 1;
     }
 
     /// Records that the follower has acknowledged the log up to `match_index`.
-    pub fn on_matched(&mut self, matched: Index) {
-        self.matched = self.matched.max(matched);
-        self.next = self.next.max(self.matched + 1);
-        while let Some((_, bytes)) = self.flying.pop_front_if(|(last, _)| *last <= matched) {
-            self.flying_bytes -= bytes;
+    pub fn on_matched(&mut self, match_index: Index) {
+        self.match_index = self.match_index.max(match_index);
+        self.next_index = self.next_index.max(self.match_index + 1);
+        while let Some((_, bytes)) = self.in_flight.pop_front_if(|(last, _)| *last <= match_index) {
+            self.in_flight_bytes -= bytes;
             self.probing = false;
         }
     }
@@ -122,60 +122,74 @@ impl Progress {
     /// Records a response, and returns true if the follower has lost acknowledged entries, through
     /// a lost fsync or a restored disk. Rejections must persist for an election timeout, because a
     /// single one may be delayed or follow a restart.
-    pub fn has_forgotten(&mut self, matched: Index, refuses: bool, now_ms: u64) -> bool {
-        let denies = refuses && matched < self.matched;
-        self.denies_ms = denies.then(|| self.denies_ms.unwrap_or(now_ms));
-        let has_lasted = |since_ms| now_ms >= since_ms + ELECTION_MS;
-        self.denies_ms.is_some_and(has_lasted) && !broken(Variant::ForgetterIgnored)
+    pub fn detect_lost_entries(
+        &mut self,
+        match_index: Index,
+        is_rejection: bool,
+        now_ms: u64,
+    ) -> bool {
+        let has_regressed = is_rejection && match_index < self.match_index;
+        self.regressed_since_ms = has_regressed.then(|| self.regressed_since_ms.unwrap_or(now_ms));
+        let is_persistent = |since_ms| now_ms >= since_ms + ELECTION_TIMEOUT_MS;
+        self.regressed_since_ms.is_some_and(is_persistent)
+            && !is_planted(PlantedBug::FollowerLogLossIgnored)
     }
 
     /// Lowers the match index of a learner, which may have left the group, discarded its log and
     /// rejoined.
-    pub fn may_lack(&mut self, matched: Index) {
-        self.matched = self.matched.min(matched);
-        self.filled = self.filled.min(matched);
+    pub fn lower_match_index(&mut self, match_index: Index) {
+        self.match_index = self.match_index.min(match_index);
+        self.full_state_index = self.full_state_index.min(match_index);
     }
 
     /// Rewinds `next_index` after the follower rejected the entry at `rejected_index`.
     /// `compaction_index` is the first entry that the leader still has.
-    pub fn on_refused(&mut self, refused: Index, matched: Index, floor: Index) {
-        let is_awaited = refused == self.asked || refused == self.next - 1;
-        if refused <= self.matched || self.probing && !is_awaited {
+    pub fn on_rejected(
+        &mut self,
+        rejected_index: Index,
+        match_index: Index,
+        compaction_index: Index,
+    ) {
+        let is_current =
+            rejected_index == self.last_prev_index || rejected_index == self.next_index - 1;
+        if rejected_index <= self.match_index || self.probing && !is_current {
             // The rejection is a stale response to an earlier message.
             return;
         }
         // A restarted follower does not know its commit index and may report too little. If it was
         // a member when the log was compacted, it has the entry at the compaction index, so probe
         // there first.
-        let skips = matched < floor && floor < refused;
-        let has = if skips { floor } else { matched };
-        self.next = has.max(self.matched) + 1;
-        self.sent = (0, 0);
+        let skips_compacted = match_index < compaction_index && compaction_index < rejected_index;
+        let probe_index = if skips_compacted { compaction_index } else { match_index };
+        self.next_index = probe_index.max(self.match_index) + 1;
+        self.last_sent = (0, 0);
         self.probing = true;
-        self.flying.clear();
-        self.flying_bytes = 0;
+        self.in_flight.clear();
+        self.in_flight_bytes = 0;
     }
 }
 
 /// Returns the highest value that a quorum has reached. Joint consensus requires majorities of both
 /// the old and the new voters (thesis §4.3).
-pub fn reached(members: &Members, value: impl Fn(Member) -> u64) -> u64 {
-    let value = |member| match broken(Variant::VoteCountsTwice) && members.logs.contains(&member) {
+pub fn quorum_value(members: &Membership, value: impl Fn(Member) -> u64) -> u64 {
+    let value = |member| match is_planted(PlantedBug::VoteCountsTwice)
+        && members.witnesses.contains(&member)
+    {
         true => {
-            (members.learners.iter().map(|absent| value(*absent))).fold(value(member), u64::max)
+            (members.learners.iter().map(|learner| value(*learner))).fold(value(member), u64::max)
         }
         false => value(member),
     };
-    let new = reached_by(&members.voters, &value);
-    if members.outgoing.is_empty() || broken(Variant::NewVotersAlone) {
-        return new;
+    let incoming_value = majority_value(&members.voters, &value);
+    if members.outgoing_voters.is_empty() || is_planted(PlantedBug::JointQuorumIgnoresOldVoters) {
+        return incoming_value;
     }
-    new.min(reached_by(&members.outgoing, &value))
+    incoming_value.min(majority_value(&members.outgoing_voters, &value))
 }
 
-fn reached_by(voters: &[Member], value: &impl Fn(Member) -> u64) -> u64 {
-    let has_majority = |least: &u64| {
-        let count = voters.iter().filter(|voter| value(**voter) >= *least);
+fn majority_value(voters: &[Member], value: &impl Fn(Member) -> u64) -> u64 {
+    let has_majority = |threshold: &u64| {
+        let count = voters.iter().filter(|voter| value(**voter) >= *threshold);
         count.count() > voters.len() / 2
     };
     let values = voters.iter().map(|voter| value(*voter));

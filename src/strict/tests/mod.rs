@@ -4,13 +4,13 @@ pub(crate) mod pins;
 
 use std::ops::Range;
 
-use crate::sabotage::{self, Variant};
+use crate::planted_bugs::{self, PlantedBug};
 
 /// Returns these seeds, unless the environment selects others. `KINFOLD_RUNS=1000` sets their number,
 /// `KINFOLD_SEED=27` selects one, and both together select that many from that seed on.
 pub fn seeds(default: Range<u64>) -> Range<u64> {
-    let variable = |name| std::env::var(name).ok()?.parse().ok();
-    match (variable("KINFOLD_SEED"), variable("KINFOLD_RUNS")) {
+    let env_number = |name| std::env::var(name).ok()?.parse().ok();
+    match (env_number("KINFOLD_SEED"), env_number("KINFOLD_RUNS")) {
         (Some(seed), runs) => seed..seed + runs.unwrap_or(1),
         (None, Some(runs)) => 0..runs,
         (None, None) => default,
@@ -39,15 +39,20 @@ pub(crate) use seeded_tests;
 
 /// Asserts that a planted bug is found: one of the seeds fails with it and passes without it. `run`
 /// returns the failure of a seed, if any.
-pub fn assert_found(variant: Variant, mut seeds: Range<u64>, run: impl Fn(u64) -> Option<String>) {
-    let found = seeds.find_map(|seed| Some((seed, sabotage::with(variant, || run(seed))?)));
-    let (seed, failure) = found.unwrap_or_else(|| panic!("{variant:?} was not found"));
-    assert_eq!(run(seed), None, "seed {seed} also fails without {variant:?}");
-    println!("{variant:?} found by seed {seed}: {failure}");
+pub fn assert_bug_detected(
+    bug: PlantedBug,
+    mut seeds: Range<u64>,
+    run: impl Fn(u64) -> Option<String>,
+) {
+    let first_failure =
+        seeds.find_map(|seed| Some((seed, planted_bugs::with_bug(bug, || run(seed))?)));
+    let (seed, failure) = first_failure.unwrap_or_else(|| panic!("{bug:?} was not found"));
+    assert_eq!(run(seed), None, "seed {seed} also fails without {bug:?}");
+    println!("{bug:?} found by seed {seed}: {failure}");
 }
 
 #[test]
 #[should_panic(expected = "also fails without")]
 fn failure_unrelated_to_a_planted_bug_does_not_count() {
-    assert_found(Variant::AskedTwice, 0..1, |_| Some("unrelated".into()));
+    assert_bug_detected(PlantedBug::DuplicateRequestAccepted, 0..1, |_| Some("unrelated".into()));
 }

@@ -8,413 +8,476 @@
 //! record, unless the transaction never started. Several coordinators may run the same transaction,
 //! and each may crash at any point.
 
-mod claiming;
+mod two_phase_commit;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use super::super::evaluate::DEDUP_RETENTION_US;
 use super::super::id::{ItemKey, Partition};
-use super::super::judge::REMEMBERED_US;
-use super::super::request::{Ask, Attempt, Condition, Name, Refusal, Request, Response};
-use super::picture::{Picture, Taken};
-use super::{Decision, Part, Step, Transaction, Try, Who};
-use claiming::unreached;
+use super::super::request::{
+    Condition, Rejection, Request, RequestAttempt, RequestKind, Response, StrictRequestId,
+};
+use super::read_only::{ReadOnlyTransaction, ReadProgress};
+use super::{
+    StatusRequester, Transaction, TransactionAttempt, TransactionPart, TransactionRecord,
+    TransactionStep,
+};
+use two_phase_commit::timeout_response;
 
 /// The interval of coordinator heartbeats to the transaction record's leader, in milliseconds.
 /// After one second without a heartbeat, blocked writers may abort the transaction.
-const SIGN_MS: u64 = 300;
+const HEARTBEAT_INTERVAL_MS: u64 = 300;
 /// How long after the deadline the coordinator reports a timeout, in milliseconds. Its own requests
 /// time out at the deadline and give more specific errors.
-const GRACE_MS: u64 = 20;
+const TIMEOUT_GRACE_MS: u64 = 20;
 
 /// The clocks and the random number generator that a coordinator gets with each event.
-pub struct Means<'m> {
+pub struct CoordinatorEnv<'m> {
     pub now_ms: u64,
     /// The cluster's time, in microseconds since the Unix epoch.
     pub time_us: u64,
     /// The random number generator.
-    pub dice: &'m mut dyn FnMut() -> u64,
+    pub rng: &'m mut dyn FnMut() -> u64,
 }
 
 /// An effect that a coordinator requests from its runtime.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub enum Deed {
+pub enum CoordinatorAction {
     /// Send a request to an item's leader, and return the response together with `step_id`.
-    Ask { question: Question, request: Arc<Request>, timeout_ms: u64 },
+    SendRequest { step_id: StepId, request: Arc<Request>, timeout_ms: u64 },
     /// Send the final response to the client.
-    Answer(Response),
+    Respond(Response),
 }
 
 /// Matches a response to the coordinator's request. Items are identified by their position in the
 /// transaction.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub struct Question {
+pub struct StepId {
     /// The transaction attempt, counted from 0.
-    round: u32,
-    about: About,
+    attempt_number: u32,
+    step_kind: StepKind,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-enum About {
+enum StepKind {
     /// The whole transaction, sent to a single Raft group.
-    Together,
-    Look(usize),
+    SingleGroup,
+    Read(usize),
     /// Checks whether an earlier client attempt has already decided the transaction.
-    Known,
-    Claim(usize),
+    QueryStatus,
+    WriteIntent(usize),
     /// Reports that the coordinator is still alive.
-    Sign,
+    Heartbeat,
     Decision,
-    Settle(usize),
-    Release,
+    ResolveIntent(usize),
+    MarkResolved,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-enum Phase {
+enum CoordinatorPhase {
     /// All items are in one Raft group, whose leader may commit without write intents.
-    Together,
-    Seeing(Picture),
+    SingleGroup,
+    Reading(ReadOnlyTransaction),
     /// The coordinator is checking whether a retried transaction is already decided.
-    Looking,
-    Claiming,
-    Deciding(Wish),
+    QueryingStatus,
+    WritingIntents,
+    Deciding(ProposedDecision),
     /// The coordinator is resolving the write intents on the items in `unresolved`.
-    Settling {
-        left: BTreeSet<usize>,
+    ResolvingIntents {
+        unresolved: BTreeSet<usize>,
         committed: bool,
         /// True if no request to resolve an intent has been rejected so far.
-        is_clean: bool,
+        all_succeeded: bool,
         /// True if another attempt follows once the intents are resolved.
-        goes_on: bool,
+        should_retry: bool,
     },
-    Resting {
+    BackingOff {
         until_ms: u64,
     },
-    Releasing,
-    Over,
+    MarkingResolved,
+    Finished,
 }
 
 /// The decision that a coordinator tries to write to the transaction record.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-enum Wish {
+enum ProposedDecision {
     Commit,
     /// Abort, because the operation on one of the items was rejected.
-    Refuse,
+    Reject,
     /// Abort and retry, because of a conflict with another transaction.
-    TryAgain,
+    Retry,
 }
 
 /// The state of the coordinator's request for a write intent on one item.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-enum Claimed {
-    NotAsked,
-    Asked,
-    Got(Response),
+enum IntentStatus {
+    NotRequested,
+    Requested,
+    Acquired(Response),
     /// Another transaction has a write intent on the item.
-    Busy,
-    Refused(Response),
+    Conflict,
+    Rejected(Response),
 }
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Coordinator {
-    parts: Vec<Part>,
-    is_picture: bool,
+    parts: Vec<TransactionPart>,
+    is_read_only: bool,
     /// True if the client may retry the transaction with the same request id.
-    is_named: bool,
-    is_repeated: bool,
-    of: Try,
-    round: u32,
-    phase: Phase,
-    claims: Vec<Claimed>,
-    is_answered: bool,
+    has_idempotency_key: bool,
+    is_client_retry: bool,
+    txn: TransactionAttempt,
+    attempt_number: u32,
+    phase: CoordinatorPhase,
+    intents: Vec<IntentStatus>,
+    has_responded: bool,
     /// True if an attempt conflicted with another transaction.
-    was_busy: bool,
+    had_conflict: bool,
     deadline_ms: u64,
-    sign_ms: u64,
+    last_heartbeat_ms: u64,
 }
 
 impl Coordinator {
     /// Starts a client's transaction. `attempt` supplies its request id.
     pub fn begin(
         transaction: Transaction,
-        attempt: &Attempt,
+        attempt: &RequestAttempt,
         timeout_ms: u64,
-        means: &mut Means<'_>,
-        deeds: &mut Vec<Deed>,
+        env: &mut CoordinatorEnv<'_>,
+        actions: &mut Vec<CoordinatorAction>,
     ) -> Self {
-        let begun_us = match (attempt.sent_us, attempt.is_first) {
-            (0, true) => means.time_us,
+        let started_us = match (attempt.sent_us, attempt.is_first) {
+            (0, true) => env.time_us,
             // A retry without a timestamp is assumed to be as old as the deduplication retention
             // period.
-            (0, false) => means.time_us.saturating_sub(REMEMBERED_US),
+            (0, false) => env.time_us.saturating_sub(DEDUP_RETENTION_US),
             (sent_us, _) => sent_us,
         };
-        let home = transaction.parts.first();
+        let first_part = transaction.parts.first();
         let mut coordinator = Coordinator {
-            is_picture: transaction.is_picture(),
-            is_named: attempt.digest != 0,
-            is_repeated: !attempt.is_first,
-            of: Try {
-                name: attempt.name,
+            is_read_only: transaction.is_read_only(),
+            has_idempotency_key: attempt.digest != 0,
+            is_client_retry: !attempt.is_first,
+            txn: TransactionAttempt {
+                request_id: attempt.request_id,
                 digest: attempt.digest,
-                home: home.map_or(Partition(0), |home| home.partition),
-                begun_us,
+                record_partition: first_part
+                    .map_or(Partition(0), |first_part| first_part.partition),
+                started_us,
             },
-            round: 0,
-            phase: Phase::Over,
-            claims: Vec::new(),
-            is_answered: false,
-            was_busy: false,
-            deadline_ms: means.now_ms + timeout_ms,
-            sign_ms: means.now_ms,
+            attempt_number: 0,
+            phase: CoordinatorPhase::Finished,
+            intents: Vec::new(),
+            has_responded: false,
+            had_conflict: false,
+            deadline_ms: env.now_ms + timeout_ms,
+            last_heartbeat_ms: env.now_ms,
             parts: transaction.parts,
         };
-        if coordinator.is_repeated && !coordinator.is_picture {
-            coordinator.phase = Phase::Looking;
-            coordinator.ask_home(About::Known, Who::Coordinator, means, deeds);
-        } else if coordinator.is_near() {
-            coordinator.phase = Phase::Together;
-            coordinator.ask_together(means, deeds);
+        if coordinator.is_client_retry && !coordinator.is_read_only {
+            coordinator.phase = CoordinatorPhase::QueryingStatus;
+            coordinator.query_status(
+                StepKind::QueryStatus,
+                StatusRequester::Coordinator,
+                env,
+                actions,
+            );
+        } else if coordinator.can_commit_in_one_entry() {
+            coordinator.phase = CoordinatorPhase::SingleGroup;
+            coordinator.send_to_single_group(env, actions);
         } else {
-            coordinator.begin_apart(means, deeds);
+            coordinator.begin_distributed(env, actions);
         }
         coordinator
     }
 
     /// Returns true if all items are in one Raft group and no part needs a module call, which is
     /// asynchronous.
-    fn is_near(&self) -> bool {
+    fn can_commit_in_one_entry(&self) -> bool {
         let mut parts = self.parts.iter();
-        parts.all(|part| part.partition == self.of.home && part.ask.operation().is_none())
+        parts.all(|part| {
+            part.partition == self.txn.record_partition && part.kind.operation().is_none()
+        })
     }
 
-    fn ask_together(&self, means: &Means<'_>, deeds: &mut Vec<Deed>) {
+    fn send_to_single_group(&self, env: &CoordinatorEnv<'_>, actions: &mut Vec<CoordinatorAction>) {
         let parts = self.parts.clone();
         let request = Request {
-            partition: self.of.home,
+            partition: self.txn.record_partition,
             key: self.parts[0].key.clone(),
-            ask: Ask::Transact(Box::new(Transaction { parts })),
-            attempt: self.attempt(self.of.name),
+            kind: RequestKind::Transact(Box::new(Transaction { parts })),
+            attempt: self.attempt(self.txn.request_id),
         };
-        let question = Question { round: self.round, about: About::Together };
-        deeds.push(Deed::Ask {
-            question,
+        let step_id =
+            StepId { attempt_number: self.attempt_number, step_kind: StepKind::SingleGroup };
+        actions.push(CoordinatorAction::SendRequest {
+            step_id,
             request: Arc::new(request),
-            timeout_ms: self.left_ms(means),
+            timeout_ms: self.remaining_ms(env),
         });
     }
 
     /// Starts the multi-step protocol, for a transaction that cannot commit in a single log entry.
-    fn begin_apart(&mut self, means: &mut Means<'_>, deeds: &mut Vec<Deed>) {
-        if !self.is_picture {
-            return self.claim(means, deeds);
+    fn begin_distributed(
+        &mut self,
+        env: &mut CoordinatorEnv<'_>,
+        actions: &mut Vec<CoordinatorAction>,
+    ) {
+        if !self.is_read_only {
+            return self.begin_attempt(env, actions);
         }
-        self.phase = Phase::Seeing(Picture::new(self.parts.len()));
-        self.look(means, deeds);
+        self.phase = CoordinatorPhase::Reading(ReadOnlyTransaction::new(self.parts.len()));
+        self.read_all(env, actions);
     }
 
     /// Creates a coordinator that resolves the intents of a decided transaction whose original
     /// coordinator has failed.
-    pub fn finish(
-        of: Try,
-        decision: Decision,
-        means: &mut Means<'_>,
-        deeds: &mut Vec<Deed>,
+    pub fn recover(
+        txn: TransactionAttempt,
+        decision: TransactionRecord,
+        env: &mut CoordinatorEnv<'_>,
+        actions: &mut Vec<CoordinatorAction>,
     ) -> Self {
-        let parts = decision.items.into_iter().map(|(partition, key)| Part {
+        let parts = decision.unresolved_items.into_iter().map(|(partition, key)| TransactionPart {
             partition,
             key,
-            ask: Ask::Get,
+            kind: RequestKind::Get,
         });
         let mut coordinator = Coordinator {
             parts: parts.collect(),
-            is_picture: false,
-            is_named: false,
-            is_repeated: false,
-            of,
-            round: 0,
-            phase: Phase::Over,
-            claims: Vec::new(),
-            is_answered: true,
-            was_busy: false,
-            deadline_ms: means.now_ms,
-            sign_ms: means.now_ms,
+            is_read_only: false,
+            has_idempotency_key: false,
+            is_client_retry: false,
+            txn,
+            attempt_number: 0,
+            phase: CoordinatorPhase::Finished,
+            intents: Vec::new(),
+            has_responded: true,
+            had_conflict: false,
+            deadline_ms: env.now_ms,
+            last_heartbeat_ms: env.now_ms,
         };
-        coordinator.settle(decision.committed, false, means, deeds);
+        coordinator.resolve_intents(decision.committed, false, env, actions);
         coordinator
     }
 
     /// Returns true if the coordinator has no work left.
-    pub fn is_over(&self) -> bool {
-        self.phase == Phase::Over
+    pub fn is_finished(&self) -> bool {
+        self.phase == CoordinatorPhase::Finished
     }
 
     /// Returns true if the coordinator is waiting to start its next attempt.
     #[cfg(test)]
-    pub fn rests(&self) -> bool {
-        matches!(self.phase, Phase::Resting { .. })
+    pub fn is_backing_off(&self) -> bool {
+        matches!(self.phase, CoordinatorPhase::BackingOff { .. })
     }
 
     /// Handles the response to a request. Responses to earlier attempts are ignored.
-    pub fn on_answer(
+    pub fn on_response(
         &mut self,
-        question: Question,
+        step_id: StepId,
         response: Response,
-        means: &mut Means<'_>,
-        deeds: &mut Vec<Deed>,
+        env: &mut CoordinatorEnv<'_>,
+        actions: &mut Vec<CoordinatorAction>,
     ) {
-        if question.round != self.round {
+        if step_id.attempt_number != self.attempt_number {
             return;
         }
-        match (question.about, &mut self.phase) {
-            (About::Together, Phase::Together) => match response {
-                Response::Refused(Refusal::Busy) => self.begin_apart(means, deeds),
-                response => self.end_with(response, deeds),
+        match (step_id.step_kind, &mut self.phase) {
+            (StepKind::SingleGroup, CoordinatorPhase::SingleGroup) => match response {
+                Response::Rejected(Rejection::TransactionConflict) => {
+                    self.begin_distributed(env, actions)
+                }
+                response => self.finish_with(response, actions),
             },
-            (About::Look(place), Phase::Seeing(picture)) if picture.awaits(place) => {
-                let taken = picture.take(place, response);
-                self.on_taken(taken, means, deeds);
+            (StepKind::Read(position), CoordinatorPhase::Reading(reads))
+                if reads.is_pending(position) =>
+            {
+                let progress = reads.on_response(position, response);
+                self.on_read_progress(progress, env, actions);
             }
-            (About::Known, Phase::Looking) => match response {
-                Response::Decided(Some(decision)) => self.on_decided(*decision, means, deeds),
-                Response::Decided(None) => self.claim(means, deeds),
-                _ => self.end_with(self.unknown(), deeds),
+            (StepKind::QueryStatus, CoordinatorPhase::QueryingStatus) => match response {
+                Response::TransactionStatus(Some(decision)) => {
+                    self.on_existing_decision(*decision, env, actions)
+                }
+                Response::TransactionStatus(None) => self.begin_attempt(env, actions),
+                _ => self.finish_with(self.indeterminate_response(), actions),
             },
-            (About::Sign, Phase::Claiming) => {
-                if let Response::Decided(Some(decision)) = response {
-                    self.on_decided(*decision, means, deeds);
+            (StepKind::Heartbeat, CoordinatorPhase::WritingIntents) => {
+                if let Response::TransactionStatus(Some(decision)) = response {
+                    self.on_existing_decision(*decision, env, actions);
                 }
             }
-            (About::Claim(place), Phase::Claiming) => self.on_claim(place, response, means, deeds),
-            (About::Decision, Phase::Deciding(wish)) => {
-                let wish = *wish;
-                self.on_decision(wish, response, means, deeds);
+            (StepKind::WriteIntent(position), CoordinatorPhase::WritingIntents) => {
+                self.on_intent_response(position, response, env, actions)
             }
-            (About::Settle(place), Phase::Settling { left, is_clean, .. }) => {
-                *is_clean &= !matches!(response, Response::Refused(_));
-                if left.remove(&place) && left.is_empty() {
-                    self.on_settled(means, deeds);
+            (StepKind::Decision, CoordinatorPhase::Deciding(proposal)) => {
+                let proposal = *proposal;
+                self.on_decide_response(proposal, response, env, actions);
+            }
+            (
+                StepKind::ResolveIntent(position),
+                CoordinatorPhase::ResolvingIntents { unresolved, all_succeeded, .. },
+            ) => {
+                *all_succeeded &= !matches!(response, Response::Rejected(_));
+                if unresolved.remove(&position) && unresolved.is_empty() {
+                    self.on_intents_resolved(env, actions);
                 }
             }
-            (About::Release, Phase::Releasing) => self.phase = Phase::Over,
+            (StepKind::MarkResolved, CoordinatorPhase::MarkingResolved) => {
+                self.phase = CoordinatorPhase::Finished
+            }
             _ => {}
         }
     }
 
     /// Handles the client deadline, the retry backoff and the heartbeat timer.
-    pub fn on_time(&mut self, means: &mut Means<'_>, deeds: &mut Vec<Deed>) {
-        if !self.is_answered && means.now_ms >= self.deadline_ms + GRACE_MS {
-            self.time_out(means, deeds);
+    pub fn tick(&mut self, env: &mut CoordinatorEnv<'_>, actions: &mut Vec<CoordinatorAction>) {
+        if !self.has_responded && env.now_ms >= self.deadline_ms + TIMEOUT_GRACE_MS {
+            self.time_out(env, actions);
         }
         match self.phase {
-            Phase::Resting { until_ms } if means.now_ms >= until_ms => {
-                self.round += 1;
-                self.of = self.of.next();
-                self.claim(means, deeds);
+            CoordinatorPhase::BackingOff { until_ms } if env.now_ms >= until_ms => {
+                self.attempt_number += 1;
+                self.txn = self.txn.next();
+                self.begin_attempt(env, actions);
             }
-            Phase::Claiming if means.now_ms >= self.sign_ms + SIGN_MS => {
-                self.sign_ms = means.now_ms;
-                self.ask_home(About::Sign, Who::Coordinator, means, deeds);
+            CoordinatorPhase::WritingIntents
+                if env.now_ms >= self.last_heartbeat_ms + HEARTBEAT_INTERVAL_MS =>
+            {
+                self.last_heartbeat_ms = env.now_ms;
+                self.query_status(StepKind::Heartbeat, StatusRequester::Coordinator, env, actions);
             }
             _ => {}
         }
     }
 
-    fn answer(&mut self, response: Response, deeds: &mut Vec<Deed>) {
-        if !std::mem::replace(&mut self.is_answered, true) {
+    fn respond(&mut self, response: Response, actions: &mut Vec<CoordinatorAction>) {
+        if !std::mem::replace(&mut self.has_responded, true) {
             // The response may come from a transaction record, whose contents a peer supplied.
             let response = if response.matches_transaction(self.parts.len()) {
                 response
             } else {
-                self.unknown()
+                self.indeterminate_response()
             };
-            deeds.push(Deed::Answer(response));
+            actions.push(CoordinatorAction::Respond(response));
         }
     }
 
-    fn end_with(&mut self, response: Response, deeds: &mut Vec<Deed>) {
-        self.answer(response, deeds);
-        self.phase = Phase::Over;
+    fn finish_with(&mut self, response: Response, actions: &mut Vec<CoordinatorAction>) {
+        self.respond(response, actions);
+        self.phase = CoordinatorPhase::Finished;
     }
 
     /// Returns the time until the client's deadline.
-    fn left_ms(&self, means: &Means<'_>) -> u64 {
-        self.deadline_ms.saturating_sub(means.now_ms)
+    fn remaining_ms(&self, env: &CoordinatorEnv<'_>) -> u64 {
+        self.deadline_ms.saturating_sub(env.now_ms)
     }
 
-    fn attempt(&self, name: Name) -> Attempt {
-        Attempt { name, digest: self.of.digest, sent_us: self.of.begun_us, is_first: true }
-    }
-
-    fn ask(
-        &self,
-        about: About,
-        (partition, key): (Partition, ItemKey),
-        (step, name): (Step, Name),
-        timeout_ms: u64,
-        deeds: &mut Vec<Deed>,
-    ) {
-        let request =
-            Request { partition, key, ask: Ask::Step(Box::new(step)), attempt: self.attempt(name) };
-        let question = Question { round: self.round, about };
-        deeds.push(Deed::Ask { question, request: Arc::new(request), timeout_ms });
-    }
-
-    fn ask_home(&self, about: About, who: Who, means: &mut Means<'_>, deeds: &mut Vec<Deed>) {
-        let home = (self.of.home, self.of.home_key());
-        let step = Step::Ask { of: self.of, who };
-        let timeout_ms = self.left_ms(means);
-        self.ask(about, home, (step, Name([0; 16])), timeout_ms, deeds);
-    }
-
-    /// Starts one round of reads of all items of a read-only transaction.
-    fn look(&self, means: &Means<'_>, deeds: &mut Vec<Deed>) {
-        for (place, part) in self.parts.iter().enumerate() {
-            let item = (part.partition, part.key.clone());
-            let step = (Step::Look, Name([0; 16]));
-            self.ask(About::Look(place), item, step, self.left_ms(means), deeds);
+    fn attempt(&self, request_id: StrictRequestId) -> RequestAttempt {
+        RequestAttempt {
+            request_id,
+            digest: self.txn.digest,
+            sent_us: self.txn.started_us,
+            is_first: true,
         }
     }
 
-    fn on_taken(
-        &mut self,
-        taken: Result<Taken, Box<Response>>,
-        means: &mut Means<'_>,
-        deeds: &mut Vec<Deed>,
+    fn send_step(
+        &self,
+        step_kind: StepKind,
+        (partition, key): (Partition, ItemKey),
+        (step, request_id): (TransactionStep, StrictRequestId),
+        timeout_ms: u64,
+        actions: &mut Vec<CoordinatorAction>,
     ) {
-        match taken {
-            Ok(Taken::Part) => {}
-            Ok(Taken::Again) => self.look(means, deeds),
-            Ok(Taken::Whole(items)) => {
-                let answers = items.into_iter().map(|item| Some(Response::Item(item)));
-                let response = Response::Transacted { is_done: true, answers: answers.collect() };
-                self.end_with(response, deeds);
+        let request = Request {
+            partition,
+            key,
+            kind: RequestKind::TransactionStep(Box::new(step)),
+            attempt: self.attempt(request_id),
+        };
+        let step_id = StepId { attempt_number: self.attempt_number, step_kind };
+        actions.push(CoordinatorAction::SendRequest {
+            step_id,
+            request: Arc::new(request),
+            timeout_ms,
+        });
+    }
+
+    fn query_status(
+        &self,
+        step_kind: StepKind,
+        requester: StatusRequester,
+        env: &mut CoordinatorEnv<'_>,
+        actions: &mut Vec<CoordinatorAction>,
+    ) {
+        let record_location = (self.txn.record_partition, self.txn.record_key());
+        let step = TransactionStep::QueryStatus { txn: self.txn, requester };
+        let timeout_ms = self.remaining_ms(env);
+        self.send_step(
+            step_kind,
+            record_location,
+            (step, StrictRequestId([0; 16])),
+            timeout_ms,
+            actions,
+        );
+    }
+
+    /// Starts one round of reads of all items of a read-only transaction.
+    fn read_all(&self, env: &CoordinatorEnv<'_>, actions: &mut Vec<CoordinatorAction>) {
+        for (position, part) in self.parts.iter().enumerate() {
+            let item = (part.partition, part.key.clone());
+            let step = (TransactionStep::Read, StrictRequestId([0; 16]));
+            self.send_step(StepKind::Read(position), item, step, self.remaining_ms(env), actions);
+        }
+    }
+
+    fn on_read_progress(
+        &mut self,
+        progress: Result<ReadProgress, Box<Response>>,
+        env: &mut CoordinatorEnv<'_>,
+        actions: &mut Vec<CoordinatorAction>,
+    ) {
+        match progress {
+            Ok(ReadProgress::Pending) => {}
+            Ok(ReadProgress::ReadAgain) => self.read_all(env, actions),
+            Ok(ReadProgress::Complete(items)) => {
+                let responses = items.into_iter().map(|item| Some(Response::Item(item)));
+                let response =
+                    Response::Transaction { is_committed: true, responses: responses.collect() };
+                self.finish_with(response, actions);
             }
-            Ok(Taken::InVain) => {
+            Ok(ReadProgress::Contended) => {
                 for part in &mut self.parts {
-                    part.ask = Ask::Check { condition: Condition::None };
+                    part.kind = RequestKind::Check { condition: Condition::None };
                 }
-                self.claim(means, deeds);
+                self.begin_attempt(env, actions);
             }
-            Err(refusal) => self.end_with(*refusal, deeds),
+            Err(rejection) => self.finish_with(*rejection, actions),
         }
     }
 
     /// Responds to the client after its deadline has passed, and aborts an attempt that is still
     /// acquiring intents.
-    fn time_out(&mut self, means: &mut Means<'_>, deeds: &mut Vec<Deed>) {
+    fn time_out(&mut self, env: &mut CoordinatorEnv<'_>, actions: &mut Vec<CoordinatorAction>) {
         let response = match &self.phase {
-            _ if self.is_picture => unreached(),
-            Phase::Deciding(Wish::Commit) | Phase::Together => self.unknown(),
-            _ if self.is_repeated => self.unknown(),
-            _ if self.was_busy => Response::Refused(Refusal::Busy),
-            _ => self.refused(),
+            _ if self.is_read_only => timeout_response(),
+            CoordinatorPhase::Deciding(ProposedDecision::Commit)
+            | CoordinatorPhase::SingleGroup => self.indeterminate_response(),
+            _ if self.is_client_retry => self.indeterminate_response(),
+            _ if self.had_conflict => Response::Rejected(Rejection::TransactionConflict),
+            _ => self.aborted_response(),
         };
-        self.answer(response, deeds);
+        self.respond(response, actions);
         match self.phase {
-            Phase::Claiming => self.decide(Wish::TryAgain, means, deeds),
-            Phase::Together | Phase::Seeing(_) | Phase::Looking | Phase::Resting { .. } => {
-                self.phase = Phase::Over;
+            CoordinatorPhase::WritingIntents => self.decide(ProposedDecision::Retry, env, actions),
+            CoordinatorPhase::SingleGroup
+            | CoordinatorPhase::Reading(_)
+            | CoordinatorPhase::QueryingStatus
+            | CoordinatorPhase::BackingOff { .. } => {
+                self.phase = CoordinatorPhase::Finished;
             }
             _ => {}
         }

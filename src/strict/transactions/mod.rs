@@ -28,143 +28,145 @@
 //! 4. An item with a condition check does not change before the commit point.
 //! 5. A written item has the version of its intent.
 
-pub mod claim;
 pub mod coordinator;
-pub mod judging;
-pub mod picture;
+pub mod intent;
+pub mod participant;
+pub mod read_only;
 #[cfg(test)]
 mod tests;
 
 use serde::{Deserialize, Serialize};
 
 use super::id::{ItemKey, Partition, TableId};
-use super::request::{Ask, Name, Request, Response};
+use super::request::{Request, RequestKind, Response, StrictRequestId};
 
 /// The hidden table that holds transaction records. The ids of client tables are hashes of their
 /// names.
-pub const HOMES: TableId = TableId(u64::MAX - 0x7478);
+pub const TRANSACTION_RECORD_TABLE: TableId = TableId(u64::MAX - 0x7478);
 
 /// The maximum number of items in a client's transaction. The DynamoDB API adds one for its
 /// idempotency token.
-pub const MAX_PARTS: usize = 100;
+pub const MAX_TRANSACTION_ITEMS: usize = 100;
 
 /// The number of request ids reserved for each transaction attempt: one per item, and one for the
 /// transaction record.
-pub(crate) const NAMES: u128 = 128;
+pub(crate) const REQUEST_IDS_PER_ATTEMPT: u128 = 128;
 
 /// A set of operations to execute atomically. Either all parts are reads, or none is.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Transaction {
     #[serde(deserialize_with = "crate::well_formed::nested")]
-    pub parts: Vec<Part>,
+    pub parts: Vec<TransactionPart>,
 }
 
 /// A transaction's operation on one item.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
-pub struct Part {
+pub struct TransactionPart {
     pub partition: Partition,
     pub key: ItemKey,
-    pub ask: Ask,
+    pub kind: RequestKind,
 }
 
 impl Transaction {
     /// Returns true if all parts are reads.
-    pub fn is_picture(&self) -> bool {
-        self.parts.iter().all(|part| part.ask == Ask::Get)
+    pub fn is_read_only(&self) -> bool {
+        self.parts.iter().all(|part| part.kind == RequestKind::Get)
     }
 }
 
 /// Identifies one attempt of a transaction.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
-pub struct Try {
+pub struct TransactionAttempt {
     /// The request id of the decision, which is also the key of the transaction record.
-    pub name: Name,
+    pub request_id: StrictRequestId,
     /// A hash of the transaction's contents, which distinguishes it from another transaction that
     /// reuses the id.
     pub digest: u64,
     /// The partition that holds the transaction record.
-    pub home: Partition,
+    pub record_partition: Partition,
     /// When the transaction was first sent, in microseconds since the Unix epoch.
-    pub begun_us: u64,
+    pub started_us: u64,
 }
 
-impl Try {
+impl TransactionAttempt {
     /// Returns the first attempt of a client's transaction.
-    pub fn of(request: &Request) -> Self {
+    pub fn from_request(request: &Request) -> Self {
         let attempt = &request.attempt;
-        Try {
-            name: attempt.name,
+        TransactionAttempt {
+            request_id: attempt.request_id,
             digest: attempt.digest,
-            home: request.partition,
-            begun_us: attempt.sent_us,
+            record_partition: request.partition,
+            started_us: attempt.sent_us,
         }
     }
 
     /// Returns the next attempt of the same transaction.
     pub fn next(self) -> Self {
-        Try { name: self.nth(NAMES), ..self }
+        TransactionAttempt { request_id: self.offset(REQUEST_IDS_PER_ATTEMPT), ..self }
     }
 
     /// Returns the request id for the write intent on the item at this position in the transaction.
-    pub fn claim(&self, place: usize) -> Name {
-        self.nth(1 + place as u128)
+    pub fn intent_request_id(&self, position: usize) -> StrictRequestId {
+        self.offset(1 + position as u128)
     }
 
-    fn nth(&self, nth: u128) -> Name {
-        let first = u128::from_be_bytes(self.name.0);
-        Name(first.wrapping_add(nth).to_be_bytes())
+    fn offset(&self, offset: u128) -> StrictRequestId {
+        let first = u128::from_be_bytes(self.request_id.0);
+        StrictRequestId(first.wrapping_add(offset).to_be_bytes())
     }
 
     /// Returns the key of the transaction record.
-    pub fn home_key(&self) -> ItemKey {
-        ItemKey::new(HOMES, &self.name.0, None)
+    pub fn record_key(&self) -> ItemKey {
+        ItemKey::new(TRANSACTION_RECORD_TABLE, &self.request_id.0, None)
     }
 }
 
 /// A request of the transaction protocol, sent to the leader of an item or of a transaction record.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
-pub enum Step {
+pub enum TransactionStep {
     /// Sent by the coordinator to place a write intent, if the write would succeed. If another
     /// transaction has an intent on the item, the request waits when `waits_on_conflict` is set,
     /// and is rejected otherwise.
-    Claim {
-        of: Try,
+    WriteIntent {
+        txn: TransactionAttempt,
         #[serde(deserialize_with = "crate::well_formed::nested")]
-        ask: Ask,
-        waits: bool,
+        kind: RequestKind,
+        waits_on_conflict: bool,
     },
     /// Sent after the decision to replace an intent with the new item if committed, or with the
     /// previous item if aborted.
-    Settle { of: Try, committed: bool },
+    ResolveIntent { txn: TransactionAttempt, committed: bool },
     /// Sent to the leader of the transaction record to read the decision.
-    Ask { of: Try, who: Who },
+    QueryStatus { txn: TransactionAttempt, requester: StatusRequester },
     /// Sent by the coordinator to write the transaction record, unless one already exists.
-    Decide { of: Try, decision: Decision },
+    Decide { txn: TransactionAttempt, decision: TransactionRecord },
     /// Sent by the coordinator once all intents are resolved, so that the transaction record may
     /// expire.
-    Release { of: Try },
+    MarkResolved { txn: TransactionAttempt },
     /// Sent by the coordinator of a read-only transaction to read one item.
-    Look,
+    Read,
 }
 
 /// The role of the sender of a transaction status query.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
-pub enum Who {
+pub enum StatusRequester {
     /// A reader that encountered one of the transaction's write intents.
     Reader,
     /// The transaction's coordinator. Its query doubles as a heartbeat.
     Coordinator,
     /// A leader that needs an intent removed. Its query aborts the transaction if the coordinator
     /// has sent no heartbeat for a second.
-    Stranger,
+    BlockedWriter,
 }
 
-impl Step {
+impl TransactionStep {
     /// Returns true if the step is read-only.
     pub fn is_read(&self) -> bool {
         match self {
-            Step::Look => true,
-            Step::Ask { who, .. } => *who != Who::Stranger,
+            TransactionStep::Read => true,
+            TransactionStep::QueryStatus { requester, .. } => {
+                *requester != StatusRequester::BlockedWriter
+            }
             _ => false,
         }
     }
@@ -172,9 +174,9 @@ impl Step {
     /// Returns the size of the step's payload, in bytes.
     pub fn value_bytes(&self) -> usize {
         match self {
-            Step::Claim { ask, .. } => match ask {
-                Ask::Put { value, .. } | Ask::Edit(value) => value.len(),
-                Ask::Operate { operation, .. } => operation.len(),
+            TransactionStep::WriteIntent { kind, .. } => match kind {
+                RequestKind::Put { value, .. } | RequestKind::DynamoDbWrite(value) => value.len(),
+                RequestKind::ApplyOperation { operation, .. } => operation.len(),
                 _ => 0,
             },
             _ => 0,
@@ -184,51 +186,55 @@ impl Step {
 
 /// The durable commit or abort decision for a transaction attempt.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
-pub struct Decision {
+pub struct TransactionRecord {
     pub committed: bool,
     /// The hash of the transaction's contents, see [`TransactionAttempt::digest`].
     pub digest: u64,
-    pub begun_us: u64,
+    pub started_us: u64,
     /// The responses to replay if the client retries. If `None`, an aborted transaction is
     /// attempted again.
     #[serde(deserialize_with = "crate::well_formed::nested")]
-    pub told: Option<Vec<Option<Response>>>,
+    pub responses: Option<Vec<Option<Response>>>,
     /// The items that may still have write intents. Empty once all are resolved, or if the
     /// transaction aborted.
-    pub items: Vec<(Partition, ItemKey)>,
+    pub unresolved_items: Vec<(Partition, ItemKey)>,
 }
 
-impl Decision {
+impl TransactionRecord {
     /// Creates the record of an aborted attempt, without responses or items to resolve.
-    pub fn aborted(of: &Try) -> Self {
-        Decision {
+    pub fn aborted(txn: &TransactionAttempt) -> Self {
+        TransactionRecord {
             committed: false,
-            digest: of.digest,
-            begun_us: of.begun_us,
-            told: None,
-            items: Vec::new(),
+            digest: txn.digest,
+            started_us: txn.started_us,
+            responses: None,
+            unresolved_items: Vec::new(),
         }
     }
 
     /// Reconstructs the attempt from the record's key and partition. Returns `None` if the key is
     /// malformed.
-    pub fn of(&self, home_key: &ItemKey, home: Partition) -> Option<Try> {
-        let (_, name, _) = home_key.parts();
-        Some(Try {
-            name: Name(name.try_into().ok()?),
+    pub fn attempt(
+        &self,
+        record_key: &ItemKey,
+        record_partition: Partition,
+    ) -> Option<TransactionAttempt> {
+        let (_, request_id, _) = record_key.parts();
+        Some(TransactionAttempt {
+            request_id: StrictRequestId(request_id.try_into().ok()?),
             digest: self.digest,
-            home,
-            begun_us: self.begun_us,
+            record_partition,
+            started_us: self.started_us,
         })
     }
 
     /// Returns true if this record commits the write intents of `txn`.
-    pub fn commits(&self, of: &Try) -> bool {
-        self.committed && self.digest == of.digest
+    pub fn commits(&self, txn: &TransactionAttempt) -> bool {
+        self.committed && self.digest == txn.digest
     }
 
     /// Returns a copy without the responses and the item list, which readers do not need.
-    pub fn short(&self) -> Self {
-        Decision { told: None, items: Vec::new(), ..self.clone() }
+    pub fn status_only(&self) -> Self {
+        TransactionRecord { responses: None, unresolved_items: Vec::new(), ..self.clone() }
     }
 }

@@ -20,16 +20,16 @@ use tracing::{debug, info, warn};
 
 use crate::clock::Stopwatch;
 use crate::format::frame::{Decoder, FrameError};
-use crate::format::{self, release};
+use crate::format::{self, release_name};
 use crate::protocol::effect::{Address, Input};
 use crate::protocol::id::{ClusterId, NodeId};
-use crate::protocol::message::{Introduction, Message};
+use crate::protocol::message::{HandshakeIdentity, Message};
 
-use super::age::Ages;
-use super::handshake::{self, HandshakeError, Offer};
-use super::proof::{Connection, Trust};
+use super::frame_age::FrameAgeEstimator;
+use super::handshake::{self, HandshakeError, HandshakeRequest};
+use super::peer_auth::{AuthState, ConnectionAuth};
 use super::write::write;
-use super::{DIAL_TIMEOUT_MS, RECEIPT_EVERY_MS, Shared, lock};
+use super::{ACK_INTERVAL_MS, DIAL_TIMEOUT_MS, TransportState, lock};
 
 /// An error that terminates an inbound peer connection.
 #[derive(Debug, thiserror::Error)]
@@ -38,138 +38,165 @@ enum ReadError {
     Io(#[from] std::io::Error),
     #[error(transparent)]
     Frame(#[from] FrameError),
-    #[error("it ends within a frame")]
-    CutOff,
-    #[error("this node has joined another cluster meanwhile")]
-    OtherCluster,
-    #[error("it was believed by a secret that is not in this node's secret_file any more")]
-    OldSecret,
+    #[error("connection closed in the middle of a frame")]
+    TruncatedFrame,
+    #[error("this node joined a different cluster after the handshake")]
+    ClusterMismatch,
+    #[error("the peer authenticated with a secret that is no longer in this node's secret_file")]
+    SecretRevoked,
 }
 
-pub(super) fn accept<B>(shared: &Arc<Shared>, mut request: Request<B>) -> Response<Full<Bytes>> {
-    if let Err(answer) = shared.identity.admit(&request) {
-        return *answer;
+pub(super) fn accept<B>(
+    shared: &Arc<TransportState>,
+    mut request: Request<B>,
+) -> Response<Full<Bytes>> {
+    if let Err(response) = shared.identity.authenticate_peer(&request) {
+        return *response;
     }
-    match admit(shared, &mut request) {
-        Ok(version) => handshake::welcome(&shared.identity, version),
+    match accept_upgrade(shared, &mut request) {
+        Ok(version) => handshake::upgrade_response(&shared.identity, version),
         Err(error) => {
-            warn!(%error, "a peer is refused");
+            warn!(%error, "rejected peer connection");
             error.to_response()
         }
     }
 }
 
-fn admit<B>(shared: &Arc<Shared>, request: &mut Request<B>) -> Result<u32, HandshakeError> {
-    let offer = handshake::read_offer(request.headers())?;
-    let version = handshake::judge(&shared.identity, &shared.versions(), &offer)?;
-    let permit = shared.incoming.clone().try_acquire_owned();
+fn accept_upgrade<B>(
+    shared: &Arc<TransportState>,
+    request: &mut Request<B>,
+) -> Result<u32, HandshakeError> {
+    let offer = handshake::parse_request(request.headers())?;
+    let version =
+        handshake::negotiate_version(&shared.identity, &shared.supported_versions(), &offer)?;
+    let permit = shared.incoming_permits.clone().try_acquire_owned();
     let permit = permit.map_err(|_| HandshakeError::TooManyPeers)?;
-    let known = request.extensions().get::<Arc<Connection>>();
-    let trust = shared.identity.closure.trust(known.map(|known| &**known));
+    let connection = request.extensions().get::<Arc<ConnectionAuth>>();
+    let auth_state =
+        shared.identity.peer_auth.auth_state(connection.map(|connection| &**connection));
     let upgrade = hyper::upgrade::on(request);
     info!(
         node = %offer.node(), name = %offer.name, address = %offer.address, version,
-        "a peer connects"
+        "accepted peer connection"
     );
-    let guest = Guest::introduce(shared.clone(), &offer, permit);
-    if shared.spawn(serve(guest, offer, version, trust, upgrade)) {
+    let peer = InboundPeer::register(shared.clone(), &offer, permit);
+    if shared.spawn(serve(peer, offer, version, auth_state, upgrade)) {
         Ok(version)
     } else {
-        Err(HandshakeError::Closing)
+        Err(HandshakeError::ShuttingDown)
     }
 }
 
 /// A peer with an open inbound connection. Its name and address stay registered until this value is
 /// dropped.
-struct Guest {
-    shared: Arc<Shared>,
+struct InboundPeer {
+    shared: Arc<TransportState>,
     node: NodeId,
-    connection: u64,
+    connection_id: u64,
     /// Started when this node accepted the handshake, which is before the peer reads the response.
-    agreed: Stopwatch,
+    since_handshake: Stopwatch,
     _permit: OwnedSemaphorePermit,
 }
 
-impl Guest {
-    fn introduce(shared: Arc<Shared>, offer: &Offer, permit: OwnedSemaphorePermit) -> Self {
+impl InboundPeer {
+    fn register(
+        shared: Arc<TransportState>,
+        offer: &HandshakeRequest,
+        permit: OwnedSemaphorePermit,
+    ) -> Self {
         let node = offer.node();
-        let connection = shared.next_connection.fetch_add(1, Ordering::Relaxed);
-        let introduction = Introduction {
+        let connection_id = shared.next_connection_id.fetch_add(1, Ordering::Relaxed);
+        let introduction = HandshakeIdentity {
             node,
             name: offer.name.clone(),
             address: offer.address.clone(),
             cluster: offer.cluster,
         };
-        lock(&shared.introductions).insert(node, (connection, introduction));
+        lock(&shared.connected_peers).insert(node, (connection_id, introduction));
         let links = shared.links.read().unwrap_or_else(PoisonError::into_inner);
         if let Some(link) = links.get(&offer.address) {
-            link.meet();
+            link.notify_peer_connected();
         }
         drop(links);
-        Guest { shared, node, connection, agreed: Stopwatch::start(), _permit: permit }
+        InboundPeer {
+            shared,
+            node,
+            connection_id,
+            since_handshake: Stopwatch::start(),
+            _permit: permit,
+        }
     }
 }
 
-impl Drop for Guest {
+impl Drop for InboundPeer {
     fn drop(&mut self) {
-        let mut introductions = lock(&self.shared.introductions);
+        let mut introductions = lock(&self.shared.connected_peers);
         // If the peer has reconnected, the entry belongs to the newer connection and must stay.
-        if introductions.get(&self.node).is_some_and(|(at, _)| *at == self.connection) {
+        if introductions
+            .get(&self.node)
+            .is_some_and(|(connection_id, _)| *connection_id == self.connection_id)
+        {
             introductions.remove(&self.node);
         }
     }
 }
 
-async fn serve(guest: Guest, offer: Offer, version: u32, trust: Trust, upgrade: OnUpgrade) {
-    let node = guest.node;
+async fn serve(
+    peer: InboundPeer,
+    offer: HandshakeRequest,
+    version: u32,
+    auth_state: AuthState,
+    upgrade: OnUpgrade,
+) {
+    let node = peer.node;
     let upgraded = tokio::select! {
         upgraded = timeout(Duration::from_millis(DIAL_TIMEOUT_MS), upgrade) => upgraded,
-        () = guest.shared.closing() => return,
+        () = peer.shared.wait_for_close() => return,
     };
     let upgraded = match upgraded {
         Ok(Ok(upgraded)) => upgraded,
-        Ok(Err(error)) => return warn!(%node, %error, "a peer's connection was not upgraded"),
-        Err(_) => return warn!(%node, "a peer's connection was not upgraded in time"),
+        Ok(Err(error)) => return warn!(%node, %error, "peer connection upgrade failed"),
+        Err(_) => return warn!(%node, "peer connection upgrade timed out"),
     };
-    let (reading, writing) = tokio::io::split(TokioIo::new(upgraded));
-    let listener = Listener {
-        shared: guest.shared.clone(),
+    let (read_half, write_half) = tokio::io::split(TokioIo::new(upgraded));
+    let reader = MessageReader {
+        shared: peer.shared.clone(),
         node,
         address: offer.address,
         cluster: offer.cluster,
         version,
-        trust,
-        io: reading,
-        arrived: Arc::default(),
-        agreed: guest.agreed,
+        auth_state,
+        io: read_half,
+        received_bytes: Arc::default(),
+        since_handshake: peer.since_handshake,
     };
-    let arrived = listener.arrived.clone();
-    let mut listening = guest.shared.runtime.spawn(listener.listen());
-    let receipted = tokio::select! {
-        heard = &mut listening => return tell_of_end(node, heard),
-        error = write_receipts(writing, &arrived) => Err(error.into()),
-        () = guest.shared.closing() => Ok(()),
+    let received_bytes = reader.received_bytes.clone();
+    let mut reader_task = peer.shared.runtime.spawn(reader.run());
+    let ack_result = tokio::select! {
+        read_result = &mut reader_task => return log_disconnect(node, read_result),
+        error = write_acks(write_half, &received_bytes) => Err(error.into()),
+        () = peer.shared.wait_for_close() => Ok(()),
     };
     // Stop the reader first, so that no message is delivered after the peer is unregistered.
-    listening.abort();
-    match listening.await {
-        Err(error) if error.is_cancelled() => tell_of_end(node, Ok(receipted)),
-        heard => tell_of_end(node, heard),
+    reader_task.abort();
+    match reader_task.await {
+        Err(error) if error.is_cancelled() => log_disconnect(node, Ok(ack_result)),
+        read_result => log_disconnect(node, read_result),
     }
 }
 
-fn tell_of_end(node: NodeId, heard: Result<Result<(), ReadError>, JoinError>) {
-    match heard {
-        Ok(Ok(())) => debug!(%node, "a peer's connection ended"),
-        Ok(Err(ReadError::Io(error))) => info!(%node, %error, "a peer's connection broke"),
-        Ok(Err(error)) => warn!(%node, %error, "a peer's connection is closed"),
-        Err(error) => warn!(%node, %error, "what a peer said could not be taken in"),
+fn log_disconnect(node: NodeId, read_result: Result<Result<(), ReadError>, JoinError>) {
+    match read_result {
+        Ok(Ok(())) => debug!(%node, "inbound peer connection closed"),
+        Ok(Err(ReadError::Io(error))) => info!(%node, %error, "inbound peer connection failed"),
+        Ok(Err(error)) => warn!(%node, %error, "closing inbound peer connection"),
+        Err(error) => warn!(%node, %error, "reader task of a peer connection failed"),
     }
 }
 
 /// Decodes the messages of one inbound connection and delivers them to the node.
-struct Listener {
-    shared: Arc<Shared>,
+struct MessageReader {
+    shared: Arc<TransportState>,
     node: NodeId,
     /// The peer's listen address.
     address: Address,
@@ -177,54 +204,61 @@ struct Listener {
     cluster: Option<ClusterId>,
     /// The negotiated wire format version.
     version: u32,
-    trust: Trust,
+    auth_state: AuthState,
     io: ReadHalf<TokioIo<Upgraded>>,
     /// Total bytes received on this connection.
-    arrived: Arc<AtomicU64>,
-    agreed: Stopwatch,
+    received_bytes: Arc<AtomicU64>,
+    since_handshake: Stopwatch,
 }
 
-impl Listener {
+impl MessageReader {
     /// Reads and delivers messages until the connection closes.
-    async fn listen(mut self) -> Result<(), ReadError> {
+    async fn run(mut self) -> Result<(), ReadError> {
         let mut decoder = Decoder::new(self.version);
-        let mut ages = Ages::default();
+        let mut age_estimator = FrameAgeEstimator::default();
         // The peer's latest send timestamp, in milliseconds since the handshake on the peer's
         // clock.
         let mut sent_ms = None;
         let mut inputs = Vec::new();
         loop {
-            let read = self.io.read_buf(decoder.buffer()).await?;
-            if read == 0 {
-                return if decoder.is_between_frames() { Ok(()) } else { Err(ReadError::CutOff) };
+            let bytes_read = self.io.read_buf(decoder.buffer()).await?;
+            if bytes_read == 0 {
+                return if decoder.is_between_frames() {
+                    Ok(())
+                } else {
+                    Err(ReadError::TruncatedFrame)
+                };
             }
-            self.arrived.fetch_add(read as u64, Ordering::Relaxed);
-            if let (Some(ours), Some(theirs)) = (self.shared.cluster(), self.cluster)
-                && ours != theirs
+            self.received_bytes.fetch_add(bytes_read as u64, Ordering::Relaxed);
+            if let (Some(local_cluster), Some(peer_cluster)) = (self.shared.cluster(), self.cluster)
+                && local_cluster != peer_cluster
             {
-                return Err(ReadError::OtherCluster);
+                return Err(ReadError::ClusterMismatch);
             }
-            if !self.trust.holds(&self.shared.identity.closure) {
-                return Err(ReadError::OldSecret);
+            if !self.auth_state.is_valid(&self.shared.identity.peer_auth) {
+                return Err(ReadError::SecretRevoked);
             }
             // Messages that precede a corrupt frame are still delivered.
             let decoded = loop {
                 let decoded = decoder.next_message();
                 if let Some(stamped_ms) = decoder.take_sent_ms() {
                     sent_ms = Some(stamped_ms);
-                    ages.age_ms(stamped_ms, self.agreed.elapsed_ms());
+                    age_estimator.age_ms(stamped_ms, self.since_handshake.elapsed_ms());
                 }
                 match decoded {
                     Ok(Some(mut message)) => {
-                        if let (Some(sent_ms), Some(_)) = (sent_ms, message.time_left_ms()) {
-                            message.spend(ages.age_ms(sent_ms, self.agreed.elapsed_ms()));
+                        if let (Some(sent_ms), Some(_)) = (sent_ms, message.remaining_timeout_ms())
+                        {
+                            message.deduct_elapsed(
+                                age_estimator.age_ms(sent_ms, self.since_handshake.elapsed_ms()),
+                            );
                         }
                         let from = self.node;
                         inputs.push(Input::Peer { from, message });
                     }
                     Ok(None) => break Ok(()),
                     Err(error) if error.ends_stream() => break Err(error),
-                    Err(error) => self.answer_unread(&error),
+                    Err(error) => self.send_not_understood(&error),
                 }
             };
             if !inputs.is_empty() {
@@ -235,49 +269,49 @@ impl Listener {
     }
 }
 
-impl Listener {
+impl MessageReader {
     /// Notifies the peer that one of its messages could not be decoded, so that its request fails
     /// immediately instead of timing out.
-    fn answer_unread(&self, error: &FrameError) {
-        warn!(node = %self.node, %error, "a peer's message is passed over");
-        let FrameError::NotAMessage { kind, id: Some(id), .. } = error else {
+    fn send_not_understood(&self, error: &FrameError) {
+        warn!(node = %self.node, %error, "skipping a peer message that cannot be decoded");
+        let FrameError::UndecodableMessage { kind, id: Some(id), .. } = error else {
             return;
         };
         // Release 0.1 cannot decode `NotUnderstood`, and never sends newer message types.
-        if self.version == format::FIRST {
+        if self.version == format::FIRST_VERSION {
             return;
         }
-        let ours = release(format::NEWEST);
-        let message = Message::NotUnderstood {
+        let local_release = release_name(format::NEWEST);
+        let message = Message::UnsupportedMessage {
             id: *id,
             kind: *kind,
-            why: format!(
-                "node {} runs kinfold {ours} and cannot read what a newer release sends; upgrade it",
+            reason: format!(
+                "node {} runs kinfold {local_release} and cannot read what a newer release sends; upgrade it",
                 self.shared.identity.name
             ),
         };
-        self.shared.post(Some(self.node), &self.address, message);
+        self.shared.enqueue(Some(self.node), &self.address, message);
     }
 }
 
 /// Periodically acknowledges the received byte count until a write fails. A live peer always reads
 /// acknowledgements, so a failed write means that the peer is dead.
-async fn write_receipts(
+async fn write_acks(
     mut io: WriteHalf<TokioIo<Upgraded>>,
-    arrived: &AtomicU64,
+    received_bytes: &AtomicU64,
 ) -> std::io::Error {
-    let mut due = interval(Duration::from_millis(RECEIPT_EVERY_MS));
-    due.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut receipted = 0;
+    let mut ticker = interval(Duration::from_millis(ACK_INTERVAL_MS));
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut acked_bytes = 0;
     loop {
-        due.tick().await;
-        let arrived = arrived.load(Ordering::Relaxed);
-        if arrived == receipted {
+        ticker.tick().await;
+        let received_bytes = received_bytes.load(Ordering::Relaxed);
+        if received_bytes == acked_bytes {
             continue;
         }
-        let bytes = arrived.to_be_bytes();
+        let bytes = received_bytes.to_be_bytes();
         match write(&mut io, &bytes).await {
-            Ok(()) => receipted = arrived,
+            Ok(()) => acked_bytes = received_bytes,
             Err((_, error)) => return error,
         }
     }

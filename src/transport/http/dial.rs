@@ -24,26 +24,28 @@ use crate::format::frame::{self, FrameError};
 use crate::protocol::effect::{Address, Input};
 use crate::protocol::id::{ClusterId, NodeId};
 
-use super::age::STAMP_EVERY_MS;
+use super::connector::connect_to_peer;
+use super::frame_age::TIMESTAMP_INTERVAL_MS;
 use super::handshake::{self, HandshakeError};
-use super::link::{Letter, Link};
-use super::proof::{self, AskError, ProofError, Trust};
-use super::reach::reach;
+use super::link::{Link, QueuedMessage};
+use super::peer_auth::{self, AuthState, PeerAuthError, PeerRequestError};
 use super::write::write;
-use super::{BACKOFF_MS, DIAL_TIMEOUT_MS, DRAIN_MS, STALL_MS, Shared};
+use super::{
+    DIAL_TIMEOUT_MS, DRAIN_TIMEOUT_MS, RECONNECT_BACKOFF_MS, STALL_TIMEOUT_MS, TransportState,
+};
 
 /// Timeout for connecting to a peer and completing the handshake.
-const PATIENCE: Duration = Duration::from_millis(DIAL_TIMEOUT_MS);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(DIAL_TIMEOUT_MS);
 /// Target size of one batched write. It covers the entire queue except in the largest bursts.
-const WRITE_BYTES: usize = 1 << 20;
+const WRITE_BATCH_BYTES: usize = 1 << 20;
 /// A write buffer that has grown beyond this capacity is freed after the write.
-const KEEP_BYTES: usize = 2 * WRITE_BYTES;
+const MAX_RETAINED_BUFFER_BYTES: usize = 2 * WRITE_BATCH_BYTES;
 /// A batch's message vector is freed after the write if its capacity exceeds this.
-const KEEP_LETTERS: usize = 1024;
+const MAX_RETAINED_MESSAGE_SLOTS: usize = 1024;
 /// Maximum body size read from a handshake rejection.
-const MAX_REFUSAL_BYTES: usize = 4096;
+const MAX_REJECTION_BYTES: usize = 4096;
 /// Holds about a minute of 8-byte acknowledgements.
-const RECEIPTS_BYTES: usize = 1024;
+const ACK_BUFFER_BYTES: usize = 1024;
 
 /// An error while connecting to a peer.
 #[derive(Debug, thiserror::Error)]
@@ -54,21 +56,21 @@ enum DialError {
     Connect(#[from] std::io::Error),
     #[error("no HTTP upgrade: {0}")]
     Http(#[from] hyper::Error),
-    #[error("the address cannot stand in an HTTP header")]
+    #[error("the address is not a valid HTTP header value")]
     BadAddress,
-    #[error("refused with {status}: {detail}")]
-    Refused { status: StatusCode, detail: String },
+    #[error("rejected with {status}: {detail}")]
+    Rejected { status: StatusCode, detail: String },
     #[error(transparent)]
     Handshake(#[from] HandshakeError),
     #[error(transparent)]
-    Proof(#[from] ProofError),
+    Proof(#[from] PeerAuthError),
 }
 
-impl From<AskError> for DialError {
-    fn from(error: AskError) -> Self {
+impl From<PeerRequestError> for DialError {
+    fn from(error: PeerRequestError) -> Self {
         match error {
-            AskError::Http(error) => error.into(),
-            AskError::Proof(error) => error.into(),
+            PeerRequestError::Http(error) => error.into(),
+            PeerRequestError::Proof(error) => error.into(),
         }
     }
 }
@@ -80,185 +82,197 @@ struct Connection {
     /// The negotiated wire format version.
     version: u32,
     /// The cluster id that this node sent in the handshake.
-    met_as: Option<ClusterId>,
+    cluster_at_handshake: Option<ClusterId>,
     /// The cluster secrets that this node held at the time of the handshake.
-    trust: Trust,
+    auth_state: AuthState,
     /// Time since the handshake; `None` if the peer does not support frame timestamps.
-    agreed: Option<Stopwatch>,
+    since_handshake: Option<Stopwatch>,
     /// Whether a timestamp has been written since the last stall check.
-    has_stamped: bool,
+    has_sent_timestamp: bool,
     /// Total frame bytes written on this connection.
-    written: u64,
-    receipted: u64,
-    receipts: BytesMut,
+    written_bytes: u64,
+    acked_bytes: u64,
+    ack_buffer: BytesMut,
 }
 
 /// The reason for closing an outbound connection.
-enum End {
+enum CloseReason {
     Broken,
     /// A new handshake is needed: this node joined a cluster or changed its secrets, or the cluster
     /// now requires a newer wire version than was negotiated.
-    Outdated,
-    Closing,
+    StaleHandshake,
+    Shutdown,
 }
 
 /// Runs a link's loop of connecting, writing and backing off. Returns on shutdown, or if the queue
 /// is empty after a backoff.
-pub(super) async fn run(shared: Arc<Shared>, link: Arc<Link>) {
+pub(super) async fn run(shared: Arc<TransportState>, link: Arc<Link>) {
     loop {
-        let dialed = tokio::select! {
-            dialed = timeout(PATIENCE, dial(&shared, link.address())) => {
-                dialed.unwrap_or(Err(DialError::TimedOut))
+        let dial_result = tokio::select! {
+            dial_result = timeout(HANDSHAKE_TIMEOUT, dial(&shared, link.address())) => {
+                dial_result.unwrap_or(Err(DialError::TimedOut))
             }
-            () = shared.closing() => return give_back_all(&shared, &link),
+            () = shared.wait_for_close() => return report_all_undelivered(&shared, &link),
         };
-        match dialed {
-            Ok(connection) => match talk(&shared, &link, connection).await {
-                End::Broken => {}
-                End::Outdated => continue,
-                End::Closing => return give_back_all(&shared, &link),
+        match dial_result {
+            Ok(connection) => match run_connection(&shared, &link, connection).await {
+                CloseReason::Broken => {}
+                CloseReason::StaleHandshake => continue,
+                CloseReason::Shutdown => return report_all_undelivered(&shared, &link),
             },
             // The peer is reachable but the handshake failed, which needs the operator's attention.
             Err(
-                error @ (DialError::Refused { .. } | DialError::Handshake(_) | DialError::Proof(_)),
+                error
+                @ (DialError::Rejected { .. } | DialError::Handshake(_) | DialError::Proof(_)),
             ) => {
                 let address = link.address();
-                if shared.told.is_due(&format!("{address} {error}")) {
-                    warn!(%address, %error, "a peer and this node will not talk");
+                if shared.log_throttle.should_log(&format!("{address} {error}")) {
+                    warn!(%address, %error, "handshake with peer failed");
                 }
             }
             // Debug level is enough: the failure detector logs when it marks an unreachable node as
             // down.
-            Err(error) => debug!(address = %link.address(), %error, "a peer cannot be reached"),
+            Err(error) => debug!(address = %link.address(), %error, "peer is unreachable"),
         }
         back_off(&shared, &link).await;
-        if shared.end_if_empty(&link) {
+        if shared.remove_link_if_idle(&link) {
             return;
         }
     }
 }
 
-fn give_back_all(shared: &Shared, link: &Link) {
-    let mut letters = Vec::new();
-    link.take(usize::MAX, &mut letters);
-    for letter in letters {
-        shared.give_back(letter);
+fn report_all_undelivered(shared: &TransportState, link: &Link) {
+    let mut messages = Vec::new();
+    link.dequeue_batch(usize::MAX, &mut messages);
+    for queued in messages {
+        shared.report_undelivered(queued);
     }
 }
 
-async fn back_off(shared: &Shared, link: &Link) {
-    let mut over = std::pin::pin!(sleep(Duration::from_millis(BACKOFF_MS)));
-    let mut met = std::pin::pin!(link.met());
+async fn back_off(shared: &TransportState, link: &Link) {
+    let mut backoff_timer = std::pin::pin!(sleep(Duration::from_millis(RECONNECT_BACKOFF_MS)));
+    let mut peer_connected = std::pin::pin!(link.wait_for_peer());
     loop {
-        give_back_all(shared, link);
+        report_all_undelivered(shared, link);
         tokio::select! {
             // A peer that has just connected expects responses, which are queued after this
             // notification. Check it first, so that the task reconnects instead of failing those
             // responses.
             biased;
-            () = &mut met => return,
-            () = &mut over => return,
-            () = shared.closing() => return,
+            () = &mut peer_connected => return,
+            () = &mut backoff_timer => return,
+            () = shared.wait_for_close() => return,
             // Yield, so that messages that other tasks are about to queue are failed in the same
             // batch.
-            () = link.filled() => tokio::task::yield_now().await,
+            () = link.wait_for_message() => tokio::task::yield_now().await,
         }
     }
 }
 
-async fn dial(shared: &Shared, address: &Address) -> Result<Connection, DialError> {
-    let stream = reach(shared.identity.tls.as_ref(), address, PATIENCE).await?;
-    let binding = stream.binding();
-    let met_as = shared.cluster();
-    let trust = shared.identity.closure.trust(None);
-    let request = handshake::request::<Empty<Bytes>>(&shared.identity, &shared.versions(), address)
-        .ok_or(DialError::BadAddress)?;
+async fn dial(shared: &TransportState, address: &Address) -> Result<Connection, DialError> {
+    let stream = connect_to_peer(shared.identity.tls.as_ref(), address, HANDSHAKE_TIMEOUT).await?;
+    let binding = stream.channel_binding();
+    let cluster_at_handshake = shared.cluster();
+    let auth_state = shared.identity.peer_auth.auth_state(None);
+    let request =
+        handshake::request::<Empty<Bytes>>(&shared.identity, &shared.supported_versions(), address)
+            .ok_or(DialError::BadAddress)?;
     let (mut sender, driver) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-    let exchange = async move {
-        let closure = &shared.identity.closure;
-        let response = proof::ask(closure, &mut sender, request, address, binding).await?;
+    let upgrade = async move {
+        let auth = &shared.identity.peer_auth;
+        let response =
+            peer_auth::send_authenticated(auth, &mut sender, request, address, binding).await?;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-            return Err(refusal(response).await);
+            return Err(read_rejection(response).await);
         }
-        let answer =
-            handshake::read_answer(&shared.identity, &shared.versions(), response.headers())?;
-        Ok((answer, hyper::upgrade::on(response).await?))
+        let peer_info = handshake::parse_response(
+            &shared.identity,
+            &shared.supported_versions(),
+            response.headers(),
+        )?;
+        Ok((peer_info, hyper::upgrade::on(response).await?))
     };
-    let (exchanged, driven) = tokio::join!(exchange, driver.with_upgrades());
-    let (answer, upgraded) = exchanged?;
-    driven?;
-    let agreed = answer.reads_stamps.then(Stopwatch::start);
-    let peer = NodeId::of(&answer.name);
-    info!(%address, %peer, name = %answer.name, version = answer.version, "connected to a peer");
+    let (upgrade_result, driver_result) = tokio::join!(upgrade, driver.with_upgrades());
+    let (peer_info, upgraded) = upgrade_result?;
+    driver_result?;
+    let since_handshake = peer_info.supports_timestamps.then(Stopwatch::start);
+    let peer = NodeId::from_name(&peer_info.name);
+    info!(%address, %peer, name = %peer_info.name, version = peer_info.version, "connected to a peer");
     Ok(Connection {
         io: TokioIo::new(upgraded),
         peer,
-        version: answer.version,
-        met_as,
-        trust,
-        agreed,
-        has_stamped: false,
-        written: 0,
-        receipted: 0,
-        receipts: BytesMut::with_capacity(RECEIPTS_BYTES),
+        version: peer_info.version,
+        cluster_at_handshake,
+        auth_state,
+        since_handshake,
+        has_sent_timestamp: false,
+        written_bytes: 0,
+        acked_bytes: 0,
+        ack_buffer: BytesMut::with_capacity(ACK_BUFFER_BYTES),
     })
 }
 
-async fn refusal(response: hyper::Response<Incoming>) -> DialError {
+async fn read_rejection(response: hyper::Response<Incoming>) -> DialError {
     let status = response.status();
-    let body = Limited::new(response.into_body(), MAX_REFUSAL_BYTES);
+    let body = Limited::new(response.into_body(), MAX_REJECTION_BYTES);
     let text = match body.collect().await {
         Ok(body) => body.to_bytes(),
         Err(error) => {
-            return DialError::Refused { status, detail: error.to_string() };
+            return DialError::Rejected { status, detail: error.to_string() };
         }
     };
     let problem: Option<serde_json::Value> = serde_json::from_slice(&text).ok();
     let detail = problem.as_ref().and_then(|problem| problem["detail"].as_str());
-    DialError::Refused {
+    DialError::Rejected {
         status,
         detail: detail.map_or_else(|| text.escape_ascii().to_string(), str::to_owned),
     }
 }
 
-async fn talk(shared: &Shared, link: &Link, mut connection: Connection) -> End {
-    let end = talk_on(shared, link, &mut connection).await;
-    let all_arrived = match &end {
-        Ok(End::Broken) => false,
-        Ok(End::Outdated | End::Closing) => connection.finish().await,
+async fn run_connection(
+    shared: &TransportState,
+    link: &Link,
+    mut connection: Connection,
+) -> CloseReason {
+    let close_reason = write_loop(shared, link, &mut connection).await;
+    let all_delivered = match &close_reason {
+        Ok(CloseReason::Broken) => false,
+        Ok(CloseReason::StaleHandshake | CloseReason::Shutdown) => {
+            connection.close_gracefully().await
+        }
         Err(error) => {
-            info!(address = %link.address(), peer = %connection.peer, %error, "a connection broke");
+            info!(address = %link.address(), peer = %connection.peer, %error, "outbound peer connection failed");
             false
         }
     };
-    if !all_arrived {
+    if !all_delivered {
         let peer = connection.peer;
         (shared.deliver)(&mut vec![Input::Disconnected { peer }]);
     }
-    end.unwrap_or(End::Broken)
+    close_reason.unwrap_or(CloseReason::Broken)
 }
 
 /// Writes queued messages until the connection fails or must be closed. Messages that were dequeued
 /// but not written are reported as undelivered.
-async fn talk_on(
-    shared: &Shared,
+async fn write_loop(
+    shared: &TransportState,
     link: &Link,
     connection: &mut Connection,
-) -> std::io::Result<End> {
-    let mut batch = Batch::default();
-    let mut closing = std::pin::pin!(shared.closing());
-    let mut stall_check = interval(Duration::from_millis(STALL_MS));
+) -> std::io::Result<CloseReason> {
+    let mut batch = WriteBatch::default();
+    let mut closing = std::pin::pin!(shared.wait_for_close());
+    let mut stall_check = interval(Duration::from_millis(STALL_TIMEOUT_MS));
     stall_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
     // Bytes written and bytes acknowledged as of the last stall check.
     let mut last_check = (0, 0);
-    let mut unstamped_checks = 0;
+    let mut checks_without_timestamp = 0;
     loop {
-        let oldest = shared.identity.oldest.load(Ordering::Relaxed);
-        if connection.met_as != shared.cluster()
-            || connection.version < oldest
-            || connection.trust.is_outdated(&shared.identity.closure)
+        let min_version = shared.identity.min_format_version.load(Ordering::Relaxed);
+        if connection.cluster_at_handshake != shared.cluster()
+            || connection.version < min_version
+            || connection.auth_state.is_outdated(&shared.identity.peer_auth)
         {
-            return Ok(End::Outdated);
+            return Ok(CloseReason::StaleHandshake);
         }
         if write_batch(shared, link, connection, &mut batch).await? {
             continue;
@@ -266,40 +280,40 @@ async fn talk_on(
         // Process acknowledgements before the stall check, which depends on them.
         tokio::select! {
             biased;
-            read = connection.io.read_buf(&mut connection.receipts) => {
+            read = connection.io.read_buf(&mut connection.ack_buffer) => {
                 if read? == 0 {
                     return Err(std::io::ErrorKind::UnexpectedEof.into());
                 }
-                connection.read_receipts()?;
+                connection.process_acks()?;
             }
-            () = link.filled() => {}
+            () = link.wait_for_message() => {}
             () = &mut closing => {
                 // This loop terminates: other tasks may still queue messages, but more slowly than
                 // it writes them.
                 while write_batch(shared, link, connection, &mut batch).await? {
-                    if link.waiting().0 == 0 {
+                    if link.queue_size().0 == 0 {
                         break;
                     }
                 }
-                return Ok(End::Closing);
+                return Ok(CloseReason::Shutdown);
             }
             _ = stall_check.tick() => {
-                let (written, receipted) = last_check;
-                if receipted < written && connection.receipted == receipted {
+                let (written_bytes, acked_bytes) = last_check;
+                if acked_bytes < written_bytes && connection.acked_bytes == acked_bytes {
                     return Err(std::io::ErrorKind::TimedOut.into());
                 }
-                unstamped_checks = match std::mem::take(&mut connection.has_stamped) {
+                checks_without_timestamp = match std::mem::take(&mut connection.has_sent_timestamp) {
                     true => 0,
-                    false => unstamped_checks + 1,
+                    false => checks_without_timestamp + 1,
                 };
-                if unstamped_checks >= STAMP_EVERY_MS / STALL_MS {
-                    connection.stamp(&mut batch.frames);
-                    let stamped = write(&mut connection.io, &batch.frames).await;
-                    connection.written += batch.frames.len() as u64;
+                if checks_without_timestamp >= TIMESTAMP_INTERVAL_MS / STALL_TIMEOUT_MS {
+                    connection.append_timestamp(&mut batch.frames);
+                    let write_result = write(&mut connection.io, &batch.frames).await;
+                    connection.written_bytes += batch.frames.len() as u64;
                     batch.clear();
-                    stamped.map_err(|(_, error)| error)?;
+                    write_result.map_err(|(_, error)| error)?;
                 }
-                last_check = (connection.written, connection.receipted);
+                last_check = (connection.written_bytes, connection.acked_bytes);
             }
         }
     }
@@ -307,25 +321,25 @@ async fn talk_on(
 
 /// The messages sent in one socket write. Each connection reuses a single batch's buffers.
 #[derive(Default)]
-struct Batch {
-    letters: Vec<Letter>,
+struct WriteBatch {
+    messages: Vec<QueuedMessage>,
     /// The encoded frames of `messages`, concatenated.
     frames: BytesMut,
     /// The end offset of each message's frame in `frames`.
-    ends: Vec<usize>,
+    frame_end_offsets: Vec<usize>,
 }
 
-impl Batch {
+impl WriteBatch {
     fn clear(&mut self) {
-        self.letters.clear();
+        self.messages.clear();
         self.frames.clear();
-        self.ends.clear();
-        if self.frames.capacity() > KEEP_BYTES {
+        self.frame_end_offsets.clear();
+        if self.frames.capacity() > MAX_RETAINED_BUFFER_BYTES {
             self.frames = BytesMut::new();
         }
-        if self.letters.capacity() > KEEP_LETTERS {
-            self.letters = Vec::new();
-            self.ends = Vec::new();
+        if self.messages.capacity() > MAX_RETAINED_MESSAGE_SLOTS {
+            self.messages = Vec::new();
+            self.frame_end_offsets = Vec::new();
         }
     }
 }
@@ -333,122 +347,122 @@ impl Batch {
 /// Writes one batch of queued messages, in a single system call if possible. Returns false if the
 /// queue was empty.
 async fn write_batch(
-    shared: &Shared,
+    shared: &TransportState,
     link: &Link,
     connection: &mut Connection,
-    batch: &mut Batch,
+    batch: &mut WriteBatch,
 ) -> std::io::Result<bool> {
-    link.take(WRITE_BYTES, &mut batch.letters);
-    if batch.letters.is_empty() {
+    link.dequeue_batch(WRITE_BATCH_BYTES, &mut batch.messages);
+    if batch.messages.is_empty() {
         return Ok(false);
     }
     let peer = connection.peer;
-    let is_misdirected = |letter: &mut Letter| letter.to.is_some_and(|to| to != peer);
+    let is_misdirected = |queued: &mut QueuedMessage| queued.to.is_some_and(|to| to != peer);
     let mut misdirected = 0_u32;
-    for letter in batch.letters.extract_if(.., is_misdirected) {
+    for queued in batch.messages.extract_if(.., is_misdirected) {
         misdirected += 1;
-        shared.give_back(letter);
+        shared.report_undelivered(queued);
     }
     if misdirected > 0 {
         warn!(
             address = %link.address(), %peer, messages = misdirected,
-            "another node listens where messages were to go"
+            "messages not delivered: a different node is listening at the recipient's address"
         );
     }
     let mut is_stamped = false;
-    let mut at = 0;
-    while let Some(letter) = batch.letters.get_mut(at) {
-        if let Some(posted) = &letter.posted {
-            letter.message.spend(posted.elapsed_ms());
+    let mut index = 0;
+    while let Some(queued) = batch.messages.get_mut(index) {
+        if let Some(queue_timer) = &queued.queue_timer {
+            queued.message.deduct_elapsed(queue_timer.elapsed_ms());
         }
-        match letter.message.time_left_ms() {
+        match queued.message.remaining_timeout_ms() {
             // The client's timeout has already expired.
             Some(0) => {
-                shared.give_back(batch.letters.remove(at));
+                shared.report_undelivered(batch.messages.remove(index));
                 continue;
             }
             Some(_) if !is_stamped => {
-                connection.stamp(&mut batch.frames);
+                connection.append_timestamp(&mut batch.frames);
                 is_stamped = true;
             }
             _ => {}
         }
-        match frame::encode(&letter.message, connection.version, &mut batch.frames) {
+        match frame::encode(&queued.message, connection.version, &mut batch.frames) {
             Ok(()) => {
-                batch.ends.push(batch.frames.len());
-                at += 1;
+                batch.frame_end_offsets.push(batch.frames.len());
+                index += 1;
             }
             Err(error) => {
-                tell_of_unsaid(link, connection, &error);
-                shared.refuse(batch.letters.remove(at));
+                log_encode_error(link, connection, &error);
+                shared.reject(batch.messages.remove(index));
             }
         }
     }
-    if let Err((written, error)) = write(&mut connection.io, &batch.frames).await {
+    if let Err((written_bytes, error)) = write(&mut connection.io, &batch.frames).await {
         // The peer cannot process a partially written frame, so it is safe to report it as
         // undelivered.
-        for (letter, end) in batch.letters.drain(..).zip(&batch.ends) {
-            if *end > written {
-                shared.give_back(letter);
+        for (queued, end) in batch.messages.drain(..).zip(&batch.frame_end_offsets) {
+            if *end > written_bytes {
+                shared.report_undelivered(queued);
             }
         }
         return Err(error);
     }
-    connection.written += batch.frames.len() as u64;
+    connection.written_bytes += batch.frames.len() as u64;
     batch.clear();
     Ok(true)
 }
 
 /// Logs why a message could not be encoded, and advises an upgrade if the peer is too old.
-fn tell_of_unsaid(link: &Link, connection: &Connection, error: &FrameError) {
+fn log_encode_error(link: &Link, connection: &Connection, error: &FrameError) {
     let (address, peer) = (link.address(), connection.peer);
     match error {
         FrameError::TooNew(_) => warn!(
             %address, %peer, version = connection.version, %error,
-            "a peer of an older release cannot be told something; upgrade it"
+            "peer's release does not support this message; upgrade the peer"
         ),
-        _ => warn!(%address, %peer, %error, "a message cannot be sent"),
+        _ => warn!(%address, %peer, %error, "failed to encode peer message"),
     }
 }
 
 impl Connection {
     /// Appends a timestamp that applies to the following frames, if the peer supports timestamps.
-    fn stamp(&mut self, frames: &mut BytesMut) {
-        if let Some(agreed) = &self.agreed {
-            frame::stamp(agreed.elapsed_ms() as u32, frames);
+    fn append_timestamp(&mut self, frames: &mut BytesMut) {
+        if let Some(since_handshake) = &self.since_handshake {
+            frame::encode_timestamp(since_handshake.elapsed_ms() as u32, frames);
         }
-        self.has_stamped = true;
+        self.has_sent_timestamp = true;
     }
 
-    fn read_receipts(&mut self) -> std::io::Result<()> {
-        while let Some(receipt) = self.receipts.first_chunk() {
-            let receipted = u64::from_be_bytes(*receipt);
-            self.receipts.advance(size_of::<u64>());
-            if receipted < self.receipted || receipted > self.written {
+    fn process_acks(&mut self) -> std::io::Result<()> {
+        while let Some(ack) = self.ack_buffer.first_chunk() {
+            let acked_bytes = u64::from_be_bytes(*ack);
+            self.ack_buffer.advance(size_of::<u64>());
+            if acked_bytes < self.acked_bytes || acked_bytes > self.written_bytes {
                 return Err(std::io::ErrorKind::InvalidData.into());
             }
-            self.receipted = receipted;
+            self.acked_bytes = acked_bytes;
         }
         // Reclaims the consumed space without reallocating.
-        self.receipts.reserve(RECEIPTS_BYTES);
+        self.ack_buffer.reserve(ACK_BUFFER_BYTES);
         Ok(())
     }
 
     /// Shuts down the write half and drains the read half, because closing a socket with unread
     /// acknowledgements would reset it and lose data. Returns true if the peer read everything.
-    async fn finish(&mut self) -> bool {
-        let finishing = async {
+    async fn close_gracefully(&mut self) -> bool {
+        let drain = async {
             self.io.shutdown().await?;
-            let mut rest = [0; RECEIPTS_BYTES];
-            while self.io.read(&mut rest).await? > 0 {}
+            let mut scratch = [0; ACK_BUFFER_BYTES];
+            while self.io.read(&mut scratch).await? > 0 {}
             std::io::Result::Ok(())
         };
-        match timeout(Duration::from_millis(DRAIN_MS), finishing).await {
+        match timeout(Duration::from_millis(DRAIN_TIMEOUT_MS), drain).await {
             Ok(Ok(())) => true,
             // With TLS, a peer that closes after reading everything causes `UnexpectedEof`.
             Ok(Err(error)) if error.kind() == std::io::ErrorKind::UnexpectedEof => true,
             Ok(Err(error)) => {
-                debug!(peer = %self.peer, %error, "a connection broke while it was closed");
+                debug!(peer = %self.peer, %error, "peer connection failed during shutdown");
                 false
             }
             Err(_) => false,

@@ -27,35 +27,35 @@ use hyper::header::{CONNECTION, CONTENT_TYPE, HOST, HeaderMap, HeaderValue, UPGR
 use hyper::{Request, Response, StatusCode};
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 
-use crate::format::{self, release};
+use crate::format::{self, release_name};
 use crate::protocol::effect::Address;
 use crate::protocol::id::{ClusterId, NodeId};
 
-use super::{Connection, Identity};
+use super::{ConnectionAuth, TransportIdentity};
 
 /// The HTTP path for peer connections.
 pub const PEER_PATH: &str = "/internal/v1/peer";
 /// The protocol name in a peer handshake's `Upgrade` header.
 pub const PEER_PROTOCOL: &str = "kinfold-peer/1";
 
-pub(super) const NODE: &str = "kinfold-node";
-const ADDRESS: &str = "kinfold-address";
-pub(super) const CLUSTER: &str = "kinfold-cluster";
-pub(super) const VERSION: &str = "kinfold-wire-version";
-const VERSIONS: &str = "kinfold-wire-versions";
+pub(super) const NODE_HEADER: &str = "kinfold-node";
+const ADDRESS_HEADER: &str = "kinfold-address";
+pub(super) const CLUSTER_HEADER: &str = "kinfold-cluster";
+pub(super) const VERSION_HEADER: &str = "kinfold-wire-version";
+const VERSIONS_HEADER: &str = "kinfold-wire-versions";
 const NO_CLUSTER: &str = "none";
 /// The header in which the acceptor advertises optional protocol features.
-const READS: &str = "kinfold-reads";
-const STAMPS: HeaderValue = HeaderValue::from_static("stamps");
+const CAPABILITIES_HEADER: &str = "kinfold-reads";
+const TIMESTAMPS_CAPABILITY: HeaderValue = HeaderValue::from_static("stamps");
 
 /// Maximum decoded length of a node name or address in a handshake. Host names are at most 253
 /// bytes.
-const MAX_TEXT_BYTES: usize = 512;
+const MAX_HEADER_VALUE_BYTES: usize = 512;
 /// Maximum number of wire versions that a peer may offer. Nodes support all past versions, so the
 /// list grows by one with each wire format change.
 const MAX_VERSIONS: usize = 64;
 
-const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
+const PERCENT_ENCODE_SET: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
 
 /// The reason for rejecting a peer handshake.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -67,34 +67,34 @@ pub enum HandshakeError {
     #[error("the handshake lacks a readable header {0}")]
     BadHeader(&'static str),
     #[error(
-        "no wire version in common: node {peer} speaks {theirs:?}, this node {ours:?}; {}",
-        advice(peer, theirs, ours)
+        "no wire version in common: node {peer} speaks {remote:?}, this node {local:?}; {}",
+        upgrade_advice(peer, remote, local)
     )]
-    NoCommonVersion { peer: Arc<str>, theirs: Vec<u32>, ours: Vec<u32> },
+    NoCommonVersion { peer: Arc<str>, remote: Vec<u32>, local: Vec<u32> },
     #[error(
-        "node {peer} belongs to cluster {theirs} and node {node} to cluster {ours}: \
+        "node {peer} belongs to cluster {remote} and node {node} to cluster {local}: \
          two clusters never mix; check the seeds of both"
     )]
-    OtherCluster { peer: Arc<str>, theirs: ClusterId, node: Arc<str>, ours: ClusterId },
+    ClusterMismatch { peer: Arc<str>, remote: ClusterId, node: Arc<str>, local: ClusterId },
     #[error(
         "node {0} reached itself, or another node that bears its name: leave a node out of its \
          own seeds, and give every node a name of its own"
     )]
-    SameName(Arc<str>),
+    DuplicateNodeName(Arc<str>),
     #[error("this node has as many incoming peers as it takes; try again shortly")]
     TooManyPeers,
     #[error("this node is shutting down")]
-    Closing,
+    ShuttingDown,
     #[error("this node takes no part in the cluster; its /readyz says why")]
-    TakesNoPart,
+    NotParticipating,
 }
 
 /// Returns advice on which node to upgrade when two nodes have no wire version in common.
-fn advice(peer: &str, theirs: &[u32], ours: &[u32]) -> String {
-    match (theirs.iter().max(), ours.iter().min()) {
+fn upgrade_advice(peer: &str, remote: &[u32], local: &[u32]) -> String {
+    match (remote.iter().max(), local.iter().min()) {
         (Some(newest), Some(oldest)) if newest < oldest => format!(
             "the cluster uses what came with kinfold {}: upgrade node {peer}",
-            release(*oldest)
+            release_name(*oldest)
         ),
         _ => "the cluster uses what came with a newer release: upgrade this node".to_owned(),
     }
@@ -106,10 +106,12 @@ impl HandshakeError {
             Self::NotAnUpgrade => (StatusCode::UPGRADE_REQUIRED, "upgrade_required"),
             Self::BadHeader(_) => (StatusCode::BAD_REQUEST, "bad_handshake"),
             Self::NoCommonVersion { .. } => (StatusCode::BAD_REQUEST, "no_common_wire_version"),
-            Self::OtherCluster { .. } => (StatusCode::CONFLICT, "other_cluster"),
-            Self::SameName(_) => (StatusCode::CONFLICT, "same_name"),
+            Self::ClusterMismatch { .. } => (StatusCode::CONFLICT, "other_cluster"),
+            Self::DuplicateNodeName(_) => (StatusCode::CONFLICT, "same_name"),
             Self::TooManyPeers => (StatusCode::SERVICE_UNAVAILABLE, "overloaded"),
-            Self::Closing | Self::TakesNoPart => (StatusCode::SERVICE_UNAVAILABLE, "not_ready"),
+            Self::ShuttingDown | Self::NotParticipating => {
+                (StatusCode::SERVICE_UNAVAILABLE, "not_ready")
+            }
         }
     }
 
@@ -144,67 +146,70 @@ pub(super) fn problem(status: StatusCode, code: &str, detail: &str) -> Response<
 
 /// The dialer's identity and supported wire versions.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Offer {
+pub(super) struct HandshakeRequest {
     pub name: Arc<str>,
     pub address: Address,
     pub cluster: Option<ClusterId>,
     pub versions: Vec<u32>,
 }
 
-impl Offer {
+impl HandshakeRequest {
     pub fn node(&self) -> NodeId {
-        NodeId::of(&self.name)
+        NodeId::from_name(&self.name)
     }
 }
 
 /// The acceptor's identity and the negotiated wire version.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Answer {
+pub(super) struct HandshakeResponse {
     pub name: Arc<str>,
     pub cluster: Option<ClusterId>,
     pub version: u32,
     /// Whether the acceptor can decode frame timestamps.
-    pub reads_stamps: bool,
+    pub supports_timestamps: bool,
 }
 
 fn escape(text: &str) -> HeaderValue {
-    HeaderValue::from_str(&utf8_percent_encode(text, ESCAPED).to_string())
+    HeaderValue::from_str(&utf8_percent_encode(text, PERCENT_ENCODE_SET).to_string())
         .expect("percent-encoded text is visible ASCII")
 }
 
-fn cluster_text(cluster: Option<ClusterId>) -> HeaderValue {
+fn cluster_header_value(cluster: Option<ClusterId>) -> HeaderValue {
     match cluster {
         Some(cluster) => escape(&cluster.to_string()),
         None => HeaderValue::from_static(NO_CLUSTER),
     }
 }
 
-fn text<'h>(headers: &'h HeaderMap, name: &'static str) -> Result<&'h str, HandshakeError> {
+fn required_header<'h>(
+    headers: &'h HeaderMap,
+    name: &'static str,
+) -> Result<&'h str, HandshakeError> {
     headers.get(name).and_then(|value| value.to_str().ok()).ok_or(HandshakeError::BadHeader(name))
 }
 
-fn unescaped(headers: &HeaderMap, name: &'static str) -> Result<Arc<str>, HandshakeError> {
-    let decoded = percent_decode_str(text(headers, name)?)
+fn decode_header(headers: &HeaderMap, name: &'static str) -> Result<Arc<str>, HandshakeError> {
+    let decoded = percent_decode_str(required_header(headers, name)?)
         .decode_utf8()
         .map_err(|_| HandshakeError::BadHeader(name))?;
-    if (1..=MAX_TEXT_BYTES).contains(&decoded.len()) {
+    if (1..=MAX_HEADER_VALUE_BYTES).contains(&decoded.len()) {
         Ok(Arc::from(&*decoded))
     } else {
         Err(HandshakeError::BadHeader(name))
     }
 }
 
-fn cluster(headers: &HeaderMap) -> Result<Option<ClusterId>, HandshakeError> {
-    let text = text(headers, CLUSTER)?;
+fn parse_cluster_header(headers: &HeaderMap) -> Result<Option<ClusterId>, HandshakeError> {
+    let text = required_header(headers, CLUSTER_HEADER)?;
     if text == NO_CLUSTER {
         return Ok(None);
     }
     let is_hex = text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     let id = is_hex.then(|| u64::from_str_radix(text, 16).ok()).flatten();
-    id.map(|id| Some(ClusterId(id))).ok_or(HandshakeError::BadHeader(CLUSTER))
+    id.map(|id| Some(ClusterId(id))).ok_or(HandshakeError::BadHeader(CLUSTER_HEADER))
 }
 
-fn asks_for_upgrade(headers: &HeaderMap) -> bool {
+fn has_upgrade_headers(headers: &HeaderMap) -> bool {
     let has_token = |name, token: &str| {
         headers
             .get_all(name)
@@ -219,7 +224,7 @@ fn asks_for_upgrade(headers: &HeaderMap) -> bool {
 /// Builds the handshake request for the node at `host`. Returns `None` if the address is not a
 /// valid header value.
 pub(super) fn request<B: Default>(
-    identity: &Identity,
+    identity: &TransportIdentity,
     versions: &[u32],
     host: &Address,
 ) -> Option<Request<B>> {
@@ -230,132 +235,144 @@ pub(super) fn request<B: Default>(
     headers.insert(HOST, HeaderValue::from_str(host).ok()?);
     headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
     headers.insert(UPGRADE, HeaderValue::from_static(PEER_PROTOCOL));
-    headers.insert(NODE, escape(&identity.name));
-    headers.insert(ADDRESS, escape(&identity.address));
-    headers.insert(CLUSTER, cluster_text(identity.cluster()));
-    headers.insert(VERSIONS, escape(&versions.join(",")));
+    headers.insert(NODE_HEADER, escape(&identity.name));
+    headers.insert(ADDRESS_HEADER, escape(&identity.address));
+    headers.insert(CLUSTER_HEADER, cluster_header_value(identity.cluster()));
+    headers.insert(VERSIONS_HEADER, escape(&versions.join(",")));
     Some(request)
 }
 
 /// Parses the headers of a handshake request.
-pub(super) fn read_offer(headers: &HeaderMap) -> Result<Offer, HandshakeError> {
-    if !asks_for_upgrade(headers) {
+pub(super) fn parse_request(headers: &HeaderMap) -> Result<HandshakeRequest, HandshakeError> {
+    if !has_upgrade_headers(headers) {
         return Err(HandshakeError::NotAnUpgrade);
     }
-    let versions: Vec<u32> = text(headers, VERSIONS)?
+    let versions: Vec<u32> = required_header(headers, VERSIONS_HEADER)?
         .split(',')
         .map(|version| version.trim().parse())
         .collect::<Result<_, _>>()
-        .map_err(|_| HandshakeError::BadHeader(VERSIONS))?;
+        .map_err(|_| HandshakeError::BadHeader(VERSIONS_HEADER))?;
     if versions.len() > MAX_VERSIONS {
-        return Err(HandshakeError::BadHeader(VERSIONS));
+        return Err(HandshakeError::BadHeader(VERSIONS_HEADER));
     }
-    Ok(Offer {
-        name: unescaped(headers, NODE)?,
-        address: unescaped(headers, ADDRESS)?,
-        cluster: cluster(headers)?,
+    Ok(HandshakeRequest {
+        name: decode_header(headers, NODE_HEADER)?,
+        address: decode_header(headers, ADDRESS_HEADER)?,
+        cluster: parse_cluster_header(headers)?,
         versions,
     })
 }
 
 /// Rejects a peer that has this node's name or belongs to a different cluster.
 pub(super) fn check_peer(
-    identity: &Identity,
+    identity: &TransportIdentity,
     name: &Arc<str>,
-    theirs: Option<ClusterId>,
+    remote: Option<ClusterId>,
 ) -> Result<(), HandshakeError> {
-    if NodeId::of(name) == identity.node {
-        return Err(HandshakeError::SameName(name.clone()));
+    if NodeId::from_name(name) == identity.node {
+        return Err(HandshakeError::DuplicateNodeName(name.clone()));
     }
-    match (identity.cluster(), theirs) {
-        (Some(ours), Some(theirs)) if ours != theirs => Err(HandshakeError::OtherCluster {
+    match (identity.cluster(), remote) {
+        (Some(local), Some(remote)) if local != remote => Err(HandshakeError::ClusterMismatch {
             peer: name.clone(),
-            theirs,
+            remote,
             node: identity.name.clone(),
-            ours,
+            local,
         }),
         _ => Ok(()),
     }
 }
 
 /// Validates a handshake request and returns the highest wire version that both sides support.
-pub(super) fn judge(
-    identity: &Identity,
+pub(super) fn negotiate_version(
+    identity: &TransportIdentity,
     versions: &[u32],
-    offer: &Offer,
+    offer: &HandshakeRequest,
 ) -> Result<u32, HandshakeError> {
     check_peer(identity, &offer.name, offer.cluster)?;
     let common = offer.versions.iter().filter(|v| versions.contains(v)).max();
     common.copied().ok_or_else(|| HandshakeError::NoCommonVersion {
         peer: offer.name.clone(),
-        theirs: offer.versions.clone(),
-        ours: versions.to_vec(),
+        remote: offer.versions.clone(),
+        local: versions.to_vec(),
     })
 }
 
 /// Builds the 101 response that accepts a handshake.
-pub(super) fn welcome(identity: &Identity, version: u32) -> Response<Full<Bytes>> {
+pub(super) fn upgrade_response(
+    identity: &TransportIdentity,
+    version: u32,
+) -> Response<Full<Bytes>> {
     let mut response = Response::new(Full::default());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     let headers = response.headers_mut();
     headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
     headers.insert(UPGRADE, HeaderValue::from_static(PEER_PROTOCOL));
-    headers.extend(introduction(identity, version));
-    headers.insert(READS, STAMPS);
+    headers.extend(identity_headers(identity, version));
+    headers.insert(CAPABILITIES_HEADER, TIMESTAMPS_CAPABILITY);
     response
 }
 
 /// Builds the response headers with this node's name, cluster id and wire version.
-fn introduction(identity: &Identity, version: u32) -> HeaderMap {
+fn identity_headers(identity: &TransportIdentity, version: u32) -> HeaderMap {
     let mut headers = HeaderMap::new();
-    headers.insert(NODE, escape(&identity.name));
-    headers.insert(CLUSTER, cluster_text(identity.cluster()));
-    headers.insert(VERSION, HeaderValue::from(version));
+    headers.insert(NODE_HEADER, escape(&identity.name));
+    headers.insert(CLUSTER_HEADER, cluster_header_value(identity.cluster()));
+    headers.insert(VERSION_HEADER, HeaderValue::from(version));
     headers
 }
 
-impl Identity {
+impl TransportIdentity {
     /// Authenticates a peer's request if a cluster secret is configured. The error is the challenge
     /// or rejection to send back.
-    pub fn admit<B>(&self, request: &Request<B>) -> Result<(), Box<Response<Full<Bytes>>>> {
-        if self.closure.secrets.is_none() {
+    pub fn authenticate_peer<B>(
+        &self,
+        request: &Request<B>,
+    ) -> Result<(), Box<Response<Full<Bytes>>>> {
+        if self.peer_auth.secrets.is_none() {
             return Ok(());
         }
-        let offer = read_offer(request.headers()).map_err(|error| Box::new(error.to_response()))?;
+        let offer =
+            parse_request(request.headers()).map_err(|error| Box::new(error.to_response()))?;
         // Use version 0 if negotiation fails; the handshake is then rejected after authentication.
-        let versions = self.versions(format::NEWEST);
-        let version = judge(self, &versions, &offer).unwrap_or(0);
-        let connection = request.extensions().get::<Arc<Connection>>();
-        let of_mine = introduction(self, version);
-        self.closure.admit(request.headers(), of_mine, connection.map(|known| &**known))
+        let versions = self.supported_versions(format::NEWEST);
+        let version = negotiate_version(self, &versions, &offer).unwrap_or(0);
+        let connection = request.extensions().get::<Arc<ConnectionAuth>>();
+        let local_headers = identity_headers(self, version);
+        self.peer_auth.authenticate(
+            request.headers(),
+            local_headers,
+            connection.map(|connection| &**connection),
+        )
     }
 }
 
 /// Parses and validates the headers of the acceptor's 101 response.
-pub(super) fn read_answer(
-    identity: &Identity,
+pub(super) fn parse_response(
+    identity: &TransportIdentity,
     versions: &[u32],
     headers: &HeaderMap,
-) -> Result<Answer, HandshakeError> {
-    if !asks_for_upgrade(headers) {
+) -> Result<HandshakeResponse, HandshakeError> {
+    if !has_upgrade_headers(headers) {
         return Err(HandshakeError::BadHeader("upgrade"));
     }
-    let version =
-        text(headers, VERSION)?.parse().map_err(|_| HandshakeError::BadHeader(VERSION))?;
-    let answer = Answer {
-        name: unescaped(headers, NODE)?,
-        cluster: cluster(headers)?,
+    let version = required_header(headers, VERSION_HEADER)?
+        .parse()
+        .map_err(|_| HandshakeError::BadHeader(VERSION_HEADER))?;
+    let response = HandshakeResponse {
+        name: decode_header(headers, NODE_HEADER)?,
+        cluster: parse_cluster_header(headers)?,
         version,
-        reads_stamps: headers.get(READS) == Some(&STAMPS),
+        supports_timestamps: headers.get(CAPABILITIES_HEADER) == Some(&TIMESTAMPS_CAPABILITY),
     };
-    check_peer(identity, &answer.name, answer.cluster)?;
+    check_peer(identity, &response.name, response.cluster)?;
     if versions.contains(&version) {
-        Ok(answer)
+        Ok(response)
     } else {
         Err(HandshakeError::NoCommonVersion {
-            peer: answer.name,
-            theirs: vec![version],
-            ours: versions.to_vec(),
+            peer: response.name,
+            remote: vec![version],
+            local: versions.to_vec(),
         })
     }
 }
@@ -364,72 +381,83 @@ pub(super) fn read_answer(
 mod tests {
     use super::*;
 
-    fn identity(name: &str, cluster: Option<u64>) -> Identity {
-        let identity = Identity::new(name, "127.0.0.1:8101");
+    fn identity(name: &str, cluster: Option<u64>) -> TransportIdentity {
+        let identity = TransportIdentity::new(name, "127.0.0.1:8101");
         if let Some(cluster) = cluster {
             identity.join_cluster(ClusterId(cluster));
         }
         identity
     }
 
-    fn offer_of(identity: &Identity, versions: &[u32]) -> Result<Offer, HandshakeError> {
+    fn round_trip_request(
+        identity: &TransportIdentity,
+        versions: &[u32],
+    ) -> Result<HandshakeRequest, HandshakeError> {
         let host = Address::from("127.0.0.1:8102");
-        let request: Request<()> = request(identity, versions, &host).expect("a good host");
-        read_offer(request.headers())
+        let request: Request<()> = request(identity, versions, &host).expect("valid host");
+        parse_request(request.headers())
     }
 
     #[test]
-    fn both_sides_read_what_the_other_wrote() {
+    fn handshake_headers_round_trip() {
         let (a, b) = (identity("knot % ü", Some(7)), identity("b", None));
-        let offer = offer_of(&a, &[1, 2, 3]).expect("reads");
+        let offer = round_trip_request(&a, &[1, 2, 3]).expect("reads");
         assert_eq!(&*offer.name, "knot % ü");
         assert_eq!(offer.cluster, Some(ClusterId(7)));
-        assert_eq!(judge(&b, &[2, 3, 4], &offer), Ok(3));
-        let answer = read_answer(&a, &[1, 2, 3], welcome(&b, 3).headers()).expect("reads");
-        assert_eq!((&*answer.name, answer.cluster), ("b", None));
-        assert_eq!(answer.version, 3);
-        assert!(answer.reads_stamps);
+        assert_eq!(negotiate_version(&b, &[2, 3, 4], &offer), Ok(3));
+        let response =
+            parse_response(&a, &[1, 2, 3], upgrade_response(&b, 3).headers()).expect("reads");
+        assert_eq!((&*response.name, response.cluster), ("b", None));
+        assert_eq!(response.version, 3);
+        assert!(response.supports_timestamps);
     }
 
     #[test]
-    fn strangers_are_refused_with_reasons() {
+    fn incompatible_peers_are_rejected_with_reason() {
         let (a, b) = (identity("a", Some(7)), identity("b", Some(8)));
-        let error = judge(&b, &[1], &offer_of(&a, &[1]).expect("reads")).expect_err("differ");
+        let error = negotiate_version(&b, &[1], &round_trip_request(&a, &[1]).expect("reads"))
+            .expect_err("differ");
         let text = error.to_string();
         assert!(text.contains("0000000000000007") && text.contains("0000000000000008"));
         assert_eq!(error.to_response().status(), StatusCode::CONFLICT);
-        let error = read_answer(&a, &[1], welcome(&b, 1).headers()).expect_err("differ");
-        assert!(matches!(error, HandshakeError::OtherCluster { .. }));
+        let error =
+            parse_response(&a, &[1], upgrade_response(&b, 1).headers()).expect_err("differ");
+        assert!(matches!(error, HandshakeError::ClusterMismatch { .. }));
 
         let newer = identity("c", None);
-        let error = judge(&a, &[1], &offer_of(&newer, &[2, 3]).expect("reads"));
+        let error =
+            negotiate_version(&a, &[1], &round_trip_request(&newer, &[2, 3]).expect("reads"));
         assert!(matches!(error, Err(HandshakeError::NoCommonVersion { .. })));
-        let error = read_answer(&a, &[1], welcome(&newer, 2).headers());
+        let error = parse_response(&a, &[1], upgrade_response(&newer, 2).headers());
         assert!(matches!(error, Err(HandshakeError::NoCommonVersion { .. })));
-        let error = judge(&a, &[1], &offer_of(&identity("a", None), &[1]).expect("reads"));
-        assert_eq!(error, Err(HandshakeError::SameName("a".into())));
+        let error = negotiate_version(
+            &a,
+            &[1],
+            &round_trip_request(&identity("a", None), &[1]).expect("reads"),
+        );
+        assert_eq!(error, Err(HandshakeError::DuplicateNodeName("a".into())));
     }
 
     #[test]
-    fn damaged_headers_are_named() {
+    fn error_names_the_malformed_header() {
         let host = Address::from("x");
-        let whole: Request<()> = request(&identity("a", None), &[1], &host).expect("good");
-        for name in [NODE, ADDRESS, CLUSTER, VERSIONS] {
+        let valid_request: Request<()> = request(&identity("a", None), &[1], &host).expect("good");
+        for name in [NODE_HEADER, ADDRESS_HEADER, CLUSTER_HEADER, VERSIONS_HEADER] {
             for value in [None, Some("%ff"), Some(""), Some("+00000000000000g")] {
-                let mut headers = whole.headers().clone();
+                let mut headers = valid_request.headers().clone();
                 headers.remove(name);
                 if let Some(value) = value {
                     headers.insert(name, HeaderValue::from_static(value));
                 }
-                let plain_text = matches!(name, NODE | ADDRESS);
+                let plain_text = matches!(name, NODE_HEADER | ADDRESS_HEADER);
                 if !(plain_text && value.is_some_and(|value| value.starts_with('+'))) {
-                    assert_eq!(read_offer(&headers), Err(HandshakeError::BadHeader(name)));
+                    assert_eq!(parse_request(&headers), Err(HandshakeError::BadHeader(name)));
                 }
             }
         }
-        let mut headers = whole.headers().clone();
+        let mut headers = valid_request.headers().clone();
         headers.remove(UPGRADE);
-        assert_eq!(read_offer(&headers), Err(HandshakeError::NotAnUpgrade));
+        assert_eq!(parse_request(&headers), Err(HandshakeError::NotAnUpgrade));
         let response = HandshakeError::NotAnUpgrade.to_response();
         assert_eq!(response.status(), StatusCode::UPGRADE_REQUIRED);
         assert_eq!(response.headers()[UPGRADE], PEER_PROTOCOL);

@@ -17,42 +17,47 @@ use super::{MAX_QUEUED_BYTES, MAX_QUEUED_MESSAGES, lock};
 
 /// An outbound message waiting to be written to a peer.
 #[derive(Debug)]
-pub(super) struct Letter {
+pub(super) struct QueuedMessage {
     /// The intended recipient, or `None` for whichever node listens at the address.
     pub to: Option<NodeId>,
     pub message: Message,
     /// The size of the encoded frame.
     pub bytes: usize,
     /// Measures the time spent in the queue. Set only if the message carries a client timeout.
-    pub posted: Option<Stopwatch>,
+    pub queue_timer: Option<Stopwatch>,
 }
 
 /// The result of adding a message to a link's queue.
-pub(super) enum Posted {
+pub(super) enum EnqueueResult {
     Queued,
-    Full(Letter),
+    Full(QueuedMessage),
     /// The link's task has exited. The caller must look up or create a new link.
-    Ended(Letter),
+    Closed(QueuedMessage),
 }
 
 #[derive(Default)]
 struct Queue {
-    letters: VecDeque<Letter>,
+    messages: VecDeque<QueuedMessage>,
     bytes: usize,
-    ended: bool,
+    closed: bool,
 }
 
 pub(super) struct Link {
     address: Address,
     queue: Mutex<Queue>,
-    wake: Notify,
+    non_empty: Notify,
     /// Notified when the peer at `address` opens a connection to this node.
-    met: Notify,
+    peer_connected: Notify,
 }
 
 impl Link {
     pub fn new(address: Address) -> Self {
-        Link { address, queue: Mutex::default(), wake: Notify::new(), met: Notify::new() }
+        Link {
+            address,
+            queue: Mutex::default(),
+            non_empty: Notify::new(),
+            peer_connected: Notify::new(),
+        }
     }
 
     pub fn address(&self) -> &Address {
@@ -60,68 +65,68 @@ impl Link {
     }
 
     /// Returns the number of queued messages and their total size in bytes.
-    pub fn waiting(&self) -> (usize, usize) {
+    pub fn queue_size(&self) -> (usize, usize) {
         let queue = lock(&self.queue);
-        (queue.letters.len(), queue.bytes)
+        (queue.messages.len(), queue.bytes)
     }
 
-    pub fn post(&self, letter: Letter) -> Posted {
+    pub fn enqueue(&self, queued: QueuedMessage) -> EnqueueResult {
         let mut queue = lock(&self.queue);
-        if queue.ended {
-            return Posted::Ended(letter);
+        if queue.closed {
+            return EnqueueResult::Closed(queued);
         }
-        if queue.letters.len() >= MAX_QUEUED_MESSAGES
-            || queue.bytes + letter.bytes > MAX_QUEUED_BYTES
+        if queue.messages.len() >= MAX_QUEUED_MESSAGES
+            || queue.bytes + queued.bytes > MAX_QUEUED_BYTES
         {
-            return Posted::Full(letter);
+            return EnqueueResult::Full(queued);
         }
-        queue.bytes += letter.bytes;
-        queue.letters.push_back(letter);
-        let is_first = queue.letters.len() == 1;
+        queue.bytes += queued.bytes;
+        queue.messages.push_back(queued);
+        let is_first = queue.messages.len() == 1;
         drop(queue);
         // If the queue was not empty, the writer task has already been woken.
         if is_first {
-            self.wake.notify_one();
+            self.non_empty.notify_one();
         }
-        Posted::Queued
+        EnqueueResult::Queued
     }
 
     /// Moves the oldest messages into `batch` until it has `target_bytes` of frames or the queue is
     /// empty.
-    pub fn take(&self, bytes: usize, into: &mut Vec<Letter>) {
+    pub fn dequeue_batch(&self, target_bytes: usize, batch: &mut Vec<QueuedMessage>) {
         let mut queue = lock(&self.queue);
-        let mut taken = 0;
-        while taken < bytes {
-            let Some(letter) = queue.letters.pop_front() else {
+        let mut dequeued_bytes = 0;
+        while dequeued_bytes < target_bytes {
+            let Some(queued) = queue.messages.pop_front() else {
                 break;
             };
-            taken += letter.bytes;
-            into.push(letter);
+            dequeued_bytes += queued.bytes;
+            batch.push(queued);
         }
-        queue.bytes -= taken;
+        queue.bytes -= dequeued_bytes;
     }
 
     /// Waits until the queue has become non-empty since the last call. May wake spuriously.
-    pub async fn filled(&self) {
-        self.wake.notified().await;
+    pub async fn wait_for_message(&self) {
+        self.non_empty.notified().await;
     }
 
     /// Signals that the peer is up, so that the link's task ends its backoff and reconnects
     /// immediately.
-    pub fn meet(&self) {
+    pub fn notify_peer_connected(&self) {
         // Store no permit: the notification matters only to a task that is backing off now.
-        self.met.notify_waiters();
+        self.peer_connected.notify_waiters();
     }
 
     /// Waits until [`Link::notify_peer_connected`] is called.
-    pub async fn met(&self) {
-        self.met.notified().await;
+    pub async fn wait_for_peer(&self) {
+        self.peer_connected.notified().await;
     }
 
     /// Closes the queue permanently if it is empty. Returns whether it is now closed.
-    pub fn end_if_empty(&self) -> bool {
+    pub fn close_if_empty(&self) -> bool {
         let mut queue = lock(&self.queue);
-        queue.ended = queue.letters.is_empty();
-        queue.ended
+        queue.closed = queue.messages.is_empty();
+        queue.closed
     }
 }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::io::AsyncWrite;
 use tokio::time::timeout;
 
-use super::STALL_MS;
+use super::STALL_TIMEOUT_MS;
 
 /// Writes and flushes all of `bytes`. The error includes the number of bytes that may have been
 /// sent.
@@ -21,45 +21,47 @@ pub(super) async fn write(
     io: &mut (impl AsyncWrite + Unpin),
     bytes: &[u8],
 ) -> Result<(), (usize, io::Error)> {
-    write_within(Duration::from_millis(STALL_MS), io, bytes).await
+    write_with_stall_timeout(Duration::from_millis(STALL_TIMEOUT_MS), io, bytes).await
 }
 
-async fn write_within(
-    stall: Duration,
+async fn write_with_stall_timeout(
+    stall_timeout: Duration,
     io: &mut (impl AsyncWrite + Unpin),
     bytes: &[u8],
 ) -> Result<(), (usize, io::Error)> {
-    let mut done = 0;
+    let mut offset = 0;
     // Fast path: the kernel usually accepts all bytes immediately, so no timer is needed.
-    let mut step = poll_fn(|context| Poll::Ready(poll_rest(io, bytes, &mut done, context))).await;
+    let mut step =
+        poll_fn(|context| Poll::Ready(poll_write_remaining(io, bytes, &mut offset, context))).await;
     while step.is_pending() {
-        let before = done;
-        let moving = poll_fn(|context| match poll_rest(io, bytes, &mut done, context) {
-            Poll::Pending if done == before => Poll::Pending,
-            moved => Poll::Ready(moved),
-        });
-        step = timeout(stall, moving)
+        let previous_offset = offset;
+        let progress =
+            poll_fn(|context| match poll_write_remaining(io, bytes, &mut offset, context) {
+                Poll::Pending if offset == previous_offset => Poll::Pending,
+                result => Poll::Ready(result),
+            });
+        step = timeout(stall_timeout, progress)
             .await
             .unwrap_or_else(|_| Poll::Ready(Err(ErrorKind::TimedOut.into())));
     }
     match step {
-        Poll::Ready(Err(error)) => Err((done, error)),
+        Poll::Ready(Err(error)) => Err((offset, error)),
         _ => Ok(()),
     }
 }
 
 /// Writes and flushes as many of the remaining bytes as possible without blocking.
-fn poll_rest(
+fn poll_write_remaining(
     io: &mut (impl AsyncWrite + Unpin),
     bytes: &[u8],
-    done: &mut usize,
+    offset: &mut usize,
     context: &mut Context<'_>,
 ) -> Poll<io::Result<()>> {
     let mut io = Pin::new(io);
-    while *done < bytes.len() {
-        match ready!(io.as_mut().poll_write(context, &bytes[*done..]))? {
+    while *offset < bytes.len() {
+        match ready!(io.as_mut().poll_write(context, &bytes[*offset..]))? {
             0 => return Poll::Ready(Err(ErrorKind::WriteZero.into())),
-            written => *done += written,
+            written => *offset += written,
         }
     }
     io.poll_flush(context)
@@ -72,31 +74,32 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_a_stream_keeps_to_itself_leaves_with_the_write() {
-        let (near, mut far) = tokio::io::duplex(4);
+    async fn write_flushes_buffered_stream() {
+        let (writer, mut reader) = tokio::io::duplex(4);
         // Like a TLS stream, `BufWriter` accepts more bytes than the underlying pipe can hold.
-        let mut near = BufWriter::with_capacity(64, near);
-        let mut taken = [0; 16];
-        let (written, read) = tokio::join!(write(&mut near, &[7; 16]), far.read_exact(&mut taken));
-        written.expect("it is taken");
-        read.expect("it comes");
-        assert_eq!(taken, [7; 16]);
-        assert!(near.buffer().is_empty(), "something stayed behind");
+        let mut writer = BufWriter::with_capacity(64, writer);
+        let mut received = [0; 16];
+        let (written, read) =
+            tokio::join!(write(&mut writer, &[7; 16]), reader.read_exact(&mut received));
+        written.expect("write succeeds");
+        read.expect("read succeeds");
+        assert_eq!(received, [7; 16]);
+        assert!(writer.buffer().is_empty(), "buffer was not flushed");
     }
 
     #[tokio::test]
-    async fn what_nobody_takes_is_given_up() {
-        let stall = Duration::from_millis(20);
-        let (mut near, _far) = tokio::io::duplex(4);
-        let error = write_within(stall, &mut near, &[7; 16]).await;
-        let (left, error) = error.expect_err("there is no room");
-        assert_eq!((left, error.kind()), (4, ErrorKind::TimedOut));
-        let (near, _far) = tokio::io::duplex(4);
-        let mut near = BufWriter::with_capacity(64, near);
-        let error = write_within(stall, &mut near, &[7; 16]).await;
-        let (left, error) = error.expect_err("there is no room");
+    async fn stalled_write_times_out() {
+        let stall_timeout = Duration::from_millis(20);
+        let (mut writer, _reader) = tokio::io::duplex(4);
+        let error = write_with_stall_timeout(stall_timeout, &mut writer, &[7; 16]).await;
+        let (sent_bytes, error) = error.expect_err("the pipe is full");
+        assert_eq!((sent_bytes, error.kind()), (4, ErrorKind::TimedOut));
+        let (writer, _reader) = tokio::io::duplex(4);
+        let mut writer = BufWriter::with_capacity(64, writer);
+        let error = write_with_stall_timeout(stall_timeout, &mut writer, &[7; 16]).await;
+        let (sent_bytes, error) = error.expect_err("the pipe is full");
         // Any buffered byte may have been sent, so none of the messages may be reported as
         // undelivered.
-        assert_eq!((left, error.kind()), (16, ErrorKind::TimedOut));
+        assert_eq!((sent_bytes, error.kind()), (16, ErrorKind::TimedOut));
     }
 }

@@ -8,91 +8,97 @@ use hyper::header::{ETAG, IF_MATCH, IF_NONE_MATCH, RETRY_AFTER};
 use tokio::time::Instant;
 
 use super::*;
-use crate::delivery::{About, Delivery, What};
+use crate::endpoint_health::{EndpointHealth, RequestClass};
 use crate::headers::{ATTEMPT, CONTEXT, PREFER, SENT, VERSION, WARNING};
-use crate::patience::{Kind, Standing};
+use crate::retry_policy::{AttemptKind, RequestProfile, RetryState};
 use crate::{Client, ClientError, ErrorKind, Found, Problem, Reply};
 
-type Answer = Response<Full<Bytes>>;
+type MockResponse = Response<Full<Bytes>>;
 
 /// Starts a server that returns the given responses in order and then repeats the last one.
-fn says(answers: Vec<fn() -> Answer>) -> Mock {
-    let asked = AtomicUsize::new(0);
-    Mock::new(move |_| {
-        let turn = asked.fetch_add(1, Ordering::SeqCst);
-        answers[turn.min(answers.len() - 1)]()
+fn scripted_server(responses: Vec<fn() -> MockResponse>) -> MockServer {
+    let request_count = AtomicUsize::new(0);
+    MockServer::new(move |_| {
+        let index = request_count.fetch_add(1, Ordering::SeqCst);
+        responses[index.min(responses.len() - 1)]()
     })
 }
 
-fn done() -> Answer {
-    answer(204, &[(CONTEXT, "c"), (ETAG, "\"a\""), (VERSION, "7")], "")
+fn success() -> MockResponse {
+    mock_response(204, &[(CONTEXT, "c"), (ETAG, "\"a\""), (VERSION, "7")], "")
 }
 
-fn busy() -> Answer {
+fn overloaded() -> MockResponse {
     let body = r#"{"code":"overloaded","stored":"no"}"#;
-    answer(503, &[(RETRY_AFTER, "0")], body)
+    mock_response(503, &[(RETRY_AFTER, "0")], body)
 }
 
-fn maybe() -> Answer {
-    answer(504, &[], r#"{"code":"quorum_unmet","stored":"maybe"}"#)
+fn outcome_unknown() -> MockResponse {
+    mock_response(504, &[], r#"{"code":"quorum_unmet","stored":"maybe"}"#)
 }
 
 /// Returns the attempt number and first-sent headers of each request received.
-fn told(server: &Mock) -> Vec<(Option<String>, Option<String>)> {
-    let text = |asked: &Asked, name: &HeaderName| asked.header(name).map(str::to_owned);
-    let asked = server.asked();
-    let asked = asked.iter();
-    asked.map(|one| (text(one, &ATTEMPT), text(one, &SENT))).collect()
+fn retry_headers(server: &MockServer) -> Vec<(Option<String>, Option<String>)> {
+    let text =
+        |received: &RecordedRequest, name: &HeaderName| received.header(name).map(str::to_owned);
+    let received = server.requests();
+    let received = received.iter();
+    received.map(|request| (text(request, &ATTEMPT), text(request, &SENT))).collect()
 }
 
 #[tokio::test]
-async fn attempts_are_counted_and_have_the_time_of_the_first() {
-    let server = says(vec![busy, busy, done, busy, done]);
+async fn retries_carry_attempt_number_and_first_sent_time() {
+    let server = scripted_server(vec![overloaded, overloaded, success, overloaded, success]);
     let client = Client::new(&server.url).unwrap();
     let table = client.table("t");
     table.put("k", "v").await.expect("written");
     table.delete("k").await.expect("deleted");
-    let (numbers, sent): (Vec<_>, Vec<_>) = told(&server).into_iter().unzip();
-    let numbers: Vec<String> = numbers.into_iter().flatten().collect();
-    assert_eq!(numbers, ["1", "2", "3", "1", "2"]);
+    let (attempt_numbers, sent_times): (Vec<_>, Vec<_>) =
+        retry_headers(&server).into_iter().unzip();
+    let attempt_numbers: Vec<String> = attempt_numbers.into_iter().flatten().collect();
+    assert_eq!(attempt_numbers, ["1", "2", "3", "1", "2"]);
     // The client has no estimate of the cluster's time before the first response.
-    assert!(sent[0].is_none() && sent[1..].iter().all(Option::is_some), "{sent:?}");
-    assert_eq!((&sent[1], &sent[3]), (&sent[2], &sent[4]));
+    assert!(
+        sent_times[0].is_none() && sent_times[1..].iter().all(Option::is_some),
+        "{sent_times:?}"
+    );
+    assert_eq!((&sent_times[1], &sent_times[3]), (&sent_times[2], &sent_times[4]));
     // A caller-supplied key may have been sent before, so the retry headers are omitted.
     table.put("k", "v").idempotency_key("mine").await.expect("written");
-    assert_eq!(told(&server).pop(), Some((None, None)));
+    assert_eq!(retry_headers(&server).pop(), Some((None, None)));
 }
 
 #[tokio::test]
-async fn a_node_that_does_not_know_attempts_is_seldom_told() {
-    let server = Mock::new(|_| answer(204, &[(WARNING, "it is not known")], ""));
+async fn retry_headers_are_omitted_after_legacy_node_warning() {
+    let server = MockServer::new(|_| mock_response(204, &[(WARNING, "it is not known")], ""));
     let client = Client::new(&server.url).unwrap();
     for _ in 0..5 {
         client.table("t").put("k", "v").await.expect("written");
     }
-    let told = told(&server).into_iter().filter(|(number, _)| number.is_some());
-    assert_eq!(told.count(), 1);
+    let with_headers = retry_headers(&server).into_iter().filter(|(number, _)| number.is_some());
+    assert_eq!(with_headers.count(), 1);
 }
 
 #[tokio::test]
-async fn a_condition_is_sent_and_a_success_has_tag_and_version() {
-    let server = says(vec![done]);
+async fn conditional_write_sends_headers_and_returns_etag_and_version() {
+    let server = scripted_server(vec![success]);
     let client = Client::new(&server.url).unwrap();
     let table = client.table("t");
-    let seen = table.put("k", "v").if_absent().await.expect("written");
-    assert_eq!((seen.etag(), seen.version()), ("\"a\"", Some(7)));
-    table.put("k", "v".repeat(5_000)).if_match(seen.etag()).await.expect("written");
+    let context = table.put("k", "v").if_absent().await.expect("written");
+    assert_eq!((context.etag(), context.version()), ("\"a\"", Some(7)));
+    table.put("k", "v".repeat(5_000)).if_match(context.etag()).await.expect("written");
     table.delete("k").if_match("*").await.expect("deleted");
-    let asked = server.asked();
-    let said = |name| asked.iter().map(|one| one.header(name)).collect::<Vec<_>>();
-    assert_eq!(said(&IF_NONE_MATCH), [Some("*"), None, None]);
-    assert_eq!(said(&IF_MATCH), [None, Some("\"a\""), Some("*")]);
-    let shown = Some("return=representation");
-    assert_eq!(said(&PREFER), [shown, None, shown]);
+    let requests = server.requests();
+    let header_values =
+        |name| requests.iter().map(|request| request.header(name)).collect::<Vec<_>>();
+    assert_eq!(header_values(&IF_NONE_MATCH), [Some("*"), None, None]);
+    assert_eq!(header_values(&IF_MATCH), [None, Some("\"a\""), Some("*")]);
+    let prefer = Some("return=representation");
+    assert_eq!(header_values(&PREFER), [prefer, None, prefer]);
 }
 
-async fn refusal(answers: Vec<fn() -> Answer>) -> (ErrorKind, Problem) {
-    let server = says(answers);
+async fn failed_put(responses: Vec<fn() -> MockResponse>) -> (ErrorKind, Problem) {
+    let server = scripted_server(responses);
     let client = Client::new(&server.url).unwrap();
     let error = client.table("t").put("k", "v").await.expect_err("an error");
     let kind = error.kind();
@@ -103,71 +109,74 @@ async fn refusal(answers: Vec<fn() -> Answer>) -> (ErrorKind, Problem) {
 }
 
 #[tokio::test]
-async fn errors_tell_what_is_known() {
-    let unmet = || answer(412, &[], r#"{"code":"precondition_failed","stored":"no"}"#);
-    let forgotten = || answer(409, &[], r#"{"code":"outcome_forgotten","stored":"no"}"#);
-    let forbidden = || answer(409, &[], r#"{"code":"operation_refused","stored":"no"}"#);
-    let lost = || answer(502, &[], "<html>");
-    for (answers, kind, may_be_stored) in [
-        (vec![maybe as fn() -> Answer], ErrorKind::OutcomeUnknown, true),
-        (vec![lost, busy], ErrorKind::OutcomeUnknown, true),
-        (vec![busy], ErrorKind::Other, false),
-        (vec![maybe, unmet], ErrorKind::PreconditionFailed, false),
-        (vec![maybe, forbidden], ErrorKind::OperationRefused, false),
-        (vec![maybe, forgotten], ErrorKind::OutcomeForgotten, true),
+async fn error_kind_reflects_outcome_of_all_attempts() {
+    let precondition_failed =
+        || mock_response(412, &[], r#"{"code":"precondition_failed","stored":"no"}"#);
+    let forgotten = || mock_response(409, &[], r#"{"code":"outcome_forgotten","stored":"no"}"#);
+    let forbidden = || mock_response(409, &[], r#"{"code":"operation_refused","stored":"no"}"#);
+    let bad_gateway = || mock_response(502, &[], "<html>");
+    for (responses, kind, may_be_stored) in [
+        (vec![outcome_unknown as fn() -> MockResponse], ErrorKind::OutcomeUnknown, true),
+        (vec![bad_gateway, overloaded], ErrorKind::OutcomeUnknown, true),
+        (vec![overloaded], ErrorKind::Other, false),
+        (vec![outcome_unknown, precondition_failed], ErrorKind::PreconditionFailed, false),
+        (vec![outcome_unknown, forbidden], ErrorKind::OperationRefused, false),
+        (vec![outcome_unknown, forgotten], ErrorKind::OutcomeForgotten, true),
     ] {
-        let (found, problem) = refusal(answers).await;
-        assert_eq!((found, problem.may_be_stored()), (kind, may_be_stored), "{problem}");
+        let (actual_kind, problem) = failed_put(responses).await;
+        assert_eq!((actual_kind, problem.may_be_stored()), (kind, may_be_stored), "{problem}");
     }
 }
 
 #[tokio::test]
-async fn a_refusal_has_the_item_as_it_is() {
-    let (_, absent) =
-        refusal(vec![|| answer(412, &[(CONTEXT, "c")], r#"{"code":"precondition_failed"}"#)]).await;
-    let item = absent.item().expect("it is known that there is none");
+async fn precondition_failure_exposes_current_item() {
+    let (_, absent) = failed_put(vec![|| {
+        mock_response(412, &[(CONTEXT, "c")], r#"{"code":"precondition_failed"}"#)
+    }])
+    .await;
+    let item = absent.item().expect("item is reported as absent");
     assert_eq!((&item.found, item.version()), (&Found::Absent, None));
 
-    let (_, unseen) = refusal(vec![|| {
+    let (_, without_item) = failed_put(vec![|| {
         let fields = [(CONTEXT, "c"), (ETAG, "\"a\""), (VERSION, "7")];
-        answer(412, &fields, r#"{"code":"precondition_failed"}"#)
+        mock_response(412, &fields, r#"{"code":"precondition_failed"}"#)
     }])
     .await;
-    assert_eq!(unseen.item(), None);
-    assert_eq!(unseen.context().and_then(crate::Context::version), Some(7));
+    assert_eq!(without_item.item(), None);
+    assert_eq!(without_item.context().and_then(crate::Context::version), Some(7));
 
-    let (_, seen) = refusal(vec![|| {
+    let (_, with_item) = failed_put(vec![|| {
         let body = r#"{"code":"precondition_failed","item":{"partition_key":"k","value":{"n":1},
             "content_type":"application/json","context":"c","etag":"\"a\"","version":7}}"#;
-        answer(412, &[(ETAG, "\"a\""), (VERSION, "7")], body)
+        mock_response(412, &[(ETAG, "\"a\""), (VERSION, "7")], body)
     }])
     .await;
-    let item = seen.item().expect("the answer has it");
+    let item = with_item.item().expect("response includes the item");
     let value = item.values().next().expect("a value");
     assert_eq!((&value.bytes[..], item.version()), (&b"{\"n\":1}"[..], Some(7)));
 }
 
 /// Starts two concurrent attempts of a write, feeds in (attempt, status) responses and returns
 /// whether each was final.
-fn twice(results: &[(usize, u16)]) -> Vec<bool> {
-    let standing = Standing::new(2);
-    let about = About {
-        kind: Kind::Write,
+fn finality_after_two_attempts(results: &[(usize, u16)]) -> Vec<bool> {
+    let health = EndpointHealth::new(2);
+    let profile = RequestProfile {
+        kind: RequestClass::Write,
         is_write: true,
-        is_of_item: true,
-        body: 0,
-        wait: Duration::ZERO,
+        is_item_write: true,
+        body_bytes: 0,
+        long_poll: Duration::ZERO,
         timeout: Duration::from_secs(10),
-        repeats: true,
+        retry_transient: true,
     };
     let mut now = Instant::now();
-    let mut delivery = Delivery::new(&standing, about, now, || 1.0);
-    let mut sent = 0;
-    while sent < 2 {
-        let step = delivery.next(now, || vec![0, 1]).expect("a step");
+    let mut retry_state = RetryState::new(&health, profile, now, || 1.0);
+    let mut attempts_sent = 0;
+    while attempts_sent < 2 {
+        let step = retry_state.next_step(now, || vec![0, 1]).expect("a step");
         match step.send {
-            Some((_, What::Request)) => sent += 1,
-            _ => now = step.until,
+            Some((_, AttemptKind::Request)) => attempts_sent += 1,
+            _ => now = step.wait_until,
         }
     }
     let results = results.iter().map(|(attempt, status)| {
@@ -176,30 +185,30 @@ fn twice(results: &[(usize, u16)]) -> Vec<bool> {
             headers: HeaderMap::new(),
             body: Bytes::new(),
         };
-        delivery.take(*attempt, Ok(reply), now)
+        retry_state.on_result(*attempt, Ok(reply), now)
     });
     results.collect()
 }
 
 #[test]
-fn a_refusal_of_an_earlier_attempt_does_not_count() {
+fn rejection_of_superseded_attempt_is_not_final() {
     // Attempt 1 is the health probe sent between the two write attempts.
     let (first, second) = (0, 2);
     for status in [404, 409, 412] {
-        assert_eq!(twice(&[(first, status), (second, 204)]), [false, true]);
-        assert_eq!(twice(&[(second, status)]), [true]);
+        assert_eq!(finality_after_two_attempts(&[(first, status), (second, 204)]), [false, true]);
+        assert_eq!(finality_after_two_attempts(&[(second, status)]), [true]);
     }
-    assert_eq!(twice(&[(first, 204)]), [true]);
+    assert_eq!(finality_after_two_attempts(&[(first, 204)]), [true]);
 }
 
 #[tokio::test]
-async fn a_write_that_may_be_under_way_is_not_called_unreached() {
+async fn write_to_hung_node_has_unknown_outcome() {
     let (_hanging, hung) = listen();
-    let endpoints = format!("{hung},{}", nowhere());
+    let endpoints = format!("{hung},{}", unused_url());
     let client = Client::with_timeout(&endpoints, Duration::from_millis(50)).unwrap();
     let error = client.table("t").put("k", "v").await.expect_err("no answer");
     assert_eq!(error.kind(), ErrorKind::OutcomeUnknown, "{error}");
-    let client = Client::new(&nowhere()).unwrap();
+    let client = Client::new(&unused_url()).unwrap();
     let error = client.table("t").put("k", "v").await.expect_err("no answer");
     assert_eq!(error.kind(), ErrorKind::Other, "{error}");
 }

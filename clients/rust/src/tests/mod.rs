@@ -2,10 +2,10 @@
 //! sockets.
 
 mod attempts;
-mod hanging;
-mod many;
+mod hedging;
+mod lists_and_batches;
 mod raw;
-mod repeated;
+mod retries;
 mod transactions;
 mod typed;
 
@@ -30,77 +30,80 @@ fn listen() -> (Listener, String) {
 }
 
 /// Returns the URL of a loopback port with no listener.
-fn nowhere() -> String {
+fn unused_url() -> String {
     listen().1
 }
 
 /// A request received by the mock server.
 #[derive(Clone, Debug)]
-struct Asked {
+struct RecordedRequest {
     /// The method and URI, such as `GET /x`.
-    line: String,
+    request_line: String,
     headers: HeaderMap,
     body: Bytes,
 }
 
-impl Asked {
+impl RecordedRequest {
     fn header(&self, name: &HeaderName) -> Option<&str> {
         self.headers.get(name)?.to_str().ok()
     }
 }
 
 /// Builds a response with the request id header that real nodes set.
-fn answer(status: u16, headers: &[(HeaderName, &str)], body: &str) -> Response<Full<Bytes>> {
-    let mut answer = Response::builder().status(status).header("x-request-id", "1");
+fn mock_response(status: u16, headers: &[(HeaderName, &str)], body: &str) -> Response<Full<Bytes>> {
+    let mut response = Response::builder().status(status).header("x-request-id", "1");
     for (name, value) in headers {
-        answer = answer.header(name, *value);
+        response = response.header(name, *value);
     }
     let body = Full::new(Bytes::from(body.to_owned()));
-    answer.body(body).expect("an answer")
+    response.body(body).expect("valid response")
 }
 
 /// An HTTP server that returns scripted responses and records requests.
-struct Mock {
+struct MockServer {
     url: String,
     connections: Arc<AtomicUsize>,
-    asked: Arc<Mutex<Vec<Asked>>>,
+    requests: Arc<Mutex<Vec<RecordedRequest>>>,
 }
 
-impl Mock {
+impl MockServer {
     /// Starts a server that handles each request with `respond` until the test's runtime shuts
     /// down.
-    fn new(respond: impl Fn(&Asked) -> Response<Full<Bytes>> + Send + Sync + 'static) -> Mock {
+    fn new(
+        respond: impl Fn(&RecordedRequest) -> Response<Full<Bytes>> + Send + Sync + 'static,
+    ) -> MockServer {
         let (listener, url) = listen();
-        let mock = Mock { url, connections: Arc::default(), asked: Arc::default() };
-        let (connections, asked) = (mock.connections.clone(), mock.asked.clone());
+        let mock = MockServer { url, connections: Arc::default(), requests: Arc::default() };
+        let (connections, requests) = (mock.connections.clone(), mock.requests.clone());
         let respond = Arc::new(respond);
         let acceptor = listener.acceptor(None).expect("a runtime");
         tokio::spawn(async move {
             loop {
                 let (stream, _) = acceptor.accept().await.expect("a connection");
-                let stream = stream.greet().await.expect("it is plain");
+                let stream = stream.handshake().await.expect("plaintext needs no handshake");
                 connections.fetch_add(1, Ordering::SeqCst);
-                let (respond, asked) = (respond.clone(), asked.clone());
+                let (respond, requests) = (respond.clone(), requests.clone());
                 let service = service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
-                    let (respond, asked) = (respond.clone(), asked.clone());
+                    let (respond, requests) = (respond.clone(), requests.clone());
                     async move {
                         let (parts, body) = request.into_parts();
-                        let request = Asked {
-                            line: format!("{} {}", parts.method, parts.uri),
+                        let request = RecordedRequest {
+                            request_line: format!("{} {}", parts.method, parts.uri),
                             headers: parts.headers,
                             body: body.collect().await.expect("a body").to_bytes(),
                         };
                         // Do not record the client's background ring refresh.
-                        if request.line.ends_with("/v1/cluster/ring") {
-                            return Ok(answer(404, &[], ""));
+                        if request.request_line.ends_with("/v1/cluster/ring") {
+                            return Ok(mock_response(404, &[], ""));
                         }
-                        let answer = respond(&request);
-                        asked.lock().expect("no panic").push(request);
-                        Ok::<_, Infallible>(answer)
+                        let response = respond(&request);
+                        requests.lock().expect("no panic").push(request);
+                        Ok::<_, Infallible>(response)
                     }
                 });
-                let served = http1::Builder::new().serve_connection(TokioIo::new(stream), service);
-                tokio::spawn(async move { served.await.ok() });
+                let connection =
+                    http1::Builder::new().serve_connection(TokioIo::new(stream), service);
+                tokio::spawn(async move { connection.await.ok() });
             }
         });
         mock
@@ -111,7 +114,7 @@ impl Mock {
     }
 
     /// Returns the requests received so far.
-    fn asked(&self) -> Vec<Asked> {
-        self.asked.lock().expect("no panic").clone()
+    fn requests(&self) -> Vec<RecordedRequest> {
+        self.requests.lock().expect("no panic").clone()
     }
 }

@@ -13,24 +13,24 @@ use crate::path::item_path;
 use crate::{Access, Client, ClientError, Reply, Request, servers};
 
 /// Starts a server that echoes the request's body and causal context.
-fn echo() -> Mock {
-    Mock::new(|asked| {
-        let token = asked.header(&CONTEXT).unwrap_or_default();
-        let body = std::str::from_utf8(&asked.body).expect("text");
-        answer(200, &[(CONTEXT, token)], body)
+fn echo_server() -> MockServer {
+    MockServer::new(|request| {
+        let token = request.header(&CONTEXT).unwrap_or_default();
+        let body = std::str::from_utf8(&request.body).expect("text");
+        mock_response(200, &[(CONTEXT, token)], body)
     })
 }
 
 #[tokio::test]
-async fn requests_arrive_as_asked_on_one_kept_connection() {
-    let server = echo();
+async fn requests_are_encoded_and_reuse_one_connection() {
+    let server = echo_server();
     let client = Client::new(&server.url).unwrap();
     let path = item_path("carts", b"al/ice\0\xff..", Some(b"a b"));
     let request = Request::put(path, &b"value"[..]).query("r", "2").query("w", "all");
     let reply = client.send(request.context("token").unwrap()).await.unwrap();
     assert_eq!(reply.status, StatusCode::OK);
     assert_eq!(
-        server.asked()[0].line,
+        server.requests()[0].request_line,
         "PUT /v1/tables/carts/items/al%2Fice%00%FF%2E%2E/a%20b?r=2&w=all"
     );
     assert_eq!(reply.context(), Some("token"));
@@ -44,12 +44,12 @@ async fn requests_arrive_as_asked_on_one_kept_connection() {
 }
 
 #[tokio::test]
-async fn a_proxy_may_have_the_nodes_under_a_path() {
-    let server = echo();
+async fn endpoint_path_prefix_is_prepended() {
+    let server = echo_server();
     let url = &server.url;
     let client = Client::new(&format!("{url}/store/")).unwrap();
     client.get("/v1/tables?x=1").await.unwrap();
-    assert_eq!(server.asked()[0].line, "GET /store/v1/tables?x=1");
+    assert_eq!(server.requests()[0].request_line, "GET /store/v1/tables?x=1");
     let access = Access::default();
     assert!(servers(&format!("{url}/store"), &access).is_err());
     let nodes = servers(url, &access).unwrap();
@@ -57,12 +57,12 @@ async fn a_proxy_may_have_the_nodes_under_a_path() {
 }
 
 #[tokio::test]
-async fn nothing_is_sent_to_a_server_that_shows_no_certificate() {
+async fn https_request_is_not_sent_without_tls_handshake() {
     let (listener, url) = listen();
     let acceptor = listener.acceptor(None).unwrap();
     let server = tokio::spawn(async move {
         let (stream, _) = acceptor.accept().await.unwrap();
-        let mut stream = stream.greet().await.unwrap();
+        let mut stream = stream.handshake().await.unwrap();
         let mut hello = [0; 1];
         stream.read_exact(&mut hello).await.unwrap();
         stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.unwrap();
@@ -79,9 +79,9 @@ async fn nothing_is_sent_to_a_server_that_shows_no_certificate() {
 }
 
 #[tokio::test]
-async fn the_next_endpoint_is_tried_when_one_takes_no_connection() {
-    let server = echo();
-    let client = Client::new(&format!("{}, {}", nowhere(), server.url)).unwrap();
+async fn connection_failure_fails_over_to_next_endpoint() {
+    let server = echo_server();
+    let client = Client::new(&format!("{}, {}", unused_url(), server.url)).unwrap();
     for _ in 0..2 {
         assert_eq!(client.put("/x", "y").await.unwrap().status, StatusCode::OK);
     }
@@ -89,8 +89,8 @@ async fn the_next_endpoint_is_tried_when_one_takes_no_connection() {
 }
 
 #[tokio::test]
-async fn nothing_there_says_what_to_do() {
-    let url = nowhere();
+async fn unreachable_error_suggests_starting_a_node() {
+    let url = unused_url();
     let error = Client::new(&url).unwrap().get("/x").await.unwrap_err();
     let text = error.to_string();
     assert!(text.starts_with(&format!("nothing answers at {url} (")), "{text}");
@@ -99,8 +99,8 @@ async fn nothing_there_says_what_to_do() {
 }
 
 #[tokio::test]
-async fn who_has_all_the_time_of_the_world_is_answered() {
-    let (server, other) = (echo(), echo());
+async fn maximum_timeout_does_not_overflow() {
+    let (server, other) = (echo_server(), echo_server());
     for endpoints in [server.url.clone(), format!("{},{}", server.url, other.url)] {
         let client = Client::with_timeout(&endpoints, Duration::MAX).unwrap();
         client.get("/x").await.unwrap();
@@ -111,28 +111,28 @@ async fn who_has_all_the_time_of_the_world_is_answered() {
 }
 
 #[tokio::test]
-async fn a_write_that_was_sent_is_never_sent_to_another() {
-    let (breaking, first) = listen();
-    let acceptor = breaking.acceptor(None).unwrap();
+async fn raw_write_does_not_fail_over_once_sent() {
+    let (faulty_listener, first) = listen();
+    let acceptor = faulty_listener.acceptor(None).unwrap();
     tokio::spawn(async move {
         let (stream, _) = acceptor.accept().await.unwrap();
-        let mut stream = stream.greet().await.expect("it is plain");
+        let mut stream = stream.handshake().await.expect("plaintext needs no handshake");
         // Read part of the request, then close the connection without responding.
         stream.read_exact(&mut [0; 4]).await.unwrap();
     });
-    let second = echo();
+    let second = echo_server();
     let client = Client::new(&format!("{first},{}", second.url)).unwrap();
     // Skip the initial health probe, so that the write goes to the first endpoint.
-    client.inner.has_looked.store(true, Ordering::Relaxed);
+    client.inner.has_probed.store(true, Ordering::Relaxed);
     let error = client.put("/x", "y").await.unwrap_err();
     assert!(matches!(error, ClientError::Broken { .. }), "{error}");
     assert_eq!(second.connections(), 0);
 }
 
 #[tokio::test]
-async fn a_write_is_not_sent_to_who_hangs_from_the_start() {
+async fn initial_probe_skips_hung_endpoint() {
     let (_hanging, first) = listen();
-    let second = echo();
+    let second = echo_server();
     let client = Client::new(&format!("{first},{}", second.url)).unwrap();
     client.put("/x", "y").await.unwrap();
     assert_eq!(second.connections(), 1);
@@ -140,26 +140,27 @@ async fn a_write_is_not_sent_to_who_hangs_from_the_start() {
 
 /// Starts a server that sends one response per connection and then closes it without a `Connection:
 /// close` header.
-fn answers_once(answer: &'static str) -> String {
+fn one_response_server(response: &'static str) -> String {
     let (listener, url) = listen();
     let acceptor = listener.acceptor(None).unwrap();
     tokio::spawn(async move {
         loop {
             let (stream, _) = acceptor.accept().await.unwrap();
-            let mut stream = stream.greet().await.expect("it is plain");
-            let mut seen = Vec::new();
-            while !seen.ends_with(b"\r\n\r\n") {
-                seen.push(stream.read_u8().await.unwrap());
+            let mut stream = stream.handshake().await.expect("plaintext needs no handshake");
+            let mut request_head = Vec::new();
+            while !request_head.ends_with(b"\r\n\r\n") {
+                request_head.push(stream.read_u8().await.unwrap());
             }
-            stream.write_all(answer.as_bytes()).await.unwrap();
+            stream.write_all(response.as_bytes()).await.unwrap();
         }
     });
     url
 }
 
 #[tokio::test]
-async fn a_kept_connection_that_was_closed_is_replaced() {
-    let url = answers_once("HTTP/1.1 200 OK\r\nx-request-id: 1\r\ncontent-length: 0\r\n\r\n");
+async fn closed_pooled_connection_is_replaced() {
+    let url =
+        one_response_server("HTTP/1.1 200 OK\r\nx-request-id: 1\r\ncontent-length: 0\r\n\r\n");
     let client = Client::new(&url).unwrap();
     for _ in 0..3 {
         client.get("/x").await.unwrap();
@@ -170,7 +171,7 @@ async fn a_kept_connection_that_was_closed_is_replaced() {
             .lock()
             .unwrap()
             .iter()
-            .any(|kept| kept.sender.is_ready())
+            .any(|connection| connection.sender.is_ready())
         {
             tokio::task::yield_now().await;
         }
@@ -178,7 +179,7 @@ async fn a_kept_connection_that_was_closed_is_replaced() {
 }
 
 #[tokio::test]
-async fn waiting_ends() {
+async fn request_to_silent_server_times_out() {
     let (_silent, url) = listen();
     let client = Client::with_timeout(&url, Duration::from_millis(20)).unwrap();
     let error = client.get("/x").await.unwrap_err();
@@ -186,7 +187,7 @@ async fn waiting_ends() {
 }
 
 #[test]
-fn endpoints_are_checked() {
+fn endpoint_syntax_is_validated() {
     for (good, url) in [
         ("http://127.0.0.1:8101", "http://127.0.0.1:8101"),
         ("http://[::1]:8101/", "http://[::1]:8101"),
@@ -204,7 +205,7 @@ fn endpoints_are_checked() {
 }
 
 #[test]
-fn problems_are_read_where_there_are_any() {
+fn problem_is_parsed_or_defaults_for_non_json_body() {
     let reply = |body: &'static str| Reply {
         status: StatusCode::NOT_FOUND,
         headers: HeaderMap::new(),
@@ -217,15 +218,15 @@ fn problems_are_read_where_there_are_any() {
 }
 
 #[tokio::test]
-async fn another_web_server_is_no_node() {
-    let url = answers_once("HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nhi");
+async fn response_without_request_id_is_rejected() {
+    let url = one_response_server("HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nhi");
     let client = Client::new(&url).unwrap();
     let error = client.put("/v1/tables/carts/items/ada", "").await;
     assert!(matches!(error, Err(ClientError::NoNode { .. })), "{error:?}");
 }
 
 #[test]
-fn a_port_that_is_none_is_no_usual_one() {
+fn invalid_port_does_not_fall_back_to_default() {
     for endpoint in [
         "http://127.0.0.1:81011",
         "http://127.0.0.1:8101x",
@@ -235,8 +236,8 @@ fn a_port_that_is_none_is_no_usual_one() {
         "http://[::1]:81011",
         "127.0.0.1",
     ] {
-        let refused = Client::new(endpoint).map(drop);
-        assert!(matches!(refused, Err(ClientError::BadEndpoint { .. })), "{endpoint}");
+        let result = Client::new(endpoint).map(drop);
+        assert!(matches!(result, Err(ClientError::BadEndpoint { .. })), "{endpoint}");
     }
     for endpoint in ["http://127.0.0.1", "https://[::1]", "http://[::1]:81", "a.example:8101"] {
         Client::new(endpoint).map(drop).expect(endpoint);

@@ -6,23 +6,23 @@ use super::*;
 use crate::headers::{CONTEXT, SIBLINGS, VERSION};
 use crate::{Client, ClientError, ErrorKind, Transaction};
 
-const NOT_DONE: &str = r#"{"status":424,"code":"not_done","detail":"not done"}"#;
-const CHANGED: &str = r#"{"status":412,"code":"precondition_failed","detail":"changed"}"#;
+const NOT_APPLIED_RESULT: &str = r#"{"status":424,"code":"not_done","detail":"not done"}"#;
+const CONFLICT_RESULT: &str = r#"{"status":412,"code":"precondition_failed","detail":"changed"}"#;
 
-fn refused(answers: &[&str]) -> Response<Full<Bytes>> {
-    let answers = answers.join(",");
-    let body = format!(r#"{{"code":"transaction_refused","detail":"no","answers":[{answers}]}}"#);
-    answer(409, &[], &body)
+fn abort_response(results: &[&str]) -> Response<Full<Bytes>> {
+    let results = results.join(",");
+    let body = format!(r#"{{"code":"transaction_refused","detail":"no","answers":[{results}]}}"#);
+    mock_response(409, &[], &body)
 }
 
 /// Starts a server that holds the single item `a`, returns `responses` for the first commits and
 /// then succeeds.
-fn server(said: Vec<Response<Full<Bytes>>>) -> (Client, Mock) {
-    let said = Mutex::new(said.into_iter());
-    let server = Mock::new(move |asked| match &*asked.line {
+fn start_server(responses: Vec<Response<Full<Bytes>>>) -> (Client, MockServer) {
+    let responses = Mutex::new(responses.into_iter());
+    let server = MockServer::new(move |received| match &*received.request_line {
         "POST /v1/transaction" => {
-            let next = said.lock().expect("no panic").next();
-            next.unwrap_or_else(|| answer(200, &[], r#"{"answers":[]}"#))
+            let next = responses.lock().expect("no panic").next();
+            next.unwrap_or_else(|| mock_response(200, &[], r#"{"answers":[]}"#))
         }
         line if line.ends_with("/items/a") => {
             let headers = [
@@ -32,60 +32,65 @@ fn server(said: Vec<Response<Full<Bytes>>>) -> (Client, Mock) {
                 (CONTEXT, "c"),
                 (SIBLINGS, "1"),
             ];
-            answer(200, &headers, "5")
+            mock_response(200, &headers, "5")
         }
-        _ => answer(404, &[], r#"{"code":"not_found"}"#),
+        _ => mock_response(404, &[], r#"{"code":"not_found"}"#),
     });
     (Client::new(&server.url).expect("an endpoint"), server)
 }
 
-async fn take_one(t: &mut Transaction) -> Result<(), ClientError> {
-    let item = t.get("t", "a").await?;
-    let value = item.values().next().expect("it is there").json::<u64>()?;
-    assert_eq!(t.get("t", "b").await?.values().count(), 0);
-    t.put("t", "a", (value - 1).to_string(), "application/json");
-    t.operate("t", "c", r#"{"add":1}"#)
+async fn transfer_one(transaction: &mut Transaction) -> Result<(), ClientError> {
+    let item = transaction.get("t", "a").await?;
+    let value = item.values().next().expect("item exists").json::<u64>()?;
+    assert_eq!(transaction.get("t", "b").await?.values().count(), 0);
+    transaction.put("t", "a", (value - 1).to_string(), "application/json");
+    transaction.operate("t", "c", r#"{"add":1}"#)
 }
 
-fn sent(server: &Mock) -> Vec<String> {
-    let asked = server.asked().into_iter();
-    let transactions = asked.filter(|asked| asked.line == "POST /v1/transaction");
-    let bodies = transactions.map(|asked| String::from_utf8_lossy(&asked.body).into_owned());
+fn commit_bodies(server: &MockServer) -> Vec<String> {
+    let received = server.requests().into_iter();
+    let transactions = received.filter(|received| received.request_line == "POST /v1/transaction");
+    let bodies = transactions.map(|received| String::from_utf8_lossy(&received.body).into_owned());
     bodies.collect()
 }
 
 #[tokio::test]
-async fn what_was_read_must_still_be_so() {
-    let (client, server) = server(vec![refused(&[CHANGED, NOT_DONE, NOT_DONE])]);
+async fn commit_validates_read_set_and_retries_on_conflict() {
+    let (client, server) = start_server(vec![abort_response(&[
+        CONFLICT_RESULT,
+        NOT_APPLIED_RESULT,
+        NOT_APPLIED_RESULT,
+    ])]);
     // Spawn a task, as services do, to check that the future is `Send`.
-    let task = tokio::spawn(async move { client.transact(take_one).await });
-    task.await.expect("no panic").expect("it is done");
+    let task = tokio::spawn(async move { client.transact(transfer_one).await });
+    task.await.expect("no panic").expect("transaction commits");
     let put = r#"{"put":{"table":"t","partition_key_base64":"YQ==","value":4,"content_type":"application/json","if_match":"\"7\""}}"#;
     let operate = r#"{"operation":{"table":"t","partition_key_base64":"Yw==","body":{"add":1}}}"#;
     let check = r#"{"check":{"table":"t","partition_key_base64":"Yg==","if_none_match":"*"}}"#;
     let expected = format!(r#"{{"requests":[{put},{operate},{check}]}}"#);
-    assert_eq!(sent(&server), [expected.clone(), expected]);
+    assert_eq!(commit_bodies(&server), [expected.clone(), expected]);
 }
 
 #[tokio::test]
-async fn what_would_fail_again_is_an_error() {
-    let always = || refused(&[CHANGED, NOT_DONE, NOT_DONE]);
-    let (client, server_) = server((0..5).map(|_| always()).collect());
-    let error = client.transact(take_one).await.expect_err("others were faster");
+async fn persistent_conflicts_and_rejections_are_errors() {
+    let conflict = || abort_response(&[CONFLICT_RESULT, NOT_APPLIED_RESULT, NOT_APPLIED_RESULT]);
+    let (client, mock) = start_server((0..5).map(|_| conflict()).collect());
+    let error = client.transact(transfer_one).await.expect_err("every attempt conflicts");
     assert_eq!(error.kind(), ErrorKind::PreconditionFailed);
-    assert_eq!(sent(&server_).len(), 5);
+    assert_eq!(commit_bodies(&mock).len(), 5);
 
-    let (client, server_) = server(vec![refused(&[CHANGED])]);
-    let insert = async |t: &mut Transaction| {
-        t.insert("t", "a", "1", "text/plain");
+    let (client, mock) = start_server(vec![abort_response(&[CONFLICT_RESULT])]);
+    let insert = async |transaction: &mut Transaction| {
+        transaction.insert("t", "a", "1", "text/plain");
         Ok(())
     };
-    let error = client.transact(insert).await.expect_err("it is there");
+    let error = client.transact(insert).await.expect_err("item already exists");
     assert_eq!(error.kind(), ErrorKind::PreconditionFailed);
-    assert_eq!(sent(&server_).len(), 1);
+    assert_eq!(commit_bodies(&mock).len(), 1);
 
     let forbidden = r#"{"status":409,"code":"operation_refused","detail":"below zero"}"#;
-    let (client, _server) = server(vec![refused(&[NOT_DONE, forbidden, NOT_DONE])]);
-    let error = client.transact(take_one).await.expect_err("it is forbidden");
+    let (client, _server) =
+        start_server(vec![abort_response(&[NOT_APPLIED_RESULT, forbidden, NOT_APPLIED_RESULT])]);
+    let error = client.transact(transfer_one).await.expect_err("operation is rejected");
     assert_eq!(error.kind(), ErrorKind::OperationRefused);
 }

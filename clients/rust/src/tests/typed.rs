@@ -7,14 +7,18 @@ use crate::headers::{CONTEXT, SIBLINGS};
 use crate::{Client, ClientError, Context, Found, Key, Sibling, Value};
 
 /// Reads an item from a mock server that returns the given response.
-async fn read(status: u16, headers: &[(HeaderName, &str)], body: &str) -> crate::Item {
-    let (client, _server) = client_of(status, headers, body);
+async fn read_item(status: u16, headers: &[(HeaderName, &str)], body: &str) -> crate::Item {
+    let (client, _server) = client_with_response(status, headers, body);
     client.table("t").get("k").await.expect("an item")
 }
 
-fn client_of(status: u16, headers: &[(HeaderName, &str)], body: &str) -> (Client, Mock) {
-    let given = answer(status, headers, body);
-    let server = Mock::new(move |_| given.clone());
+fn client_with_response(
+    status: u16,
+    headers: &[(HeaderName, &str)],
+    body: &str,
+) -> (Client, MockServer) {
+    let response = mock_response(status, headers, body);
+    let server = MockServer::new(move |_| response.clone());
     (Client::new(&server.url).expect("an endpoint"), server)
 }
 
@@ -23,11 +27,12 @@ fn value(bytes: &'static str, content_type: &str) -> Value {
 }
 
 #[tokio::test]
-async fn a_read_finds_a_value_siblings_or_nothing() {
+async fn get_returns_value_siblings_or_absent() {
     let token = (CONTEXT, "seen");
     let json = (CONTENT_TYPE, "application/json");
-    let one = (SIBLINGS, "1");
-    let item = read(200, &[token.clone(), json.clone(), one], r#"{"apple":1}"#).await;
+    let sibling_count = (SIBLINGS, "1");
+    let item =
+        read_item(200, &[token.clone(), json.clone(), sibling_count], r#"{"apple":1}"#).await;
     assert_eq!(item.context().as_str(), "seen");
     let apple = value(r#"{"apple":1}"#, "application/json");
     assert_eq!(item.found, Found::Value(apple.clone()));
@@ -37,7 +42,7 @@ async fn a_read_finds_a_value_siblings_or_nothing() {
     let siblings = r#"{"context":"seen","siblings":[
         {"value":"bWlsaw==","content_type":"text/plain","written_at":"2026-01-02T03:04:05Z","dot":"a:1"},
         {"value":null,"content_type":"","written_at":"2026-01-02T03:04:06Z","dot":"b:1"}]}"#;
-    let item = read(300, &[token.clone(), json], siblings).await;
+    let item = read_item(300, &[token.clone(), json], siblings).await;
     assert_eq!(item.context().as_str(), "seen");
     let milk = value("milk", "text/plain");
     let sibling = |value, second, dot: &str| Sibling {
@@ -45,30 +50,30 @@ async fn a_read_finds_a_value_siblings_or_nothing() {
         written_at: format!("2026-01-02T03:04:0{second}Z"),
         dot: dot.to_owned(),
     };
-    let both = [sibling(Some(milk.clone()), 5, "a:1"), sibling(None, 6, "b:1")];
-    assert_eq!(item.found, Found::Siblings(both.to_vec()));
+    let expected = [sibling(Some(milk.clone()), 5, "a:1"), sibling(None, 6, "b:1")];
+    assert_eq!(item.found, Found::Siblings(expected.to_vec()));
     assert_eq!(item.values().collect::<Vec<_>>(), [&milk]);
 
     // A deleted item still has a causal context, so that the next write supersedes the tombstone.
-    let item = read(404, &[token], r#"{"code":"not_found"}"#).await;
+    let item = read_item(404, &[token], r#"{"code":"not_found"}"#).await;
     assert_eq!((&item.found, item.context().as_str()), (&Found::Absent, "seen"));
-    let item = read(404, &[], r#"{"code":"not_found"}"#).await;
+    let item = read_item(404, &[], r#"{"code":"not_found"}"#).await;
     assert!(item.context().is_empty());
     assert_eq!(item.values().count(), 0);
 }
 
 #[tokio::test]
-async fn a_page_of_a_list_is_no_value() {
-    let (client, _server) = client_of(200, &[], r#"{"items":[]}"#);
+async fn get_without_required_sort_key_is_an_error() {
+    let (client, _server) = client_with_response(200, &[], r#"{"items":[]}"#);
     let error = client.table("events").get("ada").await;
     let error = error.expect_err("a list").to_string();
     assert!(error.contains("Key::sorted"), "{error}");
 }
 
 #[tokio::test]
-async fn refusals_are_errors_even_where_they_look_like_absence() {
+async fn missing_table_is_an_error_not_an_absent_item() {
     let body = r#"{"code":"no_such_table","detail":"make it","stored":"no"}"#;
-    let (client, _server) = client_of(404, &[], body);
+    let (client, _server) = client_with_response(404, &[], body);
     let table = client.table("t");
     for error in [
         table.get("k").await.expect_err("no table"),
@@ -85,7 +90,7 @@ async fn refusals_are_errors_even_where_they_look_like_absence() {
         assert!(!problem.may_be_stored());
     }
     // Simulate an error page from a proxy.
-    let (client, _server) = client_of(413, &[], "<html>");
+    let (client, _server) = client_with_response(413, &[], "<html>");
     let error = client.table("t").put("k", "v").await.expect_err("refused");
     assert_eq!(error.to_string(), "refused with HTTP 413");
     let ClientError::Refused(problem) = error else {
@@ -95,22 +100,22 @@ async fn refusals_are_errors_even_where_they_look_like_absence() {
 }
 
 #[tokio::test]
-async fn writes_carry_what_was_seen_and_a_name_of_their_own() {
-    let (client, server) = client_of(204, &[(CONTEXT, "new")], "");
+async fn writes_send_causal_context_and_unique_idempotency_key() {
+    let (client, server) = client_with_response(204, &[(CONTEXT, "new")], "");
     let table = client.table("a b");
-    let seen = Context::from("old".to_owned());
-    let put = table.put("k", "v").context(&seen).content_type("text/plain");
+    let context = Context::from("old".to_owned());
+    let put = table.put("k", "v").context(&context).content_type("text/plain");
     assert_eq!(put.await.expect("written").as_str(), "new");
     let put = table.put(Key::sorted("day", [0xff]), "v").parameter("w", 3);
     put.context(&Context::default()).await.expect("written");
-    let delete = table.delete(b"k".as_slice()).context(&seen);
+    let delete = table.delete(b"k".as_slice()).context(&context);
     delete.idempotency_key("mine").await.expect("deleted");
     // A delete with an empty causal context is a no-op and is not sent.
-    let unseen = table.delete("k").context(&Context::default()).await;
-    assert!(unseen.expect("nothing to do").is_empty());
+    let no_op_delete = table.delete("k").context(&Context::default()).await;
+    assert!(no_op_delete.expect("nothing to do").is_empty());
 
-    let asked = server.asked();
-    let lines: Vec<&str> = asked.iter().map(|asked| &*asked.line).collect();
+    let received = server.requests();
+    let lines: Vec<&str> = received.iter().map(|received| &*received.request_line).collect();
     assert_eq!(
         lines,
         [
@@ -119,25 +124,26 @@ async fn writes_carry_what_was_seen_and_a_name_of_their_own() {
             "DELETE /v1/tables/a%20b/items/k",
         ]
     );
-    let all = |name| asked.iter().map(|asked| asked.header(&name)).collect::<Vec<_>>();
-    assert_eq!(all(CONTEXT), [Some("old"), None, Some("old")]);
-    assert_eq!(all(CONTENT_TYPE), [Some("text/plain"), None, None]);
-    let names = all(crate::headers::IDEMPOTENCY_KEY);
-    assert_eq!(names[0].map(str::len), Some(32));
-    assert_ne!(names[0], names[1]);
-    assert_eq!(names[2], Some("mine"));
+    let header_values =
+        |name| received.iter().map(|received| received.header(&name)).collect::<Vec<_>>();
+    assert_eq!(header_values(CONTEXT), [Some("old"), None, Some("old")]);
+    assert_eq!(header_values(CONTENT_TYPE), [Some("text/plain"), None, None]);
+    let idempotency_keys = header_values(crate::headers::IDEMPOTENCY_KEY);
+    assert_eq!(idempotency_keys[0].map(str::len), Some(32));
+    assert_ne!(idempotency_keys[0], idempotency_keys[1]);
+    assert_eq!(idempotency_keys[2], Some("mine"));
 }
 
 #[tokio::test]
-async fn operations_are_posted_and_read_what_they_came_to() {
-    let (client, server) = client_of(200, &[], "5");
+async fn operation_is_posted_and_returns_new_value() {
+    let (client, server) = client_with_response(200, &[], "5");
     let counters = client.table("counters");
     let item = counters.operate("visits", r#"{"add":1}"#).await;
     let item = item.expect("counted");
     let visits: Vec<u64> = item.values().map(|value| value.json().unwrap()).collect();
     assert_eq!(visits, [5]);
-    let asked = &server.asked()[0];
-    assert_eq!(asked.line, "POST /v1/tables/counters/items/visits/operations");
-    assert_eq!(&asked.body[..], br#"{"add":1}"#);
-    assert!(asked.header(&crate::headers::IDEMPOTENCY_KEY).is_some());
+    let received = &server.requests()[0];
+    assert_eq!(received.request_line, "POST /v1/tables/counters/items/visits/operations");
+    assert_eq!(&received.body[..], br#"{"add":1}"#);
+    assert!(received.header(&crate::headers::IDEMPOTENCY_KEY).is_some());
 }

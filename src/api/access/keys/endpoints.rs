@@ -1,18 +1,18 @@
 //! Routes and OpenAPI definitions for access keys.
 
-use super::{all, one};
-use crate::access::Right;
-use crate::endpoint::{About, Endpoint, Handler, whole};
+use super::{handle_key, handle_keys};
+use crate::access::RequiredPermission;
+use crate::endpoint::{Endpoint, EndpointCategory, Handler, buffered};
 
 impl Endpoint {
     /// Lists and creates access keys. The handler does its own authorization, because the request
     /// for the first key has no access key.
-    pub const KEYS: Self = Endpoint {
+    pub const ACCESS_KEYS: Self = Endpoint {
         methods: "GET, HEAD, POST",
-        about: About::Cluster,
-        right: Right::None,
-        metric: "access",
-        handler: Handler::Call(|api, _, call| whole(all(&api.service, call))),
+        category: EndpointCategory::Cluster,
+        permission: RequiredPermission::None,
+        metric_label: "access",
+        handler: Handler::Function(|api, _, request| buffered(handle_keys(&api.node, request))),
         paths: &[(
             "/v1/access/keys",
             r#"{
@@ -109,12 +109,14 @@ impl Endpoint {
     };
 
     /// Reads, restores, updates or revokes one access key. The handler does its own authorization.
-    pub const KEY: Self = Endpoint {
+    pub const ACCESS_KEY: Self = Endpoint {
         methods: "GET, HEAD, PUT, PATCH, DELETE",
-        about: About::Cluster,
-        right: Right::None,
-        metric: "access",
-        handler: Handler::Call(|api, names, call| whole(one(&api.service, names[0], call))),
+        category: EndpointCategory::Cluster,
+        permission: RequiredPermission::None,
+        metric_label: "access",
+        handler: Handler::Function(|api, path_params, request| {
+            buffered(handle_key(&api.node, path_params[0], request))
+        }),
         paths: &[(
             "/v1/access/keys/{id}",
             r#"{

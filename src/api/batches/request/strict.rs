@@ -1,74 +1,89 @@
 //! Converts batch requests to strict table requests.
 
 use super::super::super::problem::Problem;
-use super::super::super::strict::attempt::Sent;
+use super::super::super::strict::attempt::RetryInfo;
 use super::super::super::strict::check_quorum;
-use super::super::super::strict::condition::{Given, Wish};
-use super::super::super::strict::writes::{Said, Write};
-use super::super::super::{expires, once, token};
-use super::{Asked, Fields, Verb};
+use super::super::super::strict::condition::{Precondition, RawPreconditions};
+use super::super::super::strict::writes::{StrictWrite, WriteOptions};
+use super::super::super::{context_token, expires, idempotency};
+use super::{EntryFields, EntryKind, NodeRequest};
 use crate::node::Node;
 use crate::protocol::catalog::Table;
-use crate::protocol::groups::StrictItem;
 use crate::protocol::id::{ItemKey, Partition};
-use crate::protocol::strict::request::{Ask, Condition};
+use crate::protocol::strict::request::{Condition, RequestKind};
+use crate::protocol::strict_tables::StrictItemRequest;
 
-impl Fields<'_> {
+impl EntryFields<'_> {
     /// Builds the node request for an item in a strict table.
-    pub(super) fn strict(
+    pub(super) fn to_strict_request(
         &self,
-        service: &Node,
-        sent: Sent,
-        verb: Verb,
+        node: &Node,
+        retry_info: RetryInfo,
+        entry_kind: EntryKind,
         table: &Table,
         (partition, key): (Partition, &ItemKey),
-    ) -> Result<Asked, Problem> {
-        check_quorum(|name| self.said(name))?;
-        let item =
-            |ask, attempt| StrictItem { partition, key: key.clone(), ask, attempt, timeout_ms: 0 };
-        let said = || self.of_write(service, sent, key);
-        let Write { ask, attempt, wish } = match verb {
-            Verb::Get => return Ok(Asked::Strict(item(Ask::Get, None), Wish::default())),
-            Verb::Put => {
-                let (value, content_type) = self.put_value(table)?;
-                said()?.put(table, key, value, content_type.into())?
+    ) -> Result<NodeRequest, Problem> {
+        check_quorum(|name| self.quorum_param(name))?;
+        let item = |kind, attempt| StrictItemRequest {
+            partition,
+            key: key.clone(),
+            kind,
+            attempt,
+            timeout_ms: 0,
+        };
+        let options = || self.write_options(node, retry_info, key);
+        let StrictWrite { kind, attempt, precondition } = match entry_kind {
+            EntryKind::Get => {
+                return Ok(NodeRequest::Strict(
+                    item(RequestKind::Get, None),
+                    Precondition::default(),
+                ));
             }
-            Verb::Delete => said()?.delete(key)?,
-            Verb::Check => {
-                let said = said()?;
-                if said.wish.condition == Condition::None {
+            EntryKind::Put => {
+                let (value, content_type) = self.put_value(table)?;
+                options()?.put(table, key, value, content_type.into())?
+            }
+            EntryKind::Delete => options()?.delete(key)?,
+            EntryKind::Check => {
+                let options = options()?;
+                if options.precondition.condition == Condition::None {
                     return Err(Problem::bad_request(
                         "a check has what it looks for: if_match with an etag or \"*\", or \
                          if_none_match with \"*\"",
                     ));
                 }
-                said.check(key)?
+                options.check(key)?
             }
-            Verb::Operation => {
+            EntryKind::Operation => {
                 let operation = self.operation(table)?;
-                said()?.operate(table, key, operation)?
+                options()?.operate(table, key, operation)?
             }
         };
-        Ok(Asked::Strict(item(ask, attempt), wish))
+        Ok(NodeRequest::Strict(item(kind, attempt), precondition))
     }
 
     /// Collects the precondition, idempotency key and expiry that a single request would carry in
     /// its headers.
-    fn of_write(&self, service: &Node, sent: Sent, key: &ItemKey) -> Result<Said<'_>, Problem> {
+    fn write_options(
+        &self,
+        node: &Node,
+        retry_info: RetryInfo,
+        key: &ItemKey,
+    ) -> Result<WriteOptions<'_>, Problem> {
         let bytes = |text| Option::map(text, str::as_bytes);
         let context = self.context.as_deref();
-        let given = Given {
-            seen: context.map(|text| token::of_text(key, text)).transpose()?,
+        let conditions = RawPreconditions {
+            read_context: context.map(|text| context_token::parse(key, text)).transpose()?,
             if_match: bytes(self.if_match.as_deref()).into_iter().collect(),
             if_none_match: bytes(self.if_none_match.as_deref()).into_iter().collect(),
         };
         let expires = self.expires.as_deref();
-        let name = bytes(self.idempotency_key.as_deref());
-        Ok(Said {
-            sent,
-            key: name.map(once::bare).transpose()?,
-            wish: Wish::new(&given, key)?,
-            expires: expires.map(|text| expires::checked(service, text)).transpose()?,
+        let idempotency_key = bytes(self.idempotency_key.as_deref());
+        Ok(WriteOptions {
+            retry_info,
+            idempotency_key: idempotency_key.map(idempotency::parse_key).transpose()?,
+            precondition: Precondition::new(&conditions, key)?,
+            expires: expires.map(|text| expires::parse_if_supported(node, text)).transpose()?,
         })
     }
 }

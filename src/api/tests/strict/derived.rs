@@ -3,47 +3,49 @@
 use std::time::Duration;
 
 use super::*;
-use crate::protocol::groups::{StrictItem, derivations};
 use crate::protocol::id::{ItemKey, Partition};
 use crate::protocol::scan::KeyRange;
-use crate::protocol::strict::derived::{Chore, hidden};
-use crate::protocol::strict::request::{Ask, Listing, Part, Response as Told};
+use crate::protocol::strict::derived::{IndexTask, hidden_table_id};
+use crate::protocol::strict::request::{
+    RangeScan, RequestKind, Response as StrictResponse, ScanProjection,
+};
+use crate::protocol::strict_tables::{StrictItemRequest, derivations};
 
-const ORDERS: &str = "/v1/tables/orders";
-const AS_JSON: [(&str, &str); 1] = [("content-type", "application/json")];
+const ORDERS_PATH: &str = "/v1/tables/orders";
+const JSON_HEADERS: [(&str, &str); 1] = [("content-type", "application/json")];
 /// Maximum number of times that a test polls for background work to finish.
-const MAX_LOOKS: usize = 6_000;
+const MAX_POLLS: usize = 6_000;
 
-async fn serve_orders(more: Value) -> Server {
+async fn serve_orders_table(extra_settings: Value) -> TestServer {
     let server = serve().await;
     let mut definition = json!({"consistency": "strict", "sort_keys": true});
     let settings = definition.as_object_mut().expect("settings");
-    settings.extend(more.as_object().expect("settings").clone());
-    let made = server.put(ORDERS, &[], definition.to_string()).await;
-    assert_eq!(made.status, 201, "{made:?}");
+    settings.extend(extra_settings.as_object().expect("settings").clone());
+    let created = server.put(ORDERS_PATH, &[], definition.to_string()).await;
+    assert_eq!(created.status, 201, "{created:?}");
     server
 }
 
-async fn change(server: &Server, settings: Value) {
-    let changed = server.send(Method::PATCH, ORDERS, &[], settings.to_string());
+async fn patch_table(server: &TestServer, settings: Value) {
+    let changed = server.send(Method::PATCH, ORDERS_PATH, &[], settings.to_string());
     assert_eq!(changed.await.status, 200);
 }
 
-async fn put(server: &Server, key: &str, value: Value) -> Reply {
-    let path = format!("{ORDERS}/items/{key}");
-    server.put(&path, &AS_JSON, value.to_string()).await
+async fn put(server: &TestServer, key: &str, value: Value) -> TestResponse {
+    let path = format!("{ORDERS_PATH}/items/{key}");
+    server.put(&path, &JSON_HEADERS, value.to_string()).await
 }
 
 /// Returns the sort keys from all pages of an index query, or `None` while the index is being
 /// built.
-async fn look_up(server: &Server, what: &str) -> Option<Vec<String>> {
-    let path = format!("{ORDERS}/indexes/{}", what.replace('"', "%22"));
-    let and = if path.contains('?') { '&' } else { '?' };
+async fn query_index(server: &TestServer, query: &str) -> Option<Vec<String>> {
+    let path = format!("{ORDERS_PATH}/indexes/{}", query.replace('"', "%22"));
+    let separator = if path.contains('?') { '&' } else { '?' };
     let (mut keys, mut cursor) = (Vec::new(), String::new());
     loop {
-        let page = server.get(&format!("{path}{and}cursor={cursor}")).await;
+        let page = server.get(&format!("{path}{separator}cursor={cursor}")).await;
         if page.status == 503 {
-            page.problem(503, "index_building");
+            page.assert_problem(503, "index_building");
             return None;
         }
         let page = page.json();
@@ -58,50 +60,52 @@ async fn look_up(server: &Server, what: &str) -> Option<Vec<String>> {
 }
 
 /// Advances the test clock until `condition` is true. Panics after `MAX_POLLS` attempts.
-async fn until(server: &Server, what: &str, holds: impl AsyncFn() -> bool) {
-    for _ in 0..MAX_LOOKS {
-        if holds().await {
+async fn wait_until(server: &TestServer, description: &str, condition: impl AsyncFn() -> bool) {
+    for _ in 0..MAX_POLLS {
+        if condition().await {
             return;
         }
-        server.world.clock.advance_ms(50);
+        server.cluster.clock.advance_ms(50);
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    panic!("it never comes about: {what}");
+    panic!("timed out waiting until: {description}");
 }
 
 /// Waits until an index query returns exactly these sort keys.
-async fn finds(server: &Server, what: &str, keys: &[&str]) {
-    let is_so = async || look_up(server, what).await.is_some_and(|found| found == keys);
-    until(server, &format!("{what} gives {keys:?}"), is_so).await;
+async fn wait_for_index_results(server: &TestServer, query: &str, keys: &[&str]) {
+    let matches = async || query_index(server, query).await.is_some_and(|found| found == keys);
+    wait_until(server, &format!("{query} gives {keys:?}"), matches).await;
 }
 
 /// Sends an internal request directly to a partition's Raft group, bypassing the HTTP API.
-async fn ask(server: &Server, partition: Partition, ask: Ask) -> Told {
-    let node = &server.world.nodes[0];
-    let item = StrictItem {
+async fn kind(server: &TestServer, partition: Partition, kind: RequestKind) -> StrictResponse {
+    let node = &server.cluster.nodes[0];
+    let item = StrictItemRequest {
         partition,
         key: ItemKey::new(node.tables()["orders"].id, b"any", None),
-        ask,
+        kind,
         attempt: None,
         timeout_ms: 5_000,
     };
-    node.strict(item).await
+    node.execute_strict(item).await
 }
 
 /// Returns the keys of all rows in `range`, across all partitions.
-async fn rows(server: &Server, range: KeyRange) -> Vec<(Partition, ItemKey)> {
+async fn scan_row_keys(server: &TestServer, range: KeyRange) -> Vec<(Partition, ItemKey)> {
     let mut rows = Vec::new();
-    for partition in (0..server.world.nodes[0].partition_count()).map(Partition) {
-        let listing = Listing {
+    for partition in (0..server.cluster.nodes[0].partition_count()).map(Partition) {
+        let listing = RangeScan {
             range: range.clone(),
             reverse: false,
             limit: 1_000,
             max_bytes: 1 << 20,
-            part: Part::Heads,
+            projection: ScanProjection::Metadata,
             background: false,
         };
-        let Told::Listed(listed) = ask(server, partition, Ask::List(listing)).await else {
-            panic!("{partition:?} lists nothing");
+        let StrictResponse::ScanPage(listed) =
+            kind(server, partition, RequestKind::Scan(listing)).await
+        else {
+            panic!("scan of {partition:?} failed");
         };
         rows.extend(listed.items.into_iter().map(|(key, _)| (partition, key)));
     }
@@ -109,8 +113,8 @@ async fn rows(server: &Server, range: KeyRange) -> Vec<(Partition, ItemKey)> {
 }
 
 #[tokio::test]
-async fn items_are_found_by_a_field_and_sorted_by_another() {
-    let server = serve_orders(json!({"indexes": {"by_day": ["/customer", "/day"]}})).await;
+async fn global_index_matches_first_field_and_sorts_by_second() {
+    let server = serve_orders_table(json!({"indexes": {"by_day": ["/customer", "/day"]}})).await;
     for (key, customer, day) in [
         ("a/1", json!("42"), json!("2026-02")),
         ("b/2", json!("42"), json!(10)),
@@ -122,8 +126,8 @@ async fn items_are_found_by_a_field_and_sorted_by_another() {
         put(&server, key, json!({"customer": customer, "day": day})).await;
     }
     let text = r#"{"customer":"42","day":1}"#;
-    server.put(&format!("{ORDERS}/items/g/7"), &[], text).await;
-    for (what, keys) in [
+    server.put(&format!("{ORDERS_PATH}/items/g/7"), &[], text).await;
+    for (query, keys) in [
         (r#"by_day/"42""#, &["3", "2", "4", "1"][..]),
         (r#"by_day/"42"?reverse=true&limit=1"#, &["1", "4", "2", "3"]),
         (r#"by_day/"42"?start=10&end="2026-02"&keys_only=true"#, &["2", "4"]),
@@ -131,44 +135,44 @@ async fn items_are_found_by_a_field_and_sorted_by_another() {
         ("by_day/42.0", &["5"]),
         ("by_day/true", &[]),
     ] {
-        finds(&server, what, keys).await;
+        wait_for_index_results(&server, query, keys).await;
     }
-    let page = server.get(&format!("{ORDERS}/indexes/by_day/42")).await;
-    let listed = server.get(&format!("{ORDERS}/items/e")).await;
+    let page = server.get(&format!("{ORDERS_PATH}/indexes/by_day/42")).await;
+    let listed = server.get(&format!("{ORDERS_PATH}/items/e")).await;
     assert_eq!(page.json()["items"], listed.json()["items"]);
     put(&server, "e/5", json!({"customer": "42", "day": 0})).await;
-    server.delete(&format!("{ORDERS}/items/a/1"), &[]).await;
+    server.delete(&format!("{ORDERS_PATH}/items/a/1"), &[]).await;
     // Even while the index is stale, a query never returns an item whose indexed value has changed.
-    assert_eq!(look_up(&server, "by_day/42").await, Some(Vec::new()));
-    finds(&server, r#"by_day/"42"?keys_only=true"#, &["5", "3", "2", "4"]).await;
-    finds(&server, "by_day/42?keys_only=true", &[]).await;
+    assert_eq!(query_index(&server, "by_day/42").await, Some(Vec::new()));
+    wait_for_index_results(&server, r#"by_day/"42"?keys_only=true"#, &["5", "3", "2", "4"]).await;
+    wait_for_index_results(&server, "by_day/42?keys_only=true", &[]).await;
 }
 
 #[tokio::test]
-async fn an_index_within_a_partition_key_is_exact() {
+async fn local_index_is_strongly_consistent() {
     let by_day = json!({"keys": ["/day"], "within": true});
-    let server = serve_orders(json!({"indexes": {"by_day": by_day}})).await;
+    let server = serve_orders_table(json!({"indexes": {"by_day": by_day}})).await;
     let large = "x".repeat(5_000);
     for (key, day) in [("a/1", 3), ("a/2", 1), ("b/3", 1), ("a/4", 2), ("a/2", 3)] {
-        let more = if key == "a/4" { &large[..] } else { "" };
-        put(&server, key, json!({"day": day, "more": more})).await;
+        let padding = if key == "a/4" { &large[..] } else { "" };
+        put(&server, key, json!({"day": day, "more": padding})).await;
     }
-    for (what, keys) in [
+    for (query, keys) in [
         ("by_day?partition_key=a&limit=2", &["4", "1", "2"][..]),
         ("by_day?partition_key=a&start=3&reverse=true", &["2", "1"]),
         ("by_day/3?partition_key=a", &["1", "2"]),
         ("by_day/1?partition_key=a", &[]),
         ("by_day/1?partition_key=b", &["3"]),
     ] {
-        assert_eq!(look_up(&server, what).await.expect(what), keys, "{what}");
+        assert_eq!(query_index(&server, query).await.expect(query), keys, "{query}");
     }
 }
 
 #[tokio::test]
-async fn mistakes_are_told_and_change_nothing() {
-    let within = json!({"keys": ["/a", "/b"], "within": true});
-    let server = serve_orders(json!({"indexes": {"one": "/a", "within": within}})).await;
-    for (what, why) in [
+async fn invalid_index_requests_are_rejected_without_side_effects() {
+    let local_index = json!({"keys": ["/a", "/b"], "within": true});
+    let server = serve_orders_table(json!({"indexes": {"one": "/a", "within": local_index}})).await;
+    for (query, expected_text) in [
         ("one/ada", "goes in quotes"),
         ("one/null", "a string, a number or a boolean"),
         ("one", "needs a value"),
@@ -177,33 +181,34 @@ async fn mistakes_are_told_and_change_nothing() {
         ("within/1", "name one with ?partition_key="),
         ("within/1?partition_key=a&prefix=1", "only a string"),
     ] {
-        let refused = server.get(&format!("{ORDERS}/indexes/{what}")).await;
-        let detail = refused.problem(400, "bad_request");
-        assert!(detail.contains(why), "{what}: {detail}");
+        let rejected = server.get(&format!("{ORDERS_PATH}/indexes/{query}")).await;
+        let detail = rejected.assert_problem(400, "bad_request");
+        assert!(detail.contains(expected_text), "{query}: {detail}");
     }
-    let unknown = server.get(&format!("{ORDERS}/indexes/two/1")).await;
-    assert!(unknown.problem(404, "no_such_index").contains("one, within"));
-    let long = json!({"a": "x".repeat(1_025)});
-    let refused = put(&server, "k/1", long.clone()).await;
-    assert!(refused.problem(422, "value_refused").contains("/a"));
-    let part = |key, value| json!({"put": {"table": "orders", "partition_key": "k", "sort_key": key, "value": value}});
-    let both = json!({"requests": [part("1", long), part("2", json!({"a": 1}))]});
-    let refused = server.post("/v1/transaction", both.to_string()).await;
-    refused.problem(409, "transaction_refused");
-    let listed = server.get(&format!("{ORDERS}/items/k")).await;
+    let unknown = server.get(&format!("{ORDERS_PATH}/indexes/two/1")).await;
+    assert!(unknown.assert_problem(404, "no_such_index").contains("one, within"));
+    let oversized = json!({"a": "x".repeat(1_025)});
+    let rejected = put(&server, "k/1", oversized.clone()).await;
+    assert!(rejected.assert_problem(422, "value_refused").contains("/a"));
+    let put_request = |key, value| json!({"put": {"table": "orders", "partition_key": "k", "sort_key": key, "value": value}});
+    let transaction =
+        json!({"requests": [put_request("1", oversized), put_request("2", json!({"a": 1}))]});
+    let rejected = server.post("/v1/transaction", transaction.to_string()).await;
+    rejected.assert_problem(409, "transaction_refused");
+    let listed = server.get(&format!("{ORDERS_PATH}/items/k")).await;
     assert_eq!(listed.json()["items"], json!([]));
     for (key, value) in [("indexes", json!({"a": "/a"})), ("history", json!("1h"))] {
         let eventual = json!({ key: value }).to_string();
-        let refused = server.put("/v1/tables/other", &[], eventual).await;
-        assert!(refused.problem(422, "invalid_table").contains("strict"));
+        let rejected = server.put("/v1/tables/other", &[], eventual).await;
+        assert!(rejected.assert_problem(422, "invalid_table").contains("strict"));
     }
-    let history = server.get(&format!("{ORDERS}/changes?every=true")).await;
-    assert!(history.problem(409, "no_changes_kept").contains("--history"));
+    let history = server.get(&format!("{ORDERS_PATH}/changes?every=true")).await;
+    assert!(history.assert_problem(409, "no_changes_kept").contains("--history"));
 }
 
 #[tokio::test]
-async fn an_index_is_added_dropped_and_added_again_while_the_table_has_items() {
-    let server = serve_orders(json!({})).await;
+async fn index_is_added_dropped_and_rebuilt_on_populated_table() {
+    let server = serve_orders_table(json!({})).await;
     // The items span more Raft groups than a node may scan concurrently.
     let keys: Vec<String> = (100..220).map(|number| number.to_string()).collect();
     for key in &keys {
@@ -211,92 +216,93 @@ async fn an_index_is_added_dropped_and_added_again_while_the_table_has_items() {
     }
     let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
     let lookup = r#"by_colour/"red"?keys_only=true&limit=7"#;
-    let all = KeyRange::of_table(hidden(server.world.nodes[0].tables()["orders"].id));
-    for gone in 0..2 {
-        change(&server, json!({"indexes": {"by_colour": "/colour"}})).await;
+    let index_range =
+        KeyRange::for_table(hidden_table_id(server.cluster.nodes[0].tables()["orders"].id));
+    for deleted_count in 0..2 {
+        patch_table(&server, json!({"indexes": {"by_colour": "/colour"}})).await;
         let is_complete = async || {
-            let found = look_up(&server, lookup).await;
-            found.inspect(|found| assert_eq!(found, &keys[gone..])).is_some()
+            let found = query_index(&server, lookup).await;
+            found.inspect(|found| assert_eq!(found, &keys[deleted_count..])).is_some()
         };
-        until(&server, "the index is complete", is_complete).await;
-        change(&server, json!({"indexes": null})).await;
-        let is_gone = async || rows(&server, all.clone()).await.is_empty();
-        until(&server, "its rows are gone", is_gone).await;
-        server.delete(&format!("{ORDERS}/items/p100/100"), &[]).await;
+        wait_until(&server, "the index is complete", is_complete).await;
+        patch_table(&server, json!({"indexes": null})).await;
+        let is_purged = async || scan_row_keys(&server, index_range.clone()).await.is_empty();
+        wait_until(&server, "the index rows are deleted", is_purged).await;
+        server.delete(&format!("{ORDERS_PATH}/items/p100/100"), &[]).await;
     }
 }
 
 #[tokio::test]
-async fn an_index_that_is_wrong_is_mended_and_goes_with_its_table() {
-    let server = serve_orders(json!({"indexes": {"by_colour": "/colour"}})).await;
+async fn inconsistent_index_is_repaired_and_dropped_with_its_table() {
+    let server = serve_orders_table(json!({"indexes": {"by_colour": "/colour"}})).await;
     for key in ["a/1", "b/2", "c/3"] {
         put(&server, key, json!({"colour": "red"})).await;
     }
     let lookup = r#"by_colour/"red"?keys_only=true"#;
-    finds(&server, lookup, &["1", "2", "3"]).await;
-    let node = &server.world.nodes[0];
+    wait_for_index_results(&server, lookup, &["1", "2", "3"]).await;
+    let node = &server.cluster.nodes[0];
     let table = node.tables()["orders"].clone();
-    let index = derivations::index(&table, "by_colour").expect("it has it");
+    let index = derivations::index(&table, "by_colour").expect("the index exists");
     // Corrupt the index in two ways: remove an index entry, and remove an item but leave its entry.
-    let entries = rows(&server, index.shelf.range(table.id)).await;
+    let entries = scan_row_keys(&server, index.key_prefix.range(table.id)).await;
     let item = (node.partition("orders", b"c"), ItemKey::new(table.id, b"c", Some(b"3")));
     for (partition, key) in [entries[0].clone(), item] {
         let (keys, revision) = (vec![key], u64::MAX);
-        let remove = Ask::Chore(Box::new(Chore::Remove { keys, revision }));
-        ask(&server, partition, remove).await;
+        let remove = RequestKind::IndexTask(Box::new(IndexTask::RemoveRows { keys, revision }));
+        kind(&server, partition, remove).await;
     }
-    finds(&server, lookup, &["2", "3"]).await;
-    assert_eq!(node.compare_indexes(&table).await, Ok(2));
-    finds(&server, lookup, &["1", "2"]).await;
-    assert_eq!(node.compare_indexes(&table).await, Ok(0));
-    let deleted = server.delete(&format!("{ORDERS}?confirm=orders"), &[]).await;
+    wait_for_index_results(&server, lookup, &["2", "3"]).await;
+    assert_eq!(node.verify_indexes(&table).await, Ok(2));
+    wait_for_index_results(&server, lookup, &["1", "2"]).await;
+    assert_eq!(node.verify_indexes(&table).await, Ok(0));
+    let deleted = server.delete(&format!("{ORDERS_PATH}?confirm=orders"), &[]).await;
     assert_eq!(deleted.status, 204);
-    server.put(ORDERS, &[], r#"{"consistency":"strict"}"#).await;
-    assert_eq!(rows(&server, KeyRange::of_table(hidden(table.id))).await, []);
+    server.put(ORDERS_PATH, &[], r#"{"consistency":"strict"}"#).await;
+    assert_eq!(scan_row_keys(&server, KeyRange::for_table(hidden_table_id(table.id))).await, []);
 }
 
 #[tokio::test]
-async fn a_history_has_every_change_with_the_item_before_it() {
-    let server = serve_orders(json!({"history": "1h"})).await;
-    let path = format!("{ORDERS}/changes?every=true");
-    let begun = server.get(&path).await.json();
+async fn history_records_every_change_with_previous_value() {
+    let server = serve_orders_table(json!({"history": "1h"})).await;
+    let path = format!("{ORDERS_PATH}/changes?every=true");
+    let initial_page = server.get(&path).await.json();
     let first = put(&server, "a/1", json!(1)).await;
     put(&server, "a/1", json!(2)).await;
-    let gone = server.delete(&format!("{ORDERS}/items/a/1"), &[]).await;
-    let part = |key, value| json!({"put": {"table": "orders", "partition_key": key, "sort_key": "1", "value": value}});
-    let both = json!({"requests": [part("a", 3), part("b", 4)]});
+    let deleted = server.delete(&format!("{ORDERS_PATH}/items/a/1"), &[]).await;
+    let put_request = |key, value| json!({"put": {"table": "orders", "partition_key": key, "sort_key": "1", "value": value}});
+    let both = json!({"requests": [put_request("a", 3), put_request("b", 4)]});
     server.post("/v1/transaction", both.to_string()).await;
     put(&server, "a/1?expires=1s", json!(5)).await;
-    let ended = async || server.get(&format!("{ORDERS}/items/a/1")).await.status == 404;
-    until(&server, "the item ends", ended).await;
+    let is_expired = async || server.get(&format!("{ORDERS_PATH}/items/a/1")).await.status == 404;
+    wait_until(&server, "the item expires", is_expired).await;
     let cursor_of = |page: &Value| page["cursor"].as_str().expect("a cursor").to_owned();
-    let (mut cursor, mut all) = (cursor_of(&begun), Vec::new());
+    let (mut cursor, mut changes) = (cursor_of(&initial_page), Vec::new());
     loop {
         let page = server.get(&format!("{path}&limit=2&cursor={cursor}")).await.json();
         cursor = cursor_of(&page);
         match page["items"].as_array().expect("items") {
             items if items.is_empty() => break,
-            items => all.extend(items.clone()),
+            items => changes.extend(items.clone()),
         }
     }
-    let (of_a, of_b): (Vec<Value>, Vec<Value>) =
-        all.into_iter().partition(|it| it["partition_key"] == "a");
+    let (changes_a, changes_b): (Vec<Value>, Vec<Value>) =
+        changes.into_iter().partition(|change| change["partition_key"] == "a");
     let both = |change: &Value| json!([change["old"]["value"], change["value"]]);
-    let wanted = json!([[null, 1], [1, 2], [2, null], [null, 3], [3, 5], [5, null]]);
-    assert_eq!(of_a.iter().map(both).collect::<Value>(), wanted);
-    assert_eq!(of_a[0]["version"].to_string(), first.header("kinfold-version"));
-    assert_eq!(of_a[1]["old"]["etag"], first.header("etag"));
-    assert_eq!(of_a[2]["version"].to_string(), gone.header("kinfold-version"));
-    assert_eq!((&of_a[2]["deleted"], &of_a[5]["expired"]), (&json!(true), &json!(true)));
-    assert!(of_a[3]["transaction"].is_string() && of_a[4].get("transaction").is_none());
-    assert_eq!((of_b.len(), &of_b[0]["transaction"]), (1, &of_a[3]["transaction"]));
+    let expected = json!([[null, 1], [1, 2], [2, null], [null, 3], [3, 5], [5, null]]);
+    assert_eq!(changes_a.iter().map(both).collect::<Value>(), expected);
+    assert_eq!(changes_a[0]["version"].to_string(), first.header("kinfold-version"));
+    assert_eq!(changes_a[1]["old"]["etag"], first.header("etag"));
+    assert_eq!(changes_a[2]["version"].to_string(), deleted.header("kinfold-version"));
+    assert_eq!((&changes_a[2]["deleted"], &changes_a[5]["expired"]), (&json!(true), &json!(true)));
+    assert!(changes_a[3]["transaction"].is_string() && changes_a[4].get("transaction").is_none());
+    assert_eq!((changes_b.len(), &changes_b[0]["transaction"]), (1, &changes_a[3]["transaction"]));
     // Extending the retention period does not revive an expired cursor.
-    change(&server, json!({"history": "7d"})).await;
-    server.world.clock.advance_ms(3_600_000);
-    pass(&server, 2_000).await;
-    let late = server.get(&format!("{path}&cursor={cursor}")).await;
-    late.problem(410, "cursor_expired");
+    patch_table(&server, json!({"history": "7d"})).await;
+    server.cluster.clock.advance_ms(3_600_000);
+    advance_time(&server, 2_000).await;
+    let expired = server.get(&format!("{path}&cursor={cursor}")).await;
+    expired.assert_problem(410, "cursor_expired");
     let start = format!("{path}&cursor=start");
     let is_empty = async || server.get(&start).await.json()["items"] == json!([]);
-    until(&server, "the records end", is_empty).await;
+    wait_until(&server, "the history records expire", is_empty).await;
 }

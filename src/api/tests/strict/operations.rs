@@ -3,45 +3,45 @@
 use super::*;
 
 #[tokio::test]
-async fn a_data_type_carries_operations_out_one_after_the_other() {
-    let server = serve_strict().await;
-    let not_one = server.post(&format!("{ITEM}/operations"), "1").await;
-    not_one.problem(405, "method_not_allowed");
-    let sums = r#"{"consistency":"strict","reconciler":"sum"}"#;
-    let made = server.put("/v1/tables/orders", &[], sums).await;
-    assert_eq!(made.status, 201, "{made:?}");
+async fn concurrent_operations_are_applied_serially() {
+    let server = serve_strict_table().await;
+    let unsupported = server.post(&format!("{ITEM_PATH}/operations"), "1").await;
+    unsupported.assert_problem(405, "method_not_allowed");
+    let definition = r#"{"consistency":"strict","reconciler":"sum"}"#;
+    let created = server.put("/v1/tables/orders", &[], definition).await;
+    assert_eq!(created.status, 201, "{created:?}");
     let item = "/v1/tables/orders/items/k";
     let operations = format!("{item}/operations");
-    let next = |key: &'static str| {
+    let increment = |key: &'static str| {
         let key = [("idempotency-key", key)];
         let (server, operations) = (&server, &operations);
         async move { server.send(Method::POST, operations, &key, "1").await }
     };
-    let first = next("a").await;
+    let first = increment("a").await;
     assert_eq!((first.status.as_u16(), &*first.body), (200, &b"1"[..]), "{first:?}");
-    let at_once = tokio::join!(next("b"), next("c"), next("d"));
-    let numbers = [&at_once.0, &at_once.1, &at_once.2].map(|reply| reply.body.to_vec());
+    let concurrent = tokio::join!(increment("b"), increment("c"), increment("d"));
+    let numbers = [&concurrent.0, &concurrent.1, &concurrent.2].map(|reply| reply.body.to_vec());
     let numbers: std::collections::BTreeSet<Vec<u8>> = numbers.into_iter().collect();
     assert_eq!(numbers.into_iter().collect::<Vec<_>>(), [b"2", b"3", b"4"]);
-    let again = next("a").await;
-    assert_eq!((&again.body, state(&again)), (&first.body, state(&first)));
+    let retried = increment("a").await;
+    assert_eq!((&retried.body, version_headers(&retried)), (&first.body, version_headers(&first)));
     let read = server.get(item).await;
     assert_eq!((read.status.as_u16(), &*read.body), (200, &b"4"[..]));
 
-    let refused = server.post(&operations, "{}").await;
-    refused.problem(409, "operation_refused");
-    assert_eq!(refused.json()["stored"], "no");
+    let rejected = server.post(&operations, "{}").await;
+    rejected.assert_problem(409, "operation_refused");
+    assert_eq!(rejected.json()["stored"], "no");
     let unmet = [("if-none-match", "*")];
     let unmet = server.send(Method::POST, &operations, &unmet, "1").await;
-    unmet.problem(412, "precondition_failed");
-    server.put(item, &[], "7").await.problem(405, "operations_only");
-    let (reply, answers) = batch(
+    unmet.assert_problem(412, "precondition_failed");
+    server.put(item, &[], "7").await.assert_problem(405, "operations_only");
+    let (reply, responses) = send_batch(
         &server,
         &[],
         json!([{"operation": {"table": "orders", "partition_key": "k", "body": 5}}]),
     )
     .await;
-    assert_eq!((reply.status.as_u16(), &answers[0]["value"]), (200, &json!("9")), "{reply:?}");
+    assert_eq!((reply.status.as_u16(), &responses[0]["value"]), (200, &json!("9")), "{reply:?}");
     assert_eq!(server.delete(item, &[]).await.status, 204);
     assert_eq!(server.post(&operations, "3").await.body, "3");
 }

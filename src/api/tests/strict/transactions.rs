@@ -4,37 +4,41 @@ use serde_json::Value;
 
 use super::*;
 
-const PATH: &str = "/v1/transaction";
+const TRANSACTION_PATH: &str = "/v1/transaction";
 
-fn part(verb: &str, key: &str, more: Value) -> Value {
+fn item_request(verb: &str, key: &str, extra_fields: Value) -> Value {
     let mut fields = json!({"table": "locks", "partition_key": key});
-    let more = more.as_object().expect("fields").clone();
-    fields.as_object_mut().expect("fields").extend(more);
+    let extra_fields = extra_fields.as_object().expect("fields").clone();
+    fields.as_object_mut().expect("fields").extend(extra_fields);
     json!({ verb: fields })
 }
 
-fn put(key: &str, value: u64) -> Value {
-    part("put", key, json!({ "value": value }))
+fn put_request(key: &str, value: u64) -> Value {
+    item_request("put", key, json!({ "value": value }))
 }
 
-async fn transact_as(server: &Server, headers: &[(&str, &str)], parts: &[Value]) -> Reply {
-    let body = json!({ "requests": parts }).to_string();
-    server.send(Method::POST, PATH, headers, body).await
+async fn transact_with_headers(
+    server: &TestServer,
+    headers: &[(&str, &str)],
+    requests: &[Value],
+) -> TestResponse {
+    let body = json!({ "requests": requests }).to_string();
+    server.send(Method::POST, TRANSACTION_PATH, headers, body).await
 }
 
-async fn transact(server: &Server, parts: &[Value]) -> Reply {
-    transact_as(server, &[], parts).await
+async fn transact(server: &TestServer, requests: &[Value]) -> TestResponse {
+    transact_with_headers(server, &[], requests).await
 }
 
 /// Returns the status code of each request in a transaction response.
-fn statuses(reply: &Reply) -> Vec<u64> {
+fn statuses(reply: &TestResponse) -> Vec<u64> {
     let body = reply.json();
-    let answers = body["answers"].as_array().expect("answers");
-    let status = |answer: &Value| answer["status"].as_u64().expect("a status");
-    answers.iter().map(status).collect()
+    let responses = body["answers"].as_array().expect("answers");
+    let status = |response: &Value| response["status"].as_u64().expect("a status");
+    responses.iter().map(status).collect()
 }
 
-async fn value_of(server: &Server, key: &str) -> String {
+async fn value_or_status(server: &TestServer, key: &str) -> String {
     let item = server.get(&format!("/v1/tables/locks/items/{key}")).await;
     match item.status.as_u16() {
         200 => String::from_utf8_lossy(&item.body).into_owned(),
@@ -43,124 +47,134 @@ async fn value_of(server: &Server, key: &str) -> String {
 }
 
 #[tokio::test]
-async fn all_is_done_and_each_answer_has_its_tag_and_version() {
-    let server = serve_strict().await;
-    let absent = json!({"if_none_match": "*"});
-    let parts =
-        [put("a", 1), put("b", 2), part("delete", "c", json!({})), part("check", "d", absent)];
-    let done = transact(&server, &parts).await;
-    assert_eq!(done.status, 200, "{done:?}");
-    assert_eq!(statuses(&done), [204, 204, 404, 204]);
-    let first = &done.json()["answers"][0];
+async fn committed_transaction_returns_etags_and_versions() {
+    let server = serve_strict_table().await;
+    let if_absent = json!({"if_none_match": "*"});
+    let requests = [
+        put_request("a", 1),
+        put_request("b", 2),
+        item_request("delete", "c", json!({})),
+        item_request("check", "d", if_absent),
+    ];
+    let committed = transact(&server, &requests).await;
+    assert_eq!(committed.status, 200, "{committed:?}");
+    assert_eq!(statuses(&committed), [204, 204, 404, 204]);
+    let first = &committed.json()["answers"][0];
     let read = server.get("/v1/tables/locks/items/a").await;
     assert_eq!(first["etag"], read.header("etag"));
     assert_eq!(first["version"].to_string(), read.header("kinfold-version"));
 
-    let is = json!({"if_match": first["etag"]});
-    let parts = [part("check", "a", is.clone()), part("delete", "b", json!({}))];
-    let done = transact(&server, &parts).await;
-    assert_eq!(statuses(&done), [204, 204], "{done:?}");
-    assert_eq!(done.json()["answers"][0]["etag"], is["if_match"]);
-    assert_eq!(value_of(&server, "b").await, "404");
+    let condition = json!({"if_match": first["etag"]});
+    let requests =
+        [item_request("check", "a", condition.clone()), item_request("delete", "b", json!({}))];
+    let committed = transact(&server, &requests).await;
+    assert_eq!(statuses(&committed), [204, 204], "{committed:?}");
+    assert_eq!(committed.json()["answers"][0]["etag"], condition["if_match"]);
+    assert_eq!(value_or_status(&server, "b").await, "404");
     // A condition check does not change the item's version.
-    let again = server.get("/v1/tables/locks/items/a").await;
-    assert_eq!(state(&again), state(&read));
+    let reread = server.get("/v1/tables/locks/items/a").await;
+    assert_eq!(version_headers(&reread), version_headers(&read));
 }
 
 #[tokio::test]
-async fn what_stands_in_the_way_is_named_and_nothing_is_done() {
-    let server = serve_strict().await;
-    assert_eq!(transact(&server, &[put("a", 1)]).await.status, 200);
-    let absent = json!({"value": 2, "if_none_match": "*"});
-    let parts = [put("b", 2), part("put", "a", absent), put("c", 3)];
-    let refused = transact(&server, &parts).await;
-    refused.problem(409, "transaction_refused");
-    assert_eq!(refused.json()["stored"], "no");
-    assert_eq!(statuses(&refused), [424, 412, 424]);
-    let body = refused.json();
-    let present = server.get("/v1/tables/locks/items/a").await;
+async fn failed_condition_aborts_transaction_and_is_reported() {
+    let server = serve_strict_table().await;
+    assert_eq!(transact(&server, &[put_request("a", 1)]).await.status, 200);
+    let if_absent = json!({"value": 2, "if_none_match": "*"});
+    let requests = [put_request("b", 2), item_request("put", "a", if_absent), put_request("c", 3)];
+    let rejected = transact(&server, &requests).await;
+    rejected.assert_problem(409, "transaction_refused");
+    assert_eq!(rejected.json()["stored"], "no");
+    assert_eq!(statuses(&rejected), [424, 412, 424]);
+    let body = rejected.json();
+    let current = server.get("/v1/tables/locks/items/a").await;
     assert_eq!(body["answers"][0]["code"], "not_done");
     assert_eq!(body["answers"][1]["code"], "precondition_failed");
-    assert_eq!(body["answers"][1]["etag"], present.header("etag"));
+    assert_eq!(body["answers"][1]["etag"], current.header("etag"));
     for (key, value) in [("a", "1"), ("b", "404"), ("c", "404")] {
-        assert_eq!(value_of(&server, key).await, value, "{key}");
+        assert_eq!(value_or_status(&server, key).await, value, "{key}");
     }
 }
 
 #[tokio::test]
-async fn operations_are_a_part_of_it() {
-    let server = serve_strict().await;
-    let sums = r#"{"consistency":"strict","reconciler":"sum"}"#;
-    assert_eq!(server.put("/v1/tables/sums", &[], sums).await.status, 201);
+async fn transaction_can_include_module_operations() {
+    let server = serve_strict_table().await;
+    let definition = r#"{"consistency":"strict","reconciler":"sum"}"#;
+    assert_eq!(server.put("/v1/tables/sums", &[], definition).await.status, 201);
     let add =
         |body: Value| json!({"operation": {"table": "sums", "partition_key": "k", "body": body}});
-    let done = transact(&server, &[add(json!(2)), put("a", 1)]).await;
-    assert_eq!(statuses(&done), [200, 204], "{done:?}");
-    let sum = done.json()["answers"][0]["value"].to_string();
+    let committed = transact(&server, &[add(json!(2)), put_request("a", 1)]).await;
+    assert_eq!(statuses(&committed), [200, 204], "{committed:?}");
+    let sum = committed.json()["answers"][0]["value"].to_string();
     assert_eq!(sum.trim_matches('"'), "2");
-    let refused = transact(&server, &[put("a", 2), add(json!({}))]).await;
-    refused.problem(409, "transaction_refused");
-    assert_eq!(statuses(&refused), [424, 409]);
-    assert_eq!(value_of(&server, "a").await, "1");
+    let rejected = transact(&server, &[put_request("a", 2), add(json!({}))]).await;
+    rejected.assert_problem(409, "transaction_refused");
+    assert_eq!(statuses(&rejected), [424, 409]);
+    assert_eq!(value_or_status(&server, "a").await, "1");
 }
 
 #[tokio::test]
-async fn gets_alone_are_a_picture() {
-    let server = serve_strict().await;
-    assert_eq!(transact(&server, &[put("a", 1), put("b", 2)]).await.status, 200);
-    let gets = ["a", "b", "c"].map(|key| part("get", key, json!({})));
-    let seen = transact(&server, &gets).await;
-    assert_eq!(seen.status, 200, "{seen:?}");
-    assert_eq!(statuses(&seen), [200, 200, 404]);
-    assert_eq!(seen.json()["answers"][1]["value"], 2);
+async fn read_only_transaction_returns_snapshot() {
+    let server = serve_strict_table().await;
+    assert_eq!(transact(&server, &[put_request("a", 1), put_request("b", 2)]).await.status, 200);
+    let gets = ["a", "b", "c"].map(|key| item_request("get", key, json!({})));
+    let snapshot = transact(&server, &gets).await;
+    assert_eq!(snapshot.status, 200, "{snapshot:?}");
+    assert_eq!(statuses(&snapshot), [200, 200, 404]);
+    assert_eq!(snapshot.json()["answers"][1]["value"], 2);
 }
 
 #[tokio::test]
-async fn the_same_sent_again_gets_the_first_answer() {
-    let server = serve_strict().await;
-    let parts = [put("a", 1), put("b", 2)];
+async fn retried_transaction_returns_original_response() {
+    let server = serve_strict_table().await;
+    let requests = [put_request("a", 1), put_request("b", 2)];
     let key = [("idempotency-key", "order 1")];
-    let first = transact_as(&server, &key, &parts).await;
+    let first = transact_with_headers(&server, &key, &requests).await;
     assert_eq!(first.status, 200, "{first:?}");
-    assert_eq!(transact(&server, &[put("a", 7)]).await.status, 200);
-    let again = transact_as(&server, &key, &parts).await;
-    assert_eq!(again.json(), first.json());
-    assert_eq!(value_of(&server, "a").await, "7");
-    let other = transact_as(&server, &key, &[put("a", 1), put("b", 3)]).await;
-    other.problem(422, "idempotency_key_reused");
+    assert_eq!(transact(&server, &[put_request("a", 7)]).await.status, 200);
+    let retried = transact_with_headers(&server, &key, &requests).await;
+    assert_eq!(retried.json(), first.json());
+    assert_eq!(value_or_status(&server, "a").await, "7");
+    let other =
+        transact_with_headers(&server, &key, &[put_request("a", 1), put_request("b", 3)]).await;
+    other.assert_problem(422, "idempotency_key_reused");
 
     // Rejections are deduplicated too, unless the request is marked as a first attempt.
-    let absent = json!({"value": 1, "if_none_match": "*"});
-    let parts = [part("put", "a", absent), put("c", 3)];
+    let if_absent = json!({"value": 1, "if_none_match": "*"});
+    let requests = [item_request("put", "a", if_absent), put_request("c", 3)];
     let key = [("idempotency-key", "order 2")];
-    transact_as(&server, &key, &parts).await.problem(409, "transaction_refused");
+    transact_with_headers(&server, &key, &requests)
+        .await
+        .assert_problem(409, "transaction_refused");
     assert_eq!(server.delete("/v1/tables/locks/items/a", &[]).await.status, 204);
-    transact_as(&server, &key, &parts).await.problem(409, "transaction_refused");
+    transact_with_headers(&server, &key, &requests)
+        .await
+        .assert_problem(409, "transaction_refused");
     let first = [("idempotency-key", "order 3"), ("kinfold-attempt", "1")];
-    assert_eq!(transact_as(&server, &first, &parts).await.status, 200);
+    assert_eq!(transact_with_headers(&server, &first, &requests).await.status, 200);
 }
 
 #[tokio::test]
-async fn what_is_no_transaction_is_refused_before_anything_is_done() {
-    let server = serve_strict().await;
+async fn invalid_transaction_is_rejected_without_side_effects() {
+    let server = serve_strict_table().await;
     let eventual = json!({"put": {"table": "raw", "partition_key": "a", "value": 1}});
-    let refused = transact(&server, &[put("a", 1), eventual]).await;
-    let detail = refused.problem(400, "not_strict");
+    let rejected = transact(&server, &[put_request("a", 1), eventual]).await;
+    let detail = rejected.assert_problem(400, "not_strict");
     assert!(detail.contains("request 1"), "{detail}");
-    assert_eq!(refused.json()["request"], 1);
-    let many: Vec<Value> = (0..101).map(|key| put(&key.to_string(), 1)).collect();
-    for parts in [
+    assert_eq!(rejected.json()["request"], 1);
+    let too_many: Vec<Value> = (0..101).map(|key| put_request(&key.to_string(), 1)).collect();
+    for requests in [
         vec![],
-        vec![put("a", 1), put("a", 2)],
-        vec![put("a", 1), part("get", "b", json!({}))],
-        vec![part("check", "a", json!({}))],
-        vec![part("put", "a", json!({"value": 1, "idempotency_key": "b"}))],
-        many,
+        vec![put_request("a", 1), put_request("a", 2)],
+        vec![put_request("a", 1), item_request("get", "b", json!({}))],
+        vec![item_request("check", "a", json!({}))],
+        vec![item_request("put", "a", json!({"value": 1, "idempotency_key": "b"}))],
+        too_many,
     ] {
-        transact(&server, &parts).await.problem(400, "bad_request");
+        transact(&server, &requests).await.assert_problem(400, "bad_request");
     }
-    assert_eq!(value_of(&server, "a").await, "404");
-    let check = json!({"requests": [part("check", "a", json!({"if_match": "*"}))]});
+    assert_eq!(value_or_status(&server, "a").await, "404");
+    let check = json!({"requests": [item_request("check", "a", json!({"if_match": "*"}))]});
     let batch = server.post("/v1/batch", check.to_string()).await;
-    batch.problem(400, "bad_request");
+    batch.assert_problem(400, "bad_request");
 }

@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_takes_out_more_than_there_is() {
+    fn overdraft_is_rejected() {
         let mut purse = Purse { coins: 10 };
         let mut apply = |operation| purse.apply(operation, &testing::event(1, 1));
         assert_eq!(apply(Operation::Withdraw(7)), Ok(()));

@@ -3,44 +3,44 @@
 use super::*;
 
 const HOUR_US: u64 = 3_600_000_000;
-const ME: &str = "10.0.0.1:1";
+const OWN_ADDRESS: &str = "10.0.0.1:1";
 
-fn life(id: u64, moved: bool, began_us: u64) -> Life {
-    Life { id, moved, began_us }
+fn process(id: u64, moved: bool, started_us: u64) -> ProcessInstance {
+    ProcessInstance { id, moved, began_us: started_us }
 }
 
-fn identity() -> Identity {
-    Identity {
+fn identity() -> NodeIdentity {
+    NodeIdentity {
         name: "a".into(),
-        node: NodeId::of("a"),
-        address: ME.into(),
+        node: NodeId::from_name("a"),
+        address: OWN_ADDRESS.into(),
         weight_milli: 1000,
         zone: "z".into(),
         wire_version: format::NEWEST,
-        seeds: vec![ME.into(), "10.0.0.2:1".into()],
+        seeds: vec![OWN_ADDRESS.into(), "10.0.0.2:1".into()],
         partitions: 16,
         replicas: 3,
     }
 }
 
 /// Returns the identity of a data directory in cluster 7 whose lease is one hour old.
-fn past() -> Past {
-    Past {
-        node: NodeId::of("a"),
+fn stored_identity() -> StoredIdentity {
+    StoredIdentity {
+        node: NodeId::from_name("a"),
         cluster: Some(ClusterId(7)),
-        status: Status::Up,
-        address: Some(ME.into()),
-        born: 1,
+        status: MemberStatus::Up,
+        address: Some(OWN_ADDRESS.into()),
+        join_incarnation: 1,
         incarnation: 5,
-        others: vec!["10.0.0.2:1".into()],
-        lease: Some(Lease { incarnation: 5, heartbeat: 100, alive_us: 60_000_000 }),
+        peer_addresses: vec!["10.0.0.2:1".into()],
+        lease: Some(HeartbeatLease { incarnation: 5, heartbeat: 100, alive_us: 60_000_000 }),
     }
 }
 
-fn known(incarnation: u64, heartbeat: u64) -> Known {
-    Known {
-        address: ME.into(),
-        status: Status::Up,
+fn member_report(incarnation: u64, heartbeat: u64) -> MemberReport {
+    MemberReport {
+        address: OWN_ADDRESS.into(),
+        status: MemberStatus::Up,
         is_up: false,
         born: 1,
         incarnation,
@@ -50,209 +50,276 @@ fn known(incarnation: u64, heartbeat: u64) -> Known {
 }
 
 /// Returns the peer report of node b, a member of cluster 7.
-fn b(known: Option<Known>) -> Testimony {
-    Testimony {
+fn report_from_b(member: Option<MemberReport>) -> PeerReport {
+    PeerReport {
         name: "b".into(),
-        life: Some(life(2, false, 0)),
+        life: Some(process(2, false, 0)),
         serves: true,
         cluster: Some(ClusterId(7)),
         would_join: Vec::new(),
-        oldest: format::FIRST,
-        known,
+        oldest: format::FIRST_VERSION,
+        known: member,
         could_refill: true,
     }
 }
 
-fn heard(answers: Vec<(&str, Testimony)>) -> Replies {
-    let says = |(at, said): (&str, Testimony)| (at.into(), Reply::Says(Box::new(said)));
-    answers.into_iter().map(says).collect()
-}
-
-fn judge_as(past: Option<&Past>, serves: bool, replies: &Replies) -> Verdict {
-    judge_of(past, (serves, false), replies)
-}
-
-fn judge_of(past: Option<&Past>, (serves, is_own): (bool, bool), replies: &Replies) -> Verdict {
-    let identity = identity();
-    let applicant = Applicant {
-        identity: &identity,
-        life: life(1, false, 10),
-        past,
-        is_apart: false,
-        is_own,
-        reap_after_us: HOUR_US,
-        now_us: 60_000_000 + HOUR_US,
-        serves,
+fn outcomes_from(reports: Vec<(&str, PeerReport)>) -> QueryOutcomes {
+    let to_outcome = |(address, report): (&str, PeerReport)| {
+        (address.into(), QueryOutcome::Report(Box::new(report)))
     };
-    applicant.judge(replies)
+    reports.into_iter().map(to_outcome).collect()
 }
 
-fn judge(past: &Past, answers: Vec<(&str, Testimony)>) -> Verdict {
-    judge_as(Some(past), false, &heard(answers))
+fn evaluate_outcomes(
+    stored: Option<&StoredIdentity>,
+    is_serving: bool,
+    outcomes: &QueryOutcomes,
+) -> AdmissionDecision {
+    evaluate_with_flags(stored, (is_serving, false), outcomes)
 }
 
-const ENTER: Verdict = Verdict::Enter { behind: false };
-const BEHIND: Verdict = Verdict::Enter { behind: true };
+fn evaluate_with_flags(
+    stored: Option<&StoredIdentity>,
+    (is_serving, is_standalone): (bool, bool),
+    outcomes: &QueryOutcomes,
+) -> AdmissionDecision {
+    let identity = identity();
+    let check = AdmissionCheck {
+        identity: &identity,
+        process: process(1, false, 10),
+        stored,
+        is_forked: false,
+        is_standalone,
+        tombstone_grace_us: HOUR_US,
+        now_us: 60_000_000 + HOUR_US,
+        is_serving,
+    };
+    check.evaluate(outcomes)
+}
+
+fn evaluate(stored: &StoredIdentity, reports: Vec<(&str, PeerReport)>) -> AdmissionDecision {
+    evaluate_outcomes(Some(stored), false, &outcomes_from(reports))
+}
+
+const START_UP_TO_DATE: AdmissionDecision = AdmissionDecision::Start { is_stale: false };
+const START_STALE: AdmissionDecision = AdmissionDecision::Start { is_stale: true };
 
 #[test]
-fn of_two_lives_exactly_one_yields() {
-    let lives = [life(1, false, 5), life(2, false, 5), life(3, false, 9), life(4, true, 1)];
-    for (place, one) in lives.iter().enumerate() {
-        for other in &lives[place + 1..] {
+fn exactly_one_of_two_processes_yields() {
+    let processes =
+        [process(1, false, 5), process(2, false, 5), process(3, false, 9), process(4, true, 1)];
+    for (index, one) in processes.iter().enumerate() {
+        for other in &processes[index + 1..] {
             assert!(other.yields_to(one) && !one.yields_to(other), "{one:?} {other:?}");
         }
     }
 }
 
 #[test]
-fn where_nobody_answers_a_node_starts() {
-    let silence = [Reply::Nobody, Reply::Silent].map(|reply| ("10.0.0.2:1".into(), reply));
-    for (address, reply) in silence {
-        assert_eq!(judge_as(Some(&past()), false, &[(address, reply)].into()), ENTER);
+fn node_starts_when_no_peer_responds() {
+    let failures = [QueryOutcome::ConnectionRefused, QueryOutcome::NoResponse]
+        .map(|outcome| ("10.0.0.2:1".into(), outcome));
+    for (address, outcome) in failures {
+        assert_eq!(
+            evaluate_outcomes(Some(&stored_identity()), false, &[(address, outcome)].into()),
+            START_UP_TO_DATE
+        );
     }
 }
 
 #[test]
-fn the_holder_of_a_name_keeps_it() {
-    let elsewhere = Known { address: "10.0.0.9:1".into(), is_up: true, ..known(5, 90) };
-    let asked = vec![("10.0.0.2:1", b(Some(elsewhere)))];
-    let ask = Verdict::Ask(vec!["10.0.0.9:1".into()]);
-    assert_eq!(judge(&past(), asked.clone()), ask);
-    assert_eq!(judge_as(None, false, &heard(asked.clone())), ask);
-    let holder = |life, cluster| Testimony { name: "a".into(), life, cluster, ..b(None) };
-    let in_use = Fault::NameInUse { address: "10.0.0.9:1".into() };
-    let meet = |testimony, serves| {
-        let mut replies = heard(asked.clone());
-        replies.extend(heard(vec![("10.0.0.9:1", testimony)]));
-        judge_as(Some(&past()), serves, &replies)
+fn running_node_keeps_its_name() {
+    let at_other_address =
+        MemberReport { address: "10.0.0.9:1".into(), is_up: true, ..member_report(5, 90) };
+    let initial_reports = vec![("10.0.0.2:1", report_from_b(Some(at_other_address)))];
+    let query_more = AdmissionDecision::QueryMore(vec!["10.0.0.9:1".into()]);
+    assert_eq!(evaluate(&stored_identity(), initial_reports.clone()), query_more);
+    assert_eq!(evaluate_outcomes(None, false, &outcomes_from(initial_reports.clone())), query_more);
+    let name_holder = |process, cluster| PeerReport {
+        name: "a".into(),
+        life: process,
+        cluster,
+        ..report_from_b(None)
     };
-    let ours = Some(ClusterId(7));
-    let refused = Verdict::Refuse(in_use.clone());
-    assert_eq!(meet(holder(Some(life(9, true, 99)), ours), false), refused);
+    let in_use = MembershipFault::NameInUse { address: "10.0.0.9:1".into() };
+    let evaluate_against = |report, is_serving| {
+        let mut outcomes = outcomes_from(initial_reports.clone());
+        outcomes.extend(outcomes_from(vec![("10.0.0.9:1", report)]));
+        evaluate_outcomes(Some(&stored_identity()), is_serving, &outcomes)
+    };
+    let local_cluster = Some(ClusterId(7));
+    let rejected = AdmissionDecision::Reject(in_use.clone());
+    assert_eq!(
+        evaluate_against(name_holder(Some(process(9, true, 99)), local_cluster), false),
+        rejected
+    );
     // A 0.1 node reports only its name.
-    assert_eq!(meet(holder(None, None), false), refused);
+    assert_eq!(evaluate_against(name_holder(None, None), false), rejected);
     // If both are running, the one with a moved directory or the later start withdraws. An unmoved
     // node does not withdraw for a 0.1 node.
-    assert_eq!(meet(holder(Some(life(9, true, 0)), ours), true), ENTER);
-    assert_eq!(meet(holder(Some(life(9, false, 0)), ours), true), refused);
-    assert_eq!(meet(holder(None, None), true), ENTER);
+    assert_eq!(
+        evaluate_against(name_holder(Some(process(9, true, 0)), local_cluster), true),
+        START_UP_TO_DATE
+    );
+    assert_eq!(
+        evaluate_against(name_holder(Some(process(9, false, 0)), local_cluster), true),
+        rejected
+    );
+    assert_eq!(evaluate_against(name_holder(None, None), true), START_UP_TO_DATE);
     // There is no conflict if the report comes from this process under another address, or from
     // another cluster.
-    assert_eq!(meet(holder(Some(life(1, false, 10)), ours), false), ENTER);
-    let theirs = Some(ClusterId(8));
-    assert_eq!(meet(holder(Some(life(9, false, 0)), theirs), false), ENTER);
+    assert_eq!(
+        evaluate_against(name_holder(Some(process(1, false, 10)), local_cluster), false),
+        START_UP_TO_DATE
+    );
+    let peer_cluster = Some(ClusterId(8));
+    assert_eq!(
+        evaluate_against(name_holder(Some(process(9, false, 0)), peer_cluster), false),
+        START_UP_TO_DATE
+    );
     // Peers see the name's holder as up, but it does not respond, so this node waits.
-    let mut replies = heard(asked);
-    replies.insert("10.0.0.9:1".into(), Reply::Silent);
-    assert_eq!(judge_as(Some(&past()), false, &replies), Verdict::Wait(in_use));
+    let mut outcomes = outcomes_from(initial_reports);
+    outcomes.insert("10.0.0.9:1".into(), QueryOutcome::NoResponse);
+    assert_eq!(
+        evaluate_outcomes(Some(&stored_identity()), false, &outcomes),
+        AdmissionDecision::Wait(in_use)
+    );
 }
 
 #[test]
-fn a_disk_that_went_back_is_known_by_what_others_heard() {
-    let said = |known| vec![("10.0.0.2:1", b(Some(known)))];
-    let mut recent = past();
-    recent.lease = recent.lease.map(|lease| Lease { alive_us: HOUR_US, ..lease });
-    for (known, verdict) in [
-        (known(5, 100), ENTER),
-        (known(5, 101), BEHIND),
-        (known(6, 0), BEHIND),
+fn stale_directory_is_detected_from_peer_reports() {
+    let reports_with = |member| vec![("10.0.0.2:1", report_from_b(Some(member)))];
+    let mut recent = stored_identity();
+    recent.lease = recent.lease.map(|lease| HeartbeatLease { alive_us: HOUR_US, ..lease });
+    for (member, expected) in [
+        (member_report(5, 100), START_UP_TO_DATE),
+        (member_report(5, 101), START_STALE),
+        (member_report(6, 0), START_STALE),
         // A peer recorded a heartbeat beyond the lease for the previous incarnation.
-        (Known { before: Some((5, 101)), ..known(5, 0) }, BEHIND),
+        (MemberReport { before: Some((5, 101)), ..member_report(5, 0) }, START_STALE),
         // A 0.1 peer does not report incarnations.
-        (Known { born: 0, ..known(0, 0) }, ENTER),
+        (MemberReport { born: 0, ..member_report(0, 0) }, START_UP_TO_DATE),
     ] {
-        assert_eq!(judge(&recent, said(known.clone())), verdict, "{known:?}");
+        assert_eq!(evaluate(&recent, reports_with(member.clone())), expected, "{member:?}");
     }
     // A directory from 0.1 has no lease, so only a later incarnation shows that it is stale, and
     // its age is unknown.
-    let unleased = Past { lease: None, ..past() };
-    assert_eq!(judge(&unleased, said(known(5, 1_000))), ENTER);
-    assert_eq!(judge(&unleased, said(known(6, 0))), BEHIND);
+    let without_lease = StoredIdentity { lease: None, ..stored_identity() };
+    assert_eq!(evaluate(&without_lease, reports_with(member_report(5, 1_000))), START_UP_TO_DATE);
+    assert_eq!(evaluate(&without_lease, reports_with(member_report(6, 0))), START_STALE);
 }
 
 #[test]
-fn a_copy_from_before_forgotten_deletions_is_emptied_only_where_others_can_fill_it() {
-    let mut old = past();
-    old.lease = old.lease.map(|lease| Lease { alive_us: 59_999_999, ..lease });
-    let behind_us = HOUR_US + 1;
-    let proof = b(Some(known(6, 0)));
-    let others = vec![("10.0.0.2:1", proof.clone())];
-    assert_eq!(judge(&old, others.clone()), Verdict::Renew { behind_us });
-    let unsure = Testimony { name: "c".into(), could_refill: false, ..proof };
-    let others = [others, vec![("10.0.0.3:1", unsure)]].concat();
-    let wait = Verdict::Wait(Fault::TooOld { hours: 1 });
-    assert_eq!(judge(&old, others), wait);
+fn copy_older_than_tombstone_grace_is_discarded_only_if_rebuildable() {
+    let mut old = stored_identity();
+    old.lease = old.lease.map(|lease| HeartbeatLease { alive_us: 59_999_999, ..lease });
+    let staleness_us = HOUR_US + 1;
+    let newer_report = report_from_b(Some(member_report(6, 0)));
+    let others = vec![("10.0.0.2:1", newer_report.clone())];
+    assert_eq!(
+        evaluate(&old, others.clone()),
+        AdmissionDecision::DiscardAndRebuild { staleness_us }
+    );
+    let cannot_rebuild = PeerReport { name: "c".into(), could_refill: false, ..newer_report };
+    let others = [others, vec![("10.0.0.3:1", cannot_rebuild)]].concat();
+    let wait = AdmissionDecision::Wait(MembershipFault::DataDirTooOld { hours: 1 });
+    assert_eq!(evaluate(&old, others), wait);
 }
 
 #[test]
-fn of_two_lone_clusters_that_name_each_other_one_stays() {
-    let alone = |ours| Past { cluster: Some(ClusterId(ours)), others: Vec::new(), ..past() };
-    let meets = |ours, theirs, would_join: &[&str]| {
-        let said = Testimony {
-            cluster: Some(ClusterId(theirs)),
-            would_join: would_join.iter().map(|&seed| seed.into()).collect(),
-            ..b(None)
-        };
-        judge(&alone(ours), vec![("10.0.0.2:1", said)])
+fn one_of_two_mutually_seeded_single_node_clusters_survives() {
+    let single_node = |local_cluster| StoredIdentity {
+        cluster: Some(ClusterId(local_cluster)),
+        peer_addresses: Vec::new(),
+        ..stored_identity()
     };
-    let joins = |theirs| Verdict::Join { address: "10.0.0.2:1".into(), theirs: ClusterId(theirs) };
-    assert_eq!(meets(7, 8, &[ME]), ENTER);
-    assert_eq!(meets(8, 7, &[ME]), joins(7));
-    assert_eq!(meets(7, 8, &[]), joins(8));
+    let evaluate_pair = |local_cluster, peer_cluster, would_join: &[&str]| {
+        let report = PeerReport {
+            cluster: Some(ClusterId(peer_cluster)),
+            would_join: would_join.iter().map(|&seed| seed.into()).collect(),
+            ..report_from_b(None)
+        };
+        evaluate(&single_node(local_cluster), vec![("10.0.0.2:1", report)])
+    };
+    let joins = |peer_cluster| AdmissionDecision::Join {
+        address: "10.0.0.2:1".into(),
+        peer_cluster: ClusterId(peer_cluster),
+    };
+    assert_eq!(evaluate_pair(7, 8, &[OWN_ADDRESS]), START_UP_TO_DATE);
+    assert_eq!(evaluate_pair(8, 7, &[OWN_ADDRESS]), joins(7));
+    assert_eq!(evaluate_pair(7, 8, &[]), joins(8));
     // A cluster with several members never joins another.
-    let said = Testimony { cluster: Some(ClusterId(8)), ..b(None) };
-    assert_eq!(judge(&past(), vec![("10.0.0.2:1", said.clone())]), ENTER);
+    let report = PeerReport { cluster: Some(ClusterId(8)), ..report_from_b(None) };
+    assert_eq!(
+        evaluate(&stored_identity(), vec![("10.0.0.2:1", report.clone())]),
+        START_UP_TO_DATE
+    );
     // If the other cluster lists this node at its address, the data directory belongs to the wrong
     // cluster.
-    let expected = Testimony { known: Some(known(3, 3)), ..said };
-    let wait = judge(&past(), vec![("10.0.0.2:1", expected)]);
-    assert!(matches!(wait, Verdict::Wait(Fault::OtherCluster { .. })), "{wait:?}");
+    let expected = PeerReport { known: Some(member_report(3, 3)), ..report };
+    let wait = evaluate(&stored_identity(), vec![("10.0.0.2:1", expected)]);
+    assert!(
+        matches!(wait, AdmissionDecision::Wait(MembershipFault::ClusterIdMismatch { .. })),
+        "{wait:?}"
+    );
 }
 
 #[test]
-fn copies_that_are_given_one_name_are_one_cluster() {
-    let of = |id, name| cluster_of_copy(ClusterId(id), name);
-    assert_eq!(of(7, "test"), of(7, "test"));
-    assert_ne!(of(7, "test"), of(7, "test2"));
-    assert_ne!(of(7, "test"), of(8, "test"));
+fn forks_with_same_name_get_same_cluster_id() {
+    let fork_id = |id, name| forked_cluster_id(ClusterId(id), name);
+    assert_eq!(fork_id(7, "test"), fork_id(7, "test"));
+    assert_ne!(fork_id(7, "test"), fork_id(7, "test2"));
+    assert_ne!(fork_id(7, "test"), fork_id(8, "test"));
 }
 
 #[test]
-fn a_lease_is_renewed_before_it_ends() {
-    let at = |incarnation, heartbeat| Lease { incarnation, heartbeat, alive_us: 1 };
-    let first = Lease::next(None, 1_000, at(5, 0)).expect("there is none");
-    assert_eq!(first, at(5, 4));
-    assert_eq!(Lease::next(Some(first), 1_000, at(5, 2)), None);
-    assert_eq!(Lease::next(Some(first), 1_000, at(5, 3)), Some(at(5, 7)));
-    assert_eq!(Lease::next(Some(first), 1_000, at(6, 0)), Some(at(6, 4)));
+fn lease_is_renewed_before_it_expires() {
+    let lease_at = |incarnation, heartbeat| HeartbeatLease { incarnation, heartbeat, alive_us: 1 };
+    let first =
+        HeartbeatLease::renew_if_due(None, 1_000, lease_at(5, 0)).expect("the first lease is due");
+    assert_eq!(first, lease_at(5, 4));
+    assert_eq!(HeartbeatLease::renew_if_due(Some(first), 1_000, lease_at(5, 2)), None);
+    assert_eq!(
+        HeartbeatLease::renew_if_due(Some(first), 1_000, lease_at(5, 3)),
+        Some(lease_at(5, 7))
+    );
+    assert_eq!(
+        HeartbeatLease::renew_if_due(Some(first), 1_000, lease_at(6, 0)),
+        Some(lease_at(6, 4))
+    );
     // With a short interval, a lease covers more heartbeats, so that a slow disk can keep up.
-    assert_eq!(Lease::next(None, 100, at(5, 0)), Some(at(5, 20)));
-    assert!(Lease::last(at(5, 0)).heartbeat > 1_000);
+    assert_eq!(HeartbeatLease::renew_if_due(None, 100, lease_at(5, 0)), Some(lease_at(5, 20)));
+    assert!(HeartbeatLease::for_shutdown(lease_at(5, 0)).heartbeat > 1_000);
     // Unknown fields from a later release are ignored, and a corrupt lease counts as absent.
-    assert_eq!(Lease::from_bytes(&first.to_bytes()), Some(first));
-    let more = br#"{"incarnation":5,"heartbeat":4,"alive_us":1,"mood":"fine"}"#;
-    assert_eq!(Lease::from_bytes(more), Some(first));
-    assert_eq!(Lease::from_bytes(b"{"), None);
+    assert_eq!(HeartbeatLease::from_bytes(&first.to_bytes()), Some(first));
+    let with_extra_field = br#"{"incarnation":5,"heartbeat":4,"alive_us":1,"mood":"fine"}"#;
+    assert_eq!(HeartbeatLease::from_bytes(with_extra_field), Some(first));
+    assert_eq!(HeartbeatLease::from_bytes(b"{"), None);
 }
 
 #[test]
-fn a_cluster_that_was_founded_alone_joins_no_other() {
-    let alone = Past { others: Vec::new(), ..past() };
+fn standalone_cluster_never_joins_another() {
+    let single_node = StoredIdentity { peer_addresses: Vec::new(), ..stored_identity() };
     let other = ClusterId(8);
-    let says = |would_join: &[&str]| {
+    let seed_outcomes = |would_join: &[&str]| {
         let would_join = would_join.iter().map(|address| (*address).into()).collect();
-        let said = Testimony { cluster: Some(other), would_join, ..b(None) };
-        heard(vec![("10.0.0.2:1", said)])
+        let report = PeerReport { cluster: Some(other), would_join, ..report_from_b(None) };
+        outcomes_from(vec![("10.0.0.2:1", report)])
     };
-    let judge = |serves, is_own, replies| judge_of(Some(&alone), (serves, is_own), &replies);
+    let evaluate = |is_serving, is_standalone, outcomes| {
+        evaluate_with_flags(Some(&single_node), (is_serving, is_standalone), &outcomes)
+    };
     // A node that booted before its seeds joins their cluster.
-    let joins = judge(false, false, says(&[]));
-    assert!(matches!(joins, Verdict::Join { theirs, .. } if theirs == other));
+    let joins = evaluate(false, false, seed_outcomes(&[]));
+    assert!(matches!(joins, AdmissionDecision::Join { peer_cluster, .. } if peer_cluster == other));
     // A standalone node whose seeds are in another cluster (staging pointed at production) reports
     // a fault.
-    let waits = judge(false, true, says(&[]));
-    assert!(matches!(waits, Verdict::Wait(Fault::OwnCluster { .. })), "{waits:?}");
+    let waits = evaluate(false, true, seed_outcomes(&[]));
+    assert!(
+        matches!(waits, AdmissionDecision::Wait(MembershipFault::StandaloneClusterConflict { .. })),
+        "{waits:?}"
+    );
     // The node proceeds if it is already running, or if the other node would join it.
-    assert_eq!(judge(true, true, says(&[])), ENTER);
-    assert_eq!(judge(false, true, says(&[ME])), ENTER);
+    assert_eq!(evaluate(true, true, seed_outcomes(&[])), START_UP_TO_DATE);
+    assert_eq!(evaluate(false, true, seed_outcomes(&[OWN_ADDRESS])), START_UP_TO_DATE);
 }

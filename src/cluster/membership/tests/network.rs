@@ -12,25 +12,25 @@ use crate::time::Now;
 /// Tick interval of a simulated node, the same as in the server.
 const TICK_MS: u64 = 10;
 /// Disk write latency, unless a test overrides it.
-const DISK_MS: u64 = 7;
+const DEFAULT_DISK_LATENCY_MS: u64 = 7;
 
 /// Message loss, duplication and delay in the simulated network.
 #[derive(Clone, Copy)]
-pub struct Faults {
+pub struct NetworkFaults {
     pub loss_percent: u64,
-    pub repeat_percent: u64,
+    pub duplicate_percent: u64,
     /// Each message is delayed by a random time from 1 ms to this value.
-    pub longest_ms: u64,
+    pub max_delay_ms: u64,
 }
 
-impl Default for Faults {
+impl Default for NetworkFaults {
     fn default() -> Self {
-        Faults { loss_percent: 0, repeat_percent: 0, longest_ms: 3 }
+        NetworkFaults { loss_percent: 0, duplicate_percent: 0, max_delay_ms: 3 }
     }
 }
 
 /// Returns a SplitMix64 random number generator.
-pub fn dice(seed: u64) -> impl FnMut() -> u64 {
+pub fn seeded_rng(seed: u64) -> impl FnMut() -> u64 {
     let mut state = seed;
     move || {
         state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -41,10 +41,10 @@ pub fn dice(seed: u64) -> impl FnMut() -> u64 {
     }
 }
 
-fn identity(name: &str, seeds: &[&str]) -> Identity {
-    Identity {
+fn identity(name: &str, seeds: &[&str]) -> NodeIdentity {
+    NodeIdentity {
         name: name.into(),
-        node: NodeId::of(name),
+        node: NodeId::from_name(name),
         address: format!("{name}:1").into(),
         weight_milli: 1_000,
         zone: "z".into(),
@@ -63,82 +63,82 @@ fn identity(name: &str, seeds: &[&str]) -> Identity {
 }
 
 /// Creates a node without seeds or a network, for tests of its local state.
-pub fn lone_membership(name: &str) -> Membership {
-    Membership::new(identity(name, &[]), Pace::default(), None, 1)
+pub fn standalone_membership(name: &str) -> Membership {
+    Membership::new(identity(name, &[]), GossipTiming::default(), None, 1)
 }
 
 /// Creates a node that has one seed and no cluster. `round_seed` determines its gossip round
 /// numbers.
-pub fn seeking_membership(name: &str, start_dice: u64) -> Membership {
+pub fn joining_membership(name: &str, round_seed: u64) -> Membership {
     let identity = identity(name, &["elsewhere"]);
-    Membership::new(identity, Pace::default(), None, start_dice << 32)
+    Membership::new(identity, GossipTiming::default(), None, round_seed << 32)
 }
 
-enum Event {
-    Arrive { from: NodeId, from_name: String, address: Address, bytes: Vec<u8> },
-    Refused { name: String, life: u64, to: NodeId, bytes: Vec<u8> },
-    Stored { name: String, life: u64, revision: u64, bytes: Vec<u8> },
-    Transferred { name: String, life: u64, version: u64, digest: u128 },
+enum SimulationEvent {
+    MessageArrived { from: NodeId, from_name: String, address: Address, bytes: Vec<u8> },
+    ConnectionRefused { name: String, incarnation: u64, to: NodeId, bytes: Vec<u8> },
+    RecordPersisted { name: String, incarnation: u64, revision: u64, bytes: Vec<u8> },
+    TransferCompleted { name: String, incarnation: u64, version: u64, digest: u128 },
 }
 
-struct Host {
-    identity: Identity,
-    running: Option<Membership>,
-    life: u64,
+struct SimulatedHost {
+    identity: NodeIdentity,
+    membership: Option<Membership>,
+    incarnation: u64,
     disk: Option<Vec<u8>>,
     skew_us: u64,
-    asleep_until_ms: u64,
-    renewals: u32,
+    paused_until_ms: u64,
+    incarnation_renewals: u32,
     /// Version and digest of the layout whose data is being transferred.
     transfer: Option<(u64, u128)>,
     /// Whether the node has data that it must hand off before leaving.
-    holds: bool,
+    has_data_to_hand_off: bool,
 }
 
-pub struct Network {
+pub struct TestCluster {
     now_ms: u64,
-    faults: Faults,
-    disk_ms: u64,
+    faults: NetworkFaults,
+    disk_latency_ms: u64,
     transfer_ms: u64,
-    dice: Box<dyn FnMut() -> u64>,
-    hosts: BTreeMap<String, Host>,
+    rng: Box<dyn FnMut() -> u64>,
+    hosts: BTreeMap<String, SimulatedHost>,
     queue: BinaryHeap<Reverse<(u64, u64)>>,
-    events: BTreeMap<u64, Event>,
-    next_event: u64,
-    side: Vec<String>,
-    reported: Vec<(String, Fault)>,
+    events: BTreeMap<u64, SimulationEvent>,
+    next_event_id: u64,
+    isolated_nodes: Vec<String>,
+    reported_faults: Vec<(String, MembershipFault)>,
     traffic: (u64, u64),
 }
 
-impl Network {
-    pub fn new(seed: u64, faults: Faults) -> Self {
-        Network {
+impl TestCluster {
+    pub fn new(seed: u64, faults: NetworkFaults) -> Self {
+        TestCluster {
             now_ms: 0,
             faults,
-            disk_ms: DISK_MS,
+            disk_latency_ms: DEFAULT_DISK_LATENCY_MS,
             transfer_ms: 0,
-            dice: Box::new(dice(seed)),
+            rng: Box::new(seeded_rng(seed)),
             hosts: BTreeMap::new(),
             queue: BinaryHeap::new(),
             events: BTreeMap::new(),
-            next_event: 0,
-            side: Vec::new(),
-            reported: Vec::new(),
+            next_event_id: 0,
+            isolated_nodes: Vec::new(),
+            reported_faults: Vec::new(),
             traffic: (0, 0),
         }
     }
 
     pub fn add(&mut self, name: &str, seeds: &[&str]) {
-        let host = Host {
+        let host = SimulatedHost {
             identity: identity(name, seeds),
-            running: None,
-            life: 0,
+            membership: None,
+            incarnation: 0,
             disk: None,
             skew_us: 0,
-            asleep_until_ms: 0,
-            renewals: 0,
+            paused_until_ms: 0,
+            incarnation_renewals: 0,
             transfer: None,
-            holds: false,
+            has_data_to_hand_off: false,
         };
         self.hosts.insert(name.to_string(), host);
     }
@@ -147,7 +147,7 @@ impl Network {
         names.iter().for_each(|name| self.add(name, seeds));
     }
 
-    fn host(&mut self, name: &str) -> &mut Host {
+    fn host(&mut self, name: &str) -> &mut SimulatedHost {
         self.hosts.get_mut(name).expect("the test added it")
     }
 
@@ -157,84 +157,84 @@ impl Network {
         self.host(name).identity = changed;
     }
 
-    pub fn impersonate(&mut self, name: &str, node: NodeId) {
+    pub fn set_node_id(&mut self, name: &str, node: NodeId) {
         self.host(name).identity.node = node;
     }
 
-    pub fn rename(&mut self, name: &str, new: &str) {
+    pub fn rename(&mut self, name: &str, new_name: &str) {
         let identity = &mut self.host(name).identity;
-        (identity.name, identity.node) = (new.into(), NodeId::of(new));
+        (identity.name, identity.node) = (new_name.into(), NodeId::from_name(new_name));
     }
 
     /// Sets how long the data transfer for a new layout takes.
-    pub fn transfers_take(&mut self, transfer_ms: u64) {
+    pub fn set_transfer_duration(&mut self, transfer_ms: u64) {
         self.transfer_ms = transfer_ms;
     }
 
     /// Sets whether a leaving node still has data to hand off.
-    pub fn holds(&mut self, name: &str, holds: bool) {
-        self.host(name).holds = holds;
+    pub fn set_has_data_to_hand_off(&mut self, name: &str, has_data_to_hand_off: bool) {
+        self.host(name).has_data_to_hand_off = has_data_to_hand_off;
     }
 
-    pub fn leave(&mut self, name: &str) -> Result<(), LeaveRefused> {
-        let node = self.host(name).running.as_mut().expect("it runs");
-        let (result, out) = node.leave();
-        self.carry_out(name, out);
+    pub fn leave(&mut self, name: &str) -> Result<(), LeaveError> {
+        let node = self.host(name).membership.as_mut().expect("the node is running");
+        let (result, effects) = node.leave();
+        self.execute_effects(name, effects);
         result
     }
 
-    pub fn remove(&mut self, by: &str, name: &str) -> Result<(), RemoveRefused> {
-        let node = self.host(by).running.as_mut().expect("it runs");
-        let (result, out) = node.remove(NodeId::of(name));
-        self.carry_out(by, out);
+    pub fn remove(&mut self, via_node: &str, name: &str) -> Result<(), RemoveError> {
+        let node = self.host(via_node).membership.as_mut().expect("the node is running");
+        let (result, effects) = node.remove(NodeId::from_name(name));
+        self.execute_effects(via_node, effects);
         result
     }
 
     /// Returns the names of the running nodes.
-    pub fn running(&self) -> Vec<String> {
-        let running = self.hosts.iter().filter(|(_, host)| host.running.is_some());
+    pub fn running_nodes(&self) -> Vec<String> {
+        let running = self.hosts.iter().filter(|(_, host)| host.membership.is_some());
         running.map(|(name, _)| name.clone()).collect()
     }
 
-    pub fn weigh(&mut self, name: &str, weight_milli: u32) {
+    pub fn set_weight(&mut self, name: &str, weight_milli: u32) {
         self.host(name).identity.weight_milli = weight_milli;
     }
 
-    pub fn skew_us(&mut self, name: &str, skew_us: u64) {
+    pub fn set_clock_skew_us(&mut self, name: &str, skew_us: u64) {
         self.host(name).skew_us = skew_us;
     }
 
     pub fn start(&mut self, name: &str) {
-        let start_dice = (self.dice)();
+        let round_seed = (self.rng)();
         let host = self.host(name);
-        assert!(host.running.is_none());
-        let memory = host.disk.as_ref().map(|bytes| {
-            postcard::from_bytes::<Persisted>(bytes).expect("a disk holds what was stored")
+        assert!(host.membership.is_none());
+        let record = host.disk.as_ref().map(|bytes| {
+            postcard::from_bytes::<MembershipRecord>(bytes).expect("a disk holds what was stored")
         });
         let membership =
-            Membership::new(host.identity.clone(), Pace::default(), memory, start_dice);
+            Membership::new(host.identity.clone(), GossipTiming::default(), record, round_seed);
         // `Membership::new` requires persisting before the first tick. Another node's disk must not
         // be overwritten.
-        if membership.fatal.is_none() {
-            host.disk = Some(encode(&membership.persisted()));
+        if membership.fatal_fault.is_none() {
+            host.disk = Some(encode(&membership.to_record()));
         }
-        host.running = Some(membership);
-        host.life += 1;
-        host.asleep_until_ms = 0;
+        host.membership = Some(membership);
+        host.incarnation += 1;
+        host.paused_until_ms = 0;
         host.transfer = None;
     }
 
     pub fn stop(&mut self, name: &str) {
-        assert!(self.host(name).running.take().is_some());
+        assert!(self.host(name).membership.take().is_some());
     }
 
     pub fn is_running(&self, name: &str) -> bool {
-        self.hosts[name].running.is_some()
+        self.hosts[name].membership.is_some()
     }
 
     pub fn wipe(&mut self, name: &str) {
         let host = self.host(name);
-        (host.disk, host.life) = (None, host.life + 1);
+        (host.disk, host.incarnation) = (None, host.incarnation + 1);
     }
 
     pub fn disk(&self, name: &str) -> Vec<u8> {
@@ -246,36 +246,36 @@ impl Network {
     }
 
     /// Pauses a node: it neither ticks nor receives, and its messages are buffered.
-    pub fn pause(&mut self, name: &str, for_ms: u64) {
-        let until_ms = self.now_ms + for_ms;
-        self.host(name).asleep_until_ms = until_ms;
+    pub fn pause(&mut self, name: &str, duration_ms: u64) {
+        let until_ms = self.now_ms + duration_ms;
+        self.host(name).paused_until_ms = until_ms;
     }
 
     /// Partitions the given nodes from the rest. Messages across the partition are dropped.
-    pub fn split(&mut self, side: &[&str]) {
-        self.side = side.iter().map(ToString::to_string).collect();
+    pub fn partition_network(&mut self, isolated_nodes: &[&str]) {
+        self.isolated_nodes = isolated_nodes.iter().map(ToString::to_string).collect();
     }
 
     pub fn heal(&mut self) {
-        self.side.clear();
+        self.isolated_nodes.clear();
     }
 
-    pub fn slow_disks(&mut self, disk_ms: u64) {
-        self.disk_ms = disk_ms;
+    pub fn set_disk_latency(&mut self, disk_latency_ms: u64) {
+        self.disk_latency_ms = disk_latency_ms;
     }
 
     /// Sets the network's loss, duplication and delay.
-    pub fn worsen(&mut self, faults: Faults) {
+    pub fn set_faults(&mut self, faults: NetworkFaults) {
         self.faults = faults;
     }
 
     /// Restores a reliable network with the default delay.
-    pub fn calm(&mut self) {
-        self.faults = Faults::default();
+    pub fn clear_faults(&mut self) {
+        self.faults = NetworkFaults::default();
     }
 
     pub fn node(&self, name: &str) -> &Membership {
-        self.hosts[name].running.as_ref().expect("it runs")
+        self.hosts[name].membership.as_ref().expect("the node is running")
     }
 
     pub fn now_ms(&self) -> u64 {
@@ -290,15 +290,15 @@ impl Network {
     /// Returns how far the clock of `other` is ahead, as estimated by node `name`.
     pub fn clock_offset_us(&self, name: &str, other: &str) -> Option<i64> {
         let now = self.now(name);
-        self.node(name).clock_offset_us(NodeId::of(other), now)
+        self.node(name).clock_offset_us(NodeId::from_name(other), now)
     }
 
-    pub fn renewals(&self, name: &str) -> u32 {
-        self.hosts[name].renewals
+    pub fn incarnation_renewals(&self, name: &str) -> u32 {
+        self.hosts[name].incarnation_renewals
     }
 
-    pub fn faults(&self) -> &[(String, Fault)] {
-        &self.reported
+    pub fn faults(&self) -> &[(String, MembershipFault)] {
+        &self.reported_faults
     }
 
     /// Returns the total number of messages and bytes sent.
@@ -307,41 +307,46 @@ impl Network {
     }
 
     pub fn change_catalog(&mut self, name: &str, change: impl FnOnce(&mut Catalog)) {
-        let node = self.host(name).running.as_mut().expect("it runs");
-        let ((), out) = node.change_catalog(change);
-        self.carry_out(name, out);
+        let node = self.host(name).membership.as_mut().expect("the node is running");
+        let ((), effects) = node.change_catalog(change);
+        self.execute_effects(name, effects);
     }
 
     /// Returns whether the nodes agree on the cluster, layout, catalog and each other's entries,
     /// and all with nonzero weight are in the layout.
-    pub fn is_settled(&self, names: &[&str]) -> bool {
+    pub fn has_converged(&self, names: &[&str]) -> bool {
         let first = self.node(names[0]);
-        let stamp = |node: &Membership| {
+        let state_id = |node: &Membership| {
             let layout = node.layout()?;
-            Some((node.cluster()?, layout.version(), layout.digest(), node.catalog().digest()))
+            Some((
+                node.cluster()?,
+                layout.version(),
+                layout.digest(),
+                node.catalog().legacy_digest(),
+            ))
         };
         names.iter().all(|name| {
             let node = self.node(name);
-            let placed = node.layout().is_some_and(|layout| {
+            let is_placed = node.layout().is_some_and(|layout| {
                 node.me().weight_milli == 0 || layout.nodes().contains(&node.me().node)
             });
-            placed
-                && stamp(node).is_some()
-                && stamp(node) == stamp(first)
+            is_placed
+                && state_id(node).is_some()
+                && state_id(node) == state_id(first)
                 && names.iter().all(|other| {
                     let other = self.node(other).me();
                     node.member(other.node).is_some_and(|member| {
-                        member.status == Status::Up && member.incarnation == other.incarnation
+                        member.status == MemberStatus::Up && member.incarnation == other.incarnation
                     })
                 })
         })
     }
 
     /// Runs until the nodes converge and returns that time, or `None` if `until_ms` passes first.
-    pub fn settle(&mut self, names: &[&str], until_ms: u64) -> Option<u64> {
+    pub fn run_until_converged(&mut self, names: &[&str], until_ms: u64) -> Option<u64> {
         while self.now_ms < until_ms {
             self.run_until(self.now_ms + TICK_MS);
-            if self.is_settled(names) {
+            if self.has_converged(names) {
                 return Some(self.now_ms);
             }
         }
@@ -351,13 +356,18 @@ impl Network {
     pub fn describe(&self) -> String {
         let mut text = format!("at {} ms\n", self.now_ms);
         for (name, host) in &self.hosts {
-            let Some(node) = &host.running else {
+            let Some(node) = &host.membership else {
                 text += &format!("{name}: not running\n");
                 continue;
             };
             let members: Vec<String> = node
                 .members()
-                .map(|m| format!("{} {:?} {}.{}", m.name, m.status, m.incarnation, m.heartbeat))
+                .map(|member| {
+                    format!(
+                        "{} {:?} {}.{}",
+                        member.name, member.status, member.incarnation, member.heartbeat
+                    )
+                })
                 .collect();
             text += &format!(
                 "{name}: {:?}, {:?}, {members:?}, {:?}\n",
@@ -372,13 +382,13 @@ impl Network {
     pub fn run_until(&mut self, until_ms: u64) {
         while self.now_ms < until_ms {
             self.now_ms += 1;
-            while let Some(&Reverse((at_ms, number))) = self.queue.peek() {
+            while let Some(&Reverse((at_ms, event_id))) = self.queue.peek() {
                 if at_ms > self.now_ms {
                     break;
                 }
                 self.queue.pop();
-                let event = self.events.remove(&number).expect("queued with its number");
-                self.happen(event);
+                let event = self.events.remove(&event_id).expect("queued with its number");
+                self.handle_event(event);
             }
             if self.now_ms.is_multiple_of(TICK_MS) {
                 let names: Vec<String> = self.hosts.keys().cloned().collect();

@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 
-use super::network::{self, Faults, Network};
+use super::network::{self, NetworkFaults, TestCluster};
 use super::*;
 
 proptest! {
@@ -11,22 +11,22 @@ proptest! {
     /// Despite network faults, crashes and restarts, the nodes converge on one cluster and one
     /// layout.
     #[test]
-    fn a_bad_network_only_costs_time(
+    fn cluster_converges_despite_network_faults_and_crashes(
         seed in any::<u64>(),
         loss_percent in 0u64..35,
-        repeat_percent in 0u64..30,
-        longest_ms in 2u64..200,
+        duplicate_percent in 0u64..30,
+        max_delay_ms in 2u64..200,
         starts in prop::collection::vec(0u64..2_000, 4),
         crashes in prop::collection::vec((0usize..4, 500u64..6_000, 0u64..1_500), 0..5),
     ) {
         let names = ["a", "b", "c", "d"];
-        let mut network = Network::new(seed, Faults { loss_percent, repeat_percent, longest_ms });
-        network.add_all(&names, &ABC);
+        let mut network = TestCluster::new(seed, NetworkFaults { loss_percent, duplicate_percent, max_delay_ms });
+        network.add_all(&names, &THREE_NODES);
         let mut events: Vec<(u64, usize, bool)> =
             starts.iter().enumerate().map(|(index, &at_ms)| (at_ms, index, true)).collect();
-        for &(index, at_ms, away_ms) in &crashes {
+        for &(index, at_ms, downtime_ms) in &crashes {
             events.push((at_ms, index, false));
-            events.push((at_ms + away_ms, index, true));
+            events.push((at_ms + downtime_ms, index, true));
         }
         events.sort_unstable();
         for (at_ms, index, start) in events {
@@ -42,10 +42,10 @@ proptest! {
                 network.start(name);
             }
         }
-        network.calm();
+        network.clear_faults();
         let now_ms = network.now_ms();
-        let settled = network.settle(&names, now_ms + 30_000);
-        prop_assert!(settled.is_some(), "{}", network.describe());
+        let converged = network.run_until_converged(&names, now_ms + 30_000);
+        prop_assert!(converged.is_some(), "{}", network.describe());
         prop_assert!(network.faults().is_empty(), "{:?}", network.faults());
         prop_assert_eq!(network.node("a").layout().map(|layout| layout.nodes().len()), Some(4));
     }
@@ -57,21 +57,21 @@ proptest! {
         seed in any::<u64>(),
     ) {
         let merged = |entries: &[(u64, u64, u8, u64)]| {
-            let mut membership = network::lone_membership("a");
-            for &(born, incarnation, status, heartbeat) in entries {
-                let status = [Status::Joining, Status::Up, Status::Leaving, Status::Removed]
+            let mut membership = network::standalone_membership("a");
+            for &(join_incarnation, incarnation, status, heartbeat) in entries {
+                let status = [MemberStatus::Joining, MemberStatus::Up, MemberStatus::Leaving, MemberStatus::Removed]
                     [usize::from(status)];
-                let b = network::lone_membership("b");
+                let b = network::standalone_membership("b");
                 let member =
-                    Member { born, incarnation, status, heartbeat, ..b.me().clone() };
+                    Member { join_incarnation, incarnation, status, heartbeat, ..b.me().clone() };
                 membership.merge_member(member, 0);
             }
-            membership.member(NodeId::of("b")).cloned()
+            membership.member(NodeId::from_name("b")).cloned()
         };
         let mut shuffled = entries.clone();
-        let mut dice = network::dice(seed);
-        for place in (1..shuffled.len()).rev() {
-            shuffled.swap(place, (dice() % (place as u64 + 1)) as usize);
+        let mut rng = network::seeded_rng(seed);
+        for index in (1..shuffled.len()).rev() {
+            shuffled.swap(index, (rng() % (index as u64 + 1)) as usize);
         }
         prop_assert_eq!(merged(&entries), merged(&shuffled));
     }

@@ -3,16 +3,16 @@
 use bytes::Bytes;
 
 use super::{context, dot, key};
-use crate::exchange::Ask;
+use crate::anti_entropy::AntiEntropyRequest;
 use crate::expiry::Expiry;
 use crate::id::Partition;
 use crate::message::{Message, MessageId};
-use crate::questions::Question;
+use crate::rpc::PeerRequest;
 use crate::siblings::{SiblingSet, Version};
 
 /// Returns a sibling set whose value has an expiry time.
-pub fn expiring() -> SiblingSet {
-    let expires = Some(Expiry { at_us: 5_000_000, since_us: 20 });
+pub fn expiring_set() -> SiblingSet {
+    let expires = Some(Expiry { at_us: 5_000_000, created_at_us: 20 });
     let version = Version {
         expires,
         ..Version::new(Some(Bytes::from_static(b"value")), "text/plain".into(), 30)
@@ -24,15 +24,15 @@ pub fn expiring() -> SiblingSet {
 pub fn messages(id: MessageId) -> [Message; 3] {
     let partition = Partition(3);
     [
-        Message::Write { id, partition, key: key(), set: expiring(), hint_for: None },
-        Message::Ask {
+        Message::Write { id, partition, key: key(), set: expiring_set(), hint_for: None },
+        Message::PeerRequest {
             id,
-            question: Question::Exchange(Ask::Ended {
+            request: PeerRequest::AntiEntropy(AntiEntropyRequest::ConfirmExpired {
                 partition,
-                items: vec![(key(), expiring().hash())],
+                items: vec![(key(), expiring_set().hash())],
             })
             .into(),
         },
-        super::forward(id.0, crate::message::Ask::Restore { set: expiring() }),
+        super::forward(id.0, crate::message::ItemOperation::Restore { set: expiring_set() }),
     ]
 }

@@ -1,27 +1,30 @@
-//! Messages that only format version 5 and later can carry, and that [`super::one_of_each`] lacks.
+//! Messages that only format version 5 and later can carry, and that [`super::all_message_kinds`] lacks.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{context, forward, forwarded, key, module_info};
+use super::{context, forward, forward_response, key, module_info};
 use crate::catalog::{
-    Catalog, CatalogChange, Consistency, IndexDefinition, Indexes, Lawfulness, ModuleKind, Stamp,
-    TableDefinition,
+    Catalog, CatalogChange, ChangeOrigin, Consistency, IndexDefinition, Indexes, LawCheckResult,
+    ModuleKind, TableDefinition,
 };
 use crate::changes;
-use crate::editing::Edit;
-use crate::message::{Ask, Message, MessageId, Refusal, Response};
-use crate::questions::Question;
+use crate::editing::DocumentEdit;
+use crate::message::{ItemOperation, Message, MessageId, Rejection, Response};
+use crate::rpc::PeerRequest;
 
 /// Returns a catalog with a strict table and the module kinds that release 0.3 added.
 fn catalog() -> Catalog {
     let module = |name: &str, kind| CatalogChange::SetReconciler {
         name: Arc::from(name),
-        module: module_info(name, kind, Lawfulness::Unchecked),
+        module: module_info(name, kind, LawCheckResult::Unchecked),
     };
-    let index =
-        IndexDefinition { first: "/email".into(), second: Some("/day".into()), within: false };
+    let index = IndexDefinition {
+        lookup_field: "/email".into(),
+        sort_field: Some("/day".into()),
+        is_local: false,
+    };
     let table = CatalogChange::SetTable {
         name: Arc::from("sales"),
         definition: TableDefinition {
@@ -30,17 +33,17 @@ fn catalog() -> Catalog {
             indexes: Indexes([(Arc::from("by_email"), index)].into()),
             ..TableDefinition::default()
         },
-        seen: None,
+        base: None,
     };
     let changes = [
         module("account", ModuleKind::StrictType),
-        module("outline", ModuleKind::EditedType),
+        module("outline", ModuleKind::EditableType),
         table,
     ];
     let mut catalog = Catalog::default();
     for (at_us, change) in (1_000_000..).zip(changes) {
-        let by = Arc::from("a");
-        let applied = catalog.apply(&change, &Stamp { at_us, by });
+        let node_name = Arc::from("a");
+        let applied = catalog.apply(&change, &ChangeOrigin { at_us, node_name });
         applied.expect("a valid change");
     }
     catalog
@@ -49,22 +52,22 @@ fn catalog() -> Catalog {
 /// Returns samples of the messages added in release 0.3.
 pub fn messages() -> Vec<Message> {
     let id = MessageId(1);
-    let edit = Edit {
+    let edit = DocumentEdit {
         body: Bytes::from_static(b"text"),
-        is_whole: true,
-        client: context(),
-        is_brief: false,
+        is_full_document: true,
+        client_context: context(),
+        minimal_response: false,
     };
     let rejections =
-        [Refusal::ValueRefused("why".into()), Refusal::KeyReused, Refusal::StillFolding];
+        [Rejection::ValueRejected("why".into()), Rejection::KeyReused, Rejection::MergeTimedOut];
     let mut messages = vec![
-        forward(1, Ask::Edit(edit)),
-        Message::Ask {
+        forward(1, ItemOperation::Edit(edit)),
+        Message::PeerRequest {
             id,
-            question: Question::Changes(changes::Question::Peek(key().table())).into(),
+            request: PeerRequest::Changes(changes::ChangeLogRequest::Poll(key().table())).into(),
         },
-        Message::Adopt { id, catalog: Box::new(catalog()) },
+        Message::CatalogUpdate { id, catalog: Box::new(catalog()) },
     ];
-    messages.extend(rejections.map(|rejection| forwarded(2, Response::Refused(rejection))));
+    messages.extend(rejections.map(|rejection| forward_response(2, Response::Rejected(rejection))));
     messages
 }

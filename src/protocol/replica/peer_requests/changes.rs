@@ -4,93 +4,110 @@
 //! Guarantees: changes come from one consistent snapshot of the local store. A node that is
 //! rebuilding, or does not log the table's changes yet, rejects the request.
 
-use super::super::super::changes::{self, Stretch};
-use super::super::super::effect::{StoreReply, StoreRequest, Stored};
-use super::super::super::exchange::{Answer, LogReached, Root, RootVerdict, agreed};
-use super::super::super::io::{Errand, Io};
-use super::super::super::message::Refusal;
-use super::super::super::trees::Trees;
-use super::{Asker, PeerRequests, What, refusal};
+use super::super::super::anti_entropy::{
+    AntiEntropyResponse, MerkleRoot, PartitionLogPositions, RootComparison, sync_points,
+};
+use super::super::super::changes::{self, ChangeBatch};
+use super::super::super::effect::{StoreReply, StoreRequest, StoreResult};
+use super::super::super::io::{InternalEvent, Io};
+use super::super::super::message::Rejection;
+use super::super::super::trees::MerkleTrees;
+use super::{PeerRequestHandler, PendingOperation, RequestSender, rejection_for};
 
 /// Maximum number of pending change feed reads and scans combined.
-const MAX_QUESTIONS: usize = 512;
+const MAX_PENDING_SCANS: usize = 512;
 /// Soft limit on value bytes per change feed response.
-const MAX_STRETCH_BYTES: usize = 1 << 20;
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
-impl PeerRequests {
+impl PeerRequestHandler {
     /// Handles a peer's request to read the local change log on behalf of a change feed reader.
-    pub fn on_follow(&mut self, io: &mut Io<'_>, asker: Asker, ask: changes::Ask) {
-        let table = io.cluster.table(ask.table);
-        let keeps = table.is_some_and(|table| table.definition.changes.is_some());
-        let mut partitions = ask.partitions.iter();
-        let refusal = if !keeps {
-            Some(Refusal::NotReady("it does not keep the table's changes yet".to_owned()))
-        } else if !partitions.all(|partition| io.cluster.is_filled(partition)) {
-            Some(Refusal::NotReady("it does not hold its data yet".to_owned()))
-        } else if io.is_full() {
-            Some(Refusal::NotReady(
+    pub fn on_changes_request(
+        &mut self,
+        io: &mut Io<'_>,
+        sender: RequestSender,
+        query: changes::ChangeLogRead,
+    ) {
+        let table = io.cluster.table(query.table);
+        let has_change_feed = table.is_some_and(|table| table.definition.changes.is_some());
+        let mut partitions = query.partitions.iter();
+        let rejection = if !has_change_feed {
+            Some(Rejection::NotReady("it does not keep the table's changes yet".to_owned()))
+        } else if !partitions.all(|partition| io.cluster.has_complete_replica(partition)) {
+            Some(Rejection::NotReady("it does not hold its data yet".to_owned()))
+        } else if io.is_disk_full() {
+            Some(Rejection::NotReady(
                 "its disk is full, so it lacks changes that others have".to_owned(),
             ))
-        } else if self.scans >= MAX_QUESTIONS && asker.0 != io.me {
-            Some(Refusal::Overloaded)
+        } else if self.pending_scans >= MAX_PENDING_SCANS && sender.0 != io.me {
+            Some(Rejection::Overloaded)
         } else {
             None
         };
         drop(partitions);
-        if let Some(refusal) = refusal {
-            return tell(io, asker, Err(refusal));
+        if let Some(rejection) = rejection {
+            return send_response(io, sender, Err(rejection));
         }
-        self.scans += 1;
-        let request = StoreRequest::Changes {
-            class: io.cluster.class_of(ask.table),
-            ask,
-            max_bytes: MAX_STRETCH_BYTES,
+        self.pending_scans += 1;
+        let request = StoreRequest::ReadChanges {
+            class: io.cluster.replication_class_of(query.table),
+            params: query,
+            max_bytes: MAX_RESPONSE_BYTES,
         };
-        self.look_up(io, asker, What::Follow, request);
+        self.submit_to_store(io, sender, PendingOperation::ReadChanges, request);
     }
 }
 
 /// Responds to a change feed request with the changes that the store read.
-pub(super) fn tell_changes(io: &mut Io<'_>, asker: Asker, stored: Stored) {
-    let answer = match stored {
-        Ok(StoreReply::Changes(found)) => found.ok_or(Refusal::ChangesGone),
-        Ok(other) => unreachable!("changes were asked for, not {other:?}"),
-        Err(error) => Err(refusal(error)),
+pub(super) fn respond_with_changes(
+    io: &mut Io<'_>,
+    sender: RequestSender,
+    store_reply: StoreResult,
+) {
+    let response = match store_reply {
+        Ok(StoreReply::Changes(batch)) => batch.ok_or(Rejection::CursorExpired),
+        Ok(other) => unreachable!("expected changes, got {other:?}"),
+        Err(error) => Err(rejection_for(error)),
     };
-    tell(io, asker, answer);
+    send_response(io, sender, response);
 }
 
-fn tell(io: &mut Io<'_>, asker: Asker, answer: Result<Stretch, Refusal>) {
-    io.answer::<changes::Question>(asker, answer);
+fn send_response(io: &mut Io<'_>, sender: RequestSender, response: Result<ChangeBatch, Rejection>) {
+    io.send_response::<changes::ChangeLogRequest>(sender, response);
 }
 
 /// Compares a peer's Merkle roots with the local ones. If both nodes have a change log, each
 /// records the other's log position for the matching trees.
 pub(super) fn compare_roots(
     io: &mut Io<'_>,
-    trees: &Trees,
+    trees: &MerkleTrees,
     width: u32,
-    roots: &[Root],
-    theirs: Option<LogReached>,
-) -> Answer {
-    let verdicts = roots.iter().map(|root| verdict(trees, width, root));
-    let verdicts: Vec<RootVerdict> = verdicts.collect();
-    io.note_compared(&verdicts);
-    let mine = trees.reached(roots.iter().map(|root| root.partition));
-    let Some((mine, theirs)) = mine.zip(theirs) else {
-        return Answer::Roots(verdicts);
+    roots: &[MerkleRoot],
+    peer_positions: Option<PartitionLogPositions>,
+) -> AntiEntropyResponse {
+    let results = roots.iter().map(|root| compare_root(trees, width, root));
+    let results: Vec<RootComparison> = results.collect();
+    io.record_root_comparison(&results);
+    let local_positions = trees.log_positions(roots.iter().map(|root| root.partition));
+    let Some((local_positions, peer_positions)) = local_positions.zip(peer_positions) else {
+        return AntiEntropyResponse::RootComparisons(results);
     };
-    let of = roots.iter().map(|root| (root.partition, root.class));
-    io.errand(Errand::Agreed(theirs.log, agreed(of, &verdicts, &mine, &theirs)));
-    Answer::RootsReached { verdicts, reached: mine }
+    let tree_ids = roots.iter().map(|root| (root.partition, root.class));
+    io.queue_event(InternalEvent::RecordSyncPoints(
+        peer_positions.log_id,
+        sync_points(tree_ids, &results, &local_positions, &peer_positions),
+    ));
+    AntiEntropyResponse::RootsWithLogPositions {
+        comparisons: results,
+        log_positions: local_positions,
+    }
 }
 
 /// Compares one Merkle root of a peer with the local root.
-fn verdict(trees: &Trees, width: u32, theirs: &Root) -> RootVerdict {
-    match trees.root(theirs.partition, theirs.class) {
-        Some(_) if trees.width() != width => RootVerdict::Unknown,
-        None => RootVerdict::Unknown,
-        Some((sum, _)) if sum == theirs.sum => RootVerdict::Same,
-        Some((_, items)) => RootVerdict::Differs { items },
+fn compare_root(trees: &MerkleTrees, width: u32, peer_root: &MerkleRoot) -> RootComparison {
+    match trees.root(peer_root.partition, peer_root.class) {
+        Some(_) if trees.width() != width => RootComparison::Unknown,
+        None => RootComparison::Unknown,
+        Some((hash, _)) if hash == peer_root.hash => RootComparison::Same,
+        Some((_, items)) => RootComparison::Differs { items },
     }
 }

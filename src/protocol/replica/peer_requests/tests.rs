@@ -1,49 +1,53 @@
 //! Tests the bound on pending peer requests, and that responses wait for the store.
 
 use super::*;
-use crate::io::alone::Alone;
+use crate::io::test_node::TestNode;
 use crate::message::Message;
-use crate::questions;
-use crate::trees::NO_CLASS;
+use crate::rpc;
+use crate::trees::UNKNOWN_REPLICATION_FACTOR;
 
-const NOTHING_ELSE: fn(Partition, Option<u64>) -> bool = |_, _| false;
+const NO_PENDING_WORK: fn(Partition, Option<u64>) -> bool = |_, _| false;
 
 #[test]
-fn questions_that_wait_are_bounded_with_those_being_answered() {
-    let (mut alone, mut answering) = (Alone::new(), PeerRequests::default());
-    alone.press();
-    let trees = Trees::default();
-    for id in 0..2 * MAX_ANSWERING as u64 {
-        let pull = Ask::Pull { partition: Partition(1), class: NO_CLASS, after: None };
-        let from = (NodeId::of("b"), MessageId(id));
-        answering.on_ask(&mut alone.io(), &trees, from, pull, NOTHING_ELSE);
+fn deferred_requests_count_toward_pending_limit() {
+    let (mut node, mut handler) = (TestNode::new(), PeerRequestHandler::default());
+    node.simulate_client_load();
+    let trees = MerkleTrees::default();
+    for id in 0..2 * MAX_PENDING_REQUESTS as u64 {
+        let pull = AntiEntropyRequest::PullRows {
+            partition: Partition(1),
+            class: UNKNOWN_REPLICATION_FACTOR,
+            after: None,
+        };
+        let from = (NodeId::from_name("b"), MessageId(id));
+        handler.on_request(&mut node.io(), &trees, from, pull, NO_PENDING_WORK);
     }
-    assert_eq!(answering.len(), MAX_ANSWERING);
-    assert!(!answering.deferred.is_empty());
+    assert_eq!(handler.len(), MAX_PENDING_REQUESTS);
+    assert!(!handler.deferred.is_empty());
 }
 
 #[test]
-fn rows_that_a_peer_gives_are_stored_before_it_is_told_so() {
-    let (mut alone, mut answering) = (Alone::new(), PeerRequests::default());
-    let me = alone.desk.me;
+fn pushed_rows_are_stored_before_response() {
+    let (mut node, mut handler) = (TestNode::new(), PeerRequestHandler::default());
+    let me = node.node_state.me;
     let key = |key: &str| ItemKey::new(TableId(1), key.as_bytes(), None);
-    let give = Ask::Give {
+    let push = AntiEntropyRequest::PushRows {
         partition: Partition(1),
         rows: vec![(key("a"), SiblingSet::new()), (key("b"), SiblingSet::new())],
     };
     let from = (me, MessageId(1));
-    answering.on_ask(&mut alone.io(), &Trees::default(), from, give, NOTHING_ELSE);
-    let errands = alone.errands();
-    let [Errand::TakeIn(Bringer::Question(number), _, _)] = &errands[..] else {
-        panic!("{errands:?}");
+    handler.on_request(&mut node.io(), &MerkleTrees::default(), from, push, NO_PENDING_WORK);
+    let events = node.take_internal_events();
+    let [InternalEvent::IngestRows(RowSource::PeerRequest(request_id), _, _)] = &events[..] else {
+        panic!("{events:?}");
     };
-    answering.on_taken_in(&mut alone.io(), *number, Err(StoreError::Full));
-    assert!(alone.errands().is_empty(), "one row is not stored yet");
-    answering.on_taken_in(&mut alone.io(), *number, Ok(StoreReply::Done));
-    let errands = alone.errands();
-    let [Errand::ToMyself(Message::Answer { answer, .. })] = &errands[..] else {
-        panic!("{errands:?}");
+    handler.on_row_ingested(&mut node.io(), *request_id, Err(StoreError::Full));
+    assert!(node.take_internal_events().is_empty(), "one row is not stored yet");
+    handler.on_row_ingested(&mut node.io(), *request_id, Ok(StoreReply::Done));
+    let events = node.take_internal_events();
+    let [InternalEvent::Loopback(Message::PeerResponse { response, .. })] = &events[..] else {
+        panic!("{events:?}");
     };
-    let full = Err(Refusal::Storage(StoreError::Full));
-    assert_eq!(*answer, questions::Answer::Exchange(full));
+    let disk_full = Err(Rejection::Storage(StoreError::Full));
+    assert_eq!(*response, rpc::PeerResponse::AntiEntropy(disk_full));
 }

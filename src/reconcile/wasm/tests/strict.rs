@@ -3,26 +3,26 @@
 use super::*;
 
 #[test]
-fn what_is_no_operation_is_told_from_what_the_state_forbids() {
-    let (counter, sum) = (built_in("counter"), built_in("pn-counter"));
+fn malformed_operation_is_distinguished_from_constraint_violation() {
+    let (counter, pn_counter) = (built_in("counter"), built_in("pn-counter"));
     // An extra custom section changes the digest, so the released binary runs. It does not export
     // the `strict` interface.
-    let silent = [sum, &[0, 2, 1, b'x']].concat();
-    let workers = workers(&[counter, sum, &silent]);
+    let legacy_counter = [pn_counter, &[0, 2, 1, b'x']].concat();
+    let workers = workers(&[counter, pn_counter, &legacy_counter]);
     let stock = operation(r#"{"set":2,"min":0}"#, 1);
-    let (stock, view) = operate(&workers, counter, vec![], stock);
+    let (stock, view) = apply_operation(&workers, counter, vec![], stock);
     assert_eq!(&view.body[..], b"2");
-    let is_wrong = |module: &[u8], siblings: Vec<GuestSibling>, text: &str| {
-        let mut asked = request(module, siblings);
-        asked.operation = Some(operation(text, 2));
-        match ask(&workers, asked) {
-            GuestReply::BadOperation { is_wrong, .. } => is_wrong,
+    let is_malformed = |module: &[u8], siblings: Vec<ModuleSibling>, text: &str| {
+        let mut module_request = request(module, siblings);
+        module_request.operation = Some(operation(text, 2));
+        match submit_and_wait(&workers, module_request) {
+            ModuleResponse::BadOperation { is_always_invalid: is_malformed, .. } => is_malformed,
             other => panic!("{text}: {other:?}"),
         }
     };
     let stock = || vec![state(&stock, 1, 1)];
-    assert!(!is_wrong(counter, stock(), r#"{"add":-3}"#));
-    assert!(is_wrong(counter, stock(), r#"{"add":"one"}"#));
-    assert!(is_wrong(sum, vec![], r#"{"add":"one"}"#));
-    assert!(!is_wrong(&silent, vec![], r#"{"add":"one"}"#));
+    assert!(!is_malformed(counter, stock(), r#"{"add":-3}"#));
+    assert!(is_malformed(counter, stock(), r#"{"add":"one"}"#));
+    assert!(is_malformed(pn_counter, vec![], r#"{"add":"one"}"#));
+    assert!(!is_malformed(&legacy_counter, vec![], r#"{"add":"one"}"#));
 }

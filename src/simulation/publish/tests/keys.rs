@@ -1,129 +1,136 @@
 //! Tests creating, updating and revoking access keys under crashes and network partitions.
 
 use super::*;
-use crate::protocol::access::{Key, KeyId, Maker, Secret};
+use crate::protocol::access::{AccessKey, KeyCreator, KeyId, Secret};
 
 /// Builds the given revision of the test access key with this number.
-fn key(number: u8, change: u64) -> Box<Key> {
-    Box::new(Key {
-        name: format!("k{number} {change}").into(),
-        hash: Secret([number; 32]).hash(),
-        allow: vec!["read:carts".parse().expect("a grant")],
-        expires_us: None,
-        made_by: Maker::Secret,
-        made_us: change,
+fn access_key(number: u8, revision: u64) -> Box<AccessKey> {
+    Box::new(AccessKey {
+        name: format!("k{number} {revision}").into(),
+        secret_hash: Secret([number; 32]).hash(),
+        grants: vec!["read:carts".parse().expect("a grant")],
+        expires_at_us: None,
+        created_by: KeyCreator::ClusterSecret,
+        created_at_us: revision,
         limits: Default::default(),
         is_revoked: false,
-        keeps_made: false,
-        signing: None,
+        keeps_children: false,
+        signing_secret: None,
     })
 }
 
-fn id(number: u8) -> KeyId {
+fn key_id(number: u8) -> KeyId {
     KeyId([number; 10])
 }
 
 /// Applies random changes to a few access keys, so that the changes often conflict. Returns the
 /// first violation, or `None` if there is none.
-fn play_keys(seed: u64) -> Option<String> {
-    let mut dice = Dice::from_seed(seed);
-    let mut below = move |bound: u64| dice.next_u64() % bound;
+fn run_random_key_changes(seed: u64) -> Option<String> {
+    let mut rng = SeededRng::from_seed(seed);
+    let mut random_below = move |bound: u64| rng.next_u64() % bound;
     let nodes = if seed.is_multiple_of(2) { 3 } else { 5 };
     // Release 0.1 does not support access keys, so do not mix releases.
-    let mut world = world_of(seed, nodes, 5, false);
+    let mut sim = start_cluster_with(seed, nodes, 5, false);
     let mut revoked: BTreeSet<u8> = BTreeSet::new();
     for round in 0..30u64 {
-        match below(6) {
+        match random_below(6) {
             0 => {
-                world.mend();
-                let many = 1 + below(nodes as u64 - 1) as usize;
-                cut_off(&mut world, &(0..many).collect::<Vec<_>>());
+                sim.restore_links();
+                let isolated_count = 1 + random_below(nodes as u64 - 1) as usize;
+                isolate_nodes(&mut sim, &(0..isolated_count).collect::<Vec<_>>());
             }
             1 => {
-                let node = below(nodes as u64) as usize;
-                if world.is_up(node) {
-                    world.crash(node);
+                let node = random_below(nodes as u64) as usize;
+                if sim.is_up(node) {
+                    sim.crash(node);
                 }
             }
-            2 => world.heal(),
+            2 => sim.heal(),
             _ => {}
         }
-        let node = below(nodes as u64) as usize;
-        let Some(machine) = world.machine(node) else {
+        let node = random_below(nodes as u64) as usize;
+        let Some(machine) = sim.machine(node) else {
             continue;
         };
-        let number = below(6) as u8;
-        let known = machine.catalog().key(id(number));
-        let change = match known.filter(|known| !known.is_revoked) {
-            Some(_) if below(3) == 0 => {
-                CatalogChange::RevokeKeys { ids: [id(number)].into(), keeps_made: false }
+        let number = random_below(6) as u8;
+        let existing = machine.catalog().key(key_id(number));
+        let change = match existing.filter(|existing| !existing.is_revoked) {
+            Some(_) if random_below(3) == 0 => {
+                CatalogChange::RevokeKeys { ids: [key_id(number)].into(), keeps_children: false }
             }
-            seen => CatalogChange::SetKey {
-                id: id(number),
-                key: key(number, round),
-                seen: seen.cloned().map(Box::new),
+            previous => CatalogChange::SetKey {
+                id: key_id(number),
+                key: access_key(number, round),
+                base: previous.cloned().map(Box::new),
             },
         };
-        let is_taken = matches!(outcome(&mut world, node, &change), Some(Ok(_)));
-        let revokes = matches!(change, CatalogChange::RevokeKeys { .. });
-        if is_taken && revokes {
+        let is_acknowledged = matches!(try_publish(&mut sim, node, &change), Some(Ok(_)));
+        let is_revocation = matches!(change, CatalogChange::RevokeKeys { .. });
+        if is_acknowledged && is_revocation {
             revoked.insert(number);
-            let forgotten = |node: &usize| {
-                let catalog = on_disk(&world, *node);
-                catalog.key(id(number)).is_none_or(|known| !known.is_revoked)
+            let misses_revocation = |node: &usize| {
+                let catalog = stored_catalog(&sim, *node);
+                catalog.key(key_id(number)).is_none_or(|existing| !existing.is_revoked)
             };
-            let lack = (0..nodes).filter(forgotten).count();
-            if lack > nodes / 2 {
-                return Some(format!("k{number} is revoked, and {lack} of {nodes} do not know"));
+            let missing_count = (0..nodes).filter(misses_revocation).count();
+            if missing_count > nodes / 2 {
+                return Some(format!(
+                    "k{number} is revoked, but not on {missing_count} of {nodes} nodes"
+                ));
             }
         }
     }
-    world.heal();
-    let agree = |world: &World| {
+    sim.heal();
+    let catalogs_converged = |sim: &Simulation| {
         let catalogs: BTreeSet<u64> = (0..nodes)
-            .filter_map(|node| Some(world.machine(node)?.catalog().whole_digest()))
+            .filter_map(|node| Some(sim.machine(node)?.catalog().root_digest()))
             .collect();
-        world.is_settled() && catalogs.len() == 1
+        sim.is_stable() && catalogs.len() == 1
     };
-    if !world.run_until(PATIENCE_MS, agree) {
-        return Some("the catalogs differ for good".to_owned());
+    if !sim.run_until(WAIT_TIMEOUT_MS, catalogs_converged) {
+        return Some("the catalogs never converged".to_owned());
     }
-    let catalog = world.machine(0).expect("it is up").catalog();
-    let lives = |number: &&u8| catalog.keys().any(|(known, _)| known == id(**number));
-    let back: Vec<&u8> = revoked.iter().filter(lives).collect();
-    (!back.is_empty()).then(|| format!("revoked keys came back: {back:?}"))
+    let catalog = sim.machine(0).expect("the node is up").catalog();
+    let is_active = |number: &&u8| catalog.keys().any(|(existing, _)| existing == key_id(**number));
+    let resurrected: Vec<&u8> = revoked.iter().filter(is_active).collect();
+    (!resurrected.is_empty()).then(|| format!("revoked keys came back: {resurrected:?}"))
 }
 
 #[test]
-fn a_revoked_key_opens_nothing_again_whoever_was_cut_off() {
-    for seed in 0..SEEDS {
-        let violation = play_keys(seed);
+fn revoked_key_stays_revoked_across_partitions() {
+    for seed in 0..SEED_COUNT {
+        let violation = run_random_key_changes(seed);
         assert_eq!(violation, None, "seed {seed}");
     }
 }
 
 /// The response to an access key change lists the nodes that have not confirmed it.
 #[test]
-fn those_that_cannot_hear_are_named() {
-    let mut world = world_of(4, 3, 0, false);
-    let make = |number| CatalogChange::SetKey { id: id(number), key: key(number, 0), seen: None };
-    let unconfirmed = |world: &mut World, change: &CatalogChange| {
-        let Some(Ok(applied)) = outcome(world, 0, change) else {
-            panic!("{change:?} was not taken");
-        };
-        applied.unconfirmed.len()
+fn key_change_reports_unreachable_nodes() {
+    let mut sim = start_cluster_with(4, 3, 0, false);
+    let create_key = |number| CatalogChange::SetKey {
+        id: key_id(number),
+        key: access_key(number, 0),
+        base: None,
     };
-    assert_eq!(unconfirmed(&mut world, &make(1)), 0);
-    cut_off(&mut world, &[2]);
-    assert_eq!(unconfirmed(&mut world, &make(2)), 1);
-    let revoke = CatalogChange::RevokeKeys { ids: [id(1)].into(), keeps_made: false };
-    assert_eq!(unconfirmed(&mut world, &revoke), 1);
-    let catalog = |world: &World, node| world.machine(node).expect("it is up").catalog().clone();
+    let unconfirmed = |sim: &mut Simulation, change: &CatalogChange| {
+        let Some(Ok(applied)) = try_publish(sim, 0, change) else {
+            panic!("{change:?} was rejected");
+        };
+        applied.unconfirmed_nodes.len()
+    };
+    assert_eq!(unconfirmed(&mut sim, &create_key(1)), 0);
+    isolate_nodes(&mut sim, &[2]);
+    assert_eq!(unconfirmed(&mut sim, &create_key(2)), 1);
+    let revoke = CatalogChange::RevokeKeys { ids: [key_id(1)].into(), keeps_children: false };
+    assert_eq!(unconfirmed(&mut sim, &revoke), 1);
+    let catalog =
+        |sim: &Simulation, node| sim.machine(node).expect("the node is up").catalog().clone();
     // The isolated node keeps its stale keys, and catches up after the partition heals.
-    assert!(catalog(&world, 2).keys().any(|(known, _)| known == id(1)));
-    world.mend();
-    assert!(world.run_until(PATIENCE_MS, |world| {
-        let known: Vec<KeyId> = catalog(world, 2).keys().map(|(id, _)| id).collect();
-        known == [id(2)]
+    assert!(catalog(&sim, 2).keys().any(|(existing, _)| existing == key_id(1)));
+    sim.restore_links();
+    assert!(sim.run_until(WAIT_TIMEOUT_MS, |sim| {
+        let existing: Vec<KeyId> = catalog(sim, 2).keys().map(|(id, _)| id).collect();
+        existing == [key_id(2)]
     }));
 }

@@ -25,19 +25,19 @@ use std::time::Duration;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension, ffi};
 
-use super::vfs::{log_writes, paced};
-use crate::held::Held;
+use super::vfs::{checkpoint_pacing, wal_buffer};
 use crate::protocol::effect::StoreError;
+use crate::shared_file::SharedFile;
 use crate::sqlite::{Durability, OpenError};
 
 /// Schema version of newly created files. Older files are migrated when opened.
 pub const SCHEMA_VERSION: i64 = 2;
 /// Schema version of a file that contains rows that release 0.1 cannot decode. The tables are
 /// unchanged; the version makes 0.1 reject the file instead of treating those rows as corrupt.
-pub const WITH_NEWER_ROWS: i64 = 3;
+pub const SCHEMA_VERSION_EXTENDED_ROWS: i64 = 3;
 /// Schema version of file 0 in a store with strict tables. The tables are unchanged; the version
 /// makes release 0.2, which cannot participate in Raft groups, reject the store.
-pub const WITH_STRICT_TABLES: i64 = 4;
+pub const SCHEMA_VERSION_STRICT_TABLES: i64 = 4;
 
 /// SQLite `application_id` of kinfold's databases: ASCII `knfd`.
 const APPLICATION_ID: i64 = 0x6b6e_6664;
@@ -47,7 +47,7 @@ const APPLICATION_ID: i64 = 0x6b6e_6664;
 pub const PAGE_BYTES: u64 = 4096;
 
 /// Permissions of a new database file before the umask, matching SQLite's default.
-const MODE: u32 = 0o644;
+const FILE_MODE: u32 = 0o644;
 
 /// Page cache size of a writer connection: enough for the interior B-tree pages of about ten
 /// million rows.
@@ -58,7 +58,7 @@ const WRITER_CACHE_KIB: i64 = 4 * 1024;
 pub const READER_CACHE_KIB: i64 = 2 * 1024;
 
 /// Size to which the WAL file is truncated after a checkpoint.
-const MAX_LOG_BYTES: u64 = 64 * 1024 * 1024;
+const MAX_WAL_BYTES: u64 = 64 * 1024 * 1024;
 
 /// Timeout for acquiring a file lock. Only an external tool such as `sqlite3` can hold one.
 pub const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -86,7 +86,7 @@ const SCHEMA: &str = "
 ";
 
 /// SQL that migrates schema 1 to schema 2 by replacing the native key index with a table.
-const MIGRATION: &str = "
+const MIGRATION_V1_TO_V2: &str = "
     CREATE TABLE places(
         partition INTEGER NOT NULL,
         key BLOB NOT NULL,
@@ -106,13 +106,13 @@ pub fn path(data_dir: &Path, file: u32) -> PathBuf {
 }
 
 /// Returns the path of a database file's WAL.
-pub fn log_path(data_dir: &Path, file: u32) -> PathBuf {
+pub fn wal_path(data_dir: &Path, file: u32) -> PathBuf {
     data_dir.join(format!("items-{file:02}.db-wal"))
 }
 
 /// Returns the path of the marker file that requests an integrity check of a database file at the
 /// next startup.
-pub fn mark_path(data_dir: &Path, file: u32) -> PathBuf {
+pub fn suspect_marker_path(data_dir: &Path, file: u32) -> PathBuf {
     data_dir.join(format!("items-{file:02}.suspect"))
 }
 
@@ -122,7 +122,7 @@ pub fn mark_path(data_dir: &Path, file: u32) -> PathBuf {
 pub struct Database {
     /// Declared first, so that the connection is closed before the file descriptor.
     connection: Connection,
-    held: Held,
+    descriptor: SharedFile,
 }
 
 impl Database {
@@ -131,22 +131,22 @@ impl Database {
         path: &Path,
         open: impl FnOnce() -> rusqlite::Result<Connection>,
     ) -> Result<Self, OpenError> {
-        let held = Held::open(path).map_err(|source| OpenError::io(path, source))?;
-        Database::with(held, path, open)
+        let descriptor = SharedFile::open(path).map_err(|source| OpenError::io(path, source))?;
+        Database::with_descriptor(descriptor, path, open)
     }
 
-    fn with(
-        held: Held,
+    fn with_descriptor(
+        descriptor: SharedFile,
         path: &Path,
         open: impl FnOnce() -> rusqlite::Result<Connection>,
     ) -> Result<Self, OpenError> {
-        let connection = open().map_err(|source| OpenError::sqlite(path, source))?;
-        Ok(Database { connection, held })
+        let connection = open().map_err(|source| OpenError::sqlite_error(path, source))?;
+        Ok(Database { connection, descriptor })
     }
 
     /// Returns the file descriptor, for system calls that SQLite does not expose.
-    pub fn held(&self) -> &Held {
-        &self.held
+    pub fn descriptor(&self) -> &SharedFile {
+        &self.descriptor
     }
 }
 
@@ -165,109 +165,115 @@ impl DerefMut for Database {
 }
 
 /// The schema found in a database file when it is opened.
-pub enum Kind {
+pub enum SchemaStatus {
     /// The database has no tables yet.
     Empty,
     /// A kinfold database with the current schema.
-    Ours,
+    Current,
     /// A kinfold database with an older schema, which needs migration.
-    Older,
+    Outdated,
 }
 
 /// Opens the single write connection to a database file, creating the file or migrating its schema
 /// if necessary.
 ///
 /// The connection fsyncs every commit until [`set_durability`] changes that.
-pub fn open_writer(path: &Path, max_bytes: Option<u64>) -> Result<(Database, Kind), OpenError> {
-    let sqlite = |source| OpenError::sqlite(path, source);
-    let held = Held::open_or_make(path, MODE).map_err(|source| OpenError::io(path, source))?;
-    let connect = || log_writes::LAYER.connect(path, OpenFlags::default());
-    let connection = Database::with(held, path, connect)?;
+pub fn open_writer(
+    path: &Path,
+    max_bytes: Option<u64>,
+) -> Result<(Database, SchemaStatus), OpenError> {
+    let sqlite_error = |source| OpenError::sqlite_error(path, source);
+    let descriptor = SharedFile::open_or_create(path, FILE_MODE)
+        .map_err(|source| OpenError::io(path, source))?;
+    let connect = || wal_buffer::VFS_SHIM.connect(path, OpenFlags::default());
+    let connection = Database::with_descriptor(descriptor, path, connect)?;
     // Set the busy timeout before the first read: an external reader may be checkpointing the WAL
     // as it closes.
-    set_up(&connection).map_err(sqlite)?;
-    let mut kind = kind(&connection, path)?;
+    configure_connection(&connection).map_err(sqlite_error)?;
+    let mut status = schema_status(&connection, path)?;
     connection
         .execute_batch(&format!(
             "PRAGMA page_size = {PAGE_BYTES};
              PRAGMA journal_mode = WAL;
              PRAGMA synchronous = FULL;
              PRAGMA wal_autocheckpoint = 0;
-             PRAGMA journal_size_limit = {MAX_LOG_BYTES};
+             PRAGMA journal_size_limit = {MAX_WAL_BYTES};
              PRAGMA cache_size = -{WRITER_CACHE_KIB};
              PRAGMA cache_spill = OFF;
              PRAGMA cell_size_check = ON;
              PRAGMA trusted_schema = OFF;"
         ))
-        .map_err(sqlite)?;
+        .map_err(sqlite_error)?;
     if let Some(max_bytes) = max_bytes {
         let pages = (max_bytes / PAGE_BYTES).max(1);
-        connection.execute_batch(&format!("PRAGMA max_page_count = {pages}")).map_err(sqlite)?;
+        connection
+            .execute_batch(&format!("PRAGMA max_page_count = {pages}"))
+            .map_err(sqlite_error)?;
     }
-    if let Kind::Older = kind {
-        migrate(&connection, path).map_err(sqlite)?;
-        kind = Kind::Ours;
+    if let SchemaStatus::Outdated = status {
+        migrate(&connection, path).map_err(sqlite_error)?;
+        status = SchemaStatus::Current;
     }
-    Ok((connection, kind))
+    Ok((connection, status))
 }
 
 /// Opens a read-only connection with a page cache of at most `cache_kib`. The file must already be
 /// open for writing.
 pub fn open_reader(path: &Path, cache_kib: i64) -> Result<Database, OpenError> {
-    let sqlite = |source| OpenError::sqlite(path, source);
+    let sqlite_error = |source| OpenError::sqlite_error(path, source);
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let connection = Database::connect(path, || Connection::open_with_flags(path, flags))?;
-    set_up(&connection).map_err(sqlite)?;
+    configure_connection(&connection).map_err(sqlite_error)?;
     connection
         .execute_batch(&format!(
             "PRAGMA cache_size = -{cache_kib};
              PRAGMA cell_size_check = ON;
              PRAGMA trusted_schema = OFF;"
         ))
-        .map_err(sqlite)?;
+        .map_err(sqlite_error)?;
     Ok(connection)
 }
 
 /// Opens a connection that checkpoints the WAL concurrently with the writer.
-pub fn open_mover(path: &Path) -> Result<Database, OpenError> {
-    let sqlite = |source| OpenError::sqlite(path, source);
+pub fn open_checkpointer(path: &Path) -> Result<Database, OpenError> {
+    let sqlite_error = |source| OpenError::sqlite_error(path, source);
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-    let connection = Database::connect(path, || paced::LAYER.connect(path, flags))?;
+    let connection = Database::connect(path, || checkpoint_pacing::VFS_SHIM.connect(path, flags))?;
     connection
         .execute_batch(
             "PRAGMA synchronous = FULL;
              PRAGMA wal_autocheckpoint = 0;
              PRAGMA trusted_schema = OFF;",
         )
-        .map_err(sqlite)?;
+        .map_err(sqlite_error)?;
     Ok(connection)
 }
 
 /// Applies the settings common to reader and writer connections, which reuse prepared statements.
-fn set_up(connection: &Connection) -> rusqlite::Result<()> {
+fn configure_connection(connection: &Connection) -> rusqlite::Result<()> {
     connection.busy_timeout(BUSY_TIMEOUT)?;
     // Enable the query planner stability guarantee. Otherwise SQLite recompiles a join whenever its
     // parameters change, which costs more than running it.
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true).map(drop)
 }
 
-fn kind(connection: &Connection, path: &Path) -> Result<Kind, OpenError> {
-    let number = |sql: &str| -> Result<i64, OpenError> {
+fn schema_status(connection: &Connection, path: &Path) -> Result<SchemaStatus, OpenError> {
+    let query_integer = |sql: &str| -> Result<i64, OpenError> {
         connection
             .query_row(sql, [], |row| row.get(0))
-            .map_err(|source| OpenError::sqlite(path, source))
+            .map_err(|source| OpenError::sqlite_error(path, source))
     };
-    let version = number("PRAGMA user_version")?;
-    match number("PRAGMA application_id")? {
-        APPLICATION_ID if version > WITH_STRICT_TABLES => Err(OpenError::Newer {
+    let version = query_integer("PRAGMA user_version")?;
+    match query_integer("PRAGMA application_id")? {
+        APPLICATION_ID if version > SCHEMA_VERSION_STRICT_TABLES => Err(OpenError::NewerSchema {
             path: path.to_owned(),
             found: version,
-            known: WITH_STRICT_TABLES,
+            known: SCHEMA_VERSION_STRICT_TABLES,
         }),
-        APPLICATION_ID if version < SCHEMA_VERSION => Ok(Kind::Older),
-        APPLICATION_ID => Ok(Kind::Ours),
-        0 if number("SELECT count(*) FROM sqlite_schema")? == 0 => Ok(Kind::Empty),
-        _ => Err(OpenError::NotOurs { path: path.to_owned() }),
+        APPLICATION_ID if version < SCHEMA_VERSION => Ok(SchemaStatus::Outdated),
+        APPLICATION_ID => Ok(SchemaStatus::Current),
+        0 if query_integer("SELECT count(*) FROM sqlite_schema")? == 0 => Ok(SchemaStatus::Empty),
+        _ => Err(OpenError::NotKinfoldDatabase { path: path.to_owned() }),
     }
 }
 
@@ -275,44 +281,43 @@ fn kind(connection: &Connection, path: &Path) -> Result<Kind, OpenError> {
 fn migrate(connection: &Connection, path: &Path) -> rusqlite::Result<()> {
     tracing::warn!(
         path = %path.display(),
-        "the index of a file is made anew, as this release has it; this takes some seconds for \
-         each million items"
+        "migrating the key index to the current schema; this takes a few seconds per million items"
     );
     // Allow cache spills, because the key index of a large database does not fit in the page cache.
     connection.execute_batch("PRAGMA cache_spill = ON")?;
     let transaction = connection.unchecked_transaction()?;
-    transaction.execute_batch(MIGRATION)?;
+    transaction.execute_batch(MIGRATION_V1_TO_V2)?;
     transaction.commit()?;
     checkpoint(connection, true)?;
     connection.execute_batch("PRAGMA cache_spill = OFF")
 }
 
 /// Creates the tables and initial properties of an empty database in one transaction.
-pub fn create(connection: &Connection, numbers: &[(&str, u64)]) -> rusqlite::Result<()> {
+pub fn create_schema(connection: &Connection, properties: &[(&str, u64)]) -> rusqlite::Result<()> {
     let transaction = connection.unchecked_transaction()?;
     transaction.execute_batch(SCHEMA)?;
     transaction.execute_batch(&format!(
         "PRAGMA application_id = {APPLICATION_ID}; PRAGMA user_version = {SCHEMA_VERSION};"
     ))?;
-    for (name, value) in numbers {
-        set_number(&transaction, name, *value)?;
+    for (name, value) in properties {
+        set_property(&transaction, name, *value)?;
     }
     transaction.commit()
 }
 
 /// Raises the schema version to at least `version`, so that older releases reject the file. Call it
 /// in the transaction that first writes data they cannot read.
-pub fn raise_schema(connection: &Connection, schema: i64) -> rusqlite::Result<()> {
-    match self::schema(connection)? {
-        found if found >= schema => Ok(()),
-        _ => connection.pragma_update(None, "user_version", schema),
+pub fn raise_schema_version(connection: &Connection, version: i64) -> rusqlite::Result<()> {
+    match self::schema_version(connection)? {
+        current if current >= version => Ok(()),
+        _ => connection.pragma_update(None, "user_version", version),
     }
 }
 
 /// Returns the database's schema version.
-pub fn schema(connection: &Connection) -> rusqlite::Result<i64> {
-    let mut schema = connection.prepare_cached("PRAGMA user_version")?;
-    schema.query_row([], |row| row.get(0))
+pub fn schema_version(connection: &Connection) -> rusqlite::Result<i64> {
+    let mut statement = connection.prepare_cached("PRAGMA user_version")?;
+    statement.query_row([], |row| row.get(0))
 }
 
 /// Sets whether the connection fsyncs every commit.
@@ -324,7 +329,7 @@ pub fn set_durability(connection: &Connection, durability: Durability) -> rusqli
 }
 
 /// Reads an integer property from the `store` table. Returns `None` if it is not set.
-pub fn number(connection: &Connection, name: &str) -> rusqlite::Result<Option<u64>> {
+pub fn get_property(connection: &Connection, name: &str) -> rusqlite::Result<Option<u64>> {
     connection
         .query_row("SELECT number FROM store WHERE name = ?1", [name], |row| row.get::<_, i64>(0))
         .optional()
@@ -332,7 +337,7 @@ pub fn number(connection: &Connection, name: &str) -> rusqlite::Result<Option<u6
 }
 
 /// Writes an integer property to the `store` table.
-pub fn set_number(connection: &Connection, name: &str, value: u64) -> rusqlite::Result<()> {
+pub fn set_property(connection: &Connection, name: &str, value: u64) -> rusqlite::Result<()> {
     connection
         .execute(
             "INSERT INTO store(name, number) VALUES(?1, ?2)
@@ -343,39 +348,41 @@ pub fn set_number(connection: &Connection, name: &str, value: u64) -> rusqlite::
 }
 
 /// The result of a WAL checkpoint.
-pub struct Checkpoint {
+pub struct CheckpointResult {
     /// Number of WAL pages left for the next checkpoint.
-    pub left_pages: u64,
+    pub remaining_pages: u64,
 }
 
 /// Checkpoints the WAL into the database file. With `truncate`, also waits for readers and
 /// truncates the WAL.
-pub fn checkpoint(connection: &Connection, cut: bool) -> rusqlite::Result<Checkpoint> {
+pub fn checkpoint(connection: &Connection, truncate: bool) -> rusqlite::Result<CheckpointResult> {
     let sql =
-        if cut { "PRAGMA wal_checkpoint(TRUNCATE)" } else { "PRAGMA wal_checkpoint(PASSIVE)" };
+        if truncate { "PRAGMA wal_checkpoint(TRUNCATE)" } else { "PRAGMA wal_checkpoint(PASSIVE)" };
     connection.query_row(sql, [], |row| {
-        let (logged, moved): (i64, i64) = (row.get(1)?, row.get(2)?);
-        Ok(Checkpoint { left_pages: (logged - moved).max(0).cast_unsigned() })
+        let (wal_pages, checkpointed_pages): (i64, i64) = (row.get(1)?, row.get(2)?);
+        Ok(CheckpointResult {
+            remaining_pages: (wal_pages - checkpointed_pages).max(0).cast_unsigned(),
+        })
     })
 }
 
 /// Checkpoints the WAL concurrently with readers. With a `timeout`, waits up to that long for
 /// readers and truncates the WAL. Pages that readers still need remain for the next checkpoint.
-pub fn checkpoint_within(
+pub fn checkpoint_with_timeout(
     connection: &Connection,
-    patience: Option<Duration>,
-) -> rusqlite::Result<Checkpoint> {
-    let Some(patience) = patience else {
+    timeout: Option<Duration>,
+) -> rusqlite::Result<CheckpointResult> {
+    let Some(timeout) = timeout else {
         return checkpoint(connection, false);
     };
-    connection.busy_timeout(patience)?;
-    let done = checkpoint(connection, true);
+    connection.busy_timeout(timeout)?;
+    let result = checkpoint(connection, true);
     connection.busy_timeout(BUSY_TIMEOUT)?;
-    done
+    result
 }
 
 /// Converts a SQLite error to a [`StoreError`].
-pub fn meaning(error: &rusqlite::Error) -> StoreError {
+pub fn to_store_error(error: &rusqlite::Error) -> StoreError {
     // The WAL index (`-shm` file) grows with the WAL. SQLite reports a full disk as an I/O error in
     // that case.
     let extended = error.sqlite_error().map(|error| error.extended_code);
@@ -395,7 +402,7 @@ pub fn meaning(error: &rusqlite::Error) -> StoreError {
 
 /// Returns whether the error is an fsync failure. After one, cached pages may be lost even though a
 /// second fsync would succeed.
-pub fn is_failed_sync(error: &rusqlite::Error) -> bool {
+pub fn is_fsync_failure(error: &rusqlite::Error) -> bool {
     error.sqlite_error().is_some_and(|error| {
         matches!(error.extended_code, ffi::SQLITE_IOERR_FSYNC | ffi::SQLITE_IOERR_DIR_FSYNC)
     })

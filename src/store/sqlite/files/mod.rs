@@ -9,14 +9,14 @@
 //!   subdirectory.
 //! - [`disk_full_marker`]: recording that a full disk left the node's metadata stale.
 
-pub mod aside;
-pub mod cached;
+pub mod archive;
+pub mod corruption;
+pub mod disk_full_marker;
 pub mod file;
-pub mod glimpse;
-pub mod log;
 pub mod open;
+pub mod page_cache;
+pub mod peek;
+pub mod prefetch;
 pub mod repair;
-pub mod suspicion;
-pub mod unrecorded;
 pub mod vfs;
-pub mod warm;
+pub mod wal;

@@ -17,11 +17,11 @@ use std::thread;
 
 use rusqlite::{Connection, ErrorCode};
 
-use super::file::{self, Database, Kind};
-use super::repair::{self, Found};
-use crate::held::sync_folder;
+use super::file::{self, Database, SchemaStatus};
+use super::repair::{self, FileStatus};
 use crate::protocol::effect::StoreError;
-use crate::sqlite::unfiled::{self, Bounds, Loaded};
+use crate::shared_file::sync_dir;
+use crate::sqlite::unindexed::{self, RecoveredIndexState, UnindexedLimits};
 
 /// Maximum number of database files. Each costs a writer thread and one page cache per reader.
 pub const MAX_FILES: u32 = 64;
@@ -57,12 +57,12 @@ pub type OnFailedCommit = Arc<dyn Fn(&StoreError) + Send + Sync>;
 
 /// Options for opening a SQLite store.
 #[derive(Clone)]
-pub struct Options {
+pub struct StoreOptions {
     /// Directory of the database files. Created if it does not exist.
     pub data_dir: PathBuf,
     /// Number of database files in a new store, `1..=MAX_FILES`. Defaults to one per two cores, at
     /// most eight. Cannot be changed after creation.
-    pub files: Option<u32>,
+    pub file_count: Option<u32>,
     pub durability: Durability,
     /// A new random number, used as the incarnation if the store is new or may have lost data.
     pub fresh_incarnation: u64,
@@ -72,7 +72,7 @@ pub struct Options {
     pub max_queued_change_bytes: usize,
     pub max_queued_reads: usize,
     /// Maximum number of rows per database file that are not yet in the on-disk key index.
-    pub max_unfiled_rows: usize,
+    pub max_unindexed_rows: usize,
     /// Size limit of each database file. Writes that would exceed it fail with
     /// [`StoreError::Full`].
     pub max_file_bytes: Option<u64>,
@@ -81,18 +81,18 @@ pub struct Options {
     pub on_failed_commit: Option<OnFailedCommit>,
 }
 
-impl Options {
+impl StoreOptions {
     /// Returns the default options for the given data directory.
     pub fn new(data_dir: impl Into<PathBuf>, fresh_incarnation: u64) -> Self {
-        Options {
+        StoreOptions {
             data_dir: data_dir.into(),
-            files: None,
+            file_count: None,
             durability: Durability::Commit,
             fresh_incarnation,
             max_queued_changes: MAX_QUEUED_CHANGES,
             max_queued_change_bytes: MAX_QUEUED_CHANGE_BYTES,
             max_queued_reads: MAX_QUEUED_READS,
-            max_unfiled_rows: unfiled::MAX_ROWS,
+            max_unindexed_rows: unindexed::MAX_UNINDEXED_ROWS,
             max_file_bytes: None,
             on_failed_commit: None,
         }
@@ -106,27 +106,27 @@ pub enum OpenError {
     Io { path: PathBuf, source: io::Error },
     #[error("{path} is in use by another process")]
     InUse { path: PathBuf },
-    #[error("{path}: {source}{}", advice(source))]
+    #[error("{path}: {source}{}", remedy(source))]
     Sqlite { path: PathBuf, source: rusqlite::Error },
     #[error("{path} is a database of something else")]
-    NotOurs { path: PathBuf },
+    NotKinfoldDatabase { path: PathBuf },
     #[error(
         "{path} was written by a later release (schema {found}; this one knows {known}); start that release"
     )]
-    Newer { path: PathBuf, found: i64, known: i64 },
+    NewerSchema { path: PathBuf, found: i64, known: i64 },
     #[error(
         "{path} is missing, and with it the items that it held: mount or restore it. If it is \
          lost, make an empty file {mark}, and it is begun anew for the peers to fill"
     )]
-    Missing { path: PathBuf, mark: PathBuf },
+    MissingFile { path: PathBuf, mark: PathBuf },
     #[error("{path} belongs to another store than the files beside it")]
-    Foreign { path: PathBuf },
+    WrongStore { path: PathBuf },
     #[error("a store has 1 to {MAX_FILES} files, not {0}")]
-    FileCount(u32),
+    InvalidFileCount(u32),
 }
 
 /// Returns the remedy to append to a disk or permission error, or an empty string for other errors.
-fn advice(error: &rusqlite::Error) -> &'static str {
+fn remedy(error: &rusqlite::Error) -> &'static str {
     match error.sqlite_error_code() {
         Some(ErrorCode::DiskFull) => "; nothing was changed: make room, then start again",
         Some(
@@ -143,7 +143,7 @@ fn advice(error: &rusqlite::Error) -> &'static str {
 }
 
 impl OpenError {
-    pub fn sqlite(path: &Path, source: rusqlite::Error) -> Self {
+    pub fn sqlite_error(path: &Path, source: rusqlite::Error) -> Self {
         OpenError::Sqlite { path: path.to_owned(), source }
     }
 
@@ -155,20 +155,20 @@ impl OpenError {
 /// Lifecycle states of the store, persisted as the `state` property of file 0.
 mod state {
     /// The database files are still being created, so the store has never held an item.
-    pub const MAKING: u64 = 0;
+    pub const CREATING: u64 = 0;
     /// The store was shut down cleanly.
-    pub const CLEAN: u64 = 1;
+    pub const CLEAN_SHUTDOWN: u64 = 1;
     /// The store is open and fsyncs every commit.
-    pub const OPEN_COMMIT: u64 = 2;
+    pub const OPEN_WITH_FSYNC: u64 = 2;
     /// The store is open and does not fsync commits, so power loss may lose some.
-    pub const OPEN_OS: u64 = 3;
+    pub const OPEN_WITHOUT_FSYNC: u64 = 3;
 }
 
 /// Locks the data directory, creating it if necessary.
-pub fn lock(dir: &Path) -> Result<File, OpenError> {
-    let failed = |source| OpenError::io(dir, source);
-    let made = !dir.exists();
-    std::fs::create_dir_all(dir).map_err(failed)?;
+pub fn lock_data_dir(dir: &Path) -> Result<File, OpenError> {
+    let io_error = |source| OpenError::io(dir, source);
+    let is_new = !dir.exists();
+    std::fs::create_dir_all(dir).map_err(io_error)?;
     let path = dir.join("lock");
     let lock = File::create(&path).map_err(|source| OpenError::io(&path, source))?;
     match lock.try_lock() {
@@ -178,201 +178,217 @@ pub fn lock(dir: &Path) -> Result<File, OpenError> {
     }
     // Fsync the parent, or power loss could drop the new directory and the store with it. SQLite
     // fsyncs the data directory itself.
-    if made && let Some(parent) = dir.canonicalize().map_err(failed)?.parent() {
-        sync_folder(parent).map_err(|source| OpenError::io(parent, source))?;
+    if is_new && let Some(parent) = dir.canonicalize().map_err(io_error)?.parent() {
+        sync_dir(parent).map_err(|source| OpenError::io(parent, source))?;
     }
     Ok(lock)
 }
 
 /// The store's database files, opened and validated.
-pub struct Opened {
-    pub files: Vec<(Database, Loaded)>,
+pub struct OpenedFiles {
+    pub files: Vec<(Database, RecoveredIndexState)>,
     /// Whether the store has lost items and must be rebuilt from peers.
-    pub replaced: bool,
+    pub needs_rebuild: bool,
 }
 
 /// Opens all database files, replacing unrecoverably corrupt ones with empty files.
 ///
 /// Store creation starts and ends with a write to file 0, so an interrupted creation is detected.
 /// Repeating it is safe because the store has no items yet.
-pub fn open_files(options: &Options) -> Result<Opened, OpenError> {
+pub fn open_files(options: &StoreOptions) -> Result<OpenedFiles, OpenError> {
     let dir = &options.data_dir;
-    let by_name = repair::files_by_name(dir);
-    let mut found = Vec::new();
-    for file in 0..by_name.unwrap_or(0) {
-        found.push(repair::examine(options, file)?);
+    let file_count = repair::file_count_from_names(dir);
+    let mut file_status = Vec::new();
+    for file in 0..file_count.unwrap_or(0) {
+        file_status.push(repair::inspect_file(options, file)?);
     }
     // A single empty file means that store creation was interrupted at the very start.
-    if matches!(found[..], [] | [Found::Empty]) {
-        make_first(options)?;
-        found = vec![repair::examine(options, 0)?];
+    if matches!(file_status[..], [] | [FileStatus::Empty]) {
+        create_first_file(options)?;
+        file_status = vec![repair::inspect_file(options, 0)?];
     }
-    let plan = plan(options, &found)?;
-    found.resize_with(plan.files as usize, || Found::Missing);
-    check_names(dir, &plan, &found)?;
-    let (forgot, replace) = losses(dir, &plan, &found)?;
-    if forgot || !replace.is_empty() {
-        replace_files(options, &mut found, &replace)?;
+    let manifest = read_manifest(options, &file_status)?;
+    file_status.resize_with(manifest.file_count as usize, || FileStatus::Missing);
+    check_file_identities(dir, &manifest, &file_status)?;
+    let (lost_commits, to_replace) = assess_data_loss(dir, &manifest, &file_status)?;
+    if lost_commits || !to_replace.is_empty() {
+        replace_files(options, &mut file_status, &to_replace)?;
     }
     let mut files = Vec::new();
-    for (found, file) in found.into_iter().zip(0u32..) {
-        let numbers = [
-            ("store", plan.store),
+    for (file_status, file) in file_status.into_iter().zip(0u32..) {
+        let properties = [
+            ("store", manifest.store_id),
             ("file", u64::from(file)),
-            ("files", u64::from(plan.files)),
+            ("files", u64::from(manifest.file_count)),
             ("incarnation", options.fresh_incarnation),
-            ("state", state::OPEN_COMMIT),
+            ("state", state::OPEN_WITH_FSYNC),
             ("replaced", 1),
         ];
         // Store-wide properties are stored only in file 0.
-        let numbers = if file == 0 { &numbers } else { &numbers[..3] };
-        let (connection, loaded) = match found {
-            Found::Sound { connection, loaded, .. } => (connection, *loaded),
+        let properties = if file == 0 { &properties } else { &properties[..3] };
+        let (connection, loaded) = match file_status {
+            FileStatus::Intact { connection, unindexed_rows, .. } => (connection, *unindexed_rows),
             _ => {
-                let connection = make(dir, file, options.max_file_bytes, numbers)?;
-                let bounds = Bounds { max_rows: options.max_unfiled_rows };
-                (connection, Loaded::nothing(bounds))
+                let connection = create_file(dir, file, options.max_file_bytes, properties)?;
+                let bounds = UnindexedLimits { max_rows: options.max_unindexed_rows };
+                (connection, RecoveredIndexState::empty(bounds))
             }
         };
         // Backfill the file count. Earlier releases stored it only in file 0, so it was lost with
         // that file.
-        let sqlite = |source| OpenError::sqlite(&file::path(dir, file), source);
-        if file::number(&connection, "files").map_err(sqlite)?.is_none() {
-            file::set_number(&connection, "files", u64::from(plan.files)).map_err(sqlite)?;
+        let sqlite_error = |source| OpenError::sqlite_error(&file::path(dir, file), source);
+        if file::get_property(&connection, "files").map_err(sqlite_error)?.is_none() {
+            file::set_property(&connection, "files", u64::from(manifest.file_count))
+                .map_err(sqlite_error)?;
         }
         files.push((connection, loaded));
     }
-    let first = file::path(dir, 0);
-    let sqlite = |source| OpenError::sqlite(&first, source);
-    let replaced = file::number(&files[0].0, "replaced").map_err(sqlite)? == Some(1);
-    repair::unmark(dir, plan.files)?;
-    Ok(Opened { files, replaced })
+    let first_file = file::path(dir, 0);
+    let sqlite_error = |source| OpenError::sqlite_error(&first_file, source);
+    let needs_rebuild =
+        file::get_property(&files[0].0, "replaced").map_err(sqlite_error)? == Some(1);
+    repair::clear_suspect_markers(dir, manifest.file_count)?;
+    Ok(OpenedFiles { files, needs_rebuild })
 }
 
 /// Returns whether any file lost commits that were acknowledged as durable, and the files to
 /// replace, each with a reason.
-fn losses(
+fn assess_data_loss(
     dir: &Path,
-    plan: &StoreFiles,
-    found: &[Found],
+    manifest: &StoreManifest,
+    file_status: &[FileStatus],
 ) -> Result<(bool, Vec<(u32, String)>), OpenError> {
-    let mut forgot = false;
-    let mut replace = Vec::new();
-    for (found, file) in found.iter().zip(0u32..) {
-        let damage = match found {
-            Found::Sound { lost, .. } => {
+    let mut any_lost_commits = false;
+    let mut to_replace = Vec::new();
+    for (file_status, file) in file_status.iter().zip(0u32..) {
+        let reason = match file_status {
+            FileStatus::Intact { lost_commits, .. } => {
                 // Without fsync, lost commits are expected, and anti-entropy restores them from
                 // peers.
-                forgot |= *lost && plan.state != state::OPEN_OS;
+                any_lost_commits |= *lost_commits && manifest.state != state::OPEN_WITHOUT_FSYNC;
                 continue;
             }
-            Found::Missing | Found::Empty if plan.state == state::MAKING => continue,
-            Found::Missing if !file::mark_path(dir, file).exists() => {
-                return Err(OpenError::Missing {
+            FileStatus::Missing | FileStatus::Empty if manifest.state == state::CREATING => {
+                continue;
+            }
+            FileStatus::Missing if !file::suspect_marker_path(dir, file).exists() => {
+                return Err(OpenError::MissingFile {
                     path: file::path(dir, file),
-                    mark: file::mark_path(dir, file),
+                    mark: file::suspect_marker_path(dir, file),
                 });
             }
-            Found::Missing => "it was set aside before".to_owned(),
-            Found::Empty => "it is empty".to_owned(),
-            Found::Damaged(damage) => damage.clone(),
+            FileStatus::Missing => "the file was already quarantined".to_owned(),
+            FileStatus::Empty => "the file is empty".to_owned(),
+            FileStatus::Corrupt(reason) => reason.clone(),
         };
-        replace.push((file, damage));
+        to_replace.push((file, reason));
     }
-    Ok((forgot, replace))
+    Ok((any_lost_commits, to_replace))
 }
 
 /// The store's id, file count and lifecycle state, as recorded in its database files.
-struct StoreFiles {
-    store: u64,
-    files: u32,
+struct StoreManifest {
+    store_id: u64,
+    file_count: u32,
     /// The lifecycle state recorded in file 0.
     state: u64,
 }
 
 /// Starts creating a new store by creating database file 0.
-fn make_first(options: &Options) -> Result<(), OpenError> {
-    let files = options.files.unwrap_or_else(default_files);
+fn create_first_file(options: &StoreOptions) -> Result<(), OpenError> {
+    let files = options.file_count.unwrap_or_else(default_file_count);
     if !(1..=MAX_FILES).contains(&files) {
-        return Err(OpenError::FileCount(files));
+        return Err(OpenError::InvalidFileCount(files));
     }
-    let numbers = [
+    let properties = [
         ("store", options.fresh_incarnation),
         ("file", 0),
         ("files", u64::from(files)),
         ("incarnation", options.fresh_incarnation),
-        ("state", state::MAKING),
+        ("state", state::CREATING),
     ];
-    make(&options.data_dir, 0, options.max_file_bytes, &numbers).map(drop)
+    create_file(&options.data_dir, 0, options.max_file_bytes, &properties).map(drop)
 }
 
-fn make(
+fn create_file(
     dir: &Path,
     file: u32,
     max_bytes: Option<u64>,
-    numbers: &[(&str, u64)],
+    properties: &[(&str, u64)],
 ) -> Result<Database, OpenError> {
     let path = file::path(dir, file);
     let (connection, kind) = file::open_writer(&path, max_bytes)?;
-    assert!(matches!(kind, Kind::Empty), "a file is made where none is");
-    file::create(&connection, numbers).map_err(|source| OpenError::sqlite(&path, source))?;
+    assert!(matches!(kind, SchemaStatus::Empty), "a new database file must be empty");
+    file::create_schema(&connection, properties)
+        .map_err(|source| OpenError::sqlite_error(&path, source))?;
     Ok(connection)
 }
 
 /// Reads the manifest from file 0, or from another intact file if file 0 is lost. Falls back to the
 /// file names for the file count, which earlier releases stored only in file 0.
-fn plan(options: &Options, found: &[Found]) -> Result<StoreFiles, OpenError> {
+fn read_manifest(
+    options: &StoreOptions,
+    file_status: &[FileStatus],
+) -> Result<StoreManifest, OpenError> {
     let dir = &options.data_dir;
-    let mut sound = found.iter().zip(0u32..);
+    let mut candidates = file_status.iter().zip(0u32..);
     let Some((connection, file)) =
-        sound.find_map(|(found, file)| Some((found.connection()?, file)))
+        candidates.find_map(|(file_status, file)| Some((file_status.connection()?, file)))
     else {
-        return Ok(StoreFiles {
-            store: options.fresh_incarnation,
-            files: found.len() as u32,
-            state: state::OPEN_COMMIT,
+        return Ok(StoreManifest {
+            store_id: options.fresh_incarnation,
+            file_count: file_status.len() as u32,
+            state: state::OPEN_WITH_FSYNC,
         });
     };
     let path = file::path(dir, file);
-    let number = |name| {
-        let number = file::number(connection, name);
-        number.map_err(|source| OpenError::sqlite(&path, source))
+    let property = |name| {
+        let property = file::get_property(connection, name);
+        property.map_err(|source| OpenError::sqlite_error(&path, source))
     };
-    let foreign = || OpenError::Foreign { path: path.clone() };
-    let store = number("store")?.ok_or_else(|| OpenError::NotOurs { path: path.clone() })?;
-    let files = match number("files")? {
-        None if file > 0 => found.len() as u32,
+    let wrong_store = || OpenError::WrongStore { path: path.clone() };
+    let store_id =
+        property("store")?.ok_or_else(|| OpenError::NotKinfoldDatabase { path: path.clone() })?;
+    let file_count = match property("files")? {
+        None if file > 0 => file_status.len() as u32,
         files => files
             .and_then(|files| u32::try_from(files).ok())
             .filter(|files| (1..=MAX_FILES).contains(files))
-            .ok_or_else(foreign)?,
+            .ok_or_else(wrong_store)?,
     };
-    if options.files.is_some_and(|wanted| wanted != files) {
-        tracing::warn!(files, "the store was made with this many files and keeps them");
+    if options.file_count.is_some_and(|configured| configured != file_count) {
+        tracing::warn!(
+            files = file_count,
+            "ignoring the configured file count: it is fixed at creation"
+        );
     }
     let state = match file {
-        0 => number("state")?.ok_or_else(foreign)?,
-        _ => state::OPEN_COMMIT,
+        0 => property("state")?.ok_or_else(wrong_store)?,
+        _ => state::OPEN_WITH_FSYNC,
     };
-    Ok(StoreFiles { store, files, state })
+    Ok(StoreManifest { store_id, file_count, state })
 }
 
 /// Checks that every intact file has this store's id, and that its recorded index matches its file
 /// name.
-fn check_names(dir: &Path, plan: &StoreFiles, found: &[Found]) -> Result<(), OpenError> {
-    for (found, file) in found.iter().zip(0u32..) {
-        let Some(connection) = found.connection() else {
+fn check_file_identities(
+    dir: &Path,
+    manifest: &StoreManifest,
+    file_status: &[FileStatus],
+) -> Result<(), OpenError> {
+    for (file_status, file) in file_status.iter().zip(0u32..) {
+        let Some(connection) = file_status.connection() else {
             continue;
         };
         let path = file::path(dir, file);
-        let number = |name| {
-            let number = file::number(connection, name);
-            number.map_err(|source| OpenError::sqlite(&path, source))
+        let property = |name| {
+            let property = file::get_property(connection, name);
+            property.map_err(|source| OpenError::sqlite_error(&path, source))
         };
-        let named =
-            number("store")? == Some(plan.store) && number("file")? == Some(u64::from(file));
-        if !named {
-            return Err(OpenError::Foreign { path });
+        let identity_matches = property("store")? == Some(manifest.store_id)
+            && property("file")? == Some(u64::from(file));
+        if !identity_matches {
+            return Err(OpenError::WrongStore { path });
         }
     }
     Ok(())
@@ -380,69 +396,71 @@ fn check_names(dir: &Path, plan: &StoreFiles, found: &[Found]) -> Result<(), Ope
 
 /// Persists a new incarnation, then quarantines the corrupt files.
 fn replace_files(
-    options: &Options,
-    found: &mut [Found],
-    replace: &[(u32, String)],
+    options: &StoreOptions,
+    file_status: &mut [FileStatus],
+    to_replace: &[(u32, String)],
 ) -> Result<(), OpenError> {
     let dir = &options.data_dir;
-    for (file, _) in replace {
-        repair::mark(dir, *file).map_err(|source| OpenError::io(dir, source))?;
+    for (file, _) in to_replace {
+        repair::mark_suspect(dir, *file).map_err(|source| OpenError::io(dir, source))?;
     }
-    if let Some(first) = found[0].connection() {
-        let fresh = || {
-            let transaction = first.unchecked_transaction()?;
-            file::set_number(first, "incarnation", options.fresh_incarnation)?;
-            file::set_number(first, "replaced", 1)?;
+    if let Some(first_file) = file_status[0].connection() {
+        let renew_incarnation = || {
+            let transaction = first_file.unchecked_transaction()?;
+            file::set_property(first_file, "incarnation", options.fresh_incarnation)?;
+            file::set_property(first_file, "replaced", 1)?;
             transaction.commit()
         };
-        fresh().map_err(|source| OpenError::sqlite(&file::path(dir, 0), source))?;
+        renew_incarnation()
+            .map_err(|source| OpenError::sqlite_error(&file::path(dir, 0), source))?;
     }
-    for (file, damage) in replace {
-        found[*file as usize] = Found::Missing;
-        repair::set_aside(dir, *file, options.fresh_incarnation, damage)?;
+    for (file, reason) in to_replace {
+        file_status[*file as usize] = FileStatus::Missing;
+        repair::quarantine_file(dir, *file, options.fresh_incarnation, reason)?;
     }
     Ok(())
 }
 
 /// Returns one database file per two cores, which leaves half of the cores for serving requests.
-fn default_files() -> u32 {
+fn default_file_count() -> u32 {
     let cores = thread::available_parallelism().map_or(1, usize::from);
     (cores / 2).clamp(1, MAX_DEFAULT_FILES) as u32
 }
 
 /// The property name and value written to file 0 once the store has been rebuilt from peers.
-pub const REFILLED: (&str, u64) = ("replaced", 0);
+pub const REBUILT_PROPERTY: (&str, u64) = ("replaced", 0);
 
 /// Durably records that the store is open and in which durability mode. Returns the store's
 /// incarnation.
-pub fn wake(first: &Connection, options: &Options) -> rusqlite::Result<u64> {
-    let transaction = first.unchecked_transaction()?;
-    let recorded = file::number(first, "incarnation")?;
+pub fn record_startup(first_file: &Connection, options: &StoreOptions) -> rusqlite::Result<u64> {
+    let transaction = first_file.unchecked_transaction()?;
+    let recorded = file::get_property(first_file, "incarnation")?;
     // Commits may be lost if the previous run did not fsync and did not shut down cleanly. The
     // current durability setting is irrelevant.
-    let forgetful = file::number(first, "state")? == Some(state::OPEN_OS);
+    let may_have_lost_commits =
+        file::get_property(first_file, "state")? == Some(state::OPEN_WITHOUT_FSYNC);
     let incarnation = match recorded {
-        Some(incarnation) if !forgetful => incarnation,
+        Some(incarnation) if !may_have_lost_commits => incarnation,
         _ => options.fresh_incarnation,
     };
-    file::set_number(first, "incarnation", incarnation)?;
-    let open = match options.durability {
-        Durability::Commit => state::OPEN_COMMIT,
-        Durability::Os => state::OPEN_OS,
+    file::set_property(first_file, "incarnation", incarnation)?;
+    let open_state = match options.durability {
+        Durability::Commit => state::OPEN_WITH_FSYNC,
+        Durability::Os => state::OPEN_WITHOUT_FSYNC,
     };
-    file::set_number(first, "state", open)?;
+    file::set_property(first_file, "state", open_state)?;
     transaction.commit()?;
     Ok(incarnation)
 }
 
 /// Checkpoints and truncates every WAL, then sets the clean-shutdown flag, so that all data is
 /// durable before the flag is.
-pub fn rest(connections: &[Database]) -> rusqlite::Result<()> {
+pub fn record_clean_shutdown(connections: &[Database]) -> rusqlite::Result<()> {
     for connection in connections {
         file::checkpoint(connection, true)?;
     }
-    let first = &connections[0];
-    file::set_durability(first, Durability::Commit)?;
-    file::set_number(first, "state", state::CLEAN)?;
-    file::checkpoint(first, true).map(drop)
+    let first_file = &connections[0];
+    file::set_durability(first_file, Durability::Commit)?;
+    file::set_property(first_file, "state", state::CLEAN_SHUTDOWN)?;
+    file::checkpoint(first_file, true).map(drop)
 }

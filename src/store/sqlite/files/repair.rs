@@ -22,47 +22,49 @@ use std::path::{Path, PathBuf};
 
 use rusqlite::Connection;
 
-use super::cached;
-use super::file::{self, Database, Kind};
-use super::log;
-use super::suspicion::is_damage;
-use crate::held::sync_folder;
-use crate::sqlite::unfiled::{self, Bounds, FILED_BELOW, Loaded};
-use crate::sqlite::{MAX_FILES, OpenError, Options};
+use super::corruption::is_corruption;
+use super::file::{self, Database, SchemaStatus};
+use super::page_cache;
+use super::wal;
+use crate::shared_file::sync_dir;
+use crate::sqlite::unindexed::{
+    self, INDEXED_BELOW_PROPERTY, RecoveredIndexState, UnindexedLimits,
+};
+use crate::sqlite::{MAX_FILES, OpenError, StoreOptions};
 
 /// The condition of a database file at startup.
-pub enum Found {
+pub enum FileStatus {
     /// The database file does not exist.
     Missing,
     /// The database file has zero length or no tables.
     Empty,
     /// The database file is usable. `lost_commits` is set if WAL corruption dropped commits.
-    Sound {
+    Intact {
         connection: Database,
-        lost: bool,
+        lost_commits: bool,
         /// The rows that are not in the on-disk key index yet.
-        loaded: Box<Loaded>,
+        unindexed_rows: Box<RecoveredIndexState>,
     },
     /// The database file is unrecoverably corrupt, for the given reason.
-    Damaged(String),
+    Corrupt(String),
 }
 
-impl Found {
+impl FileStatus {
     /// Returns the connection, or `None` unless the file is intact.
     pub fn connection(&self) -> Option<&Connection> {
         match self {
-            Found::Sound { connection, .. } => Some(connection),
+            FileStatus::Intact { connection, .. } => Some(connection),
             _ => None,
         }
     }
 }
 
 /// Returns the paths of a database, its WAL and its WAL index, in that order.
-fn parts(path: &Path) -> [PathBuf; 3] {
+fn database_paths(path: &Path) -> [PathBuf; 3] {
     ["", "-wal", "-shm"].map(|suffix| with_suffix(path, suffix))
 }
 
-fn aside_suffix(incarnation: u64) -> String {
+fn quarantine_suffix(incarnation: u64) -> String {
     format!(".damaged-{incarnation:016x}")
 }
 
@@ -74,143 +76,152 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 
 /// Opens a database file and returns its status. Runs an integrity check if the file is marked as
 /// suspect or its WAL is corrupt.
-pub fn examine(options: &Options, file: u32) -> Result<Found, OpenError> {
+pub fn inspect_file(options: &StoreOptions, file: u32) -> Result<FileStatus, OpenError> {
     let dir = &options.data_dir;
     let path = file::path(dir, file);
     let io_error = |source| OpenError::io(&path, source);
     match fs::metadata(&path) {
-        Ok(found) if found.len() == 0 => return Ok(Found::Empty),
+        Ok(metadata) if metadata.len() == 0 => return Ok(FileStatus::Empty),
         Ok(_) => {}
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Found::Missing),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(FileStatus::Missing),
         Err(error) => return Err(io_error(error)),
     }
-    let log = with_suffix(&path, "-wal");
+    let wal_path = with_suffix(&path, "-wal");
     // A non-empty WAL means an unclean shutdown, so cached pages may not be on disk. Any pages
     // missing from the database file are still in the WAL and will be checkpointed again.
-    if fs::metadata(&log).is_ok_and(|log| log.len() > 0) {
-        for part in [&path, &log] {
-            cached::forget(part).map_err(|source| OpenError::io(part, source))?;
+    if fs::metadata(&wal_path).is_ok_and(|wal_path| wal_path.len() > 0) {
+        for file_path in [&path, &wal_path] {
+            page_cache::evict(file_path).map_err(|source| OpenError::io(file_path, source))?;
         }
     }
-    let log_damage = log::damage(&log).map_err(io_error)?;
-    if let Some(damage) = log_damage {
+    let wal_corruption = wal::find_corruption(&wal_path).map_err(io_error)?;
+    if let Some(corruption) = wal_corruption {
         // Keep a copy, because SQLite replays the valid prefix of the WAL and then overwrites the
         // file.
-        let aside = with_suffix(&log, &aside_suffix(options.fresh_incarnation));
-        fs::copy(&log, &aside).map_err(io_error)?;
+        let quarantine_path = with_suffix(&wal_path, &quarantine_suffix(options.fresh_incarnation));
+        fs::copy(&wal_path, &quarantine_path).map_err(io_error)?;
         tracing::error!(
             path = %path.display(),
-            aside = %aside.display(),
-            damage,
-            "the log of a file is damaged, and commits are lost with it; a copy is kept"
+            aside = %quarantine_path.display(),
+            damage = corruption,
+            "corrupt WAL: commits were lost; a copy of the WAL was saved"
         );
     }
-    let lost = log_damage.is_some();
+    let lost_commits = wal_corruption.is_some();
     let (connection, kind) = match file::open_writer(&path, options.max_file_bytes) {
         Ok(opened) => opened,
-        Err(OpenError::Sqlite { source, .. }) if is_damage(&source) => {
-            return Ok(Found::Damaged(source.to_string()));
+        Err(OpenError::Sqlite { source, .. }) if is_corruption(&source) => {
+            return Ok(FileStatus::Corrupt(source.to_string()));
         }
         Err(error) => return Err(error),
     };
-    if let Kind::Empty = kind {
-        return Ok(Found::Empty);
+    if let SchemaStatus::Empty = kind {
+        return Ok(FileStatus::Empty);
     }
-    let is_suspect = lost || file::mark_path(dir, file).exists();
-    let look = || -> rusqlite::Result<Result<Loaded, String>> {
+    let is_suspect = lost_commits || file::suspect_marker_path(dir, file).exists();
+    let check_and_load = || -> rusqlite::Result<Result<RecoveredIndexState, String>> {
         if is_suspect {
-            tracing::warn!(path = %path.display(), "a file is checked; this reads all of it");
-            if let Some(damage) = check(&connection)? {
-                return Ok(Err(damage));
+            tracing::warn!(path = %path.display(), "running a full integrity check");
+            if let Some(corruption) = check_integrity(&connection)? {
+                return Ok(Err(corruption));
             }
         }
-        let bounds = Bounds { max_rows: options.max_unfiled_rows };
-        unfiled::load(&connection, bounds)
+        let bounds = UnindexedLimits { max_rows: options.max_unindexed_rows };
+        unindexed::load(&connection, bounds)
     };
-    match look() {
-        Ok(Ok(loaded)) => Ok(Found::Sound { connection, lost, loaded: Box::new(loaded) }),
-        Ok(Err(damage)) => Ok(Found::Damaged(damage)),
-        Err(error) if is_damage(&error) => Ok(Found::Damaged(error.to_string())),
-        Err(error) => Err(OpenError::sqlite(&path, error)),
+    match check_and_load() {
+        Ok(Ok(unindexed_rows)) => Ok(FileStatus::Intact {
+            connection,
+            lost_commits,
+            unindexed_rows: Box::new(unindexed_rows),
+        }),
+        Ok(Err(corruption)) => Ok(FileStatus::Corrupt(corruption)),
+        Err(error) if is_corruption(&error) => Ok(FileStatus::Corrupt(error.to_string())),
+        Err(error) => Err(OpenError::sqlite_error(&path, error)),
     }
 }
 
 /// Runs SQLite's integrity check and compares the key index with the rows. Returns the first
 /// problem, or `None` if there is none.
-fn check(connection: &Connection) -> rusqlite::Result<Option<String>> {
-    let first =
+fn check_integrity(connection: &Connection) -> rusqlite::Result<Option<String>> {
+    let first_error =
         connection.query_row("PRAGMA integrity_check(1)", [], |row| row.get::<_, String>(0))?;
-    if first != "ok" {
-        return Ok(Some(first));
+    if first_error != "ok" {
+        return Ok(Some(first_error));
     }
-    let led_astray = connection
+    let has_bad_index_entry = connection
         .prepare(
             "SELECT 1 FROM places p LEFT JOIN items i ON i.id = p.id
              WHERE i.id IS NULL OR i.partition <> p.partition OR i.key <> p.key",
         )?
         .exists([])?;
-    if led_astray {
-        return Ok(Some("the index leads to a row that is not the item's".into()));
+    if has_bad_index_entry {
+        return Ok(Some("an index entry points to a missing or wrong row".into()));
     }
-    let filed_below = file::number(connection, FILED_BELOW)?.unwrap_or(1);
-    let is_lacking = connection
+    let indexed_below = file::get_property(connection, INDEXED_BELOW_PROPERTY)?.unwrap_or(1);
+    let has_missing_index_entry = connection
         .prepare(
             "SELECT 1 FROM items i WHERE i.id < ?1 AND NOT EXISTS
                  (SELECT 1 FROM places p WHERE p.partition = i.partition AND p.key = i.key)",
         )?
-        .exists([filed_below.cast_signed()])?;
-    Ok(is_lacking.then(|| "a row is missing from the index".into()))
+        .exists([indexed_below.cast_signed()])?;
+    Ok(has_missing_index_entry.then(|| "a row is missing from the index".into()))
 }
 
 /// Infers the number of database files from the file and marker names in `dir`. Returns `None` if
 /// there are none.
-pub fn files_by_name(dir: &Path) -> Option<u32> {
+pub fn file_count_from_names(dir: &Path) -> Option<u32> {
     let files = (0..MAX_FILES).rev();
-    let mut there = files
-        .filter(|file| file::path(dir, *file).exists() || file::mark_path(dir, *file).exists());
-    there.next().map(|last| last + 1)
+    let mut existing = files.filter(|file| {
+        file::path(dir, *file).exists() || file::suspect_marker_path(dir, *file).exists()
+    });
+    existing.next().map(|last| last + 1)
 }
 
 /// Durably marks a database file for an integrity check at the next startup.
-pub fn mark(dir: &Path, file: u32) -> io::Result<()> {
-    File::create(file::mark_path(dir, file))?.sync_all()?;
-    sync_folder(dir)
+pub fn mark_suspect(dir: &Path, file: u32) -> io::Result<()> {
+    File::create(file::suspect_marker_path(dir, file))?.sync_all()?;
+    sync_dir(dir)
 }
 
 /// Removes all suspect markers. Called once every file has been verified or replaced.
-pub fn unmark(dir: &Path, files: u32) -> Result<(), OpenError> {
-    for file in 0..files {
-        let mark = file::mark_path(dir, file);
-        match fs::remove_file(&mark) {
-            Ok(()) => tracing::info!(mark = %mark.display(), "a file is suspect no longer"),
+pub fn clear_suspect_markers(dir: &Path, file_count: u32) -> Result<(), OpenError> {
+    for file in 0..file_count {
+        let marker = file::suspect_marker_path(dir, file);
+        match fs::remove_file(&marker) {
+            Ok(()) => tracing::info!(mark = %marker.display(), "removed suspect marker"),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => return Err(OpenError::io(&mark, error)),
+            Err(error) => return Err(OpenError::io(&marker, error)),
         }
     }
-    sync_folder(dir).map_err(|error| OpenError::io(dir, error))
+    sync_dir(dir).map_err(|error| OpenError::io(dir, error))
 }
 
 /// Renames a corrupt database and its WAL files. The file must already be marked as suspect, so
 /// that the next startup can resume after a crash here.
-pub fn set_aside(dir: &Path, file: u32, incarnation: u64, damage: &str) -> Result<(), OpenError> {
+pub fn quarantine_file(
+    dir: &Path,
+    file: u32,
+    incarnation: u64,
+    corruption: &str,
+) -> Result<(), OpenError> {
     let path = file::path(dir, file);
-    let aside = with_suffix(&path, &aside_suffix(incarnation));
+    let quarantine_path = with_suffix(&path, &quarantine_suffix(incarnation));
     // Rename the database first: WAL and shared-memory files without it are recognized as
     // leftovers.
-    for (from, to) in parts(&path).iter().zip(parts(&aside)) {
+    for (from, to) in database_paths(&path).iter().zip(database_paths(&quarantine_path)) {
         match fs::rename(from, to) {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(OpenError::io(from, error)),
         }
     }
-    sync_folder(dir).map_err(|error| OpenError::io(dir, error))?;
+    sync_dir(dir).map_err(|error| OpenError::io(dir, error))?;
     tracing::error!(
         path = %path.display(),
-        aside = %aside.display(),
-        damage,
-        "a file of the store is beyond repair. It is set aside, and an empty one takes its place \
-         for the peers to fill; delete it when the node is whole again"
+        aside = %quarantine_path.display(),
+        damage = corruption,
+        "a database file is beyond repair and was quarantined; delete it once the node is rebuilt from peers"
     );
     Ok(())
 }

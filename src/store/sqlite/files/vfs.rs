@@ -5,8 +5,8 @@
 
 #![allow(unsafe_code)]
 
-pub mod log_writes;
-pub mod paced;
+pub mod checkpoint_pacing;
+pub mod wal_buffer;
 
 use std::ffi::{CStr, c_int};
 use std::path::Path;
@@ -15,7 +15,7 @@ use std::sync::OnceLock;
 use rusqlite::{Connection, OpenFlags, ffi};
 
 /// Signature of the VFS method `xOpen`.
-pub type OpenFile = unsafe extern "C" fn(
+pub type OpenFileFn = unsafe extern "C" fn(
     *mut ffi::sqlite3_vfs,
     ffi::sqlite3_filename,
     *mut ffi::sqlite3_file,
@@ -24,118 +24,127 @@ pub type OpenFile = unsafe extern "C" fn(
 ) -> c_int;
 
 /// The I/O method tables of the default VFS and of the shim.
-struct Methods {
-    usual: &'static ffi::sqlite3_io_methods,
-    ours: ffi::sqlite3_io_methods,
+struct IoMethods {
+    base: &'static ffi::sqlite3_io_methods,
+    shim: ffi::sqlite3_io_methods,
 }
 
 /// A shim over SQLite's default VFS. Must be a static, because SQLite keeps pointers to it
 /// indefinitely.
-pub struct Layer {
+pub struct VfsShim {
     /// The VFS name registered with SQLite.
     name: &'static CStr,
     /// The file type that the shim intercepts: one of `SQLITE_OPEN_…_DB` or `SQLITE_OPEN_WAL`.
-    kind: c_int,
+    file_type_flag: c_int,
     /// The shim's `xOpen` callback, which must delegate to [`VfsShim::open`].
-    open: OpenFile,
+    open: OpenFileFn,
     /// Installs the shim's overrides in a copy of the default I/O method table. All default methods
     /// are present, except possibly those for shared memory.
-    replace: fn(&mut ffi::sqlite3_io_methods),
-    usual: OnceLock<Option<Usual>>,
-    methods: OnceLock<Option<Methods>>,
+    override_methods: fn(&mut ffi::sqlite3_io_methods),
+    base: OnceLock<Option<BaseVfs>>,
+    methods: OnceLock<Option<IoMethods>>,
 }
 
 /// The parts of SQLite's default VFS that a shim needs to open files.
-struct Usual {
-    open: OpenFile,
+struct BaseVfs {
+    open: OpenFileFn,
     /// Size of the default VFS's `sqlite3_file` struct, rounded up for alignment.
-    file_bytes: usize,
+    file_struct_bytes: usize,
 }
 
 /// Pointer to the shim's per-file state, stored after the default VFS's `sqlite3_file` struct.
 #[repr(C)]
-struct Tail<T> {
-    own: *mut T,
+struct FileExtension<T> {
+    shim_state: *mut T,
 }
 
-impl Layer {
+impl VfsShim {
     /// Creates a shim, which is registered with SQLite on first use.
     const fn new(
         name: &'static CStr,
-        kind: c_int,
-        open: OpenFile,
-        replace: fn(&mut ffi::sqlite3_io_methods),
+        file_type_flag: c_int,
+        open: OpenFileFn,
+        override_methods: fn(&mut ffi::sqlite3_io_methods),
     ) -> Self {
-        Layer { name, kind, open, replace, usual: OnceLock::new(), methods: OnceLock::new() }
+        VfsShim {
+            name,
+            file_type_flag,
+            open,
+            override_methods,
+            base: OnceLock::new(),
+            methods: OnceLock::new(),
+        }
     }
 
     /// Opens a connection through this shim, or through the default VFS if registration failed.
     pub fn connect(&self, path: &Path, flags: OpenFlags) -> rusqlite::Result<Connection> {
-        if self.usual.get_or_init(|| self.register()).is_some() {
+        if self.base.get_or_init(|| self.register()).is_some() {
             Connection::open_with_flags_and_vfs(path, flags, self.name)
         } else {
             Connection::open_with_flags(path, flags)
         }
     }
 
-    fn register(&self) -> Option<Usual> {
+    fn register(&self) -> Option<BaseVfs> {
         // SAFETY: SQLite never unregisters its default VFS, and copying its struct is the standard
         // way to build a shim. The copy is leaked, so it lives as long as SQLite requires.
         unsafe {
             if ffi::sqlite3_initialize() != ffi::SQLITE_OK {
                 return None;
             }
-            let found = ffi::sqlite3_vfs_find(std::ptr::null()).as_ref()?;
-            let file_bytes = usize::try_from(found.szOsFile).ok()?;
-            let usual = Usual {
-                open: found.xOpen?,
-                file_bytes: file_bytes.next_multiple_of(align_of::<Tail<()>>()),
+            let default_vfs = ffi::sqlite3_vfs_find(std::ptr::null()).as_ref()?;
+            let file_struct_bytes = usize::try_from(default_vfs.szOsFile).ok()?;
+            let base = BaseVfs {
+                open: default_vfs.xOpen?,
+                file_struct_bytes: file_struct_bytes
+                    .next_multiple_of(align_of::<FileExtension<()>>()),
             };
-            let ours = ffi::sqlite3_vfs {
-                szOsFile: c_int::try_from(usual.file_bytes + size_of::<Tail<()>>()).ok()?,
+            let shim = ffi::sqlite3_vfs {
+                szOsFile: c_int::try_from(base.file_struct_bytes + size_of::<FileExtension<()>>())
+                    .ok()?,
                 pNext: std::ptr::null_mut(),
                 zName: self.name.as_ptr(),
                 xOpen: Some(self.open),
-                ..*found
+                ..*default_vfs
             };
-            let registered = ffi::sqlite3_vfs_register(Box::leak(Box::new(ours)), 0);
-            (registered == ffi::SQLITE_OK).then_some(usual)
+            let code = ffi::sqlite3_vfs_register(Box::leak(Box::new(shim)), 0);
+            (code == ffi::SQLITE_OK).then_some(base)
         }
     }
 
-    fn known(&self) -> &Usual {
-        let usual = self.usual.get().and_then(Option::as_ref);
-        usual.expect("SQLite knows the layer from there")
+    fn base_vfs(&self) -> &BaseVfs {
+        let base = self.base.get().and_then(Option::as_ref);
+        base.expect("the shim is registered before SQLite calls it")
     }
 
     /// Returns the I/O methods of the default VFS.
-    fn usual(&self) -> &'static ffi::sqlite3_io_methods {
-        let made = self.methods.get().and_then(Option::as_ref);
-        made.expect("a file of this layer has its methods by them").usual
+    fn base_methods(&self) -> &'static ffi::sqlite3_io_methods {
+        let io_methods = self.methods.get().and_then(Option::as_ref);
+        io_methods.expect("I/O methods are initialized when a file is opened").base
     }
 
     /// Returns the shim's I/O methods that wrap `base`, or `None` if `base` is incomplete or
     /// differs from the table first wrapped.
-    fn methods(
+    fn shim_methods(
         &'static self,
-        usual: &'static ffi::sqlite3_io_methods,
+        base: &'static ffi::sqlite3_io_methods,
     ) -> Option<&'static ffi::sqlite3_io_methods> {
-        let made = self.methods.get_or_init(|| {
-            let is_whole = usual.xClose.is_some()
-                && usual.xRead.is_some()
-                && usual.xWrite.is_some()
-                && usual.xTruncate.is_some()
-                && usual.xSync.is_some()
-                && usual.xFileSize.is_some();
-            if !is_whole {
+        let io_methods = self.methods.get_or_init(|| {
+            let has_required_methods = base.xClose.is_some()
+                && base.xRead.is_some()
+                && base.xWrite.is_some()
+                && base.xTruncate.is_some()
+                && base.xSync.is_some()
+                && base.xFileSize.is_some();
+            if !has_required_methods {
                 return None;
             }
-            let mut ours = *usual;
-            (self.replace)(&mut ours);
-            Some(Methods { usual, ours })
+            let mut shim = *base;
+            (self.override_methods)(&mut shim);
+            Some(IoMethods { base, shim })
         });
-        let made = made.as_ref()?;
-        std::ptr::eq(made.usual, usual).then_some(&made.ours)
+        let io_methods = io_methods.as_ref()?;
+        std::ptr::eq(io_methods.base, base).then_some(&io_methods.shim)
     }
 
     /// Opens a file through the default VFS, and attaches the shim's state and methods if the file
@@ -147,32 +156,33 @@ impl Layer {
     /// [`VfsShim::close`] with the same `T`.
     unsafe fn open<T>(
         &'static self,
-        (vfs, name, file, flags, out): (
+        (vfs, name, file, flags, out_flags): (
             *mut ffi::sqlite3_vfs,
             ffi::sqlite3_filename,
             *mut ffi::sqlite3_file,
             c_int,
             *mut c_int,
         ),
-        own: impl FnOnce() -> T,
+        init_state: impl FnOnce() -> T,
     ) -> c_int {
         unsafe {
-            let code = (self.known().open)(vfs, name, file, flags, out);
-            if code != ffi::SQLITE_OK || flags & self.kind == 0 {
+            let code = (self.base_vfs().open)(vfs, name, file, flags, out_flags);
+            if code != ffi::SQLITE_OK || flags & self.file_type_flag == 0 {
                 return code;
             }
-            let usual = (*file).pMethods.as_ref();
-            if let Some(methods) = usual.and_then(|usual| self.methods(usual)) {
-                (*self.tail::<T>(file)).own = Box::into_raw(Box::new(own()));
+            let base = (*file).pMethods.as_ref();
+            if let Some(methods) = base.and_then(|base| self.shim_methods(base)) {
+                (*self.file_extension::<T>(file)).shim_state =
+                    Box::into_raw(Box::new(init_state()));
                 (*file).pMethods = methods;
             }
             code
         }
     }
 
-    unsafe fn tail<T>(&self, file: *mut ffi::sqlite3_file) -> *mut Tail<T> {
-        let at = self.known().file_bytes;
-        unsafe { file.cast::<u8>().add(at).cast() }
+    unsafe fn file_extension<T>(&self, file: *mut ffi::sqlite3_file) -> *mut FileExtension<T> {
+        let offset = self.base_vfs().file_struct_bytes;
+        unsafe { file.cast::<u8>().add(offset).cast() }
     }
 
     /// Returns the shim's state for an open file.
@@ -181,8 +191,8 @@ impl Layer {
     ///
     /// The file must have been opened by [`VfsShim::open`] with the same `T` and must use the
     /// shim's methods. No other reference to the state may exist.
-    unsafe fn own<'f, T>(&self, file: *mut ffi::sqlite3_file) -> &'f mut T {
-        unsafe { &mut *(*self.tail::<T>(file)).own }
+    unsafe fn shim_state<'f, T>(&self, file: *mut ffi::sqlite3_file) -> &'f mut T {
+        unsafe { &mut *(*self.file_extension::<T>(file)).shim_state }
     }
 
     /// Frees the shim's state and closes the file.
@@ -191,9 +201,9 @@ impl Layer {
     ///
     /// The requirements of [`VfsShim::shim_state`] apply, and the file must not be used afterwards.
     unsafe fn close<T>(&self, file: *mut ffi::sqlite3_file) -> c_int {
-        let close = self.usual().xClose.expect("checked");
+        let close = self.base_methods().xClose.expect("checked");
         unsafe {
-            drop(Box::from_raw((*self.tail::<T>(file)).own));
+            drop(Box::from_raw((*self.file_extension::<T>(file)).shim_state));
             close(file)
         }
     }
@@ -204,19 +214,20 @@ impl Layer {
     /// # Safety
     ///
     /// `T` must be the state type with which the shim opens files.
-    unsafe fn of_database<'c, T>(&self, connection: &'c mut Connection) -> Option<&'c mut T> {
-        let made = self.methods.get().and_then(Option::as_ref)?;
+    unsafe fn database_state<'c, T>(&self, connection: &'c mut Connection) -> Option<&'c mut T> {
+        let io_methods = self.methods.get().and_then(Option::as_ref)?;
         let mut file: *mut ffi::sqlite3_file = std::ptr::null_mut();
         unsafe {
-            let found = ffi::sqlite3_file_control(
+            let code = ffi::sqlite3_file_control(
                 connection.handle(),
                 c"main".as_ptr(),
                 ffi::SQLITE_FCNTL_FILE_POINTER,
                 (&raw mut file).cast(),
             );
             let methods = file.as_ref()?.pMethods;
-            let is_ours = found == ffi::SQLITE_OK && std::ptr::eq(methods, &raw const made.ours);
-            is_ours.then(|| self.own(file))
+            let uses_shim =
+                code == ffi::SQLITE_OK && std::ptr::eq(methods, &raw const io_methods.shim);
+            uses_shim.then(|| self.shim_state(file))
         }
     }
 }

@@ -9,16 +9,16 @@
 //! lazily by the first bootstrap request, and nothing is written for strict tables before that.
 //! From then on, releases without strict tables reject the data directory.
 
-pub mod answers;
-mod applied;
-pub mod bytes;
-pub mod changes;
-pub mod cleaning;
-pub mod company;
-pub mod ends;
-pub mod logs;
-pub mod looks;
-pub mod notes;
+mod applied_index;
+pub mod change_records;
+pub mod dedup;
+pub mod encoding;
+pub mod expiry;
+pub mod gc;
+pub mod group_commit;
+pub mod ordered_reads;
+pub mod raft_log;
+pub mod writes;
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, mpsc};
@@ -26,50 +26,52 @@ use std::thread::{self, JoinHandle};
 
 use rusqlite::Connection;
 
-use self::answers::Answers;
-use self::changes::{Groups, StrictChange};
-use self::looks::StrictLook;
+use self::dedup::DedupTable;
+use self::ordered_reads::StrictOrderedRead;
+use self::writes::{StrictWrite, StrictWriterState};
 use super::files::{file, repair};
 use super::queue::Queue;
-use super::reading::reader::{Query, Survey};
-use super::writing::change::Change;
-use super::writing::writer::{Job, Look, Work};
-use super::{Answer, Durability, OpenError, Options, Shared, SqliteStore, closed};
-use crate::Done;
-use crate::protocol::effect::{StoreError, StoreReply, Stored};
+use super::read_path::reader::{BulkRead, ReadQuery};
+use super::write_path::write_op::WriteOp;
+use super::write_path::writer::{OrderedRead, WriterJob, WriterRequest};
+use super::{
+    Durability, OpenError, Responder, SharedState, SqliteStore, StoreOptions, closed_error,
+};
+use crate::ReplyCallback;
+use crate::protocol::effect::{StoreError, StoreReply, StoreResult};
 use crate::protocol::id::{ItemKey, Partition};
-use crate::protocol::strict::request::Name;
-use crate::protocol::strict::storage::{Commit, Kept, StrictReply, StrictRequest};
-use crate::strict::unknown;
+use crate::protocol::strict::request::StrictRequestId;
+use crate::protocol::strict::storage::{Commit, StoredNode, StrictStoreReply, StrictStoreRequest};
+use crate::strict::unknown_group_error;
 
 /// Maximum number of requests queued while the strict store is being created. Few are expected,
 /// because the first of them bootstraps the Raft groups.
-const MAX_WAITING: usize = 1024;
+const MAX_PENDING_REQUESTS: usize = 1024;
 
 /// Returns the directory of the nested store for strict tables.
-pub fn folder(data_dir: &Path) -> PathBuf {
+pub fn store_dir(data_dir: &Path) -> PathBuf {
     data_dir.join("strict")
 }
 
 /// Handle to the nested store for strict tables, which is created on first use.
-pub struct Strict(Arc<Slot>);
+pub struct LazyStrictStore(Arc<StrictStoreCell>);
 
-struct Slot {
-    options: Options,
+struct StrictStoreCell {
+    options: StoreOptions,
     /// The write queue of the main store's file 0.
-    first: Arc<Queue<Job>>,
-    open: OnceLock<Arc<SqliteStore>>,
-    state: Mutex<State>,
+    main_write_queue: Arc<Queue<WriterJob>>,
+    store: OnceLock<Arc<SqliteStore>>,
+    state: Mutex<StrictStoreState>,
     /// Signaled when creation of the strict store succeeds or fails.
-    made: Condvar,
+    creation_finished: Condvar,
 }
 
-enum State {
+enum StrictStoreState {
     /// The node has no strict tables yet.
-    Nothing,
+    NotCreated,
     /// A background thread is creating the strict store. Requests are queued until it finishes.
-    Making {
-        waiting: Vec<(StrictRequest, Answer)>,
+    Creating {
+        pending: Vec<(StrictStoreRequest, Responder)>,
         thread: Option<JoinHandle<()>>,
     },
     Open,
@@ -78,301 +80,329 @@ enum State {
 
 /// For the main store, opens its nested strict store, or returns `None` if there is none. For the
 /// strict store itself, prepares its tables. `first_file` is file 0 of the store being opened.
-pub fn beside(
-    first: &Connection,
-    answers: &Answers,
-    options: &Options,
-    kind: Kind,
+pub fn open_or_prepare(
+    first_file: &Connection,
+    dedup_table: &DedupTable,
+    options: &StoreOptions,
+    kind: StoreKind,
 ) -> Result<Option<Arc<SqliteStore>>, OpenError> {
     let path = file::path(&options.data_dir, 0);
-    let sqlite = |source| OpenError::sqlite(&path, source);
-    if kind == Kind::Strict {
-        prepare(first, answers).map_err(sqlite)?;
+    let sqlite_error = |source| OpenError::sqlite_error(&path, source);
+    if kind == StoreKind::Strict {
+        prepare_strict_file(first_file, dedup_table).map_err(sqlite_error)?;
         return Ok(None);
     }
-    let is_noted = file::schema(first).map_err(sqlite)? >= file::WITH_STRICT_TABLES;
-    let store = open(options, is_noted)?;
+    let must_exist = file::schema_version(first_file).map_err(sqlite_error)?
+        >= file::SCHEMA_VERSION_STRICT_TABLES;
+    let store = open_if_present(options, must_exist)?;
     if store.is_some() {
         // Raise the schema version again, in case file 0 was replaced after the strict store was
         // created.
-        file::raise_schema(first, file::WITH_STRICT_TABLES).map_err(sqlite)?;
+        file::raise_schema_version(first_file, file::SCHEMA_VERSION_STRICT_TABLES)
+            .map_err(sqlite_error)?;
     }
     Ok(store)
 }
 
 /// Opens the strict store of a data directory. If there is none, returns `None`, or an error if
 /// `must_exist` is set.
-fn open(options: &Options, is_noted: bool) -> Result<Option<Arc<SqliteStore>>, OpenError> {
-    let dir = folder(&options.data_dir);
-    let (path, mark) = (file::path(&dir, 0), file::mark_path(&dir, 0));
-    match path.exists() || mark.exists() {
-        true => open_in(dir, options).map(Some),
-        false if is_noted => Err(OpenError::Missing { path, mark }),
+fn open_if_present(
+    options: &StoreOptions,
+    must_exist: bool,
+) -> Result<Option<Arc<SqliteStore>>, OpenError> {
+    let dir = store_dir(&options.data_dir);
+    let (path, marker) = (file::path(&dir, 0), file::suspect_marker_path(&dir, 0));
+    match path.exists() || marker.exists() {
+        true => open_or_replace(dir, options).map(Some),
+        false if must_exist => Err(OpenError::MissingFile { path, mark: marker }),
         false => Ok(None),
     }
 }
 
-fn open_in(data_dir: PathBuf, options: &Options) -> Result<Arc<SqliteStore>, OpenError> {
+fn open_or_replace(
+    data_dir: PathBuf,
+    options: &StoreOptions,
+) -> Result<Arc<SqliteStore>, OpenError> {
     let store = open_at(data_dir.clone(), options)?;
-    let Err(StoreError::Corrupt(damage)) = store.kept_groups() else {
+    let Err(StoreError::Corrupt(corruption)) = store.load_stored_node() else {
         return Ok(store);
     };
-    let first = file::path(&data_dir, 0);
-    let sqlite = |source| OpenError::sqlite(&first, source);
-    let reader = Connection::open(&first).map_err(sqlite)?;
-    let has_peers = logs::has_peers(&reader).map_err(sqlite)?;
+    let path = file::path(&data_dir, 0);
+    let sqlite_error = |source| OpenError::sqlite_error(&path, source);
+    let reader = Connection::open(&path).map_err(sqlite_error)?;
+    let has_peers = raft_log::has_peers(&reader).map_err(sqlite_error)?;
     drop(reader);
     if !has_peers {
         // No other replica has this data, so keep the corrupt store for an operator to handle.
         return Ok(store);
     }
     // Replace the corrupt store. The Raft groups will add this node again and send it snapshots.
-    store.end(false);
+    store.shut_down(false);
     drop(store);
-    repair::mark(&data_dir, 0).map_err(|source| OpenError::io(&data_dir, source))?;
-    repair::set_aside(&data_dir, 0, options.fresh_incarnation, &damage)?;
+    repair::mark_suspect(&data_dir, 0).map_err(|source| OpenError::io(&data_dir, source))?;
+    repair::quarantine_file(&data_dir, 0, options.fresh_incarnation, &corruption)?;
     open_at(data_dir, options)
 }
 
-fn open_at(data_dir: PathBuf, options: &Options) -> Result<Arc<SqliteStore>, OpenError> {
-    let store = SqliteStore::open_one(
-        Options { data_dir, files: Some(1), durability: Durability::Commit, ..options.clone() },
-        Kind::Strict,
+fn open_at(data_dir: PathBuf, options: &StoreOptions) -> Result<Arc<SqliteStore>, OpenError> {
+    let store = SqliteStore::open_with_kind(
+        StoreOptions {
+            data_dir,
+            file_count: Some(1),
+            durability: Durability::Commit,
+            ..options.clone()
+        },
+        StoreKind::Strict,
     )?;
     // No rebuild is needed: a replaced store has a new store id, so the Raft groups restore its
     // data.
-    if store.was_replaced()
-        && let Err(error) = store.refilled()
+    if store.needs_rebuild()
+        && let Err(error) = store.mark_rebuilt()
     {
-        tracing::error!(%error, "the strict store counts as replaced again at the next start");
+        tracing::error!(%error, "failed to clear the strict store's rebuild flag");
     }
     Ok(store)
 }
 
 /// Distinguishes the main store from the nested store for strict tables.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Kind {
-    Usual,
+pub enum StoreKind {
+    Main,
     Strict,
 }
 
 /// Creates the strict store's tables if necessary, and loads the in-memory index of the
 /// deduplication table.
-fn prepare(connection: &Connection, answers: &Answers) -> rusqlite::Result<()> {
-    connection.execute_batch(logs::SCHEMA)?;
-    connection.execute_batch(ends::SCHEMA)?;
-    connection.execute_batch(notes::SCHEMA)?;
-    answers.load(connection)?;
+fn prepare_strict_file(connection: &Connection, dedup_table: &DedupTable) -> rusqlite::Result<()> {
+    connection.execute_batch(raft_log::SCHEMA)?;
+    connection.execute_batch(expiry::SCHEMA)?;
+    connection.execute_batch(change_records::SCHEMA)?;
+    dedup_table.load(connection)?;
     // Corrupt group state is ignored here. It is reported when the Raft groups are loaded.
-    if let Ok(mut groups) = Groups::load(connection)? {
-        let change = connection.unchecked_transaction()?;
-        if answers.are_damaged() && groups.lack_answers(connection)? {
-            answers.let_go_of_damaged(connection)?;
+    if let Ok(mut groups) = StrictWriterState::load(connection)? {
+        let transaction = connection.unchecked_transaction()?;
+        if dedup_table.has_corrupt_rows() && groups.mark_responses_missing(connection)? {
+            dedup_table.delete_corrupt_rows(connection)?;
         }
-        change.commit()?;
-        answers.remember_since(groups.remember_since());
+        transaction.commit()?;
+        dedup_table.update_cutoffs(groups.dedup_cutoffs());
     }
     Ok(())
 }
 
-impl Strict {
+impl LazyStrictStore {
     /// Creates the handle. `store` is the strict store if it already exists.
-    pub fn new(options: &Options, first: Arc<Queue<Job>>, open: Option<Arc<SqliteStore>>) -> Self {
-        let state = match open {
-            Some(_) => State::Open,
-            None => State::Nothing,
+    pub fn new(
+        options: &StoreOptions,
+        main_write_queue: Arc<Queue<WriterJob>>,
+        store: Option<Arc<SqliteStore>>,
+    ) -> Self {
+        let state = match store {
+            Some(_) => StrictStoreState::Open,
+            None => StrictStoreState::NotCreated,
         };
-        Strict(Arc::new(Slot {
+        LazyStrictStore(Arc::new(StrictStoreCell {
             options: options.clone(),
-            first,
-            open: open.map(OnceLock::from).unwrap_or_default(),
+            main_write_queue,
+            store: store.map(OnceLock::from).unwrap_or_default(),
             state: Mutex::new(state),
-            made: Condvar::new(),
+            creation_finished: Condvar::new(),
         }))
     }
 
     /// Returns the strict store, or `None` if it has not been created yet.
     pub fn get(&self) -> Option<&Arc<SqliteStore>> {
-        self.0.open.get()
+        self.0.store.get()
     }
 
     /// Returns the strict store, blocking while it is being created. Returns `None` if there is
     /// none.
-    pub fn awaited(&self) -> Option<&Arc<SqliteStore>> {
+    pub fn wait_until_created(&self) -> Option<&Arc<SqliteStore>> {
         let state = self.0.state();
-        let is_being_made = |state: &mut State| matches!(state, State::Making { .. });
-        drop(self.0.made.wait_while(state, is_being_made));
+        let is_creating =
+            |state: &mut StrictStoreState| matches!(state, StrictStoreState::Creating { .. });
+        drop(self.0.creation_finished.wait_while(state, is_creating));
         self.get()
     }
 
     /// Submits a request to the strict store. The first bootstrap request creates the store.
-    pub fn submit(&self, request: StrictRequest, done: Done) {
+    pub fn submit(&self, request: StrictStoreRequest, done: ReplyCallback) {
         if let Some(store) = self.get() {
-            return store.take_strict(request, Answer(Some(done)));
+            return store.dispatch_strict(request, Responder(Some(done)));
         }
-        let answer = Answer(Some(done));
+        let responder = Responder(Some(done));
         let mut state = self.0.state();
         let error = match &mut *state {
-            State::Nothing => match request {
-                StrictRequest::Note { .. } => match self.0.clone().make() {
+            StrictStoreState::NotCreated => match request {
+                StrictStoreRequest::SaveBootstrap { .. } => match self.0.clone().spawn_creation() {
                     Ok(thread) => {
-                        *state = State::Making {
-                            waiting: vec![(request, answer)],
+                        *state = StrictStoreState::Creating {
+                            pending: vec![(request, responder)],
                             thread: Some(thread),
                         };
                         return;
                     }
                     Err(error) => StoreError::Io(error.to_string()),
                 },
-                StrictRequest::Commit(Commit { group, .. })
-                | StrictRequest::Read { group, .. }
-                | StrictRequest::Entries { group, .. }
-                | StrictRequest::Page { group, .. }
-                | StrictRequest::List { group, .. }
-                | StrictRequest::Changes { group, .. }
-                | StrictRequest::Damaged { group, .. }
-                | StrictRequest::Keys { group, .. } => unknown(group),
-                StrictRequest::Kept => {
+                StrictStoreRequest::Commit(Commit { group, .. })
+                | StrictStoreRequest::Read { group, .. }
+                | StrictStoreRequest::ReadEntries { group, .. }
+                | StrictStoreRequest::ReadSnapshotPage { group, .. }
+                | StrictStoreRequest::Scan { group, .. }
+                | StrictStoreRequest::ReadChanges { group, .. }
+                | StrictStoreRequest::FindCorruptRows { group, .. }
+                | StrictStoreRequest::ListKeys { group, .. } => unknown_group_error(group),
+                StrictStoreRequest::LoadNode => {
                     drop(state);
-                    let kept = StrictReply::Kept(Box::new(self.0.nothing()));
-                    return answer.give(Ok(StoreReply::Strict(kept)));
+                    let stored_node =
+                        StrictStoreReply::StoredNode(Box::new(self.0.empty_stored_node()));
+                    return responder.send(Ok(StoreReply::Strict(stored_node)));
                 }
-                StrictRequest::Clean => {
+                StrictStoreRequest::CollectGarbage => {
                     drop(state);
-                    return answer.give(Ok(StoreReply::Strict(StrictReply::Done)));
+                    return responder.send(Ok(StoreReply::Strict(StrictStoreReply::Done)));
                 }
-                StrictRequest::Ends { .. } => {
+                StrictStoreRequest::NextExpiries { .. } => {
                     drop(state);
-                    let nothing = StoreReply::Strict(StrictReply::Ends(Vec::new()));
-                    return answer.give(Ok(nothing));
+                    let empty_reply = StoreReply::Strict(StrictStoreReply::Expiries(Vec::new()));
+                    return responder.send(Ok(empty_reply));
                 }
             },
-            State::Making { waiting, .. } if waiting.len() < MAX_WAITING => {
-                waiting.push((request, answer));
+            StrictStoreState::Creating { pending, .. } if pending.len() < MAX_PENDING_REQUESTS => {
+                pending.push((request, responder));
                 return;
             }
-            State::Making { .. } => StoreError::Overloaded,
-            State::Open => {
+            StrictStoreState::Creating { .. } => StoreError::Overloaded,
+            StrictStoreState::Open => {
                 drop(state);
-                let store = self.get().expect("it is open");
-                return store.take_strict(request, answer);
+                let store = self.get().expect("the store is set in state Open");
+                return store.dispatch_strict(request, responder);
             }
-            State::Closed => closed(),
+            StrictStoreState::Closed => closed_error(),
         };
         drop(state);
-        answer.give(Err(error));
+        responder.send(Err(error));
     }
 
     /// Loads the store id, bootstrap record and Raft groups for node startup. Blocks.
-    pub fn kept(&self) -> Result<Kept, StoreError> {
-        let Some(store) = self.awaited() else {
-            return Ok(self.0.nothing());
+    pub fn stored_node(&self) -> Result<StoredNode, StoreError> {
+        let Some(store) = self.wait_until_created() else {
+            return Ok(self.0.empty_stored_node());
         };
-        store.kept_groups()
+        store.load_stored_node()
     }
 
     /// Shuts down the strict store. The main store keeps running.
-    pub fn end(&self, clean: bool) {
-        let before = std::mem::replace(&mut *self.0.state(), State::Closed);
-        self.0.made.notify_all();
-        if let State::Making { waiting, thread } = before {
-            drop(waiting);
+    pub fn shut_down(&self, clean: bool) {
+        let previous_state = std::mem::replace(&mut *self.0.state(), StrictStoreState::Closed);
+        self.0.creation_finished.notify_all();
+        if let StrictStoreState::Creating { pending, thread } = previous_state {
+            drop(pending);
             let thread = thread.filter(|thread| thread.thread().id() != thread::current().id());
             if thread.is_some_and(|thread| thread.join().is_err()) {
-                tracing::error!("the thread that made the strict store had panicked");
+                tracing::error!("the thread creating the strict store panicked");
             }
         }
         if let Some(store) = self.get() {
-            store.end(clean);
+            store.shut_down(clean);
         }
     }
 }
 
-impl Slot {
-    fn state(&self) -> MutexGuard<'_, State> {
+impl StrictStoreCell {
+    fn state(&self) -> MutexGuard<'_, StrictStoreState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the startup state of a node that has never had strict tables.
-    fn nothing(&self) -> Kept {
-        Kept { life: self.options.fresh_incarnation, ..Kept::default() }
+    fn empty_stored_node(&self) -> StoredNode {
+        StoredNode { store_id: self.options.fresh_incarnation, ..StoredNode::default() }
     }
 
     /// Creates the strict store on a background thread, then forwards the pending requests to it.
-    fn make(self: Arc<Self>) -> std::io::Result<JoinHandle<()>> {
+    fn spawn_creation(self: Arc<Self>) -> std::io::Result<JoinHandle<()>> {
         let thread = thread::Builder::new().name("store-strict".into());
-        thread.spawn(move || match self.made() {
-            Ok(store) => self.begin(store),
+        thread.spawn(move || match self.create_store() {
+            Ok(store) => self.drain_pending(store),
             Err(error) => {
-                tracing::error!(%error, "the store for strict tables could not be made");
-                let state = std::mem::replace(&mut *self.state(), State::Nothing);
-                self.made.notify_all();
-                let waiting = match state {
-                    State::Making { waiting, .. } => waiting,
-                    State::Closed => {
-                        *self.state() = State::Closed;
+                tracing::error!(%error, "failed to create the store for strict tables");
+                let state = std::mem::replace(&mut *self.state(), StrictStoreState::NotCreated);
+                self.creation_finished.notify_all();
+                let pending = match state {
+                    StrictStoreState::Creating { pending, .. } => pending,
+                    StrictStoreState::Closed => {
+                        *self.state() = StrictStoreState::Closed;
                         return;
                     }
-                    State::Nothing | State::Open => return,
+                    StrictStoreState::NotCreated | StrictStoreState::Open => return,
                 };
-                for (_, answer) in waiting {
-                    answer.give(Err(error.clone()));
+                for (_, responder) in pending {
+                    responder.send(Err(error.clone()));
                 }
             }
         })
     }
 
-    fn made(&self) -> Result<Arc<SqliteStore>, StoreError> {
-        let dir = folder(&self.options.data_dir);
-        let store = open_in(dir, &self.options).map_err(|error| match &error {
-            OpenError::Sqlite { source, .. } => file::meaning(source),
+    fn create_store(&self) -> Result<Arc<SqliteStore>, StoreError> {
+        let dir = store_dir(&self.options.data_dir);
+        let store = open_or_replace(dir, &self.options).map_err(|error| match &error {
+            OpenError::Sqlite { source, .. } => file::to_store_error(source),
             _ => StoreError::Io(error.to_string()),
         })?;
         // Record the strict store in the main store only after it exists, and before any data is
         // written to it.
-        let (answer, answered) = mpsc::sync_channel(1);
-        let done: Done = Box::new(move |reply| drop(answer.send(reply)));
-        let job = Job { work: Work::Change(Change::NoteStrictTables), answer: Answer(Some(done)) };
-        if self.first.push(job, 0).is_err() {
+        let (sender, receiver) = mpsc::sync_channel(1);
+        let done: ReplyCallback = Box::new(move |reply| drop(sender.send(reply)));
+        let job = WriterJob {
+            request: WriterRequest::Write(WriteOp::EnableStrictTables),
+            responder: Responder(Some(done)),
+        };
+        if self.main_write_queue.push(job, 0).is_err() {
             return Err(StoreError::Overloaded);
         }
-        let noted: Stored = answered.recv().unwrap_or_else(|_| Err(closed()));
-        noted.map(|_| store)
+        let result: StoreResult = receiver.recv().unwrap_or_else(|_| Err(closed_error()));
+        result.map(|_| store)
     }
 
     /// Forwards pending requests in order until none remain, then marks the store as open.
-    fn begin(&self, store: Arc<SqliteStore>) {
+    fn drain_pending(&self, store: Arc<SqliteStore>) {
         loop {
             let mut state = self.state();
-            let waiting = match &mut *state {
-                State::Making { waiting, .. } => std::mem::take(waiting),
+            let pending = match &mut *state {
+                StrictStoreState::Creating { pending, .. } => std::mem::take(pending),
                 _ => {
                     drop(state);
-                    return store.end(true);
+                    return store.shut_down(true);
                 }
             };
-            if waiting.is_empty() {
-                self.open.get_or_init(|| store);
-                *state = State::Open;
-                return self.made.notify_all();
+            if pending.is_empty() {
+                self.store.get_or_init(|| store);
+                *state = StrictStoreState::Open;
+                return self.creation_finished.notify_all();
             }
             drop(state);
-            for (request, answer) in waiting {
-                store.take_strict(request, answer);
+            for (request, responder) in pending {
+                store.dispatch_strict(request, responder);
             }
         }
     }
 }
 
 /// Converts a multi-row read request to a bulk read. Returns any other request unchanged as `Err`.
-fn survey(request: StrictRequest) -> Result<(Partition, Survey), StrictRequest> {
+fn into_bulk_read(
+    request: StrictStoreRequest,
+) -> Result<(Partition, BulkRead), StrictStoreRequest> {
     Ok(match request {
-        StrictRequest::Page { group, from, max_bytes } => (group, Survey::Page { from, max_bytes }),
-        StrictRequest::Keys { group, limit } => (group, Survey::Keys { limit }),
-        StrictRequest::Damaged { group, after } => (group, Survey::Damaged { after }),
-        StrictRequest::List { group, listing } => (group, Survey::List(listing)),
-        StrictRequest::Changes { group, table, after, limit, max_bytes } => {
-            let changes = Survey::Changes { table, after, limit, max_bytes };
+        StrictStoreRequest::ReadSnapshotPage { group, from, max_bytes } => {
+            (group, BulkRead::SnapshotPage { from, max_bytes })
+        }
+        StrictStoreRequest::ListKeys { group, limit } => (group, BulkRead::Keys { limit }),
+        StrictStoreRequest::FindCorruptRows { group, after } => {
+            (group, BulkRead::CorruptKeys { after })
+        }
+        StrictStoreRequest::Scan { group, scan } => (group, BulkRead::StrictScan(scan)),
+        StrictStoreRequest::ReadChanges { group, table, after, limit, max_bytes } => {
+            let changes = BulkRead::Changes { table, after, limit, max_bytes };
             (group, changes)
         }
         other => return Err(other),
@@ -381,69 +411,91 @@ fn survey(request: StrictRequest) -> Result<(Partition, Survey), StrictRequest> 
 
 impl SqliteStore {
     /// Loads the store id, bootstrap record and Raft groups through the writer thread. Blocks.
-    fn kept_groups(&self) -> Result<Kept, StoreError> {
-        let (answer, answered) = mpsc::sync_channel(1);
-        let done: Done = Box::new(move |reply| drop(answer.send(reply)));
-        let look = Look::Strict(StrictLook::Kept);
-        self.work(0, Work::Look(look), Answer(Some(done)));
-        match answered.recv().unwrap_or_else(|_| Err(closed()))? {
-            StoreReply::Strict(StrictReply::Kept(kept)) => Ok(*kept),
-            other => unreachable!("the writer does not answer that with {other:?}"),
+    fn load_stored_node(&self) -> Result<StoredNode, StoreError> {
+        let (sender, receiver) = mpsc::sync_channel(1);
+        let done: ReplyCallback = Box::new(move |reply| drop(sender.send(reply)));
+        let ordered_read = OrderedRead::Strict(StrictOrderedRead::StoredNode);
+        self.enqueue_writer_job(0, WriterRequest::OrderedRead(ordered_read), Responder(Some(done)));
+        match receiver.recv().unwrap_or_else(|_| Err(closed_error()))? {
+            StoreReply::Strict(StrictStoreReply::StoredNode(stored_node)) => Ok(*stored_node),
+            other => unreachable!("unexpected reply from the writer: {other:?}"),
         }
     }
 
     /// Queues a strict-table request for the thread that executes it.
-    fn take_strict(&self, request: StrictRequest, answer: Answer) {
-        let request = match survey(request) {
-            Ok((partition, survey)) => {
-                return self.ask(Query::Survey { partition, survey, answer });
+    fn dispatch_strict(&self, request: StrictStoreRequest, responder: Responder) {
+        let request = match into_bulk_read(request) {
+            Ok((partition, bulk_read)) => {
+                return self.enqueue_read(ReadQuery::BulkRead { partition, bulk_read, responder });
             }
             Err(other) => other,
         };
-        let work = match request {
-            StrictRequest::Read { group, key, name } => {
-                return self.ask(Query::Strict { group, key, name, answer });
-            }
-            StrictRequest::Note { founding, groups, offset } => {
-                Work::Change(Change::Strict(StrictChange::Note { founding, groups, offset }))
-            }
-            StrictRequest::Commit(commit) => {
-                Work::Change(Change::Strict(StrictChange::commit(commit)))
-            }
-            StrictRequest::Entries { group, from, max_bytes } => {
-                Work::Look(Look::Strict(StrictLook::Entries { group, from, max_bytes }))
-            }
-            StrictRequest::Kept => Work::Look(Look::Strict(StrictLook::Kept)),
-            StrictRequest::Clean => Work::Change(Change::Strict(StrictChange::Clean)),
-            StrictRequest::Ends { from_us, limit } => {
-                Work::Look(Look::Strict(StrictLook::Ends { from_us, limit }))
-            }
-            other => unreachable!("{other:?} is a survey"),
-        };
-        self.work(0, work, answer);
+        let work =
+            match request {
+                StrictStoreRequest::Read { group, key, request_id } => {
+                    return self.enqueue_read(ReadQuery::StrictRead {
+                        group,
+                        key,
+                        name: request_id,
+                        responder,
+                    });
+                }
+                StrictStoreRequest::SaveBootstrap {
+                    bootstrap_record: bootstrap,
+                    groups,
+                    version_offset,
+                } => WriterRequest::Write(WriteOp::Strict(StrictWrite::Bootstrap {
+                    bootstrap,
+                    groups,
+                    offset: version_offset,
+                })),
+                StrictStoreRequest::Commit(commit) => {
+                    WriterRequest::Write(WriteOp::Strict(StrictWrite::commit(commit)))
+                }
+                StrictStoreRequest::ReadEntries { group, from, max_bytes } => {
+                    WriterRequest::OrderedRead(OrderedRead::Strict(StrictOrderedRead::LogEntries {
+                        group,
+                        from,
+                        max_bytes,
+                    }))
+                }
+                StrictStoreRequest::LoadNode => {
+                    WriterRequest::OrderedRead(OrderedRead::Strict(StrictOrderedRead::StoredNode))
+                }
+                StrictStoreRequest::CollectGarbage => {
+                    WriterRequest::Write(WriteOp::Strict(StrictWrite::CollectGarbage))
+                }
+                StrictStoreRequest::NextExpiries { from_us, limit } => WriterRequest::OrderedRead(
+                    OrderedRead::Strict(StrictOrderedRead::Expirations { from_us, limit }),
+                ),
+                other => unreachable!("{other:?} is a bulk read"),
+            };
+        self.enqueue_writer_job(0, work, responder);
     }
 }
 
-impl Shared {
+impl SharedState {
     /// Reads a strict-table item, and the stored response for `request_id` if the request was
     /// already applied. See [`SharedState::read`] for the row id.
     pub fn read_strict(
         &self,
         connection: &Connection,
         item: (Partition, &ItemKey, Option<i64>),
-        name: Option<Name>,
-    ) -> Stored {
+        request_id: Option<StrictRequestId>,
+    ) -> StoreResult {
         let group = item.0;
-        if !self.answers.knows(group) {
-            return Err(unknown(group));
+        if !self.dedup_table.has_group(group) {
+            return Err(unknown_group_error(group));
         }
-        let item = self.read_row(connection, item, bytes::decode_item)?;
+        let item = self.read_row(connection, item, encoding::decode_item)?;
         // Read the deduplication table after the item, so that it is at least as recent as the
         // item.
-        let answer = match name.map(|name| self.answers.find(connection, group, name)) {
+        let response = match request_id
+            .map(|request_id| self.dedup_table.find(connection, group, request_id))
+        {
             None => None,
-            Some(found) => found.map_err(|error| self.meaning(0, &error))??,
+            Some(result) => result.map_err(|error| self.handle_sqlite_error(0, &error))??,
         };
-        Ok(StoreReply::Strict(StrictReply::Item { item, answer }))
+        Ok(StoreReply::Strict(StrictStoreReply::Item { item, dedup_record: response }))
     }
 }

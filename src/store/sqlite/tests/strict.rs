@@ -3,346 +3,354 @@
 
 use super::*;
 use crate::protocol::strict::entry::{Change, Command, Entry};
-use crate::protocol::strict::storage::{Copied, Lack, Mark, StrictReply, StrictRequest};
-use crate::sqlite::files::open::OpenError;
-use crate::sqlite::strict::folder;
-use crate::suite::strict::{
-    commit, done, entry, found, look_up, members, name, putting, strict, wrote,
+use crate::protocol::strict::storage::{
+    MissingState, SnapshotCursor, SnapshotUpdate, StrictStoreReply, StrictStoreRequest,
 };
-use crate::suite::strict_lists::{clean, dropping};
+use crate::sqlite::files::open::OpenError;
+use crate::sqlite::strict::store_dir;
+use crate::suite::strict::{
+    assert_committed, bootstrap_groups, commit, entry, execute_strict, members, put_entry,
+    read_item, request_id, write_entry,
+};
+use crate::suite::strict_scans::{collect_all_garbage, drop_table_entry};
 
 /// Returns the schema version of the main store, which older releases check on open.
-fn schema(dir: &TempDir) -> i64 {
-    file::schema(&tool(dir, 0)).expect("a number")
+fn schema_version(dir: &TempDir) -> i64 {
+    file::schema_version(&external_connection(dir, 0)).expect("a number")
 }
 
 /// Opens a separate connection to the strict store's database file.
-fn strict_tool(dir: &TempDir) -> Connection {
-    tool_at(&folder(dir.path()), 0)
+fn strict_connection(dir: &TempDir) -> Connection {
+    external_connection_at(&store_dir(dir.path()), 0)
 }
 
 #[test]
-fn a_store_without_strict_tables_has_nothing_of_them() {
+fn strict_store_is_created_only_on_bootstrap() {
     let dir = dir();
     let store = open(&dir, 2);
     put(&*store, 0, "a", "one");
-    assert_eq!(store.strict().expect("reads").groups, []);
-    assert!(look_up(&*store, 0, "a", None).is_err());
-    assert!(!folder(dir.path()).exists());
-    assert_eq!(schema(&dir), 2, "0.1 can open it");
-    found(&*store, 0..3);
+    assert_eq!(store.load_strict_state().expect("reads").groups, []);
+    assert!(read_item(&*store, 0, "a", None).is_err());
+    assert!(!store_dir(dir.path()).exists());
+    assert_eq!(schema_version(&dir), 2, "0.1 can open it");
+    bootstrap_groups(&*store, 0..3);
     // Release 0.2 supports schema versions up to 3, so it rejects this store.
-    assert_eq!(schema(&dir), 4);
+    assert_eq!(schema_version(&dir), 4);
     store.close();
     let store = open(&dir, 2);
-    assert_eq!(store.strict().expect("reads").groups.len(), 3);
+    assert_eq!(store.load_strict_state().expect("reads").groups.len(), 3);
     assert_eq!(values(&*store, 0, "a"), ["one"]);
 }
 
 #[test]
-fn a_strict_folder_that_is_missing_is_named_and_a_new_one_has_another_life() {
+fn missing_strict_store_is_reported_and_replacement_gets_new_id() {
     let dir = dir();
     let store = open(&dir, 1);
-    found(&*store, 0..1);
+    bootstrap_groups(&*store, 0..1);
     store.close();
-    let strict = folder(dir.path());
-    std::fs::rename(&strict, dir.path().join("elsewhere")).expect("it moves");
-    let mark = match SqliteStore::open(options(dir.path(), 1, 8)) {
-        Err(OpenError::Missing { path, mark }) => {
-            assert!(path.starts_with(&strict));
-            mark
+    let strict_dir = store_dir(dir.path());
+    std::fs::rename(&strict_dir, dir.path().join("elsewhere")).expect("it moves");
+    let marker = match SqliteStore::open(options(dir.path(), 1, 8)) {
+        Err(OpenError::MissingFile { path, mark: marker }) => {
+            assert!(path.starts_with(&strict_dir));
+            marker
         }
         other => panic!("{:?}", other.map(drop)),
     };
-    std::fs::create_dir(&strict).expect("made");
-    std::fs::write(mark, "").expect("made");
+    std::fs::create_dir(&strict_dir).expect("made");
+    std::fs::write(marker, "").expect("made");
     let store = SqliteStore::open(options(dir.path(), 1, 8)).expect("opens");
-    let kept = store.strict().expect("reads");
-    assert_eq!((kept.life, kept.groups, kept.founding), (8, vec![], None));
+    let stored = store.load_strict_state().expect("reads");
+    assert_eq!((stored.store_id, stored.groups, stored.bootstrap_record), (8, vec![], None));
     assert_eq!(store.incarnation(), 7, "other tables lost nothing");
-    assert!(!store.was_replaced());
+    assert!(!store.needs_rebuild());
 }
 
 #[test]
 #[ignore = "full tier"]
-fn strict_commits_that_were_answered_are_in_the_files() {
+fn acknowledged_strict_commits_survive_crash() {
     const GROUPS: u32 = 5;
     const ENTRIES: u64 = 1_500;
     let dir = dir();
     let store = open(&dir, 1);
-    found(&*store, 0..GROUPS);
-    let (send, receive) = mpsc::channel();
+    bootstrap_groups(&*store, 0..GROUPS);
+    let (sender, receiver) = mpsc::channel();
     let value = "x".repeat(5_000);
     let writer = std::thread::spawn(move || {
         for index in 1.. {
             for group in 0..GROUPS {
-                let entry = [putting(index, &format!("item {}", index % 40), &value)];
+                let entry = [put_entry(index, &format!("item {}", index % 40), &value)];
                 let mut commit = commit(group, &entry, &entry);
-                commit.trim_before = index.saturating_sub(3);
-                let done = strict(&*store, StrictRequest::Commit(commit));
-                assert_eq!(done, Ok(StrictReply::Done));
+                commit.compact_before = index.saturating_sub(3);
+                let reply = execute_strict(&*store, StrictStoreRequest::Commit(commit));
+                assert_eq!(reply, Ok(StrictStoreReply::Done));
             }
             // Keep writing until all crash images are taken and the Raft log is long enough to be
             // compacted.
-            if send.send(index).is_err() && index >= ENTRIES {
+            if sender.send(index).is_err() && index >= ENTRIES {
                 break;
             }
         }
         store
     });
     for _ in 0..3 {
-        let at = receive.recv().expect("writes go on") + 300;
-        while receive.recv().expect("writes go on") < at {}
+        let crash_point = receiver.recv().expect("the writer is running") + 300;
+        while receiver.recv().expect("the writer is running") < crash_point {}
         // Hold the write lock, so that nothing commits while the files are copied.
-        let held = strict_tool(&dir);
-        held.execute_batch("BEGIN IMMEDIATE").expect("locks");
-        let answered = receive.try_iter().last().unwrap_or(at);
-        let copied = copy(&dir);
-        let inner = folder(copied.path());
-        std::fs::create_dir(&inner).expect("made");
-        copy_files(&folder(dir.path()), &inner);
-        drop(held);
-        let crashed = SqliteStore::open(options(copied.path(), 1, 8)).expect("opens");
-        let kept = crashed.strict().expect("reads");
-        assert_eq!(kept.life, 7);
-        for saved in kept.groups {
-            let applied = saved.applied.0;
-            assert!((answered..=answered + 1).contains(&applied), "{applied}");
-            assert!(saved.first <= applied && saved.tail.is_empty());
+        let write_lock = strict_connection(&dir);
+        write_lock.execute_batch("BEGIN IMMEDIATE").expect("locks");
+        let acknowledged = receiver.try_iter().last().unwrap_or(crash_point);
+        let image = crash_image(&dir);
+        let strict_image_dir = store_dir(image.path());
+        std::fs::create_dir(&strict_image_dir).expect("made");
+        copy_files(&store_dir(dir.path()), &strict_image_dir);
+        drop(write_lock);
+        let crashed = SqliteStore::open(options(image.path(), 1, 8)).expect("opens");
+        let stored = crashed.load_strict_state().expect("reads");
+        assert_eq!(stored.store_id, 7);
+        for stored_group in stored.groups {
+            let applied = stored_group.applied.0;
+            assert!((acknowledged..=acknowledged + 1).contains(&applied), "{applied}");
+            assert!(
+                stored_group.first_index <= applied && stored_group.unapplied_entries.is_empty()
+            );
             let last = format!("item {}", applied % 40);
-            let request = Some(name(applied));
-            let (item, answer) = look_up(&*crashed, saved.group.0, &last, request).expect("reads");
+            let request = Some(request_id(applied));
+            let (item, response) =
+                read_item(&*crashed, stored_group.group.0, &last, request).expect("reads");
             let version = item.expect("it is there").version.0;
-            assert_eq!(version, applied + saved.offset);
-            assert_eq!(answer.expect("it is remembered").digest, applied);
+            assert_eq!(version, applied + stored_group.version_offset);
+            assert_eq!(response.expect("the response is stored").digest, applied);
         }
     }
-    drop(receive);
+    drop(receiver);
     let store = writer.join().expect("the writer ends");
-    let entries: i64 = strict_tool(&dir)
+    let entries: i64 = strict_connection(&dir)
         .query_row("SELECT count(*) FROM log", [], |row| row.get(0))
         .expect("counts");
-    assert!(entries < 5_000, "{entries} entries were never trimmed");
+    assert!(entries < 5_000, "{entries} entries were never compacted");
     store.close();
 }
 
 /// Covers both compaction strategies: rewriting the log table when few entries are live, and
 /// deleting rows otherwise.
 #[test]
-fn entries_that_are_needed_stay_when_thousands_around_them_go() {
-    for needed in [40, 2_000] {
+fn compaction_preserves_other_groups_log_entries() {
+    for live_entries in [40, 2_000] {
         let dir = dir();
-        let log: Vec<_> = (1..=needed).map(|it| putting(it, "a", "kept")).collect();
-        let store = shared(&dir, &[0, 1], &[]);
-        for (turn, part) in (0..).zip(log.chunks(log.len() / 10)) {
-            done(&*store, commit(0, part, part));
-            let others = (1..=1_000).map(|it| putting(turn * 1_000 + it, "b", "gone"));
+        let log: Vec<_> = (1..=live_entries).map(|index| put_entry(index, "a", "kept")).collect();
+        let store = replicated_store(&dir, &[0, 1], &[]);
+        for (round, chunk) in (0..).zip(log.chunks(log.len() / 10)) {
+            assert_committed(&*store, commit(0, chunk, chunk));
+            let others = (1..=1_000).map(|index| put_entry(round * 1_000 + index, "b", "gone"));
             let others: Vec<_> = others.collect();
-            let mut trimming = commit(1, &others, &others);
-            trimming.trim_before = (turn + 1) * 1_000;
-            done(&*store, trimming);
+            let mut compaction = commit(1, &others, &others);
+            compaction.compact_before = (round + 1) * 1_000;
+            assert_committed(&*store, compaction);
         }
         store.close();
         let store = open(&dir, 1);
-        let kept = store.strict().expect("reads").groups;
-        let firsts = (kept[0].first, kept[1].first);
-        assert!(firsts.0 == 1 && firsts.1 > 8_000, "{firsts:?}");
+        let stored = store.load_strict_state().expect("reads").groups;
+        let first_indexes = (stored[0].first_index, stored[1].first_index);
+        assert!(first_indexes.0 == 1 && first_indexes.1 > 8_000, "{first_indexes:?}");
         let entries = |group: u32, from: u64| {
             let (group, max_bytes) = (Partition(group), usize::MAX);
-            let request = StrictRequest::Entries { group, from, max_bytes };
-            match strict(&*store, request) {
-                Ok(StrictReply::Entries(entries)) => entries,
+            let request = StrictStoreRequest::ReadEntries { group, from, max_bytes };
+            match execute_strict(&*store, request) {
+                Ok(StrictStoreReply::Entries(entries)) => entries,
                 other => panic!("not entries: {other:?}"),
             }
         };
-        assert!(entries(0, 1).iter().eq(log.iter().map(|it| &**it)));
+        assert!(entries(0, 1).iter().eq(log.iter().map(|index| &**index)));
         assert_eq!(entries(1, 10_000).len(), 1);
     }
 }
 
 #[test]
-fn forgotten_answers_go_while_others_are_written() {
+fn expired_responses_are_collected_during_writes() {
     let dir = dir();
-    let store = shared(&dir, &[0], &[]);
+    let store = replicated_store(&dir, &[0], &[]);
     // Each commit adds one row to the deduplication table, with the log index as the request's send
     // time.
     for index in 1..=600 {
         let log = [match index % 50 {
-            0 => entry(index, Command::Forget { before_us: index }),
+            0 => entry(index, Command::ExpireResponses { before_us: index }),
             // This client's clock is ahead. Its response must not block garbage collection of later
             // rows.
-            1 if index == 1 => entry(index, putting(9_999, "a", "value").command.clone()),
-            _ => putting(index, "a", "value"),
+            1 if index == 1 => entry(index, put_entry(9_999, "a", "value").command.clone()),
+            _ => put_entry(index, "a", "value"),
         }];
-        done(&*store, commit(0, &log, &log));
+        assert_committed(&*store, commit(0, &log, &log));
     }
     let count = "SELECT count(*) FROM answers";
-    let rows = strict_tool(&dir).query_row(count, [], |row| row.get::<_, i64>(0));
+    let rows = strict_connection(&dir).query_row(count, [], |row| row.get::<_, i64>(0));
     assert_eq!(rows, Ok(50));
 }
 
 #[test]
-fn a_damaged_strict_log_is_named_and_nothing_of_it_is_taken_for_absent() {
+fn raft_storage_corruption_is_reported_not_ignored() {
     let dir = dir();
     let store = open(&dir, 1);
-    found(&*store, 4..5);
-    let log = [putting(1, "a", "one"), putting(2, "a", "two")];
-    strict(&*store, StrictRequest::Commit(commit(4, &log, &log[..1]))).expect("commits");
-    let spoil = |what: &str| {
-        let changed = strict_tool(&dir).execute(what, []);
-        assert_eq!(changed, Ok(1), "{what}");
+    bootstrap_groups(&*store, 4..5);
+    let log = [put_entry(1, "a", "one"), put_entry(2, "a", "two")];
+    execute_strict(&*store, StrictStoreRequest::Commit(commit(4, &log, &log[..1])))
+        .expect("commits");
+    let corrupt = |sql: &str| {
+        let changed = strict_connection(&dir).execute(sql, []);
+        assert_eq!(changed, Ok(1), "{sql}");
     };
-    let told = |store: &SqliteStore, part: &str| match store.strict() {
-        Err(StoreError::Corrupt(text)) => assert!(text.contains(part), "{text}"),
+    let assert_corrupt = |store: &SqliteStore, expected: &str| match store.load_strict_state() {
+        Err(StoreError::Corrupt(message)) => assert!(message.contains(expected), "{message}"),
         other => panic!("{other:?}"),
     };
-    spoil("UPDATE log SET entry = zeroblob(length(entry)) WHERE place = 2");
-    told(&store, "entry 2 of the strict group 4");
-    spoil("DELETE FROM log WHERE place = 2");
-    told(&store, "entry 2 of the strict group 4");
-    spoil("UPDATE answers SET answers = zeroblob(length(answers))");
-    let refused = look_up(&*store, 4, "a", Some(name(1)));
-    assert!(matches!(refused, Err(StoreError::Corrupt(_))), "{refused:?}");
-    assert!(look_up(&*store, 4, "a", None).is_ok());
-    spoil("UPDATE groups SET state = zeroblob(length(state))");
+    corrupt("UPDATE log SET entry = zeroblob(length(entry)) WHERE place = 2");
+    assert_corrupt(&store, "entry 2 of Raft group 4");
+    corrupt("DELETE FROM log WHERE place = 2");
+    assert_corrupt(&store, "entry 2 of Raft group 4");
+    corrupt("UPDATE answers SET answers = zeroblob(length(answers))");
+    let rejected = read_item(&*store, 4, "a", Some(request_id(1)));
+    assert!(matches!(rejected, Err(StoreError::Corrupt(_))), "{rejected:?}");
+    assert!(read_item(&*store, 4, "a", None).is_ok());
+    corrupt("UPDATE groups SET state = zeroblob(length(state))");
     store.close();
     let store = open(&dir, 1);
-    told(&store, "the state of the strict group 4");
-    let refused = strict(&*store, StrictRequest::Commit(commit(4, &[], &log)));
-    assert!(matches!(refused, Err(StoreError::Corrupt(_))), "{refused:?}");
+    assert_corrupt(&store, "metadata of Raft group 4");
+    let rejected = execute_strict(&*store, StrictStoreRequest::Commit(commit(4, &[], &log)));
+    assert!(matches!(rejected, Err(StoreError::Corrupt(_))), "{rejected:?}");
     // An unknown request id fails too, because its response could be in the corrupt row.
-    assert!(look_up(&*store, 4, "a", Some(name(9))).is_err());
+    assert!(read_item(&*store, 4, "a", Some(request_id(9))).is_err());
 }
 
 #[test]
-fn a_damaged_strict_log_that_others_have_is_begun_anew() {
+fn corrupt_replicated_raft_log_resets_strict_store() {
     let dir = dir();
     let store = open(&dir, 1);
-    let shared = StrictRequest::Note {
-        founding: bytes::Bytes::from_static(b"founded"),
+    let bootstrap = StrictStoreRequest::SaveBootstrap {
+        bootstrap_record: bytes::Bytes::from_static(b"founded"),
         groups: vec![(Partition(4), members(&[1, 2]))],
-        offset: 0,
+        version_offset: 0,
     };
-    strict(&*store, shared).expect("founds");
-    let log = [putting(1, "a", "one")];
-    strict(&*store, StrictRequest::Commit(commit(4, &log, &[]))).expect("commits");
-    let life = store.strict().expect("reads").life;
-    let spoil = "UPDATE log SET entry = zeroblob(length(entry))";
-    assert_eq!(strict_tool(&dir).execute(spoil, []), Ok(1));
+    execute_strict(&*store, bootstrap).expect("bootstrap");
+    let log = [put_entry(1, "a", "one")];
+    execute_strict(&*store, StrictStoreRequest::Commit(commit(4, &log, &[]))).expect("commits");
+    let store_id = store.load_strict_state().expect("reads").store_id;
+    let corrupt_sql = "UPDATE log SET entry = zeroblob(length(entry))";
+    assert_eq!(strict_connection(&dir).execute(corrupt_sql, []), Ok(1));
     store.close();
     let store = SqliteStore::open(options(dir.path(), 1, 8)).expect("opens");
-    let kept = store.strict().expect("reads");
-    assert_eq!((kept.life, kept.groups, kept.founding), (8, vec![], None));
-    assert_ne!(kept.life, life);
+    let stored = store.load_strict_state().expect("reads");
+    assert_eq!((stored.store_id, stored.groups, stored.bootstrap_record), (8, vec![], None));
+    assert_ne!(stored.store_id, store_id);
 }
 
 /// Opens a store with the given two-member Raft groups, and applies `log` to each.
-fn shared(dir: &TempDir, groups: &[u32], log: &[Arc<Entry>]) -> Arc<SqliteStore> {
+fn replicated_store(dir: &TempDir, groups: &[u32], log: &[Arc<Entry>]) -> Arc<SqliteStore> {
     let store = open(dir, 1);
     let groups = groups.iter();
-    let founded = groups.clone().map(|it| (Partition(*it), members(&[1, 2])));
-    let note = StrictRequest::Note {
-        founding: bytes::Bytes::from_static(b"founded"),
-        groups: founded.collect(),
-        offset: 0,
+    let memberships = groups.clone().map(|group| (Partition(*group), members(&[1, 2])));
+    let request = StrictStoreRequest::SaveBootstrap {
+        bootstrap_record: bytes::Bytes::from_static(b"founded"),
+        groups: memberships.collect(),
+        version_offset: 0,
     };
-    strict(&*store, note).expect("founds");
+    execute_strict(&*store, request).expect("bootstrap");
     for group in groups {
-        strict(&*store, StrictRequest::Commit(commit(*group, log, log))).expect("commits");
+        execute_strict(&*store, StrictStoreRequest::Commit(commit(*group, log, log)))
+            .expect("commits");
     }
     store
 }
 
 #[test]
-fn damaged_strict_rows_are_named_and_written_anew() {
+fn corrupt_strict_rows_are_listed_and_repaired() {
     let dir = dir();
     let log: Vec<_> =
-        (1..=30).map(|index| putting(index, &format!("item {index:02}"), "value")).collect();
-    let store = shared(&dir, &[4], &log);
-    let read = |item: &str| look_up(&*store, 4, item, None);
-    let (sound, _) = read("item 07").expect("reads");
-    let spoil = "UPDATE items SET row = zeroblob(length(row)) WHERE id % 7 = 0";
-    assert_eq!(strict_tool(&dir).execute(spoil, []), Ok(4));
+        (1..=30).map(|index| put_entry(index, &format!("item {index:02}"), "value")).collect();
+    let store = replicated_store(&dir, &[4], &log);
+    let read = |item: &str| read_item(&*store, 4, item, None);
+    let (intact_item, _) = read("item 07").expect("reads");
+    let corrupt_sql = "UPDATE items SET row = zeroblob(length(row)) WHERE id % 7 = 0";
+    assert_eq!(strict_connection(&dir).execute(corrupt_sql, []), Ok(4));
     // Commit an empty write, so that readers drop their cached snapshots and see the corruption.
-    strict(&*store, StrictRequest::Commit(commit(4, &[], &[]))).expect("commits");
-    let damaged = || {
-        let look = StrictRequest::Damaged { group: Partition(4), after: None };
-        match strict(&*store, look) {
-            Ok(StrictReply::Damaged { keys, reached: None }) => keys,
+    execute_strict(&*store, StrictStoreRequest::Commit(commit(4, &[], &[]))).expect("commits");
+    let corrupt_keys = || {
+        let request = StrictStoreRequest::FindCorruptRows { group: Partition(4), after: None };
+        match execute_strict(&*store, request) {
+            Ok(StrictStoreReply::CorruptRows { keys, resume_after: None }) => keys,
             other => panic!("{other:?}"),
         }
     };
-    let keys = damaged();
+    let keys = corrupt_keys();
     assert_eq!(keys.len(), 4);
     for key in keys {
         let name = String::from_utf8_lossy(key.as_bytes()).into_owned();
-        let at = name.find("item").expect("it is one of these");
-        let refused = read(&name[at..at + 7]);
-        assert!(matches!(refused, Err(StoreError::Corrupt(_))), "{refused:?}");
-        let mut mend = commit(4, &[], &[]);
-        mend.copied = Some(Box::new(Copied {
-            items: vec![(key, sound.clone().expect("it is there"))],
-            ..Copied::default()
+        let offset = name.find("item").expect("it is one of these");
+        let rejected = read(&name[offset..offset + 7]);
+        assert!(matches!(rejected, Err(StoreError::Corrupt(_))), "{rejected:?}");
+        let mut repair = commit(4, &[], &[]);
+        repair.snapshot_update = Some(Box::new(SnapshotUpdate {
+            items: vec![(key, intact_item.clone().expect("it is there"))],
+            ..SnapshotUpdate::default()
         }));
-        strict(&*store, StrictRequest::Commit(mend)).expect("commits");
-        assert_eq!(read(&name[at..at + 7]).expect("reads").0, sound);
+        execute_strict(&*store, StrictStoreRequest::Commit(repair)).expect("commits");
+        assert_eq!(read(&name[offset..offset + 7]).expect("reads").0, intact_item);
     }
-    assert!(damaged().is_empty());
-    assert_eq!(store.strict().expect("reads").groups[0].lack, None);
+    assert!(corrupt_keys().is_empty());
+    assert_eq!(store.load_strict_state().expect("reads").groups[0].missing, None);
 }
 
 #[test]
-fn damaged_answers_are_copied_from_others() {
+fn corrupt_dedup_table_is_marked_for_transfer_from_peers() {
     let dir = dir();
-    let store = shared(&dir, &[0, 4], &[putting(1, "a", "one")]);
-    let spoil = "UPDATE answers SET answers = zeroblob(length(answers)) WHERE id = 1";
-    assert_eq!(strict_tool(&dir).execute(spoil, []), Ok(1));
+    let store = replicated_store(&dir, &[0, 4], &[put_entry(1, "a", "one")]);
+    let corrupt_sql = "UPDATE answers SET answers = zeroblob(length(answers)) WHERE id = 1";
+    assert_eq!(strict_connection(&dir).execute(corrupt_sql, []), Ok(1));
     store.close();
     let store = open(&dir, 1);
-    for saved in store.strict().expect("reads").groups {
-        assert_eq!(saved.lack, Some(Lack::Answers { until: 1 }));
+    for stored_group in store.load_strict_state().expect("reads").groups {
+        assert_eq!(stored_group.missing, Some(MissingState::DedupRecords { catch_up_index: 1 }));
     }
-    assert!(look_up(&*store, 4, "a", Some(name(9))).is_ok());
+    assert!(read_item(&*store, 4, "a", Some(request_id(9))).is_ok());
 }
 
 #[test]
-fn a_full_disk_refuses_strict_entries_and_serves_reads() {
+fn full_disk_rejects_log_entries_and_serves_reads() {
     let dir = dir();
-    let store = SqliteStore::open(Options {
+    let store = SqliteStore::open(StoreOptions {
         max_file_bytes: Some(512 * 1024),
         ..options(dir.path(), 1, 7)
     })
     .expect("opens");
-    found(&*store, 0..1);
+    bootstrap_groups(&*store, 0..1);
     let value = "x".repeat(8 * 1024);
     let try_put = |index: u64| {
-        let log = [putting(index, &format!("item {index}"), &value)];
-        strict(&*store, StrictRequest::Commit(commit(0, &log, &log)))
+        let log = [put_entry(index, &format!("item {index}"), &value)];
+        execute_strict(&*store, StrictStoreRequest::Commit(commit(0, &log, &log)))
     };
-    let refused = (1..100).find_map(|index| Some((index, try_put(index).err()?)));
-    let (index, error) = refused.expect("100 entries of 8 KiB do not fit 512 KiB");
+    let rejected = (1..100).find_map(|index| Some((index, try_put(index).err()?)));
+    let (index, error) = rejected.expect("100 entries of 8 KiB do not fit 512 KiB");
     assert_eq!(error, StoreError::Full);
-    let saved = store.strict().expect("reads").groups.remove(0);
-    assert_eq!((saved.applied.0, saved.tail), (index - 1, vec![]));
+    let stored_group = store.load_strict_state().expect("reads").groups.remove(0);
+    assert_eq!((stored_group.applied.0, stored_group.unapplied_entries), (index - 1, vec![]));
     let last = format!("item {}", index - 1);
-    assert!(look_up(&*store, 0, &last, None).expect("reads").0.is_some());
-    let none = look_up(&*store, 0, &format!("item {index}"), Some(name(index)));
-    assert_eq!(none, Ok((None, None)));
+    assert!(read_item(&*store, 0, &last, None).expect("reads").0.is_some());
+    let missing = read_item(&*store, 0, &format!("item {index}"), Some(request_id(index)));
+    assert_eq!(missing, Ok((None, None)));
 }
 
 #[test]
-fn a_strict_commit_that_was_rolled_back_takes_the_next_one_with_it() {
+fn rollback_fails_next_pipelined_commit() {
     let dir = dir();
-    let store = SqliteStore::open(Options {
+    let store = SqliteStore::open(StoreOptions {
         max_file_bytes: Some(256 * 1024),
         ..options(dir.path(), 1, 7)
     })
     .expect("opens");
-    found(&*store, 0..1);
+    bootstrap_groups(&*store, 0..1);
     let send = |number, value: &str| {
-        let mut commit = commit(0, &[putting(1, "a", value)], &[]);
-        (commit.number, commit.follows) = (number, number > 1);
-        strict(&*store, StrictRequest::Commit(commit))
+        let mut commit = commit(0, &[put_entry(1, "a", value)], &[]);
+        (commit.sequence, commit.depends_on_previous) = (number, number > 1);
+        execute_strict(&*store, StrictStoreRequest::Commit(commit))
     };
     assert!(send(1, "small").is_ok());
     assert_eq!(send(2, &"x".repeat(300 * 1024)), Err(StoreError::Full));
@@ -350,54 +358,56 @@ fn a_strict_commit_that_was_rolled_back_takes_the_next_one_with_it() {
 }
 
 #[test]
-fn a_damaged_row_of_answers_is_given_up_when_its_answers_are_forgotten() {
+fn corrupt_dedup_row_is_deleted_after_its_responses_expire() {
     let dir = dir();
     let store = open(&dir, 1);
-    found(&*store, 0..1);
-    let log = [putting(1, "a", "one")];
-    strict(&*store, StrictRequest::Commit(commit(0, &log, &log))).expect("commits");
-    let spoil = "UPDATE answers SET answers = zeroblob(length(answers))";
-    assert_eq!(strict_tool(&dir).execute(spoil, []), Ok(1));
+    bootstrap_groups(&*store, 0..1);
+    let log = [put_entry(1, "a", "one")];
+    execute_strict(&*store, StrictStoreRequest::Commit(commit(0, &log, &log))).expect("commits");
+    let corrupt_sql = "UPDATE answers SET answers = zeroblob(length(answers))";
+    assert_eq!(strict_connection(&dir).execute(corrupt_sql, []), Ok(1));
     store.close();
     let store = open(&dir, 1);
-    let tells = || look_up(&*store, 0, "a", Some(name(999))).is_ok();
-    assert!(!tells());
+    let can_deduplicate = || read_item(&*store, 0, "a", Some(request_id(999))).is_ok();
+    assert!(!can_deduplicate());
     let mut index = 1;
-    let mut next = |command: Option<Command>| {
+    let mut apply_next = |command: Option<Command>| {
         index += 1;
         let log = [match command {
             Some(command) => entry(index, command),
-            None => putting(index, "a", "more"),
+            None => put_entry(index, "a", "more"),
         }];
-        strict(&*store, StrictRequest::Commit(commit(0, &log, &log))).expect("commits");
+        execute_strict(&*store, StrictStoreRequest::Commit(commit(0, &log, &log)))
+            .expect("commits");
     };
-    (0..80).for_each(|_| next(None));
-    assert!(!tells(), "the answer may still be asked for");
-    next(Some(Command::Forget { before_us: 80 }));
-    (0..160).for_each(|_| next(None));
-    assert!(tells());
+    (0..80).for_each(|_| apply_next(None));
+    assert!(!can_deduplicate(), "the lost response has not expired yet");
+    apply_next(Some(Command::ExpireResponses { before_us: 80 }));
+    (0..160).for_each(|_| apply_next(None));
+    assert!(can_deduplicate());
 }
 
 #[test]
-fn the_answers_of_a_group_take_as_many_pages_as_they_fill() {
+fn dedup_snapshot_pages_contain_only_own_group() {
     let dir = dir();
     let store = open(&dir, 1);
-    found(&*store, 0..2);
+    bootstrap_groups(&*store, 0..2);
     // Committing requests one at a time creates one deduplication row per request.
     for (group, count) in [(0, 20), (1, 300)] {
         for index in 1..=count {
-            let log = [wrote(index, "a", Change::Delete)];
-            done(&*store, commit(group, &log, &log));
+            let log = [write_entry(index, "a", Change::Delete)];
+            assert_committed(&*store, commit(group, &log, &log));
         }
     }
     let pages = |store: &SqliteStore, group, max_bytes| {
-        let (mut next, mut sizes) = (Some(Mark::Answers { after: 0 }), Vec::new());
+        let (mut next, mut sizes) = (Some(SnapshotCursor::DedupRecords { after: 0 }), Vec::new());
         while let Some(from) = next {
-            let page = StrictRequest::Page { group: Partition(group), from, max_bytes };
-            let Ok(StrictReply::Page(page)) = strict(store, page) else {
+            let page =
+                StrictStoreRequest::ReadSnapshotPage { group: Partition(group), from, max_bytes };
+            let Ok(StrictStoreReply::SnapshotPage(page)) = execute_strict(store, page) else {
                 panic!("not a page");
             };
-            sizes.push(page.answers.len());
+            sizes.push(page.dedup_records.len());
             next = page.next;
         }
         sizes
@@ -409,98 +419,101 @@ fn the_answers_of_a_group_take_as_many_pages_as_they_fill() {
     let store = open(&dir, 1);
     assert_eq!(pages(&store, 1, 1_000), sizes);
     // Corrupt the other group's rows, to prove that they are not read.
-    let spoil = "UPDATE answers SET answers = zeroblob(length(answers)) WHERE id > 20";
-    assert_eq!(strict_tool(&dir).execute(spoil, []), Ok(300));
+    let corrupt_sql = "UPDATE answers SET answers = zeroblob(length(answers)) WHERE id > 20";
+    assert_eq!(strict_connection(&dir).execute(corrupt_sql, []), Ok(300));
     assert_eq!(pages(&store, 0, 4_000), [20]);
 }
 
 #[test]
-fn a_deleted_strict_table_leaves_no_rows() {
+fn dropped_strict_table_leaves_no_rows() {
     let dir = dir();
     let store = open(&dir, 1);
-    found(&*store, 0..2);
+    bootstrap_groups(&*store, 0..2);
     let table = key("a").table();
     // Write more change records and responses than one garbage collection step removes.
     let names: Vec<String> = (2..2_500).map(|index| format!("item {index}")).collect();
-    let writes = (2..).zip(&names).map(|(index, name)| putting(index, name, "value"));
-    let mut log = vec![entry(1, Command::Follow(table))];
+    let writes = (2..).zip(&names).map(|(index, name)| put_entry(index, name, "value"));
+    let mut log = vec![entry(1, Command::TrackChanges(table))];
     log.extend(writes);
     for group in [0, 1] {
-        for part in log.chunks(500) {
-            done(&*store, commit(group, part, part));
+        for chunk in log.chunks(500) {
+            assert_committed(&*store, commit(group, chunk, chunk));
         }
     }
     let rows = |name: &str| -> i64 {
         let count = format!("SELECT count(*) FROM {name}");
-        let counted = strict_tool(&dir).query_row(&count, [], |row| row.get(0));
-        counted.expect("it counts")
+        let row_count = strict_connection(&dir).query_row(&count, [], |row| row.get(0));
+        row_count.expect("it counts")
     };
     assert_eq!((rows("items"), rows("notes")), (2 * 2_498, 2 * 2_498));
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
-    let last = [dropping(2_500, &names, true), entry(2_501, Command::Forget { before_us: 9_999 })];
-    done(&*store, commit(0, &last, &last));
-    clean(&*store);
-    let is_there = |group: u32| {
-        let (item, _) = look_up(&*store, group, "item 7", None).expect("reads");
+    let last = [
+        drop_table_entry(2_500, &names, true),
+        entry(2_501, Command::ExpireResponses { before_us: 9_999 }),
+    ];
+    assert_committed(&*store, commit(0, &last, &last));
+    collect_all_garbage(&*store);
+    let exists = |group: u32| {
+        let (item, _) = read_item(&*store, group, "item 7", None).expect("reads");
         item.is_some()
     };
-    assert_eq!((is_there(0), is_there(1)), (false, true));
+    assert_eq!((exists(0), exists(1)), (false, true));
 }
 
 #[test]
-fn a_store_that_is_set_aside_takes_its_strict_tables_along() {
+fn archiving_store_includes_strict_tables() {
     let dir = dir();
     let store = open(&dir, 2);
-    found(&*store, 0..2);
+    bootstrap_groups(&*store, 0..2);
     store.close();
-    let aside = set_aside(dir.path(), "old").expect("it goes");
+    let archive_dir = archive_store(dir.path(), "old").expect("archive store");
     let store = SqliteStore::open(options(dir.path(), 2, 8)).expect("opens");
-    assert_eq!(store.strict().expect("reads").groups, []);
-    assert_eq!(schema(&dir), 2);
+    assert_eq!(store.load_strict_state().expect("reads").groups, []);
+    assert_eq!(schema_version(&dir), 2);
     store.close();
-    let store = SqliteStore::open(options(&aside, 2, 9)).expect("opens");
-    let kept = store.strict().expect("reads");
-    assert_eq!((kept.life, kept.groups.len()), (7, 2));
+    let store = SqliteStore::open(options(&archive_dir, 2, 9)).expect("opens");
+    let stored = store.load_strict_state().expect("reads");
+    assert_eq!((stored.store_id, stored.groups.len()), (7, 2));
 }
 
 #[test]
-fn strict_tables_can_stay_when_the_rest_is_set_aside() {
+fn strict_tables_can_be_restored_from_archive() {
     let dir = dir();
     let store = open(&dir, 2);
-    found(&*store, 0..2);
+    bootstrap_groups(&*store, 0..2);
     store.close();
-    let aside = set_aside(dir.path(), "old").expect("it goes");
-    crate::sqlite::take_strict_back(dir.path(), &aside).expect("they come back");
+    let archive_dir = archive_store(dir.path(), "old").expect("archive store");
+    crate::sqlite::restore_strict_store(dir.path(), &archive_dir).expect("restore strict store");
     let store = SqliteStore::open(options(dir.path(), 2, 8)).expect("opens");
-    let kept = store.strict().expect("reads");
-    assert_eq!((kept.life, kept.groups.len()), (7, 2));
+    let stored = store.load_strict_state().expect("reads");
+    assert_eq!((stored.store_id, stored.groups.len()), (7, 2));
     store.close();
-    let store = SqliteStore::open(options(&aside, 2, 9)).expect("opens");
-    assert_eq!(store.strict().expect("reads").groups, []);
+    let store = SqliteStore::open(options(&archive_dir, 2, 9)).expect("opens");
+    assert_eq!(store.load_strict_state().expect("reads").groups, []);
 }
 
 #[test]
-fn versions_go_on_after_an_entry_with_several_writes_and_a_start() {
+fn version_offset_from_write_batch_survives_restart() {
     let dir = dir();
-    let writes = ["a", "b", "c"].map(|item| putting(1, item, "one").command.writes()[0].clone());
-    let store = shared(&dir, &[4], &[entry(1, Command::Together(writes.into()))]);
+    let writes = ["a", "b", "c"].map(|item| put_entry(1, item, "one").command.writes()[0].clone());
+    let store = replicated_store(&dir, &[4], &[entry(1, Command::WriteBatch(writes.into()))]);
     store.close();
     let store = open(&dir, 1);
-    assert_eq!(store.strict().expect("reads").groups[0].offset, 2);
+    assert_eq!(store.load_strict_state().expect("reads").groups[0].version_offset, 2);
 }
 
 #[test]
-fn a_request_is_remembered_whose_item_was_never_in_the_index() {
+fn dedup_response_is_found_for_never_indexed_item() {
     let dir = dir();
-    let store = shared(&dir, &[4], &[putting(1, "a", "one")]);
-    let log = [wrote(2, "a", Change::Delete), putting(3, "b", "two")];
-    done(&*store, commit(4, &log, &log));
+    let store = replicated_store(&dir, &[4], &[put_entry(1, "a", "one")]);
+    let log = [write_entry(2, "a", Change::Delete), put_entry(3, "b", "two")];
+    assert_committed(&*store, commit(4, &log, &log));
     let read = |item: &str, request: u64| {
-        let (group, key, name) = (Partition(4), key(item), Some(name(request)));
-        let request = StoreRequest::Strict(StrictRequest::Read { group, key, name });
-        match store.read_now(&request) {
-            Some(Ok(StoreReply::Strict(StrictReply::Item { item, answer }))) => {
-                (item.is_some(), answer.is_some())
+        let (group, key, request_id) = (Partition(4), key(item), Some(request_id(request)));
+        let request = StoreRequest::Strict(StrictStoreRequest::Read { group, key, request_id });
+        match store.try_read_inline(&request) {
+            Some(Ok(StoreReply::Strict(StrictStoreReply::Item { item, dedup_record }))) => {
+                (item.is_some(), dedup_record.is_some())
             }
             other => panic!("not an item: {other:?}"),
         }
@@ -511,31 +524,34 @@ fn a_request_is_remembered_whose_item_was_never_in_the_index() {
 }
 
 #[test]
-fn how_far_each_of_many_groups_has_come_is_known_whichever_moved_on_last() {
+fn applied_indexes_of_many_groups_survive_restart() {
     let dir = dir();
     let groups: Vec<u32> = (0..150).collect();
-    let mut store = shared(&dir, &groups, &[]);
+    let mut store = replicated_store(&dir, &groups, &[]);
     let mut expected = vec![0; groups.len()];
     // Between restarts, advance both fewer and more Raft groups than fit in the row of recent
     // groups.
     for (step, count) in [(7, 10), (3, 40), (11, 30), (1, 150), (13, 5)] {
-        for group in (0..count).map(|turn| turn * step % 150) {
+        for group in (0..count).map(|round| round * step % 150) {
             expected[group as usize] += 1;
-            let log = [entry(expected[group as usize], Command::Begin)];
-            done(&*store, commit(group, &log, &log));
+            let log = [entry(expected[group as usize], Command::Noop)];
+            assert_committed(&*store, commit(group, &log, &log));
         }
         let read = groups.iter().map(|group| {
-            let (group, from, max_bytes) = (Partition(*group), Mark::State, 0);
-            match strict(&*store, StrictRequest::Page { group, from, max_bytes }) {
-                Ok(StrictReply::Page(page)) => page.state.applied.0,
+            let (group, from, max_bytes) = (Partition(*group), SnapshotCursor::StateOnly, 0);
+            match execute_strict(
+                &*store,
+                StrictStoreRequest::ReadSnapshotPage { group, from, max_bytes },
+            ) {
+                Ok(StrictStoreReply::SnapshotPage(page)) => page.state.applied.0,
                 other => panic!("not a page: {other:?}"),
             }
         });
         assert_eq!(read.collect::<Vec<_>>(), expected);
         store.close();
         store = open(&dir, 1);
-        let kept = store.strict().expect("reads").groups;
-        let kept: Vec<u64> = kept.iter().map(|group| group.applied.0).collect();
-        assert_eq!(kept, expected);
+        let stored = store.load_strict_state().expect("reads").groups;
+        let stored: Vec<u64> = stored.iter().map(|group| group.applied.0).collect();
+        assert_eq!(stored, expected);
     }
 }

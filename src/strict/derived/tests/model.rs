@@ -9,18 +9,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use stateright::{Checker, Model, Property};
 
-use super::super::outbox::{Letter, Pass, news};
+use super::super::outbox::{DeliveryPass, OutboxRecord, unapplied_records};
 use crate::id::{ItemKey, Partition, TableId};
+use crate::planted_bugs::{self, PlantedBug};
 use crate::request::Version;
-use crate::sabotage::{self, Variant};
 
 /// The model's bounds on writes and on faults (leader changes and timeouts).
-const WRITES: u64 = 3;
-const FAULTS: u8 = 2;
+const MAX_WRITES: u64 = 3;
+const MAX_FAULTS: u8 = 2;
 
 /// An outbox record in the model: sequence number, destination group, item, and true for an insert
 /// or false for a delete.
-type Sent = (u64, usize, u8, bool);
+type IndexUpdate = (u64, usize, u8, bool);
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 struct State {
@@ -28,12 +28,12 @@ struct State {
     items: [Option<usize>; 2],
     writes: u64,
     faults: u8,
-    outbox: BTreeSet<Sent>,
+    outbox: BTreeSet<IndexUpdate>,
     /// The leader's delivery pass, and the sequence number of the last record that it has read.
-    pass: Option<(Pass, u64)>,
-    awaited: Option<Sent>,
+    pass: Option<(DeliveryPass, u64)>,
+    in_flight: Option<IndexUpdate>,
     /// Every update ever sent. Each may be delivered at any time, any number of times.
-    network: BTreeSet<Sent>,
+    network: BTreeSet<IndexUpdate>,
     /// The watermark and the indexed items of each destination group.
     groups: [(u64, BTreeSet<u8>); 2],
 }
@@ -42,18 +42,18 @@ struct State {
 enum Action {
     Write(u8, Option<usize>),
     /// The leader reads the next outbox page, which holds one record.
-    Read,
-    Arrive(Sent),
-    Answer,
-    Silence,
-    Depose,
+    ReadPage,
+    Deliver(IndexUpdate),
+    Acknowledge,
+    Timeout,
+    ChangeLeader,
 }
 
-fn letter((number, _, item, comes): Sent) -> Letter {
-    Letter {
-        number: Version(number),
-        entry: ItemKey::new(TableId(1), &[1 + item], None),
-        value: comes.then(Bytes::new),
+fn outbox_record((sequence, _, item, is_insert): IndexUpdate) -> OutboxRecord {
+    OutboxRecord {
+        sequence: Version(sequence),
+        entry_key: ItemKey::new(TableId(1), &[1 + item], None),
+        value: is_insert.then(Bytes::new),
     }
 }
 
@@ -61,47 +61,47 @@ impl State {
     fn write(&mut self, item: u8, value: Option<usize>) {
         self.writes += 1;
         let old = std::mem::replace(&mut self.items[usize::from(item)], value);
-        let number = 2 * self.writes;
-        self.outbox.extend(old.map(|to| (number, to, item, false)));
-        self.outbox.extend(value.map(|to| (number + 1, to, item, true)));
+        let sequence = 2 * self.writes;
+        self.outbox.extend(old.map(|to| (sequence, to, item, false)));
+        self.outbox.extend(value.map(|to| (sequence + 1, to, item, true)));
     }
 
     fn read(&mut self) {
         let (mut pass, after) = self.pass.take().unwrap_or_default();
-        let Some(next) = self.outbox.iter().find(|sent| sent.0 > after).copied() else {
+        let Some(next) = self.outbox.iter().find(|update| update.0 > after).copied() else {
             return;
         };
-        let post: BTreeMap<_, _> = pass.send([(Partition(next.1 as u32), letter(next))]);
-        self.awaited = (!post.is_empty()).then_some(next);
-        self.network.extend(self.awaited);
+        let batches: BTreeMap<_, _> = pass.send([(Partition(next.1 as u32), outbox_record(next))]);
+        self.in_flight = (!batches.is_empty()).then_some(next);
+        self.network.extend(self.in_flight);
         self.pass = Some((pass, next.0));
     }
 
-    fn arrive(&mut self, sent: Sent) {
-        let (number, to, item, comes) = sent;
-        let (mark, entries) = &mut self.groups[to];
-        if !news(Version(*mark), &[letter(sent)]).is_empty() {
-            *mark = number;
-            match comes {
+    fn deliver(&mut self, update: IndexUpdate) {
+        let (sequence, to, item, is_insert) = update;
+        let (watermark, entries) = &mut self.groups[to];
+        if !unapplied_records(Version(*watermark), &[outbox_record(update)]).is_empty() {
+            *watermark = sequence;
+            match is_insert {
                 true => entries.insert(item),
                 false => entries.remove(&item),
             };
         }
     }
 
-    fn answer(&mut self, has_taken: bool) {
-        let (Some(sent), Some((pass, _))) = (self.awaited.take(), &mut self.pass) else {
+    fn finish_delivery(&mut self, is_acknowledged: bool) {
+        let (Some(update), Some((pass, _))) = (self.in_flight.take(), &mut self.pass) else {
             return;
         };
-        pass.on_answer(Partition(sent.1 as u32), has_taken);
-        let arrived = pass.end_page().unwrap_or_default();
-        self.outbox.retain(|sent| !arrived.contains(&Version(sent.0)));
-        if has_taken {
-            self.arrive(sent);
+        pass.on_response(Partition(update.1 as u32), is_acknowledged);
+        let acknowledged = pass.finish_page().unwrap_or_default();
+        self.outbox.retain(|update| !acknowledged.contains(&Version(update.0)));
+        if is_acknowledged {
+            self.deliver(update);
         }
     }
 
-    fn is_exact(&self) -> bool {
+    fn is_index_consistent(&self) -> bool {
         (0..2).all(|group| {
             let items = (0..2).filter(|item| self.items[usize::from(*item)] == Some(group));
             items.eq(self.groups[group].1.iter().copied())
@@ -109,9 +109,9 @@ impl State {
     }
 }
 
-struct Post(Option<Variant>);
+struct OutboxModel(Option<PlantedBug>);
 
-impl Model for Post {
+impl Model for OutboxModel {
     type State = State;
     type Action = Action;
 
@@ -120,32 +120,32 @@ impl Model for Post {
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
-        for item in (0..2).filter(|_| state.writes < WRITES) {
+        for item in (0..2).filter(|_| state.writes < MAX_WRITES) {
             let values = [None, Some(0), Some(1)].into_iter();
-            let others = values.filter(|value| *value != state.items[usize::from(item)]);
-            actions.extend(others.map(|value| Action::Write(item, value)));
+            let new_values = values.filter(|value| *value != state.items[usize::from(item)]);
+            actions.extend(new_values.map(|value| Action::Write(item, value)));
         }
-        actions.extend(state.network.iter().copied().map(Action::Arrive));
-        actions.push(state.awaited.map_or(Action::Read, |_| Action::Answer));
-        if state.faults < FAULTS && state.awaited.is_some() {
-            actions.extend([Action::Silence, Action::Depose]);
+        actions.extend(state.network.iter().copied().map(Action::Deliver));
+        actions.push(state.in_flight.map_or(Action::ReadPage, |_| Action::Acknowledge));
+        if state.faults < MAX_FAULTS && state.in_flight.is_some() {
+            actions.extend([Action::Timeout, Action::ChangeLeader]);
         }
     }
 
     fn next_state(&self, state: &State, action: Action) -> Option<State> {
         let mut next = state.clone();
-        next.faults += u8::from(matches!(action, Action::Silence | Action::Depose));
-        let mut act = || match action {
+        next.faults += u8::from(matches!(action, Action::Timeout | Action::ChangeLeader));
+        let mut apply_action = || match action {
             Action::Write(item, value) => next.write(item, value),
-            Action::Read => next.read(),
-            Action::Arrive(sent) => next.arrive(sent),
-            Action::Answer => next.answer(true),
-            Action::Silence => next.answer(false),
-            Action::Depose => (next.pass, next.awaited) = (None, None),
+            Action::ReadPage => next.read(),
+            Action::Deliver(update) => next.deliver(update),
+            Action::Acknowledge => next.finish_delivery(true),
+            Action::Timeout => next.finish_delivery(false),
+            Action::ChangeLeader => (next.pass, next.in_flight) = (None, None),
         };
         match self.0 {
-            Some(variant) => sabotage::with(variant, act),
-            None => act(),
+            Some(bug) => planted_bugs::with_bug(bug, apply_action),
+            None => apply_action(),
         }
         Some(next)
     }
@@ -153,10 +153,10 @@ impl Model for Post {
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
             Property::always("an empty outbox means an exact index", |_, state: &State| {
-                !state.outbox.is_empty() || state.is_exact()
+                !state.outbox.is_empty() || state.is_index_consistent()
             }),
-            Property::sometimes("all arrives after all faults", |_, state: &State| {
-                state.outbox.is_empty() && state.writes == WRITES && state.faults == FAULTS
+            Property::sometimes("the outbox drains after all faults", |_, state: &State| {
+                state.outbox.is_empty() && state.writes == MAX_WRITES && state.faults == MAX_FAULTS
             }),
         ]
     }
@@ -164,15 +164,17 @@ impl Model for Post {
 
 #[test]
 #[ignore = "full tier"]
-fn an_index_becomes_exact_whatever_happens_to_its_letters() {
-    let checked = Post(None).checker().spawn_dfs().join();
-    checked.assert_properties();
-    println!("{} states", checked.unique_state_count());
-    for variant in
-        [Variant::LettersTakenAgain, Variant::LetterOvertakes, Variant::LetterRemovedEarly]
-    {
-        let checked = Post(Some(variant)).checker().spawn_dfs().join();
-        let found = checked.discovery("an empty outbox means an exact index");
-        assert!(found.is_some(), "{variant:?} goes unnoticed");
+fn index_converges_despite_outbox_faults() {
+    let checker = OutboxModel(None).checker().spawn_dfs().join();
+    checker.assert_properties();
+    println!("{} states", checker.unique_state_count());
+    for bug in [
+        PlantedBug::StaleIndexUpdateApplied,
+        PlantedBug::IndexUpdatesReordered,
+        PlantedBug::OutboxRecordRemovedEarly,
+    ] {
+        let checker = OutboxModel(Some(bug)).checker().spawn_dfs().join();
+        let counterexample = checker.discovery("an empty outbox means an exact index");
+        assert!(counterexample.is_some(), "{bug:?} was not detected");
     }
 }

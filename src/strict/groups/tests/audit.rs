@@ -2,77 +2,82 @@
 //! check that it reports no false positives.
 
 use super::super::super::id::Partition;
-use super::super::super::sabotage::Variant;
+use super::super::super::planted_bugs::PlantedBug;
+use super::assert_detected;
 use super::clients::key;
-use super::is_found;
-use super::outages::{ask, is_done, put, three};
-use super::store::Copy;
-use super::world::{Plan, World};
+use super::outages::{call_node, is_success, put, three_node_cluster};
+use super::store::StoredReplica;
+use super::test_cluster::{SimulationConfig, TestCluster};
 
 /// Returns a three-node cluster with two extra items besides the one that clients write.
-fn filled() -> World {
-    let mut world = three();
-    world.run_until(world.now_ms + 1_000);
+fn populated_cluster() -> TestCluster {
+    let mut cluster = three_node_cluster();
+    cluster.run_until(cluster.now_ms + 1_000);
     for node in 0..3 {
-        let copy = copy(&mut world, node);
-        let item = copy.items[&key(0)].clone();
-        copy.items.extend([1, 2].map(|n| (key(n), item.clone())));
+        let replica = replica(&mut cluster, node);
+        let item = replica.items[&key(0)].clone();
+        replica.items.extend([1, 2].map(|n| (key(n), item.clone())));
     }
-    world.may_differ = true;
-    world
+    cluster.allows_divergence = true;
+    cluster
 }
 
-fn copy(world: &mut World, node: usize) -> &mut Copy {
-    let groups = &mut world.nodes[node].store.groups;
-    groups.get_mut(&Partition(0)).expect("each node has it")
+fn replica(cluster: &mut TestCluster, node: usize) -> &mut StoredReplica {
+    let groups = &mut cluster.nodes[node].store.groups;
+    groups.get_mut(&Partition(0)).expect("every node has a replica")
 }
 
-fn write_for(world: &mut World, for_ms: u64) {
-    let until_ms = world.now_ms + for_ms;
-    while world.now_ms < until_ms {
-        assert!(is_done(&ask(world, 1, &put("more"), 5_000)));
+fn write_for(cluster: &mut TestCluster, duration_ms: u64) {
+    let until_ms = cluster.now_ms + duration_ms;
+    while cluster.now_ms < until_ms {
+        assert!(is_success(&call_node(cluster, 1, &put("more"), 5_000)));
     }
 }
 
 #[test]
-fn a_row_that_is_wrong_missing_or_left_over_is_reported_while_clients_write() {
-    type Harm = fn(&mut Copy);
-    let harms: [(u32, Harm); 3] = [
-        (1, |copy| {
-            copy.items.get_mut(&key(1)).expect("it is there").value = "wrong".into();
+fn wrong_missing_or_extra_row_is_reported_under_load() {
+    type Tampering = fn(&mut StoredReplica);
+    let tamperings: [(u32, Tampering); 3] = [
+        (1, |replica| {
+            replica.items.get_mut(&key(1)).expect("the item exists").value = "wrong".into();
         }),
-        (2, |copy| drop(copy.items.remove(&key(2)))),
-        (3, |copy| {
-            copy.items.insert(key(3), copy.items[&key(1)].clone());
+        (2, |replica| drop(replica.items.remove(&key(2)))),
+        (3, |replica| {
+            replica.items.insert(key(3), replica.items[&key(1)].clone());
         }),
     ];
-    for (number, harm) in harms {
+    for (number, tamper) in tamperings {
         // Node 0 is the leader, so tampering with it causes a mismatch with both followers.
-        for (node, named) in [(0, 2), (2, 1)] {
-            let mut world = filled();
-            harm(copy(&mut world, node));
-            write_for(&mut world, 12_000);
-            let mut reports = world.faults.clone();
+        for (node, expected_reports) in [(0, 2), (2, 1)] {
+            let mut cluster = populated_cluster();
+            tamper(replica(&mut cluster, node));
+            write_for(&mut cluster, 12_000);
+            let mut reports = cluster.faults.clone();
             reports.sort();
             reports.dedup();
-            assert_eq!(reports.len(), named, "{number} on {node}: {reports:?}");
+            assert_eq!(reports.len(), expected_reports, "{number} on {node}: {reports:?}");
             let item = format!("first {:?};", key(number));
-            assert!(reports.iter().all(|it| it.contains(&item)), "{reports:?}");
-            let leader = world.nodes[0].groups.as_ref().expect("it runs");
-            assert_eq!(leader.rows_differing(), world.faults.len() as u64);
+            assert!(reports.iter().all(|report| report.contains(&item)), "{reports:?}");
+            let leader = cluster.nodes[0].groups.as_ref().expect("the node is running");
+            assert_eq!(leader.rows_differing(), cluster.faults.len() as u64);
         }
     }
 }
 
 #[test]
-fn equal_copies_are_not_reported() {
-    let mut world = filled();
-    write_for(&mut world, 12_000);
-    assert_eq!(world.faults, [""; 0]);
+fn identical_replicas_are_not_reported() {
+    let mut cluster = populated_cluster();
+    write_for(&mut cluster, 12_000);
+    assert_eq!(cluster.faults, [""; 0]);
 }
 
 #[test]
 #[ignore = "full tier"]
-fn an_audit_that_overlooks_writes_is_found() {
-    is_found(Variant::AuditForgetsWrites, Plan::ROUGH, 200, 12_000);
+fn detects_audit_that_ignores_concurrent_writes() {
+    assert_detected(
+        PlantedBug::AuditIgnoresConcurrentWrites,
+        SimulationConfig::WITH_FAULTS,
+        200,
+        12_000,
+    );
 }

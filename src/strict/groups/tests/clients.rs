@@ -6,55 +6,56 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::super::super::history::{Asked, Operation, Told};
 use super::super::super::id::{ItemKey, Partition, TableId};
+use super::super::super::linearizability::{Operation, RegisterRequest, RegisterResponse};
 use super::super::super::request::{
-    Ask, Attempt, Condition, Ends, Name, Refusal, Request, Response,
+    Condition, ExpiryPolicy, Rejection, Request, RequestAttempt, RequestKind, Response,
+    StrictRequestId,
 };
-use super::super::super::request::{Verdict, Version};
+use super::super::super::request::{Version, WriteOutcome};
 use super::super::Event;
-use super::world::{BEGINNING_US, Plan, World};
+use super::test_cluster::{START_TIME_US, SimulationConfig, TestCluster};
 
 /// How long a client waits for a node, in milliseconds.
-const TIMEOUT_MS: u64 = 2_000;
+const CLIENT_TIMEOUT_MS: u64 = 2_000;
 
 /// A scheduled client, fault or recovery event in the simulation.
 #[derive(Debug)]
-pub enum Doing {
+pub enum ScenarioEvent {
     /// A client starts its next operation, or retries the current one.
     Client(usize),
     /// The client's timeout for this request fires.
-    Patience(u64),
-    Fault,
+    ClientTimeout(u64),
+    InjectFault,
     Restart(usize),
     /// A node that is shutting down exits, and restarts shortly afterwards.
-    End(usize),
-    Mend(usize, usize),
-    Empty(usize),
+    ProcessExit(usize),
+    RestoreLink(usize, usize),
+    FreeDiskSpace(usize),
     /// A node learns the current layout.
-    Hear(usize),
+    DeliverLayout(usize),
 }
 
 /// A client's current operation, across its retries.
 #[derive(Clone, Debug)]
-struct Task {
+struct ClientOperation {
     key: u32,
-    ask: Ask,
-    name: Name,
-    begun: u64,
+    kind: RequestKind,
+    request_id: StrictRequestId,
+    invoked_at: u64,
     sent_us: u64,
     attempts: u32,
     /// The id of the latest attempt. Rejections of earlier attempts are ignored.
-    request: u64,
+    latest_attempt: u64,
     /// True if an attempt may have been executed, or may still be.
-    may_be_done: bool,
+    may_have_applied: bool,
 }
 
 #[derive(Debug, Default)]
 struct Client {
-    task: Option<Task>,
+    task: Option<ClientOperation>,
     /// The version of each item that this client last observed.
-    seen: BTreeMap<u32, Version>,
+    last_seen_versions: BTreeMap<u32, Version>,
 }
 
 #[derive(Debug)]
@@ -62,21 +63,21 @@ pub struct Clients {
     clients: Vec<Client>,
     /// The client of each outstanding request.
     requests: BTreeMap<u64, usize>,
-    last: u64,
+    last_id: u64,
     pub histories: BTreeMap<u32, Vec<Operation>>,
-    pub answered: u64,
-    pub is_over: bool,
+    pub completed: u64,
+    pub is_stopped: bool,
 }
 
 impl Clients {
-    pub fn new(plan: &Plan) -> Self {
+    pub fn new(plan: &SimulationConfig) -> Self {
         Clients {
             clients: (0..plan.clients).map(|_| Client::default()).collect(),
             requests: BTreeMap::new(),
-            last: 0,
+            last_id: 0,
             histories: BTreeMap::new(),
-            answered: 0,
-            is_over: false,
+            completed: 0,
+            is_stopped: false,
         }
     }
 }
@@ -85,21 +86,21 @@ pub fn key(number: u32) -> ItemKey {
     ItemKey::new(TableId(7), format!("item {number}").as_bytes(), None)
 }
 
-impl World {
-    pub fn begin(&mut self) {
-        for client in 0..self.plan.clients {
-            self.plan_in(client as u64, Doing::Client(client));
+impl TestCluster {
+    pub fn start_workload(&mut self) {
+        for client in 0..self.config.clients {
+            self.schedule_action(client as u64, ScenarioEvent::Client(client));
         }
-        if self.plan.faults_ms > 0 {
-            self.plan_in(self.plan.faults_ms, Doing::Fault);
+        if self.config.fault_interval_ms > 0 {
+            self.schedule_action(self.config.fault_interval_ms, ScenarioEvent::InjectFault);
         }
     }
 
-    pub fn act(&mut self, doing: Doing) {
-        match doing {
-            Doing::Client(client) => {
+    pub fn handle_scenario_event(&mut self, event: ScenarioEvent) {
+        match event {
+            ScenarioEvent::Client(client) => {
                 if self.clients.clients[client].task.is_none() {
-                    if self.clients.is_over {
+                    if self.clients.is_stopped {
                         return;
                     }
                     let task = self.new_task(client);
@@ -107,249 +108,266 @@ impl World {
                 }
                 self.send_task(client);
             }
-            Doing::Patience(request) => {
+            ScenarioEvent::ClientTimeout(request) => {
                 // The node did not respond, so the client retries on a random node.
                 let Some(client) = self.clients.requests.get(&request).copied() else {
                     return;
                 };
                 let task = self.clients.clients[client].task.as_mut();
-                if let Some(task) = task.filter(|task| task.request == request) {
-                    task.may_be_done = true;
-                    let in_ms = self.dice.below(self.plan.pause_ms);
-                    self.plan_in(in_ms, Doing::Client(client));
+                if let Some(task) = task.filter(|task| task.latest_attempt == request) {
+                    task.may_have_applied = true;
+                    let delay_ms = self.rng.below(self.config.max_retry_delay_ms);
+                    self.schedule_action(delay_ms, ScenarioEvent::Client(client));
                 }
             }
-            Doing::Fault => self.fault(),
-            Doing::Restart(node) => {
+            ScenarioEvent::InjectFault => self.inject_fault(),
+            ScenarioEvent::Restart(node) => {
                 if !self.is_up(node) {
                     self.start(node);
                 }
             }
-            Doing::End(node) => {
+            ScenarioEvent::ProcessExit(node) => {
                 self.crash(node);
-                self.plan_in(50, Doing::Restart(node));
+                self.schedule_action(50, ScenarioEvent::Restart(node));
             }
-            Doing::Mend(from, to) => {
-                self.cuts.remove(&(from, to));
+            ScenarioEvent::RestoreLink(from, to) => {
+                self.blocked_links.remove(&(from, to));
             }
-            Doing::Empty(node) => self.nodes[node].store.is_full = false,
-            Doing::Hear(node) => self.tell_layout(node),
+            ScenarioEvent::FreeDiskSpace(node) => self.nodes[node].store.is_full = false,
+            ScenarioEvent::DeliverLayout(node) => self.send_layout(node),
         }
     }
 
-    fn new_task(&mut self, client: usize) -> Task {
-        let key = self.dice.below(u64::from(self.plan.keys)) as u32;
-        let seen = self.clients.clients[client].seen.get(&key).copied();
-        let condition = match self.dice.below(6) {
+    fn new_task(&mut self, client: usize) -> ClientOperation {
+        let key = self.rng.below(u64::from(self.config.keys)) as u32;
+        let last_seen = self.clients.clients[client].last_seen_versions.get(&key).copied();
+        let condition = match self.rng.below(6) {
             0 | 1 => Condition::None,
             2 => Condition::Exists,
             3 => Condition::Absent,
-            _ => seen.map_or(Condition::Absent, |version| Condition::Is(vec![version])),
+            _ => last_seen.map_or(Condition::Absent, |version| Condition::VersionIn(vec![version])),
         };
-        self.clients.last += 1;
-        let value = format!("{client}/{}", self.clients.last);
-        let ask = match self.dice.below(10) {
-            0..4 => Ask::Get,
-            4 => Ask::GetStale,
-            5 | 6 => Ask::Delete { condition },
-            _ => Ask::Put {
+        self.clients.last_id += 1;
+        let value = format!("{client}/{}", self.clients.last_id);
+        let kind = match self.rng.below(10) {
+            0..4 => RequestKind::Get,
+            4 => RequestKind::GetStale,
+            5 | 6 => RequestKind::Delete { condition },
+            _ => RequestKind::Put {
                 value: Bytes::from(value),
                 content_type: Arc::from("text/plain"),
-                ends: Ends::Never,
+                expiry: ExpiryPolicy::Never,
                 condition,
             },
         };
-        let name = u128::from(self.clients.last) << 64 | u128::from(self.dice.roll());
-        Task {
+        let request_id = u128::from(self.clients.last_id) << 64 | u128::from(self.rng.next_u64());
+        ClientOperation {
             key,
-            ask,
-            name: Name(name.to_be_bytes()),
-            begun: self.moment,
-            sent_us: BEGINNING_US + self.now_ms * 1_000,
+            kind,
+            request_id: StrictRequestId(request_id.to_be_bytes()),
+            invoked_at: self.logical_time,
+            sent_us: START_TIME_US + self.now_ms * 1_000,
             attempts: 0,
-            request: 0,
-            may_be_done: false,
+            latest_attempt: 0,
+            may_have_applied: false,
         }
     }
 
     /// Sends the next attempt of a client's operation to a random node.
     fn send_task(&mut self, client: usize) {
-        self.clients.last += 1;
-        let request = self.clients.last;
-        let node = self.dice.below(self.plan.nodes as u64) as usize;
+        self.clients.last_id += 1;
+        let client_request_id = self.clients.last_id;
+        let node = self.rng.below(self.config.nodes as u64) as usize;
         let Some(task) = &mut self.clients.clients[client].task else {
             return;
         };
-        task.request = request;
+        task.latest_attempt = client_request_id;
         task.attempts += 1;
         let is_first = task.attempts == 1;
-        let ask = Request {
-            partition: Partition(task.key % self.plan.partitions),
+        let payload = Request {
+            partition: Partition(task.key % self.config.partitions),
             key: key(task.key),
-            ask: task.ask.clone(),
-            attempt: Attempt {
-                name: task.name,
+            kind: task.kind.clone(),
+            attempt: RequestAttempt {
+                request_id: task.request_id,
                 digest: 1,
                 sent_us: if is_first { 0 } else { task.sent_us },
                 is_first,
             },
         };
-        self.tell(|| format!("client {client} asks {node} ({request}): {ask:?}"));
+        self.log_trace(|| {
+            format!("client {client} asks {node} ({client_request_id}): {payload:?}")
+        });
         if !self.is_up(node) {
             // The node is down, so the connection is refused.
-            return self.plan_in(20, Doing::Client(client));
+            return self.schedule_action(20, ScenarioEvent::Client(client));
         }
-        self.clients.requests.insert(request, client);
+        self.clients.requests.insert(client_request_id, client);
         // One attempt in ten uses a very short timeout.
-        let patience_ms =
-            if self.dice.happens(100) { self.dice.below(100) } else { TIMEOUT_MS + 200 };
-        self.plan_in(patience_ms, Doing::Patience(request));
-        let event = Event::Client { request, ask: Arc::new(ask), timeout_ms: TIMEOUT_MS };
+        let timeout_ms =
+            if self.rng.chance(100) { self.rng.below(100) } else { CLIENT_TIMEOUT_MS + 200 };
+        self.schedule_action(timeout_ms, ScenarioEvent::ClientTimeout(client_request_id));
+        let event = Event::Client {
+            client_request_id,
+            request: Arc::new(payload),
+            timeout_ms: CLIENT_TIMEOUT_MS,
+        };
         self.step(node, event);
     }
 
     pub fn on_response(&mut self, request: u64, response: Response) {
-        self.tell(|| format!("response to {request}: {response:?}"));
+        self.log_trace(|| format!("response to {request}: {response:?}"));
         let Some(client) = self.clients.requests.remove(&request) else {
             let earlier = self.responses.insert(request, response);
-            assert!(earlier.is_none() && request > self.clients.last, "a second response");
+            assert!(earlier.is_none() && request > self.clients.last_id, "a second response");
             return;
         };
         let Some(mut task) = self.clients.clients[client].task.clone() else {
             return;
         };
-        let done = matches!(response, Response::Written { verdict: Verdict::Done { .. }, .. });
-        if !self.concerns(&task, request) || (task.request != request && !done) {
+        let has_succeeded =
+            matches!(response, Response::Written { outcome: WriteOutcome::Done { .. }, .. });
+        if !self.is_attempt_of(&task, request) || (task.latest_attempt != request && !has_succeeded)
+        {
             // Ignore responses to earlier operations, and rejections of earlier attempts.
             return;
         }
         match response {
-            Response::Refused(refusal) => {
-                assert_ne!(refusal, Refusal::KeyReused, "no name was used twice");
-                task.may_be_done |= refusal == Refusal::QuorumUnmet { may_be_done: true };
-                if task.may_be_done && refusal != Refusal::OutcomeForgotten && task.attempts < 6 {
-                    let in_ms = self.dice.below(self.plan.pause_ms);
+            Response::Rejected(rejection) => {
+                assert_ne!(rejection, Rejection::IdempotencyKeyReused, "request ids are unique");
+                task.may_have_applied |=
+                    rejection == Rejection::QuorumUnmet { may_have_applied: true };
+                if task.may_have_applied
+                    && rejection != Rejection::DedupRecordExpired
+                    && task.attempts < 6
+                {
+                    let delay_ms = self.rng.below(self.config.max_retry_delay_ms);
                     self.clients.clients[client].task = Some(task);
-                    return self.plan_in(in_ms, Doing::Client(client));
+                    return self.schedule_action(delay_ms, ScenarioEvent::Client(client));
                 }
-                if task.may_be_done {
+                if task.may_have_applied {
                     self.record(client, &task, None);
                 }
             }
             Response::Item(item) => {
                 let item = item.map(|item| (item.version, item.value));
-                self.record(client, &task, Some(Told::Item(item)));
+                self.record(client, &task, Some(RegisterResponse::Item(item)));
             }
-            Response::Written { verdict, present } => {
-                if let Some(item) = present.filter(|_| task.attempts == 1) {
-                    let get = Task { ask: Ask::Get, ..task.clone() };
+            Response::Written { outcome, returned_item } => {
+                if let Some(item) = returned_item.filter(|_| task.attempts == 1) {
+                    let get = ClientOperation { kind: RequestKind::Get, ..task.clone() };
                     let item = Some((item.version, item.value));
-                    self.record(client, &get, Some(Told::Item(item)));
+                    self.record(client, &get, Some(RegisterResponse::Item(item)));
                 }
-                self.record(client, &task, Some(Told::Verdict(verdict)));
+                self.record(client, &task, Some(RegisterResponse::Write(outcome)));
             }
-            other => unreachable!("nobody asked for {other:?}"),
+            other => unreachable!("unexpected response {other:?}"),
         }
-        self.clients.answered += 1;
+        self.clients.completed += 1;
         self.clients.clients[client].task = None;
-        let in_ms = self.dice.below(self.plan.rest_ms);
-        self.plan_in(in_ms, Doing::Client(client));
+        let delay_ms = self.rng.below(self.config.max_think_time_ms);
+        self.schedule_action(delay_ms, ScenarioEvent::Client(client));
     }
 
     /// Returns true if the request is an attempt of this operation rather than of an earlier one.
-    fn concerns(&self, task: &Task, request: u64) -> bool {
-        request > u128::from_be_bytes(task.name.0).wrapping_shr(64) as u64
+    fn is_attempt_of(&self, task: &ClientOperation, request: u64) -> bool {
+        request > u128::from_be_bytes(task.request_id.0).wrapping_shr(64) as u64
     }
 
     /// Appends an operation to its item's history. `response` is `None` if the outcome is unknown.
-    fn record(&mut self, client: usize, task: &Task, told: Option<Told>) {
-        self.moment += 1;
-        let seen = match &told {
-            Some(Told::Item(Some((version, _)))) => Some(*version),
-            Some(Told::Verdict(Verdict::Done { version })) => Some(*version),
-            Some(Told::Verdict(Verdict::Unmet { version })) => *version,
+    fn record(
+        &mut self,
+        client: usize,
+        task: &ClientOperation,
+        response: Option<RegisterResponse>,
+    ) {
+        self.logical_time += 1;
+        let last_seen = match &response {
+            Some(RegisterResponse::Item(Some((version, _)))) => Some(*version),
+            Some(RegisterResponse::Write(WriteOutcome::Done { version })) => Some(*version),
+            Some(RegisterResponse::Write(WriteOutcome::ConditionFailed { version })) => *version,
             _ => None,
         };
-        if let Some(version) = seen {
-            self.clients.clients[client].seen.insert(task.key, version);
+        if let Some(version) = last_seen {
+            self.clients.clients[client].last_seen_versions.insert(task.key, version);
         }
-        let ask = match task.ask.clone() {
-            Ask::Get | Ask::GetStale => Asked::Get,
-            Ask::Put { value, condition, .. } => Asked::Put { value, condition },
-            Ask::Delete { condition } => Asked::Delete { condition },
-            other => unreachable!("these clients do not ask for {other:?}"),
+        let kind = match task.kind.clone() {
+            RequestKind::Get | RequestKind::GetStale => RegisterRequest::Get,
+            RequestKind::Put { value, condition, .. } => RegisterRequest::Put { value, condition },
+            RequestKind::Delete { condition } => RegisterRequest::Delete { condition },
+            other => unreachable!("these clients do not send {other:?}"),
         };
-        let is_stale = task.ask == Ask::GetStale;
+        let is_stale = task.kind == RequestKind::GetStale;
         let operation = Operation {
             client: format!("client {client}"),
-            begun: if is_stale { 0 } else { task.begun },
-            ask,
-            answer: told.map(|told| (self.moment, told)),
+            invoked_at: if is_stale { 0 } else { task.invoked_at },
+            request: kind,
+            response: response.map(|response| (self.logical_time, response)),
         };
         let history = self.clients.histories.entry(task.key).or_default();
         history.push(operation);
     }
 
     /// Injects a random fault, and schedules its recovery and the next fault.
-    fn fault(&mut self) {
-        if self.clients.is_over {
+    fn inject_fault(&mut self) {
+        if self.clients.is_stopped {
             return;
         }
-        let nodes = self.plan.nodes as u64;
-        let node = self.dice.below(nodes) as usize;
-        let other = (node + 1 + self.dice.below(nodes - 1) as usize) % self.plan.nodes;
-        let for_ms = self.dice.between(20, self.plan.broken_ms);
-        if self.plan.rots {
-            self.rot(node);
+        let nodes = self.config.nodes as u64;
+        let node = self.rng.below(nodes) as usize;
+        let other = (node + 1 + self.rng.below(nodes - 1) as usize) % self.config.nodes;
+        let duration_ms = self.rng.between(20, self.config.max_fault_duration_ms);
+        if self.config.corrupts_rows {
+            self.corrupt_random_rows(node);
         }
-        match self.dice.below(if self.plan.moves { 10 } else { 6 }) {
-            6 | 7 => self.lay_out(),
-            8 | 9 => self.lose_disk(node, for_ms),
+        match self.rng.below(if self.config.changes_membership { 10 } else { 6 }) {
+            6 | 7 => self.randomize_layout(),
+            8 | 9 => self.lose_disk(node, duration_ms),
             0 if self.is_up(node) => {
                 self.crash(node);
-                self.plan_in(for_ms, Doing::Restart(node));
+                self.schedule_action(duration_ms, ScenarioEvent::Restart(node));
             }
             1 => {
-                self.cuts.insert((node, other));
-                self.plan_in(for_ms, Doing::Mend(node, other));
+                self.blocked_links.insert((node, other));
+                self.schedule_action(duration_ms, ScenarioEvent::RestoreLink(node, other));
             }
             2 => {
-                for from in (0..self.plan.nodes).filter(|from| *from != node) {
-                    self.cuts.extend([(from, node), (node, from)]);
-                    self.plan_in(for_ms, Doing::Mend(from, node));
-                    self.plan_in(for_ms, Doing::Mend(node, from));
+                for from in (0..self.config.nodes).filter(|from| *from != node) {
+                    self.blocked_links.extend([(from, node), (node, from)]);
+                    self.schedule_action(duration_ms, ScenarioEvent::RestoreLink(from, node));
+                    self.schedule_action(duration_ms, ScenarioEvent::RestoreLink(node, from));
                 }
             }
-            3 => self.pause(node, for_ms),
+            3 => self.pause(node, duration_ms),
             4 => {
                 self.nodes[node].store.is_full = true;
-                self.plan_in(for_ms, Doing::Empty(node));
+                self.schedule_action(duration_ms, ScenarioEvent::FreeDiskSpace(node));
             }
             _ => {
                 self.step(node, Event::Stopping);
-                self.plan_in(for_ms, Doing::End(node));
+                self.schedule_action(duration_ms, ScenarioEvent::ProcessExit(node));
             }
         }
-        let in_ms = self.dice.between(1, 2 * self.plan.faults_ms);
-        self.plan_in(in_ms, Doing::Fault);
+        let delay_ms = self.rng.between(1, 2 * self.config.fault_interval_ms);
+        self.schedule_action(delay_ms, ScenarioEvent::InjectFault);
     }
 
     /// Heals all faults, and waits for the clients to complete their current operations.
     pub fn finish(&mut self) {
-        self.clients.is_over = true;
-        self.cuts.clear();
-        for node in 0..self.plan.nodes {
+        self.clients.is_stopped = true;
+        self.blocked_links.clear();
+        for node in 0..self.config.nodes {
             self.nodes[node].store.is_full = false;
             if !self.is_up(node) {
                 self.start(node);
             }
         }
-        self.plan.loss = 0;
-        self.layout = (0..self.plan.nodes).collect();
-        for node in 0..self.plan.nodes {
-            self.tell_layout(node);
+        self.config.loss_per_mille = 0;
+        self.layout = (0..self.config.nodes).collect();
+        for node in 0..self.config.nodes {
+            self.send_layout(node);
         }
-        self.run_until(self.now_ms + 20_000 + 6 * self.plan.pause_ms);
+        self.run_until(self.now_ms + 20_000 + 6 * self.config.max_retry_delay_ms);
         for client in &self.clients.clients {
             assert!(client.task.is_none(), "a client still waits: {client:?}");
         }
@@ -357,14 +375,14 @@ impl World {
 
     /// Adds a final read of every item to the histories.
     pub fn read_all(&mut self) {
-        for key in 0..self.plan.keys {
+        for key in 0..self.config.keys {
             let mut task = self.new_task(0);
             task.key = key;
-            task.ask = Ask::Get;
+            task.kind = RequestKind::Get;
             self.clients.clients[0].task = Some(task);
             self.send_task(0);
             self.run_until(self.now_ms + 3_000);
-            assert!(self.clients.clients[0].task.is_none(), "a read has no answer");
+            assert!(self.clients.clients[0].task.is_none(), "the final read got no response");
         }
     }
 }

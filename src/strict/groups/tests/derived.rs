@@ -6,37 +6,38 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::super::super::derived::history::{History, Record};
-use super::super::super::derived::index::{Entry, Index, home};
-use super::super::super::derived::outbox::Letter;
-use super::super::super::derived::{Derivation, Shelf};
+use super::super::super::derived::history::{HistoryDefinition, HistoryRecord};
+use super::super::super::derived::index::{IndexEntry, SecondaryIndex, entry_partition};
+use super::super::super::derived::outbox::OutboxRecord;
+use super::super::super::derived::{Derivation, KeyPrefix};
 use super::super::super::id::{ItemKey, Partition, TableId};
+use super::super::super::planted_bugs::PlantedBug;
 use super::super::super::range::KeyRange;
 use super::super::super::request::{
-    Ask, Attempt, Begin, Condition, Ends, Following, Item, Left, Listing, Name, Part as Shown,
-    Request, Response,
+    ChangeQuery, ChangeQueryStart, Condition, ExpiryPolicy, Item, ItemAfterChange, RangeScan,
+    Request, RequestAttempt, RequestKind, Response, ScanProjection as Projection, StrictRequestId,
 };
-use super::super::super::sabotage::Variant;
-use super::super::super::transactions::{Part, Transaction};
+use super::super::super::transactions::{Transaction, TransactionPart};
 use super::super::Event;
-use super::world::{Plan, World};
-use crate::tests::{assert_found, seeded_tests};
+use super::test_cluster::{SimulationConfig, TestCluster};
+use crate::tests::{assert_bug_detected, seeded_tests};
 
 const TABLE: TableId = TableId(44);
-const ITEMS: u64 = 6;
+const ITEM_COUNT: u64 = 6;
 const PARTITIONS: u32 = 4;
-const HISTORY: Shelf = Shelf([1; 8]);
+const HISTORY_PREFIX: KeyPrefix = KeyPrefix([1; 8]);
 
-const PLAN: Plan = Plan { partitions: PARTITIONS, clients: 0, ..Plan::ROUGH };
+const PLAN: SimulationConfig =
+    SimulationConfig { partitions: PARTITIONS, clients: 0, ..SimulationConfig::WITH_FAULTS };
 
-fn index(is_within: bool) -> Index {
-    Index {
+fn index(is_local: bool) -> SecondaryIndex {
+    SecondaryIndex {
         name: "by_colour".into(),
-        shelf: Shelf([2 + u8::from(is_within); 8]),
-        first: "/colour".into(),
-        second: None,
-        is_within,
-        is_born_with_table: true,
+        key_prefix: KeyPrefix([2 + u8::from(is_local); 8]),
+        lookup_field: "/colour".into(),
+        sort_field: None,
+        is_local,
+        created_with_table: true,
     }
 }
 
@@ -44,209 +45,238 @@ pub fn derivation() -> Arc<Derivation> {
     Arc::new(Derivation {
         table: TABLE,
         revision: 1,
-        history: Some(History { shelf: HISTORY, for_us: 3_600_000_000 }),
+        history: Some(HistoryDefinition {
+            key_prefix: HISTORY_PREFIX,
+            retention_us: 3_600_000_000,
+        }),
         indexes: vec![index(false), index(true)],
     })
 }
 
 /// Returns a random write of one item: a put of a colour, sometimes with a short TTL, or a delete.
-fn part(world: &mut World, item: u64) -> Part {
+fn random_write(cluster: &mut TestCluster, item: u64) -> TransactionPart {
     let condition = Condition::None;
-    let ask = match world.dice.below(6) {
-        0 => Ask::Delete { condition },
-        lot => Ask::Put {
-            value: Bytes::from(format!(r#"{{"colour":{}}}"#, world.dice.below(5))),
+    let kind = match cluster.rng.below(6) {
+        0 => RequestKind::Delete { condition },
+        choice => RequestKind::Put {
+            value: Bytes::from(format!(r#"{{"colour":{}}}"#, cluster.rng.below(5))),
             content_type: "application/json".into(),
-            ends: if lot == 1 { Ends::After(300_000) } else { Ends::Never },
+            expiry: if choice == 1 { ExpiryPolicy::After(300_000) } else { ExpiryPolicy::Never },
             condition,
         },
     };
-    Part {
+    TransactionPart {
         partition: Partition(item as u32 % PARTITIONS),
         key: ItemKey::new(TABLE, format!("item {item}").as_bytes(), None),
-        ask,
+        kind,
     }
 }
 
 /// Combines writes, usually to different groups, into one transaction request.
-fn transaction(parts: Vec<Part>) -> Part {
-    Part {
+fn transaction(parts: Vec<TransactionPart>) -> TransactionPart {
+    TransactionPart {
         partition: parts[0].partition,
         key: parts[0].key.clone(),
-        ask: Ask::Transact(Box::new(Transaction { parts })),
+        kind: RequestKind::Transact(Box::new(Transaction { parts })),
     }
 }
 
 /// Sends a request to node 0, the only node that knows the table's history and index definitions.
-fn send(world: &mut World, Part { partition, key, ask }: Part) -> u64 {
-    let request = 1 + world.dice.roll() / 2;
-    let attempt = Attempt {
-        name: Name((u128::from(request) << 32).to_be_bytes()),
+fn send(
+    cluster: &mut TestCluster,
+    TransactionPart { partition, key, kind }: TransactionPart,
+) -> u64 {
+    let client_request_id = 1 + cluster.rng.next_u64() / 2;
+    let attempt = RequestAttempt {
+        request_id: StrictRequestId((u128::from(client_request_id) << 32).to_be_bytes()),
         digest: 1,
-        ..Attempt::UNNAMED
+        ..RequestAttempt::WITHOUT_ID
     };
-    let ask = Arc::new(Request { partition, key, ask, attempt });
-    world.step(0, Event::Derive(vec![derivation()]));
+    let kind = Arc::new(Request { partition, key, kind, attempt });
+    cluster.step(0, Event::SetDerivations(vec![derivation()]));
     let timeout_ms = 2_000;
-    world.step(0, Event::Client { request, ask, timeout_ms });
-    request
+    cluster.step(0, Event::Client { client_request_id, request: kind, timeout_ms });
+    client_request_id
 }
 
-fn ask(world: &mut World, partition: Partition, ask: Ask) -> Response {
+fn call_partition(cluster: &mut TestCluster, partition: Partition, kind: RequestKind) -> Response {
     let key = ItemKey::new(TABLE, b"any", None);
-    answer(world, Part { partition, key, ask })
+    call_and_wait(cluster, TransactionPart { partition, key, kind })
 }
 
-fn answer(world: &mut World, part: Part) -> Response {
-    let request = send(world, part);
+fn call_and_wait(cluster: &mut TestCluster, part: TransactionPart) -> Response {
+    let request = send(cluster, part);
     loop {
-        if let Some(response) = world.responses.remove(&request) {
+        if let Some(response) = cluster.responses.remove(&request) {
             return response;
         }
-        world.run_until(world.now_ms + 1);
+        cluster.run_until(cluster.now_ms + 1);
     }
 }
 
-fn list(world: &mut World, partition: Partition, range: KeyRange) -> BTreeMap<ItemKey, Item> {
-    let listing = Listing {
+fn scan_range(
+    cluster: &mut TestCluster,
+    partition: Partition,
+    range: KeyRange,
+) -> BTreeMap<ItemKey, Item> {
+    let scan = RangeScan {
         range,
         reverse: false,
         limit: 100,
         max_bytes: 10_000,
-        part: Shown::Values,
+        projection: Projection::Values,
         background: false,
     };
-    match ask(world, partition, Ask::List(listing)) {
-        Response::Listed(listed) => listed.items.into_iter().collect(),
+    match call_partition(cluster, partition, RequestKind::Scan(scan)) {
+        Response::ScanPage(page) => page.items.into_iter().collect(),
         other => panic!("{other:?}"),
     }
 }
 
 /// Rebuilds a group's items by replaying its history. Fails if a record does not match the previous
 /// state.
-fn replayed(world: &mut World, partition: Partition) -> Result<BTreeMap<ItemKey, Item>, String> {
-    let (mut items, mut begin) = (BTreeMap::new(), Begin::Start);
+fn replay_history(
+    cluster: &mut TestCluster,
+    partition: Partition,
+) -> Result<BTreeMap<ItemKey, Item>, String> {
+    let (mut items, mut start) = (BTreeMap::new(), ChangeQueryStart::Oldest);
     loop {
-        let following = Following { begin, limit: 7, max_bytes: 10_000 };
-        let Response::Followed(page) = ask(world, partition, Ask::History(HISTORY, following))
+        let query = ChangeQuery { start, limit: 7, max_bytes: 10_000 };
+        let Response::Changes(page) =
+            call_partition(cluster, partition, RequestKind::ReadHistory(HISTORY_PREFIX, query))
         else {
             panic!("the history of {partition:?} cannot be read");
         };
-        for changed in page.changes {
-            let Left::Item(row) = changed.left else { panic!("{changed:?}") };
-            let record = Record::read(&row.value).expect("a record");
+        for change in page.changes {
+            let ItemAfterChange::Item(row) = change.new_state else { panic!("{change:?}") };
+            let record = HistoryRecord::decode(&row.value).expect("a record");
             let before = match record.new.clone() {
-                Left::Item(item) => items.insert(record.key.clone(), *item),
-                Left::Nothing | Left::Ended => items.remove(&record.key),
+                ItemAfterChange::Item(item) => items.insert(record.key.clone(), *item),
+                ItemAfterChange::Deleted | ItemAfterChange::Expired => items.remove(&record.key),
             };
             if before != record.old {
-                return Err(format!("{record:?} does not follow on {before:?}"));
+                return Err(format!("{record:?} does not match the previous item {before:?}"));
             }
         }
-        if page.done {
+        if page.is_caught_up {
             return Ok(items);
         }
-        begin = Begin::After(page.reached);
+        start = ChangeQueryStart::After(page.cursor);
     }
 }
 
 /// The entries of an index, by partition and key.
-type Entries = BTreeMap<(Partition, ItemKey), Option<Entry>>;
+type IndexEntries = BTreeMap<(Partition, ItemKey), Option<IndexEntry>>;
 
-fn entries(world: &mut World, index: &Index, partition: Partition) -> Entries {
-    let rows = list(world, partition, index.shelf.range(TABLE)).into_iter();
-    rows.map(|(key, row)| ((partition, key), Entry::read(&row.value))).collect()
+fn entries(
+    cluster: &mut TestCluster,
+    index: &SecondaryIndex,
+    partition: Partition,
+) -> IndexEntries {
+    let rows = scan_range(cluster, partition, index.key_prefix.range(TABLE)).into_iter();
+    rows.map(|(key, row)| ((partition, key), IndexEntry::decode(&row.value))).collect()
 }
 
 /// Computes the index entries that a group's items should have.
-fn wanted(index: &Index, partition: Partition, items: &BTreeMap<ItemKey, Item>) -> Entries {
+fn expected_entries(
+    index: &SecondaryIndex,
+    partition: Partition,
+    items: &BTreeMap<ItemKey, Item>,
+) -> IndexEntries {
     let entry = |(key, item)| {
-        let entry = index.key(key, item).ok().flatten().expect("it has a colour");
-        let group = if index.is_within { partition } else { home(&entry, PARTITIONS) };
-        ((group, entry), Entry::read(&index.value(key, item)))
+        let entry =
+            index.entry_key(key, item).ok().flatten().expect("the item has the indexed field");
+        let group = if index.is_local { partition } else { entry_partition(&entry, PARTITIONS) };
+        ((group, entry), IndexEntry::decode(&index.entry_value(key, item)))
     };
     items.iter().map(entry).collect()
 }
 
-fn play(plan: Plan, seed: u64) -> Result<World, String> {
-    let mut world = World::new(plan, seed);
-    world.begin();
-    while world.now_ms < 6_000 {
-        let item = world.dice.below(ITEMS);
-        let mut write = part(&mut world, item);
-        if world.dice.happens(300) {
-            let other = (item + 1 + world.dice.below(ITEMS - 1)) % ITEMS;
-            write = transaction(vec![write, part(&mut world, other)]);
+fn run_simulation(plan: SimulationConfig, seed: u64) -> Result<TestCluster, String> {
+    let mut cluster = TestCluster::new(plan, seed);
+    cluster.start_workload();
+    while cluster.now_ms < 6_000 {
+        let item = cluster.rng.below(ITEM_COUNT);
+        let mut write = random_write(&mut cluster, item);
+        if cluster.rng.chance(300) {
+            let other = (item + 1 + cluster.rng.below(ITEM_COUNT - 1)) % ITEM_COUNT;
+            write = transaction(vec![write, random_write(&mut cluster, other)]);
         }
-        send(&mut world, write);
-        let pause_ms = world.dice.below(80);
-        world.run_until(world.now_ms + pause_ms);
+        send(&mut cluster, write);
+        let pause_ms = cluster.rng.below(80);
+        cluster.run_until(cluster.now_ms + pause_ms);
     }
-    world.finish();
-    let (mut are, mut should_be) = (Entries::new(), Entries::new());
+    cluster.finish();
+    let (mut actual, mut expected) = (IndexEntries::new(), IndexEntries::new());
     for partition in (0..PARTITIONS).map(Partition) {
-        let items = list(&mut world, partition, KeyRange::of_table(TABLE));
-        if replayed(&mut world, partition)? != items {
+        let items = scan_range(&mut cluster, partition, KeyRange::for_table(TABLE));
+        if replay_history(&mut cluster, partition)? != items {
             return Err(format!("the history of {partition:?} does not end with its items"));
         }
-        if !list(&mut world, partition, Letter::all()).is_empty() {
-            return Err(format!("{partition:?} keeps letters"));
+        if !scan_range(&mut cluster, partition, OutboxRecord::key_range()).is_empty() {
+            return Err(format!("{partition:?} has undelivered outbox records"));
         }
         for index in [index(false), index(true)] {
-            are.extend(entries(&mut world, &index, partition));
-            should_be.extend(wanted(&index, partition, &items));
+            actual.extend(entries(&mut cluster, &index, partition));
+            expected.extend(expected_entries(&index, partition, &items));
         }
     }
-    match are == should_be {
-        true => Ok(world),
-        false => Err(format!("the entries are {are:#?}, and not {should_be:#?}")),
+    match actual == expected {
+        true => Ok(cluster),
+        false => Err(format!("the entries are {actual:#?}, and not {expected:#?}")),
     }
 }
 
-fn histories_and_indexes_miss_nothing(seeds: Range<u64>) {
+fn histories_and_indexes_are_complete_under_faults(seeds: Range<u64>) {
     for seed in seeds {
-        let plan = Plan {
+        let plan = SimulationConfig {
             nodes: 3 + (seed % 3) as usize,
-            moves: seed % 2 == 0,
-            losses: seed % 4 == 0,
+            changes_membership: seed % 2 == 0,
+            loses_disks: seed % 4 == 0,
             ..PLAN
         };
-        play(plan, seed).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        run_simulation(plan, seed).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
     }
 }
-seeded_tests!(histories_and_indexes_miss_nothing, quick: 2, full: 20);
+seeded_tests!(histories_and_indexes_are_complete_under_faults, quick: 2, full: 20);
 
 #[test]
 fn derived_rows_survive_a_leader_that_is_still_receiving_a_snapshot() {
     // With this seed, two members receive a snapshot from the third while one of the two is the
     // leader.
-    histories_and_indexes_miss_nothing(549..550);
+    histories_and_indexes_are_complete_under_faults(549..550);
 }
 
 #[test]
 #[ignore = "full tier"]
-fn a_leader_that_is_not_told_what_to_derive_is_found() {
-    assert_found(Variant::WishStaysBehind, 0..20, |seed| play(PLAN, seed).err());
+fn detects_request_forwarded_without_index_definitions() {
+    assert_bug_detected(PlantedBug::RequestOmitsDerivation, 0..20, |seed| {
+        run_simulation(PLAN, seed).err()
+    });
 }
 
 #[test]
-fn an_index_within_a_partition_key_has_a_transaction_as_soon_as_it_is_answered() {
-    let plan = Plan { partitions: PARTITIONS, read_ms: 30, ..Plan::CALM };
-    let (mut world, within) = (World::new(plan, 1), index(true));
+fn local_index_reflects_transaction_once_acknowledged() {
+    let plan =
+        SimulationConfig { partitions: PARTITIONS, max_read_ms: 30, ..SimulationConfig::NO_FAULTS };
+    let (mut cluster, local_index) = (TestCluster::new(plan, 1), index(true));
     for _ in 0..40 {
-        let mut parts = vec![part(&mut world, 0), part(&mut world, 1)];
-        if let Ask::Put { ends, .. } = &mut parts[1].ask {
-            *ends = Ends::Never;
+        let mut parts = vec![random_write(&mut cluster, 0), random_write(&mut cluster, 1)];
+        if let RequestKind::Put { expiry, .. } = &mut parts[1].kind {
+            *expiry = ExpiryPolicy::Never;
         }
-        let told = answer(&mut world, transaction(parts));
-        assert!(matches!(told, Response::Transacted { is_done: true, .. }), "{told:?}");
-        let are = entries(&mut world, &within, Partition(1));
-        let items = list(&mut world, Partition(1), KeyRange::of_table(TABLE));
-        assert_eq!(are, wanted(&within, Partition(1), &items));
+        let response = call_and_wait(&mut cluster, transaction(parts));
+        assert!(
+            matches!(response, Response::Transaction { is_committed: true, .. }),
+            "{response:?}"
+        );
+        let actual = entries(&mut cluster, &local_index, Partition(1));
+        let items = scan_range(&mut cluster, Partition(1), KeyRange::for_table(TABLE));
+        assert_eq!(actual, expected_entries(&local_index, Partition(1), &items));
     }
     // Check for quiescence well before the transaction records expire, after twenty minutes.
-    world.run_until(world.now_ms + 30_000);
-    let messages = world.messages;
-    world.run_until(world.now_ms + 60_000);
-    assert_eq!(world.messages, messages, "quiet groups send nothing");
+    cluster.run_until(cluster.now_ms + 30_000);
+    let messages = cluster.message_count;
+    cluster.run_until(cluster.now_ms + 60_000);
+    assert_eq!(cluster.message_count, messages, "quiescent groups send nothing");
 }

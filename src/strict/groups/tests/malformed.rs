@@ -5,37 +5,40 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kinfold_attributes::edit::{Action, Edit, Returns};
-use kinfold_attributes::schema::{Key, Keys, Shape};
+use kinfold_attributes::item_write::{ItemWrite, ReturnValues, WriteAction};
+use kinfold_attributes::schema::{ItemSchema, KeyAttribute, KeySchema};
 use kinfold_attributes::{Attributes, Value};
 use serde::de::DeserializeOwned;
 
 use super::clients::key;
 use super::derived::derivation;
-use super::dice::Dice;
-use super::outages::{ask, ask_of, is_done, put, three, value};
-use super::world::{Plan, World, id};
-use crate::derived::{Chore, Derivation, Shelf};
+use super::outages::{call_node, call_with_key, is_success, put, three_node_cluster, value};
+use super::rng::Rng;
+use super::test_cluster::{SimulationConfig, TestCluster, id};
+use crate::derived::{Derivation, IndexTask, KeyPrefix};
 use crate::entry::{Command, Entry};
-use crate::groups::{Effect, Event, Message, Reply};
+use crate::groups::{Effect, Event, MemberReply, Message};
 use crate::id::{ItemKey, Partition, TableId};
 use crate::raft;
 use crate::range::KeyRange;
 use crate::request::{
-    Ask, Attempt, Begin, Condition, Ends, Following, Item, Listed, Listing, Name, Part as Shown,
-    Refusal, Request, Response, Verdict, Version,
+    ChangeQuery, ChangeQueryStart, Condition, ExpiryPolicy, Item, RangeScan, RangeScanPage,
+    Rejection, Request, RequestAttempt, RequestKind, Response, ScanProjection as Projection,
+    StrictRequestId, Version, WriteOutcome,
 };
 use crate::tests::seeded_tests;
-use crate::transactions::{Decision, Part, Step, Transaction, Try};
+use crate::transactions::{
+    Transaction, TransactionAttempt, TransactionPart, TransactionRecord, TransactionStep,
+};
 
 /// How many earlier messages the mutator keeps to take parts from.
-const POOL: usize = 64;
+const POOL_SIZE: usize = 64;
 /// How many times the mutator tries to find a mutation that decodes and passes validation.
-const ATTEMPTS: usize = 20;
+const MAX_MUTATION_ATTEMPTS: usize = 20;
 
 /// Mutates some of the messages in flight. Like the frame decoder, it lets only well-formed ones pass.
 pub struct Mutator {
-    dice: Dice,
+    rng: Rng,
     /// How many of a thousand messages are mutated. Rare kinds are mutated more often.
     permille: u64,
     pool: Vec<Message>,
@@ -44,56 +47,57 @@ pub struct Mutator {
 
 impl Mutator {
     fn new(seed: u64, permille: u64) -> Self {
-        Mutator { dice: Dice(!seed), permille, pool: Vec::new(), mutated: 0 }
+        Mutator { rng: Rng(!seed), permille, pool: Vec::new(), mutated: 0 }
     }
 
     /// Returns the message, or a mutation of it.
     pub fn mutate(&mut self, message: Message) -> Message {
-        let is_rare = !message.talk.is_empty() || !message.founding_talk.is_empty();
-        if !self.dice.happens(self.permille * if is_rare { 4 } else { 1 }) {
+        let is_rare = !message.snapshot.is_empty() || !message.bootstrap.is_empty();
+        if !self.rng.chance(self.permille * if is_rare { 4 } else { 1 }) {
             return message;
         }
-        let mut candidates = (0..ATTEMPTS).filter_map(|_| {
-            if self.dice.happens(200) { self.graft(&message) } else { self.change_bytes(&message) }
+        let mut candidates = (0..MAX_MUTATION_ATTEMPTS).filter_map(|_| {
+            if self.rng.chance(200) { self.splice(&message) } else { self.change_bytes(&message) }
         });
-        let mutated = candidates.find(|it| *it != message && it.is_well_formed());
+        let mutated =
+            candidates.find(|candidate| *candidate != message && candidate.is_well_formed());
         self.mutated += u64::from(mutated.is_some());
-        if self.pool.len() == POOL {
-            self.pool.swap_remove(self.dice.below(POOL as u64) as usize);
+        if self.pool.len() == POOL_SIZE {
+            self.pool.swap_remove(self.rng.below(POOL_SIZE as u64) as usize);
         }
         self.pool.push(message.clone());
         mutated.unwrap_or(message)
     }
 
     /// Replaces requests and responses by those of an earlier message, and replays its other parts.
-    fn graft(&mut self, message: &Message) -> Option<Message> {
-        let other = self.pool.get(self.dice.below(self.pool.len() as u64) as usize)?;
+    fn splice(&mut self, message: &Message) -> Option<Message> {
+        let other = self.pool.get(self.rng.below(self.pool.len() as u64) as usize)?;
         let mut message = message.clone();
         for ((_, reply), (_, other)) in message.replies.iter_mut().zip(&other.replies) {
             reply.clone_from(other);
         }
-        for (ask, other) in message.asks.iter_mut().zip(&other.asks) {
-            Arc::make_mut(&mut ask.request).ask = other.request.ask.clone();
+        for (forwarded, other) in message.requests.iter_mut().zip(&other.requests) {
+            Arc::make_mut(&mut forwarded.request).kind = other.request.kind.clone();
         }
         message.raft.extend_from_slice(&other.raft);
-        message.talk.extend_from_slice(&other.talk);
-        message.founding_talk.extend_from_slice(&other.founding_talk);
+        message.snapshot.extend_from_slice(&other.snapshot);
+        message.bootstrap.extend_from_slice(&other.bootstrap);
         Some(message)
     }
 
     /// Replaces one varint of the encoding by a nearby or an extreme number.
     fn change_bytes(&mut self, message: &Message) -> Option<Message> {
         let bytes = postcard::to_stdvec(message).ok()?;
-        let starts = (0..bytes.len()).filter(|at| *at == 0 || bytes[at - 1] < 0x80);
+        let starts = (0..bytes.len()).filter(|offset| *offset == 0 || bytes[offset - 1] < 0x80);
         let starts: Vec<usize> = starts.collect();
-        let (head, rest) = bytes.split_at(starts[self.dice.below(starts.len() as u64) as usize]);
+        let (head, rest) = bytes.split_at(starts[self.rng.below(starts.len() as u64) as usize]);
         let (old, tail) = postcard::take_from_bytes::<u64>(rest).ok()?;
-        let new = match self.dice.below(8) {
+        let new = match self.rng.below(8) {
             0 => 0,
             1 => old.wrapping_add(1),
             2 => old.wrapping_sub(1),
-            3 => self.dice.below(16),
-            4 => old.wrapping_add(self.dice.below(1_000)),
+            3 => self.rng.below(16),
+            4 => old.wrapping_add(self.rng.below(1_000)),
             5 => u64::from(u32::MAX),
             6 => 1 << 60,
             _ => u64::MAX,
@@ -103,115 +107,122 @@ impl Mutator {
     }
 }
 
-fn request(partition: Partition, key: ItemKey, ask: Ask, name: u64) -> Request {
-    let attempt = Attempt {
-        name: Name((u128::from(name) << 64).to_be_bytes()),
+fn request(partition: Partition, key: ItemKey, kind: RequestKind, request_id: u64) -> Request {
+    let attempt = RequestAttempt {
+        request_id: StrictRequestId((u128::from(request_id) << 64).to_be_bytes()),
         digest: 1,
         sent_us: 0,
         is_first: true,
     };
-    Request { partition, key, ask, attempt }
+    Request { partition, key, kind, attempt }
 }
 
 /// Returns a read, or a write of any kind, for one of four items.
-fn random_part(dice: &mut Dice, item: u32, reads: bool) -> Part {
+fn random_part(rng: &mut Rng, item: u32, is_read: bool) -> TransactionPart {
     let condition = Condition::None;
-    let ask = match dice.below(6) {
-        _ if reads => Ask::Get,
-        0 => Ask::Delete { condition },
-        1 => Ask::Check { condition },
-        2 => Ask::Operate { operation: "1".into(), ends: Ends::Unchanged, condition },
-        lot => Ask::Put {
-            value: format!(r#"{{"colour":{}}}"#, dice.below(5)).into(),
+    let kind = match rng.below(6) {
+        _ if is_read => RequestKind::Get,
+        0 => RequestKind::Delete { condition },
+        1 => RequestKind::Check { condition },
+        2 => RequestKind::ApplyOperation {
+            operation: "1".into(),
+            expiry: ExpiryPolicy::Unchanged,
+            condition,
+        },
+        choice => RequestKind::Put {
+            value: format!(r#"{{"colour":{}}}"#, rng.below(5)).into(),
             content_type: "application/json".into(),
-            ends: if lot == 3 { Ends::After(200_000) } else { Ends::Never },
+            expiry: if choice == 3 { ExpiryPolicy::After(200_000) } else { ExpiryPolicy::Never },
             condition,
         },
     };
     let key = ItemKey::new(derivation().table, &[1 + item as u8], None);
-    Part { partition: Partition(item % 2), key, ask }
+    TransactionPart { partition: Partition(item % 2), key, kind }
 }
 
 /// Returns a request of any kind that a client or a node's background tasks send.
-fn random_request(dice: &mut Dice) -> Request {
-    let (item, reads) = (dice.below(4) as u32, dice.happens(200));
-    let first = random_part(dice, item, reads);
-    let following = Following { begin: Begin::Start, limit: 3, max_bytes: 1_000 };
+fn random_request(rng: &mut Rng) -> Request {
+    let (item, is_read) = (rng.below(4) as u32, rng.chance(200));
+    let first = random_part(rng, item, is_read);
+    let query = ChangeQuery { start: ChangeQueryStart::Oldest, limit: 3, max_bytes: 1_000 };
     let (mut key, partition) = (first.key.clone(), first.partition);
-    let ask = match dice.below(20) {
-        0 => Ask::GetStale,
-        1 => Ask::List(Listing {
-            range: KeyRange::of_table(key.table()),
-            reverse: reads,
+    let kind = match rng.below(20) {
+        0 => RequestKind::GetStale,
+        1 => RequestKind::Scan(RangeScan {
+            range: KeyRange::for_table(key.table()),
+            reverse: is_read,
             limit: 3,
             max_bytes: 1_000,
-            part: Shown::Values,
+            projection: Projection::Values,
             background: false,
         }),
-        2 => Ask::Follow(following),
-        3 => Ask::History(Shelf([1; 8]), following),
-        4 => Ask::Chore(Box::new(Chore::Adopt { built: None })),
+        2 => RequestKind::ReadChanges(query),
+        3 => RequestKind::ReadHistory(KeyPrefix([1; 8]), query),
+        4 => RequestKind::IndexTask(Box::new(IndexTask::SetDerivation { built_index: None })),
         5 => {
-            key = ItemKey::new(TableId(100 + dice.below(3)), b"dropped", None);
-            Ask::Drop
+            key = ItemKey::new(TableId(100 + rng.below(3)), b"dropped", None);
+            RequestKind::DropTable
         }
-        6 => Ask::Restore {
+        6 => RequestKind::Restore {
             item: Box::new(Item {
-                version: Version(super::world::BEGINNING_US + dice.below(1 << 30)),
+                version: Version(super::test_cluster::START_TIME_US + rng.below(1 << 30)),
                 value: "restored".into(),
                 content_type: "text/plain".into(),
-                ends_us: None,
+                expires_at_us: None,
                 written_us: 1,
                 state: None,
             }),
             keeps_version: true,
         },
         7..12 => {
-            let other = (item + 1 + dice.below(2) as u32) % 4;
-            let parts = vec![first, random_part(dice, other, reads)];
-            Ask::Transact(Box::new(Transaction { parts }))
+            let other = (item + 1 + rng.below(2) as u32) % 4;
+            let parts = vec![first, random_part(rng, other, is_read)];
+            RequestKind::Transact(Box::new(Transaction { parts }))
         }
-        _ => first.ask,
+        _ => first.kind,
     };
-    request(partition, key, ask, dice.roll())
+    request(partition, key, kind, rng.next_u64())
 }
 
 /// Runs a cluster with faults and mutated messages, and returns how many were mutated. Every response to a
 /// client must match its request.
 fn run_with_mutations(seed: u64) -> u64 {
-    let plan = Plan {
+    let plan = SimulationConfig {
         clients: 0,
-        moves: seed.is_multiple_of(2),
-        rots: seed.is_multiple_of(3),
-        ..Plan::ROUGH
+        changes_membership: seed.is_multiple_of(2),
+        corrupts_rows: seed.is_multiple_of(3),
+        ..SimulationConfig::WITH_FAULTS
     };
-    let mut world = World::new(plan, seed);
-    world.may_differ = true;
-    world.mutator = Some(Mutator::new(seed, [10, 30, 100][seed as usize % 3]));
-    world.begin();
-    let mut asked = BTreeMap::new();
+    let mut cluster = TestCluster::new(plan, seed);
+    cluster.allows_divergence = true;
+    cluster.mutator = Some(Mutator::new(seed, [10, 30, 100][seed as usize % 3]));
+    cluster.start_workload();
+    let mut sent_requests = BTreeMap::new();
     for number in 1..=400 {
-        let node = world.dice.below(plan.nodes as u64) as usize;
-        world.step(node, Event::Derive(vec![derivation()]));
-        match world.dice.below(200) {
-            0 => world.step(
+        let node = cluster.rng.below(plan.nodes as u64) as usize;
+        cluster.step(node, Event::SetDerivations(vec![derivation()]));
+        match cluster.rng.below(200) {
+            0 => cluster.step(
                 node,
-                Event::Recover { lost: Some(vec![id((node + 1) % 4), id((node + 2) % 4)]) },
+                Event::Recover { lost_nodes: Some(vec![id((node + 1) % 4), id((node + 2) % 4)]) },
             ),
-            1..5 => world.step(node, Event::Look),
+            1..5 => cluster.step(node, Event::CheckStatus),
             _ => {}
         }
-        let ask = Arc::new(random_request(&mut world.dice));
-        asked.insert(number, ask.clone());
-        world.step(node, Event::Client { request: number, ask, timeout_ms: 1_000 });
-        world.run_until(world.now_ms + 15);
+        let sent = Arc::new(random_request(&mut cluster.rng));
+        sent_requests.insert(number, sent.clone());
+        cluster.step(
+            node,
+            Event::Client { client_request_id: number, request: sent, timeout_ms: 1_000 },
+        );
+        cluster.run_until(cluster.now_ms + 15);
     }
-    world.run_until(world.now_ms + 2_000);
-    for (number, response) in &world.responses {
-        let ask = &asked[number].ask;
-        assert!(response.matches(ask), "{response:?} for {ask:?}");
+    cluster.run_until(cluster.now_ms + 2_000);
+    for (number, response) in &cluster.responses {
+        let sent = &sent_requests[number].kind;
+        assert!(response.matches(sent), "{response:?} for {sent:?}");
     }
-    world.mutator.map_or(0, |mutator| mutator.mutated)
+    cluster.mutator.map_or(0, |mutator| mutator.mutated)
 }
 
 fn mutated_messages_cause_no_panic(seeds: Range<u64>) {
@@ -232,18 +243,18 @@ fn recode<T: DeserializeOwned>(value: &impl serde::Serialize) -> T {
 
 /// Returns an AppendEntries message with no-op entries at these indexes.
 fn append(before: u64, indexes: &[u64]) -> raft::Message {
-    let entry = |index: &u64| Entry { term: 1, index: *index, command: Command::Begin };
+    let entry = |index: &u64| Entry { term: 1, index: *index, command: Command::Noop };
     let entries: Vec<Entry> = indexes.iter().map(entry).collect();
     recode(&(1_u64, 0_u8, (before, 1_u64), entries, [0_u8; 4]))
 }
 
 /// Returns an empty message from this node.
-fn message_from(world: &World, node: usize) -> Message {
-    let shell = &world.nodes[node].groups.as_ref().expect("the node runs").shell;
+fn message_from(cluster: &TestCluster, node: usize) -> Message {
+    let ctx = &cluster.nodes[node].groups.as_ref().expect("the node runs").ctx;
     Message {
-        founding: shell.founding,
-        life: shell.me.life,
-        wall_us: world.now(node).wall_us,
+        bootstrap_id: ctx.bootstrap_id,
+        store_id: ctx.me.store_id,
+        wall_us: cluster.now(node).wall_us,
         ..Message::default()
     }
 }
@@ -259,76 +270,102 @@ fn entries_must_be_consecutive() {
 
 #[test]
 fn peer_cannot_create_a_group_outside_the_layout() {
-    let mut world = three();
-    let mut message = message_from(&world, 0);
+    let mut cluster = three_node_cluster();
+    let mut message = message_from(&cluster, 0);
     message.raft.push((Partition(1), append(0, &[1])));
-    world.step(1, Event::Peer { from: id(0), message });
-    world.run_until(world.now_ms + 100);
-    assert_eq!(world.nodes[1].store.groups.len(), 1);
+    cluster.step(1, Event::Peer { from: id(0), message });
+    cluster.run_until(cluster.now_ms + 100);
+    assert_eq!(cluster.nodes[1].store.groups.len(), 1);
 }
 
 #[test]
 fn mismatched_response_is_ignored_and_the_request_completes() {
     // The first response has the wrong kind, and the second comes from a node that never got the
     // request.
-    for (sender, response) in [(0, Response::Listed(Listed::default())), (2, Response::Item(None))]
+    for (sender, response) in
+        [(0, Response::ScanPage(RangeScanPage::default())), (2, Response::Item(None))]
     {
-        let mut world = three();
-        world.mutator = Some(Mutator::new(0, 0));
-        let (now, mut effects) = (world.now(1), Vec::new());
+        let mut cluster = three_node_cluster();
+        cluster.mutator = Some(Mutator::new(0, 0));
+        let (now, mut effects) = (cluster.now(1), Vec::new());
         let event = Event::Client {
-            request: 1,
-            ask: Arc::new(request(Partition(0), key(0), Ask::Get, 1)),
+            client_request_id: 1,
+            request: Arc::new(request(Partition(0), key(0), RequestKind::Get, 1)),
             timeout_ms: 5_000,
         };
-        let groups = world.nodes[1].groups.as_mut().expect("the node runs");
+        let groups = cluster.nodes[1].groups.as_mut().expect("the node runs");
         groups.step(now, event, &mut effects);
         let [Effect::Send { message: sent, .. }] = &effects[..] else {
             panic!("expected one request to the leader: {effects:?}");
         };
-        let mut message = message_from(&world, sender);
-        message.replies.push((sent.asks[0].question, Reply::Told(response)));
-        world.step(1, Event::Peer { from: id(sender), message });
-        world.carry_out(1, effects);
-        world.run_until(world.now_ms + 5_000);
-        let response = world.responses.remove(&1).expect("the request completes");
+        let mut message = message_from(&cluster, sender);
+        message.replies.push((sent.requests[0].rpc_id, MemberReply::Response(response)));
+        cluster.step(1, Event::Peer { from: id(sender), message });
+        cluster.execute_effects(1, effects);
+        cluster.run_until(cluster.now_ms + 5_000);
+        let response = cluster.responses.remove(&1).expect("the request completes");
         assert_eq!(value(response), Some("first".into()));
-        assert_eq!(world.faults.len(), 1, "{:?}", world.faults);
+        assert_eq!(cluster.faults.len(), 1, "{:?}", cluster.faults);
     }
 }
 
 /// Stores a transaction record, as a faulty coordinator could, and returns its transaction.
-fn plant_record(world: &mut World, begun_us: u64, told: Option<Vec<Option<Response>>>) -> Try {
-    let of = Try { name: Name([9; 16]), digest: 1, home: Partition(0), begun_us };
-    let decision = Decision { committed: true, told, ..Decision::aborted(&of) };
-    let decide = Ask::Step(Box::new(Step::Decide { of, decision }));
-    assert!(is_done(&ask_of(world, 1, (&of.home_key(), &decide), 1_000, (of.name, true))));
-    of
+fn plant_record(
+    cluster: &mut TestCluster,
+    started_us: u64,
+    responses: Option<Vec<Option<Response>>>,
+) -> TransactionAttempt {
+    let txn = TransactionAttempt {
+        request_id: StrictRequestId([9; 16]),
+        digest: 1,
+        record_partition: Partition(0),
+        started_us,
+    };
+    let decision =
+        TransactionRecord { committed: true, responses, ..TransactionRecord::aborted(&txn) };
+    let decide = RequestKind::TransactionStep(Box::new(TransactionStep::Decide { txn, decision }));
+    assert!(is_success(&call_with_key(
+        cluster,
+        1,
+        (&txn.record_key(), &decide),
+        1_000,
+        (txn.request_id, true)
+    )));
+    txn
 }
 
 #[test]
 fn transaction_record_with_too_few_responses_yields_an_unknown_outcome() {
-    let mut world = three();
-    let of = plant_record(&mut world, 1, Some(Vec::new()));
-    let parts = vec![Part { partition: of.home, key: key(0), ask: put("second") }];
-    let transact = Ask::Transact(Box::new(Transaction { parts }));
-    let response = ask_of(&mut world, 1, (&key(0), &transact), 1_000, (of.name, false));
-    assert_eq!(response, Response::Refused(Refusal::QuorumUnmet { may_be_done: true }));
+    let mut cluster = three_node_cluster();
+    let txn = plant_record(&mut cluster, 1, Some(Vec::new()));
+    let parts =
+        vec![TransactionPart { partition: txn.record_partition, key: key(0), kind: put("second") }];
+    let transact = RequestKind::Transact(Box::new(Transaction { parts }));
+    let response =
+        call_with_key(&mut cluster, 1, (&key(0), &transact), 1_000, (txn.request_id, false));
+    assert_eq!(response, Response::Rejected(Rejection::QuorumUnmet { may_have_applied: true }));
 }
 
 #[test]
 fn transaction_record_from_the_far_future_expires() {
-    for begun_us in [u64::MAX - 1, u64::MAX] {
-        let mut world = three();
-        let of = plant_record(&mut world, begun_us, None);
-        world.set_clocks(3_600_000);
-        world.run_until(world.now_ms + 5_000);
-        assert!(!world.nodes[0].store.groups[&of.home].items.contains_key(&of.home_key()));
+    for started_us in [u64::MAX - 1, u64::MAX] {
+        let mut cluster = three_node_cluster();
+        let txn = plant_record(&mut cluster, started_us, None);
+        cluster.advance_wall_clocks(3_600_000);
+        cluster.run_until(cluster.now_ms + 5_000);
+        assert!(
+            !cluster.nodes[0].store.groups[&txn.record_partition]
+                .items
+                .contains_key(&txn.record_key())
+        );
         // This write checks whether old responses are due to expire.
-        ask(
-            &mut world,
+        call_node(
+            &mut cluster,
             1,
-            &Ask::Chore(Box::new(Chore::Mend { index: Shelf([0; 8]), stale: None })),
+            &RequestKind::IndexTask(Box::new(IndexTask::RepairEntry {
+                index: KeyPrefix([0; 8]),
+                stale_entry: None,
+            })),
             1_000,
         );
     }
@@ -336,42 +373,49 @@ fn transaction_record_from_the_far_future_expires() {
 
 #[test]
 fn extreme_request_time_and_history_retention_do_not_overflow() {
-    let mut world = three();
-    let mut wanted = Derivation::clone(&derivation());
-    wanted.history.as_mut().expect("the table has a history").for_us = u64::MAX;
-    let key = ItemKey::new(wanted.table, b"key", None);
-    world.step(1, Event::Derive(vec![Arc::new(wanted)]));
-    world.nodes[2].groups.as_mut().expect("the node runs").max_answer_bytes = 0;
-    let mut ask = request(Partition(0), key, put("second"), 1);
-    ask.attempt.sent_us = u64::MAX;
-    world.step(1, Event::Client { request: 1, ask: Arc::new(ask), timeout_ms: 1_000 });
-    world.run_until(world.now_ms + 3_000);
-    assert!(is_done(&world.responses[&1]));
+    let mut cluster = three_node_cluster();
+    let mut definition = Derivation::clone(&derivation());
+    definition.history.as_mut().expect("the table has a history").retention_us = u64::MAX;
+    let key = ItemKey::new(definition.table, b"key", None);
+    cluster.step(1, Event::SetDerivations(vec![Arc::new(definition)]));
+    cluster.nodes[2].groups.as_mut().expect("the node runs").max_dedup_bytes = 0;
+    let mut write = request(Partition(0), key, put("second"), 1);
+    write.attempt.sent_us = u64::MAX;
+    cluster.step(
+        1,
+        Event::Client { client_request_id: 1, request: Arc::new(write), timeout_ms: 1_000 },
+    );
+    cluster.run_until(cluster.now_ms + 3_000);
+    assert!(is_success(&cluster.responses[&1]));
 }
 
 #[test]
 fn edit_with_an_invalid_number_is_rejected() {
     let number = Value::Number("77".parse().expect("a number"));
-    let partition = Key { name: "n".into(), type_name: "N".into() };
-    let edit = Edit {
-        shape: Shape {
-            keys: Keys { partition, sort: None },
+    let partition = KeyAttribute { name: "n".into(), type_name: "N".into() };
+    let edit = ItemWrite {
+        schema: ItemSchema {
+            keys: KeySchema { partition, sort: None },
             indexes: Vec::new(),
             expires_by: None,
         },
         condition: None,
-        action: Action::Put(Attributes::from([("n".to_owned(), number)])),
-        returns: Returns::Nothing,
-        counts: false,
+        action: WriteAction::Put(Attributes::from([("n".to_owned(), number)])),
+        return_values: ReturnValues::Nothing,
+        returns_capacity: false,
     };
-    let mut world = three();
-    let mut bytes = edit.write();
+    let mut cluster = three_node_cluster();
+    let mut bytes = edit.encode();
     let digits = bytes.windows(2).position(|pair| pair == b"77").expect("the digits");
     bytes[digits..digits + 2].copy_from_slice("é".as_bytes());
-    let edit = Ask::Edit(Bytes::from(bytes));
-    let response = ask_of(&mut world, 1, (&key(1), &edit), 1_000, (Name([9; 16]), true));
+    let edit = RequestKind::DynamoDbWrite(Bytes::from(bytes));
+    let response =
+        call_with_key(&mut cluster, 1, (&key(1), &edit), 1_000, (StrictRequestId([9; 16]), true));
     assert!(
-        matches!(response, Response::Written { verdict: Verdict::NotOperated { .. }, .. }),
+        matches!(
+            response,
+            Response::Written { outcome: WriteOutcome::OperationRejected { .. }, .. }
+        ),
         "{response:?}"
     );
 }
@@ -391,20 +435,31 @@ fn check_nesting<T: serde::Serialize + DeserializeOwned>(inner: T, wrap: impl Fn
 
 #[test]
 fn deep_nesting_fails_to_decode() {
-    let of = Try { name: Name([9; 16]), digest: 1, home: Partition(0), begun_us: 1 };
-    check_nesting(Ask::Get, |ask| Ask::Step(Box::new(Step::Claim { of, ask, waits: false })));
-    check_nesting(Ask::Get, |ask| {
-        let parts = vec![Part { partition: of.home, key: key(0), ask }];
-        Ask::Transact(Box::new(Transaction { parts }))
+    let txn = TransactionAttempt {
+        request_id: StrictRequestId([9; 16]),
+        digest: 1,
+        record_partition: Partition(0),
+        started_us: 1,
+    };
+    check_nesting(RequestKind::Get, |kind| {
+        RequestKind::TransactionStep(Box::new(TransactionStep::WriteIntent {
+            txn,
+            kind,
+            waits_on_conflict: false,
+        }))
     });
-    check_nesting(Response::Item(None), |response| Response::Transacted {
-        is_done: true,
-        answers: vec![Some(response)],
+    check_nesting(RequestKind::Get, |kind| {
+        let parts = vec![TransactionPart { partition: txn.record_partition, key: key(0), kind }];
+        RequestKind::Transact(Box::new(Transaction { parts }))
+    });
+    check_nesting(Response::Item(None), |response| Response::Transaction {
+        is_committed: true,
+        responses: vec![Some(response)],
     });
     check_nesting(Response::Item(None), |response| {
-        Response::Decided(Some(Box::new(Decision {
-            told: Some(vec![Some(response)]),
-            ..Decision::aborted(&of)
+        Response::TransactionStatus(Some(Box::new(TransactionRecord {
+            responses: Some(vec![Some(response)]),
+            ..TransactionRecord::aborted(&txn)
         })))
     });
 }

@@ -4,62 +4,66 @@
 use std::ops::Range;
 use std::panic::catch_unwind;
 
-mod absent;
 mod audit;
+mod bootstrap;
 mod clients;
-mod damage;
+mod corruption;
+mod dedup;
 mod derived;
-mod dice;
-mod dropping;
-mod ends;
-mod founding;
-mod looks;
+mod drop_table;
+mod expiry;
 mod malformed;
-mod moves;
+mod membership;
 mod operations;
 mod outages;
-mod reading;
-mod recovering;
-mod remembered;
-mod rewinding;
+mod point_in_time;
+mod recovery;
+mod rng;
 pub(crate) mod samples;
+mod scans;
+mod status;
 mod store;
+mod test_cluster;
 mod transactions;
-mod world;
+mod witness;
 
-use super::super::history;
-use super::super::sabotage::Variant;
-use crate::tests::{assert_found, seeded_tests};
+use super::super::linearizability;
+use super::super::planted_bugs::PlantedBug;
+use crate::tests::{assert_bug_detected, seeded_tests};
 use clients::key;
-use world::{Plan, World};
+use test_cluster::{SimulationConfig, TestCluster};
 
 /// Runs one simulation. Fails if a history is not linearizable or the replicas diverge.
-fn play(plan: Plan, seed: u64, for_ms: u64) -> Result<World, String> {
-    let mut world = World::new(plan, seed);
-    world.begin();
-    world.run_until(for_ms);
+fn run_simulation(
+    plan: SimulationConfig,
+    seed: u64,
+    duration_ms: u64,
+) -> Result<TestCluster, String> {
+    let mut world = TestCluster::new(plan, seed);
+    world.start_workload();
+    world.run_until(duration_ms);
     world.finish();
     world.read_all();
-    judge(world, seed)
+    check_consistency(world, seed)
 }
 
-fn judge(mut world: World, seed: u64) -> Result<World, String> {
-    let wrong = (world.clients.histories.iter())
-        .find_map(|(key, history)| Some((*key, history::check(history).err()?)));
-    let differs = (0..world.plan.keys).find(|number| {
-        let copies = world.nodes.iter().flat_map(|node| node.store.groups.values());
-        let mut items = copies
-            .filter(|copy| copy.state.applied.0 > 0 && copy.lack.is_none())
-            .filter_map(|copy| copy.items.get(&key(*number)));
+fn check_consistency(mut world: TestCluster, seed: u64) -> Result<TestCluster, String> {
+    let violation = (world.clients.histories.iter())
+        .find_map(|(key, history)| Some((*key, linearizability::check(history).err()?)));
+    let divergent_key = (0..world.config.keys).find(|number| {
+        let replicas = world.nodes.iter().flat_map(|node| node.store.groups.values());
+        let mut items = replicas
+            .filter(|replica| replica.state.applied.0 > 0 && replica.missing.is_none())
+            .filter_map(|replica| replica.items.get(&key(*number)));
         let first = items.next();
         first.is_some_and(|first| items.any(|item| item != first))
     });
-    let error = match (wrong.clone(), differs) {
-        (Some((key, wrong)), _) => format!("seed {seed}, item {key}: {wrong}"),
-        (None, Some(key)) => format!("seed {seed}: the copies of item {key} differ"),
+    let error = match (violation.clone(), divergent_key) {
+        (Some((key, violation)), _) => format!("seed {seed}, item {key}: {violation}"),
+        (None, Some(key)) => format!("seed {seed}: the replicas of item {key} differ"),
         (None, None) => return Ok(world),
     };
-    if let (Some((key, _)), true) = (&wrong, world.trace.is_some()) {
+    if let (Some((key, _)), true) = (&violation, world.trace.is_some()) {
         println!("HISTORY {:#?}", world.clients.histories[key]);
     }
     if let Some(trace) = world.trace.take() {
@@ -69,83 +73,84 @@ fn judge(mut world: World, seed: u64) -> Result<World, String> {
 }
 
 #[test]
-fn a_lone_node_serves_at_once() {
-    let plan = Plan { nodes: 1, copies: 1, ..Plan::CALM };
-    let world = play(plan, 1, 500).unwrap();
-    assert!(world.clients.answered > 20, "{}", world.clients.answered);
-    assert_eq!(world.messages, 0);
+fn single_node_serves_without_network_messages() {
+    let plan = SimulationConfig { nodes: 1, replicas: 1, ..SimulationConfig::NO_FAULTS };
+    let world = run_simulation(plan, 1, 500).unwrap();
+    assert!(world.clients.completed > 20, "{}", world.clients.completed);
+    assert_eq!(world.message_count, 0);
 }
 
 #[test]
-fn three_nodes_agree_and_are_quiet_afterwards() {
-    let mut world = play(Plan::CALM, 2, 2_000).unwrap();
-    assert!(world.clients.answered > 100, "{}", world.clients.answered);
+fn three_nodes_converge_and_quiesce() {
+    let mut world = run_simulation(SimulationConfig::NO_FAULTS, 2, 2_000).unwrap();
+    assert!(world.clients.completed > 100, "{}", world.clients.completed);
     world.run_until(world.now_ms + 10_000);
-    let messages = world.messages;
+    let messages = world.message_count;
     world.run_until(world.now_ms + 60_000);
-    assert_eq!(world.messages, messages, "quiet groups send nothing");
+    assert_eq!(world.message_count, messages, "quiescent groups send nothing");
 }
 
-fn no_fault_makes_answers_contradict_each_other(seeds: Range<u64>) {
-    let (mut answered, mut faults) = (0, 0);
+fn history_is_linearizable_under_faults(seeds: Range<u64>) {
+    let (mut completed, mut faults) = (0, 0);
     for seed in seeds.clone() {
-        let plan = Plan {
+        let plan = SimulationConfig {
             nodes: 3 + (seed % 3) as usize,
-            copies: if seed % 7 == 0 { 2 } else { 3 },
-            ..Plan::ROUGH
+            replicas: if seed % 7 == 0 { 2 } else { 3 },
+            ..SimulationConfig::WITH_FAULTS
         };
-        let world = play(plan, seed, 6_000).unwrap_or_else(|error| panic!("{error}"));
-        answered += world.clients.answered;
+        let world = run_simulation(plan, seed, 6_000).unwrap_or_else(|error| panic!("{error}"));
+        completed += world.clients.completed;
         faults += world.faults.len();
     }
     println!("{faults} reports");
-    println!("{} answers a run", answered / seeds.count() as u64);
+    println!("{} responses per run", completed / seeds.count() as u64);
 }
-seeded_tests!(no_fault_makes_answers_contradict_each_other, quick: 3, full: 20);
+seeded_tests!(history_is_linearizable_under_faults, quick: 3, full: 20);
 
 /// Asserts that one of the first `runs` seeds finds a planted bug.
-fn is_found(variant: Variant, plan: Plan, runs: u64, for_ms: u64) {
-    assert_found(variant, 0..runs, |seed| {
+fn assert_detected(bug: PlantedBug, plan: SimulationConfig, runs: u64, duration_ms: u64) {
+    assert_bug_detected(bug, 0..runs, |seed| {
         // Some checks, such as that every request gets a response, are assertions of the simulator.
-        let run = catch_unwind(|| play(plan, seed, for_ms).err());
+        let run = catch_unwind(|| run_simulation(plan, seed, duration_ms).err());
         run.unwrap_or_else(|_| Some("the simulator panicked".to_owned()))
     });
 }
 
 #[test]
 #[ignore = "full tier"]
-fn broken_variants_are_found() {
-    use Variant::{AnsweredUncommitted, FirstJudgedAnew, ReadOvertakesEntry};
-    use Variant::{RefusalNotKept, RefusalUnconfirmed, VersionGoesBack};
-    for variant in [
-        RefusalUnconfirmed,
+fn planted_bugs_are_detected() {
+    use PlantedBug::{AnsweredUncommitted, LateFirstAttemptApplied, StaleStoreReadUsed};
+    use PlantedBug::{ItemVersionRegresses, RejectionNotRecorded, RejectionSkipsReadIndex};
+    for bug in [
+        RejectionSkipsReadIndex,
         AnsweredUncommitted,
-        RefusalNotKept,
-        FirstJudgedAnew,
-        ReadOvertakesEntry,
-        VersionGoesBack,
+        RejectionNotRecorded,
+        LateFirstAttemptApplied,
+        StaleStoreReadUsed,
+        ItemVersionRegresses,
     ] {
-        is_found(variant, Plan::ROUGH, 500, 6_000);
+        assert_detected(bug, SimulationConfig::WITH_FAULTS, 500, 6_000);
     }
 }
 
 /// Slow clients, some of which retry after half an hour.
-const SLOW: Plan = Plan {
-    pause_ms: 30 * 60 * 1_000,
-    rest_ms: 60_000,
-    faults_ms: 30_000,
-    broken_ms: 20_000,
-    ..Plan::ROUGH
+const LATE_RETRY_PLAN: SimulationConfig = SimulationConfig {
+    max_retry_delay_ms: 30 * 60 * 1_000,
+    max_think_time_ms: 60_000,
+    fault_interval_ms: 30_000,
+    max_fault_duration_ms: 20_000,
+    ..SimulationConfig::WITH_FAULTS
 };
 
 #[test]
-fn what_is_forgotten_is_not_done_again() {
-    let world = play(SLOW, 1, 3_600_000).unwrap_or_else(|error| panic!("{error}"));
-    println!("{} messages {} moments {} ms", world.messages, world.moment, world.now_ms);
+fn retry_after_dedup_expiry_is_not_executed_again() {
+    let world =
+        run_simulation(LATE_RETRY_PLAN, 1, 3_600_000).unwrap_or_else(|error| panic!("{error}"));
+    println!("{} messages {} moments {} ms", world.message_count, world.logical_time, world.now_ms);
 }
 
 #[test]
 #[ignore = "full tier"]
-fn expiring_responses_without_a_log_entry_is_found() {
-    is_found(Variant::ForgottenAlone, SLOW, 20, 3_600_000);
+fn detects_dedup_expiry_without_log_entry() {
+    assert_detected(PlantedBug::DedupExpiredLocally, LATE_RETRY_PLAN, 20, 3_600_000);
 }

@@ -2,112 +2,125 @@
 
 use std::sync::Arc;
 
-use crate::groups::founding::{self, Ballot, Founded, Note};
-use crate::groups::looks::Holding;
-use crate::groups::mending::Row;
-use crate::groups::messages::{Ask, Call, Message, Reply, Talk};
-use crate::groups::polls::Said;
-use crate::groups::recovering::Anew;
+use crate::groups::bootstrap::{self, Ballot, BootstrapDecision, BootstrapRecord};
+use crate::groups::messages::{
+    ControlMessage, ForwardedRequest, MemberReply, Message, SnapshotMessage,
+};
+use crate::groups::read_index::ReadIndexHeader;
+use crate::groups::recovery::GroupReset;
+use crate::groups::row_repair::FetchedRow;
+use crate::groups::status::ReplicaReport;
 use crate::id::{NodeId, Partition};
-use crate::tests::pins::{Pins, derivation, item, key, mark, member, page, request, responses};
+use crate::tests::pins::{
+    PinnedSamples, derivation, item, key, member, page, request, responses, snapshot_cursor,
+};
 use crate::{raft, request};
 
 const GROUP: Partition = Partition(3);
 
 fn ballot(number: u64) -> Ballot {
-    Ballot { after: 21, number, by: 22 }
+    Ballot { previous_id: 21, number, proposer: 22 }
 }
 
-fn bootstrap_decision() -> Founded {
-    Founded {
+fn bootstrap_decision() -> BootstrapDecision {
+    BootstrapDecision {
         id: 23,
-        after: 21,
+        previous_id: 21,
         cluster: 24,
-        is_copy: true,
-        offset: 25,
+        is_clone: true,
+        version_offset: 25,
         members: vec![member(1), member(2)],
         groups: vec![(GROUP, vec![1, 0])],
-        anew: vec![Anew { group: GROUP, founder: member(2), since: (26, 27), offset: 28 }],
+        resets: vec![GroupReset {
+            group: GROUP,
+            sole_voter: member(2),
+            log_start: (26, 27),
+            version_offset: 28,
+        }],
     }
 }
 
-fn bootstrap_messages() -> Vec<founding::Message> {
-    use founding::Message::*;
+fn bootstrap_messages() -> Vec<bootstrap::BootstrapMessage> {
+    use bootstrap::BootstrapMessage::*;
 
-    let holdings = || {
-        vec![Holding {
+    let reports = || {
+        vec![ReplicaReport {
             group: GROUP,
-            last: (2, 10),
+            last_log: (2, 10),
             voters: vec![member(1), member(2)],
-            outgoing: vec![member(3)],
-            logs: vec![member(2)],
-            is_whole: true,
+            outgoing_voters: vec![member(3)],
+            witnesses: vec![member(2)],
+            has_full_state: true,
         }]
     };
     vec![
         Prepare { ballot: ballot(2) },
         Promise {
             ballot: ballot(2),
-            life: 29,
+            store_id: 29,
             accepted: Some((ballot(1), bootstrap_decision())),
-            holdings: holdings(),
+            reports: reports(),
         },
-        Accept { ballot: ballot(2), founded: bootstrap_decision() },
+        Accept { ballot: ballot(2), decision: bootstrap_decision() },
         Accepted { ballot: ballot(2) },
-        Outbid { promised: ballot(3) },
-        Decided { founded: bootstrap_decision() },
-        Look { number: 30 },
-        Holds { number: 30, founding: 23, life: 29, holdings: holdings() },
+        BallotRejected { promised: ballot(3) },
+        Decided { decision: bootstrap_decision() },
+        StatusRequest { check_id: 30 },
+        StatusResponse { check_id: 30, bootstrap_id: 23, store_id: 29, reports: reports() },
     ]
 }
 
-fn snapshot_messages() -> Vec<Talk> {
+fn snapshot_messages() -> Vec<SnapshotMessage> {
     vec![
-        Talk::Behind { applied: (10, 2), keeps_log: true },
-        Talk::Ask { number: 31, from: mark(), applied: 10 },
-        Talk::Page { number: 31, page: Box::new(page()) },
-        Talk::AskRow { number: 32, key: key(), applied: 10 },
-        Talk::Row { number: 32, row: Row::Gone },
+        SnapshotMessage::NeedsSnapshot { applied: (10, 2), is_witness: true },
+        SnapshotMessage::PageRequest { rpc_id: 31, from: snapshot_cursor(), applied: 10 },
+        SnapshotMessage::PageResponse { rpc_id: 31, page: Box::new(page()) },
+        SnapshotMessage::RowRequest { rpc_id: 32, key: key(), applied: 10 },
+        SnapshotMessage::RowResponse { rpc_id: 32, row: FetchedRow::Absent },
     ]
 }
 
-fn calls() -> Vec<Call> {
-    vec![Call::Lead, Call::Wake, Call::Forget { before_us: 33 }]
-}
-
-fn replies() -> Vec<Reply> {
+fn control_messages() -> Vec<ControlMessage> {
     vec![
-        Reply::Told(responses().remove(0)),
-        Reply::Elsewhere { leader: Some(NodeId(2)), may_be_done: true },
-        Reply::NoLeader,
+        ControlMessage::Campaign,
+        ControlMessage::Wake,
+        ControlMessage::ExpireResponses { before_us: 33 },
     ]
 }
 
-fn of_group<T>(parts: Vec<T>) -> Vec<(Partition, T)> {
+fn replies() -> Vec<MemberReply> {
+    vec![
+        MemberReply::Response(responses().remove(0)),
+        MemberReply::NotLeader { leader: Some(NodeId(2)), may_have_applied: true },
+        MemberReply::NoLeader,
+    ]
+}
+
+fn with_partition<T>(parts: Vec<T>) -> Vec<(Partition, T)> {
     parts.into_iter().map(|part| (GROUP, part)).collect()
 }
 
 /// Returns a message in which every field is populated.
 fn full_message() -> Message {
-    let forwarded = Ask {
-        question: 34,
-        request: Arc::new(request(request::Ask::Get)),
+    let forwarded = ForwardedRequest {
+        rpc_id: 34,
+        request: Arc::new(request(request::RequestKind::Get)),
         timeout_ms: 5_000,
-        relays: true,
+        should_relay: true,
         derivations: vec![Arc::new(derivation())],
     };
     Message {
-        founding: 23,
-        life: 29,
+        bootstrap_id: 23,
+        store_id: 29,
         wall_us: 1_000_000,
-        founding_talk: bootstrap_messages(),
-        raft: of_group(raft::tests::samples::messages()),
-        talk: of_group(snapshot_messages()),
-        greets: true,
-        calls: of_group(calls()),
-        asks: vec![forwarded],
+        bootstrap: bootstrap_messages(),
+        raft: with_partition(raft::tests::samples::messages()),
+        snapshot: with_partition(snapshot_messages()),
+        hello: true,
+        controls: with_partition(control_messages()),
+        requests: vec![forwarded],
         replies: (35..).zip(replies()).collect(),
-        polls: Said { terms: 40, asked: 41, answered: 42 },
+        read_index: ReadIndexHeader { term_changes: 40, probe_id: 41, acked_probe_id: 42 },
     }
 }
 
@@ -123,22 +136,22 @@ fn messages() -> Vec<Message> {
             }));)*
         };
     }
-    one_for_each!(founding_talk, raft, talk, calls, asks, replies);
+    one_for_each!(bootstrap, raft, snapshot, controls, requests, replies);
     messages
 }
 
-pub(crate) fn pin(pins: &mut Pins) {
+pub(crate) fn pin(pins: &mut PinnedSamples) {
     pins.variants("bootstrap-message", &bootstrap_messages());
-    let acceptor_state = Note {
-        last: Some(bootstrap_decision()),
+    let acceptor_state = BootstrapRecord {
+        last_decision: Some(bootstrap_decision()),
         promised: ballot(3),
         accepted: Some((ballot(2), bootstrap_decision())),
     };
     pins.value("bootstrap-state", &acceptor_state);
-    let rows = [Row::Unknown, Row::Gone, Row::Here(Box::new(item()))];
+    let rows = [FetchedRow::Unavailable, FetchedRow::Absent, FetchedRow::Present(Box::new(item()))];
     pins.variants("repair-row", &rows);
     pins.variants("snapshot-message", &snapshot_messages());
-    pins.variants("group-call", &calls());
+    pins.variants("group-call", &control_messages());
     pins.variants("forward-reply", &replies());
     pins.values("group-message", &messages());
 }

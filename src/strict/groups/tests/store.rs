@@ -7,36 +7,37 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::super::super::entry::{Answer, Entry, Index, Term};
+use super::super::super::entry::{DedupRecord, Entry, Index, Term};
 use super::super::super::id::{ItemKey, Partition};
-use super::super::super::in_memory::{Notes, Rows, list};
-use super::super::super::request::{Item, Name, Version};
+use super::super::super::in_memory::{ChangeRecords, GroupRows, scan_items};
+use super::super::super::request::{Item, StrictRequestId, Version};
 use super::super::super::storage::{
-    Commit, Copied, Kept, Lack, Mark, Page, Saved, State, StrictReply, StrictRequest, Vote,
+    Commit, GroupState, HardState, MissingState, SnapshotCursor, SnapshotPage, SnapshotUpdate,
+    StoredGroup, StoredNode, StrictStoreReply, StrictStoreRequest,
 };
-use super::dice::Dice;
+use super::rng::Rng;
 
 /// The durable state of one group on a simulated disk.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Copy {
-    vote: Vote,
-    pub state: State,
+pub struct StoredReplica {
+    hard_state: HardState,
+    pub state: GroupState,
     log: BTreeMap<Index, Arc<Entry>>,
     pub items: BTreeMap<ItemKey, Item>,
-    pub answers: BTreeMap<Name, Answer>,
-    pub lack: Option<Lack>,
+    pub dedup_records: BTreeMap<StrictRequestId, DedupRecord>,
+    pub missing: Option<MissingState>,
     /// The keys of the rows that are simulated as corrupt.
-    pub damaged: BTreeSet<ItemKey>,
-    pub notes: Notes,
+    pub corrupt_keys: BTreeSet<ItemKey>,
+    pub change_records: ChangeRecords,
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct Store {
-    pub life: u64,
-    founding: Option<Bytes>,
-    pub groups: BTreeMap<Partition, Copy>,
+pub struct SimulatedStore {
+    pub store_id: u64,
+    bootstrap_record: Option<Bytes>,
+    pub groups: BTreeMap<Partition, StoredReplica>,
     /// The submitted writes that are not durable yet, with their job ids.
-    waiting: Vec<(u64, StrictRequest)>,
+    unsynced: Vec<(u64, StrictStoreRequest)>,
     /// The sequence number of each group's last successful commit.
     last_commits: BTreeMap<Partition, u64>,
     /// True if every commit fails, as on a full disk.
@@ -46,171 +47,185 @@ pub struct Store {
     pub stalls_after: Option<usize>,
 }
 
-impl Store {
-    pub fn new(life: u64) -> Self {
-        Store { life, ..Store::default() }
+impl SimulatedStore {
+    pub fn new(store_id: u64) -> Self {
+        SimulatedStore { store_id, ..SimulatedStore::default() }
     }
 
     /// Returns the same durable data under a new store id, as after restoring a disk image.
-    pub fn with_life(self, life: u64) -> Self {
-        Store { life, waiting: Vec::new(), is_full: false, ..self }
+    pub fn with_store_id(self, store_id: u64) -> Self {
+        SimulatedStore { store_id, unsynced: Vec::new(), is_full: false, ..self }
     }
 
     /// Returns the state that a node loads at startup.
-    pub fn kept(&self) -> Kept {
-        Kept {
-            life: self.life,
-            founding: self.founding.clone(),
-            groups: self.groups.iter().map(|(group, copy)| copy.saved(*group)).collect(),
+    pub fn stored_node(&self) -> StoredNode {
+        StoredNode {
+            store_id: self.store_id,
+            bootstrap_record: self.bootstrap_record.clone(),
+            groups: self
+                .groups
+                .iter()
+                .map(|(group, replica)| replica.stored_group(*group))
+                .collect(),
         }
     }
 
     /// Queues a write. Returns false if its fsync may be deferred.
-    pub fn submit(&mut self, job: u64, request: StrictRequest) -> bool {
-        let is_urgent = !matches!(&request, StrictRequest::Commit(commit) if commit.may_wait);
-        self.waiting.push((job, request));
+    pub fn submit(&mut self, job: u64, request: StrictStoreRequest) -> bool {
+        let is_urgent =
+            !matches!(&request, StrictStoreRequest::Commit(commit) if commit.can_defer_sync);
+        self.unsynced.push((job, request));
         is_urgent
     }
 
     /// Makes the oldest `count` queued writes durable, and returns their replies.
-    pub fn sync(&mut self, how_many: usize) -> Vec<(u64, Result<StrictReply, String>)> {
-        let mut how_many = how_many.min(self.waiting.len());
-        if let Some(left) = &mut self.stalls_after {
-            how_many = how_many.min(*left);
-            *left -= how_many;
+    pub fn sync(&mut self, count: usize) -> Vec<(u64, Result<StrictStoreReply, String>)> {
+        let mut count = count.min(self.unsynced.len());
+        if let Some(remaining) = &mut self.stalls_after {
+            count = count.min(*remaining);
+            *remaining -= count;
         }
-        let changes: Vec<_> = self.waiting.drain(..how_many).collect();
-        let done = changes.into_iter().map(|(job, request)| {
-            if matches!(request, StrictRequest::Kept) {
-                return (job, Ok(StrictReply::Kept(Box::new(self.kept()))));
+        let changes: Vec<_> = self.unsynced.drain(..count).collect();
+        let replies = changes.into_iter().map(|(job, request)| {
+            if matches!(request, StrictStoreRequest::LoadNode) {
+                return (job, Ok(StrictStoreReply::StoredNode(Box::new(self.stored_node()))));
             }
-            let result =
-                if self.is_full { Err("the disk is full".into()) } else { self.change(request) };
-            (job, result.map(|()| StrictReply::Done))
+            let result = if self.is_full {
+                Err("the disk is full".into())
+            } else {
+                self.apply_write(request)
+            };
+            (job, result.map(|()| StrictStoreReply::Done))
         });
-        done.collect()
+        replies.collect()
     }
 
     /// Simulates a crash, which a random prefix of the queued writes survives.
-    pub fn crash(&mut self, dice: &mut Dice) {
-        let written = dice.below(self.waiting.len() as u64 + 1) as usize;
+    pub fn crash(&mut self, rng: &mut Rng) {
+        let written = rng.below(self.unsynced.len() as u64 + 1) as usize;
         self.sync(written);
-        self.waiting.clear();
+        self.unsynced.clear();
         self.last_commits.clear();
     }
 
-    fn change(&mut self, request: StrictRequest) -> Result<(), String> {
+    fn apply_write(&mut self, request: StrictStoreRequest) -> Result<(), String> {
         match request {
-            StrictRequest::Note { founding, groups, offset } => {
-                self.founding = Some(founding);
+            StrictStoreRequest::SaveBootstrap { bootstrap_record, groups, version_offset } => {
+                self.bootstrap_record = Some(bootstrap_record);
                 for (group, members) in groups {
-                    self.groups.entry(group).or_insert_with(|| Copy {
-                        lack: members.voters.is_empty().then_some(Lack::Everything),
-                        state: State { members, offset, ..State::default() },
-                        ..Copy::default()
+                    self.groups.entry(group).or_insert_with(|| StoredReplica {
+                        missing: members.voters.is_empty().then_some(MissingState::Everything),
+                        state: GroupState { members, version_offset, ..GroupState::default() },
+                        ..StoredReplica::default()
                     });
                 }
                 Ok(())
             }
-            StrictRequest::Commit(commit) => {
-                let copy = self.groups.get_mut(&commit.group);
-                let copy = copy.ok_or("there is no such group")?;
-                let (number, last) = (commit.number, self.last_commits.entry(commit.group));
+            StrictStoreRequest::Commit(commit) => {
+                let replica = self.groups.get_mut(&commit.group);
+                let replica = replica.ok_or("there is no such group")?;
+                let (sequence, last) = (commit.sequence, self.last_commits.entry(commit.group));
                 let last = last.or_default();
-                if commit.follows && number != *last + 1 {
+                if commit.depends_on_previous && sequence != *last + 1 {
                     return Err("the commit before this one failed".into());
                 }
                 // Validate first, because a commit must be atomic.
-                copy.check(&commit)?;
-                copy.commit(commit);
-                if number != 0 {
-                    *last = number;
+                replica.check(&commit)?;
+                replica.commit(commit);
+                if sequence != 0 {
+                    *last = sequence;
                 }
                 Ok(())
             }
-            StrictRequest::Clean => Ok(()),
-            other => panic!("{other:?} changes nothing"),
+            StrictStoreRequest::CollectGarbage => Ok(()),
+            other => panic!("{other:?} is not a write"),
         }
     }
 
-    pub fn read(&self, request: &StrictRequest) -> Result<StrictReply, String> {
+    pub fn read(&self, request: &StrictStoreRequest) -> Result<StrictStoreReply, String> {
         match request {
-            StrictRequest::Read { group, key, name } => {
-                let copy = self.groups.get(group).ok_or("there is no such group")?;
-                if copy.damaged.contains(key) {
-                    return Ok(StrictReply::Unreadable(format!("{key:?}")));
+            StrictStoreRequest::Read { group, key, request_id } => {
+                let replica = self.groups.get(group).ok_or("there is no such group")?;
+                if replica.corrupt_keys.contains(key) {
+                    return Ok(StrictStoreReply::Unreadable(format!("{key:?}")));
                 }
-                Ok(StrictReply::Item {
-                    item: copy.items.get(key).cloned(),
-                    answer: name.and_then(|name| copy.answers.get(&name).cloned()),
+                Ok(StrictStoreReply::Item {
+                    item: replica.items.get(key).cloned(),
+                    dedup_record: request_id
+                        .and_then(|request_id| replica.dedup_records.get(&request_id).cloned()),
                 })
             }
-            StrictRequest::Entries { group, from, .. } => {
-                let copy = self.groups.get(group).ok_or("there is no such group")?;
-                let entries = copy.log.range(from..).map(|(_, entry)| (**entry).clone());
+            StrictStoreRequest::ReadEntries { group, from, .. } => {
+                let replica = self.groups.get(group).ok_or("there is no such group")?;
+                let entries = replica.log.range(from..).map(|(_, entry)| (**entry).clone());
                 let entries: Vec<Entry> = entries.collect();
-                let reaches = entries.first().is_some_and(|first| first.index == *from);
-                Ok(StrictReply::Entries(if reaches { entries } else { Vec::new() }))
+                let has_first_entry = entries.first().is_some_and(|first| first.index == *from);
+                Ok(StrictStoreReply::Entries(if has_first_entry { entries } else { Vec::new() }))
             }
-            StrictRequest::Ends { from_us, limit } => {
-                let items = self.groups.iter().flat_map(|(group, copy)| {
-                    let items = copy.items.iter();
-                    items.map(move |(key, item)| (item.ends_us, *group, key.clone()))
+            StrictStoreRequest::NextExpiries { from_us, limit } => {
+                let items = self.groups.iter().flat_map(|(group, replica)| {
+                    let items = replica.items.iter();
+                    items.map(move |(key, item)| (item.expires_at_us, *group, key.clone()))
                 });
-                let ends = items.filter_map(|(ends_us, group, key)| Some((ends_us?, group, key)));
-                let mut ends: Vec<_> = ends.filter(|(ends_us, ..)| ends_us >= from_us).collect();
-                ends.sort_unstable();
-                ends.truncate(*limit);
-                Ok(StrictReply::Ends(ends))
+                let expiries = items
+                    .filter_map(|(expires_at_us, group, key)| Some((expires_at_us?, group, key)));
+                let mut expiries: Vec<_> =
+                    expiries.filter(|(expires_at_us, ..)| expires_at_us >= from_us).collect();
+                expiries.sort_unstable();
+                expiries.truncate(*limit);
+                Ok(StrictStoreReply::Expiries(expiries))
             }
-            StrictRequest::Page { group, from, .. } => {
-                let copy = self.groups.get(group).ok_or("there is no such group")?;
-                let page = copy.page(from, self.life);
-                if page.items.iter().any(|(key, _)| copy.damaged.contains(key)) {
-                    return Ok(StrictReply::Unreadable("a row of a page".into()));
+            StrictStoreRequest::ReadSnapshotPage { group, from, .. } => {
+                let replica = self.groups.get(group).ok_or("there is no such group")?;
+                let page = replica.page(from, self.store_id);
+                if page.items.iter().any(|(key, _)| replica.corrupt_keys.contains(key)) {
+                    return Ok(StrictStoreReply::Unreadable("a row of a page".into()));
                 }
-                Ok(StrictReply::Page(Box::new(page)))
+                Ok(StrictStoreReply::SnapshotPage(Box::new(page)))
             }
-            StrictRequest::Keys { group, limit } => {
-                let copy = self.groups.get(group).ok_or("there is no such group")?;
-                let keys = copy.items.keys().take((*limit).min(2));
-                Ok(StrictReply::Keys(keys.cloned().collect()))
+            StrictStoreRequest::ListKeys { group, limit } => {
+                let replica = self.groups.get(group).ok_or("there is no such group")?;
+                let keys = replica.items.keys().take((*limit).min(2));
+                Ok(StrictStoreReply::Keys(keys.cloned().collect()))
             }
-            StrictRequest::Damaged { group, after } => {
-                let copy = self.groups.get(group).ok_or("there is no such group")?;
-                let mut keys = copy.items.keys();
+            StrictStoreRequest::FindCorruptRows { group, after } => {
+                let replica = self.groups.get(group).ok_or("there is no such group")?;
+                let mut keys = replica.items.keys();
                 let next = keys.find(|key| Some(*key) > after.as_ref()).cloned();
-                let damaged = next.iter().filter(|key| copy.damaged.contains(*key));
-                Ok(StrictReply::Damaged { keys: damaged.cloned().collect(), reached: next })
+                let corrupt_keys = next.iter().filter(|key| replica.corrupt_keys.contains(*key));
+                Ok(StrictStoreReply::CorruptRows {
+                    keys: corrupt_keys.cloned().collect(),
+                    resume_after: next,
+                })
             }
-            StrictRequest::List { group, listing } => {
-                let copy = self.groups.get(group).ok_or("there is no such group")?;
-                let listed = list(&copy.items, listing);
-                if listed.items.iter().any(|(key, _)| copy.damaged.contains(key)) {
-                    return Ok(StrictReply::Unreadable("a row of a list".into()));
+            StrictStoreRequest::Scan { group, scan } => {
+                let replica = self.groups.get(group).ok_or("there is no such group")?;
+                let page = scan_items(&replica.items, scan);
+                if page.items.iter().any(|(key, _)| replica.corrupt_keys.contains(key)) {
+                    return Ok(StrictStoreReply::Unreadable("a row of a list".into()));
                 }
-                Ok(StrictReply::Listed(listed))
+                Ok(StrictStoreReply::ScanPage(page))
             }
-            StrictRequest::Changes { group, table, after, limit, max_bytes } => {
-                let copy = self.groups.get(group).ok_or("there is no such group")?;
-                let applied = Version(copy.state.applied.0 + copy.state.offset);
-                let changes = copy.notes.read(
-                    &copy.items,
-                    (&copy.state.followed, applied),
+            StrictStoreRequest::ReadChanges { group, table, after, limit, max_bytes } => {
+                let replica = self.groups.get(group).ok_or("there is no such group")?;
+                let applied = Version(replica.state.applied.0 + replica.state.version_offset);
+                let changes = replica.change_records.read(
+                    &replica.items,
+                    (&replica.state.tracked_tables, applied),
                     (*table, *after),
                     (*limit, *max_bytes),
                 );
-                Ok(StrictReply::Changes(changes))
+                Ok(StrictStoreReply::Changes(changes))
             }
-            other => panic!("{other:?} is no read"),
+            other => panic!("{other:?} is not a read"),
         }
     }
 }
 
-impl Copy {
+impl StoredReplica {
     /// Returns the term and index of the last log entry, and the item values after applying the
     /// whole log.
-    pub fn outcome(&self) -> ((Term, Index), BTreeMap<ItemKey, Bytes>) {
+    pub fn replay_log(&self) -> ((Term, Index), BTreeMap<ItemKey, Bytes>) {
         let mut after = self.clone();
         let log = std::mem::take(&mut after.log);
         let mut last = (self.state.applied.1, self.state.applied.0);
@@ -222,94 +237,99 @@ impl Copy {
         (last, items.map(|(key, item)| (key, item.value)).collect())
     }
 
-    fn saved(&self, group: Partition) -> Saved {
+    fn stored_group(&self, group: Partition) -> StoredGroup {
         let tail = self.log.range(self.state.applied.0 + 1..);
-        Saved {
+        StoredGroup {
             group,
-            vote: self.vote,
+            hard_state: self.hard_state,
             members: self.state.members.clone(),
-            offset: self.state.offset,
-            forgotten_us: self.state.forgotten_us,
+            version_offset: self.state.version_offset,
+            dedup_horizon_us: self.state.dedup_horizon_us,
             applied: self.state.applied,
-            tail: tail.map(|(_, entry)| (**entry).clone()).collect(),
-            first: self.log.keys().next().copied().unwrap_or(self.state.applied.0 + 1),
-            lack: self.lack.clone(),
-            followed: self.state.followed.clone(),
-            ended: self.state.ended.clone(),
-            adopted: self.state.adopted.clone(),
+            unapplied_entries: tail.map(|(_, entry)| (**entry).clone()).collect(),
+            first_index: self.log.keys().next().copied().unwrap_or(self.state.applied.0 + 1),
+            missing: self.missing.clone(),
+            tracked_tables: self.state.tracked_tables.clone(),
+            dropped_tables: self.state.dropped_tables.clone(),
+            derivations: self.state.derivations.clone(),
         }
     }
 
     /// Reads a snapshot page of one item or a batch of deduplication records. The order of the
     /// records depends on the store id.
-    fn page(&self, from: &Mark, life: u64) -> Page {
-        let mut page = Page {
+    fn page(&self, from: &SnapshotCursor, store_id: u64) -> SnapshotPage {
+        let mut page = SnapshotPage {
             state: self.state.clone(),
             items: Vec::new(),
-            answers: Vec::new(),
-            notes: Vec::new(),
+            dedup_records: Vec::new(),
+            change_records: Vec::new(),
             next: None,
-            until: self.state.applied.0,
+            catch_up_index: self.state.applied.0,
         };
         match from {
-            Mark::Items { after } => {
+            SnapshotCursor::Items { after } => {
                 let is_after = |(key, _): &(&ItemKey, &Item)| Some(*key) > after.as_ref();
                 let next = self.items.iter().find(is_after);
                 page.next = Some(match next {
-                    Some((key, _)) => Mark::Items { after: Some(key.clone()) },
-                    None => Mark::Answers { after: 0 },
+                    Some((key, _)) => SnapshotCursor::Items { after: Some(key.clone()) },
+                    None => SnapshotCursor::DedupRecords { after: 0 },
                 });
                 page.items.extend(next.map(|(key, item)| (key.clone(), item.clone())));
             }
-            Mark::State => {}
-            Mark::Answers { after } => {
-                let number = |name: &Name| {
-                    u128::from_be_bytes(name.0) ^ (u128::from(life) << 64 | u128::from(life))
+            SnapshotCursor::StateOnly => {}
+            SnapshotCursor::DedupRecords { after } => {
+                let sort_key = |request_id: &StrictRequestId| {
+                    u128::from_be_bytes(request_id.0)
+                        ^ (u128::from(store_id) << 64 | u128::from(store_id))
                 };
-                let rest = self.answers.values();
-                let mut rest: Vec<&Answer> = rest.filter(|it| number(&it.name) > *after).collect();
-                rest.sort_by_key(|it| number(&it.name));
-                page.answers.extend(rest.into_iter().take(100).cloned());
-                page.notes = self.notes.all();
-                let last = page.answers.last();
-                page.next = last.map(|last| Mark::Answers { after: number(&last.name) });
+                let remaining = self.dedup_records.values();
+                let mut remaining: Vec<&DedupRecord> =
+                    remaining.filter(|element| sort_key(&element.request_id) > *after).collect();
+                remaining.sort_by_key(|element| sort_key(&element.request_id));
+                page.dedup_records.extend(remaining.into_iter().take(100).cloned());
+                page.change_records = self.change_records.to_vec();
+                let last = page.dedup_records.last();
+                page.next = last
+                    .map(|last| SnapshotCursor::DedupRecords { after: sort_key(&last.request_id) });
             }
         }
         page
     }
 
-    fn copy(&mut self, copied: Copied) {
-        if let Some((state, keeps)) = copied.state {
-            self.log.retain(|at, _| keeps && *at > state.applied.0);
-            self.notes = Notes::default();
+    fn apply_snapshot_update(&mut self, update: SnapshotUpdate) {
+        if let Some((state, keeps_log_tail)) = update.state {
+            self.log.retain(|index, _| keeps_log_tail && *index > state.applied.0);
+            self.change_records = ChangeRecords::default();
             self.state = state;
         }
-        for (table, since) in copied.followed {
-            let known = self.state.followed.entry(table).or_insert(since);
-            *known = since.max(*known);
+        for (table, since) in update.tracked_tables {
+            let tracked_since = self.state.tracked_tables.entry(table).or_insert(since);
+            *tracked_since = since.max(*tracked_since);
         }
-        self.notes.copy(copied.notes);
-        for key in &copied.gone {
+        self.change_records.merge(update.change_records);
+        for key in &update.deleted_keys {
             self.items.remove(key);
-            self.damaged.remove(key);
+            self.corrupt_keys.remove(key);
         }
-        self.damaged.retain(|key| !copied.items.iter().any(|(copied, _)| copied == key));
-        self.items.extend(copied.items);
-        let answers = copied.answers.into_iter();
-        self.answers.extend(answers.map(|answer| (answer.name, answer)));
-        self.lack = copied.lack;
+        self.corrupt_keys.retain(|key| !update.items.iter().any(|(update, _)| update == key));
+        self.items.extend(update.items);
+        let dedup_records = update.dedup_records.into_iter();
+        self.dedup_records.extend(dedup_records.map(|record| (record.request_id, record)));
+        self.missing = update.missing;
     }
 
     /// Rejects a commit that does not fit the log. Commits are atomic, so this runs before any change.
     fn check(&self, commit: &Commit) -> Result<(), String> {
         let mut applied = self.state.applied.0;
         let mut last = self.log.keys().next_back().copied().unwrap_or(applied);
-        if let Some((state, keeps)) = commit.copied.as_ref().and_then(|it| it.state.as_ref()) {
+        if let Some((state, keeps_log_tail)) =
+            commit.snapshot_update.as_ref().and_then(|element| element.state.as_ref())
+        {
             if state.applied.0 < applied {
-                return Err("the group would go back".into());
+                return Err("the applied index would decrease".into());
             }
             applied = state.applied.0;
-            last = if *keeps { last.max(applied) } else { applied };
+            last = if *keeps_log_tail { last.max(applied) } else { applied };
         }
         if commit.append.first().is_some_and(|first| first.index > last + 1) {
             return Err("the log would have a gap".into());
@@ -322,10 +342,10 @@ impl Copy {
     }
 
     fn commit(&mut self, commit: Commit) {
-        if let Some(copied) = commit.copied {
-            self.copy(*copied);
+        if let Some(update) = commit.snapshot_update {
+            self.apply_snapshot_update(*update);
         }
-        self.vote = commit.vote.unwrap_or(self.vote);
+        self.hard_state = commit.hard_state.unwrap_or(self.hard_state);
         if let Some(first) = commit.append.first() {
             assert!(first.index > self.state.applied.0, "an applied entry is replaced");
             self.log.split_off(&first.index);
@@ -339,21 +359,21 @@ impl Copy {
             }
             self.apply(&entry);
         }
-        let forgotten_us = self.state.forgotten_us;
-        self.answers.retain(|_, answer| answer.sent_us >= forgotten_us);
+        let dedup_horizon_us = self.state.dedup_horizon_us;
+        self.dedup_records.retain(|_, record| record.sent_us >= dedup_horizon_us);
         // Never compact unapplied entries, even if the commit asks for it.
-        let trim_before = commit.trim_before.min(self.state.applied.0 + 1);
-        self.log = self.log.split_off(&trim_before);
+        let compact_before = commit.compact_before.min(self.state.applied.0 + 1);
+        self.log = self.log.split_off(&compact_before);
     }
 
     fn apply(&mut self, entry: &Entry) {
-        let applied = self.state.apply(entry, self.lack.as_ref());
-        let mut rows = Rows {
+        let applied = self.state.apply(entry, self.missing.as_ref());
+        let mut rows = GroupRows {
             items: &mut self.items,
-            answers: &mut self.answers,
-            damaged: &mut self.damaged,
-            notes: &mut self.notes,
+            dedup_records: &mut self.dedup_records,
+            corrupt_keys: &mut self.corrupt_keys,
+            change_records: &mut self.change_records,
         };
-        rows.store(applied, &self.state.followed);
+        rows.store(applied, &self.state.tracked_tables);
     }
 }

@@ -9,241 +9,269 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::super::super::derived::history::{History, Record};
-use super::super::super::derived::{Derivation, Shelf};
+use super::super::super::derived::history::{HistoryDefinition, HistoryRecord};
+use super::super::super::derived::{Derivation, KeyPrefix};
 use super::super::super::id::{ItemKey, Partition, TableId};
+use super::super::super::planted_bugs::PlantedBug;
 use super::super::super::range::KeyRange;
 use super::super::super::request::{
-    Ask, Attempt, Begin, Condition, Ends, Following, Item, Left, Listing, Name, Part as Shown,
-    Refusal, Request, Response, Version,
+    ChangeQuery, ChangeQueryStart, Condition, ExpiryPolicy, Item, ItemAfterChange, RangeScan,
+    Rejection, Request, RequestAttempt, RequestKind, Response, ScanProjection as ScanContents,
+    StrictRequestId, Version,
 };
-use super::super::super::sabotage::Variant;
-use super::super::super::transactions::{HOMES, MAX_PARTS, Part, Transaction};
+use super::super::super::transactions::{
+    MAX_TRANSACTION_ITEMS, TRANSACTION_RECORD_TABLE, Transaction, TransactionPart,
+};
 use super::super::Event;
-use super::outages::{is_done, put};
-use super::rewinding::rewound;
-use super::world::{BEGINNING_US, Plan, World};
-use crate::tests::{assert_found, seeded_tests};
+use super::outages::{is_success, put};
+use super::point_in_time::items_as_of;
+use super::test_cluster::{START_TIME_US, SimulationConfig, TestCluster};
+use crate::tests::{assert_bug_detected, seeded_tests};
 
 const TABLE: TableId = TableId(7);
-const HISTORY: Shelf = Shelf([1; 8]);
-const ACCOUNTS: u32 = 4;
-const EACH: i64 = 100;
+const HISTORY_PREFIX: KeyPrefix = KeyPrefix([1; 8]);
+const ACCOUNT_COUNT: u32 = 4;
+const INITIAL_BALANCE: i64 = 100;
 /// Time after which a client retries on another node, in milliseconds.
 const TIMEOUT_MS: u64 = 2_000;
 
-const PLAN: Plan = Plan { clients: 0, ..Plan::ROUGH };
+const BASE_CONFIG: SimulationConfig =
+    SimulationConfig { clients: 0, ..SimulationConfig::WITH_FAULTS };
 
-fn account(number: u32) -> ItemKey {
+fn account_key(number: u32) -> ItemKey {
     ItemKey::new(TABLE, format!("account {number}").as_bytes(), None)
 }
 
-fn write(value: &str, condition: Condition) -> Ask {
-    Ask::Put {
+fn put_request(value: &str, condition: Condition) -> RequestKind {
+    RequestKind::Put {
         value: Bytes::copy_from_slice(value.as_bytes()),
         content_type: Arc::from("text/plain"),
-        ends: Ends::Never,
+        expiry: ExpiryPolicy::Never,
         condition,
     }
 }
 
-fn amount(item: &Item) -> i64 {
-    let text = std::str::from_utf8(&item.value).expect("it is text");
-    text.parse().expect("it is a number")
+fn balance(item: &Item) -> i64 {
+    let text = std::str::from_utf8(&item.value).expect("balance is UTF-8");
+    text.parse().expect("balance is an integer")
 }
 
 /// The operation that a bank client is running.
 #[derive(Clone, Debug)]
-enum Task {
+enum BankOperation {
     /// Reads the two accounts of a planned transfer, or all accounts.
-    Look(Vec<u32>),
-    Move {
+    ReadAccounts(Vec<u32>),
+    Transfer {
         number: u64,
     },
 }
 
 /// A client request that is retried until its outcome is known.
 #[derive(Clone, Debug)]
-struct Asked {
-    task: Task,
-    ask: Ask,
+struct PendingRequest {
+    operation: BankOperation,
+    kind: RequestKind,
     partition: Partition,
     key: ItemKey,
-    name: Name,
+    request_id: StrictRequestId,
     sent_us: u64,
     attempts: u32,
-    request: u64,
-    until_ms: u64,
+    correlation_id: u64,
+    deadline_ms: u64,
 }
 
 struct Bank {
-    world: World,
-    tellers: Vec<Option<Asked>>,
-    moved: u64,
-    done: BTreeSet<u64>,
-    refused: BTreeSet<u64>,
-    pictures: u64,
+    cluster: TestCluster,
+    clients: Vec<Option<PendingRequest>>,
+    transfer_count: u64,
+    committed: BTreeSet<u64>,
+    rejected: BTreeSet<u64>,
+    snapshot_reads: u64,
 }
 
 impl Bank {
-    fn new(plan: Plan, seed: u64) -> Self {
+    fn new(config: SimulationConfig, seed: u64) -> Self {
         let mut bank = Bank {
-            world: World::new(plan, seed),
-            tellers: vec![None; 5],
-            moved: 0,
-            done: BTreeSet::new(),
-            refused: BTreeSet::new(),
-            pictures: 0,
+            cluster: TestCluster::new(config, seed),
+            clients: vec![None; 5],
+            transfer_count: 0,
+            committed: BTreeSet::new(),
+            rejected: BTreeSet::new(),
+            snapshot_reads: 0,
         };
         loop {
-            let parts = (0..ACCOUNTS).map(|number| {
-                let put = write(&EACH.to_string(), Condition::None);
-                bank.part(account(number), number, put)
+            let parts = (0..ACCOUNT_COUNT).map(|number| {
+                let put = put_request(&INITIAL_BALANCE.to_string(), Condition::None);
+                bank.transaction_part(account_key(number), number, put)
             });
             let parts = parts.collect();
-            let opening = bank.transaction(parts);
-            if let Response::Transacted { is_done: true, .. } = bank.ask(opening, 20_000) {
+            let initial_deposit = bank.transaction(parts);
+            if let Response::Transaction { is_committed: true, .. } =
+                bank.retry_until_response(initial_deposit, 20_000)
+            {
                 return bank;
             }
-            assert!(bank.world.now_ms < 20_000, "the bank does not open");
+            assert!(bank.cluster.now_ms < 20_000, "timed out creating the accounts");
         }
     }
 
-    fn part(&self, key: ItemKey, number: u32, ask: Ask) -> Part {
-        Part { partition: Partition(number % self.world.plan.partitions), key, ask }
+    fn transaction_part(&self, key: ItemKey, number: u32, kind: RequestKind) -> TransactionPart {
+        TransactionPart { partition: Partition(number % self.cluster.config.partitions), key, kind }
     }
 
-    fn transaction(&mut self, parts: Vec<Part>) -> Asked {
+    fn transaction(&mut self, parts: Vec<TransactionPart>) -> PendingRequest {
         let (partition, key) = (parts[0].partition, parts[0].key.clone());
-        let ask = Ask::Transact(Box::new(Transaction { parts }));
-        self.asked(Task::Look(Vec::new()), ask, partition, key)
+        let kind = RequestKind::Transact(Box::new(Transaction { parts }));
+        self.new_request(BankOperation::ReadAccounts(Vec::new()), kind, partition, key)
     }
 
-    fn asked(&mut self, task: Task, ask: Ask, partition: Partition, key: ItemKey) -> Asked {
-        let name = u128::from(self.world.now_ms) << 64 | u128::from(self.world.dice.roll());
-        Asked {
-            task,
-            ask,
+    fn new_request(
+        &mut self,
+        operation: BankOperation,
+        kind: RequestKind,
+        partition: Partition,
+        key: ItemKey,
+    ) -> PendingRequest {
+        let request_id =
+            u128::from(self.cluster.now_ms) << 64 | u128::from(self.cluster.rng.next_u64());
+        PendingRequest {
+            operation,
+            kind,
             partition,
             key,
-            name: Name(name.to_be_bytes()),
-            sent_us: BEGINNING_US + self.world.now_ms * 1_000,
+            request_id: StrictRequestId(request_id.to_be_bytes()),
+            sent_us: START_TIME_US + self.cluster.now_ms * 1_000,
             attempts: 0,
-            request: 0,
-            until_ms: 0,
+            correlation_id: 0,
+            deadline_ms: 0,
         }
     }
 
     /// Sends one attempt of the request to a random node. Schedules a retry if that node is down.
-    fn send(&mut self, asked: &mut Asked) {
-        let world = &mut self.world;
-        asked.request = 1 + world.dice.roll() / 2;
-        asked.until_ms = world.now_ms + TIMEOUT_MS + 500;
-        let node = world.dice.below(world.plan.nodes as u64) as usize;
-        if !world.is_up(node) {
-            asked.until_ms = world.now_ms + 20;
+    fn send(&mut self, pending: &mut PendingRequest) {
+        let cluster = &mut self.cluster;
+        pending.correlation_id = 1 + cluster.rng.next_u64() / 2;
+        pending.deadline_ms = cluster.now_ms + TIMEOUT_MS + 500;
+        let node = cluster.rng.below(cluster.config.nodes as u64) as usize;
+        if !cluster.is_up(node) {
+            pending.deadline_ms = cluster.now_ms + 20;
             return;
         }
-        asked.attempts += 1;
+        pending.attempts += 1;
         let request = Request {
-            partition: asked.partition,
-            key: asked.key.clone(),
-            ask: asked.ask.clone(),
-            attempt: Attempt {
-                name: asked.name,
+            partition: pending.partition,
+            key: pending.key.clone(),
+            kind: pending.kind.clone(),
+            attempt: RequestAttempt {
+                request_id: pending.request_id,
                 digest: 1,
-                sent_us: asked.sent_us,
-                is_first: asked.attempts == 1,
+                sent_us: pending.sent_us,
+                is_first: pending.attempts == 1,
             },
         };
         let event = Event::Client {
-            request: asked.request,
-            ask: Arc::new(request),
+            client_request_id: pending.correlation_id,
+            request: Arc::new(request),
             timeout_ms: TIMEOUT_MS,
         };
         let derivation = Derivation {
             table: TABLE,
             revision: 1,
-            history: Some(History { shelf: HISTORY, for_us: 3_600_000_000 }),
+            history: Some(HistoryDefinition {
+                key_prefix: HISTORY_PREFIX,
+                retention_us: 3_600_000_000,
+            }),
             indexes: Vec::new(),
         };
-        world.step(node, Event::Derive(vec![Arc::new(derivation)]));
-        world.step(node, event);
+        cluster.step(node, Event::SetDerivations(vec![Arc::new(derivation)]));
+        cluster.step(node, event);
     }
 
     /// Retries the request until it is not rejected, and returns the response. Panics after
     /// `timeout_ms`.
-    fn ask(&mut self, mut asked: Asked, for_ms: u64) -> Response {
-        let until_ms = self.world.now_ms + for_ms;
-        while self.world.now_ms < until_ms {
-            self.send(&mut asked);
-            while self.world.now_ms < asked.until_ms {
-                self.world.run_until(self.world.now_ms + 1);
-                match self.world.responses.remove(&asked.request) {
+    fn retry_until_response(&mut self, mut pending: PendingRequest, timeout_ms: u64) -> Response {
+        let until_ms = self.cluster.now_ms + timeout_ms;
+        while self.cluster.now_ms < until_ms {
+            self.send(&mut pending);
+            while self.cluster.now_ms < pending.deadline_ms {
+                self.cluster.run_until(self.cluster.now_ms + 1);
+                match self.cluster.responses.remove(&pending.correlation_id) {
                     None => {}
-                    Some(Response::Refused(_)) => break,
+                    Some(Response::Rejected(_)) => break,
                     Some(response) => return response,
                 }
             }
         }
-        panic!("there is no answer to {asked:?}");
+        panic!("no response to {pending:?}");
     }
 
     /// Generates a client's next read: a scan, or a read-only transaction on two or all accounts.
-    fn next(&mut self) -> Asked {
-        let partitions = self.world.plan.partitions;
-        let lot = self.world.dice.below(10);
-        if lot == 0 && partitions == 1 {
-            let list = Ask::List(Listing {
-                range: KeyRange::of_table(TABLE),
+    fn next_read_request(&mut self) -> PendingRequest {
+        let partitions = self.cluster.config.partitions;
+        let choice = self.cluster.rng.below(10);
+        if choice == 0 && partitions == 1 {
+            let list = RequestKind::Scan(RangeScan {
+                range: KeyRange::for_table(TABLE),
                 reverse: false,
                 limit: 100,
                 max_bytes: 10_000,
-                part: Shown::Values,
+                projection: ScanContents::Values,
                 background: false,
             });
-            return self.asked(Task::Look(Vec::new()), list, Partition(0), account(0));
+            return self.new_request(
+                BankOperation::ReadAccounts(Vec::new()),
+                list,
+                Partition(0),
+                account_key(0),
+            );
         }
-        let first = self.world.dice.below(u64::from(ACCOUNTS)) as u32;
-        let second = (first + 1 + self.world.dice.below(u64::from(ACCOUNTS) - 1) as u32) % ACCOUNTS;
-        let looked_at = match lot {
-            0..5 => (0..ACCOUNTS).collect(),
+        let first = self.cluster.rng.below(u64::from(ACCOUNT_COUNT)) as u32;
+        let second = (first + 1 + self.cluster.rng.below(u64::from(ACCOUNT_COUNT) - 1) as u32)
+            % ACCOUNT_COUNT;
+        let accounts_to_read = match choice {
+            0..5 => (0..ACCOUNT_COUNT).collect(),
             _ => vec![first, second],
         };
-        let gets = looked_at.iter();
-        let gets = gets.map(|number| self.part(account(*number), *number, Ask::Get));
-        let mut asked = self.transaction(gets.collect());
-        asked.task = Task::Look(looked_at);
-        asked
+        let gets = accounts_to_read.iter();
+        let gets = gets
+            .map(|number| self.transaction_part(account_key(*number), *number, RequestKind::Get));
+        let mut pending = self.transaction(gets.collect());
+        pending.operation = BankOperation::ReadAccounts(accounts_to_read);
+        pending
     }
 
     /// Records or checks a response. Returns the transfer that follows a read of two accounts, and
     /// otherwise `None`.
-    fn take(&mut self, asked: &Asked, response: Response) -> Result<Option<Asked>, String> {
-        let items = match (&asked.task, response) {
-            (_, Response::Refused(refusal)) => {
-                if let Task::Move { number } = &asked.task {
-                    let is_known = refusal == Refusal::Busy && asked.attempts == 1;
-                    is_known.then(|| self.refused.insert(*number));
+    fn handle_response(
+        &mut self,
+        pending: &PendingRequest,
+        response: Response,
+    ) -> Result<Option<PendingRequest>, String> {
+        let items = match (&pending.operation, response) {
+            (_, Response::Rejected(rejection)) => {
+                if let BankOperation::Transfer { number } = &pending.operation {
+                    let is_definite_failure =
+                        rejection == Rejection::TransactionConflict && pending.attempts == 1;
+                    is_definite_failure.then(|| self.rejected.insert(*number));
                 }
                 return Ok(None);
             }
-            (Task::Move { number }, Response::Transacted { is_done, .. }) => {
-                match is_done {
-                    true => self.done.insert(*number),
-                    false if asked.attempts == 1 => self.refused.insert(*number),
+            (BankOperation::Transfer { number }, Response::Transaction { is_committed, .. }) => {
+                match is_committed {
+                    true => self.committed.insert(*number),
+                    false if pending.attempts == 1 => self.rejected.insert(*number),
                     false => false,
                 };
                 return Ok(None);
             }
-            (_, Response::Listed(listed)) => {
-                let items = listed.items.into_iter();
-                let accounts = (0..ACCOUNTS).map(account).collect::<BTreeSet<ItemKey>>();
+            (_, Response::ScanPage(page)) => {
+                let items = page.items.into_iter();
+                let accounts = (0..ACCOUNT_COUNT).map(account_key).collect::<BTreeSet<ItemKey>>();
                 let items = items.filter(|(key, _)| accounts.contains(key));
                 items.map(|(_, item)| item).collect()
             }
-            (_, Response::Transacted { answers, .. }) => {
-                let items = answers.into_iter().map(|answer| match answer {
+            (_, Response::Transaction { responses, .. }) => {
+                let items = responses.into_iter().map(|response| match response {
                     Some(Response::Item(Some(item))) => Ok(item),
                     other => Err(format!("an account is {other:?}")),
                 });
@@ -251,69 +279,74 @@ impl Bank {
             }
             (_, other) => return Err(format!("{other:?}")),
         };
-        if items.len() == ACCOUNTS as usize {
-            self.pictures += 1;
-            let sum: i64 = items.iter().map(amount).sum();
-            return match sum == EACH * i64::from(ACCOUNTS) {
+        if items.len() == ACCOUNT_COUNT as usize {
+            self.snapshot_reads += 1;
+            let sum: i64 = items.iter().map(balance).sum();
+            return match sum == INITIAL_BALANCE * i64::from(ACCOUNT_COUNT) {
                 true => Ok(None),
                 false => Err(format!("the accounts add up to {sum}: {items:?}")),
             };
         }
-        let Task::Look(accounts) = &asked.task else {
+        let BankOperation::ReadAccounts(accounts) = &pending.operation else {
             return Ok(None);
         };
         let (&[from, to], [first, second]) = (&accounts[..], &items[..]) else {
             return Err(format!("a list has {} accounts", items.len()));
         };
-        self.moved += 1;
-        let (number, by) = (self.moved, 1 + self.world.dice.below(30) as i64);
-        let is = |version: Version| Condition::Is(vec![version]);
-        let moved =
-            |item: &Item, by: i64| write(&(amount(item) + by).to_string(), is(item.version));
-        let journal = ItemKey::new(TABLE, format!("move {number}").as_bytes(), None);
+        self.transfer_count += 1;
+        let (number, amount) = (self.transfer_count, 1 + self.cluster.rng.below(30) as i64);
+        let version_equals = |version: Version| Condition::VersionIn(vec![version]);
+        let adjust_balance = |item: &Item, amount: i64| {
+            put_request(&(balance(item) + amount).to_string(), version_equals(item.version))
+        };
+        let journal_key = ItemKey::new(TABLE, format!("move {number}").as_bytes(), None);
         let parts = vec![
-            self.part(account(from), from, moved(first, -by)),
-            self.part(account(to), to, moved(second, by)),
-            self.part(journal, number as u32, write("done", Condition::Absent)),
+            self.transaction_part(account_key(from), from, adjust_balance(first, -amount)),
+            self.transaction_part(account_key(to), to, adjust_balance(second, amount)),
+            self.transaction_part(
+                journal_key,
+                number as u32,
+                put_request("done", Condition::Absent),
+            ),
         ];
-        let mut asked = self.transaction(parts);
-        asked.task = Task::Move { number };
-        Ok(Some(asked))
+        let mut pending = self.transaction(parts);
+        pending.operation = BankOperation::Transfer { number };
+        Ok(Some(pending))
     }
 
     /// Runs all clients until `until_ms`. Idle clients start new requests only if `starts_requests`
     /// is set.
-    fn work(&mut self, until_ms: u64, begins: bool) -> Result<(), String> {
-        while self.world.now_ms < until_ms {
-            self.world.run_until(self.world.now_ms + 1);
-            for teller in 0..self.tellers.len() {
-                let Some(mut asked) = self.tellers[teller].take() else {
-                    if begins && self.world.dice.happens(50) {
-                        let mut asked = self.next();
-                        self.send(&mut asked);
-                        self.tellers[teller] = Some(asked);
+    fn run_clients(&mut self, until_ms: u64, starts_requests: bool) -> Result<(), String> {
+        while self.cluster.now_ms < until_ms {
+            self.cluster.run_until(self.cluster.now_ms + 1);
+            for client in 0..self.clients.len() {
+                let Some(mut pending) = self.clients[client].take() else {
+                    if starts_requests && self.cluster.rng.chance(50) {
+                        let mut pending = self.next_read_request();
+                        self.send(&mut pending);
+                        self.clients[client] = Some(pending);
                     }
                     continue;
                 };
-                let response = self.world.responses.remove(&asked.request);
-                let maybe = Refusal::QuorumUnmet { may_be_done: true };
-                let is_open = match &response {
-                    None => self.world.now_ms >= asked.until_ms,
-                    Some(Response::Refused(refusal)) => *refusal == maybe,
+                let response = self.cluster.responses.remove(&pending.correlation_id);
+                let indeterminate = Rejection::QuorumUnmet { may_have_applied: true };
+                let needs_retry = match &response {
+                    None => self.cluster.now_ms >= pending.deadline_ms,
+                    Some(Response::Rejected(rejection)) => *rejection == indeterminate,
                     Some(_) => false,
                 };
-                if is_open {
-                    self.send(&mut asked);
-                    self.tellers[teller] = Some(asked);
+                if needs_retry {
+                    self.send(&mut pending);
+                    self.clients[client] = Some(pending);
                     continue;
                 }
                 let Some(response) = response else {
-                    self.tellers[teller] = Some(asked);
+                    self.clients[client] = Some(pending);
                     continue;
                 };
-                if let Some(mut next) = self.take(&asked, response)? {
+                if let Some(mut next) = self.handle_response(&pending, response)? {
                     self.send(&mut next);
-                    self.tellers[teller] = Some(next);
+                    self.clients[client] = Some(next);
                 }
             }
         }
@@ -321,84 +354,97 @@ impl Bank {
     }
 
     /// Heals all faults, then checks the final state against the responses that clients received.
-    fn close(&mut self) -> Result<(), String> {
-        self.world.finish();
-        self.work(self.world.now_ms + 10_000, false)?;
-        let left = self.tellers.iter().flatten().next();
-        if let Some(left) = left {
-            return Err(format!("a teller still waits: {left:?}"));
+    fn heal_and_verify(&mut self) -> Result<(), String> {
+        self.cluster.finish();
+        self.run_clients(self.cluster.now_ms + 10_000, false)?;
+        let pending = self.clients.iter().flatten().next();
+        if let Some(pending) = pending {
+            return Err(format!("a request is still pending: {pending:?}"));
         }
         let mut journal = BTreeMap::new();
-        for partition in 0..self.world.plan.partitions {
-            let copies = self.world.nodes.iter();
-            let copies = copies.filter_map(|node| node.store.groups.get(&Partition(partition)));
-            let newest = copies
-                .filter(|copy| copy.lack.is_none())
-                .max_by_key(|copy| copy.state.applied)
-                .ok_or("there is no copy")?;
+        for partition in 0..self.cluster.config.partitions {
+            let replicas = self.cluster.nodes.iter();
+            let replicas = replicas.filter_map(|node| node.store.groups.get(&Partition(partition)));
+            let newest = replicas
+                .filter(|replica| replica.missing.is_none())
+                .max_by_key(|replica| replica.state.applied)
+                .ok_or("no replica has the full state")?;
             for (key, item) in &newest.items {
-                let (_, name, _) = key.parts();
+                let (_, partition_key, _) = key.parts();
                 if item.content_type.starts_with('\u{1}') {
-                    return Err(format!("a claim is left: {key:?}"));
+                    return Err(format!("unresolved write intent: {key:?}"));
                 }
-                if key.table() != HOMES {
-                    journal.insert(String::from_utf8_lossy(&name).into_owned(), item.clone());
+                if key.table() != TRANSACTION_RECORD_TABLE {
+                    journal
+                        .insert(String::from_utf8_lossy(&partition_key).into_owned(), item.clone());
                 }
             }
         }
         let accounts = journal.iter().filter(|(key, _)| key.starts_with("account"));
-        let sum: i64 = accounts.map(|(_, item)| amount(item)).sum();
-        if sum != EACH * i64::from(ACCOUNTS) {
-            return Err(format!("in the end there is {sum}"));
+        let sum: i64 = accounts.map(|(_, item)| balance(item)).sum();
+        if sum != INITIAL_BALANCE * i64::from(ACCOUNT_COUNT) {
+            return Err(format!("the final total balance is {sum}"));
         }
-        let has = |number: &&u64| journal.contains_key(&format!("move {number}"));
-        if let Some(lost) = self.done.iter().find(|number| !has(number)) {
-            return Err(format!("move {lost} was called done, and is not"));
+        let is_journaled = |number: &&u64| journal.contains_key(&format!("move {number}"));
+        if let Some(lost) = self.committed.iter().find(|number| !is_journaled(number)) {
+            return Err(format!("transfer {lost} was acknowledged but lost"));
         }
-        if let Some(done) = self.refused.iter().find(has) {
-            return Err(format!("move {done} was refused, and is done"));
+        if let Some(committed) = self.rejected.iter().find(is_journaled) {
+            return Err(format!("transfer {committed} was rejected but applied"));
         }
-        let now = |number| (account(number), journal[&format!("account {number}")].clone());
-        self.restore_each_moment(&(0..ACCOUNTS).map(now).collect())
+        let current_account =
+            |number| (account_key(number), journal[&format!("account {number}")].clone());
+        self.check_point_in_time_restores(&(0..ACCOUNT_COUNT).map(current_account).collect())
     }
 
     /// Reads all history records of a Raft group, with their timestamps.
-    fn history(&mut self, partition: Partition) -> Vec<(u64, Record)> {
-        let (mut records, mut begin) = (Vec::new(), Begin::Start);
+    fn read_history(&mut self, partition: Partition) -> Vec<(u64, HistoryRecord)> {
+        let (mut records, mut start) = (Vec::new(), ChangeQueryStart::Oldest);
         loop {
-            let following = Following { begin, limit: 100, max_bytes: 100_000 };
-            let ask = Ask::History(HISTORY, following);
-            let asked = self.asked(Task::Look(Vec::new()), ask, partition, account(0));
-            let Response::Followed(page) = self.ask(asked, 20_000) else {
+            let feed_request = ChangeQuery { start, limit: 100, max_bytes: 100_000 };
+            let kind = RequestKind::ReadHistory(HISTORY_PREFIX, feed_request);
+            let pending = self.new_request(
+                BankOperation::ReadAccounts(Vec::new()),
+                kind,
+                partition,
+                account_key(0),
+            );
+            let Response::Changes(page) = self.retry_until_response(pending, 20_000) else {
                 panic!("the history of {partition:?} cannot be read");
             };
-            for changed in page.changes {
-                let Left::Item(row) = changed.left else { panic!("{changed:?}") };
-                records.push((changed.at_us, Record::read(&row.value).expect("a record")));
+            for change in page.changes {
+                let ItemAfterChange::Item(row) = change.new_state else { panic!("{change:?}") };
+                records.push((
+                    change.changed_at_us,
+                    HistoryRecord::decode(&row.value).expect("a record"),
+                ));
             }
-            if page.done {
+            if page.is_caught_up {
                 return records;
             }
-            begin = Begin::After(page.reached);
+            start = ChangeQueryStart::After(page.cursor);
         }
     }
 
     /// Restores the accounts to the timestamp of every history record, and checks the total
     /// balance.
-    fn restore_each_moment(&mut self, accounts: &BTreeMap<ItemKey, Item>) -> Result<(), String> {
-        let groups = (0..self.world.plan.partitions).map(Partition);
-        let records: Vec<_> = groups.flat_map(|group| self.history(group)).collect();
+    fn check_point_in_time_restores(
+        &mut self,
+        accounts: &BTreeMap<ItemKey, Item>,
+    ) -> Result<(), String> {
+        let groups = (0..self.cluster.config.partitions).map(Partition);
+        let records: Vec<_> = groups.flat_map(|group| self.read_history(group)).collect();
         // Each transfer writes three records, and the initial deposit writes one per account.
-        if records.len() < 3 * self.done.len() + ACCOUNTS as usize {
+        if records.len() < 3 * self.committed.len() + ACCOUNT_COUNT as usize {
             return Err(format!("the history has only {} records", records.len()));
         }
         for at_us in records.iter().map(|(at_us, _)| *at_us).collect::<BTreeSet<_>>() {
-            let then = rewound(accounts, &records, at_us);
-            let sum: i64 = then.values().map(amount).sum();
+            let restored = items_as_of(accounts, &records, at_us);
+            let sum: i64 = restored.values().map(balance).sum();
             // With clock skew a transfer can predate the initial deposit. Both are then undone,
             // leaving no accounts.
-            if sum != EACH * i64::from(ACCOUNTS) && !then.is_empty() {
-                return Err(format!("as of {at_us} the accounts add up to {sum}: {then:?}"));
+            if sum != INITIAL_BALANCE * i64::from(ACCOUNT_COUNT) && !restored.is_empty() {
+                return Err(format!("as of {at_us} the accounts add up to {sum}: {restored:?}"));
             }
         }
         Ok(())
@@ -407,90 +453,97 @@ impl Bank {
 
 /// Runs one simulation. Returns the numbers of committed transfers and snapshot reads, or the
 /// violation.
-fn play(plan: Plan, seed: u64) -> Result<(usize, u64), String> {
-    let mut bank = Bank::new(plan, seed);
-    bank.world.begin();
-    let until_ms = bank.world.now_ms + 5_000;
-    let result = bank.work(until_ms, true).and_then(|()| bank.close());
-    if let (Err(_), Some(trace)) = (&result, bank.world.trace.take()) {
+fn run_seed(config: SimulationConfig, seed: u64) -> Result<(usize, u64), String> {
+    let mut bank = Bank::new(config, seed);
+    bank.cluster.start_workload();
+    let until_ms = bank.cluster.now_ms + 5_000;
+    let result = bank.run_clients(until_ms, true).and_then(|()| bank.heal_and_verify());
+    if let (Err(_), Some(trace)) = (&result, bank.cluster.trace.take()) {
         println!("{}", trace.join("\n"));
     }
-    result.map_err(|why| format!("seed {seed}: {why}"))?;
-    Ok((bank.done.len(), bank.pictures))
+    result.map_err(|reason| format!("seed {seed}: {reason}"))?;
+    Ok((bank.committed.len(), bank.snapshot_reads))
 }
 
-fn plan_of(seed: u64) -> Plan {
-    Plan {
+fn config_for_seed(seed: u64) -> SimulationConfig {
+    SimulationConfig {
         partitions: 1 + (seed % 3) as u32,
         // Write intents must survive when a Raft group moves to other nodes.
         nodes: if seed % 4 == 3 { 5 } else { 4 },
-        moves: seed % 4 == 3,
-        ..PLAN
+        changes_membership: seed % 4 == 3,
+        ..BASE_CONFIG
     }
 }
 
-fn no_fault_makes_or_loses_money(seeds: Range<u64>) {
-    let (mut done, mut pictures) = (0, 0);
+fn total_balance_is_preserved_under_faults(seeds: Range<u64>) {
+    let (mut committed, mut snapshot_reads) = (0, 0);
     for seed in seeds.clone() {
-        let of_run = play(plan_of(seed), seed).unwrap_or_else(|error| panic!("{error}"));
-        (done, pictures) = (done + of_run.0, pictures + of_run.1);
+        let counts =
+            run_seed(config_for_seed(seed), seed).unwrap_or_else(|error| panic!("{error}"));
+        (committed, snapshot_reads) = (committed + counts.0, snapshot_reads + counts.1);
     }
     let runs = seeds.count();
-    println!("{done} moves and {pictures} pictures in {runs} runs");
-    assert!(done > 5 * runs && pictures > 10 * runs as u64);
+    println!("{committed} transfers and {snapshot_reads} snapshot reads in {runs} runs");
+    assert!(committed > 5 * runs && snapshot_reads > 10 * runs as u64);
 }
-seeded_tests!(no_fault_makes_or_loses_money, quick: 2, full: 20);
+seeded_tests!(total_balance_is_preserved_under_faults, quick: 2, full: 20);
 
 #[test]
-fn a_quiet_bank_moves_much() {
-    let plan = Plan { partitions: 2, ..Plan::CALM };
-    let plan = Plan { clients: 0, ..plan };
-    let (done, pictures) = play(plan, 1).unwrap_or_else(|error| panic!("{error}"));
-    assert!(done > 50 && pictures > 100, "{done} moves, {pictures} pictures");
+fn transfers_make_progress_without_faults() {
+    let config = SimulationConfig { partitions: 2, ..SimulationConfig::NO_FAULTS };
+    let config = SimulationConfig { clients: 0, ..config };
+    let (committed, snapshot_reads) = run_seed(config, 1).unwrap_or_else(|error| panic!("{error}"));
+    assert!(
+        committed > 50 && snapshot_reads > 100,
+        "{committed} transfers, {snapshot_reads} snapshot reads"
+    );
 }
 
 #[test]
 #[ignore = "full tier"]
-fn broken_transactions_are_noticed() {
-    for variant in [
-        Variant::PictureTakenOnce,
-        Variant::PictureIgnoresClaims,
-        Variant::ClaimDroppedUndecided,
-        Variant::ClaimSettledBlindly,
+fn planted_transaction_bugs_are_detected() {
+    for bug in [
+        PlantedBug::ReadOnlySkipsValidation,
+        PlantedBug::ReadOnlyIgnoresIntents,
+        PlantedBug::PendingIntentDropped,
+        PlantedBug::ForeignIntentResolved,
     ] {
-        assert_found(variant, 0..100, |seed| play(plan_of(seed), seed).err());
+        assert_bug_detected(bug, 0..100, |seed| run_seed(config_for_seed(seed), seed).err());
     }
 }
 
 #[test]
-fn a_write_waits_for_a_claim_and_then_comes_through() {
-    let mut bank = Bank::new(Plan { clients: 0, ..Plan::CALM }, 3);
+fn write_blocked_by_abandoned_intent_eventually_succeeds() {
+    let mut bank = Bank::new(SimulationConfig { clients: 0, ..SimulationConfig::NO_FAULTS }, 3);
     // Crash the coordinator in the middle of a transaction.
-    let parts = (0..ACCOUNTS).map(|number| bank.part(account(number), number, put("0")));
+    let parts = (0..ACCOUNT_COUNT)
+        .map(|number| bank.transaction_part(account_key(number), number, put("0")));
     let parts = parts.collect();
-    let mut asked = bank.transaction(parts);
-    bank.send(&mut asked);
-    let has_claim = |world: &World| {
-        let copies = world.nodes.iter().flat_map(|node| node.store.groups.values());
-        let mut items = copies.flat_map(|copy| copy.items.values());
+    let mut pending = bank.transaction(parts);
+    bank.send(&mut pending);
+    let has_intent = |cluster: &TestCluster| {
+        let replicas = cluster.nodes.iter().flat_map(|node| node.store.groups.values());
+        let mut items = replicas.flat_map(|replica| replica.items.values());
         items.any(|item| item.content_type.starts_with('\u{1}'))
     };
-    while !has_claim(&bank.world) {
-        bank.world.run_until(bank.world.now_ms + 1);
+    while !has_intent(&bank.cluster) {
+        bank.cluster.run_until(bank.cluster.now_ms + 1);
     }
-    let coordinates = |world: &World, node: usize| {
-        let groups = world.nodes[node].groups.as_ref();
-        groups.is_some_and(|groups| groups.transacting.is_busy())
+    let is_coordinator = |cluster: &TestCluster, node: usize| {
+        let groups = cluster.nodes[node].groups.as_ref();
+        groups.is_some_and(|groups| groups.coordinators.is_busy())
     };
-    let node = (0..3).find(|node| coordinates(&bank.world, *node)).expect("somebody is at it");
-    bank.world.crash(node);
-    let begun_ms = bank.world.now_ms;
-    let key = account(1);
-    let put = write("7", Condition::None);
-    let asked = bank.asked(Task::Look(Vec::new()), put, Partition(1), key);
-    let told = bank.ask(asked, 20_000);
-    assert!(is_done(&told), "{told:?}");
-    let for_ms = bank.world.now_ms - begun_ms;
-    assert!(for_ms < 5_000, "it took {for_ms} ms");
-    assert_eq!(MAX_PARTS, 100);
+    let node = (0..3)
+        .find(|node| is_coordinator(&bank.cluster, *node))
+        .expect("a node coordinates the transaction");
+    bank.cluster.crash(node);
+    let started_ms = bank.cluster.now_ms;
+    let key = account_key(1);
+    let put = put_request("7", Condition::None);
+    let pending = bank.new_request(BankOperation::ReadAccounts(Vec::new()), put, Partition(1), key);
+    let response = bank.retry_until_response(pending, 20_000);
+    assert!(is_success(&response), "{response:?}");
+    let elapsed_ms = bank.cluster.now_ms - started_ms;
+    assert!(elapsed_ms < 5_000, "the write took {elapsed_ms} ms");
+    assert_eq!(MAX_TRANSACTION_ITEMS, 100);
 }

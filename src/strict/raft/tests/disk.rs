@@ -4,132 +4,132 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use crate::entry::{Command, Entry, Index, Member, Members, Term};
+use crate::entry::{Command, Entry, Index, Member, Membership, Term};
 use crate::id::Partition;
-use crate::storage::{Lack, Saved, Vote};
+use crate::storage::{HardState, MissingState, StoredGroup};
 
 /// One atomic write to the simulated disk.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
-pub struct Write {
+pub struct DiskWrite {
     /// The id to report to Raft when the write completes.
-    pub number: Option<u64>,
+    pub write_id: Option<u64>,
     /// A snapshot to install: its log position, its membership, and whether later log entries are
     /// retained.
-    pub copied: Option<((Index, Term), Members, bool)>,
+    pub snapshot: Option<((Index, Term), Membership, bool)>,
     /// Sets whether the replica has full state. `None` leaves it unchanged.
-    pub whole: Option<bool>,
-    pub vote: Option<Vote>,
+    pub has_full_state: Option<bool>,
+    pub hard_state: Option<HardState>,
     pub append: Vec<Arc<Entry>>,
     pub apply: Vec<Arc<Entry>>,
-    pub trim_before: Index,
+    pub compact_before: Index,
 }
 
 /// A member's durable state and its queue of pending writes.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub struct Disk {
-    pub vote: Vote,
+pub struct SimulatedDisk {
+    pub hard_state: HardState,
     pub applied: (Index, Term),
-    pub members: Members,
+    pub members: Membership,
     pub log: VecDeque<Arc<Entry>>,
-    pub first: Index,
+    pub first_index: Index,
     /// True if the replica has all items.
-    pub whole: bool,
-    pub waiting: VecDeque<Write>,
+    pub has_full_state: bool,
+    pub pending_writes: VecDeque<DiskWrite>,
 }
 
-impl Disk {
+impl SimulatedDisk {
     /// Creates the disk of an initial member, or of a non-member if `voters` is empty.
     pub fn new(voters: Vec<Member>) -> Self {
-        let members = Members { voters, ..Members::default() };
-        Disk {
-            vote: Vote::default(),
+        let members = Membership { voters, ..Membership::default() };
+        SimulatedDisk {
+            hard_state: HardState::default(),
             applied: (0, 0),
             members,
             log: VecDeque::new(),
-            first: 1,
-            whole: true,
-            waiting: VecDeque::new(),
+            first_index: 1,
+            has_full_state: true,
+            pending_writes: VecDeque::new(),
         }
     }
 
     /// Completes the oldest pending write. Returns its id, or `None` if it has none or no write is
     /// pending.
-    pub fn write(&mut self) -> Option<u64> {
-        let write = self.waiting.pop_front()?;
-        if let Some((applied, members, keeps)) = write.copied {
-            self.log.retain(|entry| keeps && entry.index > applied.0);
-            self.first = applied.0 + 1;
+    pub fn complete_next_write(&mut self) -> Option<u64> {
+        let write = self.pending_writes.pop_front()?;
+        if let Some((applied, members, keeps_log_tail)) = write.snapshot {
+            self.log.retain(|entry| keeps_log_tail && entry.index > applied.0);
+            self.first_index = applied.0 + 1;
             self.applied = applied;
             self.members = members;
         }
-        self.whole = write.whole.unwrap_or(self.whole);
-        self.vote = write.vote.unwrap_or(self.vote);
+        self.has_full_state = write.has_full_state.unwrap_or(self.has_full_state);
+        self.hard_state = write.hard_state.unwrap_or(self.hard_state);
         if let Some(first) = write.append.first() {
-            while self.log.pop_back_if(|it| it.index >= first.index).is_some() {}
+            while self.log.pop_back_if(|entry| entry.index >= first.index).is_some() {}
             self.log.extend(write.append);
         }
         for entry in write.apply {
             self.applied = (entry.index, entry.term);
-            if let Command::Members(members) = &entry.command {
+            if let Command::SetMembership(members) = &entry.command {
                 self.members = members.clone();
             }
         }
-        self.trim(write.trim_before.min(self.applied.0));
-        write.number
+        self.compact(write.compact_before.min(self.applied.0));
+        write.write_id
     }
 
-    fn trim(&mut self, before: Index) {
-        while self.log.pop_front_if(|it| it.index < before).is_some() {}
-        self.first = self.first.max(before);
+    fn compact(&mut self, before: Index) {
+        while self.log.pop_front_if(|entry| entry.index < before).is_some() {}
+        self.first_index = self.first_index.max(before);
     }
 
     /// Simulates power loss: the first `completed_writes` pending writes survive, and the rest are
     /// lost.
-    pub fn crash(&mut self, done: usize) {
-        for _ in 0..done.min(self.waiting.len()) {
-            self.write();
+    pub fn crash(&mut self, completed_writes: usize) {
+        for _ in 0..completed_writes.min(self.pending_writes.len()) {
+            self.complete_next_write();
         }
-        self.waiting.clear();
+        self.pending_writes.clear();
     }
 
     /// Reads entries from index `from`. Like the real store, returns none if that index is
     /// compacted.
     pub fn read(&self, from: Index, limit: usize) -> Vec<Entry> {
-        if from < self.first {
+        if from < self.first_index {
             return Vec::new();
         }
         let entries = self.log.iter().filter(|entry| entry.index >= from);
-        entries.take(limit).map(|it| Entry::clone(it)).collect()
+        entries.take(limit).map(|entry| Entry::clone(entry)).collect()
     }
 
     /// Deletes the replica, keeping only the hard state and the last known committed position.
-    pub fn leave(&mut self, reached: (Index, Term)) {
+    pub fn leave(&mut self, last_committed: (Index, Term)) {
         self.crash(usize::MAX);
-        *self = Disk {
-            vote: self.vote,
-            applied: reached,
-            first: reached.0 + 1,
-            whole: false,
-            ..Disk::new(Vec::new())
+        *self = SimulatedDisk {
+            hard_state: self.hard_state,
+            applied: last_committed,
+            first_index: last_committed.0 + 1,
+            has_full_state: false,
+            ..SimulatedDisk::new(Vec::new())
         };
     }
 
     /// Returns the state from which the member restarts.
-    pub fn saved(&self) -> Saved {
-        let tail = self.log.iter().filter(|it| it.index > self.applied.0);
-        Saved {
+    pub fn stored_group(&self) -> StoredGroup {
+        let tail = self.log.iter().filter(|entry| entry.index > self.applied.0);
+        StoredGroup {
             group: Partition(0),
-            vote: self.vote,
+            hard_state: self.hard_state,
             members: self.members.clone(),
-            offset: 0,
-            forgotten_us: 0,
+            version_offset: 0,
+            dedup_horizon_us: 0,
             applied: self.applied,
-            tail: tail.map(|entry| Entry::clone(entry)).collect(),
-            first: self.first,
-            lack: (!self.whole).then_some(Lack::Everything),
-            followed: Default::default(),
-            adopted: Default::default(),
-            ended: Default::default(),
+            unapplied_entries: tail.map(|entry| Entry::clone(entry)).collect(),
+            first_index: self.first_index,
+            missing: (!self.has_full_state).then_some(MissingState::Everything),
+            tracked_tables: Default::default(),
+            derivations: Default::default(),
+            dropped_tables: Default::default(),
         }
     }
 }

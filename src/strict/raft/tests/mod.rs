@@ -1,12 +1,12 @@
 //! Raft safety and liveness tests: randomized simulation, model checking, and planted bugs that
 //! these must detect.
 
-mod absent;
 mod disk;
+mod failover;
+mod invariants;
 mod model;
-mod mutants;
-mod pauses;
-mod promises;
-mod runs;
+mod planted_bugs;
+mod randomized;
 pub(crate) mod samples;
-mod world;
+mod simulation;
+mod witness;

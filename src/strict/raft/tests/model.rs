@@ -8,432 +8,466 @@
 //! pre-vote, and grant votes even if they have a live leader. The randomized tests cover stale-term
 //! messages, general membership changes and timers.
 
-mod situations;
+mod scenarios;
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use stateright::{Model, Property};
 
-use super::super::{Body, Deed, Message, Raft, Role};
-use super::disk::{Disk, Write};
-use super::promises::Promises;
-use super::world::put;
+use super::super::{Action, Message, MessageBody, Raft, Role};
+use super::disk::{DiskWrite, SimulatedDisk};
+use super::invariants::InvariantChecker;
+use super::simulation::put;
 use crate::entry::{Entry, Index, Member, Term};
-use crate::groups::polls::{Count, Terms, Voucher};
+use crate::groups::read_index::{LeadershipAck, TermChangeCount, TermChangeCounter};
 use crate::id::NodeId;
-use crate::sabotage::{self, Variant};
+use crate::planted_bugs::{self, PlantedBug};
 
 /// The fixed clock value, since the model has no time.
 const NOW_MS: u64 = 1_000_000;
 
 /// Limits on the events that the model checker explores.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-struct Bounds {
+struct ModelBounds {
     /// The nodes that campaign, in order. The members start out symmetric, so a few orders cover
     /// all cases.
     elections: &'static [usize],
     /// The number of nodes. The first three are the initial members.
     nodes: u8,
     /// A node that receives no messages.
-    away: Option<usize>,
+    isolated_node: Option<usize>,
     /// True if all AppendEntries messages are dropped, so that only elections are explored.
-    votes_alone: bool,
+    elections_only: bool,
     /// The maximum number of crashes.
     crashes: u8,
     /// The node that may propose one write. `reader` may issue one ReadIndex read.
     writer: Option<usize>,
     reader: Option<usize>,
     /// The node that may issue one read through batched ReadIndex.
-    poller: Option<usize>,
+    batched_reader: Option<usize>,
 }
 
 /// The `stateright` model of a Raft group, optionally with a planted bug.
-struct Machine {
-    bounds: Bounds,
+struct RaftModel {
+    bounds: ModelBounds,
     /// Builds the state from which exploration starts.
-    prologue: fn(&mut State),
-    broken: Option<Variant>,
+    setup: fn(&mut State),
+    planted_bug: Option<PlantedBug>,
 }
 
-impl Machine {
+impl RaftModel {
     /// Applies a transition to the state, with the planted bug enabled if there is one.
-    fn advance(&self, mut state: State, happen: impl FnOnce(&mut State)) -> State {
-        match self.broken {
-            Some(variant) => sabotage::with(variant, || happen(&mut state)),
-            None => happen(&mut state),
+    fn advance(&self, mut state: State, apply_action: impl FnOnce(&mut State)) -> State {
+        match self.planted_bug {
+            Some(bug) => planted_bugs::with_bug(bug, || apply_action(&mut state)),
+            None => apply_action(&mut state),
         }
         state
     }
 }
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-struct Place {
+struct ModelNode {
     me: Member,
     raft: Raft,
-    disk: Disk,
+    disk: SimulatedDisk,
     /// The log indexes of this member's pending proposals.
     proposed: Vec<Index>,
     /// A pending read: its ReadIndex round, and the lowest index that it must observe.
-    reading: Option<(u64, Index)>,
+    pending_read: Option<(u64, Index)>,
     /// The node's term change counter for batched ReadIndex.
-    terms: Terms,
+    term_changes: TermChangeCounter,
     term: Term,
-    voucher: Option<Voucher>,
+    leadership_ack: Option<LeadershipAck>,
     /// A read waiting for a probe: the follower's acknowledgement, the index read, and the lowest
     /// index that it must observe.
-    polling: Option<(Voucher, Index, Index)>,
+    pending_batched_read: Option<(LeadershipAck, Index, Index)>,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-enum Letter {
+enum ModelMessage {
     /// A Raft message with the sender's term change counter.
-    Raft(Message, Count),
-    Poll,
-    Polled(Count),
+    Raft(Message, TermChangeCount),
+    Probe,
+    ProbeAck(TermChangeCount),
 }
 
 /// An in-flight message: its hash, which is the sort key, then sender, recipient and payload.
-type Flying = (u64, Member, usize, Letter);
+type InFlightMessage = (u64, Member, usize, ModelMessage);
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 struct State {
-    places: Vec<Arc<Place>>,
-    network: Vec<Arc<Flying>>,
-    left: Bounds,
-    promises: Promises,
+    nodes: Vec<Arc<ModelNode>>,
+    network: Vec<Arc<InFlightMessage>>,
+    budget: ModelBounds,
+    invariants: InvariantChecker,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-enum Action {
+enum ModelAction {
     Deliver(usize),
-    Write(usize),
-    Stand(usize),
+    CompleteWrites(usize),
+    Campaign(usize),
     Crash(usize),
     Propose(usize),
     Read(usize),
-    Poll(usize),
+    BatchedRead(usize),
 }
 
-impl Place {
-    fn on_message(&mut self, from: Member, message: Message, count: Count, deeds: &mut Vec<Deed>) {
-        let followed = message.followed_term();
-        self.raft.on_message(NOW_MS, from, message, deeds);
-        if followed == Some(self.raft.vote.term) && count != 0 {
-            self.voucher = Some(Voucher { by: from, count });
+impl ModelNode {
+    fn on_message(
+        &mut self,
+        from: Member,
+        message: Message,
+        term_changes: TermChangeCount,
+        raft_actions: &mut Vec<Action>,
+    ) {
+        let acknowledged_term = message.acknowledged_term();
+        self.raft.on_message(NOW_MS, from, message, raft_actions);
+        if acknowledged_term == Some(self.raft.hard_state.term) && term_changes != 0 {
+            self.leadership_ack = Some(LeadershipAck { follower: from, term_changes });
         }
     }
 }
 
 impl State {
-    fn new(left: Bounds) -> Self {
-        let member = |place: u64| Member { node: NodeId(place), life: 1 };
-        let nodes: Vec<Member> = (0..u64::from(left.nodes)).map(member).collect();
-        let place = |me: &Member| {
-            let mut disk = Disk::new(nodes[..3].to_vec());
+    fn new(budget: ModelBounds) -> Self {
+        let member = |node: u64| Member { node: NodeId(node), store_id: 1 };
+        let nodes: Vec<Member> = (0..u64::from(budget.nodes)).map(member).collect();
+        let node = |me: &Member| {
+            let mut disk = SimulatedDisk::new(nodes[..3].to_vec());
             if !nodes[..3].contains(me) {
-                disk = Disk::new(Vec::new());
-                disk.whole = false;
+                disk = SimulatedDisk::new(Vec::new());
+                disk.has_full_state = false;
             }
-            Arc::new(Place {
+            Arc::new(ModelNode {
                 me: *me,
-                raft: forget_time(Raft::new(*me, &disk.saved(), NOW_MS, 0)),
+                raft: normalize_time(Raft::new(*me, &disk.stored_group(), NOW_MS, 0)),
                 disk,
                 proposed: Vec::new(),
-                reading: None,
-                terms: Terms::new(0),
+                pending_read: None,
+                term_changes: TermChangeCounter::new(0),
                 term: 0,
-                voucher: None,
-                polling: None,
+                leadership_ack: None,
+                pending_batched_read: None,
             })
         };
         State {
-            places: nodes.iter().map(place).collect(),
+            nodes: nodes.iter().map(node).collect(),
             network: Vec::new(),
-            left,
-            promises: Promises::default(),
+            budget,
+            invariants: InvariantChecker::default(),
         }
     }
 
     /// Completes disk writes and delivers messages on `active_nodes` until `is_done` holds or no
     /// event remains.
-    fn run(&mut self, among: &[usize], is_done: impl Fn(&State) -> bool) {
+    fn run(&mut self, active_nodes: &[usize], is_done: impl Fn(&State) -> bool) {
         while !is_done(self) {
-            let is_writing = |at: &&usize| !self.places[**at].disk.waiting.is_empty();
-            let message = |it: &Arc<Flying>| among.contains(&it.2);
-            let next = among.iter().find(is_writing).map(|at| Action::Write(*at));
+            let is_writing =
+                |node_index: &&usize| !self.nodes[**node_index].disk.pending_writes.is_empty();
+            let message = |in_flight: &Arc<InFlightMessage>| active_nodes.contains(&in_flight.2);
+            let next = active_nodes
+                .iter()
+                .find(is_writing)
+                .map(|node_index| ModelAction::CompleteWrites(*node_index));
             let message = self.network.iter().position(message);
-            let Some(next) = next.or(message.map(Action::Deliver)) else {
+            let Some(next) = next.or(message.map(ModelAction::Deliver)) else {
                 return;
             };
-            self.happen(&next);
+            self.apply_action(&next);
         }
     }
 
-    fn happen(&mut self, action: &Action) {
-        let mut deeds = Vec::new();
-        let at = match *action {
-            Action::Deliver(message) => self.network[message].2,
-            Action::Write(at) | Action::Stand(at) | Action::Crash(at) => at,
-            Action::Propose(at) | Action::Read(at) | Action::Poll(at) => at,
+    fn apply_action(&mut self, action: &ModelAction) {
+        let mut raft_actions = Vec::new();
+        let node_index = match *action {
+            ModelAction::Deliver(message) => self.network[message].2,
+            ModelAction::CompleteWrites(node_index)
+            | ModelAction::Campaign(node_index)
+            | ModelAction::Crash(node_index) => node_index,
+            ModelAction::Propose(node_index)
+            | ModelAction::Read(node_index)
+            | ModelAction::BatchedRead(node_index) => node_index,
         };
-        let answered = self.promises.answered();
-        let place = Arc::make_mut(&mut self.places[at]);
-        place.terms.begin_step();
-        let mut polled_by = None;
+        let acknowledged_index = self.invariants.acknowledged_index();
+        let node = Arc::make_mut(&mut self.nodes[node_index]);
+        node.term_changes.begin_step();
+        let mut probed_by = None;
         match *action {
-            Action::Deliver(letter) => {
-                let (_, from, _, letter) = Arc::unwrap_or_clone(self.network.remove(letter));
-                match letter {
-                    Letter::Raft(message, count) => {
-                        place.on_message(from, message, count, &mut deeds);
+            ModelAction::Deliver(payload) => {
+                let (_, from, _, payload) = Arc::unwrap_or_clone(self.network.remove(payload));
+                match payload {
+                    ModelMessage::Raft(message, count) => {
+                        node.on_message(from, message, count, &mut raft_actions);
                     }
-                    Letter::Poll => polled_by = Some(from),
-                    Letter::Polled(count) => {
-                        let reading = place.polling.take();
-                        let reading = reading.filter(|(voucher, ..)| voucher.count == count);
-                        if let Some((_, read, answered)) = reading {
-                            self.promises.on_read(place.me, read, answered);
+                    ModelMessage::Probe => probed_by = Some(from),
+                    ModelMessage::ProbeAck(count) => {
+                        let pending_read = node.pending_batched_read.take();
+                        let pending_read = pending_read
+                            .filter(|(leadership_ack, ..)| leadership_ack.term_changes == count);
+                        if let Some((_, read_index, acknowledged_index)) = pending_read {
+                            self.invariants.on_read(node.me, read_index, acknowledged_index);
                         }
                     }
                 }
             }
-            Action::Write(_) => {
+            ModelAction::CompleteWrites(_) => {
                 // The store batches all pending writes into one commit.
-                while let Some(number) = place.disk.write() {
-                    place.raft.on_saved(NOW_MS, number, &mut deeds);
+                while let Some(write_id) = node.disk.complete_next_write() {
+                    node.raft.on_persisted(NOW_MS, write_id, &mut raft_actions);
                 }
             }
-            Action::Stand(_) => {
-                self.left.elections = &self.left.elections[1..];
-                place.raft.stand(false, &mut deeds);
-                place.raft.settle(&mut deeds);
+            ModelAction::Campaign(_) => {
+                self.budget.elections = &self.budget.elections[1..];
+                node.raft.start_election(false, &mut raft_actions);
+                node.raft.advance(&mut raft_actions);
             }
-            Action::Crash(_) => {
-                self.left.crashes -= 1;
-                place.disk.crash(0);
-                place.proposed.clear();
-                place.reading = None;
-                (place.voucher, place.polling) = (None, None);
+            ModelAction::Crash(_) => {
+                self.budget.crashes -= 1;
+                node.disk.crash(0);
+                node.proposed.clear();
+                node.pending_read = None;
+                (node.leadership_ack, node.pending_batched_read) = (None, None);
                 // The term change counter must not repeat a value after a restart.
-                place.terms = Terms::new(1_000 * (1 + u64::from(self.left.crashes)));
-                place.raft = Raft::new(place.me, &place.disk.saved(), NOW_MS, 0);
+                node.term_changes =
+                    TermChangeCounter::new(1_000 * (1 + u64::from(self.budget.crashes)));
+                node.raft = Raft::new(node.me, &node.disk.stored_group(), NOW_MS, 0);
             }
-            Action::Propose(_) => {
-                self.left.writer = None;
+            ModelAction::Propose(_) => {
+                self.budget.writer = None;
                 // The entry is large enough to need its own AppendEntries message.
                 let command = put(1, 300 * 1024);
-                let index = place.raft.propose(NOW_MS, command, &mut deeds);
-                place.proposed.extend(index);
+                let index = node.raft.propose(NOW_MS, command, &mut raft_actions);
+                node.proposed.extend(index);
             }
-            Action::Read(_) => {
-                self.left.reader = None;
-                let round = place.raft.confirm(NOW_MS, &mut deeds);
-                place.reading = round.map(|round| (round, answered));
+            ModelAction::Read(_) => {
+                self.budget.reader = None;
+                let round = node.raft.request_read_index(NOW_MS, &mut raft_actions);
+                node.pending_read = round.map(|round| (round, acknowledged_index));
             }
-            Action::Poll(_) => {
-                self.left.poller = None;
-                let read = place.raft.log.committed();
-                place.polling = place.voucher.map(|voucher| (voucher, read, answered));
+            ModelAction::BatchedRead(_) => {
+                self.budget.batched_reader = None;
+                let read_index = node.raft.log.commit_index();
+                node.pending_batched_read = node
+                    .leadership_ack
+                    .map(|leadership_ack| (leadership_ack, read_index, acknowledged_index));
             }
         }
-        let polled = place.voucher.filter(|_| matches!(action, Action::Poll(_)));
-        self.act(at, deeds);
-        if let Some(voucher) = polled {
-            self.post(at, voucher.by, Letter::Poll);
+        let probe_target =
+            node.leadership_ack.filter(|_| matches!(action, ModelAction::BatchedRead(_)));
+        self.execute_actions(node_index, raft_actions);
+        if let Some(leadership_ack) = probe_target {
+            self.enqueue(node_index, leadership_ack.follower, ModelMessage::Probe);
         }
-        if let Some(by) = polled_by {
-            let count = self.places[at].terms.said();
-            self.post(at, by, Letter::Polled(count));
+        if let Some(prober) = probed_by {
+            let count = self.nodes[node_index].term_changes.reported_count();
+            self.enqueue(node_index, prober, ModelMessage::ProbeAck(count));
         }
     }
 
-    fn act(&mut self, at: usize, deeds: Vec<Deed>) {
-        let place = Arc::make_mut(&mut self.places[at]);
-        if place.raft.vote.term != place.term {
-            place.term = place.raft.vote.term;
-            place.terms.on_entered();
+    fn execute_actions(&mut self, node_index: usize, raft_actions: Vec<Action>) {
+        let node = Arc::make_mut(&mut self.nodes[node_index]);
+        if node.raft.hard_state.term != node.term {
+            node.term = node.raft.hard_state.term;
+            node.term_changes.on_term_change();
         }
-        for deed in deeds {
-            match deed {
-                Deed::Save { number, vote, append } => {
-                    let place = Arc::make_mut(&mut self.places[at]);
-                    place.disk.waiting.push_back(Write {
-                        number: Some(number),
-                        vote,
+        for raft_action in raft_actions {
+            match raft_action {
+                Action::Persist { write_id, hard_state, append } => {
+                    let node = Arc::make_mut(&mut self.nodes[node_index]);
+                    node.disk.pending_writes.push_back(DiskWrite {
+                        write_id: Some(write_id),
+                        hard_state,
                         append,
-                        ..Write::default()
+                        ..DiskWrite::default()
                     });
                 }
-                Deed::Send { to, message } => self.send(at, to, message),
-                Deed::Apply { entries } => self.on_applied(at, &entries),
-                Deed::Follow { .. } => {
-                    let place = Arc::make_mut(&mut self.places[at]);
-                    place.proposed.clear();
-                    place.reading = None;
-                    (place.voucher, place.polling) = (None, None);
+                Action::Send { to, message } => self.send(node_index, to, message),
+                Action::Apply { entries } => self.on_applied(node_index, &entries),
+                Action::BecameFollower { .. } => {
+                    let node = Arc::make_mut(&mut self.nodes[node_index]);
+                    node.proposed.clear();
+                    node.pending_read = None;
+                    (node.leadership_ack, node.pending_batched_read) = (None, None);
                 }
-                Deed::Confirmed { round, index } => self.on_confirmed(at, round, index),
-                Deed::Lead { .. } => self.on_lead(at),
-                Deed::Fetch { from } => {
-                    let place = Arc::make_mut(&mut self.places[at]);
-                    let entries = place.disk.read(from, usize::MAX);
-                    let mut deeds = Vec::new();
-                    place.raft.on_entries(NOW_MS, from, entries, &mut deeds);
-                    self.act(at, deeds);
+                Action::ReadReady { read_round, index } => {
+                    self.on_read_ready(node_index, read_round, index)
+                }
+                Action::BecameLeader { .. } => self.on_became_leader(node_index),
+                Action::FetchEntries { from } => {
+                    let node = Arc::make_mut(&mut self.nodes[node_index]);
+                    let entries = node.disk.read(from, usize::MAX);
+                    let mut raft_actions = Vec::new();
+                    node.raft.on_entries(NOW_MS, from, entries, &mut raft_actions);
+                    self.execute_actions(node_index, raft_actions);
                 }
                 // The model never compacts logs.
-                Deed::Behind { .. } => {}
+                Action::NeedsSnapshot { .. } => {}
             }
         }
-        let place = Arc::make_mut(&mut self.places[at]);
-        place.raft = forget_time(place.raft.clone());
-        if matches!(place.raft.role, Role::Leader(_)) {
-            self.promises.on_leader(place.raft.vote.term, place.me);
+        let node = Arc::make_mut(&mut self.nodes[node_index]);
+        node.raft = normalize_time(node.raft.clone());
+        if matches!(node.raft.role, Role::Leader(_)) {
+            self.invariants.on_leader(node.raft.hard_state.term, node.me);
         }
-        let places = &self.places;
-        let matters = |flying: &Arc<Flying>| match &flying.3 {
-            Letter::Raft(message, _) => does_matter(message, &places[flying.2].raft),
-            Letter::Poll => true,
-            Letter::Polled(_) => places[flying.2].polling.is_some(),
+        let nodes = &self.nodes;
+        let is_relevant = |in_flight: &Arc<InFlightMessage>| match &in_flight.3 {
+            ModelMessage::Raft(message, _) => can_affect_state(message, &nodes[in_flight.2].raft),
+            ModelMessage::Probe => true,
+            ModelMessage::ProbeAck(_) => nodes[in_flight.2].pending_batched_read.is_some(),
         };
-        self.network.retain(matters);
+        self.network.retain(is_relevant);
     }
 
     fn send(&mut self, from: usize, to: Member, message: Message) {
-        if self.left.votes_alone && message.is_of_leader() {
+        if self.budget.elections_only && message.is_append_entries() {
             return;
         }
         // Omit the counter when no batched read needs it, to keep the state space small.
-        let is_needed = self.left.poller.is_some();
-        let count = is_needed.then(|| self.places[from].terms.said());
-        self.post(from, to, Letter::Raft(message, count.unwrap_or(0)));
+        let is_needed = self.budget.batched_reader.is_some();
+        let count = is_needed.then(|| self.nodes[from].term_changes.reported_count());
+        self.enqueue(from, to, ModelMessage::Raft(message, count.unwrap_or(0)));
     }
 
-    fn post(&mut self, from: usize, to: Member, letter: Letter) {
-        let from = self.places[from].me;
+    fn enqueue(&mut self, from: usize, to: Member, payload: ModelMessage) {
+        let from = self.nodes[from].me;
         let to = to.node.0 as usize;
-        if self.left.away == Some(to) {
+        if self.budget.isolated_node == Some(to) {
             return;
         }
         let mut hasher = DefaultHasher::new();
-        (from, to, &letter).hash(&mut hasher);
+        (from, to, &payload).hash(&mut hasher);
         let hash = hasher.finish();
-        if let Err(place) = self.network.binary_search_by_key(&hash, |it| it.0) {
-            self.network.insert(place, Arc::new((hash, from, to, letter)));
+        if let Err(position) = self.network.binary_search_by_key(&hash, |in_flight| in_flight.0) {
+            self.network.insert(position, Arc::new((hash, from, to, payload)));
         }
     }
 
-    fn on_applied(&mut self, at: usize, entries: &[Arc<Entry>]) {
-        let place = &self.places[at];
+    fn on_applied(&mut self, node_index: usize, entries: &[Arc<Entry>]) {
+        let node = &self.nodes[node_index];
         for entry in entries {
-            if place.proposed.contains(&entry.index) {
-                self.promises.on_answered(entry.index);
+            if node.proposed.contains(&entry.index) {
+                self.invariants.on_acknowledged(entry.index);
             }
-            self.promises.on_applied(place.me, entry);
+            self.invariants.on_applied(node.me, entry);
         }
     }
 
     /// Makes a new leader without full state transfer leadership, as the real runtime does.
-    fn on_lead(&mut self, at: usize) {
-        let place = Arc::make_mut(&mut self.places[at]);
-        if !place.disk.whole && !sabotage::broken(Variant::UnfilledServes) {
-            let mut deeds = Vec::new();
-            place.raft.hand_over(NOW_MS, None, &mut deeds);
-            self.act(at, deeds);
+    fn on_became_leader(&mut self, node_index: usize) {
+        let node = Arc::make_mut(&mut self.nodes[node_index]);
+        if !node.disk.has_full_state
+            && !planted_bugs::is_planted(PlantedBug::ServesWithoutFullState)
+        {
+            let mut raft_actions = Vec::new();
+            node.raft.transfer_leadership(NOW_MS, None, &mut raft_actions);
+            self.execute_actions(node_index, raft_actions);
         }
     }
 
-    fn on_confirmed(&mut self, at: usize, round: u64, index: Index) {
-        let place = Arc::make_mut(&mut self.places[at]);
-        if let Some((_, answered)) = place.reading.take_if(|(asked, _)| *asked <= round) {
-            self.promises.on_read(place.me, index, answered);
-            let me = place.me;
-            let has_items = place.disk.whole;
-            self.promises.check(has_items, || format!("{me:?} serves without items"));
+    fn on_read_ready(&mut self, node_index: usize, round: u64, index: Index) {
+        let node = Arc::make_mut(&mut self.nodes[node_index]);
+        if let Some((_, acknowledged_index)) =
+            node.pending_read.take_if(|(requested_round, _)| *requested_round <= round)
+        {
+            self.invariants.on_read(node.me, index, acknowledged_index);
+            let me = node.me;
+            let has_items = node.disk.has_full_state;
+            self.invariants.check(has_items, || format!("{me:?} serves without items"));
         }
     }
 }
 
 /// Returns false if delivering the message can no longer change the receiver's state.
-fn does_matter(message: &Message, raft: &Raft) -> bool {
-    let is_current = message.term == raft.vote.term;
-    let is_later = message.term > raft.vote.term;
+fn can_affect_state(message: &Message, raft: &Raft) -> bool {
+    let is_current = message.term == raft.hard_state.term;
+    let is_later = message.term > raft.hard_state.term;
     match message.body {
-        Body::Append { .. } => is_current || is_later,
-        Body::Appended { .. } => is_current && matches!(raft.role, Role::Leader(_)) || is_later,
-        Body::Ask { .. } => is_current && raft.vote.given_to.is_none() || is_later,
-        Body::Answer { granted, .. } => {
+        MessageBody::AppendEntries { .. } => is_current || is_later,
+        MessageBody::AppendResponse { .. } => {
+            is_current && matches!(raft.role, Role::Leader(_)) || is_later
+        }
+        MessageBody::RequestVote { .. } => {
+            is_current && raft.hard_state.voted_for.is_none() || is_later
+        }
+        MessageBody::VoteResponse { granted, .. } => {
             is_current && granted && matches!(raft.role, Role::Candidate { .. })
         }
-        Body::Stand | Body::Knock | Body::Dismissed { .. } => false,
+        MessageBody::TimeoutNow | MessageBody::ProbeLeader | MessageBody::Removed { .. } => false,
     }
 }
 
 /// Resets all timers, so that states differing only in time are equal and followers never withhold
 /// votes for a live leader.
-fn forget_time(mut raft: Raft) -> Raft {
+fn normalize_time(mut raft: Raft) -> Raft {
     raft.now_ms = NOW_MS;
     raft.deadline_ms = None;
-    raft.dice = 0;
+    raft.rng = 0;
     match &mut raft.role {
-        Role::Follower(following) => {
-            following.heard_ms = 0;
-            following.rests = false;
+        Role::Follower(follower) => {
+            follower.last_contact_ms = 0;
+            follower.is_quiescent = false;
         }
-        Role::Leader(leading) => {
-            for other in &mut leading.others {
-                other.heard_ms = NOW_MS;
-                other.spoken = false;
+        Role::Leader(leader_state) => {
+            for progress in &mut leader_state.followers {
+                progress.last_contact_ms = NOW_MS;
+                progress.sent_since_heartbeat = false;
             }
         }
-        Role::Trial { .. } | Role::Candidate { .. } => {}
+        Role::PreCandidate { .. } | Role::Candidate { .. } => {}
     }
     raft
 }
 
-impl Model for Machine {
+impl Model for RaftModel {
     type State = State;
-    type Action = Action;
+    type Action = ModelAction;
 
     fn init_states(&self) -> Vec<State> {
-        vec![self.advance(State::new(self.bounds), self.prologue)]
+        vec![self.advance(State::new(self.bounds), self.setup)]
     }
 
-    fn actions(&self, state: &State, actions: &mut Vec<Action>) {
-        if state.promises.wrong.is_some() {
+    fn actions(&self, state: &State, actions: &mut Vec<ModelAction>) {
+        if state.invariants.violation.is_some() {
             return;
         }
-        actions.extend((0..state.network.len()).map(Action::Deliver));
-        let left = &state.left;
-        for (at, place) in state.places.iter().enumerate() {
-            let leads = matches!(place.raft.role, Role::Leader(_));
-            let serves = match self.broken {
-                Some(variant) => sabotage::with(variant, || place.raft.serves()),
-                None => place.raft.serves(),
+        actions.extend((0..state.network.len()).map(ModelAction::Deliver));
+        let budget = &state.budget;
+        for (node_index, node) in state.nodes.iter().enumerate() {
+            let is_leader = matches!(node.raft.role, Role::Leader(_));
+            let can_serve = match self.planted_bug {
+                Some(bug) => planted_bugs::with_bug(bug, || node.raft.can_serve()),
+                None => node.raft.can_serve(),
             };
-            let stands = left.elections.first() == Some(&at) && !leads;
-            let members = place.raft.members();
-            let is_vouched =
-                serves && place.voucher.is_some_and(|it| it.is_enough(place.me, members));
+            let may_campaign = budget.elections.first() == Some(&node_index) && !is_leader;
+            let members = node.raft.members();
+            let can_batch_read = can_serve
+                && node.leadership_ack.is_some_and(|ack| ack.forms_quorum(node.me, members));
             let possible = [
-                (!place.disk.waiting.is_empty(), Action::Write(at)),
-                (stands, Action::Stand(at)),
-                (left.crashes > 0, Action::Crash(at)),
-                (left.writer == Some(at) && serves, Action::Propose(at)),
-                (left.reader == Some(at) && serves, Action::Read(at)),
-                (left.poller == Some(at) && is_vouched, Action::Poll(at)),
+                (!node.disk.pending_writes.is_empty(), ModelAction::CompleteWrites(node_index)),
+                (may_campaign, ModelAction::Campaign(node_index)),
+                (budget.crashes > 0, ModelAction::Crash(node_index)),
+                (budget.writer == Some(node_index) && can_serve, ModelAction::Propose(node_index)),
+                (budget.reader == Some(node_index) && can_serve, ModelAction::Read(node_index)),
+                (
+                    budget.batched_reader == Some(node_index) && can_batch_read,
+                    ModelAction::BatchedRead(node_index),
+                ),
             ];
             let possible = possible.into_iter().filter(|(is_possible, _)| *is_possible);
             actions.extend(possible.map(|(_, action)| action));
         }
     }
 
-    fn next_state(&self, state: &State, action: Action) -> Option<State> {
-        Some(self.advance(state.clone(), |state| state.happen(&action)))
+    fn next_state(&self, state: &State, action: ModelAction) -> Option<State> {
+        Some(self.advance(state.clone(), |state| state.apply_action(&action)))
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
-        vec![Property::always("all is well", |_, state: &State| state.promises.wrong.is_none())]
+        vec![Property::always("invariants hold", |_, state: &State| {
+            state.invariants.violation.is_none()
+        })]
     }
 }

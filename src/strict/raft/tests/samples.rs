@@ -2,25 +2,31 @@
 
 use std::sync::Arc;
 
-use crate::raft::{Body, Message};
-use crate::tests::pins::{Pins, entries, member};
+use crate::raft::{Message, MessageBody};
+use crate::tests::pins::{PinnedSamples, entries, member};
 
-fn bodies() -> Vec<Body> {
+fn bodies() -> Vec<MessageBody> {
     vec![
-        Body::Append {
-            before: (10, 1),
+        MessageBody::AppendEntries {
+            prev_log: (10, 1),
             entries: entries().into_iter().map(Arc::new).collect(),
-            committed: 9,
-            common: 8,
-            round: 7,
-            rest: true,
+            commit_index: 9,
+            compaction_index: 8,
+            read_round: 7,
+            quiesce: true,
         },
-        Body::Appended { matched: 10, refused: Some(12), round: 7, whole: true, floor: 5 },
-        Body::Ask { last: (10, 1), trial: true, urged: false },
-        Body::Answer { trial: false, granted: true },
-        Body::Stand,
-        Body::Knock,
-        Body::Dismissed { member: member(1), by: (10, 1) },
+        MessageBody::AppendResponse {
+            match_index: 10,
+            rejected_index: Some(12),
+            read_round: 7,
+            has_full_state: true,
+            compaction_index: 5,
+        },
+        MessageBody::RequestVote { last_log: (10, 1), pre_vote: true, transfer: false },
+        MessageBody::VoteResponse { pre_vote: false, granted: true },
+        MessageBody::TimeoutNow,
+        MessageBody::ProbeLeader,
+        MessageBody::Removed { member: member(1), as_of: (10, 1) },
     ]
 }
 
@@ -30,7 +36,7 @@ pub(crate) fn messages() -> Vec<Message> {
     bodies().into_iter().map(message).collect()
 }
 
-pub(crate) fn pin(pins: &mut Pins) {
+pub(crate) fn pin(pins: &mut PinnedSamples) {
     pins.variants("raft-body", &bodies());
     pins.values("raft-message", &messages());
 }

@@ -1,13 +1,17 @@
 //! Samples of the DynamoDB API's edits, which travel inside strict requests and responses.
 
 use kinfold_attributes::condition::{Comparison, Condition, Operand};
-use kinfold_attributes::edit::{Action, Cost, Edit, Report, Returns};
-use kinfold_attributes::path::{Path, Step};
-use kinfold_attributes::schema::{Index, Key, Keys, Schema, Shape, Stream, Throughput};
-use kinfold_attributes::update::{Change, Term, Update};
-use kinfold_attributes::{Attributes, Fault, Number, Value};
+use kinfold_attributes::item_write::{
+    ItemWrite, ReturnValues, WriteAction, WriteCapacity, WriteReport,
+};
+use kinfold_attributes::path::{Path, PathSegment};
+use kinfold_attributes::schema::{
+    Index, ItemSchema, KeyAttribute, KeySchema, Schema, StreamSettings, Throughput,
+};
+use kinfold_attributes::update::{SetOperand, Update, UpdateAction};
+use kinfold_attributes::{AttributeError, Attributes, Number, Value};
 
-use super::{Pins, assert_covers_variants};
+use super::{PinnedSamples, assert_covers_variants};
 
 fn number(text: &str) -> Number {
     text.parse().expect("a number")
@@ -28,20 +32,20 @@ fn values() -> Vec<Value> {
         Value::Binary(vec![0, 0xff]),
         Value::Boolean(true),
         Value::Null,
-        Value::Strings(["a".to_owned(), "b".to_owned()].into()),
-        Value::Numbers([number("1"), number("2e30")].into()),
-        Value::Binaries([vec![1], vec![2, 3]].into()),
+        Value::StringSet(["a".to_owned(), "b".to_owned()].into()),
+        Value::NumberSet([number("1"), number("2e30")].into()),
+        Value::BinarySet([vec![1], vec![2, 3]].into()),
         Value::List(vec![Value::Null, string("element")]),
         Value::Map(attributes()),
     ]
 }
 
-fn steps() -> Vec<Step> {
-    vec![Step::Member("sku".into()), Step::Element(3)]
+fn steps() -> Vec<PathSegment> {
+    vec![PathSegment::MapKey("sku".into()), PathSegment::ListIndex(3)]
 }
 
 fn path() -> Path {
-    Path { attribute: "lines".into(), steps: steps() }
+    Path { attribute: "lines".into(), segments: steps() }
 }
 
 fn operands() -> [Operand; 3] {
@@ -66,50 +70,53 @@ fn conditions() -> Vec<Condition> {
     ]
 }
 
-fn terms() -> Vec<Term> {
-    let left = || Box::new(Term::Path(path()));
-    let right = || Box::new(Term::Value(string("x")));
+fn terms() -> Vec<SetOperand> {
+    let left = || Box::new(SetOperand::Path(path()));
+    let right = || Box::new(SetOperand::Value(string("x")));
     vec![
         *left(),
         *right(),
-        Term::IfMissing(path(), right()),
-        Term::Append(left(), right()),
-        Term::Plus(left(), right()),
-        Term::Minus(left(), right()),
+        SetOperand::IfNotExists(path(), right()),
+        SetOperand::ListAppend(left(), right()),
+        SetOperand::Plus(left(), right()),
+        SetOperand::Minus(left(), right()),
     ]
 }
 
-fn changes() -> Vec<Change> {
+fn changes() -> Vec<UpdateAction> {
     vec![
-        Change::Set(Term::Value(string("x"))),
-        Change::Remove,
-        Change::Add(Value::Number(number("1"))),
-        Change::Delete(Value::Strings(["a".to_owned()].into())),
+        UpdateAction::Set(SetOperand::Value(string("x"))),
+        UpdateAction::Remove,
+        UpdateAction::Add(Value::Number(number("1"))),
+        UpdateAction::Delete(Value::StringSet(["a".to_owned()].into())),
     ]
 }
 
-fn actions() -> Vec<Action> {
-    let update = Update(changes().into_iter().map(|it| (path(), it)).collect());
+fn actions() -> Vec<WriteAction> {
+    let update = Update(changes().into_iter().map(|change| (path(), change)).collect());
     vec![
-        Action::Put(attributes()),
-        Action::Update(attributes(), update),
-        Action::Delete,
-        Action::Check,
-        Action::Retime,
+        WriteAction::Put(attributes()),
+        WriteAction::Update(attributes(), update),
+        WriteAction::Delete,
+        WriteAction::ConditionCheck,
+        WriteAction::RecomputeExpiry,
     ]
 }
 
-fn shape() -> Shape {
-    let key = |name: &str, type_name: &str| Key { name: name.into(), type_name: type_name.into() };
+fn shape() -> ItemSchema {
+    let key = |name: &str, type_name: &str| KeyAttribute {
+        name: name.into(),
+        type_name: type_name.into(),
+    };
     let index = Index {
         name: "ByState".into(),
-        keys: Keys { partition: key("state", "S"), sort: None },
+        keys: KeySchema { partition: key("state", "S"), sort: None },
         is_local: false,
         shows: Some(vec!["total".into()]),
         throughput: Some(Throughput { reads: 5, writes: 6 }),
     };
-    Shape {
-        keys: Keys { partition: key("pk", "S"), sort: Some(key("sk", "N")) },
+    ItemSchema {
+        keys: KeySchema { partition: key("pk", "S"), sort: Some(key("sk", "N")) },
         indexes: vec![index],
         expires_by: Some("until".into()),
     }
@@ -122,42 +129,47 @@ fn schema() -> Schema {
         throughput: Some(Throughput { reads: 2, writes: 3 }),
         is_protected: true,
         tags: [("team".to_owned(), "shop".to_owned())].into(),
-        stream: Some(Stream { view: "NEW_IMAGE".into(), begun_us: 4, is_on: true, is_late: false }),
+        stream: Some(StreamSettings {
+            view: "NEW_IMAGE".into(),
+            begun_us: 4,
+            is_on: true,
+            is_late: false,
+        }),
         expiry_changed_us: 5,
         shown: [("TableClass".to_owned(), "\"STANDARD\"".to_owned())].into(),
     }
 }
 
-fn faults() -> Vec<Fault> {
+fn faults() -> Vec<AttributeError> {
     vec![
-        Fault::Malformed("why".into()),
-        Fault::NoType,
-        Fault::SeveralTypes,
-        Fault::NullIsFalse,
-        Fault::EmptySet("SS".into()),
-        Fault::Duplicates("NS".into(), "[1, 1]".into()),
-        Fault::NoNumber("x".into()),
-        Fault::TooManyDigits,
-        Fault::Overflow,
-        Fault::Underflow,
-        Fault::TooDeep,
-        Fault::BadName,
-        Fault::GrewTooLarge,
-        Fault::MissingOperand,
-        Fault::WrongOperand,
-        Fault::NoSuchPlace,
-        Fault::IndexKeyType {
+        AttributeError::Malformed("why".into()),
+        AttributeError::NoType,
+        AttributeError::SeveralTypes,
+        AttributeError::NullIsFalse,
+        AttributeError::EmptySet("SS".into()),
+        AttributeError::Duplicates("NS".into(), "[1, 1]".into()),
+        AttributeError::NoNumber("x".into()),
+        AttributeError::TooManyDigits,
+        AttributeError::Overflow,
+        AttributeError::Underflow,
+        AttributeError::TooDeep,
+        AttributeError::BadName,
+        AttributeError::GrewTooLarge,
+        AttributeError::MissingOperand,
+        AttributeError::WrongOperand,
+        AttributeError::NoSuchPlace,
+        AttributeError::IndexKeyType {
             index: "ByState".into(),
             attribute: "state".into(),
             expected: "S".into(),
             actual: "N".into(),
         },
-        Fault::IndexKeyEmpty {
+        AttributeError::IndexKeyEmpty {
             index: "ByState".into(),
             attribute: "state".into(),
             is_binary: true,
         },
-        Fault::IndexKeyTooLong {
+        AttributeError::IndexKeyTooLong {
             index: "ByState".into(),
             attribute: "state".into(),
             bytes: 3000,
@@ -166,15 +178,24 @@ fn faults() -> Vec<Fault> {
     ]
 }
 
-pub(super) fn pin(pins: &mut Pins) {
+pub(super) fn pin(pins: &mut PinnedSamples) {
     use Comparison::*;
-    use Returns::*;
+    use ReturnValues::*;
 
     pins.variants("attribute-value", &values());
     pins.variants("path-step", &steps());
     pins.variants("operand", &operands());
-    let comparisons =
-        [Equal, Unequal, Less, AtMost, Greater, AtLeast, BeginsWith, Contains, HasType];
+    let comparisons = [
+        Equal,
+        NotEqual,
+        Less,
+        LessOrEqual,
+        Greater,
+        GreaterOrEqual,
+        BeginsWith,
+        Contains,
+        HasType,
+    ];
     pins.variants("comparison", &comparisons);
     pins.variants("condition-expression", &conditions());
     pins.variants("update-term", &terms());
@@ -182,17 +203,17 @@ pub(super) fn pin(pins: &mut Pins) {
     pins.variants("edit-action", &actions());
     let returns = [Nothing, AllOld, UpdatedOld, AllNew, UpdatedNew];
     pins.variants("return-values", &returns);
-    let edit = |action| Edit {
-        shape: shape(),
+    let edit = |action| ItemWrite {
+        schema: shape(),
         condition: Some(Condition::All(conditions())),
         action,
-        returns: UpdatedOld,
-        counts: true,
+        return_values: UpdatedOld,
+        returns_capacity: true,
     };
     pins.values("edit", &actions().into_iter().map(edit).collect::<Vec<_>>());
-    let report = Report {
+    let report = WriteReport {
         attributes: Some("{}".into()),
-        cost: Cost { table: 100, indexes: vec![("ByState".into(), 40)] },
+        consumed_capacity: WriteCapacity { table: 100, indexes: vec![("ByState".into(), 40)] },
     };
     pins.value("edit-report", &report);
 
@@ -203,7 +224,7 @@ pub(super) fn pin(pins: &mut Pins) {
     assert_covers_variants("fault", &faults());
     for (number, fault) in faults().into_iter().enumerate() {
         let json = serde_json::to_string(&fault).expect("JSON");
-        assert_eq!(Fault::read(&json), fault);
+        assert_eq!(AttributeError::decode(&json), fault);
         pins.text(&format!("fault {number}"), json);
     }
 }

@@ -4,34 +4,37 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::Pins;
+use super::PinnedSamples;
 use super::requests::{KEY_PREFIX, TABLE, item, key, outcomes, value};
 use super::rows::derivation;
-use crate::derived::Adopted;
-use crate::entry::{Answer, Change, Command, Dropped, Entry, Member, Members, Write};
+use crate::derived::ActiveDerivation;
+use crate::entry::{Change, Command, DedupRecord, Entry, Member, Membership, TableDrop, Write};
 use crate::id::NodeId;
-use crate::request::{Name, Version};
-use crate::storage::{Ended, Fate, Lack, Mark, Note, Page, State, Vote};
+use crate::request::{StrictRequestId, Version};
+use crate::storage::{
+    ChangeKind, ChangeRecord, DroppedTables, GroupState, HardState, MissingState, SnapshotCursor,
+    SnapshotPage,
+};
 
 pub(crate) fn member(node: u64) -> Member {
-    Member { node: NodeId(node), life: 1_000 + node }
+    Member { node: NodeId(node), store_id: 1_000 + node }
 }
 
-fn members() -> Members {
-    Members {
+fn members() -> Membership {
+    Membership {
         voters: vec![member(1), member(2)],
-        outgoing: vec![member(3)],
+        outgoing_voters: vec![member(3)],
         learners: vec![member(4)],
-        logs: vec![member(2)],
+        witnesses: vec![member(2)],
     }
 }
 
-fn stored_response() -> Answer {
-    Answer {
-        name: Name(*b"request-id-00001"),
+fn dedup_record() -> DedupRecord {
+    DedupRecord {
+        request_id: StrictRequestId(*b"request-id-00001"),
         digest: 77,
         sent_us: 2_000_000,
-        verdict: outcomes().remove(0),
+        outcome: outcomes().remove(0),
     }
 }
 
@@ -41,38 +44,41 @@ fn changes() -> Vec<Change> {
         Change::Put {
             value: value(),
             content_type: "text/plain".into(),
-            ends_us: Some(5_000_000),
+            expires_at_us: Some(5_000_000),
             state: Some(Bytes::from_static(b"state")),
         },
         Change::Delete,
-        Change::End,
+        Change::Expire,
         Change::Restore(Box::new(item())),
     ]
 }
 
 fn write(change: Change) -> Arc<Write> {
-    Arc::new(Write { key: key(), change, at_us: 3_000_000, answer: stored_response() })
+    Arc::new(Write { key: key(), change, written_at_us: 3_000_000, dedup_record: dedup_record() })
 }
 
-fn dropped() -> Dropped {
-    Dropped { table: TABLE, at_us: 4_000_000, keys: vec![key()], is_last: false }
+fn table_drop() -> TableDrop {
+    TableDrop { table: TABLE, dropped_at_us: 4_000_000, keys: vec![key()], is_last_batch: false }
 }
 
-fn adopted() -> Arc<Adopted> {
-    Arc::new(Adopted { derivation: Arc::new(derivation()), built: [KEY_PREFIX].into() })
+fn active_derivation() -> Arc<ActiveDerivation> {
+    Arc::new(ActiveDerivation {
+        derivation: Arc::new(derivation()),
+        built_indexes: [KEY_PREFIX].into(),
+    })
 }
 
 fn commands() -> Vec<Command> {
     vec![
-        Command::Begin,
-        Command::Members(members()),
+        Command::Noop,
+        Command::SetMembership(members()),
         Command::Write(write(changes().remove(1))),
-        Command::Forget { before_us: 6 },
-        Command::Follow(TABLE),
-        Command::Raise { offset: 7 },
-        Command::Together(changes().into_iter().map(write).collect()),
-        Command::Drop(Arc::new(dropped())),
-        Command::Adopt(adopted()),
+        Command::ExpireResponses { before_us: 6 },
+        Command::TrackChanges(TABLE),
+        Command::BumpVersions { offset: 7 },
+        Command::WriteBatch(changes().into_iter().map(write).collect()),
+        Command::DropTable(Arc::new(table_drop())),
+        Command::SetDerivation(active_derivation()),
     ]
 }
 
@@ -82,54 +88,62 @@ pub(crate) fn entries() -> Vec<Entry> {
     (11..).zip(commands()).map(entry).collect()
 }
 
-fn state() -> State {
-    let mut ended = Ended::default();
-    ended.take(&dropped());
-    State {
+fn state() -> GroupState {
+    let mut dropped_tables = DroppedTables::default();
+    dropped_tables.record(&table_drop());
+    GroupState {
         members: members(),
-        offset: 8,
-        forgotten_us: 9,
+        version_offset: 8,
+        dedup_horizon_us: 9,
         applied: (10, 2),
-        followed: [(TABLE, Version(12))].into(),
-        ended,
-        adopted: [(TABLE, adopted())].into(),
+        tracked_tables: [(TABLE, Version(12))].into(),
+        dropped_tables,
+        derivations: [(TABLE, active_derivation())].into(),
     }
 }
 
-pub(crate) fn mark() -> Mark {
-    Mark::Items { after: Some(key()) }
+pub(crate) fn snapshot_cursor() -> SnapshotCursor {
+    SnapshotCursor::Items { after: Some(key()) }
 }
 
-pub(crate) fn page() -> Page {
-    let change_record =
-        Note { key: key(), at: Version(301), at_us: 1_000_000, fate: Fate::Lives(Version(300)) };
-    Page {
+pub(crate) fn page() -> SnapshotPage {
+    let change_record = ChangeRecord {
+        key: key(),
+        version: Version(301),
+        changed_at_us: 1_000_000,
+        kind: ChangeKind::Written(Version(300)),
+    };
+    SnapshotPage {
         state: state(),
         items: vec![(key(), item())],
-        answers: vec![stored_response()],
-        notes: vec![change_record],
-        next: Some(mark()),
-        until: 13,
+        dedup_records: vec![dedup_record()],
+        change_records: vec![change_record],
+        next: Some(snapshot_cursor()),
+        catch_up_index: 13,
     }
 }
 
-pub(super) fn pin(pins: &mut Pins) {
+pub(super) fn pin(pins: &mut PinnedSamples) {
     pins.variants("change", &changes());
     pins.variants("command", &commands());
     pins.values("entry", &entries());
-    let hard_state = Vote { term: 2, given_to: Some(member(1)) };
+    let hard_state = HardState { term: 2, voted_for: Some(member(1)) };
     pins.value("hard-state", &hard_state);
     pins.value("group-state", &state());
-    let kinds = [Fate::Lives(Version(300)), Fate::Deleted, Fate::Ended];
+    let kinds = [ChangeKind::Written(Version(300)), ChangeKind::Deleted, ChangeKind::Expired];
     pins.variants("change-kind", &kinds);
     let progress = [
-        Lack::Everything,
-        Lack::Items { after: Some(key()), until: 1 },
-        Lack::Answers { until: 2 },
-        Lack::Entries { until: 3 },
+        MissingState::Everything,
+        MissingState::Items { after: Some(key()), catch_up_index: 1 },
+        MissingState::DedupRecords { catch_up_index: 2 },
+        MissingState::Entries { catch_up_index: 3 },
     ];
     pins.variants("snapshot-progress", &progress);
-    let cursors = [mark(), Mark::Answers { after: 1 << 100 }, Mark::State];
+    let cursors = [
+        snapshot_cursor(),
+        SnapshotCursor::DedupRecords { after: 1 << 100 },
+        SnapshotCursor::StateOnly,
+    ];
     pins.variants("snapshot-cursor", &cursors);
     pins.value("snapshot-page", &page());
 }

@@ -19,20 +19,20 @@ use std::fmt::Debug;
 use serde::de::{self, DeserializeOwned, Visitor};
 use serde::{Deserializer, Serialize, forward_to_deserialize_any};
 
-pub(crate) use self::log::{entries, mark, member, page};
+pub(crate) use self::log::{entries, member, page, snapshot_cursor};
 pub(crate) use self::requests::{item, key, request, responses};
 pub(crate) use self::rows::derivation;
 use crate::format;
 
 /// The format version that introduced strict tables.
-const VERSION: u32 = 5;
-const PINNED: &str = include_str!("5.txt");
+const FORMAT_VERSION: u32 = 5;
+const PINNED_ENCODINGS: &str = include_str!("5.txt");
 
 /// The encoded samples, by name.
 #[derive(Default)]
-pub(crate) struct Pins(Vec<(String, String)>);
+pub(crate) struct PinnedSamples(Vec<(String, String)>);
 
-impl Pins {
+impl PinnedSamples {
     /// Adds a sample that is pinned as text.
     fn text(&mut self, name: &str, text: String) {
         self.0.push((name.to_owned(), text));
@@ -50,7 +50,7 @@ impl Pins {
         T: Serialize + DeserializeOwned + PartialEq + Debug,
     {
         let bytes = encode(value);
-        assert_eq!(format::decode(&bytes, VERSION).as_ref(), Ok(value));
+        assert_eq!(format::decode(&bytes, FORMAT_VERSION).as_ref(), Ok(value));
         self.bytes(name, &bytes);
     }
 
@@ -75,7 +75,7 @@ impl Pins {
 }
 
 fn encode<T: Serialize>(value: &T) -> Vec<u8> {
-    format::encode(value, VERSION).expect("the sample uses nothing newer")
+    format::encode(value, FORMAT_VERSION).expect("the sample uses nothing newer")
 }
 
 fn assert_covers_variants<T: Serialize + DeserializeOwned>(name: &str, values: &[T]) {
@@ -83,7 +83,7 @@ fn assert_covers_variants<T: Serialize + DeserializeOwned>(name: &str, values: &
     drop(T::deserialize(VariantNames(&mut variants)));
     assert!(!variants.is_empty(), "{name} is not an enum");
     // Postcard starts an enum with the index of its variant.
-    let covered: BTreeSet<usize> = values.iter().map(|it| encode(it)[0].into()).collect();
+    let covered: BTreeSet<usize> = values.iter().map(|value| encode(value)[0].into()).collect();
     for (index, variant) in variants.iter().enumerate() {
         assert!(covered.contains(&index), "{name}: no sample of {variant}");
     }
@@ -117,7 +117,7 @@ impl<'de> Deserializer<'de> for VariantNames<'_> {
 
 #[test]
 fn strict_formats_match_release_0_3() {
-    let mut pins = Pins::default();
+    let mut pins = PinnedSamples::default();
     attributes::pin(&mut pins);
     requests::pin(&mut pins);
     log::pin(&mut pins);
@@ -125,7 +125,7 @@ fn strict_formats_match_release_0_3() {
     crate::raft::tests::samples::pin(&mut pins);
     crate::groups::tests::samples::pin(&mut pins);
 
-    let lines = PINNED.lines();
+    let lines = PINNED_ENCODINGS.lines();
     let mut pinned: BTreeMap<&str, &str> =
         lines.map(|line| line.split_once(": ").expect("a name and its encoding")).collect();
     let mut unpinned = String::new();

@@ -2,19 +2,20 @@
 
 use bytes::Bytes;
 
-use super::Pins;
-use super::rows::{attempt_id, chores, decision};
-use crate::derived::Shelf;
+use super::PinnedSamples;
+use super::rows::{attempt_id, index_tasks, transaction_record};
+use crate::derived::KeyPrefix;
 use crate::id::{ItemKey, Partition, TableId};
 use crate::range::KeyRange;
 use crate::request::{
-    Ask, Attempt, Begin, Changed, Condition, Ends, Followed, Following, Item, Left, Listed,
-    Listing, Name, Part, Refusal, Request, Response, Verdict, Version,
+    ChangeBatch, ChangeQuery, ChangeQueryStart, ChangedItem, Condition, ExpiryPolicy, Item,
+    ItemAfterChange, RangeScan, RangeScanPage, Rejection, Request, RequestAttempt, RequestKind,
+    Response, ScanProjection, StrictRequestId, Version, WriteOutcome,
 };
-use crate::transactions::{self, Step, Transaction, Who};
+use crate::transactions::{self, StatusRequester, Transaction, TransactionStep};
 
 pub(super) const TABLE: TableId = TableId(0x0102_0304_0506_0708);
-pub(super) const KEY_PREFIX: Shelf = Shelf(*b"prefix01");
+pub(super) const KEY_PREFIX: KeyPrefix = KeyPrefix(*b"prefix01");
 
 pub(crate) fn key() -> ItemKey {
     ItemKey::new(TABLE, b"alice\0", Some(b"\xff"))
@@ -29,19 +30,19 @@ pub(crate) fn item() -> Item {
         version: Version(300),
         value: value(),
         content_type: "text/plain".into(),
-        ends_us: Some(5_000_000),
+        expires_at_us: Some(5_000_000),
         written_us: 1_000_000,
         state: Some(Bytes::from_static(b"state")),
     }
 }
 
-pub(crate) fn request(ask: Ask) -> Request {
+pub(crate) fn request(kind: RequestKind) -> Request {
     Request {
         partition: Partition(3),
         key: key(),
-        ask,
-        attempt: Attempt {
-            name: Name(*b"request-id-00001"),
+        kind,
+        attempt: RequestAttempt {
+            request_id: StrictRequestId(*b"request-id-00001"),
             digest: 77,
             sent_us: 2_000_000,
             is_first: true,
@@ -49,119 +50,150 @@ pub(crate) fn request(ask: Ask) -> Request {
     }
 }
 
-fn transaction_steps() -> Vec<Step> {
-    let of = attempt_id();
+fn transaction_steps() -> Vec<TransactionStep> {
+    let txn = attempt_id();
     vec![
-        Step::Claim { of, ask: Ask::Get, waits: true },
-        Step::Settle { of, committed: true },
-        Step::Ask { of, who: Who::Coordinator },
-        Step::Decide { of, decision: decision() },
-        Step::Release { of },
-        Step::Look,
+        TransactionStep::WriteIntent { txn, kind: RequestKind::Get, waits_on_conflict: true },
+        TransactionStep::ResolveIntent { txn, committed: true },
+        TransactionStep::QueryStatus { txn, requester: StatusRequester::Coordinator },
+        TransactionStep::Decide { txn, decision: transaction_record() },
+        TransactionStep::MarkResolved { txn },
+        TransactionStep::Read,
     ]
 }
 
-fn operations() -> Vec<Ask> {
-    let following = || Following { begin: Begin::After(Version(9)), limit: 10, max_bytes: 1_000 };
-    let listing = |reverse| Listing {
-        range: KeyRange::of_table(TABLE),
+fn operations() -> Vec<RequestKind> {
+    let query =
+        || ChangeQuery { start: ChangeQueryStart::After(Version(9)), limit: 10, max_bytes: 1_000 };
+    let scan = |reverse| RangeScan {
+        range: KeyRange::for_table(TABLE),
         reverse,
         limit: 10,
         max_bytes: 1_000,
-        part: Part::States,
+        projection: ScanProjection::ValuesAndState,
         background: !reverse,
     };
-    let part = transactions::Part { partition: Partition(4), key: key(), ask: Ask::Get };
+    let part = transactions::TransactionPart {
+        partition: Partition(4),
+        key: key(),
+        kind: RequestKind::Get,
+    };
     vec![
-        Ask::Get,
-        Ask::GetStale,
-        Ask::Put {
+        RequestKind::Get,
+        RequestKind::GetStale,
+        RequestKind::Put {
             value: value(),
             content_type: "text/plain".into(),
-            ends: Ends::At(5_000_000),
+            expiry: ExpiryPolicy::At(5_000_000),
             condition: Condition::Absent,
         },
-        Ask::Delete { condition: Condition::Exists },
-        Ask::Operate {
+        RequestKind::Delete { condition: Condition::Exists },
+        RequestKind::ApplyOperation {
             operation: Bytes::from_static(b"{}"),
-            ends: Ends::Unchanged,
+            expiry: ExpiryPolicy::Unchanged,
             condition: Condition::Exists,
         },
-        Ask::List(listing(true)),
-        Ask::Follow(following()),
-        Ask::Restore { item: Box::new(item()), keeps_version: true },
-        Ask::Check { condition: Condition::Absent },
-        Ask::Transact(Box::new(Transaction { parts: vec![part] })),
-        Ask::Step(Box::new(Step::Look)),
-        Ask::Drop,
-        Ask::History(KEY_PREFIX, following()),
-        Ask::Chore(Box::new(chores().remove(0))),
-        Ask::Edit(Bytes::from_static(b"edit")),
+        RequestKind::Scan(scan(true)),
+        RequestKind::ReadChanges(query()),
+        RequestKind::Restore { item: Box::new(item()), keeps_version: true },
+        RequestKind::Check { condition: Condition::Absent },
+        RequestKind::Transact(Box::new(Transaction { parts: vec![part] })),
+        RequestKind::TransactionStep(Box::new(TransactionStep::Read)),
+        RequestKind::DropTable,
+        RequestKind::ReadHistory(KEY_PREFIX, query()),
+        RequestKind::IndexTask(Box::new(index_tasks().remove(0))),
+        RequestKind::DynamoDbWrite(Bytes::from_static(b"edit")),
     ]
 }
 
-pub(super) fn outcomes() -> Vec<Verdict> {
+pub(super) fn outcomes() -> Vec<WriteOutcome> {
     let version = Version(300);
     vec![
-        Verdict::Done { version },
-        Verdict::Unmet { version: Some(version) },
-        Verdict::NotFound,
-        Verdict::Operated { version, value: value(), content_type: "text/plain".into() },
-        Verdict::NotOperated { why: "below zero".into(), is_wrong: true },
+        WriteOutcome::Done { version },
+        WriteOutcome::ConditionFailed { version: Some(version) },
+        WriteOutcome::NotFound,
+        WriteOutcome::OperationApplied {
+            version,
+            value: value(),
+            content_type: "text/plain".into(),
+        },
+        WriteOutcome::OperationRejected { reason: "below zero".into(), is_invalid: true },
     ]
 }
 
-fn rejections() -> Vec<Refusal> {
+fn rejections() -> Vec<Rejection> {
     vec![
-        Refusal::QuorumUnmet { may_be_done: true },
-        Refusal::OutcomeForgotten,
-        Refusal::KeyReused,
-        Refusal::Overloaded,
-        Refusal::NotReady("why".into()),
-        Refusal::Storage("why".into()),
-        Refusal::Failed("why".into()),
-        Refusal::Quarantined("why".into()),
-        Refusal::ChangesGone,
-        Refusal::Busy,
-        Refusal::TableGone,
-        Refusal::ValueRefused("why".into()),
+        Rejection::QuorumUnmet { may_have_applied: true },
+        Rejection::DedupRecordExpired,
+        Rejection::IdempotencyKeyReused,
+        Rejection::Overloaded,
+        Rejection::NotReady("why".into()),
+        Rejection::Storage("why".into()),
+        Rejection::ModuleFailed("why".into()),
+        Rejection::Quarantined("why".into()),
+        Rejection::CursorExpired,
+        Rejection::TransactionConflict,
+        Rejection::TableDropped,
+        Rejection::ValueRejected("why".into()),
     ]
 }
 
 pub(crate) fn responses() -> Vec<Response> {
-    let changed = Changed { key: key(), at: Version(301), at_us: 1_000_000, left: Left::Ended };
+    let change = ChangedItem {
+        key: key(),
+        version: Version(301),
+        changed_at_us: 1_000_000,
+        new_state: ItemAfterChange::Expired,
+    };
     vec![
         Response::Item(Some(item())),
-        Response::Written { verdict: Verdict::NotFound, present: Some(item()) },
-        Response::Refused(Refusal::Busy),
-        Response::Listed(Listed {
+        Response::Written { outcome: WriteOutcome::NotFound, returned_item: Some(item()) },
+        Response::Rejected(Rejection::TransactionConflict),
+        Response::ScanPage(RangeScanPage {
             items: vec![(key(), item())],
-            reached: Some(ItemKey::new(TABLE, b"bob", None)),
+            resume_after: Some(ItemKey::new(TABLE, b"bob", None)),
         }),
-        Response::Followed(Followed { changes: vec![changed], reached: Version(302), done: true }),
-        Response::Transacted { is_done: true, answers: vec![None, Some(Response::Item(None))] },
-        Response::Decided(Some(Box::new(decision()))),
-        Response::Seen { item: Some(item()), at: Version(303) },
-        Response::Built(vec![KEY_PREFIX]),
+        Response::Changes(ChangeBatch {
+            changes: vec![change],
+            cursor: Version(302),
+            is_caught_up: true,
+        }),
+        Response::Transaction {
+            is_committed: true,
+            responses: vec![None, Some(Response::Item(None))],
+        },
+        Response::TransactionStatus(Some(Box::new(transaction_record()))),
+        Response::VersionedRead { item: Some(item()), group_version: Version(303) },
+        Response::BuiltIndexes(vec![KEY_PREFIX]),
     ]
 }
 
-pub(super) fn pin(pins: &mut Pins) {
-    let expiries = [Ends::Never, Ends::At(1), Ends::After(2), Ends::Unchanged];
+pub(super) fn pin(pins: &mut PinnedSamples) {
+    let expiries =
+        [ExpiryPolicy::Never, ExpiryPolicy::At(1), ExpiryPolicy::After(2), ExpiryPolicy::Unchanged];
     pins.variants("expiry", &expiries);
     let conditions = [
         Condition::None,
         Condition::Exists,
         Condition::Absent,
-        Condition::Is(vec![Version(1), Version(300)]),
+        Condition::VersionIn(vec![Version(1), Version(300)]),
     ];
     pins.variants("precondition", &conditions);
-    pins.variants("list-projection", &[Part::Heads, Part::Values, Part::States]);
-    let starts = [Begin::Now, Begin::Start, Begin::After(Version(9))];
+    pins.variants(
+        "list-projection",
+        &[ScanProjection::Metadata, ScanProjection::Values, ScanProjection::ValuesAndState],
+    );
+    let starts =
+        [ChangeQueryStart::Now, ChangeQueryStart::Oldest, ChangeQueryStart::After(Version(9))];
     pins.variants("feed-start", &starts);
-    let images = [Left::Item(Box::new(item())), Left::Nothing, Left::Ended];
+    let images = [
+        ItemAfterChange::Item(Box::new(item())),
+        ItemAfterChange::Deleted,
+        ItemAfterChange::Expired,
+    ];
     pins.variants("new-image", &images);
-    let callers = [Who::Reader, Who::Coordinator, Who::Stranger];
+    let callers =
+        [StatusRequester::Reader, StatusRequester::Coordinator, StatusRequester::BlockedWriter];
     pins.variants("transaction-caller", &callers);
     pins.variants("transaction-step", &transaction_steps());
     pins.variants("operation", &operations());

@@ -3,39 +3,44 @@
 
 use bytes::Bytes;
 
-use super::Pins;
+use super::PinnedSamples;
 use super::requests::{KEY_PREFIX, TABLE, item, key, value};
-use crate::derived::history::{History, Record};
-use crate::derived::index::{self, Index};
-use crate::derived::outbox::{self, Letter};
-use crate::derived::{Chore, Derivation, Shelf};
+use crate::derived::history::{HistoryDefinition, HistoryRecord};
+use crate::derived::index::{self, SecondaryIndex};
+use crate::derived::outbox::{self, OutboxRecord};
+use crate::derived::{Derivation, IndexTask, KeyPrefix};
 use crate::id::Partition;
-use crate::request::{Item, Left, Name, Response, Version};
-use crate::transactions::claim::{After, Claim};
-use crate::transactions::{Decision, Try};
+use crate::request::{Item, ItemAfterChange, Response, StrictRequestId, Version};
+use crate::transactions::intent::{IntentEffect, WriteIntent};
+use crate::transactions::{TransactionAttempt, TransactionRecord};
 
-pub(super) fn attempt_id() -> Try {
-    Try { name: Name(*b"transaction-0001"), digest: 78, home: Partition(5), begun_us: 2_500_000 }
-}
-
-pub(super) fn decision() -> Decision {
-    Decision {
-        committed: true,
+pub(super) fn attempt_id() -> TransactionAttempt {
+    TransactionAttempt {
+        request_id: StrictRequestId(*b"transaction-0001"),
         digest: 78,
-        begun_us: 2_500_000,
-        told: Some(vec![Some(Response::Item(None)), None]),
-        items: vec![(Partition(4), key())],
+        record_partition: Partition(5),
+        started_us: 2_500_000,
     }
 }
 
-fn secondary_index(is_within: bool) -> Index {
-    Index {
+pub(super) fn transaction_record() -> TransactionRecord {
+    TransactionRecord {
+        committed: true,
+        digest: 78,
+        started_us: 2_500_000,
+        responses: Some(vec![Some(Response::Item(None)), None]),
+        unresolved_items: vec![(Partition(4), key())],
+    }
+}
+
+fn secondary_index(is_local: bool) -> SecondaryIndex {
+    SecondaryIndex {
         name: "by_email".into(),
-        shelf: KEY_PREFIX,
-        first: "/email".into(),
-        second: (!is_within).then(|| "/day".into()),
-        is_within,
-        is_born_with_table: !is_within,
+        key_prefix: KEY_PREFIX,
+        lookup_field: "/email".into(),
+        sort_field: (!is_local).then(|| "/day".into()),
+        is_local,
+        created_with_table: !is_local,
     }
 }
 
@@ -43,44 +48,46 @@ pub(crate) fn derivation() -> Derivation {
     Derivation {
         table: TABLE,
         revision: 14,
-        history: Some(History { shelf: Shelf(*b"prefix02"), for_us: 15 }),
+        history: Some(HistoryDefinition { key_prefix: KeyPrefix(*b"prefix02"), retention_us: 15 }),
         indexes: vec![secondary_index(false), secondary_index(true)],
     }
 }
 
-fn outbox_records() -> Vec<Letter> {
-    let record = |(number, value)| Letter { number: Version(number), entry: key(), value };
+fn outbox_records() -> Vec<OutboxRecord> {
+    let record =
+        |(number, value)| OutboxRecord { sequence: Version(number), entry_key: key(), value };
     [(16, Some(value())), (17, None)].map(record).into()
 }
 
-pub(super) fn chores() -> Vec<Chore> {
+pub(super) fn index_tasks() -> Vec<IndexTask> {
     vec![
-        Chore::Adopt { built: Some(KEY_PREFIX) },
-        Chore::Mend { index: KEY_PREFIX, stale: Some(key()) },
-        Chore::Deliver { from: Partition(6), letters: outbox_records() },
-        Chore::Remove { keys: vec![key()], revision: 14 },
+        IndexTask::SetDerivation { built_index: Some(KEY_PREFIX) },
+        IndexTask::RepairEntry { index: KEY_PREFIX, stale_entry: Some(key()) },
+        IndexTask::DeliverOutbox { from: Partition(6), records: outbox_records() },
+        IndexTask::RemoveRows { keys: vec![key()], revision: 14 },
     ]
 }
 
-fn pin_transactions(pins: &mut Pins) {
-    let results = [After::Same, After::Gone, After::Item(item())];
+fn pin_transactions(pins: &mut PinnedSamples) {
+    let results = [IntentEffect::Keep, IntentEffect::Delete, IntentEffect::Put(item())];
     pins.variants("intent-result", &results);
-    let intents = results.map(|after| Claim { of: attempt_id(), before: Some(item()), after });
+    let intents =
+        results.map(|after| WriteIntent { txn: attempt_id(), before: Some(item()), after });
     pins.values("intent", &intents);
-    pins.value("intent-row", &intents[0].lay(Some(1)));
-    pins.value("intent-request-id", &attempt_id().claim(1));
-    pins.value("transaction-record", &decision());
-    pins.bytes("transaction-record-key", attempt_id().home_key().as_bytes());
+    pins.value("intent-row", &intents[0].to_change(Some(1)));
+    pins.value("intent-request-id", &attempt_id().intent_request_id(1));
+    pins.value("transaction-record", &transaction_record());
+    pins.bytes("transaction-record-key", attempt_id().record_key().as_bytes());
 }
 
-fn pin_indexes(pins: &mut Pins) {
-    pins.variants("background-task", &chores());
+fn pin_indexes(pins: &mut PinnedSamples) {
+    pins.variants("background-task", &index_tasks());
     pins.values("outbox-record", &outbox_records());
-    pins.bytes("outbox-key", Letter::key(Version(16)).as_bytes());
-    let key_of_cursor = outbox::mark_key(Partition(6));
-    pins.bytes("outbox-cursor-key", key_of_cursor.as_bytes());
-    pins.value("key-prefix", &Shelf::of(&[b"index", b"by_email"]));
-    let entry = index::Entry { key: key(), item: Some(item()) };
+    pins.bytes("outbox-key", OutboxRecord::key(Version(16)).as_bytes());
+    let watermark_key = outbox::watermark_key(Partition(6));
+    pins.bytes("outbox-cursor-key", watermark_key.as_bytes());
+    pins.value("key-prefix", &KeyPrefix::from_parts(&[b"index", b"by_email"]));
+    let entry = index::IndexEntry { key: key(), item: Some(item()) };
     pins.value("index-entry", &entry);
     let document = Item {
         value: Bytes::from_static(br#"{"email":"a@example.org","day":-1.5}"#),
@@ -89,26 +96,26 @@ fn pin_indexes(pins: &mut Pins) {
     };
     for (name, is_local) in [("global", false), ("local", true)] {
         let definition = secondary_index(is_local);
-        let entry = definition.key(&key(), &document);
+        let entry = definition.entry_key(&key(), &document);
         let entry = entry.expect("valid fields").expect("the item is indexed");
         pins.bytes(&format!("index-key {name}"), entry.as_bytes());
         if !is_local {
-            pins.value("index-partition", &index::home(&entry, 256));
+            pins.value("index-partition", &index::entry_partition(&entry, 256));
         }
     }
 }
 
-pub(super) fn pin(pins: &mut Pins) {
+pub(super) fn pin(pins: &mut PinnedSamples) {
     pin_transactions(pins);
     pin_indexes(pins);
-    let record = Record {
+    let record = HistoryRecord {
         key: key(),
         version: Version(301),
         old: Some(item()),
-        new: Left::Nothing,
-        transaction: Some(attempt_id().name),
+        new: ItemAfterChange::Deleted,
+        transaction: Some(attempt_id().request_id),
     };
     pins.value("history-record", &record);
-    let key_of_record = KEY_PREFIX.record(TABLE, Version(301));
-    pins.bytes("history-key", key_of_record.as_bytes());
+    let history_key = KEY_PREFIX.history_key(TABLE, Version(301));
+    pins.bytes("history-key", history_key.as_bytes());
 }

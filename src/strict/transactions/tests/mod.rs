@@ -2,4 +2,4 @@
 //! linearizable row. The tests of the `groups` module cover whole nodes.
 
 mod model;
-mod world;
+mod state;

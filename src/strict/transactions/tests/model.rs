@@ -7,161 +7,183 @@
 
 use stateright::{Checker, Model, Property};
 
-use super::super::claim::Claim;
 use super::super::coordinator::Coordinator;
-use super::world::{Action, BOUNDS, Bounds, ITEMS, Plan, State};
-use crate::sabotage::{self, Variant};
+use super::super::intent::WriteIntent;
+use super::state::{DEFAULT_BOUNDS, ITEM_COUNT, ModelAction, ModelBounds, State, TransactionPlan};
+use crate::planted_bugs::{self, PlantedBug};
 
 /// The `stateright` model of the transaction protocol, optionally with a planted bug.
-struct Machine {
-    bounds: Bounds,
-    broken: Option<Variant>,
+struct TransactionModel {
+    bounds: ModelBounds,
+    planted_bug: Option<PlantedBug>,
 }
 
-impl Machine {
-    fn advance<T>(&self, what: impl FnOnce() -> T) -> T {
-        match self.broken {
-            Some(variant) => sabotage::with(variant, what),
-            None => what(),
+impl TransactionModel {
+    fn with_planted_bug<T>(&self, transition: impl FnOnce() -> T) -> T {
+        match self.planted_bug {
+            Some(bug) => planted_bugs::with_bug(bug, transition),
+            None => transition(),
         }
     }
 }
 
-impl Model for Machine {
+impl Model for TransactionModel {
     type State = State;
-    type Action = Action;
+    type Action = ModelAction;
 
     fn init_states(&self) -> Vec<State> {
-        vec![self.advance(|| State::new(self.bounds))]
+        vec![self.with_planted_bug(|| State::new(self.bounds))]
     }
 
-    fn actions(&self, state: &State, actions: &mut Vec<Action>) {
-        if state.wrong.is_some() {
+    fn actions(&self, state: &State, actions: &mut Vec<ModelAction>) {
+        if state.violation.is_some() {
             return;
         }
-        let left = &state.left;
-        for (place, (_, who, _)) in state.flying.iter().enumerate() {
-            actions.push(Action::Deliver(place));
-            if left.copies > 0 && who.is_some() {
-                actions.push(Action::DeliverOne(place));
+        let budget = &state.budget;
+        for (position, (_, reply_to, _)) in state.in_flight.iter().enumerate() {
+            actions.push(ModelAction::Deliver(position));
+            if budget.duplicates > 0 && reply_to.is_some() {
+                actions.push(ModelAction::DeliverAndDuplicate(position));
             }
         }
-        for (number, coordinator) in state.coordinators.iter().enumerate() {
-            if coordinator.is_some() && left.ends > 0 {
-                actions.push(Action::End(number));
+        for (coordinator_id, coordinator) in state.coordinators.iter().enumerate() {
+            if coordinator.is_some() && budget.coordinator_crashes > 0 {
+                actions.push(ModelAction::CrashCoordinator(coordinator_id));
             }
-            if coordinator.as_ref().is_some_and(Coordinator::rests) && left.pauses > 0 {
-                actions.push(Action::Rested(number));
-            }
-        }
-        for item in 0..ITEMS {
-            let is_claimed = state.row(item).and_then(Claim::of).is_some();
-            if is_claimed && left.strangers > 0 {
-                actions.push(Action::Clear(item));
-            }
-            if left.writes > 0 && (!is_claimed || self.broken == Some(Variant::WriteIgnoresClaim)) {
-                actions.push(Action::Write(item));
+            if coordinator.as_ref().is_some_and(Coordinator::is_backing_off) && budget.retries > 0 {
+                actions.push(ModelAction::BackoffElapsed(coordinator_id));
             }
         }
-        actions.extend(left.reads.then_some(Action::ReadBegins));
-        actions.extend(state.slow.is_some().then_some(Action::ReadEnds));
-        actions.extend(left.forgets.then_some(Action::TimePasses));
+        for item in 0..ITEM_COUNT {
+            let has_intent = state.row(item).and_then(WriteIntent::from_row).is_some();
+            if has_intent && budget.forced_aborts > 0 {
+                actions.push(ModelAction::ForceAbort(item));
+            }
+            if budget.writes > 0
+                && (!has_intent || self.planted_bug == Some(PlantedBug::WriteIgnoresIntent))
+            {
+                actions.push(ModelAction::Write(item));
+            }
+        }
+        actions.extend(budget.has_slow_reader.then_some(ModelAction::ReadBegins));
+        actions.extend(state.slow_read.is_some().then_some(ModelAction::ReadEnds));
+        actions.extend(budget.expires_dedup_records.then_some(ModelAction::ExpireDedupRecords));
     }
 
-    fn next_state(&self, state: &State, action: Action) -> Option<State> {
+    fn next_state(&self, state: &State, action: ModelAction) -> Option<State> {
         let mut next = state.clone();
-        self.advance(|| next.happen(&action));
+        self.with_planted_bug(|| next.apply_action(&action));
         Some(next)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
-        vec![Property::always("all is well", |_, state: &State| state.wrong.is_none())]
+        vec![Property::always("invariants hold", |_, state: &State| state.violation.is_none())]
     }
 }
 
 /// Explores all states breadth-first, and returns the first invariant violation, or `None` if there
 /// is none.
-fn search(bounds: Bounds, broken: Option<Variant>) -> Option<String> {
-    let checker = Machine { bounds, broken }.checker().spawn_bfs().join();
+fn find_violation(bounds: ModelBounds, planted_bug: Option<PlantedBug>) -> Option<String> {
+    let checker = TransactionModel { bounds, planted_bug }.checker().spawn_bfs().join();
     let (states, depth) = (checker.unique_state_count(), checker.max_depth());
-    let wrong = checker.discovery("all is well");
-    let wrong = wrong.and_then(|path| path.last_state().wrong.clone());
-    println!("{broken:?}: {states} states, {depth} deep: {wrong:?}");
-    wrong
+    let violation = checker.discovery("invariants hold");
+    let violation = violation.and_then(|path| path.last_state().violation.clone());
+    println!("{planted_bug:?}: {states} states, {depth} deep: {violation:?}");
+    violation
 }
 
 /// Asserts that the invariants hold within the bounds, and that each planted bug violates them.
-fn check(bounds: Bounds, variants: &[Variant]) {
-    assert_eq!(search(bounds, None), None);
-    for variant in variants {
-        let found = search(bounds, Some(*variant));
-        assert!(found.is_some(), "{variant:?} was not found");
+fn check(bounds: ModelBounds, bugs: &[PlantedBug]) {
+    assert_eq!(find_violation(bounds, None), None);
+    for bug in bugs {
+        let violation = find_violation(bounds, Some(*bug));
+        assert!(violation.is_some(), "{bug:?} was not found");
     }
 }
 
 #[test]
 #[ignore = "full tier"]
-fn two_transactions_and_a_reader_have_one_order() {
-    let bounds = Bounds { pauses: 1, reads: true, ..BOUNDS };
-    check(bounds, &[Variant::ClaimReadAsOld, Variant::ClaimReadAsNew]);
+fn two_transactions_and_a_reader_are_linearizable() {
+    let bounds = ModelBounds { retries: 1, has_slow_reader: true, ..DEFAULT_BOUNDS };
+    check(bounds, &[PlantedBug::IntentReadAsAborted, PlantedBug::IntentReadAsCommitted]);
 }
 
 #[test]
 #[ignore = "full tier"]
-fn single_writes_and_strangers_break_no_transaction() {
-    let bounds = Bounds {
-        plans: &[(1, Plan::Second("a"))],
-        strangers: 1,
+fn single_writes_and_forced_aborts_preserve_atomicity() {
+    let bounds = ModelBounds {
+        plans: &[(1, TransactionPlan::CheckFirstWriteSecond("a"))],
+        forced_aborts: 1,
         writes: 1,
-        copies: 1,
-        ends: 1,
-        ..BOUNDS
+        duplicates: 1,
+        coordinator_crashes: 1,
+        ..DEFAULT_BOUNDS
     };
-    let variants = [
-        Variant::WriteIgnoresClaim,
-        Variant::ClaimDroppedUndecided,
-        Variant::CheckUnclaimed,
-        Variant::ClaimMadeTwice,
+    let bugs = [
+        PlantedBug::WriteIgnoresIntent,
+        PlantedBug::PendingIntentDropped,
+        PlantedBug::ConditionCheckWithoutIntent,
+        PlantedBug::IntentWrittenTwice,
     ];
-    check(bounds, &variants);
+    check(bounds, &bugs);
 }
 
 #[test]
 #[ignore = "full tier"]
-fn claims_end_for_their_own_transaction() {
-    let bounds = Bounds { copies: 1, ..BOUNDS };
-    check(bounds, &[Variant::ClaimSettledBlindly]);
+fn intent_is_resolved_only_for_its_own_transaction() {
+    let bounds = ModelBounds { duplicates: 1, ..DEFAULT_BOUNDS };
+    check(bounds, &[PlantedBug::ForeignIntentResolved]);
 }
 
 #[test]
 #[ignore = "full tier"]
 fn two_coordinators_of_one_transaction_agree() {
-    let bounds = Bounds {
-        plans: &[(3, Plan::Both("a")), (3, Plan::Both("a")), (4, Plan::Both("b"))],
-        ..BOUNDS
+    let bounds = ModelBounds {
+        plans: &[
+            (3, TransactionPlan::WriteBoth("a")),
+            (3, TransactionPlan::WriteBoth("a")),
+            (4, TransactionPlan::WriteBoth("b")),
+        ],
+        ..DEFAULT_BOUNDS
     };
-    check(bounds, &[Variant::AbortUnwritten]);
+    check(bounds, &[PlantedBug::AbortNotRecorded]);
     // The first transaction has one item, so it commits without write intents.
-    let bounds = Bounds {
-        plans: &[(3, Plan::First("a")), (3, Plan::First("a")), (4, Plan::Both("b"))],
+    let bounds = ModelBounds {
+        plans: &[
+            (3, TransactionPlan::WriteFirst("a")),
+            (3, TransactionPlan::WriteFirst("a")),
+            (4, TransactionPlan::WriteBoth("b")),
+        ],
         writes: 1,
-        ..BOUNDS
+        ..DEFAULT_BOUNDS
     };
     check(bounds, &[]);
 }
 
 #[test]
 #[ignore = "full tier"]
-fn what_is_forgotten_is_not_decided_anew() {
-    let bounds =
-        Bounds { plans: &[(1, Plan::Both("a"))], strangers: 2, ends: 1, forgets: true, ..BOUNDS };
-    check(bounds, &[Variant::HomeGoesByTime, Variant::SleeperCommits]);
+fn transaction_is_not_decided_again_after_its_record_expires() {
+    let bounds = ModelBounds {
+        plans: &[(1, TransactionPlan::WriteBoth("a"))],
+        forced_aborts: 2,
+        coordinator_crashes: 1,
+        expires_dedup_records: true,
+        ..DEFAULT_BOUNDS
+    };
+    check(
+        bounds,
+        &[PlantedBug::TransactionRecordExpiresEarly, PlantedBug::PausedCoordinatorCommits],
+    );
 }
 
 #[test]
 #[ignore = "full tier"]
-fn pictures_are_moments() {
-    let bounds = Bounds { plans: &[(1, Plan::Both("a")), (2, Plan::Picture)], writes: 1, ..BOUNDS };
-    let variants = [Variant::PictureTakenOnce, Variant::PictureIgnoresClaims];
-    check(bounds, &variants);
+fn read_only_transactions_see_consistent_snapshots() {
+    let bounds = ModelBounds {
+        plans: &[(1, TransactionPlan::WriteBoth("a")), (2, TransactionPlan::ReadBoth)],
+        writes: 1,
+        ..DEFAULT_BOUNDS
+    };
+    let bugs = [PlantedBug::ReadOnlySkipsValidation, PlantedBug::ReadOnlyIgnoresIntents];
+    check(bounds, &bugs);
 }

@@ -1,22 +1,23 @@
 //! Tests of peer authentication with the cluster secret.
 
 use super::*;
-use crate::protocol::access::Mode;
-use crate::secret::{Secrets, Shared};
+use crate::protocol::access::AuthMode;
+use crate::secret::{Secrets, SharedSecrets};
 
 /// Builds an authenticator with one secret for each byte of `secrets`.
-fn closure(mode: Mode, secrets: &[u8]) -> Closure {
-    let lines: Vec<String> = secrets.iter().map(|byte| Secrets::one([*byte; 32]).line()).collect();
+fn authenticator(mode: AuthMode, secrets: &[u8]) -> PeerAuthenticator {
+    let lines: Vec<String> =
+        secrets.iter().map(|byte| Secrets::from_bytes([*byte; 32]).to_base64()).collect();
     let file = tempfile::NamedTempFile::new().expect("a file");
     std::fs::write(file.path(), lines.join("\n")).expect("written");
     let secrets = (!secrets.is_empty()).then(|| Secrets::read(file.path()).expect("secrets"));
-    Closure::new(mode, secrets.map(Shared::new))
+    PeerAuthenticator::new(mode, secrets.map(SharedSecrets::new))
 }
 
 #[test]
-fn peers_that_hold_a_secret_in_common_talk() {
-    use Mode::{Enforce, Off, Warn};
-    for (one, other, talk, unproven) in [
+fn peers_with_common_secret_can_connect() {
+    use AuthMode::{Enforce, Off, Warn};
+    for (config_a, config_b, can_connect, expect_auth_failure) in [
         ((Off, &[][..]), (Off, &[][..]), true, false),
         ((Enforce, &[1]), (Enforce, &[1]), true, false),
         // Intermediate states of a secret rotation.
@@ -31,84 +32,84 @@ fn peers_that_hold_a_secret_in_common_talk() {
         ((Warn, &[1]), (Enforce, &[1]), true, false),
         ((Warn, &[1]), (Enforce, &[2]), false, true),
     ] {
-        let mut world = OnSockets::default();
-        for (name, (mode, secrets)) in [("a", one), ("b", other)] {
-            world.closures.insert(name.into(), closure(mode, secrets));
-            world.start(name);
+        let mut net = SocketCluster::default();
+        for (name, (mode, secrets)) in [("a", config_a), ("b", config_b)] {
+            net.authenticators.insert(name.into(), authenticator(mode, secrets));
+            net.start(name);
         }
         for (from, to) in [("a", "b"), ("b", "a")] {
-            if !talk {
-                world.expect_refused(from, to);
+            if !can_connect {
+                net.expect_rejected(from, to);
                 continue;
             }
-            world.send(from, to, probe(1));
-            let inputs = world.take_when(to, &|inputs| !inputs.is_empty());
+            net.send(from, to, probe(1));
+            let inputs = net.wait_for_inputs(to, &|inputs| !inputs.is_empty());
             assert!(
                 matches!(inputs[..], [Input::Peer { .. }]),
-                "{one:?} and {other:?}: {inputs:?}"
+                "{config_a:?} and {config_b:?}: {inputs:?}"
             );
         }
-        let counted = world.closures["a"].unproven() > 0;
-        assert_eq!(counted, unproven, "{one:?} and {other:?}");
+        let counted = net.authenticators["a"].unauthenticated_count() > 0;
+        assert_eq!(counted, expect_auth_failure, "{config_a:?} and {config_b:?}");
     }
 }
 
 #[test]
-fn who_holds_only_a_deleted_secret_is_not_heard_any_more() {
-    let mut world = OnSockets::default();
-    let shared = Shared::new(Secrets::one([1; 32]));
-    let a = Closure::new(Mode::Enforce, Some(shared.clone()));
-    world.closures.insert("a".into(), a);
-    world.closures.insert("b".into(), closure(Mode::Enforce, &[1]));
-    world.start("a");
-    world.start("b");
-    world.send("b", "a", probe(1));
-    world.take_when("a", &|inputs| !inputs.is_empty());
-    assert!(shared.replace(Secrets::one([2; 32])));
-    world.send("b", "a", probe(2));
-    world.take_when("b", &|inputs| {
-        let is_over =
+fn peer_with_revoked_secret_is_disconnected() {
+    let mut net = SocketCluster::default();
+    let shared = SharedSecrets::new(Secrets::from_bytes([1; 32]));
+    let a = PeerAuthenticator::new(AuthMode::Enforce, Some(shared.clone()));
+    net.authenticators.insert("a".into(), a);
+    net.authenticators.insert("b".into(), authenticator(AuthMode::Enforce, &[1]));
+    net.start("a");
+    net.start("b");
+    net.send("b", "a", probe(1));
+    net.wait_for_inputs("a", &|inputs| !inputs.is_empty());
+    assert!(shared.replace(Secrets::from_bytes([2; 32])));
+    net.send("b", "a", probe(2));
+    net.wait_for_inputs("b", &|inputs| {
+        let is_failure =
             |input: &Input| matches!(input, Input::Disconnected { .. } | Input::Undelivered { .. });
-        inputs.iter().any(is_over)
+        inputs.iter().any(is_failure)
     });
-    assert!(world.take_when("a", &|_| true).is_empty());
+    assert!(net.wait_for_inputs("a", &|_| true).is_empty());
 }
 
 /// An authentication proof is valid only for the connection and role for which it was computed.
 #[test]
-fn a_proof_is_good_once() {
-    let mut world = OnSockets::default();
-    let secrets = Secrets::one([1; 32]);
-    world.closures.insert("b".into(), closure(Mode::Enforce, &[1]));
-    world.start("b");
+fn auth_proof_cannot_be_reflected_or_replayed() {
+    let mut net = SocketCluster::default();
+    let secrets = Secrets::from_bytes([1; 32]);
+    net.authenticators.insert("b".into(), authenticator(AuthMode::Enforce, &[1]));
+    net.start("b");
     let nonce = "00".repeat(16);
-    let first = offer("a", "none", "3,4")
+    let initial_request = raw_handshake_request("a", "none", "3,4")
         .replace("\r\n\r\n", &format!("\r\nKinfold-Nonce: {nonce}\r\n\r\n"));
-    let mut stream = connect_raw(&world, "b", &first);
-    let asked = read_answer(&mut stream);
-    assert!(asked.starts_with("HTTP/1.1 401 "), "{asked}");
-    let of = |name: &str| {
-        let lines = asked.lines();
+    let mut stream = connect_raw(&net, "b", &initial_request);
+    let challenge = read_response(&mut stream);
+    assert!(challenge.starts_with("HTTP/1.1 401 "), "{challenge}");
+    let header_value = |name: &str| {
+        let lines = challenge.lines();
         let mut found = lines.filter_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
         found.next().expect(name).to_owned()
     };
     // Reflecting the node's own proof back to it fails.
-    let reflected = of("kinfold-proof");
-    let second = |proof: &str| {
+    let reflected = header_value("kinfold-proof");
+    let request_with_proof = |proof: &str| {
         let proof = format!("\r\nKinfold-Proof: {proof}\r\n\r\n");
-        first.replace("\r\n\r\n", &proof)
+        initial_request.replace("\r\n\r\n", &proof)
     };
-    let reflection = second(&reflected);
-    stream.write_all(reflection.as_bytes()).expect("it reads");
-    let answer = read_answer(&mut stream);
-    assert!(answer.contains("other_secret"), "{answer}");
+    let reflection = request_with_proof(&reflected);
+    stream.write_all(reflection.as_bytes()).expect("write succeeds");
+    let response = read_response(&mut stream);
+    assert!(response.contains("other_secret"), "{response}");
     // Replaying a valid proof on a connection that was not challenged fails.
-    let theirs = data_encoding::HEXLOWER.decode(of("kinfold-nonce").as_bytes());
+    let server_nonce = data_encoding::HEXLOWER.decode(header_value("kinfold-nonce").as_bytes());
     let parts: [&[u8]; 10] = [
         b"kinfold peer",
         b"dialling",
         &[0; 16],
-        &theirs.expect("hex"),
+        &server_nonce.expect("hex"),
         b"a",
         b"b",
         b"none",
@@ -116,21 +117,21 @@ fn a_proof_is_good_once() {
         b"4",
         b"",
     ];
-    let proof = data_encoding::HEXLOWER.encode(&secrets.prove(&parts)[0]);
-    let answer = ask(&world, "b", &second(&proof));
-    assert!(answer.contains("other_secret"), "{answer}");
+    let proof = data_encoding::HEXLOWER.encode(&secrets.sign(&parts)[0]);
+    let response = send_raw_request(&net, "b", &request_with_proof(&proof));
+    assert!(response.contains("other_secret"), "{response}");
     // A valid proof on the challenged connection succeeds.
-    let mut stream = connect_raw(&world, "b", &first);
-    let asked = read_answer(&mut stream);
-    let nonce = asked.lines().find_map(|line| line.strip_prefix("kinfold-nonce: "));
+    let mut stream = connect_raw(&net, "b", &initial_request);
+    let challenge = read_response(&mut stream);
+    let nonce = challenge.lines().find_map(|line| line.strip_prefix("kinfold-nonce: "));
     let nonce = data_encoding::HEXLOWER.decode(nonce.expect("one").as_bytes());
     let nonce = nonce.expect("hex");
-    let parts = std::array::from_fn::<&[u8], 10, _>(|place| match place {
+    let parts = std::array::from_fn::<&[u8], 10, _>(|index| match index {
         3 => &nonce,
-        _ => parts[place],
+        _ => parts[index],
     });
-    let proof = data_encoding::HEXLOWER.encode(&secrets.prove(&parts)[0]);
-    stream.write_all(second(&proof).as_bytes()).expect("it reads");
-    let answer = read_answer(&mut stream);
-    assert!(answer.starts_with("HTTP/1.1 101 "), "{answer}");
+    let proof = data_encoding::HEXLOWER.encode(&secrets.sign(&parts)[0]);
+    stream.write_all(request_with_proof(&proof).as_bytes()).expect("write succeeds");
+    let response = read_response(&mut stream);
+    assert!(response.starts_with("HTTP/1.1 101 "), "{response}");
 }

@@ -10,90 +10,98 @@ enum Message {
     Gossip(GossipMessage),
     /// A liveness probe from the failure detector.
     Probe,
-    ProbeAnswer,
+    ProbeResponse,
 }
 
-impl Network {
+impl TestCluster {
     pub(super) fn tick(&mut self, name: &str) {
         let now_ms = self.now_ms;
         let now_us = self.wall_us(name);
         let host = self.hosts.get_mut(name).expect("listed");
-        let Some(node) = host.running.as_mut().filter(|_| host.asleep_until_ms <= now_ms) else {
+        let Some(node) = host.membership.as_mut().filter(|_| host.paused_until_ms <= now_ms) else {
             return;
         };
-        let out = node.tick(now_ms, now_us, &mut self.dice);
+        let effects = node.tick(now_ms, now_us, &mut self.rng);
         // Send the failure detector's probes, as the protocol state machine would.
         let due = node.detector_mut().due_probes(now_ms).into_iter();
         let probes: Vec<(NodeId, Address)> = due
             .map(|to| (to, node.address(to).expect("only members are probed").clone()))
             .collect();
-        self.carry_out(name, out);
+        self.execute_effects(name, effects);
         for (to, address) in probes {
             self.send(name, to, address, &Message::Probe);
         }
-        self.move_data(name);
+        self.simulate_transfers(name);
     }
 
     /// Simulates the data transfers and decommissioning that the protocol state machine performs
     /// after a layout change.
-    pub(super) fn move_data(&mut self, name: &str) {
+    pub(super) fn simulate_transfers(&mut self, name: &str) {
         let transfer_ms = self.transfer_ms;
         let host = self.hosts.get_mut(name).expect("listed");
-        let node = host.running.as_mut().expect("it ticked");
-        let mut out = node.try_depart(!host.holds);
-        let wanted = node.sync_wanted().map(|version| {
-            let layout = node.layout().expect("one is wanted");
+        let node = host.membership.as_mut().expect("the node is running");
+        let mut effects = node.try_finish_leaving(!host.has_data_to_hand_off);
+        let sync_target = node.version_to_sync().map(|version| {
+            let layout = node.layout().expect("a layout to sync");
             assert_eq!(layout.version(), version);
             (version, layout.digest())
         });
-        let life = host.life;
-        if wanted != host.transfer {
-            host.transfer = wanted;
-            if let Some((version, digest)) = wanted {
+        let incarnation = host.incarnation;
+        if sync_target != host.transfer {
+            host.transfer = sync_target;
+            if let Some((version, digest)) = sync_target {
                 if transfer_ms == 0 {
-                    out.extend(node.on_synced(version, digest));
+                    effects.extend(node.on_synced(version, digest));
                 } else {
                     let name = name.to_owned();
-                    let done = Event::Transferred { name, life, version, digest };
-                    self.plan(transfer_ms, done);
+                    let done =
+                        SimulationEvent::TransferCompleted { name, incarnation, version, digest };
+                    self.schedule(transfer_ms, done);
                 }
             }
         }
-        self.carry_out(name, out);
+        self.execute_effects(name, effects);
     }
 
     pub(super) fn wall_us(&self, name: &str) -> u64 {
         1_700_000_000_000_000 + self.now_ms * 1_000 + self.hosts[name].skew_us
     }
 
-    pub(super) fn plan(&mut self, after_ms: u64, event: Event) {
-        self.queue.push(Reverse((self.now_ms + after_ms, self.next_event)));
-        self.events.insert(self.next_event, event);
-        self.next_event += 1;
+    pub(super) fn schedule(&mut self, after_ms: u64, event: SimulationEvent) {
+        self.queue.push(Reverse((self.now_ms + after_ms, self.next_event_id)));
+        self.events.insert(self.next_event_id, event);
+        self.next_event_id += 1;
     }
 
-    pub(super) fn carry_out(&mut self, name: &str, out: Vec<Gossip>) {
-        for gossip in out {
-            match gossip {
-                Gossip::Send { to, address, message } => {
+    pub(super) fn execute_effects(&mut self, name: &str, effects: Vec<MembershipEffect>) {
+        for effect in effects {
+            match effect {
+                MembershipEffect::Send { to, address, message } => {
                     self.send(name, to, address, &Message::Gossip(message))
                 }
-                Gossip::Contact { address, message } => {
+                MembershipEffect::SendToAddress { address, message } => {
                     self.send(name, NodeId(0), address, &Message::Gossip(message));
                 }
-                Gossip::Persist { revision } => {
+                MembershipEffect::Persist { revision } => {
                     let host = &self.hosts[name];
-                    let node = host.running.as_ref().expect("it acts");
-                    let (life, bytes) = (host.life, encode(&node.persisted()));
+                    let node = host.membership.as_ref().expect("the node is running");
+                    let (incarnation, bytes) = (host.incarnation, encode(&node.to_record()));
                     assert_eq!(node.revision(), revision);
-                    self.plan(
-                        self.disk_ms,
-                        Event::Stored { name: name.into(), life, revision, bytes },
+                    self.schedule(
+                        self.disk_latency_ms,
+                        SimulationEvent::RecordPersisted {
+                            name: name.into(),
+                            incarnation,
+                            revision,
+                            bytes,
+                        },
                     );
                 }
-                Gossip::RenewIncarnation => self.host(name).renewals += 1,
-                Gossip::Fault(fault) => self.reported.push((name.into(), fault)),
-                Gossip::LayoutChanged | Gossip::CatalogChanged | Gossip::MembersChanged => {}
+                MembershipEffect::RenewIncarnation => self.host(name).incarnation_renewals += 1,
+                MembershipEffect::Fault(fault) => self.reported_faults.push((name.into(), fault)),
+                MembershipEffect::LayoutChanged
+                | MembershipEffect::CatalogChanged
+                | MembershipEffect::MembersChanged => {}
             }
         }
     }
@@ -102,96 +110,103 @@ impl Network {
         let bytes = encode(message);
         self.traffic = (self.traffic.0 + 1, self.traffic.1 + bytes.len() as u64);
         let listener = self.listener(&address);
-        let across = |side: &[String]| {
+        let crosses_partition = |side: &[String]| {
             let inside = |name: &str| side.iter().any(|member| member == name);
             listener.as_deref().is_some_and(|other| inside(name) != inside(other))
         };
-        if !self.side.is_empty() && across(&self.side) {
+        if !self.isolated_nodes.is_empty() && crosses_partition(&self.isolated_nodes) {
             return;
         }
-        let delay_ms = 1 + (self.dice)() % self.faults.longest_ms;
+        let delay_ms = 1 + (self.rng)() % self.faults.max_delay_ms;
         if listener.is_none() {
-            let life = self.hosts[name].life;
-            let refused = Event::Refused { name: name.into(), life, to, bytes };
-            self.plan(delay_ms, refused);
+            let incarnation = self.hosts[name].incarnation;
+            let failure =
+                SimulationEvent::ConnectionRefused { name: name.into(), incarnation, to, bytes };
+            self.schedule(delay_ms, failure);
             return;
         }
         let from = self.hosts[name].identity.node;
-        let copies = 1 + usize::from((self.dice)() % 100 < self.faults.repeat_percent);
+        let copies = 1 + usize::from((self.rng)() % 100 < self.faults.duplicate_percent);
         for _ in 0..copies {
-            if (self.dice)() % 100 >= self.faults.loss_percent {
-                let delay_ms = 1 + (self.dice)() % self.faults.longest_ms;
-                let arrive = Event::Arrive {
+            if (self.rng)() % 100 >= self.faults.loss_percent {
+                let delay_ms = 1 + (self.rng)() % self.faults.max_delay_ms;
+                let arrival = SimulationEvent::MessageArrived {
                     from,
                     from_name: name.into(),
                     address: address.clone(),
                     bytes: bytes.clone(),
                 };
-                self.plan(delay_ms, arrive);
+                self.schedule(delay_ms, arrival);
             }
         }
     }
 
     pub(super) fn listener(&self, address: &Address) -> Option<String> {
-        let listens = |host: &Host| host.running.is_some() && host.identity.address == *address;
+        let listens =
+            |host: &SimulatedHost| host.membership.is_some() && host.identity.address == *address;
         self.hosts.iter().find(|(_, host)| listens(host)).map(|(name, _)| name.clone())
     }
 
-    pub(super) fn happen(&mut self, event: Event) {
+    pub(super) fn handle_event(&mut self, event: SimulationEvent) {
         let now_ms = self.now_ms;
         match event {
-            Event::Arrive { from, from_name, address, bytes } => {
+            SimulationEvent::MessageArrived { from, from_name, address, bytes } => {
                 let Some(name) = self.listener(&address) else {
                     return;
                 };
-                let asleep_until_ms = self.hosts[&name].asleep_until_ms;
-                if asleep_until_ms > now_ms {
-                    let later = Event::Arrive { from, from_name, address, bytes };
-                    self.plan(asleep_until_ms - now_ms + 1, later);
+                let paused_until_ms = self.hosts[&name].paused_until_ms;
+                if paused_until_ms > now_ms {
+                    let deferred =
+                        SimulationEvent::MessageArrived { from, from_name, address, bytes };
+                    self.schedule(paused_until_ms - now_ms + 1, deferred);
                     return;
                 }
-                let message = postcard::from_bytes(&bytes).expect("what was sent arrives");
+                let message = postcard::from_bytes(&bytes).expect("the message decodes");
                 let now_us = self.wall_us(&name);
-                let node = self.host(&name).running.as_mut().expect("it listens");
+                let node = self.host(&name).membership.as_mut().expect("the node is running");
                 match message {
                     Message::Gossip(message) => {
-                        let out = node.on_message(from, message, now_ms, now_us);
-                        self.carry_out(&name, out);
+                        let effects = node.on_message(from, message, now_ms, now_us);
+                        self.execute_effects(&name, effects);
                     }
                     Message::Probe => {
-                        node.on_heard(from, now_ms);
-                        if let Some(back) = node.address(from).cloned() {
-                            self.send(&name, from, back, &Message::ProbeAnswer);
+                        node.on_message_from(from, now_ms);
+                        if let Some(reply_address) = node.address(from).cloned() {
+                            self.send(&name, from, reply_address, &Message::ProbeResponse);
                         }
                     }
-                    Message::ProbeAnswer => node.on_heard(from, now_ms),
+                    Message::ProbeResponse => node.on_message_from(from, now_ms),
                 }
             }
-            Event::Refused { name, life, to, bytes } => {
+            SimulationEvent::ConnectionRefused { name, incarnation, to, bytes } => {
                 let host = self.host(&name);
-                if let Some(node) = host.running.as_mut().filter(|_| host.life == life) {
+                if let Some(node) =
+                    host.membership.as_mut().filter(|_| host.incarnation == incarnation)
+                {
                     let round = match postcard::from_bytes(&bytes) {
-                        Ok(Message::Gossip(GossipMessage::Summary(summary))) => Some(summary.round),
-                        returned => returned.map(|_| None).expect("what was sent returns"),
+                        Ok(Message::Gossip(GossipMessage::Digest(digest))) => Some(digest.round),
+                        decoded => decoded.map(|_| None).expect("the message decodes"),
                     };
                     node.on_undelivered(to, round, now_ms);
                 }
             }
-            Event::Stored { name, life, revision, bytes } => {
+            SimulationEvent::RecordPersisted { name, incarnation, revision, bytes } => {
                 let host = self.host(&name);
-                if host.life != life || host.running.is_none() {
+                if host.incarnation != incarnation || host.membership.is_none() {
                     return;
                 }
                 host.disk = Some(bytes);
-                let node = host.running.as_mut().expect("it runs");
-                let out = node.on_persisted(revision, now_ms);
-                self.carry_out(&name, out);
+                let node = host.membership.as_mut().expect("the node is running");
+                let effects = node.on_persisted(revision, now_ms);
+                self.execute_effects(&name, effects);
             }
-            Event::Transferred { name, life, version, digest } => {
+            SimulationEvent::TransferCompleted { name, incarnation, version, digest } => {
                 let host = self.host(&name);
-                if let Some(node) = host.running.as_mut().filter(|_| host.life == life) {
-                    let out = node.on_synced(version, digest);
-                    self.carry_out(&name, out);
+                if let Some(node) =
+                    host.membership.as_mut().filter(|_| host.incarnation == incarnation)
+                {
+                    let effects = node.on_synced(version, digest);
+                    self.execute_effects(&name, effects);
                 }
             }
         }

@@ -1,0 +1,176 @@
+//! A cluster of protocol state machines in memory, without sockets, disks or modules.
+//!
+//! Messages are delivered instantly and unencoded, stores reply immediately, time advances only in
+//! [`MemoryCluster::advance_until`], and runs are deterministic.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use kinfold::clock::SeededRng;
+use kinfold::protocol::catalog::TableDefinition;
+use kinfold::protocol::effect::{Effect, Input, RequestId};
+use kinfold::protocol::id::NodeId;
+use kinfold::protocol::machine::Machine;
+use kinfold::protocol::membership::{GossipTiming, NodeIdentity};
+use kinfold::protocol::message::{ItemRequest, Response};
+use kinfold::protocol::time::Now;
+use kinfold::store::Store;
+use kinfold::store::memory::MemoryStore;
+
+/// Name of the table that the microbenchmarks use.
+pub const TABLE: &str = "items";
+/// Virtual time between two ticks.
+const TICK_MS: u64 = 25;
+
+struct Node {
+    id: NodeId,
+    machine: Machine,
+    store: MemoryStore,
+}
+
+/// A fully connected cluster of in-memory nodes.
+pub struct MemoryCluster {
+    nodes: Vec<Node>,
+    now_ms: u64,
+    responses: Vec<Response>,
+    request_count: u64,
+}
+
+/// Returns the name, address and zone of the node with this index.
+fn identity(number: usize, partitions: u32) -> NodeIdentity {
+    let name = format!("n{number}");
+    NodeIdentity {
+        node: NodeId::from_name(&name),
+        name: name.into(),
+        address: number.to_string().into(),
+        weight_milli: 1000,
+        zone: format!("z{}", number % 3).into(),
+        wire_version: 3,
+        seeds: vec!["0".into(), "1".into(), "2".into()],
+        partitions,
+        replicas: 3,
+    }
+}
+
+impl MemoryCluster {
+    /// Creates three nodes with a three-replica table, and runs until they are ready and idle.
+    pub fn with_three_nodes(partitions: u32) -> MemoryCluster {
+        let mut cluster =
+            MemoryCluster { nodes: Vec::new(), now_ms: 1, responses: Vec::new(), request_count: 0 };
+        for number in 0..3 {
+            cluster.start(identity(number, partitions));
+        }
+        let is_ready = |node: &Node| {
+            let layout = node.machine.read_ring().map(|ring| ring.layout().clone());
+            layout.is_some_and(|layout| layout.nodes().len() == 3)
+                && node.machine.readiness().is_ok()
+                && node.machine.write_rings().len() == 1
+        };
+        cluster.advance_until(60_000, |cluster| cluster.nodes.iter().all(is_ready));
+        let now = cluster.now();
+        let (_, effects) = cluster.nodes[0].machine.change_catalog(now, |catalog| {
+            catalog.propose_table(TABLE, TableDefinition::default())
+        });
+        cluster.apply_effects(0, effects);
+        let is_idle = |node: &Node| {
+            let machine = &node.machine;
+            machine.tables().contains_key(TABLE)
+                && machine.trees().all_built()
+                && machine.is_repair_idle()
+        };
+        cluster.advance_until(120_000, |cluster| cluster.nodes.iter().all(is_idle));
+        cluster
+    }
+
+    /// Starts a node with no stored state.
+    fn start(&mut self, identity: NodeIdentity) {
+        let number = self.nodes.len();
+        let id = identity.node;
+        let mut rng = SeededRng::from_seed(number as u64);
+        let (machine, effects) = Machine::new(
+            identity,
+            GossipTiming::default(),
+            None,
+            number as u64 + 1,
+            self.now(),
+            Box::new(move || rng.next_u64()),
+        );
+        self.nodes.push(Node { id, machine, store: MemoryStore::new(number as u64 + 1) });
+        self.apply_effects(number, effects);
+    }
+
+    /// Returns the current virtual time.
+    fn now(&self) -> Now {
+        Now { wall_us: 1_700_000_000_000_000 + self.now_ms * 1000, monotonic_ms: self.now_ms }
+    }
+
+    /// Executes a client request on a node synchronously and returns the response.
+    pub fn execute(&mut self, node: usize, item: ItemRequest) -> Response {
+        self.request_count += 1;
+        let request = RequestId(self.request_count);
+        let now = self.now();
+        let effects = self.nodes[node].machine.step(now, Input::Client { request, item });
+        self.apply_effects(node, effects);
+        assert_eq!(self.responses.len(), 1, "expected exactly one immediate response");
+        self.responses.pop().expect("one response")
+    }
+
+    /// Advances virtual time until `condition` holds.
+    ///
+    /// # Panics
+    /// Panics if that takes longer than `timeout_ms`.
+    fn advance_until(&mut self, timeout_ms: u64, condition: impl Fn(&MemoryCluster) -> bool) {
+        let start_ms = self.now_ms;
+        while !condition(self) {
+            self.now_ms += TICK_MS;
+            for node in 0..self.nodes.len() {
+                let now = self.now();
+                let effects = self.nodes[node].machine.step(now, Input::Tick);
+                self.apply_effects(node, effects);
+            }
+            assert!(self.now_ms < start_ms + timeout_ms, "condition not met after {timeout_ms} ms");
+        }
+    }
+
+    fn apply_effects(&mut self, node: usize, effects: Vec<Effect>) {
+        let mut queue: VecDeque<(usize, Effect)> =
+            effects.into_iter().map(|effect| (node, effect)).collect();
+        while let Some((node, effect)) = queue.pop_front() {
+            let (target, input) = match effect {
+                Effect::Send { address, message, .. } | Effect::SendToSeed { address, message } => {
+                    let from = self.nodes[node].id;
+                    let to: usize = address.parse().expect("a number");
+                    if to < self.nodes.len() {
+                        (to, Input::Peer { from, message })
+                    } else {
+                        let undelivered = Input::Undelivered {
+                            to: NodeId::UNSPECIFIED,
+                            message,
+                            overloaded: false,
+                        };
+                        (node, undelivered)
+                    }
+                }
+                Effect::Store { job, request } => {
+                    let reply = Arc::new(std::sync::Mutex::new(None));
+                    let reply_slot = reply.clone();
+                    let on_reply = move |response| {
+                        *reply_slot.lock().expect("lock is not poisoned") = Some(response)
+                    };
+                    self.nodes[node].store.submit(request, Box::new(on_reply));
+                    let reply = reply.lock().expect("lock is not poisoned").take();
+                    let reply = reply.expect("the in-memory store replies immediately");
+                    (node, Input::StoreResult { job, reply })
+                }
+                Effect::Respond { response, .. } => {
+                    self.responses.push(response);
+                    continue;
+                }
+                _ => continue,
+            };
+            let now = self.now();
+            let new_effects = self.nodes[target].machine.step(now, input);
+            queue.extend(new_effects.into_iter().map(|effect| (target, effect)));
+        }
+    }
+}

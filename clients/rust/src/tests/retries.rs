@@ -1,0 +1,114 @@
+//! Tests retries and failover.
+
+use std::time::Duration;
+
+use hyper::header::RETRY_AFTER;
+use tokio::io::AsyncReadExt;
+
+use super::*;
+use crate::headers::{IDEMPOTENCY_KEY, SIBLINGS};
+use crate::{Client, ClientError, Found, MAX_TRIES};
+
+/// Starts a server that returns `status` for the first `failures` requests and succeeds afterwards.
+fn flaky_server(failures: usize, status: u16) -> MockServer {
+    let request_count = AtomicUsize::new(0);
+    MockServer::new(move |_| match request_count.fetch_add(1, Ordering::SeqCst) {
+        request_count if request_count < failures => {
+            mock_response(status, &[(RETRY_AFTER, "0")], "")
+        }
+        _ => mock_response(204, &[], ""),
+    })
+}
+
+/// Returns the idempotency keys of the writes that the server received.
+fn idempotency_keys(server: &MockServer) -> Vec<String> {
+    let received = server.requests().into_iter();
+    let key_of = |received: RecordedRequest| received.header(&IDEMPOTENCY_KEY).map(str::to_owned);
+    received.map(|received| key_of(received).expect("write has an idempotency key")).collect()
+}
+
+#[tokio::test]
+async fn write_is_retried_with_same_idempotency_key() {
+    for status in [429, 502, 503, 504] {
+        let server = flaky_server(MAX_TRIES - 1, status);
+        let client = Client::new(&server.url).unwrap();
+        client.table("t").put("k", "v").await.expect("written");
+        let keys = idempotency_keys(&server);
+        assert_eq!(keys, vec![keys[0].clone(); MAX_TRIES]);
+    }
+}
+
+#[tokio::test]
+async fn retries_are_bounded_and_return_last_error() {
+    let server = flaky_server(usize::MAX, 504);
+    let client = Client::new(&server.url).unwrap();
+    let error = client.table("t").put("k", "v").await.expect_err("refused");
+    assert!(error.is_unavailable());
+    let ClientError::Refused(problem) = error else {
+        panic!("{error}");
+    };
+    assert_eq!((problem.status, problem.may_be_stored()), (504, true));
+    assert_eq!(server.requests().len(), MAX_TRIES);
+    // Raw writes are not retried. That is left to the caller.
+    let reply = client.put("/x", "v").await.expect("an answer");
+    assert_eq!(reply.status, 504);
+    assert_eq!(server.requests().len(), MAX_TRIES + 1);
+}
+
+#[tokio::test]
+async fn failover_does_not_wait_for_retry_after() {
+    // Shorter than the overloaded server's `Retry-After`, even after capping.
+    let deadline = Duration::from_secs(4);
+    let busy = MockServer::new(|_| mock_response(503, &[(RETRY_AFTER, "3600")], ""));
+    let (hung, hung_url) = listen();
+    let good = MockServer::new(|_| mock_response(200, &[(SIBLINGS, "1")], "v"));
+    let endpoints = format!("{},{hung_url},{},{}", busy.url, unused_url(), good.url);
+    let client = Client::with_timeout(&endpoints, Duration::from_secs(1)).unwrap();
+    let table = client.table("t");
+    let read = async { table.get("k").await };
+    let item = tokio::time::timeout(deadline, read).await;
+    let item = item.expect("no pause").expect("a value");
+    assert!(matches!(item.found, Found::Value(_)));
+    // The client keeps using the endpoint that responded.
+    table.get("k").await.expect("a value");
+    assert_eq!((busy.requests().len(), good.requests().len()), (1, 2));
+    drop(hung);
+}
+
+#[tokio::test]
+async fn connection_loss_during_write_fails_over() {
+    let (faulty_listener, first) = listen();
+    let acceptor = faulty_listener.acceptor(None).unwrap();
+    tokio::spawn(async move {
+        let (stream, _) = acceptor.accept().await.unwrap();
+        let mut stream = stream.handshake().await.expect("plaintext needs no handshake");
+        stream.read_exact(&mut [0; 4]).await.unwrap();
+    });
+    let second = flaky_server(0, 0);
+    let client = Client::new(&format!("{first},{}", second.url)).unwrap();
+    client.table("t").put("k", "v").await.expect("written");
+    assert_eq!(idempotency_keys(&second).len(), 1);
+}
+
+#[test]
+fn connections_are_not_shared_between_runtimes() {
+    let runtime = || {
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        builder.enable_all().build().expect("a runtime")
+    };
+    let server_runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let server = server_runtime
+        .block_on(async { MockServer::new(|_| mock_response(200, &[(SIBLINGS, "1")], "v")) });
+    let client = Client::new(&server.url).unwrap();
+    let get_item = || async { client.table("t").get("k").await.expect("an answer") };
+    // Both runtimes stay alive, but only one is driven at a time.
+    let (first_runtime, second_runtime) = (runtime(), runtime());
+    for _ in 0..3 {
+        first_runtime.block_on(get_item());
+        second_runtime.block_on(get_item());
+    }
+    drop(first_runtime);
+    runtime().block_on(get_item());
+    second_runtime.block_on(get_item());
+    assert_eq!(server.connections(), 3);
+}

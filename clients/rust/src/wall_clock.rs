@@ -1,0 +1,19 @@
+//! Access to the wall clock, which may be wrong but keeps advancing while the machine is suspended.
+
+use std::time::SystemTime;
+
+use tokio::time::Instant;
+
+use crate::cluster_time::ClockReading;
+
+pub fn now() -> SystemTime {
+    // Reading the clock directly is safe here: it only affects idle timeouts, update retries and
+    // clock jump detection.
+    #[allow(clippy::disallowed_methods)]
+    SystemTime::now()
+}
+
+/// Reads the monotonic clock and the wall clock.
+pub fn read_clocks() -> ClockReading {
+    ClockReading { monotonic: Instant::now(), wall: now() }
+}

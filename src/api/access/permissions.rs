@@ -1,0 +1,120 @@
+//! The permissions that endpoints require.
+
+use std::borrow::Cow;
+
+use hyper::Method;
+
+use super::super::path;
+use super::super::problem::Problem;
+use super::Caller;
+use crate::protocol::access::{Action, Scope};
+
+/// The permission required to call an endpoint.
+pub enum RequiredPermission {
+    /// The endpoint is public, or its handler does its own authorization.
+    None,
+    /// Any valid access key. The response depends on the key's permissions.
+    Authenticated,
+    /// Read or write permission, depending on the method, for the item in the path.
+    Item,
+    /// Permission for this action on the table in the path.
+    Table(Action),
+    /// Permission for this action on all tables.
+    Global(Action),
+    /// A custom authorization function.
+    Custom(fn(&AuthorizationRequest<'_>) -> Result<(), Problem>),
+}
+
+/// The caller, method and path parameters on which an authorization decision is based.
+pub struct AuthorizationRequest<'a> {
+    caller: &'a Caller<'a>,
+    method: &'a Method,
+    /// The path segments captured by [`Endpoint::find`](crate::endpoint::Endpoint::find).
+    path_params: &'a [&'a str],
+}
+
+impl RequiredPermission {
+    /// Fails if the caller lacks this permission.
+    pub fn check(
+        &self,
+        caller: &Caller<'_>,
+        method: &Method,
+        path_params: &[&str],
+    ) -> Result<(), Problem> {
+        if caller.is_auth_disabled() {
+            return Ok(());
+        }
+        let request = AuthorizationRequest { caller, method, path_params };
+        match *self {
+            RequiredPermission::None => Ok(()),
+            RequiredPermission::Authenticated => caller.require_authenticated(),
+            RequiredPermission::Item => {
+                let action = match request.is_read() {
+                    true => Action::Read,
+                    false => Action::Write,
+                };
+                caller.authorize(
+                    action,
+                    Scope::Items(&request.resource_name(), &request.decoded_param(2)),
+                )
+            }
+            RequiredPermission::Table(action) => request.authorize_table(action),
+            RequiredPermission::Global(action) => caller.authorize(action, Scope::Cluster),
+            RequiredPermission::Custom(check) => check(&request),
+        }
+    }
+}
+
+impl AuthorizationRequest<'_> {
+    /// Returns true for GET and HEAD requests.
+    pub fn is_read(&self) -> bool {
+        matches!(*self.method, Method::GET | Method::HEAD)
+    }
+
+    /// Returns true if the request uses `method`.
+    pub fn has_method(&self, method: &Method) -> bool {
+        self.method == method
+    }
+
+    /// Percent-decodes a path parameter. A malformed one is treated as empty; the handler rejects
+    /// it after authorization.
+    fn decoded_param(&self, index: usize) -> Cow<'_, [u8]> {
+        let segment = self.path_params.get(index).copied().unwrap_or_default();
+        path::decode(segment).unwrap_or_default()
+    }
+
+    fn resource_name(&self) -> String {
+        String::from_utf8_lossy(&self.decoded_param(0)).into_owned()
+    }
+
+    /// Requires permission for `action` on the table in the path.
+    pub fn authorize_table(&self, action: Action) -> Result<(), Problem> {
+        self.caller.authorize(action, Scope::Table(&self.resource_name()))
+    }
+
+    /// Requires permission for `action` on all tables.
+    pub fn authorize_global(&self, action: Action) -> Result<(), Problem> {
+        self.caller.authorize(action, Scope::Cluster)
+    }
+
+    /// Requires the `define` permission on every table that uses the module, and on at least one
+    /// table.
+    pub fn authorize_module_change(&self) -> Result<(), Problem> {
+        let (caller, name) = (self.caller, self.resource_name());
+        let catalog = caller.catalog.as_deref();
+        let tables = catalog.into_iter().flat_map(|catalog| catalog.tables_using(&name));
+        let mut is_in_use = false;
+        for table in tables {
+            caller.authorize(Action::Define, Scope::Table(table))?;
+            is_in_use = true;
+        }
+        let has_define_grant = caller.key().is_some_and(|key| {
+            let mut grants = key.grants.iter();
+            grants.any(|grant| grant.has_action(Action::Define))
+        });
+        match is_in_use || has_define_grant {
+            true => Ok(()),
+            false => caller.deny_or_warn(Action::Define, "define for a table"),
+        }
+    }
+}

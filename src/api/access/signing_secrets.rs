@@ -1,0 +1,107 @@
+//! Signing secrets for clients that authenticate with request signatures, as DynamoDB clients do.
+//!
+//! Guarantees: an access key has the same permissions whether it is used as a bearer token or to
+//! sign requests. When the cluster secret is rotated, signing secrets are re-encrypted under the
+//! new one within seconds.
+
+use std::sync::Weak;
+use std::time::Duration;
+
+use super::{AuthFailure, Caller, Principal, principal_for_key};
+use crate::node::Node;
+use crate::protocol::access::{AccessKey, AuthMode, KeyId, OneTimePad, Secret};
+use crate::protocol::catalog::CatalogChange;
+use crate::secret::{Secrets, SharedSecrets};
+
+/// How often a node checks whether signing secrets need to be re-encrypted.
+const REENCRYPT_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Timeout for publishing a re-encrypted secret to peers. Peers that miss it get it through gossip.
+const PUBLISH_TIMEOUT_MS: u64 = 2_000;
+
+/// Derives the pads that encrypt an access key's signing secret, one for each cluster secret.
+pub(super) fn encryption_pads(secrets: &Secrets, id: KeyId) -> Vec<OneTimePad> {
+    let encryption_pads = secrets.sign(&[b"kinfold signing secret", &id.0]);
+    secrets.raw_fingerprints().into_iter().zip(encryption_pads).collect()
+}
+
+impl<'a> Caller<'a> {
+    /// Returns true if unauthenticated clients are rejected.
+    pub fn is_enforced(&self) -> bool {
+        self.access_control.mode == AuthMode::Enforce
+    }
+
+    /// Returns the id of the caller's access key, or `None` if it did not authenticate with one.
+    pub fn key_id(&self) -> Option<KeyId> {
+        match self.principal {
+            Principal::Key(id) => Some(id),
+            _ => None,
+        }
+    }
+
+    /// Decrypts an access key's signing secret. Returns `None` if the key does not exist or has no
+    /// usable signing secret.
+    pub fn signing_secret(&self, id: KeyId) -> Option<Secret> {
+        let sealed = self.catalog.as_ref()?.key(id)?.signing_secret.as_ref()?;
+        sealed.decrypt(&encryption_pads(&self.access_control.secrets.as_ref()?.get(), id))
+    }
+
+    /// Returns this caller authenticated as key `id`. The request signature must already have been
+    /// verified.
+    pub fn with_verified_key(&self, id: KeyId, node: &Node) -> Caller<'a> {
+        let catalog = self.catalog.clone();
+        let principal = catalog
+            .as_deref()
+            .map(|catalog| principal_for_key(catalog, id, || node.cluster_time_us()));
+        let caller = Caller {
+            principal: principal.unwrap_or(Principal::Unauthenticated(AuthFailure::UnknownKey)),
+            presented_key_id: Some(id),
+            catalog,
+            ..*self
+        };
+        caller.with_keys_not_synced(self.keys_not_synced)
+    }
+}
+
+/// Re-encrypts signing secrets whenever the cluster secret is rotated. Runs until the node is
+/// dropped.
+pub async fn reencrypt_loop(node: Weak<Node>, secrets: SharedSecrets) {
+    // The local and cluster-wide secret fingerprints and the catalog from the last successful pass,
+    // used to skip unchanged passes.
+    let mut last_processed = None;
+    loop {
+        tokio::time::sleep(REENCRYPT_POLL_INTERVAL).await;
+        let Some(node) = node.upgrade() else { return };
+        let (secrets, catalog) = (secrets.get(), node.catalog());
+        if catalog.keys().all(|(_, key)| key.signing_secret.is_none()) {
+            continue;
+        }
+        let members = node.cluster_view().members.into_iter();
+        let members = members.filter(|member| member.status != "removed");
+        let fingerprints_in_use: Vec<u32> =
+            members.flat_map(|member| member.security_status.secret_fingerprints).collect();
+        let inputs =
+            Some((secrets.raw_fingerprints(), fingerprints_in_use.clone(), catalog.clone()));
+        if last_processed == inputs {
+            continue;
+        }
+        last_processed = inputs;
+        for (id, current) in catalog.keys() {
+            let sealed = current.signing_secret.as_ref();
+            let reencrypted = sealed.and_then(|sealed| {
+                sealed.reencrypted(&encryption_pads(&secrets, id), |fingerprint| {
+                    fingerprints_in_use.contains(&fingerprint)
+                })
+            });
+            if reencrypted.is_none() || reencrypted == current.signing_secret {
+                continue;
+            }
+            let key = AccessKey { signing_secret: reencrypted, ..current.clone() };
+            let (key, current) = (Box::new(key), Some(Box::new(current.clone())));
+            let change = CatalogChange::SetKey { id, key, base: current };
+            if let Err(error) = node.publish_catalog_change(change, PUBLISH_TIMEOUT_MS).await {
+                tracing::debug!(%id, %error, "failed to re-encrypt a signing secret; will retry");
+                last_processed = None;
+            }
+        }
+    }
+}

@@ -1,0 +1,514 @@
+//! `/v1/tables/{table}/copies`: reads and writes raw items with all their siblings, for backup and
+//! restore. See [`backup_stream`] for the encoding.
+//!
+//! GET returns a page of items, only their state hashes (`states=true`), or partition checksums
+//! (`sums=true`). POST reads the buckets or keys listed in its body. PUT stores items in a table
+//! that is being restored.
+//!
+//! Guarantees: pages are read from a majority of the primaries, unless `r` overrides that. Reads
+//! are throttled as background work, unless `background=false`. PUT is idempotent. Backups and
+//! restores do not count against a table's rate limits ([`RateLimitScope::for_background_work`]).
+
+mod by_key;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use hyper::header::{CONTENT_TYPE, HeaderValue};
+use hyper::{Method, Response};
+
+use super::access::RequiredPermission;
+use super::access::rate_limits::{RateLimitScope, usage};
+use super::cursor::CursorScope;
+use super::dispatch::track_response_bytes;
+use super::endpoint::{Endpoint, EndpointCategory, Handler, buffered};
+use super::limiter::RequestPermit;
+use super::lookup_errors::no_such_table;
+use super::problem::{ErrorCode, Problem};
+use super::query::{DEFAULT_TIMEOUT_MS, Query, QuorumOptions};
+use super::scans::parse_segment;
+use super::{ApiRequest, ApiResult, Body, headers, path, strict};
+use crate::node::Node;
+use crate::protocol::access::limits::Usage;
+use crate::protocol::access::{Action, Scope as AccessScope};
+use crate::protocol::catalog::Table;
+use crate::protocol::effect::{
+    BucketHashRequest, BucketHashes, ScanPage, ScanPageRequest, ScanPosition,
+};
+use crate::protocol::format::backup_stream::{
+    self, BackupRecord, MEDIA_TYPE, PartitionHashes, strip_table_id,
+};
+use crate::protocol::format::frame::MAX_FRAME_BYTES;
+use crate::protocol::id::{ItemKey, Partition};
+use crate::protocol::merkle::MerkleHash;
+use crate::protocol::message::{ItemOperation, ItemRequest, Response as NodeResponse};
+use crate::protocol::restore::restored;
+use crate::protocol::scan::{BucketFilter, KeyRange};
+
+/// Maximum number of items in a page of state hashes or in a request body.
+const MAX_ITEMS: u32 = 10_000;
+/// Maximum number of items in a page with values, which then takes one or two milliseconds.
+const MAX_ITEMS_WITH_VALUES: u32 = 512;
+/// The number of items encoded before yielding to other tasks.
+const YIELD_INTERVAL_ITEMS: usize = 32;
+/// Maximum request body size, equal to the largest peer message.
+const MAX_BODY_BYTES: u64 = MAX_FRAME_BYTES as u64;
+/// The number of items restored concurrently, which share commits. A hundred would delay client
+/// requests by tens of milliseconds.
+const CHUNK_SIZE: usize = 20;
+
+impl Endpoint {
+    /// Reads and writes raw items for backup and restore.
+    pub const BACKUP_ITEMS: Self = Endpoint {
+        methods: "GET, POST, PUT",
+        category: EndpointCategory::Items,
+        permission: RequiredPermission::Custom(|auth| {
+            let authorize_restore = || {
+                auth.authorize_table(Action::Define)
+                    .and_then(|()| auth.authorize_table(Action::Write))
+            };
+            if auth.has_method(&Method::PUT) {
+                return authorize_restore();
+            }
+            // A restore may verify its items without read permission. `read_page` then returns only
+            // state hashes.
+            auth.authorize_table(Action::Read)
+                .or_else(|read_error| authorize_restore().map_err(|_| read_error))
+        }),
+        metric_label: "copies",
+        handler: Handler::Function(|api, path_params, request| {
+            buffered(async move {
+                let mut permit = api.background_limiter.try_acquire()?;
+                let response = handle(&api.node, path_params[0], request, &mut permit).await?;
+                let reservation = std::mem::take(&mut permit.reservation);
+                Ok(track_response_bytes(&api.background_limiter, response, reservation).await)
+            })
+        }),
+        paths: &[(
+            "/v1/tables/{table}/copies",
+            r#"{
+  "get": {
+    "tags": ["backups"], "operationId": "readCopies",
+    "summary": "Read stored items, a page at a time, as `kinfold backup` does",
+    "description": [
+      "Goes at the background's pace. The last piece of a page has the cursor of the next."
+    ],
+    "parameters": [
+      "segment", "cursor",
+      {
+        "name": "states", "in": "query",
+        "description": "Say only which items are there, and in which state.",
+        "schema": {"type": "boolean", "default": false}
+      },
+      {
+        "name": "sums", "in": "query",
+        "description": [
+          "Say what the partitions add up to, as far as this node is one of their owners."
+        ],
+        "schema": {"type": "boolean", "default": false}
+      },
+      "r", "quorum", "timeout_ms",
+      {
+        "name": "background", "in": "query",
+        "description": "Whether the requests of clients go first.",
+        "schema": {"type": "boolean", "default": true}
+      }
+    ],
+    "responses": {
+      "200": {"description": "A page.", "content": {"application/vnd.kinfold.copies": {}}},
+      "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden",
+      "404": "`no_such_table`", "429": "Throttled", "503": "Unavailable"
+    }
+  },
+  "post": {
+    "tags": ["backups"], "operationId": "readChangedCopies",
+    "summary": "Read the stored items that the body names, or those of some buckets of a partition",
+    "parameters": [
+      "segment", "cursor",
+      {
+        "name": "states", "in": "query",
+        "description": "Say only which items are there, and in which state.",
+        "schema": {"type": "boolean", "default": false}
+      },
+      "r", "quorum", "timeout_ms",
+      {
+        "name": "background", "in": "query",
+        "description": "Whether the requests of clients go first.",
+        "schema": {"type": "boolean", "default": true}
+      }
+    ],
+    "requestBody": {"required": true, "content": {"application/vnd.kinfold.copies": {}}},
+    "responses": {
+      "200": {
+        "description": "Those that are there.",
+        "content": {"application/vnd.kinfold.copies": {}}
+      },
+      "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden",
+      "404": "`no_such_table`", "413": "`too_large`", "415": "`unsupported_media_type`",
+      "429": "Throttled", "503": "Unavailable"
+    }
+  },
+  "put": {
+    "tags": ["backups"], "operationId": "storeCopies",
+    "summary": "Bring items to a table that is being filled",
+    "description": [
+      "May be sent again. In a strict table, an item without versions is deleted."
+    ],
+    "parameters": [
+      "w", "quorum", "timeout_ms",
+      {
+        "name": "run", "in": "query",
+        "description": "Store them only while the table's `restoring` is this.",
+        "schema": {"type": "string"}
+      },
+      {
+        "name": "background", "in": "query",
+        "description": "Whether the requests of clients go first.",
+        "schema": {"type": "boolean", "default": true}
+      }
+    ],
+    "requestBody": {"required": true, "content": {"application/vnd.kinfold.copies": {}}},
+    "responses": {
+      "204": {"description": "Stored."}, "400": "BadRequest", "401": "Unauthenticated",
+      "403": "Forbidden", "404": "`no_such_table`", "413": "`too_large`",
+      "415": "`unsupported_media_type`",
+      "422": "`invalid_table`: the table is not being restored", "429": "Throttled",
+      "503": "Unavailable", "504": "MaybeStored", "507": "`storage_full`"
+    }
+  }
+}"#,
+        )],
+    };
+}
+
+/// Dispatches a backup or restore request by HTTP method.
+async fn handle(
+    node: &Node,
+    table: &str,
+    request: &mut ApiRequest<'_>,
+    permit: &mut RequestPermit<'_>,
+) -> ApiResult {
+    let name = path::decode_string(table)?.unwrap_or_default();
+    let table = node.tables().get(&*name).cloned();
+    let table = table.ok_or_else(|| no_such_table(node))?;
+    node.require_scan_support("backups")?;
+    match request.parts.method {
+        Method::POST => read_selected(node, &table, request, permit).await,
+        Method::PUT => restore_items(node, &table, request, permit).await,
+        _ => read_page(node, &table, request, permit, None).await,
+    }
+}
+
+/// The query parameters allowed when reading a page.
+const READ_PARAMS: [&str; 8] =
+    ["segment", "cursor", "states", "sums", "r", "quorum", "timeout_ms", BACKGROUND_PARAM];
+/// The query parameters allowed when restoring items.
+const RESTORE_PARAMS: [&str; 6] = ["r", "w", "quorum", "timeout_ms", "run", BACKGROUND_PARAM];
+/// The query parameter that gives client traffic priority over this request.
+const BACKGROUND_PARAM: &str = "background";
+
+/// Parses the `background` parameter, which defaults to true.
+fn is_in_background(query: &Query) -> Result<bool, Problem> {
+    match query.get(BACKGROUND_PARAM) {
+        None => Ok(true),
+        Some(_) => query.flag(BACKGROUND_PARAM),
+    }
+}
+
+async fn read_page(
+    node: &Node,
+    table: &Arc<Table>,
+    request: &ApiRequest<'_>,
+    permit: &mut RequestPermit<'_>,
+    buckets: Option<BucketFilter>,
+) -> ApiResult {
+    let query = Query::parse(request.parts.uri.query(), &READ_PARAMS)?;
+    let quorum = parse_quorum(&query, table)?;
+    let rate_limits = RateLimitScope::for_background_work(request.caller, table);
+    rate_limits.admit(node, usage::SINGLE_READ)?;
+    let (segment_number, segment_count) = parse_segment(&query, node.partition_count())?;
+    let boundary = |segment_number: u64| {
+        (segment_number * u64::from(node.partition_count()) / segment_count) as u32
+    };
+    let (first, last) =
+        (Partition(boundary(segment_number - 1)), boundary(segment_number).saturating_sub(1));
+    if query.flag("sums")? {
+        request.caller.authorize(Action::Read, AccessScope::Table(&table.name))?;
+        return checksums(node, table, first.0..=last, quorum).await;
+    }
+    let scope_parts = [
+        b"copies".to_vec(),
+        segment_number.to_be_bytes().to_vec(),
+        segment_count.to_be_bytes().to_vec(),
+    ];
+    let scope_parts: Vec<&[u8]> = scope_parts.iter().map(Vec::as_slice).collect();
+    let scope = CursorScope { table: table.id, query_parts: &scope_parts };
+    let position = match query.get("cursor").filter(|cursor| !cursor.is_empty()) {
+        Some(cursor) => scope.decode(cursor)?,
+        None => ScanPosition { partition: first, after: None },
+    };
+    let hashes_only = query.flag("states")?;
+    let is_restore_check = hashes_only && table.definition.restoring.is_some();
+    if !is_restore_check {
+        request.caller.authorize(Action::Read, AccessScope::Table(&table.name))?;
+    }
+    let mut scan_request = ScanPageRequest {
+        table: table.id,
+        position,
+        last_partition: Partition(last),
+        range: KeyRange::for_table(table.id),
+        buckets,
+        reverse: false,
+        limit: if hashes_only { MAX_ITEMS } else { MAX_ITEMS_WITH_VALUES },
+        raw: true,
+        hash_only: hashes_only,
+        include_deleted: false,
+        r: quorum.r,
+        strict_quorum: quorum.strict,
+        background: is_in_background(&query)?,
+        timeout_ms: quorum.timeout_ms,
+    };
+    if !hashes_only {
+        let largest_item_bytes = node.max_large_item_bytes(table.id);
+        permit.reserve_large_item(largest_item_bytes, &mut scan_request.timeout_ms).await?;
+    }
+    let page = node.scan_page(scan_request).await?;
+    let count = page.items.len();
+    let document = encode_page(page, hashes_only, &scope).await;
+    rate_limits.charge(node, usage::for_page(count, document.len()));
+    Ok(backup_response(document))
+}
+
+/// Encodes a page in the backup format, followed by the next page's cursor.
+async fn encode_page(page: ScanPage, hashes_only: bool, scope: &CursorScope<'_>) -> Vec<u8> {
+    let mut document = Vec::new();
+    for (position, item) in page.items.into_iter().enumerate() {
+        if position % YIELD_INTERVAL_ITEMS == YIELD_INTERVAL_ITEMS - 1 {
+            tokio::task::yield_now().await;
+        }
+        let key = strip_table_id(&item.key);
+        let record = match item.response {
+            NodeResponse::Siblings { set, .. } if !hashes_only => {
+                BackupRecord::Item(key, item.state, set)
+            }
+            _ => BackupRecord::ItemHash(key, item.state),
+        };
+        backup_stream::write(record, &mut document);
+    }
+    let cursor = page.next.as_ref().map(|position| scope.encode(position));
+    backup_stream::write(BackupRecord::End(cursor), &mut document);
+    document
+}
+
+/// Reads the keys or buckets listed in the request body.
+async fn read_selected(
+    node: &Node,
+    table: &Arc<Table>,
+    request: &mut ApiRequest<'_>,
+    permit: &mut RequestPermit<'_>,
+) -> ApiResult {
+    let records = read_records(request, permit).await?;
+    if let Some(keys) = by_key::requested_keys(&records) {
+        return by_key::read(node, table, keys, request, permit).await;
+    }
+    let mut records = records.into_iter();
+    let (Some(BackupRecord::BucketFilter(width, wanted)), None) = (records.next(), records.next())
+    else {
+        return Err(Problem::bad_request(
+            "the body names the items or the buckets that are wanted, and nothing else",
+        ));
+    };
+    let buckets = BucketFilter::new(width, wanted);
+    if !buckets.is_well_formed() {
+        return Err(Problem::bad_request("there are no such buckets"));
+    }
+    read_page(node, table, request, permit, Some(buckets)).await
+}
+
+/// Returns the checksums of the given partitions, omitting those for which the quorum read fails.
+async fn checksums(
+    node: &Node,
+    table: &Table,
+    partitions: std::ops::RangeInclusive<u32>,
+    quorum: QuorumOptions,
+) -> ApiResult {
+    let mut document = Vec::new();
+    if table.definition.is_strict() {
+        // Strict tables have no partition checksums, so report them as unknown. The backup still
+        // needs these records for the table id.
+        for partition in partitions {
+            let checksums = BucketHashes {
+                hashes: vec![MerkleHash::default()],
+                divergent_buckets: BTreeSet::from([0]),
+            };
+            let checksums = PartitionHashes::new(table.id, partition, checksums);
+            backup_stream::write(BackupRecord::BucketHashes(checksums), &mut document);
+        }
+        backup_stream::write(BackupRecord::End(None), &mut document);
+        return Ok(backup_response(document));
+    }
+    for partition in partitions {
+        let checksum_request = BucketHashRequest {
+            table: table.id,
+            partition: Partition(partition),
+            r: quorum.r,
+            timeout_ms: quorum.timeout_ms,
+        };
+        if let Ok(checksums) = node.partition_checksums(checksum_request).await {
+            let checksums = PartitionHashes::new(table.id, partition, checksums);
+            backup_stream::write(BackupRecord::BucketHashes(checksums), &mut document);
+        }
+    }
+    backup_stream::write(BackupRecord::End(None), &mut document);
+    Ok(backup_response(document))
+}
+
+/// Rejects writes from a restore that a newer restore has superseded.
+fn check_restore_id(query: &Query, table: &Table, restore_id: &str) -> Result<(), Problem> {
+    match query.get("run") {
+        Some(requested_id) if *requested_id != *restore_id => Err(Problem::new(
+            ErrorCode::InvalidTable,
+            format_args!("another command fills {} by now, and nothing was stored", table.name),
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// Stores the items in the request body in a table that is being restored.
+async fn restore_items(
+    node: &Node,
+    table: &Arc<Table>,
+    request: &mut ApiRequest<'_>,
+    permit: &mut RequestPermit<'_>,
+) -> ApiResult {
+    let Some(restore_id) = table.definition.restoring.clone() else {
+        return Err(Problem::new(
+            ErrorCode::InvalidTable,
+            format_args!(
+                "{} is not being restored, and nothing was done: old states beside live ones would \
+                 bring back what was deleted; `kinfold restore` makes a new table, or writes items \
+                 with --into",
+                table.name
+            ),
+        ));
+    };
+    let query = Query::parse(request.parts.uri.query(), &RESTORE_PARAMS)?;
+    check_restore_id(&query, table, &restore_id)?;
+    let in_background = is_in_background(&query)?;
+    let quorum = parse_quorum(&query, table)?;
+    let records = read_records(request, permit).await?;
+    let items = records.iter().filter_map(|record| match record {
+        BackupRecord::Item(key, _, set) => Some((key, set)),
+        _ => None,
+    });
+    // Charge the rate limit for all items up front, because a rejection halfway would force the
+    // client to resend everything.
+    let mut cost = Usage::default();
+    for (_, set) in items.clone() {
+        cost.add(usage::for_write(set.max_encoded_bytes()));
+    }
+    RateLimitScope::for_background_work(request.caller, table).admit(node, cost)?;
+    let mut items = items;
+    loop {
+        let chunk: Vec<_> = items.by_ref().take(CHUNK_SIZE).collect();
+        if chunk.is_empty() {
+            break;
+        }
+        if table.definition.is_strict() {
+            strict::restore(node, table, &chunk, quorum.timeout_ms).await?;
+            if in_background {
+                node.throttle_restore(chunk.len()).await;
+            }
+            continue;
+        }
+        let to_request = |(key, set): &(&ItemKey, &_)| {
+            let set = restored(set, &restore_id);
+            item_request(node, table, key, ItemOperation::Restore { set }, quorum)
+        };
+        let requests: Vec<ItemRequest> = chunk.iter().map(to_request).collect::<Result<_, _>>()?;
+        let count = requests.len();
+        for response in node.execute_items(requests).await {
+            match response {
+                NodeResponse::Written { .. } => {}
+                NodeResponse::Rejected(rejection) => return Err(rejection.into()),
+                other => return Err(unexpected_response(&other)),
+            }
+        }
+        node.throttle_restore(count).await;
+    }
+    let mut response = Response::new(Body::default());
+    *response.status_mut() = hyper::StatusCode::NO_CONTENT;
+    Ok(response)
+}
+
+/// Parses the request's quorum parameters according to the table's consistency mode.
+fn parse_quorum(query: &Query, table: &Table) -> Result<QuorumOptions, Problem> {
+    match table.definition.is_strict() {
+        true => strict::backup_quorum(query, &table.definition),
+        false => QuorumOptions::from_query(query, &table.definition),
+    }
+}
+
+fn unexpected_response(response: &NodeResponse) -> Problem {
+    tracing::error!(?response, "unexpected response to a backup or restore request");
+    Problem::new(ErrorCode::StorageFailed, "the node cannot say what became of it")
+}
+
+/// Reads the request body and decodes its backup records.
+async fn read_records(
+    request: &mut ApiRequest<'_>,
+    permit: &mut RequestPermit<'_>,
+) -> Result<Vec<BackupRecord>, Problem> {
+    headers::require_content_type(&request.parts.headers, &[MEDIA_TYPE])?;
+    permit.reserve_body(request.body.expected_bytes(MAX_BODY_BYTES))?;
+    let body: Bytes = request.body.read(MAX_BODY_BYTES).await?;
+    let mut rest = &body[..];
+    let mut records = Vec::new();
+    while let Some(record) = backup_stream::read(&mut rest).map_err(|error| {
+        Problem::bad_request(format_args!("the body is no {MEDIA_TYPE}: {error}"))
+    })? {
+        records.push(record);
+        if records.len() > MAX_ITEMS as usize {
+            return Err(Problem::bad_request(format_args!(
+                "the body names more than {MAX_ITEMS} items"
+            )));
+        }
+    }
+    Ok(records)
+}
+
+/// Builds the node request for one item, adding the table id to `key`.
+fn item_request(
+    node: &Node,
+    table: &Table,
+    key: &ItemKey,
+    operation: ItemOperation,
+    quorum: QuorumOptions,
+) -> Result<ItemRequest, Problem> {
+    let (_, partition_key, sort_key) = key.parts();
+    if sort_key.is_some() != table.definition.sort_keys {
+        return Err(Problem::bad_request(
+            "an item has a sort key and the table has none, or the other way round",
+        ));
+    }
+    Ok(ItemRequest {
+        table: table.id,
+        partition: node.partition(&table.name, &partition_key),
+        key: ItemKey::new(table.id, &partition_key, sort_key.as_deref()),
+        operation,
+        r: quorum.r,
+        w: quorum.w,
+        strict_quorum: quorum.strict,
+        timeout_ms: quorum.timeout_ms.max(DEFAULT_TIMEOUT_MS),
+        idempotency: None,
+        expires_at_us: None,
+    })
+}
+
+fn backup_response(document: Vec<u8>) -> Response<Body> {
+    let mut response = Response::new(Body::from(Bytes::from(document)));
+    let response_headers = response.headers_mut();
+    response_headers.insert(CONTENT_TYPE, HeaderValue::from_static(MEDIA_TYPE));
+    response
+}

@@ -1,0 +1,150 @@
+//! Reads raw items by key, which `kinfold table copy` uses to compare changed items.
+//!
+//! Guarantees: the response has one record per requested key, in order, until it reaches its size
+//! limit. A missing item is returned with the empty state hash.
+
+use std::sync::Arc;
+
+use super::{
+    BACKGROUND_PARAM, CHUNK_SIZE, backup_response, is_in_background, item_request, parse_quorum,
+    unexpected_response,
+};
+use crate::access::rate_limits::{RateLimitScope, usage};
+use crate::limiter::RequestPermit;
+use crate::node::Node;
+use crate::problem::{ErrorCode, Problem};
+use crate::protocol::access::{Action, Scope};
+use crate::protocol::catalog::Table;
+use crate::protocol::format::backup_stream::{self, BackupRecord, strip_table_id};
+use crate::protocol::id::ItemKey;
+use crate::protocol::message::{ItemOperation, Response};
+use crate::protocol::scan::{KeyRange, SortKeyBounds};
+use crate::protocol::siblings::{SiblingSet, StateHash};
+use crate::protocol::strict::request::{
+    RangeScan, RequestKind as StrictRequestKind, Response as StrictResponse, ScanProjection,
+};
+use crate::protocol::strict_tables::{StrictItemRequest, conversions};
+use crate::query::{Query, QuorumOptions};
+use crate::{ApiRequest, ApiResult};
+
+/// No more items are added once the response reaches this size.
+const MAX_RESPONSE_BYTES: usize = 4 << 20;
+
+/// Returns the keys listed in a request body, or `None` if it is empty or contains other records.
+pub fn requested_keys(body: &[BackupRecord]) -> Option<Vec<&ItemKey>> {
+    let requested = body.iter().map(|record| match record {
+        BackupRecord::ItemHash(key, _) => Some(key),
+        _ => None,
+    });
+    requested.collect::<Option<Vec<_>>>().filter(|keys| !keys.is_empty())
+}
+
+/// Reads the items with the given keys, which do not include a table id.
+pub async fn read(
+    node: &Node,
+    table: &Arc<Table>,
+    keys: Vec<&ItemKey>,
+    request: &ApiRequest<'_>,
+    permit: &mut RequestPermit<'_>,
+) -> ApiResult {
+    let parameters = ["r", "quorum", "timeout_ms", BACKGROUND_PARAM];
+    let query = Query::parse(request.parts.uri.query(), &parameters)?;
+    let mut quorum = parse_quorum(&query, table)?;
+    let in_background = is_in_background(&query)?;
+    request.caller.authorize(Action::Read, Scope::Table(&table.name))?;
+    let rate_limits = RateLimitScope::for_background_work(request.caller, table);
+    rate_limits.admit(node, usage::SINGLE_READ)?;
+    let largest_item_bytes = node.max_large_item_bytes(table.id);
+    permit.reserve_large_item(largest_item_bytes, &mut quorum.timeout_ms).await?;
+    let (mut document, mut count) = (Vec::new(), 0);
+    for chunk in keys.chunks(CHUNK_SIZE) {
+        if document.len() >= MAX_RESPONSE_BYTES {
+            break;
+        }
+        let sibling_sets = match table.definition.is_strict() {
+            true => read_strict(node, table, chunk, quorum, in_background).await?,
+            false => read_eventual(node, table, chunk, quorum).await?,
+        };
+        for (key, set) in chunk.iter().copied().zip(sibling_sets) {
+            let record = match set {
+                Some(set) => BackupRecord::Item(key.clone(), set.hash(), set),
+                None => BackupRecord::ItemHash(key.clone(), StateHash::EMPTY),
+            };
+            backup_stream::write(record, &mut document);
+        }
+        count += chunk.len();
+        if in_background {
+            node.throttle_restore(chunk.len()).await;
+        }
+    }
+    backup_stream::write(BackupRecord::End(None), &mut document);
+    rate_limits.charge(node, usage::for_page(count, document.len()));
+    Ok(backup_response(document))
+}
+
+async fn read_eventual(
+    node: &Node,
+    table: &Table,
+    keys: &[&ItemKey],
+    quorum: QuorumOptions,
+) -> Result<Vec<Option<SiblingSet>>, Problem> {
+    let to_request =
+        |key: &&ItemKey| item_request(node, table, key, ItemOperation::Get { raw: true }, quorum);
+    let requests = keys.iter().map(to_request).collect::<Result<_, _>>()?;
+    let response = node.execute_items(requests).await.into_iter();
+    let sibling_sets = response.map(|response| match response {
+        Response::Siblings { set, .. } => Ok(Some(set).filter(|set| !set.is_absent())),
+        Response::Absent { .. } => Ok(None),
+        Response::Rejected(rejection) => Err(rejection.into()),
+        other => Err(unexpected_response(&other)),
+    });
+    sibling_sets.collect()
+}
+
+/// Reads items from a strict table with one-item scans, because a get would return a data type's
+/// rendered view instead of its raw state.
+async fn read_strict(
+    node: &Node,
+    table: &Table,
+    keys: &[&ItemKey],
+    quorum: QuorumOptions,
+    background: bool,
+) -> Result<Vec<Option<SiblingSet>>, Problem> {
+    let to_request = |key: &&ItemKey| {
+        let (_, partition_key, sort_key) = key.parts();
+        let sort_keys = SortKeyBounds {
+            prefix: sort_key.unwrap_or_default().to_vec(),
+            ..SortKeyBounds::default()
+        };
+        StrictItemRequest {
+            partition: node.partition(&table.name, &partition_key),
+            key: ItemKey::new(table.id, &partition_key, None),
+            kind: StrictRequestKind::Scan(RangeScan {
+                range: KeyRange::for_partition_key(table.id, &partition_key, &sort_keys),
+                reverse: false,
+                limit: 1,
+                max_bytes: 1,
+                projection: ScanProjection::ValuesAndState,
+                background,
+            }),
+            attempt: None,
+            timeout_ms: quorum.timeout_ms,
+        }
+    };
+    let response = node.execute_strict_batch(keys.iter().map(to_request).collect()).await;
+    let sibling_sets = keys.iter().zip(response).map(|(key, response)| match response {
+        StrictResponse::ScanPage(listed) => {
+            // If the item exists, it is the first result of the prefix scan.
+            let first = listed.items.into_iter().next();
+            let exact_match = first.filter(|(found_key, _)| strip_table_id(found_key) == **key);
+            Ok(exact_match.map(|(_, item)| conversions::to_sibling_set(&item)))
+        }
+        StrictResponse::Rejected(rejection) => Err(rejection.into()),
+        other => {
+            tracing::error!(?other, "unexpected response to a one-item scan");
+            let detail = "the node cannot say what the item is";
+            Err(Problem::new(ErrorCode::StorageFailed, detail))
+        }
+    });
+    sibling_sets.collect()
+}

@@ -1,0 +1,231 @@
+//! Builds the per-request responses of a batch, with the same content as for single requests.
+
+use hyper::Method;
+use serde::Serialize;
+use serde_json::{Map, Value};
+
+use super::super::item_json::{self, ItemJson};
+use super::super::problem::{ErrorCode, Problem};
+use super::super::strict::condition::Precondition;
+use super::super::{context_token, items, strict};
+use super::request::{EntryKind, ValidatedEntry};
+use crate::protocol::context::Context;
+use crate::protocol::message::{Rejection, Response};
+use crate::protocol::strict::request::{Response as StrictResponse, Version, WriteOutcome};
+
+/// The node's result for one request in a batch.
+pub enum EntryResult {
+    Eventual(Response),
+    Strict(StrictResponse, Precondition),
+}
+
+/// The client-facing response to one request in a batch.
+pub struct EntryResponse<'a> {
+    pub has_failed: bool,
+    /// Whether a write was applied or may have been.
+    pub may_have_written: bool,
+    body: EntryBody<'a>,
+}
+
+#[derive(Serialize)]
+#[serde(untagged)]
+enum EntryBody<'a> {
+    Item(Box<ItemJson<'a>>),
+    Problem(Map<String, Value>),
+}
+
+impl<'a> EntryResponse<'a> {
+    /// Converts the node's result to a response. `timed_out` is true if the batch's timeout has
+    /// expired.
+    pub fn new(entry: &ValidatedEntry, result: &'a EntryResult, timed_out: bool) -> Self {
+        match result {
+            EntryResult::Eventual(result) => Self::from_eventual(entry, result, timed_out),
+            EntryResult::Strict(result, precondition) => {
+                Self::from_strict(entry, precondition, result)
+            }
+        }
+    }
+
+    fn from_strict(
+        entry: &ValidatedEntry,
+        precondition: &Precondition,
+        result: &'a StrictResponse,
+    ) -> Self {
+        if let (EntryKind::Check, StrictResponse::Written { outcome, .. }) = (entry.kind, result)
+            && *outcome == (WriteOutcome::Done { version: Version(0) })
+        {
+            // The check passed: the item does not exist, as the client required.
+            let mut item = ItemJson::default();
+            item.status = Some(204);
+            return EntryResponse {
+                has_failed: false,
+                may_have_written: false,
+                body: EntryBody::Item(Box::new(item)),
+            };
+        }
+        let converted =
+            strict::to_batch_item(&entry.key, entry.kind.has_value(), precondition, result);
+        match converted {
+            Ok(item) => EntryResponse {
+                has_failed: false,
+                may_have_written: !entry.kind.is_read_only(),
+                body: EntryBody::Item(Box::new(item)),
+            },
+            Err(problem) => {
+                let is_absent = problem.code() == ErrorCode::NotFound;
+                let mut response = Self::problem(entry, problem);
+                response.has_failed = !is_absent;
+                response
+            }
+        }
+    }
+
+    fn from_eventual(entry: &ValidatedEntry, result: &'a Response, timed_out: bool) -> Self {
+        let key = &entry.key;
+        let mut item = match entry.kind {
+            EntryKind::Get | EntryKind::Operation => ItemJson::from_key(key),
+            _ => ItemJson::default(),
+        };
+        let status = match result {
+            Response::Value(value) => {
+                item.set_value(&entry.table, key, value);
+                200
+            }
+            Response::Siblings { set, reason, .. } if !set.is_empty() => {
+                item.set_siblings(key, set, reason.as_deref());
+                300
+            }
+            Response::Written { context } if entry.table.is_editable() => {
+                match crate::items::edits::context_token_after_edit(key, context) {
+                    Ok(token) => item.context = Some(token),
+                    Err(problem) => return Self::problem(entry, problem),
+                }
+                204
+            }
+            Response::Written { context } => {
+                item.context = Some(context_token::encode_for_write(key, context));
+                204
+            }
+            Response::Siblings { .. } => return Self::absent(entry, None),
+            Response::Absent { context } => return Self::absent(entry, context.as_ref()),
+            Response::Rejected(rejection) => {
+                return Self::from_rejection(entry, rejection, timed_out);
+            }
+            // Batch requests cannot use `explain`, so just unwrap the result.
+            Response::Explained(explained) => {
+                return Self::from_eventual(entry, &explained.response, timed_out);
+            }
+        };
+        item.status = Some(status);
+        EntryResponse {
+            has_failed: false,
+            may_have_written: entry.kind != EntryKind::Get,
+            body: EntryBody::Item(Box::new(item)),
+        }
+    }
+
+    /// Builds the response for an absent item: a get or delete found nothing, or a module merged a
+    /// write into a deletion.
+    fn absent(entry: &ValidatedEntry, context: Option<&Context>) -> Self {
+        let context = context.map(|context| context_token::encode_for_read(&entry.key, context));
+        if matches!(entry.kind, EntryKind::Put | EntryKind::Operation) {
+            let mut item = ItemJson::default();
+            (item.status, item.context) = (Some(204), context);
+            return EntryResponse {
+                has_failed: false,
+                may_have_written: true,
+                body: EntryBody::Item(Box::new(item)),
+            };
+        }
+        let mut response = Self::problem(entry, items::not_found());
+        (response.has_failed, response.may_have_written) = (false, entry.kind == EntryKind::Delete);
+        if let (EntryBody::Problem(body), Some(context)) = (&mut response.body, context) {
+            body.insert("context".into(), context.into());
+        }
+        response
+    }
+
+    fn from_rejection(entry: &ValidatedEntry, rejection: &Rejection, timed_out: bool) -> Self {
+        let is_quorum_unmet = matches!(rejection, Rejection::QuorumUnmet { .. });
+        let problem = Problem::from(rejection.clone());
+        Self::problem(
+            entry,
+            match is_quorum_unmet && timed_out {
+                true => problem.with_code(ErrorCode::WriteOutcomeUnknown),
+                false => problem,
+            },
+        )
+    }
+
+    /// Builds the response for a request that had not started when the batch timed out.
+    pub fn not_started(entry: &ValidatedEntry) -> Self {
+        let problem = Problem::new(
+            ErrorCode::WriteOutcomeUnknown,
+            "the batch's timeout_ms was over before this request was begun; nothing of it was \
+             done; send it again",
+        );
+        Self::problem(entry, problem)
+    }
+
+    /// Builds the response for a request that was aborted because another request in its
+    /// transaction was rejected.
+    pub fn aborted(entry: &ValidatedEntry) -> Self {
+        let problem = Problem::new(
+            ErrorCode::Aborted,
+            "this would have been done, but another request of the transaction was refused",
+        );
+        Self::problem(entry, problem)
+    }
+
+    /// Builds the response for a large item that did not fit in the node's memory budget.
+    pub fn overloaded(entry: &ValidatedEntry) -> Self {
+        let problem = Problem::new(
+            ErrorCode::Overloaded,
+            "the item has many versions, and this node has room for few such items at a time; \
+             nothing of this request was done; send it again, alone or with a longer timeout_ms",
+        );
+        Self::problem(entry, problem)
+    }
+
+    /// Builds the response for an item that would exceed the batch's response size limit.
+    pub fn too_large(entry: &ValidatedEntry) -> Self {
+        let problem = Problem::new(
+            ErrorCode::ResponseTooLarge,
+            format_args!(
+                "a batch is answered with {} bytes at most, and this item would pass them; ask \
+                 for it alone",
+                super::MAX_BATCH_BYTES
+            ),
+        );
+        Self::problem(entry, problem)
+    }
+
+    /// Builds the response for a successful write whose resulting value does not fit in the batch
+    /// response.
+    pub fn without_value(entry: &ValidatedEntry, result: &EntryResult) -> Self {
+        let context = match result {
+            EntryResult::Eventual(Response::Value(value)) => &value.context,
+            EntryResult::Eventual(Response::Siblings { set, .. }) => set.context(),
+            _ => return Self::too_large(entry),
+        };
+        Self::absent(entry, Some(context))
+    }
+
+    /// Builds the response for a failed request.
+    pub fn problem(entry: &ValidatedEntry, problem: Problem) -> Self {
+        let problem = match entry.kind {
+            EntryKind::Get | EntryKind::Check => problem,
+            _ => problem.for_method(&Method::PUT),
+        };
+        let may_have_written = problem.may_be_stored();
+        let mut body = problem.to_json_map();
+        body.remove("type");
+        body.remove("title");
+        EntryResponse { has_failed: true, may_have_written, body: EntryBody::Problem(body) }
+    }
+
+    /// Serializes the response as JSON.
+    pub fn to_json(&self) -> Vec<u8> {
+        item_json::to_json_line(&self.body, 1)
+    }
+}

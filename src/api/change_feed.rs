@@ -1,0 +1,402 @@
+//! `GET /v1/tables/{table}/changes`: the change feed, which returns changed items in their current
+//! state.
+//!
+//! Guarantees: a consumer receives every write acknowledged after its cursor was issued, or a later
+//! state that supersedes it. A cursor covers exactly the changes already sent. An NDJSON response
+//! streams until the client disconnects, with a new cursor at least every ten seconds. There is no
+//! ordering between items.
+//!
+//! With `every=true`, the feed returns a strict table's history instead: every change, ordered per
+//! item.
+
+use std::sync::Arc;
+
+use hyper::Response;
+use hyper::http::request::Parts;
+use tokio::sync::mpsc;
+
+use super::access::rate_limits::{RateLimitScope, usage};
+use super::access::{Caller, RequiredPermission};
+use super::cursor::{self, CursorScope};
+use super::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS};
+use super::item_json::ItemJson;
+use super::limiter::ConcurrencyLimiter;
+use super::lookup_errors::or_not_ready;
+use super::pagination::PageStream;
+use super::problem::{ErrorCode, Problem};
+use super::query::{Query, parse_u64};
+use super::response_body::ResponseBody;
+use super::{items, pagination, path};
+use crate::format;
+use crate::node::{HistoryEvent, Node};
+use crate::protocol::access::Action;
+use crate::protocol::catalog::Table;
+use crate::protocol::changes::{
+    ChangeFeedCursor, ChangeFeedPage, ChangeFeedRequest, ChangeFeedStart, MAX_PAGE_ITEMS,
+};
+use crate::protocol::expiry::parse_duration_ms;
+use crate::protocol::message::Rejection;
+use crate::protocol::strict::derived::history::HistoryDefinition;
+use crate::protocol::strict_tables::derivations;
+
+/// The default number of items per response.
+const DEFAULT_LIMIT: u32 = 100;
+/// Maximum long-poll duration. Proxies often close connections that are idle for longer.
+const MAX_WAIT_MS: u64 = 60_000;
+/// The interval at which an idle stream sends a cursor. It leaves a margin below the documented ten
+/// seconds.
+const HEARTBEAT_MS: u64 = 9_000;
+/// The format version that introduced change feed cursors.
+const MIN_CURSOR_FORMAT: u32 = 4;
+/// Included in the cursor's checksum to distinguish change feed cursors from other cursors.
+const CURSOR_SCOPE_PARTS: &[&[u8]] = &[b"changes"];
+
+/// One client's position and settings for reading a table's change feed.
+struct ChangeFeedReader {
+    table: Arc<Table>,
+    /// The table's history settings, if the client requested every change.
+    history: Option<HistoryDefinition>,
+    feed_request: ChangeFeedRequest,
+    rate_limits: RateLimitScope,
+}
+
+/// One page of changes and the cursor at which to resume.
+struct ChangePage {
+    changes: Vec<HistoryEvent>,
+    cursor: ChangeFeedCursor,
+}
+
+impl Endpoint {
+    /// Reads a table's change feed.
+    pub const CHANGES: Self = Endpoint {
+        methods: READ_METHODS,
+        category: EndpointCategory::Items,
+        permission: RequiredPermission::Table(Action::Read),
+        metric_label: "changes",
+        handler: Handler::Function(|api, path_params, request| {
+            Box::pin(handle(&api.node, &api.limiter, path_params[0], request.parts, request.caller))
+        }),
+        paths: &[(
+            "/v1/tables/{table}/changes",
+            r#"{
+  "get": {
+    "tags": ["items"], "operationId": "listChanges", "summary": "Tell which items changed",
+    "description": [
+      "Each as it is now, in no order that says anything; an item that changed twice comes",
+      "once. Every write that was acknowledged since the cursor was made comes, or a later",
+      "state that covers it."
+    ],
+    "parameters": [
+      {
+        "name": "cursor", "in": "query",
+        "description": [
+          "Where another answer ended; `start` for the oldest change that is kept. Without one",
+          "only the cursor comes, of what changes from now on."
+        ],
+        "schema": {"type": "string"}
+      },
+      {
+        "name": "every", "in": "query", "schema": {"type": "boolean", "default": false},
+        "description": [
+          "Every change from the `history` of a strict table, with the item before it. The changes of an",
+          "item come in their order. Cursors go with this parameter as they came."
+        ]
+      },
+      {
+        "name": "limit", "in": "query", "description": "How many items come at most.",
+        "schema": {"type": "integer", "minimum": 0, "maximum": 1000, "default": 100}
+      },
+      {
+        "name": "wait", "in": "query",
+        "description": [
+          "For how long to wait for a change, up to a minute, like 30s. As x-ndjson the answer",
+          "goes on without an end."
+        ],
+        "schema": {"type": "string", "default": "0s"}
+      }
+    ],
+    "responses": {
+      "200": {
+        "description": [
+          "What changed. As x-ndjson an item a line, and at least every ten seconds a line",
+          "`{\"cursor\"}` that covers all above it."
+        ],
+        "content": {"application/json": "Changes", "application/x-ndjson": {"type": "string"}}
+      },
+      "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden",
+      "404": "`no_such_table`", "406": "`not_acceptable`",
+      "409": "`no_changes_kept`: set `changes` or `history` of the table",
+      "410": [
+        "`cursor_expired`: take a fresh cursor, list the table, then follow from that cursor"
+      ],
+      "429": "Throttled", "503": "Unavailable"
+    }
+  },
+  "schemas": {
+    "Changes": {
+      "type": "object",
+      "properties": {
+        "items": {"type": "array", "items": {"$ref": "ChangedItem"}},
+        "cursor": {"type": "string", "description": "Where to go on."}
+      },
+      "required": ["items", "cursor"]
+    },
+    "ChangedItem": {
+      "like": "ListedItem",
+      "properties": {
+        "deleted": {"type": "boolean", "description": "It is gone; there is no value then."},
+        "expired": {"type": "boolean", "description": "It is gone because its time was over."},
+        "old": {"$ref": "ListedItem"},
+        "transaction": {"type": "string", "description": "The same for all changes of one transaction."}
+      }
+    }
+  }
+}"#,
+        )],
+    };
+}
+
+/// Handles a change feed request, as a long poll or an NDJSON stream.
+async fn handle(
+    node: &Arc<Node>,
+    limiter: &Arc<ConcurrencyLimiter>,
+    table: &str,
+    parts: &Parts,
+    caller: &Caller<'_>,
+) -> Result<Response<ResponseBody>, Problem> {
+    let advice = "changes are sent as application/json, or without an end as application/x-ndjson";
+    let is_streaming = pagination::wants_stream(parts, advice)?;
+    let table = items::resolve_table(node, table)?;
+    let rate_limits = RateLimitScope::new(caller, &table);
+    let reader = ChangeFeedReader::new(node, table, parts, is_streaming, rate_limits);
+    let reader = reader.map_err(|problem| or_not_ready(node, problem))?;
+    reader.rate_limits.admit(node, usage::SINGLE_READ)?;
+    // Check for overload, but do not keep the permit: a waiting long poll holds no data.
+    drop(limiter.try_acquire()?);
+    let page = reader.next(node).await?;
+    let authorization = caller.read_authorization(&reader.table.name, None);
+    // Recheck authorization, because the long poll may have taken a minute.
+    authorization.check(node)?;
+    let body = if is_streaming {
+        let (lines, rx) = mpsc::channel(1);
+        let client = PageStream {
+            node: node.clone(),
+            limiter: limiter.clone(),
+            rate_limits: reader.rate_limits.clone(),
+            authorization,
+            description: format!("the changes of {}", reader.table.name),
+            sender: lines,
+        };
+        tokio::spawn(stream_changes(client, reader, page));
+        ResponseBody::Streaming(rx)
+    } else {
+        let text =
+            pagination::to_json_page(reader.items(&page), reader.encode_cursor(&page.cursor));
+        let cost = usage::for_page(page.changes.len(), text.len());
+        reader.rate_limits.charge(node, cost);
+        ResponseBody::Buffered(limiter.track_bytes(text).into())
+    };
+    Ok(pagination::page_response(body))
+}
+
+impl ChangeFeedReader {
+    fn new(
+        node: &Node,
+        table: Arc<Table>,
+        parts: &Parts,
+        is_streaming: bool,
+        rate_limits: RateLimitScope,
+    ) -> Result<Self, Problem> {
+        let query = Query::parse(parts.uri.query(), &["cursor", "every", "limit", "wait"])?;
+        let history = resolve_history(&table, query.flag("every")?)?;
+        node.require_scan_support("changes")?;
+        let limit = parse_limit(&query)?;
+        if is_streaming && limit == Some(0) {
+            return Err(Problem::bad_request(
+                "limit is 0, and a stream sends items; leave it out, or ask for application/json",
+            ));
+        }
+        // A stream sends its initial cursor immediately.
+        let wait_ms = if is_streaming { 0 } else { parse_wait_ms(&query)? };
+        let feed_request = ChangeFeedRequest {
+            table: table.id,
+            start: ChangeFeedStart::Now,
+            limit: limit.unwrap_or(if is_streaming { MAX_PAGE_ITEMS } else { DEFAULT_LIMIT }),
+            wait_ms,
+        };
+        let mut reader = ChangeFeedReader { table, history, feed_request, rate_limits };
+        reader.feed_request.start = match query.get("cursor") {
+            None | Some("") => ChangeFeedStart::Now,
+            Some("start") => ChangeFeedStart::Start,
+            Some(cursor) => {
+                ChangeFeedStart::After(reader.decode_cursor(node.partition_count(), cursor)?)
+            }
+        };
+        Ok(reader)
+    }
+
+    /// Fetches the next page of changes after the reader's position.
+    async fn next(&self, node: &Node) -> Result<ChangePage, Rejection> {
+        let feed_request = self.feed_request.clone();
+        let Some(history) = self.history else {
+            let ChangeFeedPage { items, cursor, .. } = node.read_changes(feed_request).await?;
+            let without_history = |new| HistoryEvent { new, old: None, transaction: None };
+            let changes = items.into_iter().map(without_history).collect();
+            return Ok(ChangePage { changes, cursor });
+        };
+        if let ChangeFeedStart::After(cursor) = &feed_request.start
+            && cursor.subscribed_at_us.saturating_add(history.retention_us)
+                <= node.cluster_time_us()
+        {
+            return Err(Rejection::CursorExpired);
+        }
+        let (changes, cursor) = node.history(&self.table, history.key_prefix, feed_request).await?;
+        Ok(ChangePage { changes, cursor })
+    }
+
+    fn items<'a>(&'a self, page: &'a ChangePage) -> impl Iterator<Item = ItemJson<'a>> {
+        page.changes.iter().map(|change| {
+            let mut item = ItemJson::from_change(&self.table, &change.new);
+            let old = change.old.as_ref();
+            item.old = old.map(|old| Box::new(ItemJson::from_page_item(&self.table, old, false)));
+            let name = change.transaction.map(|name| u128::from_be_bytes(name.0));
+            item.transaction = name.map(|name| format!("{name:032x}"));
+            item
+        })
+    }
+
+    fn with_scope<T>(&self, f: impl FnOnce(CursorScope<'_>) -> T) -> T {
+        let key_prefix = self.history.as_ref().map(|history| [&history.key_prefix.0[..]]);
+        f(CursorScope {
+            table: self.table.id,
+            query_parts: key_prefix.as_ref().map_or(CURSOR_SCOPE_PARTS, |parts| parts),
+        })
+    }
+
+    /// Encodes a feed position as an opaque cursor.
+    fn encode_cursor(&self, position: &ChangeFeedCursor) -> String {
+        // Use the oldest possible format, named in the first byte, because the next request may go
+        // to a node with an older release.
+        let (version, position) = format::encode_oldest(position, MIN_CURSOR_FORMAT);
+        let mut bytes = vec![version as u8];
+        bytes.extend(position);
+        // Include the current retention period: history records expire by the setting in effect
+        // when they were written.
+        bytes.extend(self.history.iter().flat_map(|history| history.retention_us.to_be_bytes()));
+        self.with_scope(|scope| scope.encode_bytes(bytes))
+    }
+
+    /// Decodes and validates a cursor. For a history, caps the assumed retention at its value when
+    /// the cursor was issued.
+    fn decode_cursor(
+        &mut self,
+        partitions: u32,
+        cursor: &str,
+    ) -> Result<ChangeFeedCursor, Problem> {
+        let mut position = || -> Option<ChangeFeedCursor> {
+            let bytes = self.with_scope(|scope| scope.decode_bytes(cursor))?;
+            let (version, mut position) = bytes.split_first()?;
+            if let Some(history) = &mut self.history {
+                let (rest, retention_us) = position.split_last_chunk()?;
+                history.retention_us = history.retention_us.min(u64::from_be_bytes(*retention_us));
+                position = rest;
+            }
+            let position: ChangeFeedCursor = format::decode(position, (*version).into()).ok()?;
+            position.covers_all_partitions(partitions).then_some(position)
+        };
+        position().ok_or_else(cursor::invalid_change_feed_cursor)
+    }
+}
+
+/// Returns the table's history settings if `every` is set, and otherwise `None`. Fails if the table
+/// does not retain the requested kind of changes.
+fn resolve_history(table: &Table, every: bool) -> Result<Option<HistoryDefinition>, Problem> {
+    let history = derivations::history(table).filter(|_| every);
+    let (description, flag) = match (every, table.definition.is_strict()) {
+        (true, _) if history.is_some() => return Ok(history),
+        (false, _) if table.definition.changes.is_some() => return Ok(None),
+        (false, _) => ("which items changed", "changes"),
+        (true, true) => ("every change", "history"),
+        (true, false) => {
+            let detail = "only a strict table keeps every change; leave out every=true";
+            return Err(Problem::new(ErrorCode::ChangeFeedDisabled, detail));
+        }
+    };
+    let name = &table.name;
+    let detail = format_args!(
+        "{name} does not keep {description}; `kinfold table set {name} --{flag} 7d` has it do so from then on"
+    );
+    Err(Problem::new(ErrorCode::ChangeFeedDisabled, detail))
+}
+
+/// Parses the `limit` parameter. Returns `None` if it is absent.
+fn parse_limit(query: &Query) -> Result<Option<u32>, Problem> {
+    let Some(text) = query.get("limit").filter(|text| !text.is_empty()) else {
+        return Ok(None);
+    };
+    let limit = parse_u64(text).filter(|limit| *limit <= MAX_PAGE_ITEMS.into());
+    limit.map(|limit| Some(limit as u32)).ok_or_else(|| {
+        Problem::bad_request(format_args!(
+            "limit is {:?}; an answer has 0..={MAX_PAGE_ITEMS} items, and its cursor leads on",
+            path::truncate(text)
+        ))
+    })
+}
+
+/// Parses the `wait` parameter, the long-poll duration in milliseconds. Defaults to 0.
+pub fn parse_wait_ms(query: &Query) -> Result<u64, Problem> {
+    let Some(text) = query.get("wait").filter(|text| !text.is_empty()) else {
+        return Ok(0);
+    };
+    let wait_ms = parse_duration_ms(text).filter(|ms| *ms <= MAX_WAIT_MS);
+    wait_ms.ok_or_else(|| {
+        Problem::bad_request(format_args!(
+            "wait is {:?}; it is a span of time up to a minute, like 30s",
+            path::truncate(text)
+        ))
+    })
+}
+
+/// Streams changes until the client disconnects or a read fails. The last line contains the cursor
+/// at which to resume.
+async fn stream_changes(client: PageStream, mut reader: ChangeFeedReader, mut page: ChangePage) {
+    loop {
+        let lines = pagination::to_ndjson(reader.items(&page), reader.encode_cursor(&page.cursor));
+        if !client.send(lines, page.changes.len()).await {
+            return;
+        }
+        reader.feed_request.start = ChangeFeedStart::After(page.cursor);
+        reader.feed_request.wait_ms = HEARTBEAT_MS;
+        // Wait for admission, but do not keep the permit: a waiting long poll holds no data.
+        if client.wait_for_admission().await.is_none() {
+            return;
+        }
+        let next = tokio::select! {
+            next = reader.next(&client.node) => next,
+            () = client.sender.closed() => return,
+        };
+        page = match next {
+            Ok(page) => page,
+            Err(rejection) => return client.log_early_end(rejection),
+        };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wait_accepts_durations_up_to_one_minute() {
+        let wait = |text: &str| {
+            let query = Query::parse(Some(&format!("wait={text}")), &["wait"]).expect("a query");
+            parse_wait_ms(&query).ok()
+        };
+        for (text, ms) in [("30s", 30_000), ("0s", 0), ("1m", 60_000), ("1%20Min", 60_000)] {
+            assert_eq!(wait(text), Some(ms), "{text}");
+        }
+        for text in ["30", "61s", "-1s", "soon"] {
+            assert_eq!(wait(text), None, "{text}");
+        }
+    }
+}

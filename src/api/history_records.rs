@@ -1,0 +1,68 @@
+//! `POST /v1/tables/{table}/records`: reads a strict table's raw history records, for backups.
+//!
+//! With an empty body, it returns a [`HistoryWatermark`]. With a JSON array of one position per
+//! Raft group, it returns each group's later records. Responses are postcard-encoded and unstable,
+//! so `kinfold backup` must match the nodes' release. Other consumers should use
+//! `changes?every=true`.
+
+use hyper::Response;
+use serde::{Deserialize, Serialize};
+
+use super::access::RequiredPermission;
+use super::dispatch::track_response_bytes;
+use super::endpoint::{Endpoint, EndpointCategory, Handler, buffered};
+use super::large_items::MemoryReservation;
+use super::problem::{ErrorCode, Problem};
+use super::{Api, ApiRequest, ApiResult, Body, items};
+use crate::protocol::access::Action;
+use crate::protocol::strict::derived::KeyPrefix;
+use crate::protocol::strict::request::Version;
+use crate::protocol::strict_tables::derivations;
+
+/// Maximum request body size, enough for one position per partition of the largest ring.
+const MAX_BODY_BYTES: u64 = 2 << 20;
+
+/// A position in a table's history that covers every write visible to any reader before the
+/// request.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct HistoryWatermark {
+    /// The key prefix that identifies this history.
+    pub key_prefix: KeyPrefix,
+    /// The end of the history in each Raft group.
+    pub end_positions: Vec<Version>,
+}
+
+impl Endpoint {
+    /// Reads a table's history records for a backup.
+    pub const HISTORY_RECORDS: Self = Endpoint {
+        methods: "POST",
+        category: EndpointCategory::Items,
+        permission: RequiredPermission::Table(Action::Read),
+        metric_label: "copies",
+        handler: Handler::Function(|api, path_params, request| {
+            buffered(handle(api, path_params[0], request))
+        }),
+        paths: &[("/v1/tables/{table}/records", "")],
+    };
+}
+
+async fn handle(api: &Api, name: &str, request: &mut ApiRequest<'_>) -> ApiResult {
+    let (node, _permit) = (&api.node, api.background_limiter.try_acquire()?);
+    let table = items::resolve_table(node, name)?;
+    let history = derivations::history(&table);
+    let history = history
+        .ok_or_else(|| Problem::new(ErrorCode::ChangeFeedDisabled, "the table keeps no history"))?;
+    let (key_prefix, body) = (history.key_prefix, request.body.read(MAX_BODY_BYTES).await?);
+    let bytes = match serde_json::from_slice::<Vec<Option<Version>>>(&body) {
+        Ok(positions) => {
+            postcard::to_stdvec(&node.read_history_records(&table, key_prefix, &positions).await?)
+        }
+        Err(_) if body.is_empty() => {
+            let end_positions = node.history_barrier(&table, key_prefix).await?;
+            postcard::to_stdvec(&HistoryWatermark { key_prefix, end_positions })
+        }
+        Err(error) => return Err(Problem::bad_request(error)),
+    };
+    let response = Response::new(Body::from(bytes.expect("history records are serializable")));
+    Ok(track_response_bytes(&api.background_limiter, response, MemoryReservation::default()).await)
+}

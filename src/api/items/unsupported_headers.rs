@@ -1,0 +1,65 @@
+//! Rejects request headers that kinfold cannot honour and must not silently ignore.
+
+use hyper::HeaderMap;
+use hyper::header::{
+    CONTENT_ENCODING, CONTENT_RANGE, HeaderName, IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE,
+};
+
+use super::super::headers::{self, HeaderFlags};
+use super::super::problem::{ErrorCode, Problem};
+
+/// Rejects the given precondition headers, which eventual tables cannot enforce.
+pub fn reject_preconditions(
+    header_flags: HeaderFlags,
+    request_headers: &HeaderMap,
+    unsupported: &[HeaderName],
+) -> Result<(), Problem> {
+    if !header_flags.has(HeaderFlags::PRECONDITION) {
+        return Ok(());
+    }
+    match unsupported.iter().find(|name| request_headers.contains_key(*name)) {
+        None => Ok(()),
+        Some(name) => Err(Problem::bad_request(format_args!(
+            "{name} is not offered in eventual tables, where every replica takes every write. Send \
+             the Kinfold-Context that you read: concurrent writes become siblings, and none is \
+             lost. Tables with consistency = \"strict\" take {name}"
+        ))),
+    }
+}
+
+pub fn reject_conditional_write(
+    header_flags: HeaderFlags,
+    request_headers: &HeaderMap,
+) -> Result<(), Problem> {
+    reject_preconditions(
+        header_flags,
+        request_headers,
+        &[IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE],
+    )
+}
+
+/// Rejects `Content-Range` and `Content-Encoding`, which change the meaning of the body but would
+/// not be stored.
+pub fn reject_partial_content(
+    header_flags: HeaderFlags,
+    request_headers: &HeaderMap,
+) -> Result<(), Problem> {
+    if !header_flags.has(HeaderFlags::ENCODING_OR_RANGE) {
+        return Ok(());
+    }
+    if request_headers.contains_key(CONTENT_RANGE) {
+        return Err(Problem::bad_request(
+            "Content-Range is not offered: a PUT replaces the whole value",
+        ));
+    }
+    match headers::get_single(request_headers, &CONTENT_ENCODING)? {
+        Some(encoding) if !encoding.as_bytes().eq_ignore_ascii_case(b"identity") => {
+            Err(Problem::new(
+                ErrorCode::UnsupportedMediaType,
+                "Content-Encoding is not kept; send the bytes plain, or encoded under a \
+                 Content-Type that says so",
+            ))
+        }
+        _ => Ok(()),
+    }
+}

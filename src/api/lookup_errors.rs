@@ -1,0 +1,42 @@
+//! Errors for tables that this node does not know.
+//!
+//! A node that has just started may not have received the catalog yet, or may be waiting to create
+//! a table from its config file. It then returns `not_ready`, because a client would treat
+//! `no_such_table` as authoritative.
+
+use super::path;
+use super::problem::{ErrorCode, Problem};
+use crate::node::Node;
+use crate::protocol::message::Rejection;
+
+/// Returns `no_such_table`, or `not_ready` if this node's catalog may be incomplete.
+pub(super) fn no_such_table(node: &Node) -> Problem {
+    match node.check_catalog_complete() {
+        Ok(()) => Problem::no_such_table(),
+        Err(reason) => Rejection::NotReady(reason).into(),
+    }
+}
+
+/// Returns `problem` if the node is ready. Otherwise returns `not_ready`, because the error may be
+/// due to stale local state.
+pub(super) fn or_not_ready(node: &Node, problem: Problem) -> Problem {
+    match node.readiness() {
+        Ok(()) => problem,
+        Err(reason) => Rejection::NotReady(reason).into(),
+    }
+}
+
+/// Works like [`no_such_table`], but quotes the name to help find typos. `segment` is the
+/// percent-encoded table name.
+pub(super) fn no_such_table_named(node: &Node, segment: &str) -> Problem {
+    let Ok(()) = node.check_catalog_complete() else {
+        return no_such_table(node);
+    };
+    let name = path::decode(segment).unwrap_or_default();
+    let name = String::from_utf8_lossy(&name);
+    let name = path::truncate(&name);
+    Problem::new(
+        ErrorCode::NoSuchTable,
+        format_args!("there is no table {name:?}; GET /v1/tables shows those that there are"),
+    )
+}

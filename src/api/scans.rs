@@ -1,0 +1,518 @@
+//! Table scans (`GET /v1/tables/{table}/items`) and range queries (`…/items/{partition_key}` in
+//! tables with sort keys).
+//!
+//! Guarantees: each item on a page is what a GET would return. A cursor covers exactly the items
+//! already sent. A failed read is an error, never a truncated page. A JSON response is one page. An
+//! NDJSON response streams all pages, and its last line is always the cursor at which to resume.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use hyper::Response;
+use hyper::http::request::Parts;
+use tokio::sync::mpsc;
+
+use super::access::rate_limits::{RateLimitScope, usage};
+use super::access::{Caller, ReadAuthorization, RequiredPermission};
+use super::cursor::CursorScope;
+use super::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS};
+use super::item_json::ItemJson;
+use super::large_items::MemoryReservation;
+use super::limiter::ConcurrencyLimiter;
+use super::lookup_errors::or_not_ready;
+use super::pagination::{NDJSON, PageStream};
+use super::problem::Problem;
+use super::query::{Query, QuorumOptions, parse_u64};
+use super::response_body::ResponseBody;
+use super::{items, pagination, path, strict};
+use crate::node::Node;
+use crate::protocol::access::Action;
+use crate::protocol::catalog::{Table, TableDefinition};
+use crate::protocol::effect::{ScanPage, ScanPageRequest, ScanPosition};
+use crate::protocol::id::Partition;
+use crate::protocol::scan::{KeyRange, SortKeyBounds};
+use crate::protocol::strict::derived::hidden_table_id;
+use crate::protocol::strict::derived::index::SecondaryIndex;
+
+/// The default number of items per page.
+pub const DEFAULT_LIMIT: u32 = 100;
+/// Maximum number of items per page. Pages are built in memory.
+pub const MAX_LIMIT: u32 = 1_000;
+/// The number of pages buffered for a slow client, so that the next page is fetched while it reads.
+const MAX_BUFFERED_PAGES: usize = 1;
+
+/// How long a stream waits for large-item memory, which is freed as clients consume earlier pages.
+const STREAM_MEMORY_WAIT_MS: u64 = 60_000;
+
+/// A paginated scan of a table, a partition key or a secondary index.
+pub struct Scan {
+    table: Arc<Table>,
+    /// The secondary index to scan, or `None` to scan the table itself.
+    index: Option<SecondaryIndex>,
+    /// The node request for the next page.
+    page_request: ScanPageRequest,
+    /// The query parameters to which this scan's cursors are bound. See [`CursorScope`].
+    cursor_scope: Vec<Vec<u8>>,
+    keys_only: bool,
+    /// The number of items that a stream may still send; `None` for no limit.
+    remaining_items: Option<u64>,
+    rate_limits: RateLimitScope,
+}
+
+impl Endpoint {
+    /// Scans the items of a table.
+    pub const SCAN: Self = Endpoint {
+        methods: READ_METHODS,
+        category: EndpointCategory::Items,
+        permission: RequiredPermission::Table(Action::Read),
+        metric_label: "list",
+        handler: Handler::Function(|api, path_params, request| {
+            let limiter = api.scan_limiter(request.parts);
+            Box::pin(handle_table_scan(
+                &api.node,
+                limiter,
+                path_params[0],
+                request.parts,
+                request.caller,
+            ))
+        }),
+        paths: &[(
+            "/v1/tables/{table}/items",
+            r#"{
+  "get": {
+    "tags": ["items"], "operationId": "listItems", "summary": "List the items of a table",
+    "description": [
+      "By partition of the ring; the items of one partition key follow each other, in the",
+      "order of their sort keys. In tables with sort keys the same with a partition key lists",
+      "its items."
+    ],
+    "parameters": [
+      "limit", "cursor", "keys_only", "siblings", "segment", "r", "quorum", "timeout_ms",
+      "background"
+    ],
+    "responses": {
+      "200": {
+        "description": [
+          "A page. As x-ndjson all items, one a line, and after each page a line",
+          "`{\"cursor\"}` that covers all above it."
+        ],
+        "content": {"application/json": "ItemPage", "application/x-ndjson": {"type": "string"}}
+      },
+      "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden",
+      "404": "`no_such_table`", "406": "`not_acceptable`", "429": "Throttled",
+      "503": "Unavailable"
+    }
+  },
+  "schemas": {
+    "ItemPage": {
+      "type": "object",
+      "properties": {
+        "items": {"type": "array", "items": {"$ref": "ListedItem"}},
+        "cursor": {
+          "type": ["string", "null"],
+          "description": [
+            "Where to go on; null when nothing follows. A page may be empty and have one."
+          ]
+        }
+      },
+      "required": ["items", "cursor"]
+    },
+    "ListedItem": {
+      "type": "object",
+      "properties": {
+        "partition_key": {"type": "string"},
+        "partition_key_base64": {
+          "type": "string", "contentEncoding": "base64",
+          "description": "Instead, when the key is not UTF-8."
+        },
+        "sort_key": {"type": "string"},
+        "sort_key_base64": {"like": "partition_key_base64"},
+        "value": {"description": "The JSON itself when the content type is JSON, else text."},
+        "value_base64": {
+          "type": "string", "contentEncoding": "base64",
+          "description": "Instead, when the bytes are neither."
+        },
+        "content_type": {"type": "string"},
+        "conflict": {
+          "type": "array", "items": {"$ref": "Version"},
+          "description": [
+            "Instead of a value: siblings that nothing folded, or all with siblings=true."
+          ]
+        },
+        "reason": {"type": "string", "description": "Why the reconciler did not fold them."},
+        "context": {"type": "string"}, "etag": {"type": "string"},
+        "siblings": {"type": "integer", "description": "How many went into the value."},
+        "version": {"type": "integer", "description": "Of an item in a strict table."},
+        "written_at": {"type": "string", "format": "date-time"},
+        "expires": {
+          "type": "string", "format": "date-time", "description": "When it ends, if it does."
+        }
+      },
+      "description": "All but the keys of an index across partitions have context and etag."
+    }
+  }
+}"#,
+        )],
+    };
+}
+
+/// Handles `GET /v1/tables/{table}/items`.
+async fn handle_table_scan(
+    node: &Arc<Node>,
+    limiter: &Arc<ConcurrencyLimiter>,
+    table: &str,
+    parts: &Parts,
+    caller: &Caller<'_>,
+) -> Result<Response<ResponseBody>, Problem> {
+    let _permit = limiter.try_acquire()?;
+    let table = items::resolve_table(node, table)?;
+    handle_scan(node, limiter, table, None, parts, caller).await
+}
+
+/// Returns true if a query string has parameters that only scans accept.
+pub fn has_scan_params(query: &str) -> bool {
+    let scan_params = ["limit", "cursor", "prefix", "start", "end", "reverse"];
+    let mut param_names = query.split('&').filter_map(|part| part.split('=').next());
+    param_names.any(|name| scan_params.contains(&name))
+}
+
+/// Returns true if the query has `background=true`, as exports and console searches do. Such scans
+/// have separate limits and do not compete with client traffic.
+pub fn is_background_scan(query: Option<&str>) -> bool {
+    query.is_some_and(|query| query.split('&').any(|part| part == "background=true"))
+}
+
+/// Handles a scan of a table, or of one partition key if given.
+pub async fn handle_scan(
+    node: &Arc<Node>,
+    limiter: &Arc<ConcurrencyLimiter>,
+    table: Arc<Table>,
+    partition_key: Option<&str>,
+    parts: &Parts,
+    caller: &Caller<'_>,
+) -> Result<Response<ResponseBody>, Problem> {
+    let is_streaming = wants_stream(parts)?;
+    let partition_key = partition_key.map(path::partition_key).transpose()?;
+    let authorization = caller.read_authorization(&table.name, partition_key.as_deref());
+    let scan = Scan::new(node, table, partition_key, parts, is_streaming);
+    let scan = scan.map_err(|problem| or_not_ready(node, problem))?;
+    scan.respond(node, limiter, (caller, authorization), is_streaming).await
+}
+
+/// Returns true if the client accepts an NDJSON stream in preference to one JSON page.
+pub fn wants_stream(parts: &Parts) -> Result<bool, Problem> {
+    let advice = "a list is sent as application/json page by page, or as application/x-ndjson";
+    pagination::wants_stream(parts, advice)
+}
+
+/// Parses the query string, allowing the common scan parameters and `extra_params`.
+pub fn parse_query(parts: &Parts, extra_params: &[&str]) -> Result<Query, Problem> {
+    const COMMON_PARAMS: [&str; 8] =
+        ["limit", "cursor", "keys_only", "siblings", "r", "quorum", "timeout_ms", "background"];
+    Query::parse(parts.uri.query(), &[&COMMON_PARAMS, extra_params].concat())
+}
+
+/// The partitions and key range that a scan covers.
+pub struct ScanRange {
+    pub first_partition: Partition,
+    pub last_partition: Partition,
+    pub range: KeyRange,
+    /// The query parameters to which the scan's cursors are bound.
+    pub cursor_scope: Vec<Vec<u8>>,
+    /// The secondary index whose entries are in `range`, or `None` for table items.
+    pub index: Option<SecondaryIndex>,
+}
+
+impl ScanRange {
+    /// Builds the range for one partition key, narrowed by any sort key bounds.
+    fn for_partition_key(
+        node: &Node,
+        table: &Table,
+        key: &[u8],
+        query: &Query,
+    ) -> Result<Self, Problem> {
+        let reverse = query.flag("reverse")?;
+        let param = |name| query.bytes(name).filter(|param| !param.is_empty());
+        let sort_keys = SortKeyBounds {
+            prefix: param("prefix").unwrap_or_default().to_vec(),
+            start: param("start").map(<[u8]>::to_vec),
+            end: param("end").map(<[u8]>::to_vec),
+        };
+        let partition = node.partition(&table.name, key);
+        let range = KeyRange::for_partition_key(table.id, key, &sort_keys);
+        let mut cursor_scope = vec![key.to_vec(), sort_keys.prefix];
+        cursor_scope.extend([sort_keys.start, sort_keys.end].map(Option::unwrap_or_default));
+        cursor_scope.push(vec![u8::from(reverse)]);
+        Ok(ScanRange {
+            first_partition: partition,
+            last_partition: partition,
+            range,
+            cursor_scope,
+            index: None,
+        })
+    }
+
+    /// Builds the range for an entire table, or for one segment of a parallel scan.
+    fn for_segment(node: &Node, table: &Table, query: &Query) -> Result<Self, Problem> {
+        let (segment_number, segment_count) = parse_segment(query, node.partition_count())?;
+        let boundary = |segment_number: u64| {
+            segment_number * u64::from(node.partition_count()) / segment_count
+        };
+        let (first, end) = (boundary(segment_number - 1) as u32, boundary(segment_number) as u32);
+        Ok(ScanRange {
+            first_partition: Partition(first),
+            last_partition: Partition(end.saturating_sub(1)),
+            range: KeyRange::for_table(table.id),
+            cursor_scope: vec![
+                segment_number.to_be_bytes().to_vec(),
+                segment_count.to_be_bytes().to_vec(),
+            ],
+            index: None,
+        })
+    }
+}
+
+impl Scan {
+    fn new(
+        node: &Node,
+        table: Arc<Table>,
+        partition_key: Option<Cow<'_, [u8]>>,
+        parts: &Parts,
+        is_streaming: bool,
+    ) -> Result<Self, Problem> {
+        const RANGE_QUERY_PARAMS: [&str; 4] = ["prefix", "start", "end", "reverse"];
+        let extra_params: &[&str] = match partition_key {
+            Some(_) => &RANGE_QUERY_PARAMS,
+            None => &["segment"],
+        };
+        let query = parse_query(parts, extra_params)?;
+        let scan_range = match &partition_key {
+            Some(key) => ScanRange::for_partition_key(node, &table, key, &query)?,
+            None => ScanRange::for_segment(node, &table, &query)?,
+        };
+        Scan::from_range(table, scan_range, &query, is_streaming)
+    }
+
+    /// Creates a scan of `scan_range` with the options in `query`.
+    pub fn from_range(
+        table: Arc<Table>,
+        scan_range: ScanRange,
+        query: &Query,
+        is_streaming: bool,
+    ) -> Result<Self, Problem> {
+        let is_strict = table.definition.is_strict();
+        let quorum = parse_quorum(query, &table.definition)?;
+        let (keys_only, raw) = (query.flag("keys_only")?, query.flag("siblings")?);
+        if keys_only && raw {
+            return Err(Problem::bad_request(
+                "keys_only=true and siblings=true do not go together: one leaves values out, the \
+                 other gives all of them",
+            ));
+        }
+        let first = scan_range.first_partition;
+        let (limit, remaining_items) = parse_limit(query, is_streaming)?;
+        let mut scan = Scan {
+            page_request: ScanPageRequest {
+                table: table.id,
+                position: ScanPosition { partition: first, after: None },
+                last_partition: scan_range.last_partition,
+                range: scan_range.range,
+                buckets: None,
+                reverse: query.flag("reverse")?,
+                limit,
+                raw,
+                // For a keys-only scan of a strict table, leaders need not send the values.
+                hash_only: keys_only && is_strict,
+                include_deleted: false,
+                r: quorum.r,
+                strict_quorum: quorum.strict,
+                background: query.flag("background")?,
+                timeout_ms: quorum.timeout_ms,
+            },
+            table,
+            index: scan_range.index,
+            cursor_scope: scan_range.cursor_scope,
+            keys_only,
+            remaining_items,
+            rate_limits: RateLimitScope::default(),
+        };
+        if let Some(cursor) = query.get("cursor").filter(|cursor| !cursor.is_empty()) {
+            scan.page_request.position = scan.decode_cursor(cursor, first)?;
+        }
+        Ok(scan)
+    }
+
+    /// Responds with the first page, or starts an NDJSON stream.
+    pub async fn respond(
+        mut self,
+        node: &Arc<Node>,
+        limiter: &Arc<ConcurrencyLimiter>,
+        (caller, authorization): (&Caller<'_>, ReadAuthorization),
+        is_streaming: bool,
+    ) -> Result<Response<ResponseBody>, Problem> {
+        node.require_scan_support("lists and batches")?;
+        self.rate_limits = match self.page_request.background {
+            true => RateLimitScope::for_background_work(caller, &self.table),
+            false => RateLimitScope::new(caller, &self.table),
+        };
+        self.rate_limits.admit(node, usage::SINGLE_READ)?;
+        let (page, reservation) =
+            self.fetch_page(node, limiter, self.page_request.timeout_ms).await?;
+        let body = if is_streaming {
+            let (lines, rx) = mpsc::channel(MAX_BUFFERED_PAGES);
+            let client = PageStream {
+                node: node.clone(),
+                limiter: limiter.clone(),
+                rate_limits: self.rate_limits.clone(),
+                authorization,
+                description: format!("a list of {}", self.table.name),
+                sender: lines,
+            };
+            tokio::spawn(stream_pages(client, self, page, reservation));
+            ResponseBody::Streaming(rx)
+        } else {
+            let text =
+                pagination::to_json_page(self.items(&page), self.encode_cursor(page.next.as_ref()));
+            let cost = usage::for_page(page.items.len(), text.len());
+            self.rate_limits.charge(node, cost);
+            ResponseBody::Buffered(limiter.track_with_reservation(text, reservation).into())
+        };
+        Ok(pagination::page_response(body))
+    }
+
+    /// Fetches the next page. First reserves memory for the table's largest item, because a page's
+    /// last item may exceed its size limit.
+    async fn fetch_page(
+        &self,
+        node: &Node,
+        limiter: &ConcurrencyLimiter,
+        mut timeout_ms: u64,
+    ) -> Result<(ScanPage, MemoryReservation), Problem> {
+        let mut page_request = self.page_request.clone();
+        let largest_item_bytes = node.max_large_item_bytes(page_request.table);
+        let reservation =
+            limiter.large_item_budget.reserve(largest_item_bytes, &mut timeout_ms).await?;
+        page_request.timeout_ms = page_request.timeout_ms.min(timeout_ms);
+        let page = match &self.index {
+            Some(index) => Box::pin(node.query_index(&self.table, index, page_request)).await,
+            None => node.scan_page(page_request).await,
+        };
+        Ok((page?, reservation))
+    }
+
+    fn with_scope<T>(&self, f: impl FnOnce(CursorScope<'_>) -> T) -> T {
+        let cursor_scope: Vec<&[u8]> = self.cursor_scope.iter().map(Vec::as_slice).collect();
+        let table = self.table.id;
+        f(CursorScope {
+            table: self.index.as_ref().map_or(table, |_| hidden_table_id(table)),
+            query_parts: &cursor_scope,
+        })
+    }
+
+    /// Decodes a cursor and checks that it lies within the scan's range, because clients can forge
+    /// cursors.
+    fn decode_cursor(&self, cursor: &str, first: Partition) -> Result<ScanPosition, Problem> {
+        let position = self.with_scope(|scope| scope.decode(cursor))?;
+        let in_range = (first..=self.page_request.last_partition).contains(&position.partition)
+            && position.after.as_ref().is_none_or(|key| self.page_request.range.contains(key));
+        if !in_range {
+            return Err(super::cursor::invalid_cursor());
+        }
+        Ok(position)
+    }
+
+    fn encode_cursor(&self, position: Option<&ScanPosition>) -> Option<String> {
+        position.map(|position| self.with_scope(|scope| scope.encode(position)))
+    }
+
+    fn items<'a>(&'a self, page: &'a ScanPage) -> impl Iterator<Item = ItemJson<'a>> {
+        let items = page.items.iter();
+        items.map(|item| ItemJson::from_page_item(&self.table, item, self.keys_only))
+    }
+}
+
+/// Parses a scan's quorum parameters according to the table's consistency mode.
+fn parse_quorum(query: &Query, table: &TableDefinition) -> Result<QuorumOptions, Problem> {
+    match table.is_strict() {
+        true => strict::scan_quorum(query, table),
+        false => QuorumOptions::from_query(query, table),
+    }
+}
+
+/// Parses `segment=i/n` for a parallel scan. Defaults to `1/1`.
+pub fn parse_segment(query: &Query, partitions: u32) -> Result<(u64, u64), Problem> {
+    // An empty value is an error, because defaulting would make every parallel reader scan the
+    // entire table.
+    let Some(text) = query.get("segment") else {
+        return Ok((1, 1));
+    };
+    text.split_once('/')
+        .and_then(|(segment_number, segment_count)| {
+            Some((parse_u64(segment_number)?, parse_u64(segment_count)?))
+        })
+        .filter(|(segment_number, segment_count)| {
+            (1..=*segment_count).contains(segment_number)
+                && *segment_count <= u64::from(partitions.max(1))
+        })
+        .ok_or_else(|| {
+            Problem::bad_request(format_args!(
+                "segment is {:?}; it is the second of eight as 2/8, and there are {partitions} at \
+                 most",
+                path::truncate(text)
+            ))
+        })
+}
+
+/// Parses `limit` into the size of the first page and the total number of items requested.
+fn parse_limit(query: &Query, is_streaming: bool) -> Result<(u32, Option<u64>), Problem> {
+    let param = query.get("limit").filter(|text| !text.is_empty());
+    let Some(text) = param else {
+        return Ok((if is_streaming { MAX_LIMIT } else { DEFAULT_LIMIT }, None));
+    };
+    let max_limit = if is_streaming { u64::MAX } else { MAX_LIMIT.into() };
+    let limit =
+        parse_u64(text).filter(|limit| (1..=max_limit).contains(limit)).ok_or_else(|| {
+            Problem::bad_request(format_args!(
+                "limit is {:?}; a page holds 1..={MAX_LIMIT} items. The cursor leads on, and \
+                 Accept: {NDJSON} gives any number",
+                path::truncate(text)
+            ))
+        })?;
+    Ok((limit.min(MAX_LIMIT.into()) as u32, Some(limit)))
+}
+
+/// Streams pages until the scan or its limit is exhausted, the client disconnects, or a read fails.
+/// The last line contains the cursor at which to resume.
+async fn stream_pages(
+    client: PageStream,
+    mut scan: Scan,
+    mut page: ScanPage,
+    mut reservation: MemoryReservation,
+) {
+    loop {
+        let lines =
+            pagination::to_ndjson(scan.items(&page), scan.encode_cursor(page.next.as_ref()));
+        if !client.send_with_reservation(lines, page.items.len(), reservation).await {
+            return;
+        }
+        if let Some(remaining_items) = &mut scan.remaining_items {
+            *remaining_items -= (page.items.len() as u64).min(*remaining_items);
+            if *remaining_items == 0 {
+                return;
+            }
+            scan.page_request.limit = (*remaining_items).min(MAX_LIMIT.into()) as u32;
+        }
+        let Some(next) = page.next else {
+            return;
+        };
+        scan.page_request.position = next;
+        let Some(_permit) = client.wait_for_admission().await else {
+            return;
+        };
+        (page, reservation) =
+            match scan.fetch_page(&client.node, &client.limiter, STREAM_MEMORY_WAIT_MS).await {
+                Ok(fetched) => fetched,
+                Err(problem) => return client.log_early_end(format_args!("{:?}", problem.code())),
+            };
+    }
+}

@@ -1,0 +1,31 @@
+//! Rejects requests that were queued in socket buffers while the process was paused.
+
+use hyper::body::Incoming;
+use hyper::{Request, Response};
+
+use crate::Api;
+use crate::body::RequestBody;
+use crate::headers::{self, HeaderFlags};
+use crate::problem::{ErrorCode, Problem};
+use crate::response_body::ResponseBody;
+
+impl Api {
+    /// Rejects a request that was queued during a process pause. Its client may have timed out and
+    /// sent a newer write to another node.
+    pub fn reject_stale_request(&self, request: Request<Incoming>) -> Response<ResponseBody> {
+        let header_flags = HeaderFlags::from_headers(request.headers());
+        let id = self.request_ids.for_request(header_flags, request.headers());
+        let method = request.method().clone();
+        let kind = Self::metrics_kind(request.uri().path(), &method);
+        RequestBody::new(header_flags, request.into_body()).discard();
+        self.metrics.request_rejected(kind, "not_ready");
+        let problem = Problem::new(
+            ErrorCode::NotReady,
+            "the request waited in this node, which stood still for a while; nothing was done; send \
+             it again if you still want it",
+        );
+        let mut response = problem.for_method(&method).into_response();
+        response.headers_mut().insert(headers::REQUEST_ID, id);
+        response.map(ResponseBody::from)
+    }
+}

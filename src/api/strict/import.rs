@@ -1,0 +1,108 @@
+//! Imports items from a backup or another table into a strict table that is being restored.
+//!
+//! Guarantees: items keep their versions if the table's name has never been used before. Otherwise
+//! they get versions above all earlier ones. Restoring an item is idempotent, and an empty sibling
+//! set deletes it.
+
+use super::super::problem::{ErrorCode, Problem};
+use crate::node::Node;
+use crate::protocol::catalog::Table;
+use crate::protocol::id::ItemKey;
+use crate::protocol::siblings::SiblingSet;
+use crate::protocol::strict::request::{Condition, Item, RequestKind, Response, WriteOutcome};
+use crate::protocol::strict_tables::{StrictItemRequest, conversions};
+
+/// Restores `items`, whose keys do not include a table id.
+pub async fn restore(
+    node: &Node,
+    table: &Table,
+    items: &[(&ItemKey, &SiblingSet)],
+    timeout_ms: u64,
+) -> Result<(), Problem> {
+    let keeps_version = node.catalog().is_first_generation(&table.name);
+    let mut requests = Vec::with_capacity(items.len());
+    for (key, set) in items {
+        let (_, partition_key, sort_key) = key.parts();
+        if sort_key.is_some() != table.definition.sort_keys {
+            return Err(Problem::bad_request(
+                "an item has a sort key and the table has none, or the other way round",
+            ));
+        }
+        let key = ItemKey::new(table.id, &partition_key, sort_key.as_deref());
+        let kind = match set.is_empty() {
+            true => RequestKind::Delete { condition: Condition::None },
+            false => restore_request(node, table, &key, set, keeps_version).await?,
+        };
+        requests.push(StrictItemRequest {
+            partition: node.partition(&table.name, &partition_key),
+            key,
+            kind,
+            attempt: None,
+            timeout_ms,
+        });
+    }
+    for response in node.execute_strict_batch(requests).await {
+        match response {
+            Response::Written {
+                outcome: WriteOutcome::Done { .. } | WriteOutcome::NotFound,
+                ..
+            } => {}
+            Response::Rejected(rejection) => return Err(rejection.into()),
+            other => {
+                tracing::error!(?other, "unexpected response to a restore request");
+                let reason = "the node cannot say what became of it";
+                return Err(Problem::new(ErrorCode::StorageFailed, reason));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Builds the request that restores `set` as a strict item. Items from eventual tables have no
+/// version to preserve.
+async fn restore_request(
+    node: &Node,
+    table: &Table,
+    key: &ItemKey,
+    set: &SiblingSet,
+    keeps_version: bool,
+) -> Result<RequestKind, Problem> {
+    let strict_item = conversions::from_sibling_set(set);
+    let keeps_version = keeps_version && strict_item.is_some();
+    let item = strict_item.or_else(|| conversions::from_eventual_item(set)).ok_or_else(|| {
+        Problem::bad_request(format_args!(
+            "{key:?} has siblings, and an item of a strict table has one value"
+        ))
+    })?;
+    Ok(RequestKind::Restore {
+        item: Box::new(with_rendered_view(node, table, key, set, item).await?),
+        keeps_version,
+    })
+}
+
+/// Renders the client-facing value of a data type's item, because backups contain only its internal
+/// state.
+async fn with_rendered_view(
+    node: &Node,
+    table: &Table,
+    key: &ItemKey,
+    set: &SiblingSet,
+    item: Item,
+) -> Result<Item, Problem> {
+    if !table.is_data_type() {
+        return Ok(item);
+    }
+    let view = node.render_item(table, key, set.clone()).await;
+    let view = view.map_err(|reason| {
+        Problem::new(
+            ErrorCode::ReconcileFailed,
+            format_args!("{key:?} cannot be shown by the table's data type: {reason}"),
+        )
+    })?;
+    Ok(Item {
+        state: (view.value != item.value).then(|| item.value.clone()),
+        value: view.value,
+        content_type: view.content_type,
+        ..item
+    })
+}

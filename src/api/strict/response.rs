@@ -1,0 +1,324 @@
+//! Converts the results of strict table requests to HTTP responses.
+//!
+//! Guarantees: every success carries the item's version in `Kinfold-Version` and `ETag`. A failed
+//! precondition carries the current item's version, if it exists. Every response that reveals the
+//! item's state includes a context for the next write.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::header::{ETAG, HeaderValue};
+use hyper::{HeaderMap, Response, StatusCode};
+
+use super::super::etag::EntityTag;
+use super::super::headers::HeaderFlags;
+use super::super::item_json::{self, ItemJson as JsonItem};
+use super::super::items::{ItemTarget, not_found};
+use super::super::problem::{ErrorCode, Problem};
+use super::super::siblings::rfc3339;
+use super::super::{ApiRequest, ApiResult, Body, accept, context_token, headers};
+use super::condition::{IfMatch, Precondition, version_to_context};
+use super::should_return_item;
+use crate::protocol::id::ItemKey;
+use crate::protocol::strict::request::{
+    Condition, Item, Rejection, Response as NodeResponse, Version, WriteOutcome,
+};
+
+impl From<Rejection> for Problem {
+    fn from(rejection: Rejection) -> Self {
+        let (code, may_be_done) = match &rejection {
+            Rejection::QuorumUnmet { may_have_applied: true } => {
+                (ErrorCode::WriteOutcomeUnknown, true)
+            }
+            Rejection::QuorumUnmet { may_have_applied: false } => (ErrorCode::QuorumUnmet, false),
+            Rejection::DedupRecordExpired => (ErrorCode::IdempotencyRecordExpired, false),
+            Rejection::IdempotencyKeyReused => (ErrorCode::IdempotencyKeyReused, false),
+            Rejection::Overloaded => (ErrorCode::Overloaded, false),
+            Rejection::NotReady(_) => (ErrorCode::NotReady, false),
+            Rejection::Storage(_) => (ErrorCode::StorageFailed, false),
+            Rejection::ModuleFailed(_) => (ErrorCode::ReconcileFailed, false),
+            Rejection::Quarantined(_) => (ErrorCode::Quarantined, false),
+            Rejection::CursorExpired => (ErrorCode::CursorExpired, false),
+            Rejection::ValueRejected(_) => (ErrorCode::ValueRejected, false),
+            Rejection::TransactionConflict => (ErrorCode::TransactionContention, false),
+            Rejection::TableDropped => (ErrorCode::NoSuchTable, false),
+        };
+        let problem = Problem::new(code, &rejection);
+        match may_be_done {
+            true => problem.with_unknown_outcome(),
+            false => problem,
+        }
+    }
+}
+
+/// Sets the `ETag`, version and context headers for the item's current state.
+fn set_version_headers(
+    response_headers: &mut HeaderMap,
+    target: &ItemTarget<'_>,
+    version: Version,
+    exists: bool,
+) {
+    response_headers.reserve(headers::TYPICAL_HEADER_COUNT);
+    let etag = EntityTag::for_version(&target.key, version);
+    headers::etag(response_headers, etag.to_header_value());
+    response_headers.insert(headers::VERSION, HeaderValue::from(version.0));
+    let read_context = version_to_context(exists.then_some(version));
+    let token = context_token::header_for_read(&target.key, &read_context);
+    response_headers.insert(headers::CONTEXT, token);
+}
+
+/// Builds the response to a GET, evaluating `If-Match` and `If-None-Match`.
+pub fn for_read(
+    target: &ItemTarget<'_>,
+    request: &ApiRequest<'_>,
+    if_match: &Option<IfMatch>,
+    result: NodeResponse,
+) -> ApiResult {
+    let item = match result {
+        NodeResponse::Item(Some(item)) => item,
+        NodeResponse::Item(None) => {
+            let token = context_token::header_for_read(&target.key, &version_to_context(None));
+            return Err(not_found().with_header(headers::CONTEXT, token));
+        }
+        NodeResponse::Rejected(rejection) => return Err(rejection.into()),
+        other => unreachable!("unexpected response to a read: {other:?}"),
+    };
+    let request_headers = &request.parts.headers;
+    if let Some(if_match) = if_match
+        && !if_match.matches(item.version)
+    {
+        let current = Some(item.version);
+        let problem =
+            precondition_error(current, "If-Match does not name it", if_match.has_weak_etag);
+        return Err(with_current_version(target, current, problem));
+    }
+    if accept::is_excluded(request_headers, &item.content_type) {
+        return Err(Problem::new(
+            ErrorCode::NotAcceptable,
+            format_args!("the value is {}", item.content_type),
+        ));
+    }
+    let mut response = Response::new(Body::default());
+    let response_headers = response.headers_mut();
+    set_version_headers(response_headers, target, item.version, true);
+    response_headers.insert(headers::SIBLINGS, headers::sibling_count(1));
+    if let Some(expires_at_us) = item.expires_at_us {
+        response_headers
+            .insert(headers::EXPIRES, headers::sanitized_value(&rfc3339(expires_at_us)));
+    }
+    let etag_matches =
+        || EntityTag::for_version(&target.key, item.version).matches_if_none_match(request_headers);
+    if request.header_flags.has(HeaderFlags::PRECONDITION) && etag_matches() {
+        *response.status_mut() = StatusCode::NOT_MODIFIED;
+        return Ok(response);
+    }
+    headers::set_sandboxed_content_type(response_headers, &item.content_type);
+    *response.body_mut() = Full::new(item.value);
+    Ok(response)
+}
+
+/// Builds the response to a write. `returned_value` is the written value, if the client requested
+/// it back.
+pub fn for_write(
+    target: &ItemTarget<'_>,
+    request: &ApiRequest<'_>,
+    precondition: &Precondition,
+    returned_value: Option<(Bytes, Arc<str>)>,
+    result: NodeResponse,
+) -> ApiResult {
+    let (outcome, current) = match result {
+        NodeResponse::Written { outcome, returned_item: current } => (outcome, current),
+        NodeResponse::Rejected(rejection) => return Err(rejection.into()),
+        other => unreachable!("unexpected response to a write: {other:?}"),
+    };
+    let exists = request.parts.method != hyper::Method::DELETE;
+    match outcome {
+        WriteOutcome::Done { version } => {
+            let preference_applied = returned_value.is_some();
+            // An operation returns the resulting value if the client may read it.
+            let resulting_item = current.filter(|_| target.may_read(request));
+            let returned_value =
+                returned_value.or(resulting_item.map(|item| (item.value, item.content_type)));
+            let mut response = write_success(target, version, exists, returned_value);
+            if preference_applied {
+                let applied = HeaderValue::from_static("return=representation");
+                let response_headers = response.headers_mut();
+                response_headers.insert(headers::PREFERENCE_APPLIED, applied);
+            }
+            Ok(response)
+        }
+        WriteOutcome::OperationApplied { version, value, content_type } => {
+            let returned_value = target.may_read(request).then_some((value, content_type));
+            Ok(write_success(target, version, exists, returned_value))
+        }
+        WriteOutcome::OperationRejected { reason, is_invalid: is_malformed } => {
+            Err(operation_error(&reason, is_malformed))
+        }
+        WriteOutcome::NotFound => {
+            let token = context_token::header_for_read(&target.key, &version_to_context(None));
+            Err(not_found().with_header(headers::CONTEXT, token))
+        }
+        WriteOutcome::ConditionFailed { version } => {
+            let problem =
+                with_current_version(target, version, precondition_failed(version, precondition));
+            match current.filter(|_| should_return_item(target, request)) {
+                Some(item) => Ok(error_with_item(target, request, problem, &item)),
+                None => Err(problem),
+            }
+        }
+    }
+}
+
+/// Builds the response to a successful write: 200 with `returned_value`, or 204 without it.
+fn write_success(
+    target: &ItemTarget<'_>,
+    version: Version,
+    exists: bool,
+    returned_value: Option<(Bytes, Arc<str>)>,
+) -> Response<Body> {
+    let mut response = Response::new(Body::default());
+    let response_headers = response.headers_mut();
+    set_version_headers(response_headers, target, version, exists);
+    match returned_value {
+        None => *response.status_mut() = StatusCode::NO_CONTENT,
+        Some((value, content_type)) => {
+            response_headers.insert(headers::SIBLINGS, headers::sibling_count(1));
+            headers::set_sandboxed_content_type(response_headers, &content_type);
+            *response.body_mut() = Full::new(value);
+        }
+    }
+    response
+}
+
+/// Builds the error for an operation that the module rejected, with the module's reason.
+fn operation_error(reason: &str, is_malformed: bool) -> Problem {
+    match is_malformed {
+        true => Problem::new(ErrorCode::BadOperation, reason),
+        false => Problem::new(ErrorCode::OperationRejected, reason),
+    }
+}
+
+/// Strips the value from a write's result, for a client without read permission.
+pub fn without_view(result: NodeResponse) -> NodeResponse {
+    match result {
+        NodeResponse::Written {
+            outcome: WriteOutcome::OperationApplied { version, .. }, ..
+        } => NodeResponse::Written { outcome: WriteOutcome::Done { version }, returned_item: None },
+        NodeResponse::Written { outcome, .. } => {
+            NodeResponse::Written { outcome, returned_item: None }
+        }
+        result => result,
+    }
+}
+
+/// Converts a read or write result to a batch response entry. `has_value` is whether the item
+/// exists after the write.
+pub fn to_batch_item<'a>(
+    key: &ItemKey,
+    has_value: bool,
+    precondition: &Precondition,
+    result: &'a NodeResponse,
+) -> Result<JsonItem<'a>, Problem> {
+    let missing_item = || {
+        let token = context_token::encode_for_read(key, &version_to_context(None));
+        not_found().with_field("context", token.into())
+    };
+    let (outcome, current) = match result {
+        NodeResponse::Item(Some(item)) => {
+            let token =
+                context_token::encode_for_read(key, &version_to_context(Some(item.version)));
+            let mut returned_value = JsonItem::from_strict_item(key, item, token);
+            returned_value.status = Some(200);
+            return Ok(returned_value);
+        }
+        NodeResponse::Item(None) => return Err(missing_item()),
+        NodeResponse::Rejected(rejection) => return Err(rejection.clone().into()),
+        NodeResponse::Written { outcome, returned_item: current } => (outcome, current),
+        other => unreachable!("unexpected response to a batch request: {other:?}"),
+    };
+    let write_success = |version: Version, returned_value: Option<(&'a Bytes, &'a str)>| {
+        let token =
+            context_token::encode_for_read(key, &version_to_context(has_value.then_some(version)));
+        Ok(JsonItem::from_strict_write(key, version, token, returned_value))
+    };
+    match outcome {
+        WriteOutcome::Done { version } => {
+            let resulting_item = current.as_ref();
+            write_success(*version, resulting_item.map(|item| (&item.value, &*item.content_type)))
+        }
+        WriteOutcome::OperationApplied { version, value, content_type } => {
+            write_success(*version, Some((value, &**content_type)))
+        }
+        WriteOutcome::OperationRejected { reason, is_invalid: is_malformed } => {
+            Err(operation_error(reason, *is_malformed))
+        }
+        WriteOutcome::NotFound => Err(missing_item()),
+        WriteOutcome::ConditionFailed { version } => {
+            let token = context_token::encode_for_read(key, &version_to_context(*version));
+            let problem =
+                precondition_failed(*version, precondition).with_field("context", token.into());
+            Err(match version {
+                None => problem,
+                Some(version) => problem
+                    .with_field("etag", EntityTag::for_version(key, *version).as_str().into())
+                    .with_field("version", version.0.into()),
+            })
+        }
+    }
+}
+
+/// Adds the item's current context, ETag and version headers to a 412 error.
+fn with_current_version(
+    target: &ItemTarget<'_>,
+    current: Option<Version>,
+    problem: Problem,
+) -> Problem {
+    let token = context_token::header_for_read(&target.key, &version_to_context(current));
+    let problem = problem.with_header(headers::CONTEXT, token);
+    match current {
+        None => problem,
+        Some(version) => problem
+            .with_header(ETAG, EntityTag::for_version(&target.key, version).to_header_value())
+            .with_header(headers::VERSION, HeaderValue::from(version.0)),
+    }
+}
+
+/// Builds the 412 error for a write whose precondition failed.
+fn precondition_failed(current: Option<Version>, precondition: &Precondition) -> Problem {
+    let reason = match precondition.condition {
+        Condition::Absent => "the request wants that there is none",
+        _ => "it is not the one that the request names",
+    };
+    precondition_error(current, reason, precondition.has_weak_etag)
+}
+
+fn precondition_error(current: Option<Version>, reason: &str, has_weak_etag: bool) -> Problem {
+    let state_text = match current {
+        Some(Version(version)) => format!("there is an item of version {version}, and {reason}"),
+        None => "there is no such item".to_owned(),
+    };
+    let weak_hint = match has_weak_etag {
+        true => "; a weak tag (W/…) never matches here: send the ETag as a node gave it",
+        false => "",
+    };
+    Problem::new(
+        ErrorCode::PreconditionFailed,
+        format_args!("{state_text}; nothing was changed{weak_hint}. GET the item, and decide anew"),
+    )
+}
+
+/// Builds an error response that includes the conflicting item, in the JSON format of scans.
+fn error_with_item(
+    target: &ItemTarget<'_>,
+    request: &ApiRequest<'_>,
+    problem: Problem,
+    item: &Item,
+) -> Response<Body> {
+    let token =
+        context_token::encode_for_read(&target.key, &version_to_context(Some(item.version)));
+    let json_item = JsonItem::from_strict_item(&target.key, item, token);
+    let item_field = [&b"\"item\":"[..], &item_json::to_json_line(&json_item, 1)].concat();
+    let problem = problem.for_method(&request.parts.method);
+    problem.into_response_with(&item_field)
+}

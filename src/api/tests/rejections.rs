@@ -1,0 +1,53 @@
+//! Tests of error responses: the HTTP status, the error code, and whether the write may have been
+//! stored.
+
+use http_body_util::BodyExt;
+use hyper::Method;
+use serde_json::Value;
+
+use super::serve;
+use crate::headers::RECONCILE_ERROR;
+use crate::problem::Problem;
+use crate::protocol::effect::StoreError;
+use crate::protocol::message::Rejection;
+
+#[tokio::test]
+async fn rejection_reports_whether_write_may_be_stored() {
+    let unmet = |may_be_stored| Rejection::QuorumUnmet { needed: 2, got: 1, may_be_stored };
+    let storage_error = Rejection::Storage;
+    for (rejection, status, code, stored) in [
+        (unmet(true), 504, "quorum_unmet", "maybe"),
+        (unmet(false), 503, "quorum_unmet", "no"),
+        (Rejection::Overloaded, 503, "overloaded", "no"),
+        (Rejection::NotReady("starting".into()), 503, "not_ready", "no"),
+        (Rejection::NoSuchTable, 404, "no_such_table", "no"),
+        (storage_error(StoreError::Full), 507, "storage_full", "no"),
+        (storage_error(StoreError::Overloaded), 503, "overloaded", "no"),
+        (storage_error(StoreError::Corrupt("row".into())), 500, "storage_failed", "maybe"),
+        (storage_error(StoreError::Io("sync".into())), 500, "storage_failed", "maybe"),
+        (Rejection::TooManySiblings { siblings: 9 }, 409, "too_many_siblings", "no"),
+        (Rejection::ReconcileFailed("a\nb".into()), 500, "reconcile_failed", "no"),
+    ] {
+        for method in [Method::PUT, Method::DELETE, Method::GET] {
+            let problem = Problem::from(rejection.clone()).for_method(&method);
+            let (parts, body) = problem.into_response().into_parts();
+            let body = body.collect().await.unwrap().to_bytes();
+            let response: Value = serde_json::from_slice(&body).unwrap();
+            assert_eq!((parts.status.as_u16(), &response["code"]), (status, &code.into()));
+            // `Retry-After` must only be sent when a retry is safe.
+            let has_retry_after = parts.headers.contains_key("retry-after");
+            assert_eq!(has_retry_after, status == 503, "{rejection:?}");
+            let has_reason = parts.headers.contains_key(RECONCILE_ERROR);
+            assert_eq!(has_reason, code == "reconcile_failed");
+            let expected = match method {
+                Method::GET => Value::Null,
+                _ => stored.into(),
+            };
+            assert_eq!(response["stored"], expected, "{method} {rejection:?}");
+        }
+    }
+    let server = serve().await;
+    let reply = server.put("/v1/nowhere", &[], "x").await;
+    reply.assert_problem(404, "no_such_path");
+    assert_eq!(reply.json()["stored"], "no");
+}

@@ -1,0 +1,128 @@
+//! Fake merge modules in native Rust. They wrap the simulator's modules and fail on specific
+//! values.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+
+use bytes::Bytes;
+
+use crate::node::{ModuleError, ModuleRegistry, ModuleStats};
+use crate::protocol::catalog::{Digest, LawCheckResult, ModuleInfo, ModuleKind};
+use crate::protocol::effect::{ModuleRequest, ModuleResponse};
+use crate::reconcile::dry_run::DryRunSandbox;
+use crate::reconcile::native::{COUNTER_DIGEST, NativeModuleRunner};
+use crate::reconcile::{ModuleCallback, ModuleRunner};
+
+/// The fake WASM bytes of the `lines` reconciler, which every node has.
+const LINES_MODULE_BYTES: &[u8] = b"\0asm lines";
+
+/// An in-memory module store and runner for one test node.
+pub struct FakeModules(Mutex<BTreeMap<Digest, Bytes>>);
+
+impl Default for FakeModules {
+    fn default() -> Self {
+        let lines = (Digest::of(LINES_MODULE_BYTES), Bytes::from_static(LINES_MODULE_BYTES));
+        FakeModules(Mutex::new(BTreeMap::from([lines])))
+    }
+}
+
+fn module_info(digest: Digest, size: usize, kind: ModuleKind) -> ModuleInfo {
+    ModuleInfo {
+        digest,
+        size_bytes: size as u64,
+        kind,
+        eager: false,
+        summary: "".into(),
+        version: "1.0.0".into(),
+        lawfulness: LawCheckResult::NoCounterexample { cases: 100 },
+        built_in: false,
+    }
+}
+
+/// Returns the test cluster's built-in modules: the reconciler `lines` and the CRDT `sum`.
+pub fn built_in_modules() -> Vec<(&'static str, ModuleInfo)> {
+    let lines = module_info(
+        Digest::of(LINES_MODULE_BYTES),
+        LINES_MODULE_BYTES.len(),
+        ModuleKind::Reconciler,
+    );
+    vec![("lines", lines), ("sum", module_info(COUNTER_DIGEST, 100, ModuleKind::DataType))]
+}
+
+impl ModuleRegistry for FakeModules {
+    fn loaded_digests(&self) -> Vec<Digest> {
+        let stored = self.0.lock().unwrap();
+        stored.keys().copied().chain([COUNTER_DIGEST]).collect()
+    }
+
+    fn bytes(&self, digest: Digest) -> Result<Option<Bytes>, ModuleError> {
+        Ok(self.0.lock().unwrap().get(&digest).cloned())
+    }
+
+    fn install(&self, digest: Digest, bytes: &Bytes) -> Result<(), ModuleError> {
+        self.0.lock().unwrap().insert(digest, bytes.clone());
+        Ok(())
+    }
+
+    fn unload(&self, _: Digest) {}
+
+    fn is_idempotent(&self, _: Digest) -> bool {
+        false
+    }
+
+    /// Derives the module's kind and law check result from the suffix of `bytes`.
+    fn inspect(&self, bytes: &Bytes, accept_unlawful: bool) -> Result<ModuleInfo, ModuleError> {
+        if !bytes.starts_with(b"\0asm") {
+            return Err(ModuleError::Invalid("it does not begin with \\0asm".into()));
+        }
+        let kind = match bytes.ends_with(b"data type") {
+            true => ModuleKind::DataType,
+            false => ModuleKind::Reconciler,
+        };
+        let mut module = module_info(Digest::of(bytes), bytes.len(), kind);
+        if bytes.ends_with(b"unlawful") {
+            if !accept_unlawful {
+                return Err(ModuleError::LawViolation {
+                    text: "the module is not order-free".into(),
+                    counterexample: serde_json::json!({"law": "order-free", "inputs": ["a", "b"]}),
+                });
+            }
+            module.lawfulness = LawCheckResult::Unlawful {
+                law: "order-free".into(),
+                counterexample: "a, b".into(),
+            };
+        }
+        Ok(module)
+    }
+
+    fn new_dry_run_sandbox(&self) -> Result<DryRunSandbox, ModuleError> {
+        Err(ModuleError::Invalid("there is no sandbox here".into()))
+    }
+
+    fn stats(&self, _: Digest) -> ModuleStats {
+        ModuleStats { folds: 9, failures: 3, rejections: 2, fuel: 0 }
+    }
+
+    fn all_stats(&self) -> BTreeMap<Digest, ModuleStats> {
+        BTreeMap::new()
+    }
+}
+
+impl ModuleRunner for FakeModules {
+    fn submit(&self, request: ModuleRequest, done: ModuleCallback) {
+        let has_value = |text: &[u8]| {
+            let mut siblings = request.siblings.iter();
+            siblings.any(|sibling| {
+                sibling.version.value.as_ref().is_some_and(|value| value.starts_with(text))
+            })
+        };
+        let reply = if has_value(b"poison") {
+            ModuleResponse::Failed("trap: unreachable\nat café".into())
+        } else if has_value(b"delete us") {
+            ModuleResponse::Done { value: None, view: None }
+        } else {
+            NativeModuleRunner::execute(&request)
+        };
+        done(reply, 0);
+    }
+}

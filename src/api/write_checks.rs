@@ -1,0 +1,127 @@
+//! Checks whether a table currently accepts requests, writes, plain values or operations.
+//!
+//! All checks except [`ensure_not_replaced`] run before the request has any effect.
+
+use hyper::header::{ALLOW, HeaderValue};
+
+use super::problem::{ErrorCode, Problem};
+use crate::node::Node;
+use crate::protocol::catalog::Table;
+use crate::protocol::catalog::settings::COPY_SOURCE_PREFIX;
+
+/// The `Allow` header for items in a table of plain values.
+const VALUE_TABLE_METHODS: &str = "GET, HEAD, PUT, DELETE";
+const DATA_TYPE_METHODS: &str = "GET, HEAD, DELETE";
+
+/// Returns the HTTP methods that this table's items support.
+pub fn allowed_methods(table: &Table) -> &'static str {
+    match table.is_data_type() && !table.is_editable() {
+        true => DATA_TYPE_METHODS,
+        false => VALUE_TABLE_METHODS,
+    }
+}
+
+/// Rejects requests to a table that is still being restored or copied from another table.
+pub fn ensure_not_restoring(table: &Table) -> Result<(), Problem> {
+    let Some(restore_id) = &table.definition.restoring else {
+        return Ok(());
+    };
+    let source_table = restore_id
+        .strip_prefix(COPY_SOURCE_PREFIX)
+        .and_then(|restore_id| restore_id.split_once(','));
+    let detail = match source_table {
+        None => {
+            "the table is being restored, and can be used when that is done; if it broke off, the \
+                 same `kinfold restore` goes on"
+                .to_owned()
+        }
+        Some((source_table, _)) => format!(
+            "the table is being filled from {source_table}, and can be used after `kinfold table copy {source_table} \
+             {} --consistency strict --switch`",
+            table.name
+        ),
+    };
+    Err(Problem::new(ErrorCode::NotReady, detail))
+}
+
+/// Rejects writes to a table that belongs to the DynamoDB API or has been replaced by another
+/// table.
+pub fn ensure_writable(table: &Table) -> Result<(), Problem> {
+    if table.definition.schema.is_some() {
+        return Err(Problem::method_not_allowed(
+            "GET, HEAD",
+            "this table belongs to the DynamoDB API, which checks its keys and indexes: write it with \
+             PutItem, UpdateItem or DeleteItem, at the path / of this node",
+        ));
+    }
+    match &table.definition.moved_to {
+        None => Ok(()),
+        Some(successor) => Err(moved_error(table, successor)),
+    }
+}
+
+/// Fails if the table was replaced while a write was in flight, because the new table may lack that
+/// write. Call this after storing the write and before acknowledging it.
+pub fn ensure_not_replaced(node: &Node, table: &Table) -> Result<(), Problem> {
+    let tables = node.tables();
+    let current = tables.get(&table.name).filter(|current| current.id == table.id);
+    match current.and_then(|current| current.definition.moved_to.as_ref()) {
+        None => Ok(()),
+        Some(successor) => Err(Problem::new(
+            ErrorCode::WriteOutcomeUnknown,
+            format_args!(
+                "the table {successor} took the place of {} while this was written, and may lack it: read \
+                 the item there before you send it again",
+                table.name
+            ),
+        )
+        .with_unknown_outcome()),
+    }
+}
+
+fn moved_error(table: &Table, successor: &str) -> Problem {
+    let detail = format!(
+        "{} takes no more writes, since the table {successor} has taken its place: send this there",
+        table.name
+    );
+    Problem::new(ErrorCode::TableMoved, detail).with_field("moved_to", successor.into())
+}
+
+/// Rejects a PUT if the table accepts only operations or its reconciler was deleted.
+pub fn ensure_accepts_values(table: &Table) -> Result<(), Problem> {
+    if table.is_data_type() && !table.is_editable() {
+        return Err(Problem::new(
+            ErrorCode::OperationsOnly,
+            "the table's reconciler is a data type, which keeps a state of its own: POST an \
+             operation to …/{key}/operations",
+        )
+        .with_header(ALLOW, HeaderValue::from_static(DATA_TYPE_METHODS)));
+    }
+    if table.reconciler_deleted {
+        // The deleted reconciler may have been a data type, whose internal state clients must not
+        // overwrite.
+        return Err(Problem::new(
+            ErrorCode::NotReady,
+            "the table's reconciler was deleted: upload it again, or give the table another",
+        ));
+    }
+    Ok(())
+}
+
+/// Rejects an operation unless the table's reconciler is a data type.
+pub fn ensure_accepts_operations(table: &Table) -> Result<(), Problem> {
+    if !table.is_data_type() {
+        let definition = &table.definition;
+        if table.module.is_none() && definition.reconciler.is_some() {
+            return Err(Problem::new(
+                ErrorCode::NotReady,
+                "this node does not know the table's reconciler yet",
+            ));
+        }
+        return Err(Problem::method_not_allowed(
+            "",
+            "the table's reconciler is no data type, so it takes no operations; PUT the value",
+        ));
+    }
+    Ok(())
+}

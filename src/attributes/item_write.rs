@@ -1,0 +1,215 @@
+//! Conditional writes to a DynamoDB item, evaluated by the Raft leader.
+//!
+//! Guarantees: the outcome depends only on the write, the stored item and the time. A rejected
+//! write changes nothing.
+
+use serde::{Deserialize, Serialize};
+
+use crate::condition::Condition;
+use crate::path::project;
+use crate::schema::{Index, ItemSchema};
+use crate::update::{Update, UpdateAction};
+use crate::{AttributeError, Attributes, json, size_of_item};
+
+/// Bytes per write capacity unit.
+const WRITE_UNIT_BYTES: usize = 1 << 10;
+
+/// A conditional write to one item.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ItemWrite {
+    pub schema: ItemSchema,
+    pub condition: Option<Condition>,
+    pub action: WriteAction,
+    pub return_values: ReturnValues,
+    /// Whether the client requested the consumed capacity ([`WriteCapacity`]).
+    pub returns_capacity: bool,
+}
+
+/// The action that a write performs if its condition is true.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum WriteAction {
+    Put(Attributes),
+    /// Updates the item, creating it from these key attributes if it does not exist.
+    Update(Attributes, Update),
+    Delete,
+    /// Only evaluates the condition.
+    ConditionCheck,
+    /// Recomputes the item's expiry time from the table's current TTL setting.
+    RecomputeExpiry,
+}
+
+/// DynamoDB's `ReturnValues`: the attributes to include in the response.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub enum ReturnValues {
+    #[default]
+    Nothing,
+    AllOld,
+    UpdatedOld,
+    AllNew,
+    UpdatedNew,
+}
+
+/// Consumed write capacity units, by DynamoDB's rules.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct WriteCapacity {
+    pub table: usize,
+    /// Units per index name. Omits indexes that the write did not change.
+    pub indexes: Vec<(String, usize)>,
+}
+
+/// The return values and consumed capacity of a write.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct WriteReport {
+    /// The requested attributes as JSON, or `None` if there are none.
+    pub attributes: Option<String>,
+    pub consumed_capacity: WriteCapacity,
+}
+
+/// The effect of a write on the stored item.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum ItemChange {
+    Unchanged,
+    Deleted,
+    /// The new item as JSON, and its expiry time in microseconds since the Unix epoch.
+    Written(String, Option<u64>),
+}
+
+/// The outcome of a conditional write.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum ItemWriteOutcome {
+    /// The write succeeded. Includes an encoded [`WriteReport`] if the client requested one.
+    Applied(ItemChange, Option<Vec<u8>>),
+    /// The condition evaluated to false.
+    ConditionFailed,
+    /// The write is invalid. [`AttributeError::decode`] decodes the reason.
+    Rejected(String),
+}
+
+impl AttributeError {
+    /// Decodes the error of a rejected write.
+    pub fn decode(encoded: &str) -> Self {
+        serde_json::from_str(encoded)
+            .unwrap_or_else(|_| AttributeError::Malformed(encoded.to_owned()))
+    }
+}
+
+impl WriteReport {
+    /// Decodes a report from the leader. Returns `None` if it is malformed.
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        postcard::from_bytes(bytes).ok()
+    }
+}
+
+/// Decodes a write encoded by [`ItemWrite::encode`] and executes it against the `stored` item JSON.
+pub fn execute(write: &[u8], stored: Option<&[u8]>, now_us: u64) -> ItemWriteOutcome {
+    let write = postcard::from_bytes::<ItemWrite>(write);
+    let write = write.map_err(|error| AttributeError::Malformed(error.to_string()));
+    let outcome = write.and_then(|write| write.execute(stored, now_us));
+    outcome.unwrap_or_else(|error| {
+        ItemWriteOutcome::Rejected(serde_json::to_string(&error).expect("the error serializes"))
+    })
+}
+
+impl ItemWrite {
+    /// Encodes the write for sending to the Raft leader.
+    pub fn encode(&self) -> Vec<u8> {
+        postcard::to_stdvec(self).expect("serializing to a Vec cannot fail")
+    }
+
+    /// Returns whether the client requested return values or consumed capacity.
+    pub fn needs_report(&self) -> bool {
+        self.returns_capacity || self.return_values != ReturnValues::Nothing
+    }
+
+    fn execute(
+        &self,
+        stored: Option<&[u8]>,
+        now_us: u64,
+    ) -> Result<ItemWriteOutcome, AttributeError> {
+        let old = stored.map(json::parse_item).transpose()?;
+        let (old, empty_item) = (old.as_ref(), Attributes::new());
+        let is_satisfied = |condition: &Condition| condition.evaluate(old.unwrap_or(&empty_item));
+        if !self.condition.as_ref().is_none_or(is_satisfied) {
+            return Ok(ItemWriteOutcome::ConditionFailed);
+        }
+        let updated;
+        let new = match &self.action {
+            WriteAction::Put(item) => Some(item),
+            WriteAction::Update(key, update) => {
+                updated = update.apply(old.unwrap_or(key))?;
+                self.schema.validate_index_keys(&updated, old)?;
+                Some(&updated)
+            }
+            WriteAction::Delete => None,
+            WriteAction::ConditionCheck | WriteAction::RecomputeExpiry => old,
+        };
+        let change = match (&self.action, old, new) {
+            (WriteAction::ConditionCheck, ..) | (_, None, None) => ItemChange::Unchanged,
+            (_, _, None) => ItemChange::Deleted,
+            (_, _, Some(new)) => ItemChange::Written(
+                json::serialize_item(new),
+                self.schema.expiry_time_us(new, now_us),
+            ),
+        };
+        let report = self.needs_report().then(|| {
+            let report = WriteReport {
+                attributes: self.returned_attributes(old, new),
+                consumed_capacity: self.consumed_capacity(old, new),
+            };
+            postcard::to_stdvec(&report).expect("a report encodes into memory")
+        });
+        Ok(ItemWriteOutcome::Applied(change, report))
+    }
+
+    /// Returns the attributes that `ReturnValues` selects from the old or new item, as JSON, or
+    /// `None` if there are none.
+    pub fn returned_attributes(
+        &self,
+        old: Option<&Attributes>,
+        new: Option<&Attributes>,
+    ) -> Option<String> {
+        let changes = match &self.action {
+            WriteAction::Update(_, update) => &update.0[..],
+            _ => &[],
+        };
+        let returned_attributes = match self.return_values {
+            ReturnValues::Nothing => return None,
+            ReturnValues::AllOld => return old.map(json::serialize_item),
+            ReturnValues::AllNew => return new.map(json::serialize_item),
+            ReturnValues::UpdatedOld => project(old?, changes.iter().map(|(path, _)| path)),
+            ReturnValues::UpdatedNew => {
+                let written = changes.iter().filter(|(_, change)| *change != UpdateAction::Remove);
+                project(new?, written.map(|(path, _)| path))
+            }
+        };
+        (!returned_attributes.is_empty()).then(|| json::serialize_item(&returned_attributes))
+    }
+
+    fn consumed_capacity(
+        &self,
+        old: Option<&Attributes>,
+        new: Option<&Attributes>,
+    ) -> WriteCapacity {
+        if !self.returns_capacity {
+            return WriteCapacity::default();
+        }
+        let units = |item: Option<&Attributes>| {
+            item.map_or(0, |item| size_of_item(item).div_ceil(WRITE_UNIT_BYTES))
+        };
+        let index_units = |index: &Index| {
+            let entries = [old, new].map(|item| self.schema.index_entry(index, item?));
+            let [old, new] = entries.each_ref().map(Option::as_ref);
+            let key_changed =
+                |(old, new)| index.keys.iter().any(|key| key.value_in(old) != key.value_in(new));
+            let units = match old.zip(new).is_some_and(key_changed) {
+                true => units(old) + units(new),
+                false => units(old).max(units(new)),
+            };
+            (old != new).then(|| (index.name.clone(), units))
+        };
+        WriteCapacity {
+            table: units(old).max(units(new)).max(1),
+            indexes: self.schema.indexes.iter().filter_map(index_units).collect(),
+        }
+    }
+}

@@ -1,0 +1,56 @@
+//! Backs up and restores a cluster's access keys.
+//!
+//! Guarantees: the file contains only the hashes of secrets. A restore does not change keys that
+//! the cluster already has.
+
+use serde_json::Value;
+
+use crate::BackupError;
+use crate::clocks::ClusterClock;
+use crate::cluster_client::ClusterClient;
+use crate::file::BackupFile;
+use crate::item::parse_time_us;
+use crate::restore::RestoreReport;
+
+/// Writes the access keys to the staging file.
+pub fn save_access_keys(staging: &BackupFile<'_>, keys: &[Value]) -> Result<(), BackupError> {
+    for key in keys {
+        let id = key["id"].as_str().unwrap_or_default();
+        let result = staging.connection.execute(
+            "INSERT OR REPLACE INTO access_keys (id, key) VALUES (?1, ?2)",
+            (id, key.to_string()),
+        );
+        staging.with_path(result)?;
+    }
+    Ok(())
+}
+
+/// Restores the access keys. A rejection, such as a missing permission, is recorded in the report
+/// and does not fail the restore.
+pub fn restore_access_keys(
+    file: &BackupFile<'_>,
+    source: &ClusterClient,
+    clock: ClusterClock,
+    report: &mut RestoreReport,
+) -> Result<(), BackupError> {
+    let keys = || -> rusqlite::Result<Vec<String>> {
+        let mut keys = file.connection.prepare("SELECT key FROM access_keys ORDER BY id")?;
+        keys.query_map([], |row| row.get(0))?.collect()
+    };
+    for key in file.with_path(keys())? {
+        let key: Value = serde_json::from_str(&key).unwrap_or_default();
+        // Skip expired keys.
+        let expires_at_us = key["expires"].as_str().and_then(parse_time_us);
+        if expires_at_us.is_some_and(|expires_at_us| expires_at_us <= clock.now_us()) {
+            continue;
+        }
+        match source.restore_access_key(&key) {
+            Ok(()) => report.restored_access_keys += 1,
+            Err(BackupError::Rejected { problem, .. }) => {
+                report.access_key_error = Some(problem.to_string());
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}

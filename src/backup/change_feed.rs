@@ -1,0 +1,130 @@
+//! Uses a table's change feed for incremental backups, so that a run finds the changed items
+//! without comparing checksums.
+//!
+//! Guarantees: a run reads everything that changed before it started. If the changes are no longer
+//! retained, or the table was recreated, the run falls back to comparing checksums.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::IntoFuture;
+use std::sync::Arc;
+
+use kinfold_client::{Changes, ClientError, Found as ItemContent};
+
+use crate::BackupError;
+use crate::clock::{Clock, SystemClock};
+use crate::cluster_client::{ClusterClient, ClusterInfo, TableInfo};
+use crate::file::BackupFile;
+use crate::protocol::id::{ItemKey, RingPosition, TableId};
+use crate::protocol::merkle::{MAX_WIDTH, bucket_of};
+use crate::scanner::{BucketSelection, TableScanPlan};
+use crate::table_setup::majority;
+
+/// Maximum number of items in a change feed response.
+const PAGE_LIMIT: usize = 1_000;
+/// A response below this size, `PAGE_LIMIT` and `LAST_PAGE_MAX_MS` was not truncated, so it reaches
+/// the end of the change feed.
+const LAST_PAGE_MAX_BYTES: usize = 1 << 20;
+const LAST_PAGE_MAX_MS: u64 = 500;
+
+/// The hash buckets of a table that contain changed items, by partition.
+pub type ChangedBuckets = BTreeMap<u32, BucketSelection>;
+
+/// Returns the metadata key under which a table's change feed cursor is stored.
+pub fn cursor_metadata_key(table: &str) -> String {
+    format!("changes of {table}")
+}
+
+/// Returns a cursor at the current end of the table's change feed, or `None` if the table has no
+/// change feed.
+fn latest_cursor(source: &ClusterClient, table: &TableInfo) -> Result<Option<String>, BackupError> {
+    Ok(fetch_changes(source, table, "")?.map(|changes| changes.cursor))
+}
+
+/// Saves each table's change feed cursor for the next run. Must be called before any table is read.
+/// A table read from less than a majority of its replicas gets no cursor, because the next run
+/// cannot build on that read.
+pub fn save_cursors(
+    tables: &[TableScanPlan],
+    source: &ClusterClient,
+    cluster: &ClusterInfo,
+    staging: &BackupFile<'_>,
+) -> Result<(), BackupError> {
+    for table in tables {
+        let has_majority = table.r >= majority(table.info.definition.n, cluster);
+        let cursor = match &table.feed_changes {
+            Some((_, cursor)) => Some(cursor.clone()),
+            None if has_majority => latest_cursor(source, &table.info)?,
+            None => None,
+        };
+        staging
+            .set_metadata(&cursor_metadata_key(&table.info.name), &cursor.unwrap_or_default())?;
+    }
+    Ok(())
+}
+
+/// Returns the buckets that changed since `cursor` and the new cursor, or `None` if the change feed
+/// is unavailable.
+pub fn changed_buckets_since(
+    source: &ClusterClient,
+    cluster: &ClusterInfo,
+    table: &TableInfo,
+    id: TableId,
+    mut cursor: String,
+) -> Result<Option<(ChangedBuckets, String)>, BackupError> {
+    let clock = SystemClock::new();
+    let mut buckets: BTreeMap<u32, BTreeSet<u32>> = BTreeMap::new();
+    loop {
+        let started_ms = clock.now().monotonic_ms;
+        let Some(changes) = fetch_changes(source, table, &cursor)? else {
+            return Ok(None);
+        };
+        cursor = changes.cursor;
+        let mut bytes = 0;
+        for change in &changes.items {
+            bytes += match &change.item.found {
+                ItemContent::Value(value) => value.bytes.len(),
+                // The item's size is unknown, so use an estimate.
+                _ => LAST_PAGE_MAX_BYTES / PAGE_LIMIT,
+            };
+            let (partition_key, sort_key) = (change.key.partition(), change.key.sort());
+            let partition =
+                RingPosition::from_key(&table.name, partition_key).partition(cluster.partitions);
+            let key = ItemKey::new(id, partition_key, sort_key);
+            let changed = buckets.entry(partition.0).or_default();
+            changed.insert(bucket_of(&key, MAX_WIDTH));
+        }
+        let elapsed_ms = clock.now().monotonic_ms - started_ms;
+        let is_last_page = changes.items.len() < PAGE_LIMIT
+            && bytes < LAST_PAGE_MAX_BYTES
+            && elapsed_ms < LAST_PAGE_MAX_MS;
+        if is_last_page || changes.items.is_empty() {
+            let with_width = |buckets| (MAX_WIDTH, Arc::new(buckets));
+            let changed = buckets.into_iter();
+            let changed = changed.map(|(partition, buckets)| (partition, with_width(buckets)));
+            return Ok(Some((changed.collect(), cursor)));
+        }
+    }
+}
+
+/// Fetches one page of the change feed. Returns `None` if the table has no change feed or the node
+/// rejects the request.
+fn fetch_changes(
+    source: &ClusterClient,
+    table: &TableInfo,
+    cursor: &str,
+) -> Result<Option<Changes>, BackupError> {
+    if table.definition.changes.is_none() {
+        return Ok(None);
+    }
+    let call = source.client().table(&table.name).changes();
+    let call = call.since(cursor).parameter("limit", PAGE_LIMIT);
+    match source.block_on(call.into_future()) {
+        Ok(changes) => Ok(Some(changes)),
+        // The caller falls back to comparing checksums.
+        Err(ClientError::Refused(problem)) => {
+            tracing::debug!(table = %table.name, %problem, "change feed is unavailable");
+            Ok(None)
+        }
+        Err(error) => Err(error.into()),
+    }
+}

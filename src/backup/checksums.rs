@@ -1,0 +1,121 @@
+//! Records the cluster's partition checksums at the start of a backup run. The next run compares
+//! them to find changes.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Mutex, PoisonError};
+
+use serde_json::json;
+
+use crate::BackupError;
+use crate::cluster_client::{ClusterClient, ClusterInfo, SegmentRequest};
+use crate::file::BackupFile;
+use crate::protocol::format::backup_stream::PartitionHashes;
+use crate::run::SCAN_SEGMENTS;
+use crate::scanner::TableScanPlan;
+use crate::table_setup::majority;
+
+/// Partition checksums, keyed by replication factor and partition.
+pub type ChecksumsByPartition = BTreeMap<(u32, u32), PartitionHashes>;
+
+/// Fetches the checksums of all partitions into the staging file. Must be called before the scan,
+/// so that the next run detects changes made during it. A resumed run keeps its original checksums.
+pub fn fetch_checksums(
+    tables: &[TableScanPlan],
+    cluster: &ClusterInfo,
+    sources: &[ClusterClient],
+    staging: &BackupFile<'_>,
+) -> Result<(), BackupError> {
+    // Skip tables read from less than a majority: the items may not match the checksums, and the
+    // next run would miss the difference.
+    let tables = tables
+        .iter()
+        // Tables backed up through their change feed need no checksums, and strict tables have
+        // none.
+        .filter(|table| !table.info.definition.is_strict())
+        .filter(|table| table.feed_changes.is_none())
+        .filter(|table| table.r >= majority(table.info.definition.n, cluster));
+    let table_by_n: BTreeMap<u32, &TableScanPlan> =
+        tables.clone().map(|table| (table.info.definition.n, table)).collect();
+    let segments = cluster.partitions.min(SCAN_SEGMENTS);
+    let all_checksums = Mutex::new(ChecksumsByPartition::new());
+    for (&replica_count, table) in &table_by_n {
+        let next_segment = AtomicU32::new(0);
+        // Only a primary has a partition's checksums, so try each client in turn: each prefers a
+        // different node.
+        let fetch_segments = |first_source: usize| -> Result<(), BackupError> {
+            loop {
+                let segment = next_segment.fetch_add(1, Ordering::Relaxed);
+                if segment >= segments {
+                    return Ok(());
+                }
+                let segment_start = |segment: u32| segment * cluster.partitions / segments;
+                let request = SegmentRequest {
+                    table: &table.info.name,
+                    segment: (segment + 1, segments),
+                    r: table.r,
+                    hashes_only: false,
+                    buckets: None,
+                };
+                let mut fetched = BTreeMap::new();
+                for attempt in 0..sources.len() {
+                    let source = &sources[(first_source + attempt) % sources.len()];
+                    for checksums in source.partition_checksums(&request)? {
+                        fetched.entry((replica_count, checksums.partition)).or_insert(checksums);
+                    }
+                    if fetched.len() as u32 == segment_start(segment + 1) - segment_start(segment) {
+                        break;
+                    }
+                }
+                all_checksums.lock().unwrap_or_else(PoisonError::into_inner).extend(fetched);
+            }
+        };
+        std::thread::scope(|scope| {
+            let fetch_segments = &fetch_segments;
+            let workers = (0..sources.len())
+                .map(|first_source| scope.spawn(move || fetch_segments(first_source)));
+            let workers: Vec<_> = workers.collect();
+            workers.into_iter().try_for_each(|worker| match worker.join() {
+                Ok(result) => result,
+                Err(panic) => std::panic::resume_unwind(panic),
+            })
+        })?;
+    }
+    let all_checksums = all_checksums.into_inner().unwrap_or_else(PoisonError::into_inner);
+    staging.execute("BEGIN")?;
+    save_checksums(staging, &all_checksums)?;
+    let table_ids = tables.filter_map(|table| Some((&table.info.name, table.id?.0)));
+    let table_ids: BTreeMap<_, _> = table_ids.collect();
+    staging.set_metadata("sums_of", &json!(table_ids).to_string())?;
+    staging.execute("COMMIT")
+}
+
+fn save_checksums(
+    staging: &BackupFile<'_>,
+    all_checksums: &ChecksumsByPartition,
+) -> Result<(), BackupError> {
+    for ((replica_count, partition), checksums) in all_checksums {
+        let result = staging.connection.execute(
+            "INSERT INTO sums (copies, partition, sums) VALUES (?1, ?2, ?3)",
+            (replica_count, partition, checksums.to_bytes()),
+        );
+        staging.with_path(result)?;
+    }
+    Ok(())
+}
+
+/// Loads the partition checksums stored in a backup or staging file.
+pub fn load_checksums(file: &BackupFile<'_>) -> Result<ChecksumsByPartition, BackupError> {
+    let query = || -> rusqlite::Result<ChecksumsByPartition> {
+        let mut checksums = file.connection.prepare("SELECT copies, partition, sums FROM sums")?;
+        let mut rows = checksums.query([])?;
+        let mut all_checksums = ChecksumsByPartition::new();
+        while let Some(row) = rows.next()? {
+            if let Some(checksums) = PartitionHashes::from_bytes(row.get_ref(2)?.as_blob()?) {
+                all_checksums.insert((row.get(0)?, row.get(1)?), checksums);
+            }
+        }
+        Ok(all_checksums)
+    };
+    file.with_path(query())
+}

@@ -1,0 +1,546 @@
+//! Blocking client for the requests that backups, restores and table copies send to a cluster.
+//!
+//! Guarantees: transient failures are retried a bounded number of times, and errors name the
+//! operation that failed.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::mpsc::channel;
+use std::time::Duration;
+
+use bytes::Bytes;
+use kinfold_api::history_records::HistoryWatermark;
+use kinfold_client::path::segment;
+use kinfold_client::{Call, Client, ClientError, Reply, Request};
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value};
+use tokio::runtime::Handle;
+
+use crate::BackupError;
+use crate::clock::Stopwatch;
+use crate::clocks::{ClusterClock, offset_from_date_header};
+use crate::logging;
+use crate::protocol::catalog::{Digest, TableDefinition};
+use crate::protocol::format::backup_stream::{self, BackupRecord, MEDIA_TYPE, PartitionHashes};
+use crate::protocol::id::ItemKey;
+use crate::protocol::id::Partition;
+use crate::protocol::siblings::StateHash;
+use crate::protocol::strict::request::{ChangeBatch, Version};
+use crate::resolver::ReconcilerModule;
+
+/// Maximum attempts per request. With the retry delays, this covers a node restart.
+const MAX_ATTEMPTS: u32 = 30;
+/// Default delay between attempts.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Upper bound on a `Retry-After` delay, except when rate limited.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
+/// HTTP status of a rate-limited request. Such a request is retried for up to
+/// `MAX_RATE_LIMIT_WAIT`, enough for a batch of 500 items at one item per seven seconds.
+const TOO_MANY_REQUESTS: u16 = 429;
+const MAX_RATE_LIMIT_WAIT: Duration = Duration::from_secs(3_600);
+/// Server-side timeout for one page. It is long because nodes throttle scans as background work.
+const PAGE_TIMEOUT_MS: &str = "20000";
+
+/// A blocking client for one cluster, with retries.
+#[derive(Clone)]
+pub struct ClusterClient {
+    client: Client,
+    runtime: Handle,
+    max_attempts: u32,
+    /// Whether requests run at background priority, yielding to client traffic.
+    in_background: bool,
+}
+
+/// Status of a cluster member, as reported by the queried node.
+#[derive(Clone, Debug)]
+pub struct MemberStatus {
+    pub name: String,
+    pub is_up: bool,
+    /// Number of hints that the queried node holds for this member.
+    pub pending_hints: u64,
+}
+
+/// Identity and size of a cluster.
+#[derive(Clone, Debug, Default)]
+pub struct ClusterInfo {
+    pub id: String,
+    pub partitions: u32,
+    pub node_count: u32,
+    /// How far the local clock is ahead of the responding node's clock. `None` if the response has
+    /// no usable `Date` header.
+    pub clock_skew_us: Option<i64>,
+}
+
+/// Name and definition of a table in the cluster.
+#[derive(Clone, Debug)]
+pub struct TableInfo {
+    pub name: String,
+    /// The table definition, as the JSON that the cluster returned.
+    pub json: Map<String, Value>,
+    pub definition: TableDefinition,
+}
+
+/// Parameters for scanning one segment of a table.
+#[derive(Clone, Debug)]
+pub struct SegmentRequest<'a> {
+    pub table: &'a str,
+    /// One-based segment number and segment count: `(2, 8)` is the second of eight.
+    pub segment: (u32, u32),
+    pub r: u32,
+    /// Whether to return only keys and state hashes, without values.
+    pub hashes_only: bool,
+    /// The total number of hash buckets and the buckets to read, or `None` for all. If set, the
+    /// segment must be a single partition.
+    pub buckets: Option<(u32, Arc<BTreeSet<u32>>)>,
+}
+
+impl SegmentRequest<'_> {
+    fn request(&self) -> Request {
+        let (segment_number, segment_count) = self.segment;
+        Request::get(copies_path(self.table))
+            .query("segment", &format!("{segment_number}/{segment_count}"))
+            .query("r", &self.r.to_string())
+            .query("timeout_ms", PAGE_TIMEOUT_MS)
+    }
+}
+
+impl ClusterClient {
+    /// Wraps an async client. The methods block, so they must not be called from a thread of
+    /// `runtime`.
+    pub fn new(client: Client, runtime: Handle) -> Self {
+        ClusterClient { client, runtime, max_attempts: MAX_ATTEMPTS, in_background: true }
+    }
+
+    /// Returns a copy whose requests are not throttled as background work, for use while clients
+    /// are blocked.
+    pub fn with_foreground_priority(&self) -> Self {
+        ClusterClient { in_background: false, ..self.clone() }
+    }
+
+    /// Adds this client's priority to a bulk read or write request.
+    fn apply_priority(&self, request: Request) -> Request {
+        match self.in_background {
+            true => request,
+            false => request.query("background", "false"),
+        }
+    }
+
+    /// Returns the underlying client, for typed calls.
+    pub fn client(&self) -> &Client {
+        &self.client
+    }
+
+    /// Blocks until the future completes.
+    pub fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
+        self.runtime.block_on(future)
+    }
+
+    /// Performs an ordinary client write, retrying while it is rate limited.
+    pub fn write<T: Send + 'static>(&self, call: impl Fn() -> Call<T>) -> Result<T, BackupError> {
+        let mut throttled_for = Duration::ZERO;
+        loop {
+            match self.block_on(call().into_future()) {
+                Err(ClientError::Refused(problem))
+                    if problem.status == TOO_MANY_REQUESTS
+                        && throttled_for < MAX_RATE_LIMIT_WAIT =>
+                {
+                    throttled_for += RETRY_DELAY;
+                    std::thread::sleep(RETRY_DELAY);
+                }
+                result => return Ok(result?),
+            }
+        }
+    }
+
+    /// Returns a copy that makes only one attempt per request.
+    pub fn without_retries(&self) -> Self {
+        ClusterClient { max_attempts: 1, ..self.clone() }
+    }
+
+    /// Sends a request and retries transient failures. A non-2xx response becomes an error that
+    /// names `operation`.
+    fn send(&self, operation: &str, request: Request) -> Result<Reply, BackupError> {
+        let mut attempts = 1;
+        let mut throttled_for = Duration::ZERO;
+        loop {
+            let result = self.runtime.block_on(self.client.send(request.clone()));
+            let (error, wait) = match result {
+                Ok(reply) if reply.status.is_success() => return Ok(reply),
+                Ok(reply) => {
+                    let retry_after =
+                        reply.header("retry-after").and_then(|text| text.parse().ok());
+                    let (operation, problem) = (operation.to_owned(), Box::new(reply.problem()));
+                    let wait = retry_after.map_or(RETRY_DELAY, Duration::from_secs);
+                    (BackupError::Rejected { operation, problem }, wait)
+                }
+                Err(error) => (error.into(), RETRY_DELAY),
+            };
+            // Give up early on a quorum failure: another endpoint is more likely to help than
+            // waiting.
+            let is_quorum_failure = matches!(&error, BackupError::Rejected { problem, .. }
+                if problem.code == "quorum_unmet");
+            if !error.is_unavailable()
+                || attempts >= self.max_attempts
+                || is_quorum_failure && attempts >= 3
+            {
+                return Err(error);
+            }
+            if attempts == 1 && matches!(error, BackupError::Client(_)) && self.max_attempts > 1 {
+                logging::print_to_stderr(&format!(
+                    "kinfold: {error}; trying again for half a minute"
+                ));
+            }
+            // Rate-limited attempts do not count towards the maximum, because the token bucket
+            // always refills eventually.
+            let is_rate_limited = matches!(&error, BackupError::Rejected { problem, .. }
+                if problem.status == TOO_MANY_REQUESTS);
+            if is_rate_limited && throttled_for < MAX_RATE_LIMIT_WAIT {
+                throttled_for += wait;
+                std::thread::sleep(wait);
+                continue;
+            }
+            attempts += 1;
+            std::thread::sleep(wait.min(MAX_RETRY_DELAY));
+        }
+    }
+
+    fn send_for_json(&self, operation: &str, request: Request) -> Result<Value, BackupError> {
+        Ok(self.send(operation, request)?.json()?)
+    }
+
+    /// Fetches the cluster's id and size. Any access key may read them.
+    pub fn cluster(&self) -> Result<ClusterInfo, BackupError> {
+        let too_old = || {
+            BackupError::Unsupported(
+                "the node does not say which cluster it is in: it is of 0.1; upgrade all nodes first"
+                    .to_owned(),
+            )
+        };
+        let reply = match self.send("looking at the cluster", Request::get("/v1/cluster/ring")) {
+            Err(BackupError::Rejected { problem, .. }) if problem.status == 404 => {
+                return Err(too_old());
+            }
+            reply => reply?,
+        };
+        let ring: Value = reply.json()?;
+        let nodes = ring["nodes"].as_array().map_or(0, Vec::len);
+        let partitions = ring["partitions"].as_u64().unwrap_or_default();
+        Ok(ClusterInfo {
+            id: ring["cluster"].as_str().ok_or_else(too_old)?.to_owned(),
+            partitions: u32::try_from(partitions).unwrap_or_default().max(1),
+            node_count: u32::try_from(nodes).unwrap_or(u32::MAX).max(1),
+            clock_skew_us: reply.header("date").and_then(offset_from_date_header),
+        })
+    }
+
+    /// Lists the cluster's tables.
+    pub fn tables(&self) -> Result<Vec<TableInfo>, BackupError> {
+        let response = self.send_for_json("listing the tables", Request::get("/v1/tables"))?;
+        let tables = response["tables"].as_array().into_iter().flatten();
+        let tables = tables.map(|table| {
+            let json = table.as_object().cloned().unwrap_or_default();
+            let name = json.get("name").and_then(Value::as_str).unwrap_or_default();
+            Ok(TableInfo { name: name.to_owned(), definition: parse_definition(&json)?, json })
+        });
+        tables.collect()
+    }
+
+    /// Downloads the table's reconciler module. Returns `None` if the table has no reconciler or it
+    /// was deleted.
+    pub fn module_of(&self, table: &TableInfo) -> Result<Option<ReconcilerModule>, BackupError> {
+        let Some(name) = &table.definition.reconciler else {
+            return Ok(None);
+        };
+        let path = format!("/v1/reconcilers/{}", segment(name.as_bytes()));
+        let operation = format!("reading the reconciler {name}");
+        let response = match self.send_for_json(&operation, Request::get(&path)) {
+            Err(BackupError::Rejected { problem, .. }) if problem.code == "no_such_reconciler" => {
+                return Ok(None);
+            }
+            other => other?,
+        };
+        let pinned = table.definition.reconciler_digest.as_ref().map(Digest::to_string);
+        let current = response["digest"].as_str().unwrap_or_default().to_owned();
+        let digest = pinned.unwrap_or(current);
+        let versions = response["versions"].as_array().into_iter().flatten();
+        let built_in = versions
+            .filter(|version| version["digest"] == *digest)
+            .any(|version| version["built_in"] == true);
+        let request = Request::get(path).query("digest", &digest);
+        let request = request.header(kinfold_client::http::header::ACCEPT, "application/wasm")?;
+        let bytes = self.send(&operation, request)?.body.to_vec();
+        Ok(Some(ReconcilerModule {
+            name: name.to_string(),
+            digest,
+            bytes,
+            built_in,
+            is_data_type: response["kind"] == "data-type",
+        }))
+    }
+
+    /// Reads one page of a segment. Returns its records, the next cursor (`None` after the last
+    /// page) and the response size in bytes.
+    pub fn scan_page(
+        &self,
+        scan: &SegmentRequest<'_>,
+        cursor: Option<&str>,
+    ) -> Result<(Vec<BackupRecord>, Option<String>, u64), BackupError> {
+        let mut request = scan.request();
+        if let Some((width, selected)) = &scan.buckets {
+            let mut body = Vec::new();
+            backup_stream::write(
+                BackupRecord::BucketFilter(*width, (**selected).clone()),
+                &mut body,
+            );
+            request = Request::post(request.path(), body).content_type(MEDIA_TYPE)?;
+        }
+        if scan.hashes_only {
+            request = request.query("states", "true");
+        }
+        if let Some(cursor) = cursor {
+            request = request.query("cursor", cursor);
+        }
+        self.fetch_records(&format!("reading table {}", scan.table), self.apply_priority(request))
+    }
+
+    /// Returns, for each Raft group, a position in the table's history that covers all completed
+    /// writes.
+    pub fn history_bounds(&self, table: &str) -> Result<HistoryWatermark, BackupError> {
+        self.request_history(table, String::new())
+    }
+
+    /// Fetches the table's history records after the given cursors, one per Raft group. Groups with
+    /// `None` are skipped.
+    pub fn history_records(
+        &self,
+        table: &str,
+        cursors: &[Option<Version>],
+    ) -> Result<Vec<(Partition, ChangeBatch)>, BackupError> {
+        self.request_history(table, serde_json::json!(cursors).to_string())
+    }
+
+    fn request_history<T: DeserializeOwned>(
+        &self,
+        table: &str,
+        body: String,
+    ) -> Result<T, BackupError> {
+        let operation = format!("reading the history of {table}");
+        let path = format!("/v1/tables/{}/records", segment(table.as_bytes()));
+        let decoded = postcard::from_bytes(&self.send(&operation, Request::post(path, body))?.body);
+        decoded.map_err(|_| {
+            BackupError::Unsupported(format!("{operation}: use the program of the nodes' release"))
+        })
+    }
+
+    /// Reads items by key with read quorum `r`. A missing item is returned as a state hash only.
+    /// The response may be truncated, but has at least one item.
+    pub fn get_items(
+        &self,
+        table: &str,
+        r: u32,
+        keys: &[ItemKey],
+    ) -> Result<Vec<BackupRecord>, BackupError> {
+        let mut body = Vec::new();
+        for key in keys {
+            backup_stream::write(BackupRecord::ItemHash(key.clone(), StateHash::EMPTY), &mut body);
+        }
+        let request = Request::post(copies_path(table), body)
+            .query("r", &r.to_string())
+            .query("timeout_ms", PAGE_TIMEOUT_MS);
+        let request = self.apply_priority(request.content_type(MEDIA_TYPE)?);
+        Ok(self.fetch_records(&format!("reading table {table}"), request)?.0)
+    }
+
+    /// Fetches the checksums of those partitions in the segment for which the node has them.
+    pub fn partition_checksums(
+        &self,
+        scan: &SegmentRequest<'_>,
+    ) -> Result<Vec<PartitionHashes>, BackupError> {
+        let request = scan.request().query("sums", "true");
+        let (records, ..) =
+            self.fetch_records(&format!("looking at table {}", scan.table), request)?;
+        let checksums = records.into_iter().filter_map(|record| match record {
+            BackupRecord::BucketHashes(checksums) => Some(checksums),
+            _ => None,
+        });
+        Ok(checksums.collect())
+    }
+
+    fn fetch_records(
+        &self,
+        operation: &str,
+        request: Request,
+    ) -> Result<(Vec<BackupRecord>, Option<String>, u64), BackupError> {
+        let reply = self.send(operation, request)?;
+        let mut rest = &reply.body[..];
+        let mut records = Vec::new();
+        loop {
+            match backup_stream::read(&mut rest)? {
+                Some(BackupRecord::End(cursor)) => {
+                    return Ok((records, cursor, reply.body.len() as u64));
+                }
+                Some(record) => records.push(record),
+                None => return Err(backup_stream::BackupStreamError::Truncated.into()),
+            }
+        }
+    }
+
+    /// Writes encoded items to a table that is being restored, with write quorum `w`.
+    pub fn restore_items(&self, table: &str, w: u32, items: Bytes) -> Result<(), BackupError> {
+        let request = Request::put(copies_path(table), items)
+            .query("w", &w.to_string())
+            .query("timeout_ms", PAGE_TIMEOUT_MS);
+        let request = request.content_type(MEDIA_TYPE)?;
+        self.send(&format!("restoring table {table}"), request).map(drop)
+    }
+
+    /// Writes encoded items to the target table of the copy run `run_id`.
+    pub fn copy_items(&self, table: &str, run_id: &str, items: Bytes) -> Result<(), BackupError> {
+        let request = Request::put(copies_path(table), items)
+            .query("run", run_id)
+            .query("timeout_ms", PAGE_TIMEOUT_MS);
+        let request = self.apply_priority(request.content_type(MEDIA_TYPE)?);
+        self.send(&format!("filling table {table}"), request).map(drop)
+    }
+
+    /// Creates a table, or replaces the definition of an empty table.
+    pub fn put_table(&self, name: &str, json: &Map<String, Value>) -> Result<(), BackupError> {
+        let request = Request::put(table_path(name), Value::Object(json.clone()).to_string());
+        let operation = format!("making table {name}");
+        self.send(&operation, request.content_type("application/json")?).map(drop)
+    }
+
+    /// Deletes a table.
+    pub fn delete_table(&self, name: &str) -> Result<(), BackupError> {
+        let request = Request::delete(table_path(name)).query("confirm", name);
+        let operation = format!("replacing the empty table {name}");
+        self.send(&operation, request).map(drop)
+    }
+
+    /// Updates the given settings of a table and returns the response body.
+    pub fn patch_table(&self, name: &str, settings: &Value) -> Result<Value, BackupError> {
+        let patch = kinfold_client::http::Method::PATCH;
+        let request = Request::new(patch, table_path(name)).body(settings.to_string());
+        let operation = format!("changing table {name}");
+        self.send_for_json(&operation, request.content_type("application/json")?)
+    }
+
+    /// Lists the cluster's members as the responding node sees them, excluding removed nodes.
+    pub fn members(&self) -> Result<Vec<MemberStatus>, BackupError> {
+        let response = self.send_for_json("looking at the nodes", Request::get("/v1/cluster"))?;
+        let members = response["members"].as_array().into_iter().flatten();
+        let members = members.filter(|member| member["status"] != "removed");
+        let members = members.map(|member| MemberStatus {
+            name: member["node"].as_str().unwrap_or_default().to_owned(),
+            is_up: member["up"] == true,
+            pending_hints: member["hints"].as_u64().unwrap_or_default(),
+        });
+        Ok(members.collect())
+    }
+
+    /// Lists the cluster's access keys, with the hashes of their secrets.
+    pub fn access_keys(&self) -> Result<Vec<Value>, BackupError> {
+        let request = Request::get("/v1/access/keys").query("hashes", "true");
+        let response = self.send_for_json("reading the access keys", request)?;
+        Ok(response["keys"].as_array().cloned().unwrap_or_default())
+    }
+
+    /// Recreates a backed-up access key. An existing key is left unchanged.
+    pub fn restore_access_key(&self, key: &Value) -> Result<(), BackupError> {
+        let id = key["id"].as_str().unwrap_or_default();
+        let mut body = Map::new();
+        for name in ["name", "allow", "expires", "limits", "hash"] {
+            body.insert(name.to_owned(), key[name].clone());
+        }
+        body.extend(key.get("signing").map(|signing| ("signing".into(), signing.clone())));
+        let path = format!("/v1/access/keys/{}", segment(id.as_bytes()));
+        let request = Request::put(path, Value::Object(body).to_string());
+        let operation = format!("bringing back the access key {}", key["name"]);
+        match self.send(&operation, request.content_type("application/json")?) {
+            Err(BackupError::Rejected { problem, .. }) if problem.code == "key_exists" => Ok(()),
+            result => result.map(drop),
+        }
+    }
+
+    /// Returns the digest of a reconciler's current module and the digests of all its versions, or
+    /// `None` if it does not exist.
+    pub fn module_digests(&self, name: &str) -> Result<Option<(String, Vec<String>)>, BackupError> {
+        let path = format!("/v1/reconcilers/{}", segment(name.as_bytes()));
+        let response = match self.send_for_json("looking for a reconciler", Request::get(path)) {
+            Err(BackupError::Rejected { problem, .. }) if problem.code == "no_such_reconciler" => {
+                return Ok(None);
+            }
+            // Without read permission, assume that the module is missing. Uploading an existing
+            // module is harmless.
+            Err(BackupError::Rejected { problem, .. }) if problem.code == "forbidden" => {
+                return Ok(Some((String::new(), Vec::new())));
+            }
+            other => other?,
+        };
+        let versions = response["versions"].as_array().into_iter().flatten();
+        let digest = |response: &Value| response["digest"].as_str().unwrap_or_default().to_owned();
+        Ok(Some((digest(&response), versions.map(digest).collect())))
+    }
+
+    /// Uploads a module version without making it current. Creates the reconciler if necessary.
+    pub fn add_module(&self, module: &ReconcilerModule) -> Result<(), BackupError> {
+        let path = format!("/v1/reconcilers/{}", segment(module.name.as_bytes()));
+        // The table already used this module, so accept it even if it fails the merge law checks.
+        let request = Request::put(path, module.bytes.clone())
+            .query("current", "false")
+            .query("accept", "unlawful")
+            .content_type("application/wasm")?;
+        self.send(&format!("adding the reconciler {}", module.name), request).map(drop)
+    }
+}
+
+/// Fails if an endpoint belongs to a cluster other than `id`, which would mix the items of two
+/// clusters. Skips endpoints that do not respond within `timeout`. Returns a clock adjusted to the
+/// responding nodes.
+pub fn check_endpoints(
+    sources: &[ClusterClient],
+    id: &str,
+    timeout: Duration,
+) -> Result<ClusterClock, BackupError> {
+    let (sender, responses) = channel();
+    for source in sources {
+        let (source, sender) = (source.clone(), sender.clone());
+        // The thread is detached, so that a hung endpoint cannot block past the timeout.
+        std::thread::spawn(move || sender.send(source.without_retries().cluster()));
+    }
+    drop(sender);
+    let stopwatch = Stopwatch::start();
+    let mut skews_us = Vec::new();
+    loop {
+        let remaining = timeout.saturating_sub(Duration::from_nanos(stopwatch.elapsed_ns()));
+        match responses.recv_timeout(remaining) {
+            Ok(Ok(cluster)) if cluster.id != id => {
+                let message = "the endpoints belong to several clusters; name those of one";
+                return Err(BackupError::Unsupported(message.to_owned()));
+            }
+            Ok(cluster) => skews_us.extend(cluster.ok().and_then(|cluster| cluster.clock_skew_us)),
+            Err(_) => return Ok(ClusterClock::from_offsets(skews_us)),
+        }
+    }
+}
+
+/// Parses a table definition from the JSON that the cluster returns.
+pub fn parse_definition(json: &Map<String, Value>) -> Result<TableDefinition, BackupError> {
+    let mut json = json.clone();
+    for derived_key in ["name", "folds_with"] {
+        json.remove(derived_key);
+    }
+    TableDefinition::from_json(json).map_err(|error| {
+        BackupError::Unsupported(format!(
+            "this kinfold does not know all settings of a table ({error}); use that of the nodes"
+        ))
+    })
+}
+
+fn table_path(table: &str) -> String {
+    format!("/v1/tables/{}", segment(table.as_bytes()))
+}
+
+fn copies_path(table: &str) -> String {
+    format!("{}/copies", table_path(table))
+}

@@ -1,0 +1,577 @@
+//! Commits a backup run: merges its staging file into the backup file atomically.
+//!
+//! The first run renames its staging file. Later runs update the backup in one transaction and only
+//! read the staging file, because a journal spanning both files would make the backup unrecoverable
+//! without the staging file.
+
+use std::fs;
+use std::path::Path;
+
+use rusqlite::{Connection, OptionalExtension};
+use serde_json::{Map, Value};
+
+use kinfold_api::siblings::rfc3339;
+
+use crate::BackupError;
+use crate::cluster_client::{ClusterInfo, TableInfo};
+use crate::file::{
+    BUSY_TIMEOUT, BackupFile, CACHE_KIB, CREATE_INDEX_SQL, ITEM_COLUMNS, set_metadata,
+};
+use crate::item::{BackupItem, Checksum, parse_time_us};
+use crate::protocol::catalog::Digest;
+use crate::resolver::ReconcilerModule;
+use crate::run::{BackupPlan, BackupReport};
+use crate::shared_file::{self, SharedFile};
+
+/// A table's metadata, as recorded by the latest backup run that read the table.
+pub struct TableBackup {
+    /// The table definition, as the JSON that the cluster returned.
+    pub definition: String,
+    pub module: Option<String>,
+    /// Whether the table had been dropped from the cluster.
+    pub is_dropped: bool,
+    /// Number of items in the table.
+    pub items: u64,
+    /// Time at which the backup run finished, in RFC 3339 format.
+    pub finished_at: String,
+    /// Number of the backup run to restore items from.
+    pub backup: i64,
+    /// Target time of a point-in-time restore, in microseconds since the Unix epoch.
+    pub restore_point_us: Option<u64>,
+}
+
+impl TableBackup {
+    /// Returns the table's settings, without the read-only fields of the definition.
+    pub fn settings(&self) -> Map<String, Value> {
+        let mut json: Map<String, Value> =
+            serde_json::from_str(&self.definition).unwrap_or_default();
+        for derived_key in ["name", "folds_with"] {
+            json.remove(derived_key);
+        }
+        json
+    }
+}
+
+/// Returns the table's metadata from the latest completed run that read it, or `None` if no run
+/// did.
+pub fn latest_table_backup(
+    file: &BackupFile<'_>,
+    table: &str,
+) -> Result<Option<TableBackup>, BackupError> {
+    table_backup_as_of(file, table, i64::MAX)
+}
+
+/// Returns the table's metadata as of run number `backup`, or `None` if no run had read it by then.
+pub fn table_backup_as_of(
+    file: &BackupFile<'_>,
+    table: &str,
+    backup: i64,
+) -> Result<Option<TableBackup>, BackupError> {
+    let result = file.connection.query_row(
+        "SELECT definition, module, owners_read = 0, tables.items, finished_at
+         FROM tables JOIN backups USING (backup)
+         WHERE table_name = ?1 AND backup <= ?2 ORDER BY backup DESC LIMIT 1",
+        (table, backup),
+        |row| {
+            Ok(TableBackup {
+                definition: row.get(0)?,
+                module: row.get(1)?,
+                is_dropped: row.get(2)?,
+                items: row.get::<_, i64>(3)?.cast_unsigned(),
+                finished_at: row.get(4)?,
+                backup,
+                restore_point_us: None,
+            })
+        },
+    );
+    file.with_path(result.optional())
+}
+
+/// Returns the number and content checksum of the latest completed run, or `None` if there is none.
+pub fn latest_run(file: &BackupFile<'_>) -> Result<Option<(i64, Checksum)>, BackupError> {
+    let newest = "SELECT max(backup) FROM backups";
+    let newest: Option<i64> =
+        file.with_path(file.connection.query_row(newest, [], |row| row.get(0)))?;
+    let newest = newest.map(|backup| Ok((backup, checksum_after_run(file, backup)?)));
+    newest.transpose()
+}
+
+/// Returns the checksum of all items after run number `backup`.
+pub fn checksum_after_run(file: &BackupFile<'_>, backup: i64) -> Result<Checksum, BackupError> {
+    let sum = "SELECT checksum FROM backups WHERE backup = ?1";
+    let sum = file.connection.query_row(sum, [backup], |row| row.get(0));
+    file.with_path(sum).map(|sum: Vec<u8>| decode_checksum(&sum))
+}
+
+/// Decodes a stored checksum. Returns 0 if it has the wrong length.
+pub fn decode_checksum(bytes: &[u8]) -> Checksum {
+    bytes.try_into().map_or(0, Checksum::from_le_bytes)
+}
+
+/// Records a table's definition and module in the staging file.
+pub fn record_table(
+    staging: &BackupFile<'_>,
+    table: &TableInfo,
+    module: Option<&ReconcilerModule>,
+    read_quorum: u32,
+) -> Result<(), BackupError> {
+    let insert = || -> rusqlite::Result<()> {
+        if let Some(module) = module {
+            staging.connection.execute(
+                "INSERT OR REPLACE INTO modules (digest, name, module) VALUES (?1, ?2, ?3)",
+                (&module.digest, &module.name, &module.bytes),
+            )?;
+        }
+        let definition = serde_json::Value::Object(table.json.clone()).to_string();
+        let backup: i64 = staging.connection.query_row(
+            "SELECT CAST(value AS INTEGER) FROM notes WHERE name = 'backup'",
+            [],
+            |row| row.get(0),
+        )?;
+        let digest = module.map(|module| &module.digest);
+        let values = (backup, &table.name, definition, digest, read_quorum);
+        staging
+            .connection
+            .execute(
+                "INSERT OR REPLACE INTO tables
+                     (backup, table_name, definition, module, owners_read, items)
+                 VALUES (?1, ?2, ?3, ?4, ?5, 0)",
+                values,
+            )
+            .map(drop)
+    };
+    staging.with_path(insert())?;
+    match module.filter(|module| module.built_in) {
+        Some(module) => staging.set_metadata(&built_in_metadata_key(&module.digest), "true"),
+        None => Ok(()),
+    }
+}
+
+/// Metadata key for the hash of the backup's manifest: its runs, tables, modules and access keys.
+const MANIFEST_HASH_KEY: &str = "frame";
+
+fn manifest_hash(connection: &Connection, schema: &str) -> rusqlite::Result<String> {
+    let mut rows = connection.prepare(&format!(
+        "SELECT json_array('table', backup, table_name, definition, module, owners_read, items)
+             FROM {schema}.tables
+         UNION ALL SELECT json_array('backup', backup, begun_at, finished_at, items, hex(checksum))
+             FROM {schema}.backups
+         UNION ALL SELECT json_array('module', digest, name) FROM {schema}.modules
+         UNION ALL SELECT json_array('key', id, key) FROM {schema}.access_keys
+         ORDER BY 1"
+    ))?;
+    let rows = rows.query_map([], |row| row.get::<_, String>(0))?;
+    let rows: Vec<String> = rows.collect::<Result<_, _>>()?;
+    Ok(Digest::of(rows.join("\n").as_bytes()).to_string())
+}
+
+/// Returns true if the runs, tables, modules and access keys match their stored hash. Files from
+/// early releases have no hash and always pass.
+pub fn manifest_is_intact(file: &BackupFile<'_>) -> Result<bool, BackupError> {
+    let stored_hash = file.metadata(MANIFEST_HASH_KEY)?;
+    Ok(stored_hash.is_none_or(|stored_hash| {
+        manifest_hash(&file.connection, "main").is_ok_and(|actual_hash| actual_hash == stored_hash)
+    }))
+}
+
+/// Returns the metadata key that marks a module as built-in.
+pub fn built_in_metadata_key(digest: &str) -> String {
+    format!("built in: {digest}")
+}
+
+/// Returns the wrapping sum of the checksums that a query selects.
+fn sum_checksums(connection: &Connection, sql: &str) -> rusqlite::Result<Checksum> {
+    let mut statement = connection.prepare(sql)?;
+    let mut rows = statement.query([])?;
+    let mut sum = Checksum::default();
+    while let Some(row) = rows.next()? {
+        sum = sum.wrapping_add(decode_checksum(row.get_ref(0)?.as_blob()?));
+    }
+    Ok(sum)
+}
+
+/// Commits the staged items to the backup file as its latest run.
+pub fn commit_run(
+    plan: &BackupPlan,
+    cluster: &ClusterInfo,
+    cluster_tables: &[TableInfo],
+    staging: BackupFile<'_>,
+    backup_exists: bool,
+    now_us: u64,
+) -> Result<BackupReport, BackupError> {
+    let path = staging.path.to_owned();
+    let file_error = |source| BackupError::File { path: plan.file.clone(), source };
+    // Keep a handle while the file is attached, to protect SQLite's POSIX locks (see `BackupFile`).
+    let file_handle = backup_exists.then(|| SharedFile::open(&plan.file)).transpose();
+    let _file_handle = file_handle.map_err(file_error)?;
+    if backup_exists {
+        let backup_path = plan.file.to_string_lossy().into_owned();
+        let attached = staging.connection.execute("ATTACH ?1 AS old", [backup_path]);
+        staging.with_path(attached)?;
+        staging.execute(&format!("PRAGMA old.cache_size = -{CACHE_KIB}"))?;
+    }
+    staging.with_path(staging.connection.busy_timeout(BUSY_TIMEOUT))?;
+    let result = commit_transaction(
+        plan,
+        cluster,
+        cluster_tables,
+        &staging.connection,
+        backup_exists,
+        now_us,
+    );
+    let report = staging.with_path(result).map_err(|error| match error {
+        BackupError::Busy(_) => BackupError::InUse(plan.file.clone()),
+        other => other,
+    })?;
+    match backup_exists {
+        // The staged data is committed, so the staging file can be deleted.
+        true => {
+            staging.execute("DETACH old")?;
+            drop(staging);
+            remove(&path)?;
+        }
+        false => {
+            let renamed = fs::rename(&path, &plan.file).and_then(|()| sync_parent_dir(&plan.file));
+            renamed.map_err(file_error)?;
+            drop(staging);
+        }
+    }
+    Ok(report)
+}
+
+fn remove(path: &Path) -> Result<(), BackupError> {
+    fs::remove_file(path).map_err(|source| BackupError::File { path: path.to_owned(), source })
+}
+
+/// Fsyncs the parent directory so that a rename survives a crash.
+fn sync_parent_dir(path: &Path) -> std::io::Result<()> {
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
+    shared_file::sync_dir(dir.unwrap_or(Path::new(".")))
+}
+
+fn commit_transaction(
+    plan: &BackupPlan,
+    cluster: &ClusterInfo,
+    cluster_tables: &[TableInfo],
+    connection: &Connection,
+    backup_exists: bool,
+    now_us: u64,
+) -> rusqlite::Result<BackupReport> {
+    let query_i64 = |sql: &str| connection.query_row(sql, [], |row| row.get::<_, i64>(0));
+    let metadata_i64 = |name: &str| {
+        let sql = "SELECT CAST(value AS INTEGER) FROM notes WHERE name = ?1";
+        connection.query_row(sql, [name], |row| row.get::<_, i64>(0))
+    };
+    let (run_number, started_us) =
+        (metadata_i64("backup")?, metadata_i64("begun_us")?.cast_unsigned());
+    let changed = query_i64("SELECT count(*) FROM main.items")?;
+    let deleted = query_i64("SELECT count(*) FROM main.gone")?;
+    let staged_checksum = sum_checksums(connection, "SELECT checksum FROM main.stored")?;
+    connection.execute_batch("BEGIN")?;
+    let retention_us = effective_retention_us(plan, connection, backup_exists)?;
+    let (schema, mut total_checksum) = match backup_exists {
+        true => {
+            let until_run = retention_us.map(|_| run_number);
+            ("old", merge_staged_items(connection, plan.full, until_run, staged_checksum)?)
+        }
+        false => ("main", staged_checksum),
+    };
+    for table in &plan.tables_to_remove {
+        total_checksum = remove_table(connection, schema, table, total_checksum)?;
+    }
+    let dropped_tables = match plan.tables.is_empty() {
+        true => mark_dropped_tables(connection, schema, run_number, cluster_tables)?,
+        false => Vec::new(),
+    };
+    if let Some(retention_us) = retention_us {
+        set_metadata(connection, schema, "keep_us", &retention_us.to_string())?;
+    }
+    if !backup_exists {
+        finalize_staging_file(connection)?;
+    }
+    let items = count_items(connection, schema, run_number)?;
+    connection.execute(
+        &format!(
+            "INSERT INTO {schema}.backups
+                 (backup, begun_at, finished_at, release, cluster, items, checksum)
+             VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)"
+        ),
+        (
+            run_number,
+            rfc3339(started_us),
+            rfc3339(now_us),
+            env!("CARGO_PKG_VERSION"),
+            &cluster.id,
+            items,
+            &total_checksum.to_le_bytes()[..],
+        ),
+    )?;
+    let cutoff_us = retention_cutoff_us(connection, schema, run_number, now_us, retention_us)?;
+    prune_runs(connection, schema, cutoff_us)?;
+    set_metadata(connection, schema, MANIFEST_HASH_KEY, &manifest_hash(connection, schema)?)?;
+    connection.execute_batch("COMMIT")?;
+    Ok(BackupReport {
+        run_number,
+        items: items.cast_unsigned(),
+        items_changed: changed.cast_unsigned(),
+        items_deleted: deleted.cast_unsigned(),
+        dropped_tables,
+        finished_us: now_us,
+        ..BackupReport::default()
+    })
+}
+
+/// Returns the retention period for earlier runs: from the plan if set, otherwise from the backup
+/// file.
+fn effective_retention_us(
+    plan: &BackupPlan,
+    connection: &Connection,
+    backup_exists: bool,
+) -> rusqlite::Result<Option<u64>> {
+    if plan.retention_us.is_some() || !backup_exists {
+        return Ok(plan.retention_us);
+    }
+    let stored =
+        connection.query_row("SELECT value FROM old.notes WHERE name = 'keep_us'", [], |row| {
+            row.get::<_, String>(0)
+        });
+    Ok(stored.optional()?.and_then(|text| text.parse().ok()))
+}
+
+/// Selects the ids of the items that this run replaces or deletes.
+const SUPERSEDED_IDS_SQL: &str = "SELECT id FROM main.gone UNION SELECT id FROM main.replaced";
+
+/// Merges the staged items into the backup and returns the new total checksum. If `until_run` is
+/// set to this run's number, superseded item versions are archived.
+fn merge_staged_items(
+    connection: &Connection,
+    is_full: bool,
+    until_run: Option<i64>,
+    staged_checksum: Checksum,
+) -> rusqlite::Result<Checksum> {
+    if is_full {
+        // Delete orphaned items that are missing from the `places` index, where no run would find
+        // them. The full run has staged them again.
+        connection
+            .execute_batch("DELETE FROM old.items WHERE id NOT IN (SELECT id FROM old.places)")?;
+    }
+    let previous_sql = "SELECT checksum FROM old.backups ORDER BY backup DESC LIMIT 1";
+    let superseded_sql =
+        format!("SELECT checksum FROM old.stored WHERE id IN ({SUPERSEDED_IDS_SQL})");
+    let total_checksum = staged_checksum
+        .wrapping_add(sum_checksums(connection, previous_sql)?)
+        .wrapping_sub(sum_checksums(connection, &superseded_sql)?);
+    if let Some(backup) = until_run {
+        archive_superseded_items(connection, backup)?;
+    }
+    if is_full {
+        delete_corrupt_archived_items(connection)?;
+    }
+    apply_staged_changes(connection)?;
+    if !is_full {
+        return Ok(total_checksum);
+    }
+    // A full run recomputes the total checksum, so that earlier corruption does not carry over.
+    connection.execute_batch(
+        "DELETE FROM old.stored WHERE id NOT IN (SELECT id FROM old.items)
+             AND id NOT IN (SELECT id FROM old.earlier_items);
+         DELETE FROM old.earlier_items WHERE id NOT IN (SELECT id FROM old.stored)",
+    )?;
+    let all_items_sql = "SELECT checksum FROM old.stored WHERE id IN (SELECT id FROM old.items)";
+    sum_checksums(connection, all_items_sql)
+}
+
+/// Applies all staged deletions, items and metadata to the backup file.
+fn apply_staged_changes(connection: &Connection) -> rusqlite::Result<()> {
+    connection.execute_batch(&format!(
+        "DELETE FROM old.stored WHERE id IN (SELECT id FROM main.gone);
+         DELETE FROM old.items WHERE id IN (SELECT id FROM main.gone);
+         DELETE FROM old.places WHERE (table_name, place, item_key) IN
+             (SELECT table_name, place, item_key FROM main.gone);
+         UPDATE old.items SET value = new.value, content_type = new.content_type,
+             written_at = new.written_at, expires = new.expires, siblings = new.siblings,
+             conflict = new.conflict, value_bytes = new.value_bytes, backup = new.backup
+             FROM main.items AS new WHERE new.id = items.id;
+         INSERT INTO old.items ({ITEM_COLUMNS}) SELECT {ITEM_COLUMNS} FROM main.items
+             WHERE id NOT IN (SELECT id FROM old.items);
+         INSERT OR REPLACE INTO old.stored SELECT * FROM main.stored;
+         INSERT INTO old.places SELECT * FROM main.places;
+         INSERT OR REPLACE INTO old.tables SELECT * FROM main.tables;
+         INSERT OR REPLACE INTO old.modules SELECT * FROM main.modules;
+         DELETE FROM old.access_keys;
+         INSERT INTO old.access_keys SELECT * FROM main.access_keys;
+         DELETE FROM old.sums;
+         INSERT INTO old.sums SELECT * FROM main.sums;
+         INSERT OR REPLACE INTO old.notes SELECT * FROM main.notes
+             WHERE name LIKE 'built in: %' OR name = 'sums_of'
+                 OR name LIKE 'changes of %';"
+    ))
+}
+
+/// Turns the first run's staging file into a backup file: drops the staging state and builds the
+/// index.
+fn finalize_staging_file(connection: &Connection) -> rusqlite::Result<()> {
+    connection.execute_batch(&format!(
+        "DROP TABLE gone; DROP TABLE replaced; DROP TABLE progress; DELETE FROM notes WHERE name IN
+             ('run', 'backup', 'first_id', 'begun_us');
+         {CREATE_INDEX_SQL}"
+    ))
+}
+
+/// Records the item count of each table in this run and returns the total number of items in the
+/// file.
+fn count_items(connection: &Connection, schema: &str, backup: i64) -> rusqlite::Result<i64> {
+    connection.execute(
+        &format!(
+            "UPDATE {schema}.tables SET items =
+                 (SELECT count(*) FROM {schema}.places WHERE places.table_name = tables.table_name)
+             WHERE backup = ?1"
+        ),
+        [backup],
+    )?;
+    let sql = format!("SELECT count(*) FROM {schema}.items");
+    connection.query_row(&sql, [], |row| row.get(0))
+}
+
+/// Copies replaced and deleted items to `earlier_items`, under new ids.
+fn archive_superseded_items(connection: &Connection, backup: i64) -> rusqlite::Result<()> {
+    let columns = ITEM_COLUMNS.strip_suffix(", id").unwrap_or(ITEM_COLUMNS);
+    connection.execute_batch(&format!(
+        "CREATE TEMP TABLE moved AS SELECT id AS old_id, row_number() OVER (ORDER BY id) +
+             max((SELECT max(id) FROM old.stored),
+                 (SELECT ifnull(max(id), 0) FROM main.stored)) AS new_id
+         FROM ({SUPERSEDED_IDS_SQL});
+         INSERT INTO old.earlier_items ({columns}, id, until_backup)
+             SELECT {columns}, new_id, {backup} FROM temp.moved JOIN old.items ON id = old_id;
+         INSERT INTO old.stored (id, checksum, state, row)
+             SELECT new_id, checksum, state, row FROM temp.moved JOIN old.stored ON id = old_id;
+         DROP TABLE temp.moved;"
+    ))
+}
+
+/// Deletes archived item versions with a bad checksum. They cannot be repaired, because no node has
+/// them any more.
+fn delete_corrupt_archived_items(connection: &Connection) -> rusqlite::Result<()> {
+    let mut corrupt_ids = Vec::new();
+    let select = format!(
+        "SELECT {ITEM_COLUMNS}, row, checksum FROM old.earlier_items JOIN old.stored USING (id)"
+    );
+    let mut statement = connection.prepare(&select)?;
+    let mut rows = statement.query([])?;
+    while let Some(row) = rows.next()? {
+        let checksum = decode_checksum(row.get_ref(15)?.as_blob()?);
+        if BackupItem::from_row(row).is_ok_and(|item| item.checksum() != checksum) {
+            corrupt_ids.push(row.get::<_, i64>(13)?);
+        }
+    }
+    for id in corrupt_ids {
+        for table in ["stored", "earlier_items"] {
+            connection.execute(&format!("DELETE FROM old.{table} WHERE id = ?1"), [id])?;
+        }
+    }
+    Ok(())
+}
+
+/// Removes a table from the backup and returns the updated total checksum.
+fn remove_table(
+    connection: &Connection,
+    schema: &str,
+    table: &str,
+    total_checksum: Checksum,
+) -> rusqlite::Result<Checksum> {
+    let name = table.replace('\'', "''");
+    let ids_sql = format!("SELECT id FROM {schema}.items WHERE table_name = '{name}'");
+    let checksums_sql = format!("SELECT checksum FROM {schema}.stored WHERE id IN ({ids_sql})");
+    let total_checksum = total_checksum.wrapping_sub(sum_checksums(connection, &checksums_sql)?);
+    connection.execute_batch(&format!(
+        "DELETE FROM {schema}.stored WHERE id IN ({ids_sql});
+         DELETE FROM {schema}.stored WHERE id IN
+             (SELECT id FROM {schema}.earlier_items WHERE table_name = '{name}');
+         DELETE FROM {schema}.items WHERE table_name = '{name}';
+         DELETE FROM {schema}.earlier_items WHERE table_name = '{name}';
+         DELETE FROM {schema}.places WHERE table_name = '{name}';
+         DELETE FROM {schema}.tables WHERE table_name = '{name}';"
+    ))?;
+    Ok(total_checksum)
+}
+
+/// Marks the tables that no longer exist in the cluster as dropped and returns their names. Only
+/// valid for runs over all tables. A partly restored table is skipped by the run but is not marked.
+fn mark_dropped_tables(
+    connection: &Connection,
+    schema: &str,
+    backup: i64,
+    existing: &[TableInfo],
+) -> rusqlite::Result<Vec<String>> {
+    let sql = format!(
+        "SELECT table_name, definition, module FROM {schema}.tables AS one WHERE backup =
+             (SELECT max(backup) FROM {schema}.tables WHERE table_name = one.table_name)
+         AND backup < ?1 ORDER BY table_name"
+    );
+    let mut statement = connection.prepare(&sql)?;
+    let missing =
+        statement.query_map([backup], |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?)))?;
+    let mut missing: Vec<(String, String, Option<String>)> = missing.collect::<Result<_, _>>()?;
+    missing.retain(|(name, ..)| existing.iter().all(|existing| existing.name != *name));
+    for (name, definition, module) in &missing {
+        connection.execute(
+            &format!("INSERT INTO {schema}.tables VALUES (?1, ?2, ?3, ?4, 0, 0)"),
+            (backup, name, definition, module),
+        )?;
+    }
+    Ok(missing.into_iter().map(|(name, ..)| name).collect())
+}
+
+/// Returns the time before which runs are pruned. Uses the earlier of now and the previous run's
+/// finish time, so that one wrong clock reading, as after a power failure, cannot delete retained
+/// runs.
+fn retention_cutoff_us(
+    connection: &Connection,
+    schema: &str,
+    backup: i64,
+    now_us: u64,
+    retention_us: Option<u64>,
+) -> rusqlite::Result<u64> {
+    let Some(retention_us) = retention_us else {
+        return Ok(now_us);
+    };
+    let previous = connection.query_row(
+        &format!(
+            "SELECT finished_at FROM {schema}.backups WHERE backup < ?1 ORDER BY backup DESC LIMIT 1"
+        ),
+        [backup],
+        |row| row.get::<_, String>(0),
+    );
+    let previous_us = previous.optional()?.and_then(|finished_at| parse_time_us(&finished_at));
+    Ok(now_us.min(previous_us.unwrap_or(now_us)).saturating_sub(retention_us))
+}
+
+/// Deletes runs that finished before `cutoff_us`, and item versions that only those runs reference.
+/// Always keeps the latest run, and the latest run of each table.
+fn prune_runs(connection: &Connection, schema: &str, cutoff_us: u64) -> rusqlite::Result<()> {
+    let mut statement = connection.prepare(&format!(
+        "SELECT backup, finished_at FROM {schema}.backups WHERE backup NOT IN
+             (SELECT max(backup) FROM {schema}.tables GROUP BY table_name)
+         AND backup < (SELECT max(backup) FROM {schema}.backups)"
+    ))?;
+    let runs = statement.query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?;
+    let runs: Vec<(i64, String)> = runs.collect::<Result<_, _>>()?;
+    let is_old = |(_, finished_at): &&(i64, String)| {
+        parse_time_us(finished_at).is_none_or(|at_us| at_us < cutoff_us)
+    };
+    for (backup, _) in runs.iter().filter(is_old) {
+        for table in ["backups", "tables"] {
+            let sql = format!("DELETE FROM {schema}.{table} WHERE backup = ?1");
+            connection.execute(&sql, [backup])?;
+        }
+    }
+    let unreferenced_ids_sql = format!(
+        "SELECT id FROM {schema}.earlier_items AS one WHERE NOT EXISTS
+             (SELECT 1 FROM {schema}.backups WHERE backup >= one.backup
+                 AND backup < one.until_backup)"
+    );
+    connection.execute_batch(&format!(
+        "DELETE FROM {schema}.stored WHERE id IN ({unreferenced_ids_sql});
+         DELETE FROM {schema}.earlier_items WHERE id IN ({unreferenced_ids_sql});"
+    ))
+}

@@ -1,0 +1,153 @@
+//! Cutover from the source table to the target table at the end of a table copy.
+//!
+//! Guarantees:
+//! - Before the final changes are copied, every node has persisted that the source table is
+//!   read-only, so no node accepts a write later, even after downtime.
+//! - The target table is opened to clients only once both tables are equal.
+//! - If the cutover fails before that, the source table becomes writable again.
+
+use std::time::Duration;
+
+use serde_json::json;
+
+use super::copier::ItemCopier;
+use super::{ChangeFeedReader, CopyPlan, unsupported};
+use crate::clock::Stopwatch;
+use crate::cluster_client::ClusterClient;
+use crate::{BackupError, ProgressCallback};
+
+/// Timeout for every node to persist that the source table is read-only, and separately for hinted
+/// handoff to drain.
+const CUTOVER_STEP_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum number of comparison passes. Each pass copies the items that still differ.
+const MAX_COMPARE_PASSES: u32 = 5;
+
+/// Fails if a node is down, because it could accept writes to the source table when it returns.
+/// Then waits for hinted handoff to drain.
+pub fn check_all_nodes_up(sources: &[ClusterClient], table: &str) -> Result<(), BackupError> {
+    let members = sources[0].members()?;
+    let down_nodes = members.iter().filter(|member| !member.is_up);
+    let down_nodes: Vec<&str> = down_nodes.map(|member| &*member.name).collect();
+    match down_nodes.is_empty() {
+        true => wait_for_hints(sources),
+        false => {
+            Err(BackupError::NodesDown { table: table.to_owned(), nodes: down_nodes.join(", ") })
+        }
+    }
+}
+
+/// Waits until none of the given nodes has pending hints.
+fn wait_for_hints(sources: &[ClusterClient]) -> Result<(), BackupError> {
+    let stopwatch = Stopwatch::start();
+    for source in sources {
+        while source.members()?.iter().any(|member| member.pending_hints > 0) {
+            if stopwatch.elapsed_ns() > CUTOVER_STEP_TIMEOUT.as_nanos() as u64 {
+                return Err(BackupError::HandoffPending);
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+    Ok(())
+}
+
+/// Blocks writes to the source table, copies the remaining changes with read quorum `r` and opens
+/// the target table to clients.
+pub fn cut_over(
+    plan: &CopyPlan,
+    copier: &ItemCopier<'_>,
+    r: u32,
+    follower: &mut ChangeFeedReader,
+    on_progress: ProgressCallback<'_>,
+) -> Result<(), BackupError> {
+    let source = follower.source.clone();
+    // A node may have gone down since the copy started.
+    check_all_nodes_up(&copier.sources, &plan.from)?;
+    let copier = copier.for_cutover(r);
+    let result = block_writes(&source, plan, &copier.sources)
+        .and_then(|()| follower.drain(&copier, on_progress))
+        .and_then(|()| sync_until_equal(&copier, plan, on_progress))
+        .and_then(|()| check_writes_blocked(&source, plan));
+    if let Err(error) = result {
+        return Err(BackupError::SwitchoverFailed {
+            table: plan.from.clone(),
+            accepts_writes: unblock_writes(&source, plan, copier.run_id()),
+            source: Box::new(error),
+        });
+    }
+    // From here on the source table stays read-only even on error, because the target table may
+    // already be open.
+    source.patch_table(&plan.to, &json!({"restoring": null}))?;
+    Ok(())
+}
+
+/// Makes the source table read-only and waits until every node has persisted that.
+fn block_writes(
+    source: &ClusterClient,
+    plan: &CopyPlan,
+    sources: &[ClusterClient],
+) -> Result<(), BackupError> {
+    let stopwatch = Stopwatch::start();
+    let has_time = || stopwatch.elapsed_ns() < CUTOVER_STEP_TIMEOUT.as_nanos() as u64;
+    loop {
+        let response = source.patch_table(&plan.from, &json!({ "moved_to": plan.to }))?;
+        let unconfirmed = response["unconfirmed"].as_array().cloned();
+        match unconfirmed {
+            Some(nodes) if nodes.is_empty() => break,
+            Some(_) if has_time() => std::thread::sleep(POLL_INTERVAL),
+            nodes => {
+                let nodes = nodes.unwrap_or_default();
+                let names: Vec<&str> = nodes.iter().filter_map(|name| name.as_str()).collect();
+                return Err(BackupError::NodesDown {
+                    table: plan.from.clone(),
+                    nodes: names.join(", "),
+                });
+            }
+        }
+    }
+    wait_for_hints(sources)
+}
+
+/// Makes the source table writable again. Returns false if that fails, or if another copy run has
+/// taken over and needs the table read-only.
+fn unblock_writes(source: &ClusterClient, plan: &CopyPlan, run_id: &str) -> bool {
+    let Ok(tables) = source.tables() else {
+        return false;
+    };
+    let target_table = tables.iter().find(|table| table.name == plan.to);
+    let is_superseded = target_table
+        .is_some_and(|target_table| target_table.definition.restoring.as_deref() != Some(run_id));
+    let patch = json!({"moved_to": null});
+    !is_superseded && source.patch_table(&plan.from, &patch).is_ok()
+}
+
+/// Fails if another client made the source table writable again during the cutover.
+fn check_writes_blocked(source: &ClusterClient, plan: &CopyPlan) -> Result<(), BackupError> {
+    let tables = source.tables()?;
+    let source_table = tables.iter().find(|table| table.name == plan.from);
+    let moved_to =
+        source_table.and_then(|source_table| source_table.definition.moved_to.as_deref());
+    match moved_to == Some(&*plan.to) {
+        true => Ok(()),
+        false => unsupported(format!("somebody had {} take writes again", plan.from)),
+    }
+}
+
+/// Repeats the compare-and-copy pass until the two tables are equal.
+fn sync_until_equal(
+    copier: &ItemCopier<'_>,
+    plan: &CopyPlan,
+    on_progress: ProgressCallback<'_>,
+) -> Result<(), BackupError> {
+    for _ in 0..MAX_COMPARE_PASSES {
+        let mismatches = copier.copy_differences(on_progress)?;
+        copier.check_conflicts()?;
+        if mismatches == 0 {
+            return Ok(());
+        }
+    }
+    unsupported(format!(
+        "{} and {} differ again and again, though nobody writes to them",
+        plan.from, plan.to
+    ))
+}

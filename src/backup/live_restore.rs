@@ -1,0 +1,311 @@
+//! Restores the items of one partition key into a live table, using ordinary client writes.
+//!
+//! Each backed-up item is compared with the current item and written if it differs. The write
+//! carries the current causal context, so it replaces the current value while concurrent writes
+//! survive as siblings. Items created since the backup are kept. CRDT state is never written back
+//! directly, because it includes old causal metadata. Instead, the restore applies operations that
+//! reproduce the backed-up value.
+//!
+//! Guarantees: nothing is deleted, unchanged items are not written, and a dry run writes nothing.
+
+use std::path::PathBuf;
+
+use kinfold_client::{Found as ItemContent, Item as LiveItem, Key};
+use serde_json::Value;
+
+use crate::clocks::ClusterClock;
+use crate::cluster_client::{ClusterClient, check_endpoints};
+use crate::file::BackupFile;
+use crate::item::{BackupItem, TextOrBytes, parse_time_us};
+use crate::operations::RestoreStrategy;
+use crate::resolver::{ModuleCache, ValueResolver};
+use crate::restore::{CLUSTER_CHECK_TIMEOUT, backup_at};
+use crate::verify::{CheckedRow, read_partition_key};
+use crate::{BackupError, ProgressCallback};
+
+/// Options for restoring individual items into a live table.
+#[derive(Clone, Debug, Default)]
+pub struct LiveRestorePlan {
+    pub file: PathBuf,
+    pub table: String,
+    pub partition_key: Vec<u8>,
+    /// If set, only the item with this sort key is restored.
+    pub sort_key: Option<Vec<u8>>,
+    pub target_table: String,
+    /// Restore from the latest backup run that finished by this time.
+    pub at_us: Option<u64>,
+    pub never_expires: bool,
+    pub skip_corrupt: bool,
+    /// Whether to only report the changes, without writing them.
+    pub dry_run: bool,
+}
+
+/// The action taken for one item, or the action that a dry run would take.
+#[derive(Clone, Debug)]
+pub struct ItemRestoreResult {
+    pub name: String,
+    pub action: RestoreAction,
+}
+
+/// Outcome of restoring one item into a live table.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RestoreAction {
+    /// The item is unchanged since the backup.
+    Unchanged,
+    /// The given number of sibling values were written.
+    Written(usize),
+    /// These CRDT operations, formatted as JSON, were applied.
+    OperationsApplied(String),
+    /// The item has expired since the backup.
+    Expired,
+    /// The item is corrupt in the backup file, for the given reason.
+    Corrupt(String),
+}
+
+/// Restores the items that the plan selects and returns the outcome for each.
+pub fn restore_items(
+    plan: &LiveRestorePlan,
+    sources: &[ClusterClient],
+    on_progress: ProgressCallback<'_>,
+) -> Result<Vec<ItemRestoreResult>, BackupError> {
+    let source = &sources[0];
+    let clock = check_endpoints(sources, &source.cluster()?.id, CLUSTER_CHECK_TIMEOUT)?;
+    clock.warn_if_skewed();
+    let expiry_policy = ExpiryPolicy { clock, never_expires: plan.never_expires };
+    let file = BackupFile::open(&plan.file, false)?;
+    let (items, corrupt) = select_items(plan, &file)?;
+    let tables = source.tables()?;
+    let target_table = tables.iter().find(|table| table.name == plan.target_table);
+    let target_table = target_table
+        .ok_or_else(|| BackupError::NoSuchTable(plan.target_table.clone(), "in the cluster"))?;
+    if items.iter().any(|item| item.sort_key.is_some() != target_table.definition.sort_keys) {
+        return Err(BackupError::Unsupported(format!(
+            "the items have sort keys and the table {} has none, or the other way round",
+            plan.target_table
+        )));
+    }
+    let module = source.module_of(target_table)?.filter(|module| module.is_data_type);
+    let view = |module| {
+        let definition = target_table.definition.clone();
+        ValueResolver::new(
+            &target_table.name,
+            definition,
+            Some(&module),
+            &mut ModuleCache::default(),
+        )
+    };
+    let data_type = module.map(view).transpose()?;
+    let mut results = corrupt;
+    for item in &items {
+        let action = match &data_type {
+            Some(view) => restore_with_operations(plan, source, expiry_policy, item, view)?,
+            None => restore_values(plan, source, expiry_policy, item)?,
+        };
+        results.push(ItemRestoreResult { name: item.name(), action });
+        on_progress(&crate::Progress {
+            stage: plan.target_table.clone(),
+            items: results.len() as u64,
+            bytes: 0,
+        });
+    }
+    Ok(results)
+}
+
+/// Returns the backed-up items that the plan selects, and the corrupt items with the same partition
+/// key.
+fn select_items(
+    plan: &LiveRestorePlan,
+    file: &BackupFile<'_>,
+) -> Result<(Vec<BackupItem>, Vec<ItemRestoreResult>), BackupError> {
+    let (backup, _) = backup_at(file, plan.at_us)?;
+    let mut items = Vec::new();
+    let mut corrupt = Vec::new();
+    for row in read_partition_key(file, &plan.table, &plan.partition_key)? {
+        match row {
+            CheckedRow::Corrupt { name, reason, .. } => {
+                corrupt.push(ItemRestoreResult { name, action: RestoreAction::Corrupt(reason) })
+            }
+            CheckedRow::Intact(stored) => {
+                let sort_key = stored.item.sort_key.as_ref().map(TextOrBytes::as_bytes);
+                let is_wanted = plan.sort_key.is_none() || plan.sort_key.as_deref() == sort_key;
+                if stored.existed_in_run(backup) && is_wanted {
+                    items.push(stored.item);
+                }
+            }
+        }
+    }
+    if let (Some(first), false) = (corrupt.first(), plan.skip_corrupt) {
+        return Err(BackupError::Corrupt(format!(
+            "nothing was written, because {} is damaged in the file; --skip-damaged leaves it out",
+            first.name
+        )));
+    }
+    if items.is_empty() && corrupt.is_empty() {
+        let escaped_key = plan.partition_key.escape_ascii();
+        return Err(BackupError::NoSuchItem(format!("{}/{escaped_key}", plan.table)));
+    }
+    Ok((items, corrupt))
+}
+
+fn client_key(item: &BackupItem) -> Key {
+    let partition_key = item.partition_key.as_bytes();
+    match &item.sort_key {
+        Some(sort_key) => Key::sorted(partition_key, sort_key.as_bytes()),
+        None => Key::from(partition_key),
+    }
+}
+
+fn fetch_current_item(
+    plan: &LiveRestorePlan,
+    source: &ClusterClient,
+    item: &BackupItem,
+) -> Result<LiveItem, BackupError> {
+    let table = source.client().table(&plan.target_table);
+    Ok(source.block_on(table.get(client_key(item)).into_future())?)
+}
+
+/// Overwrites the current item with the backed-up values, unless they are equal or expired.
+fn restore_values(
+    plan: &LiveRestorePlan,
+    source: &ClusterClient,
+    expiry_policy: ExpiryPolicy,
+    item: &BackupItem,
+) -> Result<RestoreAction, BackupError> {
+    let set = item.sibling_set().unwrap_or_default();
+    // Write the value that clients saw: the merged value if there is one, otherwise every sibling.
+    let values: Vec<_> = match &item.value {
+        Some(value) => {
+            let content_type = item.content_type.clone().unwrap_or_default();
+            let bytes = value.as_bytes().to_vec();
+            vec![(bytes, content_type, item.expires.clone())]
+        }
+        None => {
+            let versions = set.siblings().map(|(_, version)| version);
+            let versions = versions.filter_map(|version| {
+                let expiry_time = kinfold_api::siblings::format_expiry(version.expires_at_us());
+                Some((
+                    version.value.as_ref()?.to_vec(),
+                    version.content_type.to_string(),
+                    expiry_time,
+                ))
+            });
+            versions.collect()
+        }
+    };
+    let values = values.iter().filter_map(|(value, content_type, expires)| {
+        Some((value, content_type, expiry_policy.resolve(expires.as_deref())?))
+    });
+    let values: Vec<_> = values.collect();
+    if values.is_empty() {
+        return Ok(RestoreAction::Expired);
+    }
+    let current = fetch_current_item(plan, source, item)?;
+    if let (ItemContent::Value(current_value), [(value, content_type, expiry)]) =
+        (&current.found, &values[..])
+        && current_value.bytes == **value
+        && current_value.content_type == **content_type
+        && expiry.matches(&current)
+    {
+        return Ok(RestoreAction::Unchanged);
+    }
+    if plan.dry_run {
+        return Ok(RestoreAction::Written(values.len()));
+    }
+    let table = source.client().table(&plan.target_table);
+    for (index, (value, content_type, expiry)) in values.iter().enumerate() {
+        source.write(|| {
+            let call = table.put(client_key(item), value.to_vec());
+            let call = call.content_type(content_type).expires(expiry.as_parameter());
+            match index {
+                0 => call.context(current.context()),
+                _ => call,
+            }
+        })?;
+    }
+    Ok(RestoreAction::Written(values.len()))
+}
+
+/// Applies the operations that return a CRDT item to its backed-up value.
+fn restore_with_operations(
+    plan: &LiveRestorePlan,
+    source: &ClusterClient,
+    expiry_policy: ExpiryPolicy,
+    item: &BackupItem,
+    view: &ValueResolver,
+) -> Result<RestoreAction, BackupError> {
+    let Some(expiry) = expiry_policy.resolve(item.expires.as_deref()) else {
+        return Ok(RestoreAction::Expired);
+    };
+    let parse_json = |bytes: &[u8]| serde_json::from_slice::<Value>(bytes).unwrap_or_default();
+    let backup_value =
+        item.value.as_ref().map_or(Value::Null, |value| parse_json(value.as_bytes()));
+    let current = fetch_current_item(plan, source, item)?;
+    let current_value = match &current.found {
+        ItemContent::Value(value) => parse_json(&value.bytes),
+        _ => Value::Null,
+    };
+    let force_write = current.found == ItemContent::Absent || !expiry.matches(&current);
+    let strategy = RestoreStrategy::detect(&backup_value, |operations| {
+        view.value_after(&item.key(), operations)
+    });
+    let operations = strategy
+        .and_then(|strategy| strategy.operations(&backup_value, &current_value, force_write));
+    let operations = operations.ok_or_else(|| {
+        BackupError::Unsupported(format!(
+            "the data type of {} takes none of the operations that would bring {} back: name a \
+             table of its kind; if that is one of your own, only you know what leads back: restore a \
+             new table with --as, and bring over what you need",
+            plan.target_table,
+            item.name()
+        ))
+    })?;
+    if operations.is_empty() {
+        return Ok(RestoreAction::Unchanged);
+    }
+    let table = source.client().table(&plan.target_table);
+    for operation in operations.iter().filter(|_| !plan.dry_run) {
+        let operation = operation.to_string();
+        source.write(|| {
+            let call = table.operate(client_key(item), operation.clone());
+            call.expires(expiry.as_parameter())
+        })?;
+    }
+    let texts: Vec<String> = operations.iter().map(Value::to_string).collect();
+    Ok(RestoreAction::OperationsApplied(texts.join(" ")))
+}
+
+/// Expiry time of a restored item, or `None` for never. Always sent explicitly, because a write
+/// without it would inherit the table's or the current item's expiry.
+struct RestoredExpiry<'a>(Option<&'a str>);
+
+/// Determines the expiry time of restored items.
+#[derive(Clone, Copy)]
+struct ExpiryPolicy {
+    clock: ClusterClock,
+    /// Whether to remove the expiry time from restored items.
+    never_expires: bool,
+}
+
+impl ExpiryPolicy {
+    /// Returns the expiry to write for a backed-up item, or `None` if the item has already expired.
+    fn resolve(self, expires: Option<&str>) -> Option<RestoredExpiry<'_>> {
+        let expires = expires.filter(|_| !self.never_expires);
+        let expires_at_us = expires.and_then(parse_time_us);
+        let has_passed =
+            expires_at_us.is_some_and(|expires_at_us| expires_at_us <= self.clock.now_us());
+        (!has_passed).then_some(RestoredExpiry(expires))
+    }
+}
+
+impl RestoredExpiry<'_> {
+    /// Returns the value for the `expires` parameter of a write.
+    fn as_parameter(&self) -> &str {
+        self.0.unwrap_or("never")
+    }
+
+    /// Returns true if the current item has the same expiry time.
+    fn matches(&self, current: &LiveItem) -> bool {
+        let parse = |text: Option<&str>| text.and_then(parse_time_us);
+        parse(self.0) == parse(current.expires.as_deref())
+    }
+}

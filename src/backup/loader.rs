@@ -1,0 +1,376 @@
+//! Loads a table during a restore: sends its items in batches, then verifies the item count.
+//!
+//! Guarantees:
+//! - A batch is flushed before it exceeds its size limit. An oversized item is sent alone.
+//! - Queued and in-flight batches hold at most [`MAX_BATCH_BYTES`] per sender, or one oversized
+//!   item.
+//! - An item that the cluster rejects is skipped and reported, and the other items are still sent.
+
+use std::collections::{BTreeSet, HashSet};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use kinfold_client::Problem;
+
+use crate::clocks::ClusterClock;
+use crate::cluster_client::{ClusterClient, ClusterInfo, parse_definition};
+use crate::file::BackupFile;
+use crate::item::item_name;
+use crate::protocol::format::backup_stream::{self, BackupRecord};
+use crate::protocol::id::ItemKey;
+use crate::restore::{RestorePlan, RestoreTarget, TableRestoreReport};
+use crate::table_setup::{key_scan_request, majority};
+use crate::{BackupError, Progress, ProgressCallback, history};
+
+/// Maximum number of items in a write batch.
+const MAX_BATCH_ITEMS: usize = 500;
+const MAX_BATCH_BYTES: usize = 4 << 20;
+/// Number of rejected items after which the restore of a table fails, since the cause is probably
+/// the table itself.
+const MAX_REJECTED_ITEMS: usize = 100;
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Limits the total bytes of queued and in-flight batches (backpressure). A batch larger than the
+/// limit is admitted when no other batch is pending.
+struct ByteSemaphore {
+    max_bytes: usize,
+    used_bytes: Mutex<usize>,
+    released: Condvar,
+}
+
+impl ByteSemaphore {
+    /// Creates a semaphore with capacity for one full batch per sender.
+    fn new(senders: usize) -> Self {
+        ByteSemaphore {
+            max_bytes: senders * MAX_BATCH_BYTES,
+            used_bytes: Mutex::default(),
+            released: Condvar::new(),
+        }
+    }
+
+    /// Blocks until `bytes` of capacity are available, then reserves them.
+    fn acquire(&self, bytes: usize) {
+        let is_full =
+            |used_bytes: &mut usize| *used_bytes > 0 && *used_bytes + bytes > self.max_bytes;
+        let used_bytes = self.released.wait_while(lock(&self.used_bytes), is_full);
+        *used_bytes.unwrap_or_else(PoisonError::into_inner) += bytes;
+    }
+
+    fn release(&self, bytes: usize) {
+        *lock(&self.used_bytes) -= bytes;
+        self.released.notify_all();
+    }
+}
+
+/// A batch of items in wire format.
+#[derive(Default)]
+struct ItemBatch {
+    body: Vec<u8>,
+    /// End offset of each item in `body`.
+    end_offsets: Vec<usize>,
+}
+
+impl ItemBatch {
+    fn add(&mut self, item: &[u8]) {
+        self.body.extend_from_slice(item);
+        self.end_offsets.push(self.body.len());
+    }
+
+    /// Returns true if the batch must be flushed before an item of `next_bytes` is added.
+    fn is_full(&self, next_bytes: usize) -> bool {
+        self.end_offsets.len() >= MAX_BATCH_ITEMS
+            || !self.end_offsets.is_empty() && self.body.len() + next_bytes > MAX_BATCH_BYTES
+    }
+}
+
+/// State shared by the threads that send batches.
+struct BatchSender<'a> {
+    table: &'a str,
+    /// Write quorum.
+    w: u32,
+    batches: Mutex<Receiver<ItemBatch>>,
+    semaphore: ByteSemaphore,
+    aborted: AtomicBool,
+    /// Names of the items that the cluster rejected, with the reasons.
+    rejected_items: Mutex<Vec<(String, String)>>,
+}
+
+impl BatchSender<'_> {
+    /// Sends batches until the channel closes. After an error, keeps draining the channel so that
+    /// the producer does not block.
+    fn run_worker(&self, source: &ClusterClient) -> Result<(), BackupError> {
+        let mut result = Ok(());
+        loop {
+            let next = lock(&self.batches).recv();
+            let Ok(ItemBatch { body, end_offsets }) = next else {
+                return result;
+            };
+            let bytes = body.len();
+            if !self.aborted.load(Ordering::Relaxed) {
+                let send_result = self.send(source, &Bytes::from(body), 0, &end_offsets);
+                if send_result.is_err() {
+                    self.aborted.store(true, Ordering::Relaxed);
+                    result = send_result;
+                }
+            }
+            self.semaphore.release(bytes);
+        }
+    }
+
+    /// Sends the items of `batch` from offset `start` to the last of `end_offsets`. If the cluster
+    /// rejects an item, bisects the range to isolate it.
+    fn send(
+        &self,
+        source: &ClusterClient,
+        batch: &Bytes,
+        start: usize,
+        end_offsets: &[usize],
+    ) -> Result<(), BackupError> {
+        let end = end_offsets.last().copied().unwrap_or(start);
+        let body = batch.slice(start..end);
+        match source.restore_items(self.table, self.w, body.clone()) {
+            Err(BackupError::Rejected { problem, operation }) if is_item_error(&problem) => {
+                if end_offsets.len() == 1 {
+                    return self.record_rejection(&body, operation, problem);
+                }
+                let (first_half, second_half) = end_offsets.split_at(end_offsets.len() / 2);
+                self.send(source, batch, start, first_half)?;
+                self.send(source, batch, first_half[first_half.len() - 1], second_half)
+            }
+            result => result,
+        }
+    }
+
+    /// Records a rejected item. Fails once `MAX_REJECTED_ITEMS` have been recorded.
+    fn record_rejection(
+        &self,
+        item: &[u8],
+        operation: String,
+        problem: Box<Problem>,
+    ) -> Result<(), BackupError> {
+        let mut rejected_items = lock(&self.rejected_items);
+        if rejected_items.len() >= MAX_REJECTED_ITEMS {
+            return Err(BackupError::Rejected { operation, problem });
+        }
+        let name = match backup_stream::read(&mut &item[..])? {
+            Some(BackupRecord::Item(key, ..)) => item_name(self.table, &key),
+            _ => self.table.to_owned(),
+        };
+        rejected_items.push((name, problem.to_string()));
+        Ok(())
+    }
+}
+
+/// Returns true if the error is caused by the items sent, so that other items may still be
+/// accepted.
+fn is_item_error(problem: &Problem) -> bool {
+    matches!(problem.status, 400 | 413 | 422) && problem.code != "invalid_table"
+}
+
+/// Loads items from a backup file into the tables being restored.
+pub struct TableLoader<'a> {
+    pub plan: &'a RestorePlan,
+    pub file: &'a BackupFile<'a>,
+    pub cluster: &'a ClusterInfo,
+    pub clock: ClusterClock,
+    pub sources: &'a [ClusterClient],
+}
+
+/// Summary of the items sent to one table.
+struct LoadSummary {
+    report: TableRestoreReport,
+    /// Expiry time and sequence number of each item with a TTL. Such items may expire before the
+    /// final count.
+    expiry_times: BTreeSet<(u64, u64)>,
+}
+
+impl TableLoader<'_> {
+    /// Sends a table's items to the cluster, then verifies the item count.
+    pub fn load_table(
+        &self,
+        target: &RestoreTarget,
+        on_progress: ProgressCallback<'_>,
+    ) -> Result<TableRestoreReport, BackupError> {
+        let n = parse_definition(&target.table_backup.settings())?.n;
+        // Hashes of the keys that an interrupted restore has already written, at 8 bytes per item.
+        let mut existing_keys = HashSet::new();
+        if target.resumed {
+            self.for_each_key(target, n, &mut |key| {
+                existing_keys.insert(key_hash(key));
+            })?;
+        }
+        let (queue, batches) = channel();
+        let batch_sender = BatchSender {
+            table: &target.target_name,
+            w: majority(n, self.cluster),
+            batches: Mutex::new(batches),
+            semaphore: ByteSemaphore::new(self.sources.len()),
+            aborted: AtomicBool::new(false),
+            rejected_items: Mutex::default(),
+        };
+        let LoadSummary { mut report, expiry_times } = std::thread::scope(|scope| {
+            let batch_sender = &batch_sender;
+            let spawn_worker = |source| scope.spawn(move || batch_sender.run_worker(source));
+            let senders: Vec<_> = self.sources.iter().map(spawn_worker).collect();
+            let summary =
+                self.queue_batches(target, &existing_keys, batch_sender, queue, on_progress);
+            for sender in senders {
+                match sender.join() {
+                    Ok(result) => result?,
+                    Err(panic) => std::panic::resume_unwind(panic),
+                }
+            }
+            summary
+        })?;
+        report.rejected_items =
+            batch_sender.rejected_items.into_inner().unwrap_or_else(PoisonError::into_inner);
+        report.items -= report.rejected_items.len() as u64;
+        let mut item_count = 0;
+        self.for_each_key(target, n, &mut |_| item_count += 1)?;
+        let now_us = self.clock.now_us();
+        let expired = expiry_times.iter().take_while(|(expires_at_us, _)| *expires_at_us <= now_us);
+        if item_count + (expired.count() as u64) < report.items {
+            return Err(BackupError::Unsupported(format!(
+                "the table {} has {item_count} items and should have {}; it stays closed, and the same \
+                 command goes on",
+                target.target_name, report.items
+            )));
+        }
+        Ok(report)
+    }
+
+    /// Scans the target table and calls `visit` for each key.
+    fn for_each_key(
+        &self,
+        target: &RestoreTarget,
+        n: u32,
+        visit: &mut dyn FnMut(&ItemKey),
+    ) -> Result<(), BackupError> {
+        let request = key_scan_request(self.cluster, &target.target_name, n, (1, 1));
+        let mut cursor = None;
+        loop {
+            let (records, next_cursor, _) =
+                self.sources[0].scan_page(&request, cursor.as_deref())?;
+            for record in &records {
+                if let BackupRecord::ItemHash(key, _) = record {
+                    visit(key);
+                }
+            }
+            match next_cursor {
+                Some(next_cursor) => cursor = Some(next_cursor),
+                None => return Ok(()),
+            }
+        }
+    }
+
+    /// Reads the table's items from the backup and queues those missing from the cluster in
+    /// batches.
+    fn queue_batches(
+        &self,
+        target: &RestoreTarget,
+        existing_keys: &HashSet<u64>,
+        batch_sender: &BatchSender<'_>,
+        queue: Sender<ItemBatch>,
+        on_progress: ProgressCallback<'_>,
+    ) -> Result<LoadSummary, BackupError> {
+        let mut report = target.empty_report(self.cluster)?;
+        let mut expiry_times = BTreeSet::new();
+        let mut progress = Progress { stage: target.target_name.clone(), ..Progress::default() };
+        let (mut batch, mut item) = (ItemBatch::default(), Vec::new());
+        let flush = |batch: &mut ItemBatch| {
+            let batch = std::mem::take(batch);
+            batch_sender.semaphore.acquire(batch.body.len());
+            let result = queue.send(batch);
+            match result.is_err() || batch_sender.aborted.load(Ordering::Relaxed) {
+                true => Err(BackupError::Unsupported("the restore was ended".to_owned())),
+                false => Ok(()),
+            }
+        };
+        history::for_each_item(
+            self.file,
+            &target.source_name,
+            &target.table_backup,
+            &mut |key, set| {
+                let is_present = existing_keys.contains(&key_hash(&key));
+                let Some(record) = report.prepare_item(self.plan, (key, set), self.clock.now_us())
+                else {
+                    return Ok(());
+                };
+                if let BackupRecord::Item(_, _, set) = &record
+                    && let Some(expires_at_us) = set.expires_at_us()
+                {
+                    expiry_times.insert((expires_at_us, report.items));
+                }
+                progress.items += 1;
+                if is_present {
+                    return Ok(());
+                }
+                item.clear();
+                backup_stream::write(record, &mut item);
+                if batch.is_full(item.len()) {
+                    progress.bytes += batch.body.len() as u64;
+                    on_progress(&progress);
+                    flush(&mut batch)?;
+                }
+                batch.add(&item);
+                Ok(())
+            },
+        )?;
+        if !batch.end_offsets.is_empty() {
+            flush(&mut batch)?;
+        }
+        Ok(LoadSummary { report, expiry_times })
+    }
+}
+
+/// Returns the first 8 bytes of the key's digest.
+pub fn key_hash(key: &ItemKey) -> u64 {
+    let digest = crate::protocol::catalog::Digest::of(key.as_bytes()).0;
+    let mut prefix = [0; 8];
+    prefix.copy_from_slice(&digest[..8]);
+    u64::from_le_bytes(prefix)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::channel;
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn batch_is_full_at_item_or_byte_limit() {
+        let mut batch = ItemBatch::default();
+        assert!(!batch.is_full(10 * MAX_BATCH_BYTES), "an empty batch accepts any item");
+        batch.add(&[0; 100]);
+        assert!(!batch.is_full(MAX_BATCH_BYTES - 100));
+        assert!(batch.is_full(MAX_BATCH_BYTES - 99));
+        (1..MAX_BATCH_ITEMS).for_each(|_| batch.add(b"x"));
+        assert!(batch.is_full(0));
+    }
+
+    #[test]
+    fn oversized_acquire_waits_until_semaphore_is_idle() {
+        let semaphore = ByteSemaphore::new(1);
+        semaphore.acquire(1);
+        std::thread::scope(|scope| {
+            let (sender, acquired) = channel();
+            let semaphore = &semaphore;
+            scope.spawn(move || {
+                semaphore.acquire(2 * MAX_BATCH_BYTES);
+                sender.send(()).expect("receiver is alive");
+            });
+            let early_result = acquired.recv_timeout(Duration::from_millis(20));
+            assert!(early_result.is_err(), "must block while another batch is pending");
+            semaphore.release(1);
+            acquired.recv().expect("acquire succeeds");
+        });
+        semaphore.release(2 * MAX_BATCH_BYTES);
+        semaphore.acquire(MAX_BATCH_BYTES);
+    }
+}

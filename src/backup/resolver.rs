@@ -1,0 +1,197 @@
+//! Resolves stored siblings to the value that clients see, with the same logic as a node.
+//!
+//! Nodes send raw siblings, and the backup process runs the table's module itself. A backup
+//! therefore adds no merge load to the cluster, and a file can be verified offline.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kinfold_api::item_json;
+use kinfold_api::siblings::{format_expiry, rfc3339};
+use serde_json::Value;
+
+use crate::BackupError;
+use crate::item::{BackupItem, TextOrBytes};
+use crate::protocol::catalog::{ModuleInfo, Table, TableDefinition};
+use crate::protocol::effect::{ModuleRequest, ModuleResponse};
+use crate::protocol::format::backup_stream;
+use crate::protocol::id::{ItemKey, TableId};
+use crate::protocol::message::Response;
+use crate::protocol::render_with_module;
+use crate::protocol::siblings::{SiblingSet, StateHash};
+use crate::reconcile::dry_run::{DryRunError, DryRunSandbox};
+use crate::reconcile::wasm::SandboxLimits;
+
+/// A reconciler's WASM module, downloaded from a cluster or loaded from a backup.
+#[derive(Clone, Debug)]
+pub struct ReconcilerModule {
+    pub name: String,
+    pub digest: String,
+    pub bytes: Vec<u8>,
+    /// Whether the module is built into the kinfold binary.
+    pub built_in: bool,
+    /// Whether the module is a data type, which accepts operations from clients.
+    pub is_data_type: bool,
+}
+
+/// Compiled modules by digest. Shared between tables, because compiling a module takes longer than
+/// scanning a small table.
+#[derive(Default)]
+pub struct ModuleCache(BTreeMap<String, (Arc<DryRunSandbox>, ModuleInfo)>);
+
+impl ModuleCache {
+    fn get_or_compile(
+        &mut self,
+        module: &ReconcilerModule,
+    ) -> Result<(Arc<DryRunSandbox>, ModuleInfo), BackupError> {
+        if let Some(compiled) = self.0.get(&module.digest) {
+            return Ok(compiled.clone());
+        }
+        let compile = || -> Result<_, DryRunError> {
+            let mut sandbox = DryRunSandbox::new(SandboxLimits::default())?;
+            let info = sandbox.prepare(&module.bytes)?;
+            let built_in = module.built_in;
+            Ok((Arc::new(sandbox), ModuleInfo { built_in, ..info }))
+        };
+        let compiled = compile()
+            .map_err(|source| BackupError::Module { digest: module.digest.clone(), source })?;
+        self.0.insert(module.digest.clone(), compiled.clone());
+        Ok(compiled)
+    }
+}
+
+/// Resolves the sibling sets of one table to values, using the table's module.
+pub struct ValueResolver {
+    table: Table,
+    sandbox: Option<Arc<DryRunSandbox>>,
+}
+
+impl ValueResolver {
+    /// Creates a resolver for a table, compiling its module if it is not cached.
+    pub fn new(
+        name: &str,
+        definition: TableDefinition,
+        module: Option<&ReconcilerModule>,
+        module_cache: &mut ModuleCache,
+    ) -> Result<Self, BackupError> {
+        let prepared = module.map(|module| module_cache.get_or_compile(module)).transpose()?;
+        let (sandbox, module) = prepared.unzip();
+        Ok(ValueResolver {
+            table: Table {
+                id: TableId(0),
+                name: Arc::from(name),
+                definition,
+                module,
+                fallback_modules: Arc::default(),
+                reconciler_deleted: false,
+                creation_versions: None,
+            },
+            sandbox,
+        })
+    }
+
+    /// Builds the backup row for an item's sibling set.
+    pub fn backup_item(&self, key: &ItemKey, state: StateHash, set: SiblingSet) -> BackupItem {
+        let written_us = set.newest_us();
+        let encoded_siblings = (!self.columns_are_lossless(&set))
+            .then(|| backup_stream::encode_row(key, set.clone(), state));
+        let siblings = u32::try_from(set.len()).unwrap_or(u32::MAX);
+        let (_, partition_key, sort_key) = key.parts();
+        let mut item = BackupItem {
+            table: self.table.name.to_string(),
+            partition_key: TextOrBytes::new(partition_key),
+            sort_key: sort_key.map(TextOrBytes::new),
+            written_at: rfc3339(written_us),
+            expires: set.expires_at_us().and_then(format_expiry),
+            siblings,
+            encoded_siblings,
+            ..BackupItem::default()
+        };
+        let response = render_with_module(&self.table, key, set, |request| {
+            let sandbox = self.sandbox.as_ref();
+            sandbox.map_or(ModuleResponse::Missing, |sandbox| sandbox.run(request).0)
+        });
+        match response {
+            Response::Value(value) => {
+                item.value = Some(TextOrBytes::new(value.value.to_vec()));
+                let content_type = kinfold_api::headers::content_type_text(&value.content_type);
+                item.content_type = Some(content_type.to_owned());
+                item.expires = value.expires_at_us.and_then(format_expiry);
+            }
+            Response::Siblings { set, .. } => {
+                item.conflict = Some(item_json::siblings_json_string(&set))
+            }
+            // The module merged the siblings to "absent", so there is no value to store.
+            _ => {}
+        }
+        item
+    }
+
+    /// Returns the response that a client would get for this sibling set, and the merged state if
+    /// the module ran.
+    pub fn resolve(
+        &self,
+        key: &ItemKey,
+        set: SiblingSet,
+        now_us: u64,
+    ) -> (Response, Option<Bytes>) {
+        if self.table.has_expired(&set, now_us) {
+            return (Response::Absent { context: None }, None);
+        }
+        let mut state = None;
+        let response = render_with_module(&self.table, key, set, |request| {
+            let sandbox = self.sandbox.as_ref();
+            let reply = sandbox.map_or(ModuleResponse::Missing, |sandbox| sandbox.run(request).0);
+            if let ModuleResponse::Done { value, .. } = &reply {
+                state.clone_from(value);
+            }
+            reply
+        });
+        (response, state)
+    }
+
+    /// Applies operations to an empty item and returns the resulting JSON value, or `None` if the
+    /// data type rejects them.
+    pub fn value_after(&self, key: &ItemKey, operations: &[Value]) -> Option<Value> {
+        let (_, view) = self.apply_operations(key, operations)?;
+        serde_json::from_slice(&view).ok()
+    }
+
+    /// Applies operations to an empty item and returns the resulting state and rendered value, or
+    /// `None` if the data type rejects them.
+    pub fn apply_operations(&self, key: &ItemKey, operations: &[Value]) -> Option<(Bytes, Bytes)> {
+        let (sandbox, module) = (self.sandbox.as_ref()?, self.table.module.as_ref()?);
+        let request = ModuleRequest {
+            digest: module.digest,
+            table: self.table.name.clone(),
+            key: key.clone(),
+            siblings: Vec::new(),
+            operation: None,
+            validate_only: false,
+            render: true,
+            max_output_bytes: self.table.definition.max_value_bytes,
+            other_versions: Arc::default(),
+            is_substitute: false,
+        };
+        let bodies = operations.iter().map(Value::to_string);
+        match sandbox.apply_operations(&request, bodies.map(Bytes::from)) {
+            ModuleResponse::Done { value: Some(state), view: Some(view) } => {
+                Some((state, view.body))
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns true if the sibling set can be rebuilt from the plain columns, so that it need not
+    /// be stored separately.
+    fn columns_are_lossless(&self, set: &SiblingSet) -> bool {
+        let mut versions = set.siblings();
+        let Some((_, version)) = versions.next().filter(|_| set.len() == 1) else {
+            return false;
+        };
+        // The columns hold neither CRDT state nor the item version of a strict table.
+        let needs_raw_state = self.table.is_data_type() || self.table.definition.is_strict();
+        !needs_raw_state && version.written_at_us == set.newest_us()
+    }
+}

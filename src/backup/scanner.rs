@@ -1,0 +1,359 @@
+//! Worker threads of a backup run. Each scans table segments page by page and diffs them against
+//! the backup file.
+//!
+//! Nodes and the file both order items by partition and key, so the diff is a merge join: an item
+//! that is only in the file was deleted, and an item with a different state hash has changed. If
+//! the file has checksums for a partition, only the buckets whose checksums differ are scanned.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::mpsc::SyncSender;
+
+use rusqlite::OptionalExtension;
+
+use crate::BackupError;
+use crate::change_feed::ChangedBuckets;
+use crate::cluster_client::{ClusterClient, ClusterInfo, SegmentRequest, TableInfo};
+use crate::commit::decode_checksum;
+use crate::cpu_yield::CpuYielder;
+use crate::file::{BackupFile, ITEM_COLUMNS};
+use crate::item::{BackupItem, Checksum};
+use crate::protocol::format::backup_stream::BackupRecord;
+use crate::protocol::id::{ItemKey, RingPosition, TableId};
+use crate::protocol::scan::BucketFilter;
+use crate::protocol::siblings::{SiblingSet, StateHash};
+use crate::resolver::{ReconcilerModule, ValueResolver};
+
+/// A table to back up, and how to scan it.
+pub struct TableScanPlan {
+    pub info: TableInfo,
+    pub module: Option<ReconcilerModule>,
+    pub view: ValueResolver,
+    pub r: u32,
+    /// The table's id in the cluster, if known. Needed to map keys to hash buckets.
+    pub id: Option<TableId>,
+    /// The buckets changed since the last run and the new cursor, if the table has a usable change
+    /// feed.
+    pub feed_changes: Option<(ChangedBuckets, String)>,
+    /// Whether to scan all items, because there is no incremental base, the module changed or a
+    /// full backup was requested.
+    pub full_scan: bool,
+    /// Whether to verify the checksums of items already in the file and rewrite corrupt ones.
+    pub verify_stored: bool,
+}
+
+/// The total number of hash buckets, and the buckets that contain changes.
+pub type BucketSelection = (u32, Arc<BTreeSet<u32>>);
+
+/// A table segment for a worker thread to scan.
+pub struct ScanJob<'t> {
+    pub table: &'t TableScanPlan,
+    /// One-based segment number and segment count: `(2, 8)` is the second of eight.
+    pub segment: (u32, u32),
+    /// The hash buckets to scan, or `None` for all.
+    pub buckets: Option<BucketSelection>,
+    /// Pagination cursor at which an interrupted scan resumes.
+    pub cursor: Option<String>,
+    pub last_key: Option<(u32, ItemKey)>,
+}
+
+impl ScanJob<'_> {
+    /// Returns a predicate that tests whether a key is in one of the buckets to scan.
+    fn bucket_filter(&self) -> impl Fn(&ItemKey) -> bool {
+        let (id, buckets) = (self.table.id, &self.buckets);
+        let buckets = buckets
+            .as_ref()
+            .map(|(width, selected)| BucketFilter::new(*width, (**selected).clone()));
+        move |key: &ItemKey| match (&buckets, id) {
+            (Some(buckets), Some(id)) => {
+                let (_, partition_key, sort_key) = key.parts();
+                buckets.contains(&ItemKey::new(id, &partition_key, sort_key.as_deref()))
+            }
+            _ => true,
+        }
+    }
+}
+
+/// An item that was created or changed since the last backup run.
+pub struct ChangedItem {
+    pub partition: u32,
+    pub key: ItemKey,
+    pub state_hash: StateHash,
+    pub item: BackupItem,
+    pub checksum: Checksum,
+    /// The item's row id in the backup file, or `None` for a new item.
+    pub id: Option<i64>,
+}
+
+/// Differences between one scanned page and the backup file.
+pub struct PageDiff {
+    pub table: String,
+    pub segment: u32,
+    pub cursor: Option<String>,
+    pub last_key: Option<(u32, ItemKey)>,
+    pub changed: Vec<ChangedItem>,
+    /// Row id, partition and key of the backed-up items that no longer exist in the cluster.
+    pub deleted: Vec<(i64, u32, ItemKey)>,
+    pub items_read: u64,
+    pub bytes: u64,
+}
+
+/// Key, state hash and checksum of an item in the backup file.
+struct IndexEntry {
+    partition: u32,
+    key: ItemKey,
+    state_hash: StateHash,
+    id: i64,
+    /// `None` if the stored item is corrupt.
+    checksum: Option<Checksum>,
+}
+
+/// Scans table segments on one worker thread.
+pub struct SegmentScanner<'a> {
+    pub source: &'a ClusterClient,
+    pub cluster: &'a ClusterInfo,
+    /// Path of the existing backup file, or `None` on the first run.
+    pub backup_file: Option<&'a Path>,
+    pub aborted: &'a AtomicBool,
+    pub results: SyncSender<Result<PageDiff, BackupError>>,
+}
+
+impl SegmentScanner<'_> {
+    /// Runs jobs from the shared list until none are left or the run is aborted.
+    pub fn run_jobs(&self, jobs: &[ScanJob<'_>], next_job: &AtomicUsize) {
+        let backup_file = self.backup_file.map(|path| BackupFile::open(path, false)).transpose();
+        let backup_file = match backup_file {
+            Ok(backup_file) => backup_file,
+            // Ignore send errors: the receiver may have been dropped.
+            Err(error) => return drop(self.results.send(Err(error))),
+        };
+        while let Some(job) = jobs.get(next_job.fetch_add(1, Ordering::Relaxed)) {
+            if let Err(error) = self.scan_segment(job, backup_file.as_ref()) {
+                return drop(self.results.send(Err(error)));
+            }
+            if self.aborted.load(Ordering::Relaxed) {
+                return;
+            }
+        }
+    }
+
+    fn scan_segment(
+        &self,
+        job: &ScanJob<'_>,
+        backup_file: Option<&BackupFile<'_>>,
+    ) -> Result<(), BackupError> {
+        let table = job.table;
+        let name = &table.info.name;
+        let request = SegmentRequest {
+            table: name,
+            segment: job.segment,
+            r: table.r,
+            hashes_only: false,
+            buckets: job.buckets.clone(),
+        };
+        let (mut cursor, mut last_key) = (job.cursor.clone(), job.last_key.clone());
+        loop {
+            let page = self.source.scan_page(&request, cursor.as_deref());
+            let (records, next_cursor, bytes) = match page {
+                Err(BackupError::Rejected { problem, .. }) if problem.code == "quorum_unmet" => {
+                    return Err(self.unavailable(&request));
+                }
+                page => page?,
+            };
+            let mut diff = PageDiff {
+                table: name.clone(),
+                segment: job.segment.0,
+                cursor: next_cursor.clone(),
+                last_key: None,
+                changed: Vec::new(),
+                deleted: Vec::new(),
+                items_read: records.len() as u64,
+                bytes,
+            };
+            let cluster_items: Vec<(u32, ItemKey, StateHash, SiblingSet)> = records
+                .into_iter()
+                .filter_map(|record| match record {
+                    BackupRecord::Item(key, state_hash, set) => {
+                        Some((self.partition_of(name, &key), key, state_hash, set))
+                    }
+                    _ => None,
+                })
+                .collect();
+            let last = cluster_items.last().map(|(partition, key, ..)| (*partition, key.clone()));
+            let is_last_page = next_cursor.is_none();
+            let indexed = match backup_file {
+                Some(backup_file) if is_last_page || last.is_some() => {
+                    let until = last.as_ref().filter(|_| !is_last_page);
+                    self.indexed_items(backup_file, job, last_key.as_ref(), until)?
+                }
+                _ => Vec::new(),
+            };
+            diff_page(table, cluster_items, indexed, &mut diff);
+            last_key = last.or(last_key);
+            diff.last_key.clone_from(&last_key);
+            if self.results.send(Ok(diff)).is_err() || self.aborted.load(Ordering::Relaxed) {
+                return Ok(());
+            }
+            if is_last_page {
+                return Ok(());
+            }
+            cursor = next_cursor;
+        }
+    }
+
+    /// Returns the partition of an item. Scans return partitions in ascending order.
+    fn partition_of(&self, table: &str, key: &ItemKey) -> u32 {
+        let (_, partition_key, _) = key.parts();
+        RingPosition::from_key(table, &partition_key).partition(self.cluster.partitions).0
+    }
+
+    /// Returns the job's items in the backup file within the key range `(after, until]`. A missing
+    /// bound means the segment boundary.
+    fn indexed_items(
+        &self,
+        backup_file: &BackupFile<'_>,
+        job: &ScanJob<'_>,
+        after: Option<&(u32, ItemKey)>,
+        until: Option<&(u32, ItemKey)>,
+    ) -> Result<Vec<IndexEntry>, BackupError> {
+        let (segment_number, segment_count) = job.segment;
+        let segment_end = |segment_number: u32| {
+            i64::from(segment_number) * i64::from(self.cluster.partitions)
+                / i64::from(segment_count)
+        };
+        // Appending a zero byte gives the smallest key that sorts after this one.
+        let successor = |(partition, key): &(u32, ItemKey)| {
+            (i64::from(*partition), [key.as_bytes(), &[0]].concat())
+        };
+        let (from, from_key) =
+            after.map_or_else(|| (segment_end(segment_number - 1), Vec::new()), successor);
+        let (until, until_key) =
+            until.map_or_else(|| (segment_end(segment_number), Vec::new()), successor);
+        let is_selected = job.bucket_filter();
+        let query = || -> rusqlite::Result<Vec<IndexEntry>> {
+            let mut statement = backup_file.connection.prepare_cached(
+                "SELECT place, item_key, id FROM places
+                 WHERE table_name = ?1 AND (place, item_key) >= (?2, ?3)
+                     AND (place, item_key) < (?4, ?5) ORDER BY place, item_key",
+            )?;
+            let mut stored = backup_file
+                .connection
+                .prepare_cached("SELECT state, checksum FROM stored WHERE id = ?1")?;
+            let range = (&job.table.info.name, from, from_key, until, until_key);
+            let mut rows = statement.query(range)?;
+            let mut items = backup_file.connection.prepare_cached(&format!(
+                "SELECT {ITEM_COLUMNS}, row FROM items JOIN stored USING (id) WHERE id = ?1"
+            ))?;
+            let mut indexed = Vec::new();
+            while let Some(row) = rows.next()? {
+                let key = ItemKey::decode(row.get_ref(1)?.as_blob()?);
+                // Skip undecodable keys and keys outside the selected buckets.
+                let Some(key) = key.filter(&is_selected) else {
+                    continue;
+                };
+                let id = row.get(2)?;
+                let stored_state = stored.query_row([id], |row| {
+                    let state_hash = row.get_ref(0)?.as_blob()?.try_into();
+                    Ok((
+                        state_hash.unwrap_or_default(),
+                        decode_checksum(row.get_ref(1)?.as_blob()?),
+                    ))
+                });
+                // A missing row gets a default state hash, so the item is rewritten.
+                let (state_hash, checksum) = stored_state.optional()?.unwrap_or_default();
+                // An unreadable row is treated as changed.
+                let is_intact = !job.table.verify_stored
+                    || items
+                        .query_row([id], BackupItem::from_row)
+                        .is_ok_and(|item| item.checksum() == checksum);
+                indexed.push(IndexEntry {
+                    partition: row.get(0)?,
+                    key,
+                    state_hash: StateHash(state_hash),
+                    id,
+                    checksum: is_intact.then_some(checksum),
+                });
+            }
+            Ok(indexed)
+        };
+        backup_file.with_path(query())
+    }
+
+    /// Probes each partition of the segment and returns an error that lists those without a read
+    /// quorum.
+    fn unavailable(&self, request: &SegmentRequest<'_>) -> BackupError {
+        let (segment_number, segment_count) = request.segment;
+        let partitions = self.cluster.partitions;
+        let segment_end = |segment_number: u32| {
+            u64::from(segment_number) * u64::from(partitions) / u64::from(segment_count)
+        };
+        let source = self.source.without_retries();
+        let mut unavailable = Vec::new();
+        for partition in segment_end(segment_number - 1)..segment_end(segment_number) {
+            let partition = u32::try_from(partition).unwrap_or_default();
+            let probe = SegmentRequest {
+                segment: (partition + 1, partitions),
+                hashes_only: true,
+                buckets: None,
+                ..request.clone()
+            };
+            match source.scan_page(&probe, None) {
+                Err(BackupError::Rejected { problem, .. }) if problem.code == "quorum_unmet" => {
+                    unavailable.push(partition);
+                }
+                Err(error) => return error,
+                Ok(_) => {}
+            }
+        }
+        BackupError::QuorumUnavailable { table: request.table.to_owned(), partitions: unavailable }
+    }
+}
+
+/// Merge-joins a page of cluster items with the backed-up items and records the differences in
+/// `diff`.
+fn diff_page(
+    table: &TableScanPlan,
+    cluster_items: Vec<(u32, ItemKey, StateHash, SiblingSet)>,
+    indexed: Vec<IndexEntry>,
+    diff: &mut PageDiff,
+) {
+    let mut indexed = indexed.into_iter().peekable();
+    let to_deletion = |indexed: IndexEntry| (indexed.id, indexed.partition, indexed.key);
+    let mut yielder = CpuYielder::start();
+    for (partition, key, state_hash, set) in cluster_items {
+        yielder.yield_if_due();
+        while let Some(entry) =
+            indexed.next_if(|indexed| (indexed.partition, &indexed.key) < (partition, &key))
+        {
+            diff.deleted.push(to_deletion(entry));
+        }
+        let previous =
+            indexed.next_if(|indexed| (indexed.partition, &indexed.key) == (partition, &key));
+        let same_state =
+            previous.as_ref().is_some_and(|previous| previous.state_hash == state_hash);
+        // A full scan also resolves unchanged states, because a new module may produce a different
+        // value.
+        if same_state && !table.full_scan {
+            continue;
+        }
+        let item = table.view.backup_item(&key, state_hash, set);
+        let checksum = item.checksum();
+        let is_same = |previous: &IndexEntry| {
+            previous.state_hash == state_hash && previous.checksum == Some(checksum)
+        };
+        if previous.as_ref().is_some_and(is_same) {
+            continue;
+        }
+        diff.changed.push(ChangedItem {
+            partition,
+            key,
+            state_hash,
+            item,
+            checksum,
+            id: previous.map(|previous| previous.id),
+        });
+    }
+    diff.deleted.extend(indexed.map(to_deletion));
+}

@@ -1,0 +1,169 @@
+//! Recreates a backed-up table in a cluster. The table stays closed to clients until its items are
+//! loaded.
+
+use serde_json::{Map, Value, json};
+
+use crate::BackupError;
+use crate::cluster_client::{
+    ClusterClient, ClusterInfo, SegmentRequest, TableInfo as ExistingTable, parse_definition,
+};
+use crate::commit::TableBackup;
+use crate::file::BackupFile;
+use crate::reconcile::registry::is_built_in;
+use crate::resolver::ReconcilerModule;
+use crate::verify;
+
+/// Value of the `restoring` setting while an empty table is about to be dropped and recreated. It
+/// matches no run id, so no restore writes to the table.
+pub const PENDING_RECREATION: &str = "closed, to be made anew";
+
+/// Returns the majority quorum for replication factor `n`, capped by the cluster size.
+pub fn majority(n: u32, cluster: &ClusterInfo) -> u32 {
+    n.min(cluster.node_count) / 2 + 1
+}
+
+/// Builds a majority-quorum scan of a segment that returns keys and state hashes only.
+pub fn key_scan_request<'a>(
+    cluster: &ClusterInfo,
+    table: &'a str,
+    n: u32,
+    segment: (u32, u32),
+) -> SegmentRequest<'a> {
+    SegmentRequest { table, segment, r: majority(n, cluster), hashes_only: true, buckets: None }
+}
+
+/// Returns true if the table has no items.
+pub fn is_empty(
+    source: &ClusterClient,
+    cluster: &ClusterInfo,
+    existing: &ExistingTable,
+) -> Result<bool, BackupError> {
+    let request = key_scan_request(cluster, &existing.name, existing.definition.n, (1, 1));
+    let mut cursor = None;
+    loop {
+        let (records, next_cursor, _) = source.scan_page(&request, cursor.as_deref())?;
+        if !records.is_empty() || next_cursor.is_none() {
+            return Ok(records.is_empty());
+        }
+        cursor = next_cursor;
+    }
+}
+
+/// Drops an empty table, whose tombstones would otherwise conflict with the restored items. The
+/// table is closed before the final emptiness check, so that no client write is lost.
+pub fn drop_empty_table(
+    source: &ClusterClient,
+    cluster: &ClusterInfo,
+    existing: &ExistingTable,
+) -> Result<(), BackupError> {
+    source.patch_table(&existing.name, &json!({"restoring": PENDING_RECREATION}))?;
+    if !is_empty(source, cluster, existing)? {
+        source.patch_table(&existing.name, &json!({"restoring": null}))?;
+        return Err(BackupError::Unsupported(format!(
+            "somebody writes to the table {}, and it was not restored",
+            existing.name
+        )));
+    }
+    source.delete_table(&existing.name)
+}
+
+/// Describes a table to create for a restore.
+pub struct TableSpec<'a> {
+    pub name: &'a str,
+    /// The table's metadata from the backup.
+    pub backup: &'a TableBackup,
+    /// Id of the restore run that will load the table.
+    pub run_id: &'a str,
+    /// Whether this is the only table being restored.
+    pub is_single_table_restore: bool,
+}
+
+/// Creates the table, closed to clients, and uploads its module if necessary.
+pub fn create_table(
+    file: &BackupFile<'_>,
+    source: &ClusterClient,
+    cluster: &ClusterInfo,
+    spec: &TableSpec<'_>,
+) -> Result<(), BackupError> {
+    let mut json = spec.backup.settings();
+    if let Some((_, n)) = reduced_replication(&json, cluster)? {
+        json.insert("n".to_owned(), json!(n));
+        for quorum in ["r", "w"] {
+            // A numeric quorum may exceed the cluster size. A symbolic one such as `majority`
+            // always fits.
+            if json.get(quorum).is_some_and(Value::is_number) {
+                json.remove(quorum);
+            }
+        }
+    }
+    let module = spec.backup.module.as_ref();
+    let module = module.map(|digest| verify::load_module(file, digest)).transpose()?;
+    let reconciler = json.get("reconciler").and_then(Value::as_str);
+    match module.flatten().zip(reconciler.map(str::to_owned)) {
+        // The table had no reconciler, or it had been deleted before the backup.
+        None => {
+            json.remove("reconciler");
+            json.remove("reconciler_digest");
+        }
+        // Every node has this built-in reconciler, with the same merge behaviour, so there is no
+        // need to pin it.
+        Some((module, name)) if module.built_in && is_built_in(&name) => {
+            json.remove("reconciler_digest");
+        }
+        Some((module, name)) => {
+            // The cluster may have the same module under another name.
+            let module = ReconcilerModule { name, ..module };
+            let digests = source.module_digests(&module.name)?;
+            let has_module = digests
+                .as_ref()
+                .is_some_and(|(_, all_digests)| all_digests.contains(&module.digest));
+            if !has_module {
+                source.add_module(&module)?;
+            }
+            let is_current = digests.is_none_or(|(current, _)| current == module.digest);
+            if !is_current {
+                json.insert("reconciler_digest".to_owned(), json!(module.digest));
+            }
+        }
+    }
+    if spec.is_single_table_restore {
+        // The table was requested by name, so make it writable even if a copy had replaced it.
+        json.remove("moved_to");
+    }
+    json.insert("restoring".to_owned(), json!(spec.run_id));
+    source.put_table(spec.name, &json)
+}
+
+/// Returns the original and the reduced replication factor if the cluster is too small for the
+/// table's quorums, otherwise `None`.
+pub fn reduced_replication(
+    json: &Map<String, Value>,
+    cluster: &ClusterInfo,
+) -> Result<Option<(u32, u32)>, BackupError> {
+    let definition = parse_definition(json)?;
+    let n = definition.n;
+    let quorum_size = [definition.r, definition.w].map(|quorum| quorum.resolve(n).unwrap_or(n));
+    let has_enough_nodes = quorum_size.iter().all(|quorum_size| *quorum_size <= cluster.node_count);
+    // Strict tables use as many replicas as there are nodes, and add more when nodes join.
+    let has_enough_nodes = has_enough_nodes || definition.is_strict();
+    Ok((!has_enough_nodes).then_some((n, cluster.node_count)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replication_is_reduced_only_if_quorums_exceed_cluster_size() {
+        let reduce = |table: Value, node_count: u32| {
+            let cluster = ClusterInfo { node_count, ..ClusterInfo::default() };
+            let json = table.as_object().expect("an object").clone();
+            reduced_replication(&json, &cluster).expect("a definition")
+        };
+        assert_eq!(reduce(json!({"n": 3}), 3), None);
+        assert_eq!(reduce(json!({"n": 3}), 2), None, "two are a majority");
+        assert_eq!(reduce(json!({"n": 3}), 1), Some((3, 1)));
+        assert_eq!(reduce(json!({"n": 3, "r": 1, "w": 1}), 1), None);
+        assert_eq!(reduce(json!({"n": 3, "w": "all"}), 2), Some((3, 2)));
+    }
+}

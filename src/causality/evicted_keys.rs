@@ -1,0 +1,195 @@
+//! Idempotency keys that were evicted from an item's causal context.
+//!
+//! The context is part of every row, message and token, so it holds only the latest
+//! [`MAX_IDEMPOTENCY_KEYS`] [idempotency keys](super::idempotency). The store saves evicted keys in
+//! the same commit as the row and retains them for at least [`RETENTION_MS`]. If a mutation
+//! involves an evicted key, the store applies it as if the key were still in the context
+//! ([`keys_to_look_up`], [`apply_with_evicted_keys`]), so the same deduplication rules apply.
+//!
+//! Guarantees: evicted keys are not part of the row, and an item that has never evicted a key has
+//! no overhead.
+
+use super::context::Context;
+use super::dot::Dot;
+use super::idempotency::{IdempotencyRecord, MAX_IDEMPOTENCY_KEYS};
+use super::planted_bugs::{PlantedBug, is_planted};
+use super::replica::{Mutation, MutationOutcome, Row, apply};
+use super::siblings::{SiblingSet, StateHash, Version};
+
+/// Minimum retention of an evicted idempotency key, in milliseconds. Clients retry for about 30
+/// seconds, or for a few minutes if their requests are queued.
+pub const RETENTION_MS: u64 = 10 * 60 * 1_000;
+
+/// Number of periods that the retention time is divided into. The store purges one period at a
+/// time, so a key may be kept for one extra period. Periods count only the node's running time, so
+/// clock errors and pauses cannot shorten the retention.
+pub const RETENTION_PERIODS: u64 = 2;
+
+/// An idempotency key that was evicted from an item's context.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct EvictedKey {
+    pub idempotency: IdempotencyRecord,
+    /// Timestamp of the write, in microseconds since the Unix epoch.
+    pub written_at_us: u64,
+}
+
+/// Returns each idempotency key in the context, with its request hash and timestamp.
+fn keys_in_context(context: &Context) -> impl Iterator<Item = EvictedKey> + '_ {
+    context.idempotency_keys().flat_map(|(actor, counters)| {
+        let to_record =
+            move |request: &u64| IdempotencyRecord::from_hashes(actor.epoch.0, *request);
+        counters.dot_cloud.iter().map(move |request| EvictedKey {
+            idempotency: to_record(request),
+            written_at_us: counters.newest_us,
+        })
+    })
+}
+
+/// Returns whether the context has reached its limit of idempotency keys.
+fn may_have_evicted(set: &SiblingSet) -> bool {
+    !is_planted(PlantedBug::EvictedKeysIgnored)
+        && set.context().idempotency_keys().count() >= MAX_IDEMPOTENCY_KEYS
+}
+
+/// Returns whether the store must search the evicted keys to find out if this idempotency key was
+/// used before.
+pub fn needs_lookup(set: &SiblingSet, idempotency: IdempotencyRecord) -> bool {
+    may_have_evicted(set) && !idempotency.is_key_in(set.context())
+}
+
+/// Returns the hashes of the idempotency keys that the store must look up before it applies
+/// `mutation`.
+pub fn keys_to_look_up(set: &SiblingSet, mutation: &Mutation) -> Vec<u64> {
+    if !may_have_evicted(set) {
+        return Vec::new();
+    }
+    let incoming = match mutation {
+        Mutation::Write { write, .. } => {
+            let idempotency =
+                write.idempotency.filter(|idempotency| !idempotency.is_key_in(set.context()));
+            return idempotency.map(IdempotencyRecord::key_hash).into_iter().collect();
+        }
+        Mutation::Sync { set, .. } | Mutation::Repair { set, .. } => set,
+        Mutation::Join { planned: new_row, .. } => &new_row.set,
+        // A compare-and-swap does not depend on evicted keys.
+        Mutation::Replace { .. } => return Vec::new(),
+    };
+    let incoming = incoming.context().idempotency_keys().map(|(actor, _)| actor);
+    incoming
+        .filter(|actor| set.context().max_counter(*actor) == 0)
+        .map(|actor| actor.epoch.0)
+        .collect()
+}
+
+/// Adds evicted idempotency keys back to the row's context, and returns the row and its new state
+/// hash.
+pub fn with_evicted_keys(
+    mut row: Row,
+    state: StateHash,
+    evicted: &[EvictedKey],
+) -> (Row, StateHash) {
+    if evicted.is_empty() {
+        return (row, state);
+    }
+    for key in evicted {
+        row.set.record_idempotency_key(key.idempotency, key.written_at_us);
+    }
+    let state = row.set.hash();
+    (row, state)
+}
+
+/// Applies a mutation like [`apply`], taking the `evicted` idempotency keys into account. Also
+/// returns the keys that this mutation evicts.
+pub fn apply_with_evicted_keys(
+    row: Option<Row>,
+    evicted: &[EvictedKey],
+    mutation: Mutation,
+) -> (Option<Row>, MutationOutcome, Vec<EvictedKey>) {
+    if all_keys_fit(row.as_ref(), &mutation) {
+        let (applied, outcome) = apply(row, mutation);
+        return (applied, outcome, Vec::new());
+    }
+    let (Mutation::Sync { set, .. } | Mutation::Repair { set, .. }) = &mutation else {
+        return apply_and_collect_evictions(row, evicted, mutation);
+    };
+    if evicted.is_empty() {
+        return apply_and_collect_evictions(row, evicted, mutation);
+    }
+    let before = row.clone().unwrap_or_default();
+    let incoming = set.clone();
+    let applied = apply_and_collect_evictions(row.clone(), evicted, mutation.clone());
+    let after = applied.0.as_ref().unwrap_or(&before).set.context();
+    // Without the evicted key in the context, the peer would never learn that its version is a
+    // duplicate, and the replicas would diverge permanently. Keep that version, as after any
+    // truncation.
+    let is_uncovered_duplicate = |(dot, version): (Dot, &Version)| {
+        let is_evicted = |key| evicted.iter().any(|evicted| evicted.idempotency.dot() == key);
+        version.idempotency_dot().is_some_and(is_evicted) && !after.covers(dot)
+    };
+    match incoming.siblings().any(is_uncovered_duplicate) {
+        true => apply_and_collect_evictions(row, &[], mutation),
+        false => applied,
+    }
+}
+
+/// Returns the causal context that a mutation carries.
+fn incoming_context(mutation: &Mutation) -> &Context {
+    match mutation {
+        Mutation::Write { write, .. } => &write.client_context,
+        Mutation::Sync { set, .. } | Mutation::Repair { set, .. } => set.context(),
+        Mutation::Join { planned: row, .. } | Mutation::Replace { row, .. } => row.set.context(),
+    }
+}
+
+/// Returns whether the context stays within the idempotency key limit, so that no eviction has
+/// happened or will happen.
+fn all_keys_fit(row: Option<&Row>, mutation: &Mutation) -> bool {
+    let existing_keys = row.map_or(0, |row| row.set.context().idempotency_keys().count());
+    // The comparison is strict because the write may add a key of its own.
+    existing_keys + incoming_context(mutation).idempotency_keys().count() < MAX_IDEMPOTENCY_KEYS
+}
+
+fn apply_and_collect_evictions(
+    row: Option<Row>,
+    evicted: &[EvictedKey],
+    mutation: Mutation,
+) -> (Option<Row>, MutationOutcome, Vec<EvictedKey>) {
+    let before = row.clone().unwrap_or_default();
+    let mut candidates: Vec<EvictedKey> = keys_in_context(before.set.context()).collect();
+    // Skip the keys in a client's context: they came from replicas, which already retain them.
+    if !matches!(mutation, Mutation::Write { .. }) {
+        candidates.extend(keys_in_context(incoming_context(&mutation)));
+    }
+    let mut row = row;
+    if let Some(row) = &mut row {
+        for key in evicted {
+            row.set.record_idempotency_key(key.idempotency, key.written_at_us);
+        }
+    }
+    let (new_row, outcome) = apply(row, mutation);
+    let is_stored = matches!(
+        outcome,
+        MutationOutcome::Written(_) | MutationOutcome::Synced { .. } | MutationOutcome::Replaced
+    );
+    if !is_stored {
+        // The mutation was rejected, so it evicted nothing.
+        return (None, outcome, Vec::new());
+    }
+    // The row is unchanged if the only effect was to evict the restored keys again.
+    let new_row = new_row.filter(|new_row| *new_row != before);
+    let outcome = match outcome {
+        MutationOutcome::Synced { .. } => MutationOutcome::Synced { changed: new_row.is_some() },
+        outcome => outcome,
+    };
+    let new_context = new_row.as_ref().unwrap_or(&before).set.context();
+    candidates.retain(|key| {
+        let is_already_stored = |evicted: &EvictedKey| {
+            evicted.idempotency == key.idempotency && evicted.written_at_us >= key.written_at_us
+        };
+        !new_context.covers(key.idempotency.dot()) && !evicted.iter().any(is_already_stored)
+    });
+    // Keep only the latest timestamp of each key.
+    candidates.sort_unstable_by(|a, b| b.cmp(a));
+    candidates.dedup_by_key(|key| key.idempotency);
+    (new_row, outcome, candidates)
+}

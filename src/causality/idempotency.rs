@@ -1,0 +1,425 @@
+//! Deduplication of retried writes, even when the attempts reach different nodes.
+//!
+//! A client retries with the same `Idempotency-Key`, from which every node derives the same
+//! synthetic [`Dot`]. That dot is added to the item's [`Context`] and stored in the version, which
+//! also has a regular dot that contexts cover permanently. When replicas merge two versions of the
+//! same write, the one with the lower dot survives, and a context that covers either covers both.
+//!
+//! Guarantees: an item retains its latest [`MAX_IDEMPOTENCY_KEYS`] keys regardless of other writes,
+//! and for a day after its deletion. Stores retain [evicted keys](super::evicted_keys) for a
+//! limited time. Reusing a key for a different request is detected.
+//!
+//! # Operations
+//!
+//! A CRDT operation updates the state in place and records its key in the context. All attempts go
+//! to the item's first live primary, which detects the retry. If that primary stored the operation
+//! but crashed before replicating it, the next primary applies it again. A replica that merges both
+//! results drops the older one, provided that it has seen everything else in it. The newer one is
+//! always kept, because the module may have discarded the contribution that its node made to the
+//! older one.
+//!
+//! A module that deduplicates by operation id merges both states itself and may depend on either,
+//! so neither is dropped. A tombstone, however, has no state in which to record the id. Such a
+//! version therefore carries the key's [marker dot](IdempotencyRecord::marker_dot), and is dropped
+//! on merging with a tombstone that has seen another attempt and everything else in the version.
+//!
+//! # Limits
+//!
+//! An operation can be applied twice if its key was purged, if the recovering primary has other
+//! unreplicated writes, or if its clock was ahead by more than the client's retry delay. Keys are
+//! ignored while the cluster includes a node of release 0.1.
+
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+use super::context::Context;
+use super::dot::{Actor, Dot, Epoch};
+use super::id::{ItemKey, NodeId};
+use super::planted_bugs::{PlantedBug, is_planted};
+
+/// Maximum number of idempotency keys in an item's context. Each adds about 40 bytes to every row,
+/// message and token. Clients usually retry only their last write, so this covers as many
+/// concurrent clients, and lookups of evicted keys are rare.
+pub const MAX_IDEMPOTENCY_KEYS: usize = 16;
+
+/// Minimum time that a deleted item retains its idempotency keys, in microseconds: one day, as in
+/// other services.
+pub const RETENTION_AFTER_DELETE_US: u64 = 24 * 3600 * 1_000_000;
+
+/// Lower bound for a request hash. The hash serves as a dot counter, and must not be taken for the
+/// start of a contiguous range.
+const MIN_REQUEST_HASH: u64 = 2;
+
+/// The reserved counter of marker dots. No context ever covers it.
+const MARKER_COUNTER: u64 = MIN_REQUEST_HASH - 1;
+
+/// 64-bit hashes of a write's idempotency key and of its request.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct IdempotencyRecord {
+    key_hash: u64,
+    request_hash: u64,
+}
+
+/// The result of looking up an idempotency key in an item's context.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum IdempotencyStatus {
+    New,
+    /// The same request has already been applied.
+    AlreadyApplied,
+    /// The key was already used for a different request.
+    KeyReused,
+}
+
+fn hash64(parts: &[&[u8]]) -> u64 {
+    let mut hash = Sha256::new();
+    for part in parts {
+        hash.update((part.len() as u64).to_be_bytes());
+        hash.update(part);
+    }
+    let mut prefix = [0; 8];
+    prefix.copy_from_slice(&hash.finalize()[..8]);
+    u64::from_be_bytes(prefix)
+}
+
+impl IdempotencyRecord {
+    /// Hashes an idempotency key, scoped to `item`. `request` holds all fields that must be
+    /// identical in a retry.
+    pub fn new(item: &ItemKey, key: &[u8], request: &[&[u8]]) -> Self {
+        IdempotencyRecord {
+            key_hash: hash64(&[item.as_bytes(), key]),
+            request_hash: hash64(request).max(MIN_REQUEST_HASH),
+        }
+    }
+
+    /// Rebuilds a record from its stored hashes.
+    pub fn from_hashes(key_hash: u64, request_hash: u64) -> Self {
+        IdempotencyRecord { key_hash, request_hash }
+    }
+
+    /// Returns the hash of the item key and the idempotency key.
+    pub fn key_hash(self) -> u64 {
+        self.key_hash
+    }
+
+    /// Returns the hash of the request.
+    pub fn request_hash(self) -> u64 {
+        self.request_hash
+    }
+
+    fn actor(self) -> Actor {
+        Actor { node: NodeId::UNSPECIFIED, epoch: Epoch(self.key_hash) }
+    }
+
+    /// Returns the synthetic dot that records this key and request in a causal context.
+    pub fn dot(self) -> Dot {
+        Dot { actor: self.actor(), counter: self.request_hash }
+    }
+
+    /// Returns the dot that tags a version as the result of an operation that the module itself
+    /// deduplicates.
+    pub fn marker_dot(self) -> Dot {
+        Dot { actor: self.actor(), counter: MARKER_COUNTER }
+    }
+
+    /// Returns whether `context` has this idempotency key, for any request.
+    pub fn is_key_in(self, context: &Context) -> bool {
+        context.max_counter(self.actor()) > 0
+    }
+
+    /// Returns the id that modules use to deduplicate the operation. It depends on both key and
+    /// request.
+    pub fn operation_id(self) -> u64 {
+        self.key_hash ^ self.request_hash.rotate_left(32)
+    }
+
+    /// Looks up the idempotency key in `context` to classify the request as new, a retry or a
+    /// conflicting reuse.
+    pub fn status_in(self, context: &Context) -> IdempotencyStatus {
+        if is_planted(PlantedBug::IdempotencyKeysIgnored) || !self.is_key_in(context) {
+            IdempotencyStatus::New
+        } else if context.covers(self.dot()) {
+            IdempotencyStatus::AlreadyApplied
+        } else {
+            IdempotencyStatus::KeyReused
+        }
+    }
+}
+
+/// Returns whether the actor represents an idempotency key instead of a node.
+pub fn is_idempotency_key(actor: Actor) -> bool {
+    actor.node == NodeId::UNSPECIFIED
+}
+
+/// Returns whether `dot` is the [marker dot](IdempotencyRecord::marker_dot) of an idempotency key.
+pub fn is_marker_dot(dot: Dot) -> bool {
+    is_idempotency_key(dot.actor) && dot.counter == MARKER_COUNTER
+}
+
+#[cfg(test)]
+mod deletions;
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use bytes::Bytes;
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::id::TableId;
+    use crate::replica::{
+        AppliedWrite, ClientWrite, MintParams, Mutation, MutationOutcome, Row, SiblingLimits,
+        apply, mint_operation_dot, plan_operation,
+    };
+    use crate::siblings::SiblingSet;
+
+    fn item() -> ItemKey {
+        ItemKey::new(TableId(1), b"cart", None)
+    }
+
+    fn idempotency(key: &str, request: &str) -> Option<IdempotencyRecord> {
+        Some(IdempotencyRecord::new(&item(), key.as_bytes(), &[request.as_bytes()]))
+    }
+
+    fn write(
+        row: &Row,
+        node: &str,
+        client: &Context,
+        value: &str,
+        idempotency: Option<IdempotencyRecord>,
+    ) -> Mutation {
+        Mutation::Write {
+            write: ClientWrite {
+                client_context: client.clone(),
+                value: Some(Bytes::from(value.to_owned())),
+                content_type: "text/plain".into(),
+                idempotency,
+                expires_at_us: None,
+                now_us: 0,
+                #[cfg(feature = "next-release")]
+                next_release: None,
+            },
+            mint_params: MintParams {
+                node: NodeId::from_name(node),
+                incarnation: 1,
+                now_us: row.set.newest_us() + 1,
+                fresh_epoch: Epoch(5),
+            },
+            limits: SiblingLimits { merge_threshold: None, max_siblings: 100, max_actors: 4 },
+        }
+    }
+
+    fn put(
+        row: &mut Row,
+        node: &str,
+        client: &Context,
+        value: &str,
+        idempotency: Option<IdempotencyRecord>,
+    ) -> AppliedWrite {
+        let (after, outcome) =
+            apply(Some(row.clone()), write(row, node, client, value, idempotency));
+        if let Some(after) = after {
+            *row = after;
+        }
+        match outcome {
+            MutationOutcome::Written(written) => written,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn retry_on_second_node_converges_to_one_version() {
+        let (mut a, mut b) = (Row::default(), Row::default());
+        put(&mut b, "b", &Context::new(), "earlier", None);
+        let empty_context = Context::new();
+        let first = put(&mut a, "a", &empty_context, "milk", idempotency("k", "milk"));
+        let retry = put(&mut b, "b", &empty_context, "milk", idempotency("k", "milk"));
+        assert_ne!(first.dot, retry.dot);
+        a.set.sync(&b.set);
+        b.set.sync(&a.set);
+        assert_eq!(a.set, b.set);
+        assert_eq!(a.set.len(), 2);
+        // The token of either attempt covers the version.
+        for context in [first.delta.context(), retry.delta.context()] {
+            let mut after = a.clone();
+            let next = put(&mut after, "a", context, "bread", None);
+            assert_eq!(after.set.len(), 2, "milk is gone, the earlier one is not");
+            // A replica that receives only the delta reaches the same state.
+            let mut other_replica = b.clone();
+            other_replica.set.sync(&next.delta);
+            assert_eq!(other_replica.set, after.set);
+        }
+    }
+
+    #[test]
+    fn retry_does_not_resurrect_superseded_write() {
+        let mut row = Row::default();
+        let first = put(&mut row, "a", &Context::new(), "milk", idempotency("k", "milk"));
+        put(&mut row, "a", first.delta.context(), "bread", None);
+        let before = row.clone();
+        let retry = put(&mut row, "a", &Context::new(), "milk", idempotency("k", "milk"));
+        assert_eq!(row, before);
+        assert_eq!(retry.delta, before.set, "a retry replicates the current state");
+    }
+
+    #[test]
+    fn key_reuse_with_different_request_is_rejected() {
+        let mut row = Row::default();
+        put(&mut row, "a", &Context::new(), "milk", idempotency("k", "milk"));
+        let other = write(&row, "a", &Context::new(), "bread", idempotency("k", "bread"));
+        assert_eq!(apply(Some(row.clone()), other), (None, MutationOutcome::KeyReused));
+    }
+
+    #[test]
+    fn latest_keys_are_retained_without_evicting_nodes() {
+        let mut row = Row::default();
+        let mut context = Context::new();
+        for number in 0..3 * MAX_IDEMPOTENCY_KEYS {
+            let key = number.to_string();
+            context
+                .join(put(&mut row, "a", &context, &key, idempotency(&key, &key)).delta.context());
+            let node = format!("n{}", number % 4);
+            context.join(put(&mut row, &node, &context, &key, None).delta.context());
+        }
+        let is_retained = |number: usize| {
+            let key = number.to_string();
+            idempotency(&key, &key).expect("a key").status_in(row.set.context())
+                == IdempotencyStatus::AlreadyApplied
+        };
+        assert!((2 * MAX_IDEMPOTENCY_KEYS..3 * MAX_IDEMPOTENCY_KEYS).all(is_retained));
+        assert!(!is_retained(0));
+        assert_eq!(row.set.context().len(), MAX_IDEMPOTENCY_KEYS + 4);
+    }
+
+    /// Applies an operation to a node's row. As in `pn-counter`, the state has one entry per actor:
+    /// its latest counter and all operations that it has applied.
+    fn apply_operation(
+        row: &mut Row,
+        node: &str,
+        now_us: u64,
+        number: u8,
+        idempotency: Option<IdempotencyRecord>,
+    ) {
+        if idempotency.is_some_and(|idempotency| {
+            idempotency.status_in(row.set.context()) == IdempotencyStatus::AlreadyApplied
+        }) {
+            return;
+        }
+        let mint_params = MintParams {
+            node: NodeId::from_name(node),
+            incarnation: 1,
+            now_us,
+            fresh_epoch: Epoch(5),
+        };
+        let mut merged_state = merged_state(&row.set);
+        let (planned, dot, at_us) = mint_operation_dot(row.clone(), &mint_params);
+        let (counter, operations) = merged_state.entry(dot.actor).or_default();
+        *counter = dot.counter;
+        operations.push(number);
+        let state = Bytes::from(postcard::to_stdvec(&merged_state).expect("the state serializes"));
+        let state = (state, "application/octet-stream".into());
+        *row = plan_operation(planned, (dot, at_us), state, None, idempotency, 10);
+    }
+
+    type OperationsByActor = BTreeMap<Actor, (u64, Vec<u8>)>;
+
+    fn merged_state(set: &SiblingSet) -> OperationsByActor {
+        let mut merged = OperationsByActor::new();
+        for (_, version) in set.siblings() {
+            let state = version.value.as_ref().expect("nothing is deleted");
+            let state: OperationsByActor = postcard::from_bytes(state).expect("a state");
+            for (actor, incoming) in state {
+                let current = merged.entry(actor).or_default();
+                *current = incoming.max(std::mem::take(current));
+            }
+        }
+        merged
+    }
+
+    /// Returns the sorted numbers of all operations that a read would reflect.
+    fn operations(set: &SiblingSet) -> Vec<u8> {
+        let merged_state = merged_state(set).into_values();
+        let mut operations: Vec<u8> = merged_state.flat_map(|(_, operations)| operations).collect();
+        operations.sort_unstable();
+        operations
+    }
+
+    #[test]
+    fn operation_is_deduplicated_when_primary_crashes_before_replicating() {
+        for (first, next) in [("a", "b"), ("b", "a")] {
+            let mut crashed = Row::default();
+            apply_operation(&mut crashed, first, 1, 1, idempotency("1", "+1"));
+            let mut survivor = Row::default();
+            survivor.set.sync(&crashed.set);
+            apply_operation(&mut crashed, first, 2, 2, idempotency("2", "+2"));
+            apply_operation(&mut survivor, next, 3, 2, idempotency("2", "+2"));
+            let mut later = survivor.clone();
+            apply_operation(&mut later, next, 4, 3, idempotency("3", "+3"));
+            for (other_replica, expected) in [(survivor, vec![1, 2]), (later, vec![1, 2, 3])] {
+                let (mut local, mut remote) = (crashed.clone(), other_replica.clone());
+                assert!(local.set.sync(&other_replica.set));
+                assert!(remote.set.sync(&crashed.set));
+                assert_eq!(local.set, remote.set);
+                assert_eq!(operations(&local.set), expected);
+                apply_operation(&mut local, first, 5, 4, None);
+                remote.set.sync(&local.set);
+                assert_eq!(operations(&remote.set), [expected, vec![4]].concat());
+            }
+        }
+    }
+
+    #[derive(Clone, Debug)]
+    enum Step {
+        /// Applies a new operation at this node, with an idempotency key if the flag is set.
+        ApplyOperation(usize, bool),
+        /// Retries, at this node, the last operation that had an idempotency key.
+        Retry(usize),
+        /// The first node merges the full state of the second.
+        Sync(usize, usize),
+    }
+
+    proptest! {
+        /// No operation is lost and replicas converge, for any routing of attempts and any sync
+        /// order.
+        #[test]
+        fn retries_never_lose_operations(
+            steps in prop::collection::vec(prop_oneof![
+                (0..3usize, any::<bool>()).prop_map(|(node, keyed)| Step::ApplyOperation(node, keyed)),
+                (0..3usize).prop_map(Step::Retry),
+                (0..3usize, 0..3usize).prop_map(|(to, from)| Step::Sync(to, from)),
+            ], 1..20),
+            ticks in prop::collection::vec(0..2u64, 20),
+        ) {
+            let mut rows = [Row::default(), Row::default(), Row::default()];
+            let (mut sent, mut last, mut now_us) = (0, None, 1);
+            for (step, ticks) in steps.into_iter().zip(ticks) {
+                now_us += ticks;
+                match step {
+                    Step::ApplyOperation(node, keyed) => {
+                        sent += 1;
+                        let key = sent.to_string();
+                        let idempotency = idempotency(&key, &key).filter(|_| keyed);
+                        last = idempotency.map(|idempotency| (sent, idempotency)).or(last);
+                        apply_operation(&mut rows[node], ["a", "b", "c"][node], now_us, sent, idempotency);
+                    }
+                    Step::Retry(node) => if let Some((number, idempotency)) = last {
+                        apply_operation(&mut rows[node], ["a", "b", "c"][node], now_us, number, Some(idempotency));
+                    }
+                    Step::Sync(to, from) => {
+                        let incoming = rows[from].set.clone();
+                        rows[to].set.sync(&incoming);
+                    }
+                }
+            }
+            for (to, from) in [(0, 1), (0, 2), (1, 0), (2, 0), (0, 1), (0, 2), (1, 0), (2, 0)] {
+                let incoming = rows[from].set.clone();
+                rows[to].set.sync(&incoming);
+            }
+            prop_assert_eq!(&rows[0].set, &rows[1].set);
+            prop_assert_eq!(&rows[0].set, &rows[2].set);
+            let mut applied = operations(&rows[0].set);
+            applied.dedup();
+            prop_assert_eq!(applied, (1..=sent).collect::<Vec<u8>>());
+        }
+    }
+}

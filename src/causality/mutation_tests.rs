@@ -1,0 +1,192 @@
+//! Tests row mutations: epoch selection, sibling limits, compare-and-swap and joins.
+
+use bytes::Bytes;
+
+use super::context::Context;
+use super::dot::{Dot, Epoch};
+use super::id::NodeId;
+use super::model::{CausalityModel, NO_LIMITS, Step};
+use super::replica::{
+    ClientWrite, MintParams, Mutation, MutationOutcome, Row, SiblingLimits, apply,
+    mint_operation_dot, plan_merge, plan_operation,
+};
+use super::siblings::SiblingSet;
+
+#[test]
+fn new_epoch_is_used_when_counter_may_be_stale() {
+    let limits = NO_LIMITS;
+    let client_write = |client_context: Context| ClientWrite {
+        client_context,
+        value: Some(Bytes::from_static(b"v")),
+        content_type: "text/plain".into(),
+        idempotency: None,
+        expires_at_us: None,
+        now_us: 0,
+    };
+    let mint_params = |incarnation, epoch| MintParams {
+        node: NodeId(1),
+        incarnation,
+        now_us: 5,
+        fresh_epoch: Epoch(epoch),
+    };
+    let write = |row: Option<Row>, client: Context, mint_params: MintParams| match apply(
+        row,
+        Mutation::Write { write: client_write(client), mint_params, limits },
+    ) {
+        (Some(row), MutationOutcome::Written(written)) => (row, written.dot),
+        other => panic!("{other:?}"),
+    };
+    let (row, first) = write(None, Context::new(), mint_params(1, 100));
+    assert_eq!((first.actor.epoch, first.counter), (Epoch(100), 1));
+    // The row has the node's last dot, so the epoch continues.
+    let (row, second) = write(Some(row), Context::new(), mint_params(1, 101));
+    assert_eq!((second.actor.epoch, second.counter), (Epoch(100), 2));
+    // The store's incarnation changed, so the row may be stale.
+    let (_, third) = write(Some(row.clone()), Context::new(), mint_params(2, 102));
+    assert_eq!((third.actor.epoch, third.counter), (Epoch(102), 1));
+    // The client's context has a higher counter for this node than the row does.
+    let mut client_context = Context::new();
+    client_context.add(Dot { counter: 3, ..second }, 5);
+    let (_, fourth) = write(Some(row.clone()), client_context, mint_params(1, 103));
+    assert_eq!((fourth.actor.epoch, fourth.counter), (Epoch(103), 1));
+    // Truncation dropped the node's context entry, but its counter is stored separately.
+    let mut truncated = row;
+    truncated.set.truncate(0);
+    truncated.set = SiblingSet::new();
+    let (_, fifth) = write(Some(truncated), Context::new(), mint_params(1, 104));
+    assert_eq!((fifth.actor.epoch, fifth.counter), (Epoch(100), 3));
+}
+
+#[test]
+fn sibling_limit_rejects_blind_write_but_allows_resolving_write() {
+    let mut row = None;
+    let limits = SiblingLimits { merge_threshold: None, max_siblings: 3, max_actors: 20 };
+    let mut epoch = 0;
+    let mut write = |row: Option<Row>, client_context: Context, limits| {
+        epoch += 1;
+        let mint_params =
+            MintParams { node: NodeId(1), incarnation: 1, now_us: 5, fresh_epoch: Epoch(epoch) };
+        let client_write = ClientWrite {
+            client_context,
+            value: None,
+            content_type: "".into(),
+            idempotency: None,
+            expires_at_us: None,
+            now_us: 0,
+        };
+        apply(row, Mutation::Write { write: client_write, mint_params, limits })
+    };
+    for _ in 0..3 {
+        row = write(row, Context::new(), limits).0;
+    }
+    let before = row.clone();
+    let (after, outcome) = write(row.clone(), Context::new(), limits);
+    assert_eq!((after, outcome), (None, MutationOutcome::TooManySiblings(4)));
+    // A write whose context covers all siblings is always accepted.
+    let full_context = before.as_ref().expect("three writes").set.context().clone();
+    let (after, _) = write(row, full_context, limits);
+    assert_eq!(after.expect("the write is accepted").set.len(), 1);
+    // Above the merge threshold, the write is not stored until the siblings are merged.
+    let eager_limits = SiblingLimits { merge_threshold: Some(1), ..limits };
+    let (after, outcome) = write(before.clone(), Context::new(), eager_limits);
+    assert_eq!(after, None);
+    assert_eq!(outcome, MutationOutcome::NeedsMerge(before.expect("three writes")));
+}
+
+#[test]
+fn replace_conflicts_with_concurrent_write() {
+    let mut model = CausalityModel::default();
+    model
+        .apply_step(&Step::Write { client: 0, node: 0, blind: true, delete: false })
+        .expect("a write");
+    let base = model.rows[0].clone();
+    let mint_params = model.mint_params(0);
+    let (merged, _) = plan_merge(
+        base.clone(),
+        (Some(Bytes::from_static(b"f")), "t/p".into()),
+        None,
+        &mint_params,
+        20,
+    );
+    let swap = Mutation::Replace { expected: base.set.hash(), row: merged.clone() };
+    model
+        .apply_step(&Step::Write { client: 1, node: 0, blind: true, delete: false })
+        .expect("a write");
+    let (row, outcome) = apply(Some(model.rows[0].clone()), swap.clone());
+    assert_eq!((row, outcome), (None, MutationOutcome::Conflict(model.rows[0].clone())));
+    assert_eq!(apply(Some(base), swap), (Some(merged), MutationOutcome::Replaced));
+}
+
+#[test]
+fn join_keeps_peer_writes_but_conflicts_with_local_writes() {
+    let blind_write = |client, node| Step::Write { client, node, blind: true, delete: false };
+    let mut model = CausalityModel::default();
+    model.apply_step(&blind_write(0, 0)).expect("a write");
+    let base = model.rows[0].clone();
+    let mint_params = model.mint_params(0);
+    let (planned, dot, written_at_us) = mint_operation_dot(base.clone(), &mint_params);
+    let state = Bytes::from_static(b"s");
+    let operation_row =
+        plan_operation(planned, (dot, written_at_us), (state, "t/p".into()), None, None, 20);
+    let join = Mutation::Join {
+        last_minted: base.last_minted,
+        planned: operation_row.clone(),
+        max_actors: 20,
+    };
+    // Without concurrent writes, a join has the same result as a compare-and-swap.
+    assert_eq!(
+        apply(Some(base.clone()), join.clone()),
+        (Some(operation_row), MutationOutcome::Replaced)
+    );
+    // A concurrent write from a peer stays as a sibling, while the operation's inputs are
+    // superseded.
+    model.apply_step(&blind_write(1, 1)).expect("a write");
+    let sync = Mutation::Sync { set: model.rows[1].set.clone(), max_actors: 20 };
+    let (synced, _) = apply(Some(base.clone()), sync);
+    let peer_dots: Vec<Dot> = model.rows[1].set.siblings().map(|(dot, _)| dot).collect();
+    let (joined, outcome) = apply(synced, join.clone());
+    let joined = joined.expect("the join is stored");
+    assert_eq!(outcome, MutationOutcome::Replaced);
+    let mut expected = peer_dots;
+    expected.push(dot);
+    expected.sort();
+    let actual: Vec<Dot> = joined.set.siblings().map(|(dot, _)| dot).collect();
+    assert_eq!(actual, expected);
+    // Another local write may have used the same dot.
+    model.apply_step(&blind_write(2, 0)).expect("a write");
+    let (row, outcome) = apply(Some(model.rows[0].clone()), join);
+    assert_eq!((row, outcome), (None, MutationOutcome::Conflict(model.rows[0].clone())));
+}
+
+#[test]
+fn total_sibling_size_is_limited_to_one_message() {
+    let limits = SiblingLimits { merge_threshold: None, max_siblings: 100, max_actors: 20 };
+    // The values share one allocation.
+    let value = bytes::Bytes::from(vec![0; 16 << 20]);
+    let mut row = None;
+    let mut write = |epoch| {
+        let mutation = Mutation::Write {
+            write: ClientWrite {
+                client_context: Context::new(),
+                value: Some(value.clone()),
+                content_type: "".into(),
+                idempotency: None,
+                expires_at_us: None,
+                now_us: 0,
+            },
+            mint_params: MintParams {
+                node: NodeId(1),
+                incarnation: 1,
+                now_us: 5,
+                fresh_epoch: Epoch(epoch),
+            },
+            limits,
+        };
+        let (after, outcome) = apply(row.clone(), mutation);
+        row = after.or(row.take());
+        outcome
+    };
+    assert!(matches!(write(1), MutationOutcome::Written(_)));
+    assert!(matches!(write(2), MutationOutcome::Written(_)));
+    assert_eq!(write(3), MutationOutcome::TooManySiblings(3));
+}

@@ -1,0 +1,87 @@
+//! Rewrites an item from a backup so that it can be restored into a live table.
+//!
+//! Versions get new dots, in their original order, so that tombstones covering the old dots do not
+//! delete them. The old context is kept, because CRDT states refer to its dots and no node may mint
+//! them again.
+//!
+//! Guarantees: within one restore run the result is the same on every node, so retries are
+//! idempotent. Different runs use different dots, so a second restore recovers items deleted after
+//! the first.
+
+use super::context::Context;
+use super::dot::{Actor, Dot, Epoch};
+use super::id::NodeId;
+use super::siblings::{SiblingSet, Version};
+
+/// Returns the sibling set that the restore with id `run` stores for the backed-up `set`.
+pub fn restored(set: &SiblingSet, run: &str) -> SiblingSet {
+    // Derive the epoch from the state hash, so that different backups of an item get different
+    // dots.
+    let actor = Actor {
+        node: NodeId::from_name(&format!("restored by {run}")),
+        epoch: Epoch(u64::from_be_bytes(hash_prefix(&set.hash().0))),
+    };
+    let mut versions: Vec<(Dot, &Version)> =
+        set.siblings().map(|(dot, version)| (version.effective_dot(dot), version)).collect();
+    versions.sort_by_key(|(dot, _)| *dot);
+    let mut restored = set.without_versions();
+    for ((_, version), counter) in versions.into_iter().zip(1..) {
+        let version = Version { origin_dot: None, ..version.clone() };
+        restored.put(&Context::new(), Dot { actor, counter }, version);
+    }
+    restored
+}
+
+fn hash_prefix(bytes: &[u8; 16]) -> [u8; 8] {
+    let mut hash_prefix = [0; 8];
+    hash_prefix.copy_from_slice(&bytes[..8]);
+    hash_prefix
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::samples::arbitrary_rows;
+
+    /// Returns each version's value, timestamp and expiry time, in the order that modules receive
+    /// them.
+    fn values(set: &SiblingSet) -> Vec<(Option<bytes::Bytes>, u64, u64)> {
+        let mut versions: Vec<_> =
+            set.siblings().map(|(dot, version)| (version.effective_dot(dot), version)).collect();
+        versions.sort_by_key(|(dot, _)| *dot);
+        let versions = versions.into_iter().map(|(_, version)| version);
+        versions
+            .map(|version| (version.value.clone(), version.written_at_us, version.expires_at_us()))
+            .collect()
+    }
+
+    proptest! {
+        #[test]
+        fn restore_preserves_values_and_order(row in arbitrary_rows()) {
+            let restored_set = restored(&row.set, "run");
+            prop_assert!(restored_set.is_well_formed());
+            prop_assert_eq!(values(&restored_set), values(&row.set));
+            prop_assert_eq!(&restored_set, &restored(&row.set, "run"), "a restore must be deterministic");
+            // The old dots must stay covered, so that no node reuses a dot that a CRDT state refers
+            // to.
+            let mut context = restored_set.context().clone();
+            prop_assert!(!context.join(row.set.context()));
+        }
+
+        #[test]
+        fn second_restore_recovers_deleted_item(row in arbitrary_rows()) {
+            prop_assume!(!row.set.is_absent());
+            let first = restored(&row.set, "first");
+            // Simulate a delete whose context covers both the original item and the first restore.
+            let mut stored = row.set.clone();
+            stored.sync(&first);
+            let mut stored = stored.without_versions();
+            stored.sync(&first);
+            prop_assert!(stored.is_absent());
+            stored.sync(&restored(&row.set, "second"));
+            prop_assert_eq!(values(&stored), values(&row.set));
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! Caches compiled modules across `kinfold dev` runs, because compilation dominates a node's first
+//! startup.
+//!
+//! Guarantees: the cache directory is owned by the current user and not writable by others, because
+//! its contents are executed. It is trimmed to [`MAX_CACHE_BYTES`]. If it is unavailable, each node
+//! compiles its own modules.
+
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+use std::{env, fs, io};
+
+/// Size limit of the module cache. The built-in modules use about 3 MB per release; the rest is for
+/// user modules.
+const MAX_CACHE_BYTES: u64 = 64 << 20;
+
+/// Symlinks the shared module cache into a new node's data directory.
+pub fn link_into(data_dir: &Path) {
+    let linked =
+        default_cache_dir().ok_or_else(|| io::Error::other("HOME is not an absolute path"));
+    let linked = linked.and_then(|cache_dir| {
+        prepare_cache_dir(&cache_dir)?;
+        fs::create_dir_all(data_dir)?;
+        symlink(cache_dir, data_dir.join("compiled"))
+    });
+    if let Err(error) = linked {
+        tracing::debug!(%error, "module cache unavailable; this node will compile its modules");
+    }
+}
+
+/// Returns the cache path under `XDG_CACHE_HOME` or `~/.cache`, or `None` if neither is an absolute
+/// path.
+fn default_cache_dir() -> Option<PathBuf> {
+    let absolute = |name| {
+        let path = env::var_os(name).map(PathBuf::from);
+        path.filter(|path| path.is_absolute())
+    };
+    let caches = absolute("XDG_CACHE_HOME").or_else(|| Some(absolute("HOME")?.join(".cache")));
+    Some(caches?.join("kinfold/compiled"))
+}
+
+/// Creates the cache directory, checks its ownership, and evicts the oldest files above the size
+/// limit.
+fn prepare_cache_dir(cache_dir: &Path) -> io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(cache_dir)?;
+    // Setting permissions fails if the directory belongs to another user or is read-only.
+    fs::set_permissions(cache_dir, fs::Permissions::from_mode(0o700))?;
+    if fs::metadata(cache_dir)?.uid() != rustix::process::geteuid().as_raw() {
+        return Err(io::Error::other("the directory belongs to another user"));
+    }
+    let mut files: Vec<(SystemTime, u64, PathBuf)> = fs::read_dir(cache_dir)?
+        .filter_map(|entry| {
+            let entry = entry.ok()?;
+            let metadata = entry.metadata().ok()?;
+            Some((metadata.modified().ok()?, metadata.len(), entry.path()))
+        })
+        .collect();
+    files.sort();
+    let mut bytes = 0;
+    for (_, size, path) in files.into_iter().rev() {
+        bytes += size;
+        if bytes > MAX_CACHE_BYTES {
+            // An evicted module is recompiled on demand. Ignore errors, because another process may
+            // have deleted the file.
+            let _removed = fs::remove_file(path);
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn oldest_files_are_evicted_above_size_limit() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let cache_dir = dir.path().join("new/compiled");
+        prepare_cache_dir(&cache_dir).expect("created");
+        for age in 0..4 {
+            let file = fs::File::create(cache_dir.join(age.to_string())).expect("a file");
+            file.set_len(MAX_CACHE_BYTES / 3).expect("a size");
+            let modified = SystemTime::UNIX_EPOCH + std::time::Duration::from_secs(100 - age);
+            file.set_modified(modified).expect("an age");
+        }
+        prepare_cache_dir(&cache_dir).expect("the directory exists");
+        let remaining = fs::read_dir(&cache_dir).expect("the directory");
+        let mut remaining: Vec<_> =
+            remaining.map(|entry| entry.expect("a file").file_name()).collect();
+        remaining.sort();
+        assert_eq!(remaining, ["0", "1", "2"]);
+        assert_eq!(fs::metadata(&cache_dir).expect("metadata").mode() & 0o777, 0o700);
+    }
+}

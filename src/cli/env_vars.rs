@@ -1,0 +1,99 @@
+//! Warns about unrecognized `KINFOLD_*` environment variables.
+//!
+//! Such a variable is probably misspelled, and a node that misses its seeds bootstraps a separate
+//! cluster. Variables that Kubernetes injects for a service called `kinfold` are ignored.
+
+use std::collections::BTreeSet;
+
+use clap::{Command, CommandFactory};
+
+use super::{ACCESS_KEY_ENV_VAR, Cli};
+
+const ENV_VAR_PREFIX: &str = "KINFOLD_";
+
+/// Returns the names of all environment variables that any command reads.
+fn recognized_env_vars() -> BTreeSet<String> {
+    fn collect(command: &Command, recognized: &mut BTreeSet<String>) {
+        let variables = command.get_arguments().filter_map(|argument| argument.get_env());
+        recognized.extend(variables.map(|name| name.to_string_lossy().into_owned()));
+        for command in command.get_subcommands() {
+            collect(command, recognized);
+        }
+    }
+    let mut names = BTreeSet::from([ACCESS_KEY_ENV_VAR.to_owned()]);
+    collect(&Cli::command(), &mut names);
+    names
+}
+
+/// Returns whether this is a service discovery variable injected by Kubernetes (see "Discovering
+/// services" in its documentation).
+fn is_kubernetes_service_var(name: &str, value: &str) -> bool {
+    name.contains("_SERVICE_HOST")
+        || name.contains("_SERVICE_PORT")
+        || name.contains("_TCP") && name.contains("_PORT_")
+        || name.contains("_UDP") && name.contains("_PORT_")
+        || name.ends_with("_PORT") && value.contains("://")
+}
+
+fn unknown_var_warnings(variables: impl Iterator<Item = (String, String)>) -> Vec<String> {
+    let prefixed = variables.filter(|(name, value)| {
+        name.starts_with(ENV_VAR_PREFIX) && !is_kubernetes_service_var(name, value)
+    });
+    let mut prefixed = prefixed.map(|(name, _)| name).peekable();
+    if prefixed.peek().is_none() {
+        return Vec::new();
+    }
+    let recognized = recognized_env_vars();
+    let names: Vec<&str> = recognized.iter().map(String::as_str).collect();
+    let unknown = prefixed.filter(|name| !recognized.contains(name));
+    let warning = |name| {
+        format!("the variable {name} is not known and does nothing; there are {}", names.join(", "))
+    };
+    unknown.map(warning).collect()
+}
+
+/// Returns a warning for each `KINFOLD_*` variable in the environment that no command reads.
+pub fn warnings() -> Vec<String> {
+    let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
+    unknown_var_warnings(std::env::vars_os().map(|(name, value)| (text(name), text(value))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn warnings_for(variables: &[(&str, &str)]) -> Vec<String> {
+        let owned = variables.iter().map(|(name, value)| (name.to_string(), value.to_string()));
+        unknown_var_warnings(owned)
+    }
+
+    #[test]
+    fn misspelled_variables_cause_warnings() {
+        for recognized in ["KINFOLD_SEEDS", "KINFOLD_ENDPOINT", "KINFOLD_LOG", "KINFOLD_CONFIG"] {
+            assert_eq!(warnings_for(&[(recognized, "x"), ("HOME", "/")]), [""; 0], "{recognized}");
+        }
+        for unknown in ["KINFOLD_SEED", "KINFOLD_PORT", "KINFOLD_DATADIR"] {
+            let warnings = warnings_for(&[(unknown, "8101"), ("KINFOLD_NAME", "a")]);
+            assert_eq!(warnings.len(), 1, "{unknown}");
+            assert!(warnings[0].contains(&format!("variable {unknown} is")), "{warnings:?}");
+            assert!(warnings[0].contains("KINFOLD_SEEDS"), "{warnings:?}");
+        }
+    }
+
+    #[test]
+    fn kubernetes_service_variables_are_ignored() {
+        let service_vars = [
+            ("KINFOLD_SERVICE_HOST", "10.0.0.11"),
+            ("KINFOLD_SERVICE_PORT", "8101"),
+            ("KINFOLD_SERVICE_PORT_HTTP", "8101"),
+            ("KINFOLD_PORT", "tcp://10.0.0.11:8101"),
+            ("KINFOLD_PORT_8101_TCP", "tcp://10.0.0.11:8101"),
+            ("KINFOLD_PORT_8101_TCP_PROTO", "tcp"),
+            ("KINFOLD_PORT_8101_TCP_PORT", "8101"),
+            ("KINFOLD_PORT_8101_TCP_ADDR", "10.0.0.11"),
+            ("KINFOLD_PEERS_SERVICE_HOST", "10.0.0.12"),
+            ("KINFOLD_PEERS_PORT", "tcp://10.0.0.12:8101"),
+        ];
+        assert_eq!(warnings_for(&service_vars), [""; 0]);
+    }
+}

@@ -1,0 +1,152 @@
+//! `kinfold import` and `kinfold export`: move items between files and tables.
+//!
+//! `files` reads records from input files, and `plain_json` converts between DynamoDB attributes
+//! and plain JSON. This module has the shared helpers: retries, DynamoDB requests and checkpoints.
+
+pub mod export;
+mod files;
+pub mod import;
+mod plain_json;
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::ValueEnum;
+use hyper::StatusCode;
+use hyper::header::HeaderName;
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use kinfold_client::path::segment;
+use kinfold_client::{Client, Reply, Request};
+use serde_json::Value;
+
+use super::error::{CliError, expect_success};
+use super::output::{Output, cell};
+use crate::api::dynamodb::BEARER_AUTH_PATH;
+
+/// Maximum number of attempts for a retryable request. The backoff doubles each time, for a total
+/// of about 30 seconds.
+const MAX_ATTEMPTS: u32 = 9;
+const INITIAL_BACKOFF: Duration = Duration::from_millis(125);
+
+/// The file format of an import or export.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
+pub enum FileFormat {
+    /// DynamoDB JSON as exported to S3, with lines like {"Item":{"id":{"S":"a"}}}
+    Dynamodb,
+    /// One JSON object per line
+    Ndjson,
+    /// A header row, then one row per item
+    Csv,
+}
+
+fn usage_error(text: impl std::fmt::Display) -> CliError {
+    CliError::Usage(text.to_string())
+}
+
+fn file_error(path: &Path) -> impl Fn(std::io::Error) -> CliError {
+    |source| CliError::File { path: path.to_owned(), source }
+}
+
+/// Calls `send`, retrying temporary failures with exponential backoff. The request must be
+/// idempotent.
+async fn retry_with_backoff<T, F>(mut send: impl FnMut() -> F) -> Result<T, CliError>
+where
+    F: Future<Output = Result<T, CliError>>,
+{
+    for attempt in 1..MAX_ATTEMPTS {
+        match send().await {
+            Err(error) if error.exit_code() == super::error::EXIT_UNAVAILABLE => {
+                tokio::time::sleep(INITIAL_BACKOFF * (1 << (attempt - 1))).await;
+            }
+            result => return result,
+        }
+    }
+    send().await
+}
+
+/// Builds an error for a temporary failure, which can be retried.
+fn retryable_error(code: &str, detail: String) -> CliError {
+    CliError::Rejected {
+        status: StatusCode::SERVICE_UNAVAILABLE,
+        code: code.to_owned(),
+        detail,
+        hint: "; the same command goes on where this one ended".to_owned(),
+    }
+}
+
+/// Calls a DynamoDB API operation. Throttling and internal errors are returned as retryable.
+async fn call_dynamodb(client: &Client, operation: &str, body: &str) -> Result<Reply, CliError> {
+    let request =
+        Request::post(BEARER_AUTH_PATH, body.to_owned()).content_type("application/json")?;
+    let target = format!("DynamoDB_20120810.{operation}");
+    let request = request.header(HeaderName::from_static("x-amz-target"), &target)?;
+    let reply = client.send(request).await?;
+    if reply.status == StatusCode::OK {
+        return Ok(reply);
+    }
+    let error: Value = reply.json().unwrap_or_default();
+    let Some((_, code)) = error["__type"].as_str().and_then(|name| name.split_once('#')) else {
+        return expect_success(reply);
+    };
+    let detail = cell(error.get("message").unwrap_or(&error["Message"]));
+    Err(match code {
+        "ThrottlingException" | "InternalServerError" => retryable_error(code, detail),
+        _ => CliError::Rejected {
+            status: reply.status,
+            code: code.to_owned(),
+            detail,
+            hint: String::new(),
+        },
+    })
+}
+
+/// Returns the HTTP path of a table.
+fn table_path(table: &str) -> String {
+    format!("/v1/tables/{}", segment(table.as_bytes()))
+}
+
+/// A file that records the progress of an import or export so that it can resume. It is deleted on
+/// completion.
+struct Checkpoint {
+    path: PathBuf,
+    /// Identifies the command's arguments and inputs. A checkpoint for a different task is ignored.
+    task: Value,
+}
+
+impl Checkpoint {
+    fn read(&self) -> Option<Value> {
+        let mut checkpoint: Value =
+            serde_json::from_slice(&std::fs::read(&self.path).ok()?).ok()?;
+        (checkpoint["task"] == self.task).then(|| checkpoint["reached"].take())
+    }
+
+    fn write(&self, state: Value) -> Result<(), CliError> {
+        let checkpoint = serde_json::json!({"task": self.task, "reached": state});
+        let temp_path = self.path.with_added_extension("new");
+        std::fs::write(&temp_path, checkpoint.to_string()).map_err(file_error(&temp_path))?;
+        std::fs::rename(&temp_path, &self.path).map_err(file_error(&self.path))
+    }
+
+    fn remove(&self) -> Result<(), CliError> {
+        match std::fs::remove_file(&self.path) {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                Err(file_error(&self.path)(error))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Shows on a terminal how many items are done, of so many if that is known.
+fn progress_bar(output: &Output, message: &'static str, total: Option<u64>) -> ProgressBar {
+    let target = match output.json {
+        true => ProgressDrawTarget::hidden(),
+        false => ProgressDrawTarget::stderr(),
+    };
+    let template = match total {
+        Some(_) => "{msg} {bar:30} {human_pos} of {human_len} items, {eta} left",
+        None => "{msg} {human_pos} items",
+    };
+    let style = ProgressStyle::with_template(template).expect("a template");
+    ProgressBar::with_draw_target(total, target).with_style(style).with_message(message)
+}

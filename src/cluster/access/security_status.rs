@@ -1,0 +1,52 @@
+//! A node's authentication status, which it gossips to the other members.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// How a node treats unauthenticated clients and peers.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum AuthMode {
+    /// Authentication is off.
+    #[default]
+    Off,
+    /// Unauthenticated requests are served, and counted.
+    Warn,
+    /// Unauthenticated requests are rejected.
+    Enforce,
+}
+
+impl AuthMode {
+    /// Returns the mode's name in the configuration.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            AuthMode::Off => "off",
+            AuthMode::Warn => "warn",
+            AuthMode::Enforce => "enforce",
+        }
+    }
+}
+
+impl fmt::Display for AuthMode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+/// A member's authentication settings. They are gossiped so that operators can see when all nodes
+/// enforce authentication and have the same cluster secrets.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct SecurityStatus {
+    pub mode: AuthMode,
+    /// Fingerprints of the member's cluster secrets, in configured order. 0 marks an unused slot.
+    pub secret_fingerprints: [u32; 4],
+}
+
+impl SecurityStatus {
+    /// Returns the fingerprints of the configured secrets in hex, for display.
+    pub fn fingerprints(&self) -> Vec<String> {
+        let configured = self.secret_fingerprints.iter().filter(|secret| **secret != 0);
+        configured.map(|secret| format!("{secret:08x}")).collect()
+    }
+}

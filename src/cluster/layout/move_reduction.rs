@@ -1,0 +1,179 @@
+//! A post-pass that undoes unnecessary replica moves.
+//!
+//! Guarantees: the assignment stays valid, and the number of moves never increases.
+//!
+//! `rebalance` is greedy and rounds its targets before it knows the zone constraints. A replica can
+//! therefore sometimes return to its previous node, compensated by replicas that move anyway or by
+//! a different rounding. This is a cycle of cost −1 in the flow network.
+//!
+//! The pass ignores cycles that require an additional move first, and stops after
+//! `MAX_MOVE_CHECKS`, so a few unnecessary moves may remain.
+
+use std::collections::VecDeque;
+
+use super::rebalance::{BitMatrix, ReplicaAssignment};
+
+/// Limit on the number of candidate moves checked, about 50 ms of work. A join or departure needs a
+/// few thousand; the limit matters only when hundreds of nodes join at once.
+const MAX_MOVE_CHECKS: u32 = 2_000_000;
+
+/// An adjustment that does not increase the number of moved replicas.
+#[derive(Clone, Copy)]
+enum ZeroCostStep {
+    /// Moves the partition's replica from one node to another.
+    MoveReplica { partition: usize, from: u16, to: u16 },
+    /// Rounds one node's share up and another node's share down.
+    SwapRounding { rounded_up: u16, rounded_down: u16 },
+}
+
+impl ReplicaAssignment<'_> {
+    /// Moves replicas back to their previous nodes wherever zero-cost steps can restore the
+    /// balance.
+    pub(super) fn reduce_moves(&mut self) {
+        let mut checks_left = MAX_MOVE_CHECKS;
+        let mut improved = true;
+        while std::mem::take(&mut improved) {
+            // Skip node pairs that already failed in this pass: their other partitions almost
+            // always fail too.
+            let mut failed_pairs =
+                BitMatrix::new(self.replica_counts.len(), self.replica_counts.len());
+            for partition in self.partitions() {
+                let former_holders: Vec<u16> = self.former_holders(partition).collect();
+                for to in former_holders {
+                    let is_new_holder = |&from: &u16| {
+                        !self.previous.contains(from, partition)
+                            && self.may_move(partition, from, to)
+                    };
+                    let new_holders: Vec<u16> =
+                        self.holders(partition).filter(is_new_holder).collect();
+                    for from in new_holders {
+                        if failed_pairs.contains(from, to as usize) {
+                            continue;
+                        }
+                        if self.try_undo_move(partition, from, to, &mut checks_left) {
+                            improved = true;
+                            break;
+                        }
+                        failed_pairs.insert(from, to as usize);
+                    }
+                }
+                if checks_left == 0 {
+                    return;
+                }
+            }
+        }
+    }
+
+    /// Moves a replica back from its new node to a previous holder. Returns false, and changes
+    /// nothing, if zero-cost steps cannot restore the balance.
+    fn try_undo_move(
+        &mut self,
+        partition: usize,
+        from: u16,
+        to: u16,
+        checks_left: &mut u32,
+    ) -> bool {
+        self.replace(partition, from, to);
+        if let Some(steps) = self.find_zero_cost_path(to, from, checks_left) {
+            let applied = steps.iter().take_while(|step| self.apply_step(**step)).count();
+            if applied == steps.len() {
+                return true;
+            }
+            // Roll back: two steps on one partition may be valid individually but not together.
+            steps[..applied].iter().rev().for_each(|step| self.revert_step(*step));
+        }
+        self.replace(partition, to, from);
+        false
+    }
+
+    fn apply_step(&mut self, step: ZeroCostStep) -> bool {
+        match step {
+            ZeroCostStep::MoveReplica { partition, from, to } => {
+                let allowed = self.may_move(partition, from, to);
+                if allowed {
+                    self.replace(partition, from, to);
+                }
+                allowed
+            }
+            ZeroCostStep::SwapRounding { rounded_up, rounded_down } => {
+                self.target[rounded_up as usize] += 1;
+                self.target[rounded_down as usize] -= 1;
+                true
+            }
+        }
+    }
+
+    fn revert_step(&mut self, step: ZeroCostStep) {
+        match step {
+            ZeroCostStep::MoveReplica { partition, from, to } => self.replace(partition, to, from),
+            ZeroCostStep::SwapRounding { rounded_up, rounded_down } => {
+                self.target[rounded_up as usize] -= 1;
+                self.target[rounded_down as usize] += 1;
+            }
+        }
+    }
+
+    /// Finds the shortest sequence of zero-cost steps that shifts a surplus replica from `start` to
+    /// `end`. Returns `None` if there is none or the check limit is reached.
+    fn find_zero_cost_path(
+        &self,
+        start: u16,
+        end: u16,
+        checks_left: &mut u32,
+    ) -> Option<Vec<ZeroCostStep>> {
+        let nodes = self.replica_counts.len() as u16;
+        let mut predecessors: Vec<Option<ZeroCostStep>> = vec![None; self.replica_counts.len()];
+        let mut rounded = false;
+        let mut queue = VecDeque::from([start]);
+        while let Some(from) = queue.pop_front() {
+            if from == end {
+                return Some(trace_path(&predecessors, start, end));
+            }
+            if !rounded && self.may_round_up(from) {
+                // The surplus passes to the node whose share is rounded down instead.
+                rounded = true;
+                for rounded_down in (0..nodes).filter(|&node| self.may_round_down(node)) {
+                    if rounded_down != start && predecessors[rounded_down as usize].is_none() {
+                        predecessors[rounded_down as usize] =
+                            Some(ZeroCostStep::SwapRounding { rounded_up: from, rounded_down });
+                        queue.push_back(rounded_down);
+                    }
+                }
+            }
+            for partition in self.current.partitions_of(from) {
+                // A replica that has already moved can move anywhere at no extra cost. An unmoved
+                // replica can move only to a former holder of its partition.
+                let is_new_holder = !self.previous.contains(from, partition);
+                let any_node = if is_new_holder { 0..nodes } else { 0..0 };
+                let former_holders = self.former_holders(partition).filter(|_| !is_new_holder);
+                for to in any_node.chain(former_holders) {
+                    if to == start || predecessors[to as usize].is_some() {
+                        continue;
+                    }
+                    *checks_left = checks_left.checked_sub(1)?;
+                    if self.may_move(partition, from, to) {
+                        predecessors[to as usize] =
+                            Some(ZeroCostStep::MoveReplica { partition, from, to });
+                        queue.push_back(to);
+                    }
+                }
+            }
+        }
+        None
+    }
+}
+
+fn trace_path(predecessors: &[Option<ZeroCostStep>], start: u16, end: u16) -> Vec<ZeroCostStep> {
+    let mut steps = Vec::new();
+    let mut node = end;
+    while node != start {
+        let step = predecessors[node as usize].expect("visited nodes have a predecessor");
+        steps.push(step);
+        node = match step {
+            ZeroCostStep::MoveReplica { from, .. } => from,
+            ZeroCostStep::SwapRounding { rounded_up, .. } => rounded_up,
+        };
+    }
+    steps.reverse();
+    steps
+}

@@ -1,0 +1,331 @@
+//! Bootstrap: how a node without persisted state discovers its cluster or creates one.
+//!
+//! Guarantees: only a node that is first in its own seed list bootstraps a cluster, and only if no
+//! other seed reports one. It announces the cluster only after persisting it. All other nodes poll
+//! the seeds until one reports a cluster.
+//!
+//! With the seed list a, b, c on every node:
+//!
+//! - a starts first: its connections are refused, and it bootstraps after `seed_timeout_ms`. The
+//!   others join when they start.
+//! - a starts last: b and c report no cluster, so a bootstraps immediately and notifies them, and
+//!   they join.
+//! - a crashes while bootstrapping: the cluster was not announced before it was durable, so a
+//!   either recovers it or bootstraps another. Only one cluster exists.
+//! - a was wiped: b or c reports the cluster, and a joins it. They may be restarting too, which is
+//!   why a waits after a refused connection.
+//! - a restarts with its state: this module is not involved.
+//!
+//! If the seed lists disagree and two nodes would bootstrap, the one with the smaller id does and
+//! the other waits, provided that they can reach each other.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use super::{
+    Address, GossipMessage, MAX_MEMBERS, MAX_SEEDS, Membership, MembershipEffect, NodeIdentity,
+    NotReadyReason,
+};
+use crate::id::{ClusterId, NodeId};
+use crate::layout::Layout;
+
+/// Number of recent requests tracked per seed. Responses to older requests are ignored.
+const TRACKED_REQUESTS_PER_SEED: usize = 4;
+/// After this many requests without a response, the not-ready reason lists a seed as unresponsive.
+const MISSED_RESPONSE_THRESHOLD: u32 = 3;
+
+/// The state of cluster discovery and bootstrap on this node.
+#[derive(Debug)]
+pub(super) struct BootstrapState {
+    seeds: Vec<Seed>,
+    /// The first configured seed address, for status messages.
+    first_seed: Option<Address>,
+    is_first_seed: bool,
+    started_ms: Option<u64>,
+    next_poll_ms: u64,
+    /// Until this time, this node defers bootstrapping to a node with a smaller id.
+    yield_until_ms: u64,
+    /// The gossip round and seed index of each recent request.
+    recent_requests: VecDeque<(u64, usize)>,
+    /// The revision that must be durable before the new cluster is announced.
+    pending_revision: Option<u64>,
+    /// Nodes that tried to join before the cluster existed. They are notified once it does.
+    waiting_nodes: BTreeMap<NodeId, Address>,
+    /// When to retry persisting `pending_revision`, or 0 if no retry is scheduled yet.
+    persist_retry_at_ms: u64,
+    /// Whether this process bootstrapped its cluster.
+    pub(super) has_bootstrapped: bool,
+    /// Whether another seed was waiting for a cluster when this node bootstrapped.
+    has_waiting_seeds: bool,
+    expect_joins_until_ms: u64,
+    seed_timeout_ms: u64,
+}
+
+#[derive(Debug)]
+struct Seed {
+    address: Address,
+    missed_responses: u32,
+    status: SeedStatus,
+}
+
+/// The latest result of polling a seed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum SeedStatus {
+    Unknown,
+    Unreachable,
+    NoCluster,
+    /// The seed address resolves to this node.
+    LocalNode,
+}
+
+impl BootstrapState {
+    pub(super) fn new(identity: &NodeIdentity) -> Self {
+        let mut seeds: Vec<Seed> = Vec::new();
+        for address in &identity.seeds {
+            let is_duplicate = seeds.iter().any(|seed| seed.address == *address);
+            if *address != identity.address && !is_duplicate && seeds.len() < MAX_SEEDS {
+                seeds.push(Seed {
+                    address: address.clone(),
+                    missed_responses: 0,
+                    status: SeedStatus::Unknown,
+                });
+            }
+        }
+        let first_seed = identity.seeds.first().cloned();
+        BootstrapState {
+            seeds,
+            is_first_seed: first_seed
+                .as_ref()
+                .is_none_or(|first_seed| *first_seed == identity.address),
+            first_seed,
+            started_ms: None,
+            next_poll_ms: 0,
+            yield_until_ms: 0,
+            recent_requests: VecDeque::new(),
+            pending_revision: None,
+            waiting_nodes: BTreeMap::new(),
+            persist_retry_at_ms: 0,
+            has_bootstrapped: false,
+            has_waiting_seeds: false,
+            expect_joins_until_ms: 0,
+            seed_timeout_ms: 0,
+        }
+    }
+
+    /// Returns the seed addresses, excluding this node's own.
+    pub(super) fn seed_addresses(&self) -> impl Iterator<Item = &Address> {
+        let others = self.seeds.iter().filter(|seed| seed.status != SeedStatus::LocalNode);
+        others.map(|seed| &seed.address)
+    }
+
+    /// Returns whether this node would bootstrap a cluster if no seed has one.
+    pub(super) fn may_bootstrap(&self) -> bool {
+        self.is_first_seed
+    }
+
+    /// Returns false while a newly bootstrapped cluster is not persisted yet and must not be
+    /// announced.
+    pub(super) fn is_durable(&self) -> bool {
+        self.pending_revision.is_none()
+    }
+
+    /// Records that `revision` is durable. Returns true if that completes the bootstrap.
+    pub(super) fn on_durable(&mut self, revision: u64, now_ms: u64) -> bool {
+        let done =
+            self.pending_revision.is_some_and(|pending_revision| revision >= pending_revision);
+        if done {
+            self.pending_revision = None;
+            self.expect_joins_until_ms = now_ms + self.seed_timeout_ms;
+        }
+        done
+    }
+
+    /// Returns whether seeds that were waiting at bootstrap are still expected to join shortly.
+    pub(super) fn expects_joins(&self, now_ms: u64) -> bool {
+        self.has_waiting_seeds && now_ms < self.expect_joins_until_ms
+    }
+
+    /// Polls the seeds on the next tick, because a peer has shown that a cluster exists.
+    pub(super) fn poll_seeds_now(&mut self) {
+        self.next_poll_ms = 0;
+    }
+
+    /// Marks the seed polled in `round` as unreachable. Returns false if that round was not a seed
+    /// poll.
+    pub(super) fn on_unreachable(&mut self, round: u64) -> bool {
+        self.record_seed_status(round, SeedStatus::Unreachable)
+    }
+
+    /// Records that the seed polled in `round` is this node itself.
+    pub(super) fn on_own_request(&mut self, round: u64) {
+        if self.record_seed_status(round, SeedStatus::LocalNode) {
+            let is_local_first_seed = |seed: &Seed| {
+                seed.status == SeedStatus::LocalNode
+                    && Some(&seed.address) == self.first_seed.as_ref()
+            };
+            self.is_first_seed |= self.seeds.iter().any(is_local_first_seed);
+        }
+    }
+
+    /// Records that the seed polled in `round` is not in a cluster.
+    pub(super) fn on_no_cluster(&mut self, round: u64) {
+        self.record_seed_status(round, SeedStatus::NoCluster);
+    }
+
+    /// Records a node that wants to join before this node has a cluster.
+    pub(super) fn on_join_request(&mut self, from: NodeId, address: &Address) {
+        if self.waiting_nodes.len() < MAX_MEMBERS || self.waiting_nodes.contains_key(&from) {
+            self.waiting_nodes.insert(from, address.clone());
+        }
+    }
+
+    /// Drains the nodes that tried to join before the cluster existed.
+    pub(super) fn take_waiting_nodes(&mut self) -> BTreeMap<NodeId, Address> {
+        std::mem::take(&mut self.waiting_nodes)
+    }
+
+    /// Postpones bootstrapping, because a node with a smaller id is also about to bootstrap.
+    pub(super) fn defer_to_peer(&mut self, now_ms: u64, seed_timeout_ms: u64) {
+        self.yield_until_ms = now_ms + seed_timeout_ms;
+    }
+
+    fn record_seed_status(&mut self, round: u64, status: SeedStatus) -> bool {
+        let Some(&(_, seed)) =
+            self.recent_requests.iter().find(|(request_round, _)| *request_round == round)
+        else {
+            return false;
+        };
+        let seed = &mut self.seeds[seed];
+        seed.missed_responses = 0;
+        if seed.status != SeedStatus::LocalNode {
+            seed.status = status;
+        }
+        true
+    }
+
+    /// Returns whether this node is the first seed, is not deferring to a peer, and every other
+    /// seed has reported no cluster or timed out.
+    fn should_bootstrap(&self, now_ms: u64) -> bool {
+        let waited_ms = now_ms.saturating_sub(self.started_ms.unwrap_or(now_ms));
+        let all_resolved = self.seeds.iter().all(|seed| match seed.status {
+            SeedStatus::NoCluster | SeedStatus::LocalNode => true,
+            SeedStatus::Unreachable => waited_ms >= self.seed_timeout_ms,
+            SeedStatus::Unknown => waited_ms >= 2 * self.seed_timeout_ms,
+        });
+        self.is_first_seed && all_resolved && now_ms >= self.yield_until_ms
+    }
+
+    /// Returns the not-ready reason of a node that is still discovering its cluster.
+    pub(super) fn not_ready_reason(&self) -> NotReadyReason {
+        let status = |status| self.seeds.iter().any(|seed| seed.status == status);
+        let is_unresponsive = |seed: &Seed| match seed.status {
+            SeedStatus::Unreachable | SeedStatus::LocalNode => true,
+            SeedStatus::Unknown => seed.missed_responses >= MISSED_RESPONSE_THRESHOLD,
+            SeedStatus::NoCluster => false,
+        };
+        if let Some(first_seed) = self.first_seed.clone().filter(|_| status(SeedStatus::NoCluster))
+        {
+            return NotReadyReason::NoClusterYet { first_seed };
+        }
+        if self.is_first_seed || !self.seeds.iter().all(is_unresponsive) {
+            return NotReadyReason::DiscoveringCluster;
+        }
+        let seeds: Vec<String> = self.seed_addresses().map(ToString::to_string).collect();
+        NotReadyReason::SeedsUnreachable { seeds: seeds.join(", ") }
+    }
+}
+
+impl Membership {
+    /// Returns the seeds that may belong to an earlier cluster of this first seed: they have
+    /// neither reported having no cluster nor joined this one. Seeds may be listed under aliases,
+    /// so the result is empty once the cluster has as many members as seeds.
+    pub fn unresponsive_seeds(&self) -> Vec<&Address> {
+        let bootstrap = &self.bootstrap;
+        if !bootstrap.is_first_seed || self.members.len() > bootstrap.seed_addresses().count() {
+            return Vec::new();
+        }
+        let is_member =
+            |seed: &Seed| self.members.values().any(|member| member.address == seed.address);
+        let is_unresponsive =
+            |seed: &Seed| matches!(seed.status, SeedStatus::Unknown | SeedStatus::Unreachable);
+        let seeds = bootstrap.seeds.iter();
+        let unresponsive = seeds.filter(|seed| is_unresponsive(seed) && !is_member(seed));
+        unresponsive.map(|seed| &seed.address).collect()
+    }
+
+    /// Polls the seeds when due, and bootstraps a cluster if none exists and this node is entitled
+    /// to.
+    pub(super) fn discover_cluster(
+        &mut self,
+        now_ms: u64,
+        now_us: u64,
+        rng: &mut dyn FnMut() -> u64,
+    ) {
+        self.bootstrap.seed_timeout_ms = self.timing.seed_timeout_ms;
+        self.bootstrap.started_ms.get_or_insert(now_ms);
+        if now_ms >= self.bootstrap.next_poll_ms {
+            self.bootstrap.next_poll_ms = now_ms + self.timing.seed_poll_interval_ms;
+            for index in 0..self.bootstrap.seeds.len() {
+                if self.bootstrap.seeds[index].status != SeedStatus::LocalNode {
+                    self.poll_seed(index, now_us);
+                }
+            }
+        }
+        if self.bootstrap.should_bootstrap(now_ms) {
+            self.bootstrap_cluster(ClusterId(rng()));
+        }
+    }
+
+    fn poll_seed(&mut self, index: usize, now_us: u64) {
+        let summary = self.build_digest(now_us);
+        let bootstrap = &mut self.bootstrap;
+        bootstrap.recent_requests.push_back((summary.round, index));
+        if bootstrap.recent_requests.len() > TRACKED_REQUESTS_PER_SEED * bootstrap.seeds.len() {
+            bootstrap.recent_requests.pop_front();
+        }
+        let seed = &mut bootstrap.seeds[index];
+        seed.missed_responses = seed.missed_responses.saturating_add(1);
+        self.effects.push(MembershipEffect::SendToAddress {
+            address: seed.address.clone(),
+            message: GossipMessage::Digest(Box::new(summary)),
+        });
+    }
+
+    /// Bootstraps a new cluster. It is announced only once it is durable.
+    fn bootstrap_cluster(&mut self, cluster: ClusterId) {
+        self.cluster = Some(cluster);
+        let bootstrap_node = self.candidate_of(self.me());
+        let NodeIdentity { partitions, replicas, .. } = self.identity;
+        self.bootstrap.has_bootstrapped = true;
+        self.bootstrap.has_waiting_seeds =
+            self.bootstrap.seeds.iter().any(|seed| seed.status == SeedStatus::NoCluster);
+        self.gossip.mark_caught_up();
+        self.add_layout(Layout::bootstrap(partitions, replicas, bootstrap_node));
+        self.mark_newest_synced();
+        self.advance_layouts();
+        self.bootstrap.pending_revision = Some(self.revision);
+        self.bootstrap.persist_retry_at_ms = 0;
+    }
+
+    /// Periodically repeats the request to persist the new cluster, in case the store write failed.
+    pub(super) fn retry_persist(&mut self, now_ms: u64) {
+        if self.bootstrap.persist_retry_at_ms == 0 {
+            self.bootstrap.persist_retry_at_ms = now_ms + self.timing.seed_timeout_ms;
+        } else if now_ms >= self.bootstrap.persist_retry_at_ms {
+            self.bootstrap.persist_retry_at_ms = now_ms + self.timing.seed_timeout_ms;
+            self.requested_revision = 0;
+        }
+    }
+
+    /// Handles contact with a peer that has no cluster either. Defers to it if it may bootstrap and
+    /// has the smaller id.
+    pub(super) fn on_bootstrap_candidate(
+        &mut self,
+        peer: NodeId,
+        may_bootstrap: bool,
+        now_ms: u64,
+    ) {
+        if may_bootstrap && peer < self.identity.node {
+            self.bootstrap.defer_to_peer(now_ms, self.timing.seed_timeout_ms);
+        }
+    }
+}

@@ -1,0 +1,65 @@
+//! Membership queries for the admission check: the facts that this node reports to starting peers,
+//! and the exclusion of this node itself.
+
+use super::admission::MemberReport;
+use super::{Address, Member, Membership, MembershipFault};
+use crate::id::NodeId;
+
+impl Membership {
+    /// Returns this node's record of `node`, or `None` if it was never a member.
+    pub fn member_report(&self, node: NodeId) -> Option<MemberReport> {
+        let member = self.members.get(&node)?;
+        Some(MemberReport {
+            address: member.address.clone(),
+            status: member.status,
+            is_up: self.is_up(node),
+            born: member.join_incarnation,
+            incarnation: member.incarnation,
+            heartbeat: member.heartbeat,
+            before: self.previous_incarnations.get(&node).copied(),
+        })
+    }
+
+    /// Returns the interval between gossip rounds, and so between heartbeats.
+    pub fn gossip_interval_ms(&self) -> u64 {
+        self.timing.gossip_interval_ms
+    }
+
+    /// Returns the seeds whose cluster this node would join. Empty unless it is the only member of
+    /// a cluster without strict tables.
+    pub fn joinable_seeds(&self) -> Vec<Address> {
+        let is_alone = self.cluster.is_some() && self.peers().next().is_none();
+        let would_join = is_alone && !self.catalog.has_strict_tables();
+        let seeds = self.bootstrap.seed_addresses().filter(|_| would_join);
+        seeds.cloned().collect()
+    }
+
+    /// Returns whether `node` is up and reports having all data that the read layout assigns to it.
+    pub fn is_up_and_synced(&self, node: NodeId) -> bool {
+        let is_synced = |member: &Member| member.layout_synced >= self.history.read_version();
+        self.is_up(node) && self.members.get(&node).is_some_and(is_synced)
+    }
+
+    /// Returns whether this node just raised its incarnation because its data directory was rolled
+    /// back, and not because of a wipe or a duplicate name.
+    pub fn was_data_dir_rolled_back(&self) -> bool {
+        self.identity_conflicts == 0 && self.me().join_incarnation < self.me().incarnation
+    }
+
+    /// Excludes this node from the cluster with a fatal fault. Call before the node starts
+    /// participating.
+    pub fn deny_admission(&mut self, fault: MembershipFault) {
+        self.fatal_fault = Some(fault);
+    }
+
+    /// Saves the last heartbeat of a member's previous incarnation when it restarts. The admission
+    /// check uses it to detect a stale copy of that member's data directory.
+    pub(super) fn record_previous_incarnation(&mut self, node: NodeId, new_incarnation: u64) {
+        if let Some(previous) = self.members.get(&node)
+            && previous.incarnation < new_incarnation
+        {
+            let last_seen = (previous.incarnation, previous.heartbeat);
+            self.previous_incarnations.insert(node, last_seen);
+        }
+    }
+}

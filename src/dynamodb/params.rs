@@ -1,0 +1,270 @@
+//! Reads request parameters and validates them against the constraints of the DynamoDB API model.
+//!
+//! Guarantees: `null` is treated as absent. Unknown parameters are ignored, because newer SDKs may
+//! send them. A parameter of the wrong JSON type causes a `SerializationException`.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::ops::RangeInclusive;
+
+use kinfold_attributes::{Attributes, Value, json};
+use serde::Deserialize;
+use serde_json::value::RawValue;
+
+use crate::error::{self, Error, Result};
+
+/// Maximum number of characters of an invalid value that an error message quotes.
+const MAX_ERROR_VALUE_CHARS: usize = 1_000;
+
+/// A JSON object of request parameters, each parsed lazily on access.
+#[derive(Clone, Debug, Default, Deserialize)]
+pub struct Params<'j>(#[serde(borrow)] BTreeMap<String, &'j RawValue>);
+
+impl<'j> Params<'j> {
+    pub fn parse(body: &'j [u8]) -> Result<Self> {
+        serde_json::from_slice(body).map_err(error::malformed)
+    }
+
+    /// Returns a parameter's raw JSON, or `None` if it is absent or `null`.
+    pub fn raw_json(&self, name: &str) -> Option<&'j str> {
+        let json = self.0.get(name).map(|param| param.get());
+        json.filter(|json| *json != "null")
+    }
+
+    pub fn has(&self, name: &str) -> bool {
+        self.raw_json(name).is_some()
+    }
+
+    pub fn names(&self) -> impl Iterator<Item = &str> {
+        self.0.keys().map(String::as_str)
+    }
+
+    pub fn get<T: Deserialize<'j>>(&self, name: &str) -> Result<Option<T>> {
+        let parsed = self.raw_json(name).map(serde_json::from_str).transpose();
+        parsed.map_err(|cause| error::malformed(format_args!("{name}: {cause}")))
+    }
+
+    pub fn string(&self, name: &str) -> Result<Option<String>> {
+        self.get(name)
+    }
+
+    pub fn object(&self, name: &str) -> Result<Option<Params<'j>>> {
+        self.get(name)
+    }
+
+    pub fn objects(&self, name: &str) -> Result<Option<Vec<Params<'j>>>> {
+        self.get(name)
+    }
+
+    /// Parses a parameter as an attribute map (an item or a key). Returns `None` if it is absent.
+    pub fn item(&self, name: &str) -> Result<Option<Attributes>> {
+        let item = self.raw_json(name).map(|raw| json::parse_item(raw.as_bytes()));
+        Ok(item.transpose()?)
+    }
+
+    pub fn value(&self, name: &str) -> Result<Option<Value>> {
+        let value = self.raw_json(name).map(|raw| json::parse_value(raw.as_bytes()));
+        Ok(value.transpose()?)
+    }
+
+    /// Parses a parameter as a list of attribute values. Returns an empty list if it is absent.
+    pub fn values(&self, name: &str) -> Result<Vec<Value>> {
+        let elements: Vec<&RawValue> = self.get(name)?.unwrap_or_default();
+        let parse = |value: &&RawValue| Ok(json::parse_value(value.get().as_bytes())?);
+        elements.iter().map(parse).collect()
+    }
+
+    /// Returns the table name from `TableName`, which may be an ARN. An invalid name is reported on
+    /// its own, without other validation errors.
+    pub fn table_name(&self) -> Result<String> {
+        let name = self.string("TableName")?;
+        let mut validator = ParamValidator::default();
+        validator.require(self, "TableName");
+        validator.finish()?;
+        parse_table_name(&name.unwrap_or_default(), "tableName")
+    }
+}
+
+/// Validates a table name, after extracting it from the ARN if `name` is one.
+pub fn parse_table_name(name: &str, param_path: &str) -> Result<String> {
+    let name = table_name_from_arn(name).unwrap_or(name);
+    let mut validator = ParamValidator::default();
+    match name.is_empty() {
+        true => validator.check_length(param_path, name, 0, 1..=1),
+        false => validator.check_name(param_path, name),
+    }
+    validator.finish().map(|()| name.to_owned())
+}
+
+/// Returns the table name in an ARN, ignoring region and account. Returns `None` if `arn` is not a
+/// table ARN.
+pub fn table_name_from_arn(arn: &str) -> Option<&str> {
+    // Batch responses echo the ARN unescaped, so it must not contain characters that need JSON
+    // escaping.
+    let is_json_safe =
+        |rest: &&str| rest.bytes().all(|byte| byte.is_ascii_graphic() && !b"\"\\".contains(&byte));
+    let resource = arn.strip_prefix("arn:").filter(is_json_safe)?.splitn(5, ':').nth(4)?;
+    resource.strip_prefix("table/")?.split('/').next()
+}
+
+/// Collects parameter constraint violations, so that a single error reports all of them.
+#[derive(Debug, Default)]
+pub struct ParamValidator {
+    violations: Vec<String>,
+    /// Path of the nested object being validated, such as `keySchema.1.member.`.
+    pub path_prefix: String,
+}
+
+impl ParamValidator {
+    /// Records that `value` violates `constraint`. The first letter of `param_path` is lowercased
+    /// in the message.
+    pub fn add_violation(
+        &mut self,
+        value: Option<impl Display>,
+        param_path: &str,
+        constraint: Error,
+    ) {
+        let quote = |value: String| {
+            format!("'{}' ", value.chars().take(MAX_ERROR_VALUE_CHARS).collect::<String>())
+        };
+        let value = value.map_or("null ".to_owned(), |value| quote(value.to_string()));
+        let (first, rest) = param_path.split_at(1);
+        let param_path = format!("{}{}{rest}", self.path_prefix, first.to_ascii_lowercase());
+        self.violations
+            .push(error::constraint_violation(value, param_path, constraint.message).message);
+    }
+
+    /// Records a constraint violation without quoting the value, as AWS does for some operations.
+    pub fn add_violation_without_value(&mut self, param_path: &str, constraint: Error) {
+        self.violations
+            .push(error::constraint_violation("", param_path, constraint.message).message);
+    }
+
+    pub fn require(&mut self, params: &Params<'_>, name: &str) {
+        if !params.has(name) {
+            self.add_violation(None::<&str>, name, error::is_null());
+        }
+    }
+
+    /// Reads an optional enum parameter. Records a violation and returns `None` if its value is not
+    /// in `allowed`.
+    pub fn enum_value(
+        &mut self,
+        params: &Params<'_>,
+        name: &str,
+        allowed: &[&'static str],
+    ) -> Result<Option<&'static str>> {
+        let Some(given) = params.string(name)? else {
+            return Ok(None);
+        };
+        let word = allowed.iter().copied().find(|word| *word == given);
+        if word.is_none() {
+            self.add_violation(Some(given), name, error::not_in_enum(allowed.join(", ")));
+        }
+        Ok(word)
+    }
+
+    /// Reads an optional integer parameter and records a violation if it is outside `range`.
+    pub fn integer(
+        &mut self,
+        params: &Params<'_>,
+        name: &str,
+        range: RangeInclusive<i64>,
+    ) -> Result<Option<u64>> {
+        let number: Option<i64> = params.get(name)?;
+        if let Some(violation) = number.and_then(|number| range_violation("value", number, &range))
+        {
+            self.add_violation(number, name, violation);
+        }
+        Ok(number.map(i64::unsigned_abs))
+    }
+
+    pub fn check_length(
+        &mut self,
+        param_path: &str,
+        displayed: &str,
+        length: usize,
+        range: RangeInclusive<i64>,
+    ) {
+        if let Some(violation) = range_violation("length", length as i64, &range) {
+            self.add_violation(Some(displayed), param_path, violation);
+        }
+    }
+
+    /// Reads a required string parameter and checks its length.
+    pub fn required_string(
+        &mut self,
+        params: &Params<'_>,
+        name: &str,
+        length: RangeInclusive<i64>,
+    ) -> Result<String> {
+        self.require(params, name);
+        let text = params.string(name)?;
+        if let Some(text) = &text {
+            self.check_length(name, text, text.chars().count(), length);
+        }
+        Ok(text.unwrap_or_default())
+    }
+
+    /// Reads a required list of objects and checks its length.
+    pub fn required_list<'j>(
+        &mut self,
+        params: &Params<'j>,
+        name: &str,
+        length: RangeInclusive<i64>,
+    ) -> Result<Vec<Params<'j>>> {
+        self.require(params, name);
+        let list = params.objects(name)?;
+        if let (Some(list), Some(json)) = (&list, params.raw_json(name)) {
+            self.check_length(name, &truncate_list(json), list.len(), length);
+        }
+        Ok(list.unwrap_or_default())
+    }
+
+    /// Checks the characters and length of a table or index name.
+    pub fn check_name(&mut self, param_path: &str, name: &str) {
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
+        if !name.bytes().all(is_allowed) {
+            self.add_violation(Some(name), param_path, error::invalid_name_characters());
+        }
+        self.check_length(param_path, name, name.len(), 3..=255);
+    }
+
+    /// Runs `read` on a nested object, prefixing the paths of its violations with `param_path`.
+    pub fn with_path<T>(
+        &mut self,
+        param_path: impl Display,
+        read: impl FnOnce(&mut Self) -> T,
+    ) -> T {
+        let prefix_len = self.path_prefix.len();
+        self.path_prefix += &format!("{param_path}.");
+        let read = read(self);
+        self.path_prefix.truncate(prefix_len);
+        read
+    }
+
+    /// Returns a `ValidationException` that lists all recorded violations, if there are any.
+    pub fn finish(self) -> Result<()> {
+        let messages = self.violations.join("; ");
+        match self.violations.len() {
+            0 => Ok(()),
+            1 => Err(error::validation_errors(1, "error", messages)),
+            count => Err(error::validation_errors(count, "errors", messages)),
+        }
+    }
+}
+
+/// Truncates a JSON list for use in an error message.
+pub fn truncate_list(list: &str) -> String {
+    match list.char_indices().nth(MAX_ERROR_VALUE_CHARS / 2) {
+        Some((end, _)) => format!("{}...]", &list[..end]),
+        None => list.to_owned(),
+    }
+}
+
+fn range_violation(quantity: &str, number: i64, range: &RangeInclusive<i64>) -> Option<Error> {
+    match number < *range.start() {
+        true => Some(error::below_minimum(quantity, range.start())),
+        false => (number > *range.end()).then(|| error::above_maximum(quantity, range.end())),
+    }
+}

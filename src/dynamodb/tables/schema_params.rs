@@ -1,0 +1,314 @@
+//! Parses the parameters shared by `CreateTable` and `UpdateTable`: keys, indexes, throughput and
+//! streams.
+//!
+//! As on AWS, validation has two phases: first the constraints of each parameter, then consistency
+//! between parameters.
+
+use kinfold_attributes::schema::{
+    Index, ItemSchema, KeyAttribute, KeySchema, Schema, StreamSettings, Throughput,
+};
+use serde_json::{Value, json};
+
+use crate::error::{self, Result};
+use crate::params::{ParamValidator, Params};
+
+/// Maximum number of global secondary indexes per table.
+const MAX_GLOBAL_INDEXES: usize = 20;
+const MAX_LOCAL_INDEXES: usize = 5;
+/// Maximum number of `NonKeyAttributes` in one index projection.
+const MAX_PROJECTED_PER_INDEX: i64 = 20;
+const MAX_PROJECTED_PER_TABLE: usize = 100;
+
+/// The elements of a `KeySchema`: attribute name and key type (`HASH` or `RANGE`).
+pub type KeySchemaElements = Vec<(String, &'static str)>;
+
+/// An index definition from a request, not yet validated against the table.
+pub struct IndexSpec {
+    pub name: String,
+    key_schema: KeySchemaElements,
+    projection_type: Option<&'static str>,
+    non_key_attributes: Option<Vec<String>>,
+    throughput: Option<Throughput>,
+}
+
+/// Parses each object of an optional list parameter with `read`. Validation errors include the
+/// object's position.
+pub fn parse_each<'j, T>(
+    validator: &mut ParamValidator,
+    request: &Params<'j>,
+    param: &str,
+    read: impl Fn(&mut ParamValidator, &Params<'j>) -> Result<T>,
+) -> Result<Vec<T>> {
+    let entries = request.objects(param)?.unwrap_or_default();
+    let name = param[..1].to_ascii_lowercase() + &param[1..];
+    let entry = |(entry, position)| {
+        validator
+            .with_path(format_args!("{name}.{position}.member"), |validator| read(validator, entry))
+    };
+    entries.iter().zip(1..).map(entry).collect()
+}
+
+/// Parses a list whose entries have an `AttributeName` and one enum field.
+fn parse_attribute_list(
+    validator: &mut ParamValidator,
+    request: &Params<'_>,
+    [list, param]: [&str; 2],
+    allowed: &[&'static str],
+) -> Result<KeySchemaElements> {
+    parse_each(validator, request, list, |validator, entry| {
+        let name = validator.required_string(entry, "AttributeName", 1..=255)?;
+        validator.require(entry, param);
+        Ok((name, validator.enum_value(entry, param, allowed)?.unwrap_or_default()))
+    })
+}
+
+/// Parses the `AttributeDefinitions` parameter.
+pub fn parse_attribute_definitions(
+    validator: &mut ParamValidator,
+    request: &Params<'_>,
+) -> Result<Vec<KeyAttribute>> {
+    let entries = parse_attribute_list(
+        validator,
+        request,
+        ["AttributeDefinitions", "AttributeType"],
+        &["B", "N", "S"],
+    )?;
+    let key =
+        |(name, type_name): (String, &str)| KeyAttribute { name, type_name: type_name.to_owned() };
+    Ok(entries.into_iter().map(key).collect())
+}
+
+/// Parses the required `KeySchema` parameter, which has one or two elements.
+pub fn parse_key_schema(
+    validator: &mut ParamValidator,
+    request: &Params<'_>,
+) -> Result<KeySchemaElements> {
+    validator.require(request, "KeySchema");
+    let entries =
+        parse_attribute_list(validator, request, ["KeySchema", "KeyType"], &["HASH", "RANGE"])?;
+    let format_element = |(name, role): &(String, &str)| {
+        format!("KeySchemaElement(attributeName={name}, keyType={role})")
+    };
+    if request.has("KeySchema") {
+        let displayed = entries.iter().map(format_element).collect::<Vec<_>>().join(", ");
+        validator.check_length("keySchema", &format!("[{displayed}]"), entries.len(), 1..=2);
+    }
+    Ok(entries)
+}
+
+/// Resolves key schema elements against the attribute definitions. Requires a `HASH` key,
+/// optionally followed by a different `RANGE` key.
+pub fn resolve_keys(
+    elements: &KeySchemaElements,
+    definitions: &[KeyAttribute],
+) -> Result<KeySchema> {
+    let key = |name: &String| {
+        let names = || definitions.iter().map(|key| &*key.name).collect::<Vec<_>>().join(", ");
+        let found = definitions.iter().find(|key| key.name == *name).cloned();
+        found.ok_or_else(|| error::key_undefined(name, names()))
+    };
+    let (partition, sort) = match &elements[..] {
+        [(first, "HASH")] => (first, None),
+        [(first, "HASH"), (second, "RANGE")] if first == second => return Err(error::same_keys()),
+        [(first, "HASH"), (second, "RANGE")] => (first, Some(second)),
+        [(_, "HASH"), ..] => return Err(error::key_order("second", "RANGE")),
+        _ => return Err(error::key_order("first", "HASH")),
+    };
+    Ok(KeySchema { partition: key(partition)?, sort: sort.map(key).transpose()? })
+}
+
+/// Parses `ProvisionedThroughput`. If `is_on_demand`, zeros are accepted and treated as absent,
+/// because `DescribeTable` reports zeros for such tables.
+pub fn parse_throughput(
+    validator: &mut ParamValidator,
+    request: &Params<'_>,
+    is_on_demand: bool,
+) -> Result<Option<Throughput>> {
+    let Some(specified) = request.object("ProvisionedThroughput")? else {
+        return Ok(None);
+    };
+    let mut units = |param| {
+        validator.with_path("provisionedThroughput", |validator| {
+            validator.require(&specified, param);
+            let units = validator.integer(&specified, param, i64::from(!is_on_demand)..=i64::MAX);
+            units.map(|units| units.unwrap_or_default() as i64)
+        })
+    };
+    let throughput =
+        Throughput { writes: units("WriteCapacityUnits")?, reads: units("ReadCapacityUnits")? };
+    Ok(Some(throughput).filter(|value| *value != Throughput::default()))
+}
+
+/// Parses `BillingMode`. Returns true for on-demand, false for provisioned, and `None` if it is
+/// absent.
+pub fn parse_billing_mode(
+    validator: &mut ParamValidator,
+    request: &Params<'_>,
+) -> Result<Option<bool>> {
+    let mode = validator.enum_value(request, "BillingMode", &["PROVISIONED", "PAY_PER_REQUEST"])?;
+    Ok(mode.map(|mode| mode == "PAY_PER_REQUEST"))
+}
+
+impl IndexSpec {
+    pub fn from_request(validator: &mut ParamValidator, index: &Params<'_>) -> Result<Self> {
+        let name = validator.required_string(index, "IndexName", 0..=i64::MAX)?;
+        validator.check_name("indexName", &name);
+        validator.require(index, "Projection");
+        let projection = index.object("Projection")?.unwrap_or_default();
+        let non_key_attributes: Option<Vec<String>> = projection.get("NonKeyAttributes")?;
+        let projection_type = validator.with_path("projection", |validator| {
+            if let Some(non_key_attributes) = &non_key_attributes {
+                let displayed = format!("[{}]", non_key_attributes.join(", "));
+                validator.check_length(
+                    "nonKeyAttributes",
+                    &displayed,
+                    non_key_attributes.len(),
+                    1..=MAX_PROJECTED_PER_INDEX,
+                );
+                non_key_attributes.iter().for_each(|attribute| {
+                    validator.check_length("nonKeyAttributes", attribute, attribute.len(), 1..=255)
+                });
+            }
+            validator.enum_value(&projection, "ProjectionType", &["ALL", "INCLUDE", "KEYS_ONLY"])
+        })?;
+        Ok(IndexSpec {
+            name,
+            key_schema: parse_key_schema(validator, index)?,
+            projection_type,
+            non_key_attributes,
+            throughput: parse_throughput(validator, index, true)?,
+        })
+    }
+
+    /// Validates the index against the table's keys and limits, and adds it to `schema`.
+    pub fn add_to_schema(
+        self,
+        schema: &mut Schema,
+        definitions: &[KeyAttribute],
+        is_local: bool,
+    ) -> Result<()> {
+        let (ItemSchema { keys: table_keys, indexes, .. }, name) = (&mut schema.shape, self.name);
+        if is_local && table_keys.sort.is_none() {
+            return Err(error::local_needs_sort_key());
+        }
+        let keys = resolve_keys(&self.key_schema, definitions)?;
+        let projected_attributes = match (self.projection_type, self.non_key_attributes) {
+            (Some("ALL"), None) => None,
+            (Some("KEYS_ONLY"), None) => Some(Vec::new()),
+            (Some("INCLUDE"), projected @ Some(_)) => projected,
+            (projection_type, Some(_)) => {
+                return Err(error::bad_projection(projection_type.unwrap_or("null"), "specified"));
+            }
+            (projection_type, None) => {
+                return Err(error::bad_projection(
+                    projection_type.unwrap_or("null"),
+                    "not specified",
+                ));
+            }
+        };
+        match (is_local, schema.throughput, self.throughput) {
+            (true, ..) if keys.sort.is_none() => {
+                return Err(error::local_index_missing_sort_key(name));
+            }
+            (true, ..) if keys.partition != table_keys.partition => {
+                return Err(error::local_index_partition_key_mismatch(name));
+            }
+            (false, Some(_), None) => return Err(error::no_index_throughput(name)),
+            _ if indexes.iter().any(|index| index.name == name) => {
+                return Err(error::duplicate_index(name));
+            }
+            _ => {}
+        }
+        indexes.push(Index {
+            name,
+            keys,
+            is_local,
+            shows: projected_attributes,
+            throughput: schema.throughput.and(self.throughput),
+        });
+        let local = indexes.iter().filter(|index| index.is_local).count();
+        let projected = indexes.iter().flat_map(|index| index.shows.iter().flatten()).count();
+        let counts = [
+            ("LocalSecondaryIndexes", local, MAX_LOCAL_INDEXES),
+            ("GlobalSecondaryIndexes", indexes.len() - local, MAX_GLOBAL_INDEXES),
+            ("projected attributes in all indexes", projected, MAX_PROJECTED_PER_TABLE),
+        ];
+        let exceeded = counts.into_iter().find(|(_, count, limit)| count > limit);
+        exceeded.map_or(Ok(()), |(quantity, _, limit)| Err(error::too_many(quantity, limit)))
+    }
+}
+
+/// Parses `StreamSpecification`. Returns `None` if it is absent, `Some(None)` to disable the
+/// stream, or the view type to enable it.
+pub fn parse_stream_specification(
+    validator: &mut ParamValidator,
+    request: &Params<'_>,
+) -> Result<Option<Option<&'static str>>> {
+    let Some(specified) = request.object("StreamSpecification")? else {
+        return Ok(None);
+    };
+    let views = ["OLD_IMAGE", "KEYS_ONLY", "NEW_AND_OLD_IMAGES", "NEW_IMAGE"];
+    let view = validator.with_path("streamSpecification", |validator| {
+        validator.enum_value(&specified, "StreamViewType", &views)
+    })?;
+    match specified.get("StreamEnabled")? {
+        Some(true) if !specified.has("StreamViewType") => Err(error::stream_view_type_mismatch()),
+        Some(true) => Ok(Some(view)),
+        _ => Ok(Some(None)),
+    }
+}
+
+/// Creates a stream that starts at `now_us`. `has_prior_history` is true if the table already had
+/// change history enabled.
+pub fn new_stream(view: &str, now_us: u64, has_prior_history: bool) -> StreamSettings {
+    StreamSettings {
+        view: view.to_owned(),
+        begun_us: now_us,
+        is_on: true,
+        is_late: has_prior_history,
+    }
+}
+
+/// Stores settings that have no effect in kinfold, so that tools such as Terraform read back the
+/// values they set. Returns false if the request has none.
+pub fn store_informational_settings(schema: &mut Schema, request: &Params<'_>) -> Result<bool> {
+    let mut validator = ParamValidator::default();
+    let class =
+        validator.enum_value(request, "TableClass", &["STANDARD", "STANDARD_INFREQUENT_ACCESS"])?;
+    validator.finish()?;
+    let encryption = match request.object("SSESpecification")? {
+        Some(specified) if specified.get("Enabled")? == Some(true) => {
+            let key = specified.string("KMSMasterKeyId")?.filter(|key| key.len() <= 2_048);
+            let key = key.unwrap_or("arn:aws:kms:us-east-1:000000000000:alias/aws/dynamodb".into());
+            Some(json!({"Status": "ENABLED", "SSEType": "KMS", "KMSMasterKeyArn": key}))
+        }
+        specified => specified.map(|_| Value::Null),
+    };
+    let mut units = Vec::new();
+    for (param, names) in [
+        ("OnDemandThroughput", ["MaxReadRequestUnits", "MaxWriteRequestUnits"]),
+        ("WarmThroughput", ["ReadUnitsPerSecond", "WriteUnitsPerSecond"]),
+    ] {
+        let Some(specified) = request.object(param)? else {
+            continue;
+        };
+        let mut description = json!({"Status": "ACTIVE"});
+        for name in names {
+            specified
+                .get::<i64>(name)?
+                .into_iter()
+                .for_each(|units| description[name] = json!(units));
+        }
+        units.push((param, Some(description)));
+    }
+    let class = class.map(|class| json!({ "TableClass": class }));
+    let entries =
+        [("TableClassSummary", class), ("SSEDescription", encryption)].into_iter().chain(units);
+    let specified: Vec<_> =
+        entries.filter_map(|(name, description)| Some((name, description?))).collect();
+    schema.shown.extend(
+        specified.iter().map(|(name, description)| ((*name).to_owned(), description.to_string())),
+    );
+    schema.shown.retain(|_, json| json != "null");
+    Ok(!specified.is_empty())
+}

@@ -1,0 +1,133 @@
+//! The certificate authorities (CAs) trusted for outbound TLS connections.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::time::Duration;
+
+use tokio_rustls::rustls::client::WebPkiServerVerifier;
+use tokio_rustls::rustls::client::danger::ServerCertVerifier;
+use tokio_rustls::rustls::pki_types::{ServerName, UnixTime};
+use tokio_rustls::rustls::{ClientConfig, RootCertStore};
+
+use crate::Certificate;
+use crate::crypto_provider;
+use crate::pem::{self, PemError};
+
+/// A reloadable set of trusted CA certificates. A reload affects all clones.
+#[derive(Clone, Debug)]
+pub struct TrustStore {
+    /// The PEM file, or `None` for the system trust store.
+    file: Option<PathBuf>,
+    current: Arc<RwLock<LoadedRoots>>,
+}
+
+#[derive(Clone, Debug)]
+struct LoadedRoots {
+    /// Hash of the PEM file, used to skip reloads when it has not changed.
+    content_hash: u64,
+    config: Arc<ClientConfig>,
+    /// The root certificates, or `None` for the system trust store.
+    roots: Option<Arc<RootCertStore>>,
+}
+
+impl TrustStore {
+    /// Loads CA certificates from a PEM file.
+    pub fn from_file(file: &Path) -> Result<Self, PemError> {
+        Ok(TrustStore {
+            file: Some(file.to_owned()),
+            current: Arc::new(RwLock::new(parse(file, pem::read(file)?)?)),
+        })
+    }
+
+    /// Loads the system trust store, which `SSL_CERT_FILE` overrides. The result is cached because
+    /// loading is slow.
+    pub fn from_system() -> io::Result<Self> {
+        static CONFIG: OnceLock<Result<Arc<ClientConfig>, String>> = OnceLock::new();
+        let config = CONFIG.get_or_init(|| {
+            let mut authorities = RootCertStore::empty();
+            let native_certs = rustls_native_certs::load_native_certs();
+            authorities.add_parsable_certificates(native_certs.certs);
+            if authorities.is_empty() {
+                let cause = native_certs.errors.first().map(|error| format!(": {error}"));
+                return Err(format!(
+                    "this system has no certificates of authorities{}; name a file of them in \
+                     SSL_CERT_FILE",
+                    cause.unwrap_or_default()
+                ));
+            }
+            Ok(config(authorities))
+        });
+        let config = config.clone().map_err(io::Error::other)?;
+        Ok(TrustStore {
+            file: None,
+            current: Arc::new(RwLock::new(LoadedRoots { content_hash: 0, config, roots: None })),
+        })
+    }
+
+    /// Reloads the PEM file. Keeps the current certificates if the file is unreadable or unchanged.
+    pub fn reload(&self) -> Result<(), PemError> {
+        if let Some(file) = &self.file {
+            let pem_bytes = pem::read(file)?;
+            if self.current().content_hash != pem::content_hash(&[&pem_bytes]) {
+                let new = parse(file, pem_bytes)?;
+                *self.current.write().unwrap_or_else(PoisonError::into_inner) = new;
+            }
+        }
+        Ok(())
+    }
+
+    /// Verifies `certificate` for `host` at Unix time `now_s`, as a client with this trust store
+    /// would. Returns the error, or `None` if the certificate is valid or this is the system trust
+    /// store.
+    pub fn verification_error(
+        &self,
+        certificate: &Certificate,
+        host: &str,
+        now_s: u64,
+    ) -> Option<String> {
+        let roots = self.current().roots?;
+        let chain = certificate.chain();
+        let (leaf, intermediates) = chain.split_first()?;
+        let Ok(name) = ServerName::try_from(host) else {
+            return Some(format!("{host} is no host that a certificate can name"));
+        };
+        let verifier =
+            WebPkiServerVerifier::builder_with_provider(roots, crypto_provider()).build();
+        let now = UnixTime::since_unix_epoch(Duration::from_secs(now_s));
+        let verified = match verifier {
+            Ok(verifier) => verifier.verify_server_cert(leaf, intermediates, &name, &[], now),
+            Err(error) => return Some(error.to_string()),
+        };
+        verified.err().map(|error| error.to_string())
+    }
+
+    pub(crate) fn config(&self) -> Arc<ClientConfig> {
+        self.current().config
+    }
+
+    fn current(&self) -> LoadedRoots {
+        let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
+        current.clone()
+    }
+}
+
+fn parse(file: &Path, pem_bytes: Vec<u8>) -> Result<LoadedRoots, PemError> {
+    let mut authorities = RootCertStore::empty();
+    for certificate in pem::certificates(file, &pem_bytes)? {
+        authorities.add(certificate).map_err(|error| PemError::invalid(file, error))?;
+    }
+    Ok(LoadedRoots {
+        content_hash: pem::content_hash(&[&pem_bytes]),
+        config: config(authorities.clone()),
+        roots: Some(Arc::new(authorities)),
+    })
+}
+
+fn config(authorities: RootCertStore) -> Arc<ClientConfig> {
+    let config = ClientConfig::builder_with_provider(crypto_provider())
+        .with_safe_default_protocol_versions()
+        .expect("the provider supports the default TLS versions")
+        .with_root_certificates(authorities);
+    Arc::new(config.with_no_client_auth())
+}

@@ -1,0 +1,387 @@
+//! Serves the change feed of strict tables.
+//!
+//! A cursor holds one position per Raft group. All groups are polled in parallel, and those without
+//! changes respond without reading their store. During a long poll, local replicas signal their
+//! changes, so only those groups are polled again. Groups without a local replica are polled every
+//! second.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+
+use super::{Node, lock};
+use crate::protocol::catalog::Table;
+use crate::protocol::changes::{
+    CatchUpPoint, ChangeFeedCursor, ChangeFeedPage, ChangeFeedRequest, ChangeFeedStart,
+    ChangeLogPosition, CursorSource as CursorSegment,
+};
+use crate::protocol::effect::{PageItem, StoreRequest};
+use crate::protocol::id::{ItemKey, NodeId, Partition, TableId};
+use crate::protocol::message::{Rejection, Response};
+use crate::protocol::siblings::StateHash;
+use crate::protocol::strict::entry::Change;
+use crate::protocol::strict::request::{
+    ChangeQuery, ChangeQueryStart as FeedPosition, ChangedItem, ItemAfterChange, RequestKind,
+    Response as StrictResponse, Version,
+};
+use crate::protocol::strict::storage::StrictStoreRequest;
+use crate::protocol::strict_tables::{StrictItemRequest, conversions};
+
+/// Timeout for a Raft group's response, long enough to span a leader election.
+const GROUP_TIMEOUT_MS: u64 = 5_000;
+/// Poll interval for Raft groups that have no local replica or have more changes pending.
+const REMOTE_POLL_INTERVAL_MS: u64 = 1_000;
+/// Fallback poll interval for Raft groups with a local replica, which may be lagging.
+const LOCAL_POLL_INTERVAL_MS: u64 = 10_000;
+/// Delay between a change notification and the next poll, so that a burst of changes is returned
+/// together.
+const DEBOUNCE_DELAY: Duration = Duration::from_millis(10);
+/// Approximate size limit of one Raft group's response. Hundreds of groups may respond at once.
+const MAX_GROUP_RESPONSE_BYTES: u32 = 64 << 10;
+
+/// Builds the request sent to each Raft group: a change feed read or a history read.
+type FeedRequestBuilder<'a> = &'a (dyn Fn(ChangeQuery) -> RequestKind + Sync);
+
+/// Registry of the clients that are long-polling change feeds of strict tables.
+#[derive(Default)]
+pub(crate) struct FeedSubscribers {
+    /// Number of tables with subscribers, readable without taking the lock.
+    table_count: AtomicUsize,
+    tables: Mutex<BTreeMap<TableId, Arc<ChangeNotifier>>>,
+}
+
+/// Wakes a table's change feed subscribers when a local replica applies writes.
+#[derive(Default)]
+struct ChangeNotifier {
+    /// Number of local commits that changed the table, per partition.
+    change_counts: Mutex<BTreeMap<Partition, u64>>,
+    changed: Notify,
+}
+
+impl ChangeNotifier {
+    fn notify(&self, partition: Partition) {
+        *lock(&self.change_counts).entry(partition).or_default() += 1;
+        self.changed.notify_waiters();
+    }
+
+    fn change_count(&self, partition: Partition) -> u64 {
+        let changes = lock(&self.change_counts);
+        changes.get(&partition).copied().unwrap_or_default()
+    }
+}
+
+impl FeedSubscribers {
+    /// Wakes the subscribers of the tables that this store request modifies.
+    pub fn on_store_request(&self, request: &StoreRequest) {
+        let StoreRequest::Strict(StrictStoreRequest::Commit(commit)) = request else {
+            return;
+        };
+        let has_snapshot = commit.snapshot_update.is_some();
+        if commit.apply.is_empty() && !has_snapshot || self.table_count.load(Ordering::Relaxed) == 0
+        {
+            return;
+        }
+        let writes = commit.apply.iter().flat_map(|entry| entry.command.writes());
+        let writes = writes.filter(|write| write.change != Change::Keep);
+        let written_tables: BTreeSet<TableId> = writes.map(|write| write.key.table()).collect();
+        for (table, notifier) in &*lock(&self.tables) {
+            if has_snapshot || written_tables.contains(table) {
+                notifier.notify(commit.group);
+            }
+        }
+    }
+
+    /// Wakes all subscribers so that they can respond before the node shuts down.
+    pub fn wake_all(&self) {
+        let tables = lock(&self.tables);
+        tables.values().for_each(|notifier| notifier.changed.notify_waiters());
+    }
+}
+
+/// Registers one long-polling client as a table's subscriber until dropped.
+struct FeedSubscription<'n> {
+    subscribers: &'n FeedSubscribers,
+    table: TableId,
+    notifier: Arc<ChangeNotifier>,
+}
+
+impl<'n> FeedSubscription<'n> {
+    fn new(subscribers: &'n FeedSubscribers, table: TableId) -> Self {
+        let mut tables = lock(&subscribers.tables);
+        let notifier = tables.entry(table).or_default().clone();
+        subscribers.table_count.store(tables.len(), Ordering::Relaxed);
+        FeedSubscription { subscribers, table, notifier }
+    }
+}
+
+impl Drop for FeedSubscription<'_> {
+    fn drop(&mut self) {
+        let mut tables = lock(&self.subscribers.tables);
+        // Drop the reference under the lock, so that the last of several concurrent drops removes
+        // the entry.
+        drop(std::mem::take(&mut self.notifier));
+        if tables.get(&self.table).is_some_and(|notifier| Arc::strong_count(notifier) == 1) {
+            tables.remove(&self.table);
+        }
+        self.subscribers.table_count.store(tables.len(), Ordering::Relaxed);
+    }
+}
+
+/// A change feed reader's position and polling state for one Raft group.
+struct GroupFeedState {
+    partition: Partition,
+    position: FeedPosition,
+    /// The partition's local change count at the last poll, or `None` to force a poll in the next
+    /// round.
+    seen_change_count: Option<u64>,
+    /// Monotonic time at which the Raft group was last polled.
+    polled_at_ms: u64,
+    /// Whether this node has a replica of the group, and so is notified of its changes.
+    has_local_replica: bool,
+    /// If the group has unread changes, a lower bound on their time, in microseconds since the Unix
+    /// epoch.
+    oldest_unread_us: Option<u64>,
+}
+
+impl GroupFeedState {
+    /// Returns the time of the group's next poll, unless a notification arrives first.
+    fn next_poll_ms(&self) -> u64 {
+        let expects_notification = self.has_local_replica && self.seen_change_count.is_some();
+        self.polled_at_ms
+            + if expects_notification { LOCAL_POLL_INTERVAL_MS } else { REMOTE_POLL_INTERVAL_MS }
+    }
+}
+
+impl Node {
+    /// Reads one page of a strict table's change feed.
+    pub(super) async fn strict_changes(
+        &self,
+        table: &Table,
+        request: ChangeFeedRequest,
+    ) -> Result<ChangeFeedPage, Rejection> {
+        let (changed, cursor, has_more) =
+            self.long_poll_groups(table, request, &RequestKind::ReadChanges).await?;
+        let items = changed.into_iter().map(to_page_item).collect();
+        Ok(ChangeFeedPage { items, cursor, has_more })
+    }
+
+    /// Polls the Raft groups until there are changes or the wait time ends. Returns the changes,
+    /// the next cursor, and whether more are available.
+    pub(super) async fn long_poll_groups(
+        &self,
+        table: &Table,
+        request: ChangeFeedRequest,
+        build_request: FeedRequestBuilder<'_>,
+    ) -> Result<(Vec<ChangedItem>, ChangeFeedCursor, bool), Rejection> {
+        let count = self.partition_count();
+        let positions = match &request.start {
+            ChangeFeedStart::Now => vec![FeedPosition::Now; count as usize],
+            ChangeFeedStart::Start => vec![FeedPosition::Oldest; count as usize],
+            ChangeFeedStart::After(cursor) if request.limit > 0 => {
+                decode_feed_cursor(cursor, count)?
+            }
+            ChangeFeedStart::After(cursor) => return Ok((Vec::new(), cursor.clone(), false)),
+        };
+        let now_ms = || self.services.clock.now().monotonic_ms;
+        let start_ms = now_ms();
+        let subscription = FeedSubscription::new(&self.feed_subscribers, table.id);
+        let notifier = &subscription.notifier;
+        let mut groups = self.initial_feed_states(positions);
+        loop {
+            let mut changed = std::pin::pin!(notifier.changed.notified());
+            changed.as_mut().enable();
+            let poll_start_ms = now_ms();
+            let is_due = |group: &&mut GroupFeedState| {
+                group.next_poll_ms() <= poll_start_ms
+                    || group.seen_change_count != Some(notifier.change_count(group.partition))
+            };
+            let due: Vec<&mut GroupFeedState> = groups.iter_mut().filter(is_due).collect();
+            let (items, has_more) =
+                self.poll_groups((table, build_request), due, notifier, request.limit).await?;
+            let remaining_ms = (start_ms + request.wait_ms).saturating_sub(now_ms());
+            if !items.is_empty() || remaining_ms == 0 || self.draining.load(Ordering::Relaxed) {
+                return Ok((items, self.encode_feed_cursor(&groups), has_more));
+            }
+            let next_ms = groups.iter().map(GroupFeedState::next_poll_ms).min().unwrap_or_default();
+            let timeout_ms = next_ms.saturating_sub(now_ms()).min(remaining_ms);
+            // Poll again after either a notification or the timeout.
+            let timeout = Duration::from_millis(timeout_ms);
+            if tokio::time::timeout(timeout, changed).await.is_ok() {
+                tokio::time::sleep(DEBOUNCE_DELAY).await;
+            }
+        }
+    }
+
+    /// Creates the polling state of every Raft group, starting at the given positions.
+    fn initial_feed_states(&self, positions: Vec<FeedPosition>) -> Vec<GroupFeedState> {
+        let machine = self.machine.lock();
+        let group = |(partition, position)| GroupFeedState {
+            partition: Partition(partition),
+            position,
+            seen_change_count: None,
+            polled_at_ms: 0,
+            oldest_unread_us: None,
+            has_local_replica: machine.is_strict_replica(Partition(partition)),
+        };
+        (0..).zip(positions).map(group).collect()
+    }
+
+    /// Polls the given Raft groups once and advances their positions. Returns the changes and
+    /// whether more are available.
+    async fn poll_groups(
+        &self,
+        (table, build_request): (&Table, FeedRequestBuilder<'_>),
+        mut groups: Vec<&mut GroupFeedState>,
+        notifier: &ChangeNotifier,
+        limit: u32,
+    ) -> Result<(Vec<ChangedItem>, bool), Rejection> {
+        let polled_at_ms = self.services.clock.now().monotonic_ms;
+        let group_request = |group: &mut &mut GroupFeedState| {
+            (group.seen_change_count, group.polled_at_ms) =
+                (Some(notifier.change_count(group.partition)), polled_at_ms);
+            StrictItemRequest {
+                partition: group.partition,
+                // Placeholder key: only its table id is used.
+                key: ItemKey::new(table.id, &[0], None),
+                kind: build_request(ChangeQuery {
+                    start: group.position,
+                    limit: limit.max(1),
+                    max_bytes: MAX_GROUP_RESPONSE_BYTES,
+                }),
+                attempt: None,
+                timeout_ms: GROUP_TIMEOUT_MS,
+            }
+        };
+        let requests = groups.iter_mut().map(group_request);
+        let responses = self.execute_strict_batch(requests.collect()).await;
+        let mut pages = Vec::with_capacity(responses.len());
+        for responses in responses {
+            match responses {
+                StrictResponse::Changes(page) => pages.push(page),
+                StrictResponse::Rejected(rejection) => {
+                    return Err(self.to_scan_rejection(rejection));
+                }
+                other => unreachable!("unexpected response to a change feed read: {other:?}"),
+            }
+        }
+        // Rotate the starting group, so that a busy group cannot starve the others.
+        let first = self.services.clock.now().monotonic_ms as usize % pages.len().max(1);
+        let (mut items, mut has_more) = (Vec::new(), false);
+        let mut pages: Vec<_> = pages.into_iter().enumerate().collect();
+        pages.rotate_left(first);
+        for (group_index, page) in pages {
+            let group = &mut groups[group_index];
+            let change_time_us = |changed: &ChangedItem| changed.changed_at_us;
+            if items.len() + page.changes.len() > limit as usize {
+                (group.seen_change_count, has_more) = (None, true);
+                group.oldest_unread_us = page.changes.first().map(change_time_us);
+                continue;
+            }
+            group.oldest_unread_us =
+                page.changes.last().filter(|_| !page.is_caught_up).map(change_time_us);
+            if !page.is_caught_up {
+                (group.seen_change_count, has_more) = (None, true);
+            }
+            group.position = FeedPosition::After(page.cursor);
+            items.extend(page.changes);
+        }
+        Ok((items, has_more))
+    }
+
+    /// Encodes the groups' positions as a cursor. Their versions are close together, so they are
+    /// stored as deltas from the minimum.
+    fn encode_feed_cursor(&self, groups: &[GroupFeedState]) -> ChangeFeedCursor {
+        let versions = groups.iter().map(|group| match group.position {
+            FeedPosition::After(Version(version)) => version,
+            FeedPosition::Now | FeedPosition::Oldest => 0,
+        });
+        let min_version = versions.clone().min().unwrap_or_default();
+        let partitions = groups.iter().map(|group| group.partition);
+        // A group may have unseen changes as old as one poll interval.
+        let oldest_poll_us = self.cluster_time_us().saturating_sub(LOCAL_POLL_INTERVAL_MS * 1_000);
+        let unread = groups.iter().filter_map(|group| group.oldest_unread_us);
+        ChangeFeedCursor {
+            subscribed_at_us: unread.fold(oldest_poll_us, u64::min),
+            sources: vec![CursorSegment {
+                node: NodeId::UNSPECIFIED,
+                partitions: partitions.collect(),
+                position: ChangeLogPosition {
+                    log_id: min_version,
+                    sequences: versions.map(|version| version - min_version).collect(),
+                },
+                caught_up: CatchUpPoint::default(),
+            }],
+        }
+    }
+
+    /// Makes all Raft groups start recording a strict table's changes, and waits up to `timeout_ms`
+    /// for them.
+    pub(super) async fn start_change_feed(&self, name: &str, timeout_ms: u64) {
+        let Some(table) = self.tables().get(name).cloned() else {
+            return;
+        };
+        let request = ChangeFeedRequest {
+            table: table.id,
+            start: ChangeFeedStart::Now,
+            limit: 0,
+            wait_ms: 0,
+        };
+        let first_read = self.strict_changes(&table, request);
+        let result = tokio::time::timeout(Duration::from_millis(timeout_ms), first_read).await;
+        if !matches!(result, Ok(Ok(_))) {
+            tracing::warn!(
+                table = name,
+                "failed to start the change feed; it starts at the first read"
+            );
+        }
+    }
+}
+
+/// Decodes a cursor into one position per Raft group. Fails if it does not match the partition
+/// count.
+fn decode_feed_cursor(
+    cursor: &ChangeFeedCursor,
+    count: u32,
+) -> Result<Vec<FeedPosition>, Rejection> {
+    let [segment] = &cursor.sources[..] else {
+        return Err(Rejection::CursorExpired);
+    };
+    let ChangeLogPosition { log_id, sequences } = &segment.position;
+    if sequences.len() != count as usize {
+        return Err(Rejection::CursorExpired);
+    }
+    let position = |after: &u64| match log_id.saturating_add(*after) {
+        // Version 0 means that the group was left out of the first page, so read it from the start.
+        0 => FeedPosition::Oldest,
+        version => FeedPosition::After(Version(version)),
+    };
+    Ok(sequences.iter().map(position).collect())
+}
+
+/// Converts a strict-table change to the item format returned to clients.
+pub(super) fn to_page_item(changed: ChangedItem) -> PageItem {
+    let ChangedItem { key, version, changed_at_us, new_state } = changed;
+    let expired = new_state == ItemAfterChange::Expired;
+    match new_state {
+        ItemAfterChange::Item(item) => PageItem {
+            key,
+            written_at_us: item.written_us,
+            state: conversions::to_sibling_set(&item).hash(),
+            response: Response::Value(conversions::to_value_response(*item)),
+            expired,
+        },
+        ItemAfterChange::Deleted | ItemAfterChange::Expired => PageItem {
+            key,
+            written_at_us: changed_at_us,
+            state: StateHash::EMPTY,
+            // The context carries the version at which the item was deleted.
+            response: Response::Absent {
+                context: Some(conversions::version_to_context(Some(version))),
+            },
+            expired,
+        },
+    }
+}

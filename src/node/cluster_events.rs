@@ -1,0 +1,369 @@
+//! Logs changes to the catalog, the membership and peer liveness.
+//!
+//! Guarantees: every node logs each change that it observes, with the old and the new state. The
+//! node that received the request also logs which client sent it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use crate::protocol::access::{AccessKey, KeyId};
+use crate::protocol::catalog::{Catalog, CatalogChange, ModuleKind, TableDefinition};
+use crate::protocol::machine::Machine;
+use crate::protocol::membership::MemberStatus;
+use crate::table_changes;
+
+/// Maximum number of simultaneous changes logged individually. Larger batches, such as when a node
+/// joins, are logged as a count.
+const MAX_LOGGED_CHANGES: usize = 16;
+
+/// Describes a requested change relative to the current catalog, for the log.
+pub fn describe_catalog_change(catalog: &Catalog, change: &CatalogChange) -> String {
+    match change {
+        CatalogChange::SetTable { name, definition, .. } => {
+            let current = catalog.table(name);
+            format!("table {name}: {}", describe_table_change(current, Some(definition)))
+        }
+        CatalogChange::DeleteTable { name } => format!("table {name}: deleted"),
+        CatalogChange::SetReconciler { name, module } => {
+            format!("reconciler {name}: uploaded {}", module.digest)
+        }
+        CatalogChange::AddModule { name, module } => {
+            format!("reconciler {name}: added {}, beside the current one", module.digest)
+        }
+        CatalogChange::RollBack { name, digest } => {
+            let to = digest.map_or_else(|| "the version before".to_owned(), |to| to.to_string());
+            format!("reconciler {name}: rolled back to {to}")
+        }
+        CatalogChange::DeleteReconciler { name } => format!("reconciler {name}: deleted"),
+        CatalogChange::SetKey { id, key, .. } => {
+            let current = catalog.key(*id);
+            format!("key {id}: {}", describe_key_change(current, Some(key)))
+        }
+        CatalogChange::RevokeKeys { ids, .. } => {
+            let ids: Vec<String> = ids.iter().map(ToString::to_string).collect();
+            format!("keys revoked: {}", ids.join(", "))
+        }
+    }
+}
+
+/// Describes an access key's name, permissions and expiry time.
+fn describe_access_key(key: &AccessKey) -> String {
+    let allow: Vec<String> = key.grants.iter().map(ToString::to_string).collect();
+    let until = match key.expires_at_us {
+        None => "without expiry".to_owned(),
+        Some(at_us) => {
+            let at = UNIX_EPOCH + Duration::from_micros(at_us);
+            format!("until {}", humantime::format_rfc3339_seconds(at))
+        }
+    };
+    // Quote and escape the key's name, which may contain any characters.
+    format!("{:?}, {} {until}", key.name, allow.join(" "))
+}
+
+fn describe_key_change(before: Option<&AccessKey>, after: Option<&AccessKey>) -> String {
+    match (before, after) {
+        (_, None) => "revoked".to_owned(),
+        (None, Some(after)) => format!("made as {}", describe_access_key(after)),
+        (Some(before), Some(after)) => {
+            format!("{} → {}", describe_access_key(before), describe_access_key(after))
+        }
+    }
+}
+
+fn describe_table_change(
+    before: Option<&TableDefinition>,
+    after: Option<&TableDefinition>,
+) -> String {
+    match (before, after) {
+        (Some(before), Some(after)) => table_changes::format_diff(before, after),
+        (None, Some(after)) => {
+            let settings = table_changes::format_diff(&TableDefinition::default(), after);
+            match settings.as_str() {
+                "" => "made".to_owned(),
+                settings => format!("made with {settings}"),
+            }
+        }
+        (_, None) => "deleted".to_owned(),
+    }
+}
+
+/// Returns one line for each table, reconciler and access key that differs between two catalogs.
+fn diff_catalogs(before: &Catalog, after: &Catalog) -> Vec<String> {
+    let mut changes = Vec::new();
+    let tables = before.tables().chain(after.tables()).map(|(name, _)| name);
+    let mut tables: Vec<&Arc<str>> = tables.collect();
+    tables.sort();
+    tables.dedup();
+    for name in tables {
+        let (old, new) = (before.table(name), after.table(name));
+        if old != new {
+            changes.push(format!("table {name}: {}", describe_table_change(old, new)));
+        }
+    }
+    let entry = before.reconcilers().chain(after.reconcilers());
+    let mut reconcilers: Vec<&Arc<str>> = entry.map(|(name, _)| name).collect();
+    reconcilers.sort();
+    reconcilers.dedup();
+    for name in reconcilers {
+        let current =
+            |catalog: &Catalog| catalog.reconciler(name).map(|reconciler| reconciler.current);
+        let is_built_in = |digest| {
+            let entry = after.reconciler(name).and_then(|reconciler| reconciler.module(digest));
+            entry.is_some_and(|module| module.built_in)
+        };
+        match (current(before), current(after)) {
+            (old, new) if old == new => {}
+            // Do not log built-in reconcilers, which every cluster has from bootstrap.
+            (None, Some(new)) if is_built_in(new) => {}
+            (None, Some(new)) => changes.push(format!("reconciler {name}: made with {new}")),
+            (Some(old), Some(new)) => changes.push(format!("reconciler {name}: {old} → {new}")),
+            (_, None) => changes.push(format!("reconciler {name}: deleted")),
+        }
+    }
+    let old: BTreeMap<KeyId, &AccessKey> = before.keys().collect();
+    let new: BTreeMap<KeyId, &AccessKey> = after.keys().collect();
+    let ids: BTreeSet<&KeyId> = old.keys().chain(new.keys()).collect();
+    for id in ids {
+        let (old, new) = (old.get(id).copied(), new.get(id).copied());
+        if old != new {
+            changes.push(format!("key {id}: {}", describe_key_change(old, new)));
+        }
+    }
+    changes
+}
+
+fn log_changes(changes: Vec<String>) {
+    if changes.len() > MAX_LOGGED_CHANGES {
+        tracing::info!(changes = changes.len(), "many things changed in the cluster");
+        return;
+    }
+    for change in changes {
+        tracing::info!("changed in the cluster: {change}");
+    }
+}
+
+/// Logs the differences between two versions of the catalog.
+pub fn log_catalog_changes(before: &Catalog, after: &Catalog) {
+    log_changes(diff_catalogs(before, after));
+}
+
+/// A one-line description of each cluster member, by name.
+pub type MemberDescriptions = BTreeMap<Arc<str>, String>;
+
+/// Describes each member's status, address, zone and weight.
+pub fn describe_members(machine: &Machine) -> MemberDescriptions {
+    let members = machine.membership().members();
+    let describe = |member: &crate::protocol::membership::Member| {
+        let weight = f64::from(member.weight_milli) / 1000.0;
+        format!(
+            "{} at {}, zone {}, weight {weight}",
+            member.status.as_str(),
+            member.address,
+            member.zone
+        )
+    };
+    members.map(|member| (member.name.clone(), describe(member))).collect()
+}
+
+/// Logs the members that were added or whose description changed.
+pub fn log_member_changes(before: &MemberDescriptions, after: &MemberDescriptions) {
+    let changed = after.iter().filter(|(name, new)| before.get(*name) != Some(new));
+    let lines = changed.map(|(name, new)| match before.get(name) {
+        Some(old) => format!("member {name}: {old} → {new}"),
+        None => format!("member {name}: {new}"),
+    });
+    log_changes(lines.collect());
+}
+
+/// Whether the failure detector considers each peer up, by name.
+pub type PeerLiveness = BTreeMap<Arc<str>, bool>;
+
+/// Returns the liveness of all peers that have not been removed.
+pub fn peer_liveness(machine: &Machine) -> PeerLiveness {
+    let membership = machine.membership();
+    let local_id = membership.me().node;
+    let members = membership.members();
+    members
+        .filter(|member| member.node != local_id && member.status != MemberStatus::Removed)
+        .map(|member| (member.name.clone(), machine.is_up(member.node)))
+        .collect()
+}
+
+/// Returns one line for each peer that went down or came back up. New members are logged
+/// separately.
+fn diff_liveness(before: &PeerLiveness, after: &PeerLiveness) -> Vec<String> {
+    let lines = after.iter().filter_map(|(name, is_up)| {
+        let was_up = before.get(name)?;
+        match (was_up, is_up) {
+            (true, false) => Some(format!("member {name}: does not answer")),
+            (false, true) => Some(format!("member {name}: answers again")),
+            _ => None,
+        }
+    });
+    lines.collect()
+}
+
+/// Logs liveness changes, followed by a warning that lists any unreachable members.
+pub fn log_liveness_changes(before: &PeerLiveness, after: &PeerLiveness) {
+    let changes = diff_liveness(before, after);
+    let unreachable = after.iter().filter(|(_, is_up)| !**is_up);
+    let count = unreachable.clone().count();
+    let unreachable: Vec<&str> =
+        unreachable.take(MAX_LOGGED_CHANGES).map(|(name, _)| &**name).collect();
+    if changes.is_empty() || unreachable.is_empty() {
+        return log_changes(changes);
+    }
+    log_changes(changes);
+    let members = after.len() + 1;
+    if 2 * count >= members {
+        tracing::error!(
+            "{count} of {members} members do not answer ({}): requests that need a majority fail; start \
+             them",
+            unreachable.join(", ")
+        );
+    } else {
+        tracing::warn!(
+            "{count} of {members} members do not answer ({}): writes for them are kept meanwhile; start \
+             them, or remove those that are permanently lost with `kinfold cluster remove`",
+            unreachable.join(", ")
+        );
+    }
+}
+
+/// The representation of a table's stored items.
+#[derive(PartialEq, Eq)]
+enum StorageFormat<'c> {
+    /// Items hold the values exactly as clients wrote them.
+    PlainValues,
+    /// Items hold the internal state of the named data type, such as a CRDT.
+    DataTypeStates(&'c str),
+    /// The table's reconciler was deleted, so the format is unknown.
+    Unknown,
+}
+
+fn storage_format<'c>(catalog: &Catalog, definition: &'c TableDefinition) -> StorageFormat<'c> {
+    let Some(name) = definition.reconciler.as_deref() else {
+        return StorageFormat::PlainValues;
+    };
+    let entry = catalog.reconciler(name);
+    let module = entry.and_then(|entry| {
+        let digest = definition.reconciler_digest.unwrap_or(entry.current);
+        entry.module(digest)
+    });
+    match module.map(|module| module.kind) {
+        Some(ModuleKind::Reconciler) => StorageFormat::PlainValues,
+        Some(ModuleKind::DataType | ModuleKind::StrictType | ModuleKind::EditableType) => {
+            StorageFormat::DataTypeStates(name)
+        }
+        None => StorageFormat::Unknown,
+    }
+}
+
+/// Returns whether a new table definition would make stored items unreadable, by switching between
+/// plain values and a data type, or between two data types.
+pub fn makes_unreadable(
+    catalog: &Catalog,
+    before: &TableDefinition,
+    after: &TableDefinition,
+) -> bool {
+    storage_format(catalog, before) != storage_format(catalog, after)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::protocol::catalog::{Digest, LawCheckResult, ModuleInfo, QuorumSize};
+
+    fn module(bytes: &[u8], kind: ModuleKind) -> ModuleInfo {
+        ModuleInfo {
+            digest: Digest::of(bytes),
+            size_bytes: 1,
+            kind,
+            eager: false,
+            summary: "".into(),
+            version: "".into(),
+            lawfulness: LawCheckResult::Unchecked,
+            built_in: false,
+        }
+    }
+
+    fn catalog() -> Catalog {
+        let mut catalog = Catalog::default();
+        for (name, kind) in [
+            ("lww", ModuleKind::Reconciler),
+            ("union", ModuleKind::Reconciler),
+            ("cart", ModuleKind::DataType),
+            ("set", ModuleKind::DataType),
+        ] {
+            catalog.set_reconciler(name, module(name.as_bytes(), kind));
+        }
+        catalog
+    }
+
+    fn table_with(reconciler: Option<&str>) -> TableDefinition {
+        TableDefinition { reconciler: reconciler.map(Arc::from), ..TableDefinition::default() }
+    }
+
+    #[test]
+    fn items_stay_readable_while_storage_format_is_unchanged() {
+        let mut catalog = catalog();
+        let names = [None, Some("lww"), Some("union"), Some("cart"), Some("set")];
+        let is_state = |name: Option<&str>| matches!(name, Some("cart" | "set"));
+        for before in names {
+            for after in names {
+                let expected = before != after && (is_state(before) || is_state(after));
+                let actual = makes_unreadable(&catalog, &table_with(before), &table_with(after));
+                assert_eq!(actual, expected, "{before:?} → {after:?}");
+            }
+        }
+        // Two versions of the same reconciler can use different storage formats.
+        catalog.set_reconciler("lww", module(b"other", ModuleKind::DataType));
+        let pinned = TableDefinition {
+            reconciler_digest: Some(Digest::of(b"lww")),
+            ..table_with(Some("lww"))
+        };
+        assert!(makes_unreadable(&catalog, &pinned, &table_with(Some("lww"))));
+        // The storage format of a deleted reconciler is unknown, so switching away from it is
+        // unsafe.
+        assert!(makes_unreadable(&catalog, &table_with(Some("gone")), &table_with(None)));
+        let unchanged =
+            makes_unreadable(&catalog, &table_with(Some("gone")), &table_with(Some("gone")));
+        assert!(!unchanged);
+    }
+
+    #[test]
+    fn liveness_changes_name_the_affected_members() {
+        let peer_liveness = |all: &[(&str, bool)]| -> PeerLiveness {
+            all.iter().map(|(name, up)| (Arc::from(*name), *up)).collect()
+        };
+        let before = peer_liveness(&[("b", true), ("c", false), ("d", true)]);
+        let after = peer_liveness(&[("b", false), ("c", true), ("d", true), ("e", false)]);
+        let lines = diff_liveness(&before, &after);
+        assert_eq!(lines, ["member b: does not answer", "member c: answers again"]);
+    }
+
+    #[test]
+    fn catalog_diff_lists_every_change() {
+        let (mut before, mut after) = (catalog(), catalog());
+        before.set_table("old", table_with(None));
+        before.set_table("carts", table_with(Some("cart")));
+        after
+            .set_table("carts", TableDefinition { w: QuorumSize::All, ..table_with(Some("cart")) });
+        after.set_table("new", table_with(Some("lww")));
+        after.set_reconciler("set", module(b"newer", ModuleKind::DataType));
+        let changes = diff_catalogs(&before, &after);
+        let reconciler =
+            format!("reconciler set: {} → {}", Digest::of(b"set"), Digest::of(b"newer"));
+        assert_eq!(
+            changes,
+            [
+                "table carts: w: \"quorum\" → \"all\"",
+                "table new: made with reconciler: \"none\" → \"lww\"",
+                "table old: deleted",
+                &reconciler,
+            ]
+        );
+        assert!(diff_catalogs(&after, &after).is_empty());
+    }
+}

@@ -1,0 +1,544 @@
+//! Compares the merge results of a candidate module and the current module, and aggregates them.
+//!
+//! Guarantees: every tested item is counted under exactly one outcome. Memory for examples is
+//! bounded: at most [`MAX_REQUESTED_EXAMPLES`] per outcome, with truncated values.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::protocol::catalog::{Digest, Table};
+use crate::protocol::dot::Dot;
+use crate::protocol::effect::{ModuleCost, ModuleRequest, ModuleResponse, ModuleSibling};
+use crate::protocol::id::{ItemKey, NodeId};
+use crate::protocol::machine::{merged_content_type, module_siblings};
+use crate::protocol::message::Response;
+use crate::protocol::render_with_module;
+use crate::protocol::siblings::SiblingSet;
+use crate::reconcile::dry_run::DryRunSandbox;
+
+/// Default number of examples kept per outcome, small enough for a person to read.
+pub const DEFAULT_EXAMPLE_COUNT: usize = 10;
+/// Maximum number of examples per outcome that a client may request. Those beyond
+/// [`DEFAULT_EXAMPLE_COUNT`] omit siblings, so each takes at most about 10 KiB.
+pub const MAX_REQUESTED_EXAMPLES: usize = 1_000;
+/// Maximum number of items for which the candidate's printed output is kept, at a few KiB each.
+pub const MAX_LOGGED_ITEMS: usize = 100;
+/// Maximum number of bytes of a value included in a dry run report.
+pub const MAX_PREVIEW_BYTES: usize = 4 << 10;
+/// Maximum number of siblings included in an example.
+pub const MAX_PREVIEW_SIBLINGS: usize = 16;
+/// Maximum number of distinct failure reasons counted separately. The rest share one counter.
+pub const MAX_FAILURE_REASONS: usize = 32;
+
+/// A truncated value and its full length.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ValuePreview {
+    pub bytes: Bytes,
+    pub size_bytes: u64,
+}
+
+impl ValuePreview {
+    fn new(bytes: &Bytes) -> Self {
+        let prefix = &bytes[..bytes.len().min(MAX_PREVIEW_BYTES)];
+        ValuePreview {
+            // Copy the prefix, because a slice would keep the entire scan page in memory.
+            bytes: Bytes::copy_from_slice(prefix),
+            size_bytes: bytes.len() as u64,
+        }
+    }
+}
+
+/// One sibling of an example item, with its value truncated.
+#[derive(Clone, Debug)]
+pub struct SiblingPreview {
+    pub dot: Dot,
+    pub written_at_us: u64,
+    pub content_type: Arc<str>,
+    /// The sibling's truncated value, or `None` for a tombstone.
+    pub value: Option<ValuePreview>,
+}
+
+/// The result that a client would get from reading an item.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum ReadResult {
+    Value {
+        value: Bytes,
+        content_type: Arc<str>,
+    },
+    Deleted,
+    /// The siblings are returned unmerged, because the table has no module.
+    Siblings,
+    /// The siblings are returned unmerged, because the module declined to resolve them.
+    Unresolved,
+    /// The siblings are returned unmerged, because the module failed for this reason.
+    Failed(String),
+}
+
+impl ReadResult {
+    fn is_merged(&self) -> bool {
+        matches!(self, ReadResult::Value { .. } | ReadResult::Deleted)
+    }
+}
+
+/// A [`ReadResult`] with its value truncated for the report.
+#[derive(Clone, Debug)]
+pub enum ReadResultPreview {
+    Value { value: ValuePreview, content_type: Arc<str> },
+    Deleted,
+    Siblings,
+    Unresolved,
+    Failed(String),
+}
+
+impl From<&ReadResult> for ReadResultPreview {
+    fn from(result: &ReadResult) -> Self {
+        match result {
+            ReadResult::Value { value, content_type } => ReadResultPreview::Value {
+                value: ValuePreview::new(value),
+                content_type: content_type.clone(),
+            },
+            ReadResult::Deleted => ReadResultPreview::Deleted,
+            ReadResult::Siblings => ReadResultPreview::Siblings,
+            ReadResult::Unresolved => ReadResultPreview::Unresolved,
+            ReadResult::Failed(reason) => ReadResultPreview::Failed(reason.clone()),
+        }
+    }
+}
+
+/// The outcome of comparing the candidate and the current module on one item.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum ComparisonOutcome {
+    /// Both modules give the client the same result.
+    Same,
+    /// The candidate gives the client a different result.
+    Different,
+    /// The candidate module failed to merge the siblings.
+    Failed,
+    /// The candidate module declined to resolve the siblings.
+    Unresolved,
+    /// The candidate module fails on a stored state even without a conflict.
+    Unreadable,
+}
+
+impl ComparisonOutcome {
+    /// Returns the outcome's name in the JSON report.
+    pub fn name(self) -> &'static str {
+        match self {
+            ComparisonOutcome::Same => "same",
+            ComparisonOutcome::Different => "different",
+            ComparisonOutcome::Failed => "failed",
+            ComparisonOutcome::Unresolved => "unresolved",
+            ComparisonOutcome::Unreadable => "unreadable",
+        }
+    }
+}
+
+/// An item on which the candidate module failed or differed, included in the report.
+#[derive(Clone, Debug)]
+pub struct DryRunExample {
+    pub outcome: ComparisonOutcome,
+    pub key: ItemKey,
+    /// The replica from which the item was read.
+    pub replica: NodeId,
+    /// The item's total number of siblings.
+    pub sibling_count: u64,
+    /// Previews of up to [`MAX_PREVIEW_SIBLINGS`] of the item's siblings.
+    pub sibling_previews: Vec<SiblingPreview>,
+    pub current: ReadResultPreview,
+    pub candidate: ReadResultPreview,
+}
+
+/// The number of failures with one reason, and their highest fuel consumption.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct FailureStats {
+    pub count: u64,
+    pub fuel_max: u64,
+}
+
+/// The fuel and time consumed by each call of a module.
+#[derive(Clone, Debug, Default)]
+pub struct ModuleCostSamples {
+    fuel: Vec<u64>,
+    time_us: Vec<u64>,
+}
+
+/// The median, the 99th percentile and the maximum.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Percentiles {
+    pub p50: u64,
+    pub p99: u64,
+    pub max: u64,
+}
+
+impl Percentiles {
+    fn from_samples(mut samples: Vec<u64>) -> Self {
+        samples.sort_unstable();
+        let Some(last) = samples.len().checked_sub(1) else {
+            return Percentiles::default();
+        };
+        let percentile = |percent: usize| samples[(last * percent).div_ceil(100)];
+        Percentiles { p50: percentile(50), p99: percentile(99), max: samples[last] }
+    }
+}
+
+impl ModuleCostSamples {
+    fn add(&mut self, cost: ModuleCost) {
+        self.fuel.push(cost.fuel);
+        self.time_us.push(cost.time_us);
+    }
+
+    /// Returns the number of module calls measured.
+    pub fn count(&self) -> u64 {
+        self.fuel.len() as u64
+    }
+
+    /// Returns the percentiles of fuel consumed per call.
+    pub fn fuel(&self) -> Percentiles {
+        Percentiles::from_samples(self.fuel.clone())
+    }
+
+    /// Returns the percentiles of call duration, in microseconds.
+    pub fn time_us(&self) -> Percentiles {
+        Percentiles::from_samples(self.time_us.clone())
+    }
+}
+
+/// The aggregated counts, costs and examples of a dry run.
+#[derive(Clone, Debug, Default)]
+pub struct DryRunResults {
+    /// Number of tested items that have several siblings.
+    pub sibling_sets: u64,
+    pub single_states: u64,
+    /// Number of tested items that consist only of tombstones, for which no module runs.
+    pub deleted: u64,
+    pub same: u64,
+    pub different: u64,
+    /// Number of items in `different` that the candidate merges and that clients currently get as
+    /// siblings.
+    pub newly_merged: u64,
+    pub failed: u64,
+    pub unresolved: u64,
+    pub unreadable: u64,
+    /// Number of items that currently merge successfully but would not with the candidate.
+    pub regressions: u64,
+    /// The candidate module's failures, grouped by reason.
+    pub failures: BTreeMap<String, FailureStats>,
+    /// Number of items that the current module failed or declined to merge.
+    pub current_failed: u64,
+    pub current_costs: ModuleCostSamples,
+    pub candidate_costs: ModuleCostSamples,
+    pub examples: Vec<DryRunExample>,
+    /// The debug output that the candidate module printed, by item.
+    pub module_output: Vec<(ItemKey, String)>,
+}
+
+/// Runs a table's current module and a candidate module on the same items.
+pub(super) struct ModuleComparator {
+    pub sandbox: DryRunSandbox,
+    pub current: Arc<Table>,
+    pub candidate: Arc<Table>,
+    /// Whether to test values without a conflict too. A module first sees such a value when a
+    /// conflict occurs, and may then fail where the current module would succeed.
+    pub test_single_values: bool,
+    /// Maximum number of examples kept per outcome.
+    pub max_examples: usize,
+}
+
+/// Converts a module's response to the result that a client would see.
+fn to_read_result(siblings: &[ModuleSibling], reply: ModuleResponse) -> ReadResult {
+    match reply {
+        ModuleResponse::Done { value: None, .. } => ReadResult::Deleted,
+        ModuleResponse::Done { view: Some(view), .. } => {
+            ReadResult::Value { value: view.body, content_type: view.content_type }
+        }
+        ModuleResponse::Done { value: Some(value), .. } => {
+            ReadResult::Value { content_type: merged_content_type(siblings, &value), value }
+        }
+        ModuleResponse::Unresolved => ReadResult::Unresolved,
+        ModuleResponse::Failed(reason)
+        | ModuleResponse::Rejected(reason)
+        | ModuleResponse::BadOperation { reason, .. }
+        | ModuleResponse::Quarantined(reason) => ReadResult::Failed(reason),
+        ModuleResponse::Missing => ReadResult::Failed("the module is not here".to_owned()),
+        ModuleResponse::Overloaded => {
+            ReadResult::Failed("too many instances run at once".to_owned())
+        }
+    }
+}
+
+/// A read result and the cost of the module call, if there was one.
+type MeasuredRead = (ReadResult, Option<ModuleCost>);
+
+impl ModuleComparator {
+    /// Computes the result of reading the item with this table definition.
+    fn simulate_read(&self, table: &Table, key: &ItemKey, set: &SiblingSet) -> MeasuredRead {
+        let mut module_result = None;
+        let response = render_with_module(table, key, set.clone(), |request| {
+            let (reply, cost) = self.sandbox.run(request);
+            module_result = Some((to_read_result(&request.siblings, reply.clone()), Some(cost)));
+            reply
+        });
+        module_result.unwrap_or_else(|| {
+            let result = match response {
+                Response::Value(value) => {
+                    ReadResult::Value { value: value.value, content_type: value.content_type }
+                }
+                Response::Absent { .. } => ReadResult::Deleted,
+                _ => ReadResult::Siblings,
+            };
+            (result, None)
+        })
+    }
+
+    /// Runs the merge function on a single sibling, to check that it could handle that sibling in a
+    /// conflict.
+    fn merge_single_sibling(
+        &self,
+        digest: Digest,
+        key: &ItemKey,
+        siblings: &[ModuleSibling],
+    ) -> MeasuredRead {
+        let request = ModuleRequest {
+            digest,
+            table: self.current.name.clone(),
+            key: key.clone(),
+            siblings: siblings.to_vec(),
+            operation: None,
+            validate_only: false,
+            render: true,
+            max_output_bytes: self.candidate.definition.max_value_bytes,
+            other_versions: Arc::default(),
+            is_substitute: false,
+        };
+        let (reply, cost) = self.sandbox.force_merge(&request);
+        let merged = match reply {
+            ModuleResponse::Done { value: None, .. } => {
+                ReadResult::Failed("folds this state alone into a deletion".to_owned())
+            }
+            ModuleResponse::Unresolved => {
+                ReadResult::Failed("declines to fold this state alone".to_owned())
+            }
+            reply => to_read_result(siblings, reply),
+        };
+        (merged, Some(cost))
+    }
+
+    /// Returns the failure and fuel used if the candidate cannot merge a single sibling. Returns
+    /// `None` on success or if the check does not apply.
+    fn single_sibling_failure(
+        &self,
+        key: &ItemKey,
+        siblings: &[ModuleSibling],
+        results: &mut DryRunResults,
+    ) -> Option<(ReadResult, u64)> {
+        let candidate = self.candidate.module.as_ref()?.digest;
+        if !self.candidate.is_data_type() {
+            // A plain value that the current module also rejects is not a regression.
+            let current = self.current.module.as_ref()?.digest;
+            let would_regress = self.test_single_values
+                && self.merge_single_sibling(current, key, siblings).0.is_merged();
+            would_regress.then_some(())?;
+        }
+        let (merged, cost) = self.merge_single_sibling(candidate, key, siblings);
+        let cost = cost.unwrap_or_default();
+        results.candidate_costs.add(cost);
+        (!merged.is_merged()).then_some((merged, cost.fuel))
+    }
+
+    /// Runs both modules on one item and records the outcome. Blocks.
+    pub fn compare_item(
+        &self,
+        key: &ItemKey,
+        set: &SiblingSet,
+        replica: NodeId,
+        results: &mut DryRunResults,
+    ) {
+        let is_single = set.len() == 1;
+        match is_single {
+            true => results.single_states += 1,
+            false => results.sibling_sets += 1,
+        }
+        if set.is_absent() {
+            results.deleted += 1;
+            results.same += 1;
+            return;
+        }
+        let (current, cost) = self.simulate_read(&self.current, key, set);
+        cost.into_iter().for_each(|cost| results.current_costs.add(cost));
+        if matches!(current, ReadResult::Failed(_) | ReadResult::Unresolved) {
+            results.current_failed += 1;
+        }
+        drop(self.sandbox.take_output());
+        let (mut candidate, cost) = self.simulate_read(&self.candidate, key, set);
+        cost.into_iter().for_each(|cost| results.candidate_costs.add(cost));
+        let mut fuel = cost.unwrap_or_default().fuel;
+        if is_single && candidate.is_merged() {
+            // Rendering is not enough: the candidate must also merge this state, or the item breaks
+            // at its first conflict.
+            let failure = self.single_sibling_failure(key, &module_siblings(set), results);
+            if let Some((reason, fuel_used)) = failure {
+                (candidate, fuel) = (reason, fuel_used);
+            }
+        }
+        let module_output = self.sandbox.take_output();
+        if !module_output.is_empty() && results.module_output.len() < MAX_LOGGED_ITEMS {
+            results.module_output.push((key.clone(), module_output));
+        }
+        let outcome = results.classify(is_single, &current, &candidate, fuel);
+        let examples = results.examples.iter();
+        let example_count = examples.filter(|example| example.outcome == outcome).count();
+        if outcome != ComparisonOutcome::Same && example_count < self.max_examples {
+            let sibling_previews = if example_count < DEFAULT_EXAMPLE_COUNT {
+                preview_siblings(set)
+            } else {
+                // Omit the siblings of further examples, to bound the report's size.
+                Vec::new()
+            };
+            results.examples.push(DryRunExample {
+                outcome,
+                key: key.clone(),
+                replica,
+                sibling_count: set.len() as u64,
+                sibling_previews,
+                current: ReadResultPreview::from(&current),
+                candidate: ReadResultPreview::from(&candidate),
+            });
+        }
+    }
+}
+
+fn preview_siblings(set: &SiblingSet) -> Vec<SiblingPreview> {
+    set.siblings()
+        .take(MAX_PREVIEW_SIBLINGS)
+        .map(|(dot, version)| SiblingPreview {
+            dot,
+            written_at_us: version.written_at_us,
+            content_type: version.content_type.clone(),
+            value: version.value.as_ref().map(ValuePreview::new),
+        })
+        .collect()
+}
+
+impl DryRunResults {
+    /// Determines an item's outcome and updates the counters.
+    fn classify(
+        &mut self,
+        is_single: bool,
+        current: &ReadResult,
+        candidate: &ReadResult,
+        fuel: u64,
+    ) -> ComparisonOutcome {
+        self.regressions += u64::from(current.is_merged() && !candidate.is_merged());
+        match candidate {
+            ReadResult::Failed(reason) => {
+                self.count_failure(reason, fuel);
+                if is_single {
+                    self.unreadable += 1;
+                    return ComparisonOutcome::Unreadable;
+                }
+                self.failed += 1;
+                ComparisonOutcome::Failed
+            }
+            ReadResult::Siblings if candidate == current => {
+                self.same += 1;
+                ComparisonOutcome::Same
+            }
+            ReadResult::Unresolved | ReadResult::Siblings => {
+                self.unresolved += 1;
+                ComparisonOutcome::Unresolved
+            }
+            merged if merged == current => {
+                self.same += 1;
+                ComparisonOutcome::Same
+            }
+            _ => {
+                self.different += 1;
+                self.newly_merged += u64::from(!current.is_merged());
+                ComparisonOutcome::Different
+            }
+        }
+    }
+
+    fn count_failure(&mut self, reason: &str, fuel: u64) {
+        let is_known = self.failures.contains_key(reason);
+        let reason = if is_known || self.failures.len() < MAX_FAILURE_REASONS {
+            reason
+        } else {
+            "other reasons"
+        };
+        let failures = self.failures.entry(reason.to_owned()).or_default();
+        failures.count += 1;
+        failures.fuel_max = failures.fuel_max.max(fuel);
+    }
+
+    /// Returns the number of currently merged items whose value would change.
+    pub fn changed(&self) -> u64 {
+        self.different - self.newly_merged
+    }
+
+    /// Returns whether any currently readable item would fail or change.
+    pub fn is_breaking(&self) -> bool {
+        self.regressions + self.changed() > 0
+    }
+
+    /// Returns the total number of items tested.
+    pub fn items_tested(&self) -> u64 {
+        self.sibling_sets + self.single_states
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn value(bytes: &'static [u8]) -> ReadResult {
+        ReadResult::Value { value: Bytes::from_static(bytes), content_type: "text/plain".into() }
+    }
+
+    #[test]
+    fn each_item_is_counted_under_one_outcome() {
+        let failed = || ReadResult::Failed("ran out of fuel (limit 5)".to_owned());
+        let mut results = DryRunResults::default();
+        for (is_single, current, candidate, outcome) in [
+            (false, value(b"a"), value(b"a"), ComparisonOutcome::Same),
+            (false, ReadResult::Deleted, ReadResult::Deleted, ComparisonOutcome::Same),
+            (false, value(b"a"), value(b"b"), ComparisonOutcome::Different),
+            (false, value(b"a"), ReadResult::Deleted, ComparisonOutcome::Different),
+            (false, ReadResult::Siblings, value(b"a"), ComparisonOutcome::Different),
+            (false, failed(), value(b"a"), ComparisonOutcome::Different),
+            (false, failed(), failed(), ComparisonOutcome::Failed),
+            (false, value(b"a"), ReadResult::Unresolved, ComparisonOutcome::Unresolved),
+            (true, value(b"a"), failed(), ComparisonOutcome::Unreadable),
+            (true, value(b"a"), value(b"a"), ComparisonOutcome::Same),
+        ] {
+            let actual = results.classify(is_single, &current, &candidate, 7);
+            assert_eq!(actual, outcome, "{current:?} {candidate:?}");
+        }
+        assert_eq!((results.same, results.different), (3, 4));
+        assert_eq!(results.newly_merged, 2);
+        assert_eq!((results.failed, results.unreadable, results.unresolved), (1, 1, 1));
+        let failures = results.failures["ran out of fuel (limit 5)"];
+        assert_eq!((failures.count, failures.fuel_max), (2, 7));
+    }
+
+    #[test]
+    fn distinct_failure_reasons_are_bounded() {
+        let mut results = DryRunResults::default();
+        for number in 0..MAX_FAILURE_REASONS as u64 + 5 {
+            results.count_failure(&format!("reason {number}"), number);
+        }
+        assert_eq!(results.failures.len(), MAX_FAILURE_REASONS + 1);
+        assert_eq!(results.failures["other reasons"].count, 5);
+    }
+
+    #[test]
+    fn percentiles_are_computed_from_samples() {
+        assert_eq!(Percentiles::from_samples(Vec::new()), Percentiles::default());
+        let one = Percentiles::from_samples(vec![7]);
+        assert_eq!((one.p50, one.p99, one.max), (7, 7, 7));
+        let many = Percentiles::from_samples((1..=1000).rev().collect());
+        assert_eq!((many.p50, many.p99, many.max), (501, 991, 1000));
+    }
+}

@@ -1,0 +1,358 @@
+//! Preflight check for table and module changes: a short dry run on sampled items that detects
+//! reads that would fail or change.
+//!
+//! Guarantees: nothing is written. Items are sampled from across the ring, and conflicts are tested
+//! first. The check takes at most [`SAMPLING_TIMEOUT`] plus [`MERGE_TIMEOUT`] plus one merge. It
+//! may cover only part of a large table, and skips unavailable partitions.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::super::{AdminError, ModuleRegistry, Node};
+use super::comparison::{DEFAULT_EXAMPLE_COUNT, DryRunResults, ModuleComparator};
+use super::{
+    DryRunReport, DutyCycleThrottle, StopReason, elapsed_since, invalid_module_error,
+    load_module_bytes,
+};
+use crate::clock::Clock;
+use crate::protocol::catalog::{Catalog, CatalogChange, ChangeOrigin, Digest, Table};
+use crate::protocol::effect::{ScanPageRequest, ScanPosition};
+use crate::protocol::id::{ItemKey, NodeId, Partition, TableId};
+use crate::protocol::message::{Rejection, Response};
+use crate::protocol::siblings::SiblingSet;
+use crate::reconcile::dry_run::DryRunSandbox;
+
+/// Time budget for sampling items, shared by all tables that a change affects.
+const SAMPLING_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time budget for merging the sampled items, shared by all affected tables.
+const MERGE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum wait for another preflight check to finish. Longer than one check takes.
+const PREFLIGHT_LOCK_TIMEOUT: Duration = Duration::from_secs(30);
+/// Number of ring segments sampled round-robin: enough to reach every node of a typical cluster.
+const RING_SEGMENT_COUNT: u32 = 16;
+/// Maximum number of items per sampled page.
+const SCAN_PAGE_SIZE: u32 = 256;
+/// Maximum number of conflicting items sampled. A module that fails on one value in a thousand is
+/// detected more than half of the time.
+const MAX_SAMPLED_CONFLICTS: usize = 1_000;
+const MAX_SAMPLED_NON_CONFLICTS: usize = 1_000;
+/// Maximum number of conflict-free items taken from one page, which spreads the sample over the
+/// ring.
+const MAX_NON_CONFLICTS_PER_PAGE: usize = 64;
+/// Approximate memory limit for the sampled items.
+const MAX_SAMPLE_BYTES: u64 = 32 << 20;
+
+/// A table before and after a catalog change.
+struct TableChange {
+    before: Arc<Table>,
+    after: Arc<Table>,
+}
+
+type SampledRow = (NodeId, ItemKey, SiblingSet);
+
+/// The items sampled from one table for a preflight check.
+#[derive(Default)]
+struct ItemSample {
+    conflicts: Vec<SampledRow>,
+    non_conflicts: Vec<SampledRow>,
+    bytes: u64,
+    /// Number of items scanned, including those left out of the sample.
+    items_scanned: u64,
+    /// Whether the scan reached the end of every ring segment.
+    is_complete: bool,
+}
+
+impl ItemSample {
+    fn is_full(&self) -> bool {
+        self.conflicts.len() >= MAX_SAMPLED_CONFLICTS || self.bytes >= MAX_SAMPLE_BYTES
+    }
+
+    fn add(&mut self, replica: NodeId, rows: impl Iterator<Item = (ItemKey, SiblingSet)>) {
+        let mut non_conflicts = 0;
+        for (key, set) in rows {
+            self.items_scanned += 1;
+            if set.is_absent() || self.is_full() {
+                continue;
+            }
+            let values = set.siblings().filter_map(|(_, sibling)| sibling.value.as_ref());
+            let bytes: u64 = values.map(|value| value.len() as u64).sum();
+            if set.len() > 1 {
+                self.conflicts.push((replica, key, set));
+            } else if non_conflicts < MAX_NON_CONFLICTS_PER_PAGE
+                && self.non_conflicts.len() < MAX_SAMPLED_NON_CONFLICTS
+            {
+                non_conflicts += 1;
+                self.non_conflicts.push((replica, key, set));
+            } else {
+                continue;
+            }
+            self.bytes += bytes;
+        }
+    }
+}
+
+/// The part of a contiguous partition range that has not been sampled yet.
+struct RingSegment {
+    cursor: ScanPosition,
+    last_partition: Partition,
+}
+
+impl Node {
+    /// Rejects a catalog change that would make reads of stored items fail or return different
+    /// values. `name` is the value that the operator must pass to confirm it anyway.
+    pub async fn preflight_catalog_change(
+        &self,
+        change: &CatalogChange,
+        name: &str,
+    ) -> Result<(), AdminError> {
+        let stamp =
+            ChangeOrigin { at_us: self.services.clock.now().wall_us, node_name: self.name.clone() };
+        let changes = TableChange::affected_tables(&self.catalog(), change, &stamp);
+        for change in changes.iter().filter(|change| change.changes_storage_format()) {
+            if self.may_hold_items(change.before.id).await {
+                return Err(AdminError::ConfirmationRequired(format!(
+                    "either this module or the present one is a data type, so the items of the \
+                     table {} could not be read any more; nothing was changed. Upload it under \
+                     another name, or add ?confirm={name} if this is what you want",
+                    change.before.name
+                )));
+            }
+        }
+        let reports = self.find_breaking_changes(changes).await?;
+        if reports.is_empty() {
+            return Ok(());
+        }
+        let summaries: Vec<String> = reports.iter().map(describe_impact).collect();
+        Err(AdminError::BreakingChange {
+            summary: summaries.join("; "),
+            name: name.to_owned(),
+            reports: reports.into(),
+        })
+    }
+
+    /// Tests each table change on sampled items, and returns the reports of those that would break
+    /// or alter reads.
+    async fn find_breaking_changes(
+        &self,
+        changes: Vec<TableChange>,
+    ) -> Result<Vec<DryRunReport>, AdminError> {
+        if changes.is_empty() {
+            return Ok(Vec::new());
+        }
+        let lock_result =
+            tokio::time::timeout(PREFLIGHT_LOCK_TIMEOUT, self.preflight_lock.lock()).await;
+        let _guard = lock_result.map_err(|_| {
+            AdminError::Busy(
+                "other changes are being tried on this node, and nothing was changed; try again, \
+                 or ask another node",
+            )
+        })?;
+        let count = changes.len() as u32;
+        let mut sandbox_state: Option<SandboxState> = None;
+        let mut reports = Vec::new();
+        for change in changes {
+            let sample = self.sample_items(change.before.id, SAMPLING_TIMEOUT / count).await;
+            if sample.conflicts.is_empty() && sample.non_conflicts.is_empty() {
+                continue;
+            }
+            let (modules, clock) = (self.services.modules.clone(), self.services.clock.clone());
+            let merge_task = self.runtime.spawn_blocking(move || {
+                let sandbox_state = match sandbox_state {
+                    Some(sandbox_state) => sandbox_state,
+                    None => (modules.new_dry_run_sandbox()?, BTreeSet::new()),
+                };
+                let time_budget = (&*clock, MERGE_TIMEOUT / count);
+                test_sample(&*modules, sandbox_state, &change, &sample, time_budget)
+            });
+            let (reusable_state, report) = super::super::admin::map_join_error(merge_task.await)??;
+            sandbox_state = Some(reusable_state);
+            reports.extend(report.results.is_breaking().then_some(report));
+        }
+        Ok(reports)
+    }
+
+    /// Samples a table's items round-robin from all ring segments.
+    async fn sample_items(&self, table: TableId, time_budget: Duration) -> ItemSample {
+        let clock = self.services.clock.clone();
+        let deadline_ms = clock.now().monotonic_ms + time_budget.as_millis() as u64;
+        let partitions = self.partition_count();
+        let width = partitions.div_ceil(RING_SEGMENT_COUNT).max(1);
+        let mut segments: Vec<RingSegment> = (0..partitions)
+            .step_by(width as usize)
+            .map(|first| RingSegment {
+                cursor: ScanPosition { partition: Partition(first), after: None },
+                last_partition: Partition((first + width - 1).min(partitions - 1)),
+            })
+            .collect();
+        let mut sample = ItemSample::default();
+        while !segments.is_empty() {
+            let mut remaining = Vec::new();
+            for segment in segments {
+                let now_ms = clock.now().monotonic_ms;
+                if now_ms >= deadline_ms || sample.is_full() {
+                    return sample;
+                }
+                let next =
+                    self.sample_segment(table, segment, deadline_ms - now_ms, &mut sample).await;
+                remaining.extend(next);
+            }
+            segments = remaining;
+        }
+        sample.is_complete = true;
+        sample
+    }
+
+    /// Adds one page of a ring segment to the sample. Returns the rest of the segment, or `None`
+    /// once it is exhausted.
+    async fn sample_segment(
+        &self,
+        table: TableId,
+        segment: RingSegment,
+        timeout_ms: u64,
+        sample: &mut ItemSample,
+    ) -> Option<RingSegment> {
+        let RingSegment { cursor, last_partition } = segment;
+        let partition = cursor.partition;
+        let request = self.raw_scan_request(table, cursor, Some(last_partition), SCAN_PAGE_SIZE);
+        let next = match self.scan_page(ScanPageRequest { timeout_ms, ..request }).await {
+            Ok(page) => {
+                let replica = page.source_node.unwrap_or(NodeId::UNSPECIFIED);
+                let rows = page.items.into_iter();
+                let sets = rows.filter_map(|item| match item.response {
+                    Response::Siblings { set, .. } => Some((item.key, set)),
+                    _ => None,
+                });
+                sample.add(replica, sets);
+                page.next
+            }
+            Err(Rejection::NoSuchTable) => None,
+            Err(error) => {
+                tracing::debug!(partition = partition.0, %error, "preflight check failed to read a page");
+                Some(ScanPosition { partition: Partition(partition.0 + 1), after: None })
+            }
+        };
+        let cursor = next.filter(|cursor| cursor.partition <= last_partition)?;
+        Some(RingSegment { cursor, last_partition })
+    }
+}
+
+impl TableChange {
+    /// Returns the tables whose reads a catalog change could affect.
+    fn affected_tables(
+        catalog: &Catalog,
+        change: &CatalogChange,
+        stamp: &ChangeOrigin,
+    ) -> Vec<Self> {
+        if matches!(change, CatalogChange::SetTable { name, .. } if catalog.table(name).is_none()) {
+            // A new table has no items and does not affect other tables.
+            return Vec::new();
+        }
+        let mut after = catalog.clone();
+        if after.apply(change, stamp).is_err() {
+            // An invalid change needs no check. The error is reported when the caller applies it.
+            return Vec::new();
+        }
+        let mut after = after.resolve();
+        let tables = catalog.resolve().into_iter();
+        let changes = tables.filter_map(|(name, before)| {
+            let after = after.remove(&name)?;
+            Some(TableChange { before, after })
+        });
+        changes.filter(TableChange::affects_reads).collect()
+    }
+
+    /// Returns whether read results may change, because of a different module or a lower value size
+    /// limit.
+    fn affects_reads(&self) -> bool {
+        let digest = |table: &Table| table.module.as_ref().map(|module| module.digest);
+        let max_bytes = |table: &Table| table.definition.max_value_bytes;
+        let lowers_size_limit =
+            self.after.module.is_some() && max_bytes(&self.after) < max_bytes(&self.before);
+        digest(&self.before) != digest(&self.after) || lowers_size_limit
+    }
+
+    /// Returns whether the table switches between plain values and data type states.
+    fn changes_storage_format(&self) -> bool {
+        // The format of a deleted reconciler is unknown, so it is not treated as a mismatch.
+        self.before.module.is_some()
+            && self.after.module.is_some()
+            && self.before.is_data_type() != self.after.is_data_type()
+    }
+}
+
+/// A dry run sandbox and the digests of the modules compiled in it.
+type SandboxState = (DryRunSandbox, BTreeSet<Digest>);
+
+/// Runs the old and the new module on the sampled items. Blocks.
+fn test_sample(
+    modules: &dyn ModuleRegistry,
+    (mut sandbox, mut compiled): SandboxState,
+    TableChange { before, after }: &TableChange,
+    sample: &ItemSample,
+    (clock, time_budget): (&dyn Clock, Duration),
+) -> Result<(SandboxState, DryRunReport), AdminError> {
+    let start_ms = clock.now().monotonic_ms;
+    for module in [&before.module, &after.module].into_iter().flatten() {
+        if compiled.insert(module.digest) {
+            let bytes = load_module_bytes(modules, module.digest)?;
+            sandbox.prepare(&bytes).map_err(invalid_module_error)?;
+        }
+    }
+    let comparator = ModuleComparator {
+        sandbox,
+        current: before.clone(),
+        candidate: after.clone(),
+        test_single_values: true,
+        max_examples: DEFAULT_EXAMPLE_COUNT,
+    };
+    let mut results = DryRunResults::default();
+    let mut throttle = DutyCycleThrottle::default();
+    let deadline_ms = clock.now().monotonic_ms + time_budget.as_millis() as u64;
+    let mut stop_reason = (!sample.is_complete).then_some(StopReason::ItemLimit);
+    for (replica, key, set) in sample.conflicts.iter().chain(&sample.non_conflicts) {
+        if clock.now().monotonic_ms >= deadline_ms {
+            stop_reason = Some(StopReason::Timeout);
+            break;
+        }
+        let start_us = clock.now().wall_us;
+        comparator.compare_item(key, set, *replica, &mut results);
+        throttle.record_work(elapsed_since(clock, start_us));
+    }
+    let report = DryRunReport {
+        table: before.clone(),
+        candidate: after.module.clone(),
+        is_upload: false,
+        is_sample: true,
+        limit: (MAX_SAMPLED_CONFLICTS + MAX_SAMPLED_NON_CONFLICTS) as u64,
+        partitions: 0,
+        partitions_read: 0,
+        partitions_unread: 0,
+        replicas: BTreeMap::new(),
+        items_scanned: sample.items_scanned,
+        results,
+        stop_reason,
+        elapsed_ms: clock.now().monotonic_ms.saturating_sub(start_ms),
+    };
+    Ok(((comparator.sandbox, compiled), report))
+}
+
+/// Summarizes for the operator how many items would become unreadable or change.
+fn describe_impact(report: &DryRunReport) -> String {
+    let DryRunResults { regressions, failures, .. } = &report.results;
+    let changed = report.results.changed();
+    let reason = failures.iter().max_by_key(|(_, failures)| failures.count);
+    let reason = reason.map_or_else(String::new, |(reason, _)| format!(" ({reason})"));
+    let parts = [
+        (*regressions, format!("{regressions} could not be read any more{reason}")),
+        (changed, format!("{changed} would be read as something else")),
+    ];
+    let parts = parts.into_iter().filter(|(count, _)| *count > 0);
+    let parts: Vec<String> = parts.map(|(_, text)| text).collect();
+    format!(
+        "of {} items tried in the table {}, {}",
+        report.results.items_tested(),
+        report.table.name,
+        parts.join(", and ")
+    )
+}

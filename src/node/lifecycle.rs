@@ -1,0 +1,73 @@
+//! Readiness checks, draining and graceful shutdown.
+//!
+//! Guarantees: a node that directs clients elsewhere still serves the requests it receives. Once
+//! shutdown starts, it rejects new requests and finishes those in flight.
+
+use std::sync::atomic::Ordering;
+
+use super::Node;
+
+impl Node {
+    /// Succeeds if the node can serve requests. Otherwise returns the reason.
+    pub fn readiness(&self) -> Result<(), String> {
+        if self.draining.load(Ordering::Relaxed) {
+            return Err("it is shutting down".to_owned());
+        }
+        self.machine.lock().readiness()?;
+        match self.is_creating_tables() {
+            true => Err("it makes the tables of its config file".to_owned()),
+            false => Ok(()),
+        }
+    }
+
+    /// Succeeds if load balancers should send clients to this node. Otherwise returns the reason.
+    pub fn load_balancer_readiness(&self) -> Result<(), String> {
+        if self.shutdown_announced.load(Ordering::Relaxed) {
+            return Err("it is shutting down".to_owned());
+        }
+        // Check health before the drain flag, so that a drained node that has left the cluster
+        // reports that it can be stopped.
+        self.serving_health()?;
+        if self.is_drained.load(Ordering::Relaxed) {
+            let reason = "it was drained: `kinfold cluster drain --end` has clients come again";
+            return Err(reason.to_owned());
+        }
+        Ok(())
+    }
+
+    /// Succeeds if the node is fit to receive clients, ignoring an operator's drain or an announced
+    /// shutdown.
+    pub(super) fn serving_health(&self) -> Result<(), String> {
+        self.readiness()?;
+        self.machine.lock().traffic_readiness()
+    }
+
+    /// Permanently fails the load balancer check ahead of shutdown. Requests are still served.
+    pub fn announce_shutdown(&self) {
+        self.shutdown_announced.store(true, Ordering::Relaxed);
+    }
+
+    /// Starts or stops directing clients to other nodes.
+    pub fn set_drained(&self, drained: bool) {
+        self.is_drained.store(drained, Ordering::Relaxed);
+    }
+
+    /// Returns whether the node is drained or about to shut down, so that clients should use other
+    /// nodes.
+    pub fn is_diverting_clients(&self) -> bool {
+        self.shutdown_announced.load(Ordering::Relaxed) || self.is_drained.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether the node is shutting down and rejects new requests.
+    pub fn is_draining(&self) -> bool {
+        self.draining.load(Ordering::Relaxed)
+    }
+
+    /// Starts shutdown: rejects new requests, wakes long polls and lets in-flight requests finish.
+    pub fn drain(&self) {
+        self.draining.store(true, Ordering::Relaxed);
+        self.machine.lock().drain();
+        self.item_watchers.wake_all();
+        self.feed_subscribers.wake_all();
+    }
+}

@@ -1,0 +1,32 @@
+//! Loads modules that are already on this node's disk, to avoid fetching them from peers.
+
+use std::collections::BTreeSet;
+
+use super::Node;
+use crate::protocol::catalog::{Catalog, Digest};
+
+impl Node {
+    /// Loads any catalog modules that are stored locally but not loaded, such as after a restart or
+    /// an upload that missed its quorum.
+    pub(super) fn load_local_modules(&self, catalog: &Catalog) {
+        let loaded: BTreeSet<Digest> = self.services.modules.loaded_digests().into_iter().collect();
+        let missing: Vec<Digest> =
+            catalog.digests().into_iter().filter(|digest| !loaded.contains(digest)).collect();
+        if missing.is_empty() {
+            return;
+        }
+        let node = self.to_arc();
+        self.runtime.spawn_blocking(move || {
+            for digest in missing {
+                // A missing or corrupt module is fetched from a peer instead.
+                let Ok(Some(bytes)) = node.services.modules.bytes(digest) else {
+                    continue;
+                };
+                match node.services.modules.install(digest, &bytes) {
+                    Ok(()) => node.announce_loaded_modules(vec![digest]),
+                    Err(error) => tracing::warn!(%digest, %error, "failed to load a module"),
+                }
+            }
+        });
+    }
+}

@@ -1,0 +1,110 @@
+//! Disaster recovery: continues without permanently lost nodes, even if they formed a majority.
+//!
+//! Guarantees: a rejected request changes nothing. The lost nodes are removed from the cluster only
+//! after the Raft groups can operate without them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{AdminError, Node};
+use crate::protocol::id::NodeId;
+use crate::protocol::membership::{MemberStatus, RemoveError};
+use crate::protocol::message::Rejection;
+
+/// Time allowed for the surviving nodes to reconfigure: many times the few disk commits needed.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Interval between checks for the completion of a forced reconfiguration.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The result of recovering from the permanent loss of nodes.
+#[derive(Clone, Debug)]
+pub struct RecoveryResult {
+    /// The names of the lost nodes.
+    pub lost_nodes: Vec<Arc<str>>,
+    /// The partitions whose Raft groups were forcibly reconfigured and may have lost their latest
+    /// writes.
+    pub partitions: Vec<u32>,
+}
+
+impl Node {
+    /// Removes permanently lost nodes, given by name or id, after forcibly reconfiguring the Raft
+    /// groups that need it.
+    pub async fn recover(&self, lost: &[&str]) -> Result<RecoveryResult, AdminError> {
+        let _guard = self.admin_lock.lock().await;
+        self.ensure_ready()?;
+        let lost = self.resolve_lost_members(lost)?;
+        let nodes = lost.iter().map(|(node, _)| *node).collect();
+        let partitions = self.force_reconfiguration(nodes).await?;
+        for (node, name) in &lost {
+            self.update_cluster_state(|machine, now| machine.remove(now, *node))
+                .await?
+                .map_err(AdminError::Remove)?;
+            tracing::warn!(node = %self.name(), member = %name, "removed a permanently lost member");
+        }
+        Ok(RecoveryResult {
+            lost_nodes: lost.into_iter().map(|(_, name)| name).collect(),
+            partitions,
+        })
+    }
+
+    /// Resolves names or ids to members. Fails if any of them is up, or if any other member is
+    /// down.
+    fn resolve_lost_members(&self, lost: &[&str]) -> Result<Vec<(NodeId, Arc<str>)>, AdminError> {
+        let machine = self.machine.lock();
+        let membership = machine.membership();
+        let mut resolved = Vec::new();
+        for name in lost {
+            let mut members = membership.members();
+            let member = members
+                .find(|member| *member.name == **name || member.node.to_string() == **name)
+                .ok_or(AdminError::Remove(RemoveError::UnknownNode))?;
+            if machine.is_up(member.node) {
+                let name = member.name.clone();
+                return Err(AdminError::Remove(RemoveError::NodeIsUp { name }));
+            }
+            resolved.push((member.node, member.name.clone()));
+        }
+        let is_unlisted = |node: NodeId| resolved.iter().all(|(lost, _)| *lost != node);
+        let other_down_members = membership.members().filter(|member| {
+            let is_down = member.status != MemberStatus::Removed && !machine.is_up(member.node);
+            is_down && is_unlisted(member.node)
+        });
+        let other_down_members: Vec<&str> =
+            other_down_members.map(|member| &*member.name).collect();
+        match other_down_members.is_empty() {
+            true => Ok(resolved),
+            false => Err(AdminError::Rejected(Rejection::NotReady(format!(
+                "{} does not answer either, and may have what the lost nodes had; start it, or name \
+                 it as lost, too. Nothing was changed",
+                other_down_members.join(", ")
+            )))),
+        }
+    }
+
+    /// Forcibly reconfigures the Raft groups without the lost nodes, and returns the affected
+    /// partitions.
+    async fn force_reconfiguration(&self, lost: Vec<NodeId>) -> Result<Vec<u32>, AdminError> {
+        let recover = |lost| {
+            let effects = self.machine.lock().recover_strict(self.services.clock.now(), lost);
+            self.run_effects(effects);
+        };
+        recover(Some(lost));
+        let completion = async {
+            loop {
+                if let Some(partitions) = self.machine.lock().recovered_partitions() {
+                    return partitions;
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        if let Ok(partitions) = tokio::time::timeout(RECOVERY_TIMEOUT, completion).await {
+            return Ok(partitions.iter().map(|partition| partition.0).collect());
+        }
+        recover(None);
+        Err(AdminError::Rejected(Rejection::NotReady(
+            "the nodes that are left did not agree in time; look at their logs, and ask again, which \
+             does no harm"
+                .to_owned(),
+        )))
+    }
+}

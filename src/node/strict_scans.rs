@@ -1,0 +1,258 @@
+//! Scans strict tables and returns pages in the same format as for eventual tables.
+//!
+//! Guarantees: a page's items for one partition key form a linearizable snapshot. If a partition
+//! cannot be read, the request fails instead of omitting items. A full-table scan queries several
+//! partition leaders in parallel, and increases the fan-out while partitions are sparse.
+
+use std::sync::{Arc, mpsc};
+
+use super::Node;
+use crate::protocol::catalog::Table;
+use crate::protocol::effect::{
+    ModuleResponse, PageItem, ScanPage, ScanPageRequest, ScanPosition, StoreError,
+};
+use crate::protocol::id::{ItemKey, NodeId, Partition, TableId};
+use crate::protocol::message::{Rejection, Response, ValueResponse};
+use crate::protocol::render_with_module;
+use crate::protocol::siblings::SiblingSet;
+use crate::protocol::strict::request::{
+    Item, RangeScan, RangeScanPage, Rejection as StrictRejection, RequestKind,
+    Response as StrictResponse, ScanProjection, size_bytes,
+};
+use crate::protocol::strict_tables::{StrictItemRequest, conversions};
+
+/// Approximate size limit of a page, the same as for eventual tables. The last item may exceed it.
+pub(super) const MAX_PAGE_BYTES: u32 = 4 << 20;
+/// Maximum number of partitions queried in parallel. They share the page's size limit equally.
+const MAX_SCAN_FAN_OUT: u32 = 64;
+/// Time after which a non-empty page is returned even if it is not full, so that the client sees
+/// progress.
+const PAGE_TIME_BUDGET_MS: u64 = 1_000;
+
+/// Accumulates the results of partition scans into one page.
+struct PageBuilder {
+    request: ScanPageRequest,
+    items: Vec<PageItem>,
+    bytes: usize,
+    rows: u64,
+    cursor: ScanPosition,
+}
+
+/// Whether a page is complete after adding a partition's results.
+enum PageProgress {
+    /// The page is not full, or it is not known yet whether more items follow.
+    NeedsMore,
+    Full(Option<ScanPosition>),
+}
+
+impl Node {
+    /// Returns the table with this id, or `None` if it does not exist or is not strict.
+    pub(super) fn strict_table(&self, id: TableId) -> Option<Arc<Table>> {
+        let tables = self.tables();
+        let mut strict = tables.values().filter(|table| table.definition.is_strict());
+        strict.find(|table| table.id == id).cloned()
+    }
+
+    /// Scans one page of a strict table.
+    pub(super) async fn scan_strict_page(
+        &self,
+        table: &Table,
+        request: ScanPageRequest,
+    ) -> Result<ScanPage, Rejection> {
+        let start_ms = self.services.clock.now().monotonic_ms;
+        let partitions = self.partition_count();
+        let Some(last_partition) = partitions.checked_sub(1) else {
+            return Err(Rejection::NotReady("no layout is known yet".to_owned()));
+        };
+        let last_partition = request.last_partition.0.min(last_partition);
+        // A single-partition page comes from one read, which keeps it a consistent snapshot.
+        let is_single_partition = request.position.partition.0 == last_partition;
+        let mut builder = PageBuilder {
+            cursor: request.position.clone(),
+            items: Vec::new(),
+            bytes: 0,
+            rows: 0,
+            request,
+        };
+        let mut fan_out = 1;
+        loop {
+            let elapsed_ms = self.services.clock.now().monotonic_ms - start_ms;
+            if elapsed_ms >= builder.request.timeout_ms {
+                return Err(self.quorum_unmet_error());
+            }
+            let first = builder.cursor.partition.0;
+            let batch_end = last_partition.min(first.saturating_add(fan_out - 1));
+            let requests = (first..=batch_end).map(|partition| {
+                let remaining_ms = builder.request.timeout_ms - elapsed_ms;
+                builder.partition_request(table, Partition(partition), fan_out, remaining_ms)
+            });
+            let mut is_truncated = false;
+            for response in self.execute_strict_batch(requests.collect()).await {
+                let partition_page = match response {
+                    StrictResponse::ScanPage(partition_page) => partition_page,
+                    StrictResponse::Rejected(rejection) => {
+                        return Err(self.to_scan_rejection(rejection));
+                    }
+                    other => unreachable!("unexpected response to a scan: {other:?}"),
+                };
+                is_truncated = partition_page.resume_after.is_some();
+                if let PageProgress::Full(next) = builder.append(partition_page) {
+                    return Ok(builder.finish(next));
+                }
+                if is_truncated {
+                    break;
+                }
+            }
+            let next =
+                Some(builder.cursor.clone()).filter(|cursor| cursor.partition.0 <= last_partition);
+            let elapsed_ms = self.services.clock.now().monotonic_ms - start_ms;
+            let is_over_budget =
+                builder.bytes >= MAX_PAGE_BYTES as usize || elapsed_ms >= PAGE_TIME_BUDGET_MS;
+            if next.is_none()
+                || !builder.items.is_empty() && (is_single_partition || is_over_budget)
+            {
+                return Ok(builder.finish(next));
+            }
+            fan_out = match is_truncated {
+                true => 1,
+                false => (fan_out * 4).min(MAX_SCAN_FAN_OUT),
+            };
+        }
+    }
+
+    /// Renders a data type's stored state as the value that clients see, or returns the module's
+    /// error.
+    pub async fn render_item(
+        &self,
+        table: &Table,
+        key: &ItemKey,
+        set: SiblingSet,
+    ) -> Result<ValueResponse, String> {
+        let (table, key, module_runner) =
+            (table.clone(), key.clone(), self.services.module_runner.clone());
+        let rendered = self.runtime.spawn_blocking(move || {
+            render_with_module(&table, &key, set, |request| {
+                let (sender, receiver) = mpsc::channel();
+                let done = move |reply, _| drop(sender.send(reply));
+                module_runner.submit(request.clone(), Box::new(done));
+                receiver.recv().unwrap_or(ModuleResponse::Overloaded)
+            })
+        });
+        match rendered.await {
+            Ok(Response::Value(value)) => Ok(value),
+            Ok(Response::Siblings { reason, .. }) => Err(reason.unwrap_or_default()),
+            Ok(_) => Err("it shows nothing".to_owned()),
+            Err(error) => Err(error.to_string()),
+        }
+    }
+
+    /// Returns the rejection for a Raft group whose majority did not respond.
+    fn quorum_unmet_error(&self) -> Rejection {
+        let (replicas, _) = self.strict_replica_counts();
+        Rejection::quorum_unmet(replicas / 2 + 1, 0, false)
+    }
+
+    /// Converts a Raft group's rejection to the error type of scans and change feeds.
+    pub(super) fn to_scan_rejection(&self, rejection: StrictRejection) -> Rejection {
+        match rejection {
+            StrictRejection::QuorumUnmet { .. } => self.quorum_unmet_error(),
+            StrictRejection::Overloaded => Rejection::Overloaded,
+            StrictRejection::NotReady(reason) => Rejection::NotReady(reason),
+            StrictRejection::CursorExpired => Rejection::CursorExpired,
+            StrictRejection::Storage(reason) => Rejection::Storage(StoreError::Io(reason)),
+            other => Rejection::NotReady(other.to_string()),
+        }
+    }
+
+    /// Returns the partition's Raft leader, or `None` if this node does not know it.
+    pub fn strict_leader(&self, partition: Partition) -> Option<NodeId> {
+        self.machine.lock().strict_leader(partition)
+    }
+}
+
+impl PageBuilder {
+    /// Builds the scan request for the unread part of a partition.
+    fn partition_request(
+        &self,
+        table: &Table,
+        partition: Partition,
+        fan_out: u32,
+        timeout_ms: u64,
+    ) -> StrictItemRequest {
+        let request = &self.request;
+        let after = self.cursor.after.as_ref();
+        let after = after.filter(|_| partition == self.cursor.partition);
+        let range = match after {
+            Some(after) => request.range.clone().advance_past(after, request.reverse),
+            None => request.range.clone(),
+        };
+        // If the page is full, still request one item, to find out whether more follow.
+        let remaining = request.limit.saturating_sub(self.items.len() as u32);
+        let scan = RangeScan {
+            range,
+            reverse: request.reverse,
+            limit: remaining.max(1),
+            max_bytes: MAX_PAGE_BYTES / fan_out,
+            projection: match (request.hash_only, request.raw) {
+                (true, _) => ScanProjection::Metadata,
+                (false, true) => ScanProjection::ValuesAndState,
+                (false, false) => ScanProjection::Values,
+            },
+            background: request.background,
+        };
+        StrictItemRequest {
+            partition,
+            // Placeholder key: only its table id is used.
+            key: ItemKey::new(table.id, &[0], None),
+            kind: RequestKind::Scan(scan),
+            attempt: None,
+            timeout_ms,
+        }
+    }
+
+    /// Adds a partition's results to the page and advances the cursor.
+    fn append(&mut self, partition_page: RangeScanPage) -> PageProgress {
+        let partition = self.cursor.partition;
+        for (key, item) in partition_page.items {
+            if self.items.len() >= self.request.limit as usize {
+                return PageProgress::Full(Some(self.cursor.clone()));
+            }
+            self.rows += 1;
+            let buckets = self.request.buckets.as_ref();
+            if buckets.is_none_or(|buckets| buckets.contains(&key)) {
+                self.bytes += size_bytes(&key, &item);
+                self.items.push(to_page_item(&self.request, key.clone(), item));
+            }
+            self.cursor.after = Some(key);
+        }
+        self.cursor = match partition_page.resume_after {
+            Some(resume_after) => ScanPosition { partition, after: Some(resume_after) },
+            None => ScanPosition { partition: Partition(partition.0 + 1), after: None },
+        };
+        let is_full = self.items.len() >= self.request.limit as usize;
+        match &self.cursor.after {
+            // The page is full and this partition has more items.
+            Some(_) if is_full => PageProgress::Full(Some(self.cursor.clone())),
+            _ => PageProgress::NeedsMore,
+        }
+    }
+
+    fn finish(self, next: Option<ScanPosition>) -> ScanPage {
+        ScanPage { items: self.items, next, rows_scanned: self.rows, source_node: None }
+    }
+}
+
+/// Converts a strict-table item to the format used in scan pages.
+pub(super) fn to_page_item(request: &ScanPageRequest, key: ItemKey, item: Item) -> PageItem {
+    let (written_at_us, set) = (item.written_us, conversions::to_sibling_set(&item));
+    PageItem {
+        key,
+        written_at_us,
+        state: set.hash(),
+        response: match request.raw {
+            true => Response::Siblings { set, reason: None, raw: true },
+            false => Response::Value(conversions::to_value_response(item)),
+        },
+        expired: false,
+    }
+}

@@ -1,0 +1,632 @@
+//! Reserves table names through Raft, so that table creation is linearizable.
+//!
+//! Once the Raft groups exist, each name has a record in a hidden strict table, holding the name's
+//! incarnation and the table's definition. Creating a table first writes this record with
+//! compare-and-set; the catalog then distributes the result.
+//!
+//! Guarantees:
+//! - A strict table is created only after a majority has granted its name, so both sides of a
+//!   network partition cannot create it.
+//! - A reservation survives a crash of its node. The next node that requests the name publishes the
+//!   table.
+//! - Dropping a strict table is acknowledged once all Raft groups reject requests for it, and
+//!   releases the name.
+//! - An eventual table uses the reservation if a majority responds promptly, and is otherwise
+//!   created without one.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde_json::{Value, json};
+
+use super::{AdminError, Node};
+use crate::protocol::catalog::{CatalogChange, ChangeOutcome, TableDefinition};
+use crate::protocol::id::{ItemKey, Partition, TableId};
+use crate::protocol::message::Rejection as NodeRejection;
+use crate::protocol::range::{KeyRange, SortKeyBounds};
+use crate::protocol::strict::derived::hidden_table_id;
+use crate::protocol::strict::request::{
+    Condition, ExpiryPolicy, Item, RangeScan, RangeScanPage, Rejection, RequestKind, Response,
+    ScanProjection, Version, WriteOutcome,
+};
+use crate::protocol::strict_tables::StrictItemRequest;
+
+/// Partition key shared by all name records, so that one Raft group owns them and one scan lists
+/// them.
+const NAMES_PARTITION_KEY: &[u8] = b"names";
+/// Maximum wait for the name reservation of an eventual table: long enough for one leader election.
+const EVENTUAL_RESERVATION_TIMEOUT_MS: u64 = 2_000;
+/// Maximum number of compare-and-set attempts on a contended table name.
+const MAX_CAS_ATTEMPTS: usize = 8;
+/// Timeout of background requests to the Raft group that stores the table names.
+const BACKGROUND_TIMEOUT_MS: u64 = 5_000;
+/// Delay before a table drop is retried in the Raft groups that did not acknowledge it.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// Interval at which the background task checks the catalog for changes.
+const CATALOG_POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// Number of polls after which names are synced even without a catalog change, in case a node
+/// crashed after reserving one.
+const POLLS_PER_FULL_SYNC: u32 = 120;
+/// Time allowed for the node that reserved a name to publish its table, before the background task
+/// does so.
+const PUBLISH_GRACE_PERIOD_US: u64 = 60_000_000;
+/// Maximum number of name records read per scan page.
+const SCAN_PAGE_SIZE: u32 = 1_000;
+const SCAN_PAGE_BYTES: u32 = 1 << 20;
+
+/// Returns the id of the hidden table of name records. Its empty name cannot collide with a user
+/// table.
+fn registry_table_id() -> TableId {
+    TableId::from_name("", 1)
+}
+
+/// An error in reserving or releasing a table name.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum TableNameError {
+    #[error(
+        "no majority of the nodes that decide about the names of tables answered in time{}",
+        if *.may_be_applied {
+            "; the table may still be made, so look before you ask again"
+        } else {
+            ", and nothing was changed; try again when more nodes are reachable"
+        }
+    )]
+    QuorumUnmet { may_be_applied: bool },
+    #[error(
+        "another table of this name was made at the same moment, with other settings, and this one was \
+         not; look at that one, and ask again"
+    )]
+    AlreadyTaken,
+    #[error(
+        "the table is deleted, but {0} partitions of strict tables have no majority that could note it; \
+         they do so by themselves when their nodes are back, and the name is free then"
+    )]
+    DropIncomplete(usize),
+    #[error("what is stored about the name of the table cannot be read here: {0}")]
+    UnreadableRecord(String),
+}
+
+impl TableNameError {
+    /// Returns whether the operation may have taken effect despite this error.
+    pub fn may_be_applied(&self) -> bool {
+        matches!(
+            self,
+            TableNameError::QuorumUnmet { may_be_applied: true }
+                | TableNameError::DropIncomplete(_)
+        )
+    }
+}
+
+impl From<Rejection> for AdminError {
+    fn from(rejection: Rejection) -> Self {
+        match rejection {
+            Rejection::QuorumUnmet { may_have_applied } => {
+                AdminError::TableName(TableNameError::QuorumUnmet {
+                    may_be_applied: may_have_applied,
+                })
+            }
+            Rejection::Overloaded => AdminError::Rejected(NodeRejection::Overloaded),
+            Rejection::NotReady(reason) => AdminError::Rejected(NodeRejection::NotReady(reason)),
+            other => AdminError::TableName(TableNameError::UnreadableRecord(other.to_string())),
+        }
+    }
+}
+
+/// The Raft-replicated record of one table name.
+#[derive(Clone, PartialEq, Debug)]
+struct NameRecord {
+    /// The name's latest incarnation number, which increases when a table is recreated.
+    incarnation: u64,
+    /// The definition of the table that holds the name, or `None` if the name is free.
+    definition: Option<TableDefinition>,
+}
+
+impl NameRecord {
+    fn encode(&self) -> Bytes {
+        let definition = self.definition.as_ref().map(TableDefinition::to_json);
+        let document = json!({ "life": self.incarnation, "definition": definition });
+        document.to_string().into()
+    }
+
+    fn decode(item: &Item) -> Result<Self, TableNameError> {
+        let unreadable = |reason: String| TableNameError::UnreadableRecord(reason);
+        let mut document: Value =
+            serde_json::from_slice(&item.value).map_err(|error| unreadable(error.to_string()))?;
+        let incarnation = document["life"].as_u64();
+        let definition = match document["definition"].take() {
+            Value::Object(settings) => Some(
+                TableDefinition::from_json(settings)
+                    .map_err(|error| unreadable(error.to_string()))?,
+            ),
+            _ => None,
+        };
+        Ok(NameRecord {
+            incarnation: incarnation.ok_or_else(|| unreadable("it has no number".to_owned()))?,
+            definition,
+        })
+    }
+}
+
+/// The result of trying to reserve a table name.
+pub(super) enum ReservationOutcome {
+    /// The name was reserved for the table being created.
+    Reserved(Box<NameReservation>),
+    /// A table with this name already exists, and is now in this node's catalog.
+    TableExists,
+    /// The Raft group does not exist or did not respond, so the eventual table is created without a
+    /// reservation.
+    Skipped,
+}
+
+/// A reserved table name, with the previous record for rollback.
+pub(super) struct NameReservation {
+    version: Version,
+    previous: Option<NameRecord>,
+}
+
+/// Returns whether the error guarantees that the change was not applied on any node.
+fn is_definite_failure(error: &AdminError) -> bool {
+    match error {
+        AdminError::QuorumUnmet { may_be_applied, .. } => !may_be_applied,
+        AdminError::InvalidTable(_) | AdminError::Catalog(_) => true,
+        AdminError::Rejected(NodeRejection::Overloaded | NodeRejection::NotReady(_)) => true,
+        _ => false,
+    }
+}
+
+impl Node {
+    /// Returns whether strict items can be used, which may be true even without any strict table.
+    pub fn has_strict_groups(&self) -> bool {
+        self.catalog().has_strict_tables() || self.machine.lock().has_strict_groups()
+    }
+
+    pub(super) fn now_ms(&self) -> u64 {
+        self.services.clock.now().monotonic_ms
+    }
+
+    /// Applies a catalog change and waits up to `timeout_ms` until it is durable on a majority of
+    /// nodes.
+    pub async fn publish_catalog_change(
+        &self,
+        change: CatalogChange,
+        timeout_ms: u64,
+    ) -> Result<ChangeOutcome, AdminError> {
+        self.ensure_ready()?;
+        let deadline_ms = self.now_ms() + timeout_ms;
+        let node = self.to_arc();
+        // DynamoDB's `CreateTable` must never replace a table, even one that this node has only
+        // just learned about.
+        let is_new = matches!(&change, CatalogChange::SetTable { definition, base: None, .. }
+            if definition.schema.is_some());
+        // Run table creation and deletion in their own task, so that they complete even if the
+        // client disconnects.
+        let task = match &change {
+            CatalogChange::SetTable { name, .. }
+                if is_new || self.catalog().table(name).is_none() =>
+            {
+                self.runtime.spawn(async move { node.create_table(change, deadline_ms).await })
+            }
+            CatalogChange::DeleteTable { .. } => {
+                self.runtime.spawn(async move { node.delete_table(change, deadline_ms).await })
+            }
+            _ => return self.replicate_catalog_change(change, timeout_ms).await,
+        };
+        super::admin::map_join_error(task.await)?
+    }
+
+    /// Returns the time left until the deadline, at least 1 ms.
+    fn remaining_ms(&self, deadline_ms: u64) -> u64 {
+        deadline_ms.saturating_sub(self.now_ms()).max(1)
+    }
+
+    async fn create_table(
+        &self,
+        change: CatalogChange,
+        deadline_ms: u64,
+    ) -> Result<ChangeOutcome, AdminError> {
+        let CatalogChange::SetTable { name, definition, .. } = &change else {
+            unreachable!("expected a SetTable change");
+        };
+        // Validate the change first, to avoid reserving a name for an invalid table.
+        self.machine.lock().membership().check_members_support(&change)?;
+        self.catalog().validate_change(&change)?;
+        let (name, definition) = (name.clone(), definition.clone());
+        let reservation = match self.reserve_name(&name, &definition, deadline_ms).await? {
+            ReservationOutcome::Reserved(reservation) => Some(*reservation),
+            ReservationOutcome::Skipped => None,
+            // Creating an identical table succeeds, because application instances often do so
+            // concurrently at startup.
+            ReservationOutcome::TableExists if self.catalog().table(&name) == Some(&definition) => {
+                None
+            }
+            ReservationOutcome::TableExists => {
+                return Err(AdminError::TableName(TableNameError::AlreadyTaken));
+            }
+        };
+        let result = self.replicate_catalog_change(change, self.remaining_ms(deadline_ms)).await;
+        match (reservation, result) {
+            // This request holds the reservation, so it created the table even if another node
+            // published it first.
+            (Some(_), Ok(applied)) => Ok(ChangeOutcome { created: true, changed: true, ..applied }),
+            (Some(reservation), Err(error)) if is_definite_failure(&error) => {
+                self.cancel_reservation(&name, reservation).await;
+                Err(error)
+            }
+            (_, result) => result,
+        }
+    }
+
+    async fn delete_table(
+        &self,
+        change: CatalogChange,
+        deadline_ms: u64,
+    ) -> Result<ChangeOutcome, AdminError> {
+        let CatalogChange::DeleteTable { name } = &change else {
+            unreachable!("expected a DeleteTable change");
+        };
+        let (name, catalog) = (name.clone(), self.catalog());
+        let incarnation = catalog.generation(&name);
+        let definition = catalog.table(&name);
+        let is_strict = definition.is_some_and(TableDefinition::is_strict);
+        let has_derived_rows =
+            self.tables().get(&name).is_some_and(|table| table.creation_versions.is_some());
+        let applied = self.replicate_catalog_change(change, self.remaining_ms(deadline_ms)).await?;
+        // If a step below fails, it is completed by the next creation of this name or by
+        // `run_name_sync`.
+        if is_strict {
+            let table = TableId::from_name(&name, incarnation);
+            self.drop_table_in_groups(table, deadline_ms).await?;
+            if has_derived_rows {
+                self.drop_table_in_groups(hidden_table_id(table), deadline_ms).await?;
+            }
+        }
+        let node = self.to_arc();
+        let release_task = self.runtime.spawn(async move {
+            if let Err(error) = node.release_name(&name, incarnation).await {
+                tracing::warn!(table = %name, %error, "the name of the deleted table is not free yet");
+            }
+        });
+        if is_strict {
+            super::admin::map_join_error(release_task.await)?;
+        }
+        Ok(applied)
+    }
+
+    /// Commits the table's drop in every Raft group, retrying until the deadline.
+    async fn drop_table_in_groups(
+        &self,
+        table: TableId,
+        deadline_ms: u64,
+    ) -> Result<(), AdminError> {
+        let mut remaining: Vec<Partition> = (0..self.partition_count()).map(Partition).collect();
+        loop {
+            let request = |partition: &Partition| StrictItemRequest {
+                partition: *partition,
+                // Placeholder key: only its table id is used.
+                key: ItemKey::new(table, &[0], None),
+                kind: RequestKind::DropTable,
+                attempt: None,
+                timeout_ms: self.remaining_ms(deadline_ms),
+            };
+            let responses =
+                self.execute_strict_batch(remaining.iter().map(request).collect()).await;
+            let mut responses = responses.iter();
+            remaining.retain(|_| !matches!(responses.next(), Some(Response::Written { .. })));
+            if remaining.is_empty() {
+                return Ok(());
+            }
+            if self.now_ms() >= deadline_ms {
+                return Err(AdminError::TableName(TableNameError::DropIncomplete(remaining.len())));
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Reserves the name of a table that is not in this node's catalog. Best effort for eventual
+    /// tables.
+    pub(super) async fn reserve_name(
+        &self,
+        name: &str,
+        definition: &TableDefinition,
+        deadline_ms: u64,
+    ) -> Result<ReservationOutcome, AdminError> {
+        let is_strict = definition.is_strict();
+        if !is_strict && !self.machine.lock().has_strict_groups() {
+            return Ok(ReservationOutcome::Skipped);
+        }
+        let deadline_ms = match is_strict {
+            true => deadline_ms,
+            false => deadline_ms.min(self.now_ms() + EVENTUAL_RESERVATION_TIMEOUT_MS),
+        };
+        match self.try_reserve_name(name, definition, deadline_ms).await {
+            Err(error) if !is_strict => {
+                tracing::warn!(table = name, %error, "creating an eventual table without reserving its name");
+                Ok(ReservationOutcome::Skipped)
+            }
+            outcome => outcome,
+        }
+    }
+
+    async fn try_reserve_name(
+        &self,
+        name: &str,
+        definition: &TableDefinition,
+        deadline_ms: u64,
+    ) -> Result<ReservationOutcome, AdminError> {
+        for _ in 0..MAX_CAS_ATTEMPTS {
+            // Read before writing, so that a missing quorum causes a definite failure instead of an
+            // ambiguous one.
+            let current = self.read_name_record(name, deadline_ms).await?;
+            let condition = match &current {
+                None => Condition::Absent,
+                Some((version, record)) => {
+                    self.apply_name_record(name, record).await?;
+                    self.finish_interrupted_drop(name, record, deadline_ms).await?;
+                    Condition::VersionIn(vec![*version])
+                }
+            };
+            let catalog = self.catalog();
+            if catalog.table(name).is_some() {
+                return Ok(ReservationOutcome::TableExists);
+            }
+            let desired = NameRecord {
+                incarnation: catalog.next_generation(name, definition),
+                definition: Some(definition.clone()),
+            };
+            if let Some(version) =
+                self.write_name_record(name, &desired, condition, deadline_ms).await?
+            {
+                let previous = current.map(|(_, record)| record);
+                return Ok(ReservationOutcome::Reserved(Box::new(NameReservation {
+                    version,
+                    previous,
+                })));
+            }
+        }
+        Err(AdminError::Rejected(NodeRejection::Overloaded))
+    }
+
+    /// Updates the local catalog from a name record, if the record has a newer incarnation.
+    async fn apply_name_record(&self, name: &str, record: &NameRecord) -> Result<(), AdminError> {
+        if self.catalog().generation(name) >= record.incarnation {
+            return Ok(());
+        }
+        let NameRecord { incarnation, definition } = record.clone();
+        self.update_local_catalog(|catalog| catalog.adopt_table(name, incarnation, definition))
+            .await
+    }
+
+    /// Completes the drop of a strict table that is gone from the catalog but still holds its name.
+    async fn finish_interrupted_drop(
+        &self,
+        name: &str,
+        record: &NameRecord,
+        deadline_ms: u64,
+    ) -> Result<(), AdminError> {
+        let definition = record.definition.as_ref();
+        let is_strict = definition.is_some_and(TableDefinition::is_strict);
+        match is_strict && self.catalog().table(name).is_none() {
+            true => {
+                let table = TableId::from_name(name, record.incarnation);
+                self.drop_table_in_groups(table, deadline_ms).await?;
+                self.drop_table_in_groups(hidden_table_id(table), deadline_ms).await
+            }
+            false => Ok(()),
+        }
+    }
+
+    /// Restores the previous name record after table creation failed.
+    async fn cancel_reservation(&self, name: &str, reservation: NameReservation) {
+        let condition = Condition::VersionIn(vec![reservation.version]);
+        let deadline_ms = self.now_ms() + BACKGROUND_TIMEOUT_MS;
+        let result = match reservation.previous {
+            Some(previous) => {
+                self.write_name_record(name, &previous, condition, deadline_ms).await.map(drop)
+            }
+            None => self
+                .call_name_registry(name, RequestKind::Delete { condition }, deadline_ms)
+                .await
+                .map(drop),
+        };
+        if let Err(error) = result {
+            tracing::warn!(table = name, %error, "failed to cancel a table name reservation");
+        }
+    }
+
+    /// Releases the name of a dropped table, unless a later incarnation already holds it.
+    async fn release_name(&self, name: &str, incarnation: u64) -> Result<(), AdminError> {
+        if !self.machine.lock().has_strict_groups() {
+            return Ok(());
+        }
+        let deadline_ms = self.now_ms() + BACKGROUND_TIMEOUT_MS;
+        let released = NameRecord { incarnation, definition: None };
+        for _ in 0..MAX_CAS_ATTEMPTS {
+            let condition = match self.read_name_record(name, deadline_ms).await? {
+                None => Condition::Absent,
+                Some((_, record)) if record.incarnation > incarnation || record == released => {
+                    return Ok(());
+                }
+                Some((version, _)) => Condition::VersionIn(vec![version]),
+            };
+            let new_version =
+                self.write_name_record(name, &released, condition, deadline_ms).await?;
+            if new_version.is_some() {
+                return Ok(());
+            }
+        }
+        Err(AdminError::Rejected(NodeRejection::Overloaded))
+    }
+
+    /// Reads a table name's record and its version. Returns `None` if there is no record.
+    async fn read_name_record(
+        &self,
+        name: &str,
+        deadline_ms: u64,
+    ) -> Result<Option<(Version, NameRecord)>, AdminError> {
+        match self.call_name_registry(name, RequestKind::Get, deadline_ms).await? {
+            Response::Item(Some(item)) => {
+                let record = NameRecord::decode(&item).map_err(AdminError::TableName)?;
+                Ok(Some((item.version, record)))
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// Writes a name record conditionally. Returns the new version, or `None` if the condition
+    /// failed.
+    async fn write_name_record(
+        &self,
+        name: &str,
+        record: &NameRecord,
+        condition: Condition,
+        deadline_ms: u64,
+    ) -> Result<Option<Version>, AdminError> {
+        let put = RequestKind::Put {
+            value: record.encode(),
+            content_type: "application/json".into(),
+            expiry: ExpiryPolicy::Never,
+            condition,
+        };
+        Ok(match self.call_name_registry(name, put, deadline_ms).await? {
+            Response::Written { outcome: WriteOutcome::Done { version }, .. } => Some(version),
+            _ => None,
+        })
+    }
+
+    /// Sends a request to the Raft group that stores the table names.
+    async fn call_name_registry(
+        &self,
+        name: &str,
+        request: RequestKind,
+        deadline_ms: u64,
+    ) -> Result<Response, AdminError> {
+        let sort_key = Some(name.as_bytes()).filter(|name| !name.is_empty());
+        let item = StrictItemRequest {
+            partition: self.partition("", NAMES_PARTITION_KEY),
+            key: ItemKey::new(registry_table_id(), NAMES_PARTITION_KEY, sort_key),
+            kind: request,
+            attempt: None,
+            timeout_ms: self.remaining_ms(deadline_ms),
+        };
+        match self.execute_strict(item).await {
+            Response::Rejected(rejection) => Err(rejection.into()),
+            response => Ok(response),
+        }
+    }
+}
+
+/// Periodically reconciles the name records with the catalog, until the node is dropped. They can
+/// differ if a table predates the Raft groups or a node crashed mid-operation.
+pub async fn run_name_sync(node: Weak<Node>) {
+    let mut last_synced = Vec::new();
+    let mut polls = 0;
+    loop {
+        tokio::time::sleep(CATALOG_POLL_INTERVAL).await;
+        let Some(node) = node.upgrade() else { return };
+        let entries = node.catalog_name_entries();
+        polls += 1;
+        if !node.is_maintenance_leader() || entries == last_synced && polls < POLLS_PER_FULL_SYNC {
+            continue;
+        }
+        match node.sync_name_records(&entries).await {
+            Ok(()) => (last_synced, polls) = (entries, 0),
+            Err(error) => tracing::debug!(%error, "table name sync failed; will retry"),
+        }
+    }
+}
+
+/// A table name, its latest incarnation, and whether the table currently exists.
+type CatalogNameEntry = (Arc<str>, u64, bool);
+
+impl Node {
+    fn catalog_name_entries(&self) -> Vec<CatalogNameEntry> {
+        let catalog = self.catalog();
+        let entry = |name: &Arc<str>| {
+            let table_exists = catalog.table(name).is_some();
+            (name.clone(), catalog.generation(name), table_exists)
+        };
+        catalog.table_names().map(entry).collect()
+    }
+
+    async fn sync_name_records(&self, entries: &[CatalogNameEntry]) -> Result<(), AdminError> {
+        let records = self.scan_name_records().await?;
+        for (name, incarnation, table_exists) in entries {
+            let (version, stored) = match records.get(&**name) {
+                Some((item, records)) => (Some(item.version), Some(records)),
+                None => (None, None),
+            };
+            let recorded_incarnation = stored.map_or(0, |stored| stored.incarnation);
+            let has_table = stored.is_some_and(|stored| stored.definition.is_some());
+            if recorded_incarnation > *incarnation
+                || recorded_incarnation == *incarnation && has_table == *table_exists
+            {
+                continue;
+            }
+            if !table_exists {
+                if let Some(stored) = stored {
+                    let deadline_ms = self.now_ms() + BACKGROUND_TIMEOUT_MS;
+                    self.finish_interrupted_drop(name, stored, deadline_ms).await?;
+                }
+                self.release_name(name, *incarnation).await?;
+                continue;
+            }
+            let current = NameRecord {
+                incarnation: *incarnation,
+                definition: self.catalog().table(name).cloned(),
+            };
+            let condition =
+                version.map_or(Condition::Absent, |version| Condition::VersionIn(vec![version]));
+            let deadline_ms = self.now_ms() + BACKGROUND_TIMEOUT_MS;
+            self.write_name_record(name, &current, condition, deadline_ms).await?;
+        }
+        let now_us = self.services.clock.now().wall_us;
+        for (name, (item, records)) in &records {
+            if item.written_us + PUBLISH_GRACE_PERIOD_US < now_us {
+                self.apply_name_record(name, records).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads all name records, skipping unreadable ones.
+    async fn scan_name_records(&self) -> Result<BTreeMap<String, (Item, NameRecord)>, AdminError> {
+        let mut records = BTreeMap::new();
+        let mut range = KeyRange::for_partition_key(
+            registry_table_id(),
+            NAMES_PARTITION_KEY,
+            &SortKeyBounds::default(),
+        );
+        loop {
+            let scan = RangeScan {
+                range: range.clone(),
+                reverse: false,
+                limit: SCAN_PAGE_SIZE,
+                max_bytes: SCAN_PAGE_BYTES,
+                projection: ScanProjection::Values,
+                background: true,
+            };
+            let deadline_ms = self.now_ms() + BACKGROUND_TIMEOUT_MS;
+            let response =
+                self.call_name_registry("", RequestKind::Scan(scan), deadline_ms).await?;
+            let Response::ScanPage(RangeScanPage { items, resume_after }) = response else {
+                return Ok(records);
+            };
+            for (key, item) in items {
+                let (_, _, name) = key.parts();
+                let name = String::from_utf8(name.unwrap_or_default()).unwrap_or_default();
+                match NameRecord::decode(&item) {
+                    Ok(record) => drop(records.insert(name, (item, record))),
+                    Err(error) => {
+                        tracing::warn!(table = name, %error, "skipping an unreadable name record")
+                    }
+                }
+            }
+            let Some(resume_after) = resume_after else {
+                return Ok(records);
+            };
+            range = range.advance_past(&resume_after, false);
+        }
+    }
+}

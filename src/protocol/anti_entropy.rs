@@ -1,0 +1,420 @@
+//! Anti-entropy: two replicas compare Merkle trees and sync the differing rows in both directions
+//! (Dynamo, section 4.7).
+//!
+//! ```text
+//! a ── CompareRoots: all shared partitions ──────────────▶ b   once per round
+//! a ◀─ the roots that differ ───────────────────────────── b
+//! a ── CompareBranches: child hashes of differing nodes ─▶ b   once per level
+//! a ◀─ the children that differ ────────────────────────── b
+//! a ── CompareLeaves: keys and hashes in those buckets ──▶ b
+//! a ◀─ the rows that a needs, and the keys that b needs ── b
+//! a ── PushRows: the rows that b needs ──────────────────▶ b
+//! ```
+//!
+//! A replica with far fewer items than its peer first pulls all rows in key order (`PullRows`), and
+//! then descends the tree to find any remaining differences. The same sessions rebuild a new or
+//! wiped node.
+//!
+//! Guarantees: after a complete session, each side has everything that the other had at the start.
+//! Equal partitions cost only a root comparison. A session has one bounded request in flight, is
+//! rate limited, and fails on a timeout. No state outlives a session; the next one finds the
+//! remaining differences.
+
+mod session;
+use serde::{Deserialize, Serialize};
+
+use super::changes::LogSyncPoint;
+use super::id::{ItemKey, NodeId, Partition, TableId};
+use super::machine::{Machine, io};
+use super::merkle::MerkleHash;
+use super::message::{MessageId, Rejection};
+use super::repair::anti_entropy_rounds::SessionId;
+use super::rpc::PeerRpc;
+use super::siblings::{SiblingSet, StateHash};
+use super::trees::{MerkleTrees, ReplicationFactor};
+use crate::format;
+pub use session::{AntiEntropySession, SessionAction};
+
+/// Maximum Merkle tree nodes per message. 64 nodes with 16 child hashes each take 16 KiB.
+pub const MAX_BRANCHES_PER_MESSAGE: usize = 64;
+/// Maximum Merkle buckets compared per message.
+pub const MAX_BUCKETS_PER_MESSAGE: usize = 256;
+/// Maximum Merkle leaves per message: about 25 KB with typical keys, and 2.6 MB with the longest.
+pub const MAX_LEAVES_PER_MESSAGE: usize = 512;
+/// Soft limit on value bytes per message. The last row may exceed it.
+pub const MAX_BATCH_BYTES: usize = 1 << 20;
+/// Maximum rows per message.
+pub const MAX_BATCH_ROWS: usize = 512;
+/// Approximate bandwidth limit of one session. `MAX_SESSIONS` sessions together use 256 Mbit/s, and
+/// leave most disk bandwidth to clients.
+pub const SESSION_BYTES_PER_SECOND: u64 = 8 << 20;
+/// Time after which a missing response fails the session.
+pub const RESPONSE_TIMEOUT_MS: u64 = 10_000;
+
+/// A peer and the Merkle tree (partition and replication factor) to sync with it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct SyncTarget {
+    pub peer: NodeId,
+    pub partition: Partition,
+    pub class: ReplicationFactor,
+}
+
+impl SyncTarget {
+    /// Creates the target for syncing one Merkle tree with `peer`.
+    pub fn new(peer: NodeId, partition: Partition, class: ReplicationFactor) -> Self {
+        SyncTarget { peer, partition, class }
+    }
+}
+
+/// The root of one of a node's Merkle trees.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct MerkleRoot {
+    pub partition: Partition,
+    pub class: ReplicationFactor,
+    pub hash: MerkleHash,
+}
+
+/// A node's change log positions at the time of a root comparison; see [`changes`](super::changes).
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PartitionLogPositions {
+    pub log_id: u64,
+    /// The last sequence number of each partition, in the same order as the roots.
+    pub sequences: Vec<u64>,
+}
+
+/// The result of comparing a peer's Merkle root with the local one.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum RootComparison {
+    Same,
+    /// The roots differ. The receiver's tree has this many items.
+    Differs {
+        items: u64,
+    },
+    /// The receiver has not built its tree yet.
+    Unknown,
+}
+
+/// A peer request for anti-entropy, handoff of misplaced rows, tombstone GC or expiry.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum AntiEntropyRequest {
+    /// Sent to a peer once per round to find the Merkle trees that differ. All trees have `width`
+    /// buckets.
+    CompareRoots {
+        width: u32,
+        roots: Vec<MerkleRoot>,
+        /// The sender's change log position for each tree, if it has a change log.
+        #[serde(
+            skip_serializing_if = "format::before::<4, _>",
+            deserialize_with = "format::since::<4, _, _>"
+        )]
+        log_positions: Option<PartitionLogPositions>,
+    },
+    /// Sent by a session for each level that it descends. `nodes` has the index and child hashes of
+    /// each differing tree node.
+    CompareBranches {
+        partition: Partition,
+        class: ReplicationFactor,
+        level: u32,
+        nodes: Vec<(u32, Vec<MerkleHash>)>,
+    },
+    /// Sent by a session that has reached the buckets. `leaves` lists all of the sender's items in
+    /// them, for the receiver to diff against its own.
+    CompareLeaves {
+        partition: Partition,
+        class: ReplicationFactor,
+        width: u32,
+        buckets: Vec<u32>,
+        leaves: Vec<(ItemKey, StateHash)>,
+    },
+    /// Sent by a replica that is missing most of a partition, to fetch the rows after this key in
+    /// order.
+    PullRows { partition: Partition, class: ReplicationFactor, after: Option<ItemKey> },
+    /// Sent with the rows that the receiver needs. The receiver merges them durably before it
+    /// responds.
+    PushRows { partition: Partition, rows: Vec<(ItemKey, SiblingSet)> },
+    /// Sent to a primary before the sender deletes misplaced rows, to find the items that the
+    /// primary does not have with the same state hash.
+    FindMissing { partition: Partition, items: Vec<(ItemKey, StateHash)> },
+    /// Sent by the tombstone GC coordinator to check that the receiver has nothing that could
+    /// resurrect these items. `since_first_vote_ms` is 0 in the first voting round.
+    RequestGcVote {
+        partition: Partition,
+        class: ReplicationFactor,
+        layout_version: u64,
+        since_first_vote_ms: u64,
+        items: Vec<(ItemKey, StateHash)>,
+    },
+    /// Sent after all GC votes have passed. The receiver purges the tombstones whose state hash
+    /// still matches.
+    PurgeTombstones { partition: Partition, items: Vec<(ItemKey, StateHash)> },
+    /// Sent only by release 0.1 to scan a table for a client; later releases send
+    /// [`scan::ScanRequest`](super::scan::ScanRequest). Returns only rows with siblings unless
+    /// `include_single_version` is set.
+    LegacyScan {
+        table: TableId,
+        partition: Partition,
+        after: Option<ItemKey>,
+        include_single_version: bool,
+    },
+    /// Sent by a primary before it removes expired items. The receiver responds with an
+    /// [`AntiEntropyResponse::Vote`] that lists the items with a matching state hash that have
+    /// expired by its own clock.
+    ConfirmExpired {
+        #[serde(serialize_with = "format::only_since::<4, _, _>")]
+        partition: Partition,
+        items: Vec<(ItemKey, StateHash)>,
+    },
+}
+
+/// The response to an [`AntiEntropyRequest`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum AntiEntropyResponse {
+    /// The comparison result for each root, in request order.
+    RootComparisons(Vec<RootComparison>),
+    /// The indexes, within their tree level, of the children whose hashes differ.
+    DifferingBranches(Vec<u32>),
+    /// The response to `CompareLeaves`.
+    LeafDiff {
+        /// Indexes of the request's leaves whose rows the responder needs.
+        needed_indexes: Vec<u32>,
+        /// The rows that are missing or different on the requester.
+        rows: Vec<(ItemKey, SiblingSet)>,
+        /// Whether some differing rows did not fit in the response.
+        has_more: bool,
+    },
+    /// The response to `PullRows`.
+    PulledRows {
+        rows: Vec<(ItemKey, SiblingSet)>,
+        /// The key after which to continue; `None` if these are the last rows.
+        next: Option<ItemKey>,
+    },
+    /// Acknowledges that the pushed rows are durable.
+    PushAck,
+    /// The response to `FindMissing`: indexes of the items that are missing or different.
+    MissingItems(Vec<u32>),
+    /// The response to `RequestGcVote` or `ConfirmExpired`.
+    Vote {
+        /// Whether the responder has nothing that could resurrect the items.
+        is_safe_to_purge: bool,
+        /// If the responder is a primary, indexes of the items whose state hash matches.
+        matching_indexes: Vec<u32>,
+    },
+    /// Acknowledges that the tombstones were purged.
+    PurgeAck,
+    /// The response to `LegacyScan`.
+    LegacyScanRows {
+        /// Number of the table's items that were scanned.
+        scanned: u64,
+        rows: Vec<(ItemKey, SiblingSet)>,
+        /// The key after which to continue; `None` if these are the last rows.
+        next: Option<ItemKey>,
+    },
+    /// Sent instead of [`AntiEntropyResponse::RootComparisons`] when both nodes have a change log.
+    RootsWithLogPositions {
+        #[serde(serialize_with = "format::only_since::<4, _, _>")]
+        comparisons: Vec<RootComparison>,
+        log_positions: PartitionLogPositions,
+    },
+}
+
+/// The local component that waits for the response to an [`AntiEntropyRequest`].
+#[derive(Clone, Debug)]
+pub(super) enum AntiEntropyCaller {
+    /// The periodic comparison of Merkle roots.
+    Roots,
+    /// An anti-entropy session.
+    Session(SessionId),
+    /// A step in handing off misplaced rows.
+    MisplacedHandoff(u64),
+    /// A tombstone GC voting round.
+    TombstoneGc(u64),
+    /// A batch of expired items that are being removed.
+    ExpiryBatch(u64),
+    /// A comparison of bucket hashes for an incremental backup.
+    BucketHashes(u64),
+}
+
+impl PeerRpc for AntiEntropyRequest {
+    type Response = AntiEntropyResponse;
+    type Caller = AntiEntropyCaller;
+
+    fn is_well_formed(&self) -> bool {
+        match self {
+            AntiEntropyRequest::PushRows { rows, .. } => {
+                rows.iter().all(|(_, set)| set.is_well_formed())
+            }
+            AntiEntropyRequest::CompareRoots { .. }
+            | AntiEntropyRequest::CompareBranches { .. }
+            | AntiEntropyRequest::CompareLeaves { .. }
+            | AntiEntropyRequest::PullRows { .. }
+            | AntiEntropyRequest::FindMissing { .. }
+            | AntiEntropyRequest::RequestGcVote { .. }
+            | AntiEntropyRequest::PurgeTombstones { .. }
+            | AntiEntropyRequest::LegacyScan { .. }
+            | AntiEntropyRequest::ConfirmExpired { .. } => true,
+        }
+    }
+
+    fn is_response_well_formed(response: &AntiEntropyResponse) -> bool {
+        match response {
+            AntiEntropyResponse::LeafDiff { rows, .. }
+            | AntiEntropyResponse::PulledRows { rows, .. }
+            | AntiEntropyResponse::LegacyScanRows { rows, .. } => {
+                rows.iter().all(|(_, set)| set.is_well_formed())
+            }
+            AntiEntropyResponse::RootComparisons(_)
+            | AntiEntropyResponse::DifferingBranches(_)
+            | AntiEntropyResponse::PushAck
+            | AntiEntropyResponse::MissingItems(_)
+            | AntiEntropyResponse::Vote { .. }
+            | AntiEntropyResponse::PurgeAck
+            | AntiEntropyResponse::RootsWithLogPositions { .. } => true,
+        }
+    }
+
+    fn handle(self, machine: &mut Machine, sender: (NodeId, MessageId)) {
+        let (items, anti_entropy) = (&machine.coordinator, &machine.anti_entropy);
+        let (ingest, handoff) = (&machine.ingest, &machine.misplaced_handoff);
+        let has_pending_work = |partition: Partition, cutoff_ms: Option<u64>| {
+            let has_older_work = |cutoff_ms: u64| {
+                items.has_request_started_by(partition, cutoff_ms)
+                    || anti_entropy.has_session_started_by(partition, cutoff_ms)
+                    || ingest.has_rows_received_by(partition, cutoff_ms)
+            };
+            handoff.is_handing_off(partition) || cutoff_ms.is_some_and(has_older_work)
+        };
+        let trees = machine.tree_builder.trees();
+        machine.peer_requests.on_request(io!(machine), trees, sender, self, has_pending_work);
+    }
+
+    fn on_response(
+        machine: &mut Machine,
+        caller: AntiEntropyCaller,
+        (from, id): (NodeId, MessageId),
+        response: AntiEntropyResult,
+    ) {
+        let trees = machine.tree_builder.trees();
+        let io = io!(machine);
+        match caller {
+            AntiEntropyCaller::Roots => {
+                machine.anti_entropy.on_roots_response(io, trees, id, response)
+            }
+            AntiEntropyCaller::Session(session) => {
+                machine.anti_entropy.on_response(io, trees, session, response)
+            }
+            AntiEntropyCaller::MisplacedHandoff(step) => {
+                machine.misplaced_handoff.on_response(io, step, response)
+            }
+            AntiEntropyCaller::TombstoneGc(round_id) => {
+                machine.tombstone_gc.on_response(io, round_id, from, response)
+            }
+            AntiEntropyCaller::ExpiryBatch(batch) => {
+                machine.expired_items.on_response(io, batch, from, response)
+            }
+            AntiEntropyCaller::BucketHashes(query_id) => {
+                machine.bucket_hashes.on_response(io, query_id, response)
+            }
+        }
+    }
+
+    fn on_lost(machine: &mut Machine, caller: AntiEntropyCaller, (from, id): (NodeId, MessageId)) {
+        let io = io!(machine);
+        match caller {
+            AntiEntropyCaller::Roots => machine.anti_entropy.on_roots_lost(io, id),
+            AntiEntropyCaller::Session(session) => machine.anti_entropy.on_lost(io, session),
+            AntiEntropyCaller::MisplacedHandoff(step) => {
+                machine.misplaced_handoff.on_lost(io, step)
+            }
+            AntiEntropyCaller::TombstoneGc(round_id) => machine.tombstone_gc.on_lost(round_id),
+            AntiEntropyCaller::ExpiryBatch(batch) => machine.expired_items.on_lost(io, batch, from),
+            AntiEntropyCaller::BucketHashes(query_id) => {
+                machine.bucket_hashes.on_lost(io, query_id)
+            }
+        }
+    }
+}
+
+/// An anti-entropy response, or the peer's rejection.
+pub type AntiEntropyResult = Result<AntiEntropyResponse, Rejection>;
+
+/// Estimates the total encoded size of the rows.
+pub fn estimate_rows_bytes(rows: &[(ItemKey, SiblingSet)]) -> u64 {
+    rows.iter().map(|(key, set)| estimate_row_bytes(key, set)).sum()
+}
+
+/// Estimates the encoded size of a row.
+pub fn estimate_row_bytes(key: &ItemKey, set: &SiblingSet) -> u64 {
+    /// Allowance for a row's dots, context and length prefixes.
+    const OVERHEAD_BYTES: u64 = 128;
+    let values = set
+        .siblings()
+        .map(|(_, version)| version.value.as_ref().map_or(0, bytes::Bytes::len) as u64);
+    key.as_bytes().len() as u64 + OVERHEAD_BYTES + values.sum::<u64>()
+}
+
+/// Returns the indexes of the children of `nodes` whose hashes differ from the local Merkle tree,
+/// or `None` if that tree is not built yet.
+pub fn differing_children(
+    trees: &MerkleTrees,
+    partition: Partition,
+    class: ReplicationFactor,
+    level: u32,
+    nodes: &[(u32, Vec<MerkleHash>)],
+) -> Option<Vec<u32>> {
+    let mut differing = Vec::new();
+    for (index, remote) in nodes.iter().take(MAX_BRANCHES_PER_MESSAGE) {
+        let local = trees.children(partition, class, level, *index)?;
+        let first = index * super::merkle::FANOUT;
+        let pairs = local.iter().zip(remote).zip(first..);
+        differing
+            .extend(pairs.filter(|((local, remote), _)| local != remote).map(|(_, child)| child));
+    }
+    Some(differing)
+}
+
+/// Pairs the local and remote change log positions for each tree whose roots matched.
+pub fn sync_points(
+    roots: impl Iterator<Item = (Partition, ReplicationFactor)>,
+    comparisons: &[RootComparison],
+    local: &PartitionLogPositions,
+    remote: &PartitionLogPositions,
+) -> Vec<LogSyncPoint> {
+    let sequences = local.sequences.iter().zip(&remote.sequences);
+    let trees = roots.zip(comparisons).zip(sequences);
+    let same = trees.filter(|((_, comparison), _)| **comparison == RootComparison::Same);
+    same.map(|(((partition, class), _), (local, remote))| LogSyncPoint {
+        partition,
+        class,
+        peer_sequence: *remote,
+        local_sequence: *local,
+    })
+    .collect()
+}
+
+/// Diffs two lists of leaves that are sorted by key. Returns the indexes of the remote leaves to
+/// fetch, and the keys of the local rows to send.
+pub fn diff_leaves(
+    local: &[(ItemKey, StateHash)],
+    remote: &[(ItemKey, StateHash)],
+) -> (Vec<u32>, Vec<ItemKey>) {
+    let (mut needed_indexes, mut keys_to_send) = (Vec::new(), Vec::new());
+    let mut local = local.iter().peekable();
+    for ((key, hash), index) in remote.iter().zip(0u32..) {
+        while let Some((local_only, _)) = local.next_if(|(local_entry, _)| local_entry < key) {
+            keys_to_send.push(local_only.clone());
+        }
+        match local.next_if(|(local_entry, _)| local_entry == key) {
+            Some((_, local_entry)) if local_entry == hash => {}
+            Some((shared_key, _)) => {
+                keys_to_send.push(shared_key.clone());
+                needed_indexes.push(index);
+            }
+            None => needed_indexes.push(index),
+        }
+    }
+    keys_to_send.extend(local.map(|(local_only, _)| local_only.clone()));
+    (needed_indexes, keys_to_send)
+}
+
+#[cfg(test)]
+mod tests;

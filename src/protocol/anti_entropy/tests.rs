@@ -1,0 +1,319 @@
+//! Tests an anti-entropy session between two isolated replicas: the rows transferred, the network
+//! cost and termination.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use proptest::prelude::*;
+
+use super::*;
+use crate::context::Context;
+use crate::dot::{Actor, Dot, Epoch};
+use crate::effect::{LeafChange, MerkleLeaf, StoreRequest};
+use crate::expiry::ItemExpiry;
+use crate::id::{NodeId, TableId};
+use crate::merkle;
+use crate::message::{Message, MessageId};
+use crate::rpc::{self, PeerRequest};
+use crate::siblings::Version;
+
+const PARTITION: Partition = Partition(0);
+const REPLICATION_FACTOR: ReplicationFactor = 3;
+
+/// Returns a message's size on the wire, including the length and checksum header.
+fn frame_bytes(message: &Message) -> usize {
+    8 + postcard::to_stdvec(message).expect("encoding to memory cannot fail").len()
+}
+
+/// One side of a session: in-memory rows and their Merkle trees.
+struct TestReplica {
+    rows: BTreeMap<ItemKey, SiblingSet>,
+    trees: MerkleTrees,
+}
+
+impl TestReplica {
+    fn new() -> Self {
+        let mut trees = MerkleTrees::default();
+        trees.set_partitions(1);
+        trees.next_request(0, 0).expect("the first partition");
+        trees.on_leaves(&[], true, |_| REPLICATION_FACTOR);
+        TestReplica { rows: BTreeMap::new(), trees }
+    }
+
+    fn merge_row(&mut self, key: &ItemKey, set: &SiblingSet) {
+        let row = self.rows.entry(key.clone()).or_default();
+        let before = (!row.is_empty()).then(|| row.hash());
+        row.sync(set);
+        let change = LeafChange {
+            partition: PARTITION,
+            key: key.clone(),
+            before,
+            after: Some(row.hash()),
+            repaired: false,
+            log_entry: None,
+        };
+        self.trees.on_change(&change, REPLICATION_FACTOR);
+    }
+
+    fn leaves(&self, buckets: &[u32], limit: usize) -> (Vec<MerkleLeaf>, bool) {
+        let width = self.trees.width();
+        let mut leaves: Vec<MerkleLeaf> = self
+            .rows
+            .iter()
+            .filter(|(key, _)| buckets.contains(&merkle::bucket_of(key, width)))
+            .map(|(key, set)| MerkleLeaf {
+                key: key.clone(),
+                hash: Some(set.hash()),
+                deleted_at_us: None,
+                expiry: ItemExpiry::default(),
+            })
+            .collect();
+        let done = leaves.len() <= limit;
+        leaves.truncate(limit);
+        (leaves, done)
+    }
+
+    /// Reads up to `max_rows` rows in the order of `keys`, like a store with a batch limit. Also
+    /// returns whether all rows fit.
+    fn read<'a>(
+        &self,
+        keys: impl Iterator<Item = &'a ItemKey>,
+        max_rows: usize,
+    ) -> (Vec<(ItemKey, SiblingSet)>, bool) {
+        let mut rows: Vec<_> = keys
+            .filter_map(|key| self.rows.get(key).map(|set| (key.clone(), set.clone())))
+            .collect();
+        let done = rows.len() <= max_rows;
+        rows.truncate(max_rows);
+        (rows, done)
+    }
+
+    fn handle_request(
+        &mut self,
+        request: AntiEntropyRequest,
+        max_rows: usize,
+    ) -> AntiEntropyResponse {
+        match request {
+            AntiEntropyRequest::CompareBranches { partition, class, level, nodes } => {
+                let differing = differing_children(&self.trees, partition, class, level, &nodes);
+                AntiEntropyResponse::DifferingBranches(differing.expect("the trees are built"))
+            }
+            AntiEntropyRequest::CompareLeaves { buckets, leaves, .. } => {
+                let (local_leaves, done) = self.leaves(&buckets, MAX_LEAVES_PER_MESSAGE);
+                let local_leaves: Vec<_> = local_leaves
+                    .into_iter()
+                    .filter_map(|leaf| leaf.hash.map(|hash| (leaf.key, hash)))
+                    .collect();
+                let (wanted_indexes, keys_to_send) = diff_leaves(&local_leaves, &leaves);
+                let (rows, read_all) = self.read(keys_to_send.iter(), max_rows);
+                AntiEntropyResponse::LeafDiff {
+                    needed_indexes: wanted_indexes,
+                    rows,
+                    has_more: !done || !read_all,
+                }
+            }
+            AntiEntropyRequest::PullRows { after, .. } => {
+                let keys: Vec<ItemKey> = self.rows.keys().cloned().collect();
+                let after =
+                    keys.iter().filter(|key| after.as_ref().is_none_or(|after| *key > after));
+                let (rows, done) = self.read(after, max_rows);
+                let next = rows.last().map(|(key, _)| key.clone()).filter(|_| !done);
+                AntiEntropyResponse::PulledRows { rows, next }
+            }
+            AntiEntropyRequest::PushRows { rows, .. } => {
+                for (key, set) in &rows {
+                    self.merge_row(key, set);
+                }
+                AntiEntropyResponse::PushAck
+            }
+            other => panic!("unexpected peer request {other:?}"),
+        }
+    }
+}
+
+/// The result and cost of an anti-entropy session.
+struct SessionOutcome {
+    complete: bool,
+    bytes: usize,
+    round_trips: u32,
+    throttled_ms: u64,
+}
+
+/// Runs one session to completion, with stores that return `max_rows` rows per read.
+fn run_session(a: &mut TestReplica, b: &mut TestReplica, max_rows: usize) -> SessionOutcome {
+    let (_, peer_item_count) =
+        b.trees.root(PARTITION, REPLICATION_FACTOR).expect("the tree is built");
+    let mut now_ms = 1_000;
+    let peer = NodeId(2);
+    let mut session = AntiEntropySession::new(
+        SyncTarget::new(peer, PARTITION, REPLICATION_FACTOR),
+        &a.trees,
+        peer_item_count,
+        now_ms,
+    );
+    let mut action = session.on_tick(&a.trees, now_ms);
+    let mut outcome = SessionOutcome { complete: false, bytes: 0, round_trips: 0, throttled_ms: 0 };
+    loop {
+        action = match action.expect("a session always has something to do") {
+            SessionAction::SendRequest(request) => {
+                let id = MessageId(1);
+                let message = Message::PeerRequest {
+                    id,
+                    request: PeerRequest::AntiEntropy(request.clone()).into(),
+                };
+                let response = b.handle_request(request, max_rows);
+                let reply = Message::PeerResponse {
+                    id,
+                    response: rpc::PeerResponse::AntiEntropy(Ok(response.clone())),
+                };
+                outcome.bytes += frame_bytes(&message) + frame_bytes(&reply);
+                outcome.round_trips += 1;
+                assert!(outcome.round_trips < 10_000, "the session does not end");
+                session.on_response(response, &a.trees, now_ms)
+            }
+            SessionAction::Store(StoreRequest::ReadBucketLeaves { buckets, limit, .. }) => {
+                let (leaves, done) = a.leaves(&buckets, limit);
+                session.on_leaves(leaves, done, now_ms)
+            }
+            SessionAction::Store(StoreRequest::ReadMany { keys, .. }) => {
+                let (rows, done) = a.read(keys.iter(), max_rows);
+                session.on_rows(rows, done, &a.trees, now_ms)
+            }
+            SessionAction::Store(other) => panic!("unexpected store request {other:?}"),
+            SessionAction::Apply(rows) => {
+                for (key, set) in &rows {
+                    a.merge_row(key, set);
+                }
+                session.on_stored(&a.trees, now_ms)
+            }
+            SessionAction::Throttle => {
+                now_ms += 1;
+                outcome.throttled_ms += 1;
+                let mut next = session.on_tick(&a.trees, now_ms);
+                while next.is_none() {
+                    now_ms += 1;
+                    outcome.throttled_ms += 1;
+                    next = session.on_tick(&a.trees, now_ms);
+                }
+                next
+            }
+            SessionAction::End { complete } => {
+                outcome.complete = complete;
+                return outcome;
+            }
+        };
+    }
+}
+
+fn key(number: u32) -> ItemKey {
+    ItemKey::new(TableId(1), &number.to_be_bytes(), None)
+}
+
+/// Returns a sibling set with one value of `bytes` bytes, written by `node`.
+fn sibling_set(node: u64, counter: u64, bytes: usize) -> SiblingSet {
+    let dot = Dot { actor: Actor { node: NodeId(node), epoch: Epoch(9) }, counter };
+    let version = Version {
+        value: Some(Bytes::from(vec![b'v'; bytes])),
+        content_type: "text/plain".into(),
+        written_at_us: counter,
+        origin_dot: None,
+        expires: None,
+    };
+    SiblingSet::delta(&Context::new(), dot, version)
+}
+
+#[test]
+fn single_difference_costs_few_kilobytes_at_any_item_count() {
+    let mut costs = Vec::new();
+    for items in [1_000, 20_000] {
+        let (mut a, mut b) = (TestReplica::new(), TestReplica::new());
+        for number in 0..items {
+            let set = sibling_set(1, u64::from(number) + 1, 10);
+            a.merge_row(&key(number), &set);
+            b.merge_row(&key(number), &set);
+        }
+        b.merge_row(&key(17), &sibling_set(2, 1, 900));
+        let outcome = run_session(&mut a, &mut b, 512);
+        assert!(outcome.complete);
+        assert_eq!(a.rows, b.rows);
+        assert_eq!(
+            a.trees.root(PARTITION, REPLICATION_FACTOR),
+            b.trees.root(PARTITION, REPLICATION_FACTOR)
+        );
+        costs.push(outcome.bytes);
+    }
+    println!("one difference of 900 bytes costs {costs:?} bytes among 1,000 and 20,000 items");
+    // The cost grows slightly with the item count, because the session lists all keys of one
+    // bucket.
+    assert!(costs.iter().all(|bytes| *bytes < 8_000), "{costs:?}");
+}
+
+#[test]
+fn empty_replica_pulls_all_rows_with_throttling() {
+    let (mut a, mut b) = (TestReplica::new(), TestReplica::new());
+    for number in 0..3_000 {
+        b.merge_row(&key(number), &sibling_set(1, u64::from(number) + 1, 9_000));
+    }
+    let outcome = run_session(&mut a, &mut b, 100);
+    assert!(outcome.complete);
+    assert_eq!(a.rows, b.rows);
+    assert!(
+        outcome.round_trips <= 32,
+        "{} rounds: expected 30 pulls and a final comparison",
+        outcome.round_trips
+    );
+    let seconds = 3_000 * 9_000 / SESSION_BYTES_PER_SECOND;
+    assert!(outcome.throttled_ms >= seconds * 1_000, "the transfer is throttled");
+}
+
+#[test]
+fn response_timeout_ends_session() {
+    let (a, mut b) = (TestReplica::new(), TestReplica::new());
+    b.merge_row(&key(1), &sibling_set(1, 1, 1));
+    let mut session = AntiEntropySession::new(
+        SyncTarget::new(NodeId(2), PARTITION, REPLICATION_FACTOR),
+        &a.trees,
+        1,
+        0,
+    );
+    assert!(matches!(
+        session.on_tick(&a.trees, 0),
+        Some(SessionAction::SendRequest(AntiEntropyRequest::CompareBranches { .. }))
+    ));
+    assert_eq!(session.on_tick(&a.trees, RESPONSE_TIMEOUT_MS - 1), None);
+    assert_eq!(
+        session.on_tick(&a.trees, RESPONSE_TIMEOUT_MS),
+        Some(SessionAction::End { complete: false })
+    );
+    assert_eq!(session.on_response(AntiEntropyResponse::PushAck, &a.trees, 0), None);
+}
+
+proptest! {
+    /// Repeated sessions make any two replicas converge to the merge of their states.
+    #[test]
+    fn sessions_converge_to_merged_state(
+        rows in prop::collection::vec((0u32..60, 0u8..2, 1u64..3, 1u64..4), 0..120),
+        max_rows in 1usize..40,
+    ) {
+        let (mut a, mut b) = (TestReplica::new(), TestReplica::new());
+        let mut merged: BTreeMap<ItemKey, SiblingSet> = BTreeMap::new();
+        for (number, side, node, counter) in rows {
+            let set = sibling_set(node, counter, 5);
+            let replica = if side == 0 { &mut a } else { &mut b };
+            replica.merge_row(&key(number), &set);
+            merged.entry(key(number)).or_default().sync(&set);
+        }
+        let mut sessions = 0;
+        loop {
+            let outcome = run_session(&mut a, &mut b, max_rows);
+            sessions += 1;
+            prop_assert!(sessions < 200, "sessions make no progress");
+            if outcome.complete {
+                break;
+            }
+        }
+        prop_assert_eq!(&a.rows, &merged);
+        prop_assert_eq!(&b.rows, &merged);
+        prop_assert_eq!(a.trees.root(PARTITION, REPLICATION_FACTOR), b.trees.root(PARTITION, REPLICATION_FACTOR));
+    }
+}

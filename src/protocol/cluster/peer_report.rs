@@ -1,0 +1,42 @@
+//! Builds the report that a node sends to a starting peer: its record of the peer's name, and
+//! whether the cluster could rebuild the data missing from the peer's data directory.
+
+use super::super::id::{NodeId, Partition};
+use super::super::membership::admission::PeerReport;
+use super::{ClusterView, primaries};
+
+impl ClusterView {
+    /// Builds the report about the node called `name`. The runtime adds this node's identity and
+    /// whether it is serving.
+    pub fn peer_report(&self, name: &str) -> PeerReport {
+        let node = NodeId::from_name(name);
+        let membership = &self.membership;
+        let member_record = membership.member_report(node);
+        PeerReport {
+            name: membership.me().name.clone(),
+            life: None,
+            serves: membership.can_participate(),
+            cluster: membership.cluster(),
+            would_join: membership.joinable_seeds(),
+            oldest: membership.catalog().min_format_version(),
+            could_refill: member_record.is_some() && self.can_rebuild(node),
+            known: member_record,
+        }
+    }
+
+    /// Returns whether every partition assigned to `node` has another primary that is up and fully
+    /// synced, so that its data can be rebuilt.
+    fn can_rebuild(&self, node: NodeId) -> bool {
+        let Some(ring) = self.read_ring() else {
+            return false;
+        };
+        let is_healthy_source =
+            |other: &NodeId| *other != node && self.membership.is_up_and_synced(*other);
+        (0..ring.layout().partitions()).map(Partition).all(|partition| {
+            self.replication_classes.iter().all(|&class| {
+                let primaries = primaries(ring, partition, class);
+                !primaries.contains(&node) || primaries.iter().any(is_healthy_source)
+            })
+        })
+    }
+}

@@ -1,0 +1,97 @@
+//! Requests to a table's WASM module, and its responses.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::catalog::Digest;
+use crate::dot::Dot;
+use crate::editing::EditBase;
+use crate::id::ItemKey;
+use crate::siblings::Version;
+
+/// A sibling as it is passed to a reconciler.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ModuleSibling {
+    /// The version's own dot or, for a merge result, the dot of its newest input.
+    pub dot: Dot,
+    pub version: Version,
+}
+
+/// A call to a table's module: merge the siblings and, for a CRDT, optionally apply an operation
+/// and render the result. Each call runs in a fresh instance.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ModuleRequest {
+    pub digest: Digest,
+    /// The table's name.
+    pub table: Arc<str>,
+    pub key: ItemKey,
+    /// The siblings in dot order; empty for a new item. The module's `fold` export is not called
+    /// for a single sibling.
+    pub siblings: Vec<ModuleSibling>,
+    pub operation: Option<Operation>,
+    /// Whether to only check that the module accepts the single sibling as a valid value.
+    pub validate_only: bool,
+    /// Whether to render the CRDT state into the value that clients see.
+    pub render: bool,
+    /// The largest output allowed, in bytes.
+    pub max_output_bytes: u64,
+    /// Other versions of the module, in order of preference, to try on siblings that this version
+    /// rejects.
+    pub other_versions: Arc<[Digest]>,
+    /// Whether this module substitutes for the table's current one. A substitute CRDT module
+    /// accepts only states that it could have produced itself.
+    pub is_substitute: bool,
+}
+
+/// A CRDT operation and its newly minted dot.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Operation {
+    pub body: Bytes,
+    /// The client's base version, if the operation is an edit.
+    pub edit_base: Option<EditBase>,
+    pub dot: Dot,
+    pub written_at_us: u64,
+    /// An id that is stable across retries, for modules that deduplicate operations.
+    pub operation_id: Option<u64>,
+}
+
+/// The resources that a module request consumed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ModuleCost {
+    /// Total WASM fuel; about one unit per instruction.
+    pub fuel: u64,
+    /// Latency including queueing, in microseconds.
+    pub time_us: u64,
+}
+
+/// The result of a module request.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum ModuleResponse {
+    /// The merged or updated value (`None` means deleted), and its rendered view if requested.
+    Done { value: Option<Bytes>, view: Option<RenderedView> },
+    /// The module declined to resolve the conflict.
+    Unresolved,
+    /// The module rejected the operation. `is_always_invalid` means that it would do so in any
+    /// state.
+    BadOperation { reason: String, is_always_invalid: bool },
+    /// This node does not have the module yet.
+    Missing,
+    /// The module rejected a sibling as an invalid value. This does not count as a module failure.
+    Rejected(String),
+    /// The module trapped, exceeded a fuel, memory or output limit, or violated its interface.
+    Failed(String),
+    /// The queue of module requests is full.
+    Overloaded,
+    /// The module was not run, because it has failed too often on this node. Holds the failure
+    /// reason.
+    Quarantined(String),
+}
+
+/// The client-facing representation of a CRDT state.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct RenderedView {
+    pub body: Bytes,
+    pub content_type: Arc<str>,
+}

@@ -1,0 +1,38 @@
+//! Constructors for common store requests.
+
+use super::StoreRequest;
+use crate::id::{ItemKey, NodeId, Partition};
+use crate::idempotency::IdempotencyRecord;
+use crate::replica::Mutation;
+use crate::siblings::SiblingSet;
+
+impl StoreRequest {
+    /// Builds a request to read a row, or only its state hash. If `idempotency` is set, the store
+    /// also looks up that key.
+    pub fn read(
+        partition: Partition,
+        key: ItemKey,
+        idempotency: Option<IdempotencyRecord>,
+        hash_only: bool,
+    ) -> Self {
+        match idempotency {
+            Some(idempotency) => {
+                StoreRequest::ReadForDedup { partition, key, idempotency, hash_only }
+            }
+            None if hash_only => StoreRequest::ReadStateHash { partition, key },
+            None => StoreRequest::Read { partition, key },
+        }
+    }
+
+    /// Builds a request to merge another replica's state into a row, and to store a hint for each
+    /// node in `hints`.
+    pub fn sync(
+        partition: Partition,
+        key: ItemKey,
+        set: SiblingSet,
+        max_actors: usize,
+        hints: Vec<NodeId>,
+    ) -> Self {
+        StoreRequest::Update { partition, key, mutation: Mutation::Sync { set, max_actors }, hints }
+    }
+}

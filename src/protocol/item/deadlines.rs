@@ -1,0 +1,96 @@
+//! Enforces client deadlines on writes.
+//!
+//! A write gets its timestamp when it is submitted to the store. If that happened after the client
+//! had seen a failure, it could overwrite writes made since. Requests therefore carry their
+//! remaining timeout. Each node subtracts queueing and transit time ([`Message::deduct_elapsed`]),
+//! and starts nothing once it reaches zero. After a process pause, a node rejects all writes that
+//! it has not yet submitted, since their clients may have timed out.
+//!
+//! Guarantees: no write is submitted to a store after its deadline, by the coordinator's clock. A
+//! write submitted in time may commit later, but keeps its timestamp.
+//!
+//! [`Message::deduct_elapsed`]: super::super::message::Message::deduct_elapsed
+
+use std::collections::VecDeque;
+
+use super::super::io::Io;
+use super::super::message::{Rejection, Response};
+use super::super::planted_bugs::{PlantedBug, is_planted};
+use super::deferred::DeferredRequest;
+use super::{ItemCoordinator, PendingRequest, PendingRequestId, RequestStage};
+
+/// Returns the rejection for a request that arrived after its deadline.
+pub(super) fn deadline_exceeded() -> Rejection {
+    Rejection::NotReady(
+        "the request came after its client's time was over, and nothing was done".into(),
+    )
+}
+
+/// Returns the rejection for a write that was waiting when the process was paused.
+fn process_paused() -> Rejection {
+    let reason =
+        "it stood still for a while, and has done nothing of what it was asked before; ask again";
+    Rejection::NotReady(reason.into())
+}
+
+impl PendingRequest {
+    /// Returns whether a local or remote store may already have the write.
+    fn may_be_stored(&self) -> bool {
+        self.delta.is_some()
+            || matches!(
+                self.stage,
+                RequestStage::Forwarded
+                    | RequestStage::WritingLocally
+                    | RequestStage::StoringMerge { .. }
+                    | RequestStage::StoringOperation { .. }
+                    | RequestStage::SyncingLocalRow { .. }
+            )
+    }
+}
+
+impl ItemCoordinator {
+    /// Returns whether the client is still waiting. If not, fails and removes the request.
+    pub(super) fn check_deadline(&mut self, io: &mut Io<'_>, id: PendingRequestId) -> bool {
+        let Some(pending) = self.requests.get(&id) else {
+            return false;
+        };
+        if !pending.has_responded && io.now.monotonic_ms < pending.deadline_ms {
+            return true;
+        }
+        if !pending.has_responded {
+            io.counters.quorum_unmet += 1;
+            let rejection = Rejection::quorum_unmet(pending.item.w, 0, pending.may_be_applied);
+            self.respond_once(io, id, Response::Rejected(rejection));
+        }
+        self.remove_request(io, id);
+        false
+    }
+
+    /// Rejects all writes that have not been submitted to a store, after a process pause.
+    pub fn on_process_pause(&mut self, io: &mut Io<'_>) {
+        if is_planted(PlantedBug::ProcessPauseIgnored) {
+            return;
+        }
+        let is_unstarted_write = |pending: &PendingRequest| {
+            !pending.has_responded && !pending.item.operation.is_read() && !pending.may_be_stored()
+        };
+        let unstarted: Vec<PendingRequestId> = self
+            .requests
+            .iter()
+            .filter(|(_, pending)| is_unstarted_write(pending))
+            .map(|(id, _)| *id)
+            .collect();
+        for id in unstarted {
+            self.respond_once(io, id, Response::Rejected(process_paused()));
+            self.remove_request(io, id);
+        }
+        let (writes, reads) = std::mem::take(&mut self.deferred)
+            .into_iter()
+            .partition::<VecDeque<_>, _>(DeferredRequest::is_write);
+        self.deferred = reads;
+        for deferred in writes {
+            self.bytes -= deferred.bytes();
+            self.reject_unadmitted(io, deferred.origin(), process_paused());
+        }
+    }
+}

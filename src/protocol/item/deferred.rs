@@ -1,0 +1,75 @@
+//! Defers client requests while the node confirms its cluster membership.
+//!
+//! After a start or a pause of a second or more, a node checks with a peer that it is still a
+//! member before it serves. That takes milliseconds, so client requests wait. Peer requests are
+//! rejected, since peers can retry elsewhere.
+//!
+//! Guarantees: deferred requests resume in arrival order within [`MAX_DEFER_MS`]. They count
+//! towards the in-flight limits, and the wait counts towards their timeout.
+
+use std::collections::VecDeque;
+
+use super::{Io, ItemCoordinator, ItemRequest, RequestId, RequestOrigin};
+
+/// Maximum time that a request is deferred: a few gossip rounds. After that, the client should try
+/// another node.
+const MAX_DEFER_MS: u64 = 1_000;
+
+/// A client request that waits until the node has confirmed its membership.
+pub(super) struct DeferredRequest {
+    request: RequestId,
+    item: ItemRequest,
+    received_ms: u64,
+}
+
+impl DeferredRequest {
+    pub(super) fn is_write(&self) -> bool {
+        !self.item.operation.is_read()
+    }
+
+    /// Returns the payload size that counts towards the in-flight limit.
+    pub(super) fn bytes(&self) -> usize {
+        self.item.operation.size_bytes()
+    }
+
+    pub(super) fn origin(&self) -> RequestOrigin {
+        RequestOrigin::Client(self.request)
+    }
+
+    fn deadline_ms(&self) -> u64 {
+        self.received_ms + self.item.timeout_ms.min(MAX_DEFER_MS)
+    }
+}
+
+impl ItemCoordinator {
+    /// Starts a client request, or defers it while the node catches up with the cluster.
+    pub fn on_client(&mut self, io: &mut Io<'_>, request: RequestId, item: ItemRequest) {
+        let now_ms = io.now.monotonic_ms;
+        let should_defer = !io.draining
+            && io.cluster.membership.is_catching_up(now_ms)
+            && self.has_capacity_for(item.operation.size_bytes());
+        if !should_defer {
+            return self.on_request(io, RequestOrigin::Client(request), item);
+        }
+        self.bytes += item.operation.size_bytes();
+        self.deferred.push_back(DeferredRequest { request, item, received_ms: now_ms });
+    }
+
+    /// Resumes deferred requests once the node has caught up or their wait has timed out.
+    pub fn resume_deferred(&mut self, io: &mut Io<'_>) {
+        if self.deferred.is_empty() {
+            return;
+        }
+        let now_ms = io.now.monotonic_ms;
+        let can_resume = io.draining || !io.cluster.membership.is_catching_up(now_ms);
+        let (ready, waiting): (VecDeque<DeferredRequest>, _) = std::mem::take(&mut self.deferred)
+            .into_iter()
+            .partition(|deferred| can_resume || now_ms >= deferred.deadline_ms());
+        self.deferred = waiting;
+        for DeferredRequest { request, mut item, received_ms } in ready {
+            self.bytes -= item.operation.size_bytes();
+            item.timeout_ms = item.timeout_ms.saturating_sub(now_ms - received_ms);
+            self.on_request(io, RequestOrigin::Client(request), item);
+        }
+    }
+}

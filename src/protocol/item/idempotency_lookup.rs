@@ -1,0 +1,137 @@
+//! Queries other primaries for an idempotency key that this node may have missed.
+//!
+//! Every primary normally retains each write's key ([`evicted_keys`]). One that was down receives
+//! only the item's current state, which has just the latest keys, so it could apply a retry again.
+//! Replication removes such a duplicate, unless a module has already merged it with other versions.
+//!
+//! Operations and deletes without a context therefore look up the key in their initial quorum read.
+//! A write that triggers a merge does an extra read if this node may have missed keys.
+
+use super::super::effect::StoreRequest;
+use super::super::evicted_keys::{self, RETENTION_MS};
+use super::super::idempotency::{IdempotencyRecord, IdempotencyStatus};
+use super::super::io::{Io, Job};
+use super::super::replica::Row;
+use super::super::siblings::SiblingSet;
+use super::{ItemCoordinator, PendingRequest, PendingRequestId, RequestStage};
+
+/// Interval between checks that all peers are reachable.
+const CHECK_INTERVAL_MS: u64 = 1_000;
+
+/// Tracks when this node last may have missed writes: at startup, in a pause or in a network
+/// partition.
+#[derive(Default)]
+pub(super) struct OutageTracker {
+    /// `None` before the first check after startup.
+    last_outage_ms: Option<u64>,
+    last_check_ms: u64,
+}
+
+impl OutageTracker {
+    /// Records an outage if the node just started, was paused or cannot reach a peer.
+    pub fn tick(&mut self, io: &Io<'_>) {
+        let now_ms = io.now.monotonic_ms;
+        if self.last_outage_ms.is_some() && now_ms < self.last_check_ms + CHECK_INTERVAL_MS {
+            return;
+        }
+        // A late check means that the process was suspended or swapped out.
+        let was_paused = now_ms > self.last_check_ms + 2 * CHECK_INTERVAL_MS;
+        self.last_check_ms = now_ms;
+        let membership = &io.cluster.membership;
+        let mut members = membership.members().map(|member| member.node);
+        let has_unreachable_peer =
+            members.any(|node| !membership.is_removed(node) && !io.cluster.is_up(node));
+        if self.last_outage_ms.is_none() || was_paused || has_unreachable_peer {
+            self.last_outage_ms = Some(now_ms);
+        }
+    }
+
+    /// Returns whether the last outage is within the retention period of idempotency keys.
+    fn had_recent_outage(&self, now_ms: u64) -> bool {
+        self.last_outage_ms.is_none_or(|last_outage_ms| now_ms < last_outage_ms + RETENTION_MS)
+    }
+}
+
+impl PendingRequest {
+    /// Returns the idempotency key that replica reads should look up, or `None` if there is none or
+    /// the write is already applied.
+    pub(super) fn idempotency_to_look_up(&self) -> Option<IdempotencyRecord> {
+        let is_before_write = self.success_response.is_none() && !self.is_duplicate;
+        self.item.idempotency.filter(|_| is_before_write)
+    }
+}
+
+impl ItemCoordinator {
+    /// Starts a quorum read for the write's idempotency key, if this node may have missed it.
+    /// Returns false if the lookup is unnecessary or was already done.
+    pub(super) fn start_idempotency_lookup(
+        &mut self,
+        io: &mut Io<'_>,
+        id: PendingRequestId,
+        base: &Row,
+    ) -> bool {
+        let Some(pending) = self.requests.get_mut(&id) else {
+            return false;
+        };
+        let needs_lookup = |idempotency| evicted_keys::needs_lookup(&base.set, idempotency);
+        if pending.checked_idempotency_key || !pending.item.idempotency.is_some_and(needs_lookup) {
+            return false;
+        }
+        let n = pending.table.definition.n as usize;
+        let ring = io.cluster.read_ring();
+        let preference = ring.map(|ring| ring.preference(pending.item.partition));
+        let is_primary = preference
+            .is_some_and(|preference| preference.iter().take(n).any(|node| *node == io.me));
+        if is_primary && !self.outages.had_recent_outage(io.now.monotonic_ms) {
+            return false;
+        }
+        pending.checked_idempotency_key = true;
+        pending.stage = RequestStage::CheckingIdempotencyKey;
+        self.start_quorum_read(io, id);
+        true
+    }
+
+    /// Abandons a slow or failed key lookup and stores the write unmerged, so that replication can
+    /// still deduplicate it. Returns false if no lookup is running or the deadline has passed.
+    pub(super) fn abandon_idempotency_lookup(
+        &mut self,
+        io: &mut Io<'_>,
+        id: PendingRequestId,
+    ) -> bool {
+        let now_ms = io.now.monotonic_ms;
+        let Some(pending) = self.requests.get_mut(&id) else {
+            return false;
+        };
+        if !matches!(pending.stage, RequestStage::CheckingIdempotencyKey)
+            || now_ms >= pending.deadline_ms
+        {
+            return false;
+        }
+        pending.quorum_read = None;
+        self.store_unmerged(io, id);
+        true
+    }
+
+    /// Continues a write after the quorum read for its idempotency key.
+    pub(super) fn on_idempotency_lookup(
+        &mut self,
+        io: &mut Io<'_>,
+        id: PendingRequestId,
+        set: SiblingSet,
+    ) {
+        let Some(pending) = self.requests.get_mut(&id) else {
+            return;
+        };
+        pending.stage = RequestStage::AwaitingReplicas;
+        let key_status =
+            pending.item.idempotency.map(|idempotency| idempotency.status_in(set.context()));
+        if key_status.is_some_and(|key_status| key_status != IdempotencyStatus::New) {
+            // Merge the quorum's state first, so that the store detects the duplicate.
+            let (partition, key) = (pending.item.partition, pending.item.key.clone());
+            let max_actors = io.cluster.max_actors(&key);
+            let request = StoreRequest::sync(partition, key, set, max_actors, Vec::new());
+            io.store(Job::LocalReadRepair, request);
+        }
+        self.start_write(io, id);
+    }
+}

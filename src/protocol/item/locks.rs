@@ -1,0 +1,80 @@
+//! Per-item locks. They serialize merges and operations on this node, so that only other
+//! coordinators cause conflicts.
+
+use super::super::io::{InternalEvent, Io};
+use super::super::message::{ItemOperation, Rejection};
+use super::{ItemCoordinator, PendingRequestId, RequestStage};
+
+/// Maximum number of requests queued for one item's lock.
+pub const MAX_LOCK_WAITERS: usize = 1_024;
+
+impl ItemCoordinator {
+    /// Acquires the item's lock. Returns false if the request was queued, or rejected because the
+    /// queue is full.
+    pub(super) fn lock_item(&mut self, io: &mut Io<'_>, id: PendingRequestId) -> bool {
+        let Some(pending) = self.requests.get_mut(&id) else {
+            return false;
+        };
+        if pending.holds_item_lock {
+            return true;
+        }
+        match self.item_locks.get_mut(&pending.item.key) {
+            None => {
+                self.item_locks.insert(pending.item.key.clone(), Default::default());
+                pending.holds_item_lock = true;
+                true
+            }
+            Some(waiters) if waiters.len() >= MAX_LOCK_WAITERS => {
+                self.reject(io, id, Rejection::Overloaded);
+                false
+            }
+            Some(waiters) => {
+                waiters.push_back(id);
+                pending.stage = RequestStage::AwaitingItemLock;
+                false
+            }
+        }
+    }
+
+    /// Passes the lock to the next waiter. If the request does not hold the lock, removes it from
+    /// the queue.
+    pub(super) fn unlock_item(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
+        let Some(pending) = self.requests.get_mut(&id) else {
+            return;
+        };
+        if !std::mem::take(&mut pending.holds_item_lock) {
+            if matches!(pending.stage, RequestStage::AwaitingItemLock)
+                && let Some(waiters) = self.item_locks.get_mut(&pending.item.key)
+            {
+                waiters.retain(|other| *other != id);
+            }
+            return;
+        }
+        let key = pending.item.key.clone();
+        let next = self.item_locks.get_mut(&key).and_then(|waiters| waiters.pop_front());
+        match next.and_then(|next| self.requests.get_mut(&next).map(|pending| (next, pending))) {
+            Some((next, pending)) => {
+                pending.holds_item_lock = true;
+                io.queue_event(InternalEvent::Resume(next));
+            }
+            None => {
+                debug_assert!(next.is_none(), "a removed request must not stay in the lock queue");
+                self.item_locks.remove(&key);
+            }
+        }
+    }
+
+    /// Continues a queued request that has acquired its item lock.
+    pub fn resume(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
+        let Some(pending) = self.requests.get_mut(&id) else {
+            return;
+        };
+        pending.stage = RequestStage::AwaitingReplicas;
+        match pending.item.operation {
+            ItemOperation::ApplyOperation { .. } | ItemOperation::Edit(_) => {
+                self.start_operation(io, id)
+            }
+            _ => self.start_write(io, id),
+        }
+    }
+}

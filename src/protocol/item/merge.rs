@@ -1,0 +1,253 @@
+//! Merges siblings through the table's module, for reads ([`rendering`](super::rendering)) and for
+//! writes that exceed the sibling threshold.
+//!
+//! Modules run outside the store's writer, with optimistic concurrency control: read the row, call
+//! the module, then compare-and-swap. A per-item lock serializes such updates on this node, so
+//! conflicts come only from other coordinators.
+//!
+//! Guarantees: only a write stores a merge result, and a module failure affects only its own
+//! request.
+
+use std::sync::Arc;
+
+use super::super::catalog::ModuleInfo;
+use super::super::effect::{ModuleCost, ModuleRequest, ModuleResponse, RenderedView, StoreRequest};
+use super::super::idempotency::IdempotencyStatus;
+use super::super::io::{Io, Job};
+use super::super::message::{Rejection, Response, ValueResponse};
+use super::super::replica::{Mutation, Row, plan_merge, plan_write};
+use super::super::siblings::{SiblingSet, StateHash};
+use super::rendering::{
+    RenderStep, merged_content_type, merged_expiry, merged_response, module_request,
+    module_siblings, render_item,
+};
+use super::{ItemCoordinator, PendingRequest, PendingRequestId, RequestStage};
+
+/// Maximum compare-and-swap attempts for a merge or an operation that conflicts with other
+/// coordinators. After that, the write or the operation's result is stored as a sibling.
+const MAX_MERGE_ATTEMPTS: u32 = 8;
+/// Maximum attempts before an operation is rejected. Each conflict means that another write
+/// succeeded, and the request usually times out first.
+const MAX_OPERATION_ATTEMPTS: u32 = 256;
+
+impl ItemCoordinator {
+    /// Responds with the result of a read, first merging its siblings through the module if needed.
+    /// `hash` is the state hash of `set`.
+    pub(super) fn respond_with_item(
+        &mut self,
+        io: &mut Io<'_>,
+        id: PendingRequestId,
+        set: SiblingSet,
+        hash: StateHash,
+    ) {
+        let Some(pending) = self.requests.get_mut(&id) else {
+            return;
+        };
+        let now_us = io.cluster_time_us();
+        match render_item(&pending.table, &pending.item.key, set, hash, now_us) {
+            RenderStep::Respond(response) => self.respond_once(io, id, response),
+            RenderStep::Merge(set, request) => {
+                pending.start_job(RequestStage::MergingForRead { set });
+                io.counters.read_merges += 1;
+                io.run_module(Job::CoordinatorModuleCall(id), *request);
+            }
+        }
+    }
+
+    /// Merges a write with the existing siblings, because it would exceed the table's sibling
+    /// threshold.
+    pub(super) fn merge_for_write(&mut self, io: &mut Io<'_>, id: PendingRequestId, base: Row) {
+        if !self.check_deadline(io, id) || !self.lock_item(io, id) {
+            return;
+        }
+        if self.start_idempotency_lookup(io, id, &base) {
+            return;
+        }
+        let mint_params = io.mint_params();
+        let Some(pending) = self.requests.get_mut(&id) else {
+            return;
+        };
+        let (Some(client_write), Some(module)) =
+            (pending.client_write(io), pending.table.module.clone())
+        else {
+            return self.store_unmerged(io, id);
+        };
+        if client_write.idempotency.is_some_and(|idempotency| {
+            idempotency.status_in(base.set.context()) != IdempotencyStatus::New
+        }) {
+            // The idempotency key has since arrived from a peer. Let the store detect the
+            // duplicate.
+            return self.store_unmerged(io, id);
+        }
+        let (planned, written) = plan_write(base.clone(), &client_write, &mint_params);
+        let request = pending.module_request(&module, &planned.set);
+        pending.start_job(RequestStage::MergingForWrite { base, planned, written, mint_params });
+        io.counters.write_merges += 1;
+        io.run_module(Job::CoordinatorModuleCall(id), request);
+    }
+
+    /// Stores the write as another sibling. Write availability takes priority over the sibling
+    /// threshold.
+    pub(super) fn store_unmerged(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
+        if let Some(pending) = self.requests.get_mut(&id) {
+            pending.skips_merge = true;
+            self.start_write(io, id);
+        }
+    }
+
+    /// Continues a request with the result of its module call.
+    pub fn on_module_response(
+        &mut self,
+        io: &mut Io<'_>,
+        id: PendingRequestId,
+        reply: ModuleResponse,
+        cost: ModuleCost,
+    ) {
+        if matches!(
+            reply,
+            ModuleResponse::Failed(_)
+                | ModuleResponse::Missing
+                | ModuleResponse::Overloaded
+                | ModuleResponse::Quarantined(_)
+        ) {
+            io.counters.failed_merges += 1;
+        }
+        let Some(pending) = self.requests.get_mut(&id) else {
+            return;
+        };
+        pending.has_pending_job = false;
+        match std::mem::replace(&mut pending.stage, RequestStage::AwaitingReplicas) {
+            RequestStage::ValidatingValue => match reply {
+                ModuleResponse::Rejected(reason) => {
+                    self.reject(io, id, Rejection::ValueRejected(reason));
+                }
+                _ => self.start_write(io, id),
+            },
+            RequestStage::MergingForRead { set } => {
+                pending.trace_merge(&reply, cost);
+                let response = merged_response(&pending.table, set, reply, io.cluster_time_us());
+                self.respond_once(io, id, response);
+                self.remove_if_finished(io, id);
+            }
+            RequestStage::MergingForWrite { base, planned, written, mint_params } => match reply {
+                ModuleResponse::Done { value, .. } => {
+                    let siblings = module_siblings(&planned.set);
+                    let content_type = match &value {
+                        Some(value) => merged_content_type(&siblings, value),
+                        None => Arc::from(""),
+                    };
+                    let max_actors = pending.table.definition.max_actors as usize;
+                    let expires = merged_expiry(&pending.table, &planned.set);
+                    let value = (value, content_type);
+                    let (row, _) = plan_merge(planned, value, expires, &mint_params, max_actors);
+                    self.compare_and_swap(
+                        io,
+                        id,
+                        base,
+                        row.clone(),
+                        RequestStage::StoringMerge { written, row },
+                    );
+                }
+                _ => self.store_unmerged(io, id),
+            },
+            RequestStage::ApplyingOperation { base, planned, event, expires } => {
+                self.on_applied(io, id, base, planned, (event, expires), reply)
+            }
+            stage => unreachable!("unexpected module response in stage {stage:?}"),
+        }
+    }
+
+    /// Replaces the stored row with `row`, provided that it still equals `base`.
+    pub(super) fn compare_and_swap(
+        &mut self,
+        io: &mut Io<'_>,
+        id: PendingRequestId,
+        base: Row,
+        row: Row,
+        stage: RequestStage,
+    ) {
+        if !self.check_deadline(io, id) {
+            return;
+        }
+        let Some(pending) = self.requests.get_mut(&id) else {
+            return;
+        };
+        // Continuous writes from peers could starve an operation. After enough conflicts, join its
+        // result with the current row instead. It supersedes only what it saw, and a later merge
+        // combines the siblings.
+        let is_operation = matches!(stage, RequestStage::StoringOperation { .. });
+        let mutation = if is_operation && pending.attempts + 1 >= MAX_MERGE_ATTEMPTS {
+            Mutation::Join {
+                last_minted: base.last_minted,
+                planned: row,
+                max_actors: pending.table.definition.max_actors as usize,
+            }
+        } else {
+            Mutation::Replace { expected: base.set.hash(), row }
+        };
+        pending.start_job(stage);
+        let request = StoreRequest::Update {
+            partition: pending.item.partition,
+            key: pending.item.key.clone(),
+            mutation,
+            hints: pending.local_hints.clone(),
+        };
+        io.store(Job::CoordinatorWrite(id), request);
+    }
+
+    /// Retries a merge or an operation after its compare-and-swap failed. `row` is the current row.
+    pub(super) fn on_conflict(
+        &mut self,
+        io: &mut Io<'_>,
+        id: PendingRequestId,
+        row: Row,
+        stage: &RequestStage,
+    ) {
+        let Some(pending) = self.requests.get_mut(&id) else {
+            return;
+        };
+        pending.attempts += 1;
+        let attempts = pending.attempts;
+        match stage {
+            RequestStage::StoringMerge { .. } if attempts >= MAX_MERGE_ATTEMPTS => {
+                self.store_unmerged(io, id)
+            }
+            RequestStage::StoringMerge { .. } => self.merge_for_write(io, id, row),
+            _ if attempts >= MAX_OPERATION_ATTEMPTS => {
+                self.reject(io, id, Rejection::Overloaded);
+            }
+            _ => {
+                // Restart the operation from its quorum read.
+                pending.quorum_read = None;
+                self.start_operation(io, id);
+            }
+        }
+    }
+}
+
+impl PendingRequest {
+    /// Enters a stage that waits for the store or a module.
+    pub(super) fn start_job(&mut self, stage: RequestStage) {
+        self.stage = stage;
+        self.has_pending_job = true;
+    }
+
+    /// Builds the module request to merge these siblings.
+    pub(super) fn module_request(&self, module: &ModuleInfo, set: &SiblingSet) -> ModuleRequest {
+        module_request(&self.table, &self.item.key, module, set)
+    }
+
+    /// Builds an operation's response from the rendered CRDT state.
+    pub(super) fn view_response(&self, set: &SiblingSet, view: RenderedView) -> Response {
+        Response::Value(ValueResponse {
+            value: view.body,
+            content_type: view.content_type,
+            context: set.context().clone(),
+            siblings: 1,
+            hash: set.hash(),
+            merged_by: None,
+            expires_at_us: set.expires_at_us(),
+            written_at_us: Some(set.newest_us()),
+        })
+    }
+}

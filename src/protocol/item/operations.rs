@@ -1,0 +1,245 @@
+//! Applies CRDT operations: a quorum read, a module call on the local row joined with the result,
+//! and a compare-and-swap.
+//!
+//! A retry of an applied operation returns the item's current state. See
+//! [`idempotency`](super::super::idempotency) for how retries are detected.
+
+use std::sync::Arc;
+
+use super::super::dot::Dot;
+use super::super::editing::DocumentEdit;
+use super::super::effect::{ModuleRequest, ModuleResponse, Operation, StoreError, StoreRequest};
+use super::super::expiry::{Expiry, NEVER_EXPIRES_US};
+use super::super::idempotency::{IdempotencyRecord, IdempotencyStatus};
+use super::super::io::{Io, Job};
+use super::super::message::{ItemOperation, Rejection, Response};
+use super::super::planted_bugs::{PlantedBug, is_planted};
+use super::super::replica::{Row, mint_operation_dot, plan_deduplicated_operation, plan_operation};
+use super::super::siblings::SiblingSet;
+use super::rendering::{STATE_CONTENT_TYPE, merged_expiry};
+use super::write::sync_local_row;
+use super::{ItemCoordinator, PendingRequest, PendingRequestId, RequestStage};
+
+impl ItemCoordinator {
+    /// Locks the item and starts an operation's quorum read. With R = 1, reads only the local row
+    /// if this replica is complete.
+    pub(super) fn start_operation(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
+        if !self.lock_item(io, id) {
+            return;
+        }
+        match self.requests.get(&id) {
+            Some(pending)
+                if pending.item.r > 1
+                    || !io.cluster.has_complete_replica(pending.item.partition) =>
+            {
+                self.start_quorum_read(io, id);
+            }
+            Some(_) => self.load_row(io, id, SiblingSet::new()),
+            None => {}
+        }
+    }
+
+    /// Reads the local row for an operation. `quorum_state` is the result of the quorum read.
+    pub(super) fn load_row(
+        &mut self,
+        io: &mut Io<'_>,
+        id: PendingRequestId,
+        quorum_state: SiblingSet,
+    ) {
+        let Some(pending) = self.requests.get_mut(&id) else {
+            return;
+        };
+        pending.start_job(RequestStage::LoadingRow { quorum_state });
+        let (partition, key) = (pending.item.partition, pending.item.key.clone());
+        let request = StoreRequest::read(partition, key, pending.item.idempotency, false);
+        io.store(Job::CoordinatorRead(id), request);
+    }
+
+    pub(super) fn on_operation_row(&mut self, io: &mut Io<'_>, id: PendingRequestId, base: Row) {
+        if !self.check_deadline(io, id) {
+            return;
+        }
+        let mint_params = io.mint_params();
+        let Some(pending) = self.requests.get_mut(&id) else {
+            return;
+        };
+        pending.module_deduplicates =
+            pending.edit().is_none() && io.cluster.deduplicates_operations(&pending.table);
+        pending.has_pending_job = false;
+        let RequestStage::LoadingRow { quorum_state } =
+            std::mem::replace(&mut pending.stage, RequestStage::AwaitingReplicas)
+        else {
+            return;
+        };
+        let Some(module) = pending.table.module.clone() else {
+            let definition = &pending.table.definition;
+            let name = definition.reconciler.as_deref().unwrap_or("none");
+            let rejection = Rejection::NotReady(format!("its reconciler {name} is not here yet"));
+            return self.reject(io, id, rejection);
+        };
+        let (ItemOperation::ApplyOperation { operation: body }
+        | ItemOperation::Edit(DocumentEdit { body, .. })) = &pending.item.operation
+        else {
+            return;
+        };
+        let mut joined = base.clone();
+        joined.set.sync(&quorum_state);
+        let key_status =
+            pending.item.idempotency.map(|idempotency| idempotency.status_in(joined.set.context()));
+        if key_status == Some(IdempotencyStatus::KeyReused) {
+            return self.reject(io, id, Rejection::KeyReused);
+        }
+        if key_status == Some(IdempotencyStatus::AlreadyApplied) {
+            return self.handle_duplicate_operation(io, id, joined.set);
+        }
+        let max_actors = pending.table.definition.max_actors as usize;
+        let edit_base =
+            pending.edit().map(|edit| edit.resolve_base(joined.set.context(), max_actors));
+        let edit_base = match edit_base.transpose() {
+            Ok(edit_base) => edit_base,
+            Err(rejection) => return self.reject(io, id, rejection),
+        };
+        let expires = pending.operation_expiry(io, &joined.set);
+        if joined.set.is_expired(io.cluster_time_us()) {
+            // The item has expired, so apply the operation to an empty state.
+            joined.set = joined.set.without_versions();
+        }
+        let (planned, dot, written_at_us) = mint_operation_dot(joined, &mint_params);
+        let passes_operation_id =
+            pending.module_deduplicates && !is_planted(PlantedBug::OperationIdsOmitted);
+        let request = ModuleRequest {
+            operation: Some(Operation {
+                body: body.clone(),
+                edit_base,
+                dot,
+                written_at_us,
+                operation_id: pending
+                    .item
+                    .idempotency
+                    .filter(|_| passes_operation_id)
+                    .map(IdempotencyRecord::operation_id),
+            }),
+            render: true,
+            ..pending.module_request(&module, &planned.set)
+        };
+        pending.start_job(RequestStage::ApplyingOperation {
+            base,
+            planned,
+            event: (dot, written_at_us),
+            expires,
+        });
+        io.run_module(Job::CoordinatorModuleCall(id), request);
+    }
+
+    /// Handles a retry of an applied operation: replicates the state to W nodes, and then responds
+    /// with the current state.
+    pub(super) fn handle_duplicate_operation(
+        &mut self,
+        io: &mut Io<'_>,
+        id: PendingRequestId,
+        set: SiblingSet,
+    ) {
+        if !self.plan_operation_put(io, id) {
+            return;
+        }
+        let Some(pending) = self.requests.get_mut(&id) else {
+            return;
+        };
+        match pending.edit().filter(|edit| edit.minimal_response).zip(pending.item.idempotency) {
+            Some((edit, idempotency)) => {
+                let context = edit.context_after_retry(idempotency, set.context());
+                pending.success_response = Some(Response::Written { context });
+            }
+            None => pending.is_duplicate = true,
+        }
+        pending.quorum_read = None;
+        sync_local_row(io, id, pending, set);
+    }
+
+    pub(super) fn plan_operation_put(&mut self, io: &mut Io<'_>, id: PendingRequestId) -> bool {
+        // Plan replication now, since liveness may have changed while the module ran.
+        if self.plan_replication(io, id) {
+            return true;
+        }
+        self.fail_write(io, id, StoreError::Io("the ring is not known any more".to_owned()));
+        false
+    }
+
+    /// Stores the module's result of an operation, or rejects the request if the module failed.
+    pub(super) fn on_applied(
+        &mut self,
+        io: &mut Io<'_>,
+        id: PendingRequestId,
+        base: Row,
+        planned: Row,
+        (event, expires): ((Dot, u64), Option<Expiry>),
+        reply: ModuleResponse,
+    ) {
+        let (state, view) = match reply {
+            ModuleResponse::Done { value: Some(state), view: Some(view) } => (state, view),
+            reply => {
+                return self.reject(io, id, to_rejection(reply));
+            }
+        };
+        let Some(pending) = self.requests.get(&id) else {
+            return;
+        };
+        let max_actors = pending.table.definition.max_actors as usize;
+        let state = (state, Arc::from(STATE_CONTENT_TYPE));
+        let row = match pending.item.idempotency {
+            Some(idempotency) if pending.module_deduplicates => {
+                plan_deduplicated_operation(planned, event, state, expires, idempotency, max_actors)
+            }
+            idempotency => plan_operation(planned, event, state, expires, idempotency, max_actors),
+        };
+        let response = match pending.edit().filter(|edit| edit.minimal_response) {
+            Some(edit) => Response::Written { context: edit.context_after(event) },
+            None => pending.view_response(&row.set, view),
+        };
+        if self.plan_operation_put(io, id) {
+            let stage = RequestStage::StoringOperation { row: row.clone(), response };
+            self.compare_and_swap(io, id, base, row, stage);
+        }
+    }
+}
+
+impl PendingRequest {
+    fn edit(&self) -> Option<&DocumentEdit> {
+        match &self.item.operation {
+            ItemOperation::Edit(edit) => Some(edit),
+            _ => None,
+        }
+    }
+
+    /// Returns the item's expiry after an operation: from the request, else from the table's TTL,
+    /// else unchanged. Returns `None` if no expiry metadata is needed.
+    fn operation_expiry(&self, io: &Io<'_>, set: &SiblingSet) -> Option<Expiry> {
+        let now_us = io.cluster_time_us();
+        let creates_item = set.is_absent() || set.is_expired(now_us);
+        let current_expiry = merged_expiry(&self.table, set).filter(|_| !creates_item);
+        let at_us = self.expires_at_us(io).or(current_expiry.map(|expiry| expiry.at_us));
+        if at_us.is_none() && set.expires_at_us().is_none() && set.created_at_us() == 0 {
+            return None;
+        }
+        let created_at_us = if creates_item { now_us } else { set.created_at_us() };
+        Some(Expiry { at_us: at_us.unwrap_or(NEVER_EXPIRES_US), created_at_us })
+    }
+}
+
+/// Converts an unsuccessful module response into the client's rejection.
+fn to_rejection(reply: ModuleResponse) -> Rejection {
+    let failed = |reason: &str| Rejection::ReconcileFailed(reason.to_owned());
+    match reply {
+        ModuleResponse::BadOperation { reason, .. } => Rejection::BadOperation(reason),
+        ModuleResponse::Failed(reason) | ModuleResponse::Rejected(reason) => {
+            Rejection::ReconcileFailed(reason)
+        }
+        ModuleResponse::Missing => {
+            Rejection::NotReady("the table's reconciler has not arrived here yet".to_owned())
+        }
+        ModuleResponse::Overloaded => Rejection::Overloaded,
+        ModuleResponse::Quarantined(reason) => Rejection::Quarantined(reason),
+        ModuleResponse::Unresolved => failed("the reconciler declines to fold the siblings"),
+        ModuleResponse::Done { .. } => failed("the reconciler gave no state for the operation"),
+    }
+}

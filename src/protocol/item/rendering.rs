@@ -1,0 +1,237 @@
+//! Turns a sibling set into a client response, for both GETs and scans.
+//!
+//! Rendering never modifies the item. Siblings that cannot be merged are returned unmerged, with
+//! the reason.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::super::catalog::{ModuleInfo, Table};
+use super::super::effect::{ModuleRequest, ModuleResponse, ModuleSibling};
+use super::super::expiry::{self, Expiry, NEVER_EXPIRES_US};
+use super::super::id::ItemKey;
+use super::super::message::{Response, ValueResponse};
+use super::super::siblings::{SiblingSet, StateHash, Version};
+
+/// The media type of a CRDT's internal state, which clients never see.
+pub(crate) const STATE_CONTENT_TYPE: &str = "application/octet-stream";
+
+/// Returns the siblings as module input, sorted by effective dot.
+pub fn module_siblings(set: &SiblingSet) -> Vec<ModuleSibling> {
+    let mut siblings: Vec<ModuleSibling> = set
+        .siblings()
+        .map(|(dot, version)| ModuleSibling {
+            dot: version.effective_dot(dot),
+            version: version.clone(),
+        })
+        .collect();
+    siblings.sort_by_key(|sibling| sibling.dot);
+    siblings
+}
+
+/// Chooses the media type of a merged value, since modules return only bytes. Uses the newest
+/// sibling with the same bytes, or else the newest that is not a tombstone.
+pub fn merged_content_type(siblings: &[ModuleSibling], value: &Bytes) -> Arc<str> {
+    let newest = |predicate: &dyn Fn(&Version) -> bool| {
+        siblings
+            .iter()
+            .filter(|sibling| predicate(&sibling.version))
+            .max_by_key(|sibling| (sibling.version.written_at_us, sibling.dot))
+            .map(|sibling| sibling.version.content_type.clone())
+    };
+    newest(&|version| version.value.as_ref() == Some(value))
+        .or_else(|| newest(&|version| version.value.is_some()))
+        .unwrap_or_else(|| Arc::from(STATE_CONTENT_TYPE))
+}
+
+/// The next step in building the response for an item.
+pub(crate) enum RenderStep {
+    /// The response is ready.
+    Respond(Response),
+    /// Run this module request, and pass its result to [`merged_response`].
+    Merge(SiblingSet, Box<ModuleRequest>),
+}
+
+/// Returns the response for a sibling set, or the module request needed to merge it. `hash` is the
+/// set's state hash. An item that has expired at `now_us` is absent.
+pub(crate) fn render_item(
+    table: &Table,
+    key: &ItemKey,
+    set: SiblingSet,
+    hash: StateHash,
+    now_us: u64,
+) -> RenderStep {
+    let is_data_type = table.is_data_type();
+    if table.has_expired(&set, now_us) {
+        let context = Some(set.context().after_expiry());
+        return RenderStep::Respond(Response::Absent { context });
+    }
+    if set.is_absent() {
+        let context = (!set.is_empty()).then(|| set.context().clone());
+        return RenderStep::Respond(Response::Absent { context });
+    }
+    // Without a reconciler, return identical siblings as one value: they most likely come from a
+    // retry.
+    let has_reconciler = table.definition.reconciler.is_some();
+    if (set.len() == 1 && !is_data_type) || (!has_reconciler && are_siblings_identical(&set)) {
+        return RenderStep::Respond(value_response(set, hash));
+    }
+    let Some(module) = &table.module else {
+        // Report it if the table's reconciler is unavailable on this node.
+        let reason =
+            table.definition.reconciler.as_ref().map(|name| match table.reconciler_deleted {
+                true => format!(
+                    "the reconciler {name} was deleted; upload it again, or give the table another"
+                ),
+                false => format!("the reconciler {name} is not known on this node yet"),
+            });
+        return RenderStep::Respond(Response::Siblings { set, reason, raw: false });
+    };
+    let request = module_request(table, key, module, &set);
+    // Stored values must stay readable even if the table's size limit was lowered. Otherwise keep
+    // the limit, so that clients can write a merged value back.
+    let stored_bytes = match is_data_type {
+        true => 2 * value_sizes(&set).sum::<u64>(),
+        false => value_sizes(&set).max().unwrap_or(0),
+    };
+    let request = ModuleRequest {
+        render: is_data_type,
+        max_output_bytes: request.max_output_bytes.max(stored_bytes),
+        ..request
+    };
+    RenderStep::Merge(set, Box::new(request))
+}
+
+/// Returns the read response for a sibling set, ignoring expiry. Calls `run_module` if a merge is
+/// needed.
+pub fn render_with_module(
+    table: &Table,
+    key: &ItemKey,
+    set: SiblingSet,
+    run_module: impl FnOnce(&ModuleRequest) -> ModuleResponse,
+) -> Response {
+    let hash = set.hash();
+    match render_item(table, key, set, hash, 0) {
+        RenderStep::Respond(response) => response,
+        RenderStep::Merge(set, request) => merged_response(table, set, run_module(&request), 0),
+    }
+}
+
+fn value_sizes(set: &SiblingSet) -> impl Iterator<Item = u64> {
+    let values = set.siblings().filter_map(|(_, version)| version.value.as_ref());
+    values.map(|value| value.len() as u64)
+}
+
+/// Builds the module request to merge these siblings.
+pub(super) fn module_request(
+    table: &Table,
+    key: &ItemKey,
+    module: &ModuleInfo,
+    set: &SiblingSet,
+) -> ModuleRequest {
+    ModuleRequest {
+        digest: module.digest,
+        table: table.name.clone(),
+        key: key.clone(),
+        siblings: module_siblings(set),
+        operation: None,
+        validate_only: false,
+        render: false,
+        max_output_bytes: table.definition.max_value_bytes,
+        other_versions: table.fallback_modules.clone(),
+        is_substitute: false,
+    }
+}
+
+/// Returns whether all siblings are values with the same bytes and content type.
+fn are_siblings_identical(set: &SiblingSet) -> bool {
+    let mut versions = set.siblings().map(|(_, version)| version);
+    let first = versions.next();
+    first.is_some_and(|first| {
+        let is_same = |other: &Version| {
+            other.value == first.value && other.content_type == first.content_type
+        };
+        !first.is_tombstone() && versions.all(is_same)
+    })
+}
+
+/// Builds the response for a set that has a single distinct value.
+fn value_response(set: SiblingSet, hash: StateHash) -> Response {
+    let siblings = set.len() as u32;
+    let (expires_at_us, written_at_us) = (set.expires_at_us(), Some(set.newest_us()));
+    let (context, mut versions) = set.into_parts();
+    let version = versions.next().expect("the set has a sibling");
+    Response::Value(ValueResponse {
+        value: version.value.unwrap_or_default(),
+        content_type: version.content_type,
+        context,
+        siblings,
+        hash,
+        merged_by: None,
+        expires_at_us,
+        written_at_us,
+    })
+}
+
+/// Returns the expiry of the value that results from merging these siblings, if any.
+pub(super) fn merged_expiry(table: &Table, set: &SiblingSet) -> Option<Expiry> {
+    expiry::merged_expiry(set, table.last_write_wins())
+}
+
+/// Builds the response from a merge result. If the merge failed, returns the siblings and the
+/// reason.
+pub(crate) fn merged_response(
+    table: &Table,
+    set: SiblingSet,
+    reply: ModuleResponse,
+    now_us: u64,
+) -> Response {
+    let expires_at_us = merged_expiry(table, &set).map_or(NEVER_EXPIRES_US, |expiry| expiry.at_us);
+    let siblings = set.len() as u32;
+    let merged_by = match (&table.definition.reconciler, &table.module) {
+        (Some(name), Some(module)) if siblings > 1 => Some((name.clone(), module.digest)),
+        _ => None,
+    };
+    let reason = match reply {
+        ModuleResponse::Done { value: None, .. } => {
+            return Response::Absent { context: Some(set.context().clone()) };
+        }
+        // The winning write has expired, although a losing sibling has not.
+        ModuleResponse::Done { .. } if expires_at_us <= now_us => {
+            return Response::Absent { context: Some(set.context().after_expiry()) };
+        }
+        ModuleResponse::Done { value: Some(value), view } => {
+            let (value, content_type) = match view {
+                Some(view) => (view.body, view.content_type),
+                None => {
+                    let content_type = merged_content_type(&module_siblings(&set), &value);
+                    (value, content_type)
+                }
+            };
+            return Response::Value(ValueResponse {
+                value,
+                content_type,
+                context: set.context().clone(),
+                siblings,
+                hash: set.hash(),
+                merged_by,
+                expires_at_us: Some(expires_at_us)
+                    .filter(|expires_at_us| *expires_at_us != NEVER_EXPIRES_US),
+                written_at_us: Some(set.newest_us()),
+            });
+        }
+        ModuleResponse::Unresolved => "the reconciler declines to decide".to_owned(),
+        ModuleResponse::Missing => {
+            "the reconciler's module has not arrived on this node yet".to_owned()
+        }
+        ModuleResponse::Failed(reason)
+        | ModuleResponse::Rejected(reason)
+        | ModuleResponse::BadOperation { reason, .. } => reason,
+        ModuleResponse::Overloaded => "too many folds wait on this node".to_owned(),
+        ModuleResponse::Quarantined(reason) => {
+            format!("the reconciler is quarantined on this node: {reason}")
+        }
+    };
+    Response::Siblings { set, reason: Some(reason), raw: false }
+}

@@ -1,0 +1,34 @@
+//! Validates written values through the table's module, for tables with `check_values`.
+
+use super::super::effect::ModuleRequest;
+use super::super::io::{Io, Job};
+use super::super::message::ItemOperation;
+use super::super::replica::{Row, plan_write};
+use super::{ItemCoordinator, PendingRequestId, RequestStage};
+
+impl ItemCoordinator {
+    /// Submits a PUT's value to the table's module for validation. Returns false if no validation
+    /// is needed. If the module fails, the value is stored anyway, so that a faulty module cannot
+    /// block writes.
+    pub(super) fn start_validation(&mut self, io: &mut Io<'_>, id: PendingRequestId) -> bool {
+        let Some(pending) = self.requests.get_mut(&id) else {
+            return false;
+        };
+        if !pending.table.definition.check_values || pending.is_validated {
+            return false;
+        }
+        let module = pending.table.module.as_ref();
+        let (Some(module), ItemOperation::Put { .. }, Some(client_write)) =
+            (module, &pending.item.operation, pending.client_write(io))
+        else {
+            return false;
+        };
+        let (planned, _) = plan_write(Row::default(), &client_write, &io.mint_params());
+        let request =
+            ModuleRequest { validate_only: true, ..pending.module_request(module, &planned.set) };
+        pending.is_validated = true;
+        pending.start_job(RequestStage::ValidatingValue);
+        io.run_module(Job::CoordinatorModuleCall(id), request);
+        true
+    }
+}

@@ -1,0 +1,328 @@
+//! Accessors for the runtime, and operator commands on the node state machine.
+//!
+//! Accessors have no side effects. An operator's change is gossiped immediately, and the runtime
+//! persists it before responding.
+
+use super::super::access::SecurityStatus;
+use super::super::catalog::Catalog;
+use super::super::cluster::primaries;
+use super::super::id::{NodeId, Partition};
+use super::super::membership::admission::PeerReport;
+use super::super::membership::{LeaveError, MembershipFault, RemoveError};
+use super::super::ring::Ring;
+use super::super::strict::groups::UnderReplicated;
+use super::super::strict::storage::StoredNode;
+use super::super::strict_tables::StrictStatusQuery;
+use super::super::trees::MerkleTrees;
+use super::{
+    Arc, Counters, Effect, Machine, Membership, MembershipEffect, MembershipRecord, Now,
+    RepairSettings, Tables, TransferProgress, io, misplaced,
+};
+use crate::format::record::{RecordError, read_membership};
+
+impl Machine {
+    /// Returns all tables, with their modules resolved.
+    pub fn tables(&self) -> &Arc<Tables> {
+        self.cluster.tables()
+    }
+
+    /// Returns the time of the last step.
+    pub fn now(&self) -> Now {
+        self.node_state.now
+    }
+
+    /// Returns the cluster time in microseconds since the Unix epoch, or the local wall clock until
+    /// a peer has reported its time.
+    pub fn cluster_time_us(&self, now: Now) -> u64 {
+        match self.node_state.clock.time_us(now) {
+            0 => now.wall_us,
+            cluster_time_us => cluster_time_us,
+        }
+    }
+
+    /// Returns the catalog of tables, reconcilers and access keys.
+    pub fn catalog(&self) -> &Catalog {
+        self.cluster.membership.catalog()
+    }
+
+    /// Returns the gossiped state: members, layouts and catalog.
+    pub fn membership(&self) -> &Membership {
+        &self.cluster.membership
+    }
+
+    /// Serializes the record stored under [`MEMBERSHIP_RECORD`](super::MEMBERSHIP_RECORD).
+    pub fn encode_membership_record(&self) -> Vec<u8> {
+        self.cluster.encode_membership_record()
+    }
+
+    /// Decodes a membership record.
+    ///
+    /// # Errors
+    /// See [`read_membership`].
+    pub fn decode_membership_record(bytes: &[u8]) -> Result<MembershipRecord, RecordError> {
+        read_membership(bytes)
+    }
+
+    /// Returns the ring of the newest layout, or `None` if no layout is known.
+    pub fn ring(&self) -> Option<&Arc<Ring>> {
+        self.cluster.ring()
+    }
+
+    /// Returns the ring that reads use, if any. During rebalancing, this is an older ring whose
+    /// nodes have all their data.
+    pub fn read_ring(&self) -> Option<&Arc<Ring>> {
+        self.cluster.read_ring()
+    }
+
+    /// Returns the rings that writes must reach, newest layout first. An item is not misplaced on a
+    /// primary of any of them.
+    pub fn write_rings(&self) -> &[Arc<Ring>] {
+        self.cluster.write_rings()
+    }
+
+    /// Returns whether the local failure detector considers the peer up.
+    pub fn is_up(&self, node: NodeId) -> bool {
+        self.cluster.is_up(node)
+    }
+
+    /// Returns `Ok` if this node can serve clients, and otherwise the reason.
+    pub fn readiness(&self) -> Result<(), String> {
+        self.cluster.readiness(self.node_state.now.monotonic_ms)
+    }
+
+    /// Returns `Ok` if new client traffic should be routed to this node, and otherwise the reason.
+    /// The node may still serve requests that reach it.
+    pub fn traffic_readiness(&self) -> Result<(), String> {
+        self.readiness()?;
+        let membership = self.membership();
+        let accepts_traffic = membership.check_traffic_readiness(self.node_state.now.monotonic_ms);
+        accepts_traffic.map_err(|reason| reason.to_string())
+    }
+
+    /// Reports this node's information about the node called `name`; see [`PeerReport`].
+    pub fn peer_report(&self, name: &str) -> PeerReport {
+        let mut report = self.cluster.peer_report(name);
+        if self.has_strict_groups() {
+            // A node with Raft groups must not join another cluster, which would lose acknowledged
+            // writes.
+            report.would_join.clear();
+        }
+        report
+    }
+
+    /// Returns whether the module is ready to run on this node.
+    pub fn is_module_loaded(&self, digest: super::super::catalog::Digest) -> bool {
+        self.modules.is_loaded(digest)
+    }
+
+    /// Estimates the number of hints stored for `node`.
+    pub fn hint_count(&self, node: NodeId) -> u64 {
+        self.hints.count_for(node)
+    }
+
+    /// Returns the number of local items for which this node is not a primary, including hinted
+    /// ones.
+    pub fn misplaced_item_count(&self) -> u64 {
+        misplaced::count_misplaced_items(&self.cluster, self.trees())
+    }
+
+    /// Returns the progress of data transfers to this node, per peer.
+    pub fn transfers(&self) -> Vec<TransferProgress> {
+        self.rebuild.transfers()
+    }
+
+    /// Returns the node's Merkle trees.
+    pub fn trees(&self) -> &MerkleTrees {
+        self.tree_builder.trees()
+    }
+
+    /// Returns whether no background work that could modify rows is in progress.
+    pub fn is_repair_idle(&self) -> bool {
+        self.anti_entropy.is_idle()
+            && self.ingest.is_idle()
+            && self.peer_requests.len() == 0
+            && self.misplaced_handoff.is_idle()
+    }
+
+    /// Returns a snapshot of the node's counters and gauges.
+    pub fn counters(&self) -> Counters {
+        let (expired_waiting, oldest_expiry_us) = self.expired_items.backlog();
+        let lag_us = oldest_expiry_us.map_or(0, |oldest_expiry_us| {
+            self.cluster_time_us(self.node_state.now).saturating_sub(oldest_expiry_us)
+        });
+        let now_ms = self.node_state.now.monotonic_ms;
+        let compared_ms_ago = now_ms.saturating_sub(self.node_state.counters.last_compared_ms);
+        Counters {
+            expiry_backlog: expired_waiting as u64,
+            expiry_lag_s: lag_us / 1_000_000,
+            hints_held: self.hints.total(),
+            hints_waiting_s: self.hints.backlog_age_ms(self.node_state.now) / 1_000,
+            anti_entropy_age_s: match self.has_replica_peers() {
+                true => compared_ms_ago / 1_000,
+                false => 0,
+            },
+            requests_in_flight: self.coordinator.len() as u64,
+            strict_rows_differing: self.strict.rows_differing(),
+            groups_without_leader: self.strict.leaderless_group_count(),
+            ..self.node_state.counters
+        }
+    }
+
+    /// Returns whether this node shares a partition with another primary. Usually returns within
+    /// the first few partitions.
+    fn has_replica_peers(&self) -> bool {
+        let (Some(ring), me) = (self.cluster.ring(), self.cluster.membership.me().node) else {
+            return false;
+        };
+        let classes = self.cluster.replication_classes();
+        let mut partitions = (0..ring.layout().partitions()).map(Partition);
+        partitions.any(|partition| {
+            let mut replica_sets = classes.iter().map(|class| primaries(ring, partition, *class));
+            replica_sets.any(|primaries| primaries.len() > 1 && primaries.contains(&me))
+        })
+    }
+
+    /// Returns the number of client, forwarded and operator requests that await a response.
+    pub fn pending_request_count(&self) -> usize {
+        let strict = self.strict.pending_count();
+        self.publisher.len() + self.scans.len() + self.coordinator.pending_count() + strict
+    }
+
+    /// Returns the settings for anti-entropy and other background repair.
+    pub fn repair_settings(&self) -> RepairSettings {
+        self.node_state.repair_settings
+    }
+
+    /// Updates the repair settings without interrupting work in progress.
+    pub fn set_repair_settings(&mut self, repair_settings: RepairSettings) {
+        self.node_state.repair_settings = repair_settings;
+        self.node_state.budget.set_percent(repair_settings.background_percent);
+    }
+
+    /// Returns the throttling delay after restoring this many items, in milliseconds.
+    pub fn restore_delay_ms(&self, items: usize) -> u64 {
+        self.node_state.budget.restore_delay_ms(items)
+    }
+
+    /// Sets the authentication status that this node gossips.
+    pub fn set_security_status(&mut self, status: SecurityStatus) {
+        self.cluster.membership.set_security_status(status);
+    }
+
+    /// Prevents this node from participating in the cluster because of `fault`. Call before the
+    /// first step.
+    pub fn exclude_from_cluster(&mut self, fault: MembershipFault) {
+        self.cluster.membership.deny_admission(fault);
+    }
+
+    /// Loads the persisted Raft state. Call before the first step.
+    pub fn load_raft_state(&mut self, stored: StoredNode) -> Vec<Effect> {
+        self.strict.load(io!(self), stored);
+        self.dispatch_internal_events();
+        std::mem::take(&mut self.node_state.effects)
+    }
+
+    /// Returns whether the persisted Raft state turned out to be rolled back.
+    pub fn is_strict_outdated(&self) -> bool {
+        self.strict.is_outdated()
+    }
+
+    /// Returns whether the Raft groups can accept requests, even if no strict table exists.
+    pub fn has_strict_groups(&self) -> bool {
+        self.strict.has_groups()
+    }
+
+    /// Returns whether the layout assigns this node a replica of the partition's Raft group.
+    pub fn is_strict_replica(&self, partition: Partition) -> bool {
+        self.cluster.ring().is_some_and(|ring| {
+            let replicas = ring.layout().replicas() as usize;
+            let primaries = ring.primaries(partition, replicas);
+            primaries.contains(&self.cluster.membership.me().node)
+        })
+    }
+
+    /// Starts a cluster-wide status query of the Raft groups. Poll
+    /// [`Machine::strict_status_result`] for the result.
+    pub fn start_strict_status_query(&mut self, now: Now) -> (StrictStatusQuery, Vec<Effect>) {
+        self.node_state.now = now;
+        let query = self.strict.start_status_query(io!(self));
+        self.dispatch_internal_events();
+        (query, std::mem::take(&mut self.node_state.effects))
+    }
+
+    /// Returns the under-replicated partitions that a status query found, or `None` while it is
+    /// running.
+    pub fn strict_status_result(&self, query: u64) -> Option<&[UnderReplicated]> {
+        self.strict.status_result(query)
+    }
+
+    /// Starts a forced reconfiguration of the Raft groups that lost their quorum with `lost_nodes`.
+    /// `None` cancels it.
+    pub fn recover_strict(&mut self, now: Now, lost_nodes: Option<Vec<NodeId>>) -> Vec<Effect> {
+        self.node_state.now = now;
+        self.strict.recover(io!(self), lost_nodes);
+        self.dispatch_internal_events();
+        std::mem::take(&mut self.node_state.effects)
+    }
+
+    /// Returns the partitions that were forcibly reconfigured, or `None` while recovery is in
+    /// progress.
+    pub fn recovered_partitions(&self) -> Option<Vec<Partition>> {
+        self.strict.recovered_partitions()
+    }
+
+    /// Returns the partition's Raft leader, or `None` if it is unknown.
+    pub fn strict_leader(&self, partition: Partition) -> Option<NodeId> {
+        self.strict.leader(partition)
+    }
+
+    /// Starts transferring Raft leadership to other nodes before shutdown.
+    pub fn transfer_leadership(&mut self, now: Now) -> Vec<Effect> {
+        self.node_state.now = now;
+        self.strict.transfer_leadership(io!(self));
+        self.dispatch_internal_events();
+        std::mem::take(&mut self.node_state.effects)
+    }
+
+    /// Returns whether no Raft group still needs this node as its leader.
+    pub fn has_transferred_leadership(&self) -> bool {
+        self.strict.may_stop()
+    }
+
+    /// Starts draining: rejects all further forwarded requests.
+    pub fn drain(&mut self) {
+        self.node_state.draining = true;
+    }
+
+    /// Applies an operator's catalog change and gossips it. The runtime must persist it before
+    /// responding.
+    pub fn change_catalog<T>(
+        &mut self,
+        now: Now,
+        change: impl FnOnce(&mut Catalog) -> T,
+    ) -> (T, Vec<Effect>) {
+        self.update_membership(now, |membership| membership.change_catalog(change))
+    }
+
+    /// Starts decommissioning this node. The runtime must persist the change before responding.
+    pub fn leave(&mut self, now: Now) -> (Result<(), LeaveError>, Vec<Effect>) {
+        self.update_membership(now, Membership::leave)
+    }
+
+    /// Removes a dead member. The runtime must persist the change before responding.
+    pub fn remove(&mut self, now: Now, node: NodeId) -> (Result<(), RemoveError>, Vec<Effect>) {
+        self.update_membership(now, |membership| membership.remove(node))
+    }
+
+    fn update_membership<T>(
+        &mut self,
+        now: Now,
+        change: impl FnOnce(&mut Membership) -> (T, Vec<MembershipEffect>),
+    ) -> (T, Vec<Effect>) {
+        self.node_state.now = now;
+        let (result, gossip) = change(&mut self.cluster.membership);
+        self.execute_gossip_effects(gossip);
+        self.dispatch_internal_events();
+        (result, std::mem::take(&mut self.node_state.effects))
+    }
+}

@@ -1,0 +1,139 @@
+//! Routes store and module results to the node's components.
+//!
+//! Invariant: the Merkle trees are updated with each row change before any component sees it.
+
+use super::super::effect::{
+    JobId, LeafChange, ModuleCost, ModuleResponse, StoreError, StoreReply, StoreResult,
+};
+use super::super::io::Job;
+use super::super::planted_bugs::{PlantedBug, is_planted};
+use super::super::repair::dropped_tables;
+use super::super::replica::peers;
+use super::{Machine, io};
+
+impl Machine {
+    pub(super) fn on_store_result(&mut self, job: JobId, reply: StoreResult) {
+        let Some(job) = self.node_state.take_job(job) else {
+            debug_assert!(false, "duplicate or unknown job result");
+            return;
+        };
+        match &reply {
+            Ok(StoreReply::Updated(_, Some(change))) => self.on_leaf_change(change),
+            Ok(StoreReply::RowsDeleted(changes))
+                if !is_planted(PlantedBug::TreesKeepRemovedRows) =>
+            {
+                for change in changes {
+                    self.on_leaf_change(change);
+                }
+            }
+            Ok(_) => {}
+            Err(error) => {
+                self.node_state.counters.store_failures += 1;
+                if *error == StoreError::Full {
+                    self.node_state.disk_full_at_ms = Some(self.node_state.now.monotonic_ms);
+                }
+            }
+        }
+        match job {
+            Job::CoordinatorRead(request_id) => {
+                self.coordinator.on_local_read(io!(self), request_id, reply)
+            }
+            Job::CoordinatorWrite(request_id) => {
+                self.coordinator.on_local_write(io!(self), request_id, reply)
+            }
+            Job::CoordinatorModuleCall(_)
+            | Job::ScanMerge(..)
+            | Job::ChangeFeedMerge(..)
+            | Job::StrictModuleCall(_) => {
+                debug_assert!(false, "store result for a module job")
+            }
+            Job::CoordinatorHint(target) => {
+                if reply.is_ok() {
+                    self.hints.on_hints_stored(io!(self), &[target]);
+                }
+            }
+            Job::PeerRead { from, id, partition } => {
+                peers::on_row_read(io!(self), (from, id), partition, reply)
+            }
+            Job::PeerWrite { from, id, partition, hint_for } => {
+                peers::on_write_finished(io!(self), (from, id), partition, hint_for, reply)
+            }
+            // No retry is needed: the next scrub finds any rows that remain.
+            Job::LocalReadRepair | Job::DeleteCorruptRows | Job::PurgeDroppedTables => {}
+            Job::BuildMerkleTree(partition) => {
+                if let Ok(StoreReply::Leaves { leaves, .. }) = &reply {
+                    dropped_tables::delete_dropped_rows(io!(self), partition, leaves);
+                    self.tombstone_gc.queue_eligible_tombstones(io!(self), partition, leaves);
+                    self.expired_items.collect_expired(io!(self), partition, leaves);
+                }
+                self.tree_builder.on_leaves(io!(self), reply);
+            }
+            Job::Session(id) => {
+                let trees = self.tree_builder.trees();
+                self.anti_entropy.on_store_reply(io!(self), trees, id, reply);
+            }
+            Job::IngestRow(source) => self.ingest.on_stored(io!(self), source, reply),
+            Job::ServePeerRequest(id) => self.peer_requests.on_store_reply(io!(self), id, reply),
+            Job::ExpiryBatch(batch) => self.expired_items.on_rows(io!(self), batch, reply),
+            Job::MisplacedHandoff(step) => {
+                self.misplaced_handoff.on_store_reply(io!(self), step, reply)
+            }
+            Job::HintBatch(target) => self.hints.on_batch_loaded(io!(self), target, reply),
+            Job::HintDrop => self.hints.on_hints_deleted(io!(self)),
+            Job::HintCount => self.hints.on_counts_loaded(reply),
+            Job::Lease if reply.is_err() => self.heartbeat_lease.on_failed(),
+            Job::PersistMembership { revision } if reply.is_ok() => {
+                let now_ms = self.node_state.now.monotonic_ms;
+                let gossip = self.cluster.membership.on_persisted(revision, now_ms);
+                self.execute_gossip_effects(gossip);
+                self.with_publisher(|publisher, ctx| publisher.on_durable(ctx, revision));
+            }
+            Job::SetChangeRetention => {
+                if let Some(position) = self.change_log.on_retention_applied(reply) {
+                    self.tree_builder.set_log_position(position);
+                }
+            }
+            Job::Strict(job) => self.strict.on_stored(io!(self), job, reply),
+            Job::ExpireIdempotencyKeys => {
+                self.idempotency_expiry.on_keys_expired(io!(self), &reply)
+            }
+            Job::RecordSyncPoints if reply.is_err() => self.change_log.on_sync_point_write_failed(),
+            Job::Lease | Job::PersistMembership { .. } | Job::RecordSyncPoints => {}
+        }
+    }
+
+    fn on_leaf_change(&mut self, change: &LeafChange) {
+        self.tree_builder.on_change(io!(self), change);
+        if change.repaired {
+            self.node_state.counters.trees_corrected += 1;
+            self.hints.on_row_repaired();
+        }
+        if let Some(log_entry) = change.log_entry {
+            self.change_log.on_change(change.key.table());
+            self.expired_items.on_item_written(io!(self), change, log_entry);
+        }
+    }
+
+    pub(super) fn on_module_response(
+        &mut self,
+        job: JobId,
+        reply: ModuleResponse,
+        cost: ModuleCost,
+    ) {
+        match self.node_state.take_job(job) {
+            Some(Job::CoordinatorModuleCall(request_id)) => {
+                self.coordinator.on_module_response(io!(self), request_id, reply, cost)
+            }
+            Some(Job::ScanMerge(id, index)) => {
+                self.scans.on_module_response(io!(self), id, index, reply);
+            }
+            Some(Job::ChangeFeedMerge(id, index)) => {
+                self.change_feed.on_module_response(io!(self), id, index, reply);
+            }
+            Some(Job::StrictModuleCall(job)) => {
+                self.strict.on_module_response(io!(self), job, reply)
+            }
+            _ => debug_assert!(false, "module result for a non-module job"),
+        }
+    }
+}

@@ -1,0 +1,607 @@
+//! Serves the change feed of eventual tables.
+//!
+//! Each partition is read from one of its primaries, one node at a time; see
+//! [`changes`](crate::changes). The consumer's cursor holds all positions. If a primary is down or
+//! no longer has the changes, the read fails over to another primary at their last sync point.
+//!
+//! Long polling is cheap: all consumers that wait on the same table and primary share one periodic
+//! poll.
+//!
+//! Guarantees: a cursor covers exactly the changes that were delivered. A consumer receives every
+//! write since it subscribed, or an error if no primary retains them.
+
+mod fetcher;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use super::super::catalog::Table;
+use super::super::changes::{
+    CatchUpPoint, ChangeBatch, ChangeFeedCursor, ChangeFeedPage, ChangeFeedRequest,
+    ChangeFeedStart, ChangeLogCaller, ChangeLogPosition, ChangeLogRead, ChangeLogRequest,
+    ChangeLogStart, ChangedRow, CursorSource, MAX_PAGE_ITEMS, PartitionSet,
+};
+use super::super::cluster::primaries;
+use super::super::effect::{Effect, ModuleResponse, RequestId};
+use super::super::id::{NodeId, Partition, TableId};
+use super::super::io::{Io, Job};
+use super::super::message::Rejection;
+use super::super::planted_bugs::{PlantedBug, is_planted};
+use super::super::repair::change_log::now_us;
+use super::super::trees::ReplicationFactor;
+use super::renderer::PageRenderer;
+use fetcher::ChangeFetcher;
+
+/// Maximum concurrent change feed consumers per node; more are rejected. A long-polling consumer
+/// takes about 1 KB.
+pub const MAX_CONSUMERS: usize = 16_384;
+/// Soft limit on the value bytes in a change feed page.
+const MAX_PAGE_BYTES: usize = 4 << 20;
+/// Time after which a non-empty page is returned even if more changes are available.
+const MAX_PAGE_MS: u64 = 1_000;
+/// Time limit for merging the siblings of all items on a page.
+const MERGE_TIMEOUT_MS: u64 = 5_000;
+/// How long to retry primaries that are not ready. A primary enables its change log shortly after
+/// it starts or learns of the setting.
+const RETRY_TIMEOUT_MS: u64 = 3_000;
+/// Delay between retries when no primary is ready.
+const RETRY_INTERVAL_MS: u64 = 100;
+/// Interval at which peers are polled for changes on behalf of waiting consumers.
+const POLL_INTERVAL_MS: u64 = 100;
+/// Time after which an unanswered poll is retried.
+const POLL_TIMEOUT_MS: u64 = 2_000;
+
+/// The partitions that a consumer reads from one node.
+#[derive(Clone, Debug)]
+struct FeedSource {
+    node: NodeId,
+    partitions: PartitionSet,
+    start: ChangeLogStart,
+    /// When the consumer was last caught up on these partitions.
+    caught_up: CatchUpPoint,
+    /// Whether the consumer has reached the end of this node's change log.
+    done: bool,
+}
+
+/// The processing stage of a change feed request.
+enum ConsumerStage {
+    /// A fetch from the first source is in flight or queued.
+    Fetching,
+    /// No primary was available, and the fetch will be retried.
+    Backoff,
+    LongPolling,
+    Rendering(PageRenderer),
+}
+
+struct FeedConsumer {
+    request: RequestId,
+    params: ChangeFeedRequest,
+    table: Arc<Table>,
+    subscribed_at_us: u64,
+    /// The sources, in read order.
+    sources: VecDeque<FeedSource>,
+    /// Primaries that failed or rejected a fetch for this page.
+    failed_nodes: BTreeSet<NodeId>,
+    nodes_past_retention: BTreeSet<NodeId>,
+    rows: Vec<ChangedRow>,
+    bytes: usize,
+    stage: ConsumerStage,
+    /// The time and layout version at which the current fetch started.
+    fetch_started: CatchUpPoint,
+    started_ms: u64,
+    /// When the current backoff, long poll or merge times out.
+    due_ms: u64,
+}
+
+/// The state of polling one node for changes to one table.
+#[derive(Default)]
+struct PollState {
+    last_position: Option<(u64, Vec<u64>)>,
+    in_flight: bool,
+    due_ms: u64,
+}
+
+/// Tracks the change feed requests that this node is serving.
+#[derive(Default)]
+pub(crate) struct ChangeFeedCoordinator {
+    consumers: BTreeMap<u64, FeedConsumer>,
+    fetcher: ChangeFetcher,
+    polls: BTreeMap<(TableId, NodeId), PollState>,
+}
+
+impl ChangeFeedCoordinator {
+    /// Starts building a change feed page, or rejects the request.
+    pub fn on_request(&mut self, io: &mut Io<'_>, request: RequestId, params: ChangeFeedRequest) {
+        let now_ms = io.now.monotonic_ms;
+        let table = match io.cluster.table(params.table) {
+            None => Err(Rejection::NoSuchTable),
+            Some(_) if self.consumers.len() >= MAX_CONSUMERS => Err(Rejection::Overloaded),
+            Some(table) => match io.cluster.readiness(now_ms) {
+                Ok(()) => Ok(table.clone()),
+                Err(reason) => Err(Rejection::NotReady(reason)),
+            },
+        };
+        let table = match table {
+            Ok(table) => table,
+            Err(rejection) => return respond(io, request, Err(rejection)),
+        };
+        let now = current_catch_up_point(io);
+        let initial_sources = |start| {
+            let ring = io.cluster.read_ring();
+            let partitions = ring.map_or(0, |ring| ring.layout().partitions());
+            VecDeque::from([FeedSource {
+                // A placeholder, so that the failover logic selects the primaries.
+                node: NodeId::UNSPECIFIED,
+                partitions: (0..partitions).map(Partition).collect(),
+                start,
+                caught_up: now,
+                done: false,
+            }])
+        };
+        let (subscribed_at_us, sources) = match &params.start {
+            ChangeFeedStart::Now => (now.at_us, initial_sources(ChangeLogStart::Now)),
+            ChangeFeedStart::Start => (now.at_us, initial_sources(ChangeLogStart::Start)),
+            ChangeFeedStart::After(cursor) => {
+                let cursor_sources = cursor.sources.iter().cloned();
+                let sources = cursor_sources
+                    .map(|cursor_sources| FeedSource {
+                        node: cursor_sources.node,
+                        partitions: cursor_sources.partitions,
+                        start: ChangeLogStart::After(cursor_sources.position),
+                        caught_up: cursor_sources.caught_up,
+                        done: false,
+                    })
+                    .collect();
+                (cursor.subscribed_at_us, sources)
+            }
+        };
+        let consumer_id = io.next_id();
+        let consumer = FeedConsumer {
+            request,
+            table,
+            subscribed_at_us,
+            sources,
+            failed_nodes: BTreeSet::new(),
+            nodes_past_retention: BTreeSet::new(),
+            rows: Vec::new(),
+            bytes: 0,
+            stage: ConsumerStage::LongPolling,
+            fetch_started: now,
+            started_ms: now_ms,
+            due_ms: u64::MAX,
+            params,
+        };
+        self.consumers.insert(consumer_id, consumer);
+        self.fetch_next(io, consumer_id);
+    }
+
+    /// Fetches from the next source, starts a long poll, or completes the page.
+    fn fetch_next(&mut self, io: &mut Io<'_>, consumer_id: u64) {
+        let Some(consumer) = self.consumers.get_mut(&consumer_id) else {
+            return;
+        };
+        let now_ms = io.now.monotonic_ms;
+        // A consumer that starts from now needs a log position from every source first.
+        let has_positions =
+            consumer.sources.iter().all(|source| source.start != ChangeLogStart::Now);
+        let is_full = consumer.rows.len() >= consumer.params.limit as usize && has_positions
+            || consumer.bytes >= MAX_PAGE_BYTES
+            || !consumer.rows.is_empty() && now_ms >= consumer.started_ms + MAX_PAGE_MS;
+        let all_done = consumer.sources.iter().all(|source| source.done);
+        if all_done
+            && consumer.rows.is_empty()
+            && consumer.params.wait_ms > 0
+            && consumer.params.limit > 0
+        {
+            let wait_deadline_ms = consumer.started_ms + consumer.params.wait_ms;
+            if now_ms < wait_deadline_ms {
+                consumer.due_ms = wait_deadline_ms;
+                consumer.stage = ConsumerStage::LongPolling;
+                return;
+            }
+        }
+        if is_full || all_done {
+            return self.render_page(io, consumer_id);
+        }
+        while consumer.sources.front().is_some_and(|source| source.done) {
+            consumer.sources.rotate_left(1);
+        }
+        let class = io.cluster.replication_class_of(consumer.params.table);
+        if let Err(rejection) = consumer.select_source(io, class) {
+            if has_positions && !consumer.rows.is_empty() {
+                // Return the changes fetched so far. The next page retries the failed source.
+                return self.render_page(io, consumer_id);
+            }
+            let can_retry = now_ms < consumer.started_ms + RETRY_TIMEOUT_MS && !io.draining;
+            if rejection == Rejection::CursorExpired || !can_retry {
+                return self.finish(io, consumer_id, Err(rejection));
+            }
+            consumer.failed_nodes.clear();
+            consumer.stage = ConsumerStage::Backoff;
+            consumer.due_ms = now_ms + RETRY_INTERVAL_MS;
+            return;
+        }
+        let Some(source) = consumer.sources.front() else {
+            return self.render_page(io, consumer_id);
+        };
+        consumer.fetch_started = current_catch_up_point(io);
+        let retention_ms = consumer.table.definition.changes.unwrap_or_default();
+        let Some(is_within_retention) =
+            source.caught_up.is_within_retention(consumer.fetch_started, retention_ms)
+        else {
+            return self.finish(io, consumer_id, Err(Rejection::CursorExpired));
+        };
+        let limit = consumer.params.limit.clamp(1, MAX_PAGE_ITEMS) as usize;
+        let params = ChangeLogRead {
+            table: consumer.params.table,
+            partitions: source.partitions.clone(),
+            start: source.start.clone(),
+            subscribed_at_us: consumer.subscribed_at_us,
+            is_within_retention,
+            limit: limit.saturating_sub(consumer.rows.len()).max(1) as u32,
+        };
+        let node = source.node;
+        consumer.stage = ConsumerStage::Fetching;
+        consumer.due_ms = u64::MAX;
+        self.fetcher.fetch(io, consumer_id, node, params);
+    }
+
+    /// Resumes queued consumers while there is capacity for more fetches.
+    fn resume_queued(&mut self, io: &mut Io<'_>) {
+        while let Some(consumer_id) = self.fetcher.next_queued() {
+            self.fetch_next(io, consumer_id);
+        }
+    }
+
+    /// Delivers a primary's response to all consumers that share the fetch.
+    pub fn on_response(
+        &mut self,
+        io: &mut Io<'_>,
+        fetch_id: u64,
+        from: NodeId,
+        response: Result<ChangeBatch, Rejection>,
+    ) {
+        let bytes = response.as_ref().map_or(0, |batch| {
+            let rows = batch.rows.iter();
+            rows.map(|row| row.set.max_encoded_bytes()).sum()
+        });
+        let Some((consumer_ids, subscribed_at_us)) = self.fetcher.complete(fetch_id, bytes) else {
+            return;
+        };
+        for (index, consumer_id) in consumer_ids.into_iter().enumerate() {
+            if let Some(consumer) = self.consumers.get_mut(&consumer_id) {
+                match &response {
+                    // This consumer subscribed later than the one that started the fetch, so its
+                    // own fetch may succeed.
+                    Err(Rejection::CursorExpired)
+                        if consumer.subscribed_at_us != subscribed_at_us => {}
+                    Err(rejection) => consumer.on_rejected(from, rejection),
+                    Ok(batch) => consumer.add_batch(batch.clone(), index == 0),
+                }
+                self.fetch_next(io, consumer_id);
+            }
+        }
+        self.resume_queued(io);
+    }
+
+    /// Fails over all consumers of a fetch that will get no response.
+    pub fn on_lost(&mut self, io: &mut Io<'_>, fetch_id: u64, node: NodeId) {
+        let consumer_ids = self.fetcher.complete(fetch_id, 0);
+        for consumer_id in consumer_ids.into_iter().flat_map(|(consumer_ids, _)| consumer_ids) {
+            if let Some(consumer) = self.consumers.get_mut(&consumer_id) {
+                consumer.failed_nodes.insert(node);
+                self.fetch_next(io, consumer_id);
+            }
+        }
+        self.resume_queued(io);
+    }
+
+    /// Starts rendering the fetched rows, merging siblings where needed.
+    fn render_page(&mut self, io: &mut Io<'_>, consumer_id: u64) {
+        let Some(consumer) = self.consumers.get_mut(&consumer_id) else {
+            return;
+        };
+        let mut renderer = PageRenderer::default();
+        for ChangedRow { key, state, set } in std::mem::take(&mut consumer.rows) {
+            renderer.add(io, &consumer.table, (key, state, set), false);
+        }
+        consumer.stage = ConsumerStage::Rendering(renderer);
+        consumer.due_ms = io.now.monotonic_ms + MERGE_TIMEOUT_MS;
+        self.merge_next(io, consumer_id);
+    }
+
+    /// Submits the next merges, or responds to the consumer once all are done.
+    fn merge_next(&mut self, io: &mut Io<'_>, consumer_id: u64) {
+        let Some(consumer) = self.consumers.get_mut(&consumer_id) else {
+            return;
+        };
+        let ConsumerStage::Rendering(renderer) = &mut consumer.stage else {
+            return;
+        };
+        if renderer.submit_merges(io, |index| Job::ChangeFeedMerge(consumer_id, index)) {
+            let changes = ChangeFeedPage {
+                items: renderer.take_items(),
+                has_more: consumer.sources.iter().any(|source| !source.done),
+                cursor: consumer.cursor(),
+            };
+            self.finish(io, consumer_id, Ok(changes));
+        }
+    }
+
+    /// Handles the merge result for one item of a page.
+    pub fn on_module_response(
+        &mut self,
+        io: &mut Io<'_>,
+        consumer_id: u64,
+        index: usize,
+        reply: ModuleResponse,
+    ) {
+        if let Some(consumer) = self.consumers.get_mut(&consumer_id)
+            && let ConsumerStage::Rendering(renderer) = &mut consumer.stage
+        {
+            renderer.on_module_response(io, &consumer.table, index, reply);
+            self.merge_next(io, consumer_id);
+        }
+    }
+
+    fn finish(
+        &mut self,
+        io: &mut Io<'_>,
+        consumer_id: u64,
+        changes: Result<ChangeFeedPage, Rejection>,
+    ) {
+        if let Some(consumer) = self.consumers.remove(&consumer_id) {
+            respond(io, consumer.request, changes);
+        }
+    }
+
+    /// Handles timeouts and retries, and polls for changes on behalf of waiting consumers.
+    pub fn tick(&mut self, io: &mut Io<'_>) {
+        if self.consumers.is_empty() {
+            self.polls.clear();
+            return;
+        }
+        if io.draining {
+            // End long polls early, so that consumers reconnect to another node.
+            let waiting = self.consumers.values_mut();
+            let waiting =
+                waiting.filter(|consumer| matches!(consumer.stage, ConsumerStage::LongPolling));
+            waiting.for_each(|consumer| consumer.due_ms = 0);
+        }
+        for (fetch_id, node) in self.fetcher.check_timeouts(io) {
+            self.on_lost(io, fetch_id, node);
+        }
+        let now_ms = io.now.monotonic_ms;
+        let due = self.consumers.iter().filter(|(_, consumer)| now_ms >= consumer.due_ms);
+        let due: Vec<u64> = due.map(|(consumer_id, _)| *consumer_id).collect();
+        for consumer_id in due {
+            let Some(consumer) = self.consumers.get_mut(&consumer_id) else {
+                continue;
+            };
+            match &mut consumer.stage {
+                ConsumerStage::Fetching => {}
+                ConsumerStage::Backoff => self.fetch_next(io, consumer_id),
+                ConsumerStage::LongPolling => self.render_page(io, consumer_id),
+                ConsumerStage::Rendering(renderer) => {
+                    renderer.on_timeout(io, &consumer.table);
+                    self.merge_next(io, consumer_id);
+                }
+            }
+        }
+        self.poll(io);
+    }
+
+    /// Polls the source nodes of all waiting consumers for new changes.
+    fn poll(&mut self, io: &mut Io<'_>) {
+        let now_ms = io.now.monotonic_ms;
+        let waiting = self.consumers.values();
+        let waiting =
+            waiting.filter(|consumer| matches!(consumer.stage, ConsumerStage::LongPolling));
+        let targets: BTreeSet<(TableId, NodeId)> = waiting
+            .flat_map(|consumer| {
+                let nodes = consumer.sources.iter().map(|source| source.node);
+                nodes.map(|node| (consumer.params.table, node))
+            })
+            .collect();
+        self.polls.retain(|key, _| targets.contains(key));
+        for (table, node) in targets {
+            let poll = self.polls.entry((table, node)).or_default();
+            if now_ms < poll.due_ms {
+                continue;
+            }
+            if poll.in_flight || !(node == io.me || io.cluster.is_up(node)) {
+                // The node is unresponsive. Wake its consumers so that they fail over.
+                poll.in_flight = false;
+                self.wake(io, table, node);
+                continue;
+            }
+            poll.in_flight = true;
+            poll.due_ms = now_ms + POLL_TIMEOUT_MS;
+            io.send_request(node, ChangeLogCaller::Poll(table), ChangeLogRequest::Poll(table));
+        }
+    }
+
+    /// Wakes the waiting consumers if the polled log position changed or the poll failed.
+    pub fn on_poll_response(
+        &mut self,
+        io: &mut Io<'_>,
+        table: TableId,
+        node: NodeId,
+        response: Result<ChangeBatch, Rejection>,
+    ) {
+        let Some(poll) = self.polls.get_mut(&(table, node)) else {
+            return;
+        };
+        poll.in_flight = false;
+        // The local change log is cheap enough to poll on every tick.
+        let pause_ms = if node == io.me { 0 } else { POLL_INTERVAL_MS };
+        poll.due_ms = io.now.monotonic_ms + pause_ms;
+        let position =
+            response.ok().map(|response| (response.position.log_id, response.position.sequences));
+        // The first response also wakes consumers, since a change may have followed their last
+        // fetch.
+        if position.is_none() || poll.last_position != position {
+            poll.last_position = position;
+            self.wake(io, table, node);
+        }
+    }
+
+    /// Restarts the fetch for all consumers that wait for this table on this node.
+    fn wake(&mut self, io: &mut Io<'_>, table: TableId, node: NodeId) {
+        let is_waiting = |consumer: &FeedConsumer| {
+            let mut sources = consumer.sources.iter();
+            let reads_from_node =
+                consumer.params.table == table && sources.any(|source| source.node == node);
+            matches!(consumer.stage, ConsumerStage::LongPolling) && reads_from_node
+        };
+        let matching = self.consumers.iter().filter(|(_, consumer)| is_waiting(consumer));
+        let consumer_ids: Vec<u64> = matching.map(|(consumer_id, _)| *consumer_id).collect();
+        for consumer_id in consumer_ids {
+            if let Some(consumer) = self.consumers.get_mut(&consumer_id) {
+                consumer.failed_nodes.clear();
+                consumer.nodes_past_retention.clear();
+                for source in &mut consumer.sources {
+                    source.done &= source.node != node;
+                }
+            }
+            self.fetch_next(io, consumer_id);
+        }
+    }
+}
+
+impl FeedConsumer {
+    /// Adds a fetched batch to the page. If another consumer started the fetch, it may predate this
+    /// request, so the source is not marked as done.
+    fn add_batch(&mut self, batch: ChangeBatch, is_own_fetch: bool) {
+        for row in batch.rows {
+            self.bytes += row.set.max_encoded_bytes();
+            self.rows.push(row);
+        }
+        if let Some(source) = self.sources.front_mut() {
+            // A consumer that starts from now is caught up by definition.
+            source.done = batch.done && is_own_fetch || source.start == ChangeLogStart::Now;
+            if source.done {
+                source.caught_up = self.fetch_started;
+            }
+            source.start = ChangeLogStart::After(batch.position);
+        }
+    }
+
+    /// Records that a primary rejected the fetch.
+    fn on_rejected(&mut self, node: NodeId, reason: &Rejection) {
+        let has_position = |source: &FeedSource| matches!(source.start, ChangeLogStart::After(_));
+        // Without a position there is no cursor to expire: the primary has just not enabled its
+        // change log yet.
+        if *reason == Rejection::CursorExpired && self.sources.front().is_some_and(has_position) {
+            self.nodes_past_retention.insert(node);
+        }
+        self.failed_nodes.insert(node);
+    }
+
+    /// Builds the cursor for the consumer's next page.
+    fn cursor(&self) -> ChangeFeedCursor {
+        let mut cursor_sources: Vec<CursorSource> = Vec::new();
+        for source in &self.sources {
+            let position = match &source.start {
+                ChangeLogStart::After(position) => position,
+                // The default position matches no log, so the primary starts from its oldest
+                // change.
+                ChangeLogStart::Start | ChangeLogStart::Now => &ChangeLogPosition::default(),
+            };
+            let mergeable = cursor_sources.iter_mut().find(|other| {
+                other.node == source.node && source.done && {
+                    let is_same_log = other.position.log_id == position.log_id;
+                    is_same_log && other.position.sequences.len() == position.sequences.len()
+                }
+            });
+            match mergeable {
+                // Combine sources on the same log, keeping the earlier position.
+                Some(other) => {
+                    other.caught_up = other.caught_up.min(source.caught_up);
+                    let partitions = other.partitions.iter().chain(source.partitions.iter());
+                    other.partitions = partitions.collect();
+                    let sequences = other.position.sequences.iter_mut().zip(&position.sequences);
+                    sequences.for_each(|(sequence, other)| *sequence = (*sequence).min(*other));
+                }
+                None => cursor_sources.push(CursorSource {
+                    node: source.node,
+                    partitions: source.partitions.clone(),
+                    position: position.clone(),
+                    caught_up: source.caught_up,
+                }),
+            }
+        }
+        ChangeFeedCursor { subscribed_at_us: self.subscribed_at_us, sources: cursor_sources }
+    }
+
+    /// Ensures that the first source is a live primary of its partitions, and otherwise reassigns
+    /// them to other primaries.
+    fn select_source(&mut self, io: &Io<'_>, class: ReplicationFactor) -> Result<(), Rejection> {
+        let Some(ring) = io.cluster.read_ring() else {
+            return Err(Rejection::NotReady("no layout is known yet".to_owned()));
+        };
+        let Some(source) = self.sources.front() else {
+            return Ok(());
+        };
+        let now_ms = io.now.monotonic_ms;
+        let is_available = |node: NodeId| {
+            let is_responsive = node == io.me || !io.cluster.is_unresponsive(node, now_ms);
+            is_responsive && !self.failed_nodes.contains(&node)
+        };
+        let is_primary = |partition| primaries(ring, partition, class).contains(&source.node);
+        if is_available(source.node) && source.partitions.iter().all(is_primary) {
+            return Ok(());
+        }
+        let mut by_node: BTreeMap<NodeId, Vec<Partition>> = BTreeMap::new();
+        for partition in source.partitions.iter() {
+            let primaries = primaries(ring, partition, class);
+            let keeps_source = primaries.contains(&source.node) && is_available(source.node);
+            // Prefer this node, then the next primary by id. Each consumer then uses few nodes, and
+            // the load spreads across all primaries.
+            let next = primaries.iter().copied().filter(|node| is_available(*node));
+            let next = next.min_by_key(|node| node.0.wrapping_sub(io.me.0));
+            match next.filter(|_| !keeps_source).or(keeps_source.then_some(source.node)) {
+                Some(node) => by_node.entry(node).or_default().push(partition),
+                None if primaries.iter().all(|node| self.nodes_past_retention.contains(node)) => {
+                    return Err(Rejection::CursorExpired);
+                }
+                None => {
+                    return Err(Rejection::NotReady(
+                        "no node that keeps the table's changes answers; try again".to_owned(),
+                    ));
+                }
+            }
+        }
+        let from = match &source.start {
+            ChangeLogStart::After(_) if is_planted(PlantedBug::FeedRestartsOnFailover) => {
+                ChangeLogStart::Start
+            }
+            from => from.clone(),
+        };
+        let caught_up = source.caught_up;
+        self.sources.pop_front();
+        for (node, partitions) in by_node {
+            self.sources.push_front(FeedSource {
+                node,
+                partitions: partitions.into_iter().collect(),
+                start: from.clone(),
+                caught_up,
+                done: false,
+            });
+        }
+        Ok(())
+    }
+}
+
+/// Returns the cluster time and the version of the layout that reads use.
+fn current_catch_up_point(io: &Io<'_>) -> CatchUpPoint {
+    let ring = io.cluster.read_ring();
+    CatchUpPoint {
+        at_us: now_us(io),
+        layout_version: ring.map_or(0, |ring| ring.layout().version()),
+    }
+}
+
+fn respond(io: &mut Io<'_>, request: RequestId, changes: Result<ChangeFeedPage, Rejection>) {
+    io.effects.push(Effect::Changes { request, changes });
+}

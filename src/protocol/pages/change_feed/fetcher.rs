@@ -1,0 +1,261 @@
+//! Fetches changes from primaries for all change feed consumers on this node.
+//!
+//! An item can be many megabytes. If ten consumers each fetched it at once, all would time out and
+//! retry. Identical fetches are therefore coalesced, and concurrency is limited while responses are
+//! large.
+//!
+//! Guarantees: queued consumers are served in FIFO order, and sharing a fetch never makes a
+//! consumer miss a change.
+
+use std::collections::hash_map::DefaultHasher;
+use std::collections::{BTreeMap, VecDeque};
+use std::hash::{Hash, Hasher};
+
+use super::super::super::changes::{self, ChangeLogCaller, ChangeLogRead};
+use super::super::super::id::NodeId;
+use super::super::super::io::{InternalEvent, Io};
+use super::super::super::message::MessageId;
+
+/// Soft limit on the expected size of in-flight responses, which use memory on both nodes. One
+/// fetch is always allowed.
+const MAX_IN_FLIGHT_BYTES: usize = 16 << 20;
+/// Interval at which a primary is probed while its response is outstanding.
+const PROBE_INTERVAL_MS: u64 = 500;
+/// Timeout for a primary that still responds to probes; it may be busy or sending a large response.
+/// Clients wait 30 seconds, which leaves time to fail over.
+const FETCH_TIMEOUT_MS: u64 = 20_000;
+
+/// An in-flight change log read, and the consumers that share it.
+struct PendingFetch {
+    node: NodeId,
+    request: ChangeLogRead,
+    message: MessageId,
+    /// The waiting consumers. The first one started the fetch.
+    consumers: Vec<u64>,
+    started_ms: u64,
+    due_ms: u64,
+}
+
+/// Coalesces and throttles change log reads.
+#[derive(Default)]
+pub(super) struct ChangeFetcher {
+    in_flight: BTreeMap<u64, PendingFetch>,
+    /// Fetch ids by request [`fingerprint`].
+    by_fingerprint: BTreeMap<u64, u64>,
+    queue: VecDeque<u64>,
+    /// A decaying maximum of recent response sizes.
+    expected_response_bytes: usize,
+}
+
+/// Hashes the fields that must be equal for two fetches to be coalesced.
+fn fingerprint(node: NodeId, request: &ChangeLogRead) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    (node, request.table, &request.partitions, &request.start, request.is_within_retention)
+        .hash(&mut hasher);
+    hasher.finish()
+}
+
+impl PendingFetch {
+    /// Returns whether this fetch also satisfies `request`. False if that consumer subscribed
+    /// earlier or has a lower limit.
+    fn can_serve(&self, node: NodeId, request: &ChangeLogRead) -> bool {
+        let is_same_query = self.node == node
+            && self.request.table == request.table
+            && self.request.is_within_retention == request.is_within_retention
+            && self.request.start == request.start
+            && self.request.partitions == request.partitions;
+        is_same_query
+            && self.request.subscribed_at_us <= request.subscribed_at_us
+            && self.request.limit <= request.limit
+    }
+}
+
+impl ChangeFetcher {
+    /// Starts a fetch for a consumer, or joins an equivalent one. At the in-flight limit, queues
+    /// the consumer until [`Self::next_queued`] returns it.
+    pub fn fetch(&mut self, io: &mut Io<'_>, consumer: u64, node: NodeId, request: ChangeLogRead) {
+        let fingerprint = fingerprint(node, &request);
+        let other = self.by_fingerprint.get(&fingerprint).copied();
+        if let Some(fetch) = other.and_then(|other| self.in_flight.get_mut(&other))
+            && fetch.can_serve(node, &request)
+        {
+            return fetch.consumers.push(consumer);
+        }
+        let in_flight_bytes = self.in_flight.len().saturating_mul(self.expected_response_bytes);
+        if !self.in_flight.is_empty() && in_flight_bytes >= MAX_IN_FLIGHT_BYTES {
+            return self.queue.push_back(consumer);
+        }
+        let fetch_id = io.next_id();
+        let read = changes::ChangeLogRequest::Read(request.clone());
+        let message = io.send_request(node, ChangeLogCaller::Consumers(fetch_id), read);
+        let started_ms = io.now.monotonic_ms;
+        let fetch = PendingFetch {
+            node,
+            request,
+            message,
+            consumers: vec![consumer],
+            started_ms,
+            due_ms: started_ms + PROBE_INTERVAL_MS,
+        };
+        self.in_flight.insert(fetch_id, fetch);
+        self.by_fingerprint.insert(fingerprint, fetch_id);
+    }
+
+    /// Removes a finished or failed fetch whose response had `bytes` bytes. Returns its consumers,
+    /// initiator first, and the subscription time that it used, or `None` if the id is unknown.
+    pub fn complete(&mut self, fetch_id: u64, bytes: usize) -> Option<(Vec<u64>, u64)> {
+        let fetch = self.in_flight.remove(&fetch_id)?;
+        let fingerprint = fingerprint(fetch.node, &fetch.request);
+        if self.by_fingerprint.get(&fingerprint) == Some(&fetch_id) {
+            self.by_fingerprint.remove(&fingerprint);
+        }
+        // Raise the estimate at once and halve it gradually, since large items tend to cluster.
+        self.expected_response_bytes = bytes.max(self.expected_response_bytes / 2);
+        Some((fetch.consumers, fetch.request.subscribed_at_us))
+    }
+
+    /// Dequeues the next consumer. Returns `None` if the queue is empty or the in-flight limit is
+    /// reached.
+    pub fn next_queued(&mut self) -> Option<u64> {
+        let in_flight_bytes = self.in_flight.len().saturating_mul(self.expected_response_bytes);
+        let has_capacity = self.in_flight.is_empty() || in_flight_bytes < MAX_IN_FLIGHT_BYTES;
+        if has_capacity { self.queue.pop_front() } else { None }
+    }
+
+    /// Probes slow primaries, and returns the id and target node of each fetch that has timed out.
+    pub fn check_timeouts(&mut self, io: &mut Io<'_>) -> Vec<(u64, NodeId)> {
+        let now_ms = io.now.monotonic_ms;
+        let mut overdue = Vec::new();
+        for (fetch_id, fetch) in &mut self.in_flight {
+            if now_ms < fetch.due_ms {
+                continue;
+            }
+            let node = fetch.node;
+            let is_responsive = node == io.me || !io.cluster.is_unresponsive(node, now_ms);
+            if is_responsive && now_ms < fetch.started_ms + FETCH_TIMEOUT_MS {
+                fetch.due_ms = now_ms + PROBE_INTERVAL_MS;
+                // Trigger a probe, so that a hung node is detected quickly.
+                io.queue_event(InternalEvent::PeerTimedOut(node));
+                continue;
+            }
+            if io.take_pending_rpc(fetch.message).is_some() {
+                io.queue_event(InternalEvent::PeerTimedOut(node));
+            }
+            overdue.push((*fetch_id, node));
+        }
+        overdue
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::changes::{ChangeLogPosition, ChangeLogStart, PartitionSet};
+    use crate::id::{Partition, TableId};
+    use crate::io::PendingRpc;
+    use crate::io::test_node::TestNode;
+    use crate::message::Message;
+    use crate::rpc;
+
+    /// Builds a request for the changes after `sequence`.
+    fn request_after(sequence: u64, subscribed_at_us: u64) -> ChangeLogRead {
+        let partitions: PartitionSet = [Partition(0)].into_iter().collect();
+        ChangeLogRead {
+            table: TableId(1),
+            partitions,
+            start: ChangeLogStart::After(ChangeLogPosition {
+                log_id: 1,
+                sequences: vec![sequence],
+            }),
+            subscribed_at_us,
+            is_within_retention: true,
+            limit: 100,
+        }
+    }
+
+    /// Returns the ids of the fetches sent since the last call.
+    fn take_fetch_ids(test_node: &mut TestNode) -> Vec<u64> {
+        let messages =
+            test_node.take_internal_events().into_iter().filter_map(|event| match event {
+                InternalEvent::Loopback(Message::PeerRequest { id, .. }) => {
+                    test_node.node_state.take_pending_rpc(id)
+                }
+                _ => None,
+            });
+        let fetch_ids = messages.map(|(_, pending)| match pending {
+            PendingRpc::PeerRequest(rpc::RpcCaller::Changes(ChangeLogCaller::Consumers(
+                fetch_id,
+            ))) => fetch_id,
+            other => panic!("expected a change log request: {other:?}"),
+        });
+        fetch_ids.collect()
+    }
+
+    #[test]
+    fn identical_fetches_are_coalesced() {
+        let (mut test_node, mut fetcher) = (TestNode::new(), ChangeFetcher::default());
+        let me = test_node.node_state.me;
+        fetcher.fetch(&mut test_node.io(), 1, me, request_after(5, 100));
+        fetcher.fetch(&mut test_node.io(), 2, me, request_after(5, 200));
+        // Consumer 3 subscribed earlier and consumer 4 has another position, so neither can share
+        // the fetch.
+        fetcher.fetch(&mut test_node.io(), 3, me, request_after(5, 50));
+        fetcher.fetch(&mut test_node.io(), 4, me, request_after(6, 100));
+        let fetch_ids = take_fetch_ids(&mut test_node);
+        let consumers: Vec<_> =
+            fetch_ids.iter().map(|fetch_id| fetcher.complete(*fetch_id, 9)).collect();
+        assert_eq!(consumers, [Some((vec![1, 2], 100)), Some((vec![3], 50)), Some((vec![4], 100))]);
+    }
+
+    #[test]
+    fn slow_primary_is_probed_before_fetch_times_out() {
+        let (mut test_node, mut fetcher) = (TestNode::new(), ChangeFetcher::default());
+        let primary = NodeId(7);
+        fetcher.fetch(&mut test_node.io(), 1, primary, request_after(5, 100));
+        test_node.take_internal_events();
+        let mut probed_after = |ms| {
+            test_node.advance_time(ms);
+            let timed_out = fetcher.check_timeouts(&mut test_node.io());
+            let events = test_node.take_internal_events();
+            let is_probe = |event: &InternalEvent| matches!(event, InternalEvent::PeerTimedOut(node) if *node == primary);
+            (events.iter().any(is_probe), timed_out.len())
+        };
+        assert_eq!(probed_after(PROBE_INTERVAL_MS - 1), (false, 0));
+        assert_eq!(probed_after(1), (true, 0));
+        assert_eq!(probed_after(FETCH_TIMEOUT_MS), (true, 1));
+    }
+
+    #[test]
+    fn large_fetches_run_one_at_a_time_in_fifo_order() {
+        let (mut test_node, mut fetcher) = (TestNode::new(), ChangeFetcher::default());
+        let me = test_node.node_state.me;
+        fetcher.fetch(&mut test_node.io(), 0, me, request_after(0, 0));
+        let first = take_fetch_ids(&mut test_node)[0];
+        assert!(fetcher.complete(first, 38 << 20).is_some());
+        for consumer in 1..=3 {
+            fetcher.fetch(&mut test_node.io(), consumer, me, request_after(consumer, 0));
+        }
+        let mut served = Vec::new();
+        while let [fetch_id] = take_fetch_ids(&mut test_node)[..] {
+            assert_eq!(fetcher.next_queued(), None, "a large fetch is in flight");
+            let (consumers, _) =
+                fetcher.complete(fetch_id, 38 << 20).expect("the fetch is pending");
+            served.extend(consumers);
+            while let Some(consumer) = fetcher.next_queued() {
+                fetcher.fetch(&mut test_node.io(), consumer, me, request_after(consumer, 0));
+            }
+        }
+        assert_eq!(served, [1, 2, 3]);
+        // Fetches run concurrently again once responses are small.
+        for consumer in 4..30 {
+            fetcher.fetch(&mut test_node.io(), consumer, me, request_after(consumer, 0));
+            take_fetch_ids(&mut test_node).into_iter().for_each(|fetch_id| {
+                fetcher.complete(fetch_id, 100);
+            });
+        }
+        for consumer in 30..40 {
+            fetcher.fetch(&mut test_node.io(), consumer, me, request_after(consumer, 0));
+        }
+        assert_eq!(take_fetch_ids(&mut test_node).len(), 10);
+    }
+}

@@ -1,0 +1,382 @@
+//! The state machine of a quorum read of one batch of a key range.
+//!
+//! Each replica returns a prefix of the range. The rows are joined by key and truncated to the
+//! shortest prefix, since beyond it a tombstone on one replica could be missed. (Compare
+//! Cassandra's short read protection. Riak's coverage queries read one replica and can miss data.)
+//!
+//! One primary returns full rows, and the others only state hashes. On a mismatch, their rows are
+//! fetched too. In a hash-only scan, all primaries return hashes first.
+//!
+//! Guarantees: the result joins at least R primaries, and a failed read never counts. Rows from
+//! fallbacks are included, but fallbacks do not count towards R because their data is incomplete.
+//! Items stored only on fallbacks can be missed.
+
+use super::super::id::{ItemKey, NodeId};
+use super::super::planted_bugs::{PlantedBug, is_planted};
+use super::super::scan::{KeyRange, ScanResponse, ScanRow};
+use super::super::siblings::{SiblingSet, StateHash};
+
+/// The progress of a range read on one replica.
+#[derive(Debug)]
+enum ReplicaScanStatus {
+    NotRequested,
+    Requested,
+    Rows(ScanResponse),
+    Failed,
+}
+
+#[derive(Debug)]
+struct ScanReplica {
+    node: NodeId,
+    is_primary: bool,
+    /// Whether only hashes were requested from this node.
+    hash_only: bool,
+    /// Whether its hashes differ from another replica's, so that its full rows are needed.
+    has_mismatch: bool,
+    status: ReplicaScanStatus,
+}
+
+impl ScanReplica {
+    /// Returns whether this is a primary whose full rows were requested or received.
+    fn provides_full_rows(&self) -> bool {
+        self.is_primary
+            && !self.hash_only
+            && matches!(self.status, ReplicaScanStatus::Requested | ReplicaScanStatus::Rows(_))
+    }
+}
+
+/// Whether a range read has met its quorum.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum QuorumStatus {
+    Waiting,
+    /// At least R primaries have responded.
+    Met,
+    /// The quorum cannot be met. Holds the number of primaries that responded.
+    Unmet(u32),
+}
+
+/// The coordinator's state for one quorum range read.
+#[derive(Debug)]
+pub(super) struct QuorumRangeRead {
+    replicas: Vec<ScanReplica>,
+    r: usize,
+    /// Number of primaries to query beyond R, because of slow responses.
+    hedge_count: usize,
+    /// Whether hashes suffice. Cleared when replicas disagree.
+    hash_only: bool,
+}
+
+/// One item, joined across the replicas of a range read.
+#[derive(Debug)]
+pub(super) struct JoinedRow {
+    pub key: ItemKey,
+    /// The state hash; `None` if differing states were joined and it must be recomputed.
+    pub state: Option<StateHash>,
+    /// The joined state; `None` in a hash-only read.
+    pub set: Option<SiblingSet>,
+    /// When the item stops being readable; see [`ScanRow::visible_until_us`].
+    pub until_us: Option<u64>,
+}
+
+/// The joined result of a quorum range read.
+#[derive(Debug, Default)]
+pub(super) struct RangeReadResult {
+    /// The rows in scan order, including tombstones.
+    pub rows: Vec<JoinedRow>,
+    /// The last key covered; `None` if the entire range was read.
+    pub last_key: Option<ItemKey>,
+}
+
+impl QuorumRangeRead {
+    /// Creates a range read. The first `n` nodes of `preference` are the primaries.
+    pub fn new(
+        preference: &[NodeId],
+        n: usize,
+        r: usize,
+        strict: bool,
+        me: NodeId,
+        is_up: impl Fn(NodeId) -> bool,
+    ) -> Self {
+        let is_up = |node: NodeId| node == me || is_up(node);
+        let (primaries, others) = preference.split_at(n.min(preference.len()));
+        let down_count = primaries.iter().filter(|node| !is_up(**node)).count();
+        let fallbacks = others.iter().filter(|node| is_up(**node));
+        let fallbacks = fallbacks.take(if strict { 0 } else { down_count });
+        let replica = |node: &NodeId, is_primary| ScanReplica {
+            node: *node,
+            is_primary,
+            hash_only: false,
+            has_mismatch: false,
+            status: ReplicaScanStatus::NotRequested,
+        };
+        let mut replicas: Vec<ScanReplica> =
+            primaries.iter().map(|node| replica(node, true)).collect();
+        // Prefer the local replica, and try nodes that seem down last.
+        replicas.sort_by_key(|replica| (replica.node != me, !is_up(replica.node)));
+        replicas.extend(fallbacks.map(|node| replica(node, false)));
+        QuorumRangeRead { replicas, r, hedge_count: 0, hash_only: false }
+    }
+
+    /// Makes the read fetch only state hashes, unless the replicas disagree.
+    pub fn hashes_only(self) -> Self {
+        QuorumRangeRead { hash_only: true, ..self }
+    }
+
+    /// Returns the nodes to query next, each with whether to request only hashes.
+    pub fn next_requests(&mut self) -> Vec<(NodeId, bool)> {
+        let may_count = |replica: &&ScanReplica| {
+            replica.is_primary
+                && matches!(
+                    replica.status,
+                    ReplicaScanStatus::Requested | ReplicaScanStatus::Rows(_)
+                )
+        };
+        let mut queried = self.replicas.iter().filter(may_count).count();
+        let mut has_rows = self.replicas.iter().any(ScanReplica::provides_full_rows);
+        let mut requests = Vec::new();
+        for replica in &mut self.replicas {
+            let is_needed =
+                !replica.is_primary || replica.has_mismatch || queried < self.r + self.hedge_count;
+            if !matches!(replica.status, ReplicaScanStatus::NotRequested) || !is_needed {
+                continue;
+            }
+            queried += usize::from(replica.is_primary);
+            // Fetch full rows from fallbacks: they have few, and the primaries are missing most of
+            // them.
+            replica.hash_only =
+                self.hash_only || has_rows && replica.is_primary && !replica.has_mismatch;
+            has_rows |= replica.is_primary;
+            replica.status = ReplicaScanStatus::Requested;
+            requests.push((replica.node, replica.hash_only));
+        }
+        requests
+    }
+
+    /// Marks replicas with mismatching hashes for a full read, and returns whether there are any.
+    /// Call once the quorum is met.
+    pub fn refetch_mismatches(&mut self) -> bool {
+        if self.hash_only {
+            self.hash_only = self.all_hashes_match();
+            let has_responded =
+                |replica: &&mut ScanReplica| matches!(replica.status, ReplicaScanStatus::Rows(_));
+            let needs_refetch = !self.hash_only;
+            for replica in self.replicas.iter_mut().filter(has_responded).filter(|_| needs_refetch)
+            {
+                replica.status = ReplicaScanStatus::NotRequested;
+                replica.has_mismatch = true;
+            }
+            return needs_refetch;
+        }
+        let mut replicas = self.replicas.iter();
+        let index = replicas.position(|replica| {
+            !replica.hash_only
+                && replica.is_primary
+                && matches!(replica.status, ReplicaScanStatus::Rows(_))
+        });
+        // If no primary returned full rows, use the first response as the reference.
+        let index = index.unwrap_or_else(|| {
+            let has_responded =
+                |replica: &ScanReplica| matches!(replica.status, ReplicaScanStatus::Rows(_));
+            self.replicas.iter().position(has_responded).unwrap_or_default()
+        });
+        let (before, rest) = self.replicas.split_at_mut(index);
+        let Some((reference, after)) = rest.split_first_mut() else {
+            return false;
+        };
+        let ReplicaScanStatus::Rows(rows) = &reference.status else {
+            return false;
+        };
+        let mut needs_refetch = false;
+        for replica in before.iter_mut().chain(after).filter(|replica| replica.hash_only) {
+            if matches!(&replica.status, ReplicaScanStatus::Rows(incoming) if !common_prefix_matches(rows, incoming))
+            {
+                replica.status = ReplicaScanStatus::NotRequested;
+                replica.has_mismatch = true;
+                needs_refetch = true;
+            }
+        }
+        if reference.hash_only {
+            reference.status = ReplicaScanStatus::NotRequested;
+            reference.has_mismatch = true;
+            needs_refetch = true;
+        }
+        needs_refetch
+    }
+
+    /// Returns whether all primaries returned the same hashes and no fallback returned a row.
+    fn all_hashes_match(&self) -> bool {
+        let mut responses = self.replicas.iter().filter_map(|replica| match &replica.status {
+            ReplicaScanStatus::Rows(rows) if replica.is_primary || !rows.rows.is_empty() => {
+                Some((replica, rows))
+            }
+            _ => None,
+        });
+        let Some((_, first)) = responses.next() else {
+            return true;
+        };
+        responses.all(|(replica, rows)| replica.is_primary && common_prefix_matches(first, rows))
+    }
+
+    /// Records a replica's rows. An invalid response counts as a failure.
+    pub fn on_rows(&mut self, node: NodeId, range: &KeyRange, reverse: bool, rows: ScanResponse) {
+        let status = match is_valid_response(range, reverse, &rows) {
+            true => ReplicaScanStatus::Rows(rows),
+            false => ReplicaScanStatus::Failed,
+        };
+        self.record_result(node, status);
+    }
+
+    /// Records that a replica failed.
+    pub fn on_failure(&mut self, node: NodeId) {
+        self.record_result(node, ReplicaScanStatus::Failed);
+    }
+
+    fn record_result(&mut self, node: NodeId, status: ReplicaScanStatus) {
+        let mut replicas = self.replicas.iter_mut();
+        let replica = replicas.find(|replica| {
+            replica.node == node && matches!(replica.status, ReplicaScanStatus::Requested)
+        });
+        if let Some(replica) = replica {
+            replica.status = status;
+        }
+    }
+
+    /// Hedges a slow read: queries one more primary and stops waiting for fallbacks.
+    pub fn on_hedge(&mut self) {
+        self.hedge_count += 1;
+        for replica in self.replicas.iter_mut().filter(|replica| !replica.is_primary) {
+            if matches!(replica.status, ReplicaScanStatus::Requested) {
+                replica.status = ReplicaScanStatus::Failed;
+            }
+        }
+    }
+
+    /// Returns whether the quorum is met, pending or unattainable.
+    pub fn quorum_status(&self) -> QuorumStatus {
+        let count = |predicate: fn(&ScanReplica) -> bool| {
+            self.replicas.iter().filter(|replica| predicate(replica)).count()
+        };
+        let responded = count(|replica| {
+            replica.is_primary && matches!(replica.status, ReplicaScanStatus::Rows(_))
+        });
+        let in_flight = count(|replica| {
+            replica.is_primary && matches!(replica.status, ReplicaScanStatus::Requested)
+        });
+        let fallbacks = count(|replica| {
+            !replica.is_primary && matches!(replica.status, ReplicaScanStatus::Requested)
+        });
+        match responded >= self.r {
+            true if fallbacks == 0 => QuorumStatus::Met,
+            true => QuorumStatus::Waiting,
+            false if in_flight == 0 => QuorumStatus::Unmet(responded as u32),
+            false => QuorumStatus::Waiting,
+        }
+    }
+
+    /// Returns the most preferred node that responded, if any.
+    pub fn source_node(&self) -> Option<NodeId> {
+        let mut replicas = self.replicas.iter();
+        let replica = replicas.find(|replica| matches!(replica.status, ReplicaScanStatus::Rows(_)));
+        replica.map(|replica| replica.node)
+    }
+
+    /// Joins the responses, up to the last key that all of them cover.
+    pub fn join(self, reverse: bool) -> RangeReadResult {
+        let comes_before = |left: &ItemKey, other: &ItemKey| match reverse {
+            false => left < other,
+            true => left > other,
+        };
+        let mut joined = RangeReadResult::default();
+        let mut is_first = true;
+        let hashes_only = self.hash_only;
+        for replica in self.replicas {
+            let ReplicaScanStatus::Rows(ScanResponse { rows, done }) = replica.status else {
+                continue;
+            };
+            let last = rows.last().filter(|_| !done).map(|row| row.key.clone());
+            joined.last_key = match (joined.last_key, last) {
+                (Some(left), Some(other)) => {
+                    let is_left_shorter =
+                        comes_before(&left, &other) != is_planted(PlantedBug::ShortRead);
+                    Some(if is_left_shorter { left } else { other })
+                }
+                // One of the two responses covers the entire range.
+                (_, _) if !is_first && is_planted(PlantedBug::ShortRead) => None,
+                (left, other) => left.or(other),
+            };
+            if !replica.hash_only || hashes_only && is_first {
+                joined.rows = merge(joined.rows, rows, comes_before);
+            }
+            is_first = false;
+        }
+        if let Some(last_key) = &joined.last_key {
+            let is_covered = |row: &JoinedRow| !comes_before(last_key, &row.key);
+            let covered_len = joined.rows.partition_point(is_covered);
+            joined.rows.truncate(covered_len);
+        }
+        joined
+    }
+}
+
+/// Returns whether two responses have the same keys and hashes in the range that both cover.
+fn common_prefix_matches(left: &ScanResponse, right: &ScanResponse) -> bool {
+    let is_same = |(left, right): (&ScanRow, &ScanRow)| {
+        left.key == right.key && left.state_hash == right.state_hash
+    };
+    let common_len = left.rows.len().min(right.rows.len());
+    let may_have_more = |batch: &ScanResponse| batch.rows.len() > common_len || !batch.done;
+    // A replica that finished the range with fewer rows is missing some.
+    let lengths_are_consistent =
+        left.rows.len() == right.rows.len() || may_have_more(left) && may_have_more(right);
+    lengths_are_consistent && left.rows.iter().zip(&right.rows).all(is_same)
+}
+
+/// Returns whether a response is sorted, within the range and makes progress, so that a faulty peer
+/// cannot make a scan loop.
+fn is_valid_response(range: &KeyRange, reverse: bool, response: &ScanResponse) -> bool {
+    let rows = &response.rows;
+    let in_order = rows.is_sorted_by(|left, next| match reverse {
+        false => left.key < next.key,
+        true => left.key > next.key,
+    });
+    let in_range = rows.iter().all(|row| range.contains(&row.key));
+    in_order && in_range && (response.done || !rows.is_empty())
+}
+
+/// Merge-joins two sorted lists of rows, syncing the states of equal keys.
+fn merge(
+    existing: Vec<JoinedRow>,
+    incoming: Vec<ScanRow>,
+    comes_before: impl Fn(&ItemKey, &ItemKey) -> bool,
+) -> Vec<JoinedRow> {
+    let incoming = incoming.into_iter().map(|row| JoinedRow {
+        key: row.key,
+        state: Some(row.state_hash),
+        set: row.set,
+        until_us: row.visible_until_us,
+    });
+    if existing.is_empty() {
+        return incoming.collect();
+    }
+    let mut merged = Vec::with_capacity(existing.len());
+    let mut incoming = incoming.peekable();
+    for mut row in existing {
+        while let Some(other) = incoming.next_if(|other| comes_before(&other.key, &row.key)) {
+            merged.push(other);
+        }
+        if let Some(other) = incoming.next_if(|other| other.key == row.key)
+            && other.state != row.state
+            && let (Some(set), Some(incoming)) = (&mut row.set, &other.set)
+        {
+            set.sync(incoming);
+            row.state = None;
+            row.until_us = set.visible_until_us();
+        }
+        merged.push(row);
+    }
+    merged.extend(incoming);
+    merged
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,98 @@
+//! Renders the items of a scan or change feed page, merging siblings with bounded concurrency.
+//!
+//! Each item is rendered as for a GET. If a merge times out, the siblings are returned unmerged,
+//! with the reason.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use super::super::catalog::Table;
+use super::super::effect::{ModuleRequest, ModuleResponse, PageItem};
+use super::super::id::ItemKey;
+use super::super::io::{Io, Job};
+use super::super::item::rendering::{RenderStep, merged_response, render_item};
+use super::super::message::Response;
+use super::super::siblings::{SiblingSet, StateHash};
+
+/// Maximum concurrent merges per page: enough to use a small host's threads, without filling the
+/// module queue.
+const MAX_CONCURRENT_MERGES: usize = 8;
+
+/// Builds the responses for the items of one page.
+#[derive(Default)]
+pub(super) struct PageRenderer {
+    items: Vec<PageItem>,
+    /// Merges that have not been submitted yet, with their item indexes.
+    merge_queue: VecDeque<(usize, SiblingSet, Box<ModuleRequest>)>,
+    merges_in_flight: BTreeMap<usize, SiblingSet>,
+}
+
+impl PageRenderer {
+    /// Adds an item to the page. With `raw`, its siblings are not merged.
+    pub fn add(
+        &mut self,
+        io: &Io<'_>,
+        table: &Table,
+        (key, state, set): (ItemKey, StateHash, SiblingSet),
+        raw: bool,
+    ) {
+        let written_at_us = set.newest_us();
+        let expired = table.has_expired(&set, io.cluster_time_us());
+        let step = match raw {
+            true => RenderStep::Respond(Response::Siblings { set, reason: None, raw }),
+            false => render_item(table, &key, set, state, io.cluster_time_us()),
+        };
+        let response = match step {
+            RenderStep::Respond(response) => response,
+            RenderStep::Merge(set, request) => {
+                self.merge_queue.push_back((self.items.len(), set, request));
+                // A placeholder until the merge result arrives.
+                Response::Absent { context: None }
+            }
+        };
+        self.items.push(PageItem { key, written_at_us, state, response, expired });
+    }
+
+    /// Submits queued merges up to the concurrency limit, and returns whether all are done. `job`
+    /// maps an item index to the job that routes its result.
+    pub fn submit_merges(&mut self, io: &mut Io<'_>, job: impl Fn(usize) -> Job) -> bool {
+        while self.merges_in_flight.len() < MAX_CONCURRENT_MERGES
+            && let Some((index, set, request)) = self.merge_queue.pop_front()
+        {
+            self.merges_in_flight.insert(index, set);
+            io.counters.read_merges += 1;
+            io.run_module(job(index), *request);
+        }
+        self.merges_in_flight.is_empty()
+    }
+
+    /// Stores the merge result for the item at `index`.
+    pub fn on_module_response(
+        &mut self,
+        io: &Io<'_>,
+        table: &Table,
+        index: usize,
+        reply: ModuleResponse,
+    ) {
+        if let Some(set) = self.merges_in_flight.remove(&index) {
+            let response = merged_response(table, set, reply, io.cluster_time_us());
+            if let Some(item) = self.items.get_mut(index) {
+                item.response = response;
+            }
+        }
+    }
+
+    /// Fails all outstanding merges, so that those items are returned as siblings.
+    pub fn on_timeout(&mut self, io: &Io<'_>, table: &Table) {
+        let waiting = std::mem::take(&mut self.merge_queue).into_iter();
+        self.merges_in_flight.extend(waiting.map(|(index, set, _)| (index, set)));
+        for index in self.merges_in_flight.keys().copied().collect::<Vec<_>>() {
+            let reason = "the reconciler did not answer in time".to_owned();
+            self.on_module_response(io, table, index, ModuleResponse::Failed(reason));
+        }
+    }
+
+    /// Takes the rendered items. Call once all merges are done.
+    pub fn take_items(&mut self) -> Vec<PageItem> {
+        std::mem::take(&mut self.items)
+    }
+}

@@ -1,0 +1,405 @@
+//! Anti-entropy scheduling: a node compares its Merkle roots with each peer's, and runs sessions to
+//! sync the trees that differ.
+//!
+//! Guarantees: every partition shared with a live peer is compared once per interval, initiated by
+//! the node with the smaller id. The number of concurrent sessions is bounded, and sessions for a
+//! rebuild run first.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use super::super::anti_entropy::{
+    AntiEntropyCaller, AntiEntropyRequest, AntiEntropyResponse, AntiEntropyResult,
+    AntiEntropySession, MerkleRoot, PartitionLogPositions, RootComparison, SessionAction,
+    SyncTarget, sync_points,
+};
+use super::super::cluster::primaries;
+use super::super::effect::{StoreReply, StoreRequest, StoreResult};
+use super::super::id::{NodeId, Partition};
+use super::super::io::{InternalEvent, Io, Job};
+use super::super::message::MessageId;
+use super::super::trees::{MerkleTrees, ReplicationFactor};
+use super::ingest::RowSource;
+
+/// Maximum number of concurrent anti-entropy sessions, including those for a rebuild.
+pub const MAX_SESSIONS: usize = 4;
+/// Maximum number of trees queued for a session. Trees that do not fit are found again in the next
+/// round.
+const MAX_QUEUED_SESSIONS: usize = 4096;
+/// Maximum number of Merkle roots per message: 100 KB at 24 bytes each.
+const MAX_ROOTS_PER_MESSAGE: usize = 4096;
+/// Timeout for a root comparison. The next round retries it.
+const ROOTS_TIMEOUT_MS: u64 = 10_000;
+
+/// Node-local id of an anti-entropy session.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct SessionId(pub u64);
+
+/// A Merkle root comparison that awaits the peer's response.
+struct PendingRootComparison {
+    peer: NodeId,
+    roots: Vec<(Partition, ReplicationFactor)>,
+    /// The local change log positions that the roots reflect.
+    log_positions: Option<PartitionLogPositions>,
+    deadline_ms: u64,
+    /// Whether a rebuild waits for the result.
+    for_rebuild: bool,
+}
+
+/// An anti-entropy session in progress, with the number of fetched rows that are not stored yet.
+struct ActiveSession {
+    session: AntiEntropySession,
+    writes_in_flight: usize,
+    failed: bool,
+}
+
+/// Schedules this node's Merkle root comparisons and anti-entropy sessions.
+#[derive(Default)]
+pub(crate) struct AntiEntropy {
+    sessions: BTreeMap<SessionId, ActiveSession>,
+    /// Differing trees that wait for a session, each with the peer's item count.
+    session_queue: VecDeque<(SyncTarget, u64)>,
+    /// When the next root comparison with each peer is due.
+    next_round_ms: BTreeMap<NodeId, u64>,
+    pending_comparisons: BTreeMap<MessageId, PendingRootComparison>,
+}
+
+impl AntiEntropy {
+    /// Returns whether no session is running or queued.
+    pub fn is_idle(&self) -> bool {
+        self.sessions.is_empty() && self.session_queue.is_empty()
+    }
+
+    /// Returns whether a running session for `partition` started at or before `cutoff_ms`.
+    pub fn has_session_started_by(&self, partition: Partition, cutoff_ms: u64) -> bool {
+        let mut sessions = self.sessions.values().map(|active| &active.session);
+        sessions.any(|session| {
+            session.target.partition == partition && session.started_ms() <= cutoff_ms
+        })
+    }
+
+    fn is_running(&self, peer_tree: SyncTarget) -> bool {
+        let mut sessions = self.sessions.values();
+        sessions.any(|active| active.session.target == peer_tree)
+    }
+
+    /// Starts due rounds, times out root comparisons and advances the sessions.
+    pub fn tick(&mut self, io: &mut Io<'_>, trees: &MerkleTrees) {
+        self.start_due_rounds(io, trees);
+        let now_ms = io.now.monotonic_ms;
+        let overdue: Vec<MessageId> = self
+            .pending_comparisons
+            .iter()
+            .filter(|(_, pending)| now_ms >= pending.deadline_ms)
+            .map(|(id, _)| *id)
+            .collect();
+        for id in overdue {
+            io.take_pending_rpc(id);
+            self.on_roots_lost(io, id);
+        }
+        self.run_sessions(io, trees);
+    }
+
+    // Merkle root comparison.
+
+    /// Starts a root comparison with every live peer whose round is due.
+    fn start_due_rounds(&mut self, io: &mut Io<'_>, trees: &MerkleTrees) {
+        let now_ms = io.now.monotonic_ms;
+        let interval_ms = io.repair_settings.anti_entropy_interval_ms.max(1);
+        let cluster = io.cluster;
+        let Some(ring) = cluster.ring() else {
+            return;
+        };
+        // Use binary search: a layout's nodes are sorted, and there may be a thousand.
+        let nodes = ring.layout().nodes();
+        debug_assert!(nodes.is_sorted());
+        let peers = &nodes[nodes.partition_point(|node| *node <= io.me)..];
+        self.next_round_ms.retain(|node, _| peers.binary_search(node).is_ok());
+        for &peer in peers {
+            // Add jitter, so that nodes that started together do not all compare at once.
+            let rng = &mut io.rng;
+            let due_ms = self.next_round_ms.entry(peer);
+            let due_ms = due_ms.or_insert_with(|| now_ms + rng() % interval_ms);
+            // The interval may have shrunk: a node uses the default until its configuration is
+            // applied.
+            *due_ms = (*due_ms).min(now_ms + interval_ms);
+            if now_ms < *due_ms || !cluster.is_up(peer) {
+                continue;
+            }
+            *due_ms = now_ms + interval_ms;
+            let mut shared_trees = Vec::new();
+            for partition in (0..ring.layout().partitions()).map(Partition) {
+                for &class in cluster.replication_classes() {
+                    let primaries = primaries(ring, partition, class);
+                    if primaries.contains(&io.me) && primaries.contains(&peer) {
+                        shared_trees.push((partition, class));
+                    }
+                }
+            }
+            self.send_roots(io, trees, peer, &shared_trees, false);
+        }
+    }
+
+    /// Sends the roots of the given trees to `peer` for comparison. `for_rebuild` is true if a
+    /// rebuild waits for the result.
+    pub fn send_roots(
+        &mut self,
+        io: &mut Io<'_>,
+        trees: &MerkleTrees,
+        peer: NodeId,
+        tree_ids: &[(Partition, ReplicationFactor)],
+        for_rebuild: bool,
+    ) {
+        let width = trees.width();
+        let root = |&(partition, class): &(Partition, ReplicationFactor)| {
+            let (hash, _) = trees.root(partition, class)?;
+            Some(MerkleRoot { partition, class, hash })
+        };
+        let roots: Vec<MerkleRoot> = tree_ids.iter().filter_map(root).collect();
+        let deadline_ms = io.now.monotonic_ms + ROOTS_TIMEOUT_MS;
+        for roots in roots.chunks(MAX_ROOTS_PER_MESSAGE) {
+            io.counters.roots_compared += roots.len() as u64;
+            let log_positions = trees.log_positions(roots.iter().map(|root| root.partition));
+            let pending = PendingRootComparison {
+                peer,
+                roots: roots.iter().map(|root| (root.partition, root.class)).collect(),
+                log_positions: log_positions.clone(),
+                deadline_ms,
+                for_rebuild,
+            };
+            let request =
+                AntiEntropyRequest::CompareRoots { width, roots: roots.to_vec(), log_positions };
+            let id = io.send_request(peer, AntiEntropyCaller::Roots, request);
+            self.pending_comparisons.insert(id, pending);
+        }
+    }
+
+    /// Handles the response to a root comparison, and queues a session for each tree that differs.
+    pub fn on_roots_response(
+        &mut self,
+        io: &mut Io<'_>,
+        trees: &MerkleTrees,
+        id: MessageId,
+        response: AntiEntropyResult,
+    ) {
+        let (results, log_positions) = match response {
+            Ok(AntiEntropyResponse::RootComparisons(results)) => (results, None),
+            Ok(AntiEntropyResponse::RootsWithLogPositions {
+                comparisons: results,
+                log_positions,
+            }) => (results, Some(log_positions)),
+            _ => return self.on_roots_lost(io, id),
+        };
+        let Some(pending) = self.pending_comparisons.remove(&id) else {
+            return;
+        };
+        io.record_root_comparison(&results);
+        if let Some((local_positions, peer_positions)) =
+            pending.log_positions.as_ref().zip(log_positions)
+        {
+            let roots = pending.roots.iter().copied();
+            let sync_points = sync_points(roots, &results, local_positions, &peer_positions);
+            io.queue_event(InternalEvent::RecordSyncPoints(peer_positions.log_id, sync_points));
+        }
+        for ((partition, class), result) in pending.roots.into_iter().zip(results) {
+            let peer_tree = SyncTarget::new(pending.peer, partition, class);
+            let outcome = match result {
+                RootComparison::Same => Some(Some(io.now.monotonic_ms)),
+                RootComparison::Unknown => Some(None),
+                RootComparison::Differs { items } => {
+                    self.enqueue_session(io, peer_tree, items, pending.for_rebuild).then_some(None)
+                }
+            };
+            if let Some(started_ms) = outcome.filter(|_| pending.for_rebuild) {
+                io.queue_event(InternalEvent::TreeSyncFinished(peer_tree, started_ms));
+            }
+        }
+        self.run_sessions(io, trees);
+    }
+
+    /// Queues a differing tree for a session, at the front if a rebuild needs it. Returns true if
+    /// the queue is full.
+    fn enqueue_session(
+        &mut self,
+        io: &mut Io<'_>,
+        peer_tree: SyncTarget,
+        items: u64,
+        for_rebuild: bool,
+    ) -> bool {
+        if self.is_running(peer_tree) {
+            return false;
+        }
+        let is_same_tree = |(other, _): &(SyncTarget, u64)| *other == peer_tree;
+        match self.session_queue.iter().position(is_same_tree) {
+            Some(index) if for_rebuild => {
+                self.session_queue.remove(index);
+            }
+            Some(_) => return false,
+            None => io.counters.trees_differing += 1,
+        }
+        if self.session_queue.len() >= MAX_QUEUED_SESSIONS {
+            return true;
+        }
+        match for_rebuild {
+            true => self.session_queue.push_front((peer_tree, items)),
+            false => self.session_queue.push_back((peer_tree, items)),
+        }
+        false
+    }
+
+    /// Handles a failed or timed-out root comparison, and notifies the rebuild if it was waiting.
+    pub fn on_roots_lost(&mut self, io: &mut Io<'_>, id: MessageId) {
+        let Some(pending) =
+            self.pending_comparisons.remove(&id).filter(|pending| pending.for_rebuild)
+        else {
+            return;
+        };
+        for (partition, class) in pending.roots {
+            let peer_tree = SyncTarget::new(pending.peer, partition, class);
+            io.queue_event(InternalEvent::TreeSyncFinished(peer_tree, None));
+        }
+    }
+
+    // Anti-entropy sessions.
+
+    fn run_sessions(&mut self, io: &mut Io<'_>, trees: &MerkleTrees) {
+        let now_ms = io.now.monotonic_ms;
+        let ids: Vec<SessionId> = self.sessions.keys().copied().collect();
+        if io.cluster.membership.is_removed(io.me) {
+            // Abort all sessions: a stalled one could resume after this node was removed, and fetch
+            // rows again.
+            self.session_queue.clear();
+            for id in ids {
+                self.end_session(io, id, false);
+            }
+            return;
+        }
+        for id in ids {
+            self.with_session(io, id, |active| active.session.on_tick(trees, now_ms));
+        }
+        while self.sessions.len() < MAX_SESSIONS {
+            let Some((peer_tree, items)) = self.session_queue.pop_front() else {
+                break;
+            };
+            if !io.cluster.is_up(peer_tree.peer) {
+                io.queue_event(InternalEvent::TreeSyncFinished(peer_tree, None));
+                continue;
+            }
+            let id = SessionId(io.next_id());
+            let session = AntiEntropySession::new(peer_tree, trees, items, now_ms);
+            let active = ActiveSession { session, writes_in_flight: 0, failed: false };
+            self.sessions.insert(id, active);
+            io.counters.sessions_started += 1;
+            self.with_session(io, id, |active| active.session.on_tick(trees, now_ms));
+        }
+    }
+
+    /// Runs `step` on a session and executes the action that it returns.
+    fn with_session(
+        &mut self,
+        io: &mut Io<'_>,
+        id: SessionId,
+        step: impl FnOnce(&mut ActiveSession) -> Option<SessionAction>,
+    ) {
+        let Some(active) = self.sessions.get_mut(&id) else {
+            return;
+        };
+        let Some(action) = step(active) else {
+            return;
+        };
+        let SyncTarget { peer, partition, .. } = active.session.target;
+        match action {
+            SessionAction::Throttle => {}
+            SessionAction::SendRequest(request) => {
+                io.send_request(peer, AntiEntropyCaller::Session(id), request);
+            }
+            SessionAction::Store(mut request) => {
+                if let StoreRequest::ReadMany { max_bytes, .. } = &mut request {
+                    *max_bytes = io.budget.batch_bytes();
+                }
+                io.store(Job::Session(id), request);
+            }
+            SessionAction::Apply(rows) => {
+                active.writes_in_flight = rows.len();
+                io.queue_event(InternalEvent::IngestRows(RowSource::Session(id), partition, rows));
+            }
+            SessionAction::End { complete } => self.end_session(io, id, complete),
+        }
+    }
+
+    fn end_session(&mut self, io: &mut Io<'_>, id: SessionId, complete: bool) {
+        let Some(ActiveSession { session, .. }) = self.sessions.remove(&id) else {
+            return;
+        };
+        io.queue_event(InternalEvent::CancelIngest(RowSource::Session(id)));
+        io.counters.rows_sent += session.rows_sent;
+        io.counters.anti_entropy_bytes += session.bytes;
+        io.counters.sessions_failed += u64::from(!complete);
+        let started_ms = complete.then(|| session.started_ms());
+        io.queue_event(InternalEvent::TreeSyncFinished(session.target, started_ms));
+    }
+
+    /// Handles the result of storing one row that a session fetched.
+    pub fn on_row_ingested(
+        &mut self,
+        io: &mut Io<'_>,
+        trees: &MerkleTrees,
+        id: SessionId,
+        stored: bool,
+    ) {
+        let now_ms = io.now.monotonic_ms;
+        self.with_session(io, id, |active| {
+            active.failed |= !stored;
+            active.writes_in_flight = active.writes_in_flight.saturating_sub(1);
+            // Extend the session's deadline while its rows are queued for the local store.
+            active.session.extend_deadline(now_ms);
+            match active.failed {
+                _ if active.writes_in_flight > 0 => None,
+                true => Some(active.session.fail()),
+                false => active.session.on_stored(trees, now_ms),
+            }
+        });
+    }
+
+    /// Passes the result of a store read to the session that requested it.
+    pub fn on_store_reply(
+        &mut self,
+        io: &mut Io<'_>,
+        trees: &MerkleTrees,
+        id: SessionId,
+        reply: StoreResult,
+    ) {
+        let now_ms = io.now.monotonic_ms;
+        let cluster = io.cluster;
+        self.with_session(io, id, |ActiveSession { session, .. }| match reply {
+            Ok(StoreReply::Leaves { mut leaves, done }) => {
+                leaves.retain(|leaf| {
+                    cluster.replication_class_of(leaf.key.table()) == session.target.class
+                });
+                session.on_leaves(leaves, done, now_ms)
+            }
+            Ok(StoreReply::Rows { rows, done }) => session.on_rows(rows, done, trees, now_ms),
+            Ok(other) => unreachable!("expected leaves or rows, got {other:?}"),
+            Err(_) => Some(session.fail()),
+        });
+    }
+
+    /// Passes a peer's response to its session. A rejection fails the session.
+    pub fn on_response(
+        &mut self,
+        io: &mut Io<'_>,
+        trees: &MerkleTrees,
+        id: SessionId,
+        response: AntiEntropyResult,
+    ) {
+        let now_ms = io.now.monotonic_ms;
+        self.with_session(io, id, |ActiveSession { session, .. }| match response {
+            Ok(response) => session.on_response(response, trees, now_ms),
+            Err(_) => Some(session.fail()),
+        });
+    }
+
+    /// Fails a session whose request or response was lost.
+    pub fn on_lost(&mut self, io: &mut Io<'_>, id: SessionId) {
+        self.with_session(io, id, |active| Some(active.session.fail()));
+    }
+}

@@ -1,0 +1,394 @@
+//! Hands off misplaced rows (rows of partitions that this node does not own) to their primaries.
+//!
+//! This one mechanism cleans up after joins, departures, lost gossip and lost hints.
+//!
+//! Guarantees:
+//!
+//! - A misplaced row is deleted only after every primary has stored its state durably, and only if
+//!   it has not changed since.
+//! - No row is moved during a layout change or while one of its primaries is down.
+//! - One batch is in flight at a time, and each is followed by a delay proportional to the bytes
+//!   moved.
+
+use std::collections::VecDeque;
+
+use super::super::anti_entropy::{
+    AntiEntropyCaller, AntiEntropyRequest, AntiEntropyResponse, AntiEntropyResult,
+    RESPONSE_TIMEOUT_MS, SESSION_BYTES_PER_SECOND, estimate_rows_bytes,
+};
+use super::super::cluster::{ClusterView, primaries};
+use super::super::effect::{MerkleLeaf, StoreReply, StoreRequest, StoreResult};
+use super::super::id::{ItemKey, NodeId, Partition};
+use super::super::io::{InternalEvent, Io, Job};
+use super::super::planted_bugs::{PlantedBug, is_planted};
+use super::super::siblings::{SiblingSet, StateHash};
+use super::super::trees::{MerkleTrees, ReplicationFactor};
+use super::budget::{BackgroundTask, StepTiming};
+
+/// Number of misplaced items offered to the primaries per batch.
+pub const HANDOFF_BATCH_SIZE: usize = 128;
+/// Delay before the next check after a handoff failed or found no misplaced rows.
+const POLL_INTERVAL_MS: u64 = 1_000;
+
+/// The operation that a handoff of misplaced rows is waiting for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum HandoffStage {
+    ListItems,
+    QueryPrimary,
+    ReadRows,
+    PushRows,
+    DeleteRows,
+}
+
+#[derive(Debug)]
+struct PartitionHandoff {
+    partition: Partition,
+    class: ReplicationFactor,
+    /// The primaries that have not confirmed the batch yet. The front one is being contacted.
+    pending_primaries: VecDeque<NodeId>,
+    cursor: Option<ItemKey>,
+    /// Whether this is the partition's last batch.
+    is_last_batch: bool,
+    items: Vec<(ItemKey, StateHash)>,
+    /// Keys that the current primary does not hold in the offered state.
+    missing_keys: Vec<ItemKey>,
+    stage: HandoffStage,
+    /// Identifies the current step, so that responses to earlier steps are ignored.
+    step_id: u64,
+    deadline_ms: u64,
+    bytes_sent: u64,
+}
+
+/// Counts the local items in partitions that this node does not own, including those held as a
+/// fallback for a primary that is down.
+pub(crate) fn count_misplaced_items(cluster: &ClusterView, trees: &MerkleTrees) -> u64 {
+    let non_empty = trees.non_empty_trees();
+    non_empty
+        .filter(|(partition, class, _)| cluster.is_misplaced(*partition, *class))
+        .map(|(_, _, items)| items)
+        .sum()
+}
+
+/// Hands off this node's misplaced rows, one partition at a time.
+#[derive(Default)]
+pub(crate) struct MisplacedHandoff {
+    handoff: Option<PartitionHandoff>,
+    not_before_ms: u64,
+    /// The partition and replication factor last attempted. Round-robin order keeps a failing one
+    /// from starving the others.
+    last_tree: Option<(Partition, ReplicationFactor)>,
+}
+
+impl MisplacedHandoff {
+    /// Returns whether a handoff of `partition` is in progress.
+    pub fn is_handing_off(&self, partition: Partition) -> bool {
+        let matches_partition = |handoff: &PartitionHandoff| handoff.partition == partition;
+        self.handoff.as_ref().is_some_and(matches_partition)
+    }
+
+    /// Returns whether no handoff is in progress.
+    pub fn is_idle(&self) -> bool {
+        self.handoff.is_none()
+    }
+
+    /// Returns the current stage, or `None` if `step_id` is stale.
+    fn stage(&self, step_id: u64) -> Option<HandoffStage> {
+        let handoff = self.handoff.as_ref();
+        handoff.filter(|handoff| handoff.step_id == step_id).map(|handoff| handoff.stage)
+    }
+
+    /// Times out the current handoff or starts the next one. Waits while `has_pending_hints`
+    /// returns true, because hinted handoff moves rows more cheaply.
+    pub fn tick(
+        &mut self,
+        io: &mut Io<'_>,
+        trees: &MerkleTrees,
+        has_pending_hints: impl FnOnce() -> bool,
+    ) {
+        let now_ms = io.now.monotonic_ms;
+        if let Some(handoff) = &self.handoff {
+            if now_ms >= handoff.deadline_ms {
+                self.stop(io);
+            }
+            return;
+        }
+        if now_ms < self.not_before_ms {
+            return;
+        }
+        self.not_before_ms = now_ms + POLL_INTERVAL_MS;
+        let cluster = io.cluster;
+        let Some(ring) = cluster.stable_ring().filter(|_| !has_pending_hints()) else {
+            return;
+        };
+        let candidates: Vec<(Partition, ReplicationFactor)> = trees
+            .non_empty_trees()
+            .map(|(partition, class, _)| (partition, class))
+            .filter(|&(partition, class)| cluster.is_misplaced(partition, class))
+            .filter(|&(partition, class)| {
+                let mut primaries = primaries(ring, partition, class).iter();
+                primaries.all(|&primary| cluster.is_up(primary))
+            })
+            .collect();
+        if candidates.is_empty() {
+            return;
+        }
+        if !io.budget.may_start_step(BackgroundTask::MisplacedHandoff, now_ms) {
+            self.not_before_ms = now_ms;
+            return;
+        }
+        let next = candidates
+            .iter()
+            .find(|candidate| Some(**candidate) > self.last_tree)
+            .or_else(|| candidates.first());
+        let Some(&(partition, class)) = next else {
+            return;
+        };
+        self.last_tree = Some((partition, class));
+        self.handoff = Some(PartitionHandoff {
+            partition,
+            class,
+            pending_primaries: VecDeque::new(),
+            cursor: None,
+            is_last_batch: false,
+            items: Vec::new(),
+            missing_keys: Vec::new(),
+            stage: HandoffStage::ListItems,
+            step_id: 0,
+            deadline_ms: now_ms + RESPONSE_TIMEOUT_MS,
+            bytes_sent: 0,
+        });
+        self.list_next_batch(io);
+    }
+
+    /// Ends the current handoff. A later one picks up any remaining rows.
+    fn stop(&mut self, io: &Io<'_>) {
+        self.handoff = None;
+        self.not_before_ms = io.now.monotonic_ms + POLL_INTERVAL_MS;
+    }
+
+    /// Moves the handoff to `stage` with a new step id and deadline. Returns `None` if no handoff
+    /// is in progress.
+    fn start_step(
+        &mut self,
+        io: &mut Io<'_>,
+        stage: HandoffStage,
+    ) -> Option<(u64, &mut PartitionHandoff)> {
+        let now_ms = io.now.monotonic_ms;
+        let handoff = self.handoff.as_mut()?;
+        if matches!(
+            stage,
+            HandoffStage::ListItems | HandoffStage::ReadRows | HandoffStage::DeleteRows
+        ) {
+            // Only local store work is charged to the budget; the other stages run on the
+            // primaries.
+            io.budget.start_step(BackgroundTask::MisplacedHandoff, now_ms);
+        }
+        handoff.stage = stage;
+        handoff.step_id = io.next_id();
+        handoff.deadline_ms = now_ms + RESPONSE_TIMEOUT_MS;
+        Some((handoff.step_id, handoff))
+    }
+
+    fn list_next_batch(&mut self, io: &mut Io<'_>) {
+        let Some((step_id, handoff)) = self.start_step(io, HandoffStage::ListItems) else {
+            return;
+        };
+        let request = StoreRequest::ScanLeaves {
+            partition: handoff.partition,
+            after: handoff.cursor.clone(),
+            limit: HANDOFF_BATCH_SIZE,
+        };
+        io.store(Job::MisplacedHandoff(step_id), request);
+    }
+
+    /// Advances the handoff with the store's reply to the current step.
+    pub fn on_store_reply(&mut self, io: &mut Io<'_>, step_id: u64, reply: StoreResult) {
+        let handoff = self.handoff.as_ref().filter(|handoff| handoff.step_id == step_id);
+        let Some((stage, deadline_ms)) =
+            handoff.map(|handoff| (handoff.stage, handoff.deadline_ms))
+        else {
+            return;
+        };
+        let timing = StepTiming {
+            started_ms: deadline_ms - RESPONSE_TIMEOUT_MS,
+            now_ms: io.now.monotonic_ms,
+        };
+        let (items, bytes) = match &reply {
+            Ok(reply) => reply.rows_and_bytes(),
+            Err(_) => (0, 0),
+        };
+        io.budget.finish_step(BackgroundTask::MisplacedHandoff, items, bytes, timing);
+        match (stage, reply) {
+            (HandoffStage::ListItems, Ok(StoreReply::Leaves { leaves, done })) => {
+                self.on_batch_listed(io, leaves, done);
+            }
+            (HandoffStage::ReadRows, Ok(StoreReply::Rows { rows, done })) => {
+                self.push_rows(io, rows, done)
+            }
+            (HandoffStage::DeleteRows, Ok(StoreReply::RowsDeleted(dropped))) => {
+                io.counters.misplaced_rows_moved += dropped.len() as u64;
+                self.finish_batch(io);
+            }
+            (_, _) => self.stop(io),
+        }
+    }
+
+    fn on_batch_listed(&mut self, io: &mut Io<'_>, leaves: Vec<MerkleLeaf>, done: bool) {
+        let Some(mut handoff) = self.handoff.take() else {
+            return;
+        };
+        let cluster = io.cluster;
+        handoff.cursor = leaves.last().map(|leaf| leaf.key.clone()).or(handoff.cursor);
+        handoff.is_last_batch = done;
+        if leaves.iter().any(|leaf| leaf.hash.is_none()) {
+            // A corrupt row cannot be handed off. Request a partition scrub, which deals with it.
+            io.queue_event(InternalEvent::ScrubPartition(handoff.partition));
+        }
+        handoff.items = leaves
+            .into_iter()
+            .filter(|leaf| cluster.replication_class_of(leaf.key.table()) == handoff.class)
+            .filter_map(|leaf| leaf.hash.map(|hash| (leaf.key, hash)))
+            .collect();
+        let ring = cluster.stable_ring();
+        let primaries = ring.map(|ring| primaries(ring, handoff.partition, handoff.class));
+        handoff.pending_primaries = primaries.into_iter().flatten().copied().collect();
+        // The layout may have changed in the meantime, so this node may now own the partition.
+        let is_misplaced =
+            !handoff.pending_primaries.is_empty() && !handoff.pending_primaries.contains(&io.me);
+        let (empty, is_last_batch) = (handoff.items.is_empty(), handoff.is_last_batch);
+        self.handoff = is_misplaced.then_some(handoff);
+        match (empty, is_last_batch) {
+            (false, _) => self.query_next_primary(io),
+            (true, false) => self.list_next_batch(io),
+            (true, true) => self.stop(io),
+        }
+    }
+
+    /// Sends the current primary the rows that it is missing.
+    fn push_rows(&mut self, io: &mut Io<'_>, rows: Vec<(ItemKey, SiblingSet)>, done: bool) {
+        let Some(handoff) = &mut self.handoff else {
+            return;
+        };
+        match rows.last() {
+            Some((last, _)) if !done => {
+                let last_read_index = handoff.missing_keys.iter().position(|key| key == last);
+                handoff
+                    .missing_keys
+                    .drain(..last_read_index.map_or(handoff.missing_keys.len(), |index| index + 1));
+            }
+            _ => handoff.missing_keys.clear(),
+        }
+        if rows.is_empty() {
+            return self.on_primary_confirmed(io);
+        }
+        let Some(&primary) = handoff.pending_primaries.front() else {
+            return self.stop(io);
+        };
+        handoff.bytes_sent += estimate_rows_bytes(&rows);
+        let partition = handoff.partition;
+        io.counters.rows_sent += rows.len() as u64;
+        if let Some((step_id, _)) = self.start_step(io, HandoffStage::PushRows) {
+            let request = AntiEntropyRequest::PushRows { partition, rows };
+            io.send_request(primary, AntiEntropyCaller::MisplacedHandoff(step_id), request);
+        }
+    }
+
+    /// Continues after a completed batch, with a delay proportional to the bytes sent.
+    fn finish_batch(&mut self, io: &mut Io<'_>) {
+        let now_ms = io.now.monotonic_ms;
+        let Some(handoff) = &mut self.handoff else {
+            return;
+        };
+        let delay_ms = std::mem::take(&mut handoff.bytes_sent) * 1000 / SESSION_BYTES_PER_SECOND;
+        if handoff.is_last_batch {
+            self.stop(io);
+            self.not_before_ms = now_ms + delay_ms;
+        } else if delay_ms > 0
+            || !io.budget.may_start_step(BackgroundTask::MisplacedHandoff, now_ms)
+        {
+            // A new handoff picks up the remaining rows after the delay.
+            self.handoff = None;
+            self.not_before_ms = now_ms + delay_ms;
+        } else {
+            self.list_next_batch(io);
+        }
+    }
+
+    fn query_next_primary(&mut self, io: &mut Io<'_>) {
+        let Some(handoff) = &self.handoff else {
+            return;
+        };
+        let partition = handoff.partition;
+        let items = handoff.items.clone();
+        let skip_confirmation = is_planted(PlantedBug::MisplacedRowDroppedEarly);
+        let primary = handoff.pending_primaries.front().copied().filter(|_| !skip_confirmation);
+        let stage = primary.map_or(HandoffStage::DeleteRows, |_| HandoffStage::QueryPrimary);
+        let Some((step_id, _)) = self.start_step(io, stage) else {
+            return;
+        };
+        match primary {
+            Some(primary) => {
+                let request = AntiEntropyRequest::FindMissing { partition, items };
+                io.send_request(primary, AntiEntropyCaller::MisplacedHandoff(step_id), request);
+            }
+            // Every primary has confirmed the batch, so delete the local rows.
+            None => {
+                let request = StoreRequest::DeleteRows { partition, items, hints: true };
+                io.store(Job::MisplacedHandoff(step_id), request);
+            }
+        }
+    }
+
+    fn on_primary_confirmed(&mut self, io: &mut Io<'_>) {
+        if let Some(handoff) = &mut self.handoff {
+            handoff.pending_primaries.pop_front();
+        }
+        self.query_next_primary(io);
+    }
+
+    fn read_missing_rows(&mut self, io: &mut Io<'_>) {
+        let has_missing_keys = |handoff: &PartitionHandoff| !handoff.missing_keys.is_empty();
+        if !self.handoff.as_ref().is_some_and(has_missing_keys) {
+            return self.on_primary_confirmed(io);
+        }
+        let max_bytes = io.budget.batch_bytes();
+        let Some((step_id, handoff)) = self.start_step(io, HandoffStage::ReadRows) else {
+            return;
+        };
+        let request = StoreRequest::ReadMany {
+            partition: handoff.partition,
+            keys: handoff.missing_keys.clone(),
+            max_bytes,
+        };
+        io.store(Job::MisplacedHandoff(step_id), request);
+    }
+
+    /// Advances the handoff with a primary's response to the current step.
+    pub fn on_response(&mut self, io: &mut Io<'_>, step_id: u64, response: AntiEntropyResult) {
+        let stage = self.stage(step_id);
+        let (Some(stage), Some(handoff)) = (stage, &mut self.handoff) else {
+            return;
+        };
+        match (stage, response) {
+            (HandoffStage::QueryPrimary, Ok(AntiEntropyResponse::MissingItems(indexes))) => {
+                handoff.missing_keys = indexes
+                    .into_iter()
+                    .filter_map(|index| handoff.items.get(index as usize))
+                    .map(|(key, _)| key.clone())
+                    .collect();
+                self.read_missing_rows(io);
+            }
+            (HandoffStage::PushRows, Ok(AntiEntropyResponse::PushAck)) => {
+                self.read_missing_rows(io)
+            }
+            _ => self.stop(io),
+        }
+    }
+
+    /// Aborts the handoff if the current step's request or response was lost.
+    pub fn on_lost(&mut self, io: &mut Io<'_>, step_id: u64) {
+        if self.stage(step_id).is_some() {
+            self.stop(io);
+        }
+    }
+}

@@ -1,0 +1,304 @@
+//! Rebuild: a node fetches its missing data from other replicas before it reports itself as synced.
+//!
+//! The same mechanism handles three cases: a new layout assigns the node partitions, its disk was
+//! wiped or restored from an old copy, or it found corrupt rows. For each affected partition and
+//! replication factor, the node must complete an anti-entropy session with every live primary,
+//! started after the need was detected.
+//!
+//! Guarantees:
+//!
+//! - A layout counts as synced only when those sessions have completed.
+//! - The node waits for a primary that is down only if no other primary has supplied the data.
+//! - A corrupt row is discarded only if no other primary has it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::super::anti_entropy::SyncTarget;
+use super::super::cluster::primaries;
+use super::super::effect::StoreRequest;
+use super::super::id::{ItemKey, NodeId, Partition};
+use super::super::io::{InternalEvent, Io, Job};
+use super::super::planted_bugs::{PlantedBug, is_planted};
+use super::super::trees::{MerkleTrees, ReplicationFactor, UNKNOWN_REPLICATION_FACTOR};
+
+/// Delay before retrying a failed rebuild of a partition from the same peer.
+const RETRY_DELAY_MS: u64 = 500;
+
+/// The rebuild of one partition and replication factor from one peer.
+#[derive(Clone, Copy, Debug)]
+struct RebuildTask {
+    /// Whether a tree comparison or anti-entropy session with the peer is in progress.
+    in_flight: bool,
+    not_before_ms: u64,
+    /// True if the task syncs a layout, false if it repairs corrupt rows.
+    for_layout: bool,
+    /// When the task was created. Sessions that started earlier do not complete it.
+    created_ms: u64,
+}
+
+impl RebuildTask {
+    fn new(for_layout: bool, created_ms: u64) -> Self {
+        RebuildTask { in_flight: false, not_before_ms: 0, for_layout, created_ms }
+    }
+}
+
+/// Progress of a rebuild from one peer.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct TransferProgress {
+    pub from: NodeId,
+    /// Number of completed tasks out of `total`. There is one task per partition and replication
+    /// factor.
+    pub done: u64,
+    pub total: u64,
+}
+
+/// A layout for which this node holds all of its assigned data.
+pub(crate) struct SyncedLayout {
+    pub version: u64,
+    pub digest: u128,
+}
+
+/// This node's outstanding rebuild tasks.
+#[derive(Default)]
+pub(crate) struct Rebuild {
+    /// The layout version that is being synced, if any.
+    version: Option<u64>,
+    tasks: BTreeMap<SyncTarget, RebuildTask>,
+    /// Initial number of tasks for the layout, per peer.
+    task_totals: BTreeMap<NodeId, u64>,
+    /// Partitions with corrupt rows that have been synced with every other primary.
+    repair_attempted: BTreeSet<Partition>,
+    /// Whether the layout's tasks changed since the last call to
+    /// [`Rebuild::take_incomplete_partitions`].
+    has_changed: bool,
+}
+
+impl Rebuild {
+    /// Returns the progress of the layout sync, per source peer.
+    pub fn transfers(&self) -> Vec<TransferProgress> {
+        let pending_count = |peer: NodeId| {
+            let tasks = self.tasks.iter();
+            tasks.filter(|(peer_tree, task)| task.for_layout && peer_tree.peer == peer).count()
+                as u64
+        };
+        self.task_totals
+            .iter()
+            .map(|(&from, &total)| TransferProgress {
+                from,
+                done: total.saturating_sub(pending_count(from)),
+                total,
+            })
+            .collect()
+    }
+
+    /// Returns the partitions that are still missing data for the layout. Returns `None` if nothing
+    /// changed since the last call, and `Some(None)` if the set is not known.
+    pub fn take_incomplete_partitions(&mut self) -> Option<Option<BTreeSet<Partition>>> {
+        let incomplete = || {
+            let tasks = self.tasks.iter().filter(|(_, task)| task.for_layout);
+            tasks.map(|(peer_tree, _)| peer_tree.partition).collect()
+        };
+        std::mem::take(&mut self.has_changed).then(|| self.version.map(|_| incomplete()))
+    }
+
+    /// Handles the result of syncing a Merkle tree with a peer. `started_ms` is when the successful
+    /// comparison started, or `None` if it failed.
+    pub fn on_compared(&mut self, io: &mut Io<'_>, peer_tree: SyncTarget, started_ms: Option<u64>) {
+        let Some(task) = self.tasks.get_mut(&peer_tree) else {
+            return;
+        };
+        let Some(started_ms) = started_ms else {
+            task.in_flight = false;
+            task.not_before_ms = io.now.monotonic_ms + RETRY_DELAY_MS;
+            return;
+        };
+        if started_ms < task.created_ms {
+            task.in_flight = false;
+            return;
+        }
+        let for_layout = task.for_layout;
+        self.remove_task(peer_tree);
+        let partition = peer_tree.partition;
+        let is_pending_repair = |(other, task): (&SyncTarget, &RebuildTask)| {
+            other.partition == partition && !task.for_layout
+        };
+        if !for_layout
+            && !self.tasks.iter().any(is_pending_repair)
+            && self.repair_attempted.insert(partition)
+        {
+            // Rescan the partition to check whether the corrupt rows were replaced.
+            io.queue_event(InternalEvent::ScrubPartition(partition));
+        }
+    }
+
+    fn remove_task(&mut self, peer_tree: SyncTarget) {
+        let task = self.tasks.remove(&peer_tree);
+        self.has_changed |= task.is_some_and(|task| task.for_layout);
+    }
+
+    /// Schedules repair from the other primaries for the corrupt rows found by a full partition
+    /// scan. Deletes a row if no other primary has it or this node is not its primary, because a
+    /// permanent read error would also block new writes to the item.
+    pub fn on_corrupt_rows(&mut self, io: &mut Io<'_>, partition: Partition, rows: Vec<ItemKey>) {
+        let all_peers_tried = self.repair_attempted.remove(&partition);
+        let cluster = io.cluster;
+        let is_unrecoverable = |key: &ItemKey| {
+            let class = cluster.replication_class_of(key.table());
+            let owned =
+                class == UNKNOWN_REPLICATION_FACTOR || !cluster.is_misplaced(partition, class);
+            all_peers_tried || !owned
+        };
+        let (unrecoverable, repairable): (Vec<_>, Vec<_>) =
+            rows.into_iter().partition(is_unrecoverable);
+        if !repairable.is_empty() {
+            self.schedule_repair(io, partition);
+        }
+        if !unrecoverable.is_empty() && cluster.stable_ring().is_some() {
+            io.counters.rows_unrecoverable += unrecoverable.len() as u64;
+            let request = StoreRequest::DeleteCorruptRows { partition, keys: unrecoverable };
+            io.store(Job::DeleteCorruptRows, request);
+        }
+    }
+
+    /// Schedules anti-entropy with every other primary of a partition that has corrupt rows.
+    fn schedule_repair(&mut self, io: &Io<'_>, partition: Partition) {
+        let Some(ring) = io.cluster.ring() else {
+            return;
+        };
+        for &class in io.cluster.replication_classes() {
+            let primaries = primaries(ring, partition, class);
+            if !primaries.contains(&io.me) {
+                continue;
+            }
+            for &peer in primaries.iter().filter(|node| **node != io.me) {
+                let peer_tree = SyncTarget::new(peer, partition, class);
+                let task = RebuildTask::new(false, io.now.monotonic_ms);
+                self.tasks.entry(peer_tree).or_insert(task);
+            }
+        }
+    }
+
+    /// Advances the rebuild. Returns the layout once all of its data has arrived, and `None`
+    /// otherwise.
+    pub fn tick(&mut self, io: &mut Io<'_>, trees: &MerkleTrees) -> Option<SyncedLayout> {
+        if let Some(version) = io.cluster.membership.version_to_sync()
+            && self.version != Some(version)
+        {
+            self.plan_layout_tasks(io, version);
+        }
+        if self.tasks.is_empty() && self.version.is_none() {
+            return None;
+        }
+        self.drop_unowned_tasks(io);
+        self.drop_dead_sources(io);
+        self.start_comparisons(io, trees);
+        if self.version.is_none() || self.tasks.values().any(|task| task.for_layout) {
+            return None;
+        }
+        let version = self.version.take()?;
+        self.task_totals.clear();
+        self.has_changed = true;
+        let layout = io.cluster.ring()?.layout();
+        (layout.version() == version).then(|| SyncedLayout { version, digest: layout.digest() })
+    }
+
+    /// Creates a task for each partition that the layout requires this node to fetch, and each
+    /// source peer.
+    fn plan_layout_tasks(&mut self, io: &Io<'_>, version: u64) {
+        let cluster = io.cluster;
+        let (Some(newest_ring), Some(read_ring)) = (cluster.ring(), cluster.read_ring()) else {
+            return;
+        };
+        if newest_ring.layout().version() != version {
+            return;
+        }
+        let synced_version = cluster.membership.me().layout_synced;
+        let mut rings = cluster.write_rings().iter();
+        let synced_ring = rings.find(|ring| ring.layout().version() == synced_version);
+        self.version = Some(version);
+        self.has_changed = true;
+        self.task_totals.clear();
+        self.tasks.retain(|_, task| !task.for_layout);
+        for partition in (0..newest_ring.layout().partitions()).map(Partition) {
+            for &class in cluster.replication_classes() {
+                let has_data = synced_ring.is_some_and(|synced_ring| {
+                    primaries(synced_ring, partition, class).contains(&io.me)
+                });
+                let has_data = has_data || is_planted(PlantedBug::RebuildSkipped);
+                if has_data || !primaries(newest_ring, partition, class).contains(&io.me) {
+                    continue;
+                }
+                for &peer in primaries(read_ring, partition, class) {
+                    if peer == io.me {
+                        continue;
+                    }
+                    let peer_tree = SyncTarget::new(peer, partition, class);
+                    let task = RebuildTask::new(true, io.now.monotonic_ms);
+                    self.tasks.insert(peer_tree, task);
+                    *self.task_totals.entry(peer).or_default() += 1;
+                }
+            }
+        }
+    }
+
+    /// Cancels repairs of partitions that this node no longer owns, because the fetched rows would
+    /// be misplaced.
+    fn drop_unowned_tasks(&mut self, io: &Io<'_>) {
+        let Some(ring) = io.cluster.ring() else {
+            return;
+        };
+        let owns = |peer_tree: &SyncTarget| {
+            primaries(ring, peer_tree.partition, peer_tree.class).contains(&io.me)
+        };
+        self.tasks.retain(|peer_tree, task| task.for_layout || owns(peer_tree));
+    }
+
+    /// Cancels tasks whose source was removed, or is down while another source (possibly this node)
+    /// has supplied the data: a write acknowledged by W nodes is on more than one of them. It is
+    /// not enough that another source is up, because the sources may be down alternately.
+    fn drop_dead_sources(&mut self, io: &Io<'_>) {
+        let cluster = io.cluster;
+        let Some(read_ring) = cluster.read_ring() else {
+            return;
+        };
+        let is_dead = |(peer_tree, task): &(&SyncTarget, &RebuildTask)| {
+            let removed = cluster.membership.is_removed(peer_tree.peer);
+            removed || task.for_layout && !cluster.is_up(peer_tree.peer)
+        };
+        let dead: Vec<SyncTarget> =
+            self.tasks.iter().filter(is_dead).map(|(peer_tree, _)| *peer_tree).collect();
+        for peer_tree in dead {
+            let sources = primaries(read_ring, peer_tree.partition, peer_tree.class);
+            let is_synced = cluster.membership.is_synced_for_reads();
+            let has_transferred = |node: NodeId| {
+                let other = SyncTarget::new(node, peer_tree.partition, peer_tree.class);
+                let is_pending = self.tasks.get(&other).is_some_and(|task| task.for_layout);
+                !is_pending && !cluster.membership.is_removed(node)
+            };
+            let has_other_source = sources.iter().any(|&node| match node == io.me {
+                true => is_synced,
+                false => has_transferred(node),
+            });
+            if has_other_source || cluster.membership.is_removed(peer_tree.peer) {
+                self.remove_task(peer_tree);
+            }
+        }
+    }
+
+    /// Starts a Merkle tree comparison for every due task whose source is up.
+    fn start_comparisons(&mut self, io: &mut Io<'_>, trees: &MerkleTrees) {
+        let now_ms = io.now.monotonic_ms;
+        let mut due: BTreeMap<NodeId, Vec<(Partition, ReplicationFactor)>> = BTreeMap::new();
+        for (peer_tree, task) in &mut self.tasks {
+            let tree = (peer_tree.partition, peer_tree.class);
+            let is_due = !task.in_flight && now_ms >= task.not_before_ms;
+            if is_due && trees.is_built(tree.0) && io.cluster.is_up(peer_tree.peer) {
+                task.in_flight = true;
+                due.entry(peer_tree.peer).or_default().push(tree);
+            }
+        }
+        for (peer, trees) in due {
+            io.queue_event(InternalEvent::CompareTrees(peer, trees));
+        }
+    }
+}

@@ -1,0 +1,328 @@
+//! Tombstone GC: purges tombstones once the deleted value can no longer be resurrected.
+//!
+//! A tombstone must be kept while any replica may still hold the deleted value. It can be purged
+//! when all of these hold:
+//!
+//! - It is older than `reap_after`, plus the retention period if the table has a change feed (see
+//!   [`changes`](crate::changes)).
+//! - Every primary holds exactly this tombstone.
+//! - Every member reports that it has no hints or misplaced rows for the partition, and no work in
+//!   flight that predates the previous vote.
+//!
+//! Age alone is never enough: nothing is purged while a member is down.
+//!
+//! The partition's first primary runs three votes, `reap_after` apart, and each must be unanimous.
+//! A member whose process was paused in between votes no. Three votes are needed because a copy of
+//! the deleted value could be in flight to a fallback node during the first vote, be read there
+//! before the second, and then be in flight to a primary as a read repair. Anything in flight
+//! during the second vote has arrived by the third, because no request lasts for `reap_after`.
+//! (Riak purges after a fixed three seconds and has the "doomstone" problem; Cassandra purges after
+//! `gc_grace` and relies on operators to repair in time.)
+//!
+//! Guarantees: tombstone GC never resurrects a deleted value. A primary that missed the purge
+//! request spreads the tombstone again through anti-entropy, and it is collected again later.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use super::super::anti_entropy::{
+    AntiEntropyCaller, AntiEntropyRequest, AntiEntropyResponse, AntiEntropyResult,
+    RESPONSE_TIMEOUT_MS,
+};
+use super::super::changes::TOMBSTONE_EXTRA_RETENTION_MS;
+use super::super::cluster::primaries;
+use super::super::effect::MerkleLeaf;
+use super::super::id::{ItemKey, NodeId, Partition};
+use super::super::io::{InternalEvent, Io};
+use super::super::membership::MemberStatus;
+use super::super::planted_bugs::{PlantedBug, is_planted};
+use super::super::siblings::StateHash;
+use super::super::trees::{ReplicationFactor, UNKNOWN_REPLICATION_FACTOR};
+use super::budget::BackgroundTask;
+use super::tombstone_votes::{TombstoneVotes, VoteHistory};
+
+/// Number of unanimous votes that a tombstone must pass before it is purged.
+const REQUIRED_VOTES: u32 = 3;
+/// Tombstones per vote: about 25 KB with typical keys.
+const GC_BATCH_SIZE: usize = 512;
+/// Maximum number of batches queued for a vote. Partitions that overflow the queue are rescanned.
+const MAX_QUEUED_BATCHES: usize = 256;
+
+/// A tombstone GC vote in progress, or the purge that follows the final vote.
+#[derive(Debug)]
+struct GcRound {
+    /// Identifies the round, so that responses for earlier rounds are ignored.
+    round_id: u64,
+    partition: Partition,
+    items: Vec<(ItemKey, StateHash)>,
+    /// The vote history shared by all tombstones in this round.
+    history: VoteHistory,
+    /// The members that have not responded yet.
+    pending_nodes: BTreeSet<NodeId>,
+    primaries: Vec<NodeId>,
+    /// Indexes into `items` of the tombstones that every responding primary has confirmed.
+    agreed_indexes: BTreeSet<u32>,
+    /// Whether the tombstones have passed enough votes and this round purges them.
+    is_purging: bool,
+    deadline_ms: u64,
+}
+
+/// Tombstones of one partition that share a vote history and are due for the next vote.
+type GcBatch = (Partition, ReplicationFactor, VoteHistory, Vec<(ItemKey, StateHash)>);
+
+/// Coordinates tombstone GC for the partitions whose first primary is this node.
+#[derive(Default)]
+pub(crate) struct TombstoneGc {
+    votes: TombstoneVotes,
+    queue: VecDeque<GcBatch>,
+    /// Partitions whose tombstones did not all fit in the queue.
+    overflowed_partitions: BTreeSet<Partition>,
+    round: Option<GcRound>,
+}
+
+impl TombstoneGc {
+    /// Queues the tombstones among a partition's Merkle leaves that are old enough for their next
+    /// GC vote.
+    pub fn queue_eligible_tombstones(
+        &mut self,
+        io: &mut Io<'_>,
+        partition: Partition,
+        leaves: &[MerkleLeaf],
+    ) {
+        let Some(ring) = io.cluster.stable_ring() else {
+            return;
+        };
+        let (now_ms, now_us) = (io.now.monotonic_ms, io.now.wall_us);
+        let grace_ms = io.repair_settings.tombstone_grace_ms;
+        let mut eligible: BTreeMap<(ReplicationFactor, VoteHistory), Vec<(ItemKey, StateHash)>> =
+            BTreeMap::new();
+        for leaf in leaves {
+            let (Some(hash), Some(deleted_us)) = (leaf.hash, leaf.deleted_at_us) else {
+                continue;
+            };
+            let class = io.cluster.replication_class_of(leaf.key.table());
+            let age_us = now_us.saturating_sub(deleted_us);
+            let is_first_primary = primaries(ring, partition, class).first() == Some(&io.me);
+            if class == UNKNOWN_REPLICATION_FACTOR
+                || !is_first_primary
+                || age_us < grace_ms.saturating_mul(1000)
+            {
+                continue;
+            }
+            let table = io.cluster.table(leaf.key.table());
+            let retention_ms = table.and_then(|table| table.definition.changes);
+            let change_feed_delay_ms = retention_ms.map_or(0, |retention_ms| {
+                retention_ms.saturating_add(TOMBSTONE_EXTRA_RETENTION_MS)
+            });
+            if age_us < grace_ms.saturating_add(change_feed_delay_ms).saturating_mul(1000) {
+                continue;
+            }
+            let history = self.votes.history_of(partition, hash);
+            let is_new = history.votes_passed == 0;
+            if (is_new && self.votes.is_full())
+                || (!is_new && now_ms < history.last_vote_ms.saturating_add(grace_ms))
+            {
+                continue;
+            }
+            let batch = eligible.entry((class, history)).or_default();
+            batch.push((leaf.key.clone(), hash));
+        }
+        for ((class, history), items) in eligible {
+            for items in items.chunks(GC_BATCH_SIZE) {
+                if self.queue.len() < MAX_QUEUED_BATCHES {
+                    let eligible = (partition, class, history, items.to_vec());
+                    self.queue.push_back(eligible);
+                } else {
+                    self.overflowed_partitions.insert(partition);
+                }
+            }
+        }
+    }
+
+    /// Times out the current round, starts the next vote and requests rescans of overflowed
+    /// partitions.
+    pub fn tick(&mut self, io: &mut Io<'_>) {
+        let now_ms = io.now.monotonic_ms;
+        let is_timed_out = |round: &GcRound| now_ms >= round.deadline_ms;
+        if self.round.as_ref().is_some_and(is_timed_out) {
+            self.abort_round();
+        }
+        while self.round.is_none()
+            && !self.queue.is_empty()
+            && io.budget.may_start_step(BackgroundTask::TombstoneGc, now_ms)
+        {
+            let Some(eligible) = self.queue.pop_front() else {
+                return;
+            };
+            self.start_vote(io, eligible);
+        }
+        if self.queue.len() < MAX_QUEUED_BATCHES / 2
+            && let Some(partition) = self.overflowed_partitions.pop_first()
+        {
+            // Consecutive votes are at most two grace periods apart; the third is a margin for slow
+            // nodes.
+            let stale_ms = io.repair_settings.tombstone_grace_ms.saturating_mul(3);
+            self.votes.remove_older_than(now_ms.saturating_sub(stale_ms));
+            io.queue_event(InternalEvent::ScrubPartition(partition));
+        }
+    }
+
+    fn start_vote(&mut self, io: &mut Io<'_>, (partition, class, history, mut items): GcBatch) {
+        let cluster = io.cluster;
+        let Some(ring) = cluster.stable_ring() else {
+            return;
+        };
+        // Skip tombstones that went through another vote while this batch was queued.
+        items.retain(|(_, hash)| {
+            self.votes.history_of(partition, *hash).votes_passed == history.votes_passed
+        });
+        let primaries = primaries(ring, partition, class).to_vec();
+        let members: BTreeSet<NodeId> = cluster
+            .membership
+            .members()
+            .filter(|member| member.status != MemberStatus::Removed)
+            .map(|member| member.node)
+            .collect();
+        let now_ms = io.now.monotonic_ms;
+        let skip_vote = is_planted(PlantedBug::TombstonesPurgedByAge);
+        let all_up = members.iter().all(|&node| cluster.is_up(node));
+        if items.is_empty() || primaries.first() != Some(&io.me) || !(all_up || skip_vote) {
+            return;
+        }
+        let round_id = io.next_id();
+        self.round = Some(GcRound {
+            round_id,
+            partition,
+            agreed_indexes: (0..items.len() as u32).collect(),
+            items: items.clone(),
+            history: VoteHistory {
+                votes_passed: if skip_vote { REQUIRED_VOTES } else { history.votes_passed },
+                ..history
+            },
+            pending_nodes: members.clone(),
+            primaries,
+            is_purging: false,
+            deadline_ms: now_ms + RESPONSE_TIMEOUT_MS,
+        });
+        if skip_vote {
+            return self.finish_vote(io);
+        }
+        let vote = AntiEntropyRequest::RequestGcVote {
+            partition,
+            class,
+            layout_version: ring.layout().version(),
+            since_first_vote_ms: match history.votes_passed {
+                0 => 0,
+                _ => now_ms - history.first_vote_ms,
+            },
+            items,
+        };
+        send_to_voters(io, round_id, members, &vote);
+    }
+
+    /// Handles a vote or a purge acknowledgement from a member, which may be this node.
+    pub fn on_response(
+        &mut self,
+        io: &mut Io<'_>,
+        round_id: u64,
+        from: NodeId,
+        response: AntiEntropyResult,
+    ) {
+        let current_round = self.round.as_mut();
+        let Some(round) = current_round.filter(|round| round.round_id == round_id) else {
+            return;
+        };
+        match (round.is_purging, response) {
+            (false, Ok(AntiEntropyResponse::Vote { is_safe_to_purge: true, matching_indexes })) => {
+                if !round.pending_nodes.remove(&from) {
+                    return;
+                }
+                if round.primaries.contains(&from) {
+                    round
+                        .agreed_indexes
+                        .retain(|index| matching_indexes.binary_search(index).is_ok());
+                }
+                if round.pending_nodes.is_empty() {
+                    self.finish_vote(io);
+                }
+            }
+            (true, Ok(AntiEntropyResponse::PurgeAck)) => {
+                if round.pending_nodes.remove(&from) && round.pending_nodes.is_empty() {
+                    self.round = None;
+                }
+            }
+            _ => self.abort_round(),
+        }
+    }
+
+    /// Aborts the round if one of its requests or responses was lost.
+    pub fn on_lost(&mut self, round_id: u64) {
+        let current_round = self.round.as_ref();
+        if current_round.is_some_and(|round| round.round_id == round_id) {
+            self.abort_round();
+        }
+    }
+
+    /// Aborts the current round after an objection or timeout, and resets its tombstones' vote
+    /// history.
+    fn abort_round(&mut self) {
+        let Some(round) = self.round.take() else {
+            return;
+        };
+        let state_hashes = round.items.iter().map(|(_, hash)| *hash);
+        self.votes.remove(round.partition, state_hashes);
+    }
+
+    /// Records a unanimous vote, and sends the purge request if it was the last one required.
+    fn finish_vote(&mut self, io: &mut Io<'_>) {
+        let Some(round) = self.round.take() else {
+            return;
+        };
+        let now_ms = io.now.monotonic_ms;
+        let partition = round.partition;
+        let state_hashes = round.items.iter().map(|(_, hash)| *hash);
+        self.votes.remove(partition, state_hashes);
+        let items = round.items.into_iter().zip(0u32..);
+        let agreed_items = items.filter(|(_, index)| round.agreed_indexes.contains(index));
+        let confirmed: Vec<_> = agreed_items.map(|(item, _)| item).collect();
+        let history = VoteHistory {
+            votes_passed: round.history.votes_passed + 1,
+            first_vote_ms: match round.history.votes_passed {
+                0 => now_ms,
+                _ => round.history.first_vote_ms,
+            },
+            last_vote_ms: now_ms,
+        };
+        if confirmed.is_empty() {
+            return;
+        }
+        if history.votes_passed < REQUIRED_VOTES {
+            let state_hashes = confirmed.iter().map(|(_, hash)| *hash);
+            return self.votes.insert(partition, history, state_hashes);
+        }
+        let round_id = io.next_id();
+        let voters: BTreeSet<NodeId> = round.primaries.iter().copied().collect();
+        self.round = Some(GcRound {
+            round_id,
+            items: confirmed.clone(),
+            pending_nodes: voters.clone(),
+            agreed_indexes: BTreeSet::new(),
+            is_purging: true,
+            deadline_ms: now_ms + RESPONSE_TIMEOUT_MS,
+            ..round
+        });
+        let purge_request = AntiEntropyRequest::PurgeTombstones { partition, items: confirmed };
+        send_to_voters(io, round_id, voters, &purge_request);
+    }
+}
+
+fn send_to_voters(
+    io: &mut Io<'_>,
+    round_id: u64,
+    voters: BTreeSet<NodeId>,
+    request: &AntiEntropyRequest,
+) {
+    for node in voters {
+        let request = request.clone();
+        io.send_request(node, AntiEntropyCaller::TombstoneGc(round_id), request);
+    }
+}

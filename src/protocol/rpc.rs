@@ -1,0 +1,161 @@
+//! Request/response framework for peer requests. A node also sends requests to itself when it is
+//! one of the replicas.
+//!
+//! A request is sent as a [`Message::PeerRequest`] with an id, and its response as a
+//! [`Message::PeerResponse`] with the same id. Each feature implements `PeerRpc` in its own file to
+//! define its request and response types, their validation, the request handler, and the callbacks
+//! for a response or a lost request. A new feature needs only that file and one line in the list
+//! below.
+//!
+//! Guarantees: each caller gets exactly one callback, either with the response to its own request
+//! or to report that the request was lost.
+//!
+//! [`Message::PeerRequest`]: super::message::Message::PeerRequest
+//! [`Message::PeerResponse`]: super::message::Message::PeerResponse
+
+use std::fmt::Debug;
+
+use serde::{Deserialize, Serialize};
+
+use super::id::NodeId;
+use super::machine::Machine;
+use super::message::{MessageId, Rejection};
+use super::{anti_entropy, changes, scan};
+
+/// The peer request type of one feature, with its validation, handler and response callbacks.
+pub(super) trait PeerRpc: Sized {
+    /// The response type of this request.
+    type Response;
+    /// Identifies the component of the sending node that waits for the response.
+    type Caller: Clone + Debug;
+
+    /// Returns whether a correct node could have sent this request. The state machines assume that
+    /// this check has passed.
+    fn is_well_formed(&self) -> bool;
+
+    /// Returns whether a correct node could have sent this response.
+    fn is_response_well_formed(response: &Self::Response) -> bool;
+
+    /// Handles the request on this node, which responds immediately or later. `sender` is the
+    /// sending node and its request id.
+    fn handle(self, machine: &mut Machine, sender: (NodeId, MessageId));
+
+    /// Delivers the response from `responder` to the waiting caller.
+    fn on_response(
+        machine: &mut Machine,
+        caller: Self::Caller,
+        responder: (NodeId, MessageId),
+        response: Result<Self::Response, Rejection>,
+    );
+
+    /// Notifies the waiting caller that `responder` will not respond.
+    fn on_lost(machine: &mut Machine, caller: Self::Caller, responder: (NodeId, MessageId));
+}
+
+/// Conversions from one feature's RPC types to the enums that cover all features. Implemented by
+/// the macro below.
+pub(super) trait RegisteredRpc: PeerRpc {
+    /// Wraps the request and its caller in the enums that cover all features.
+    fn wrap_request(self, caller: Self::Caller) -> (PeerRequest, RpcCaller);
+
+    /// Wraps a response in the enum that covers all features.
+    fn wrap_response(response: Result<Self::Response, Rejection>) -> PeerResponse;
+}
+
+macro_rules! peer_rpcs {
+    ($($(#[$attribute:meta])* $name:ident($request:ty) -> $response:ty,)*) => {
+        /// A peer request, with one variant per feature.
+        #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+        pub enum PeerRequest {
+            $($(#[$attribute])* $name($request),)*
+        }
+
+        /// A response to a peer request. The variants are in the same order as the request
+        /// variants.
+        #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+        pub enum PeerResponse {
+            $($name(Result<$response, Rejection>),)*
+        }
+
+        /// The local component that waits for a response, with one variant per feature.
+        #[derive(Clone, Debug)]
+        pub(super) enum RpcCaller {
+            $($name(<$request as PeerRpc>::Caller),)*
+        }
+
+        impl PeerRequest {
+            /// Returns whether the request satisfies the invariants that the state machines rely
+            /// on.
+            pub fn is_well_formed(&self) -> bool {
+                match self {
+                    $(PeerRequest::$name(request) => request.is_well_formed(),)*
+                }
+            }
+
+            /// Builds the response that rejects this request.
+            pub(super) fn reject(&self, rejection: Rejection) -> PeerResponse {
+                match self {
+                    $(PeerRequest::$name(_) => PeerResponse::$name(Err(rejection)),)*
+                }
+            }
+
+            /// Dispatches the request to its feature's handler.
+            pub(super) fn handle(self, machine: &mut Machine, sender: (NodeId, MessageId)) {
+                match self {
+                    $(PeerRequest::$name(request) => request.handle(machine, sender),)*
+                }
+            }
+        }
+
+        impl PeerResponse {
+            /// Returns whether the response satisfies the invariants that the state machines rely
+            /// on.
+            pub fn is_well_formed(&self) -> bool {
+                match self {
+                    $(PeerResponse::$name(response) => response.iter().all(<$request>::is_response_well_formed),)*
+                }
+            }
+        }
+
+        impl RpcCaller {
+            /// Delivers the response to the caller, or reports the request as lost if the response
+            /// is `None` or belongs to another feature.
+            pub(super) fn deliver_response(
+                self,
+                machine: &mut Machine,
+                responder: (NodeId, MessageId),
+                response: Option<PeerResponse>,
+            ) {
+                match (self, response) {
+                    $((RpcCaller::$name(caller), Some(PeerResponse::$name(response))) => {
+                        <$request>::on_response(machine, caller, responder, response);
+                    })*
+                    $((RpcCaller::$name(caller), _) => <$request>::on_lost(machine, caller, responder),)*
+                }
+            }
+        }
+
+        $(impl RegisteredRpc for $request {
+            fn wrap_request(self, caller: Self::Caller) -> (PeerRequest, RpcCaller) {
+                (PeerRequest::$name(self), RpcCaller::$name(caller))
+            }
+
+            fn wrap_response(response: Result<Self::Response, Rejection>) -> PeerResponse {
+                PeerResponse::$name(response)
+            }
+        })*
+    };
+}
+
+// Append new features at the end: the position in this list is the variant index on the wire. An
+// attribute gives the first format version that supports the variant: `#[serde(serialize_with =
+// "format::only_since::<6, _, _>")]`.
+peer_rpcs! {
+    /// Sent between replicas for anti-entropy and other background repair.
+    AntiEntropy(anti_entropy::AntiEntropyRequest) -> anti_entropy::AntiEntropyResponse,
+    /// Sent by a scan coordinator to read a key range from a replica.
+    Scan(scan::ScanRequest) -> scan::ScanResponse,
+    /// Sent by the node that serves a change feed reader, to fetch a table's changed items from a
+    /// replica.
+    Changes(changes::ChangeLogRequest) -> changes::ChangeBatch,
+}

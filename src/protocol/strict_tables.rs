@@ -1,0 +1,459 @@
+//! Connects strict tables to the node: passes events to its Raft [`RaftGroups`] and executes their
+//! effects.
+//!
+//! Guarantees: a node without strict tables does no Raft work, and each client gets exactly one
+//! response. A first seed that may have lost its disk does not bootstrap Raft groups, since they
+//! could assign table names a second time.
+
+pub mod conversions;
+pub mod derivations;
+mod operations;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::effect::{
+    Effect, ModuleResponse, RequestId, StoreError, StoreReply, StoreRequest, StoreResult,
+};
+use super::id::{ItemKey, NodeId, Partition};
+use super::io::{Io, Job};
+use super::membership::MemberStatus;
+use super::message::{Message, MessageId};
+use super::planted_bugs::{PlantedBug, is_planted};
+use super::ring::Ring;
+use super::strict::groups::{
+    Effect as GroupEffect, Event, Message as GroupMessage, RaftGroups, UnderReplicated,
+};
+use super::strict::request::{
+    Rejection, Request, RequestAttempt, RequestKind, Response, StrictRequestId,
+};
+use super::strict::storage::{StoredNode, StrictStoreReply};
+
+/// Tick interval for the Raft groups while they are idle.
+const IDLE_TICK_MS: u64 = 100;
+
+/// A client request for an item in a strict table.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct StrictItemRequest {
+    pub partition: Partition,
+    pub key: ItemKey,
+    pub kind: RequestKind,
+    /// The client's request id for deduplication. The node generates one if this is `None`.
+    pub attempt: Option<RequestAttempt>,
+    /// Time remaining until the client's deadline.
+    pub timeout_ms: u64,
+}
+
+/// The result of starting a cluster-wide status query of the Raft groups.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum StrictStatusQuery {
+    /// The cluster has no strict tables.
+    NoStrictTables,
+    /// Strict tables are not available yet, for this reason.
+    NotReady(String),
+    /// The query was sent. Its result will be available under this id.
+    Pending(u64),
+}
+
+/// The node component that drives the Raft groups of strict tables.
+#[derive(Default)]
+pub(super) struct StrictTables {
+    /// The Raft state loaded at startup, held until the groups start.
+    stored: Option<StoredNode>,
+    /// `None` until the node needs Raft.
+    groups: Option<Box<RaftGroups>>,
+    /// Whether the groups started from state that an earlier process persisted.
+    is_loaded_from_disk: bool,
+    /// Whether the persisted Raft state turned out to be rolled back. The node then stops
+    /// participating in Raft.
+    is_outdated: bool,
+    /// Peers that were reported to the Raft groups as down.
+    suspected_peers: BTreeSet<NodeId>,
+    /// The ring last passed to the Raft groups, and whether this node's status was `Up` then.
+    last_sent_ring: Option<(Arc<Ring>, bool)>,
+    last_tick_ms: u64,
+    pending_requests: usize,
+    /// Reusable buffer; empty between calls.
+    effects: Vec<GroupEffect>,
+}
+
+impl StrictTables {
+    /// Loads the persisted Raft state, and starts the groups if needed.
+    pub fn load(&mut self, io: &mut Io<'_>, stored: StoredNode) {
+        let has_raft_state = stored.bootstrap_record.is_some() || !stored.groups.is_empty();
+        self.stored = Some(stored);
+        self.is_loaded_from_disk = has_raft_state;
+        match has_raft_state {
+            true => self.start_groups(io),
+            false => self.on_tables_changed(io),
+        }
+    }
+
+    /// Starts the Raft groups when the first strict table appears, and updates their index and
+    /// history settings.
+    pub fn on_tables_changed(&mut self, io: &mut Io<'_>) {
+        if self.groups.is_none() && io.cluster.membership.catalog().has_strict_tables() {
+            return self.start_groups(io);
+        }
+        self.update_derivations(io);
+    }
+
+    /// Passes the tables' index and history settings to the Raft groups.
+    fn update_derivations(&mut self, io: &mut Io<'_>) {
+        let tables = io.cluster.tables().values();
+        let table_derivations =
+            tables.filter_map(|table| derivations::for_table(table).map(Arc::new));
+        let table_derivations: Vec<_> = table_derivations.collect();
+        if !table_derivations.is_empty() {
+            self.step(io, Event::SetDerivations(table_derivations));
+        }
+    }
+
+    /// Stops participating in Raft if gossip shows that this node's disk was rolled back, since it
+    /// may have lost votes and log entries. A node that has the only replica continues.
+    pub fn on_incarnation_renewed(&mut self, io: &mut Io<'_>) {
+        let membership = &io.cluster.membership;
+        let is_replicated = membership.layout().is_some_and(|layout| layout.replicas() > 1);
+        if self.is_loaded_from_disk && is_replicated && membership.was_data_dir_rolled_back() {
+            self.is_outdated = true;
+            self.groups = None;
+            self.pending_requests = 0;
+        }
+    }
+
+    /// Returns whether the node must discard its Raft state and restart.
+    pub fn is_outdated(&self) -> bool {
+        self.is_outdated
+    }
+
+    /// Starts the Raft groups, unless they are running or their stored state is outdated.
+    fn start_groups(&mut self, io: &mut Io<'_>) {
+        if self.groups.is_some() || self.is_outdated {
+            return;
+        }
+        let stored = self.stored.take().unwrap_or_default();
+        let mut seed = (io.rng)();
+        let rng = move || {
+            seed = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
+            splitmix64(seed)
+        };
+        let groups = RaftGroups::new(io.me, stored, io.now, Box::new(rng));
+        self.groups = Some(Box::new(groups));
+        let cluster = io.cluster;
+        let members = cluster.membership.members().map(|member| member.node);
+        let peers = members.filter(|node| *node != cluster.membership.me().node);
+        for node in peers.filter(|node| !cluster.is_up(*node)) {
+            self.on_peer_down(io, node);
+        }
+        self.update_derivations(io);
+        self.update_placement(io);
+    }
+
+    /// Passes the desired replica placement to the Raft groups, if it changed.
+    fn update_placement(&mut self, io: &mut Io<'_>) {
+        let Some(ring) = io.cluster.ring() else {
+            return;
+        };
+        let is_up = io.cluster.membership.me().status == MemberStatus::Up;
+        let is_unchanged = |last_sent_ring: &(Arc<Ring>, bool)| {
+            Arc::ptr_eq(&last_sent_ring.0, ring) && last_sent_ring.1 == is_up
+        };
+        if self.last_sent_ring.as_ref().is_some_and(is_unchanged) {
+            return;
+        }
+        self.last_sent_ring = Some((ring.clone(), is_up));
+        let layout = ring.layout();
+        let replicas = layout.replicas() as usize;
+        let primaries = (0..layout.partitions()).map(|partition| {
+            let partition = Partition(partition);
+            (partition, ring.primaries(partition, replicas).to_vec())
+        });
+        let mut nodes: BTreeSet<NodeId> = layout.nodes().iter().copied().collect();
+        let members = io.cluster.membership.members();
+        let leaving = members.filter(|member| member.status == MemberStatus::Leaving);
+        nodes.extend(leaving.map(|member| member.node));
+        // Include this node even if it has no partitions, since it still serves clients.
+        nodes.extend(is_up.then_some(io.me));
+        let placement = Event::LayoutChanged {
+            primaries: primaries.collect(),
+            nodes: nodes.into_iter().collect(),
+            cluster: io.cluster.membership.cluster().map_or(0, |cluster| cluster.0),
+            is_first_seed: io.cluster.membership.is_first_seed(),
+        };
+        self.step(io, placement);
+        // Report removed nodes as down: the failure detector may drop them before it suspects them.
+        let members = io.cluster.membership.members();
+        let removed = members.filter(|member| member.status == MemberStatus::Removed);
+        for node in removed.map(|member| member.node).collect::<Vec<_>>() {
+            self.on_peer_down(io, node);
+        }
+    }
+
+    /// Delivers an event to the Raft groups and executes their effects.
+    fn step(&mut self, io: &mut Io<'_>, event: Event) {
+        let Some(groups) = &mut self.groups else {
+            return;
+        };
+        groups.step(io.now, event, &mut self.effects);
+        // Module calls that failed immediately; their results are delivered after the loop.
+        let mut output = Vec::new();
+        let mut effects = std::mem::take(&mut self.effects);
+        for effect in effects.drain(..) {
+            match effect {
+                GroupEffect::Send { to, message } => {
+                    let id = MessageId(io.next_id());
+                    let message = Box::new(message);
+                    io.send(to, Message::Strict { id, message });
+                }
+                GroupEffect::Store { job, client_request_id } => {
+                    io.store(Job::Strict(job), StoreRequest::Strict(client_request_id));
+                }
+                GroupEffect::RunOperation { job, run } => {
+                    let immediate_result = operations::submit(io, job, *run);
+                    output.extend(
+                        immediate_result
+                            .map(|output| Event::OperationFinished { job, result: output }),
+                    );
+                }
+                GroupEffect::Respond { client_request_id, response } => {
+                    self.pending_requests = self.pending_requests.saturating_sub(1);
+                    respond(io, RequestId(client_request_id), response);
+                }
+                GroupEffect::Fault { text } => io.effects.push(Effect::ReportFault { text }),
+            }
+        }
+        self.effects = effects;
+        for event in output {
+            self.step(io, event);
+        }
+    }
+
+    /// Passes the result of a module's operation to the Raft groups.
+    pub fn on_module_response(&mut self, io: &mut Io<'_>, job: u64, reply: ModuleResponse) {
+        let output = operations::to_operation_result(reply);
+        self.step(io, Event::OperationFinished { job, result: output });
+    }
+
+    /// Returns why this node must not bootstrap Raft groups, or `None` if it may. Seeds that have
+    /// not responded might already have groups.
+    fn bootstrap_blocker(&self, io: &Io<'_>) -> Option<String> {
+        if self.groups.is_some() || is_planted(PlantedBug::BootstrapWithoutSeeds) {
+            return None;
+        }
+        let unresponsive_seeds = io.cluster.membership.unresponsive_seeds();
+        let unresponsive_seeds: Vec<String> =
+            unresponsive_seeds.iter().map(ToString::to_string).collect();
+        (!unresponsive_seeds.is_empty()).then(|| {
+            format!(
+                "strict tables begin when all its seeds have answered, which may know older ones; \
+                 start {}, or take them from its `seeds` and restart it",
+                unresponsive_seeds.join(" and ")
+            )
+        })
+    }
+
+    /// Passes a client request to the Raft groups, or rejects it if the node is not ready.
+    pub fn on_client(&mut self, io: &mut Io<'_>, request: RequestId, item: StrictItemRequest) {
+        let ready = io.cluster.readiness(io.now.monotonic_ms);
+        let rejection = match ready {
+            Err(reason) => Some(reason),
+            Ok(()) if self.is_outdated => Some(
+                "its data directory is an older copy, and it is about to get strict tables from the \
+                 others; ask another node"
+                    .to_owned(),
+            ),
+            Ok(()) if item.timeout_ms == 0 => Some(
+                "the request came when its time was over, or waited while the node stood still; \
+                 nothing was done, so send it again"
+                    .to_owned(),
+            ),
+            Ok(()) => self.bootstrap_blocker(io),
+        };
+        if let Some(reason) = rejection {
+            return respond(io, request, Response::Rejected(Rejection::NotReady(reason)));
+        }
+        self.start_groups(io);
+        let attempt = item.attempt.unwrap_or_else(|| generate_attempt(io));
+        self.pending_requests += 1;
+        let group_request =
+            Request { partition: item.partition, key: item.key, kind: item.kind, attempt };
+        let event = Event::Client {
+            client_request_id: request.0,
+            request: Arc::new(group_request),
+            timeout_ms: item.timeout_ms,
+        };
+        self.step(io, event);
+    }
+
+    /// Handles a message from a peer's Raft groups.
+    pub fn on_message(&mut self, io: &mut Io<'_>, from: NodeId, message: GroupMessage) {
+        let membership = &io.cluster.membership;
+        let is_member = membership.can_participate() && membership.cluster().is_some();
+        // A message from this cluster's bootstrapped groups makes it safe to start. One from an
+        // earlier cluster does not.
+        let is_from_own_cluster = || message.is_bootstrapped() && membership.member(from).is_some();
+        if is_member && (self.bootstrap_blocker(io).is_none() || is_from_own_cluster()) {
+            self.start_groups(io);
+            self.step(io, Event::Peer { from, message });
+        }
+    }
+
+    /// Notifies the Raft groups that a message was never sent.
+    pub fn on_undelivered(&mut self, io: &mut Io<'_>, to: NodeId, message: GroupMessage) {
+        self.step(io, Event::Undelivered { to, message });
+    }
+
+    /// Passes a store result to the Raft groups.
+    pub fn on_stored(&mut self, io: &mut Io<'_>, job: u64, reply: StoreResult) {
+        let reply: Result<StrictStoreReply, String> = match reply {
+            Ok(StoreReply::Strict(reply)) => Ok(reply),
+            Ok(other) => unreachable!("unexpected reply to a strict store request: {other:?}"),
+            Err(corruption @ StoreError::Corrupt(_)) => {
+                Ok(StrictStoreReply::Unreadable(corruption.to_string()))
+            }
+            Err(error) => Err(error.to_string()),
+        };
+        self.step(io, Event::StoreReply { job, reply });
+    }
+
+    /// Notifies the Raft groups that a peer is suspected or disconnected.
+    pub fn on_peer_down(&mut self, io: &mut Io<'_>, node: NodeId) {
+        // Ignore this node's own id, which a disconnecting clone of it would report.
+        if self.groups.is_some() && node != io.me && self.suspected_peers.insert(node) {
+            self.step(io, Event::NodeDown { node });
+        }
+    }
+
+    /// Clears the suspicion of a peer after receiving a message from it.
+    pub fn on_peer_alive(&mut self, io: &mut Io<'_>, node: NodeId) {
+        if self.suspected_peers.remove(&node) {
+            self.step(io, Event::NodeUp { node });
+        }
+    }
+
+    /// Ticks the Raft groups, at a lower rate while they are idle.
+    pub fn tick(&mut self, io: &mut Io<'_>) {
+        let Some(groups) = &self.groups else {
+            return;
+        };
+        let now_ms = io.now.monotonic_ms;
+        if groups.is_busy() || now_ms >= self.last_tick_ms + IDLE_TICK_MS {
+            self.last_tick_ms = now_ms;
+            self.update_placement(io);
+            self.step(io, Event::Tick);
+        }
+    }
+
+    /// Signals the end of an input batch, so that its reads share one ReadIndex round.
+    pub fn flush_batch(&mut self, io: &mut Io<'_>) {
+        self.step(io, Event::Idle);
+    }
+
+    /// Returns whether any reads are waiting for [`StrictTables::flush_batch`].
+    pub fn has_batched_reads(&self) -> bool {
+        self.groups.as_deref().is_some_and(RaftGroups::has_batched_reads)
+    }
+
+    /// Starts transferring Raft leadership to other nodes before shutdown.
+    pub fn transfer_leadership(&mut self, io: &mut Io<'_>) {
+        self.step(io, Event::Stopping);
+    }
+
+    /// Returns whether no Raft group still needs this node as its leader.
+    pub fn may_stop(&self) -> bool {
+        self.groups.as_ref().is_none_or(|groups| groups.may_stop())
+    }
+
+    /// Returns whether no Raft group still needs this node, so that it can be decommissioned.
+    pub fn may_leave(&self) -> bool {
+        self.groups.as_ref().is_none_or(|groups| groups.may_leave())
+    }
+
+    /// Starts a cluster-wide status query of the Raft groups.
+    pub fn start_status_query(&mut self, io: &mut Io<'_>) -> StrictStatusQuery {
+        if !io.cluster.membership.catalog().has_strict_tables() {
+            return StrictStatusQuery::NoStrictTables;
+        }
+        let reason = self.groups.as_ref().and_then(|groups| groups.not_ready_reason());
+        if let Some(Rejection::NotReady(reason)) = reason {
+            return StrictStatusQuery::NotReady(reason);
+        }
+        self.step(io, Event::CheckStatus);
+        let groups = self.groups.as_ref();
+        groups.map_or(StrictStatusQuery::NoStrictTables, |groups| {
+            StrictStatusQuery::Pending(groups.last_status_check())
+        })
+    }
+
+    /// Returns the under-replicated partitions that a status query found, or `None` while it is
+    /// running.
+    pub fn status_result(&self, query_id: u64) -> Option<&[UnderReplicated]> {
+        self.groups.as_ref().and_then(|groups| groups.under_replicated(query_id))
+    }
+
+    /// Starts a forced reconfiguration of the groups that lost their quorum with the permanently
+    /// failed `lost_nodes`. `None` cancels it.
+    pub fn recover(&mut self, io: &mut Io<'_>, lost_nodes: Option<Vec<NodeId>>) {
+        self.step(io, Event::Recover { lost_nodes });
+    }
+
+    /// Returns the partitions that were forcibly reconfigured, or `None` while recovery is in
+    /// progress.
+    pub fn recovered_partitions(&self) -> Option<Vec<Partition>> {
+        let groups = self.groups.as_ref();
+        groups.map_or(Some(Vec::new()), |groups| groups.recovered_partitions())
+    }
+
+    /// Returns whether the Raft groups are bootstrapped and can accept requests.
+    pub fn has_groups(&self) -> bool {
+        let groups = self.groups.as_ref();
+        groups.is_some_and(|groups| groups.not_ready_reason().is_none())
+    }
+
+    /// Returns the number of this node's Raft groups that have no leader.
+    pub fn leaderless_group_count(&self) -> u64 {
+        let groups = self.groups.as_ref();
+        groups.map_or(0, |groups| groups.leaderless_group_count() as u64)
+    }
+
+    /// Returns the number of row mismatches found between this node and other replicas.
+    pub fn rows_differing(&self) -> u64 {
+        self.groups.as_deref().map_or(0, RaftGroups::rows_differing)
+    }
+
+    /// Returns the partition's Raft leader, or `None` if it is unknown.
+    pub fn leader(&self, partition: Partition) -> Option<NodeId> {
+        self.groups.as_ref()?.leader(partition)
+    }
+
+    /// Returns the number of client requests that await a response.
+    pub fn pending_count(&self) -> usize {
+        self.pending_requests
+    }
+}
+
+/// Generates a request id for a write that has none. The id starts with a timestamp, so that
+/// inserts into the deduplication table are sequential.
+fn generate_attempt(io: &mut Io<'_>) -> RequestAttempt {
+    let request_id = u128::from(io.now.wall_us) << 64 | u128::from((io.rng)());
+    RequestAttempt {
+        request_id: StrictRequestId(request_id.to_be_bytes()),
+        digest: 0,
+        // Zero makes the Raft groups substitute the current time.
+        sent_us: 0,
+        is_first: true,
+    }
+}
+
+fn respond(io: &mut Io<'_>, request: RequestId, response: Response) {
+    let response = Box::new(response);
+    io.effects.push(Effect::Strict { request, response });
+}
+
+/// Applies the SplitMix64 output function to a counter (Steele et al., *Fast Splittable
+/// Pseudorandom Number Generators*, 2014).
+fn splitmix64(count: u64) -> u64 {
+    let mixed = (count ^ (count >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    mixed ^ (mixed >> 31)
+}

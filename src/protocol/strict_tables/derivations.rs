@@ -1,0 +1,56 @@
+//! Translates a table's catalog entry into the secondary indexes and history that its Raft groups
+//! maintain.
+
+use std::sync::Arc;
+
+use super::super::catalog::Table;
+use super::super::strict::derived::history::HistoryDefinition;
+use super::super::strict::derived::index::SecondaryIndex;
+use super::super::strict::derived::{Derivation, KeyPrefix};
+
+/// Returns the table's index and history configuration, or `None` if it has never had either.
+pub fn for_table(table: &Table) -> Option<Derivation> {
+    let revisions = table.creation_versions.as_ref()?;
+    let names = revisions.indexes.keys();
+    Some(Derivation {
+        table: table.id,
+        revision: revisions.revision,
+        history: history(table),
+        indexes: names.filter_map(|name| index(table, name)).collect(),
+    })
+}
+
+/// Returns the table's history configuration, or `None` if history is disabled.
+pub fn history(table: &Table) -> Option<HistoryDefinition> {
+    let created_revision = table.creation_versions.as_ref()?.history;
+    Some(HistoryDefinition {
+        key_prefix: KeyPrefix::from_parts(&[
+            &table.id.0.to_be_bytes(),
+            &created_revision.to_be_bytes(),
+        ]),
+        retention_us: table.definition.history? * 1_000,
+    })
+}
+
+/// Returns the configuration of the named index, or `None` if it does not exist.
+pub fn index(table: &Table, name: &str) -> Option<SecondaryIndex> {
+    let (name, definition) = table.definition.indexes.0.get_key_value(name)?;
+    let created_revision = *table.creation_versions.as_ref()?.indexes.get(name)?;
+    let sort_field = definition.sort_field.as_deref();
+    let key_prefix = KeyPrefix::from_parts(&[
+        &table.id.0.to_be_bytes(),
+        &created_revision.to_be_bytes(),
+        name.as_bytes(),
+        definition.lookup_field.as_bytes(),
+        sort_field.unwrap_or_default().as_bytes(),
+        &[u8::from(definition.is_local), u8::from(sort_field.is_some())],
+    ]);
+    Some(SecondaryIndex {
+        name: Arc::clone(name),
+        key_prefix,
+        lookup_field: definition.lookup_field.clone(),
+        sort_field: definition.sort_field.clone(),
+        is_local: definition.is_local,
+        created_with_table: created_revision == 0,
+    })
+}

@@ -1,0 +1,79 @@
+//! Runs operations on strict table items in the Raft leader's WASM sandbox.
+
+use std::sync::Arc;
+
+use super::super::dot::Dot;
+use super::super::effect::{ModuleRequest, ModuleResponse, ModuleSibling, Operation};
+use super::super::io::{Io, Job};
+use super::super::item::rendering::STATE_CONTENT_TYPE;
+use super::super::siblings::Version;
+use super::super::strict::evaluate::OperationResult;
+use super::super::strict::groups::OperationCall;
+use super::super::strict::request::Rejection;
+use super::conversions::STRICT_ITEM_ACTOR;
+
+/// Submits an operation to the table's module. Returns an immediate failure, or `None` if the
+/// result will arrive later.
+pub fn submit(io: &mut Io<'_>, job: u64, call: OperationCall) -> Option<OperationResult> {
+    let failed =
+        |reason: &str| Some(OperationResult::Failed(Rejection::NotReady(reason.to_owned())));
+    let Some(table) = io.cluster.table(call.key.table()).cloned() else {
+        return failed("it does not know the table yet, or not any more");
+    };
+    let Some(module) = &table.module else {
+        return failed("the table's reconciler has not arrived there yet");
+    };
+    let (counter, written_at_us) = call.event;
+    let dot = |counter| Dot { actor: STRICT_ITEM_ACTOR, counter };
+    let state = call.state.map(|state| ModuleSibling {
+        dot: dot(counter - 1),
+        version: Version::new(Some(state), Arc::from(STATE_CONTENT_TYPE), written_at_us),
+    });
+    let request = ModuleRequest {
+        digest: module.digest,
+        table: table.name.clone(),
+        key: call.key,
+        siblings: state.into_iter().collect(),
+        operation: Some(Operation {
+            edit_base: None,
+            body: call.operation,
+            dot: dot(counter),
+            written_at_us,
+            // The Raft group deduplicates retries, so the module needs no operation id.
+            operation_id: None,
+        }),
+        validate_only: false,
+        render: true,
+        max_output_bytes: table.definition.max_value_bytes,
+        other_versions: table.fallback_modules.clone(),
+        is_substitute: false,
+    };
+    io.run_module(Job::StrictModuleCall(job), request);
+    None
+}
+
+/// Converts a module's response into the operation result for the Raft group.
+pub fn to_operation_result(reply: ModuleResponse) -> OperationResult {
+    let failed = |reason: &str| OperationResult::Failed(Rejection::ModuleFailed(reason.to_owned()));
+    match reply {
+        ModuleResponse::Done { value: Some(state), view: Some(view) } => OperationResult::Item {
+            state: (state != view.body).then_some(state),
+            value: view.body,
+            content_type: view.content_type,
+        },
+        ModuleResponse::BadOperation { reason, is_always_invalid: is_invalid } => {
+            OperationResult::Rejected { reason: reason.into(), is_invalid }
+        }
+        ModuleResponse::Failed(reason) | ModuleResponse::Rejected(reason) => failed(&reason),
+        ModuleResponse::Missing => OperationResult::Failed(Rejection::NotReady(
+            "the table's reconciler has not arrived there yet".to_owned(),
+        )),
+        ModuleResponse::Overloaded => OperationResult::Failed(Rejection::Overloaded),
+        ModuleResponse::Quarantined(reason) => {
+            OperationResult::Failed(Rejection::Quarantined(reason))
+        }
+        ModuleResponse::Unresolved | ModuleResponse::Done { .. } => {
+            failed("it gave no state for the operation")
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! Substitutes newer builds for built-in modules that have changed since their first release.
+//!
+//! Every catalog refers to built-in modules by digest, and older nodes run the released binaries,
+//! which never change. A built-in therefore keeps its digest, and downloads return the released
+//! binary, but this node executes the latest build under that digest.
+//!
+//! Guarantees: the latest and released builds can read each other's states and both give the
+//! documented results, so mixed-version clusters and downgrades work.
+
+use std::sync::LazyLock;
+
+use super::registry::{LATEST_BUILT_INS, built_ins};
+use crate::protocol::catalog::Digest;
+
+/// The latest build of each changed built-in module, keyed by its released digest.
+static UPDATES_BY_DIGEST: LazyLock<Vec<(Digest, &[u8])>> = LazyLock::new(|| {
+    let released = built_ins().iter();
+    let newest = |name: &str, bytes: &[u8]| {
+        let mut changed = LATEST_BUILT_INS.iter().filter(|(_, newest)| *newest != bytes);
+        changed.find(|(candidate, _)| *candidate == name)
+    };
+    released.filter_map(|(name, bytes)| Some((Digest::of(bytes), newest(name, bytes)?.1))).collect()
+});
+
+/// Returns the updated binary to execute for `digest`, or `None` if the module has no update.
+pub fn latest_build(digest: Digest) -> Option<&'static [u8]> {
+    let found = UPDATES_BY_DIGEST.iter().find(|(candidate, _)| *candidate == digest);
+    found.map(|(_, latest_build)| *latest_build)
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::protocol::dot::{Actor, Dot, Epoch};
+    use crate::protocol::effect::{ModuleRequest, ModuleResponse, ModuleSibling, Operation};
+    use crate::protocol::id::{ItemKey, NodeId, TableId};
+    use crate::protocol::siblings::Version;
+    use crate::wasm::{Sandbox, SandboxLimits, run_blocking};
+
+    /// Appending this section changes a module's digest, so that the released binary runs instead
+    /// of its update.
+    const EMPTY_CUSTOM_SECTION: &[u8] = &[0, 2, 1, b'x'];
+
+    struct ModuleBuilds {
+        sandbox: Sandbox,
+        newest: Digest,
+        released: Digest,
+    }
+
+    impl ModuleBuilds {
+        fn load(name: &str) -> Self {
+            let found = built_ins().iter().find(|(candidate, _)| *candidate == name);
+            let (_, bytes) = found.expect("it is built in");
+            let sandbox = Sandbox::new(SandboxLimits::default(), None).expect("a sandbox");
+            let newest = sandbox.load(bytes).expect("it runs");
+            let released = sandbox.load(&[bytes, EMPTY_CUSTOM_SECTION].concat());
+            let released = released.expect("it runs");
+            assert_eq!(newest.digest(), Digest::of(bytes), "the update keeps the released digest");
+            assert!(newest.supports_idempotency() && !released.supports_idempotency());
+            ModuleBuilds { newest: newest.digest(), released: released.digest(), sandbox }
+        }
+
+        /// Merges `states`, then applies an operation with the given dot and optional idempotency
+        /// key. Returns the new state and its rendered view.
+        fn apply(
+            &self,
+            module: Digest,
+            states: &[&Bytes],
+            (operation, operation_id): (&str, Option<u64>),
+            (node, counter): (u64, u64),
+        ) -> (Bytes, String) {
+            let dot = |node, counter| Dot {
+                actor: Actor { node: NodeId(node), epoch: Epoch(9) },
+                counter,
+            };
+            let siblings = states.iter().zip(1..).map(|(state, number)| ModuleSibling {
+                dot: dot(number, 1),
+                version: Version::new(Some((*state).clone()), "".into(), number),
+            });
+            let request = ModuleRequest {
+                digest: module,
+                table: "t".into(),
+                key: ItemKey::new(TableId(1), b"k", None),
+                siblings: siblings.collect(),
+                operation: Some(Operation {
+                    edit_base: None,
+                    body: Bytes::copy_from_slice(operation.as_bytes()),
+                    dot: dot(node, counter),
+                    written_at_us: 1,
+                    operation_id,
+                }),
+                validate_only: false,
+                render: true,
+                max_output_bytes: 1 << 20,
+                other_versions: std::sync::Arc::default(),
+                is_substitute: false,
+            };
+            match run_blocking(&self.sandbox, &request) {
+                ModuleResponse::Done { value: Some(state), view: Some(view) } => {
+                    (state, String::from_utf8_lossy(&view.body).into_owned())
+                }
+                other => panic!("{other:?}"),
+            }
+        }
+    }
+
+    /// Two nodes apply the same operation, and the first also applies a later one. The released
+    /// build then merges and extends the states, followed by the latest build.
+    #[test]
+    fn latest_and_released_builds_read_each_others_states() {
+        for (name, retried_op, other_op, duplicated_view, deduplicated_view) in [
+            ("pn-counter", r#"{"add":1}"#, r#"{"add":10}"#, "22", "31"),
+            ("or-cart", r#"{"add":"a"}"#, r#"{"add":"b"}"#, r#"{"a":2,"b":2}"#, r#"{"a":1,"b":3}"#),
+            ("or-set", r#"{"add":"a"}"#, r#"{"add":"b"}"#, r#"["a","b"]"#, r#"["a","b"]"#),
+            (
+                "lww-map",
+                r#"{"set":{"a":1}}"#,
+                r#"{"set":{"b":2}}"#,
+                r#"{"a":1,"b":2}"#,
+                r#"{"a":1,"b":2}"#,
+            ),
+        ] {
+            let builds = ModuleBuilds::load(name);
+            let (newest, released) = (builds.newest, builds.released);
+            let (first, _) = builds.apply(newest, &[], (retried_op, Some(7)), (1, 1));
+            let (later, _) = builds.apply(newest, &[&first], (other_op, Some(8)), (1, 2));
+            let (other, _) = builds.apply(newest, &[], (retried_op, Some(7)), (2, 1));
+            let states = [&first, &later, &other];
+            let (old, view) = builds.apply(released, &states, (other_op, None), (3, 1));
+            assert_eq!(view, duplicated_view, "{name}: the released build does not deduplicate");
+            let (state, view) = builds.apply(newest, &[&old], (other_op, Some(9)), (2, 2));
+            assert_eq!(view, deduplicated_view, "{name}");
+            let (_, view) = builds.apply(released, &[&old, &state], (retried_op, None), (3, 2));
+            assert!(!view.is_empty());
+            // Retrying an operation that the state already contains has no effect, even on another
+            // node.
+            let (_, view) = builds.apply(newest, &[&state], (retried_op, Some(7)), (4, 1));
+            assert_eq!(view, deduplicated_view, "{name}");
+        }
+    }
+}

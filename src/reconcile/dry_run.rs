@@ -1,0 +1,179 @@
+//! Dry-runs modules on stored items, isolated from the modules that serve requests.
+//!
+//! A [`DryRunSandbox`] is a separate sandbox with the production limits.
+//!
+//! Guarantees: results match production, because the binary, limits and arguments are the same. A
+//! dry run does not affect production statistics, uses no production instances and writes nothing
+//! to disk. Dropping the sandbox frees everything. A call may consume its entire fuel limit, so do
+//! not make calls on a thread that serves clients.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::laws::{self, Samples, Settings};
+use super::registry::describe;
+use super::wasm::{
+    CallContext, CallError, InvalidModule, LoadedModule, MergeOutcome, Sandbox, SandboxError,
+    SandboxLimits, take_debug_output, thread_fuel_consumed,
+};
+use crate::clock::{Clock, SystemClock};
+use crate::protocol::catalog::{Digest, LawCheckResult, ModuleInfo};
+use crate::protocol::dot::{Actor, Dot, Epoch};
+use crate::protocol::effect::{
+    ModuleCost, ModuleRequest, ModuleResponse, ModuleSibling, Operation, RenderedView,
+};
+use crate::protocol::id::NodeId;
+
+/// An error preparing a module for a dry run.
+#[derive(Debug, thiserror::Error)]
+pub enum DryRunError {
+    #[error(transparent)]
+    Sandbox(#[from] SandboxError),
+    #[error(transparent)]
+    Invalid(#[from] InvalidModule),
+}
+
+/// An isolated sandbox for dry runs of modules.
+pub struct DryRunSandbox {
+    sandbox: Sandbox,
+    modules: BTreeMap<Digest, Arc<LoadedModule>>,
+    clock: SystemClock,
+}
+
+impl DryRunSandbox {
+    /// Creates an empty sandbox with the given limits.
+    pub fn new(limits: SandboxLimits) -> Result<Self, DryRunError> {
+        Ok(DryRunSandbox {
+            sandbox: Sandbox::new(limits, None)?,
+            modules: BTreeMap::new(),
+            clock: SystemClock::new(),
+        })
+    }
+
+    /// Compiles a module and returns its metadata, without running the law check. Blocks during
+    /// compilation.
+    pub fn prepare(&mut self, bytes: &[u8]) -> Result<ModuleInfo, DryRunError> {
+        let loaded = self.sandbox.prepare(bytes)?;
+        let info = describe(&loaded, LawCheckResult::Unchecked);
+        self.modules.insert(info.digest, loaded);
+        Ok(info)
+    }
+
+    /// Runs the same law check as for an upload on a prepared module. May block for several
+    /// seconds.
+    pub fn check_laws(&self, digest: Digest, seed: u64) -> LawCheckResult {
+        let Some(loaded) = self.modules.get(&digest) else {
+            return LawCheckResult::Unchecked;
+        };
+        let report = laws::check(
+            &self.sandbox,
+            loaded,
+            &Samples::Module,
+            Settings::new(seed, laws::DEFAULT_CASES),
+            &mut |_| ControlFlow::Continue(()),
+        );
+        laws::lawfulness(&report.verdict)
+    }
+
+    /// Computes the result that a read would return: merges multiple siblings, passes a single one
+    /// through, and renders the result for a data type.
+    pub fn run(&self, request: &ModuleRequest) -> (ModuleResponse, ModuleCost) {
+        self.run_measured(request, |call, loaded| match &request.siblings[..] {
+            [only] => self.render(request, loaded, only.version.value.clone()),
+            siblings => self.fold(request, loaded, call, siblings),
+        })
+    }
+
+    /// Drains the output and panic messages that modules have produced. Must be called on the
+    /// thread that ran them.
+    pub fn take_output(&self) -> String {
+        take_debug_output()
+    }
+
+    /// Works like [`Self::run`], but also merges a single sibling. A data type must accept its own
+    /// stored state as merge input, because that occurs when a replica rejoins.
+    pub fn force_merge(&self, request: &ModuleRequest) -> (ModuleResponse, ModuleCost) {
+        self.run_measured(request, |call, loaded| {
+            self.fold(request, loaded, call, &request.siblings)
+        })
+    }
+
+    /// Applies `operations` in order to a nonexistent item and returns the rendered result.
+    pub fn apply_operations(
+        &self,
+        request: &ModuleRequest,
+        operations: impl Iterator<Item = Bytes>,
+    ) -> ModuleResponse {
+        let actor = Actor { node: NodeId::from_name("a trial"), epoch: Epoch(0) };
+        let result = self.run_measured(request, |call, loaded| {
+            let mut state: Option<Bytes> = None;
+            for (body, counter) in operations.zip(1..) {
+                let operation = Operation {
+                    edit_base: None,
+                    body,
+                    dot: Dot { actor, counter },
+                    written_at_us: counter,
+                    operation_id: None,
+                };
+                let applied = self.sandbox.apply(loaded, call, state.as_deref(), &operation);
+                state = Some(applied?);
+            }
+            self.render(request, loaded, state)
+        });
+        result.0
+    }
+
+    fn run_measured(
+        &self,
+        request: &ModuleRequest,
+        work: impl FnOnce(&CallContext<'_>, &LoadedModule) -> Result<ModuleResponse, CallError>,
+    ) -> (ModuleResponse, ModuleCost) {
+        let Some(loaded) = self.modules.get(&request.digest) else {
+            return (ModuleResponse::Missing, ModuleCost::default());
+        };
+        let call = CallContext::new(&request.table, &request.key, request.max_output_bytes);
+        let (started_us, fuel_before) = (self.clock.now().wall_us, thread_fuel_consumed());
+        let reply = match work(&call, loaded) {
+            Ok(reply) => reply,
+            Err(CallError::Busy) => ModuleResponse::Overloaded,
+            Err(failure) => ModuleResponse::Failed(failure.to_string()),
+        };
+        let cost = ModuleCost {
+            fuel: thread_fuel_consumed().wrapping_sub(fuel_before),
+            time_us: self.clock.now().wall_us.saturating_sub(started_us),
+        };
+        (reply, cost)
+    }
+
+    fn fold(
+        &self,
+        request: &ModuleRequest,
+        loaded: &LoadedModule,
+        call: &CallContext<'_>,
+        siblings: &[ModuleSibling],
+    ) -> Result<ModuleResponse, CallError> {
+        match self.sandbox.fold(loaded, call, siblings)? {
+            MergeOutcome::Merged(value) => self.render(request, loaded, Some(value.into())),
+            MergeOutcome::Deleted => self.render(request, loaded, None),
+            MergeOutcome::Unresolved => Ok(ModuleResponse::Unresolved),
+        }
+    }
+
+    fn render(
+        &self,
+        request: &ModuleRequest,
+        loaded: &LoadedModule,
+        value: Option<Bytes>,
+    ) -> Result<ModuleResponse, CallError> {
+        let view: Option<RenderedView> = match &value {
+            Some(state) if loaded.kind().takes_operations() => {
+                Some(self.sandbox.render(loaded, state, request.max_output_bytes)?)
+            }
+            _ => None,
+        };
+        Ok(ModuleResponse::Done { value, view })
+    }
+}

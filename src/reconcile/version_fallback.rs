@@ -1,0 +1,242 @@
+//! Falls back to other versions of a module for items that the current version rejects.
+//!
+//! After an upload or rollback, the current version may reject or fail on stored data. The other
+//! versions are then tried in turn. If one accepts the item, the version change caused a
+//! regression.
+//!
+//! Guarantees: if the current version cannot read a data type's state, a version that could have
+//! written it serves reads and operations, so the item stays usable. Plain client values are merged
+//! only by the current version, which may reject them deliberately. In both cases the item is
+//! reported as *regressed* until [`REGRESSION_TTL_MS`] after the last request for it.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use super::quarantine::{LastFailure, ModuleHealth};
+use super::{ModuleCallback, ModuleRunner, single_flight};
+use crate::clock::Clock;
+use crate::protocol::catalog::Digest;
+use crate::protocol::effect::{ModuleRequest, ModuleResponse};
+use crate::protocol::time::Now;
+
+/// How long an item is reported as regressed after its last request. This is longer than an alert
+/// takes to fire.
+pub const REGRESSION_TTL_MS: u64 = 3_600_000;
+/// Maximum number of rejected items tracked per module. The least recently requested is evicted.
+pub const MAX_TRACKED_ITEMS: usize = 1_024;
+/// Minimum interval between fallback attempts for an item when their result would not change the
+/// response.
+const RECHECK_INTERVAL_MS: u64 = 60_000;
+
+/// An item that the current module version rejects or fails on.
+#[derive(Clone, Debug)]
+struct RejectedItem {
+    failure: LastFailure,
+    /// Whether another version of the module accepts the item.
+    is_regressed: bool,
+    checked_at_ms: u64,
+    last_request_ms: u64,
+}
+
+/// Tracks the rejected items of each module.
+#[derive(Default, Debug)]
+struct RejectionTracker {
+    modules: BTreeMap<Digest, BTreeMap<u64, RejectedItem>>,
+}
+
+impl RejectionTracker {
+    /// Returns whether another module version accepts the item, or `None` if that has not been
+    /// checked recently.
+    fn cached_is_regressed(&mut self, request: &ModuleRequest, now: Now) -> Option<bool> {
+        let items = self.modules.get_mut(&request.digest)?;
+        let item = items.get_mut(&single_flight::hash_item(request))?;
+        item.last_request_ms = now.monotonic_ms;
+        (now.monotonic_ms < item.checked_at_ms + RECHECK_INTERVAL_MS).then_some(item.is_regressed)
+    }
+
+    fn record_rejection(
+        &mut self,
+        request: &ModuleRequest,
+        error: &str,
+        is_regressed: bool,
+        now: Now,
+    ) {
+        let items = self.modules.entry(request.digest).or_default();
+        let failure = LastFailure {
+            error: error.to_owned(),
+            at_us: now.wall_us,
+            table: request.table.clone(),
+            key: request.key.clone(),
+        };
+        let item = RejectedItem {
+            failure,
+            is_regressed,
+            checked_at_ms: now.monotonic_ms,
+            last_request_ms: now.monotonic_ms,
+        };
+        items.insert(single_flight::hash_item(request), item);
+        if items.len() > MAX_TRACKED_ITEMS {
+            let oldest = items.iter().min_by_key(|(_, item)| item.last_request_ms);
+            if let Some(item) = oldest.map(|(item, _)| *item) {
+                items.remove(&item);
+            }
+        }
+    }
+
+    fn remove(&mut self, request: &ModuleRequest) {
+        if let Some(items) = self.modules.get_mut(&request.digest) {
+            items.remove(&single_flight::hash_item(request));
+            if items.is_empty() {
+                self.modules.remove(&request.digest);
+            }
+        }
+    }
+
+    /// Returns, per module, the last failure of each recently requested item that only another
+    /// version accepts.
+    fn regressed_items(&self, now: Now) -> BTreeMap<Digest, Vec<LastFailure>> {
+        let is_recent_regression = |item: &&RejectedItem| {
+            item.is_regressed
+                && now.monotonic_ms < item.last_request_ms.saturating_add(REGRESSION_TTL_MS)
+        };
+        let modules = self.modules.iter();
+        let modules = modules.map(|(digest, items)| {
+            let items = items.values().filter(is_recent_regression);
+            (*digest, items.map(|item| item.failure.clone()).collect())
+        });
+        modules.filter(|(_, items): &(_, Vec<_>)| !items.is_empty()).collect()
+    }
+}
+
+/// Wraps a module runner to try other module versions when the current one rejects an item.
+#[derive(Clone)]
+pub struct VersionFallbackRunner {
+    inner: Arc<dyn ModuleRunner>,
+    clock: Arc<dyn Clock>,
+    tracker: Arc<Mutex<RejectionTracker>>,
+    /// Set once a rejection has been recorded. Until then, successful merges skip the tracker's
+    /// lock.
+    has_rejections: Arc<AtomicBool>,
+}
+
+fn lock(tracker: &Mutex<RejectionTracker>) -> MutexGuard<'_, RejectionTracker> {
+    tracker.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Returns the reason if the module rejected its input, failed or left the conflict unresolved, and
+/// `None` otherwise.
+fn failure_reason(reply: &ModuleResponse) -> Option<&str> {
+    match reply {
+        ModuleResponse::Rejected(reason)
+        | ModuleResponse::Failed(reason)
+        | ModuleResponse::Quarantined(reason) => Some(reason),
+        ModuleResponse::Unresolved => Some("it declines to decide"),
+        ModuleResponse::Done { .. }
+        | ModuleResponse::BadOperation { .. }
+        | ModuleResponse::Missing
+        | ModuleResponse::Overloaded => None,
+    }
+}
+
+/// A request that the current module version rejected, held while other versions are tried.
+struct PendingFallback {
+    request: ModuleRequest,
+    reply: ModuleResponse,
+    fuel: u64,
+    callback: ModuleCallback,
+}
+
+impl VersionFallbackRunner {
+    /// Creates a runner that executes all module versions on `inner`.
+    pub fn new(inner: Arc<dyn ModuleRunner>, clock: Arc<dyn Clock>) -> Self {
+        VersionFallbackRunner {
+            inner,
+            clock,
+            tracker: Arc::default(),
+            has_rejections: Arc::default(),
+        }
+    }
+
+    fn on_response(
+        &self,
+        request: ModuleRequest,
+        reply: ModuleResponse,
+        fuel: u64,
+        callback: ModuleCallback,
+    ) {
+        if failure_reason(&reply).is_none() {
+            let succeeded = matches!(reply, ModuleResponse::Done { .. });
+            if succeeded && self.has_rejections.load(Ordering::Relaxed) {
+                lock(&self.tracker).remove(&request);
+            }
+            return callback(reply, fuel);
+        }
+        let is_data_type = request.render || request.operation.is_some();
+        let cached_is_regressed =
+            lock(&self.tracker).cached_is_regressed(&request, self.clock.now());
+        // Skip the fallback if it cannot change the response: it never serves plain values, and
+        // serves a data type's state only if it accepts that state.
+        if cached_is_regressed.is_some_and(|is_regressed| !is_data_type || !is_regressed) {
+            return callback(reply, fuel);
+        }
+        let pending = PendingFallback { request, reply, fuel, callback };
+        self.try_version(pending, 0);
+    }
+
+    /// Tries the fallback version at `index`, and continues with the next one if it also rejects
+    /// the item.
+    fn try_version(&self, pending: PendingFallback, index: usize) {
+        let Some(fallback_digest) = pending.request.other_versions.get(index).copied() else {
+            self.record_rejection(&pending, false);
+            return (pending.callback)(pending.reply, pending.fuel);
+        };
+        let request_copy = ModuleRequest {
+            digest: fallback_digest,
+            other_versions: Arc::default(),
+            is_substitute: true,
+            ..pending.request.clone()
+        };
+        let this = self.clone();
+        let on_response = move |reply: ModuleResponse, fuel| {
+            let mut pending = pending;
+            pending.fuel += fuel;
+            if !matches!(reply, ModuleResponse::Done { .. } | ModuleResponse::BadOperation { .. }) {
+                return this.try_version(pending, index + 1);
+            }
+            this.record_rejection(&pending, true);
+            let is_data_type = pending.request.render || pending.request.operation.is_some();
+            let response = if is_data_type { reply } else { pending.reply };
+            (pending.callback)(response, pending.fuel);
+        };
+        self.inner.submit(request_copy, Box::new(on_response));
+    }
+
+    fn record_rejection(&self, pending: &PendingFallback, is_regressed: bool) {
+        let error = failure_reason(&pending.reply).unwrap_or_default();
+        let now = self.clock.now();
+        lock(&self.tracker).record_rejection(&pending.request, error, is_regressed, now);
+        self.has_rejections.store(true, Ordering::Relaxed);
+    }
+}
+
+impl ModuleRunner for VersionFallbackRunner {
+    fn submit(&self, request: ModuleRequest, callback: ModuleCallback) {
+        // New writes are validated by the current version only.
+        if request.validate_only || request.other_versions.is_empty() {
+            return self.inner.submit(request, callback);
+        }
+        let (this, request_copy) = (self.clone(), request.clone());
+        let on_response = move |reply, fuel| this.on_response(request_copy, reply, fuel, callback);
+        self.inner.submit(request, Box::new(on_response));
+    }
+
+    fn module_health(&self) -> BTreeMap<Digest, ModuleHealth> {
+        let mut health = self.inner.module_health();
+        let regressed_items = lock(&self.tracker).regressed_items(self.clock.now());
+        for (digest, items) in regressed_items {
+            health.entry(digest).or_default().regressed_items = items;
+        }
+        health
+    }
+}

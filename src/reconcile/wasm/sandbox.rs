@@ -1,0 +1,553 @@
+//! The sandbox: owns the wasmtime engine and the loaded modules, and executes module calls.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError, RwLock};
+
+use bytes::Bytes;
+use wasmtime::component::{ComponentExportIndex, ComponentNamedList, Lift, Lower};
+use wasmtime::{Engine, ResourceLimiter, Store, StoreContextMut, Trap, UpdateDeadline};
+
+use super::abi::{self, MergeOutcome, ModuleDescription};
+use super::code_cache::CodeCache;
+use super::debug_output::DebugOutput;
+use super::engine::{
+    MAX_CONCURRENT_CALLS, MAX_CORE_INSTANCES, MAX_MEMORIES, MAX_TABLE_ELEMENTS, MAX_TABLES, engine,
+};
+use super::epochs::{EPOCH_MS, EpochTicker};
+use super::failure::{CallError, CallLimits, InvalidModule, classify, to_single_line};
+use super::limits::SandboxLimits;
+use super::module::{Counters, LoadedModule, compile, encode, link};
+use super::workers::on_time_slice_expired;
+use crate::protocol::catalog::Digest;
+use crate::protocol::effect::{ModuleSibling, Operation, RenderedView};
+use crate::protocol::id::ItemKey;
+use crate::{ModuleStats, built_in_updates};
+
+/// Maximum number of loaded modules per node, equal to the catalog's limit on reconcilers. Each
+/// takes a few hundred kilobytes of compiled code.
+pub const MAX_LOADED_MODULES: usize = 1024;
+/// A call's time slice in the fast lane: about 20 ms, a thousand times a typical merge.
+const TIME_SLICE_EPOCHS: u64 = 2;
+/// The interval at which a long-running call checks for shutdown or cancellation.
+const RECHECK_INTERVAL_EPOCHS: u64 = 50;
+/// Allowance on top of the output limit for a result's lengths, names and content types.
+const OUTPUT_OVERHEAD_BYTES: u64 = 64 << 10;
+/// Output limit for generated law check samples. In practice, the module's memory limit is reached
+/// first.
+const MAX_SAMPLES_BYTES: u64 = 16 << 20;
+/// Maximum length of a rendered view's content type, which is sent as an HTTP header.
+const MAX_CONTENT_TYPE_BYTES: usize = 256;
+
+thread_local! {
+    /// Total fuel consumed by module calls on this thread.
+    static FUEL_CONSUMED: Cell<u64> = const { Cell::new(0) };
+}
+
+/// Returns the total fuel consumed by module calls on this thread. Calls run on the caller's
+/// thread, so the difference between two readings is the cost of the calls in between.
+pub fn thread_fuel_consumed() -> u64 {
+    FUEL_CONSUMED.get()
+}
+
+/// An error creating a sandbox.
+#[derive(Debug, thiserror::Error)]
+pub enum SandboxError {
+    #[error("failed to start the WebAssembly engine; are the limits too large for this machine?")]
+    Engine(#[source] Box<dyn std::error::Error + Send + Sync>),
+    #[error("failed to open the compiled code cache directory")]
+    Cache(#[source] io::Error),
+    #[error("failed to spawn a sandbox thread")]
+    Thread(#[source] io::Error),
+}
+
+/// Compiles WebAssembly modules and calls them under resource limits.
+pub struct Sandbox {
+    engine: Engine,
+    limits: SandboxLimits,
+    cache: Option<CodeCache>,
+    modules: RwLock<BTreeMap<Digest, Arc<LoadedModule>>>,
+    pub(super) epoch_ticker: EpochTicker,
+}
+
+/// Host-side state of one module call: memory accounting, the remaining time and captured output.
+pub(super) struct InstanceState {
+    memory_limit_bytes: usize,
+    memory_used: usize,
+    memory_denied: bool,
+    /// Epochs remaining until the wall-clock timeout.
+    epochs_left: u64,
+    /// Whether the host aborted the call because of overload, shutdown or cancellation.
+    is_aborted: bool,
+    /// Debug output and panic messages from the module.
+    output: DebugOutput,
+}
+
+/// Returns the number of epochs until the call's next check, and deducts it from the remaining
+/// time.
+fn next_epoch_deadline(state: &mut InstanceState, epochs: u64) -> u64 {
+    let epochs = epochs.clamp(1, state.epochs_left.max(1));
+    state.epochs_left = state.epochs_left.saturating_sub(epochs);
+    epochs
+}
+
+/// Wasmtime's epoch callback: interrupts a call that has timed out or must be aborted, and
+/// otherwise extends its deadline.
+fn on_epoch_deadline(
+    mut context: StoreContextMut<'_, InstanceState>,
+) -> wasmtime::Result<UpdateDeadline> {
+    let state = context.data_mut();
+    if state.epochs_left == 0 {
+        return Err(Trap::Interrupt.into());
+    }
+    if !on_time_slice_expired() {
+        state.is_aborted = true;
+        return Err(Trap::Interrupt.into());
+    }
+    Ok(UpdateDeadline::Continue(next_epoch_deadline(state, RECHECK_INTERVAL_EPOCHS)))
+}
+
+impl ResourceLimiter for InstanceState {
+    fn memory_growing(
+        &mut self,
+        current: usize,
+        desired: usize,
+        _maximum: Option<usize>,
+    ) -> wasmtime::Result<bool> {
+        let growth_bytes = desired.saturating_sub(current);
+        if self.output.try_capture(growth_bytes) {
+            return Ok(false);
+        }
+        let used = self.memory_used + growth_bytes;
+        let allowed = used <= self.memory_limit_bytes;
+        if allowed {
+            self.memory_used = used;
+        }
+        self.memory_denied |= !allowed;
+        Ok(allowed)
+    }
+
+    fn table_growing(
+        &mut self,
+        _current: usize,
+        desired: usize,
+        _maximum: Option<usize>,
+    ) -> wasmtime::Result<bool> {
+        Ok(desired <= MAX_TABLE_ELEMENTS)
+    }
+
+    fn instances(&self) -> usize {
+        MAX_CORE_INSTANCES as usize
+    }
+
+    fn memories(&self) -> usize {
+        MAX_MEMORIES as usize
+    }
+
+    fn tables(&self) -> usize {
+        MAX_TABLES as usize
+    }
+}
+
+impl Sandbox {
+    /// Creates an empty sandbox. Compiled code is cached in `cache_dir`, if given. Cached code runs
+    /// unverified, so other users must not be able to write to that directory.
+    pub fn new(limits: SandboxLimits, cache_dir: Option<PathBuf>) -> Result<Self, SandboxError> {
+        let engine = engine(&limits).map_err(|error| SandboxError::Engine(error.into()))?;
+        Sandbox::with_engine(engine, limits, cache_dir)
+    }
+
+    /// Creates a sandbox on an existing engine, which must have been configured with the same
+    /// limits.
+    pub(super) fn with_engine(
+        engine: Engine,
+        limits: SandboxLimits,
+        cache_dir: Option<PathBuf>,
+    ) -> Result<Self, SandboxError> {
+        let cache = cache_dir
+            .map(|dir| CodeCache::open(dir, &engine))
+            .transpose()
+            .map_err(SandboxError::Cache)?;
+        let epoch_ticker = EpochTicker::start(&engine).map_err(SandboxError::Thread)?;
+        Ok(Sandbox { engine, limits, cache, modules: RwLock::default(), epoch_ticker })
+    }
+
+    /// Returns the resource limits applied to each call.
+    pub fn limits(&self) -> &SandboxLimits {
+        &self.limits
+    }
+
+    /// Wraps a core module in a component, as [`Sandbox::prepare`] does. A component is returned
+    /// unchanged.
+    pub fn encode(&self, bytes: &[u8]) -> Result<Vec<u8>, InvalidModule> {
+        encode(&self.engine, bytes)
+    }
+
+    /// Compiles a module without registering it for requests. Blocks for tens of milliseconds.
+    pub fn prepare(&self, bytes: &[u8]) -> Result<Arc<LoadedModule>, InvalidModule> {
+        let digest = Digest::of(bytes);
+        if let Some(loaded) = self.get_module(digest) {
+            return Ok(loaded);
+        }
+        // A built-in module keeps its released digest, but its latest build is executed.
+        let (code, code_digest) = match built_in_updates::latest_build(digest) {
+            Some(newest) => (newest, Digest::of(newest)),
+            None => (bytes, digest),
+        };
+        let cached = self.cache.as_ref().and_then(|cache| cache.get(&self.engine, code_digest));
+        let component = match cached {
+            Some(component) => component,
+            None => {
+                let component = compile(&self.engine, &encode(&self.engine, code)?)?;
+                // Link first, so that invalid modules are not cached.
+                link(&self.engine, &component)?;
+                if let Some(cache) = &self.cache {
+                    cache.put(code_digest, &component);
+                }
+                component
+            }
+        };
+        let (instance_pre, exports) = link(&self.engine, &component)?;
+        let mut loaded = LoadedModule {
+            digest,
+            size_bytes: bytes.len() as u64,
+            description: ModuleDescription {
+                summary: String::new(),
+                version: String::new(),
+                eager: false,
+            },
+            is_strict_only: false,
+            instance_pre,
+            exports,
+            counters: Counters::default(),
+        };
+        let index = loaded.exports.describe;
+        let (description,) = self
+            .call::<_, abi::DescribeResult>(&loaded, index, (), OUTPUT_OVERHEAD_BYTES)
+            .map_err(InvalidModule::DescribeFailed)?;
+        loaded.description = ModuleDescription {
+            summary: to_single_line(&description.summary),
+            version: to_single_line(&description.version),
+            ..description
+        };
+        let data_type = loaded.exports.data_type.as_ref();
+        if let Some(strict) = data_type.and_then(|exports| exports.strict) {
+            let (is_strict_only,) = self
+                .call::<_, abi::IsStrictOnlyResult>(
+                    &loaded,
+                    strict.is_strict_only,
+                    (),
+                    OUTPUT_OVERHEAD_BYTES,
+                )
+                .map_err(InvalidModule::DescribeFailed)?;
+            loaded.is_strict_only = is_strict_only;
+        }
+        Ok(Arc::new(loaded))
+    }
+
+    /// Compiles a module and registers it for requests. Blocks during compilation.
+    pub fn load(&self, bytes: &[u8]) -> Result<Arc<LoadedModule>, InvalidModule> {
+        let prepared = self.prepare(bytes)?;
+        let mut modules = self.modules.write().unwrap_or_else(PoisonError::into_inner);
+        let has_capacity =
+            modules.len() < MAX_LOADED_MODULES || modules.contains_key(&prepared.digest);
+        if !has_capacity {
+            return Err(InvalidModule::TooManyModules { limit: MAX_LOADED_MODULES });
+        }
+        // If two threads load the same module concurrently, keep the first instance and its
+        // statistics.
+        Ok(modules.entry(prepared.digest).or_insert(prepared).clone())
+    }
+
+    /// Returns the module with this digest, or `None` if it is not loaded.
+    pub fn get_module(&self, digest: Digest) -> Option<Arc<LoadedModule>> {
+        let modules = self.modules.read().unwrap_or_else(PoisonError::into_inner);
+        modules.get(&digest).cloned()
+    }
+
+    /// Unloads a module that no table uses. Running calls are unaffected.
+    pub fn unload(&self, digest: Digest) {
+        let mut modules = self.modules.write().unwrap_or_else(PoisonError::into_inner);
+        modules.remove(&digest);
+    }
+
+    /// Returns the execution statistics of each loaded module.
+    pub fn stats(&self) -> BTreeMap<Digest, ModuleStats> {
+        let modules = self.modules.read().unwrap_or_else(PoisonError::into_inner);
+        let stats = modules.iter().map(|(digest, loaded)| (*digest, loaded.stats()));
+        stats.collect()
+    }
+
+    /// Calls one function in a fresh instance.
+    fn call<Params, Return>(
+        &self,
+        loaded: &LoadedModule,
+        index: ComponentExportIndex,
+        params: Params,
+        max_output_bytes: u64,
+    ) -> Result<Return, CallError>
+    where
+        Params: ComponentNamedList + Lower,
+        Return: ComponentNamedList + Lift + 'static,
+    {
+        let mut state = InstanceState {
+            memory_limit_bytes: self.limits.memory_bytes,
+            memory_used: 0,
+            memory_denied: false,
+            epochs_left: self.limits.deadline_ms.div_ceil(EPOCH_MS).max(1) + 1,
+            is_aborted: false,
+            output: DebugOutput::default(),
+        };
+        let call_guard = self.epoch_ticker.begin_call();
+        if call_guard.concurrent_calls > MAX_CONCURRENT_CALLS as u64 {
+            return Err(CallError::Busy);
+        }
+        let time_slice = next_epoch_deadline(&mut state, TIME_SLICE_EPOCHS);
+        let mut store = Store::new(&self.engine, state);
+        store.limiter(|state| state);
+        store.set_epoch_deadline(time_slice);
+        store.epoch_deadline_callback(on_epoch_deadline);
+        let hostcall_fuel = max_output_bytes.saturating_add(OUTPUT_OVERHEAD_BYTES);
+        store.set_hostcall_fuel(usize::try_from(hostcall_fuel).unwrap_or(usize::MAX));
+        let run = |store: &mut Store<InstanceState>| {
+            store.set_fuel(self.limits.fuel)?;
+            let instance = loaded.instance_pre.instantiate(&mut *store)?;
+            let func = instance.get_typed_func::<Params, Return>(&mut *store, &index)?;
+            func.call(&mut *store, params)
+        };
+        let result = run(&mut store);
+        let remaining_fuel = store.get_fuel().unwrap_or(0);
+        let consumed_fuel = self.limits.fuel.saturating_sub(remaining_fuel);
+        let counters = &loaded.counters;
+        counters.fuel.fetch_add(consumed_fuel, Ordering::Relaxed);
+        counters.fuel_peak.fetch_max(consumed_fuel, Ordering::Relaxed);
+        let memory_peak = store.data().memory_used as u64;
+        counters.memory_peak.fetch_max(memory_peak, Ordering::Relaxed);
+        FUEL_CONSUMED.set(FUEL_CONSUMED.get().wrapping_add(consumed_fuel));
+        let output = std::mem::take(&mut store.data_mut().output);
+        let result = result.map_err(|error| {
+            if store.data().is_aborted {
+                return CallError::Busy;
+            }
+            let limits = CallLimits {
+                fuel: self.limits.fuel,
+                deadline_ms: self.limits.deadline_ms,
+                memory_bytes: self.limits.memory_bytes,
+                output_bytes: max_output_bytes,
+            };
+            classify(&error, store.data().memory_denied, &limits).with_panic_message(output.text())
+        });
+        output.append_to_thread_buffer();
+        result
+    }
+
+    /// Merges `siblings`, in the given order, by calling the module's `fold` export.
+    pub fn fold(
+        &self,
+        loaded: &LoadedModule,
+        call: &CallContext<'_>,
+        siblings: &[ModuleSibling],
+    ) -> Result<MergeOutcome, CallError> {
+        let actors: Vec<[u8; 16]> =
+            siblings.iter().map(|sibling| sibling.dot.actor.to_bytes()).collect();
+        let lowered: Vec<abi::Sibling<'_>> = siblings
+            .iter()
+            .zip(&actors)
+            .map(|(sibling, actor)| abi::Sibling::new(sibling, actor))
+            .collect();
+        let (outcome,) = self.call::<abi::FoldParams<'_>, abi::FoldResult>(
+            loaded,
+            loaded.exports.fold,
+            (call.item(), &lowered),
+            call.max_output_bytes,
+        )?;
+        let outcome = outcome.map_err(|reason| CallError::Rejected(to_single_line(&reason)))?;
+        if let MergeOutcome::Merged(value) = &outcome {
+            call.check_size(value.len())?;
+        }
+        Ok(outcome)
+    }
+
+    /// Returns the reason if `operation` is invalid regardless of the item's state. Returns `None`
+    /// if it is well-formed or the module has no `check` export.
+    pub fn validate_operation(
+        &self,
+        loaded: &LoadedModule,
+        operation: &[u8],
+    ) -> Result<Option<String>, CallError> {
+        let exports = loaded.exports.data_type.as_ref();
+        let Some(strict) = exports.and_then(|exports| exports.strict) else {
+            return Ok(None);
+        };
+        let params: abi::CheckParams<'_> = (operation,);
+        let (checked,) =
+            self.call::<_, abi::CheckResult>(loaded, strict.check, params, OUTPUT_OVERHEAD_BYTES)?;
+        Ok(checked.err().map(|reason| to_single_line(&reason)))
+    }
+
+    /// Applies an operation to a state. Fails with [`CallError::Rejected`] if the module rejects
+    /// the operation.
+    pub fn apply(
+        &self,
+        loaded: &LoadedModule,
+        call: &CallContext<'_>,
+        state: Option<&[u8]>,
+        operation: &Operation,
+    ) -> Result<Bytes, CallError> {
+        let exports = loaded.exports.data_type.as_ref();
+        let exports = exports.ok_or_else(not_a_data_type)?;
+        let actor = operation.dot.actor.to_bytes();
+        let dot = abi::Dot { actor: &actor, counter: operation.dot.counter };
+        let (item, body, written_at) = (call.item(), &operation.body[..], operation.written_at_us);
+        let max_bytes = call.max_output_bytes;
+        let (state,) = match (&operation.edit_base, exports.apply_once.zip(operation.operation_id))
+        {
+            (Some(basis), _) => {
+                let edits_unsupported =
+                    || CallError::Rejected("this module takes no edits".to_owned());
+                let index = exports.edit.ok_or_else(edits_unsupported)?;
+                let change = abi::ClientEdit::new(body, basis);
+                let params: abi::EditParams<'_> = (item, state, change, dot, written_at);
+                self.call::<_, abi::ApplyResult>(loaded, index, params, max_bytes)?
+            }
+            (None, Some((index, name))) => {
+                let attempt = abi::IdempotentOperationMetadata { dot, written_at, name };
+                let params: abi::ApplyIdempotentParams<'_> = (item, state, body, attempt);
+                self.call::<_, abi::ApplyResult>(loaded, index, params, max_bytes)?
+            }
+            _ => {
+                let event = abi::OperationMetadata { dot, written_at };
+                let params: abi::ApplyParams<'_> = (item, state, body, event);
+                self.call::<_, abi::ApplyResult>(loaded, exports.apply, params, max_bytes)?
+            }
+        };
+        let state = state.map_err(|reason| CallError::Rejected(to_single_line(&reason)))?;
+        call.check_size(state.len())?;
+        Ok(state.into())
+    }
+
+    /// Returns true if the module considers two values equivalent. Returns false if it does not
+    /// export the `meaning` interface.
+    pub fn values_equal(
+        &self,
+        loaded: &LoadedModule,
+        a: &[u8],
+        b: &[u8],
+    ) -> Result<bool, CallError> {
+        let Some(index) = loaded.exports.equal else {
+            return Ok(false);
+        };
+        let (is_equal,) = self.call(loaded, index, (a, b), OUTPUT_OVERHEAD_BYTES)?;
+        Ok(is_equal)
+    }
+
+    /// Renders a data type's internal state as the value that clients read.
+    pub fn render(
+        &self,
+        loaded: &LoadedModule,
+        state: &[u8],
+        max_output_bytes: u64,
+    ) -> Result<RenderedView, CallError> {
+        let exports = loaded.exports.data_type.as_ref();
+        let index = exports.ok_or_else(not_a_data_type)?.render;
+        let (view,) = self.call::<abi::RenderParams<'_>, abi::RenderResult>(
+            loaded,
+            index,
+            (state,),
+            max_output_bytes,
+        )?;
+        let view = view.map_err(|reason| CallError::Rejected(to_single_line(&reason)))?;
+        check_size(view.body.len(), max_output_bytes)?;
+        let fits = view.content_type.len() <= MAX_CONTENT_TYPE_BYTES;
+        if !fits || view.content_type.chars().any(char::is_control) {
+            return Err(CallError::Malformed("the view's content type is no header".to_owned()));
+        }
+        Ok(RenderedView { body: view.body.into(), content_type: view.content_type.into() })
+    }
+
+    /// Generates sample values for the law check. Returns `None` if the module has no generator.
+    pub fn samples(
+        &self,
+        loaded: &LoadedModule,
+        seed: u64,
+        count: u32,
+    ) -> Result<Option<Vec<Vec<u8>>>, CallError> {
+        let index = loaded.exports.generate;
+        index.map(|index| self.generate(loaded, index, seed, count)).transpose()
+    }
+
+    /// Generates sample operations for the law check. Returns `None` if the module is not a data
+    /// type.
+    pub fn sample_operations(
+        &self,
+        loaded: &LoadedModule,
+        seed: u64,
+        count: u32,
+    ) -> Result<Option<Vec<Vec<u8>>>, CallError> {
+        let exports = loaded.exports.data_type.as_ref();
+        exports.map(|exports| self.generate(loaded, exports.operations, seed, count)).transpose()
+    }
+
+    fn generate(
+        &self,
+        loaded: &LoadedModule,
+        index: ComponentExportIndex,
+        seed: u64,
+        count: u32,
+    ) -> Result<Vec<Vec<u8>>, CallError> {
+        let params: abi::GenerateParams = (seed, count);
+        let (samples,) =
+            self.call::<_, abi::GenerateResult>(loaded, index, params, MAX_SAMPLES_BYTES)?;
+        Ok(samples)
+    }
+
+    /// Instantiates the module and calls `describe`. Benchmarks use this to measure the fixed
+    /// overhead of a call.
+    pub fn describe(&self, loaded: &LoadedModule) -> Result<ModuleDescription, CallError> {
+        let index = loaded.exports.describe;
+        let result = self.call::<_, abi::DescribeResult>(loaded, index, (), OUTPUT_OVERHEAD_BYTES);
+        result.map(|(description,)| description)
+    }
+}
+
+fn not_a_data_type() -> CallError {
+    CallError::Malformed("the module is no data type: it takes no operations".to_owned())
+}
+
+fn check_size(size: usize, limit_bytes: u64) -> Result<(), CallError> {
+    if size as u64 > limit_bytes {
+        return Err(CallError::OutputTooLarge { limit_bytes });
+    }
+    Ok(())
+}
+
+/// The table, item key and output limit shared by all module calls for one item.
+pub struct CallContext<'a> {
+    table: &'a str,
+    partition_key: Vec<u8>,
+    sort_key: Option<Vec<u8>>,
+    max_output_bytes: u64,
+}
+
+impl<'a> CallContext<'a> {
+    /// Creates the call context for the item `key` in `table`.
+    pub fn new(table: &'a str, key: &ItemKey, max_output_bytes: u64) -> Self {
+        let (_, partition_key, sort_key) = key.parts();
+        CallContext { table, partition_key, sort_key, max_output_bytes }
+    }
+
+    fn item(&self) -> abi::Item<'_> {
+        abi::Item {
+            table: self.table,
+            partition_key: &self.partition_key,
+            sort_key: self.sort_key.as_deref(),
+        }
+    }
+
+    fn check_size(&self, size: usize) -> Result<(), CallError> {
+        check_size(size, self.max_output_bytes)
+    }
+}

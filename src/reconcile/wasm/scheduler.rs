@@ -1,0 +1,308 @@
+//! Schedules module requests so that expensive merges and infinite loops do not block other
+//! requests.
+//!
+//! A typical merge takes microseconds, a large one about a second, and an infinite loop several
+//! seconds. With a single queue, a few such calls would stall every table. The scheduler is
+//! therefore a two-level feedback queue (as in Corbató's CTSS, 1962).
+//!
+//! Every call starts in the **fast lane**. A call that exceeds its time slice is demoted, with its
+//! thread, to the **slow lane**, where it runs at low priority; a new thread replaces it. Later
+//! requests for the same item queue behind the slow call, and other items are unaffected. Once a
+//! module is slow for [`MAX_SLOW_ITEMS`] items, all its requests queue in the slow lane. The module
+//! returns to the fast lane when one of them finishes within its time slice.
+//!
+//! Guarantees: a slow module occupies the fast lane for only one time slice for each of a few
+//! items. The slow lane runs at most [`MAX_SLOW_CALLS`] calls, and [`MAX_SLOW_CALLS_PER_MODULE`]
+//! per module. Queues are bounded in total and per module, and requests that do not fit are
+//! returned to the caller. The scheduler is a plain data structure without threads, clocks or
+//! locks.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use crate::protocol::catalog::Digest;
+
+/// Maximum number of concurrent calls in the slow lane; further slow calls are aborted. They share
+/// the spare CPU time, so allowing more would only delay all of them.
+pub(super) const MAX_SLOW_CALLS: usize = 4;
+/// Maximum number of slow-lane calls per module, so that one module cannot fill the lane.
+const MAX_SLOW_CALLS_PER_MODULE: usize = 2;
+/// The number of slow items at which all of a module's requests move to the slow lane. A table may
+/// have one or two expensive items, whereas an infinite loop affects all of them.
+const MAX_SLOW_ITEMS: usize = 4;
+/// Maximum number of requests queued behind one module's slow calls. At several seconds per call,
+/// even this many outlast their clients' timeouts.
+pub(super) const MAX_DEFERRED_PER_MODULE: usize = 64;
+
+/// The module digest and item hash of a request.
+pub(super) type JobKey = (Digest, u64);
+
+/// Queues module requests in a fast lane and a slow lane until a worker thread is free.
+pub(super) struct Scheduler<T> {
+    fast_lane: VecDeque<(JobKey, T)>,
+    /// The modules that have calls in the slow lane.
+    slow_modules: BTreeMap<Digest, SlowModule<T>>,
+    /// The total number of queued requests in both lanes.
+    queued: usize,
+    /// The maximum number of queued requests.
+    capacity: usize,
+    slow_calls: usize,
+}
+
+struct SlowModule<T> {
+    /// The number of this module's calls running in the slow lane.
+    running_calls: usize,
+    /// Hashes of the items whose calls have exceeded the time slice since the module entered the
+    /// slow lane.
+    slow_items: BTreeSet<u64>,
+    deferred: VecDeque<(u64, T)>,
+}
+
+impl<T> SlowModule<T> {
+    fn new() -> Self {
+        SlowModule { running_calls: 0, slow_items: BTreeSet::new(), deferred: VecDeque::new() }
+    }
+
+    /// Returns true if requests for `item` must queue behind the module's slow calls.
+    fn should_defer(&self, item: u64) -> bool {
+        self.slow_items.len() >= MAX_SLOW_ITEMS || self.slow_items.contains(&item)
+    }
+}
+
+/// The scheduler's decision for a call that has exceeded its time slice.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum OverrunDecision<T> {
+    /// Continue the call in the slow lane. Contains the queued requests that no longer fit and must
+    /// be rejected.
+    Demote(Vec<T>),
+    /// Abort the call, because the slow lane is full.
+    Abort,
+}
+
+impl<T> Scheduler<T> {
+    /// Creates a scheduler that queues at most `capacity` requests.
+    pub fn new(capacity: usize) -> Self {
+        Scheduler {
+            fast_lane: VecDeque::new(),
+            slow_modules: BTreeMap::new(),
+            queued: 0,
+            capacity,
+            slow_calls: 0,
+        }
+    }
+
+    /// Returns the number of queued requests.
+    #[cfg(test)]
+    pub fn queued(&self) -> usize {
+        self.queued
+    }
+
+    /// Returns the number of calls running in the slow lane.
+    pub fn slow_calls(&self) -> usize {
+        self.slow_calls
+    }
+
+    /// Enqueues a request. Returns it as the error if its queue is full.
+    pub fn push(&mut self, key: JobKey, job: T) -> Result<(), T> {
+        if self.queued >= self.capacity {
+            return Err(job);
+        }
+        let (digest, item) = key;
+        match self.slow_modules.get_mut(&digest) {
+            Some(slow) if slow.should_defer(item) => {
+                if slow.deferred.len() >= MAX_DEFERRED_PER_MODULE {
+                    return Err(job);
+                }
+                slow.deferred.push_back((item, job));
+            }
+            _ => self.fast_lane.push_back((key, job)),
+        }
+        self.queued += 1;
+        Ok(())
+    }
+
+    /// Requeues an aborted request behind its module's slow calls. Returns it as the error if the
+    /// module has none or its queue is full.
+    pub fn requeue(&mut self, (digest, item): JobKey, job: T) -> Result<(), T> {
+        match self.slow_modules.get_mut(&digest) {
+            Some(slow) if slow.deferred.len() < MAX_DEFERRED_PER_MODULE => {
+                slow.slow_items.insert(item);
+                slow.deferred.push_back((item, job));
+                self.queued += 1;
+                Ok(())
+            }
+            _ => Err(job),
+        }
+    }
+
+    /// Dequeues the next fast-lane request, or returns `None` if there is none.
+    pub fn pop(&mut self) -> Option<(JobKey, T)> {
+        let next = self.fast_lane.pop_front()?;
+        self.queued -= 1;
+        Some(next)
+    }
+
+    /// Demotes or aborts a call that has exceeded its time slice. Demotion also moves queued
+    /// requests for the same item, or for the entire module, to the slow lane.
+    pub fn on_overrun(&mut self, (digest, item): JobKey) -> OverrunDecision<T> {
+        let slow = self.slow_modules.get(&digest);
+        let module_calls = slow.map_or(0, |slow| slow.running_calls);
+        if self.slow_calls >= MAX_SLOW_CALLS || module_calls >= MAX_SLOW_CALLS_PER_MODULE {
+            return OverrunDecision::Abort;
+        }
+        self.slow_calls += 1;
+        let slow = self.slow_modules.entry(digest).or_insert_with(SlowModule::new);
+        slow.running_calls += 1;
+        slow.slow_items.insert(item);
+        let mut excess = Vec::new();
+        for ((other, item), job) in std::mem::take(&mut self.fast_lane) {
+            if other != digest || !slow.should_defer(item) {
+                self.fast_lane.push_back(((other, item), job));
+            } else if slow.deferred.len() < MAX_DEFERRED_PER_MODULE {
+                slow.deferred.push_back((item, job));
+            } else {
+                self.queued -= 1;
+                excess.push(job);
+            }
+        }
+        OverrunDecision::Demote(excess)
+    }
+
+    /// Records that a slow-lane call has finished. Returns the thread's next request, or `None` if
+    /// the thread should exit.
+    pub fn next_slow_job(
+        &mut self,
+        digest: Digest,
+        within_time_slice: bool,
+    ) -> Option<(JobKey, T)> {
+        let slow = self
+            .slow_modules
+            .get_mut(&digest)
+            .expect("a module with a running slow call has an entry");
+        if !within_time_slice
+            && slow.running_calls == 1
+            && let Some((item, job)) = slow.deferred.pop_front()
+        {
+            self.queued -= 1;
+            return Some(((digest, item), job));
+        }
+        slow.running_calls -= 1;
+        self.slow_calls -= 1;
+        if slow.running_calls == 0
+            && let Some(slow) = self.slow_modules.remove(&digest)
+        {
+            // Deferred requests have waited longest, so they go to the front of the fast lane.
+            for (item, job) in slow.deferred.into_iter().rev() {
+                self.fast_lane.push_front(((digest, item), job));
+            }
+        }
+        None
+    }
+
+    /// Removes and returns all waiting requests.
+    pub fn drain(&mut self) -> Vec<T> {
+        self.queued = 0;
+        let fast_lane = std::mem::take(&mut self.fast_lane).into_iter();
+        let mut jobs: Vec<T> = fast_lane.map(|(_, job)| job).collect();
+        for slow in self.slow_modules.values_mut() {
+            jobs.extend(slow.deferred.drain(..).map(|(_, job)| job));
+        }
+        jobs
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn digest(name: &str) -> Digest {
+        Digest::of(name.as_bytes())
+    }
+
+    /// Asserts that an overrunning call is demoted, and returns the requests that were evicted.
+    #[track_caller]
+    fn expect_demoted(scheduler: &mut Scheduler<usize>, key: JobKey) -> Vec<usize> {
+        match scheduler.on_overrun(key) {
+            OverrunDecision::Demote(excess) => excess,
+            OverrunDecision::Abort => panic!("expected a demotion, but the call was aborted"),
+        }
+    }
+
+    #[test]
+    fn slow_item_delays_only_its_own_requests() {
+        let (good, bad) = (digest("good"), digest("bad"));
+        let mut scheduler = Scheduler::new(10);
+        for job in 0..2 {
+            scheduler.push((bad, 7), job).expect("queued");
+            scheduler.push((good, 7), 10 + job).expect("queued");
+        }
+        scheduler.push((bad, 8), 20).expect("queued");
+        assert_eq!(scheduler.pop(), Some(((bad, 7), 0)));
+        assert_eq!(expect_demoted(&mut scheduler, (bad, 7)), [] as [usize; 0]);
+        scheduler.push((bad, 7), 2).expect("queued");
+        scheduler.push((bad, 9), 21).expect("queued");
+        let fast_lane: Vec<usize> =
+            std::iter::from_fn(|| scheduler.pop()).map(|(_, job)| job).collect();
+        assert_eq!(fast_lane, [10, 11, 20, 21], "requests for the slow item are deferred");
+        assert_eq!((scheduler.queued(), scheduler.slow_calls()), (2, 1));
+        let next = scheduler.next_slow_job(bad, false);
+        assert_eq!(next, Some(((bad, 7), 1)), "one after the other");
+        // The last call finished within its time slice, so the item returns to the fast lane.
+        assert_eq!(scheduler.next_slow_job(bad, true), None);
+        assert_eq!(scheduler.slow_calls(), 0);
+        assert_eq!(scheduler.pop(), Some(((bad, 7), 2)));
+        assert_eq!(scheduler.queued(), 0);
+    }
+
+    #[test]
+    fn module_with_many_slow_items_is_demoted_entirely() {
+        let bad = digest("bad");
+        let mut scheduler = Scheduler::new(100);
+        assert!(expect_demoted(&mut scheduler, (bad, 0)).is_empty());
+        assert!(expect_demoted(&mut scheduler, (bad, 1)).is_empty());
+        for item in 2..MAX_SLOW_ITEMS as u64 {
+            // The per-module limit on slow calls is reached, so this call is aborted and requeued.
+            assert_eq!(scheduler.on_overrun((bad, item)), OverrunDecision::Abort);
+            scheduler.requeue((bad, item), item as usize).expect("it waits");
+        }
+        scheduler.push((bad, 99), 99).expect("queued");
+        assert_eq!(scheduler.pop(), None, "all of its requests are held");
+        assert_eq!(
+            scheduler.next_slow_job(bad, false),
+            None,
+            "the other slow call is still running"
+        );
+        assert_eq!(scheduler.next_slow_job(bad, false), Some(((bad, 2), 2)));
+        assert_eq!(scheduler.next_slow_job(bad, true), None, "the module returns to the fast lane");
+        assert_eq!(scheduler.pop(), Some(((bad, 3), 3)));
+        assert_eq!(scheduler.pop(), Some(((bad, 99), 99)));
+        assert_eq!(scheduler.requeue((bad, 3), 3), Err(3), "there is no slow call to queue behind");
+    }
+
+    #[test]
+    fn slow_lane_and_queues_are_bounded() {
+        let mut scheduler = Scheduler::new(1000);
+        for module in 0..MAX_SLOW_CALLS {
+            assert!(expect_demoted(&mut scheduler, (digest(&module.to_string()), 0)).is_empty());
+        }
+        assert_eq!(scheduler.on_overrun((digest("one more"), 0)), OverrunDecision::Abort);
+
+        let slow = digest("0");
+        for job in 0..MAX_DEFERRED_PER_MODULE {
+            scheduler.push((slow, 0), job).expect("queued");
+        }
+        assert_eq!(scheduler.push((slow, 0), 7), Err(7));
+
+        // Demotion also enforces the per-module bound on requests already queued in the fast lane.
+        let mut scheduler = Scheduler::new(MAX_DEFERRED_PER_MODULE + 3);
+        for job in 0..MAX_DEFERRED_PER_MODULE + 3 {
+            scheduler.push((slow, 0), job).expect("queued");
+        }
+        assert_eq!(scheduler.push((digest("other"), 0), 7), Err(7));
+        scheduler.pop();
+        let excess = expect_demoted(&mut scheduler, (slow, 0));
+        assert_eq!(excess, [MAX_DEFERRED_PER_MODULE + 1, MAX_DEFERRED_PER_MODULE + 2]);
+        assert_eq!(scheduler.queued(), MAX_DEFERRED_PER_MODULE);
+        assert_eq!(scheduler.drain().len(), MAX_DEFERRED_PER_MODULE);
+        assert_eq!(scheduler.queued(), 0);
+    }
+}

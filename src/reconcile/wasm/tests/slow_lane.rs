@@ -1,0 +1,104 @@
+//! Tests that modules stuck in infinite loops do not block other modules.
+
+use std::thread;
+
+use super::super::scheduler::MAX_SLOW_CALLS;
+use super::*;
+
+/// Starts one worker with effectively unlimited fuel and time, so that an infinite loop runs until
+/// shutdown.
+fn single_worker_pool() -> WorkerPool {
+    let limits =
+        SandboxLimits { fuel: u64::MAX / 2, deadline_ms: 3_600_000, workers: 1, ..limits() };
+    let sandbox = Arc::new(Sandbox::new(limits, None).expect("a sandbox"));
+    sandbox.load(built_in("lww")).expect("a module");
+    WorkerPool::start(sandbox).expect("a thread")
+}
+
+/// Returns the misbehaving test module with an extra custom section, which gives it a distinct
+/// digest.
+fn misbehaving_module_copy(number: u8) -> Vec<u8> {
+    let mut module = MISBEHAVING_MODULE.to_vec();
+    module.extend([0, 2, 1, b'a' + number]);
+    module
+}
+
+fn submit_infinite_loop(workers: &WorkerPool, module: &[u8]) -> mpsc::Receiver<ModuleResponse> {
+    let (tx, rx) = mpsc::channel();
+    let siblings = vec![sibling(Some("spin"), 1, 1, 1), sibling(Some("x"), 1, 2, 1)];
+    workers.submit(
+        request(module, siblings),
+        Box::new(move |reply, _| tx.send(reply).expect("the test waits")),
+    );
+    rx
+}
+
+fn run_lww_merge(workers: &WorkerPool) -> ModuleResponse {
+    let siblings = vec![sibling(Some("a"), 1, 1, 1), sibling(Some("b"), 2, 2, 1)];
+    submit_and_wait(workers, request(built_in("lww"), siblings))
+}
+
+#[test]
+fn infinite_loop_does_not_block_other_modules() {
+    let workers = single_worker_pool();
+    workers.sandbox().load(MISBEHAVING_MODULE).expect("a module");
+    let first = submit_infinite_loop(&workers, MISBEHAVING_MODULE);
+    let second = submit_infinite_loop(&workers, MISBEHAVING_MODULE);
+    // These merges complete although the pool has one fast-lane thread and the first call never
+    // returns.
+    assert_eq!(run_lww_merge(&workers), success("b"));
+    assert_eq!(run_lww_merge(&workers), success("b"));
+    assert_eq!((workers.slow_calls(), workers.queue_depth()), (1, 1));
+    assert!(first.try_recv().is_err() && second.try_recv().is_err());
+    // Shutdown aborts the infinite loop instead of waiting for it.
+    workers.close();
+    assert_eq!(first.recv(), Ok(ModuleResponse::Overloaded));
+    assert_eq!(second.recv(), Ok(ModuleResponse::Overloaded));
+}
+
+#[test]
+fn full_slow_lane_does_not_block_fast_lane() {
+    let workers = single_worker_pool();
+    let modules: Vec<Vec<u8>> = (0..=MAX_SLOW_CALLS as u8).map(misbehaving_module_copy).collect();
+    let mut spinning = Vec::new();
+    for module in &modules {
+        workers.sandbox().load(module).expect("a module");
+        spinning.push(submit_infinite_loop(&workers, module));
+    }
+    // The last call is aborted, because the slow lane is full.
+    let last = spinning.pop().expect("five");
+    assert_eq!(last.recv(), Ok(ModuleResponse::Overloaded));
+    assert_eq!(workers.slow_calls(), MAX_SLOW_CALLS as u64);
+    assert_eq!(run_lww_merge(&workers), success("b"));
+    assert!(spinning.iter().all(|rx| rx.try_recv().is_err()));
+    workers.close();
+    for rx in spinning {
+        assert_eq!(rx.recv(), Ok(ModuleResponse::Overloaded));
+    }
+}
+
+#[test]
+fn recovered_module_returns_to_fast_lane() {
+    let limits = SandboxLimits {
+        // Fuel for a few hundred milliseconds, which is many time slices.
+        fuel: 300_000_000,
+        workers: 1,
+        ..limits()
+    };
+    let sandbox = Arc::new(Sandbox::new(limits, None).expect("a sandbox"));
+    sandbox.load(MISBEHAVING_MODULE).expect("a module");
+    let workers = WorkerPool::start(sandbox).expect("a thread");
+    let spinning = submit_infinite_loop(&workers, MISBEHAVING_MODULE);
+    // These requests queue behind the slow call. On a very busy host they may time out with
+    // `Overloaded`.
+    let responses = [(); 3].map(|()| run_misbehaving(&workers, "fine"));
+    let allowed = [success("finex"), ModuleResponse::Overloaded];
+    assert!(responses.iter().all(|reply| allowed.contains(reply)), "{responses:?}");
+    assert_eq!(spinning.try_recv(), Ok(failed("ran out of fuel (limit 300000000)")));
+    // The slow-lane thread exits shortly after sending its last response.
+    while workers.slow_calls() > 0 {
+        thread::yield_now();
+    }
+    assert_eq!(run_misbehaving(&workers, "fine"), success("finex"));
+    assert_eq!(workers.queue_depth(), 0);
+}

@@ -1,0 +1,354 @@
+//! A wrapper for client sockets that adds read backpressure and a write timeout.
+//!
+//! Guarantees: while the node is at its request limit, the next request stays unread, for at most
+//! [`limiter::MAX_ADMISSION_WAIT`]. If the client reads none of its response for
+//! [`MAX_WRITE_STALL`], the write fails and the connection closes. Requests that were queued during
+//! a [process pause](super::pause_detector) are flagged as stale.
+
+use std::cell::RefCell;
+use std::future::Future;
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::futures::OwnedNotified;
+use tokio::time::{Instant, Sleep};
+
+use kinfold_net::ReceiveAge;
+
+use super::pause_detector::{PauseDetector, PauseTracker};
+use crate::api::limiter::{self, ConcurrencyLimiter};
+
+/// How long a write may make no progress before the connection is closed. Data in the socket
+/// buffers counts as written, so clients on slow links are not affected.
+pub const MAX_WRITE_STALL: Duration = Duration::from_secs(20);
+
+/// Responses up to this size are copied into one buffer, because that is cheaper than a vectored
+/// write.
+const MAX_COALESCED_BYTES: usize = 2048;
+
+thread_local! {
+    /// Scratch buffer for coalescing the slices of a small response.
+    static COALESCE_BUFFER: RefCell<Vec<u8>> = RefCell::new(Vec::with_capacity(MAX_COALESCED_BYTES));
+}
+
+/// Calls `write` with `slices` as one contiguous buffer. Returns `None` if that would copy more
+/// than `MAX_COALESCED_BYTES`.
+fn coalesce<T>(slices: &[IoSlice<'_>], write: impl FnOnce(&[u8]) -> T) -> Option<T> {
+    if let [single] = slices {
+        return Some(write(single));
+    }
+    if slices.iter().map(|slice| slice.len()).sum::<usize>() > MAX_COALESCED_BYTES {
+        return None;
+    }
+    COALESCE_BUFFER.with_borrow_mut(|coalesced| {
+        coalesced.clear();
+        slices.iter().for_each(|slice| coalesced.extend_from_slice(slice));
+        Some(write(coalesced))
+    })
+}
+
+/// Per-connection flags shared between the socket wrapper and the request handler.
+#[derive(Default)]
+pub(super) struct ConnectionState {
+    /// Whether a request is being handled. Bytes read during that time belong to its body.
+    pub(super) has_active_request: AtomicBool,
+    /// Whether this is a peer connection. Peers are exempt from the staleness check, because their
+    /// messages carry their own age.
+    pub(super) is_peer: AtomicBool,
+    /// Whether the request being read was queued in the socket during a process pause.
+    pub(super) request_is_stale: AtomicBool,
+}
+
+/// Applies backpressure to one connection: delays reading its next request until a permit is
+/// available or `max_wait` has elapsed.
+pub(super) struct ReadGate {
+    gate: Arc<ConcurrencyLimiter>,
+    pause_detector: Arc<PauseDetector>,
+    pause_tracker: PauseTracker,
+    pub(super) state: Arc<ConnectionState>,
+    /// Notifies the connection of a free permit. Set while the connection waits, as is
+    /// `wait_deadline`, which is only cleared by the next read.
+    permit_available: Option<Pin<Box<OwnedNotified>>>,
+    wait_deadline: Option<Pin<Box<Sleep>>>,
+    max_wait: Duration,
+}
+
+impl ReadGate {
+    pub(super) fn new(gate: Arc<ConcurrencyLimiter>, pause_detector: Arc<PauseDetector>) -> Self {
+        ReadGate {
+            gate,
+            pause_detector,
+            pause_tracker: PauseTracker::new(),
+            state: Arc::default(),
+            permit_available: None,
+            wait_deadline: None,
+            max_wait: limiter::MAX_ADMISSION_WAIT,
+        }
+    }
+
+    /// Returns `Ready` when the connection may read: it has an active request, a permit is free, or
+    /// the wait has timed out.
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        while !self.state.has_active_request.load(Ordering::Relaxed) && self.gate.is_full() {
+            let max_wait = self.max_wait;
+            let wait_deadline =
+                self.wait_deadline.get_or_insert_with(|| Box::pin(tokio::time::sleep(max_wait)));
+            if wait_deadline.as_mut().poll(context).is_ready() {
+                break;
+            }
+            let gate = &self.gate;
+            let permit_available =
+                self.permit_available.get_or_insert_with(|| Box::pin(gate.wait_for_capacity()));
+            ready!(permit_available.as_mut().poll(context));
+            self.permit_available = None;
+        }
+        if let Some(mut permit_available) = self.permit_available.take() {
+            // Consume any pending notification. Dropping it would wake the next waiter, which would
+            // find the permit already taken.
+            let _consumed = permit_available.as_mut().poll(context);
+        }
+        Poll::Ready(())
+    }
+
+    /// Flags the request as stale if the bytes just read were queued during a process pause. Fails
+    /// if that request is already being handled.
+    fn check_staleness(&mut self, stream: &impl ReceiveAge) -> io::Result<()> {
+        if self.state.is_peer.load(Ordering::Relaxed)
+            || !self.pause_tracker.was_queued_during_pause(&self.pause_detector, stream)
+        {
+            return Ok(());
+        }
+        if self.state.has_active_request.load(Ordering::Relaxed) {
+            // The handler has already started on this request, so abort it by failing the read.
+            return Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                "the process was paused while receiving this request",
+            ));
+        }
+        self.state.request_is_stale.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Clears the wait deadline after a read attempt. `was_pending` is true if no data was
+    /// available.
+    fn after_read(&mut self, was_pending: bool) {
+        if self.wait_deadline.take().is_some() && was_pending {
+            // This connection is idle and does not need the permit, so wake the next waiter.
+            self.gate.wake_waiter();
+        }
+    }
+}
+
+/// A client socket with optional read backpressure. Writes fail if they make no progress for
+/// [`MAX_WRITE_STALL`].
+pub(super) struct ClientStream<S> {
+    stream: S,
+    read_gate: Option<ReadGate>,
+    /// Timer that runs while a write is blocked.
+    stall_timer: Option<Pin<Box<Sleep>>>,
+    max_stall: Duration,
+}
+
+impl<S> ClientStream<S> {
+    /// Wraps `stream` without read backpressure.
+    pub(super) fn new(stream: S) -> Self {
+        ClientStream { stream, read_gate: None, stall_timer: None, max_stall: MAX_WRITE_STALL }
+    }
+
+    /// Enables read backpressure through `read_gate`.
+    pub(super) fn with_read_gate(mut self, read_gate: ReadGate) -> Self {
+        self.read_gate = Some(read_gate);
+        self
+    }
+
+    /// Returns the result of a write, or a timeout error if writes have been blocked for
+    /// `max_stall`.
+    fn check_write_stall<T>(
+        &mut self,
+        context: &mut Context<'_>,
+        written: Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
+        if written.is_ready() {
+            self.stall_timer = None;
+            return written;
+        }
+        let max_stall = self.max_stall;
+        let stall_timer = self.stall_timer.get_or_insert_with(|| {
+            let deadline = Instant::now() + max_stall;
+            Box::pin(tokio::time::sleep_until(deadline))
+        });
+        ready!(stall_timer.as_mut().poll(context));
+        Poll::Ready(Err(io::Error::new(
+            io::ErrorKind::TimedOut,
+            "the client is not reading its response",
+        )))
+    }
+}
+
+impl<S: AsyncRead + ReceiveAge + Unpin> AsyncRead for ClientStream<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let this = &mut *self;
+        let Some(read_gate) = &mut this.read_gate else {
+            return Pin::new(&mut this.stream).poll_read(context, buffer);
+        };
+        ready!(read_gate.poll_ready(context));
+        let filled = buffer.filled().len();
+        let read = Pin::new(&mut this.stream).poll_read(context, buffer);
+        read_gate.after_read(read.is_pending());
+        if buffer.filled().len() > filled {
+            read_gate.check_staleness(&this.stream)?;
+        }
+        read
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let written = Pin::new(&mut self.stream).poll_write(context, bytes);
+        self.check_write_stall(context, written)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let flushed = Pin::new(&mut self.stream).poll_flush(context);
+        self.check_write_stall(context, flushed)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let mut stream = Pin::new(&mut self.stream);
+        let written = coalesce(bytes, |coalesced| stream.as_mut().poll_write(context, coalesced));
+        let written = written.unwrap_or_else(|| stream.poll_write_vectored(context, bytes));
+        self.check_write_stall(context, written)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+
+    /// A test stream that always reports zero time in the socket queue.
+    struct ZeroDelayStream(tokio::io::DuplexStream);
+
+    impl ReceiveAge for ZeroDelayStream {
+        fn last_receive_age_ms(&self) -> Option<u64> {
+            Some(0)
+        }
+    }
+
+    impl AsyncRead for ZeroDelayStream {
+        fn poll_read(
+            mut self: Pin<&mut Self>,
+            context: &mut Context<'_>,
+            buffer: &mut ReadBuf<'_>,
+        ) -> Poll<io::Result<()>> {
+            Pin::new(&mut self.0).poll_read(context, buffer)
+        }
+    }
+
+    #[tokio::test]
+    async fn read_waits_for_permit_or_timeout() {
+        let gate = Arc::new(ConcurrencyLimiter::new(1));
+        let gated_stream = |max_wait_ms| {
+            let (server, client) = tokio::io::duplex(64);
+            let read_gate = ReadGate {
+                max_wait: Duration::from_millis(max_wait_ms),
+                ..ReadGate::new(gate.clone(), Arc::new(PauseDetector::new()))
+            };
+            let state = read_gate.state.clone();
+            (ClientStream::new(ZeroDelayStream(server)).with_read_gate(read_gate), client, state)
+        };
+        let mut permits = Vec::new();
+        while !gate.is_full() {
+            permits.push(gate.try_acquire().expect("a permit"));
+        }
+        let mut byte = [0; 1];
+        let (mut server, mut client, state) = gated_stream(600_000);
+        client.write_all(b"ab").await.expect("write");
+        let reader = tokio::spawn(async move {
+            server.read_exact(&mut [0; 1]).await.expect("read");
+            server
+        });
+        tokio::time::sleep(Duration::from_millis(20)).await;
+        // Waiters are woken in LIFO order, so this idle connection is offered the permit first.
+        let (mut idle, _idle_client, _) = gated_stream(600_000);
+        let idle_reader = tokio::spawn(async move { idle.read(&mut [0; 1]).await });
+        tokio::time::sleep(Duration::from_millis(20)).await;
+        assert!(!reader.is_finished(), "read without a free permit");
+        drop(permits.pop());
+        let mut server = reader.await.expect("the idle connection passes the permit on");
+        permits.push(gate.try_acquire().expect("a permit"));
+        assert!(gate.is_full());
+        // The body of an active request is read without waiting for a permit.
+        state.has_active_request.store(true, Ordering::Relaxed);
+        server.read_exact(&mut byte).await.expect("read");
+        assert_eq!(&byte, b"b");
+        // After `max_wait`, the connection reads even if no permit is free.
+        let (mut server, mut client, _) = gated_stream(20);
+        client.write_all(b"c").await.expect("write");
+        server.read_exact(&mut byte).await.expect("read");
+        assert_eq!(&byte, b"c");
+        idle_reader.abort();
+    }
+
+    #[test]
+    fn small_responses_are_coalesced() {
+        let coalesced = |slices: &[&[u8]]| {
+            let slices: Vec<IoSlice> = slices.iter().map(|slice| IoSlice::new(slice)).collect();
+            coalesce(&slices, <[u8]>::to_vec)
+        };
+        let short = coalesced(&[b"head", b"", b"body"]);
+        assert_eq!(short.as_deref(), Some(&b"headbody"[..]));
+        let long = [7; MAX_COALESCED_BYTES];
+        assert_eq!(coalesced(&[&long, b""]).as_deref(), Some(&long[..]));
+        assert_eq!(coalesced(&[b"h", &long]), None);
+        assert_eq!(coalesced(&[&long, b"", b"t"]), None);
+        // A single slice is passed through, whatever its size.
+        let longer = [7; MAX_COALESCED_BYTES + 1];
+        assert_eq!(coalesced(&[&longer]).as_deref(), Some(&longer[..]));
+    }
+
+    #[tokio::test]
+    async fn write_times_out_when_client_stops_reading() {
+        let (server, mut client) = tokio::io::duplex(64);
+        let mut server =
+            ClientStream { max_stall: Duration::from_millis(20), ..ClientStream::new(server) };
+        // The first write fills the buffer. The second completes once the client reads.
+        server.write_all(&[1; 64]).await.expect("the write fits the buffer");
+        let reader = tokio::spawn(async move {
+            let mut received = [0; 128];
+            client.read_exact(&mut received).await.expect("read");
+            client
+        });
+        server.write_all(&[2; 64]).await.expect("the client is reading");
+        let client = reader.await.expect("the reader finishes");
+        let error = server.write_all(&[3; 128]).await.expect_err("the client is not reading");
+        assert_eq!(error.kind(), io::ErrorKind::TimedOut);
+        drop(client);
+    }
+}

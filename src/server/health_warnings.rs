@@ -1,0 +1,247 @@
+//! Logs warnings about the health of this node and its peers.
+//!
+//! Guarantees: one node's log shows when that node was isolated, which members were unreachable,
+//! whose clock was skewed, and which of its settings have no effect. Each problem is logged once
+//! when it starts and once when it is resolved.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use crate::config::Config;
+use crate::node::{ClusterView, MemberView, Node};
+
+/// Interval between health checks. A problem is only logged after two consecutive checks, so that a
+/// quick restart causes no warning.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval at which a starting node polls for the cluster's partition and replica counts.
+const LAYOUT_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Clock skew above which a warning is logged, in microseconds. The `KinfoldClockOff` alert uses
+/// the same threshold.
+const MAX_CLOCK_SKEW_US: i64 = 1_000_000;
+
+/// A cluster health problem that is logged as a warning.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum HealthProblem {
+    /// This node cannot reach any other member.
+    Isolated,
+    /// This node cannot reach the named member.
+    MemberUnreachable(Arc<str>),
+    /// The named member's clock is too far from the cluster median.
+    ClockSkew(Arc<str>),
+}
+
+impl HealthProblem {
+    /// Returns the log message for when the problem is resolved.
+    fn resolved_message(&self) -> String {
+        match self {
+            HealthProblem::Isolated => "this node can reach other members again".to_owned(),
+            HealthProblem::MemberUnreachable(node) => {
+                format!("the member {node} is reachable again, or was removed")
+            }
+            HealthProblem::ClockSkew(node) => {
+                format!("the clock of {node} is back in sync, or {node} is unreachable")
+            }
+        }
+    }
+}
+
+/// Returns each live member's clock offset from the median, in microseconds. Cluster time follows
+/// the median, see [`crate::protocol::expiry::ClusterClock`].
+fn clock_offsets(view: &ClusterView) -> Vec<(&MemberView, i64)> {
+    let reachable = view.members.iter().filter(|member| member.up);
+    let reachable = reachable.filter_map(|member| Some((member, member.clock_offset_us?)));
+    let mut clock_offsets: Vec<(&MemberView, i64)> = reachable.collect();
+    clock_offsets.sort_by_key(|(_, ahead_us)| *ahead_us);
+    let middle = clock_offsets.len().saturating_sub(1) / 2;
+    let median_us = clock_offsets.get(middle).map_or(0, |(_, ahead_us)| *ahead_us);
+    for (_, ahead_us) in &mut clock_offsets {
+        *ahead_us = ahead_us.saturating_sub(median_us);
+    }
+    clock_offsets
+}
+
+/// Returns the current health problems with their log messages.
+fn current_problems(view: &ClusterView) -> BTreeMap<HealthProblem, String> {
+    let others = view.members.iter().filter(|member| member.node != view.node);
+    let unreachable: Vec<&MemberView> = others.clone().filter(|member| !member.up).collect();
+    let mut problems = BTreeMap::new();
+    if !unreachable.is_empty() && unreachable.len() == others.count() {
+        let message = "no other member is reachable: this node is cut off, or they are all down; requests that need them are rejected";
+        problems.insert(HealthProblem::Isolated, message.to_owned());
+    } else {
+        problems.extend(unreachable.into_iter().map(|MemberView { node, address, .. }| {
+            let message = format!("the member {node} at {address} is unreachable from this node");
+            (HealthProblem::MemberUnreachable(node.clone()), message)
+        }));
+    }
+    for (MemberView { node, .. }, ahead_us) in clock_offsets(view) {
+        if ahead_us.saturating_abs() > MAX_CLOCK_SKEW_US {
+            let seconds = ahead_us as f64 / 1e6;
+            let message = format!(
+                "the clock of {node} is {:.1} s {} the members' median: check its NTP setup",
+                seconds.abs(),
+                if seconds > 0.0 { "ahead of" } else { "behind" },
+            );
+            problems.insert(HealthProblem::ClockSkew(node.clone()), message);
+        }
+    }
+    problems
+}
+
+/// Debounces health warnings by tracking the problems of the previous check and those already
+/// logged.
+#[derive(Default)]
+struct HealthMonitor {
+    previous: BTreeSet<HealthProblem>,
+    logged: BTreeSet<HealthProblem>,
+}
+
+impl HealthMonitor {
+    /// Runs one health check. Returns the log messages for new problems and for resolved problems.
+    fn check(&mut self, view: &ClusterView) -> (Vec<String>, Vec<String>) {
+        let current = current_problems(view);
+        let resolved = self.logged.iter().filter(|problem| !current.contains_key(problem));
+        let resolved = resolved.map(HealthProblem::resolved_message).collect();
+        self.logged.retain(|problem| current.contains_key(problem));
+        let mut started = Vec::new();
+        for (problem, message) in &current {
+            if self.previous.contains(problem) && self.logged.insert(problem.clone()) {
+                started.push(message.clone());
+            }
+        }
+        self.previous = current.into_keys().collect();
+        (started, resolved)
+    }
+}
+
+/// Returns a warning for each configured partition or replica count that differs from the value
+/// fixed at bootstrap.
+fn ignored_setting_warnings(config: &Config, partitions: u32, replicas: u32) -> Vec<String> {
+    let settings = [
+        ("cluster.partitions", config.cluster.partitions, partitions),
+        ("cluster.replicas", config.cluster.replicas, replicas),
+    ];
+    let mismatched = settings.into_iter().filter(|(_, configured, actual)| configured != actual);
+    let explicit = mismatched.filter(|(key, ..)| config.is_set(key));
+    explicit.map(|(key, configured, actual)| {
+        format!(
+            "{key} is {configured} in the config but has no effect: the cluster was bootstrapped with {actual}, which cannot change"
+        )
+    })
+    .collect()
+}
+
+/// Waits until the cluster's partition and replica counts are known, then logs the settings that
+/// have no effect.
+async fn warn_about_ignored_settings(node: &Weak<Node>, config: &Config) {
+    while let Some(node) = node.upgrade() {
+        if let Some((partitions, replicas)) = node.partition_and_replica_counts() {
+            for message in ignored_setting_warnings(config, partitions, replicas) {
+                tracing::warn!(file = config.file, "{message}");
+            }
+            return;
+        }
+        drop(node);
+        tokio::time::sleep(LAYOUT_POLL_INTERVAL).await;
+    }
+}
+
+/// Runs periodic health checks until the node is dropped.
+pub async fn watch(node: Weak<Node>, config: Config) {
+    warn_about_ignored_settings(&node, &config).await;
+    let mut monitor = HealthMonitor::default();
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let Some(node) = node.upgrade() else { return };
+        let (started, resolved) = monitor.check(&node.cluster_view());
+        for message in started {
+            tracing::warn!(node = %config.node.name, "{message}");
+        }
+        for message in resolved {
+            tracing::info!(node = %config.node.name, "{message}");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::NodeSettings;
+
+    /// Builds node `a`'s cluster view from tuples of member name, liveness and clock offset in
+    /// seconds.
+    fn view(members: &[(&str, bool, i64)]) -> ClusterView {
+        let members = members.iter().map(|(name, up, ahead_s)| MemberView {
+            node: (*name).into(),
+            address: "10.0.0.9:8101".into(),
+            release: "0.2",
+            status: "up",
+            up: *up,
+            zone: "default".into(),
+            weight: 1.0,
+            partitions: 0,
+            hints: 0,
+            clock_offset_us: Some(ahead_s * 1_000_000),
+            security_status: Default::default(),
+        });
+        ClusterView {
+            node: "a".into(),
+            cluster: None,
+            layout_version: 1,
+            read_layout_version: 1,
+            members: members.collect(),
+            under_replicated: 0,
+            misplaced_items: 0,
+            transfers: Vec::new(),
+        }
+    }
+
+    /// Returns the warnings for a persistent cluster state, and asserts that each is logged once
+    /// and later resolved.
+    fn logged_warnings(members: &[(&str, bool, i64)]) -> Vec<String> {
+        let mut monitor = HealthMonitor::default();
+        assert_eq!(monitor.check(&view(members)), Default::default(), "too early");
+        let (started, resolved) = monitor.check(&view(members));
+        assert!(resolved.is_empty(), "{resolved:?}");
+        assert_eq!(monitor.check(&view(members)), Default::default(), "twice");
+        let healthy = view(&[("a", true, 0), ("b", true, 0), ("c", true, 0)]);
+        let (restarted, resolved) = monitor.check(&healthy);
+        assert_eq!((restarted.len(), resolved.len()), (0, started.len()), "{resolved:?}");
+        started
+    }
+
+    #[test]
+    fn each_problem_is_logged_once() {
+        let healthy = logged_warnings(&[("a", true, 0), ("b", true, 0), ("c", true, 0)]);
+        assert_eq!(healthy, [""; 0]);
+        let one_down = logged_warnings(&[("a", true, 0), ("b", false, 0), ("c", true, 0)]);
+        assert!(one_down.len() == 1 && one_down[0].contains("member b at"), "{one_down:?}");
+        let isolated = logged_warnings(&[("a", true, 0), ("b", false, 0), ("c", false, 0)]);
+        assert!(isolated.len() == 1 && isolated[0].contains("cut off"), "{isolated:?}");
+        assert_eq!(logged_warnings(&[("a", true, 0)]), [""; 0], "a cluster of one");
+    }
+
+    #[test]
+    fn clock_skew_is_attributed_to_the_outlier() {
+        let peer_skewed = logged_warnings(&[("a", true, 0), ("b", true, 300), ("c", true, 0)]);
+        assert_eq!(peer_skewed.len(), 1, "{peer_skewed:?}");
+        assert!(peer_skewed[0].contains("of b is 300.0 s ahead"), "{peer_skewed:?}");
+        let self_skewed = logged_warnings(&[("a", true, 0), ("b", true, -300), ("c", true, -300)]);
+        assert_eq!(self_skewed.len(), 1, "{self_skewed:?}");
+        assert!(self_skewed[0].contains("of a is 300.0 s ahead"), "{self_skewed:?}");
+    }
+
+    #[test]
+    fn only_explicit_mismatched_bootstrap_settings_warn() {
+        let config = |cluster: &str| {
+            let text = format!("[node]\nname = \"a\"\n[cluster]\n{cluster}\n");
+            Config::parse(&text, "a.toml", NodeSettings::default()).expect("a valid config")
+        };
+        assert_eq!(ignored_setting_warnings(&config(""), 64, 2), [""; 0]);
+        assert_eq!(ignored_setting_warnings(&config("partitions = 64"), 64, 2), [""; 0]);
+        let warnings = ignored_setting_warnings(&config("partitions = 64\nreplicas = 2"), 256, 3);
+        assert_eq!(warnings.len(), 2, "{warnings:?}");
+        assert!(warnings[0].starts_with("cluster.partitions is 64"), "{warnings:?}");
+    }
+}

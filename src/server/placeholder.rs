@@ -1,0 +1,203 @@
+//! An in-memory placeholder node that serves the port while the admission check is pending.
+//!
+//! Guarantees: the placeholder responds to `/healthz`, gives the reason for waiting on `/readyz`,
+//! and responds to the admission queries of peers. It never touches the disk. A node that has left
+//! the cluster or was removed keeps reporting that for as long as it runs.
+
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use kinfold_net::Listener;
+use tokio::sync::{oneshot, watch};
+use tokio::task::JoinHandle;
+
+use super::connections;
+use super::secrets::NodeSecrets;
+use crate::api::{self, Api};
+use crate::clock::{Clock, SeededRng};
+use crate::metrics::Metrics;
+use crate::node::{NoModules, Node, NodeServices};
+use crate::protocol::effect::{Effect, Input};
+use crate::protocol::id::ClusterId;
+use crate::protocol::machine::Machine;
+use crate::protocol::membership::admission::ProcessInstance;
+use crate::protocol::membership::{GossipTiming, MembershipFault, MembershipRecord, NodeIdentity};
+use crate::store::memory::MemoryStore;
+use crate::transport::DeliverFn;
+use crate::transport::http::peer_report;
+use crate::transport::http::{self, HttpTransport};
+
+/// The status that a node reports in response to a peer's admission query.
+#[derive(Clone, Copy, Debug)]
+pub struct AdmissionStatus {
+    pub incarnation: ProcessInstance,
+    /// The cluster recorded in the node's data directory. Only set while the node has not been
+    /// admitted.
+    pub expected_cluster: Option<ClusterId>,
+    /// Whether the node never abandons its cluster to join another one.
+    pub keeps_own_cluster: bool,
+}
+
+/// Determines how incoming peer connections are handled.
+#[derive(Clone)]
+pub enum PeerConnectionPolicy {
+    /// Hold the connection while the admission check is pending. The real node then takes it over,
+    /// so the peer only sees a slow start.
+    Wait,
+    Reject,
+    Accept(Arc<HttpTransport>),
+}
+
+/// Returns the handler for `GET /internal/v1/peer`, which serves admission queries and accepts peer
+/// connections.
+pub fn peer_handler(
+    node: &Arc<Node>,
+    peer_policy: &watch::Sender<PeerConnectionPolicy>,
+    status: AdmissionStatus,
+    peer_identity: http::TransportIdentity,
+) -> api::PeerHandler {
+    let node = Arc::downgrade(node);
+    let peer_policy = peer_policy.subscribe();
+    Box::new(move |request| {
+        let Some(name) = peer_report::queried_node_name(request.headers()) else {
+            let mut peer_policy = peer_policy.clone();
+            return Box::pin(async move {
+                let policy = peer_policy
+                    .wait_for(|peer_policy| !matches!(peer_policy, PeerConnectionPolicy::Wait))
+                    .await;
+                let policy = policy.map(|peer_policy| peer_policy.clone());
+                match policy {
+                    Ok(PeerConnectionPolicy::Accept(transport)) => transport.accept(request),
+                    _ => peer_report::not_ready_response(),
+                }
+            });
+        };
+        if let Err(response) = peer_identity.authenticate_peer(&request) {
+            return Box::pin(std::future::ready(*response));
+        }
+        let response = match node.upgrade() {
+            Some(node) => {
+                let mut report = node.peer_report(&name);
+                report.life = Some(status.incarnation);
+                report.cluster = report.cluster.or(status.expected_cluster);
+                if status.keeps_own_cluster {
+                    report.would_join.clear();
+                }
+                peer_report::peer_report_response(&report)
+            }
+            None => peer_report::not_ready_response(),
+        };
+        Box::pin(std::future::ready(response))
+    })
+}
+
+/// Creates a node with an in-memory store and no modules, and returns it with its initial effects.
+/// The node takes no part in the cluster unless `removed_membership` is set.
+fn create_in_memory_node(
+    identity: &NodeIdentity,
+    removed_membership: Option<MembershipRecord>,
+    clock: Arc<dyn Clock>,
+    metrics: Arc<Metrics>,
+) -> (Arc<Node>, Vec<Effect>) {
+    let mut rng = SeededRng::from_system();
+    let store = Arc::new(MemoryStore::new(rng.next_u64()));
+    let was_removed = removed_membership.is_some();
+    let (mut machine, initial_effects) = Machine::new(
+        identity.clone(),
+        GossipTiming::default(),
+        removed_membership,
+        0,
+        clock.now(),
+        Box::new(move || rng.next_u64()),
+    );
+    if !was_removed {
+        machine.exclude_from_cluster(MembershipFault::AdmissionPending);
+    }
+    let ports = NodeServices {
+        clock,
+        store,
+        module_runner: Arc::new(NoModules),
+        modules: Arc::new(NoModules),
+        metrics,
+    };
+    let node = Node::new(identity.name.clone(), machine, ports);
+    (node, initial_effects)
+}
+
+/// An in-memory node that responds to requests until the real node is admitted.
+pub struct PlaceholderNode {
+    node: Arc<Node>,
+    transport: Arc<HttpTransport>,
+    peer_policy: watch::Sender<PeerConnectionPolicy>,
+    accept_task: JoinHandle<()>,
+    close: oneshot::Sender<()>,
+    stop: watch::Sender<bool>,
+}
+
+impl PlaceholderNode {
+    /// Starts a placeholder node on `listener`. `removed_membership` is the stored membership of a
+    /// node that has left or was removed.
+    pub fn open(
+        identity: &NodeIdentity,
+        removed_membership: Option<MembershipRecord>,
+        status: AdmissionStatus,
+        listener: &Listener,
+        clock: Arc<dyn Clock>,
+        secrets: &Arc<NodeSecrets>,
+        created_by_v0_1: bool,
+    ) -> anyhow::Result<Self> {
+        let was_removed = removed_membership.is_some();
+        let metrics = Arc::new(Metrics::new());
+        let (node, initial_effects) =
+            create_in_memory_node(identity, removed_membership, clock.clone(), metrics.clone());
+        let receiver = Arc::downgrade(&node);
+        let deliver: DeliverFn =
+            Arc::new(move |inputs: &mut Vec<Input>| match receiver.upgrade() {
+                Some(node) => node.step_with_inbox(inputs),
+                None => inputs.clear(),
+            });
+        let peer_identity = secrets.identity(&identity.name, &identity.address);
+        let handler_identity = peer_identity.clone();
+        let transport = Arc::new(HttpTransport::new(peer_identity.clone(), deliver));
+        // A node that is only waiting for admission must not run the startup effects of a new node.
+        let initial_effects = if was_removed { initial_effects } else { Vec::new() };
+        node.start(transport.clone(), initial_effects, move |cluster| {
+            peer_identity.join_cluster(cluster);
+        });
+        let peer_policy = watch::Sender::new(match was_removed {
+            true => PeerConnectionPolicy::Accept(transport.clone()),
+            false => PeerConnectionPolicy::Wait,
+        });
+        let peer = peer_handler(&node, &peer_policy, status, handler_identity);
+        let api = Api::new(node.clone(), metrics, clock, peer);
+        let api = api.with_dynamodb(kinfold_dynamodb::start_placeholder(&node));
+        let api = Arc::new(api.with_access_control(secrets.guard(created_by_v0_1)));
+        let acceptor = listener.acceptor(secrets.certificate());
+        let acceptor = acceptor.context("failed to set up the listener")?;
+        let (stop, stopped) = watch::channel(false);
+        let (close, closed) = oneshot::channel::<()>();
+        let closed = async move {
+            // Dropping the sender also signals the close.
+            let _result = closed.await;
+        };
+        let accept_task =
+            tokio::spawn(connections::serve(acceptor, api, secrets.clone(), stopped, closed));
+        Ok(PlaceholderNode { node, transport, peer_policy, accept_task, close, stop })
+    }
+
+    /// Reports `reason` on `/readyz` and starts rejecting peer connections.
+    pub fn report_rejection(&self, reason: MembershipFault) {
+        self.peer_policy.send_replace(PeerConnectionPolicy::Reject);
+        self.node.deny_admission(reason);
+    }
+
+    /// Stops the placeholder and releases the listener for the real node. Connected clients get
+    /// their responses first. Waiting peers are held until the returned sender sets a new policy.
+    pub async fn close(self) -> anyhow::Result<watch::Sender<PeerConnectionPolicy>> {
+        drop(self.close);
+        self.accept_task.await.context("accepting connections")?;
+        self.stop.send_replace(true);
+        self.transport.close().await;
+        Ok(self.peer_policy)
+    }
+}

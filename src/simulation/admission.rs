@@ -1,0 +1,349 @@
+//! Admission checks of simulated nodes, at startup and periodically while running.
+//!
+//! The decisions come from the same code as in the server. A rejected start leaves the disk
+//! unchanged. Peer queries take no simulated time and use no random numbers, so they do not affect
+//! runs without identity faults.
+//!
+//! Unlike the server, the simulator does not migrate the data of an accidental single-node cluster
+//! when its node joins the real one.
+
+use super::disk::{SimDisk, execute_sync};
+use super::members::NodeRole;
+use super::{SimEvent, Simulation, address};
+use crate::protocol::effect::{Address, StoreRequest};
+use crate::protocol::id::NodeId;
+use crate::protocol::machine::{MEMBERSHIP_RECORD, Machine};
+use crate::protocol::membership::admission::{
+    AdmissionCheck, AdmissionDecision, ProcessInstance, QueryOutcome, QueryOutcomes, StoredIdentity,
+};
+use crate::protocol::membership::lease::{HeartbeatLease, LEASE_RECORD};
+use crate::protocol::membership::{MemberStatus, MembershipFault, MembershipRecord, NodeIdentity};
+use crate::store::Store;
+
+/// Interval between admission checks, for both running and waiting nodes.
+const ADMISSION_INTERVAL_MS: u64 = 1_000;
+
+impl Simulation {
+    fn incarnation_of(&self, node: usize) -> ProcessInstance {
+        let sim_node = &self.nodes[node];
+        ProcessInstance {
+            id: (node as u64) << 32 | sim_node.incarnation,
+            moved: sim_node.role == NodeRole::Cloned,
+            began_us: sim_node.started_ms * 1_000,
+        }
+    }
+
+    /// Returns the reply that the peer at `address` would give to an admission query.
+    fn query_peer(&self, from: usize, address: &Address) -> QueryOutcome {
+        let Some(&target) = self.by_address.get(address) else {
+            return QueryOutcome::ConnectionRefused;
+        };
+        let sim_node = &self.nodes[target];
+        let is_cut = self.network.is_blocked(from, target) || self.network.is_blocked(target, from);
+        let Some(machine) = &sim_node.machine else {
+            let is_silent = is_cut || sim_node.last_crash.is_some_and(|crash| crash.silent);
+            return if is_silent {
+                QueryOutcome::NoResponse
+            } else {
+                QueryOutcome::ConnectionRefused
+            };
+        };
+        if is_cut || sim_node.paused_events.is_some() {
+            return QueryOutcome::NoResponse;
+        }
+        let mut report = machine.peer_report(&self.nodes[from].identity.name);
+        report.life = Some(self.incarnation_of(target));
+        QueryOutcome::Report(Box::new(report))
+    }
+
+    fn run_admission_check(
+        &self,
+        node: usize,
+        admission_request: &AdmissionCheck<'_>,
+    ) -> AdmissionDecision {
+        let mut replies = QueryOutcomes::new();
+        let mut to_query = admission_request.initial_addresses();
+        loop {
+            for address in to_query {
+                let reply = self.query_peer(node, &address);
+                replies.insert(address, reply);
+            }
+            match admission_request.evaluate(&replies) {
+                AdmissionDecision::QueryMore(additional) => to_query = additional,
+                decision => return decision,
+            }
+        }
+    }
+
+    fn admission_request<'a>(
+        &self,
+        node: usize,
+        identity: &'a NodeIdentity,
+        prior_state: Option<&'a StoredIdentity>,
+        is_serving: bool,
+    ) -> AdmissionCheck<'a> {
+        AdmissionCheck {
+            identity,
+            process: self.incarnation_of(node),
+            stored: prior_state,
+            is_forked: false,
+            is_standalone: self.machine(node).is_some_and(Machine::has_strict_groups),
+            tombstone_grace_us: self.settings.repair.tombstone_grace_ms.saturating_mul(1_000),
+            now_us: self.now(node).wall_us,
+            is_serving,
+        }
+    }
+
+    fn load_membership_state(
+        &self,
+        node: usize,
+    ) -> (Option<MembershipRecord>, Option<HeartbeatLease>) {
+        let record = |name| {
+            let store = &self.nodes[node].disk.store;
+            store.read_metadata(name).expect("the in-memory store cannot fail")
+        };
+        let persisted = record(MEMBERSHIP_RECORD).map(|bytes| {
+            Machine::decode_membership_record(&bytes).expect("the membership record is valid")
+        });
+        let lease = record(LEASE_RECORD).and_then(|bytes| HeartbeatLease::from_bytes(&bytes));
+        (persisted, lease)
+    }
+
+    /// Runs the admission check of a starting node. Returns the membership state to start with, or
+    /// `None` if the node is rejected or must wait. A waiting node retries later.
+    pub(super) fn admit(&mut self, node: usize) -> Option<Option<MembershipRecord>> {
+        if self.nodes[node].disk.full {
+            // The server exits if it cannot persist its new incarnation, and is restarted.
+            let incarnation = self.nodes[node].incarnation;
+            self.schedule(ADMISSION_INTERVAL_MS, SimEvent::RetryAdmission { node, incarnation });
+            return None;
+        }
+        let (mut persisted, lease) = self.load_membership_state(node);
+        let prior_state =
+            persisted.as_ref().map(|persisted| StoredIdentity::from_record(persisted, lease));
+        let identity = self.nodes[node].identity.clone();
+        let decision = self.run_admission_check(
+            node,
+            &self.admission_request(node, &identity, prior_state.as_ref(), false),
+        );
+        let name = self.trace_name(node);
+        match decision {
+            AdmissionDecision::Start { is_stale } => {
+                if let Some(persisted) = persisted.as_mut().filter(|_| is_stale) {
+                    persisted.mark_data_lost();
+                }
+                // If a full disk explains the stale state, keep the strict data: Raft acknowledged
+                // nothing while the disk was full.
+                if is_stale && !self.nodes[node].disk.was_full {
+                    self.reset_strict_store(node);
+                }
+                Some(persisted)
+            }
+            AdmissionDecision::DiscardAndRebuild { .. } => {
+                self.trace_event(None, || format!("{name} discards its outdated data"));
+                let incarnation = self.rng.next_u64();
+                let old = std::mem::replace(&mut self.nodes[node].disk, SimDisk::new(incarnation));
+                match old.was_full {
+                    true => self.nodes[node].disk.replace_strict_file(&old.store),
+                    false => self.strict_store_resets += u64::from(!self.strict_items.is_empty()),
+                }
+                persisted.iter_mut().for_each(MembershipRecord::mark_data_lost);
+                Some(persisted)
+            }
+            AdmissionDecision::Join { .. } => {
+                self.trace_event(None, || format!("{name} abandons its single-node cluster"));
+                self.wipe(node);
+                Some(None)
+            }
+            AdmissionDecision::Wait(fault) => {
+                self.trace_event(None, || format!("{name} waits: {fault}"));
+                let incarnation = self.nodes[node].incarnation;
+                self.schedule(
+                    ADMISSION_INTERVAL_MS,
+                    SimEvent::RetryAdmission { node, incarnation },
+                );
+                None
+            }
+            AdmissionDecision::Reject(fault) => {
+                self.trace_event(None, || format!("{name} is refused: {fault}"));
+                if matches!(fault, MembershipFault::Removed)
+                    && self.nodes[node].role == NodeRole::Leaving
+                {
+                    // The node had left the cluster but lost power before persisting that.
+                    self.nodes[node].role = NodeRole::Removed;
+                }
+                None
+            }
+            AdmissionDecision::QueryMore(_) => unreachable!("all peers were queried"),
+        }
+    }
+
+    /// Persists a starting node's incarnation before any peer learns it, as the server does.
+    /// Otherwise the next start would mistake the directory for an old copy.
+    pub(super) fn persist_incarnation(&mut self, node: usize) {
+        let Some(machine) = self.machine(node) else {
+            return;
+        };
+        let (name, bytes) = (MEMBERSHIP_RECORD, machine.encode_membership_record().into());
+        let store = &*self.nodes[node].disk.store;
+        execute_sync(store, StoreRequest::PutMeta { name, bytes })
+            .expect("the in-memory store cannot fail");
+        self.on_metadata_write(node, name);
+    }
+
+    /// Tries again to start a node that was not admitted, unless it has started or been removed
+    /// since.
+    pub(super) fn retry_admission(&mut self, node: usize, incarnation: u64) {
+        let sim_node = &self.nodes[node];
+        let should_restart =
+            !matches!(sim_node.role, NodeRole::AwaitingRemoval | NodeRole::Removed);
+        if sim_node.incarnation == incarnation && sim_node.machine.is_none() && should_restart {
+            self.start(node);
+        }
+    }
+
+    /// Repeats the admission check of a running node, and stops or wipes the node if it fails.
+    pub(super) fn recheck_admission(&mut self, node: usize) {
+        let uptime_ms = self.now_ms - self.nodes[node].started_ms;
+        if !self.rechecks_admission || !uptime_ms.is_multiple_of(ADMISSION_INTERVAL_MS) {
+            return;
+        }
+        let Some(machine) = &self.nodes[node].machine else {
+            return;
+        };
+        let membership = machine.membership();
+        let me = membership.me();
+        let others = membership
+            .members()
+            .filter(|member| member.node != me.node && member.status != MemberStatus::Removed);
+        let prior_state = StoredIdentity {
+            node: me.node,
+            cluster: membership.cluster(),
+            status: me.status,
+            address: None,
+            join_incarnation: me.join_incarnation,
+            incarnation: 0,
+            peer_addresses: others.map(|member| member.address.clone()).collect(),
+            lease: None,
+        };
+        let identity = self.nodes[node].identity.clone();
+        let admission_request = self.admission_request(node, &identity, Some(&prior_state), true);
+        match self.run_admission_check(node, &admission_request) {
+            AdmissionDecision::Reject(_) => self.terminate(node, false),
+            AdmissionDecision::Join { .. } => {
+                self.terminate(node, false);
+                self.wipe(node);
+                self.start(node);
+            }
+            _ => {}
+        }
+    }
+
+    /// Starts a clone of a node at a new address, with the same name and a copy of its disk.
+    pub(super) fn start_clone(&mut self, original: usize) {
+        let clone_node = self.add_node();
+        let image = self.nodes[original].disk.store.snapshot();
+        self.nodes[clone_node].disk.store.restore(image);
+        self.nodes[clone_node].role = NodeRole::Cloned;
+        let identity = self.nodes[original].identity.clone();
+        self.nodes[clone_node].identity = NodeIdentity { address: address(clone_node), ..identity };
+        self.record_cluster_fault();
+        self.start(clone_node);
+    }
+
+    /// Starts a stopped node under a wrong name and checks that its disk is unchanged.
+    pub(super) fn start_misnamed(&mut self, node: usize) {
+        let real_identity = self.nodes[node].identity.clone();
+        let before = self.nodes[node].disk.store.snapshot();
+        self.nodes[node].identity = NodeIdentity {
+            name: "typo".into(),
+            node: NodeId::from_name("typo"),
+            ..real_identity.clone()
+        };
+        self.start(node);
+        if self.is_up(node) {
+            // The node was wrongly admitted. Run long enough for it to write to its store.
+            self.run(ADMISSION_INTERVAL_MS);
+            self.terminate(node, false);
+        }
+        self.nodes[node].identity = real_identity;
+        if self.nodes[node].disk.store.snapshot() != before {
+            self.report_violation(0, None, || {
+                format!("a start of n{node} under another name changed its disk")
+            });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{FAST_REPAIR, RAW_TABLE, SimSettings};
+    use super::*;
+    use crate::protocol::context::Context;
+    use crate::protocol::message::{ItemOperation, ItemRequest, Response};
+
+    const KEY: &[u8] = b"key";
+    /// Longer than both `reap_after` and a heartbeat lease.
+    const LONG_WAIT_MS: u64 = 2 * FAST_REPAIR.tombstone_grace_ms;
+
+    /// Returns a cluster in which only n0 has an acknowledged write. Its reads fail, so that it
+    /// cannot replicate the write.
+    fn cluster_with_unreplicated_write() -> Simulation {
+        let settings = SimSettings {
+            repair: FAST_REPAIR,
+            mixed_versions: false,
+            ..SimSettings::fault_free(3)
+        };
+        let mut sim = Simulation::new(1, settings);
+        assert!(sim.run_until(60_000, Simulation::is_stable));
+        sim.cut_link(0, 1);
+        sim.cut_link(0, 2);
+        sim.nodes[0].disk.read_error_percent = 100;
+        let id = sim.send_request(0, RAW_TABLE, KEY, |request| ItemRequest {
+            operation: ItemOperation::Put {
+                client_context: Context::new(),
+                value: "value".into(),
+                content_type: "text/plain".into(),
+                return_item: false,
+            },
+            w: 1,
+            ..request
+        });
+        sim.run(LONG_WAIT_MS);
+        assert!(matches!(sim.responses[&id], Response::Written { .. }));
+        sim.restore_links();
+        sim.run(LONG_WAIT_MS);
+        sim
+    }
+
+    /// Restarts n0 on a healthy disk, and returns the number of replicas that end up with the write.
+    fn replicas_after_restart(mut sim: Simulation) -> usize {
+        sim.crash(0);
+        sim.nodes[0].disk.full = false;
+        sim.nodes[0].disk.read_error_percent = 0;
+        sim.heal();
+        let converged = |sim: &Simulation| sim.is_stable() && sim.divergence_reason().is_none();
+        assert!(sim.run_until(60_000, converged));
+        let has_write = |node: &usize| sim.has_row(*node, RAW_TABLE, KEY);
+        (0..3).filter(has_write).count()
+    }
+
+    #[test]
+    fn start_on_full_disk_is_not_mistaken_for_rollback() {
+        let mut sim = cluster_with_unreplicated_write();
+        sim.crash(0);
+        sim.nodes[0].disk.full = true;
+        sim.start(0);
+        sim.run(LONG_WAIT_MS);
+        assert_eq!(replicas_after_restart(sim), 3);
+    }
+
+    /// Pins a limit that `docs/guarantees.md` documents.
+    #[test]
+    fn data_is_discarded_after_disk_full_longer_than_gc_grace() {
+        let mut sim = cluster_with_unreplicated_write();
+        sim.nodes[0].disk.full = true;
+        sim.run(LONG_WAIT_MS);
+        assert_eq!(replicas_after_restart(sim), 0);
+    }
+}

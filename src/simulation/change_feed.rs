@@ -1,0 +1,284 @@
+//! A simulated change feed consumer that mirrors a table during writes and faults.
+//!
+//! Invariants:
+//! - Once the faults have ended and the consumer has caught up, the mirror equals the table, except
+//!   for the documented cases in [`Exemption`].
+//! - The cursor stays valid as long as a primary retains the changes after it.
+//! - If the node being read crashes, the consumer resumes on another node without replaying old
+//!   changes.
+
+#[cfg(test)]
+pub(super) mod expiry;
+#[cfg(test)]
+mod failover;
+#[cfg(test)]
+mod model;
+
+use std::collections::BTreeMap;
+
+use super::coverage::{Check, Exemption};
+use super::history::ItemHistory;
+use super::plan::SimulationPlan;
+use super::{NO_REPAIR, Simulation, Violation};
+use crate::clock::SeededRng;
+use crate::protocol::changes::{
+    ChangeFeedCursor, ChangeFeedPage, ChangeFeedRequest, ChangeFeedStart,
+};
+use crate::protocol::context::Context;
+use crate::protocol::dot::Dot;
+use crate::protocol::effect::{Input, RequestId};
+use crate::protocol::id::ItemKey;
+use crate::protocol::idempotency::is_idempotency_key;
+use crate::protocol::message::{Rejection, Response};
+use crate::protocol::siblings::{SiblingSet, StateHash};
+
+/// Tables with a change feed. The consumer reads one of them.
+pub const TABLES: [&str; 2] = ["raw", "cold"];
+/// Time after which the consumer retries on another node.
+const REQUEST_TIMEOUT_MS: u64 = 12_000;
+/// Time allowed in a healthy cluster for getting the first cursor or for catching up.
+const CATCH_UP_TIMEOUT_MS: u64 = 120_000;
+
+/// A simulated client that mirrors a table from its change feed.
+pub struct FeedConsumer {
+    rng: SeededRng,
+    table: &'static str,
+    pending_request: Option<(RequestId, u64)>,
+    cursor: Option<ChangeFeedCursor>,
+    /// The latest state hash (`None` if absent) and causal context received for each item.
+    mirror: BTreeMap<ItemKey, (Option<StateHash>, Context)>,
+    /// Whether a node reported that the changes after the cursor are no longer retained.
+    cursor_expired: bool,
+}
+
+impl FeedConsumer {
+    /// Creates a consumer and runs the simulation until it has its first cursor.
+    pub fn new(seed: u64, sim: &mut Simulation) -> Result<Self, String> {
+        let mut consumer = FeedConsumer {
+            rng: SeededRng::from_seed(seed ^ 0x6665_6564_6665_6564),
+            table: TABLES[(seed / 2 % 2) as usize],
+            pending_request: None,
+            cursor: None,
+            mirror: BTreeMap::new(),
+            cursor_expired: false,
+        };
+        let deadline_ms = sim.now_ms + CATCH_UP_TIMEOUT_MS;
+        while consumer.cursor.is_none() && sim.now_ms < deadline_ms {
+            consumer.step(sim);
+            sim.run(sim.settings.tick_ms);
+        }
+        match consumer.cursor {
+            Some(_) => Ok(consumer),
+            None => Err("no node returned a change feed cursor".to_owned()),
+        }
+    }
+
+    /// Applies the pending response and polls again. Returns the number of changes received, or
+    /// `None` if there was no response or the chosen node is down.
+    pub fn step(&mut self, sim: &mut Simulation) -> Option<usize> {
+        let mut received = None;
+        if let Some((id, sent_at_ms)) = self.pending_request.take() {
+            match sim.changes.remove(&id) {
+                // Wait only until a timeout, because a crashed node never responds.
+                None if sim.now_ms < sent_at_ms + REQUEST_TIMEOUT_MS => {
+                    self.pending_request = Some((id, sent_at_ms));
+                    return None;
+                }
+                Some(Ok(changes)) => received = Some(self.apply_changes(changes)),
+                Some(Err(Rejection::CursorExpired)) => self.cursor_expired = true,
+                // Retry on a random node.
+                Some(Err(_)) | None => {}
+            }
+        }
+        let mut random_below = |bound: u64| self.rng.next_u64() % bound;
+        let node = random_below(sim.len() as u64) as usize;
+        let table = sim.table_id(self.table).filter(|_| sim.is_up(node))?;
+        let query = ChangeFeedRequest {
+            table,
+            start: self.cursor.clone().map_or(ChangeFeedStart::Now, ChangeFeedStart::After),
+            limit: 1 + random_below(6) as u32,
+            wait_ms: random_below(3) * 100,
+        };
+        let id = sim.request_changes(node, query);
+        self.pending_request = Some((id, sim.now_ms));
+        received
+    }
+
+    fn apply_changes(&mut self, changes: ChangeFeedPage) -> usize {
+        let count = changes.items.len();
+        for item in changes.items {
+            let (state, context) = match item.response {
+                Response::Absent { context } => (None, context.unwrap_or_default()),
+                Response::Value(value) => (Some(item.state), value.context),
+                Response::Siblings { set, .. } => (Some(item.state), set.context().clone()),
+                other => unreachable!("a change feed returned {other:?}"),
+            };
+            self.mirror.insert(item.key, (state, context));
+        }
+        self.cursor = Some(changes.cursor);
+        count
+    }
+
+    /// Polls until two consecutive responses are empty. Returns false on timeout or if the cursor
+    /// expires.
+    fn catch_up(&mut self, sim: &mut Simulation) -> bool {
+        let deadline_ms = sim.now_ms + CATCH_UP_TIMEOUT_MS;
+        let mut empty_polls = 0;
+        while empty_polls < 2 && sim.now_ms < deadline_ms && !self.cursor_expired {
+            empty_polls = match self.step(sim) {
+                Some(0) => empty_polls + 1,
+                Some(_) => 0,
+                None => empty_polls,
+            };
+            sim.run(sim.settings.tick_ms);
+        }
+        empty_polls == 2
+    }
+
+    /// Checks that the mirror equals the converged table, then checks failover.
+    pub fn check(
+        mut self,
+        sim: &mut Simulation,
+        plan: &SimulationPlan,
+        items: &[ItemHistory],
+    ) -> Result<(), Violation> {
+        let violation = |sim: &Simulation, item: Option<&ItemKey>, message: String| Violation {
+            invariant: 1,
+            item: item.cloned(),
+            at_ms: sim.now_ms,
+            message,
+        };
+        let caught_up = self.catch_up(sim);
+        if self.cursor_expired {
+            let message = "a change feed reader's cursor expired within the retention time";
+            return Err(violation(sim, None, message.to_owned()));
+        }
+        if !caught_up {
+            let message = "a change feed reader did not catch up".to_owned();
+            return Err(violation(sim, None, message));
+        }
+        sim.coverage.record(Check::ChangeFeed);
+        for history in items.iter().filter(|history| history.table.name == self.table) {
+            let primary = sim.preference_list(self.table, &history.key)[0];
+            let node = (0..sim.len()).find(|node| sim.node_id(*node) == primary);
+            let set = sim.stored_state(node.unwrap_or_default(), self.table, &history.key);
+            let exists = !set.is_absent() && !set.is_expired(sim.true_time_us());
+            let stored = exists.then(|| set.hash());
+            let (mirrored, seen) = self.mirror.remove(&history.item).unwrap_or_default();
+            if mirrored == stored {
+                continue;
+            }
+            let exemption = if plan.may_lose_data() && saw_lost_write(&seen, &set) {
+                Exemption::FeedSawLostWrite
+            } else if sim.audit.has_reused_sequence(&history.item) {
+                Exemption::FeedSequenceReused
+            } else {
+                let message = format!(
+                    "a change feed reader has {mirrored:?} of {} with {seen:?}, but {stored:?} is \
+                     stored: {set:?}",
+                    history.name()
+                );
+                return Err(violation(sim, Some(&history.item), message));
+            };
+            sim.coverage.exempt(exemption);
+        }
+        self.check_failover(sim, plan)
+    }
+
+    /// Crashes the node that the consumer reads from and checks that the other nodes replay no
+    /// changes.
+    fn check_failover(
+        &mut self,
+        sim: &mut Simulation,
+        plan: &SimulationPlan,
+    ) -> Result<(), Violation> {
+        let repair_settings = sim.settings.repair;
+        if plan.settings.repair == NO_REPAIR || sim.members().len() < 3 {
+            return Ok(());
+        }
+        // Let anti-entropy confirm that the primaries are in sync, which maps positions between
+        // their change logs.
+        sim.run(3 * repair_settings.anti_entropy_interval_ms);
+        self.catch_up(sim);
+        let source = self.cursor.iter().flat_map(|cursor| &cursor.sources).next();
+        let source = source.map(|source| source.node);
+        let node = (0..sim.len()).find(|node| Some(sim.node_id(*node)) == source);
+        let Some(node) = node.filter(|node| sim.is_up(*node)) else {
+            return Ok(());
+        };
+        sim.coverage.record(Check::ChangeFeedFailover);
+        sim.crash(node);
+        let deadline_ms = sim.now_ms + CATCH_UP_TIMEOUT_MS;
+        let mut received = None;
+        while received.is_none() && sim.now_ms < deadline_ms && !self.cursor_expired {
+            received = self.step(sim);
+            sim.run(sim.settings.tick_ms);
+        }
+        match received {
+            Some(0) => Ok(()),
+            received => Err(Violation {
+                invariant: 1,
+                item: None,
+                at_ms: sim.now_ms,
+                message: format!(
+                    "expected no changes after a failover, but the reader got {received:?}"
+                ),
+            }),
+        }
+    }
+}
+
+/// Returns whether a reader is strictly ahead of the table: it saw every stored write, and also one
+/// that no replica has any more.
+fn saw_lost_write(seen: &Context, stored: &SiblingSet) -> bool {
+    let covers = |context: &Context, other: &Context| {
+        let mut writers = other.iter().filter(|(actor, _)| !is_idempotency_key(*actor));
+        writers.all(|(actor, counters)| {
+            let dots = (1..=counters.max_counter()).map(|counter| Dot { actor, counter });
+            dots.filter(|dot| other.covers(*dot)).all(|dot| context.covers(dot))
+        })
+    };
+    covers(seen, stored.context()) && !covers(stored.context(), seen)
+}
+
+impl Simulation {
+    /// Sends a change feed request to a node.
+    fn request_changes(&mut self, node: usize, query: ChangeFeedRequest) -> RequestId {
+        self.next_request += 1;
+        let request = RequestId(self.next_request);
+        self.step(node, Input::Changes { request, params: query });
+        request
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::protocol::dot::{Actor, Epoch};
+    use crate::protocol::id::NodeId;
+    use crate::protocol::siblings::Version;
+
+    /// Returns the state after one write at each of these nodes.
+    fn written_at(nodes: &[u64]) -> SiblingSet {
+        let mut set = SiblingSet::new();
+        for &node in nodes {
+            let (node, epoch) = (NodeId(node), Epoch(1));
+            let actor = Actor { node, epoch };
+            let version = Version::new(Some("value".into()), "text/plain".into(), 1);
+            set.put(&Context::new(), Dot { actor, counter: 1 }, version);
+        }
+        set
+    }
+
+    #[test]
+    fn lost_write_does_not_excuse_a_missed_one() {
+        let is_exempt = |seen: &[u64], stored: &[u64]| {
+            saw_lost_write(written_at(seen).context(), &written_at(stored))
+        };
+        assert!(is_exempt(&[1], &[]));
+        assert!(is_exempt(&[1, 2], &[1]));
+        assert!(!is_exempt(&[1], &[1]));
+        assert!(!is_exempt(&[1], &[1, 2]));
+        assert!(!is_exempt(&[1, 2], &[1, 3]));
+    }
+}

@@ -1,0 +1,550 @@
+//! Model-checks the change feed: explores every interleaving of writes, deletes and tombstone GC of
+//! one item, while its primaries change and a reader is idle.
+//!
+//! Three real `MemoryStore`s hold the item and the change logs. The protocol's own rules
+//! ([`CatchUpPoint`] and the anti-entropy sync points) decide where a reader may resume. A node can
+//! join with or without old data, leave, or lose its disk. An anti-entropy comparison takes three
+//! steps, which interleave with all other actions. Time advances in steps of about half the change
+//! retention period.
+//!
+//! Invariants:
+//! - When the primaries are in sync, a reader that resumes on any of them gets the item's current
+//!   state or a "cursor too old" error.
+//! - A reader that was idle for less than the retention period can resume on the same node, if that
+//!   node is still a primary and has kept its disk.
+//!
+//! The model assumes that writes reach all primaries within one time step and that no message is
+//! older. It does not cover multiple partitions, items or files, siblings, or pagination. The
+//! simulated consumer covers those.
+
+mod node;
+
+use bytes::Bytes;
+use stateright::{Checker, HasDiscoveries, Model as _, Property};
+
+use self::node::{
+    CHANGE_RETENTION_MS, FeedModelNode, PARTITION, ReplicaRole, TABLE, apply_retention,
+    read_changes, record_sync_point,
+};
+use crate::model::depth_covering;
+use crate::protocol::changes::{
+    CatchUpPoint, ChangeLogPosition, ChangeLogRead, ChangeLogStart, TOMBSTONE_EXTRA_RETENTION_MS,
+};
+use crate::protocol::context::Context;
+use crate::protocol::dot::{Actor, Dot, Epoch};
+use crate::protocol::id::NodeId;
+use crate::protocol::siblings::{SiblingSet, StateHash, Version};
+
+const NODES: usize = 3;
+/// Length of one time step in microseconds. Two steps exceed the change retention period.
+const TIME_STEP_US: u64 = (CHANGE_RETENTION_MS / 2 + TOMBSTONE_EXTRA_RETENTION_MS) * 1_000;
+/// Start time of the model, in microseconds since the Unix epoch.
+const START_US: u64 = 100 * TIME_STEP_US;
+
+/// A planted bug that disables one change feed rule.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum FeedBug {
+    NoBug,
+    /// Tombstones are collected without waiting for the change retention period.
+    GcIgnoresRetention,
+    /// A change log that started from transferred items is treated as complete for every reader.
+    IncompleteLogTrusted,
+    /// An expired cursor is accepted even though the primaries have changed.
+    LayoutChangeIgnored,
+    /// The anti-entropy initiator records its log position at the time of the response instead of
+    /// the request.
+    SyncPointRecordedLate,
+}
+
+/// An anti-entropy comparison in progress between two primaries.
+#[derive(Clone, PartialEq, Hash, Debug)]
+struct AntiEntropyRound {
+    from: usize,
+    to: usize,
+    state: StateHash,
+    /// Log id and sequence number of the initiator when it sent the request.
+    initiator_position: (u64, u64),
+    responder_position: Option<(u64, u64)>,
+}
+
+#[derive(Clone, PartialEq, Hash, Debug)]
+struct ReaderState {
+    node: usize,
+    log: u64,
+    sequence: u64,
+    last_poll: (u64, u64),
+    /// Hash of the latest item state that the reader received, or `None` if the item was absent.
+    mirrored_state: Option<StateHash>,
+}
+
+#[derive(Clone, PartialEq, Hash, Debug)]
+struct FeedModelState {
+    nodes: Vec<FeedModelNode>,
+    comparison: Option<AntiEntropyRound>,
+    /// `None` once the reader's cursor has been rejected as too old.
+    reader: Option<ReaderState>,
+    /// Number of the model's writes performed so far.
+    writes_done: usize,
+    last_write_us: u64,
+    now_us: u64,
+    layout: u64,
+    /// Remaining budget of membership changes.
+    membership_changes: u32,
+    comparisons: u32,
+}
+
+#[derive(Clone, PartialEq, Debug)]
+enum FeedAction {
+    Write(usize),
+    /// Copies the item from one node to another, as replication, anti-entropy, a rebuild or a
+    /// handoff would.
+    Replicate(usize, usize),
+    Join(usize),
+    FinishRebuild(usize),
+    Leave(usize),
+    LoseDisk(usize),
+    /// A non-primary deletes its row once all primaries have it.
+    DropMisplacedRow(usize),
+    /// All primaries purge the tombstone.
+    CollectTombstone,
+    StartComparison(usize, usize),
+    RespondToComparison,
+    RecordSyncPoint,
+    Read(usize),
+    AdvanceTime,
+}
+
+#[derive(Clone, Debug)]
+struct ChangeFeedModel {
+    /// The writes to perform: `true` for a delete, `false` for a put.
+    writes: &'static [bool],
+    membership_changes: u32,
+    comparisons: u32,
+    time_steps: u64,
+    bug: FeedBug,
+}
+
+impl ChangeFeedModel {
+    /// Returns the item's state after the given number of sequential writes.
+    fn item(&self, writes_done: usize) -> SiblingSet {
+        let mut set = SiblingSet::new();
+        for (index, deletes) in self.writes[..writes_done].iter().enumerate() {
+            let dot = Dot {
+                actor: Actor { node: NodeId(9), epoch: Epoch(1) },
+                counter: index as u64 + 1,
+            };
+            let value = (!deletes).then(|| Bytes::from_static(b"value"));
+            let version = Version::new(value, "".into(), START_US + index as u64);
+            let seen: Context = set.context().clone();
+            set.sync(&SiblingSet::delta(&seen, dot, version));
+        }
+        set
+    }
+
+    fn has_bug(&self, bug: FeedBug) -> bool {
+        self.bug == bug
+    }
+
+    /// Polls the change feed on `node` and returns the new reader state, or `None` if the cursor is
+    /// too old.
+    fn read(
+        &self,
+        state: &FeedModelState,
+        reader: &ReaderState,
+        node: usize,
+    ) -> Option<ReaderState> {
+        let now = CatchUpPoint { at_us: state.now_us, layout_version: state.layout };
+        let seen = CatchUpPoint { at_us: reader.last_poll.0, layout_version: reader.last_poll.1 };
+        let is_recent = match seen.is_within_retention(now, CHANGE_RETENTION_MS) {
+            None if self.has_bug(FeedBug::LayoutChangeIgnored) => false,
+            is_recent => is_recent?,
+        };
+        let query = ChangeLogRead {
+            table: TABLE,
+            partitions: [PARTITION].into_iter().collect(),
+            start: ChangeLogStart::After(ChangeLogPosition {
+                log_id: reader.log,
+                sequences: vec![reader.sequence],
+            }),
+            subscribed_at_us: START_US,
+            is_within_retention: is_recent || self.has_bug(FeedBug::IncompleteLogTrusted),
+            limit: 10,
+        };
+        let page = read_changes(&state.nodes[node].store(), query)?;
+        let mut reader = reader.clone();
+        for row in page.rows {
+            reader.mirrored_state = (!row.set.is_absent()).then_some(row.state);
+        }
+        reader.node = node;
+        (reader.log, reader.sequence) =
+            (page.position.log_id, page.position.sequence_for(PARTITION));
+        reader.last_poll = (now.at_us, now.layout_version);
+        Some(reader)
+    }
+
+    /// Returns true if all primaries, and all other nodes that have the item, hold the same state.
+    fn replicas_in_sync(&self, state: &FeedModelState) -> bool {
+        let primaries = state.primaries();
+        let mut primaries = primaries.map(|node| state.nodes[node].stored.state());
+        let first = primaries.next();
+        primaries.all(|state| Some(state) == first) && {
+            let mut nodes = state.nodes.iter();
+            nodes.all(|node| node.stored.set.is_none() || Some(node.stored.state()) == first)
+        }
+    }
+
+    /// Returns true if the conditions for tombstone GC are met.
+    fn may_collect_tombstone(&self, state: &FeedModelState) -> bool {
+        let min_age_us = match self.has_bug(FeedBug::GcIgnoresRetention) {
+            true => 0,
+            false => (CHANGE_RETENTION_MS + TOMBSTONE_EXTRA_RETENTION_MS) * 1_000,
+        };
+        let has_misplaced_row =
+            |node: &FeedModelNode| node.role != ReplicaRole::Primary && node.stored.set.is_some();
+        let is_rebuilding = |node: &FeedModelNode| {
+            matches!(node.role, ReplicaRole::Joining | ReplicaRole::Rebuilding)
+        };
+        let mut primaries = state.primaries();
+        primaries.all(|node| {
+            let set = state.nodes[node].stored.set.as_ref();
+            set.is_some_and(SiblingSet::is_absent)
+        }) && self.replicas_in_sync(state)
+            && !state.nodes.iter().any(|node| has_misplaced_row(node) || is_rebuilding(node))
+            && state.now_us >= state.last_write_us + min_age_us
+    }
+}
+
+impl FeedModelState {
+    fn primaries(&self) -> impl Iterator<Item = usize> + '_ {
+        let nodes = self.nodes.iter().enumerate();
+        let primaries = nodes.filter(|(_, node)| node.role == ReplicaRole::Primary);
+        primaries.map(|(node, _)| node)
+    }
+
+    /// Returns true if the other primaries together have every write, so that losing `node` loses
+    /// no data.
+    fn is_redundant(&self, node: usize) -> bool {
+        let sets = |nodes: &mut dyn Iterator<Item = usize>| {
+            let mut joined = SiblingSet::new();
+            for set in nodes.filter_map(|node| self.nodes[node].stored.set.as_ref()) {
+                joined.sync(set);
+            }
+            joined
+        };
+        let mut others = self.primaries().filter(|primary| *primary != node).peekable();
+        others.peek().is_some() && sets(&mut others) == sets(&mut (0..NODES))
+    }
+}
+
+impl stateright::Model for ChangeFeedModel {
+    type State = FeedModelState;
+    type Action = FeedAction;
+
+    fn init_states(&self) -> Vec<FeedModelState> {
+        let role = |node| {
+            if node < 2 { ReplicaRole::Primary } else { ReplicaRole::NonReplica }
+        };
+        let nodes = (0..NODES).map(|node| FeedModelNode::new(node, 0, START_US, role(node)));
+        let nodes: Vec<FeedModelNode> = nodes.collect();
+        let (log, sequence) = nodes[0].stored.log_position();
+        vec![FeedModelState {
+            nodes,
+            comparison: None,
+            reader: Some(ReaderState {
+                node: 0,
+                log,
+                sequence,
+                last_poll: (START_US, 1),
+                mirrored_state: None,
+            }),
+            writes_done: 0,
+            last_write_us: 0,
+            now_us: START_US,
+            layout: 1,
+            membership_changes: self.membership_changes,
+            comparisons: self.comparisons,
+        }]
+    }
+
+    fn actions(&self, state: &FeedModelState, actions: &mut Vec<FeedAction>) {
+        let primaries: Vec<usize> = state.primaries().collect();
+        if state.writes_done < self.writes.len() {
+            actions.extend(primaries.iter().copied().map(FeedAction::Write));
+        }
+        for (from, source) in state.nodes.iter().enumerate() {
+            let targets = state.nodes.iter().enumerate();
+            for (to, other) in targets.filter(|(_, other)| other.role != ReplicaRole::NonReplica) {
+                if source.stored.set.is_some() && source.stored.state() != other.stored.state() {
+                    actions.push(FeedAction::Replicate(from, to));
+                }
+            }
+            let may_change_membership = state.membership_changes > 0;
+            match source.role {
+                ReplicaRole::NonReplica if may_change_membership => {
+                    actions.push(FeedAction::Join(from))
+                }
+                ReplicaRole::Primary if may_change_membership && state.is_redundant(from) => {
+                    actions.extend([FeedAction::Leave(from), FeedAction::LoseDisk(from)]);
+                }
+                ReplicaRole::Joining | ReplicaRole::Rebuilding => {
+                    actions.push(FeedAction::FinishRebuild(from))
+                }
+                ReplicaRole::NonReplica | ReplicaRole::Primary => {}
+            }
+            if source.role == ReplicaRole::NonReplica && source.stored.set.is_some() {
+                actions.push(FeedAction::DropMisplacedRow(from));
+            }
+        }
+        if self.may_collect_tombstone(state) {
+            actions.push(FeedAction::CollectTombstone);
+        }
+        match &state.comparison {
+            Some(comparison) if comparison.responder_position.is_none() => {
+                actions.push(FeedAction::RespondToComparison)
+            }
+            Some(_) => actions.push(FeedAction::RecordSyncPoint),
+            None if state.comparisons > 0 => {
+                for from in &primaries {
+                    let others = primaries.iter().filter(|to| *to != from);
+                    actions.extend(others.map(|to| FeedAction::StartComparison(*from, *to)));
+                }
+            }
+            None => {}
+        }
+        if state.reader.is_some() {
+            actions.extend(primaries.iter().copied().map(FeedAction::Read));
+        }
+        let is_quiet = state.comparison.is_none() && self.replicas_in_sync(state);
+        if state.now_us < START_US + self.time_steps * TIME_STEP_US && is_quiet {
+            actions.push(FeedAction::AdvanceTime);
+        }
+    }
+
+    fn next_state(&self, last: &FeedModelState, action: FeedAction) -> Option<FeedModelState> {
+        let mut state = last.clone();
+        match action {
+            FeedAction::Write(node) => {
+                state.writes_done += 1;
+                state.last_write_us = state.now_us;
+                state.nodes[node].merge(self.item(state.writes_done));
+            }
+            FeedAction::Replicate(from, to) => {
+                let set = state.nodes[from].stored.set.clone()?;
+                state.nodes[to].merge(set);
+            }
+            FeedAction::Join(node) => {
+                state.membership_changes -= 1;
+                state.nodes[node].role = ReplicaRole::Joining;
+            }
+            FeedAction::FinishRebuild(node) => {
+                let stored = state.nodes[node].stored.clone();
+                let has_all =
+                    |primary: usize| state.nodes[primary].stored.state() == stored.state();
+                if !state.primaries().all(has_all) {
+                    return None;
+                }
+                state.layout += u64::from(state.nodes[node].role == ReplicaRole::Joining);
+                state.nodes[node].role = ReplicaRole::Primary;
+            }
+            FeedAction::Leave(node) => {
+                state.membership_changes -= 1;
+                state.layout += 1;
+                state.nodes[node].role = ReplicaRole::NonReplica;
+            }
+            FeedAction::LoseDisk(node) => {
+                state.membership_changes -= 1;
+                let disk_losses = state.nodes[node].disk_losses + 1;
+                state.nodes[node] =
+                    FeedModelNode::new(node, disk_losses, state.now_us, ReplicaRole::Rebuilding);
+                state.comparison.take_if(|comparison| comparison.from == node);
+            }
+            FeedAction::DropMisplacedRow(node) => {
+                let local_state = state.nodes[node].stored.state();
+                if !state
+                    .primaries()
+                    .all(|primary| state.nodes[primary].stored.state() == local_state)
+                {
+                    return None;
+                }
+                state.nodes[node].purge_row();
+            }
+            FeedAction::CollectTombstone => {
+                let primaries: Vec<usize> = state.primaries().collect();
+                primaries.iter().for_each(|primary| state.nodes[*primary].purge_row());
+            }
+            FeedAction::StartComparison(from, to) => {
+                let initiator = &state.nodes[from].stored;
+                state.comparisons -= 1;
+                state.comparison = Some(AntiEntropyRound {
+                    from,
+                    to,
+                    state: initiator.state(),
+                    initiator_position: initiator.log_position(),
+                    responder_position: None,
+                });
+            }
+            FeedAction::RespondToComparison => {
+                let comparison = state.comparison.as_mut()?;
+                let node = &mut state.nodes[comparison.to];
+                if node.stored.state() == comparison.state && node.role == ReplicaRole::Primary {
+                    let local_position = node.stored.log_position();
+                    comparison.responder_position = Some(local_position);
+                    record_sync_point(node, local_position, comparison.initiator_position);
+                } else {
+                    state.comparison = None;
+                }
+            }
+            FeedAction::RecordSyncPoint => {
+                let comparison = state.comparison.take()?;
+                let node = &mut state.nodes[comparison.from];
+                let local_position = match self.has_bug(FeedBug::SyncPointRecordedLate) {
+                    true => node.stored.log_position(),
+                    false => comparison.initiator_position,
+                };
+                record_sync_point(node, local_position, comparison.responder_position?);
+            }
+            FeedAction::Read(node) => {
+                state.reader = self.read(last, last.reader.as_ref()?, node);
+            }
+            FeedAction::AdvanceTime => {
+                state.now_us += TIME_STEP_US;
+                let now_us = state.now_us;
+                for node in &mut state.nodes {
+                    node.modify_store(|store| apply_retention(store, now_us));
+                }
+            }
+        }
+        Some(state)
+    }
+
+    fn properties(&self) -> Vec<Property<Self>> {
+        vec![
+            Property::always(
+                READER_SEES_CURRENT_STATE,
+                |model: &ChangeFeedModel, state: &FeedModelState| {
+                    let Some(reader) =
+                        state.reader.as_ref().filter(|_| model.replicas_in_sync(state))
+                    else {
+                        return true;
+                    };
+                    state.primaries().all(|primary| {
+                        let set = state.nodes[primary].stored.set.as_ref();
+                        let expected = set.filter(|set| !set.is_absent()).map(SiblingSet::hash);
+                        let read = model.read(state, reader, primary);
+                        read.is_none_or(|reader| reader.mirrored_state == expected)
+                    })
+                },
+            ),
+            Property::always(
+                RECENT_CURSOR_IS_VALID,
+                |model: &ChangeFeedModel, state: &FeedModelState| {
+                    let Some(reader) = &state.reader else {
+                        return true;
+                    };
+                    let node = &state.nodes[reader.node];
+                    let has_same_log =
+                        node.role == ReplicaRole::Primary && node.stored.log.log_id == reader.log;
+                    let idle_us = state.now_us - reader.last_poll.0;
+                    !has_same_log
+                        || idle_us > CHANGE_RETENTION_MS * 1_000
+                        || model.read(state, reader, reader.node).is_some()
+                },
+            ),
+            Property::sometimes(
+                READER_FAILS_OVER,
+                |model: &ChangeFeedModel, state: &FeedModelState| {
+                    let reader = state.reader.as_ref();
+                    reader.is_some_and(|reader| {
+                        let others = state.primaries().filter(|primary| *primary != reader.node);
+                        let mut read =
+                            others.filter_map(|primary| model.read(state, reader, primary));
+                        state.writes_done == model.writes.len()
+                            && read.any(|read| read.mirrored_state.is_some())
+                    })
+                },
+            ),
+        ]
+    }
+}
+
+const READER_SEES_CURRENT_STATE: &str = "a reader that resumes sees the item's current state";
+const RECENT_CURSOR_IS_VALID: &str = "a cursor is valid within the retention period";
+const READER_FAILS_OVER: &str = "a reader resumes on another primary";
+
+/// Covers tombstone GC with one membership change.
+const DELETION_MODEL: ChangeFeedModel = ChangeFeedModel {
+    writes: &[false, true],
+    membership_changes: 1,
+    comparisons: 1,
+    time_steps: 2,
+    bug: FeedBug::NoBug,
+};
+
+/// Covers two membership changes, so that a reader must resume on a node that has only transferred
+/// items.
+const MEMBERSHIP_MODEL: ChangeFeedModel =
+    ChangeFeedModel { membership_changes: 2, comparisons: 0, ..DELETION_MODEL };
+
+/// Covers writes interleaved with anti-entropy comparisons.
+const ANTI_ENTROPY_MODEL: ChangeFeedModel = ChangeFeedModel {
+    writes: &[false, true, false],
+    membership_changes: 0,
+    comparisons: 2,
+    time_steps: 0,
+    bug: FeedBug::NoBug,
+};
+
+fn explore(model: ChangeFeedModel) -> impl Checker<ChangeFeedModel> {
+    let checker = model.checker();
+    let checker = checker.finish_when(HasDiscoveries::AnyFailures);
+    checker.spawn_bfs().join()
+}
+
+fn check(models: &[ChangeFeedModel]) {
+    for model in models {
+        let checker = explore(model.clone());
+        println!(
+            "{} states, at most {} steps from the beginning",
+            checker.unique_state_count(),
+            checker.max_depth() - 1
+        );
+        for (name, path) in checker.discoveries() {
+            assert_eq!(name, READER_FAILS_OVER, "{:#?}", path.into_actions());
+        }
+        assert!(checker.is_done() && checker.discovery(READER_FAILS_OVER).is_some());
+    }
+}
+
+#[test]
+#[ignore = "full tier"]
+fn change_feed_resumes_across_layout_change() {
+    check(&[DELETION_MODEL, ANTI_ENTROPY_MODEL]);
+}
+
+#[test]
+#[ignore = "long tier: takes minutes"]
+fn change_feed_resumes_across_several_layout_changes_at_length() {
+    let longer = ChangeFeedModel { time_steps: 3, ..MEMBERSHIP_MODEL };
+    check(&[MEMBERSHIP_MODEL, longer]);
+}
+
+#[test]
+#[ignore = "full tier"]
+fn model_checker_detects_planted_change_feed_bugs() {
+    let bug = [
+        (DELETION_MODEL, FeedBug::GcIgnoresRetention),
+        (MEMBERSHIP_MODEL, FeedBug::IncompleteLogTrusted),
+        (MEMBERSHIP_MODEL, FeedBug::LayoutChangeIgnored),
+        (ANTI_ENTROPY_MODEL, FeedBug::SyncPointRecordedLate),
+    ];
+    for (model, bug) in bug {
+        let checker = explore(ChangeFeedModel { bug, ..model });
+        let counterexample = checker.discovery(READER_SEES_CURRENT_STATE);
+        let path = counterexample.unwrap_or_else(|| panic!("{bug:?} was not detected"));
+        let actions = path.into_actions().len();
+        println!("{bug:?}: after {actions} actions");
+        let control = model.checker().target_max_depth(depth_covering(actions));
+        let counterexample = control.spawn_bfs().join().discovery(READER_SEES_CURRENT_STATE);
+        assert!(counterexample.is_none(), "the model fails without {bug:?} too");
+    }
+}

@@ -1,0 +1,328 @@
+//! Dispatches simulation events to nodes and executes the effects that they return.
+
+use super::network::{Frame, RouteOutcome};
+use super::{SimEvent, Simulation};
+use crate::format::frame::{self, FrameError};
+use crate::protocol::effect::{Address, Effect, Input, JobId, ModuleCost, ModuleResponse};
+use crate::protocol::id::NodeId;
+use crate::protocol::message::Message;
+use crate::store::Store;
+
+/// Upper bound on message delay, including all slowdowns, so that no message outlives the wait at
+/// the end of a run.
+const MAX_MESSAGE_DELAY_MS: u64 = 1_900;
+/// Maximum additional delay of a duplicated message.
+const MAX_DUPLICATE_DELAY_MS: u64 = 50;
+
+/// A crash that happens after a node has processed a given number of events.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ScheduledCrash {
+    pub after_events: u64,
+    pub silent: bool,
+    /// Whether the crash commits only part of the store's queued writes.
+    pub tears_writes: bool,
+}
+
+impl SimEvent {
+    fn node(&self) -> usize {
+        match self {
+            SimEvent::Deliver(frame) => frame.to,
+            SimEvent::Tick { node, .. }
+            | SimEvent::Undelivered { node, .. }
+            | SimEvent::Disconnected { node, .. }
+            | SimEvent::Commit { node, .. }
+            | SimEvent::StoreRead { node, .. }
+            | SimEvent::StoreCompleted { node, .. }
+            | SimEvent::ModuleCompleted { node, .. }
+            | SimEvent::RetryAdmission { node, .. }
+            | SimEvent::ClientRequest { node, .. }
+            | SimEvent::StrictClientRequest { node, .. }
+            | SimEvent::ModulePersisted { node, .. } => *node,
+        }
+    }
+
+    fn incarnation(&self) -> u64 {
+        match self {
+            SimEvent::Deliver(frame) => frame.incarnation,
+            SimEvent::Tick { incarnation, .. }
+            | SimEvent::Undelivered { incarnation, .. }
+            | SimEvent::Disconnected { incarnation, .. }
+            | SimEvent::Commit { incarnation, .. }
+            | SimEvent::StoreRead { incarnation, .. }
+            | SimEvent::StoreCompleted { incarnation, .. }
+            | SimEvent::ModuleCompleted { incarnation, .. }
+            | SimEvent::RetryAdmission { incarnation, .. }
+            | SimEvent::ClientRequest { incarnation, .. }
+            | SimEvent::StrictClientRequest { incarnation, .. }
+            | SimEvent::ModulePersisted { incarnation, .. } => *incarnation,
+        }
+    }
+}
+
+impl Simulation {
+    pub(super) fn dispatch(&mut self, event: SimEvent) {
+        if let SimEvent::RetryAdmission { node, incarnation } = event {
+            return self.retry_admission(node, incarnation);
+        }
+        let sim_node = &mut self.nodes[event.node()];
+        if sim_node.incarnation != event.incarnation() || sim_node.machine.is_none() {
+            return;
+        }
+        if let Some(buffered) = &mut sim_node.paused_events {
+            buffered.push(event);
+            return;
+        }
+        if let Some(crash) = &mut sim_node.scheduled_crash {
+            crash.after_events = crash.after_events.saturating_sub(1);
+        }
+        self.events_processed += 1;
+        match event {
+            SimEvent::Tick { node, incarnation } => self.on_tick(node, incarnation),
+            SimEvent::Deliver(frame) => self.deliver(&frame),
+            SimEvent::Undelivered { node, to, message, unsupported_by_peer, .. } => {
+                let input =
+                    Input::Undelivered { to, message: *message, overloaded: unsupported_by_peer };
+                self.step(node, input);
+            }
+            SimEvent::Disconnected { node, peer, .. } => {
+                self.step(node, Input::Disconnected { peer });
+            }
+            SimEvent::Commit { node, .. } => self.commit(node),
+            SimEvent::StoreRead { node, job, request, .. } => {
+                self.execute_read(node, job, *request)
+            }
+            SimEvent::StoreCompleted { node, job, reply, .. } => {
+                let reply = *reply;
+                self.step(node, Input::StoreResult { job, reply });
+            }
+            SimEvent::ModuleCompleted { node, incarnation, job, reply } => {
+                self.on_module_completed(node, incarnation, job, reply)
+            }
+            SimEvent::ClientRequest { node, request, item, sent_at_ms, .. } => {
+                self.on_delayed_request(node, request, *item, sent_at_ms)
+            }
+            SimEvent::StrictClientRequest { node, input, sent_at_ms, .. } => {
+                self.on_strict_request(node, *input, sent_at_ms)
+            }
+            SimEvent::ModulePersisted { node, digest, .. } => self.store_module(node, digest),
+            SimEvent::RetryAdmission { .. } => unreachable!("admission retries are handled above"),
+        }
+    }
+
+    fn on_tick(&mut self, node: usize, incarnation: u64) {
+        self.advance_removals(node);
+        let delay_ms = self.settings.tick_ms * self.slowdown(node).min(4);
+        self.schedule(delay_ms, SimEvent::Tick { node, incarnation });
+        self.step(node, Input::Tick);
+        self.sample_failure_detector(node);
+        self.recheck_admission(node);
+        self.reset_if_outdated(node);
+    }
+
+    fn on_module_completed(
+        &mut self,
+        node: usize,
+        incarnation: u64,
+        job: JobId,
+        reply: ModuleResponse,
+    ) {
+        let cost = ModuleCost::default();
+        if let Some(ledger) = &mut self.scenario.ledger {
+            ledger.begin_module_response(node, incarnation, job);
+        }
+        self.step(node, Input::ModuleResult { job, reply, cost });
+        if let Some(ledger) = &mut self.scenario.ledger {
+            ledger.end_module_response();
+        }
+    }
+
+    fn deliver(&mut self, frame: &Frame) {
+        let mut message = frame::decode_one(&frame.bytes, frame.version)
+            .expect("our own frame")
+            .expect("frame is complete");
+        message.deduct_elapsed(self.now_ms - frame.sent_ms);
+        self.hash_event(&frame.bytes);
+        if let Some(tracer) = &mut self.tracer {
+            let receiver = self.nodes[frame.to].identity.node;
+            if let Some((item, text)) = tracer.describe_message(frame.sender, receiver, &message) {
+                let (from, to) = (frame.from, frame.to);
+                let text = format!("n{from} → n{to} {text}");
+                tracer.record(self.now_ms, Some(&item), text);
+            }
+        }
+        let from = frame.sender;
+        self.step(frame.to, Input::Peer { from, message });
+    }
+
+    /// Feeds one input to a node's state machine. If a scheduled crash is due, executes only a
+    /// random prefix of the effects and then crashes the node.
+    pub(super) fn step(&mut self, node: usize, input: Input) {
+        let now = self.now(node);
+        let Some(machine) = &mut self.nodes[node].machine else {
+            return;
+        };
+        let mut effects = machine.step(now, input);
+        let due_crash = match self.nodes[node].scheduled_crash {
+            Some(crash) if crash.after_events == 0 => Some(crash),
+            _ => None,
+        };
+        if due_crash.is_some() {
+            let executed = self.random_below(effects.len() as u64 + 1) as usize;
+            effects.truncate(executed);
+        }
+        self.execute_effects(node, effects);
+        if let Some(crash) = due_crash {
+            if crash.tears_writes {
+                self.tear_writes(node);
+            }
+            self.terminate(node, crash.silent);
+        }
+    }
+
+    pub(super) fn execute_effects(&mut self, node: usize, effects: Vec<Effect>) {
+        for effect in effects {
+            match effect {
+                Effect::Send { to, address, message } => self.send(node, to, &address, message),
+                Effect::SendToSeed { address, message } => {
+                    self.send(node, NodeId::UNSPECIFIED, &address, message);
+                }
+                Effect::Store { job, request } => self.submit_to_store(node, job, request),
+                Effect::RunModule { job, request } => self.run_module(node, job, &request),
+                Effect::Respond { request, response } => {
+                    self.hash_event(&request.0.to_be_bytes());
+                    if let Some(tracer) = &mut self.tracer
+                        && let Some(item) = tracer.item_of_request(request)
+                    {
+                        let text = format!(
+                            "n{node} responds: {}",
+                            super::trace::describe_response(&response)
+                        );
+                        tracer.record(self.now_ms, Some(&item), text);
+                    }
+                    let is_duplicate = self.responses.insert(request, response).is_some();
+                    assert!(!is_duplicate, "duplicate response to an item request");
+                }
+                Effect::RenewIncarnation { incarnation } => {
+                    let store = &self.nodes[node].disk.store;
+                    store.renew_incarnation(incarnation).expect("the in-memory store cannot fail");
+                }
+                Effect::ServeModule { to, address, digest } => {
+                    self.serve_module(node, to, &address, digest)
+                }
+                Effect::SaveModule { digest, .. } => self.schedule_module_store(node, digest),
+                Effect::CatalogChangeResult { request, outcome } => {
+                    let is_duplicate = self.publish_outcomes.insert(request, outcome).is_some();
+                    assert!(!is_duplicate, "duplicate response to a catalog change");
+                }
+                Effect::ScanPage { request, page } => {
+                    let is_duplicate = self.pages.insert(request, page).is_some();
+                    assert!(!is_duplicate, "duplicate response to a scan");
+                }
+                Effect::Changes { request, changes } => {
+                    let is_duplicate = self.changes.insert(request, changes).is_some();
+                    assert!(!is_duplicate, "duplicate response to a change feed request");
+                }
+                Effect::Strict { request, response } => {
+                    self.on_strict_response(node, request, *response)
+                }
+                // Simulated clients never request partition checksums.
+                Effect::BucketHashes { .. } => {}
+                // The simulation has no rate limits.
+                Effect::RemoteUsage { .. } => {}
+                Effect::EvictModule { .. }
+                | Effect::CatalogChanged
+                | Effect::MembersChanged
+                | Effect::ReportFault { .. } => {}
+            }
+        }
+    }
+
+    pub(super) fn send(&mut self, from: usize, to: NodeId, address: &Address, message: Message) {
+        let target = self.by_address.get(address).copied();
+        let delay_max_ms = self.network.delay_max_ms;
+        let delay_max_ms = delay_max_ms.unwrap_or(self.settings.delay_max_ms);
+        let delay_ms =
+            ((1 + self.random_below(delay_max_ms)) * self.slowdown(from)).min(MAX_MESSAGE_DELAY_MS);
+        let Some(target) = target else { return };
+        let is_cut = self.network.is_blocked(from, target);
+        if !self.is_up(target) || self.network.secrets_differ(from, target) {
+            let crash = self.nodes[target].last_crash;
+            let silent = !self.is_up(target) && crash.is_some_and(|crash| crash.silent);
+            if !silent && !is_cut {
+                // Simulate "connection refused".
+                let incarnation = self.nodes[from].incarnation;
+                let message = Box::new(message);
+                self.schedule(
+                    delay_ms,
+                    SimEvent::Undelivered {
+                        node: from,
+                        incarnation,
+                        to,
+                        message,
+                        unsupported_by_peer: false,
+                    },
+                );
+            }
+            return;
+        }
+        if self.random_below(100) < self.settings.loss_percent + self.network.extra_loss {
+            return;
+        }
+        let mut bytes = bytes::BytesMut::new();
+        let wire_version = |node: usize| self.nodes[node].identity.wire_version;
+        let version = wire_version(from).min(wire_version(target));
+        if let Err(error) = frame::encode(&message, version, &mut bytes) {
+            assert!(matches!(error, FrameError::TooNew(_)), "{error}");
+            let failure = SimEvent::Undelivered {
+                node: from,
+                incarnation: self.nodes[from].incarnation,
+                to,
+                message: Box::new(message),
+                unsupported_by_peer: true,
+            };
+            return self.schedule(delay_ms, failure);
+        }
+        let frame = Frame {
+            from,
+            sender: self.nodes[from].identity.node,
+            to: target,
+            incarnation: self.nodes[target].incarnation,
+            version,
+            sent_ms: self.now_ms,
+            bytes: bytes.to_vec(),
+        };
+        let delay_ms = (delay_ms * self.slowdown(target)).min(MAX_MESSAGE_DELAY_MS);
+        match self.network.route(frame) {
+            RouteOutcome::Deliver(frame) => {
+                let duplication =
+                    self.settings.duplication_percent + self.network.extra_duplication;
+                if self.random_below(100) < duplication {
+                    let duplicate_delay_ms = delay_ms + self.random_below(MAX_DUPLICATE_DELAY_MS);
+                    self.schedule(duplicate_delay_ms, SimEvent::Deliver(frame.clone()));
+                }
+                self.schedule(delay_ms, SimEvent::Deliver(frame));
+            }
+            RouteOutcome::Queued | RouteOutcome::Lost => {}
+        }
+    }
+
+    /// Delivers the messages that a clogged link had queued, in order.
+    pub(super) fn release_frames(&mut self, frames: Vec<Frame>) {
+        for frame in frames {
+            self.schedule(1, SimEvent::Deliver(frame));
+        }
+    }
+
+    /// Notifies every reachable peer of a killed process, as TCP resets would.
+    pub(super) fn break_connections(&mut self, crashed: usize) {
+        let peer = self.nodes[crashed].identity.node;
+        for node in 0..self.nodes.len() {
+            if node == crashed || !self.is_up(node) || self.network.is_blocked(crashed, node) {
+                continue;
+            }
+            let delay_ms = 1 + self.random_below(self.settings.delay_max_ms);
+            let incarnation = self.nodes[node].incarnation;
+            self.schedule(delay_ms, SimEvent::Disconnected { node, incarnation, peer });
+        }
+    }
+}

@@ -1,0 +1,372 @@
+//! Injects each kind of fault.
+//!
+//! A fault that is not applicable, for example because its node is down, only advances the random
+//! number generator.
+
+use super::super::Simulation;
+use super::super::disk::Durability;
+use super::super::event_loop::ScheduledCrash;
+use super::super::module_runner::ModuleBehavior;
+use super::{FaultKind, HealAction, Nemesis};
+
+/// Latency multiplier of a slow node or disk.
+const SLOWDOWN_FACTOR: u64 = 20;
+/// How long a node is paused when its clone starts: several seconds longer than the failure
+/// detector's timeout.
+const CLONE_SOURCE_PAUSE_MS: u64 = 15_000;
+/// A scheduled crash happens within this many of the node's events.
+const CRASH_WITHIN_EVENTS: u64 = 100;
+/// Nodes leave or are removed only above this cluster size, so that every partition keeps three
+/// primaries.
+const MIN_MEMBERS: usize = 3;
+/// Minimum age of a disk snapshot when it is restored, in gossip rounds. By then, peers have seen
+/// heartbeats beyond the snapshot's lease and can detect the rollback.
+const MIN_SNAPSHOT_AGE_ROUNDS: u64 = 15;
+
+/// Returns true if the node is running and has no scheduled crash.
+fn is_healthy(sim: &Simulation, node: usize) -> bool {
+    sim.is_up(node) && sim.nodes[node].scheduled_crash.is_none()
+}
+
+fn cut_links(sim: &mut Simulation, links: Vec<(usize, usize)>) -> HealAction {
+    for &(from, to) in &links {
+        sim.network.cut(from, to);
+    }
+    HealAction::RestoreLinks(links)
+}
+
+impl Nemesis {
+    /// Injects a fault of the given kind at a random node and schedules its heal action.
+    pub(super) fn inject(&mut self, sim: &mut Simulation, kind: FaultKind) {
+        let node = self.random_node(sim);
+        let heal_action = match kind {
+            FaultKind::Delay
+            | FaultKind::Loss
+            | FaultKind::Duplication
+            | FaultKind::OneWayCut
+            | FaultKind::Partition
+            | FaultKind::WrongSecret
+            | FaultKind::Clog => self.inject_network_fault(sim, kind, node),
+            FaultKind::SlowNode
+            | FaultKind::Pause
+            | FaultKind::Kill
+            | FaultKind::TornWrites
+            | FaultKind::PowerLoss
+            | FaultKind::ClockStep
+            | FaultKind::ModuleFailure => self.inject_process_fault(sim, kind, node),
+            FaultKind::SlowDisk
+            | FaultKind::LyingDisk
+            | FaultKind::DiskFull
+            | FaultKind::ReadErrors
+            | FaultKind::Wipe
+            | FaultKind::DiskRollback
+            | FaultKind::SnapshotRollback
+            | FaultKind::Corruption => self.inject_disk_fault(sim, kind, node),
+            FaultKind::ClonedNode
+            | FaultKind::WrongName
+            | FaultKind::IsolatedBootstrap
+            | FaultKind::Join
+            | FaultKind::Leave
+            | FaultKind::Remove => self.inject_membership_fault(sim, kind, node),
+            // Clock drift is set up once, at the start of the run.
+            FaultKind::ClockDrift => None,
+        };
+        let Some(heal_action) = heal_action else { return };
+        sim.trace_event(None, || format!("{} begins: {heal_action:?}", kind.name()));
+        self.count_fault(kind);
+        self.schedule_random_heal(sim, kind, heal_action);
+    }
+
+    fn inject_network_fault(
+        &mut self,
+        sim: &mut Simulation,
+        kind: FaultKind,
+        node: usize,
+    ) -> Option<HealAction> {
+        let heal_action = match kind {
+            FaultKind::Delay => {
+                sim.network.delay_max_ms = Some(20 + self.random_below(400));
+                HealAction::ResetNetwork(kind)
+            }
+            FaultKind::Loss => {
+                sim.network.extra_loss = 5 + self.random_below(50);
+                HealAction::ResetNetwork(kind)
+            }
+            FaultKind::Duplication => {
+                sim.network.extra_duplication = 10 + self.random_below(90);
+                HealAction::ResetNetwork(kind)
+            }
+            FaultKind::OneWayCut => {
+                let other = self.random_node(sim);
+                if other == node {
+                    return None;
+                }
+                cut_links(sim, vec![(node, other)])
+            }
+            FaultKind::Partition => {
+                let links = self.random_partition(sim.len());
+                cut_links(sim, links)
+            }
+            FaultKind::WrongSecret if sim.network.wrong_secret_nodes.is_empty() => {
+                sim.network.wrong_secret_nodes.insert(node);
+                sim.trace_event(None, || format!("n{node} has another secret"));
+                HealAction::RestoreSecret
+            }
+            FaultKind::Clog => {
+                self.swizzle_clog(sim);
+                return None;
+            }
+            _ => return None,
+        };
+        Some(heal_action)
+    }
+
+    fn inject_process_fault(
+        &mut self,
+        sim: &mut Simulation,
+        kind: FaultKind,
+        node: usize,
+    ) -> Option<HealAction> {
+        let is_healthy = is_healthy(sim, node);
+        let heal_action = match kind {
+            FaultKind::SlowNode if sim.nodes[node].slowdown == 1 => {
+                sim.nodes[node].slowdown = SLOWDOWN_FACTOR;
+                sim.record_node_fault(node);
+                HealAction::RestoreNodeSpeed(node)
+            }
+            FaultKind::Pause if is_healthy && sim.nodes[node].paused_events.is_none() => {
+                sim.pause(node);
+                HealAction::Resume(node)
+            }
+            FaultKind::Kill if is_healthy => {
+                let after_events = 1 + self.random_below(CRASH_WITHIN_EVENTS);
+                sim.nodes[node].scheduled_crash =
+                    Some(ScheduledCrash { after_events, silent: false, tears_writes: false });
+                HealAction::Restart(node)
+            }
+            FaultKind::TornWrites if is_healthy => {
+                let after_events = 1 + self.random_below(CRASH_WITHIN_EVENTS);
+                // Slow down the disk so that writes are queued when the crash happens.
+                sim.nodes[node].disk.slowdown = SLOWDOWN_FACTOR;
+                sim.nodes[node].scheduled_crash =
+                    Some(ScheduledCrash { after_events, silent: true, tears_writes: true });
+                HealAction::Restart(node)
+            }
+            FaultKind::PowerLoss if is_healthy => {
+                sim.terminate(node, true);
+                if sim.settings.durability == Durability::Os {
+                    self.has_data_loss = true;
+                    let incarnation = self.rng.next_u64();
+                    sim.nodes[node].disk.lose_unsynced(incarnation);
+                }
+                HealAction::Restart(node)
+            }
+            FaultKind::ClockStep => {
+                let node = node % sim.settings.max_wrong_clocks.min(sim.len());
+                sim.nodes[node].clock.offset_us = self.random_clock_offset_us();
+                sim.trace_event(None, || format!("the clock of n{node} is set"));
+                self.count_fault(kind);
+                return None;
+            }
+            FaultKind::ModuleFailure => {
+                sim.nodes[node].module_behavior =
+                    [ModuleBehavior::Trap, ModuleBehavior::Decline, ModuleBehavior::Missing]
+                        [self.random_below(3) as usize];
+                HealAction::RestoreModules(node)
+            }
+            _ => return None,
+        };
+        Some(heal_action)
+    }
+
+    fn inject_disk_fault(
+        &mut self,
+        sim: &mut Simulation,
+        kind: FaultKind,
+        node: usize,
+    ) -> Option<HealAction> {
+        let is_healthy = is_healthy(sim, node);
+        let heal_action = match kind {
+            FaultKind::SlowDisk => {
+                sim.nodes[node].disk.slowdown = SLOWDOWN_FACTOR;
+                HealAction::RestoreDiskSpeed(node)
+            }
+            FaultKind::LyingDisk if is_healthy => {
+                sim.nodes[node].disk.ignore_fsync();
+                self.has_data_loss = true;
+                HealAction::LoseWriteCache(node)
+            }
+            FaultKind::DiskFull => {
+                sim.nodes[node].disk.full = true;
+                HealAction::FreeDiskSpace(node)
+            }
+            FaultKind::ReadErrors => {
+                sim.nodes[node].disk.read_error_percent = 20 + self.random_below(81);
+                HealAction::StopReadErrors(node)
+            }
+            FaultKind::Wipe if is_healthy => {
+                sim.terminate(node, false);
+                sim.wipe(node);
+                self.has_data_loss = true;
+                sim.trace_event(None, || format!("the disk of n{node} is wiped"));
+                // The node restarts only when no other fault is active, so that it can be rebuilt
+                // from all other primaries.
+                self.count_fault(kind);
+                return None;
+            }
+            FaultKind::DiskRollback if is_healthy => {
+                let choice = self.random_below(8) as usize;
+                // Either save a disk image or roll back to an earlier one.
+                if choice < 2 || !sim.nodes[node].disk.can_restore() {
+                    sim.nodes[node].disk.back_up();
+                    return None;
+                }
+                sim.terminate(node, false);
+                sim.nodes[node].disk.restore(choice);
+                self.has_data_loss = true;
+                HealAction::Restart(node)
+            }
+            FaultKind::SnapshotRollback if sim.members().contains(&node) => {
+                return self.inject_snapshot_rollback(sim, node);
+            }
+            FaultKind::Corruption if is_healthy => {
+                let choice = self.rng.next_u64();
+                if sim.corrupt_random_row(node, choice) {
+                    sim.corrupt_strict_item(node, choice);
+                    self.has_data_loss = true;
+                    self.count_fault(kind);
+                }
+                return None;
+            }
+            _ => return None,
+        };
+        Some(heal_action)
+    }
+
+    /// Takes a disk snapshot of a running node, or rolls back to the pending snapshot if it is old
+    /// enough.
+    fn inject_snapshot_rollback(
+        &mut self,
+        sim: &mut Simulation,
+        node: usize,
+    ) -> Option<HealAction> {
+        let pending = self.snapshot.take().filter(|(source_node, ..)| sim.is_up(*source_node));
+        let Some((source_node, restore_at_ms, image)) = pending else {
+            // Vary the age, so that some snapshots predate tombstones that have since been
+            // collected.
+            let age_ms = MIN_SNAPSHOT_AGE_ROUNDS * sim.settings.gossip_interval_ms;
+            let restore_at_ms = sim.now_ms + age_ms * (1 + self.random_below(5));
+            let image = sim.nodes[node].disk.store.snapshot();
+            self.snapshot = is_healthy(sim, node).then_some((node, restore_at_ms, image));
+            return None;
+        };
+        if sim.now_ms < restore_at_ms {
+            self.snapshot = Some((source_node, restore_at_ms, image));
+            return None;
+        }
+        sim.terminate(source_node, false);
+        sim.nodes[source_node].disk.store.restore(image);
+        self.has_data_loss = true;
+        Some(HealAction::Restart(source_node))
+    }
+
+    fn inject_membership_fault(
+        &mut self,
+        sim: &mut Simulation,
+        kind: FaultKind,
+        node: usize,
+    ) -> Option<HealAction> {
+        let is_healthy = is_healthy(sim, node);
+        match kind {
+            FaultKind::ClonedNode
+                if is_healthy && self.joins_left > 0 && sim.members().contains(&node) =>
+            {
+                self.joins_left -= 1;
+                self.has_data_loss = true;
+                self.count_fault(kind);
+                if self.random_below(2) == 0 && sim.nodes[node].paused_events.is_none() {
+                    // Pause the original until it is considered dead, so that its clone is
+                    // admitted.
+                    sim.pause(node);
+                    self.schedule_heal(sim, CLONE_SOURCE_PAUSE_MS, HealAction::Resume(node));
+                }
+                sim.start_clone(node);
+            }
+            FaultKind::WrongName if is_healthy => {
+                sim.terminate(node, false);
+                sim.start_misnamed(node);
+                return Some(HealAction::Restart(node));
+            }
+            FaultKind::IsolatedBootstrap if sim.is_up(0) && sim.members().contains(&0) => {
+                sim.terminate(0, false);
+                sim.wipe(0);
+                self.has_data_loss = true;
+                let others = 1..sim.len();
+                let links = others.flat_map(|other| [(0, other), (other, 0)]).collect();
+                let heal_action = cut_links(sim, links);
+                sim.start(0);
+                return Some(heal_action);
+            }
+            FaultKind::Join if self.joins_left > 0 => {
+                self.joins_left -= 1;
+                sim.join_node();
+                self.count_fault(kind);
+            }
+            FaultKind::Leave => {
+                let may_leave = is_healthy && sim.members().len() > MIN_MEMBERS;
+                if may_leave && sim.leave(node) {
+                    self.count_fault(kind);
+                }
+            }
+            FaultKind::Remove
+                if sim.members().len() > MIN_MEMBERS && sim.members().contains(&node) =>
+            {
+                sim.fail_permanently(node);
+                self.has_data_loss = true;
+                self.count_fault(kind);
+            }
+            _ => {}
+        }
+        None
+    }
+
+    /// Returns the directed links to cut for a random network partition.
+    fn random_partition(&mut self, nodes: usize) -> Vec<(usize, usize)> {
+        let side: Vec<bool> = (0..nodes).map(|_| self.random_below(2) == 0).collect();
+        // The partition may have a bridge node that reaches both sides, and may be asymmetric.
+        let bridge = self.random_below(2 * nodes as u64) as usize;
+        let one_way = self.random_below(4) == 0;
+        let mut links = Vec::new();
+        for from in 0..nodes {
+            for to in 0..nodes {
+                let is_separated = side[from] != side[to] && from != bridge && to != bridge;
+                if is_separated && (!one_way || side[from]) {
+                    links.push((from, to));
+                }
+            }
+        }
+        links
+    }
+
+    /// Stalls random links of a random subset of nodes and releases them in random order
+    /// (FoundationDB's swizzle-clogging).
+    fn swizzle_clog(&mut self, sim: &mut Simulation) {
+        for node in 0..sim.len() {
+            if self.random_below(3) > 0 {
+                continue;
+            }
+            let links: Vec<(usize, usize)> = (0..sim.len())
+                .filter(|&other| other != node)
+                .flat_map(|other| [(node, other), (other, node)])
+                .filter(|_| self.random_below(3) > 0)
+                .collect();
+            for &(from, to) in &links {
+                sim.network.clog(from, to);
+            }
+            let delay_ms = self.random_below(4 * self.fault_interval_ms) + 1;
+            self.schedule_heal(sim, delay_ms, HealAction::UnclogLinks(links));
+        }
+        sim.trace_event(None, || "swizzle-clogging".to_owned());
+        self.count_fault(FaultKind::Clog);
+    }
+}

@@ -1,0 +1,63 @@
+//! Runs merge modules in the simulation and injects module failures.
+//!
+//! Nodes use [`NativeModuleRunner`] or the user's module under test. During a module fault, all of
+//! one node's module calls trap, decline to merge or report a missing module.
+
+use std::rc::Rc;
+
+use super::module_simulation::ledger::VersionLedger;
+use super::tables::{propose_tables, propose_tables_with_change_feed};
+use super::{SimEvent, Simulation};
+use crate::protocol::catalog::Catalog;
+use crate::protocol::effect::{JobId, ModuleRequest, ModuleResponse};
+use crate::reconcile::native::NativeModuleRunner;
+
+/// How a node's module calls behave: normally, or with an injected failure.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(super) enum ModuleBehavior {
+    #[default]
+    Normal,
+    Trap,
+    Decline,
+    Missing,
+}
+
+/// The tables and merge modules of a simulated cluster.
+pub(super) struct Scenario {
+    /// Adds the tables that every node's config defines to a catalog.
+    pub tables: Rc<dyn Fn(&mut Catalog)>,
+    /// Runs the user's module under test and records its merges. `None` selects the native modules.
+    pub ledger: Option<Box<VersionLedger>>,
+}
+
+impl Scenario {
+    /// Returns the default scenario with change feeds enabled on some tables.
+    pub fn with_change_feeds() -> Self {
+        Scenario { tables: Rc::new(propose_tables_with_change_feed), ledger: None }
+    }
+}
+
+impl Default for Scenario {
+    fn default() -> Self {
+        Scenario { tables: Rc::new(propose_tables), ledger: None }
+    }
+}
+
+impl Simulation {
+    pub(super) fn run_module(&mut self, node: usize, job: JobId, request: &ModuleRequest) {
+        let (incarnation, at_ms) = (self.nodes[node].incarnation, self.now_ms);
+        let reply = match self.nodes[node].module_behavior {
+            ModuleBehavior::Normal => match &mut self.scenario.ledger {
+                Some(ledger) => {
+                    ledger.handle_module_request(node, incarnation, at_ms, job, request)
+                }
+                None => NativeModuleRunner::execute(request),
+            },
+            ModuleBehavior::Trap => ModuleResponse::Failed("a simulated trap".to_owned()),
+            ModuleBehavior::Decline => ModuleResponse::Unresolved,
+            ModuleBehavior::Missing => ModuleResponse::Missing,
+        };
+        let delay_ms = self.random_below(5) * self.slowdown(node);
+        self.schedule(delay_ms, SimEvent::ModuleCompleted { node, incarnation, job, reply });
+    }
+}

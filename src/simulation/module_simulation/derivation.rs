@@ -1,0 +1,236 @@
+//! Provenance of each value in a module simulation: the writes and merges that produced it.
+//!
+//! Invariants: a derivation's inputs have smaller ids, so the graph is acyclic. Re-evaluating a
+//! derivation without some of its writes yields the value that the module would have computed
+//! without them. That value is not necessarily reachable in a real run.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::protocol::effect::{ModuleRequest, ModuleResponse, ModuleSibling, Operation};
+use crate::protocol::id::ItemKey;
+use crate::protocol::siblings::Version;
+
+/// Index of a derivation in the ledger.
+pub type DerivationId = usize;
+
+/// The way in which a version was produced.
+#[derive(Clone, Debug)]
+pub enum DerivationKind {
+    /// The version was written by a client.
+    Write,
+    /// The inputs were merged in dot order, as nodes do.
+    Merge,
+    /// The inputs were merged in the listed order instead of dot order. Only the checker does this.
+    ReorderedMerge,
+    /// An operation was applied to the inputs, after merging them if there were several.
+    Operation(Operation),
+}
+
+/// A version of an item, with the inputs from which it was computed.
+#[derive(Clone, Debug)]
+pub struct Derivation {
+    pub item: ItemKey,
+    pub kind: DerivationKind,
+    pub inputs: Vec<DerivationId>,
+    /// Ids of all client writes that contributed to this version.
+    pub writes: BTreeSet<DerivationId>,
+    /// The version in the form in which it is passed to the module in later merges.
+    pub sibling: ModuleSibling,
+    /// The node that produced the version, or `None` if only the checker computed it.
+    pub node: Option<usize>,
+    pub at_ms: u64,
+}
+
+impl Derivation {
+    /// Returns true if the version comes from a client write or operation, and false for a merge.
+    pub fn is_write(&self) -> bool {
+        matches!(self.kind, DerivationKind::Write | DerivationKind::Operation(_))
+    }
+}
+
+/// The interface through which the simulation calls the module under test.
+pub trait TestableModule {
+    /// Executes a request in the module and returns the response.
+    fn call(&self, request: &ModuleRequest) -> ModuleResponse;
+    /// Returns the total fuel consumed by all calls so far.
+    fn fuel_used(&self) -> u64;
+    /// Returns true if the module considers two values with different bytes equivalent.
+    fn considers_equal(&self, _left: &[u8], _right: &[u8]) -> bool {
+        false
+    }
+
+    /// Returns true if two values are byte-identical or the module considers them equivalent.
+    fn values_match(&self, left: &Option<Bytes>, right: &Option<Bytes>) -> bool {
+        let both = left.as_ref().zip(right.as_ref());
+        left == right || both.is_some_and(|(left, right)| self.considers_equal(left, right))
+    }
+}
+
+/// A template for building the same merge requests that a node would send.
+#[derive(Clone, Debug)]
+pub struct RequestTemplate {
+    pub request: ModuleRequest,
+}
+
+impl RequestTemplate {
+    /// Builds a request to merge the given siblings with the module under test.
+    pub fn merge_request(&self, item: &ItemKey, siblings: Vec<ModuleSibling>) -> ModuleRequest {
+        ModuleRequest {
+            key: item.clone(),
+            siblings,
+            operation: None,
+            render: false,
+            ..self.request.clone()
+        }
+    }
+}
+
+/// Chooses the content type of a merged value by the same rule as a node.
+fn merged_content_type(inputs: &[ModuleSibling], value: &Option<Bytes>) -> Arc<str> {
+    let newest = |require_same_value: bool| {
+        inputs
+            .iter()
+            .filter(|input| input.version.value.is_some())
+            .filter(|input| !require_same_value || input.version.value == *value)
+            .max_by_key(|input| (input.version.written_at_us, input.dot))
+            .map(|input| input.version.content_type.clone())
+    };
+    match value {
+        None => Arc::from(""),
+        Some(_) => newest(true)
+            .or_else(|| newest(false))
+            .unwrap_or_else(|| Arc::from("application/octet-stream")),
+    }
+}
+
+/// Wraps a merge result as a sibling for later merges. Like a stored merge result, it takes the
+/// greatest (timestamp, dot) of its inputs, which must not be empty.
+pub fn merged_sibling(inputs: &[ModuleSibling], value: Option<Bytes>) -> ModuleSibling {
+    let newest = inputs.iter().map(|input| (input.version.written_at_us, input.dot)).max();
+    let (written_at_us, dot) = newest.expect("a merge has at least one input");
+    ModuleSibling {
+        dot,
+        version: Version {
+            origin_dot: Some(dot),
+            ..Version::new(value.clone(), merged_content_type(inputs, &value), written_at_us)
+        },
+    }
+}
+
+/// Re-evaluates derivations with some writes omitted or replaced.
+pub struct DerivationEvaluator<'a> {
+    pub derivations: &'a [Derivation],
+    pub module: &'a dyn TestableModule,
+    pub request_template: &'a RequestTemplate,
+    /// Ids of the writes to omit from the evaluation.
+    pub omitted_writes: &'a BTreeSet<DerivationId>,
+    /// Replacement values or operation bodies, keyed by the id of the write.
+    pub replacement_values: &'a BTreeMap<DerivationId, Bytes>,
+    cache: BTreeMap<DerivationId, Option<ModuleSibling>>,
+}
+
+impl<'a> DerivationEvaluator<'a> {
+    pub fn new(
+        derivations: &'a [Derivation],
+        module: &'a dyn TestableModule,
+        request_template: &'a RequestTemplate,
+        omitted_writes: &'a BTreeSet<DerivationId>,
+        replacement_values: &'a BTreeMap<DerivationId, Bytes>,
+    ) -> Self {
+        DerivationEvaluator {
+            derivations,
+            module,
+            request_template,
+            omitted_writes,
+            replacement_values,
+            cache: BTreeMap::new(),
+        }
+    }
+
+    /// Evaluates a derivation, with memoization. Returns `None` if all its writes are omitted, and
+    /// the module's error if a call fails.
+    pub fn evaluate(&mut self, id: DerivationId) -> Result<Option<ModuleSibling>, String> {
+        if let Some(cached) = self.cache.get(&id) {
+            return Ok(cached.clone());
+        }
+        let value = self.evaluate_uncached(id)?;
+        self.cache.insert(id, value.clone());
+        Ok(value)
+    }
+
+    fn evaluate_uncached(&mut self, id: DerivationId) -> Result<Option<ModuleSibling>, String> {
+        let derivation = &self.derivations[id];
+        let is_omitted = self.omitted_writes.contains(&id);
+        if matches!(derivation.kind, DerivationKind::Write) {
+            let mut sibling = derivation.sibling.clone();
+            if let Some(value) = self.replacement_values.get(&id)
+                && sibling.version.value.is_some()
+            {
+                sibling.version.value = Some(value.clone());
+            }
+            return Ok((!is_omitted).then_some(sibling));
+        }
+        let inputs = self.evaluate_inputs(derivation)?;
+        let mut operation = match &derivation.kind {
+            DerivationKind::Operation(operation) if !is_omitted => Some(operation.clone()),
+            _ => None,
+        };
+        if let (Some(operation), Some(body)) = (&mut operation, self.replacement_values.get(&id)) {
+            operation.body = body.clone();
+        }
+        if operation.is_none() && inputs.len() < 2 {
+            return Ok(inputs.into_iter().next());
+        }
+        let mut request = self.request_template.merge_request(&derivation.item, inputs.clone());
+        request.operation = operation.clone();
+        request.render = operation.is_some();
+        match self.module.call(&request) {
+            ModuleResponse::Done { value, .. } => Ok(Some(match operation {
+                None => merged_sibling(&inputs, value),
+                Some(operation) => ModuleSibling {
+                    dot: operation.dot,
+                    version: Version::new(
+                        value,
+                        Arc::from("application/octet-stream"),
+                        operation.written_at_us,
+                    ),
+                },
+            })),
+            other => Err(describe_response(&other)),
+        }
+    }
+
+    fn evaluate_inputs(&mut self, derivation: &Derivation) -> Result<Vec<ModuleSibling>, String> {
+        let mut inputs: Vec<ModuleSibling> = Vec::new();
+        for &input in &derivation.inputs {
+            // Deduplicate: omitting a write can make two inputs equal, but a node never stores a
+            // version twice.
+            if let Some(sibling) = self.evaluate(input)?
+                && !inputs.contains(&sibling)
+            {
+                inputs.push(sibling);
+            }
+        }
+        if !matches!(derivation.kind, DerivationKind::ReorderedMerge) {
+            inputs.sort_by_key(|sibling| sibling.dot);
+        }
+        Ok(inputs)
+    }
+}
+
+/// Describes a module response for use in an error message.
+pub fn describe_response(response: &ModuleResponse) -> String {
+    match response {
+        ModuleResponse::Done { .. } => "a value".to_owned(),
+        ModuleResponse::Unresolved => "it declines to decide".to_owned(),
+        ModuleResponse::BadOperation { reason, .. }
+        | ModuleResponse::Failed(reason)
+        | ModuleResponse::Rejected(reason)
+        | ModuleResponse::Quarantined(reason) => reason.clone(),
+        ModuleResponse::Missing => "it is missing".to_owned(),
+        ModuleResponse::Overloaded => "too many folds wait".to_owned(),
+    }
+}

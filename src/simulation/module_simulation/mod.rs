@@ -1,0 +1,541 @@
+//! Module simulation: runs a user's module in a simulated cluster of real state machines, under
+//! fault injection.
+//!
+//! Clients concurrently write the module's samples (or apply its operations) on all nodes, with and
+//! without a causal context, so that versions are merged in many orders. The [`ledger`] records the
+//! inputs of each value.
+//!
+//! Checked properties: values derived from the same writes are equal, regardless of merge order;
+//! every merge returns a value; after the faults end, all replicas store the same bytes and all
+//! nodes return the same response.
+//!
+//! Guarantees: the same module, seed and plan reproduce the same run. Every merge in a
+//! counterexample was computed by the module itself, for a node or for the checker. A run without a
+//! counterexample reports its stats and never claims that the module is correct.
+//!
+//! [`derivation`] models how values were computed, `shrink` minimizes a counterexample, [`report`]
+//! formats it, and [`module`] runs the module in the sandbox.
+
+pub mod derivation;
+pub mod ledger;
+pub mod module;
+pub mod report;
+mod shrink;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use self::derivation::{DerivationId, DerivationKind, RequestTemplate, TestableModule};
+use self::ledger::{Counterexample, MergeStats, VersionLedger};
+pub use self::shrink::shrink;
+use super::check::wait_for_convergence;
+use super::faults::{FaultKind, FaultSet, Nemesis};
+use super::module_runner::Scenario;
+use super::plan::{SimulationPlan, Tempo};
+use super::{SimSettings, Simulation, Violation};
+use crate::clock::SeededRng;
+use crate::protocol::catalog::{
+    Catalog, Digest, LawCheckResult, ModuleInfo, ModuleKind, TableDefinition,
+};
+use crate::protocol::context::Context;
+use crate::protocol::effect::{ModuleRequest, RequestId};
+use crate::protocol::id::{ItemKey, TableId};
+use crate::protocol::message::{ItemOperation, ItemRequest, Response};
+use crate::protocol::siblings::SiblingSet;
+
+/// Maximum simulated duration of one round; longer simulations run several rounds, each on a new
+/// cluster. A round is long enough for every fault kind to occur several times, and short enough
+/// that values have few enough writes to check.
+pub const ROUND_MS: u64 = 6_000;
+/// Number of clients. Each client reuses the causal contexts that it has received.
+const CLIENT_COUNT: usize = 4;
+const ITEMS_PER_TABLE: usize = 2;
+const FAULT_INTERVAL_MS: u64 = 60;
+const BOOTSTRAP_TIMEOUT_MS: u64 = 60_000;
+/// Maximum time that a read may take once the cluster has healed.
+const READ_TIMEOUT_MS: u64 = 11_000;
+/// Number of different orders in which the final check merges the remaining siblings.
+const MERGE_ORDER_COUNT: usize = 4;
+/// Maximum number of a value's writes that the final check merges in a single call.
+const MAX_FINAL_MERGE_WRITES: usize = 96;
+/// Actor limit of a causal context. High enough to avoid truncation, which would cause anomalies
+/// that are not the module's fault.
+const MAX_ACTORS: u32 = 1_000;
+
+/// Faults allowed in a module simulation: those that neither lose acknowledged writes nor change
+/// the membership.
+pub const ALLOWED_FAULTS: [FaultKind; 14] = [
+    FaultKind::Delay,
+    FaultKind::Loss,
+    FaultKind::Duplication,
+    FaultKind::OneWayCut,
+    FaultKind::Partition,
+    FaultKind::Clog,
+    FaultKind::SlowNode,
+    FaultKind::SlowDisk,
+    FaultKind::Pause,
+    FaultKind::Kill,
+    FaultKind::PowerLoss,
+    FaultKind::TornWrites,
+    FaultKind::ClockStep,
+    FaultKind::ClockDrift,
+];
+
+/// The module being simulated, with its metadata and sample inputs.
+pub struct ModuleUnderTest {
+    pub module: Rc<dyn TestableModule>,
+    pub digest: Digest,
+    pub kind: ModuleKind,
+    pub eager: bool,
+    /// Values or operations for clients to write. Never empty.
+    pub samples: Vec<Bytes>,
+    /// True if the samples are generic rather than the module's own, so the module may reject them.
+    pub may_reject_samples: bool,
+}
+
+/// Parameters for one round of a module simulation.
+#[derive(Clone, Copy, Debug)]
+pub struct ClusterPlan {
+    pub seed: u64,
+    pub nodes: usize,
+    pub duration_ms: u64,
+    pub faults: FaultSet,
+    /// Whether to record an event trace for each item.
+    pub trace: bool,
+}
+
+impl ClusterPlan {
+    /// Derives a plan from a seed. Enables about half of the fault kinds (swarm testing), because
+    /// faults can mask each other.
+    pub fn from_seed(seed: u64, nodes: usize, duration_ms: u64) -> Self {
+        let mut rng = SeededRng::from_seed(seed ^ 0x7472_6961_6c21_2121);
+        let faults = ALLOWED_FAULTS.into_iter().filter(|_| rng.next_u64().is_multiple_of(2));
+        let faults = faults.fold(FaultSet::NONE, FaultSet::with);
+        ClusterPlan { seed, nodes, duration_ms, faults, trace: false }
+    }
+
+    /// Splits a simulation of the given total duration into rounds, and returns a plan for each.
+    pub fn rounds(seed: u64, nodes: usize, duration_ms: u64) -> Vec<ClusterPlan> {
+        let count = duration_ms.div_ceil(ROUND_MS).max(1);
+        (0..count)
+            .map(|round| {
+                let remaining_ms = duration_ms - round * ROUND_MS;
+                ClusterPlan::from_seed(seed.wrapping_add(round), nodes, remaining_ms.min(ROUND_MS))
+            })
+            .collect()
+    }
+}
+
+/// The reason that a simulation round failed.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum RoundFailure {
+    /// The module violated a merge law or returned an error.
+    Module(Counterexample),
+    /// The cluster did not converge, or its replicas or responses differ.
+    Cluster(Violation),
+}
+
+/// The outcome and stats of one simulation round.
+pub struct RoundResult {
+    pub failure: Option<RoundFailure>,
+    /// Simulated time at which the round failed or finished.
+    pub at_ms: u64,
+    pub ledger: Box<VersionLedger>,
+    pub stats: MergeStats,
+    pub simulated_ms: u64,
+    pub writes_sent: u64,
+    pub writes_acknowledged: u64,
+    pub writes_rejected: u64,
+    pub faults: BTreeMap<FaultKind, u64>,
+    /// The last events before the failure, if the plan enabled tracing.
+    pub trace: Vec<String>,
+}
+
+/// The simulated tables: name, and the sibling count above which a write triggers a merge.
+const TABLES: [(&str, Option<u32>); 3] =
+    [("trial-1", Some(1)), ("trial-3", Some(3)), ("trial", None)];
+
+fn catalog_initializer(under_test: &ModuleUnderTest) -> impl Fn(&mut Catalog) + 'static {
+    let info = ModuleInfo {
+        digest: under_test.digest,
+        size_bytes: 0,
+        kind: under_test.kind,
+        eager: under_test.eager,
+        summary: "the module under trial".into(),
+        version: "1".into(),
+        // Declare the module lawful. Otherwise nodes would not merge eagerly, which would hide its
+        // bugs.
+        lawfulness: LawCheckResult::NoCounterexample { cases: 0 },
+        built_in: false,
+    };
+    move |catalog| {
+        catalog.propose_reconciler("trial", info.clone());
+        for (name, fold_above) in TABLES {
+            let definition = TableDefinition {
+                reconciler: Some("trial".into()),
+                fold_above,
+                max_actors: MAX_ACTORS,
+                ..TableDefinition::default()
+            };
+            catalog.propose_table(name, definition);
+        }
+    }
+}
+
+struct Item {
+    table: &'static str,
+    key: Vec<u8>,
+}
+
+struct SimulationRound<'a> {
+    under_test: &'a ModuleUnderTest,
+    plan: ClusterPlan,
+    sim: Simulation,
+    rng: SeededRng,
+    items: Vec<Item>,
+    /// The latest causal context, indexed by client and then by item.
+    client_contexts: Vec<Vec<Context>>,
+    pending: BTreeMap<RequestId, (usize, usize, bool)>,
+    writes_sent: u64,
+    writes_acknowledged: u64,
+    writes_rejected: u64,
+}
+
+/// Builds the template for requests that the checker sends directly to the module.
+fn request_template(under_test: &ModuleUnderTest) -> RequestTemplate {
+    RequestTemplate {
+        request: ModuleRequest {
+            digest: under_test.digest,
+            table: TABLES[0].0.into(),
+            key: ItemKey::new(TableId(0), b"-", None),
+            siblings: Vec::new(),
+            operation: None,
+            validate_only: false,
+            render: false,
+            max_output_bytes: TableDefinition::default().max_value_bytes,
+            other_versions: Arc::default(),
+            is_substitute: false,
+        },
+    }
+}
+
+/// Runs one simulation round on a new cluster.
+pub fn run_round(under_test: &ModuleUnderTest, plan: ClusterPlan) -> RoundResult {
+    let ledger = VersionLedger::new(
+        under_test.module.clone(),
+        request_template(under_test),
+        under_test.may_reject_samples,
+    );
+    let ledger = Box::new(ledger);
+    let scenario =
+        Scenario { tables: Rc::new(catalog_initializer(under_test)), ledger: Some(ledger) };
+    let settings: SimSettings = SimulationPlan::new(Tempo::Hectic, plan.nodes).settings;
+    let mut round = SimulationRound {
+        under_test,
+        plan,
+        sim: Simulation::with_scenario(plan.seed, settings, scenario),
+        rng: SeededRng::from_seed(plan.seed ^ 0x6d6f_6475_6c65_2121),
+        items: Vec::new(),
+        client_contexts: Vec::new(),
+        pending: BTreeMap::new(),
+        writes_sent: 0,
+        writes_acknowledged: 0,
+        writes_rejected: 0,
+    };
+    if plan.trace {
+        round.sim.enable_tracing();
+    }
+    for (table, _) in TABLES {
+        for index in 0..ITEMS_PER_TABLE {
+            let key = format!("k{index}").into_bytes();
+            round.items.push(Item { table, key });
+        }
+    }
+    round.client_contexts = vec![vec![Context::new(); round.items.len()]; CLIENT_COUNT];
+    let mut nemesis = None;
+    let outcome = round.run_workload(&mut nemesis);
+    let at_ms = round.sim.now_ms;
+    let ledger = round.sim.scenario.ledger.take().expect("the ledger was set above");
+    let failure = match (&ledger.counterexample, outcome) {
+        (Some(counterexample), _) => Some(RoundFailure::Module(counterexample.clone())),
+        (None, Err(violation)) => Some(RoundFailure::Cluster(violation)),
+        (None, Ok(())) => None,
+    };
+    let item = match &failure {
+        Some(RoundFailure::Module(counterexample)) => {
+            Some(ledger.derivations[shrink::failing_derivation(counterexample)].item.clone())
+        }
+        Some(RoundFailure::Cluster(violation)) => violation.item.clone(),
+        None => None,
+    };
+    let trace = match &failure {
+        Some(_) => round.sim.trace_lines(item.as_ref()),
+        None => Vec::new(),
+    };
+    RoundResult {
+        failure,
+        at_ms,
+        stats: ledger.stats,
+        ledger,
+        simulated_ms: round.sim.now_ms,
+        writes_sent: round.writes_sent,
+        writes_acknowledged: round.writes_acknowledged,
+        writes_rejected: round.writes_rejected,
+        faults: nemesis.map_or_else(BTreeMap::new, |nemesis| nemesis.counts),
+        trace,
+    }
+}
+
+impl SimulationRound<'_> {
+    fn random_index(&mut self, bound: usize) -> usize {
+        (self.rng.next_u64() % bound as u64) as usize
+    }
+
+    fn ledger(&mut self) -> &mut VersionLedger {
+        let ledger = self.sim.scenario.ledger.as_deref_mut();
+        ledger.expect("the ledger is set while the round runs")
+    }
+
+    fn has_failed(&mut self) -> bool {
+        self.ledger().counterexample.is_some() || self.sim.violation.is_some()
+    }
+
+    fn violation(&self, item: Option<usize>, message: String) -> Violation {
+        let item = item.map(|item| &self.items[item]);
+        let item = item.and_then(|item| {
+            let id = self.sim.table_id(item.table)?;
+            Some(ItemKey::new(id, &item.key, None))
+        });
+        Violation { invariant: 2, item, at_ms: self.sim.now_ms, message }
+    }
+
+    fn run_workload(&mut self, nemesis: &mut Option<Nemesis>) -> Result<(), Violation> {
+        if !self.sim.run_until(BOOTSTRAP_TIMEOUT_MS, Simulation::is_stable) {
+            return Err(self.violation(None, "no cluster formed".to_owned()));
+        }
+        let plan = self.plan;
+        let nemesis =
+            nemesis.insert(Nemesis::new(plan.seed, plan.faults, FAULT_INTERVAL_MS, &mut self.sim));
+        let deadline_ms = self.sim.now_ms + plan.duration_ms;
+        while self.sim.now_ms < deadline_ms {
+            nemesis.step(&mut self.sim);
+            self.send_random_request();
+            // The delay is often zero, so that several writes get the same timestamp.
+            let gap_ms = (self.rng.next_u64() % 32).saturating_sub(16);
+            self.sim.run(gap_ms);
+            self.collect_responses();
+            if self.has_failed() {
+                return self.outcome();
+            }
+        }
+        nemesis.heal_all(&mut self.sim);
+        self.sim.heal();
+        self.sim.run(2_000);
+        self.collect_responses();
+        wait_for_convergence(&mut self.sim, false)?;
+        for item in 0..self.items.len() {
+            self.check_item_convergence(item)?;
+            if self.has_failed() {
+                break;
+            }
+        }
+        self.outcome()
+    }
+
+    fn outcome(&self) -> Result<(), Violation> {
+        match &self.sim.violation {
+            Some(violation) => Err(violation.clone()),
+            None => Ok(()),
+        }
+    }
+
+    /// Sends a random request from a random client to a random node, unless that node is down.
+    fn send_random_request(&mut self) {
+        let (client, item) = (self.random_index(CLIENT_COUNT), self.random_index(self.items.len()));
+        let node = self.random_index(self.sim.len());
+        if !self.sim.is_up(node) {
+            return;
+        }
+        let sample = self.random_index(self.under_test.samples.len());
+        let sample = self.under_test.samples[sample].clone();
+        let context = match self.random_index(2) {
+            0 => Context::new(),
+            _ => self.client_contexts[client][item].clone(),
+        };
+        let operation = match (self.random_index(8), self.under_test.kind) {
+            (0 | 1, _) => ItemOperation::Get { raw: false },
+            (_, ModuleKind::DataType | ModuleKind::StrictType | ModuleKind::EditableType) => {
+                ItemOperation::ApplyOperation { operation: sample }
+            }
+            (2, ModuleKind::Reconciler) => ItemOperation::Delete { client_context: Some(context) },
+            (_, ModuleKind::Reconciler) => ItemOperation::Put {
+                client_context: context,
+                content_type: content_type(&sample).into(),
+                value: sample,
+                return_item: false,
+            },
+        };
+        let is_write = !matches!(operation, ItemOperation::Get { .. });
+        let (r, w) = (1 + self.random_index(3) as u32, 1 + self.random_index(3) as u32);
+        let Item { table, key } = &self.items[item];
+        let id = self.sim.send_request(node, table, key, |request| ItemRequest {
+            operation,
+            r,
+            w,
+            ..request
+        });
+        self.writes_sent += u64::from(is_write);
+        self.pending.insert(id, (client, item, is_write));
+    }
+
+    fn collect_responses(&mut self) {
+        for (id, response) in std::mem::take(&mut self.sim.responses) {
+            let Some((client, item, is_write)) = self.pending.remove(&id) else {
+                continue;
+            };
+            let client_context = &mut self.client_contexts[client][item];
+            match response {
+                Response::Value(value) => *client_context = value.context,
+                Response::Siblings { set, .. } => *client_context = set.context().clone(),
+                Response::Written { context } => *client_context = context,
+                Response::Absent { context } => *client_context = context.unwrap_or_default(),
+                Response::Rejected(_) => {
+                    self.writes_rejected += u64::from(is_write);
+                    continue;
+                }
+                Response::Explained(_) => unreachable!("clients never send explain requests"),
+            }
+            self.writes_acknowledged += u64::from(is_write);
+        }
+    }
+
+    fn read(&mut self, node: usize, item: usize, raw: bool) -> Result<Response, Violation> {
+        let Item { table, key } = &self.items[item];
+        let n = self.sim.len().min(3) as u32;
+        let id = self.sim.send_request(node, table, key, |request| ItemRequest {
+            operation: ItemOperation::Get { raw },
+            r: n,
+            strict_quorum: true,
+            timeout_ms: 10_000,
+            ..request
+        });
+        self.sim.run_until(READ_TIMEOUT_MS, |sim| sim.responses.contains_key(&id));
+        match self.sim.responses.remove(&id) {
+            None | Some(Response::Rejected(_)) => {
+                Err(self.violation(Some(item), "a read of a healed cluster was refused".to_owned()))
+            }
+            Some(response) => Ok(response),
+        }
+    }
+
+    /// Checks that all replicas of an item are identical, that all nodes return the same value, and
+    /// that the remaining siblings merge to that value in any order.
+    fn check_item_convergence(&mut self, item: usize) -> Result<(), Violation> {
+        let set = match self.read(0, item, true)? {
+            Response::Siblings { set, .. } => set,
+            _ => SiblingSet::new(),
+        };
+        let mut first = None;
+        for node in 0..self.sim.len() {
+            let Item { table, key } = &self.items[item];
+            let n = self.sim.len().min(3);
+            let primaries = self.sim.preference_list(table, key);
+            let is_primary = primaries[..n].contains(&self.sim.node_id(node));
+            if is_primary && self.sim.stored_state(node, table, key) != set {
+                let name = format!("{table}/{}", key.escape_ascii());
+                let message = format!("{name} differs on n{node} once everything has healed");
+                return Err(self.violation(Some(item), message));
+            }
+            let response = match self.read(node, item, false)? {
+                Response::Value(value) => Some(value.value),
+                _ => None,
+            };
+            let first = first.get_or_insert_with(|| response.clone());
+            if *first != response {
+                let message = format!("n{node} gives another answer than n0, of the same siblings");
+                return Err(self.violation(Some(item), message));
+            }
+        }
+        self.check_merge_orders(&set);
+        Ok(())
+    }
+
+    /// Checks that the remaining siblings merge to the same value in several orders and groupings,
+    /// and when all their writes are merged in one call.
+    fn check_merge_orders(&mut self, set: &SiblingSet) {
+        let at_ms = self.sim.now_ms;
+        let random_values: Vec<u64> = (0..64).map(|_| self.rng.next_u64()).collect();
+        let ledger = self.ledger();
+        let ids = set.siblings().map(|(dot, version)| ledger.find_version(dot, version));
+        let Some(ids) = ids.collect::<Option<Vec<DerivationId>>>() else {
+            return;
+        };
+        let Some(&first) = ids.first() else {
+            return;
+        };
+        let item = ledger.derivations[first].item.clone();
+        let full_merge = match ids.len() {
+            1 => first,
+            _ => match ledger.merge(&item, DerivationKind::Merge, ids.clone(), at_ms) {
+                Ok(full_merge) => full_merge,
+                // The preceding client reads have already hit and reported this merge failure.
+                Err(_) => return,
+            },
+        };
+        for iteration in 0..MERGE_ORDER_COUNT {
+            let mut order = ids.clone();
+            // Start with reverse dot order, which is untested because nodes merge in dot order.
+            order.sort_by_key(|id| std::cmp::Reverse(ledger.derivations[*id].sibling.dot));
+            let shuffle_len = if iteration == 0 { 0 } else { order.len() };
+            for index in (1..shuffle_len).rev() {
+                let other = random_values[(iteration * 16 + index) % random_values.len()] as usize
+                    % (index + 1);
+                order.swap(index, other);
+            }
+            ledger.compare_with_merge(full_merge, DerivationKind::ReorderedMerge, order.clone());
+            // Merge pairwise, like a replica that receives the versions one at a time.
+            let mut accumulated = order[0];
+            for (position, next) in order.iter().enumerate().skip(1) {
+                if position + 1 == order.len() {
+                    ledger.compare_with_merge(
+                        full_merge,
+                        DerivationKind::Merge,
+                        vec![accumulated, *next],
+                    );
+                } else if let Ok(merged) =
+                    ledger.merge(&item, DerivationKind::Merge, vec![accumulated, *next], at_ms)
+                {
+                    accumulated = merged;
+                }
+            }
+        }
+        let writes: BTreeSet<DerivationId> = ledger.derivations[full_merge].writes.clone();
+        let mut merge_inputs: Vec<DerivationId> = writes.into_iter().collect();
+        let includes_all_writes = merge_inputs.len() <= MAX_FINAL_MERGE_WRITES;
+        merge_inputs.drain(..merge_inputs.len().saturating_sub(MAX_FINAL_MERGE_WRITES));
+        if !includes_all_writes {
+            // For a CRDT, merging the current siblings with earlier states that they subsume must
+            // not change the result. This does not hold for a plain reconciler.
+            if self.under_test.kind == ModuleKind::Reconciler {
+                return;
+            }
+            merge_inputs.extend(
+                ids.iter().filter(|id| !merge_inputs.contains(id)).copied().collect::<Vec<_>>(),
+            );
+        }
+        self.ledger().compare_with_merge(full_merge, DerivationKind::Merge, merge_inputs);
+    }
+}
+
+/// Returns the content type that clients send with a sample: JSON if it parses, otherwise binary.
+fn content_type(sample: &[u8]) -> &'static str {
+    match serde_json::from_slice::<serde::de::IgnoredAny>(sample) {
+        Ok(_) => "application/json",
+        Err(_) => "application/octet-stream",
+    }
+}

@@ -1,0 +1,153 @@
+//! Loads the module under test into the real sandbox and selects sample values for the clients.
+//!
+//! Calls run sequentially on the current thread, exactly as on a worker, and are limited by fuel,
+//! so results are deterministic. The exception is the wall-clock limit, which may abort a call that
+//! takes 30 seconds.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::ModuleUnderTest;
+use super::derivation::TestableModule;
+use crate::protocol::catalog::ModuleKind;
+use crate::protocol::dot::{Actor, Dot, Epoch};
+use crate::protocol::effect::{ModuleRequest, ModuleResponse, ModuleSibling};
+use crate::protocol::id::{ItemKey, NodeId, TableId};
+use crate::protocol::siblings::Version;
+use crate::reconcile::wasm::{
+    CallContext, CallError, InvalidModule, LoadedModule, Sandbox, run_blocking,
+};
+
+/// Number of samples to generate. Kept small so that equal values are often merged.
+const SAMPLE_COUNT: u32 = 48;
+/// Output size limit for the module calls that validate samples.
+const MAX_OUTPUT_BYTES: u64 = 1 << 20;
+
+/// Fallback values for a module without samples of its own: JSON with overlapping keys, and plain
+/// text.
+const GENERIC_SAMPLES: &[&str] = &[
+    "{}",
+    r#"{"a":1}"#,
+    r#"{"a":2}"#,
+    r#"{"b":1}"#,
+    r#"{"a":1,"b":2}"#,
+    r#"{"a":"x","c":[1]}"#,
+    r#"{"a":{"b":1}}"#,
+    r#"{"a":{"c":2}}"#,
+    r#"{"a":null}"#,
+    "[]",
+    "[1,2]",
+    "[2,3]",
+    r#"["a","b"]"#,
+    "0",
+    "1",
+    "2",
+    "10",
+    "-3",
+    "2.5",
+    r#""x""#,
+    r#""y""#,
+    "true",
+    "null",
+    "a",
+    "b",
+    "a\nb\n",
+    "b\nc\n",
+];
+
+/// The reason that a module cannot be simulated.
+#[derive(Debug, thiserror::Error)]
+pub enum ModuleSetupError {
+    #[error(transparent)]
+    Invalid(#[from] InvalidModule),
+    #[error("the module's own samples fail: {0}")]
+    SampleGeneration(CallError),
+    #[error(
+        "the module accepts none of the samples; give it values that it accepts with --samples DIR"
+    )]
+    NoSampleAccepted,
+    #[error(
+        "the module is for strict tables, where nothing is merged, so there is nothing to play; \
+         `kinfold reconciler check` tries its operations"
+    )]
+    StrictModule,
+}
+
+struct SandboxedModule {
+    sandbox: Arc<Sandbox>,
+    loaded_module: Arc<LoadedModule>,
+}
+
+impl TestableModule for SandboxedModule {
+    fn call(&self, request: &ModuleRequest) -> ModuleResponse {
+        run_blocking(&self.sandbox, request)
+    }
+
+    fn fuel_used(&self) -> u64 {
+        self.loaded_module.stats().fuel
+    }
+
+    fn considers_equal(&self, left: &[u8], right: &[u8]) -> bool {
+        matches!(self.sandbox.values_equal(&self.loaded_module, left, right), Ok(true))
+    }
+}
+
+/// Loads a module and selects the values that clients write: `user_samples` if given, else the
+/// module's own samples, else generic ones.
+pub fn load_module_under_test(
+    sandbox: &Arc<Sandbox>,
+    bytes: &[u8],
+    user_samples: Option<Vec<Vec<u8>>>,
+    seed: u64,
+) -> Result<ModuleUnderTest, ModuleSetupError> {
+    let loaded_module = sandbox.load(bytes)?;
+    let kind = loaded_module.kind();
+    if kind == ModuleKind::StrictType {
+        return Err(ModuleSetupError::StrictModule);
+    }
+    let module_samples = || match kind {
+        ModuleKind::Reconciler => sandbox.samples(&loaded_module, seed, SAMPLE_COUNT),
+        _ => sandbox.sample_operations(&loaded_module, seed, SAMPLE_COUNT),
+    };
+    let (candidates, may_reject_samples) = match user_samples {
+        Some(user_samples) => (user_samples, false),
+        None => match module_samples().map_err(ModuleSetupError::SampleGeneration)? {
+            Some(module_samples) if !module_samples.is_empty() => (module_samples, false),
+            _ => {
+                let generic = GENERIC_SAMPLES.iter().map(|text| text.as_bytes().to_vec());
+                (generic.collect(), true)
+            }
+        },
+    };
+    let key = ItemKey::new(TableId::from_name("trial", 1), b"k0", None);
+    let call = CallContext::new("trial", &key, MAX_OUTPUT_BYTES);
+    let accepts = |sample: &Bytes| {
+        let sibling = ModuleSibling {
+            dot: Dot { actor: Actor { node: NodeId(1), epoch: Epoch(0) }, counter: 1 },
+            version: Version::new(Some(sample.clone()), super::content_type(sample).into(), 1),
+        };
+        match kind {
+            ModuleKind::Reconciler => sandbox.fold(&loaded_module, &call, &[sibling]).is_ok(),
+            // Operations cannot be validated in isolation, because they may depend on earlier
+            // operations.
+            _ => true,
+        }
+    };
+    let samples: Vec<Bytes> = candidates.into_iter().map(Bytes::from).filter(accepts).collect();
+    if samples.is_empty() {
+        return Err(ModuleSetupError::NoSampleAccepted);
+    }
+    Ok(ModuleUnderTest {
+        digest: loaded_module.digest(),
+        kind,
+        eager: loaded_module.description().eager,
+        samples,
+        may_reject_samples,
+        module: Rc::new(SandboxedModule {
+            sandbox: sandbox.clone(),
+            loaded_module: loaded_module.clone(),
+        }),
+    })
+}

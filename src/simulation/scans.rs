@@ -1,0 +1,231 @@
+//! A simulated client that scans a table page by page during writes and faults.
+//!
+//! Each page covers the key range between its start cursor and the next cursor. The strict quorum
+//! guarantees are checked for every item in that range: a write that was acknowledged before the
+//! request and not superseded is present, and a deleted item is absent. Ranges do not overlap, so
+//! no item appears twice.
+
+#[cfg(test)]
+pub(super) mod tests;
+
+use super::Simulation;
+use super::check::check_read;
+use super::coverage::Check;
+use super::history::ItemHistory;
+use super::plan::SimulationPlan;
+use crate::clock::SeededRng;
+use crate::protocol::effect::{Input, RequestId, ScanPage, ScanPageRequest, ScanPosition};
+use crate::protocol::id::{ItemKey, Partition, RingPosition};
+use crate::protocol::message::Response;
+use crate::protocol::scan::KeyRange;
+use crate::protocol::siblings::SiblingSet;
+
+/// The table to scan, chosen because it has the most keys.
+const TABLE: &str = "cold";
+
+/// A simulated client that scans a table repeatedly.
+pub struct ScanClient {
+    rng: SeededRng,
+    /// Id, parameters and send time of the page request in flight.
+    pending_request: Option<(RequestId, ScanPageRequest, u64)>,
+    /// Position at which the next page starts.
+    cursor: ScanPosition,
+    reverse: bool,
+    /// Number of pages received.
+    pub pages: u64,
+}
+
+impl ScanClient {
+    /// Creates a scan client whose random choices derive from `seed`.
+    pub fn new(seed: u64) -> Self {
+        ScanClient {
+            rng: SeededRng::from_seed(seed ^ 0x6c69_7374_6c69_7374),
+            pending_request: None,
+            cursor: ScanPosition::default(),
+            reverse: false,
+            pages: 0,
+        }
+    }
+
+    /// Checks the pending page if it has arrived, then requests the next one.
+    pub fn step(&mut self, sim: &mut Simulation, plan: &SimulationPlan, items: &[ItemHistory]) {
+        if let Some((id, scan, sent_at_ms)) = self.pending_request.take() {
+            match sim.pages.remove(&id) {
+                // Wait only until a timeout, because a crashed node never responds.
+                None if sim.now_ms < sent_at_ms + 2 * scan.timeout_ms => {
+                    self.pending_request = Some((id, scan, sent_at_ms));
+                    return;
+                }
+                Some(Ok(page)) => {
+                    self.pages += 1;
+                    check_page(sim, plan, items, &scan, &page, sent_at_ms);
+                    self.cursor = page.next.unwrap_or_default();
+                    if self.cursor == ScanPosition::default() {
+                        self.reverse = self.rng.next_u64().is_multiple_of(2);
+                    }
+                }
+                // Retry the page on a random node.
+                Some(Err(_)) | None => {}
+            }
+        }
+        let mut random_below = |bound: u64| self.rng.next_u64() % bound;
+        let node = random_below(sim.len() as u64) as usize;
+        let Some(table) = sim.table_id(TABLE).filter(|_| sim.is_up(node)) else {
+            return;
+        };
+        let limit = 1 + random_below(6) as u32;
+        let scan = ScanPageRequest {
+            table,
+            position: self.cursor.clone(),
+            last_partition: Partition(u32::MAX),
+            range: KeyRange::for_table(table),
+            buckets: None,
+            reverse: self.reverse,
+            limit,
+            raw: true,
+            // Sometimes omit the values, as backups do.
+            hash_only: limit.is_multiple_of(3),
+            include_deleted: false,
+            r: 1 + random_below(3) as u32,
+            strict_quorum: true,
+            background: random_below(4) == 0,
+            timeout_ms: 1_000,
+        };
+        let id = sim.request_page(node, scan.clone());
+        self.pending_request = Some((id, scan, sim.now_ms));
+    }
+}
+
+impl Simulation {
+    /// Sends a scan request for one page to a node.
+    pub(super) fn request_page(&mut self, node: usize, scan: ScanPageRequest) -> RequestId {
+        self.next_request += 1;
+        let request = RequestId(self.next_request);
+        self.step(node, Input::ScanPage { request, params: scan });
+        request
+    }
+
+    /// Returns the partition count according to the first running node, or `None` if it is unknown.
+    fn partitions(&self) -> Option<u32> {
+        let machine = self.nodes.iter().find_map(|sim_node| sim_node.machine.as_ref())?;
+        Some(machine.ring()?.layout().partitions())
+    }
+}
+
+/// Returns true if an item comes after the cursor in scan order.
+fn is_after_cursor(
+    cursor: &ScanPosition,
+    partition: Partition,
+    key: &ItemKey,
+    reverse: bool,
+) -> bool {
+    let follows = |after: &ItemKey| match reverse {
+        false => key > after,
+        true => key < after,
+    };
+    partition > cursor.partition
+        || partition == cursor.partition && cursor.after.as_ref().is_none_or(follows)
+}
+
+/// Checks that a page reflects the writes acknowledged before it was requested.
+pub(super) fn check_page(
+    sim: &mut Simulation,
+    plan: &SimulationPlan,
+    items: &[ItemHistory],
+    scan: &ScanPageRequest,
+    page: &ScanPage,
+    sent_at_ms: u64,
+) {
+    let Some(partitions) = sim.partitions() else {
+        return;
+    };
+    sim.coverage.record(Check::Lists);
+    let mut matched_items = 0;
+    for history in items.iter().filter(|history| history.table.name == TABLE) {
+        let partition = RingPosition::from_key(TABLE, &history.key).partition(partitions);
+        let is_after_cursor =
+            |cursor| is_after_cursor(cursor, partition, &history.item, scan.reverse);
+        let is_covered =
+            is_after_cursor(&scan.position) && !page.next.as_ref().is_some_and(is_after_cursor);
+        let mut matches = page.items.iter().filter(|item| item.key == history.item);
+        let item = matches.next();
+        let occurrences = usize::from(item.is_some()) + matches.count();
+        matched_items += occurrences;
+        if occurrences > usize::from(is_covered) {
+            sim.report_violation(3, Some(&history.item), || {
+                format!("a scan from {:?} returned the item {occurrences} times", scan.position)
+            });
+        }
+        match item.map(|item| &item.response) {
+            Some(_) if scan.hash_only => {}
+            Some(Response::Siblings { set, .. }) => {
+                check_read(sim, plan, history, set, scan.r, true, sent_at_ms);
+                for required in quorum_write(plan, history, scan.r, sent_at_ms) {
+                    if let Some(resurrected) = find_superseded_sibling(history, required, set) {
+                        sim.report_violation(3, Some(&history.item), || {
+                            format!(
+                                "a list shows write {resurrected}, which write {required} had replaced"
+                            )
+                        });
+                    }
+                }
+            }
+            Some(other) => {
+                sim.report_violation(4, Some(&history.item), || format!("a list has {other:?}"))
+            }
+            None if is_covered => {
+                let required = quorum_write(plan, history, scan.r, sent_at_ms);
+                if let Some(lost) = first_live_write(history, required) {
+                    sim.report_violation(1, Some(&history.item), || {
+                        format!(
+                            "a list (r={}) asked at {sent_at_ms} ms from {:?} to {:?} lacks it, \
+                             although write {lost} was acknowledged before",
+                            scan.r, scan.position, page.next
+                        )
+                    });
+                }
+            }
+            None => {}
+        }
+    }
+    if matched_items < page.items.len() {
+        sim.report_violation(4, None, || "a scan returned items that no client wrote".to_owned());
+    }
+}
+
+/// Returns a write that is still in `set` although `write` superseded it, if there is one.
+fn find_superseded_sibling(history: &ItemHistory, write: usize, set: &SiblingSet) -> Option<usize> {
+    let is_returned = |write: usize| {
+        let value = history.writes[write].value.as_ref();
+        value.is_some() && set.siblings().any(|(_, version)| version.value.as_ref() == value)
+    };
+    let seen = &history.writes[write].observed_writes;
+    (0..history.writes.len()).find(|write| seen.contains(*write) && is_returned(*write))
+}
+
+/// Returns the first of `writes` that is neither a delete nor superseded, if any.
+fn first_live_write(history: &ItemHistory, writes: Vec<usize>) -> Option<usize> {
+    let is_superseded = |write: usize| {
+        let mut writes = history.writes.iter();
+        writes.any(|other| other.observed_writes.contains(write))
+    };
+    writes
+        .into_iter()
+        .find(|write| history.writes[*write].value.is_some() && !is_superseded(*write))
+}
+
+/// Returns the writes that a strict-quorum read of `r` replicas must observe.
+fn quorum_write(
+    plan: &SimulationPlan,
+    history: &ItemHistory,
+    r: u32,
+    sent_at_ms: u64,
+) -> Vec<usize> {
+    let n = history.table.n.min(plan.settings.nodes as u32);
+    let strict = history.quorum_writes.iter();
+    strict
+        .filter(|quorum_write| quorum_write.w + r > n && quorum_write.acked_at_ms < sent_at_ms)
+        .filter(|quorum_write| plan.guarantees_quorum_reads(quorum_write.w))
+        .map(|quorum_write| quorum_write.write)
+        .collect()
+}

@@ -1,0 +1,92 @@
+//! Scan scenario in which only one primary has the latest write.
+
+use bytes::Bytes;
+
+use super::super::{SimSettings, Simulation};
+use super::TABLE;
+use crate::protocol::context::Context;
+use crate::protocol::effect::{ScanPageRequest, ScanPosition};
+use crate::protocol::id::{ItemKey, Partition, RingPosition};
+use crate::protocol::message::{ItemOperation, ItemRequest, Response};
+use crate::protocol::scan::KeyRange;
+
+/// Returns true if a quorum scan includes a write that only one of the two queried primaries has.
+/// That primary missed the deletion of other items, so the two replicas' pages end at different
+/// keys and the write lies beyond the shorter one.
+pub fn scan_includes_write_on_single_primary() -> bool {
+    const KEY_COUNT: usize = 10;
+    let settings =
+        SimSettings { partitions: 2, mixed_versions: false, ..SimSettings::fault_free(3) };
+    let mut sim = Simulation::new(1, settings);
+    assert!(sim.run_until(60_000, Simulation::is_stable));
+    let is_in_first_partition = |number: &usize| {
+        let position = RingPosition::from_key(TABLE, format!("{number:03}").as_bytes());
+        position.partition(2) == Partition(0)
+    };
+    let keys: Vec<String> = (0..1_000)
+        .filter(is_in_first_partition)
+        .take(KEY_COUNT)
+        .map(|n| format!("{n:03}"))
+        .collect();
+    let write = |sim: &mut Simulation, node, key: &str, value: Option<&'static str>, w| {
+        let operation = match value {
+            Some(value) => ItemOperation::Put {
+                client_context: Context::new(),
+                value: Bytes::from_static(value.as_bytes()),
+                content_type: "text/plain".into(),
+                return_item: false,
+            },
+            None => ItemOperation::Delete { client_context: None },
+        };
+        let id = sim.send_request(node, TABLE, key.as_bytes(), |request| ItemRequest {
+            operation,
+            w,
+            strict_quorum: true,
+            ..request
+        });
+        sim.run(2_000);
+        let response = sim.responses.remove(&id);
+        assert!(matches!(response, Some(Response::Written { .. })), "{response:?}");
+    };
+    for key in &keys {
+        write(&mut sim, 0, key, Some("old"), 3);
+    }
+    for other in [0, 1] {
+        sim.cut_link(2, other);
+        sim.cut_link(other, 2);
+    }
+    for key in &keys[..3] {
+        write(&mut sim, 0, key, None, 2);
+    }
+    let updated_key = &keys[6];
+    write(&mut sim, 2, updated_key, Some("new"), 1);
+    sim.restore_links();
+    let table = sim.table_id(TABLE).expect("the table exists");
+    let operation = ScanPageRequest {
+        table,
+        position: ScanPosition::default(),
+        last_partition: Partition(0),
+        range: KeyRange::for_table(table),
+        buckets: None,
+        reverse: false,
+        limit: 4,
+        raw: true,
+        hash_only: false,
+        include_deleted: false,
+        r: 2,
+        strict_quorum: true,
+        background: false,
+        timeout_ms: 1_000,
+    };
+    let id = sim.request_page(2, operation);
+    sim.run_until(2_000, |sim| sim.pages.contains_key(&id));
+    let page = sim.pages.remove(&id).expect("a response").expect("a page");
+    let item = ItemKey::new(table, updated_key.as_bytes(), None);
+    page.items.iter().any(|entry| match &entry.response {
+        Response::Siblings { set, .. } if entry.key == item => {
+            let mut versions = set.siblings();
+            versions.any(|(_, version)| version.value.as_deref() == Some(b"new"))
+        }
+        _ => false,
+    })
+}

@@ -1,0 +1,174 @@
+//! Multi-row reads of the in-memory store (Merkle leaves, scans, batch gets). Results match the
+//! SQLite store.
+
+use std::collections::BTreeSet;
+use std::ops::Bound;
+
+use super::{StoreSnapshot, StoredRow, corruption_error};
+use crate::LARGE_ROW_BYTES;
+use crate::protocol::effect::{MerkleLeaf, StoreReply, StoreResult};
+use crate::protocol::id::{ItemKey, Partition, TableId};
+use crate::protocol::merkle;
+use crate::protocol::scan::{self, StoreScan};
+use crate::protocol::siblings::SiblingSet;
+use crate::row::deleted_at_us;
+
+fn value_bytes(set: &SiblingSet) -> usize {
+    set.siblings().map(|(_, version)| version.value.as_ref().map_or(0, |value| value.len())).sum()
+}
+
+fn merkle_leaf(key: &ItemKey, stored: &StoredRow, corrupt_count: &mut u64) -> MerkleLeaf {
+    let intact = stored.if_readable();
+    *corrupt_count += u64::from(intact.is_none());
+    MerkleLeaf {
+        key: key.clone(),
+        hash: intact.map(|stored| stored.state_hash),
+        deleted_at_us: intact.and_then(|stored| deleted_at_us(&stored.row.set)),
+        expiry: intact.map(|stored| stored.row.set.expiry()).unwrap_or_default(),
+    }
+}
+
+impl StoreSnapshot {
+    /// Returns the size in bytes of the largest row whose key matches, or 0 if none reaches the
+    /// large-row threshold.
+    pub(super) fn max_large_row_bytes(&self, matches_key: impl Fn(&ItemKey) -> bool) -> u64 {
+        let rows = self.rows.iter().filter(|((_, key), _)| matches_key(key));
+        let bytes = rows.map(|(_, stored)| value_bytes(&stored.row.set));
+        let large_sizes = bytes.filter(|bytes| *bytes >= LARGE_ROW_BYTES);
+        large_sizes.max().unwrap_or_default() as u64
+    }
+
+    fn rows_after(
+        &self,
+        partition: Partition,
+        after: Option<ItemKey>,
+    ) -> impl Iterator<Item = (&ItemKey, &StoredRow)> {
+        let start = match after {
+            Some(after) => Bound::Excluded((partition, after)),
+            // Start at the smallest possible key of the partition.
+            None => Bound::Included((partition, ItemKey::new(TableId(0), b"\0", None))),
+        };
+        let rows = self.rows.range((start, Bound::Unbounded));
+        rows.take_while(move |((row_partition, _), _)| *row_partition == partition)
+            .map(|((_, key), stored)| (key, stored))
+    }
+
+    pub(super) fn scan_leaves(
+        &self,
+        partition: Partition,
+        after: Option<ItemKey>,
+        limit: usize,
+        corrupt_count: &mut u64,
+    ) -> StoreReply {
+        let mut rows = self.rows_after(partition, after);
+        let batch = rows.by_ref().take(limit.max(1));
+        let leaves = batch.map(|(key, stored)| merkle_leaf(key, stored, corrupt_count)).collect();
+        let done = rows.next().is_none();
+        StoreReply::Leaves { leaves, done }
+    }
+
+    pub(super) fn bucket_leaves(
+        &self,
+        partition: Partition,
+        buckets: &[u32],
+        width: u32,
+        limit: usize,
+        corrupt_count: &mut u64,
+    ) -> StoreReply {
+        let mut leaves = Vec::new();
+        let requested_buckets: BTreeSet<u32> =
+            buckets.iter().copied().filter(|b| *b < width).collect();
+        if requested_buckets.is_empty() {
+            return StoreReply::Leaves { leaves, done: true };
+        }
+        for (key, stored) in self.rows_after(partition, None) {
+            if !requested_buckets.contains(&merkle::bucket_of(key, width)) {
+                continue;
+            }
+            if leaves.len() >= limit {
+                let done = false;
+                return StoreReply::Leaves { leaves, done };
+            }
+            let leaf = merkle_leaf(key, stored, corrupt_count);
+            leaves.extend(Some(leaf).filter(|leaf| leaf.hash.is_some()));
+        }
+        StoreReply::Leaves { leaves, done: true }
+    }
+
+    pub(super) fn scan(
+        &self,
+        partition: Partition,
+        scan: &StoreScan,
+        corrupt_count: &mut u64,
+    ) -> StoreResult {
+        let in_range = |(key, _): &(&ItemKey, &StoredRow)| {
+            let buckets = scan.buckets.as_ref();
+            scan.range.contains(key) && buckets.is_none_or(|buckets| buckets.contains(key))
+        };
+        let mut matching: Vec<_> = self.rows_after(partition, None).filter(in_range).collect();
+        if scan.reverse {
+            matching.reverse();
+        }
+        let (mut rows, mut live_count, mut bytes, mut done) = (Vec::new(), 0, 0, true);
+        for (key, stored) in matching {
+            if scan.is_limit_reached(rows.len(), live_count, bytes) {
+                done = false;
+                break;
+            }
+            let Some(stored) = stored.if_readable() else {
+                *corrupt_count += 1;
+                if scan.stop_at_corruption && rows.is_empty() {
+                    return Err(corruption_error(key));
+                }
+                if scan.stop_at_corruption {
+                    done = false;
+                    break;
+                }
+                continue;
+            };
+            let set = &stored.row.set;
+            bytes += value_bytes(set);
+            live_count += usize::from(!set.is_absent());
+            rows.push(scan::ScanRow {
+                key: key.clone(),
+                state_hash: stored.state_hash,
+                set: (!scan.hashes_only).then(|| set.clone()),
+                visible_until_us: set.visible_until_us(),
+            });
+        }
+        if scan.stop_at_corruption {
+            return Ok(StoreReply::ScanBatch(scan::ScanResponse { rows, done }));
+        }
+        let rows = rows.into_iter();
+        let rows = rows.filter_map(|row| Some((row.key, row.set?))).collect();
+        Ok(StoreReply::Rows { rows, done })
+    }
+
+    pub(super) fn read_many(
+        &self,
+        partition: Partition,
+        keys: Vec<ItemKey>,
+        max_bytes: usize,
+        corrupt_count: &mut u64,
+    ) -> StoreReply {
+        let mut rows = Vec::new();
+        let mut bytes = 0;
+        for key in keys {
+            if bytes > max_bytes {
+                return StoreReply::Rows { rows, done: false };
+            }
+            let item = (partition, key);
+            let Some(stored) = self.rows.get(&item) else {
+                continue;
+            };
+            match stored.if_readable() {
+                Some(stored) => {
+                    bytes += value_bytes(&stored.row.set);
+                    rows.push((item.1, stored.row.set.clone()));
+                }
+                None => *corrupt_count += 1,
+            }
+        }
+        StoreReply::Rows { rows, done: true }
+    }
+}

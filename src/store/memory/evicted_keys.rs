@@ -1,0 +1,96 @@
+//! In-memory storage of the idempotency keys evicted from items' causal contexts. Behaves like that
+//! of the SQLite store.
+
+use std::collections::BTreeMap;
+
+use super::{StoreSnapshot, StoredRow, file_of};
+use crate::protocol::effect::StoreReply;
+use crate::protocol::evicted_keys::{
+    EvictedKey, RETENTION_PERIODS, needs_lookup, with_evicted_keys,
+};
+use crate::protocol::id::Partition;
+use crate::protocol::idempotency::IdempotencyRecord;
+
+/// Evicted idempotency keys, grouped by the generation in which they were evicted.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct EvictedIdempotencyKeys {
+    generation: u64,
+    /// The time of each write, by (generation, partition, idempotency key hash, request hash).
+    written_at_us: BTreeMap<(u64, Partition, u64, u64), u64>,
+}
+
+impl EvictedIdempotencyKeys {
+    /// Returns the retained records for the given idempotency keys.
+    pub fn find(&self, partition: Partition, keys: &[u64]) -> Vec<EvictedKey> {
+        if keys.is_empty() {
+            return Vec::new();
+        }
+        let generations = self.generation.saturating_sub(RETENTION_PERIODS)..=self.generation;
+        let found = generations.flat_map(|generation| {
+            keys.iter().flat_map(move |key| {
+                let key_range =
+                    (generation, partition, *key, 0)..=(generation, partition, *key, u64::MAX);
+                self.written_at_us.range(key_range)
+            })
+        });
+        let evicted = found.map(|((.., key, request), written_at_us)| EvictedKey {
+            idempotency: IdempotencyRecord::from_hashes(*key, *request),
+            written_at_us: *written_at_us,
+        });
+        evicted.collect()
+    }
+
+    /// Stores evicted keys in the current generation.
+    pub fn insert(&mut self, partition: Partition, keys: &[EvictedKey]) {
+        for key in keys {
+            let entry_key = (
+                self.generation,
+                partition,
+                key.idempotency.key_hash(),
+                key.idempotency.request_hash(),
+            );
+            self.written_at_us.insert(entry_key, key.written_at_us);
+        }
+    }
+
+    /// Starts a new generation and drops the keys of expired generations.
+    pub fn start_generation(&mut self) {
+        self.generation += 1;
+        let oldest_retained = self.generation.saturating_sub(RETENTION_PERIODS);
+        self.written_at_us.retain(|(generation, ..), _| *generation >= oldest_retained);
+    }
+
+    /// Replaces the keys of one simulated file with its contents in `other`.
+    pub fn restore_file(&mut self, file: u32, other: &EvictedIdempotencyKeys) {
+        let is_in_file = |partition: Partition| file_of(partition) == file;
+        self.written_at_us.retain(|(_, id, ..), _| !is_in_file(*id));
+        let restored = other.written_at_us.iter();
+        let restored = restored.filter(|((_, id, ..), _)| is_in_file(*id));
+        self.written_at_us.extend(restored.map(|(id, time_us)| (*id, *time_us)));
+    }
+}
+
+impl StoreSnapshot {
+    /// Reads a row for a write attempt, together with any evicted record of the write's idempotency
+    /// key.
+    pub(super) fn read_with_evicted_keys(
+        &self,
+        partition: Partition,
+        row: Option<&StoredRow>,
+        idempotency: IdempotencyRecord,
+        hash_only: bool,
+    ) -> StoreReply {
+        let evicted = match row {
+            Some(entry) if needs_lookup(&entry.row.set, idempotency) => {
+                self.evicted_keys.find(partition, &[idempotency.key_hash()])
+            }
+            _ => Vec::new(),
+        };
+        if hash_only && evicted.is_empty() {
+            return StoreReply::StateHash(row.map(|entry| entry.state_hash));
+        }
+        StoreReply::Row(
+            row.map(|entry| with_evicted_keys(entry.row.clone(), entry.state_hash, &evicted)),
+        )
+    }
+}

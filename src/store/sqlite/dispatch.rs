@@ -1,0 +1,192 @@
+//! Routes each store request to the queue of the thread that executes it.
+//!
+//! Writes, and reads that must be ordered with them, go to the file's writer. Point reads, hint
+//! reads and client scans go to the reader threads. Other multi-row reads go to the bulk read
+//! thread.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use super::files::disk_full_marker;
+use super::read_path::reader::{BulkRead, ReadQuery, RowProjection};
+use super::strict::writes::StrictWrite;
+use super::write_path::write_op::WriteOp;
+use super::write_path::writer::OrderedRead;
+use super::{Responder, SharedState, SqliteStore, file_for_partition};
+use crate::ReplyCallback;
+use crate::protocol::changes::ChangeLogPosition;
+use crate::protocol::effect::{StoreError, StoreReply, StoreRequest, StoreResult};
+
+/// Collects the per-file results of a write that was sent to every database file.
+struct FanOutState {
+    pending_files: usize,
+    /// The count returned by each database file's writer.
+    counts: Vec<u64>,
+    error: Option<StoreError>,
+    responder: Option<Responder>,
+}
+
+impl SqliteStore {
+    /// Sends one write to each database file. Once all have finished, responds with `build_reply`
+    /// applied to their counts, or with an error if any failed.
+    fn write_to_all_files(
+        &self,
+        changes: impl Iterator<Item = WriteOp>,
+        done: ReplyCallback,
+        build_reply: fn(&SharedState, Vec<u64>) -> StoreReply,
+    ) {
+        let file_count = self.write_queues.len();
+        let fan_out = Arc::new(Mutex::new(FanOutState {
+            pending_files: file_count,
+            counts: vec![0; file_count],
+            error: None,
+            responder: Some(Responder(Some(done))),
+        }));
+        for (change, file) in changes.zip(0..) {
+            let (fan_out, shared) = (fan_out.clone(), self.shared.clone());
+            let done = move |result: StoreResult| {
+                let mut fan_out = fan_out.lock().unwrap_or_else(PoisonError::into_inner);
+                fan_out.pending_files -= 1;
+                match result {
+                    Ok(StoreReply::Count(count)) => fan_out.counts[file as usize] = count,
+                    Ok(_) => {}
+                    Err(error) => fan_out.error = Some(error),
+                }
+                if fan_out.pending_files > 0 {
+                    return;
+                }
+                let counts = std::mem::take(&mut fan_out.counts);
+                let result = fan_out.error.take().map_or(Ok(counts), Err);
+                let responder = fan_out.responder.take();
+                drop(fan_out);
+                if let Some(responder) = responder {
+                    responder.send(result.map(|counts| build_reply(&shared, counts)));
+                }
+            };
+            self.enqueue_write(file, change, Box::new(done));
+        }
+    }
+
+    /// Queues a request for the thread that executes it.
+    pub(super) fn dispatch(&self, request: StoreRequest, done: ReplyCallback) {
+        let file_count = self.write_queues.len();
+        match request {
+            StoreRequest::Strict(request) => self.strict.submit(request, done),
+            StoreRequest::Read { partition, key } => self.enqueue_read(ReadQuery::Read {
+                partition,
+                key,
+                projection: RowProjection::Full,
+                responder: Responder(Some(done)),
+            }),
+            StoreRequest::ReadStateHash { partition, key } => self.enqueue_read(ReadQuery::Read {
+                partition,
+                key,
+                projection: RowProjection::StateHash,
+                responder: Responder(Some(done)),
+            }),
+            StoreRequest::ReadForDedup { partition, key, idempotency, hash_only } => self
+                .enqueue_read(ReadQuery::Read {
+                    partition,
+                    key,
+                    projection: self.shared.projection_for_write(partition, idempotency, hash_only),
+                    responder: Responder(Some(done)),
+                }),
+            StoreRequest::Update { partition, key, mutation, hints } => {
+                let change = WriteOp::Update { partition, key, mutation, hints };
+                self.enqueue_write(file_for_partition(partition, file_count), change, done);
+            }
+            StoreRequest::AddHints { partition, key, hints } => {
+                let change = WriteOp::AddHints { partition, key, hints };
+                self.enqueue_write(file_for_partition(partition, file_count), change, done);
+            }
+            StoreRequest::ReadHints { target, limit } => {
+                let responder = Responder(Some(done));
+                self.enqueue_read(ReadQuery::Hints { target, limit, responder });
+            }
+            StoreRequest::DropHints { hints } => self.drop_hints(hints, done),
+            StoreRequest::CountHints => {
+                let responder = Responder(Some(done));
+                self.enqueue_read(ReadQuery::CountHints { responder });
+            }
+            StoreRequest::PutMeta { name, bytes } => {
+                let done = disk_full_marker::track_disk_full(&self.data_dir, name, done);
+                // With strict tables, always fsync metadata. If power loss left it stale, the node
+                // would appear restored from a backup and would discard its strict-table data.
+                let force_fsync = self.strict.get().is_some();
+                self.enqueue_write(0, WriteOp::PutMeta { name, bytes, force_fsync }, done);
+            }
+            StoreRequest::ScanLeaves { partition, after, limit } => {
+                let ordered_read = OrderedRead::ScanLeaves { partition, after, limit };
+                self.enqueue_ordered_read(partition, ordered_read, done);
+            }
+            StoreRequest::CountPartitionHints { partition } => {
+                self.enqueue_ordered_read(
+                    partition,
+                    OrderedRead::CountPartitionHints(partition),
+                    done,
+                );
+            }
+            StoreRequest::ReadBucketLeaves { partition, buckets, width, limit } => {
+                let bulk_read = BulkRead::MerkleLeaves { buckets, width, limit };
+                self.enqueue_bulk_read(partition, bulk_read, done);
+            }
+            StoreRequest::ReadMany { partition, keys, max_bytes } => {
+                self.enqueue_bulk_read(partition, BulkRead::ReadMany { keys, max_bytes }, done)
+            }
+            StoreRequest::Scan { partition, scan } => {
+                self.enqueue_bulk_read(partition, BulkRead::Scan(scan), done);
+            }
+            StoreRequest::ReadChanges { params: request, class, max_bytes } => {
+                self.enqueue_read(ReadQuery::Changes {
+                    request,
+                    class,
+                    max_bytes,
+                    responder: Responder(Some(done)),
+                })
+            }
+            StoreRequest::SetChangeRetention(retention) => {
+                if let Some(strict) = self.strict.get() {
+                    let expire_changes =
+                        WriteOp::Strict(StrictWrite::ExpireChangeRecords(retention.clone()));
+                    // Errors are ignored, because the next retention request repeats this cleanup.
+                    strict.enqueue_write(0, expire_changes, Box::new(|_| {}));
+                }
+                let writes =
+                    (0..file_count).map(|_| WriteOp::SetChangeRetention(retention.clone()));
+                self.write_to_all_files(writes, done, |shared, heads| {
+                    StoreReply::RetentionApplied(ChangeLogPosition {
+                        log_id: shared.incarnation.load(Ordering::SeqCst),
+                        sequences: heads,
+                    })
+                });
+            }
+            StoreRequest::RecordSyncPoints { peer_log_id, period, sync_points } => {
+                let writes = (0..file_count as u32).map(|file| {
+                    let agreed = sync_points.iter().copied();
+                    let in_this_file = agreed
+                        .filter(|agreed| file_for_partition(agreed.partition, file_count) == file);
+                    WriteOp::RecordSyncPoints {
+                        peer_log_id,
+                        period,
+                        sync_points: in_this_file.collect(),
+                    }
+                });
+                self.write_to_all_files(writes, done, |_, _| StoreReply::Done);
+            }
+            StoreRequest::ExpireIdempotencyKeys { starts_period: rotate } => {
+                let writes = (0..file_count).map(|_| WriteOp::ExpireEvictedKeys { rotate });
+                self.write_to_all_files(writes, done, |_, has_more_flags| {
+                    StoreReply::Count(has_more_flags.into_iter().sum())
+                });
+            }
+            StoreRequest::DeleteCorruptRows { partition, keys } => {
+                let change = WriteOp::PurgeCorruptRows { partition, keys };
+                self.enqueue_write(file_for_partition(partition, file_count), change, done);
+            }
+            StoreRequest::DeleteRows { partition, items, hints } => {
+                let change = WriteOp::PurgeRows { partition, items, hints };
+                self.enqueue_write(file_for_partition(partition, file_count), change, done);
+            }
+        }
+    }
+}

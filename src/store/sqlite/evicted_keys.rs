@@ -1,0 +1,184 @@
+//! Stores the idempotency keys that were evicted from items' causal contexts:
+//!
+//! ```text
+//! older_keys(turn, key, request, at_us)  generation, key hash, request hash, write time
+//! ```
+//!
+//! The table is created on first use. Release 0.2 safely ignores it and simply discards the keys
+//! that it evicts.
+//!
+//! Guarantees: a key is stored in the same commit as the write that evicted it. Each file holds at
+//! most [`MAX_KEYS_PER_GENERATION`] keys per generation. Beyond that, the next generation starts
+//! early and a warning is logged, because retention becomes shorter.
+
+use rusqlite::{Connection, OptionalExtension};
+
+use super::files::file;
+use super::write_path::statements::{LazyStatement, WriterState};
+use crate::protocol::evicted_keys::{EvictedKey, RETENTION_PERIODS};
+use crate::protocol::idempotency::IdempotencyRecord;
+
+/// Maximum number of evicted idempotency keys per generation and file. At about 40 bytes per key,
+/// all generations total at most 250 MB. This sustains 7,000 evictions per second.
+const MAX_KEYS_PER_GENERATION: u64 = 1 << 21;
+
+/// Number of expired keys deleted per batch, once a second. A batch takes the writer a few
+/// milliseconds and outpaces the supported insert rate.
+const EXPIRY_BATCH_SIZE: i64 = 8_192;
+
+/// Name of the store property that holds the current generation of evicted idempotency keys.
+const GENERATION_PROPERTY: &str = "older_keys_turn";
+
+const SCHEMA: &str = "
+    CREATE TABLE IF NOT EXISTS older_keys(
+        turn INTEGER NOT NULL,
+        key INTEGER NOT NULL,
+        request INTEGER NOT NULL,
+        at_us INTEGER NOT NULL,
+        PRIMARY KEY(turn, key, request)) WITHOUT ROWID";
+
+/// Looks up an idempotency key in all retained generations. Includes the next generation, which may
+/// have started since the reader loaded the current one.
+pub const SELECT_KEY_SQL: &str = "SELECT key, request, at_us FROM older_keys
+    WHERE turn IN (?1 + 1, ?1, ?1 - 1, ?1 - 2) AND key = ?2";
+
+pub const INSERT_KEY_SQL: &str =
+    "INSERT OR REPLACE INTO older_keys(turn, key, request, at_us) VALUES(?1, ?2, ?3, ?4)";
+
+/// Returns the file's current generation of evicted idempotency keys, or 0 if the table does not
+/// exist.
+pub fn current_generation(connection: &Connection) -> rusqlite::Result<u64> {
+    let has_table = "SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name = 'older_keys'";
+    match connection.prepare(has_table)?.exists([])? {
+        true => Ok(file::get_property(connection, GENERATION_PROPERTY)?.unwrap_or(1)),
+        false => Ok(0),
+    }
+}
+
+/// Returns the stored records for the given idempotency keys. `generation` is the file's current
+/// generation.
+pub fn find_keys(
+    statement: &mut rusqlite::Statement<'_>,
+    generation: u64,
+    keys: &[u64],
+) -> rusqlite::Result<Vec<EvictedKey>> {
+    let mut matches = Vec::new();
+    for key in keys {
+        let mut rows = statement.query((generation.cast_signed(), key.cast_signed()))?;
+        while let Some(row) = rows.next()? {
+            let get_u64 = |column| row.get::<_, i64>(column).map(i64::cast_unsigned);
+            matches.push(EvictedKey {
+                idempotency: IdempotencyRecord::from_hashes(get_u64(0)?, get_u64(1)?),
+                written_at_us: get_u64(2)?,
+            });
+        }
+    }
+    Ok(matches)
+}
+
+/// The writer thread's cached state of the table of evicted idempotency keys.
+#[derive(Clone, Copy, Debug)]
+pub struct EvictedKeysState {
+    /// The current generation, or 0 if no idempotency key has been evicted yet.
+    pub generation: u64,
+    /// Number of idempotency keys evicted in the current generation.
+    count: u64,
+}
+
+impl EvictedKeysState {
+    fn read(connection: &Connection) -> rusqlite::Result<Self> {
+        let generation = current_generation(connection)?;
+        let count = match generation {
+            0 => 0,
+            generation => connection.query_row(
+                "SELECT count(*) FROM older_keys WHERE turn = ?1",
+                [generation.cast_signed()],
+                |row| row.get::<_, i64>(0),
+            )?,
+        };
+        let count = count.cast_unsigned();
+        Ok(EvictedKeysState { generation, count })
+    }
+
+    fn start_generation(&mut self, connection: &Connection) -> rusqlite::Result<()> {
+        self.generation += 1;
+        self.count = 0;
+        file::set_property(connection, GENERATION_PROPERTY, self.generation)
+    }
+}
+
+/// Returns the writer's cached generation and key count, loading them on first use and after a
+/// failure.
+fn cached_state(writer: &mut WriterState<'_>) -> rusqlite::Result<EvictedKeysState> {
+    match writer.evicted_keys {
+        Some(state) => Ok(state),
+        None => {
+            Ok(*writer.evicted_keys.insert(EvictedKeysState::read(writer.statements.connection)?))
+        }
+    }
+}
+
+/// Looks up evicted idempotency keys on the writer's connection.
+pub fn look_up_keys(
+    writer: &mut WriterState<'_>,
+    keys: &[u64],
+) -> rusqlite::Result<Vec<EvictedKey>> {
+    match cached_state(writer)?.generation {
+        0 => Ok(Vec::new()),
+        generation => find_keys(writer.statements.select_evicted_key.get()?, generation, keys),
+    }
+}
+
+/// Stores the idempotency keys that a write evicted from an item's causal context.
+pub fn insert_keys(writer: &mut WriterState<'_>, keys: &[EvictedKey]) -> rusqlite::Result<()> {
+    let connection = writer.statements.connection;
+    let mut state = cached_state(writer)?;
+    if state.generation == 0 {
+        connection.execute_batch(SCHEMA)?;
+        state.start_generation(connection)?;
+    }
+    if state.count >= MAX_KEYS_PER_GENERATION {
+        tracing::warn!(
+            "too many idempotency keys on hot items: the oldest will expire in under ten minutes"
+        );
+        state.start_generation(connection)?;
+    }
+    let statement: &mut LazyStatement<'_> = &mut writer.statements.insert_evicted_key;
+    for key in keys {
+        statement.get()?.execute((
+            state.generation.cast_signed(),
+            key.idempotency.key_hash().cast_signed(),
+            key.idempotency.request_hash().cast_signed(),
+            key.written_at_us.cast_signed(),
+        ))?;
+    }
+    state.count += keys.len() as u64;
+    writer.evicted_keys = Some(state);
+    Ok(())
+}
+
+/// Starts a new generation if `rotate` is set, and deletes one batch of keys from expired
+/// generations. Returns whether more remain.
+pub fn expire_keys(writer: &mut WriterState<'_>, rotate: bool) -> rusqlite::Result<bool> {
+    let connection = writer.statements.connection;
+    let mut state = cached_state(writer)?;
+    if state.generation == 0 {
+        return Ok(false);
+    }
+    if rotate {
+        state.start_generation(connection)?;
+        writer.evicted_keys = Some(state);
+    }
+    let oldest_retained = state.generation.saturating_sub(RETENTION_PERIODS).cast_signed();
+    let batch_end: Option<(i64, i64)> = connection
+        .prepare_cached(
+            "SELECT turn, key FROM older_keys WHERE turn < ?1 ORDER BY turn, key LIMIT 1 OFFSET ?2",
+        )?
+        .query_row((oldest_retained, EXPIRY_BATCH_SIZE), |row| Ok((row.get(0)?, row.get(1)?)))
+        .optional()?;
+    let (generation, key) = batch_end.unwrap_or((oldest_retained - 1, i64::MAX));
+    connection
+        .prepare_cached("DELETE FROM older_keys WHERE (turn, key) <= (?1, ?2)")?
+        .execute((generation, key))?;
+    Ok(batch_end.is_some())
+}

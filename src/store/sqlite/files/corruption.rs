@@ -1,0 +1,143 @@
+//! Tracks corruption detected at runtime.
+//!
+//! A row with a bad checksum is logged once and repaired from another replica. Corrupt SQLite pages
+//! cannot be repaired row by row, so the store creates the empty marker file `items-NN.suspect`,
+//! which triggers an integrity check at the next startup.
+//!
+//! Guarantees: a file is marked only once, before its corruption is reported to any caller.
+
+use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard};
+
+use rusqlite::ErrorCode;
+
+use super::{file, repair};
+use crate::protocol::effect::StoreError;
+use crate::protocol::id::{ItemKey, Partition};
+use crate::row::RowDecodeError;
+use crate::sqlite::SharedState;
+
+/// Maximum number of corrupt rows tracked to suppress duplicate log lines. Further rows are logged
+/// on every access.
+const MAX_TRACKED_ROWS: usize = 1024;
+
+/// The database files and rows found corrupt since the store was opened.
+pub struct CorruptionTracker {
+    data_dir: PathBuf,
+    /// Per database file: whether it has been marked for an integrity check.
+    marked_suspect: Vec<AtomicBool>,
+    reported_rows: Mutex<BTreeSet<(Partition, ItemKey)>>,
+}
+
+impl CorruptionTracker {
+    /// Creates an empty tracker for `file_count` database files.
+    pub fn new(data_dir: &Path, file_count: usize) -> Self {
+        CorruptionTracker {
+            data_dir: data_dir.to_owned(),
+            marked_suspect: (0..file_count).map(|_| AtomicBool::new(false)).collect(),
+            reported_rows: Mutex::default(),
+        }
+    }
+
+    fn reported_rows(&self) -> MutexGuard<'_, BTreeSet<(Partition, ItemKey)>> {
+        self.reported_rows.lock().expect("no code panics under this lock")
+    }
+
+    /// Tracks an unreadable row if capacity allows. Returns false if the row was already tracked.
+    fn is_first_report(&self, partition: Partition, key: &ItemKey) -> bool {
+        let mut reported_rows = self.reported_rows();
+        if reported_rows.len() < MAX_TRACKED_ROWS {
+            reported_rows.insert((partition, key.clone()))
+        } else {
+            !reported_rows.contains(&(partition, key.clone()))
+        }
+    }
+}
+
+/// Returns whether the SQLite error indicates a corrupt file, as opposed to an I/O failure.
+pub fn is_corruption(error: &rusqlite::Error) -> bool {
+    matches!(error.sqlite_error_code(), Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase))
+}
+
+impl SharedState {
+    pub fn file_count(&self) -> usize {
+        self.corruption.marked_suspect.len()
+    }
+
+    /// Records a row that failed to decode, because it is corrupt or was written by a newer
+    /// release.
+    pub fn record_unreadable_row(
+        &self,
+        partition: Partition,
+        key: &ItemKey,
+        corruption: &RowDecodeError,
+    ) {
+        if !corruption.is_newer_format() {
+            self.record_corrupt_row(partition, key, corruption);
+        } else if self.corruption.is_first_report(partition, key) {
+            tracing::warn!(partition = partition.0, ?key, "cannot decode stored row: {corruption}");
+        }
+    }
+
+    /// Counts a corrupt row, invalidates its cached state hash, and logs it on first detection.
+    pub fn record_corrupt_row(
+        &self,
+        partition: Partition,
+        key: &ItemKey,
+        corruption: &dyn Display,
+    ) {
+        self.count_corrupt_row();
+        self.state_hashes.set(partition, key, None);
+        if self.corruption.is_first_report(partition, key) {
+            tracing::error!(partition = partition.0, ?key, damage = %corruption, "a stored row is corrupt");
+        }
+    }
+
+    /// Records that a row is intact, and logs the repair if it was known to be corrupt.
+    pub fn record_repaired_row(&self, partition: Partition, key: &ItemKey) {
+        if self.corruption.reported_rows().remove(&(partition, key.clone())) {
+            tracing::info!(partition = partition.0, ?key, "repaired a corrupt row");
+        }
+    }
+
+    /// Converts a SQLite error to a [`StoreError`], and marks the file as suspect if the error
+    /// indicates corruption.
+    pub fn handle_sqlite_error(&self, file: u32, error: &rusqlite::Error) -> StoreError {
+        self.mark_suspect_if_corrupt(file, error);
+        file::to_store_error(error)
+    }
+
+    /// Marks the database file for an integrity check if the error indicates corruption.
+    pub fn mark_suspect_if_corrupt(&self, file: u32, error: &rusqlite::Error) {
+        if is_corruption(error) {
+            self.mark_suspect(file, &error.to_string());
+        }
+    }
+
+    /// Marks the database file for an integrity check at the next startup and logs `reason`, once
+    /// per file.
+    pub fn mark_suspect(&self, file: u32, reason: &str) {
+        let tracker = &self.corruption;
+        if tracker.marked_suspect[file as usize].swap(true, Ordering::SeqCst) {
+            return;
+        }
+        let path = file::path(&tracker.data_dir, file);
+        let marker = file::suspect_marker_path(&tracker.data_dir, file);
+        let mark_result = repair::mark_suspect(&tracker.data_dir, file);
+        tracing::error!(
+            path = %path.display(),
+            damage = reason,
+            "a database file is corrupt; readable rows are still served. Restart this node while its peers are healthy: the file will be checked and, if necessary, quarantined and rebuilt"
+        );
+        if let Err(error) = mark_result {
+            tracing::error!(
+                mark = %marker.display(),
+                %error,
+                "failed to create the suspect marker; create it manually before restarting"
+            );
+        }
+    }
+}

@@ -1,0 +1,56 @@
+//! Records that the node's metadata could not be written because the disk was full.
+//!
+//! Stale metadata makes the data directory look as if it had been restored from a backup. But it
+//! has lost no acknowledged write and must keep its Raft group memberships, because several nodes'
+//! disks often fill up together. The marker is an empty file, which can usually be created even on
+//! a full disk.
+
+use std::fs;
+use std::path::Path;
+
+use crate::ReplyCallback;
+use crate::protocol::effect::{StoreError, StoreResult};
+use crate::protocol::membership::lease::LEASE_RECORD;
+
+const MARKER_FILE_NAME: &str = "was-full";
+
+/// Returns whether a metadata write has failed on a full disk since the node's lease was last
+/// stored.
+pub fn has_disk_full_marker(dir: &Path) -> bool {
+    dir.join(MARKER_FILE_NAME).exists()
+}
+
+/// Wraps the callback of a metadata write, so that the disk-full marker is updated first. Only a
+/// successful lease write removes the marker, because peers check the lease, which stays stale
+/// briefly after space is freed.
+pub fn track_disk_full(dir: &Path, name: &str, done: ReplyCallback) -> ReplyCallback {
+    let (marker, is_lease) = (dir.join(MARKER_FILE_NAME), name == LEASE_RECORD);
+    Box::new(move |reply: StoreResult| {
+        // Ignoring errors is safe: without the marker, the node is treated as restored from a
+        // backup.
+        let _ignored = match &reply {
+            Ok(_) if is_lease => fs::remove_file(marker),
+            Err(StoreError::Full) => fs::write(marker, ""),
+            _ => Ok(()),
+        };
+        done(reply);
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::protocol::effect::StoreReply;
+
+    #[test]
+    fn disk_full_marker_persists_until_lease_is_stored() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let has_marker_after = |name, reply| {
+            track_disk_full(dir.path(), name, Box::new(drop))(reply);
+            has_disk_full_marker(dir.path())
+        };
+        assert!(has_marker_after(LEASE_RECORD, Err(StoreError::Full)));
+        assert!(has_marker_after("another", Ok(StoreReply::Done)));
+        assert!(!has_marker_after(LEASE_RECORD, Ok(StoreReply::Done)));
+    }
+}

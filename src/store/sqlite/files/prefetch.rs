@@ -1,0 +1,106 @@
+//! Prefetches the database files into the OS page cache after startup.
+//!
+//! The page cache is cold after a reboot, and often after a restart. Every row read would then
+//! block on the disk and delay client requests, whereas large sequential reads load the same data
+//! in a second or two.
+//!
+//! Guarantees: requests at most [`MAX_PREFETCH_BYTES`], backwards from the end of each file, at one
+//! chunk per [`CHUNK_INTERVAL`]. Stops when the store is dropped. The OS may ignore the requests or
+//! evict the pages again.
+
+use std::path::Path;
+use std::sync::Weak;
+use std::thread;
+use std::time::Duration;
+
+use super::file;
+use crate::shared_file::SharedFile;
+use crate::sqlite::SharedState;
+
+/// Total prefetch limit: about half a million 900-byte rows, which fits in the memory of any
+/// machine that serves that many.
+const MAX_PREFETCH_BYTES: u64 = 512 << 20;
+/// Size of one prefetch request.
+const CHUNK_BYTES: u64 = 4 << 20;
+/// Delay between prefetch requests. Limits the rate to 200 MB/s, leaving disk bandwidth for
+/// commits.
+const CHUNK_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Prefetches the database files on a background thread, which stops if the store is dropped. Does
+/// nothing for a small store.
+pub fn read_ahead(dir: &Path, file_count: u32, store: Weak<SharedState>) {
+    let descriptors = (0..file_count).map(|file| SharedFile::open(&file::path(dir, file)));
+    let Ok(descriptors) = descriptors.collect::<Result<Vec<SharedFile>, _>>() else {
+        return;
+    };
+    let lengths = descriptors
+        .iter()
+        .map(|file| file.metadata().map_or(0, |metadata| metadata.len()))
+        .collect();
+    let chunks = plan_chunks(lengths);
+    if chunks.len() <= descriptors.len() {
+        return;
+    }
+    let thread = thread::Builder::new().name("store-ahead".into());
+    let spawned = thread.spawn(move || {
+        for (file, offset) in chunks {
+            if store.strong_count() == 0 || !prefetch_chunk(&descriptors[file], offset) {
+                return;
+            }
+            thread::sleep(CHUNK_INTERVAL);
+        }
+    });
+    if let Err(error) = spawned {
+        tracing::debug!(%error, "failed to spawn the prefetch thread");
+    }
+}
+
+/// Returns the (file, offset) of each chunk in prefetch order: round-robin over the files, last
+/// chunk first.
+fn plan_chunks(lengths: Vec<u64>) -> Vec<(usize, u64)> {
+    let mut remaining: Vec<u64> = lengths.iter().map(|bytes| bytes.div_ceil(CHUNK_BYTES)).collect();
+    let mut chunks = Vec::new();
+    while remaining.iter().any(|remaining| *remaining > 0) {
+        for (file, remaining) in
+            remaining.iter_mut().enumerate().filter(|(_, remaining)| **remaining > 0)
+        {
+            if chunks.len() as u64 == MAX_PREFETCH_BYTES / CHUNK_BYTES {
+                return chunks;
+            }
+            *remaining -= 1;
+            chunks.push((file, *remaining * CHUNK_BYTES));
+        }
+    }
+    chunks
+}
+
+/// Advises the kernel to read one chunk ahead. Returns false if the call fails.
+#[cfg(target_os = "linux")]
+fn prefetch_chunk(file: &SharedFile, offset: u64) -> bool {
+    use rustix::fs::{Advice, fadvise};
+    let bytes = std::num::NonZeroU64::new(CHUNK_BYTES);
+    fadvise(&**file, offset, bytes, Advice::WillNeed).is_ok()
+}
+
+/// Returns false, because prefetching is implemented only on Linux.
+#[cfg(not(target_os = "linux"))]
+fn prefetch_chunk(_: &SharedFile, _: u64) -> bool {
+    false
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prefetch_starts_at_file_tails_and_is_bounded() {
+        let chunk = CHUNK_BYTES;
+        assert_eq!(
+            plan_chunks(vec![2 * chunk, 0, 3 * chunk + 5]),
+            [(0, chunk), (2, 3 * chunk), (0, 0), (2, 2 * chunk), (2, chunk), (2, 0)]
+        );
+        let large = plan_chunks(vec![1 << 40, 1 << 40]);
+        assert_eq!(large.len() as u64 * chunk, MAX_PREFETCH_BYTES);
+        assert!(large.contains(&(1, (1 << 40) - chunk)));
+    }
+}

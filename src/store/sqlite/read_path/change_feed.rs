@@ -1,0 +1,235 @@
+//! Reads the change feed of an eventual table.
+//!
+//! Guarantees: every returned item is a committed state. An item that changed several times is
+//! returned only at its latest change. The returned cursor never skips an unread change.
+
+use rusqlite::{Connection, OptionalExtension};
+
+use crate::protocol::changes::{
+    ChangeBatch, ChangeLogPosition, ChangeLogRead, ChangeLogStart, ChangedRow,
+};
+use crate::protocol::effect::StoreError;
+use crate::protocol::id::{ItemKey, Partition};
+use crate::protocol::siblings::{SiblingSet, StateHash};
+use crate::protocol::trees::ReplicationFactor;
+use crate::row;
+use crate::sqlite::files::file::Database;
+use crate::sqlite::write_path::change_log::{hash_prefix, retention_start};
+use crate::sqlite::{SharedState, file_for_partition};
+use std::sync::atomic::Ordering;
+
+/// Maximum number of change records scanned per response, including superseded ones. Takes a reader
+/// thread tens of milliseconds.
+const MAX_SCANNED_CHANGES: usize = 16_384;
+
+/// Reads one page of a table's change feed from all database files.
+pub struct ChangeFeedReader<'r> {
+    connections: &'r [Database],
+    shared: &'r SharedState,
+    request: &'r ChangeLogRead,
+    class: ReplicationFactor,
+    rows: Vec<ChangedRow>,
+    bytes: usize,
+    scanned_count: usize,
+}
+
+impl<'r> ChangeFeedReader<'r> {
+    /// Creates a reader. The connections must not have an open read transaction.
+    pub fn new(
+        connections: &'r [Database],
+        shared: &'r SharedState,
+        request: &'r ChangeLogRead,
+        class: ReplicationFactor,
+    ) -> Self {
+        ChangeFeedReader {
+            connections,
+            shared,
+            request,
+            class,
+            rows: Vec::new(),
+            bytes: 0,
+            scanned_count: 0,
+        }
+    }
+
+    /// Reads about `max_bytes` of changes. Returns `None` if the changes after the cursor are no
+    /// longer retained.
+    pub fn read(mut self, max_bytes: usize) -> Result<Option<ChangeBatch>, StoreError> {
+        let file_count = self.connections.len();
+        // Load the head sequence numbers before opening the snapshots, so that the snapshots
+        // include all changes up to them.
+        let last_sequence = self.shared.last_change_sequences.iter();
+        let heads: Vec<u64> =
+            last_sequence.map(|last_sequence| last_sequence.load(Ordering::SeqCst)).collect();
+        let log_id = self.shared.incarnation.load(Ordering::SeqCst);
+        let mut sequences = Vec::with_capacity(file_count);
+        for (connection, file) in self.connections.iter().zip(0..) {
+            let start = self.start_sequence(connection, file, heads[file as usize], log_id);
+            match start.map_err(|error| self.shared.handle_sqlite_error(file, &error))? {
+                Some(start) => sequences.push(start),
+                None => return Ok(None),
+            }
+        }
+        let mut done = true;
+        for ((connection, file), sequence) in self.connections.iter().zip(0..).zip(&mut sequences) {
+            if self.request.start == ChangeLogStart::Now {
+                break;
+            }
+            let reached_end = self.read_file(connection, sequence, max_bytes);
+            if !reached_end.map_err(|error| self.shared.handle_sqlite_error(file, &error))? {
+                done = false;
+                break;
+            }
+            *sequence = (*sequence).max(heads[file as usize]);
+        }
+        Ok(Some(ChangeBatch {
+            rows: self.rows,
+            position: ChangeLogPosition { log_id, sequences },
+            done,
+        }))
+    }
+
+    /// Returns the sequence number after which to resume in a file's change log, or `None` if
+    /// required changes are no longer retained.
+    fn start_sequence(
+        &self,
+        connection: &Connection,
+        file: u32,
+        head: u64,
+        log_id: u64,
+    ) -> rusqlite::Result<Option<u64>> {
+        let _snapshot = connection.unchecked_transaction()?;
+        let Some((since_us, truncated_through)) =
+            retention_start(connection, self.request.table.0.cast_signed())?
+        else {
+            return Ok(None);
+        };
+        let truncated_through = truncated_through.cast_unsigned();
+        let cursor = match &self.request.start {
+            ChangeLogStart::Now => return Ok(Some(head)),
+            ChangeLogStart::Start => return Ok(Some(truncated_through)),
+            ChangeLogStart::After(cursor) => cursor,
+        };
+        let mut start = None;
+        let is_in_file =
+            |partition: &Partition| file_for_partition(*partition, self.connections.len()) == file;
+        for partition in self.request.partitions.iter().filter(is_in_file) {
+            let sequence = cursor.sequence_for(partition);
+            let sequence = match cursor.log_id == log_id
+                && cursor.sequences.len() == self.connections.len()
+            {
+                true => Some(sequence).filter(|sequence| *sequence >= truncated_through),
+                false => {
+                    let translated =
+                        self.translate_sequence(connection, partition, cursor.log_id, sequence)?;
+                    let covers_feed_start =
+                        since_us.cast_unsigned() <= self.request.subscribed_at_us;
+                    let can_replay_all = covers_feed_start && self.request.is_within_retention;
+                    let replay_start = can_replay_all.then_some(truncated_through);
+                    translated.filter(|sequence| *sequence >= truncated_through).or(replay_start)
+                }
+            };
+            let Some(sequence) = sequence else {
+                return Ok(None);
+            };
+            start = Some(start.map_or(sequence, |min: u64| min.min(sequence)));
+        }
+        Ok(Some(start.unwrap_or(head)))
+    }
+
+    /// Translates a position in another replica's change log to a local one. Uses the latest point
+    /// at or before `sequence` at which the two replicas of the partition were in sync. Returns
+    /// `None` if there is no such point.
+    fn translate_sequence(
+        &self,
+        connection: &Connection,
+        partition: Partition,
+        log_id: u64,
+        sequence: u64,
+    ) -> rusqlite::Result<Option<u64>> {
+        let translated = connection
+            .prepare_cached(
+                "SELECT mine FROM agreed
+                 WHERE partition = ?1 AND class = ?2 AND log = ?3 AND theirs <= ?4
+                 ORDER BY theirs DESC LIMIT 1",
+            )?
+            .query_row(
+                (partition.0, self.class, log_id.cast_signed(), sequence.cast_signed()),
+                |row| row.get::<_, i64>(0),
+            )
+            .optional()?;
+        Ok(translated.map(i64::cast_unsigned))
+    }
+
+    /// Returns whether the item's row exists but is not in the on-disk key index yet.
+    fn is_unindexed(&self, partition: Partition, key: &ItemKey) -> bool {
+        let file = file_for_partition(partition, self.connections.len());
+        let unindexed = &self.shared.unindexed[file as usize];
+        unindexed.row_id(partition, key).is_some()
+    }
+
+    /// Reads a file's changes after `sequence` and advances it. Returns false if the page filled up
+    /// before the end of the log.
+    fn read_file(
+        &mut self,
+        connection: &Connection,
+        sequence: &mut u64,
+        max_bytes: usize,
+    ) -> rusqlite::Result<bool> {
+        let mut changes = connection.prepare_cached(
+            "SELECT c.sequence, c.partition, c.state, c.key, i.row
+             FROM changes c LEFT JOIN items i
+                 ON i.id = c.item AND i.partition = c.partition AND i.key = c.key
+             WHERE c.table_id = ?1 AND c.sequence > ?2 ORDER BY c.sequence",
+        )?;
+        let mut index_lookup =
+            connection.prepare_cached("SELECT 1 FROM places WHERE partition = ?1 AND key = ?2")?;
+        let table = self.request.table.0.cast_signed();
+        let mut changes = changes.query((table, sequence.cast_signed()))?;
+        while let Some(change) = changes.next()? {
+            let is_full = self.rows.len() >= self.request.limit as usize
+                || self.bytes >= max_bytes
+                || self.scanned_count >= MAX_SCANNED_CHANGES;
+            if is_full {
+                return Ok(false);
+            }
+            self.scanned_count += 1;
+            *sequence = change.get::<_, i64>(0)?.cast_unsigned();
+            let partition = Partition(change.get(1)?);
+            let Some(key) = ItemKey::decode(change.get_ref(3)?.as_blob()?) else {
+                self.shared.count_corrupt_row();
+                continue;
+            };
+            if !self.request.partitions.contains(partition) {
+                continue;
+            }
+            let logged_hash: i64 = change.get(2)?;
+            let decoded = match change.get_ref(4)?.as_blob_or_null()? {
+                // The item was rewritten under a new row id, so a later change record covers it.
+                None if self.is_unindexed(partition, &key)
+                    || index_lookup.exists((partition.0, key.as_bytes()))? =>
+                {
+                    continue;
+                }
+                // The item was deleted and its tombstone has been purged.
+                None => Ok((StateHash::EMPTY, SiblingSet::new())),
+                Some(bytes) => match row::state_hash(&key, bytes) {
+                    // This change was superseded, so a later change record covers the item.
+                    Ok(state) if hash_prefix(state) != logged_hash => continue,
+                    Ok(state) => row::decode(&key, bytes).map(|row| (state, row.set)),
+                    Err(corruption) => Err(corruption),
+                },
+            };
+            match decoded {
+                Ok((state, set)) => {
+                    self.bytes += set.max_encoded_bytes();
+                    self.rows.push(ChangedRow { key, state, set });
+                }
+                // Skip the corrupt row. Repairing it logs a new change, which returns the item to
+                // the feed.
+                Err(corruption) => self.shared.record_unreadable_row(partition, &key, &corruption),
+            }
+        }
+        Ok(true)
+    }
+}

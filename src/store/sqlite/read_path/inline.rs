@@ -1,0 +1,315 @@
+//! Serves point reads inline, on the calling thread.
+//!
+//! Reading a cached row takes a few microseconds, and a round trip to a reader thread costs several
+//! times as much.
+//!
+//! Guarantees: an inline read sees every write acknowledged before it was submitted, and never
+//! waits for another thread. While reads block on the disk, [`SlowReadBreaker`] diverts them to the
+//! reader threads.
+
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, TryLockError};
+
+use super::reader::RowProjection;
+use crate::clock::Stopwatch;
+use crate::protocol::effect::{StoreError, StoreReply, StoreResult};
+use crate::protocol::id::{ItemKey, Partition};
+use crate::protocol::strict::request::StrictRequestId;
+use crate::protocol::strict::storage::StrictStoreReply;
+use crate::sqlite::files::file::{self, Database};
+use crate::sqlite::{OpenError, SharedState, file_for_partition};
+
+/// Maximum number of concurrent inline reads. Each slot costs one connection and page cache per
+/// file. If all are busy, the read goes to the reader threads.
+const READER_SLOTS: usize = 4;
+
+/// Page cache size of each inline connection. It holds the interior B-tree pages of a few million
+/// rows and stays valid until the next write.
+const CACHE_KIB: i64 = 8 * 1024;
+
+/// A read slower than this is assumed to have blocked on the disk. Even a large cached row takes a
+/// tenth of this time.
+const SLOW_READ_THRESHOLD_US: u64 = 250;
+/// Penalty added by a slow read; a fast read subtracts 1. The penalty grows if more than about one
+/// read in this many is slow.
+const SLOW_READ_PENALTY: u32 = 16;
+/// Accumulated penalty at which reads are diverted to the reader threads.
+const PENALTY_THRESHOLD: u32 = 64;
+/// Number of reads diverted to the reader threads before inline reads are tried again.
+const COOLDOWN_READS: u32 = 2_000;
+
+/// Circuit breaker that suspends inline reads when too many of them are slow.
+#[derive(Default)]
+struct SlowReadBreaker {
+    penalty: AtomicU32,
+    cooldown_reads: AtomicU32,
+}
+
+impl SlowReadBreaker {
+    /// Returns whether the next read may run inline. Otherwise counts it toward the cooldown.
+    fn allows_inline_read(&self) -> bool {
+        let remaining = self.cooldown_reads.load(Ordering::Relaxed);
+        if remaining == 0 {
+            return true;
+        }
+        // This decrement is racy, but a lost update only changes the cooldown by one read.
+        self.cooldown_reads.store(remaining - 1, Ordering::Relaxed);
+        false
+    }
+
+    /// Records the latency of an inline read, and trips the breaker if the penalty reaches the
+    /// threshold.
+    fn record_latency(&self, latency_us: u64) {
+        let penalty = self.penalty.load(Ordering::Relaxed);
+        let penalty = if latency_us > SLOW_READ_THRESHOLD_US {
+            penalty + SLOW_READ_PENALTY
+        } else {
+            penalty.saturating_sub(1)
+        };
+        if penalty < PENALTY_THRESHOLD {
+            self.penalty.store(penalty, Ordering::Relaxed);
+        } else {
+            self.penalty.store(0, Ordering::Relaxed);
+            self.cooldown_reads.store(COOLDOWN_READS, Ordering::Relaxed);
+        }
+    }
+}
+
+/// A read connection to one database file, which may keep its snapshot open between reads.
+struct Reader {
+    connection: Database,
+    /// The file's commit count when the open snapshot was taken, or `None` if no snapshot is open.
+    snapshot_epoch: Option<u64>,
+}
+
+impl Reader {
+    fn execute(&self, sql: &str) -> rusqlite::Result<()> {
+        self.connection.prepare_cached(sql)?.execute([]).map(drop)
+    }
+
+    fn release_snapshot(&mut self) -> rusqlite::Result<()> {
+        // An earlier error may already have rolled back the read transaction.
+        match self.snapshot_epoch.take() {
+            Some(_) if !self.connection.is_autocommit() => self.execute("COMMIT"),
+            _ => Ok(()),
+        }
+    }
+
+    /// Replaces a stale snapshot, so that the next read sees every write acknowledged so far.
+    fn refresh_snapshot(&mut self, epoch: &SnapshotEpoch) -> rusqlite::Result<()> {
+        // Load the commit count before opening the snapshot, so that the snapshot is at least as
+        // recent as the count.
+        let commit_count = epoch.commit_count.load(Ordering::SeqCst);
+        let may_reuse = !epoch.reuse_disabled.load(Ordering::SeqCst);
+        if may_reuse && self.snapshot_epoch == Some(commit_count) {
+            return Ok(());
+        }
+        self.release_snapshot()?;
+        if may_reuse {
+            self.execute("BEGIN")?;
+            self.snapshot_epoch = Some(commit_count);
+        }
+        Ok(())
+    }
+}
+
+/// Published by a file's writer so that inline readers know when their snapshots are stale.
+///
+/// A snapshot is valid until the next commit is acknowledged. Reusing it saves two lock operations
+/// per read and preserves SQLite's page cache. An open snapshot prevents a WAL restart, so reuse is
+/// disabled from a checkpoint until the next commit.
+#[derive(Default)]
+pub struct SnapshotEpoch {
+    /// Number of write batches acknowledged for this database file.
+    commit_count: AtomicU64,
+    /// Whether readers must release their snapshot after every read, so that the WAL can restart.
+    reuse_disabled: AtomicBool,
+}
+
+/// Connection pool for reads that run on the calling thread.
+pub struct InlineReaders {
+    shared: Arc<SharedState>,
+    /// One snapshot epoch per database file.
+    epochs: Vec<SnapshotEpoch>,
+    /// Each slot holds one reader per database file, or `None` once the store is closed.
+    slots: Vec<Mutex<Option<Vec<Reader>>>>,
+    breaker: SlowReadBreaker,
+}
+
+impl InlineReaders {
+    /// Opens the connection pool for a store with `file_count` database files.
+    pub fn open(dir: &Path, file_count: u32, shared: Arc<SharedState>) -> Result<Self, OpenError> {
+        let open_reader = |file| -> Result<Reader, OpenError> {
+            Ok(Reader {
+                connection: file::open_reader(&file::path(dir, file), CACHE_KIB)?,
+                snapshot_epoch: None,
+            })
+        };
+        let open_slot = |_| -> Result<_, OpenError> {
+            let readers = (0..file_count).map(open_reader).collect::<Result<_, _>>()?;
+            Ok(Mutex::new(Some(readers)))
+        };
+        Ok(InlineReaders {
+            shared,
+            epochs: (0..file_count).map(|_| SnapshotEpoch::default()).collect(),
+            slots: (0..READER_SLOTS).map(open_slot).collect::<Result<_, _>>()?,
+            breaker: SlowReadBreaker::default(),
+        })
+    }
+
+    /// Reads a row inline. Returns `None` if the read must go to a reader thread instead.
+    pub fn read(
+        &self,
+        partition: Partition,
+        key: &ItemKey,
+        projection: RowProjection,
+    ) -> Option<Result<StoreReply, StoreError>> {
+        let cache_miss = match projection {
+            RowProjection::Full | RowProjection::ForIdempotentWrite { .. } => None,
+            RowProjection::StateHash => match self.shared.state_hashes.get(partition, key) {
+                Ok(state) => return Some(Ok(StoreReply::StateHash(Some(state)))),
+                Err(cache_miss) => Some(cache_miss),
+            },
+        };
+        let reply = self.with_reader(partition, key, |connection, item| {
+            self.shared.read(connection, item, projection)
+        })?;
+        if let (Some(cache_miss), Ok(StoreReply::StateHash(Some(state)))) = (cache_miss, &reply) {
+            self.shared.state_hashes.fill_after_miss(&cache_miss, *state);
+        }
+        Some(reply)
+    }
+
+    /// Reads a strict-table item inline. Returns `None` if the read must go to a reader thread
+    /// instead.
+    pub fn read_strict(
+        &self,
+        (group, key): (Partition, &ItemKey),
+        request_id: Option<StrictRequestId>,
+    ) -> Option<StoreResult> {
+        // Fast path for inserts: if the in-memory filters rule out both the key and the request id,
+        // skip SQLite, whose cache is cold after each commit. Plain reads (no request id) usually
+        // find their item, so they skip this check.
+        let unindexed =
+            &self.shared.unindexed[file_for_partition(group, self.epochs.len()) as usize];
+        let is_new =
+            || unindexed.row_id(group, key).is_none() && unindexed.is_absent_from_index(group, key);
+        if request_id.is_some_and(|request_id| {
+            is_new() && self.shared.dedup_table.is_new_request(group, request_id)
+        }) {
+            let (item, dedup_record) = (None, None);
+            return Some(Ok(StoreReply::Strict(StrictStoreReply::Item { item, dedup_record })));
+        }
+        self.with_reader(group, key, |connection, item| {
+            self.shared.read_strict(connection, item, request_id)
+        })
+    }
+
+    /// Runs `read` on a free connection. Returns `None` if all are busy, the breaker has tripped or
+    /// the store is closed.
+    fn with_reader(
+        &self,
+        partition: Partition,
+        key: &ItemKey,
+        read: impl FnOnce(&Database, (Partition, &ItemKey, Option<i64>)) -> StoreResult,
+    ) -> Option<StoreResult> {
+        if !self.breaker.allows_inline_read() {
+            return None;
+        }
+        for slot in &self.slots {
+            let mut readers = match slot.try_lock() {
+                Ok(readers) => readers,
+                // Skip busy slots, and poisoned ones, whose connections are in an unknown state.
+                Err(TryLockError::WouldBlock | TryLockError::Poisoned(_)) => continue,
+            };
+            let readers = readers.as_mut()?;
+            let file = file_for_partition(partition, readers.len());
+            let reader = &mut readers[file as usize];
+            let stopwatch = Stopwatch::start();
+            // Check the unindexed rows before opening the snapshot, or a row being indexed
+            // concurrently could be missed.
+            let unindexed_row_id = self.shared.unindexed[file as usize].row_id(partition, key);
+            let reply = match reader.refresh_snapshot(&self.epochs[file as usize]) {
+                Ok(()) => read(&reader.connection, (partition, key, unindexed_row_id)),
+                Err(error) => Err(self.shared.handle_sqlite_error(file, &error)),
+            };
+            self.breaker.record_latency(stopwatch.elapsed_ns() / 1_000);
+            return Some(reply);
+        }
+        None
+    }
+
+    /// Invalidates the file's snapshots and re-enables snapshot reuse. The writer calls this before
+    /// acknowledging a commit.
+    pub fn advance_epoch(&self, file: u32) {
+        let epoch = &self.epochs[file as usize];
+        epoch.commit_count.fetch_add(1, Ordering::SeqCst);
+        epoch.reuse_disabled.store(false, Ordering::SeqCst);
+    }
+
+    /// Releases all snapshots of the file, and disables their reuse until the next
+    /// [`InlineReaders::advance_epoch`].
+    pub fn suspend_snapshot_reuse(&self, file: u32) {
+        self.epochs[file as usize].reuse_disabled.store(true, Ordering::SeqCst);
+        self.release_snapshots_if(file, |_| true);
+    }
+
+    /// Releases the file's stale snapshots. An idle reader would otherwise keep its snapshot and
+    /// block WAL checkpoints.
+    pub fn release_stale_snapshots(&self, file: u32) {
+        let commit_count = &self.epochs[file as usize].commit_count;
+        self.release_snapshots_if(file, |snapshot_epoch| {
+            snapshot_epoch != commit_count.load(Ordering::SeqCst)
+        });
+    }
+
+    fn release_snapshots_if(&self, file: u32, should_release: impl Fn(u64) -> bool) {
+        for slot in &self.slots {
+            let mut readers = slot.lock().unwrap_or_else(PoisonError::into_inner);
+            let Some(reader) = readers.as_mut().and_then(|readers| readers.get_mut(file as usize))
+            else {
+                continue;
+            };
+            if !reader.snapshot_epoch.is_some_and(&should_release) {
+                continue;
+            }
+            if let Err(error) = reader.release_snapshot() {
+                tracing::error!(file, %error, "failed to release a read snapshot");
+            }
+        }
+    }
+
+    /// Closes all pooled connections.
+    pub fn close(&self) {
+        for slot in &self.slots {
+            *slot.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn breaker_tolerates_rare_slow_reads_and_trips_on_frequent_ones() {
+        let breaker = SlowReadBreaker::default();
+        for _ in 0..1_000 {
+            assert!(breaker.allows_inline_read());
+            breaker.record_latency(SLOW_READ_THRESHOLD_US + 1);
+            for _ in 0..SLOW_READ_PENALTY {
+                assert!(breaker.allows_inline_read());
+                breaker.record_latency(SLOW_READ_THRESHOLD_US);
+            }
+        }
+        for _ in 0..PENALTY_THRESHOLD / SLOW_READ_PENALTY {
+            assert!(breaker.allows_inline_read());
+            breaker.record_latency(SLOW_READ_THRESHOLD_US + 1);
+        }
+        for _ in 0..COOLDOWN_READS {
+            assert!(!breaker.allows_inline_read());
+        }
+        assert!(breaker.allows_inline_read(), "inline reads resume after the cooldown");
+    }
+}

@@ -1,0 +1,11 @@
+//! The store's read path: point reads on the calling thread ([`inline`]) or on reader threads
+//! ([`reader`]), multi-row reads ([`scanner`]), strict-table scans ([`strict_scans`]) and the
+//! change feed ([`change_feed`]). [`state_cache`] serves digest reads from memory.
+
+pub mod change_feed;
+pub mod inline;
+pub mod reader;
+pub mod scanner;
+mod snapshot;
+pub mod state_cache;
+mod strict_scans;

@@ -1,0 +1,543 @@
+//! The store's reader threads.
+//!
+//! Guarantees: a query sees every write acknowledged before it was submitted, and a consistent
+//! snapshot of each file. A thread dequeues queries in batches and runs each batch with one
+//! snapshot per file.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::SyncSender;
+
+use rusqlite::{CachedStatement, Connection, OptionalExtension};
+
+use super::change_feed::ChangeFeedReader;
+use super::scanner::PartitionScanner;
+use crate::protocol::changes;
+use crate::protocol::effect::{Hint, HintId, StoreError, StoreReply, StoreResult};
+use crate::protocol::evicted_keys;
+use crate::protocol::id::{ItemKey, NodeId, Partition, TableId};
+use crate::protocol::idempotency::IdempotencyRecord;
+use crate::protocol::replica::Row;
+use crate::protocol::scan::StoreScan;
+use crate::protocol::siblings::StateHash;
+use crate::protocol::strict::request::{RangeScan, StrictRequestId, Version};
+use crate::protocol::strict::storage::SnapshotCursor;
+use crate::protocol::trees::ReplicationFactor;
+use crate::row;
+use crate::sqlite::evicted_keys as keys;
+use crate::sqlite::files::file::{Database, to_store_error};
+use crate::sqlite::queue::Queue;
+use crate::sqlite::{Responder, SharedState, file_for_partition};
+
+/// Maximum number of point reads that share a snapshot, so that it does not delay WAL checkpoints
+/// for long.
+pub const MAX_READ_BATCH_SIZE: usize = 64;
+
+/// A request queued for the reader threads.
+pub enum ReadQuery {
+    /// A multi-row read. Runs on the bulk read thread unless a client is waiting for it.
+    BulkRead {
+        partition: Partition,
+        bulk_read: BulkRead,
+        responder: Responder,
+    },
+    Read {
+        partition: Partition,
+        key: ItemKey,
+        projection: RowProjection,
+        responder: Responder,
+    },
+    Hints {
+        target: NodeId,
+        limit: usize,
+        responder: Responder,
+    },
+    CountHints {
+        responder: Responder,
+    },
+    /// Reads an item of a strict table.
+    StrictRead {
+        group: Partition,
+        key: ItemKey,
+        name: Option<StrictRequestId>,
+        responder: Responder,
+    },
+    /// Reads a table's change feed from all database files.
+    Changes {
+        request: changes::ChangeLogRead,
+        class: ReplicationFactor,
+        max_bytes: usize,
+        responder: Responder,
+    },
+    Meta {
+        name: String,
+        responder: SyncSender<Result<Option<Vec<u8>>, StoreError>>,
+    },
+}
+
+/// The part of a row that a read returns.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum RowProjection {
+    Full,
+    /// Only the state hash from the row header (a digest read).
+    StateHash,
+    /// The row with any evicted record of this idempotency key, to deduplicate a retried write.
+    /// Used only if the file has evicted idempotency keys.
+    ForIdempotentWrite {
+        idempotency: IdempotencyRecord,
+        hash_only: bool,
+    },
+}
+
+/// A multi-row read of one partition.
+pub enum BulkRead {
+    MerkleLeaves {
+        buckets: Vec<u32>,
+        width: u32,
+        limit: usize,
+    },
+    ReadMany {
+        keys: Vec<ItemKey>,
+        max_bytes: usize,
+    },
+    Scan(StoreScan),
+    /// Reads one page of a Raft group's snapshot for transfer to another member.
+    SnapshotPage {
+        from: SnapshotCursor,
+        max_bytes: usize,
+    },
+    Keys {
+        limit: usize,
+    },
+    CorruptKeys {
+        after: Option<ItemKey>,
+    },
+    /// Scans a key range of a strict table.
+    StrictScan(RangeScan),
+    Changes {
+        table: TableId,
+        after: Option<Version>,
+        limit: u32,
+        max_bytes: u32,
+    },
+}
+
+/// A hint's id and item key, without the item's row.
+struct HintRef {
+    id: HintId,
+    partition: Partition,
+    key: ItemKey,
+}
+
+/// The state of one reader thread.
+pub struct ReaderThread {
+    /// One read-only connection per database file.
+    pub connections: Vec<Database>,
+    pub queue: Arc<Queue<ReadQuery>>,
+    pub shared: Arc<SharedState>,
+    /// Maximum number of queries that share a snapshot.
+    pub max_batch: usize,
+}
+
+impl ReaderThread {
+    /// Executes queries until the queue is closed and empty.
+    pub fn run(self) {
+        let mut queries = VecDeque::with_capacity(self.max_batch);
+        // Per file with an open snapshot: the eviction count of its map of unindexed rows when the
+        // snapshot was opened.
+        let mut snapshots = vec![None; self.connections.len()];
+        while self.queue.pop_batch(self.max_batch, &mut queries) {
+            let share_snapshot = queries.len() > 1;
+            for query in queries.drain(..) {
+                self.execute(query, share_snapshot, &mut snapshots);
+            }
+            for (connection, snapshots) in self.connections.iter().zip(&mut snapshots) {
+                release_snapshot(connection, snapshots);
+            }
+        }
+    }
+
+    /// Ensures that the next read of the file sees all writes acknowledged before its query was
+    /// submitted. With `share_snapshot`, keeps the snapshot open for the rest of the batch.
+    fn prepare_snapshot(
+        &self,
+        file: usize,
+        share_snapshot: bool,
+        snapshots: &mut [Option<u64>],
+    ) -> Result<(), StoreError> {
+        // SQLite takes the snapshot at the first read after BEGIN. As required, that is after the
+        // query was submitted and after its key was looked up in the unindexed rows.
+        let (connection, snapshots) = (&self.connections[file], &mut snapshots[file]);
+        let eviction_count = self.shared.unindexed[file].eviction_count();
+        if snapshots.is_some_and(|count_at_open| count_at_open != eviction_count) {
+            release_snapshot(connection, snapshots);
+        }
+        if share_snapshot && snapshots.is_none() {
+            connection
+                .prepare_cached("BEGIN")
+                .and_then(|mut begin| begin.execute([]))
+                .map_err(|error| self.shared.handle_sqlite_error(file as u32, &error))?;
+            *snapshots = Some(eviction_count);
+        }
+        Ok(())
+    }
+
+    fn execute(&self, query: ReadQuery, share_snapshot: bool, snapshots: &mut [Option<u64>]) {
+        let mut prepare_snapshot =
+            |file: usize| self.prepare_snapshot(file, share_snapshot, snapshots);
+        match query {
+            ReadQuery::Read { partition, key, projection, responder } => {
+                let file = file_for_partition(partition, self.connections.len()) as usize;
+                let connection = &self.connections[file];
+                let unindexed_row_id = self.shared.unindexed[file].row_id(partition, &key);
+                let item = (partition, &key, unindexed_row_id);
+                let reply = prepare_snapshot(file)
+                    .and_then(|()| self.shared.read(connection, item, projection));
+                responder.send(reply);
+            }
+            ReadQuery::StrictRead { group, key, name, responder } => {
+                let unindexed_row_id = self.shared.unindexed[0].row_id(group, &key);
+                let item = (group, &key, unindexed_row_id);
+                let connection = &self.connections[0];
+                responder.send(
+                    prepare_snapshot(0)
+                        .and_then(|()| self.shared.read_strict(connection, item, name)),
+                );
+            }
+            ReadQuery::BulkRead { partition, bulk_read, responder } => {
+                let file = file_for_partition(partition, self.connections.len()) as usize;
+                // A bulk read opens its own snapshot.
+                release_snapshot(&self.connections[file], &mut snapshots[file]);
+                responder.send(self.execute_bulk_read(file, partition, &bulk_read));
+            }
+            ReadQuery::Changes { request, class, max_bytes, responder } => {
+                // The change feed reader opens its own snapshots.
+                for (connection, snapshots) in self.connections.iter().zip(snapshots) {
+                    release_snapshot(connection, snapshots);
+                }
+                let feed_reader =
+                    ChangeFeedReader::new(&self.connections, &self.shared, &request, class);
+                responder.send(feed_reader.read(max_bytes).map(StoreReply::Changes));
+            }
+            ReadQuery::Hints { target, limit, responder } => {
+                responder.send(self.read_hints(target, limit).map(StoreReply::Hints))
+            }
+            ReadQuery::CountHints { responder } => {
+                responder.send(self.count_hints().map(StoreReply::HintCounts));
+            }
+            ReadQuery::Meta { name, responder } => {
+                if responder.send(self.read_metadata(&name)).is_err() {
+                    tracing::debug!("caller stopped waiting for a metadata record");
+                }
+            }
+        }
+    }
+
+    /// Reads a metadata record from file 0. Returns `None` if it does not exist.
+    fn read_metadata(&self, name: &str) -> Result<Option<Vec<u8>>, StoreError> {
+        let select = "SELECT bytes FROM meta WHERE name = ?1";
+        self.connections[0]
+            .query_row(select, [name], |row| row.get(0))
+            .optional()
+            .map_err(|error| self.shared.handle_sqlite_error(0, &error))
+    }
+
+    fn execute_bulk_read(
+        &self,
+        file: usize,
+        partition: Partition,
+        bulk_read: &BulkRead,
+    ) -> Result<StoreReply, StoreError> {
+        let connection = &self.connections[file];
+        let scanner = || -> rusqlite::Result<StoreResult> {
+            let mut scanner = PartitionScanner::new(connection, &self.shared, partition)?;
+            let reply = match bulk_read {
+                BulkRead::MerkleLeaves { buckets, width, limit } => {
+                    scanner.bucket_leaves(buckets, *width, *limit)
+                }
+                BulkRead::ReadMany { keys, max_bytes } => scanner.read_many(keys, *max_bytes),
+                BulkRead::Scan(scan) => return scanner.scan(scan),
+                BulkRead::SnapshotPage { from, max_bytes } => {
+                    return scanner.read_snapshot_page(from, *max_bytes);
+                }
+                BulkRead::Keys { limit } => scanner.first_keys(*limit),
+                BulkRead::CorruptKeys { after } => scanner.find_corrupt_keys(after.as_ref()),
+                BulkRead::StrictScan(request) => return scanner.scan_strict(request),
+                BulkRead::Changes { table, after, limit, max_bytes } => {
+                    return scanner.read_strict_changes((*table, *after), (*limit, *max_bytes));
+                }
+            };
+            reply.map(Ok)
+        };
+        scanner().unwrap_or_else(|error| Err(self.shared.handle_sqlite_error(file as u32, &error)))
+    }
+
+    /// Reads up to `limit` hints for `target`, round-robin over the files so that none starves. A
+    /// hint whose row is corrupt is skipped but not deleted.
+    fn read_hints(&self, target: NodeId, limit: usize) -> Result<Vec<Hint>, StoreError> {
+        let mut hints = Vec::new();
+        let mut after = vec![0; self.connections.len()];
+        loop {
+            let remaining = limit - hints.len();
+            let hint_refs = self.read_hint_refs(target, &mut after, remaining)?;
+            let is_last = hint_refs.len() < remaining;
+            hints.extend(hint_refs.into_iter().filter_map(|hint_refs| self.load_hint(hint_refs)));
+            if is_last || hints.len() >= limit {
+                return Ok(hints);
+            }
+        }
+    }
+
+    /// Loads the row that a hint refers to. Returns `None` if the row is unreadable.
+    fn load_hint(&self, hint_ref: HintRef) -> Option<Hint> {
+        let HintRef { id, partition, key } = hint_ref;
+        let file = id.file as usize;
+        // Each hint's row is read in a new snapshot, opened after this lookup of the unindexed
+        // rows.
+        let unindexed_row_id = self.shared.unindexed[file].row_id(partition, &key);
+        let item = (partition, &key, unindexed_row_id);
+        let result = self.shared.read_row(&self.connections[file], item, row::decode);
+        match result {
+            Ok(row) => Some(Hint { id, partition, key, row }),
+            Err(error) => {
+                tracing::error!(%error, ?id, "skipping a hint whose row is unreadable");
+                None
+            }
+        }
+    }
+
+    /// Reads up to `limit` hints without their rows, and advances the per-file sequence cursors in
+    /// `after`.
+    fn read_hint_refs(
+        &self,
+        target: NodeId,
+        after: &mut [i64],
+        limit: usize,
+    ) -> Result<Vec<HintRef>, StoreError> {
+        let file_error = |file| move |error| self.shared.handle_sqlite_error(file, &error);
+        let mut statements = self
+            .connections
+            .iter()
+            .zip(0..)
+            .map(|(connection, file)| {
+                let hints = connection.prepare_cached(
+                    "SELECT sequence, partition, key FROM hints
+                     WHERE target = ?1 AND sequence > ?2 ORDER BY sequence",
+                );
+                hints.map_err(file_error(file))
+            })
+            .collect::<Result<Vec<CachedStatement<'_>>, StoreError>>()?;
+        let mut cursors = statements
+            .iter_mut()
+            .zip(0u32..)
+            .map(|(statement, file)| {
+                let rows = statement.query((target.0.cast_signed(), after[file as usize]));
+                Ok((file, rows.map_err(file_error(file))?))
+            })
+            .collect::<Result<VecDeque<_>, StoreError>>()?;
+        let mut hint_refs = Vec::new();
+        while hint_refs.len() < limit
+            && let Some((file, mut rows)) = cursors.pop_front()
+        {
+            let Some(sql_row) = rows.next().map_err(file_error(file))? else {
+                continue;
+            };
+            let (sequence, item) = decode_hint(sql_row).map_err(file_error(file))?;
+            after[file as usize] = sequence;
+            if let Some((partition, key)) = item {
+                hint_refs.push(HintRef { id: HintId { file, sequence }, partition, key });
+            } else {
+                self.shared.count_corrupt_row();
+                tracing::error!(file, sequence, "skipping a hint with a corrupt key");
+            }
+            cursors.push_back((file, rows));
+        }
+        Ok(hint_refs)
+    }
+
+    fn count_hints(&self) -> Result<Vec<(NodeId, u64)>, StoreError> {
+        let mut counts = BTreeMap::<NodeId, u64>::new();
+        for (connection, file) in self.connections.iter().zip(0..) {
+            count_hints(connection, &mut counts)
+                .map_err(|error| self.shared.handle_sqlite_error(file, &error))?;
+        }
+        Ok(counts.into_iter().collect())
+    }
+}
+
+fn count_hints(
+    connection: &Connection,
+    counts: &mut BTreeMap<NodeId, u64>,
+) -> rusqlite::Result<()> {
+    let mut statement =
+        connection.prepare_cached("SELECT target, count(*) FROM hints GROUP BY target")?;
+    let mut rows = statement.query([])?;
+    while let Some(row) = rows.next()? {
+        let target = NodeId(row.get::<_, i64>(0)?.cast_unsigned());
+        *counts.entry(target).or_default() += row.get::<_, i64>(1)?.cast_unsigned();
+    }
+    Ok(())
+}
+
+/// Decodes a hint's sequence number and item key. The key is `None` if it is corrupt.
+fn decode_hint(
+    sql_row: &rusqlite::Row<'_>,
+) -> rusqlite::Result<(i64, Option<(Partition, ItemKey)>)> {
+    let partition = u32::try_from(sql_row.get::<_, i64>(1)?).ok().map(Partition);
+    let key = ItemKey::decode(sql_row.get_ref(2)?.as_blob()?);
+    Ok((sql_row.get(0)?, partition.zip(key)))
+}
+
+impl SharedState {
+    /// Executes a point read. The third element of `item` is the row id if the row is unindexed. It
+    /// must have been looked up before the connection's snapshot was opened or validated.
+    pub fn read(
+        &self,
+        connection: &Connection,
+        item: (Partition, &ItemKey, Option<i64>),
+        projection: RowProjection,
+    ) -> Result<StoreReply, StoreError> {
+        match projection {
+            RowProjection::Full => {
+                self.read_row(connection, item, row::decode_with_hash).map(StoreReply::Row)
+            }
+            RowProjection::StateHash => {
+                self.read_row(connection, item, row::state_hash).map(StoreReply::StateHash)
+            }
+            RowProjection::ForIdempotentWrite { idempotency, hash_only } => {
+                self.read_for_idempotent_write(connection, item, idempotency, hash_only)
+            }
+        }
+    }
+
+    /// Chooses the projection for deduplicating a write. Skips the lookup of evicted idempotency
+    /// keys if the file has none.
+    pub fn projection_for_write(
+        &self,
+        partition: Partition,
+        idempotency: IdempotencyRecord,
+        hash_only: bool,
+    ) -> RowProjection {
+        let file = file_for_partition(partition, self.file_count as usize);
+        match (self.evicted_key_generations[file as usize].load(Ordering::SeqCst), hash_only) {
+            (0, true) => RowProjection::StateHash,
+            (0, false) => RowProjection::Full,
+            _ => RowProjection::ForIdempotentWrite { idempotency, hash_only },
+        }
+    }
+
+    fn read_for_idempotent_write(
+        &self,
+        connection: &Connection,
+        item: (Partition, &ItemKey, Option<i64>),
+        idempotency: IdempotencyRecord,
+        hash_only: bool,
+    ) -> Result<StoreReply, StoreError> {
+        // Read the row before the evicted idempotency keys, so that a key evicted in between is not
+        // missed.
+        let row = self.read_row(connection, item, row::decode_with_hash)?;
+        let needs_lookup =
+            |(row, _): &(Row, StateHash)| evicted_keys::needs_lookup(&row.set, idempotency);
+        let mut evicted = Vec::new();
+        if row.as_ref().is_some_and(needs_lookup) {
+            let file = file_for_partition(item.0, self.file_count as usize);
+            let generation = self.evicted_key_generations[file as usize].load(Ordering::SeqCst);
+            let find = connection.prepare_cached(keys::SELECT_KEY_SQL);
+            evicted = find
+                .and_then(|mut find| {
+                    keys::find_keys(&mut find, generation, &[idempotency.key_hash()])
+                })
+                .map_err(|error| self.handle_sqlite_error(file, &error))?;
+        }
+        if hash_only && evicted.is_empty() {
+            return Ok(StoreReply::StateHash(row.map(|(_, state)| state)));
+        }
+        let row = row.map(|(row, state)| evicted_keys::with_evicted_keys(row, state, &evicted));
+        Ok(StoreReply::Row(row))
+    }
+
+    /// Reads a row and decodes it with `decode`. Returns `None` if it does not exist. See
+    /// [`SharedState::read`] for the row id.
+    pub fn read_row<T>(
+        &self,
+        connection: &Connection,
+        (partition, key, unindexed_row_id): (Partition, &ItemKey, Option<i64>),
+        decode: impl Fn(&ItemKey, &[u8]) -> Result<T, row::RowDecodeError>,
+    ) -> Result<Option<T>, StoreError> {
+        let file = file_for_partition(partition, self.file_count as usize);
+        let read = || -> rusqlite::Result<Option<Result<T, row::RowDecodeError>>> {
+            if let Some(id) = unindexed_row_id {
+                let mut statement =
+                    connection.prepare_cached("SELECT row FROM items WHERE id = ?1")?;
+                let mut rows = statement.query([id])?;
+                if let Some(sql_row) = rows.next()? {
+                    let bytes = sql_row.get_ref(0)?.as_blob()?;
+                    self.large_rows.record_read(key, bytes.len());
+                    return Ok(Some(decode(key, bytes)));
+                }
+                // The snapshot predates the row's insertion or follows its deletion. Fall back to
+                // the key index.
+            }
+            let mut statement = connection.prepare_cached(
+                "SELECT i.row FROM places p LEFT JOIN items i ON i.id = p.id
+                 WHERE p.partition = ?1 AND p.key = ?2",
+            )?;
+            let mut rows = statement.query((partition.0, key.as_bytes()))?;
+            match rows.next()? {
+                None => Ok(None),
+                Some(sql_row) => Ok(Some(match sql_row.get_ref(0)?.as_blob_or_null()? {
+                    Some(bytes) => {
+                        self.large_rows.record_read(key, bytes.len());
+                        decode(key, bytes)
+                    }
+                    None => Err(row::RowDecodeError::MissingRow),
+                })),
+            }
+        };
+        let row = read().map_err(|error| self.handle_sqlite_error(file, &error))?;
+        row.transpose().map_err(|corruption| {
+            if matches!(corruption, row::RowDecodeError::MissingRow) {
+                self.mark_suspect(file, "an index entry points to a missing row");
+            }
+            self.record_unreadable_row(partition, key, &corruption);
+            StoreError::unreadable(key, &corruption)
+        })
+    }
+}
+
+/// Ends the connection's read transaction, if one is open.
+fn release_snapshot(connection: &Connection, snapshot: &mut Option<u64>) {
+    if snapshot.take().is_some() {
+        let result = connection.prepare_cached("COMMIT").and_then(|mut commit| commit.execute([]));
+        if let Err(error) = result {
+            tracing::error!(%error, "failed to release a read snapshot");
+        }
+    }
+}
+
+/// Returns all rows of a partition in key order. Fails if any row is corrupt.
+pub fn scan(
+    connection: &Connection,
+    partition: Partition,
+) -> Result<Vec<(ItemKey, Row)>, StoreError> {
+    let scan = || -> rusqlite::Result<Result<Vec<(ItemKey, Row)>, StoreError>> {
+        let mut statement = connection
+            .prepare_cached("SELECT key, row FROM items WHERE partition = ?1 ORDER BY key")?;
+        let mut rows = statement.query([partition.0])?;
+        let mut items = Vec::new();
+        while let Some(columns) = rows.next()? {
+            let key = columns.get_ref(0)?.as_blob()?;
+            let Some(key) = ItemKey::decode(key) else {
+                let name = key.escape_ascii();
+                return Ok(Err(StoreError::Corrupt(format!("{name}: invalid item key"))));
+            };
+            match row::decode(&key, columns.get_ref(1)?.as_blob()?) {
+                Ok(row) => items.push((key, row)),
+                Err(corruption) => return Ok(Err(StoreError::unreadable(&key, &corruption))),
+            }
+        }
+        Ok(Ok(items))
+    };
+    scan().unwrap_or_else(|error| Err(to_store_error(&error)))
+}

@@ -1,0 +1,431 @@
+//! Scans the rows of one partition in key order.
+//!
+//! Guarantees: a scan merges the key index with the unindexed rows, so it finds exactly the rows
+//! that point reads find. A corrupt row or table page does not abort the iteration. Index
+//! corruption is detected when keys are out of order, are malformed or point to another item's row.
+//!
+//! Not guaranteed: detection of lost index entries. Such an item is missing from the Merkle leaves,
+//! so anti-entropy restores it and the old row is orphaned. Finding orphans would need a full table
+//! scan with an index lookup per row, twice the cost of this scan.
+
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+
+use rusqlite::{CachedStatement, Connection, ErrorCode, OptionalExtension};
+
+use crate::protocol::effect::{MerkleLeaf, StoreError, StoreReply, StoreResult};
+use crate::protocol::id::{ItemKey, Partition};
+use crate::protocol::merkle;
+use crate::protocol::replica::Row;
+use crate::protocol::scan::{self, KeyRange, StoreScan};
+use crate::protocol::siblings::SiblingSet;
+use crate::row::{self, RowDecodeError};
+use crate::sqlite::unindexed::UnindexedRows;
+use crate::sqlite::write_path::write_op::sibling_value_bytes;
+use crate::sqlite::{SharedState, file_for_partition};
+
+/// Approximate limit on the row bytes read per Merkle tree rebuild request, which blocks the
+/// writer. A thousand 900-byte rows take about 4 ms of CPU time; a full batch takes tens of
+/// milliseconds with a cold cache.
+const MAX_LEAF_SCAN_BYTES: usize = 4 * 1024 * 1024;
+
+/// Executes multi-row reads on one partition.
+pub struct PartitionScanner<'c> {
+    pub(super) connection: &'c Connection,
+    pub(super) shared: &'c SharedState,
+    pub(super) partition: Partition,
+    select_row: CachedStatement<'c>,
+}
+
+/// A row's id in the `items` table, and where that id was found.
+#[derive(Clone, Copy)]
+pub(super) struct RowLocation {
+    id: i64,
+    /// Whether the id came from the on-disk key index. Otherwise it was read from memory before the
+    /// snapshot was opened, and the row may have been deleted since.
+    is_indexed: bool,
+}
+
+/// The result of reading a row by id during a scan.
+pub(super) enum RowLookup<T> {
+    Row(T),
+    /// The row is corrupt or otherwise cannot be decoded.
+    Corrupt,
+    /// The row was deleted concurrently, which is not an error.
+    Deleted,
+}
+
+impl<T> RowLookup<T> {
+    fn into_row(self) -> Option<T> {
+        match self {
+            RowLookup::Row(row) => Some(row),
+            RowLookup::Corrupt | RowLookup::Deleted => None,
+        }
+    }
+}
+
+/// Returns the SQL and start key for scanning `range` in the key index. The query has no end bound,
+/// so the caller must stop at the end of the range.
+fn index_range_query(range: &KeyRange, reverse: bool) -> (&'static str, &[u8]) {
+    match (reverse, range.end()) {
+        (false, _) => (
+            "SELECT id, key FROM places WHERE partition = ?1 AND key >= ?2 ORDER BY key",
+            range.start(),
+        ),
+        (true, Some(until)) => (
+            "SELECT id, key FROM places WHERE partition = ?1 AND key < ?2 ORDER BY key DESC",
+            until,
+        ),
+        (true, None) => {
+            ("SELECT id, key FROM places WHERE partition = ?1 AND key >= ?2 ORDER BY key DESC", &[])
+        }
+    }
+}
+
+impl<'c> PartitionScanner<'c> {
+    /// Creates a scanner on a connection to the partition's file. The connection must not have an
+    /// open transaction, because each read opens its own snapshot.
+    pub fn new(
+        connection: &'c Connection,
+        shared: &'c SharedState,
+        partition: Partition,
+    ) -> rusqlite::Result<Self> {
+        Ok(PartitionScanner {
+            connection,
+            shared,
+            partition,
+            select_row: connection.prepare_cached("SELECT row FROM items WHERE id = ?1")?,
+        })
+    }
+
+    fn mark_suspect(&self, reason: &str) {
+        let file = file_for_partition(self.partition, self.shared.file_count());
+        self.shared.mark_suspect(file, reason);
+    }
+
+    pub(super) fn unindexed(&self) -> &'c UnindexedRows {
+        &self.shared.unindexed
+            [file_for_partition(self.partition, self.shared.file_count()) as usize]
+    }
+
+    /// Calls `visit` for each key in `range`. Returns true at the end of the range, or false if
+    /// `visit` breaks, leaving that key unprocessed. `visit` must break no later than at key number
+    /// `limit + 1`.
+    pub(super) fn for_each_key(
+        &mut self,
+        range: &KeyRange,
+        reverse: bool,
+        limit: usize,
+        mut visit: impl FnMut(&mut Self, RowLocation, ItemKey) -> rusqlite::Result<ControlFlow<()>>,
+    ) -> rusqlite::Result<bool> {
+        let comes_before = |one: &ItemKey, other: &ItemKey| match reverse {
+            false => one < other,
+            true => one > other,
+        };
+        // Collect the unindexed rows before opening the snapshot. A row indexed in between then
+        // appears in both sources instead of in neither.
+        let limit = limit.saturating_add(1);
+        let unindexed = self.unindexed().scan(self.partition, range, reverse, limit);
+        let mut unindexed = unindexed.into_iter().peekable();
+        let _snapshot = self.connection.unchecked_transaction()?;
+        let (sql, start_key) = index_range_query(range, reverse);
+        let mut index_entries = self.connection.prepare_cached(sql)?;
+        let mut last_key: Option<ItemKey> = None;
+        let mut index_entries = index_entries.query((self.partition.0, start_key))?;
+        while let Some(entry) = index_entries.next()? {
+            let bytes = entry.get_ref(1)?.as_blob()?;
+            let is_past_range = match reverse {
+                false => range.end().is_some_and(|until| bytes >= until),
+                true => bytes < range.start(),
+            };
+            if is_past_range {
+                break;
+            }
+            let key = ItemKey::decode(bytes);
+            let is_in_order = |key: &ItemKey| {
+                last_key.as_ref().is_none_or(|last_key| comes_before(last_key, key))
+            };
+            let Some(key) = key.filter(is_in_order) else {
+                let escaped_key = bytes.escape_ascii();
+                self.shared.count_corrupt_row();
+                self.mark_suspect(&format!(
+                    "the index of partition {} has the invalid or out-of-order key {escaped_key}",
+                    self.partition.0
+                ));
+                continue;
+            };
+            while let Some((key, id)) =
+                unindexed.next_if(|unindexed| comes_before(&unindexed.0, &key))
+            {
+                if visit(self, RowLocation { id, is_indexed: false }, key)?.is_break() {
+                    return Ok(false);
+                }
+            }
+            unindexed.next_if(|unindexed| unindexed.0 == key);
+            let location = RowLocation { id: entry.get(0)?, is_indexed: true };
+            if visit(self, location, key.clone())?.is_break() {
+                return Ok(false);
+            }
+            last_key = Some(key);
+        }
+        for (key, id) in unindexed {
+            if visit(self, RowLocation { id, is_indexed: false }, key)?.is_break() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Reads and parses the row at `location`, recording any corruption.
+    pub(super) fn read_row<T>(
+        &mut self,
+        location: RowLocation,
+        key: &ItemKey,
+        parse: impl FnOnce(&[u8]) -> Result<T, RowDecodeError>,
+    ) -> rusqlite::Result<RowLookup<T>> {
+        let large_rows = &self.shared.large_rows;
+        let read = || -> rusqlite::Result<Option<Result<T, RowDecodeError>>> {
+            let mut rows = self.select_row.query([location.id])?;
+            let Some(columns) = rows.next()? else {
+                return Ok(None);
+            };
+            let bytes = columns.get_ref(0)?.as_blob()?;
+            large_rows.record_read(key, bytes.len());
+            Ok(Some(parse(bytes)))
+        };
+        match read() {
+            Ok(Some(Ok(parsed))) => return Ok(RowLookup::Row(parsed)),
+            Ok(Some(Err(corruption))) => {
+                self.shared.record_unreadable_row(self.partition, key, &corruption);
+                if !corruption.is_newer_format() {
+                    self.check_index_entry(location.id, key)?;
+                }
+            }
+            Ok(None) if !location.is_indexed => return Ok(RowLookup::Deleted),
+            Ok(None) => {
+                self.shared.record_corrupt_row(self.partition, key, &RowDecodeError::MissingRow);
+                self.mark_suspect("an index entry points to a missing row");
+            }
+            Err(error) if error.sqlite_error_code() == Some(ErrorCode::DatabaseCorrupt) => {
+                self.shared.record_corrupt_row(self.partition, key, &error);
+                self.mark_suspect(&error.to_string());
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(RowLookup::Corrupt)
+    }
+
+    /// Checks whether a row with a bad checksum belongs to another item. If so, the key index is
+    /// corrupt and the file is marked as suspect.
+    fn check_index_entry(&self, id: i64, key: &ItemKey) -> rusqlite::Result<()> {
+        let key_matches = self
+            .connection
+            .prepare_cached("SELECT partition = ?2 AND key = ?3 FROM items WHERE id = ?1")?
+            .query_row((id, self.partition.0, key.as_bytes()), |row| row.get::<_, bool>(0))
+            .optional()?;
+        if key_matches == Some(false) {
+            self.mark_suspect("an index entry points to another item's row");
+        }
+        Ok(())
+    }
+
+    /// Returns a row's Merkle leaf and size in bytes, or `None` if the row was deleted.
+    fn read_leaf(
+        &mut self,
+        location: RowLocation,
+        key: ItemKey,
+    ) -> rusqlite::Result<Option<(MerkleLeaf, usize)>> {
+        let lookup = self.read_row(location, &key, |bytes| {
+            row::decode_summary(&key, bytes).map(|summary| (summary, bytes.len()))
+        })?;
+        let summary = match lookup {
+            RowLookup::Deleted => return Ok(None),
+            lookup => lookup.into_row(),
+        };
+        let leaf = MerkleLeaf {
+            hash: summary.map(|(summary, _)| summary.state_hash),
+            deleted_at_us: summary.and_then(|(summary, _)| summary.deleted_at_us),
+            expiry: summary.map(|(summary, _)| summary.expiry).unwrap_or_default(),
+            key,
+        };
+        Ok(Some((leaf, summary.map_or(0, |(_, bytes)| bytes))))
+    }
+
+    /// Returns the Merkle leaves of up to `limit` rows following `after`, for rebuilding the
+    /// partition's tree.
+    pub fn scan_leaves(
+        &mut self,
+        after: Option<&ItemKey>,
+        limit: usize,
+    ) -> rusqlite::Result<StoreReply> {
+        let mut leaves = Vec::new();
+        let mut bytes = 0;
+        let limit = limit.max(1);
+        let done =
+            self.for_each_key(&KeyRange::after(after), false, limit, |scanner, location, key| {
+                if leaves.len() >= limit || bytes > MAX_LEAF_SCAN_BYTES {
+                    return Ok(ControlFlow::Break(()));
+                }
+                if let Some((leaf, size)) = scanner.read_leaf(location, key)? {
+                    leaves.push(leaf);
+                    bytes += size;
+                }
+                Ok(ControlFlow::Continue(()))
+            })?;
+        Ok(StoreReply::Leaves { leaves, done })
+    }
+
+    /// Returns up to `limit` Merkle leaves from the given buckets, omitting corrupt rows.
+    pub fn bucket_leaves(
+        &mut self,
+        buckets: &[u32],
+        width: u32,
+        limit: usize,
+    ) -> rusqlite::Result<StoreReply> {
+        let mut leaves = Vec::new();
+        // The bucket numbers come from a peer, so ignore any that are out of range.
+        let requested_buckets: BTreeSet<u32> =
+            buckets.iter().copied().filter(|b| *b < width).collect();
+        if requested_buckets.is_empty() {
+            return Ok(StoreReply::Leaves { leaves, done: true });
+        }
+        let done = self.for_each_key(
+            &KeyRange::default(),
+            false,
+            usize::MAX,
+            |scanner, location, key| {
+                if !requested_buckets.contains(&merkle::bucket_of(&key, width)) {
+                    return Ok(ControlFlow::Continue(()));
+                }
+                if leaves.len() >= limit {
+                    return Ok(ControlFlow::Break(()));
+                }
+                let leaf = scanner.read_leaf(location, key)?;
+                leaves.extend(leaf.map(|(leaf, _)| leaf).filter(|leaf| leaf.hash.is_some()));
+                Ok(ControlFlow::Continue(()))
+            },
+        )?;
+        Ok(StoreReply::Leaves { leaves, done })
+    }
+
+    /// Executes a range scan. Corrupt rows are skipped unless the scan is gapless.
+    pub fn scan(&mut self, scan: &StoreScan) -> rusqlite::Result<StoreResult> {
+        if scan.stop_at_corruption {
+            return self.scan_gapless(scan);
+        }
+        let (mut rows, mut live_count, mut bytes) = (Vec::new(), 0, 0);
+        // Skipped rows do not count toward the limit, so the number of visited keys is unbounded.
+        let limit = usize::MAX;
+        let done =
+            self.for_each_key(&scan.range, scan.reverse, limit, |scanner, location, key| {
+                if scan.is_limit_reached(rows.len(), live_count, bytes) {
+                    return Ok(ControlFlow::Break(()));
+                }
+                let lookup = scanner.read_row(location, &key, |bytes| row::decode(&key, bytes))?;
+                if let Some(row) = lookup.into_row() {
+                    bytes += sibling_value_bytes(&row.set);
+                    live_count += usize::from(!row.set.is_absent());
+                    rows.push((key, row.set));
+                }
+                Ok(ControlFlow::Continue(()))
+            })?;
+        Ok(Ok(StoreReply::Rows { rows, done }))
+    }
+
+    /// Executes a range scan that stops at the first corrupt row instead of skipping it.
+    fn scan_gapless(&mut self, scan: &StoreScan) -> rusqlite::Result<StoreResult> {
+        let (mut rows, mut live_count, mut bytes, mut visited_count) = (Vec::new(), 0, 0, 0);
+        let mut corrupt_key = None;
+        let limit = scan.max_rows.max(1);
+        // Items outside the requested Merkle buckets do not count toward the limit.
+        let visit_limit = if scan.buckets.is_some() { usize::MAX } else { limit };
+        let is_in_buckets = |key: &ItemKey| {
+            let buckets = scan.buckets.as_ref();
+            buckets.is_none_or(|buckets| buckets.contains(key))
+        };
+        let done =
+            self.for_each_key(&scan.range, scan.reverse, visit_limit, |scanner, location, key| {
+                if !is_in_buckets(&key) {
+                    return Ok(ControlFlow::Continue(()));
+                }
+                if visited_count >= limit || scan.is_limit_reached(rows.len(), live_count, bytes) {
+                    return Ok(ControlFlow::Break(()));
+                }
+                visited_count += 1;
+                let lookup = scanner.read_row(location, &key, |row| {
+                    if scan.hashes_only {
+                        let summary = row::decode_summary(&key, row)?;
+                        let until_us = match summary.deleted_at_us {
+                            Some(_) => Some(0),
+                            None => summary.expiry.latest_expiry_us,
+                        };
+                        return Ok((summary.state_hash, None, until_us, summary.value_bytes));
+                    }
+                    let (Row { set, .. }, state) = row::decode_with_hash(&key, row)?;
+                    let (until_us, bytes) = (set.visible_until_us(), sibling_value_bytes(&set));
+                    Ok((state, Some(set), until_us, bytes))
+                })?;
+                match lookup {
+                    RowLookup::Row((state_hash, set, visible_until_us, value_bytes)) => {
+                        bytes += value_bytes;
+                        live_count += usize::from(visible_until_us != Some(0));
+                        rows.push(scan::ScanRow { key, state_hash, set, visible_until_us });
+                    }
+                    RowLookup::Corrupt => {
+                        corrupt_key = Some(key);
+                        return Ok(ControlFlow::Break(()));
+                    }
+                    RowLookup::Deleted => {}
+                }
+                Ok(ControlFlow::Continue(()))
+            })?;
+        Ok(match corrupt_key {
+            Some(key) if rows.is_empty() => Err(StoreError::Corrupt(format!("{key:?}"))),
+            // Every visited row was deleted concurrently, so the scan made no progress and must be
+            // retried.
+            None if rows.is_empty() && !done => Err(StoreError::Overloaded),
+            _ => Ok(StoreReply::ScanBatch(scan::ScanResponse { rows, done })),
+        })
+    }
+
+    /// Reads the rows for `keys` from one snapshot, up to about `max_bytes`. Omits missing and
+    /// corrupt rows.
+    pub fn read_many(
+        &mut self,
+        keys: &[ItemKey],
+        max_bytes: usize,
+    ) -> rusqlite::Result<StoreReply> {
+        let unindexed: Vec<Option<i64>> =
+            keys.iter().map(|key| self.unindexed().row_id(self.partition, key)).collect();
+        let _snapshot = self.connection.unchecked_transaction()?;
+        let mut index_lookup = self
+            .connection
+            .prepare_cached("SELECT id FROM places WHERE partition = ?1 AND key = ?2")?;
+        let mut rows: Vec<(ItemKey, SiblingSet)> = Vec::new();
+        let mut bytes = 0;
+        for (key, unindexed) in keys.iter().zip(unindexed) {
+            if bytes > max_bytes {
+                return Ok(StoreReply::Rows { rows, done: false });
+            }
+            let mut row = None;
+            if let Some(id) = unindexed {
+                let location = RowLocation { id, is_indexed: false };
+                row = self.read_row(location, key, |bytes| row::decode(key, bytes))?.into_row();
+            }
+            if row.is_none() {
+                let id = index_lookup
+                    .query_row((self.partition.0, key.as_bytes()), |row| row.get(0))
+                    .optional()?;
+                if let Some(id) = id {
+                    let location = RowLocation { id, is_indexed: true };
+                    row = self.read_row(location, key, |bytes| row::decode(key, bytes))?.into_row();
+                }
+            }
+            if let Some(row) = row {
+                bytes += sibling_value_bytes(&row.set);
+                rows.push((key.clone(), row.set));
+            }
+        }
+        Ok(StoreReply::Rows { rows, done: true })
+    }
+}

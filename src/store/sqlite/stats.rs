@@ -1,0 +1,78 @@
+//! Collects the store's statistics: queue depths, commit counters and disk usage.
+
+use std::sync::atomic::Ordering;
+
+use super::SqliteStore;
+use super::files::file;
+use crate::StoreStats;
+
+impl SqliteStore {
+    /// Returns the current statistics, including those of the nested store for strict tables.
+    pub(super) fn collect_stats(&self) -> StoreStats {
+        let shared = &self.shared;
+        let mut stats = StoreStats {
+            write_queue_depth: self.write_queues.iter().map(|queue| queue.len() as u64).sum(),
+            read_queue_depth: (self.read_queue.len() + self.bulk_read_queue.len()) as u64,
+            commits: shared.commits.load(Ordering::Relaxed),
+            changes: shared.committed_changes.load(Ordering::Relaxed),
+            corrupt_rows: shared.corrupt_rows.load(Ordering::Relaxed),
+            unindexed_rows: shared.unindexed.iter().map(|rows| rows.count() as u64).sum(),
+            reusable_bytes: shared.free_bytes.iter().map(|free| free.load(Ordering::Relaxed)).sum(),
+            wal_bytes: (0..shared.file_count)
+                .map(|file_index| file::wal_path(&self.data_dir, file_index))
+                // The WAL files do not exist once the store is closed.
+                .map(|wal| std::fs::metadata(wal).map_or(0, |wal| wal.len()))
+                .sum(),
+            file_bytes: (0..shared.file_count)
+                .map(|file_index| file::path(&self.data_dir, file_index))
+                .map(|file| std::fs::metadata(file).map_or(0, |file| file.len()))
+                .sum(),
+            ..StoreStats::default()
+        };
+        shared.commit_times.export(&mut stats);
+        if let Ok(disk) = rustix::fs::statvfs(&self.data_dir) {
+            stats.disk_free_bytes = disk.f_bavail * disk.f_frsize;
+            stats.disk_size_bytes = disk.f_blocks * disk.f_frsize;
+        }
+        for (bucket, count) in stats.batch_size_histogram.iter_mut().zip(&shared.batch_sizes) {
+            *bucket = count.load(Ordering::Relaxed);
+        }
+        if let Some(strict) = self.strict.get() {
+            add_stats(&mut stats, &strict.collect_stats());
+        }
+        stats
+    }
+}
+
+/// Adds the statistics of another store on the same disk. Disk size and free space are not summed.
+fn add_stats(stats: &mut StoreStats, other: &StoreStats) {
+    let StoreStats {
+        write_queue_depth,
+        read_queue_depth,
+        commits,
+        changes,
+        batch_size_histogram,
+        commit_latency_histogram,
+        total_commit_us,
+        file_bytes,
+        reusable_bytes,
+        disk_free_bytes: _,
+        disk_size_bytes: _,
+        corrupt_rows,
+        unindexed_rows,
+        wal_bytes,
+    } = stats;
+    *write_queue_depth += other.write_queue_depth;
+    *read_queue_depth += other.read_queue_depth;
+    *commits += other.commits;
+    *changes += other.changes;
+    *total_commit_us += other.total_commit_us;
+    *file_bytes += other.file_bytes;
+    *reusable_bytes += other.reusable_bytes;
+    *corrupt_rows += other.corrupt_rows;
+    *unindexed_rows += other.unindexed_rows;
+    *wal_bytes += other.wal_bytes;
+    let sizes = batch_size_histogram.iter_mut().zip(&other.batch_size_histogram);
+    let times = commit_latency_histogram.iter_mut().zip(&other.commit_latency_histogram);
+    sizes.chain(times).for_each(|(count, other_count)| *count += other_count);
+}

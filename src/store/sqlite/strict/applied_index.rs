@@ -1,0 +1,199 @@
+//! Persists the applied log index of each Raft group. Nearly every transaction advances it for some
+//! groups.
+//!
+//! Each row of the `applied` table covers a *block* of groups. Updating blocks directly would
+//! rewrite almost all of them in every transaction. Instead, a transaction writes one row of
+//! *recently* advanced groups, and flushes it to the blocks only when it is full.
+//!
+//! Invariant: a group's entry in the row of recent groups takes precedence over its entry in its
+//! block.
+
+use std::collections::BTreeMap;
+
+use rusqlite::Connection;
+use serde::{Deserialize, Serialize};
+
+use super::encoding::{decode, encode};
+use crate::protocol::id::Partition;
+use crate::protocol::strict::entry::{Index, Term};
+use crate::row::RowDecodeError;
+use crate::strict::GroupRecord;
+
+/// Number of Raft groups per row. Writing a few hundred bytes costs less than running another
+/// statement.
+const GROUPS_PER_BLOCK: u32 = 64;
+
+/// Row id for the recently advanced Raft groups. Sorts after every block.
+const RECENT_ROW_ID: u32 = u32::MAX;
+
+/// A Raft group's last applied log entry and version offset.
+#[derive(Clone, Copy, Debug)]
+pub struct AppliedPosition {
+    /// Index and term of the last applied log entry.
+    pub last_applied: (Index, Term),
+    /// Difference between item versions and log indexes, which grows with each multi-write entry.
+    /// The value in the group's metadata row takes precedence if it is higher.
+    pub version_offset: u64,
+}
+
+impl AppliedPosition {
+    /// Returns the Raft group's current applied position.
+    pub fn from_group(group: &GroupRecord) -> Self {
+        AppliedPosition {
+            last_applied: group.state.applied,
+            version_offset: group.state.version_offset,
+        }
+    }
+}
+
+/// One row of the `applied` table: the applied positions of several Raft groups, sorted by group.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct AppliedRow {
+    entries: Vec<(Partition, (Index, Term))>,
+    /// The version offset of each group in `entries`. Rows that omit this field decode with all
+    /// offsets 0.
+    offsets: Vec<u64>,
+}
+
+impl AppliedRow {
+    fn decode(row_id: u32, bytes: &[u8]) -> Result<Self, RowDecodeError> {
+        let checksum_context = row_id.to_le_bytes();
+        decode(&checksum_context, bytes).or_else(|_| {
+            let entries: Vec<_> = decode(&checksum_context, bytes)?;
+            let offsets = vec![0; entries.len()];
+            Ok(AppliedRow { entries, offsets })
+        })
+    }
+
+    fn groups(&self) -> impl Iterator<Item = (Partition, AppliedPosition)> {
+        let groups = self.entries.iter().zip(&self.offsets);
+        groups.map(|(&(group, last_applied), &version_offset)| {
+            (group, AppliedPosition { last_applied, version_offset })
+        })
+    }
+
+    fn set(
+        &mut self,
+        group: Partition,
+        AppliedPosition { last_applied, version_offset }: AppliedPosition,
+    ) {
+        match self.entries.binary_search_by_key(&group, |(entry_group, _)| *entry_group) {
+            Ok(index) => {
+                (self.entries[index].1, self.offsets[index]) = (last_applied, version_offset)
+            }
+            Err(index) => {
+                self.entries.insert(index, (group, last_applied));
+                self.offsets.insert(index, version_offset);
+            }
+        }
+    }
+}
+
+/// In-memory copy of the `applied` table. Collecting the positions from the individual groups would
+/// cost more in CPU cache misses than writing the row.
+#[derive(Debug, Default)]
+pub struct AppliedIndexTable {
+    blocks: BTreeMap<u32, AppliedRow>,
+    /// The Raft groups whose applied index is newer than in their on-disk block.
+    recent: AppliedRow,
+}
+
+impl AppliedIndexTable {
+    /// Returns a Raft group's applied position, or `None` if it has not applied any entry.
+    pub fn get(&self, group: Partition) -> Option<AppliedPosition> {
+        let mut groups = self.blocks.get(&(group.0 / GROUPS_PER_BLOCK))?.groups();
+        groups.find_map(|(other, position)| (other == group).then_some(position))
+    }
+
+    fn set(&mut self, group: Partition, position: AppliedPosition) {
+        let block = self.blocks.entry(group.0 / GROUPS_PER_BLOCK).or_default();
+        block.set(group, position);
+    }
+
+    /// Persists the new applied positions of the given Raft groups.
+    pub fn persist(
+        &mut self,
+        connection: &Connection,
+        advanced: &[(Partition, AppliedPosition)],
+        buffer: &mut Vec<u8>,
+    ) -> rusqlite::Result<()> {
+        let mut insert = connection
+            .prepare_cached("INSERT OR REPLACE INTO applied(block, places) VALUES(?1, ?2)")?;
+        let mut write = |row_id: u32, row: &AppliedRow| {
+            encode(&row_id.to_le_bytes(), row, buffer);
+            insert.execute((row_id, &buffer[..])).map(drop)
+        };
+        for &(group, position) in advanced {
+            self.set(group, position);
+            self.recent.set(group, position);
+        }
+        if self.recent.entries.len() > GROUPS_PER_BLOCK as usize {
+            let unflushed = std::mem::take(&mut self.recent).entries;
+            let mut blocks: Vec<u32> =
+                unflushed.iter().map(|(group, _)| group.0 / GROUPS_PER_BLOCK).collect();
+            blocks.dedup();
+            for block in blocks {
+                write(block, &self.blocks[&block])?;
+            }
+        }
+        write(RECENT_ROW_ID, &self.recent)
+    }
+}
+
+/// Loads the applied positions of all Raft groups.
+pub fn load(
+    connection: &Connection,
+) -> rusqlite::Result<Result<AppliedIndexTable, RowDecodeError>> {
+    let mut table = AppliedIndexTable::default();
+    let mut select = connection.prepare("SELECT block, places FROM applied ORDER BY block")?;
+    let mut rows = select.query([])?;
+    while let Some(sql_row) = rows.next()? {
+        let row_id = sql_row.get(0)?;
+        let row = match AppliedRow::decode(row_id, sql_row.get_ref(1)?.as_blob()?) {
+            Ok(row) => row,
+            Err(corruption) => return Ok(Err(corruption)),
+        };
+        for (group, position) in row.groups() {
+            table.set(group, position);
+        }
+        if row_id == RECENT_ROW_ID {
+            table.recent = row;
+        }
+    }
+    Ok(Ok(table))
+}
+
+/// Reads a Raft group's applied position from the connection's snapshot. Returns `None` if it has
+/// not applied any entry.
+pub fn read(
+    connection: &Connection,
+    group: Partition,
+) -> rusqlite::Result<Result<Option<AppliedPosition>, RowDecodeError>> {
+    let mut select = connection.prepare_cached("SELECT places FROM applied WHERE block = ?1")?;
+    for row_id in [RECENT_ROW_ID, group.0 / GROUPS_PER_BLOCK] {
+        let mut rows = select.query([row_id])?;
+        let Some(sql_row) = rows.next()? else { continue };
+        let row = match AppliedRow::decode(row_id, sql_row.get_ref(0)?.as_blob()?) {
+            Ok(row) => row,
+            Err(corruption) => return Ok(Err(corruption)),
+        };
+        if let Some((_, position)) = row.groups().find(|(other, _)| *other == group) {
+            return Ok(Ok(Some(position)));
+        }
+    }
+    Ok(Ok(None))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn decodes_row_without_offsets() {
+        let mut bytes = Vec::new();
+        let entries: Vec<(Partition, (Index, Term))> = vec![(Partition(3), (7, 2))];
+        encode(&0_u32.to_le_bytes(), &entries, &mut bytes);
+        let row = AppliedRow::decode(0, &bytes).expect("decode row");
+        assert_eq!((row.entries, row.offsets), (entries, vec![0]));
+    }
+}

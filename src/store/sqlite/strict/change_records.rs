@@ -1,0 +1,194 @@
+//! Stores the change records of strict tables that have a change feed:
+//!
+//! ```text
+//! notes(table_id, partition, at, at_us, fate, version, key)
+//! ```
+//!
+//! Records are ordered by `at`, the Raft group's version at the change. `fate` is the kind of
+//! change, and `version` is the item's version.
+//!
+//! Guarantees: a record is written in the commit that applies its log entry. A superseded record is
+//! kept until its retention period ends.
+
+use rusqlite::{Connection, Row};
+
+use super::raft_log::RaftLogStore;
+use crate::protocol::changes::ChangeRetention;
+use crate::protocol::id::{ItemKey, Partition, TableId};
+use crate::protocol::strict::request::Version;
+use crate::protocol::strict::storage::{ChangeKind, ChangeRecord, TrackedTables};
+
+pub const SCHEMA: &str = "
+    CREATE TABLE IF NOT EXISTS notes(
+        table_id INTEGER NOT NULL,
+        partition INTEGER NOT NULL,
+        at INTEGER NOT NULL,
+        at_us INTEGER NOT NULL,
+        fate INTEGER NOT NULL,
+        version INTEGER NOT NULL,
+        key BLOB NOT NULL,
+        PRIMARY KEY(table_id, partition, at)) WITHOUT ROWID;
+";
+
+/// Retention of change records whose table is unknown or has no retention setting: the maximum that
+/// a table can configure.
+const MAX_RETENTION_US: u64 = 30 * 24 * 3_600 * 1_000_000;
+/// Number of Raft groups checked for expired change records per call, which takes the writer a
+/// millisecond or two.
+const EXPIRY_GROUPS_PER_STEP: usize = 32;
+const RECORD_BATCH_SIZE: u32 = 1_000;
+
+const CHANGE_KIND_PUT: i64 = 0;
+const CHANGE_KIND_DELETED: i64 = 1;
+const CHANGE_KIND_EXPIRED: i64 = 2;
+
+/// Inserts change records for a Raft group.
+pub fn write<'n>(
+    connection: &Connection,
+    group: Partition,
+    records: impl IntoIterator<Item = &'n ChangeRecord>,
+) -> rusqlite::Result<()> {
+    for record in records {
+        let mut insert = connection.prepare_cached(
+            "INSERT OR REPLACE INTO notes(table_id, partition, at, at_us, fate, version, key)
+             VALUES(?1, ?2, ?3, ?4, ?5, ?6, ?7)",
+        )?;
+        let (kind, version) = match record.kind {
+            ChangeKind::Written(version) => (CHANGE_KIND_PUT, version),
+            ChangeKind::Deleted => (CHANGE_KIND_DELETED, record.version),
+            ChangeKind::Expired => (CHANGE_KIND_EXPIRED, record.version),
+        };
+        insert.execute((
+            record.key.table().0.cast_signed(),
+            group.0,
+            record.version.0.cast_signed(),
+            record.changed_at_us.cast_signed(),
+            kind,
+            version.0.cast_signed(),
+            record.key.as_bytes(),
+        ))?;
+    }
+    Ok(())
+}
+
+/// Decodes a change record. Returns `None` if its key is malformed, since no client could address
+/// that item.
+fn decode_record(row: &Row<'_>) -> rusqlite::Result<Option<ChangeRecord>> {
+    let get_u64 = |column| Ok::<_, rusqlite::Error>(row.get::<_, i64>(column)?.cast_unsigned());
+    let kind = match row.get(2)? {
+        CHANGE_KIND_DELETED => ChangeKind::Deleted,
+        CHANGE_KIND_EXPIRED => ChangeKind::Expired,
+        _ => ChangeKind::Written(Version(get_u64(3)?)),
+    };
+    let key = ItemKey::decode(row.get_ref(4)?.as_blob()?);
+    let (position, changed_at_us) = (Version(get_u64(0)?), get_u64(1)?);
+    Ok(key.map(|key| ChangeRecord { key, version: position, changed_at_us, kind }))
+}
+
+/// Returns up to `limit` change records of a table that follow the given version, and whether the
+/// end was reached.
+pub fn read(
+    connection: &Connection,
+    group: Partition,
+    (table, after): (TableId, Version),
+    limit: u32,
+) -> rusqlite::Result<(Vec<ChangeRecord>, bool)> {
+    let mut select = connection.prepare_cached(
+        "SELECT at, at_us, fate, version, key FROM notes
+         WHERE table_id = ?1 AND partition = ?2 AND at > ?3 ORDER BY at LIMIT ?4",
+    )?;
+    let params = (table.0.cast_signed(), group.0, after.0.cast_signed(), limit);
+    let rows = select.query_map(params, decode_record)?;
+    let records: Vec<Option<ChangeRecord>> = rows.collect::<rusqlite::Result<_>>()?;
+    let reached_end = records.len() < limit as usize;
+    Ok((records.into_iter().flatten().collect(), reached_end))
+}
+
+/// Snapshot cursors with this bit set refer to change records. The remaining bits hold the table id
+/// and the version of the last record sent.
+const CHANGE_RECORD_CURSOR_BASE: u128 = 1 << 127;
+const VERSION_BITS: u32 = 56;
+
+/// Returns the next page of change records for a snapshot transfer, and the cursor to resume from
+/// (`None` at the end). Change records are sent after the deduplication table.
+pub fn read_snapshot_page(
+    connection: &Connection,
+    group: Partition,
+    change_feeds: &TrackedTables,
+    after: u128,
+) -> rusqlite::Result<(Vec<ChangeRecord>, Option<u128>)> {
+    let cursor = after & !CHANGE_RECORD_CURSOR_BASE;
+    let table = TableId((cursor >> VERSION_BITS) as u64);
+    let version = Version((cursor as u64) & ((1 << VERSION_BITS) - 1));
+    for table_id in change_feeds.range(table..).map(|(table, _)| *table) {
+        let after = match table_id == table {
+            true => version,
+            false => Version(0),
+        };
+        let (records, _) = read(connection, group, (table_id, after), RECORD_BATCH_SIZE)?;
+        if let Some(last) = records.last() {
+            let cursor = u128::from(table_id.0) << VERSION_BITS | u128::from(last.version.0);
+            return Ok((records, Some(CHANGE_RECORD_CURSOR_BASE | cursor)));
+        }
+    }
+    Ok((Vec::new(), None))
+}
+
+/// Returns whether a snapshot cursor refers to change records rather than to the deduplication
+/// table.
+pub fn is_change_record_cursor(after: u128) -> bool {
+    after >= CHANGE_RECORD_CURSOR_BASE
+}
+
+/// Returns the snapshot cursor before the first change record, or `None` if no table has a change
+/// feed.
+pub fn first_cursor(change_feeds: &TrackedTables) -> Option<u128> {
+    (!change_feeds.is_empty()).then_some(CHANGE_RECORD_CURSOR_BASE)
+}
+
+/// Deletes change records past their table's retention period in one batch of Raft groups, and
+/// advances `next_group`.
+pub fn expire_records(
+    connection: &Connection,
+    logs: &mut RaftLogStore,
+    next_group: &mut u32,
+    retention: &ChangeRetention,
+) -> rusqlite::Result<()> {
+    let groups = logs.groups.range(Partition(*next_group)..);
+    let with_feeds =
+        groups.filter(|(_, group_log)| !group_log.group.state.tracked_tables.is_empty());
+    let batch: Vec<Partition> =
+        with_feeds.map(|(group, _)| *group).take(EXPIRY_GROUPS_PER_STEP).collect();
+    *next_group = match batch.last() {
+        Some(last) if batch.len() == EXPIRY_GROUPS_PER_STEP => last.0 + 1,
+        _ => 0,
+    };
+    for group in batch {
+        let Some(group_log) = logs.groups.get_mut(&group) else {
+            continue;
+        };
+        let mut deleted_any = false;
+        for (table, feed_start) in &mut group_log.group.state.tracked_tables {
+            let configured = retention.tables.iter().find(|(configured, _)| configured == table);
+            let retention_us =
+                configured.map_or(MAX_RETENTION_US, |(_, retention_us)| *retention_us);
+            let cutoff_us = retention.now_us.saturating_sub(retention_us);
+            let (records, _) = read(connection, group, (*table, Version(0)), RECORD_BATCH_SIZE)?;
+            let expired = records.iter().take_while(|record| record.changed_at_us < cutoff_us);
+            let Some(last) = expired.last() else {
+                continue;
+            };
+            connection
+                .prepare_cached(
+                    "DELETE FROM notes WHERE table_id = ?1 AND partition = ?2 AND at <= ?3",
+                )?
+                .execute((table.0.cast_signed(), group.0, last.version.0.cast_signed()))?;
+            *feed_start = last.version.max(*feed_start);
+            deleted_any = true;
+        }
+        if deleted_any {
+            logs.persist_metadata(connection, group, &mut Vec::new())?;
+        }
+    }
+    Ok(())
+}

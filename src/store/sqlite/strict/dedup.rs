@@ -1,0 +1,447 @@
+//! The deduplication table of the Raft groups: stored responses by request id.
+//!
+//! Request ids are unordered, so a row or index entry per response would cost as much as writing
+//! the item. Instead, each transaction packs its responses into one row, and an in-memory index
+//! maps request ids to rows. Checking a new request, the common case, needs only a memory lookup.
+//!
+//! Guarantees:
+//! - A lookup is at least as recent as any item that the reader has read before it.
+//! - Each response takes about 30 bytes of memory and 50 bytes on disk, plus 50 bytes of memory per
+//!   row.
+//! - After responses expire, each new row triggers garbage collection of two old rows, so the table
+//!   is at most twice its live size.
+//! - While any row is corrupt, no request is reported as new.
+
+use std::collections::{BTreeMap, HashMap};
+use std::hash::BuildHasher;
+use std::ops::Bound;
+use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+
+use foldhash::quality::RandomState;
+use rusqlite::{Connection, OptionalExtension};
+
+use super::encoding::{decode, encode};
+use crate::protocol::effect::StoreError;
+use crate::protocol::id::Partition;
+use crate::protocol::strict::entry::DedupRecord;
+use crate::protocol::strict::request::StrictRequestId;
+use crate::row::RowDecodeError;
+use crate::sqlite::write_path::statements::PreparedStatements;
+
+/// Maximum number of responses packed into one row. A lookup decodes the entire row.
+const MAX_RESPONSES_PER_ROW: usize = 128;
+/// A corrupt row is deleted once a row at least this many ids later has fully expired, which
+/// implies that its own responses have expired too.
+const CORRUPT_ROW_EXPIRY_DISTANCE: i64 = 64;
+/// Maximum row bytes read per snapshot page, including other groups' responses. A long read delays
+/// WAL checkpoints, but each page costs the receiver an fsync, so the limit is in bytes rather than
+/// rows.
+const MAX_PAGE_READ_BYTES: usize = 2 << 20;
+/// Maximum number of in-memory index entries examined per snapshot page. The lock held meanwhile
+/// blocks the writer.
+const MAX_PAGE_SCANNED_ROWS: usize = 32_768;
+
+/// Bitmap of the Raft groups that may have responses in a row. Groups share bits, modulo 128.
+type GroupBitmap = u128;
+
+fn group_bit(group: Partition) -> GroupBitmap {
+    1 << (group.0 % GroupBitmap::BITS)
+}
+
+/// The responses packed into one row of the deduplication table, each with its Raft group.
+type ResponseBatch = Vec<(Partition, DedupRecord)>;
+
+#[derive(Default)]
+struct DedupIndex {
+    /// Expiry cutoff of each Raft group: responses to requests first sent earlier have expired. Has
+    /// an entry for every group in the file.
+    cutoff_us: BTreeMap<Partition, u64>,
+    /// Number of times that the expiry cutoffs have been updated.
+    cutoff_updates: u64,
+    /// The row id of each stored response, by hash of Raft group and request id.
+    row_by_hash: HashMap<u64, i64>,
+    /// Additional row ids for the same hash, usually earlier responses to the same request.
+    collisions: BTreeMap<u64, Vec<i64>>,
+    /// The Raft groups present in each row, so that a snapshot of one group can skip unrelated
+    /// rows.
+    groups_by_row: BTreeMap<i64, GroupBitmap>,
+    /// The rows that failed to decode, with their errors.
+    corrupt_rows: BTreeMap<i64, StoreError>,
+}
+
+/// In-memory index of the on-disk request deduplication table. Only the writer thread modifies it.
+#[derive(Default)]
+pub struct DedupTable {
+    hasher: RandomState,
+    index: RwLock<DedupIndex>,
+}
+
+fn checksum_context(row: i64) -> [u8; 8] {
+    row.to_le_bytes()
+}
+
+fn decode_error(row: i64, corruption: &RowDecodeError) -> StoreError {
+    let message = format!("row {row} of the deduplication table: {corruption}");
+    match corruption.is_newer_format() {
+        true => StoreError::Io(message),
+        false => StoreError::Corrupt(message),
+    }
+}
+
+impl DedupIndex {
+    fn add(&mut self, hash: u64, row: i64) {
+        if let Some(previous_row) = self.row_by_hash.insert(hash, row)
+            && previous_row != row
+        {
+            self.collisions.entry(hash).or_default().push(previous_row);
+        }
+    }
+
+    fn remove(&mut self, hash: u64, row: i64) {
+        let mut other_rows = self.collisions.remove(&hash).unwrap_or_default();
+        other_rows.retain(|other| *other != row);
+        if self.row_by_hash.get(&hash) == Some(&row) {
+            match other_rows.pop() {
+                Some(other) => self.row_by_hash.insert(hash, other),
+                None => self.row_by_hash.remove(&hash),
+            };
+        }
+        if !other_rows.is_empty() {
+            self.collisions.insert(hash, other_rows);
+        }
+    }
+
+    /// Records which Raft groups a row contains. The bits are merged, because a row id can be
+    /// reused after a rollback.
+    fn add_row(&mut self, row: i64, batch: &[(Partition, DedupRecord)]) {
+        let bits = batch.iter().fold(0, |all, (group, _)| all | group_bit(*group));
+        *self.groups_by_row.entry(row).or_default() |= bits;
+    }
+
+    fn remove_row(&mut self, row: i64) {
+        self.groups_by_row.remove(&row);
+        self.corrupt_rows.remove(&row);
+    }
+
+    /// Returns the next row ids that may contain the group's responses, and the row id to resume
+    /// after, or `None` at the end.
+    fn candidate_rows(&self, group: Partition, after: i64) -> (Vec<i64>, Option<i64>) {
+        let later = self.groups_by_row.range((Bound::Excluded(after), Bound::Unbounded));
+        let mut rows = Vec::new();
+        for (count, (row, bits)) in (1..).zip(later) {
+            if bits & group_bit(group) != 0 {
+                rows.push(*row);
+            }
+            if count == MAX_PAGE_SCANNED_ROWS {
+                return (rows, Some(*row));
+            }
+        }
+        (rows, None)
+    }
+
+    fn is_unexpired(&self, group: Partition, response: &DedupRecord) -> bool {
+        let cutoff_us = self.cutoff_us.get(&group);
+        cutoff_us.is_none_or(|cutoff_us| response.sent_us >= *cutoff_us)
+    }
+}
+
+impl DedupTable {
+    fn read(&self) -> RwLockReadGuard<'_, DedupIndex> {
+        self.index.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn write(&self) -> RwLockWriteGuard<'_, DedupIndex> {
+        self.index.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn hash(&self, group: Partition, request_id: StrictRequestId) -> u64 {
+        self.hasher.hash_one((group, request_id))
+    }
+
+    /// Builds the in-memory index by reading the entire deduplication table.
+    pub fn load(&self, connection: &Connection) -> rusqlite::Result<()> {
+        let mut select = connection.prepare("SELECT id, answers FROM answers ORDER BY id")?;
+        let mut rows = select.query([])?;
+        let mut index = self.write();
+        while let Some(sql_row) = rows.next()? {
+            let row = sql_row.get(0)?;
+            let batch: ResponseBatch = match decode(
+                &checksum_context(row),
+                sql_row.get_ref(1)?.as_blob()?,
+            ) {
+                Ok(batch) => batch,
+                Err(corruption) => {
+                    let corruption = decode_error(row, &corruption);
+                    tracing::error!(damage = %corruption, "strict tables cannot deduplicate all retries");
+                    index.corrupt_rows.insert(row, corruption);
+                    index.groups_by_row.insert(row, GroupBitmap::MAX);
+                    continue;
+                }
+            };
+            index.add_row(row, &batch);
+            for (group, response) in batch {
+                index.add(self.hash(group, response.request_id), row);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns true if there are unreadable rows and all of them are corrupt, as opposed to written
+    /// by a newer release.
+    pub fn has_corrupt_rows(&self) -> bool {
+        let index = self.read();
+        let mut corrupt_rows = index.corrupt_rows.values();
+        let is_corrupt = |corruption: &StoreError| matches!(corruption, StoreError::Corrupt(_));
+        !index.corrupt_rows.is_empty() && corrupt_rows.all(is_corrupt)
+    }
+
+    /// Deletes the unreadable rows. The Raft groups then fetch the responses from other members.
+    pub fn delete_corrupt_rows(&self, connection: &Connection) -> rusqlite::Result<()> {
+        let corrupt_rows = std::mem::take(&mut self.write().corrupt_rows);
+        for row in corrupt_rows.into_keys() {
+            self.write().remove_row(row);
+            connection.execute("DELETE FROM answers WHERE id = ?1", [row])?;
+        }
+        Ok(())
+    }
+
+    /// Updates the response expiry cutoffs of the given Raft groups. Call it after the commit.
+    pub fn update_cutoffs(&self, groups: Vec<(Partition, u64)>) {
+        if !groups.is_empty() {
+            let mut index = self.write();
+            index.cutoff_us.extend(groups);
+            index.cutoff_updates += 1;
+        }
+    }
+
+    /// Returns whether the store contains the Raft group.
+    pub fn has_group(&self, group: Partition) -> bool {
+        self.read().cutoff_us.contains_key(&group)
+    }
+
+    /// Returns true if the Raft group exists and the in-memory index proves that it has no response
+    /// for this request id.
+    pub fn is_new_request(&self, group: Partition, request_id: StrictRequestId) -> bool {
+        let index = self.read();
+        index.cutoff_us.contains_key(&group)
+            && index.corrupt_rows.is_empty()
+            && !index.row_by_hash.contains_key(&self.hash(group, request_id))
+    }
+
+    /// Returns the stored response for a request id, or `None` if there is none or it has expired.
+    /// Read the item first, so that this result is at least as recent.
+    pub fn find(
+        &self,
+        connection: &Connection,
+        group: Partition,
+        request_id: StrictRequestId,
+    ) -> rusqlite::Result<Result<Option<DedupRecord>, StoreError>> {
+        let hash = self.hash(group, request_id);
+        let rows: Vec<i64> = {
+            let index = self.read();
+            let Some(newest) = index.row_by_hash.get(&hash) else {
+                let corruption = index.corrupt_rows.values().next();
+                return Ok(corruption.cloned().map_or(Ok(None), Err));
+            };
+            let older = index.collisions.get(&hash).into_iter().flatten().rev();
+            std::iter::once(newest).chain(older).copied().collect()
+        };
+        let mut select = connection.prepare_cached("SELECT answers FROM answers WHERE id = ?1")?;
+        for row in rows {
+            // A missing row was either committed after this reader's snapshot or garbage-collected.
+            let mut sql_row = select.query([row])?;
+            let Some(sql_row) = sql_row.next()? else { continue };
+            let batch: ResponseBatch =
+                match decode(&checksum_context(row), sql_row.get_ref(0)?.as_blob()?) {
+                    Ok(batch) => batch,
+                    Err(corruption) => return Ok(Err(decode_error(row, &corruption))),
+                };
+            let matches_request = |(response_group, response): &(Partition, DedupRecord)| {
+                (*response_group, response.request_id) == (group, request_id)
+            };
+            if let Some((_, response)) = batch.into_iter().rfind(matches_request) {
+                let is_unexpired = self.read().is_unexpired(group, &response);
+                return Ok(Ok(is_unexpired.then_some(response)));
+            }
+        }
+        Ok(Ok(None))
+    }
+}
+
+/// A page of stored responses, and the row id to resume after (`None` at the end).
+type ResponsePage = (Vec<DedupRecord>, Option<i64>);
+
+impl DedupTable {
+    /// Reads about `max_bytes` of a Raft group's unexpired responses from the rows following
+    /// `after`.
+    pub fn read_page(
+        &self,
+        connection: &Connection,
+        group: Partition,
+        after: i64,
+        max_bytes: usize,
+    ) -> rusqlite::Result<Result<ResponsePage, StoreError>> {
+        let _snapshot = connection.unchecked_transaction()?;
+        let mut select = connection.prepare_cached("SELECT answers FROM answers WHERE id = ?1")?;
+        let (rows, next) = self.read().candidate_rows(group, after);
+        let (mut responses, mut scanned_bytes, mut page_bytes) = (Vec::new(), 0, 0);
+        for row in rows {
+            // A missing row was either committed after this page's snapshot or garbage-collected.
+            let mut sql_row = select.query([row])?;
+            let Some(sql_row) = sql_row.next()? else { continue };
+            let bytes = sql_row.get_ref(0)?.as_blob()?;
+            let batch: ResponseBatch = match decode(&checksum_context(row), bytes) {
+                Ok(batch) => batch,
+                Err(corruption) => return Ok(Err(decode_error(row, &corruption))),
+            };
+            let (previous_len, average_bytes) = (responses.len(), bytes.len() / batch.len().max(1));
+            let index = self.read();
+            let group_responses =
+                batch.into_iter().filter(|(response_group, _)| *response_group == group);
+            let unexpired =
+                group_responses.filter(|(_, response)| index.is_unexpired(group, response));
+            responses.extend(unexpired.map(|(_, response)| response));
+            scanned_bytes += bytes.len();
+            page_bytes += (responses.len() - previous_len) * average_bytes;
+            if scanned_bytes >= MAX_PAGE_READ_BYTES || page_bytes > max_bytes {
+                return Ok(Ok((responses, Some(row))));
+            }
+        }
+        Ok(Ok((responses, next)))
+    }
+}
+
+/// Writer-side state for appending to and garbage-collecting the deduplication table.
+#[derive(Debug, Default)]
+pub struct DedupWriter {
+    next_row: i64,
+    gc_pass: Option<DedupGcPass>,
+    /// The number of expiry cutoff updates when the last garbage collection pass started.
+    cutoff_updates: u64,
+}
+
+/// Progress of a garbage collection pass that removes expired responses, oldest row first.
+#[derive(Debug, Default)]
+pub struct DedupGcPass {
+    /// Id of the last row that this garbage collection pass has visited.
+    last_visited_row: i64,
+    /// Id of the first corrupt row found and not yet deleted by this garbage collection pass.
+    corrupt_row: Option<i64>,
+}
+
+impl DedupWriter {
+    /// Creates a writer that appends after the last row of the deduplication table.
+    pub fn new(connection: &Connection) -> rusqlite::Result<Self> {
+        let last: Option<i64> =
+            connection.query_row("SELECT max(id) FROM answers", [], |row| row.get(0))?;
+        Ok(DedupWriter { next_row: last.unwrap_or_default() + 1, ..DedupWriter::default() })
+    }
+
+    /// Appends responses to the deduplication table, and incrementally garbage-collects expired
+    /// ones.
+    pub fn insert_responses(
+        &mut self,
+        statements: &mut PreparedStatements<'_>,
+        table: &DedupTable,
+        responses: &[(Partition, DedupRecord)],
+        buffer: &mut Vec<u8>,
+    ) -> rusqlite::Result<()> {
+        for batch in responses.chunks(MAX_RESPONSES_PER_ROW) {
+            let row = self.next_row;
+            encode(&checksum_context(row), &batch, buffer);
+            let insert = statements.insert_responses.get()?;
+            insert.execute((row, &buffer[..]))?;
+            self.next_row += 1;
+            // Index the row before the commit makes it visible to readers.
+            let mut index = table.write();
+            index.add_row(row, batch);
+            for (group, response) in batch {
+                index.add(table.hash(*group, response.request_id), row);
+            }
+            if self.gc_pass.is_none() && self.cutoff_updates != index.cutoff_updates {
+                self.cutoff_updates = index.cutoff_updates;
+                self.gc_pass = Some(DedupGcPass::default());
+            }
+            drop(index);
+            // Collect two old rows per new row. With only one, the pass would never catch up.
+            for _ in 0..2 {
+                if let Some(gc_pass) = &mut self.gc_pass
+                    && !gc_pass.collect_next_row(statements, table, buffer)?
+                {
+                    self.gc_pass = None;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl DedupGcPass {
+    /// Removes the expired responses from the next row, if more than half have expired. Returns
+    /// false at the end of the table.
+    pub fn collect_next_row(
+        &mut self,
+        statements: &mut PreparedStatements<'_>,
+        table: &DedupTable,
+        buffer: &mut Vec<u8>,
+    ) -> rusqlite::Result<bool> {
+        let next = statements.select_next_responses.get()?;
+        let next: Option<(i64, Vec<u8>)> = next
+            .query_row([self.last_visited_row], |row| Ok((row.get(0)?, row.get(1)?)))
+            .optional()?;
+        let Some((row, bytes)) = next else {
+            return Ok(false);
+        };
+        self.last_visited_row = row;
+        let Ok(batch) = decode::<ResponseBatch>(&checksum_context(row), &bytes) else {
+            self.corrupt_row = self.corrupt_row.or(Some(row));
+            return Ok(true);
+        };
+        let mut index = table.write();
+        let (live, expired): (ResponseBatch, ResponseBatch) =
+            batch.into_iter().partition(|(group, response)| index.is_unexpired(*group, response));
+        if expired.len() <= live.len() {
+            return Ok(true);
+        }
+        for (group, response) in &expired {
+            index.remove(table.hash(*group, response.request_id), row);
+        }
+        let connection = statements.connection;
+        if !live.is_empty() {
+            encode(&checksum_context(row), &live, buffer);
+            return connection
+                .prepare_cached("UPDATE answers SET answers = ?2 WHERE id = ?1")?
+                .execute((row, &buffer[..]))
+                .map(|_| true);
+        }
+        let expired_corrupt_row =
+            self.corrupt_row.take_if(|corrupt_id| *corrupt_id + CORRUPT_ROW_EXPIRY_DISTANCE <= row);
+        let mut delete = connection.prepare_cached("DELETE FROM answers WHERE id = ?1")?;
+        for row in expired_corrupt_row.into_iter().chain([row]) {
+            delete.execute([row])?;
+            index.remove_row(row);
+        }
+        Ok(true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paging_returns_each_row_of_the_group_exactly_once() {
+        let count = 3 * MAX_PAGE_SCANNED_ROWS as i64 - 1;
+        let rows = (1..=count).map(|row| (row, group_bit(Partition(row as u32 % 4))));
+        let index = DedupIndex { groups_by_row: rows.collect(), ..DedupIndex::default() };
+        let (mut returned_rows, mut next, mut pages) = (Vec::new(), Some(0), 0);
+        while let Some(after) = next {
+            let rows;
+            (rows, next) = index.candidate_rows(Partition(0), after);
+            returned_rows.extend(rows);
+            pages += 1;
+        }
+        assert!(returned_rows.into_iter().eq((4..=count).step_by(4)));
+        assert_eq!(pages, 3);
+    }
+}

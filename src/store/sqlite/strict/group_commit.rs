@@ -1,0 +1,42 @@
+//! Delays deferrable writes so that they share an fsync with later writes.
+//!
+//! A strict write needs two local commits: one appends the log entry, and one applies it after a
+//! majority has stored it. The client does not wait for the second, so it is batched with the next
+//! append, or committed alone after [`MAX_COMMIT_DELAY`]. It is always fsynced, because WAL
+//! corruption detection relies on that.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use crate::clock::Stopwatch;
+use crate::sqlite::queue::Queue;
+use crate::sqlite::write_path::batch::MAX_BATCH_BYTES;
+use crate::sqlite::write_path::writer::{MAX_WRITE_BATCH_SIZE, WriterJob};
+
+/// Maximum time that deferrable writes wait for a batch. Long enough to save most fsyncs, and short
+/// enough that few entries must be reapplied after a crash.
+const MAX_COMMIT_DELAY: Duration = Duration::from_millis(50);
+
+/// Adds queued jobs to the batch until one is not deferrable, the batch is full or the maximum
+/// delay has passed.
+pub fn wait_for_batch(queue: &Queue<WriterJob>, jobs: &mut VecDeque<WriterJob>) {
+    if !jobs.iter().all(|job| job.request.is_deferrable()) {
+        return;
+    }
+    let stopwatch = Stopwatch::start();
+    let mut bytes: usize = jobs.iter().map(|job| job.request.size_bytes()).sum();
+    while jobs.len() < MAX_WRITE_BATCH_SIZE && bytes < MAX_BATCH_BYTES {
+        let remaining = MAX_COMMIT_DELAY.checked_sub(Duration::from_nanos(stopwatch.elapsed_ns()));
+        let previous_len = jobs.len();
+        let received = remaining.is_some_and(|remaining| {
+            let max_jobs = MAX_WRITE_BATCH_SIZE - previous_len;
+            queue.pop_batch_timeout(remaining, max_jobs, jobs)
+        });
+        let mut new_jobs = jobs.range(previous_len..);
+        if !received || !new_jobs.all(|job| job.request.is_deferrable()) {
+            return;
+        }
+        let new_jobs = jobs.range(previous_len..);
+        bytes += new_jobs.map(|job| job.request.size_bytes()).sum::<usize>();
+    }
+}

@@ -1,0 +1,533 @@
+//! Stores the Raft logs and metadata of all groups in the strict store:
+//!
+//! ```text
+//! log(id, partition, place, entry)  entries of all groups in arrival order; `place` is the
+//!                                   log index, and row ids are indexed in memory
+//! groups(partition, state)          rarely changing state: see `GroupMetadata`
+//! applied(block, places)            applied index of each group
+//! answers(id, answers)              request deduplication table
+//! notes(…)                          change records
+//! ```
+//!
+//! Items use the same tables as in the main store. Compacted log entries are deleted in batches,
+//! because adjacent rows share pages.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use rusqlite::{Connection, OptionalExtension};
+use serde::{Deserialize, Serialize};
+
+use super::applied_index::{self, AppliedIndexTable, AppliedPosition};
+use super::encoding::{decode, encode};
+use crate::protocol::effect::StoreError;
+use crate::protocol::id::Partition;
+use crate::protocol::strict::derived::ActiveDerivations;
+use crate::protocol::strict::entry::{Entry, Index, Membership, Term};
+use crate::protocol::strict::storage::{
+    DroppedTables, GroupState, HardState, MissingState, StoredNode, TrackedTables,
+};
+use crate::row::RowDecodeError;
+use crate::sqlite::write_path::statements::PreparedStatements;
+use crate::strict::GroupRecord;
+
+pub const SCHEMA: &str = "
+    CREATE TABLE IF NOT EXISTS log(
+        id INTEGER PRIMARY KEY,
+        partition INTEGER NOT NULL,
+        place INTEGER NOT NULL,
+        entry BLOB NOT NULL);
+    CREATE TABLE IF NOT EXISTS groups(partition INTEGER PRIMARY KEY, state BLOB NOT NULL);
+    CREATE TABLE IF NOT EXISTS applied(block INTEGER PRIMARY KEY, places BLOB NOT NULL);
+    CREATE TABLE IF NOT EXISTS answers(id INTEGER PRIMARY KEY, answers BLOB NOT NULL);
+";
+
+/// SQL that inserts one Raft log entry.
+pub const INSERT_ENTRY_SQL: &str =
+    "INSERT INTO log(id, partition, place, entry) VALUES(?1, ?2, ?3, ?4)";
+
+/// Number of compacted log entries deleted per batch, which takes a few milliseconds.
+const DELETE_BATCH_SIZE: usize = 4_096;
+/// The log table is truncated and rewritten if no more than this many entries are live. That is
+/// cheaper than deleting four times as many rows.
+const MAX_REWRITTEN_ENTRIES: usize = DELETE_BATCH_SIZE / 4;
+const MAX_REWRITTEN_BYTES: usize = 2 << 20;
+/// Once this many bytes of log entries have accumulated, compacted entries are deleted without
+/// waiting for a full batch.
+const MAX_COMPACTED_BYTES: usize = 16 << 20;
+
+/// Key of the node's bootstrap record in the `meta` table.
+const BOOTSTRAP_RECORD_NAME: &str = "founding";
+
+/// The rarely changing state of a Raft group, stored in the `groups` table.
+#[derive(Serialize, Deserialize)]
+struct GroupMetadata {
+    hard_state: HardState,
+    members: Membership,
+    version_offset: u64,
+    dedup_cutoff_us: u64,
+    missing_state: Option<MissingState>,
+    change_feeds: TrackedTables,
+    dropped_tables: DroppedTables,
+    derivations: ActiveDerivations,
+}
+
+impl GroupMetadata {
+    /// Returns the index and term of the last applied entry, and the higher of the two stored
+    /// version offsets.
+    fn applied_and_offset(&self, position: Option<AppliedPosition>) -> ((Index, Term), u64) {
+        let (entry, offset) =
+            position.map_or(((0, 0), 0), |applied| (applied.last_applied, applied.version_offset));
+        (entry, offset.max(self.version_offset))
+    }
+}
+
+/// A Raft group's state and the row ids of its log entries.
+#[derive(Debug)]
+pub struct GroupLog {
+    pub group: GroupRecord,
+    /// Log index of the first entry in `row_ids`, or of the next entry if the log is empty.
+    pub first_index: Index,
+    /// The row id of each log entry, in log order.
+    row_ids: VecDeque<i64>,
+}
+
+impl GroupLog {
+    fn new(group: GroupRecord) -> Self {
+        GroupLog { first_index: group.state.applied.0 + 1, group, row_ids: VecDeque::new() }
+    }
+
+    /// Returns the index of the last log entry.
+    pub fn last_index(&self) -> Index {
+        self.first_index + self.row_ids.len() as Index - 1
+    }
+}
+
+/// In-memory state and log positions of all Raft groups in the store.
+///
+/// A rollback makes it stale, so it must then be [reloaded](load).
+#[derive(Debug, Default)]
+pub struct RaftLogStore {
+    pub groups: BTreeMap<Partition, GroupLog>,
+    pub applied_indexes: AppliedIndexTable,
+    next_row_id: i64,
+    /// Row ids of log entries that have been compacted but not deleted yet.
+    compacted_rows: Vec<i64>,
+    compacted_bytes: usize,
+}
+
+/// Encodes a log entry's group and index, which its checksum covers.
+fn checksum_context(group: Partition, index: Index) -> [u8; 12] {
+    let mut checksum_context = [0; 12];
+    checksum_context[..4].copy_from_slice(&group.0.to_le_bytes());
+    checksum_context[4..].copy_from_slice(&index.to_le_bytes());
+    checksum_context
+}
+
+fn decode_error(subject: &dyn std::fmt::Display, corruption: &RowDecodeError) -> StoreError {
+    let message = format!("{subject}: {corruption}");
+    match corruption.is_newer_format() {
+        true => StoreError::Io(message),
+        false => StoreError::Corrupt(message),
+    }
+}
+
+fn missing_entry_error(group: Partition, index: Index) -> StoreError {
+    let group = group.0;
+    StoreError::Corrupt(format!("log entry {index} of Raft group {group} is missing"))
+}
+
+/// Loads the metadata and log row ids of all Raft groups, without the entries. The inner error
+/// reports corruption.
+pub fn load(connection: &Connection) -> rusqlite::Result<Result<RaftLogStore, StoreError>> {
+    let applied_indexes = match applied_index::load(connection)? {
+        Ok(loaded) => loaded,
+        Err(corruption) => {
+            return Ok(Err(decode_error(&"applied indexes of Raft groups", &corruption)));
+        }
+    };
+    let mut logs = RaftLogStore { applied_indexes, ..RaftLogStore::default() };
+    let mut select = connection.prepare("SELECT partition, state FROM groups")?;
+    let mut rows = select.query([])?;
+    while let Some(row) = rows.next()? {
+        let group = Partition(row.get(0)?);
+        let decoded = decode(&group.0.to_le_bytes(), row.get_ref(1)?.as_blob()?);
+        let metadata: GroupMetadata = match decoded {
+            Ok(metadata) => metadata,
+            Err(corruption) => {
+                let subject = format!("metadata of Raft group {}", group.0);
+                return Ok(Err(decode_error(&subject, &corruption)));
+            }
+        };
+        let (applied, version_offset) =
+            metadata.applied_and_offset(logs.applied_indexes.get(group));
+        let state = GroupState {
+            members: metadata.members,
+            version_offset,
+            dedup_horizon_us: metadata.dedup_cutoff_us,
+            applied,
+            tracked_tables: metadata.change_feeds,
+            dropped_tables: metadata.dropped_tables,
+            derivations: metadata.derivations,
+        };
+        let log = GroupLog::new(GroupRecord {
+            hard_state: metadata.hard_state,
+            state,
+            missing_state: metadata.missing_state,
+            last_commit_number: 0,
+        });
+        logs.groups.insert(group, log);
+    }
+    let mut select = connection.prepare("SELECT id, partition, place FROM log ORDER BY id")?;
+    let mut rows = select.query([])?;
+    while let Some(row) = rows.next()? {
+        let (id, group) = (row.get(0)?, Partition(row.get(1)?));
+        let index = row.get::<_, i64>(2)?.cast_unsigned();
+        logs.next_row_id = id;
+        let Some(log) = logs.groups.get_mut(&group) else {
+            return Ok(Err(missing_entry_error(group, 0)));
+        };
+        if log.row_ids.is_empty() {
+            log.first_index = index;
+        }
+        if index != log.last_index() + 1 || log.first_index > log.group.state.applied.0 + 1 {
+            return Ok(Err(missing_entry_error(group, log.last_index() + 1)));
+        }
+        log.row_ids.push_back(id);
+    }
+    logs.next_row_id += 1;
+    let incomplete =
+        logs.groups.iter().find(|(_, log)| log.last_index() < log.group.state.applied.0);
+    if let Some((group, log)) = incomplete {
+        return Ok(Err(missing_entry_error(*group, log.last_index() + 1)));
+    }
+    Ok(Ok(logs))
+}
+
+/// Returns whether any Raft group with readable metadata has more than one voter.
+pub fn has_peers(connection: &Connection) -> rusqlite::Result<bool> {
+    let mut select = connection.prepare("SELECT partition, state FROM groups")?;
+    let mut rows = select.query([])?;
+    while let Some(row) = rows.next()? {
+        let group: u32 = row.get(0)?;
+        let metadata = decode::<GroupMetadata>(&group.to_le_bytes(), row.get_ref(1)?.as_blob()?);
+        if metadata.is_ok_and(|metadata| metadata.members.voters.len() > 1) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Reads a Raft group's state from the connection's snapshot, or `None` if the group does not
+/// exist. The inner error reports corruption.
+pub fn read_group_state(
+    connection: &Connection,
+    group: Partition,
+) -> rusqlite::Result<Result<Option<GroupState>, StoreError>> {
+    let mut select = connection.prepare_cached("SELECT state FROM groups WHERE partition = ?1")?;
+    let metadata: Option<Vec<u8>> = select.query_row([group.0], |row| row.get(0)).optional()?;
+    let position = applied_index::read(connection, group)?;
+    let Some(metadata) = metadata else {
+        return Ok(Ok(None));
+    };
+    let read = || -> Result<GroupState, RowDecodeError> {
+        let metadata: GroupMetadata = decode(&group.0.to_le_bytes(), &metadata)?;
+        let (applied, version_offset) = metadata.applied_and_offset(position?);
+        Ok(GroupState {
+            members: metadata.members,
+            version_offset,
+            dedup_horizon_us: metadata.dedup_cutoff_us,
+            applied,
+            tracked_tables: metadata.change_feeds,
+            dropped_tables: metadata.dropped_tables,
+            derivations: metadata.derivations,
+        })
+    };
+    let subject = format!("metadata of Raft group {}", group.0);
+    Ok(read().map(Some).map_err(|corruption| decode_error(&subject, &corruption)))
+}
+
+impl RaftLogStore {
+    /// Replaces the bootstrap record and creates the Raft groups that do not exist yet.
+    pub fn bootstrap(
+        &mut self,
+        connection: &Connection,
+        bootstrap_record: &Bytes,
+        groups: &[(Partition, Membership)],
+        offset: u64,
+    ) -> rusqlite::Result<()> {
+        let mut buffer = Vec::new();
+        encode(BOOTSTRAP_RECORD_NAME.as_bytes(), bootstrap_record, &mut buffer);
+        connection
+            .prepare_cached("INSERT OR REPLACE INTO meta(name, bytes) VALUES(?1, ?2)")?
+            .execute((BOOTSTRAP_RECORD_NAME, &buffer[..]))?;
+        for (group, members) in groups {
+            if !self.groups.contains_key(group) {
+                let log = GroupLog::new(GroupRecord::bootstrap(members.clone(), offset));
+                self.groups.insert(*group, log);
+                self.persist_metadata(connection, *group, &mut buffer)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes a Raft group's row in the `groups` table.
+    pub fn persist_metadata(
+        &self,
+        connection: &Connection,
+        group: Partition,
+        buffer: &mut Vec<u8>,
+    ) -> rusqlite::Result<()> {
+        let GroupRecord {
+            hard_state,
+            state:
+                GroupState {
+                    members,
+                    version_offset,
+                    dedup_horizon_us: dedup_cutoff_us,
+                    applied: _,
+                    tracked_tables: change_feeds,
+                    dropped_tables,
+                    derivations,
+                },
+            missing_state,
+            last_commit_number: _,
+        } = self.groups[&group].group.clone();
+        let metadata = GroupMetadata {
+            hard_state,
+            members,
+            version_offset,
+            dedup_cutoff_us,
+            missing_state,
+            change_feeds,
+            dropped_tables,
+            derivations,
+        };
+        encode(&group.0.to_le_bytes(), &metadata, buffer);
+        connection
+            .prepare_cached("INSERT OR REPLACE INTO groups(partition, state) VALUES(?1, ?2)")?
+            .execute((group.0, &buffer[..]))
+            .map(drop)
+    }
+
+    /// Marks all Raft groups as needing their deduplication table from peers. Returns false,
+    /// without changing anything, if any group has a single voter.
+    pub fn mark_responses_missing(&mut self, connection: &Connection) -> rusqlite::Result<bool> {
+        if self.groups.values().any(|log| log.group.state.members.voters.len() == 1) {
+            return Ok(false);
+        }
+        for log in self.groups.values_mut() {
+            let catch_up_index = match &log.group.missing_state {
+                None => log.group.state.applied.0,
+                Some(MissingState::Entries { catch_up_index }) => *catch_up_index,
+                Some(_) => continue,
+            };
+            log.group.missing_state = Some(MissingState::DedupRecords { catch_up_index });
+        }
+        for group in self.groups.keys() {
+            self.persist_metadata(connection, *group, &mut Vec::new())?;
+        }
+        Ok(true)
+    }
+
+    /// Appends entries to a group's log, first truncating any conflicting suffix (Ongaro's thesis,
+    /// §3.5). The log must contain all preceding entries.
+    pub fn append(
+        &mut self,
+        statements: &mut PreparedStatements<'_>,
+        group: Partition,
+        entries: &[Arc<Entry>],
+        buffer: &mut Vec<u8>,
+    ) -> rusqlite::Result<()> {
+        let (Some(first), Some(log)) = (entries.first(), self.groups.get_mut(&group)) else {
+            return Ok(());
+        };
+        let retained_count = (first.index - log.first_index) as usize;
+        for id in log.row_ids.drain(retained_count..) {
+            statements.connection.prepare_cached("DELETE FROM log WHERE id = ?1")?.execute([id])?;
+        }
+        let insert = statements.insert_log_entry.get()?;
+        for entry in entries {
+            encode(&checksum_context(group, entry.index), &**entry, buffer);
+            let index = entry.index.cast_signed();
+            insert.execute((self.next_row_id, group.0, index, &buffer[..]))?;
+            log.row_ids.push_back(self.next_row_id);
+            self.next_row_id += 1;
+        }
+        Ok(())
+    }
+
+    /// Discards the log up to a snapshot's `index`, and also the later entries unless `keep_suffix`
+    /// is set (Ongaro's thesis, §5.1). Deletes the rows immediately, so that the stored log has no
+    /// gap.
+    pub fn reset_to_snapshot(
+        &mut self,
+        connection: &Connection,
+        group: Partition,
+        index: Index,
+        keep_suffix: bool,
+    ) -> rusqlite::Result<()> {
+        let Some(log) = self.groups.get_mut(&group) else {
+            return Ok(());
+        };
+        let first = index + 1;
+        let count = match keep_suffix {
+            true => (first.saturating_sub(log.first_index) as usize).min(log.row_ids.len()),
+            false => log.row_ids.len(),
+        };
+        self.compacted_rows.extend(log.row_ids.drain(..count));
+        log.first_index = first;
+        while !self.compacted_rows.is_empty() {
+            self.delete_compacted_rows(connection)?;
+        }
+        Ok(())
+    }
+
+    /// Compacts a group's applied log entries below `before`. Their rows are deleted once a batch
+    /// has accumulated.
+    pub fn compact(
+        &mut self,
+        connection: &Connection,
+        group: Partition,
+        before: Index,
+        bytes: usize,
+    ) -> rusqlite::Result<()> {
+        self.compacted_bytes += bytes;
+        if let Some(log) = self.groups.get_mut(&group) {
+            let before = before.min(log.group.state.applied.0 + 1);
+            let count = before.saturating_sub(log.first_index) as usize;
+            self.compacted_rows.extend(log.row_ids.drain(..count));
+            log.first_index += count as Index;
+        }
+        let is_due = self.compacted_rows.len() >= DELETE_BATCH_SIZE
+            || (self.compacted_bytes >= MAX_COMPACTED_BYTES && !self.compacted_rows.is_empty());
+        if is_due && !self.try_rewrite_table(connection)? {
+            self.delete_compacted_rows(connection)?;
+        }
+        Ok(())
+    }
+
+    /// Removes all compacted entries by truncating the table and reinserting the live ones. Returns
+    /// false if that is not worthwhile. SQLite rewrites each page from which it deletes a row, but
+    /// no page of a truncated table.
+    fn try_rewrite_table(&mut self, connection: &Connection) -> rusqlite::Result<bool> {
+        let count: usize = self.groups.values().map(|log| log.row_ids.len()).sum();
+        let is_single_batch =
+            (DELETE_BATCH_SIZE..2 * DELETE_BATCH_SIZE).contains(&self.compacted_rows.len());
+        if count > MAX_REWRITTEN_ENTRIES || !is_single_batch {
+            return Ok(false);
+        }
+        let mut select = connection.prepare_cached("SELECT entry FROM log WHERE id = ?1")?;
+        let (mut live_entries, mut bytes) = (Vec::with_capacity(count), 0);
+        for (group, log) in &self.groups {
+            for (id, index) in log.row_ids.iter().zip(log.first_index..) {
+                let result = select.query_row([id], |row| row.get::<_, Vec<u8>>(0));
+                // Skip the rewrite if an entry is missing. The corruption is reported when that
+                // entry is read.
+                let Some(entry) = result.optional()? else {
+                    return Ok(false);
+                };
+                bytes += entry.len();
+                if bytes > MAX_REWRITTEN_BYTES {
+                    return Ok(false);
+                }
+                live_entries.push((*id, group.0, index.cast_signed(), entry));
+            }
+        }
+        live_entries.sort_unstable_by_key(|(id, ..)| *id);
+        connection.prepare_cached("DELETE FROM log")?.execute([])?;
+        let mut insert = connection.prepare_cached(INSERT_ENTRY_SQL)?;
+        for row in live_entries {
+            insert.execute(row)?;
+        }
+        self.compacted_rows.clear();
+        self.compacted_bytes = 0;
+        Ok(true)
+    }
+
+    /// Deletes one batch of compacted log entries, oldest first, so that a crash leaves no gap in
+    /// any group's log.
+    fn delete_compacted_rows(&mut self, connection: &Connection) -> rusqlite::Result<()> {
+        self.compacted_bytes = 0;
+        self.compacted_rows.sort_unstable();
+        let count = self.compacted_rows.len().min(DELETE_BATCH_SIZE);
+        let mut delete = connection.prepare_cached("DELETE FROM log WHERE id BETWEEN ?1 AND ?2")?;
+        for run in self.compacted_rows[..count].chunk_by(|id, next| *next == id + 1) {
+            delete.execute((run[0], run[run.len() - 1]))?;
+        }
+        self.compacted_rows.drain(..count);
+        Ok(())
+    }
+
+    /// Reads log entries starting at `from`, up to `max_bytes` but at least one. Returns no entries
+    /// if `from` has been compacted.
+    pub fn read_entries(
+        &self,
+        connection: &Connection,
+        group: Partition,
+        from: Index,
+        max_bytes: usize,
+    ) -> rusqlite::Result<Result<Vec<Entry>, StoreError>> {
+        let Some(log) = self.groups.get(&group) else {
+            return Ok(Err(crate::strict::unknown_group_error(group)));
+        };
+        let Some(skipped) = from.checked_sub(log.first_index) else {
+            return Ok(Ok(Vec::new()));
+        };
+        let mut select = connection.prepare_cached("SELECT entry FROM log WHERE id = ?1")?;
+        let (mut entries, mut bytes) = (Vec::new(), 0);
+        for (id, index) in log.row_ids.iter().skip(skipped as usize).zip(from..) {
+            let mut rows = select.query([id])?;
+            let Some(row) = rows.next()? else {
+                return Ok(Err(missing_entry_error(group, index)));
+            };
+            let encoded = row.get_ref(0)?.as_blob()?;
+            bytes += encoded.len();
+            if bytes > max_bytes && !entries.is_empty() {
+                break;
+            }
+            match decode(&checksum_context(group, index), encoded) {
+                Ok(entry) => entries.push(entry),
+                Err(corruption) => {
+                    let subject = format!("log entry {index} of Raft group {}", group.0);
+                    return Ok(Err(decode_error(&subject, &corruption)));
+                }
+            }
+        }
+        Ok(Ok(entries))
+    }
+
+    /// Reads the bootstrap record, and each Raft group's state and unapplied entries, for node
+    /// startup.
+    pub fn stored_node(
+        &self,
+        connection: &Connection,
+        store_id: u64,
+    ) -> rusqlite::Result<Result<StoredNode, StoreError>> {
+        let bootstrap_record: Option<Vec<u8>> = connection
+            .query_row("SELECT bytes FROM meta WHERE name = ?1", [BOOTSTRAP_RECORD_NAME], |row| {
+                row.get(0)
+            })
+            .optional()?;
+        let bootstrap_record =
+            bootstrap_record.map(|bytes| decode(BOOTSTRAP_RECORD_NAME.as_bytes(), &bytes));
+        let bootstrap_record = match bootstrap_record.transpose() {
+            Ok(bootstrap_record) => bootstrap_record,
+            Err(corruption) => {
+                return Ok(Err(decode_error(&"bootstrap record", &corruption)));
+            }
+        };
+        let mut groups = Vec::new();
+        for (partition, log) in &self.groups {
+            let first_unapplied = log.group.state.applied.0 + 1;
+            let unapplied =
+                match self.read_entries(connection, *partition, first_unapplied, usize::MAX)? {
+                    Ok(unapplied) => unapplied,
+                    Err(error) => return Ok(Err(error)),
+                };
+            groups.push(log.group.to_stored_group(*partition, log.first_index, unapplied));
+        }
+        Ok(Ok(StoredNode { store_id, bootstrap_record, groups }))
+    }
+}

@@ -1,0 +1,441 @@
+//! Executes the writes of Raft groups inside the writer's transaction.
+//!
+//! Guarantees: a write that is invalid for its group is rejected without failing the rest of the
+//! batch. An item modified by several log entries in one transaction is written only once.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use rusqlite::Connection;
+
+use super::applied_index::AppliedPosition;
+use super::change_records;
+use super::dedup::DedupWriter;
+use super::encoding::encode_item;
+use super::expiry::ExpiryIndex;
+use super::gc::GcProgress;
+use super::raft_log::{self, RaftLogStore};
+use crate::protocol::changes::ChangeRetention;
+use crate::protocol::effect::{StoreError, StoreReply, StoreResult};
+use crate::protocol::id::{ItemKey, Partition};
+use crate::protocol::strict::apply;
+use crate::protocol::strict::entry::{Change, DedupRecord, Entry, Membership, Write};
+use crate::protocol::strict::request::{Item, Version};
+use crate::protocol::strict::storage::{
+    ChangeRecord, Commit, SnapshotUpdate, StoredNode, StrictStoreReply,
+};
+use crate::sqlite::SharedState;
+use crate::sqlite::unindexed::{UnindexedRow as UnindexedEntry, UnindexedRows};
+use crate::sqlite::write_path::statements::WriterState;
+use crate::strict::{GroupRecord, entry_size_bytes, unknown_group_error};
+
+/// A write queued for the strict store's writer thread.
+pub enum StrictWrite {
+    Bootstrap {
+        bootstrap: Bytes,
+        groups: Vec<(Partition, Membership)>,
+        offset: u64,
+    },
+    Commit {
+        commit: Commit,
+        /// Approximate size of the commit. Cached because it is needed several times and summing
+        /// the entries is slow.
+        bytes: usize,
+    },
+    /// Deletes change records that are past their retention period.
+    ExpireChangeRecords(ChangeRetention),
+    /// Runs one step of garbage collection of expired responses and orphaned change records.
+    CollectGarbage,
+}
+
+impl StrictWrite {
+    /// Wraps a Raft group's commit and computes its size.
+    pub fn commit(commit: Commit) -> Self {
+        let entries = commit.append.iter().chain(&commit.apply);
+        let bytes: usize = entries.map(|entry| entry_size_bytes(entry)).sum();
+        let snapshot_chunk = commit.snapshot_update.as_ref();
+        let bytes =
+            bytes + snapshot_chunk.map_or(0, |snapshot_chunk| snapshot_chunk_bytes(snapshot_chunk));
+        StrictWrite::Commit { commit, bytes }
+    }
+
+    /// Returns the write's approximate size in memory.
+    pub fn size_bytes(&self) -> usize {
+        match self {
+            StrictWrite::Bootstrap { bootstrap, groups, .. } => {
+                bootstrap.len() + groups.len() * 200
+            }
+            StrictWrite::Commit { bytes, .. } => *bytes,
+            StrictWrite::ExpireChangeRecords(retention) => retention.tables.len() * 16,
+            StrictWrite::CollectGarbage => 0,
+        }
+    }
+
+    /// Returns whether the write adds values and may therefore be rejected on a nearly full disk.
+    /// Applying logged entries is always allowed, or the log could never be compacted.
+    pub fn adds_values(&self) -> bool {
+        let StrictWrite::Commit { commit, .. } = self else {
+            return false;
+        };
+        let is_put = |entry: &Arc<Entry>| {
+            let mut writes = entry.command.writes().iter();
+            writes.any(|write| matches!(write.change, Change::Put { .. }))
+        };
+        let snapshot_chunk = commit.snapshot_update.as_ref();
+        commit.append.iter().any(is_put)
+            || snapshot_chunk.is_some_and(|snapshot_chunk| !snapshot_chunk.items.is_empty())
+    }
+
+    /// Returns whether the write may be delayed to share an fsync with later writes.
+    pub fn is_deferrable(&self) -> bool {
+        match self {
+            StrictWrite::Commit { commit, .. } => commit.can_defer_sync,
+            StrictWrite::ExpireChangeRecords(_) | StrictWrite::CollectGarbage => true,
+            StrictWrite::Bootstrap { .. } => false,
+        }
+    }
+}
+
+/// Returns the approximate size of a snapshot chunk in memory.
+fn snapshot_chunk_bytes(snapshot_chunk: &SnapshotUpdate) -> usize {
+    let items = snapshot_chunk.items.iter();
+    let items = items.map(|(key, item)| key.as_bytes().len() + item.value.len() + 200);
+    let other_count = snapshot_chunk.deleted_keys.len()
+        + snapshot_chunk.dedup_records.len()
+        + snapshot_chunk.change_records.len();
+    items.sum::<usize>() + 100 * other_count
+}
+
+/// State that the strict store's writer keeps between transactions.
+#[derive(Debug)]
+pub struct StrictWriterState {
+    pub(super) logs: RaftLogStore,
+    dedup_writer: DedupWriter,
+    expiry_index: ExpiryIndex,
+    /// The Raft group at which expiry of change records resumes.
+    next_retention_group: u32,
+    pub(super) gc: GcProgress,
+}
+
+impl StrictWriterState {
+    /// Loads the writer's state from the database. The inner error reports corruption.
+    pub fn load(connection: &Connection) -> rusqlite::Result<Result<Self, StoreError>> {
+        let dedup_writer = DedupWriter::new(connection)?;
+        let logs = raft_log::load(connection)?;
+        let expiry_index = ExpiryIndex::load(connection)?;
+        Ok(logs.map(|logs| StrictWriterState {
+            logs,
+            dedup_writer,
+            expiry_index,
+            next_retention_group: 0,
+            gc: GcProgress::default(),
+        }))
+    }
+
+    /// Returns the change record for an applied write, or `None` if the table's change feed is off
+    /// or the update is not a write.
+    fn change_record(&self, group: Partition, update: &RowUpdate) -> Option<ChangeRecord> {
+        let RowUpdate::Written(write, version) = update else {
+            return None;
+        };
+        let group = &self.logs.groups.get(&group)?.group;
+        group.state.tracked_tables.get(&write.key.table())?;
+        Some(ChangeRecord::from_write(write, *version))
+    }
+
+    /// Marks all Raft groups as needing their deduplication table from peers. Returns false if any
+    /// group has no peers.
+    pub fn mark_responses_missing(&mut self, connection: &Connection) -> rusqlite::Result<bool> {
+        self.logs.mark_responses_missing(connection)
+    }
+
+    /// Returns each Raft group's expiry cutoff for deduplicated responses.
+    pub fn dedup_cutoffs(&self) -> Vec<(Partition, u64)> {
+        let groups = self.logs.groups.iter();
+        groups.map(|(group, group_log)| (*group, group_log.group.state.dedup_horizon_us)).collect()
+    }
+
+    /// Reads the bootstrap record and the state of all Raft groups for node startup.
+    pub fn stored_node(
+        &self,
+        connection: &Connection,
+        store_id: u64,
+    ) -> rusqlite::Result<Result<StoredNode, StoreError>> {
+        self.logs.stored_node(connection, store_id)
+    }
+
+    /// Reads about `max_bytes` of a group's Raft log starting at `from`, as a store reply.
+    pub fn read_log_entries(
+        &self,
+        connection: &Connection,
+        group: Partition,
+        from: u64,
+        max_bytes: usize,
+    ) -> rusqlite::Result<StoreResult> {
+        let result = self.logs.read_entries(connection, group, from, max_bytes)?;
+        Ok(result.map(|entries| StoreReply::Strict(StrictStoreReply::Entries(entries))))
+    }
+}
+
+/// A pending update of a strict-table item's row.
+enum RowUpdate {
+    /// The row is the result of this write, applied at this item version.
+    Written(Arc<Write>, Version),
+    /// The row is copied from another member's snapshot.
+    FromSnapshot(Item),
+    Deleted,
+}
+
+impl RowUpdate {
+    /// Marks the row as repaired if it is being replaced from a snapshot.
+    fn record_repair(&self, shared: &SharedState, partition: Partition, key: &ItemKey) {
+        if let RowUpdate::FromSnapshot(_) = self {
+            shared.record_repaired_row(partition, key);
+        }
+    }
+
+    /// Returns the item's new state, or `None` if its row is deleted.
+    fn item(&self) -> Option<Item> {
+        match self {
+            RowUpdate::Written(write, version) => write.resulting_item(*version).flatten(),
+            RowUpdate::FromSnapshot(item) => Some(item.clone()),
+            RowUpdate::Deleted => None,
+        }
+    }
+}
+
+/// The effects of the Raft log entries applied in one transaction, buffered until it commits.
+#[derive(Default)]
+pub struct StrictBatch {
+    /// The latest pending update of each item.
+    items: BTreeMap<(Partition, ItemKey), RowUpdate>,
+    responses: Vec<(Partition, DedupRecord)>,
+    /// Change records received in snapshot chunks.
+    change_records: Vec<(Partition, Vec<ChangeRecord>)>,
+    /// The Raft groups that applied entries, with their new applied positions, in order of
+    /// application.
+    advanced_groups: Vec<(Partition, AppliedPosition)>,
+    /// New response expiry cutoffs of Raft groups that were bootstrapped or expired responses.
+    pub dedup_cutoffs: Vec<(Partition, u64)>,
+}
+
+/// The strict-table rows that a transaction inserts and deletes.
+#[derive(Default)]
+pub struct StrictRowChanges {
+    pub inserted: Vec<UnindexedEntry>,
+    /// Row id, partition and key of each row to delete.
+    pub deleted: Vec<(i64, Partition, ItemKey)>,
+    pub had_index_miss: bool,
+}
+
+impl StrictBatch {
+    /// Executes a write. Item updates are buffered until [`StrictBatch::flush`].
+    pub fn execute(
+        &mut self,
+        change: &StrictWrite,
+        writer: &mut WriterState<'_>,
+        shared: &SharedState,
+    ) -> rusqlite::Result<StoreResult> {
+        if let Err(error) = writer.strict_state()? {
+            return Ok(Err(error));
+        }
+        let WriterState { statements, strict_state: Some(groups), buffer, .. } = writer else {
+            unreachable!("the writer state was just loaded");
+        };
+        let done = Ok(Ok(StoreReply::Strict(StrictStoreReply::Done)));
+        let (commit, bytes) = match change {
+            StrictWrite::Commit { commit, bytes } => (commit, *bytes),
+            StrictWrite::Bootstrap { bootstrap, groups: new_groups, offset } => {
+                let logs = &mut groups.logs;
+                logs.bootstrap(statements.connection, bootstrap, new_groups, *offset)?;
+                self.dedup_cutoffs = groups.dedup_cutoffs();
+                return done;
+            }
+            StrictWrite::ExpireChangeRecords(retention) => {
+                let StrictWriterState { logs, next_retention_group, .. } = groups;
+                change_records::expire_records(
+                    statements.connection,
+                    logs,
+                    next_retention_group,
+                    retention,
+                )?;
+                return done;
+            }
+            StrictWrite::CollectGarbage => {
+                let has_more = groups.collect_garbage(statements, &shared.dedup_table, buffer)?;
+                let more = Ok(Ok(StoreReply::Strict(StrictStoreReply::MoreGarbage)));
+                return if has_more { more } else { done };
+            }
+        };
+        let group = commit.group;
+        let Some(group_log) = groups.logs.groups.get_mut(&group) else {
+            return Ok(Err(unknown_group_error(group)));
+        };
+        if let Err(error) = group_log.group.validate_commit(commit, group_log.last_index()) {
+            return Ok(Err(error));
+        }
+        let metadata_changed = self.apply(&mut group_log.group, commit);
+        let logs = &mut groups.logs;
+        if metadata_changed {
+            logs.persist_metadata(statements.connection, group, buffer)?;
+        }
+        let snapshot_chunk = commit.snapshot_update.as_ref();
+        if let Some((state, keep_log)) =
+            snapshot_chunk.and_then(|snapshot_chunk| snapshot_chunk.state.as_ref())
+        {
+            logs.reset_to_snapshot(statements.connection, group, state.applied.0, *keep_log)?;
+        }
+        logs.append(statements, group, &commit.append, buffer)?;
+        logs.compact(statements.connection, group, commit.compact_before, bytes)?;
+        done
+    }
+
+    /// Applies a commit to the group's state, and buffers its item updates and responses. Returns
+    /// whether the group's metadata row must be rewritten.
+    fn apply(&mut self, group: &mut GroupRecord, commit: &Commit) -> bool {
+        let partition = commit.group;
+        let mut metadata_changed = commit.hard_state.is_some() || commit.snapshot_update.is_some();
+        group.hard_state = commit.hard_state.unwrap_or(group.hard_state);
+        let old_cutoff_us = group.state.dedup_horizon_us;
+        if let Some(snapshot_chunk) = &commit.snapshot_update {
+            group.install_snapshot_chunk(snapshot_chunk);
+            self.install_snapshot_chunk(partition, snapshot_chunk);
+        }
+        for entry in &commit.apply {
+            let applied = group.apply(entry);
+            metadata_changed |= applied.changes_metadata();
+            if let apply::ApplyEffect::Drop(dropped) = applied {
+                let deleted = dropped.keys.iter();
+                let deleted = deleted.map(|key| ((partition, key.clone()), RowUpdate::Deleted));
+                self.items.extend(deleted);
+            }
+            for (write, version) in applied.writes() {
+                if !matches!(write.change, Change::Keep) {
+                    let item = (partition, write.key.clone());
+                    let update = RowUpdate::Written(write.clone(), version);
+                    self.items.insert(item, update);
+                }
+                let response = write.record_to_store().cloned();
+                self.responses.extend(response.map(|response| (partition, response)));
+            }
+        }
+        if group.state.dedup_horizon_us != old_cutoff_us {
+            self.dedup_cutoffs.push((partition, group.state.dedup_horizon_us));
+        }
+        if !commit.apply.is_empty() || commit.snapshot_update.is_some() {
+            self.advanced_groups.push((partition, AppliedPosition::from_group(group)));
+        }
+        metadata_changed
+    }
+
+    /// Buffers the items, responses and change records of a snapshot chunk.
+    fn install_snapshot_chunk(&mut self, group: Partition, snapshot_chunk: &SnapshotUpdate) {
+        let deleted = snapshot_chunk.deleted_keys.iter().map(|key| (key, RowUpdate::Deleted));
+        let items = snapshot_chunk.items.iter();
+        let items = items.map(|(key, item)| (key, RowUpdate::FromSnapshot(item.clone())));
+        for (key, update) in deleted.chain(items) {
+            self.items.insert((group, key.clone()), update);
+        }
+        let responses = snapshot_chunk.dedup_records.iter().cloned();
+        self.responses.extend(responses.map(|response| (group, response)));
+        if !snapshot_chunk.change_records.is_empty() {
+            self.change_records.push((group, snapshot_chunk.change_records.clone()));
+        }
+    }
+
+    /// Writes the change records received in snapshots, and new ones for tables that have a change
+    /// feed.
+    fn write_change_records(&mut self, writer: &WriterState<'_>) -> rusqlite::Result<()> {
+        let connection = writer.statements.connection;
+        for (group, records) in std::mem::take(&mut self.change_records) {
+            change_records::write(connection, group, &records)?;
+        }
+        let Some(groups) = &writer.strict_state else {
+            return Ok(());
+        };
+        for ((group, _), update) in &self.items {
+            change_records::write(connection, *group, &groups.change_record(*group, update))?;
+        }
+        Ok(())
+    }
+
+    /// Writes the buffered item rows, change records, deduplicated responses and applied indexes.
+    pub fn flush(
+        &mut self,
+        writer: &mut WriterState<'_>,
+        unindexed: &UnindexedRows,
+        shared: &SharedState,
+    ) -> rusqlite::Result<StrictRowChanges> {
+        let mut rows = StrictRowChanges::default();
+        if self.advanced_groups.is_empty() {
+            // No Raft group applied an entry in this transaction.
+            return Ok(rows);
+        }
+        self.write_change_records(writer)?;
+        for ((partition, key), update) in std::mem::take(&mut self.items) {
+            let row_id = match unindexed.row_id(partition, &key) {
+                None if unindexed.is_absent_from_index(partition, &key) => None,
+                None => {
+                    let find = writer.statements.select_row_id.get()?;
+                    let mut matches = find.query((partition.0, key.as_bytes()))?;
+                    let row_id: Option<i64> = matches.next()?.map(|row| row.get(0)).transpose()?;
+                    rows.had_index_miss |= row_id.is_none();
+                    row_id
+                }
+                row_id => row_id,
+            };
+            let Some(item) = update.item() else {
+                shared.large_rows.record_write(&key, 0);
+                if let (Some(id), Some(groups)) = (row_id, &mut writer.strict_state) {
+                    groups.expiry_index.set(writer.statements.connection, id, None)?;
+                }
+                rows.deleted.extend(row_id.map(|id| (id, partition, key)));
+                continue;
+            };
+            update.record_repair(shared, partition, &key);
+            let id = row_id.unwrap_or(writer.next_row_id);
+            if let Some(groups) = &mut writer.strict_state {
+                let connection = writer.statements.connection;
+                groups.expiry_index.set(connection, id, item.expires_at_us)?;
+            }
+            encode_item(&key, &item, &mut writer.buffer);
+            let row = &writer.buffer[..];
+            shared.large_rows.record_write(&key, row.len());
+            let statements = &mut writer.statements;
+            if row_id.is_some() && statements.update_row.get()?.execute((id, row))? == 1 {
+                continue;
+            }
+            // Insert a new row, or recreate a lost row under the id that the index still has for
+            // it.
+            let insert = statements.insert_row.get()?;
+            insert.execute((id, partition.0, key.as_bytes(), row))?;
+            if row_id.is_none() {
+                writer.next_row_id += 1;
+                rows.inserted.push(UnindexedEntry {
+                    partition,
+                    key,
+                    id,
+                    bytes: u32::try_from(row.len()).unwrap_or(u32::MAX),
+                });
+            }
+        }
+        if let Some(groups) = &mut writer.strict_state {
+            let (statements, buffer) = (&mut writer.statements, &mut writer.buffer);
+            let dedup_writer = &mut groups.dedup_writer;
+            dedup_writer.insert_responses(
+                statements,
+                &shared.dedup_table,
+                &self.responses,
+                buffer,
+            )?;
+            let advanced_groups = std::mem::take(&mut self.advanced_groups);
+            (groups.logs.applied_indexes).persist(
+                statements.connection,
+                &advanced_groups,
+                buffer,
+            )?;
+        }
+        Ok(rows)
+    }
+}

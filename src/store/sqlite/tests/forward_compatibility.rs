@@ -1,0 +1,78 @@
+//! Tests of rows written by a newer release, which are intact but cannot be decoded.
+
+use super::*;
+use crate::protocol::replica::Mutation;
+use crate::suite::peer_delta;
+
+/// Rewrites a row with a future format version and a valid checksum.
+fn set_future_format_version(dir: &TempDir, key: &ItemKey) {
+    let connection = external_connection(dir, 0);
+    let mut bytes: Vec<u8> = connection
+        .query_row("SELECT row FROM items WHERE key = ?1", [key.as_bytes()], |row| row.get(0))
+        .expect("the row is there");
+    bytes[0] = 99;
+    let checksum = crc32c::crc32c_append(crc32c::crc32c(key.as_bytes()), &[99]);
+    let checksum = crc32c::crc32c_append(checksum, &bytes[5..]);
+    bytes[1..5].copy_from_slice(&checksum.to_le_bytes());
+    let changed =
+        connection.execute("UPDATE items SET row = ?2 WHERE key = ?1", (key.as_bytes(), bytes));
+    assert_eq!(changed, Ok(1));
+}
+
+#[test]
+fn row_from_newer_release_is_reported_and_preserved() {
+    let dir = dir();
+    let store = open(&dir, 1);
+    put(&*store, 0, "a", "one");
+    let original_state =
+        execute(&*store, StoreRequest::ReadStateHash { partition: Partition(0), key: key("a") });
+    store.close();
+    set_future_format_version(&dir, &key("a"));
+
+    let store = SqliteStore::open(options(dir.path(), 1, 8)).expect("opens");
+    let assert_newer_format_error = |reply: Result<StoreReply, StoreError>| match reply {
+        Err(StoreError::Io(message)) => {
+            assert!(message.contains("a newer kinfold wrote it"), "{message}")
+        }
+        other => panic!("{other:?}"),
+    };
+    assert_newer_format_error(execute(
+        &*store,
+        StoreRequest::Read { partition: Partition(0), key: key("a") },
+    ));
+    let repair = Mutation::Repair { set: peer_delta(3, "theirs"), max_actors: 20 };
+    for change in [blind_write("two", 1), repair] {
+        assert_newer_format_error(execute(&*store, update(0, "a", change, vec![])));
+    }
+    let purge = StoreRequest::DeleteCorruptRows { partition: Partition(0), keys: vec![key("a")] };
+    execute(&*store, purge).expect("the purge is a no-op");
+    assert_newer_format_error(execute(
+        &*store,
+        StoreRequest::Read { partition: Partition(0), key: key("a") },
+    ));
+    // The hash is still readable, so that peers with the same state need not send it.
+    let state =
+        execute(&*store, StoreRequest::ReadStateHash { partition: Partition(0), key: key("a") });
+    assert_eq!(state, original_state);
+    assert_eq!(store.stats().corrupt_rows, 0);
+    put(&*store, 0, "b", "unaffected");
+}
+
+/// Release 0.1 must reject a file only if it contains rows that 0.1 cannot decode.
+#[test]
+fn schema_version_rises_with_rows_that_0_1_cannot_read() {
+    let dir = dir();
+    let store = open(&dir, 1);
+    put(&*store, 0, "a", "lasts");
+    let schema = || -> i64 {
+        let row = |row: &rusqlite::Row<'_>| row.get(0);
+        external_connection(&dir, 0).query_row("PRAGMA user_version", [], row).expect("a number")
+    };
+    assert_eq!(schema(), 2);
+    let expiring_write =
+        Mutation::Sync { set: crate::protocol::format::samples::expiring_set(), max_actors: 20 };
+    execute(&*store, update(0, "b", expiring_write, vec![])).expect("it is stored");
+    assert_eq!(schema(), 3);
+    store.close();
+    open(&dir, 1).close();
+}

@@ -1,0 +1,258 @@
+//! Tests of the key index and deferred indexing: schema migration, recovery, concurrent readers and
+//! index corruption.
+
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+use super::*;
+
+const ITEM_COUNT: usize = 400;
+
+fn item_name(number: usize) -> String {
+    // Scatter the keys like real ones, because rows are indexed in key order.
+    format!("{:04x}", (number * 0x9e37) & 0xffff)
+}
+
+fn is_marked_suspect(dir: &TempDir) -> bool {
+    file::suspect_marker_path(dir.path(), 0).exists()
+}
+
+fn query_integer(dir: &TempDir, sql: &str) -> i64 {
+    external_connection(dir, 0).query_row(sql, [], |row| row.get(0)).expect("reads")
+}
+
+/// Creates a single-file store whose newest rows are still unindexed.
+fn populated_store(dir: &TempDir) -> Arc<SqliteStore> {
+    let store = open(dir, 1);
+    (0..ITEM_COUNT).for_each(|number| {
+        put(&*store, 0, &item_name(number), "x");
+    });
+    let indexed_count = query_integer(dir, "SELECT count(*) FROM places");
+    assert!((300..400).contains(&indexed_count), "{indexed_count}");
+    store
+}
+
+fn assert_all_items_readable(store: &SqliteStore) {
+    for number in 0..ITEM_COUNT {
+        assert_eq!(values(store, 0, &item_name(number)), ["x"], "{number}");
+    }
+    assert_eq!(store.scan(Partition(0)).map(|rows| rows.len()), Ok(ITEM_COUNT));
+}
+
+/// Converts the database file to schema 1, for testing the migration.
+fn downgrade_to_schema_1(dir: &TempDir) {
+    let sql = "CREATE UNIQUE INDEX items_by_key ON items(partition, key);
+                 DROP TABLE places;
+                 DELETE FROM store WHERE name = 'filed_below';
+                 PRAGMA user_version = 1;";
+    external_connection(dir, 0).execute_batch(sql).expect("changes");
+}
+
+#[test]
+fn schema_1_is_migrated_on_open() {
+    for is_empty in [false, true] {
+        let dir = dir();
+        let store = if is_empty { open(&dir, 1) } else { populated_store(&dir) };
+        store.close();
+        drop(store);
+        downgrade_to_schema_1(&dir);
+        let store = open(&dir, 1);
+        assert_eq!(query_integer(&dir, "PRAGMA user_version"), 2);
+        if is_empty {
+            (0..ITEM_COUNT).for_each(|number| {
+                put(&*store, 0, &item_name(number), "x");
+            });
+        } else {
+            let indexed_count = query_integer(&dir, "SELECT count(*) FROM places");
+            assert_eq!(indexed_count, ITEM_COUNT as i64);
+        }
+        assert_all_items_readable(&store);
+        put(&*store, 0, "new", "y");
+        assert_eq!(values(&*store, 0, "new"), ["y"]);
+    }
+}
+
+#[test]
+fn migration_on_full_disk_leaves_file_unchanged() {
+    let dir = dir();
+    let store = populated_store(&dir);
+    store.close();
+    drop(store);
+    downgrade_to_schema_1(&dir);
+    let pages = query_integer(&dir, "PRAGMA page_count");
+    external_connection(&dir, 0).execute_batch("VACUUM").expect("packs");
+    let vacuumed_pages = query_integer(&dir, "PRAGMA page_count");
+    assert!(vacuumed_pages < pages);
+    let full = StoreOptions {
+        max_file_bytes: Some(vacuumed_pages as u64 * file::PAGE_BYTES),
+        ..options(dir.path(), 1, 8)
+    };
+    let rejected = SqliteStore::open(full).err().expect("the disk is full").to_string();
+    assert!(rejected.contains("make room, then start again"), "{rejected}");
+    assert_eq!(query_integer(&dir, "PRAGMA user_version"), 1);
+    assert_all_items_readable(&open(&dir, 1));
+}
+
+#[test]
+fn recovery_scans_only_rows_above_watermark() {
+    let dir = dir();
+    let store = populated_store(&dir);
+    store.close();
+    drop(store);
+    let watermark = query_integer(&dir, "SELECT number FROM store WHERE name = 'filed_below'");
+    let min_unindexed_sql = "SELECT min(id) FROM items i WHERE NOT EXISTS
+                   (SELECT 1 FROM places p WHERE p.key = i.key)";
+    assert!(watermark > 1 && watermark <= query_integer(&dir, min_unindexed_sql));
+    let store = open(&dir, 1);
+    assert_all_items_readable(&store);
+    // Row ids continue from the previous maximum after a restart.
+    let max_id = query_integer(&dir, "SELECT max(id) FROM items");
+    put(&*store, 0, "new", "y");
+    assert_eq!(query_integer(&dir, "SELECT max(id) FROM items"), max_id + 1);
+}
+
+#[test]
+fn readers_see_acknowledged_writes_during_indexing() {
+    let dir = dir();
+    let store = open(&dir, 1);
+    let acknowledged = AtomicUsize::new(0);
+    let finished = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        for reader in 0..3 {
+            let (store, acknowledged, finished) = (&store, &acknowledged, &finished);
+            scope.spawn(move || {
+                let mut position = reader;
+                while !finished.load(Ordering::SeqCst) {
+                    let written_count = acknowledged.load(Ordering::SeqCst);
+                    if written_count == 0 {
+                        continue;
+                    }
+                    position = (position + 7) % written_count;
+                    // Mostly read recent rows, which are moving from the in-memory to the on-disk
+                    // index.
+                    let number = if position % 4 == 0 {
+                        position
+                    } else {
+                        written_count - 1 - position % 8.min(written_count)
+                    };
+                    let name = item_name(number);
+                    let request = StoreRequest::Read { partition: Partition(0), key: key(&name) };
+                    let found = match reader {
+                        // Inline reads are suspended on a slow machine, so fall back to the reader
+                        // threads.
+                        0 => match store.try_read_inline(&request) {
+                            Some(reply) => reply,
+                            None => execute(&**store, request),
+                        },
+                        1 => {
+                            // Queue two reads together, so that they share a snapshot.
+                            let first = submit_async(store, request.clone());
+                            let second = submit_async(store, request);
+                            assert!(matches!(
+                                first.recv().expect("answered"),
+                                Ok(StoreReply::Row(Some(_)))
+                            ));
+                            second.recv().expect("answered")
+                        }
+                        _ => {
+                            let request = StoreRequest::ReadMany {
+                                partition: Partition(0),
+                                keys: vec![key(&name)],
+                                max_bytes: usize::MAX,
+                            };
+                            match execute(&**store, request).expect("reads") {
+                                StoreReply::Rows { rows, .. } => {
+                                    assert_eq!(rows.len(), 1, "{number} of {written_count}");
+                                    continue;
+                                }
+                                other => panic!("{other:?}"),
+                            }
+                        }
+                    };
+                    let found = matches!(found, Ok(StoreReply::Row(Some(_))));
+                    assert!(found, "{number} of {written_count}");
+                }
+            });
+        }
+        for number in 0..2_000 {
+            put(&*store, 0, &item_name(number), "x");
+            acknowledged.store(number + 1, Ordering::SeqCst);
+        }
+        finished.store(true, Ordering::SeqCst);
+    });
+}
+
+#[test]
+fn loaded_bloom_filter_skips_index_lookup_for_new_keys() {
+    let dir = dir();
+    drop(populated_store(&dir));
+    let store = open(&dir, 1);
+    // Each insert misses the index, which makes the Bloom filter load one batch. Both batches are
+    // loaded before the third insert runs.
+    for new in ["new", "newer", "newest"] {
+        put(&*store, 0, new, "y");
+    }
+    // Rename the index table, so that any index lookup would fail.
+    let connection = external_connection(&dir, 0);
+    connection.execute_batch("ALTER TABLE places RENAME TO gone").expect("changes");
+    put(&*store, 0, "after", "y");
+    connection.execute_batch("ALTER TABLE gone RENAME TO places").expect("changes");
+    for number in 0..ITEM_COUNT {
+        assert_eq!(values(&*store, 0, &item_name(number)), ["x"], "{number}");
+    }
+}
+
+#[test]
+fn stale_index_entry_is_replaced_and_file_marked_suspect() {
+    let dir = dir();
+    let store = open(&dir, 1);
+    put(&*store, 0, "b", "newer");
+    let sql = "INSERT INTO items SELECT 0, partition, key, row FROM items;
+                 INSERT INTO places SELECT partition, key, 0 FROM items WHERE id = 0;";
+    external_connection(&dir, 0).execute_batch(sql).expect("corrupt index");
+    assert!(!is_marked_suspect(&dir));
+    for number in 0..9 {
+        put(&*store, 0, &format!("a{number}"), "x");
+        put(&*store, 0, &format!("c{number}"), "x");
+    }
+    assert_eq!(values(&*store, 0, "b"), ["newer"]);
+    let id = "SELECT p.id FROM places p JOIN items i ON i.id = 1 AND i.key = p.key";
+    assert_eq!(query_integer(&dir, id), 1);
+    assert!(is_marked_suspect(&dir));
+}
+
+#[test]
+fn integrity_check_detects_missing_index_entry() {
+    let dir = dir();
+    let store = populated_store(&dir);
+    store.close();
+    drop(store);
+    external_connection(&dir, 0)
+        .execute("DELETE FROM places WHERE id = 77", [])
+        .expect("corrupt index");
+    assert!(!open(&dir, 1).needs_rebuild());
+    repair::mark_suspect(dir.path(), 0).expect("marks");
+    assert!(open(&dir, 1).needs_rebuild());
+}
+
+#[test]
+fn dangling_index_entry_is_reported_as_corrupt_and_repaired() {
+    let dir = dir();
+    let store = populated_store(&dir);
+    let lost = item_name(77);
+    let id = query_integer(&dir, "SELECT id FROM items ORDER BY id LIMIT 1 OFFSET 77");
+    external_connection(&dir, 0)
+        .execute("DELETE FROM items WHERE id = ?1", [id])
+        .expect("delete row");
+    store.inline_readers.advance_epoch(0);
+    assert!(matches!(read(&*store, 0, &lost), Err(StoreError::Corrupt(_))));
+    let rejected = execute(&*store, update(0, &lost, blind_write("y", 1), vec![]));
+    assert!(matches!(rejected, Err(StoreError::Corrupt(_))), "{rejected:?}");
+    assert!(is_marked_suspect(&dir));
+    let repair = crate::protocol::replica::Mutation::Repair {
+        set: crate::suite::peer_delta(9, "x"),
+        max_actors: 20,
+    };
+    execute(&*store, update(0, &lost, repair, vec![])).expect("repair row");
+    assert_eq!(values(&*store, 0, &lost).len(), 1);
+    assert_eq!(store.scan(Partition(0)).map(|rows| rows.len()), Ok(ITEM_COUNT));
+}

@@ -1,0 +1,183 @@
+//! Tests of WAL write buffering, preallocation and checkpointing.
+
+use std::collections::BTreeSet;
+
+use super::*;
+
+/// Row size, large enough that test transactions span hundreds of pages.
+const ROW_BYTES: usize = 10_000;
+
+fn insert_rows(connection: &Connection, rows: std::ops::Range<i64>) -> rusqlite::Result<()> {
+    let sql = "INSERT OR REPLACE INTO items(id, partition, key, row)
+               VALUES(?1, 0, CAST(?1 AS BLOB), ?2)";
+    for row in rows {
+        let bytes = vec![row as u8; ROW_BYTES];
+        connection.prepare_cached(sql)?.execute((row, bytes))?;
+    }
+    Ok(())
+}
+
+/// Counts the rows visible to the connection, reading each of them.
+fn count_rows(connection: &Connection) -> i64 {
+    let sql = "SELECT count(row) FROM items";
+    let count = connection.query_row(sql, [], |row| row.get(0));
+    count.expect("counts")
+}
+
+fn file_len(wal_path: &Path) -> u64 {
+    std::fs::metadata(wal_path).expect("is there").len()
+}
+
+/// Verifies the rows through a separate connection that uses the default VFS.
+fn assert_rows(dir: &TempDir, rows: i64) {
+    let external = external_connection(dir, 0);
+    assert_eq!(count_rows(&external), rows);
+    let mut all = external.prepare("SELECT id, row FROM items").expect("prepares");
+    let mut all = all.query([]).expect("reads");
+    while let Some(row) = all.next().expect("reads") {
+        let (id, bytes): (i64, Vec<u8>) = (row.get(0).expect("id"), row.get(1).expect("row"));
+        assert_eq!(bytes, vec![id as u8; ROW_BYTES]);
+    }
+    let check: String =
+        external.query_row("PRAGMA integrity_check", [], |row| row.get(0)).expect("checks");
+    assert_eq!(check, "ok");
+}
+
+#[test]
+fn commit_is_fully_in_wal_when_visible() {
+    let dir = dir();
+    let opened = file::open_writer(&file::path(dir.path(), 0), None);
+    let (connection, _) = opened.expect("opens");
+    file::create_schema(&connection, &[]).expect("makes");
+    let wal_path = file::wal_path(dir.path(), 0);
+    for durability in [Durability::Commit, Durability::Os] {
+        file::set_durability(&connection, durability).expect("sets");
+        connection.execute_batch("DELETE FROM items").expect("deletes");
+        let mut committed_rows = 0;
+        // Cover small transactions, and one that exceeds both the page cache and the WAL buffer.
+        for rows in [1, 2, 7, 700, 3] {
+            connection.execute_batch("BEGIN IMMEDIATE").expect("begins");
+            insert_rows(&connection, committed_rows..committed_rows + rows).expect("writes");
+            assert_rows(&dir, committed_rows);
+            connection.execute_batch("COMMIT").expect("commits");
+            committed_rows += rows;
+            assert_rows(&dir, committed_rows);
+            assert_eq!(wal::find_corruption(&wal_path).expect("reads"), None);
+            // Rolled-back rows never reappear, even after another connection writes to the same WAL
+            // offsets.
+            connection.execute_batch("BEGIN IMMEDIATE").expect("begins");
+            let bytes = file_len(&wal_path);
+            insert_rows(&connection, committed_rows..committed_rows + 700).expect("writes");
+            assert_eq!(file_len(&wal_path), bytes, "frames are written at commits only");
+            connection.execute_batch("ROLLBACK").expect("rolls back");
+            let external = external_connection(&dir, 0);
+            external.execute_batch("BEGIN IMMEDIATE").expect("begins");
+            insert_rows(&external, committed_rows..committed_rows + rows).expect("writes");
+            external.execute_batch("COMMIT").expect("commits");
+            committed_rows += rows;
+            assert_eq!(count_rows(&connection), committed_rows);
+            assert_rows(&dir, committed_rows);
+            assert_eq!(wal::find_corruption(&wal_path).expect("reads"), None);
+        }
+        file::checkpoint(&connection, durability == Durability::Os).expect("checkpoint");
+        assert_rows(&dir, committed_rows);
+    }
+}
+
+#[test]
+fn fsynced_wal_is_preallocated_and_recoverable() {
+    const COMMITS: i64 = 200;
+    let dir = dir();
+    let opened = file::open_writer(&file::path(dir.path(), 0), None);
+    let (connection, _) = opened.expect("opens");
+    file::create_schema(&connection, &[]).expect("makes");
+    let wal_path = file::wal_path(dir.path(), 0);
+    let mut lengths = BTreeSet::new();
+    for row in 0..COMMITS {
+        insert_rows(&connection, row..row + 1).expect("writes");
+        lengths.insert(file_len(&wal_path));
+    }
+    // Preallocation doubles the WAL at first, then extends it by 1 MiB at a time.
+    assert!(lengths.len() < 20, "{lengths:?}");
+    let bytes = std::fs::read(&wal_path).expect("reads");
+    let preallocated_bytes = bytes.iter().rev().take_while(|byte| **byte == 0).count();
+    assert!(
+        (1..=(1 << 20) + ROW_BYTES).contains(&preallocated_bytes),
+        "{preallocated_bytes} bytes"
+    );
+    assert_eq!(wal::find_corruption(&wal_path).expect("reads"), None);
+    // Crash recovery finds every commit in the preallocated WAL.
+    let crashed = self::dir();
+    for name in ["items-00.db", "items-00.db-wal"] {
+        std::fs::copy(dir.path().join(name), crashed.path().join(name)).expect("copies");
+    }
+    assert_rows(&crashed, COMMITS);
+    // Without fsync, preallocation has no benefit and is skipped.
+    file::checkpoint(&connection, true).expect("checkpoint");
+    assert_eq!(file_len(&wal_path), 0, "the WAL is truncated");
+    file::set_durability(&connection, Durability::Os).expect("sets");
+    for row in 0..COMMITS {
+        insert_rows(&connection, row..row + 1).expect("writes");
+    }
+    let bytes = std::fs::read(&wal_path).expect("reads");
+    let preallocated_bytes = bytes.iter().rev().take_while(|byte| **byte == 0).count();
+    assert!(preallocated_bytes < ROW_BYTES, "{preallocated_bytes} bytes");
+}
+
+#[test]
+fn idle_reader_does_not_block_checkpoints() {
+    let dir = dir();
+    let store = open(&dir, 1);
+    put(&*store, 0, "a", "one");
+    let external = external_connection(&dir, 0);
+    let remaining_pages =
+        || file::checkpoint(&external, false).expect("checkpoint").remaining_pages;
+    let read_inline = || {
+        let request = StoreRequest::Read { partition: Partition(0), key: key("a") };
+        assert!(store.try_read_inline(&request).expect("the read runs inline").is_ok());
+    };
+    read_inline();
+    put(&*store, 0, "b", "two");
+    assert!(remaining_pages() > 0, "a snapshot is kept");
+    store.inline_readers.release_stale_snapshots(0);
+    assert_eq!(remaining_pages(), 0);
+    // A snapshot that is still current is not released.
+    read_inline();
+    store.inline_readers.release_stale_snapshots(0);
+    put(&*store, 0, "b", "three");
+    assert!(remaining_pages() > 0);
+}
+
+#[test]
+fn stats_report_wal_size_and_unindexed_rows() {
+    let dir = dir();
+    let store = open(&dir, 2);
+    let before = store.stats();
+    assert_eq!(before.unindexed_rows, 0);
+    for (partition, item) in [(0, "a"), (1, "b"), (1, "c")] {
+        put(&*store, partition, item, "x");
+    }
+    let stats = store.stats();
+    assert_eq!(stats.unindexed_rows, 3, "one in one file and two in the other");
+    let wal_sizes = [0, 1].map(|number| file_len(&file::wal_path(dir.path(), number)));
+    assert!(wal_sizes.iter().all(|bytes| *bytes > 0));
+    assert_eq!(stats.wal_bytes, wal_sizes.iter().sum::<u64>());
+    store.close();
+    assert_eq!(store.stats().wal_bytes, 0);
+}
+
+#[test]
+fn stats_report_space_freed_by_deletions() {
+    let dir = dir();
+    open(&dir, 1).close();
+    let external = external_connection(&dir, 0);
+    insert_rows(&external, 0..20).expect("writes");
+    external.execute_batch("DELETE FROM items").expect("deletes");
+    drop(external);
+    let store = open(&dir, 1);
+    // Wait for one write, because the writer measures free space before its first write.
+    put(&*store, 0, "a", "x");
+    let stats = store.stats();
+    assert!(stats.reusable_bytes > 20 * ROW_BYTES as u64 / 2, "{stats:?}");
+    assert!(stats.reusable_bytes < stats.file_bytes, "{stats:?}");
+}

@@ -1,0 +1,508 @@
+//! In-memory index of the rows that are not in the on-disk key index yet.
+//!
+//! New rows are appended to the table, so a commit's rows share pages. Their index entries are
+//! scattered by key, so each would cost a page write for about 40 bytes. The writer therefore
+//! defers indexing and keeps the row ids in memory. Whenever [`UnindexedLimits`] are exceeded, it
+//! indexes a batch of adjacent keys at an [`IndexingCursor`] that cycles through the key space.
+//! This is a log-structured merge tree (O'Neil et al., 1996) for keys only, with one memtable above
+//! a B-tree.
+//!
+//! Invariants: every row is in the on-disk index or in memory, and in both only while a commit is
+//! being published. After a crash, [`load`] recovers the unindexed rows from the table. It starts
+//! at the watermark [`INDEXED_BELOW_PROPERTY`], so it reads at most a few times the limits.
+//!
+//! Reader protocol: look the key up in memory first, then open or validate the snapshot. The writer
+//! adds new rows before acknowledging them, and evicts indexed rows only after invalidating older
+//! snapshots (`InlineReaders::advance_epoch`). So an existing row that is not found in memory is
+//! found in the index. If a row is found in memory but not in the table, the snapshot predates it,
+//! and the reader falls back to the index.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+
+use rusqlite::Connection;
+
+use super::files::file;
+use super::write_path::bloom_filter::BloomFilter;
+use crate::protocol::id::{ItemKey, Partition};
+use crate::protocol::scan::KeyRange;
+
+/// Name of the store property that holds the indexing watermark: every row with a lower id is in
+/// the key index.
+pub const INDEXED_BELOW_PROPERTY: &str = "filed_below";
+
+/// Maximum number of unindexed rows per file. A higher limit puts more new entries on each index
+/// page written. Each row takes about 150 bytes of memory, 5 MB in total.
+pub const MAX_UNINDEXED_ROWS: usize = 32 * 1024;
+
+/// Maximum total size of a file's unindexed rows. Crash recovery reads a few times this amount,
+/// which should take under a second.
+const MAX_UNINDEXED_BYTES: usize = 32 * 1024 * 1024;
+
+/// Indexing starts only once a limit is exceeded by 1/256, to avoid writing an index page for a
+/// single row.
+const OVERSHOOT_DIVISOR: usize = 256;
+
+/// Number of rows indexed together from one partition even if fewer are required, because adjacent
+/// keys share index pages.
+const MIN_PARTITION_BATCH_ROWS: usize = 512;
+
+/// Number of times the indexing watermark is persisted per `max_rows` indexed rows. Bounds the
+/// extra rows that crash recovery reads.
+const WATERMARK_UPDATES_PER_CYCLE: usize = 4;
+
+/// Limit on the number of rows that are not in the on-disk key index yet.
+#[derive(Clone, Copy, Debug)]
+pub struct UnindexedLimits {
+    pub max_rows: usize,
+}
+
+impl UnindexedLimits {
+    fn min_excess_rows(self) -> usize {
+        (self.max_rows / OVERSHOOT_DIVISOR).max(1)
+    }
+
+    /// Returns the number of rows to index between updates of the persisted watermark.
+    pub fn rows_per_watermark_update(self) -> usize {
+        (self.max_rows / WATERMARK_UPDATES_PER_CYCLE).max(1)
+    }
+}
+
+/// A row that is not in the on-disk key index yet.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct UnindexedRow {
+    pub partition: Partition,
+    pub key: ItemKey,
+    pub id: i64,
+    /// The row's size when it was inserted.
+    pub bytes: u32,
+}
+
+#[derive(Clone, Copy)]
+struct RowPointer {
+    id: i64,
+    bytes: u32,
+}
+
+/// The partition and key after which deferred indexing resumes.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct IndexingCursor {
+    partition: Partition,
+    after: Option<ItemKey>,
+}
+
+impl Default for IndexingCursor {
+    fn default() -> Self {
+        IndexingCursor { partition: Partition(0), after: None }
+    }
+}
+
+/// The unindexed rows of one partition, by key.
+type PartitionRows = BTreeMap<ItemKey, RowPointer>;
+
+/// Iterates over the rows within `range` in key order.
+fn rows_in_range<'a>(
+    rows: &'a PartitionRows,
+    range: &KeyRange,
+) -> impl DoubleEndedIterator<Item = (&'a ItemKey, RowPointer)> {
+    let is_empty = range.end().is_some_and(|until| until <= range.start());
+    let bounds =
+        (Bound::Included(range.start()), range.end().map_or(Bound::Unbounded, Bound::Excluded));
+    let rows = (!is_empty).then(|| rows.range::<[u8], _>(bounds));
+    rows.into_iter().flatten().map(|(key, pointer)| (key, *pointer))
+}
+
+#[derive(Default)]
+struct UnindexedMap {
+    by_partition: BTreeMap<Partition, PartitionRows>,
+    count: usize,
+    bytes: usize,
+}
+
+impl UnindexedMap {
+    fn evict(&mut self, partition: Partition, key: &ItemKey) {
+        let Some(rows) = self.by_partition.get_mut(&partition) else {
+            return;
+        };
+        if let Some(pointer) = rows.remove(key) {
+            self.count -= 1;
+            self.bytes -= pointer.bytes as usize;
+        }
+        if rows.is_empty() {
+            self.by_partition.remove(&partition);
+        }
+    }
+
+    fn add(&mut self, entry: UnindexedRow) {
+        let pointer = RowPointer { id: entry.id, bytes: entry.bytes };
+        let rows = self.by_partition.entry(entry.partition).or_default();
+        self.count += 1;
+        self.bytes += entry.bytes as usize;
+        if let Some(replaced) = rows.insert(entry.key, pointer) {
+            self.count -= 1;
+            self.bytes -= replaced.bytes as usize;
+        }
+    }
+}
+
+/// In-memory index of one file's rows that are not in the on-disk key index yet.
+///
+/// Only the file's writer thread modifies it.
+pub struct UnindexedRows {
+    limits: UnindexedLimits,
+    rows: RwLock<UnindexedMap>,
+    /// Number of times that rows were evicted from the in-memory index. Readers use it to detect
+    /// stale snapshots.
+    eviction_count: AtomicU64,
+    /// Bloom filter of the on-disk key index. A key is added to it before being evicted from
+    /// `rows`.
+    filter: RwLock<BloomFilter>,
+}
+
+impl UnindexedRows {
+    /// Creates an empty in-memory index.
+    pub fn new(limits: UnindexedLimits) -> Self {
+        UnindexedRows {
+            limits,
+            rows: RwLock::default(),
+            eviction_count: AtomicU64::new(0),
+            filter: RwLock::default(),
+        }
+    }
+
+    /// Locks the key index's Bloom filter for modification by the writer thread.
+    pub fn filter(&self) -> RwLockWriteGuard<'_, BloomFilter> {
+        self.filter.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns true if the Bloom filter proves that the key is not in the on-disk index. Check
+    /// [`UnindexedRows::row_id`] first. Returns false instead of blocking if the filter is locked.
+    pub fn is_absent_from_index(&self, partition: Partition, key: &ItemKey) -> bool {
+        let filter = self.filter.try_read();
+        filter.is_ok_and(|filter| filter.excludes(partition, key.as_bytes()))
+    }
+
+    fn read(&self) -> RwLockReadGuard<'_, UnindexedMap> {
+        self.rows.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn write(&self) -> RwLockWriteGuard<'_, UnindexedMap> {
+        self.rows.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the limits on unindexed rows.
+    pub fn limits(&self) -> UnindexedLimits {
+        self.limits
+    }
+
+    /// Returns the number of unindexed rows.
+    pub fn count(&self) -> usize {
+        self.read().count
+    }
+
+    /// Returns the key's row id, or `None` unless the row is unindexed. The caller must open or
+    /// validate its snapshot after this call.
+    pub fn row_id(&self, partition: Partition, key: &ItemKey) -> Option<i64> {
+        let rows = self.read();
+        let pointer = rows.by_partition.get(&partition)?.get(key)?;
+        Some(pointer.id)
+    }
+
+    /// Returns the keys and ids of up to `limit` unindexed rows in `range`, in ascending or
+    /// descending key order.
+    pub fn scan(
+        &self,
+        partition: Partition,
+        range: &KeyRange,
+        reverse: bool,
+        limit: usize,
+    ) -> Vec<(ItemKey, i64)> {
+        let rows = self.read();
+        let Some(rows) = rows.by_partition.get(&partition) else {
+            return Vec::new();
+        };
+        let rows = rows_in_range(rows, range).map(|(key, pointer)| (key.clone(), pointer.id));
+        match reverse {
+            false => rows.take(limit).collect(),
+            true => rows.rev().take(limit).collect(),
+        }
+    }
+
+    /// Returns the number of evictions so far. A snapshot opened after this call contains the index
+    /// entries of all rows evicted before it.
+    pub fn eviction_count(&self) -> u64 {
+        self.eviction_count.load(Ordering::SeqCst)
+    }
+
+    /// Selects the next rows to index, in key order from `cursor` with wraparound, and returns them
+    /// with the new cursor. Returns `None` while the limits are not sufficiently exceeded.
+    pub fn next_batch(
+        &self,
+        cursor: &IndexingCursor,
+    ) -> Option<(Vec<UnindexedRow>, IndexingCursor)> {
+        let rows = self.read();
+        let max_rows = self.limits.max_rows;
+        let (excess_rows, excess_bytes) =
+            (rows.count.saturating_sub(max_rows), rows.bytes.saturating_sub(MAX_UNINDEXED_BYTES));
+        if excess_rows < self.limits.min_excess_rows()
+            && excess_bytes <= MAX_UNINDEXED_BYTES / OVERSHOOT_DIVISOR
+        {
+            return None;
+        }
+        // Convert the excess bytes to a row count using the average row size.
+        let average_bytes = rows.bytes.div_ceil(rows.count).max(1);
+        let target_count = excess_rows.max(excess_bytes.div_ceil(average_bytes));
+        let mut entries = Vec::new();
+        let mut next_cursor = cursor.clone();
+        let ahead = rows.by_partition.range(cursor.partition..);
+        let behind = rows.by_partition.range(..cursor.partition);
+        for (partition, partition_rows) in ahead.chain(behind) {
+            let partition = *partition;
+            let after = match &cursor.after {
+                Some(after) if partition == cursor.partition => Some(after),
+                _ => None,
+            };
+            let limit = MIN_PARTITION_BATCH_ROWS.max(target_count - entries.len());
+            let remaining_range = KeyRange::after(after);
+            let selected: Vec<(&ItemKey, RowPointer)> =
+                rows_in_range(partition_rows, &remaining_range).take(limit).collect();
+            next_cursor = match selected.last() {
+                Some((last, _)) if selected.len() == limit => {
+                    IndexingCursor { partition, after: Some((*last).clone()) }
+                }
+                _ => IndexingCursor {
+                    partition: Partition(partition.0.wrapping_add(1)),
+                    after: None,
+                },
+            };
+            entries.extend(selected.into_iter().map(|(key, pointer)| UnindexedRow {
+                partition,
+                key: key.clone(),
+                id: pointer.id,
+                bytes: pointer.bytes,
+            }));
+            if entries.len() >= target_count {
+                break;
+            }
+        }
+        Some((entries, next_cursor))
+    }
+
+    /// Returns the lowest id among the unindexed rows not in `excluded`, or `None` if there are
+    /// none.
+    pub fn min_row_id(&self, excluded: &[UnindexedRow]) -> Option<i64> {
+        let excluded: BTreeSet<i64> = excluded.iter().map(|entry| entry.id).collect();
+        let rows = self.read();
+        let ids = rows.by_partition.values().flat_map(BTreeMap::values);
+        ids.map(|pointer| pointer.id).filter(|id| !excluded.contains(id)).min()
+    }
+
+    /// Adds newly inserted rows to the in-memory index.
+    pub fn add(&self, entries: Vec<UnindexedRow>) {
+        if entries.is_empty() {
+            return;
+        }
+        let mut rows = self.write();
+        entries.into_iter().for_each(|entry| rows.add(entry));
+    }
+
+    /// Evicts rows that were indexed or deleted. Call it only after invalidating the snapshots that
+    /// predate that commit.
+    pub fn evict<'a>(&self, items: impl Iterator<Item = (Partition, &'a ItemKey)>) {
+        let mut items = items.peekable();
+        if items.peek().is_none() {
+            return;
+        }
+        self.eviction_count.fetch_add(1, Ordering::SeqCst);
+        let mut rows = self.write();
+        items.for_each(|(partition, key)| rows.evict(partition, key));
+    }
+}
+
+/// The unindexed rows and next row id, recovered when a database file is opened.
+pub struct RecoveredIndexState {
+    pub unindexed: UnindexedRows,
+    /// Id for the next inserted row. It has never been used, and no indexed row has a higher id.
+    pub next_row_id: i64,
+}
+
+impl RecoveredIndexState {
+    /// Returns the state of a newly created database file.
+    pub fn empty(limits: UnindexedLimits) -> Self {
+        RecoveredIndexState { unindexed: UnindexedRows::new(limits), next_row_id: 1 }
+    }
+}
+
+/// Recovers the unindexed rows by scanning the table from the watermark. The inner error describes
+/// corruption that makes the file unusable.
+pub fn load(
+    connection: &Connection,
+    limits: UnindexedLimits,
+) -> rusqlite::Result<Result<RecoveredIndexState, String>> {
+    let indexed_below = file::get_property(connection, INDEXED_BELOW_PROPERTY)?.unwrap_or(1);
+    let max_id: Option<i64> =
+        connection.query_row("SELECT max(id) FROM items", [], |row| row.get(0))?;
+    let indexed_below = indexed_below.cast_signed();
+    let next_row_id = max_id.map_or(indexed_below, |max_id| indexed_below.max(max_id + 1));
+    let unindexed = UnindexedRows::new(limits);
+    let mut select = connection.prepare(
+        "SELECT i.id, i.partition, i.key, length(i.row), p.id
+         FROM items i LEFT JOIN places p ON p.partition = i.partition AND p.key = i.key
+         WHERE i.id >= ?1 ORDER BY i.id",
+    )?;
+    let mut sql_rows = select.query([indexed_below])?;
+    let mut rows = unindexed.write();
+    while let Some(columns) = sql_rows.next()? {
+        let id = columns.get(0)?;
+        let indexed_id: Option<i64> = columns.get(4)?;
+        // A corrupt index may still point to an older row with this key. Prefer the newer row,
+        // which reads have been returning.
+        if indexed_id.is_some_and(|indexed_id| indexed_id >= id) {
+            continue;
+        }
+        let partition = u32::try_from(columns.get::<_, i64>(1)?).ok().map(Partition);
+        let key = ItemKey::decode(columns.get_ref(2)?.as_blob()?);
+        let (Some(partition), Some(key)) = (partition, key) else {
+            return Ok(Err(format!("row {id} has an invalid key")));
+        };
+        rows.add(UnindexedRow {
+            partition,
+            key,
+            id,
+            bytes: u32::try_from(columns.get::<_, i64>(3)?).unwrap_or(u32::MAX),
+        });
+    }
+    drop(rows);
+    Ok(Ok(RecoveredIndexState { unindexed, next_row_id }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::protocol::id::TableId;
+
+    fn entry(partition: u32, key_number: u32, bytes: u32) -> UnindexedRow {
+        UnindexedRow {
+            partition: Partition(partition),
+            key: ItemKey::new(TableId(1), format!("{key_number:04}").as_bytes(), None),
+            id: i64::from(partition * 10_000 + key_number),
+            bytes,
+        }
+    }
+
+    fn items(entries: &[UnindexedRow]) -> impl Iterator<Item = (Partition, &ItemKey)> {
+        entries.iter().map(|entry| (entry.partition, &entry.key))
+    }
+
+    fn ids(entries: &[UnindexedRow]) -> Vec<i64> {
+        entries.iter().map(|entry| entry.id).collect()
+    }
+
+    #[test]
+    fn excess_rows_are_indexed_in_key_order_with_wraparound() {
+        let unindexed = UnindexedRows::new(UnindexedLimits { max_rows: 3 });
+        unindexed.add(vec![entry(2, 1, 9), entry(0, 5, 9), entry(0, 3, 9)]);
+        assert_eq!(unindexed.next_batch(&IndexingCursor::default()), None);
+        unindexed.add(vec![entry(1, 7, 9), entry(2, 0, 9)]);
+        // All rows of a small partition are indexed in one batch.
+        let (batch, cursor) = unindexed.next_batch(&IndexingCursor::default()).expect("too many");
+        assert_eq!(ids(&batch), [3, 5]);
+        unindexed.add(vec![entry(0, 4, 9)]);
+        let (batch, cursor) = unindexed.next_batch(&cursor).expect("too many");
+        assert_eq!(ids(&batch), [10_007, 20_000, 20_001]);
+        unindexed.add(vec![entry(2, 4, 9)]);
+        let (wrapped_batch, _) = unindexed.next_batch(&cursor).expect("too many");
+        assert_eq!(ids(&wrapped_batch), [3, 4, 5, 10_007]);
+        assert_eq!(unindexed.min_row_id(&[]), Some(3));
+        assert_eq!(unindexed.min_row_id(&wrapped_batch), Some(20_000));
+        unindexed.evict(items(&wrapped_batch));
+        assert_eq!(unindexed.next_batch(&cursor), None);
+        assert_eq!(unindexed.row_id(Partition(0), &entry(0, 3, 0).key), None);
+        let row_id = unindexed.row_id(Partition(2), &entry(2, 1, 0).key);
+        assert_eq!(row_id, Some(20_001));
+    }
+
+    #[test]
+    fn large_partition_is_indexed_in_batches_without_skipping_rows() {
+        let row_count = 4 * MIN_PARTITION_BATCH_ROWS as u32;
+        let unindexed = UnindexedRows::new(UnindexedLimits { max_rows: 0 });
+        unindexed.add((0..row_count).map(|key_number| entry(3, 2 * key_number, 1)).collect());
+        let (first, _) = unindexed.next_batch(&IndexingCursor::default()).expect("too many");
+        assert_eq!(first.len(), row_count as usize, "all excess rows are selected");
+        let unindexed = UnindexedRows::new(UnindexedLimits { max_rows: row_count as usize - 9 });
+        unindexed.add(first);
+        let mut cursor = IndexingCursor::default();
+        let mut indexed_ids = Vec::new();
+        // Insert new rows both before and after the indexing cursor.
+        for round in 0..3 {
+            let (batch, next) = unindexed.next_batch(&cursor).expect("too many");
+            assert_eq!(batch.len(), MIN_PARTITION_BATCH_ROWS);
+            unindexed.evict(items(&batch));
+            indexed_ids.extend(ids(&batch));
+            let new = (0..MIN_PARTITION_BATCH_ROWS as u32)
+                .map(|key_number| entry(3, 8 * key_number + 1 + 2 * round, 1));
+            unindexed.add(new.collect());
+            cursor = next;
+        }
+        let mut in_order = indexed_ids.clone();
+        in_order.sort();
+        assert_eq!(indexed_ids, in_order);
+    }
+
+    #[test]
+    fn indexing_waits_for_minimum_excess() {
+        let max_rows = 2 * OVERSHOOT_DIVISOR;
+        let unindexed = UnindexedRows::new(UnindexedLimits { max_rows });
+        unindexed.add((0..=max_rows as u32).map(|key_number| entry(key_number, 0, 1)).collect());
+        assert_eq!(unindexed.next_batch(&IndexingCursor::default()), None);
+        unindexed.add(vec![entry(max_rows as u32 + 1, 0, 1)]);
+        let (batch, _) = unindexed.next_batch(&IndexingCursor::default()).expect("too many");
+        assert_eq!(batch.len(), 2);
+    }
+
+    #[test]
+    fn byte_limit_triggers_indexing_of_large_rows() {
+        let unindexed = UnindexedRows::new(UnindexedLimits { max_rows: MAX_UNINDEXED_ROWS });
+        let large = MAX_UNINDEXED_BYTES as u32 / 4;
+        unindexed.add((0..4).map(|key_number| entry(key_number, 0, large)).collect());
+        assert_eq!(unindexed.next_batch(&IndexingCursor::default()), None);
+        unindexed.add(vec![entry(4, 0, large), entry(5, 0, large)]);
+        let (batch, cursor) = unindexed.next_batch(&IndexingCursor::default()).expect("too many");
+        assert_eq!(ids(&batch), [0, 10_000]);
+        unindexed.evict(items(&batch));
+        assert_eq!(unindexed.next_batch(&cursor), None);
+    }
+
+    #[test]
+    fn reinserted_row_is_counted_once() {
+        let unindexed = UnindexedRows::new(UnindexedLimits { max_rows: 1 });
+        unindexed.add(vec![entry(0, 1, 10)]);
+        let reinserted = UnindexedRow { id: 77, ..entry(0, 1, 20) };
+        unindexed.add(vec![reinserted]);
+        assert_eq!(unindexed.row_id(Partition(0), &entry(0, 1, 0).key), Some(77));
+        let rows = unindexed.read();
+        assert_eq!((rows.count, rows.bytes), (1, 20));
+    }
+
+    #[test]
+    fn scan_returns_partition_rows_in_key_order() {
+        let unindexed = UnindexedRows::new(UnindexedLimits { max_rows: 99 });
+        unindexed.add([4, 1, 3, 2].map(|key_number| entry(5, key_number, 1)).into());
+        unindexed.add(vec![entry(4, 9, 1), entry(6, 0, 1)]);
+        let scan = |after: Option<u32>, reverse, limit| -> Vec<i64> {
+            let after = after.map(|key_number| entry(5, key_number, 0).key);
+            let range = KeyRange::after(after.as_ref());
+            let rows = unindexed.scan(Partition(5), &range, reverse, limit);
+            rows.into_iter().map(|(_, id)| id - 50_000).collect()
+        };
+        let scan_forward = |after, limit| scan(after, false, limit);
+        assert_eq!(scan(None, true, 3), [4, 3, 2]);
+        assert_eq!(scan(Some(2), true, 9), [4, 3]);
+        assert_eq!(scan_forward(None, 9), [1, 2, 3, 4]);
+        assert_eq!(scan_forward(Some(2), 9), [3, 4]);
+        assert_eq!(scan_forward(Some(1), 2), [2, 3]);
+        assert_eq!(unindexed.scan(Partition(9), &KeyRange::default(), false, 9), []);
+    }
+}

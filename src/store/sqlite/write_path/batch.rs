@@ -1,0 +1,481 @@
+//! One write transaction. Rows are read once, modified in memory, and written once before the
+//! commit.
+//!
+//! New rows are appended to the table and indexed by a later transaction.
+//!
+//! Guarantees: each write sees the earlier writes of the batch, and reports the row's state hash
+//! immediately before and after itself. One hash is computed per write; the stored row's hash comes
+//! from its header. Only [`Mutation::Repair`] can overwrite a corrupt row.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
+use rusqlite::Connection;
+
+use super::change_log;
+use super::indexing;
+use super::statements::{PreparedStatements, WriterState};
+use super::write_op::{CommitEffects, WriteOp, is_accepted, malformed_set_error};
+use crate::protocol::changes::ChangeLogEntry;
+use crate::protocol::effect::{LeafChange, StoreError, StoreReply};
+use crate::protocol::evicted_keys;
+use crate::protocol::id::{ItemKey, NodeId, Partition};
+use crate::protocol::replica::{Mutation, MutationOutcome, Row, apply};
+use crate::protocol::siblings::StateHash;
+use crate::row::{self, RowDecodeError};
+use crate::sqlite::SharedState;
+use crate::sqlite::evicted_keys as evicted_key_table;
+use crate::sqlite::files::file::{self, PAGE_BYTES};
+use crate::sqlite::strict::writes::StrictBatch;
+use crate::sqlite::unindexed::{UnindexedRow as UnindexedEntry, UnindexedRows};
+
+/// Approximate limit on the row bytes read and written per transaction, whose dirty pages stay in
+/// memory until the commit.
+pub const MAX_BATCH_BYTES: usize = 16 * 1024 * 1024;
+
+/// Estimated number of entries from one indexing batch that land on the same index page.
+const NEW_INDEX_ENTRIES_PER_PAGE: u64 = 8;
+
+/// A write transaction in progress, with a write-back cache of the rows it touches.
+pub struct WriteBatch<'t, 'c> {
+    pub(super) writer: &'t mut WriterState<'c>,
+    unindexed: &'t UnindexedRows,
+    rows: BTreeMap<(Partition, ItemKey), CachedRow>,
+    /// Approximate total size of the rows that the transaction has read or written.
+    bytes: usize,
+    /// Estimated number of pages dirtied by hints, metadata and other non-item writes.
+    pub(super) other_pages: u64,
+    /// Keys of the rows deleted in this transaction.
+    pub(super) deleted: Vec<(Partition, ItemKey)>,
+    /// Whether a key index lookup found nothing, in which case the Bloom filter is worth building.
+    had_index_miss: bool,
+    /// Buffered effects of the Raft log entries applied in this transaction.
+    strict: StrictBatch,
+}
+
+/// A row's current state within the transaction.
+pub(super) struct CachedRow {
+    /// The row's id in the `items` table, or `None` if it has not been inserted yet.
+    pub(super) id: Option<i64>,
+    /// The row and its state hash, or `None` if the item is absent or was removed.
+    pub(super) row: Option<(Row, StateHash)>,
+    pub(super) is_dirty: bool,
+    /// Change log sequence number of the row's latest update, if its table has a change feed.
+    change_sequence: Option<u64>,
+}
+
+/// A stored row that failed to decode.
+pub(super) struct UnreadableRow {
+    pub(super) id: i64,
+    pub(super) corruption: RowDecodeError,
+}
+
+/// Writes an encoded row under `id`. `is_update` means that the item already had this id.
+fn upsert_row(
+    statements: &mut PreparedStatements<'_>,
+    (id, is_update): (i64, bool),
+    (partition, key): (Partition, &ItemKey),
+    bytes: &[u8],
+) -> rusqlite::Result<()> {
+    // If the update matches nothing, the row was lost to corruption, so reinsert it under its old
+    // id.
+    if !is_update || statements.update_row.get()?.execute((id, bytes))? != 1 {
+        let row = (id, partition.0, key.as_bytes(), bytes);
+        statements.insert_row.get()?.execute(row)?;
+    }
+    Ok(())
+}
+
+impl<'t, 'c> WriteBatch<'t, 'c> {
+    /// Creates an empty batch for a new transaction.
+    pub fn new(writer: &'t mut WriterState<'c>, unindexed: &'t UnindexedRows) -> Self {
+        WriteBatch {
+            writer,
+            unindexed,
+            rows: BTreeMap::new(),
+            bytes: 0,
+            other_pages: 0,
+            deleted: Vec::new(),
+            had_index_miss: false,
+            strict: StrictBatch::default(),
+        }
+    }
+
+    /// Returns the approximate total size of the rows that the transaction has read or written.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Executes one write. An inner error fails only this write; an outer error makes the
+    /// transaction unusable.
+    pub fn execute(
+        &mut self,
+        change: &WriteOp,
+        shared: &SharedState,
+    ) -> rusqlite::Result<Result<StoreReply, StoreError>> {
+        self.bytes += change.size_bytes();
+        match change {
+            WriteOp::Update { partition, key, mutation, hints } => {
+                self.update(*partition, key, mutation, hints, shared)
+            }
+            WriteOp::AddHints { partition, key, hints } => {
+                self.add_hints(*partition, key, hints)?;
+                Ok(Ok(StoreReply::Done))
+            }
+            WriteOp::DropHints(hints) => {
+                let mut deleted = Vec::new();
+                for (id, partition, key, delivered_hash) in hints {
+                    deleted.extend(self.drop_hint(
+                        *id,
+                        *partition,
+                        key,
+                        *delivered_hash,
+                        shared,
+                    )?);
+                    self.evict_if_clean(*partition, key);
+                }
+                Ok(Ok(StoreReply::RowsDeleted(deleted)))
+            }
+            WriteOp::PurgeRows { partition, items, hints } => {
+                let mut deleted = Vec::new();
+                for (key, state) in items {
+                    deleted.extend(self.purge_row(*partition, key, *state, *hints, shared)?);
+                    self.evict_if_clean(*partition, key);
+                }
+                Ok(Ok(StoreReply::RowsDeleted(deleted)))
+            }
+            WriteOp::PurgeCorruptRows { partition, keys } => {
+                for key in keys {
+                    self.purge_corrupt_row(*partition, key)?;
+                    self.evict_if_clean(*partition, key);
+                }
+                Ok(Ok(StoreReply::RowsDeleted(Vec::new())))
+            }
+            WriteOp::PutMeta { name, bytes, .. } => {
+                // Metadata can span many pages, because the cluster record grows with the number of
+                // tables and access keys.
+                self.other_pages += 2 + bytes.len() as u64 / PAGE_BYTES;
+                let mut put = self.connection().prepare_cached(
+                    "INSERT INTO meta(name, bytes) VALUES(?1, ?2)
+                     ON CONFLICT(name) DO UPDATE SET bytes = excluded.bytes",
+                )?;
+                put.execute((name, &bytes[..]))?;
+                Ok(Ok(StoreReply::Done))
+            }
+            WriteOp::SetChangeRetention(retention) => {
+                self.other_pages += 2;
+                let head = change_log::apply_retention(self.writer, retention)?;
+                Ok(Ok(StoreReply::Count(head)))
+            }
+            WriteOp::RecordSyncPoints { peer_log_id, period, sync_points } => {
+                self.other_pages += 1 + sync_points.len() as u64 / 64;
+                change_log::record_sync_points(
+                    self.connection(),
+                    *peer_log_id,
+                    *period,
+                    sync_points,
+                )?;
+                Ok(Ok(StoreReply::Done))
+            }
+            WriteOp::ExpireEvictedKeys { rotate } => {
+                self.other_pages += 2;
+                let has_more = evicted_key_table::expire_keys(self.writer, *rotate)?;
+                Ok(Ok(StoreReply::Count(has_more.into())))
+            }
+            WriteOp::SetProperty(name, number) => {
+                file::set_property(self.connection(), name, *number)?;
+                Ok(Ok(StoreReply::Done))
+            }
+            WriteOp::EnableStrictTables => {
+                file::raise_schema_version(self.connection(), file::SCHEMA_VERSION_STRICT_TABLES)?;
+                Ok(Ok(StoreReply::Done))
+            }
+            WriteOp::Strict(change) => {
+                self.other_pages += 2 + 2 * change.size_bytes() as u64 / PAGE_BYTES;
+                self.strict.execute(change, self.writer, shared)
+            }
+        }
+    }
+
+    pub(super) fn connection(&self) -> &'c Connection {
+        self.writer.statements.connection
+    }
+
+    /// Returns the row from the transaction's cache, reading it from the table on first use.
+    pub(super) fn load_row(
+        &mut self,
+        partition: Partition,
+        key: &ItemKey,
+    ) -> rusqlite::Result<Result<&mut CachedRow, UnreadableRow>> {
+        let vacant = match self.rows.entry((partition, key.clone())) {
+            Entry::Occupied(cached) => return Ok(Ok(cached.into_mut())),
+            Entry::Vacant(vacant) => vacant,
+        };
+        let item = (partition.0, key.as_bytes());
+        let unindexed_row_id = match self.unindexed.row_id(partition, key) {
+            Some(_) if self.deleted.contains(vacant.key()) => None,
+            unindexed_row_id => unindexed_row_id,
+        };
+        if unindexed_row_id.is_none() && self.unindexed.is_absent_from_index(partition, key) {
+            return Ok(Ok(vacant.insert(CachedRow {
+                id: None,
+                row: None,
+                is_dirty: false,
+                change_sequence: None,
+            })));
+        }
+        let statements = &mut self.writer.statements;
+        let (id, bytes_column) = (0, 1);
+        let mut lookup = match unindexed_row_id {
+            Some(id) => statements.select_row_by_id.get()?.query([id])?,
+            None => statements.select_row_by_key.get()?.query(item)?,
+        };
+        let lookup = match (unindexed_row_id, lookup.next()?) {
+            (None, None) => {
+                self.had_index_miss = true;
+                None
+            }
+            (Some(id), None) => Some((id, Err(RowDecodeError::MissingRow))),
+            (_, Some(columns)) => {
+                let row = match columns.get_ref(bytes_column)?.as_blob_or_null()? {
+                    None => Err(RowDecodeError::MissingRow),
+                    Some(bytes) => {
+                        self.bytes += bytes.len();
+                        row::decode_with_hash(key, bytes)
+                    }
+                };
+                Some((columns.get(id)?, row))
+            }
+        };
+        let (id, row) = match lookup {
+            None => (None, None),
+            Some((id, Ok(row))) => (Some(id), Some(row)),
+            Some((id, Err(corruption))) => return Ok(Err(UnreadableRow { id, corruption })),
+        };
+        Ok(Ok(vacant.insert(CachedRow { id, row, is_dirty: false, change_sequence: None })))
+    }
+
+    /// Evicts an unmodified row from the transaction's cache.
+    fn evict_if_clean(&mut self, partition: Partition, key: &ItemKey) {
+        if let Entry::Occupied(cached) = self.rows.entry((partition, key.clone()))
+            && !cached.get().is_dirty
+        {
+            cached.remove();
+        }
+    }
+
+    fn update(
+        &mut self,
+        partition: Partition,
+        key: &ItemKey,
+        mutation: &Mutation,
+        hints: &[NodeId],
+        shared: &SharedState,
+    ) -> rusqlite::Result<Result<StoreReply, StoreError>> {
+        let cached = match self.load_row(partition, key)? {
+            Ok(cached) => cached,
+            Err(unreadable) => {
+                shared.record_unreadable_row(partition, key, &unreadable.corruption);
+                return self.repair_row(partition, key, mutation, hints, shared, unreadable);
+            }
+        };
+        // Applying the mutation consumes the row. If it produces no new row, a clean row can be
+        // read again, but a dirty one must be restored from a copy.
+        let keys_to_check =
+            cached.row.as_ref().map(|row| evicted_keys::keys_to_look_up(&row.0.set, mutation));
+        let (cached, evicted_records) = match keys_to_check
+            .filter(|keys_to_check| !keys_to_check.is_empty())
+        {
+            None => (cached, Vec::new()),
+            Some(keys_to_check) => {
+                let evicted_records = evicted_key_table::look_up_keys(self.writer, &keys_to_check)?;
+                let cached = self.rows.get_mut(&(partition, key.clone()));
+                (cached.expect("the row is cached"), evicted_records)
+            }
+        };
+        let dirty_row = if cached.is_dirty { cached.row.clone() } else { None };
+        let (row, old_hash) = cached.row.take().unzip();
+        let (new_row, outcome, newly_evicted) =
+            evicted_keys::apply_with_evicted_keys(row, &evicted_records, mutation.clone());
+        let malformed = new_row.as_ref().is_some_and(|row| !row.set.is_well_formed());
+        let mut new_hash = old_hash;
+        match new_row {
+            Some(row) if !malformed => {
+                let state = row.set.hash();
+                new_hash = Some(state);
+                cached.row = Some((row, state));
+                cached.is_dirty = true;
+            }
+            _ if cached.is_dirty => cached.row = dirty_row,
+            _ => self.evict_if_clean(partition, key),
+        }
+        if malformed {
+            return Ok(Err(malformed_set_error(key)));
+        }
+        if !newly_evicted.is_empty() {
+            self.other_pages += newly_evicted.len() as u64;
+            evicted_key_table::insert_keys(self.writer, &newly_evicted)?;
+        }
+        if is_accepted(&outcome) {
+            self.add_hints(partition, key, hints)?;
+        }
+        let leaf = (old_hash != new_hash).then(|| LeafChange {
+            partition,
+            key: key.clone(),
+            before: old_hash,
+            after: new_hash,
+            repaired: false,
+            log_entry: self.assign_change_sequence(partition, key),
+        });
+        Ok(Ok(StoreReply::Updated(outcome, leaf)))
+    }
+
+    /// Replaces a corrupt row with another replica's full state. Rejects every other mutation of
+    /// the row.
+    fn repair_row(
+        &mut self,
+        partition: Partition,
+        key: &ItemKey,
+        mutation: &Mutation,
+        hints: &[NodeId],
+        shared: &SharedState,
+        UnreadableRow { id, corruption }: UnreadableRow,
+    ) -> rusqlite::Result<Result<StoreReply, StoreError>> {
+        let result = match mutation {
+            // Never overwrite a row from a newer release: it is intact and may contain data that
+            // the peer does not have.
+            Mutation::Repair { .. } if !corruption.is_newer_format() => {
+                apply(None, mutation.clone())
+            }
+            _ => (None, MutationOutcome::Synced { changed: false }),
+        };
+        // An empty peer state must not repair the row, or the item would wrongly appear absent.
+        let (Some(row), outcome) = result else {
+            return Ok(Err(StoreError::unreadable(key, &corruption)));
+        };
+        if !row.set.is_well_formed() {
+            return Ok(Err(malformed_set_error(key)));
+        }
+        let state = row.set.hash();
+        self.rows.insert(
+            (partition, key.clone()),
+            CachedRow {
+                id: Some(id),
+                row: Some((row, state)),
+                is_dirty: true,
+                change_sequence: None,
+            },
+        );
+        shared.record_repaired_row(partition, key);
+        self.add_hints(partition, key, hints)?;
+        let leaf = LeafChange {
+            partition,
+            key: key.clone(),
+            before: None,
+            after: Some(state),
+            repaired: true,
+            log_entry: self.assign_change_sequence(partition, key),
+        };
+        Ok(Ok(StoreReply::Updated(outcome, Some(leaf))))
+    }
+
+    /// Assigns a change log sequence number to a cached row. Returns `None` if its table has no
+    /// change feed. Only the row's last update in a transaction is logged.
+    fn assign_change_sequence(
+        &mut self,
+        partition: Partition,
+        key: &ItemKey,
+    ) -> Option<ChangeLogEntry> {
+        if !self.writer.change_feed_tables.contains(&key.table()) {
+            return None;
+        }
+        let cached = self.rows.get_mut(&(partition, key.clone()))?;
+        self.writer.last_change_sequence += 1;
+        let sequence = self.writer.last_change_sequence;
+        cached.change_sequence = Some(sequence);
+        let expiry = cached.row.as_ref().map(|(row, _)| row.set.expiry());
+        Some(ChangeLogEntry { sequence, expiry: expiry.unwrap_or_default() })
+    }
+
+    fn add_hints(
+        &mut self,
+        partition: Partition,
+        key: &ItemKey,
+        hints: &[NodeId],
+    ) -> rusqlite::Result<()> {
+        for target in hints {
+            self.other_pages += 3;
+            let mut add = self.connection().prepare_cached(
+                "INSERT OR REPLACE INTO hints(target, partition, key) VALUES(?1, ?2, ?3)",
+            )?;
+            add.execute((target.0.cast_signed(), partition.0, key.as_bytes()))?;
+        }
+        Ok(())
+    }
+
+    /// Runs any pending indexing, then writes the dirty rows in key order, so that adjacent keys
+    /// share pages.
+    pub fn flush(mut self, shared: &SharedState) -> rusqlite::Result<CommitEffects> {
+        // Index first, so that the deletions below also remove index entries added in this
+        // transaction.
+        let indexed =
+            indexing::index_pending_rows(self.writer, self.unindexed, &self.deleted, shared)?;
+        let mut dirty_pages =
+            2 + self.other_pages + (indexed.len() as u64).div_ceil(NEW_INDEX_ENTRIES_PER_PAGE);
+        let mut inserted = Vec::with_capacity(self.rows.len());
+        let mut has_extended_rows = false;
+        for ((partition, key), cached) in std::mem::take(&mut self.rows) {
+            if !cached.is_dirty {
+                continue;
+            }
+            let Some((row, state)) = &cached.row else {
+                shared.large_rows.record_write(&key, 0);
+                if let Some(id) = cached.id {
+                    self.delete_row(id, partition, &key)?;
+                    dirty_pages += 2;
+                }
+                continue;
+            };
+            let WriterState { statements, buffer, next_row_id, .. } = &mut *self.writer;
+            row::encode(&key, row, *state, buffer);
+            has_extended_rows |= !row::is_first_format(buffer);
+            dirty_pages += 1 + buffer.len() as u64 / PAGE_BYTES;
+            shared.large_rows.record_write(&key, buffer.len());
+            let id = cached.id.unwrap_or(*next_row_id);
+            let is_update = cached.id.is_some();
+            upsert_row(statements, (id, is_update), (partition, &key), buffer)?;
+            if let Some(sequence) = cached.change_sequence {
+                change_log::append(statements, sequence, id, (partition, &key, *state))?;
+            }
+            if cached.id.is_none() {
+                *next_row_id += 1;
+                // The row may have been deleted and reinserted within this transaction.
+                self.deleted.retain(|deleted| (deleted.0, &deleted.1) != (partition, &key));
+                let bytes = u32::try_from(buffer.len()).unwrap_or(u32::MAX);
+                inserted.push(UnindexedEntry { partition, key, id, bytes });
+            }
+        }
+        let strict = self.strict.flush(self.writer, self.unindexed, shared)?;
+        inserted.extend(strict.inserted);
+        for (id, partition, key) in strict.deleted {
+            self.delete_row(id, partition, &key)?;
+        }
+        if has_extended_rows {
+            file::raise_schema_version(self.connection(), file::SCHEMA_VERSION_EXTENDED_ROWS)?;
+        }
+        self.writer.release_oversized_buffer();
+        Ok(CommitEffects {
+            dirty_pages,
+            inserted,
+            indexed,
+            deleted: self.deleted,
+            had_index_miss: self.had_index_miss | strict.had_index_miss,
+            dedup_cutoffs: self.strict.dedup_cutoffs,
+            last_change_sequence: self.writer.last_change_sequence,
+            evicted_key_generation: self
+                .writer
+                .evicted_keys
+                .map(|evicted_keys| evicted_keys.generation),
+        })
+    }
+}

@@ -1,0 +1,125 @@
+//! Reserves disk space for the writes that free space.
+//!
+//! Deleting an item or dropping a table requires a write, so a completely full disk could never
+//! recover. Writes that add values are therefore rejected slightly earlier.
+//!
+//! Guarantees: unless another process fills the disk, most of the reserve (up to
+//! [`MAX_RESERVE_BYTES`]) remains for deletions, metadata and tombstone GC, and the WAL can be
+//! checkpointed. Values are accepted again as soon as there is free space on the disk, or enough
+//! free pages in the database file.
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use super::write_op::WriteOp;
+use crate::protocol::replica::Mutation;
+
+/// The reserve for deletions is 1/16 of the disk size, up to `MAX_RESERVE_BYTES`.
+const RESERVE_DIVISOR: u64 = 16;
+/// Maximum disk space reserved for deletions: enough for about ten thousand between two
+/// checkpoints.
+const MAX_RESERVE_BYTES: u64 = 64 << 20;
+/// Maximum number of bytes written before free space is checked again, since other processes also
+/// use the disk.
+const MAX_BYTES_BETWEEN_CHECKS: u64 = 8 << 20;
+
+/// Tracks the disk space available to all writers of a store.
+pub struct DiskSpaceMonitor {
+    dir: PathBuf,
+    /// Total size of the pages in all WALs, by which checkpoints may grow the databases.
+    wal_bytes: AtomicU64,
+}
+
+/// The disk space available to writes that add values.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum WriteBudget {
+    /// This many bytes may be written before free space is checked again.
+    Available(u64),
+    /// No values may be written until space is freed or the WALs are checkpointed.
+    Exhausted,
+}
+
+impl DiskSpaceMonitor {
+    /// Creates a monitor for the file system that contains `dir`.
+    pub fn new(dir: &Path) -> Self {
+        DiskSpaceMonitor { dir: dir.to_owned(), wal_bytes: AtomicU64::new(0) }
+    }
+
+    /// Records a change in the size of one writer's WAL.
+    pub fn update_wal_bytes(&self, old_bytes: u64, new_bytes: u64) {
+        self.wal_bytes.fetch_add(new_bytes.wrapping_sub(old_bytes), Ordering::Relaxed);
+    }
+
+    /// Computes the write budget from the free disk space and the free pages in the database file.
+    pub fn check_budget(&self, free_page_bytes: u64) -> WriteBudget {
+        // If free space is unknown, allow writes and rely on SQLite's disk-full error.
+        let disk = rustix::fs::statvfs(&self.dir);
+        let Some(disk) = disk.ok().filter(|disk| disk.f_blocks > 0) else {
+            return WriteBudget::Available(MAX_BYTES_BETWEEN_CHECKS);
+        };
+        let wal_bytes = self.wal_bytes.load(Ordering::Relaxed);
+        let (free, size) = (disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize);
+        write_budget(free, size, wal_bytes, free_page_bytes)
+    }
+}
+
+/// Computes the write budget after subtracting the reserve and the growth expected from
+/// checkpoints.
+fn write_budget(free: u64, size: u64, wal_bytes: u64, free_page_bytes: u64) -> WriteBudget {
+    let reserve = (size / RESERVE_DIVISOR).min(MAX_RESERVE_BYTES);
+    // Rows that fit into free pages grow only the WAL, and only temporarily, so half the reserve
+    // suffices.
+    let (min_free_bytes, pending_growth) = match free_page_bytes > reserve {
+        true => (reserve / 2, wal_bytes.saturating_sub(free_page_bytes)),
+        false => (reserve, wal_bytes),
+    };
+    // Allow for write amplification: each row is written to the WAL and then to the database.
+    let budget = free.saturating_sub(min_free_bytes + pending_growth) / 4;
+    match budget >= reserve / 64 && budget > 0 {
+        true => WriteBudget::Available(budget.min(MAX_BYTES_BETWEEN_CHECKS)),
+        false => WriteBudget::Exhausted,
+    }
+}
+
+/// Returns whether a write adds values and so needs disk budget. Other writes free space or are
+/// rare.
+pub fn adds_values(change: &WriteOp) -> bool {
+    let has_values = |set: &crate::protocol::siblings::SiblingSet| {
+        set.siblings().any(|(_, version)| version.value.is_some())
+    };
+    let mutation = match change {
+        WriteOp::Update { mutation, .. } => mutation,
+        WriteOp::Strict(change) => return change.adds_values(),
+        _ => return false,
+    };
+    match mutation {
+        Mutation::Write { write, .. } => write.value.is_some(),
+        Mutation::Sync { set, .. } | Mutation::Repair { set, .. } => has_values(set),
+        Mutation::Replace { row, .. } | Mutation::Join { planned: row, .. } => has_values(&row.set),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn budget_preserves_reserve_and_accounts_for_free_pages() {
+        let budget_for = |free, wal_bytes, free_page_bytes| {
+            write_budget(free * MIB, 160 * MIB, wal_bytes * MIB, free_page_bytes * MIB)
+        };
+        assert_eq!(budget_for(100, 0, 0), WriteBudget::Available(MAX_BYTES_BETWEEN_CHECKS));
+        assert_eq!(budget_for(18, 0, 0), WriteBudget::Available(2 * MIB));
+        assert_eq!(budget_for(18, 8, 0), WriteBudget::Exhausted, "the checkpoint needs the space");
+        assert_eq!(budget_for(10, 0, 0), WriteBudget::Exhausted);
+        assert_eq!(budget_for(10, 0, 2), WriteBudget::Exhausted);
+        assert_eq!(budget_for(9, 8, 20), WriteBudget::Available(MIB), "free pages are reused");
+        assert_eq!(budget_for(5, 0, 20), WriteBudget::Exhausted);
+        // On a large disk, the reserve is capped at `MAX_RESERVE_BYTES`.
+        let large = 1 << 40;
+        assert_ne!(write_budget(MAX_RESERVE_BYTES + 4 * MIB, large, 0, 0), WriteBudget::Exhausted);
+        assert_eq!(write_budget(MAX_RESERVE_BYTES, large, 0, 0), WriteBudget::Exhausted);
+    }
+}

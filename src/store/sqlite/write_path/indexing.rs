@@ -1,0 +1,89 @@
+//! Deferred indexing: adds rows inserted by earlier transactions to the on-disk key index.
+//!
+//! Guarantees: rows are indexed in batches with multi-row statements, and deleted rows are skipped.
+//! The watermark below which all rows are indexed is persisted periodically, which keeps startup
+//! recovery short.
+
+use crate::protocol::id::{ItemKey, Partition};
+use crate::sqlite::files::file;
+use crate::sqlite::unindexed::{INDEXED_BELOW_PROPERTY, UnindexedRow, UnindexedRows};
+use crate::sqlite::{SharedState, file_for_partition};
+
+use super::statements::{INDEX_ROWS_PER_STATEMENT, WriterState};
+
+/// Indexes a batch of rows if too many are unindexed, and returns them. `deleted` lists the rows
+/// that this transaction has deleted.
+pub fn index_pending_rows(
+    writer: &mut WriterState<'_>,
+    unindexed: &UnindexedRows,
+    deleted: &[(Partition, ItemKey)],
+    shared: &SharedState,
+) -> rusqlite::Result<Vec<UnindexedRow>> {
+    let Some((mut batch, cursor)) = unindexed.next_batch(&writer.indexing_cursor) else {
+        return Ok(Vec::new());
+    };
+    if !deleted.is_empty() {
+        batch.retain(|row| {
+            !deleted.iter().any(|(partition, key)| *partition == row.partition && *key == row.key)
+        });
+    }
+    let mut filter = unindexed.filter();
+    for row in &batch {
+        filter.add(row.partition, row.key.as_bytes());
+    }
+    drop(filter);
+    let (chunks, remainder) = batch.as_chunks::<INDEX_ROWS_PER_STATEMENT>();
+    for rows in chunks {
+        let statement = writer.statements.insert_index_entries.get()?;
+        for (row, position) in rows.iter().zip(0..) {
+            statement.raw_bind_parameter(3 * position + 1, row.partition.0)?;
+            statement.raw_bind_parameter(3 * position + 2, row.key.as_bytes())?;
+            statement.raw_bind_parameter(3 * position + 3, row.id)?;
+        }
+        if statement.raw_execute()? < INDEX_ROWS_PER_STATEMENT {
+            for row in rows {
+                index_row(writer, row, shared)?;
+            }
+        }
+    }
+    for row in remainder {
+        index_row(writer, row, shared)?;
+    }
+    writer.indexing_cursor = cursor;
+    writer.indexed_since_watermark += batch.len();
+    if writer.indexed_since_watermark >= unindexed.limits().rows_per_watermark_update() {
+        // Rows inserted by this transaction get higher ids than all existing rows, so they stay
+        // above the watermark.
+        let watermark = unindexed.min_row_id(&batch).unwrap_or(writer.next_row_id);
+        file::set_property(
+            writer.statements.connection,
+            INDEXED_BELOW_PROPERTY,
+            watermark.cast_unsigned(),
+        )?;
+        writer.indexed_since_watermark = 0;
+    }
+    Ok(batch)
+}
+
+fn index_row(
+    writer: &mut WriterState<'_>,
+    row: &UnindexedRow,
+    shared: &SharedState,
+) -> rusqlite::Result<()> {
+    let params = (row.partition.0, row.key.as_bytes(), row.id);
+    if writer.statements.insert_index_entry.get()?.execute(params)? == 1 {
+        return Ok(());
+    }
+    let updated_count = writer
+        .statements
+        .connection
+        .prepare_cached("UPDATE places SET id = ?3 WHERE partition = ?1 AND key = ?2 AND id <> ?3")?
+        .execute(params)?;
+    if updated_count == 1 {
+        // The key was already indexed, so an earlier lookup missed its row because of index
+        // corruption.
+        let file = file_for_partition(row.partition, shared.file_count());
+        shared.mark_suspect(file, "an index entry points to an outdated row");
+    }
+    Ok(())
+}

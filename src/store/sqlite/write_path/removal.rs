@@ -1,0 +1,142 @@
+//! Deletion of rows and hints within a write transaction.
+
+use super::batch::{UnreadableRow, WriteBatch};
+use crate::protocol::effect::{HintId, LeafChange};
+use crate::protocol::id::{ItemKey, Partition};
+use crate::protocol::siblings::StateHash;
+use crate::sqlite::SharedState;
+
+impl WriteBatch<'_, '_> {
+    /// Deletes a row if its state hash equals `state`. Returns the Merkle leaf change, if any, and
+    /// whether the row is now absent.
+    fn delete_if_unchanged(
+        &mut self,
+        partition: Partition,
+        key: &ItemKey,
+        state: StateHash,
+        shared: &SharedState,
+    ) -> rusqlite::Result<(Option<LeafChange>, bool)> {
+        let cached = match self.load_row(partition, key)? {
+            Ok(cached) => cached,
+            // Keep the row: the expected hash came from a readable row, so an unreadable one cannot
+            // match.
+            Err(unreadable) => {
+                shared.record_unreadable_row(partition, key, &unreadable.corruption);
+                return Ok((None, false));
+            }
+        };
+        let old_hash = cached.row.as_ref().map(|(_, state)| *state);
+        if old_hash == Some(state) {
+            cached.row = None;
+            cached.is_dirty = true;
+        }
+        let is_absent = cached.row.is_none();
+        let leaf = (is_absent && old_hash.is_some()).then(|| LeafChange {
+            partition,
+            key: key.clone(),
+            before: old_hash,
+            after: None,
+            repaired: false,
+            log_entry: None,
+        });
+        Ok((leaf, is_absent))
+    }
+
+    pub(super) fn drop_hint(
+        &mut self,
+        id: HintId,
+        partition: Partition,
+        key: &ItemKey,
+        delivered_hash: Option<StateHash>,
+        shared: &SharedState,
+    ) -> rusqlite::Result<Option<LeafChange>> {
+        self.other_pages += 3;
+        if let Some(delivered) = delivered_hash {
+            match self.load_row(partition, key)? {
+                Ok(cached) => {
+                    if cached.row.as_ref().is_some_and(|row| row.1 != delivered) {
+                        return Ok(None);
+                    }
+                }
+                // Keep the hint: the delivered state came from a readable row, so an unreadable one
+                // cannot match.
+                Err(unreadable) => {
+                    shared.record_unreadable_row(partition, key, &unreadable.corruption);
+                    return Ok(None);
+                }
+            }
+        }
+        let mut delete = self.connection().prepare_cached(
+            "DELETE FROM hints WHERE sequence = ?1 AND partition = ?2 AND key = ?3",
+        )?;
+        let deleted = delete.execute((id.sequence, partition.0, key.as_bytes()))?;
+        drop(delete);
+        // Delete the row only if this call removed the hint. An already deleted hint proves nothing
+        // about the current row.
+        let (Some(delivered), 1..) = (delivered_hash, deleted) else {
+            return Ok(None);
+        };
+        let has_other_hints = self
+            .connection()
+            .prepare_cached("SELECT 1 FROM hints WHERE partition = ?1 AND key = ?2")?
+            .exists((partition.0, key.as_bytes()))?;
+        if has_other_hints {
+            return Ok(None);
+        }
+        let (leaf, _) = self.delete_if_unchanged(partition, key, delivered, shared)?;
+        Ok(leaf)
+    }
+
+    pub(super) fn purge_row(
+        &mut self,
+        partition: Partition,
+        key: &ItemKey,
+        state: StateHash,
+        drop_hints: bool,
+        shared: &SharedState,
+    ) -> rusqlite::Result<Option<LeafChange>> {
+        let (leaf, is_absent) = self.delete_if_unchanged(partition, key, state, shared)?;
+        if drop_hints && is_absent {
+            let deleted = self
+                .connection()
+                .prepare_cached("DELETE FROM hints WHERE partition = ?1 AND key = ?2")?
+                .execute((partition.0, key.as_bytes()))?;
+            self.other_pages += 3 * deleted as u64;
+        }
+        Ok(leaf)
+    }
+
+    pub(super) fn purge_corrupt_row(
+        &mut self,
+        partition: Partition,
+        key: &ItemKey,
+    ) -> rusqlite::Result<()> {
+        if let Err(UnreadableRow { id, corruption }) = self.load_row(partition, key)?
+            && !corruption.is_newer_format()
+        {
+            tracing::error!(partition = partition.0, ?key, damage = %corruption, "data loss: deleted a corrupt row that has no other replica");
+            self.delete_row(id, partition, key)?;
+            self.connection()
+                .prepare_cached("DELETE FROM hints WHERE partition = ?1 AND key = ?2")?
+                .execute((partition.0, key.as_bytes()))?;
+            self.other_pages += 5;
+        }
+        Ok(())
+    }
+
+    /// Deletes a row and its key index entry, if it has one.
+    pub(super) fn delete_row(
+        &mut self,
+        id: i64,
+        partition: Partition,
+        key: &ItemKey,
+    ) -> rusqlite::Result<()> {
+        let connection = self.connection();
+        connection.prepare_cached("DELETE FROM items WHERE id = ?1")?.execute([id])?;
+        connection
+            .prepare_cached("DELETE FROM places WHERE partition = ?1 AND key = ?2")?
+            .execute((partition.0, key.as_bytes()))?;
+        self.deleted.push((partition, key.clone()));
+        Ok(())
+    }
+}

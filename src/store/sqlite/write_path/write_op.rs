@@ -1,0 +1,160 @@
+//! The write operations queued for writer threads, and the commit effects that are published to
+//! readers.
+
+use bytes::Bytes;
+
+use crate::protocol::changes::{ChangeRetention, LogSyncPoint};
+use crate::protocol::effect::{HintId, StoreError};
+use crate::protocol::id::{ItemKey, NodeId, Partition};
+use crate::protocol::replica::{Mutation, MutationOutcome};
+use crate::protocol::siblings::{SiblingSet, StateHash};
+use crate::sqlite::strict::writes::StrictWrite;
+use crate::sqlite::unindexed::{UnindexedRow as UnindexedEntry, UnindexedRows};
+
+/// Approximate memory use of a request apart from its values: key, causal context and list nodes.
+pub const REQUEST_OVERHEAD_BYTES: usize = 256;
+
+/// A delivered hint. If the state hash is set, the row is deleted too, provided that it still has
+/// that hash.
+pub type DeliveredHint = (HintId, Partition, ItemKey, Option<StateHash>);
+
+/// A write operation queued for a database file's writer thread.
+pub enum WriteOp {
+    Update {
+        partition: Partition,
+        key: ItemKey,
+        mutation: Mutation,
+        hints: Vec<NodeId>,
+    },
+    AddHints {
+        partition: Partition,
+        key: ItemKey,
+        hints: Vec<NodeId>,
+    },
+    /// Deletes delivered hints, which must all be in this writer's file.
+    DropHints(Vec<DeliveredHint>),
+    PurgeRows {
+        partition: Partition,
+        items: Vec<(ItemKey, StateHash)>,
+        hints: bool,
+    },
+    PurgeCorruptRows {
+        partition: Partition,
+        keys: Vec<ItemKey>,
+    },
+    PutMeta {
+        name: &'static str,
+        bytes: Bytes,
+        /// Whether to fsync the commit regardless of the durability setting.
+        force_fsync: bool,
+    },
+    /// Sets the change log retention of each table. Responds with the file's latest sequence
+    /// number.
+    SetChangeRetention(ChangeRetention),
+    RecordSyncPoints {
+        peer_log_id: u64,
+        period: u64,
+        sync_points: Vec<LogSyncPoint>,
+    },
+    /// Deletes a batch of expired idempotency keys. Responds with 1 if more remain.
+    ExpireEvictedKeys {
+        rotate: bool,
+    },
+    /// Sets a store property. Runs in its own transaction, which is always fsynced.
+    SetProperty(&'static str, u64),
+    /// Raises the schema version to record that the node has strict tables. Runs in its own fsynced
+    /// transaction.
+    EnableStrictTables,
+    /// A write to the store for strict tables.
+    Strict(StrictWrite),
+}
+
+impl WriteOp {
+    /// Returns whether the write must run in a separate, fsynced transaction.
+    pub fn needs_own_transaction(&self) -> bool {
+        match self {
+            WriteOp::PutMeta { force_fsync, .. } => *force_fsync,
+            other => matches!(other, WriteOp::SetProperty(..) | WriteOp::EnableStrictTables),
+        }
+    }
+
+    /// Returns the write's approximate size in memory.
+    pub fn size_bytes(&self) -> usize {
+        let payload = match self {
+            WriteOp::Update { mutation, .. } => match mutation {
+                Mutation::Write { write, .. } => write.value.as_ref().map_or(0, Bytes::len),
+                Mutation::Sync { set, .. } | Mutation::Repair { set, .. } => {
+                    sibling_value_bytes(set)
+                }
+                Mutation::Replace { row, .. } | Mutation::Join { planned: row, .. } => {
+                    sibling_value_bytes(&row.set)
+                }
+            },
+            WriteOp::PutMeta { bytes, .. } => bytes.len(),
+            WriteOp::DropHints(hints) => hints.len() * REQUEST_OVERHEAD_BYTES,
+            WriteOp::PurgeRows { items, .. } => items.len() * REQUEST_OVERHEAD_BYTES,
+            WriteOp::PurgeCorruptRows { keys, .. } => keys.len() * REQUEST_OVERHEAD_BYTES,
+            WriteOp::RecordSyncPoints { sync_points, .. } => {
+                sync_points.len() * size_of::<LogSyncPoint>()
+            }
+            WriteOp::Strict(change) => change.size_bytes(),
+            WriteOp::AddHints { .. }
+            | WriteOp::SetProperty(..)
+            | WriteOp::EnableStrictTables
+            | WriteOp::SetChangeRetention(_)
+            | WriteOp::ExpireEvictedKeys { .. } => 0,
+        };
+        payload + REQUEST_OVERHEAD_BYTES
+    }
+}
+
+/// Returns the total size of the values in a sibling set.
+pub fn sibling_value_bytes(set: &SiblingSet) -> usize {
+    set.siblings().map(|(_, version)| version.value.as_ref().map_or(0, Bytes::len)).sum()
+}
+
+/// The effects of a transaction that are published to readers after it commits.
+#[derive(Default)]
+pub struct CommitEffects {
+    /// Estimated number of pages that the transaction wrote to the WAL.
+    pub dirty_pages: u64,
+    /// Newly inserted rows, which are not in the on-disk key index yet.
+    pub inserted: Vec<UnindexedEntry>,
+    /// Rows that the transaction added to the on-disk key index.
+    pub indexed: Vec<UnindexedEntry>,
+    /// Keys of the rows that the transaction deleted.
+    pub deleted: Vec<(Partition, ItemKey)>,
+    /// Whether a key index lookup found nothing, in which case the Bloom filter is worth building.
+    pub had_index_miss: bool,
+    /// The latest change log sequence number after the transaction.
+    pub last_change_sequence: u64,
+    /// The current generation of evicted idempotency keys, if the writer has loaded it.
+    pub evicted_key_generation: Option<u64>,
+    /// The Raft groups whose response expiry cutoff changed, with the new cutoff.
+    pub dedup_cutoffs: Vec<(Partition, u64)>,
+}
+
+impl CommitEffects {
+    /// Publishes the commit to readers. The order matters: add new rows to the in-memory index,
+    /// invalidate older snapshots, then evict indexed and deleted rows.
+    pub fn publish(self, unindexed: &UnindexedRows, invalidate_snapshots: impl FnOnce()) {
+        unindexed.add(self.inserted);
+        invalidate_snapshots();
+        let indexed = self.indexed.iter().map(|row| (row.partition, &row.key));
+        let deleted = self.deleted.iter().map(|(partition, key)| (*partition, key));
+        unindexed.evict(indexed.chain(deleted));
+    }
+}
+
+/// Returns whether the mutation was accepted, in which case its hints are stored too.
+pub fn is_accepted(outcome: &MutationOutcome) -> bool {
+    matches!(
+        outcome,
+        MutationOutcome::Written(_) | MutationOutcome::Synced { .. } | MutationOutcome::Replaced
+    )
+}
+
+/// Returns the error for a write that would produce an invalid sibling set.
+pub fn malformed_set_error(key: &ItemKey) -> StoreError {
+    StoreError::Corrupt(format!("{key:?}: the write would produce a malformed sibling set"))
+}

@@ -1,0 +1,538 @@
+//! The writer thread of one database file.
+//!
+//! Guarantees: the writes that queue up during one commit form the next transaction (group commit),
+//! with no added delay unless all are deferrable. Writes are applied and acknowledged in submission
+//! order, and only after their COMMIT has succeeded. Ordered reads run between transactions.
+//!
+//! A write to a corrupt row fails without affecting the others. A SQLite error rolls back the
+//! entire batch. If the disk is full, all its writes fail. Otherwise each is retried in its own
+//! transaction, so that a corrupt page fails only the writes that touch it. A full disk is logged
+//! once, and again when space is available.
+//!
+//! After an fsync failure the file rejects all writes, because the kernel may have dropped the
+//! dirty pages and would report the next fsync as successful. The `on_failed_commit` callback is
+//! invoked and may exit the process. Acknowledged writes are preserved, and reads continue.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use rusqlite::Connection;
+
+use super::batch::{MAX_BATCH_BYTES, WriteBatch};
+use super::checkpoints::{CheckpointError, CheckpointHandle, CheckpointProgress};
+use super::disk_reserve::{WriteBudget, adds_values};
+use super::statements::WriterState;
+use super::write_op::{CommitEffects, REQUEST_OVERHEAD_BYTES, WriteOp};
+use crate::clock::Stopwatch;
+use crate::protocol::effect::{StoreError, StoreReply};
+use crate::protocol::id::{ItemKey, Partition};
+use crate::sqlite::files::file;
+use crate::sqlite::queue::Queue;
+use crate::sqlite::read_path::inline::InlineReaders;
+use crate::sqlite::read_path::scanner::PartitionScanner;
+use crate::sqlite::strict::group_commit::wait_for_batch;
+use crate::sqlite::strict::ordered_reads::StrictOrderedRead;
+use crate::sqlite::{Durability, Responder, SharedState};
+
+/// Maximum number of writes per transaction. Beyond a few hundred, sharing an fsync saves little,
+/// and a failed batch must be retried one write at a time.
+pub const MAX_WRITE_BATCH_SIZE: usize = 1024;
+
+/// WAL size that triggers a checkpoint (32 MiB). A larger WAL lets one checkpoint absorb more
+/// updates to the same page.
+const CHECKPOINT_THRESHOLD_PAGES: u64 = 8192;
+
+/// WAL size that triggers a checkpoint on a nearly full disk (1 MiB), so that the WAL does not use
+/// up the space reserved for deletions.
+const LOW_SPACE_CHECKPOINT_PAGES: u64 = 256;
+/// Minimum WAL size that is worth truncating to free disk space for a write.
+const MIN_RECLAIMABLE_WAL_PAGES: u64 = 32;
+
+/// WAL size at which a checkpoint waits for readers, instead of leaving the pages they need for the
+/// next checkpoint.
+const FORCED_CHECKPOINT_PAGES: u64 = 4 * CHECKPOINT_THRESHOLD_PAGES;
+/// Maximum time that a checkpoint, and therefore writes, wait for readers. The store's own readers
+/// finish quickly, but an external process may hold a snapshot for hours while the WAL grows.
+const CHECKPOINT_READER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Time without disk-full errors before recovery is logged. Avoids flapping when small transactions
+/// fit but large ones do not.
+const DISK_FULL_RECOVERY_DELAY: Duration = Duration::from_secs(10);
+
+/// A request executed by a writer thread.
+pub enum WriterRequest {
+    Write(WriteOp),
+    OrderedRead(OrderedRead),
+}
+
+/// A read that runs on the writer thread, so that it is ordered with the writes.
+pub enum OrderedRead {
+    ScanLeaves { partition: Partition, after: Option<ItemKey>, limit: usize },
+    CountPartitionHints(Partition),
+    Strict(StrictOrderedRead),
+}
+
+impl WriterRequest {
+    /// Returns the request's approximate size in memory.
+    pub fn size_bytes(&self) -> usize {
+        match self {
+            WriterRequest::Write(change) => change.size_bytes(),
+            WriterRequest::OrderedRead(_) => REQUEST_OVERHEAD_BYTES,
+        }
+    }
+
+    /// Returns whether the request may be delayed to share an fsync with later writes.
+    pub fn is_deferrable(&self) -> bool {
+        matches!(self, WriterRequest::Write(WriteOp::Strict(change)) if change.is_deferrable())
+    }
+
+    /// Returns whether the current transaction must commit before this request runs. Reads require
+    /// that, so that they never see writes that might be rolled back.
+    fn needs_own_transaction(&self) -> bool {
+        match self {
+            WriterRequest::OrderedRead(_) => true,
+            WriterRequest::Write(change) => change.needs_own_transaction(),
+        }
+    }
+}
+
+/// A queued writer request and its completion callback.
+pub struct WriterJob {
+    pub request: WriterRequest,
+    pub responder: Responder,
+}
+
+/// The settings and shared handles passed to a writer thread.
+pub struct WriterContext {
+    pub file: u32,
+    pub durability: Durability,
+    pub queue: Arc<Queue<WriterJob>>,
+    pub shared: Arc<SharedState>,
+    /// Row id for the next inserted item, as recovered at startup.
+    pub next_row_id: i64,
+    /// The file's latest change log sequence number at startup.
+    pub last_change_sequence: u64,
+    /// The inline read connections, whose snapshots the writer invalidates after each commit.
+    pub inline_readers: Arc<InlineReaders>,
+    /// Handle to the background WAL checkpoint thread.
+    pub checkpoints: CheckpointHandle,
+}
+
+/// Executes the queued writes of one database file.
+pub struct Writer<'c> {
+    ctx: WriterContext,
+    connection: &'c Connection,
+    state: WriterState<'c>,
+    /// The error that put the file into read-only mode, if any.
+    fatal_error: Option<StoreError>,
+    /// Estimated number of WAL pages that have not been checkpointed.
+    wal_pages: u64,
+    /// Bytes that may be written before free disk space is checked again.
+    disk_budget_bytes: u64,
+    /// Whether only the disk space reserved for deletions is left.
+    is_low_on_space: bool,
+    /// Number of WAL pages still pinned by a reader after the last blocking checkpoint.
+    pinned_wal_pages: u64,
+    /// Whether a key index lookup has missed since the Bloom filter last loaded a batch of keys.
+    had_index_miss: bool,
+    /// Time of the last disk-full error, or `None` once the disk has recovered.
+    last_disk_full: Option<Stopwatch>,
+}
+
+/// The stage at which a transaction failed.
+enum TransactionError {
+    /// The transaction failed before COMMIT, so nothing was written.
+    BeforeCommit(rusqlite::Error),
+    /// COMMIT failed, so the transaction may or may not be on disk.
+    DuringCommit(rusqlite::Error),
+}
+
+type Replies = Vec<Result<StoreReply, StoreError>>;
+
+impl<'c> Writer<'c> {
+    /// Creates a writer for the given write connection.
+    pub fn new(ctx: WriterContext, connection: &'c Connection) -> Self {
+        Writer {
+            state: WriterState::new(connection, ctx.next_row_id, ctx.last_change_sequence),
+            ctx,
+            connection,
+            fatal_error: None,
+            wal_pages: 0,
+            disk_budget_bytes: 0,
+            is_low_on_space: false,
+            pinned_wal_pages: 0,
+            had_index_miss: false,
+            last_disk_full: None,
+        }
+    }
+
+    /// Processes requests until the queue is closed and empty. Returns false if the file had a
+    /// fatal error.
+    pub fn run(mut self) -> bool {
+        let mut jobs = VecDeque::new();
+        self.update_free_bytes();
+        while !jobs.is_empty() || self.ctx.queue.pop_batch(MAX_WRITE_BATCH_SIZE, &mut jobs) {
+            wait_for_batch(&self.ctx.queue, &mut jobs);
+            self.commit_batch(&mut jobs);
+            self.load_bloom_filter_if_needed();
+            self.checkpoint_if_due();
+        }
+        self.fatal_error.is_none()
+    }
+
+    /// Runs as many leading jobs as fit in one transaction, and responds to them.
+    fn commit_batch(&mut self, jobs: &mut VecDeque<WriterJob>) {
+        if let Some(error) = &self.fatal_error {
+            for job in jobs.drain(..) {
+                job.responder.send(Err(error.clone()));
+            }
+            return;
+        }
+        let failure = match self.run_transaction(jobs.make_contiguous()) {
+            Ok((replies, effects)) => {
+                self.publish_commit(effects);
+                replies.iter().for_each(|reply| self.update_state_cache(reply));
+                for (job, reply) in jobs.drain(..replies.len()).zip(replies) {
+                    job.responder.send(reply);
+                }
+                return;
+            }
+            Err(failure) => failure,
+        };
+        let error = self.handle_failure(failure);
+        let skip_retry = self.fatal_error.is_some()
+            || jobs.len() == 1
+            || matches!(error, StoreError::Full | StoreError::Overloaded);
+        for job in jobs.drain(..) {
+            let reply = if skip_retry { Err(error.clone()) } else { self.retry_individually(&job) };
+            self.update_state_cache(&reply);
+            job.responder.send(reply);
+        }
+    }
+
+    /// Publishes a commit's effects to the readers.
+    fn publish_commit(&self, mut effects: CommitEffects) {
+        let last_change_sequence = &self.ctx.shared.last_change_sequences[self.ctx.file as usize];
+        last_change_sequence.store(effects.last_change_sequence, Ordering::SeqCst);
+        let unindexed = &self.ctx.shared.unindexed[self.ctx.file as usize];
+        let evicted_key_generation = effects.evicted_key_generation;
+        let dedup_table = &self.ctx.shared.dedup_table;
+        dedup_table.update_cutoffs(std::mem::take(&mut effects.dedup_cutoffs));
+        effects.publish(unindexed, || self.ctx.inline_readers.advance_epoch(self.ctx.file));
+        // Publish the generation last, so that a reader that sees it also sees the commit that
+        // started it.
+        if let Some(generation) = evicted_key_generation {
+            self.ctx.shared.evicted_key_generations[self.ctx.file as usize]
+                .store(generation, Ordering::SeqCst);
+        }
+    }
+
+    /// Updates the state hash cache from a write's reply.
+    fn update_state_cache(&self, reply: &Result<StoreReply, StoreError>) {
+        let changes = match reply {
+            Ok(StoreReply::Updated(_, Some(change))) => std::slice::from_ref(change),
+            Ok(StoreReply::RowsDeleted(changes)) => changes,
+            _ => return,
+        };
+        for change in changes {
+            let cache = &self.ctx.shared.state_hashes;
+            cache.set(change.partition, &change.key, change.after);
+        }
+    }
+
+    fn retry_individually(&mut self, job: &WriterJob) -> Result<StoreReply, StoreError> {
+        if let Some(error) = &self.fatal_error {
+            return Err(error.clone());
+        }
+        match self.run_transaction(std::slice::from_ref(job)) {
+            Ok((mut replies, effects)) => {
+                self.publish_commit(effects);
+                replies.pop().expect("one change has one reply")
+            }
+            Err(failure) => {
+                let error = self.handle_failure(failure);
+                self.ctx.inline_readers.advance_epoch(self.ctx.file);
+                Err(error)
+            }
+        }
+    }
+
+    /// Rolls back a failed transaction, and enters read-only mode if the file's state is uncertain.
+    fn handle_failure(&mut self, failure: TransactionError) -> StoreError {
+        let rolled_back =
+            self.connection.is_autocommit() || self.connection.execute_batch("ROLLBACK").is_ok();
+        // Discard cached state, which may reflect writes that were rolled back.
+        self.state.evicted_keys = None;
+        self.state.strict_state = None;
+        let (error, at_commit) = match &failure {
+            TransactionError::BeforeCommit(error) => (error, false),
+            TransactionError::DuringCommit(error) => (error, true),
+        };
+        let store_error = self.ctx.shared.handle_sqlite_error(self.ctx.file, error);
+        if store_error == StoreError::Full {
+            self.report_disk_full(error);
+        } else {
+            tracing::error!(file = self.ctx.file, %error, at_commit, "a transaction failed");
+        }
+        let outcome_unknown =
+            at_commit && matches!(store_error, StoreError::Io(_) | StoreError::Corrupt(_));
+        if outcome_unknown || !rolled_back || file::is_fsync_failure(error) {
+            self.enter_read_only_mode(error);
+        }
+        store_error
+    }
+
+    fn report_disk_full(&mut self, reason: &dyn std::fmt::Display) {
+        if self.last_disk_full.replace(Stopwatch::start()).is_none() {
+            tracing::error!(
+                file = self.ctx.file, error = %reason,
+                "the disk is full: this node rejects writes until space is freed; deletions are accepted while any space remains"
+            );
+        }
+    }
+
+    /// Returns whether there is disk space for new values, checking the disk again if the budget is
+    /// used up.
+    fn has_disk_space(&mut self) -> bool {
+        if self.disk_budget_bytes > 0 {
+            return true;
+        }
+        if self.refresh_disk_budget() == WriteBudget::Exhausted {
+            if self.wal_pages >= MIN_RECLAIMABLE_WAL_PAGES {
+                // Truncate the WAL to reclaim its disk space.
+                self.checkpoint(true);
+            }
+            self.is_low_on_space = self.refresh_disk_budget() == WriteBudget::Exhausted;
+        }
+        if self.is_low_on_space {
+            self.report_disk_full(&"the remaining space is reserved for deletions");
+        }
+        !self.is_low_on_space
+    }
+
+    fn refresh_disk_budget(&mut self) -> WriteBudget {
+        let free = self.connection.prepare_cached("PRAGMA freelist_count");
+        let free = free.and_then(|mut free| free.query_row([], |row| row.get::<_, i64>(0)));
+        let free_page_bytes = free.unwrap_or_default().cast_unsigned() * file::PAGE_BYTES;
+        let budget = self.ctx.shared.disk_space.check_budget(free_page_bytes);
+        if let WriteBudget::Available(bytes) = budget {
+            (self.disk_budget_bytes, self.is_low_on_space) = (bytes, false);
+        }
+        budget
+    }
+
+    fn set_wal_pages(&mut self, pages: u64) {
+        let (old_pages, new_pages) = (self.wal_pages, pages);
+        let disk = &self.ctx.shared.disk_space;
+        disk.update_wal_bytes(old_pages * file::PAGE_BYTES, new_pages * file::PAGE_BYTES);
+        self.wal_pages = pages;
+    }
+
+    /// Rejects all further writes until the process restarts, and invokes the failure callback.
+    fn enter_read_only_mode(&mut self, error: &dyn std::fmt::Display) {
+        let error = StoreError::Io(format!(
+            "file {} is read-only until the process is restarted: {error}",
+            self.ctx.file
+        ));
+        tracing::error!(%error, "fatal store error");
+        self.ctx.shared.report_failed_commit(&error);
+        self.fatal_error = Some(error);
+    }
+
+    /// Executes a non-empty prefix of `jobs` in one transaction and commits it. Returns one reply
+    /// per executed job, and the effects to publish before sending the replies.
+    fn run_transaction(
+        &mut self,
+        jobs: &[WriterJob],
+    ) -> Result<(Replies, CommitEffects), TransactionError> {
+        let first = match &jobs[0].request {
+            WriterRequest::OrderedRead(read) => {
+                return Ok((vec![self.execute_read(read)], CommitEffects::default()));
+            }
+            WriterRequest::Write(first) => first,
+        };
+        let force_fsync = first.needs_own_transaction();
+        let needs_space =
+            |job: &WriterJob| matches!(&job.request, WriterRequest::Write(c) if adds_values(c));
+        let has_disk_space =
+            self.disk_budget_bytes > 0 || !jobs.iter().any(needs_space) || self.has_disk_space();
+        let (connection, configured_durability) = (self.connection, self.ctx.durability);
+        let set_durability = |durability| {
+            if force_fsync && configured_durability != Durability::Commit {
+                file::set_durability(connection, durability).map_err(TransactionError::BeforeCommit)
+            } else {
+                Ok(())
+            }
+        };
+        set_durability(Durability::Commit)?;
+        self.begin().map_err(TransactionError::BeforeCommit)?;
+        let shared = &self.ctx.shared;
+        let unindexed = &shared.unindexed[self.ctx.file as usize];
+        let mut batch = WriteBatch::new(&mut self.state, unindexed);
+        let mut replies = Vec::with_capacity(jobs.len());
+        for WriterJob { request, .. } in jobs {
+            let full = batch.bytes() > MAX_BATCH_BYTES;
+            let WriterRequest::Write(change) = request else { break };
+            if !replies.is_empty() && (force_fsync || request.needs_own_transaction() || full) {
+                break;
+            }
+            if !has_disk_space && adds_values(change) {
+                replies.push(Err(StoreError::Full));
+                continue;
+            }
+            let result = batch.execute(change, shared);
+            replies.push(result.map_err(TransactionError::BeforeCommit)?);
+        }
+        let effects = batch.flush(shared).map_err(TransactionError::BeforeCommit)?;
+        self.commit().map_err(TransactionError::DuringCommit)?;
+        let has_recovered = |last: &mut Stopwatch| {
+            Duration::from_nanos(last.elapsed_ns()) >= DISK_FULL_RECOVERY_DELAY
+        };
+        if self.last_disk_full.take_if(has_recovered).is_some() {
+            tracing::info!(file = self.ctx.file, "disk space is available again");
+        }
+        self.set_wal_pages(self.wal_pages + effects.dirty_pages);
+        let written_bytes = effects.dirty_pages * file::PAGE_BYTES;
+        self.disk_budget_bytes = self.disk_budget_bytes.saturating_sub(written_bytes);
+        self.had_index_miss |= effects.had_index_miss;
+        self.ctx.shared.record_commit(replies.len());
+        // The commit succeeded, so report it even if restoring the durability setting fails.
+        if let Err(TransactionError::BeforeCommit(error) | TransactionError::DuringCommit(error)) =
+            set_durability(Durability::Os)
+        {
+            self.enter_read_only_mode(&error);
+        }
+        Ok((replies, effects))
+    }
+
+    fn begin(&mut self) -> rusqlite::Result<()> {
+        self.state.statements.begin.get()?.execute([]).map(drop)
+    }
+
+    fn commit(&mut self) -> rusqlite::Result<()> {
+        let stopwatch = Stopwatch::start();
+        self.state.statements.commit.get()?.execute([])?;
+        let latency_ns = stopwatch.elapsed_ns();
+        self.ctx.shared.commit_times.record(latency_ns);
+        Ok(())
+    }
+
+    fn execute_read(&mut self, read: &OrderedRead) -> Result<StoreReply, StoreError> {
+        let result = match read {
+            OrderedRead::Strict(read) => match read.execute(&mut self.state, &self.ctx.shared) {
+                Ok(reply) => return reply,
+                Err(error) => Err(error),
+            },
+            OrderedRead::ScanLeaves { partition, after, limit } => {
+                PartitionScanner::new(self.connection, &self.ctx.shared, *partition)
+                    .and_then(|mut scanner| scanner.scan_leaves(after.as_ref(), *limit))
+            }
+            OrderedRead::CountPartitionHints(partition) => self
+                .connection
+                .prepare_cached("SELECT count(*) FROM hints WHERE partition = ?1")
+                .and_then(|mut count| count.query_row([partition.0], |row| row.get::<_, i64>(0)))
+                .map(|count| StoreReply::Count(count.cast_unsigned())),
+        };
+        result.map_err(|error| {
+            tracing::error!(file = self.ctx.file, %error, "ordered read failed");
+            self.ctx.shared.handle_sqlite_error(self.ctx.file, &error)
+        })
+    }
+
+    /// Loads another batch of keys into the Bloom filter after an index miss. Runs after the
+    /// responses are sent.
+    fn load_bloom_filter_if_needed(&mut self) {
+        if !std::mem::take(&mut self.had_index_miss) {
+            return;
+        }
+        let file = self.ctx.file;
+        let unindexed = &self.ctx.shared.unindexed[file as usize];
+        let result = unindexed.filter().load_next_batch(self.connection);
+        if let Err(error) = result {
+            tracing::warn!(file, %error, "failed to read the key index; disabling its Bloom filter");
+            self.ctx.shared.mark_suspect_if_corrupt(file, &error);
+        }
+    }
+
+    /// Starts or completes a checkpoint if the WAL is large enough. Runs after the responses are
+    /// sent; the checkpoint thread does most of the work.
+    fn checkpoint_if_due(&mut self) {
+        // While a reader pins the WAL, retry at the usual page interval, and block on the reader
+        // only each time the WAL has doubled.
+        let threshold_pages = if self.is_low_on_space {
+            LOW_SPACE_CHECKPOINT_PAGES
+        } else {
+            CHECKPOINT_THRESHOLD_PAGES
+        };
+        if self.wal_pages >= self.pinned_wal_pages + threshold_pages {
+            let truncate = self.wal_pages >= FORCED_CHECKPOINT_PAGES.max(2 * self.pinned_wal_pages);
+            self.checkpoint(truncate || self.is_low_on_space);
+        }
+    }
+
+    /// Checkpoints the WAL. With `truncate`, waits for readers and truncates it.
+    fn checkpoint(&mut self, truncate: bool) {
+        if self.fatal_error.is_some() {
+            return;
+        }
+        let result = match self.ctx.checkpoints.start_or_poll(truncate) {
+            Ok(CheckpointProgress::InProgress) => return,
+            Ok(CheckpointProgress::Done) => {
+                self.ctx.inline_readers.suspend_snapshot_reuse(self.ctx.file);
+                let timeout = truncate.then_some(CHECKPOINT_READER_TIMEOUT);
+                file::checkpoint_with_timeout(self.connection, timeout)
+                    .map_err(CheckpointError::Sqlite)
+            }
+            Err(failure) => Err(failure),
+        };
+        match result {
+            // Keep counting pages pinned by readers, so that a growing WAL eventually forces a
+            // blocking checkpoint.
+            Ok(checkpoint) => {
+                self.set_wal_pages(checkpoint.remaining_pages);
+                self.track_pinned_wal(truncate);
+                self.update_free_bytes();
+            }
+            Err(failure) if failure.is_fsync_failure() => self.enter_read_only_mode(&failure),
+            Err(failure) => {
+                if let CheckpointError::Sqlite(error) = &failure {
+                    self.ctx.shared.mark_suspect_if_corrupt(self.ctx.file, error);
+                }
+                tracing::error!(file = self.ctx.file, error = %failure, "a checkpoint failed; the WAL keeps growing");
+                // Retry the checkpoint after another threshold's worth of pages.
+                self.set_wal_pages(0);
+            }
+        }
+    }
+
+    /// Updates the statistic of free bytes in the database file. The file never shrinks; new rows
+    /// reuse its free pages.
+    fn update_free_bytes(&self) {
+        let free =
+            self.connection.pragma_query_value(None, "freelist_count", |row| row.get::<_, u32>(0));
+        if let Ok(pages) = free {
+            let free_bytes = &self.ctx.shared.free_bytes[self.ctx.file as usize];
+            free_bytes.store(u64::from(pages) * file::PAGE_BYTES, Ordering::Relaxed);
+        }
+    }
+
+    /// Records and logs whether a reader still pins the WAL after a checkpoint. `has_waited` is
+    /// true for a blocking checkpoint.
+    fn track_pinned_wal(&mut self, has_waited: bool) {
+        let file = self.ctx.file;
+        if self.wal_pages < CHECKPOINT_THRESHOLD_PAGES {
+            if std::mem::take(&mut self.pinned_wal_pages) > 0 {
+                tracing::info!(file, "WAL checkpoints have resumed");
+            }
+        } else if has_waited {
+            self.pinned_wal_pages = self.wal_pages;
+            tracing::warn!(
+                file,
+                log_mib = (self.wal_pages * file::PAGE_BYTES) >> 20,
+                "the WAL is growing because another process holds a read transaction; find it with `fuser` or `lsof` and stop it before the disk is full"
+            );
+        }
+    }
+}

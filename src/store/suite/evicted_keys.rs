@@ -1,0 +1,196 @@
+//! Tests that the store still deduplicates idempotency keys that were evicted from an item's causal
+//! context.
+
+use super::*;
+use crate::protocol::evicted_keys::RETENTION_PERIODS;
+use crate::protocol::idempotency::{IdempotencyRecord, IdempotencyStatus, MAX_IDEMPOTENCY_KEYS};
+use crate::protocol::replica::{AppliedWrite, mint_operation_dot, plan_operation};
+
+/// Returns the idempotency record of the test item's write with this number.
+pub fn idempotency_record(number: usize) -> IdempotencyRecord {
+    IdempotencyRecord::new(&key("a"), &number.to_be_bytes(), &[b"write"])
+}
+
+/// Overwrites the test item, using the idempotency key with this number.
+pub fn idempotent_write(store: &(impl Store + ?Sized), number: usize) -> MutationOutcome {
+    let row = read(store, 0, "a").expect("reads").unwrap_or_default();
+    idempotent_write_with_context(store, row.set.context().clone(), idempotency_record(number), 5)
+}
+
+fn idempotent_write_with_context(
+    store: &(impl Store + ?Sized),
+    context: Context,
+    record: IdempotencyRecord,
+    fresh_epoch: u64,
+) -> MutationOutcome {
+    let mut mutation = write_with_context(context, "value", fresh_epoch);
+    if let Mutation::Write { write, .. } = &mut mutation {
+        write.idempotency = Some(record);
+    }
+    update_outcome(execute(store, update(0, "a", mutation, vec![])))
+}
+
+fn read_for_retry(
+    store: &(impl Store + ?Sized),
+    record: IdempotencyRecord,
+    hash_only: bool,
+) -> StoreReply {
+    let request = StoreRequest::ReadForDedup {
+        partition: Partition(0),
+        key: key("a"),
+        idempotency: record,
+        hash_only,
+    };
+    execute(store, request).expect("reads")
+}
+
+/// Returns whether the store considers an idempotency key new, already applied or reused.
+fn idempotency_status(
+    store: &(impl Store + ?Sized),
+    record: IdempotencyRecord,
+) -> IdempotencyStatus {
+    match read_for_retry(store, record, false) {
+        StoreReply::Row(Some((row, state))) => {
+            assert_eq!(row.set.hash(), state);
+            record.status_in(row.set.context())
+        }
+        other => panic!("not a row: {other:?}"),
+    }
+}
+
+pub fn idempotency_key_survives_eviction_from_context(store: &impl TestStore) {
+    const WRITES: usize = 5 * MAX_IDEMPOTENCY_KEYS;
+    for number in 0..WRITES {
+        assert!(matches!(idempotent_write(store, number), MutationOutcome::Written(_)));
+    }
+    let before = read(store, 0, "a").expect("reads").expect("is there");
+    assert!(before.set.context().idempotency_keys().count() <= 20, "the context is bounded");
+    for number in 0..WRITES {
+        let outcome =
+            idempotent_write_with_context(store, Context::new(), idempotency_record(number), 5);
+        let MutationOutcome::Written(AppliedWrite { delta, .. }) = outcome else {
+            panic!("{outcome:?}");
+        };
+        assert!(
+            delta.context().covers(idempotency_record(number).dot()),
+            "the delta includes the key"
+        );
+        assert_eq!(
+            idempotency_status(store, idempotency_record(number)),
+            IdempotencyStatus::AlreadyApplied
+        );
+        let other = IdempotencyRecord::new(&key("a"), &number.to_be_bytes(), &[b"another"]);
+        assert_eq!(
+            idempotent_write_with_context(store, Context::new(), other, 5),
+            MutationOutcome::KeyReused
+        );
+        assert_eq!(idempotency_status(store, other), IdempotencyStatus::KeyReused);
+    }
+    assert_eq!(read(store, 0, "a"), Ok(Some(before)));
+}
+
+pub fn digest_read_returns_row_only_for_evicted_keys(store: &impl TestStore) {
+    (0..2 * MAX_IDEMPOTENCY_KEYS).for_each(|number| drop(idempotent_write(store, number)));
+    let row = read(store, 0, "a").expect("reads").expect("is there");
+    let state = StoreReply::StateHash(Some(row.set.hash()));
+    // A hash suffices for an idempotency key that is still in the causal context, and for one that
+    // was never used.
+    assert_eq!(
+        read_for_retry(store, idempotency_record(2 * MAX_IDEMPOTENCY_KEYS - 1), true),
+        state
+    );
+    assert_eq!(read_for_retry(store, idempotency_record(2 * MAX_IDEMPOTENCY_KEYS), true), state);
+    assert_eq!(
+        idempotency_status(store, idempotency_record(2 * MAX_IDEMPOTENCY_KEYS)),
+        IdempotencyStatus::New
+    );
+    assert!(matches!(read_for_retry(store, idempotency_record(0), true), StoreReply::Row(_)));
+    let absent = StoreRequest::ReadForDedup {
+        partition: Partition(0),
+        key: key("b"),
+        idempotency: idempotency_record(0),
+        hash_only: true,
+    };
+    assert_eq!(execute(store, absent), Ok(StoreReply::StateHash(None)));
+}
+
+/// A peer applies a retry of a write that this replica overwrote long ago. Merging its state must
+/// not resurrect the value.
+pub fn sync_does_not_resurrect_write_with_evicted_key(store: &impl TestStore) {
+    (0..3 * MAX_IDEMPOTENCY_KEYS).for_each(|number| drop(idempotent_write(store, number)));
+    let before = values(store, 0, "a").len();
+    let peer = MemoryStore::new(9);
+    let MutationOutcome::Written(duplicate) =
+        idempotent_write_with_context(&peer, Context::new(), idempotency_record(0), 6)
+    else {
+        panic!("the write must be new on the peer");
+    };
+    let sync = || Mutation::Sync { set: duplicate.delta.clone(), max_actors: 20 };
+    let first = update_outcome(execute(store, update(0, "a", sync(), vec![])));
+    assert_eq!(first, MutationOutcome::Synced { changed: true }, "the context records the dot");
+    assert_eq!(values(store, 0, "a").len(), before);
+    let duplicate = update_outcome(execute(store, update(0, "a", sync(), vec![])));
+    assert_eq!(duplicate, MutationOutcome::Synced { changed: false });
+}
+
+/// A replica stores the idempotency keys in a peer's state, even those that do not fit in the row's
+/// causal context.
+pub fn idempotency_keys_from_peers_are_retained(store: &impl TestStore) {
+    (MAX_IDEMPOTENCY_KEYS..3 * MAX_IDEMPOTENCY_KEYS)
+        .for_each(|number| drop(idempotent_write(store, number)));
+    let before = read(store, 0, "a");
+    let mut set = SiblingSet::new();
+    set.record_idempotency_key(idempotency_record(0), 1);
+    let max_actors = 4;
+    let sync = update(0, "a", Mutation::Sync { set, max_actors }, vec![]);
+    assert_eq!(update_outcome(execute(store, sync)), MutationOutcome::Synced { changed: false });
+    assert_eq!(read(store, 0, "a"), before);
+    assert_eq!(idempotency_status(store, idempotency_record(0)), IdempotencyStatus::AlreadyApplied);
+}
+
+pub fn idempotency_keys_of_operations_are_retained(store: &impl TestStore) {
+    for number in 0..3 * MAX_IDEMPOTENCY_KEYS {
+        let base = read(store, 0, "a").expect("reads").unwrap_or_default();
+        let expected = base.set.hash();
+        let (planned, dot, at_us) = mint_operation_dot(base, &mint_params(5));
+        let state = (Bytes::from_static(b"state"), "text/plain".into());
+        let row = plan_operation(
+            planned,
+            (dot, at_us),
+            state,
+            None,
+            Some(idempotency_record(number)),
+            20,
+        );
+        let replace = Mutation::Replace { expected, row };
+        let outcome = update_outcome(execute(store, update(0, "a", replace, vec![])));
+        assert_eq!(outcome, MutationOutcome::Replaced);
+    }
+    let is_deduplicated = |number: usize| {
+        idempotency_status(store, idempotency_record(number)) == IdempotencyStatus::AlreadyApplied
+    };
+    assert!((0..3 * MAX_IDEMPOTENCY_KEYS).all(is_deduplicated));
+}
+
+pub fn evicted_keys_expire_with_their_generation(store: &impl TestStore) {
+    let expire =
+        |rotate| execute(store, StoreRequest::ExpireIdempotencyKeys { starts_period: rotate });
+    assert_eq!(expire(true), Ok(StoreReply::Count(0)), "no evicted keys yet");
+    (0..2 * MAX_IDEMPOTENCY_KEYS).for_each(|number| drop(idempotent_write(store, number)));
+    for _ in 0..RETENTION_PERIODS {
+        assert_eq!(expire(true), Ok(StoreReply::Count(0)));
+        assert_eq!(expire(false), Ok(StoreReply::Count(0)));
+        assert_eq!(
+            idempotency_status(store, idempotency_record(0)),
+            IdempotencyStatus::AlreadyApplied
+        );
+    }
+    (2 * MAX_IDEMPOTENCY_KEYS..4 * MAX_IDEMPOTENCY_KEYS)
+        .for_each(|number| drop(idempotent_write(store, number)));
+    assert_eq!(expire(true), Ok(StoreReply::Count(0)));
+    assert_eq!(idempotency_status(store, idempotency_record(0)), IdempotencyStatus::New);
+    assert_eq!(
+        idempotency_status(store, idempotency_record(2 * MAX_IDEMPOTENCY_KEYS)),
+        IdempotencyStatus::AlreadyApplied
+    );
+}

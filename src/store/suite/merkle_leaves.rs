@@ -1,0 +1,338 @@
+//! Tests of the Merkle leaves that the store reports, and of multi-row reads.
+
+use super::*;
+use crate::protocol::merkle;
+use crate::protocol::scan::StoreScan;
+
+fn leaf_change_of(reply: Result<StoreReply, StoreError>) -> Option<LeafChange> {
+    match reply {
+        Ok(StoreReply::Updated(_, leaf)) => leaf,
+        other => panic!("not the reply to an update: {other:?}"),
+    }
+}
+
+fn sync(counter: u64) -> Mutation {
+    Mutation::Sync { set: peer_delta(counter, "theirs"), max_actors: 20 }
+}
+
+fn deletion(context: Context, fresh_epoch: u64) -> Mutation {
+    match write_with_context(context, "", fresh_epoch) {
+        Mutation::Write { mut write, mint_params, limits } => {
+            write.value = None;
+            Mutation::Write { write, mint_params, limits }
+        }
+        other => other,
+    }
+}
+
+pub fn row_updates_report_merkle_leaf_changes(store: &impl TestStore) {
+    let apply = |mutation| leaf_change_of(execute(store, update(0, "a", mutation, vec![])));
+    let hash = || Some(state_hash_of(store, 0, "a"));
+    let first = apply(blind_write("one", 1));
+    let first_hash = hash();
+    assert_eq!(first, Some(leaf_change("a", None, first_hash)));
+    let second = apply(sync(1));
+    let second_hash = hash();
+    assert_eq!(second, Some(leaf_change("a", first_hash, second_hash)));
+    assert_eq!(apply(sync(1)), None, "no new data");
+    let stale = Mutation::Replace { expected: StateHash([0; 16]), row: Row::default() };
+    assert_eq!(apply(stale), None, "the replace was rejected");
+    let row = read(store, 0, "a").expect("reads").expect("is there");
+    let replacement = Row { set: peer_delta(9, "folded"), ..row };
+    let replace = |row| Mutation::Replace { expected: state_hash_of(store, 0, "a"), row };
+    let third = apply(replace(replacement.clone()));
+    let third_hash = hash();
+    assert_eq!(third, Some(leaf_change("a", second_hash, third_hash)));
+    let without_dot_counter = Row { last_minted: None, ..replacement };
+    assert_eq!(apply(replace(without_dot_counter)), None, "the state is the same");
+    let repair = || Mutation::Repair { set: peer_delta(10, "more"), max_actors: 20 };
+    let fourth = apply(repair());
+    assert_eq!(
+        fourth,
+        Some(leaf_change("a", third_hash, hash())),
+        "repairing an intact row merges"
+    );
+    assert_eq!(apply(repair()), None);
+}
+
+pub fn batched_writes_report_individual_leaf_changes(store: &impl TestStore) {
+    let (sender, receiver) = mpsc::channel();
+    for number in 0..40 {
+        let sender = sender.clone();
+        let name = ["a", "b"][number % 2];
+        store.submit(
+            update(0, name, blind_write("x", number as u64), vec![]),
+            Box::new(move |reply| sender.send(reply).expect("the test waits")),
+        );
+    }
+    drop(sender);
+    let replies: Vec<_> = receiver.iter().collect();
+    assert_eq!(replies.len(), 40);
+    let mut last_hashes = std::collections::BTreeMap::new();
+    for reply in replies {
+        let leaf = leaf_change_of(reply).expect("it changed");
+        let before = last_hashes.insert(leaf.key, leaf.after).flatten();
+        assert_eq!(leaf.before, before);
+    }
+    for name in ["a", "b"] {
+        assert_eq!(last_hashes[&key(name)], Some(state_hash_of(store, 0, name)));
+    }
+}
+
+pub fn corrupt_row_rejects_writes_until_repaired(store: &impl TestStore) {
+    let target = NodeId(2);
+    put(store, 0, "a", "one");
+    let original_hash = state_hash_of(store, 0, "a");
+    store.corrupt_row(Partition(0), &key("a"));
+    let repair = |set| Mutation::Repair { set, max_actors: 20 };
+    let replace = Mutation::Replace { expected: original_hash, row: Row::default() };
+    let empty_repair = repair(SiblingSet::new());
+    for rejected in [blind_write("two", 1), sync(1), replace, empty_repair] {
+        let reply = execute(store, update(0, "a", rejected, vec![target]));
+        assert!(matches!(reply, Err(StoreError::Corrupt(_))), "{reply:?}");
+    }
+    let purge = StoreRequest::DeleteRows {
+        partition: Partition(0),
+        items: vec![(key("a"), original_hash)],
+        hints: true,
+    };
+    assert_eq!(execute(store, purge), Ok(StoreReply::RowsDeleted(vec![])));
+    assert!(matches!(read(store, 0, "a"), Err(StoreError::Corrupt(_))));
+    assert_eq!(list_hints(store, target, 9), []);
+    let corrupt_count = store.stats().corrupt_rows;
+    assert!(corrupt_count >= 6, "{corrupt_count}");
+    let reply = execute(store, update(0, "a", repair(peer_delta(3, "theirs")), vec![target]));
+    let leaf =
+        LeafChange { repaired: true, ..leaf_change("a", None, Some(state_hash_of(store, 0, "a"))) };
+    let outcome = MutationOutcome::Synced { changed: true };
+    assert_eq!(reply, Ok(StoreReply::Updated(outcome, Some(leaf))));
+    assert_eq!(values(store, 0, "a"), ["theirs"]);
+    assert_eq!(list_hints(store, target, 9).len(), 1);
+    // The corrupt row's dot counter was lost, so the next write starts a new epoch at counter 1.
+    assert!(
+        matches!(put(store, 0, "a", "two"), MutationOutcome::Written(written) if written.dot.counter == 1)
+    );
+}
+
+pub fn purge_requires_matching_state_hash(store: &impl TestStore) {
+    let target = NodeId(2);
+    for (name, epoch) in ["a", "b", "c", "d"].into_iter().zip(1..) {
+        execute(store, update(0, name, blind_write(name, epoch), vec![target])).expect("writes");
+    }
+    execute(store, update(1, "a", blind_write("elsewhere", 1), vec![target])).expect("writes");
+    let state = |name: &str| state_hash_of(store, 0, name);
+    let (a, b) = (state("a"), state("b"));
+    let purge = |items: &[(&str, StateHash)], hints| {
+        let items = items.iter().map(|(name, state)| (key(name), *state));
+        let request =
+            StoreRequest::DeleteRows { partition: Partition(0), items: items.collect(), hints };
+        match execute(store, request) {
+            Ok(StoreReply::RowsDeleted(removed)) => removed,
+            other => panic!("unexpected reply: {other:?}"),
+        }
+    };
+    // Purge a matching hash, a mismatched hash, a nonexistent item and a duplicate.
+    let removed = purge(&[("a", a), ("b", a), ("x", a), ("a", a)], false);
+    assert_eq!(removed, [leaf_change("a", Some(a), None)]);
+    assert_eq!(read(store, 0, "a"), Ok(None));
+    assert_eq!(values(store, 0, "b"), ["b"]);
+    assert_eq!(values(store, 1, "a"), ["elsewhere"]);
+    assert_eq!(list_hints(store, target, 9).len(), 5, "hints are kept");
+    // With `hints` set, the purge also drops the hints of deleted and nonexistent rows, but not of
+    // surviving rows.
+    let removed = purge(&[("b", b), ("a", a), ("c", a)], true);
+    assert_eq!(removed, [leaf_change("b", Some(b), None)]);
+    let remaining: Vec<(Partition, ItemKey)> =
+        list_hints(store, target, 9).into_iter().map(|hint| (hint.partition, hint.key)).collect();
+    let expected = [(0, "c"), (0, "d"), (1, "a")].map(|(p, name)| (Partition(p), key(name)));
+    // The store lists hints file by file, so their order is not compared.
+    assert_eq!(
+        remaining.into_iter().collect::<BTreeSet<_>>(),
+        expected.into_iter().collect::<BTreeSet<_>>()
+    );
+    assert!(matches!(put(store, 0, "a", "again"), MutationOutcome::Written(_)));
+}
+
+/// Reads all Merkle leaves of a partition in batches of `limit`.
+fn scan_all_leaves(store: &impl TestStore, partition: u32, limit: usize) -> Vec<MerkleLeaf> {
+    let mut all: Vec<MerkleLeaf> = Vec::new();
+    loop {
+        let request = StoreRequest::ScanLeaves {
+            partition: Partition(partition),
+            after: all.last().map(|leaf| leaf.key.clone()),
+            limit,
+        };
+        let Ok(StoreReply::Leaves { leaves, done }) = execute(store, request) else {
+            panic!("no leaves");
+        };
+        assert!(leaves.len() <= limit);
+        assert!(done || !leaves.is_empty());
+        all.extend(leaves);
+        if done {
+            return all;
+        }
+    }
+}
+
+pub fn merkle_leaves_are_scanned_in_batches(store: &impl TestStore) {
+    assert_eq!(scan_all_leaves(store, 0, 3), []);
+    for number in 0..10 {
+        put(store, 0, &format!("item {number}"), "x");
+    }
+    put(store, 1, "elsewhere", "x");
+    // A tombstone with a live sibling does not make the item deleted. With two tombstones, the
+    // newer one sets the deletion time.
+    let current = read(store, 0, "item 1").expect("reads").expect("is there");
+    let causal_delete = deletion(current.set.context().clone(), 1);
+    execute(store, update(0, "item 1", causal_delete, vec![])).expect("writes");
+    execute(store, update(0, "item 1", deletion(Context::new(), 1), vec![])).expect("writes");
+    execute(store, update(0, "item 2", deletion(Context::new(), 1), vec![])).expect("writes");
+    store.corrupt_row(Partition(0), &key("item 3"));
+    let expected: Vec<MerkleLeaf> = (0..10)
+        .map(|number| {
+            let name = format!("item {number}");
+            let row = read(store, 0, &name).ok().flatten();
+            let newest_us = row.as_ref().map(|row| row.set.newest_us());
+            MerkleLeaf {
+                key: key(&name),
+                hash: row.map(|row| row.set.hash()),
+                deleted_at_us: newest_us.filter(|_| number == 1),
+                expiry: crate::protocol::expiry::ItemExpiry::default(),
+            }
+        })
+        .collect();
+    assert_eq!(expected[3].hash, None);
+    let corrupt_count = store.stats().corrupt_rows;
+    for limit in [1, 3, 10, 11] {
+        assert_eq!(scan_all_leaves(store, 0, limit), expected, "{limit} at a time");
+    }
+    assert_eq!(store.stats().corrupt_rows, corrupt_count + 4);
+    assert_eq!(scan_all_leaves(store, 1, 9).len(), 1);
+}
+
+pub fn merkle_leaves_are_filtered_by_bucket(store: &impl TestStore) {
+    let width = 16;
+    let mut expected = Vec::new();
+    for number in 0..60 {
+        let name = format!("item {number:02}");
+        put(store, 0, &name, "x");
+        if [2, 11].contains(&merkle::bucket_of(&key(&name), width)) {
+            expected.push((key(&name), state_hash_of(store, 0, &name)));
+        }
+    }
+    assert!(expected.len() > 3, "keys are spread");
+    let find = |buckets: &[u32], limit| {
+        let request = StoreRequest::ReadBucketLeaves {
+            partition: Partition(0),
+            buckets: buckets.to_vec(),
+            width,
+            limit,
+        };
+        let Ok(StoreReply::Leaves { leaves, done }) = execute(store, request) else {
+            panic!("no leaves");
+        };
+        let leaves = leaves.into_iter();
+        let leaves = leaves.map(|leaf| (leaf.key, leaf.hash.expect("the row is intact")));
+        (leaves.collect::<Vec<_>>(), done)
+    };
+    assert_eq!(find(&[11, 2], 60), (expected.clone(), true));
+    assert_eq!(find(&[11, 2, 2], expected.len()), (expected.clone(), true));
+    assert_eq!(find(&[2, 11], 2), (expected[..2].to_vec(), false));
+    assert_eq!(find(&[], 60), (vec![], true));
+    assert_eq!(find(&[16, u32::MAX], 60), (vec![], true), "buckets out of range");
+    let zero_width_request = StoreRequest::ReadBucketLeaves {
+        partition: Partition(0),
+        buckets: vec![0],
+        width: 0,
+        limit: 60,
+    };
+    let (leaves, done) = (vec![], true);
+    let empty_reply = Ok(StoreReply::Leaves { leaves, done });
+    assert_eq!(execute(store, zero_width_request), empty_reply);
+    store.corrupt_row(Partition(0), &expected[0].0);
+    assert_eq!(find(&[2, 11], 60), (expected[1..].to_vec(), true));
+}
+
+fn reply_keys(reply: Result<StoreReply, StoreError>) -> (Vec<ItemKey>, bool) {
+    match reply {
+        Ok(StoreReply::Rows { rows, done }) => {
+            assert!(rows.iter().all(|(_, set)| !set.is_empty()));
+            (rows.into_iter().map(|(key, _)| key).collect(), done)
+        }
+        other => panic!("not rows: {other:?}"),
+    }
+}
+
+fn scan(
+    store: &impl TestStore,
+    after: Option<&str>,
+    limit: usize,
+    max_bytes: usize,
+) -> (Vec<ItemKey>, bool) {
+    reply_keys(execute(
+        store,
+        StoreRequest::Scan {
+            partition: Partition(0),
+            scan: StoreScan::after(after.map(key).as_ref(), limit, max_bytes),
+        },
+    ))
+}
+
+fn read_many(store: &impl TestStore, names: &[&str], max_bytes: usize) -> (Vec<ItemKey>, bool) {
+    reply_keys(execute(
+        store,
+        StoreRequest::ReadMany {
+            partition: Partition(0),
+            keys: names.iter().map(|name| key(name)).collect(),
+            max_bytes,
+        },
+    ))
+}
+
+fn keys(names: &[&str]) -> Vec<ItemKey> {
+    names.iter().map(|name| key(name)).collect()
+}
+
+pub fn bulk_reads_respect_row_and_byte_limits(store: &impl TestStore) {
+    for name in ["a", "b", "c", "d"] {
+        put(store, 0, name, "0123456789");
+    }
+    put(store, 1, "elsewhere", "x");
+    let all = keys(&["a", "b", "c", "d"]);
+    assert_eq!(scan(store, None, 9, 999), (all.clone(), true));
+    assert_eq!(scan(store, None, 4, 40), (all.clone(), true));
+    assert_eq!(scan(store, None, 3, 999), (keys(&["a", "b", "c"]), false));
+    assert_eq!(scan(store, None, 9, 11), (keys(&["a", "b"]), false));
+    assert_eq!(scan(store, Some("a"), 9, 1), (keys(&["b"]), false));
+    assert_eq!(scan(store, Some("bb"), 9, 999), (keys(&["c", "d"]), true));
+    assert_eq!(scan(store, Some("d"), 9, 999), (vec![], true));
+    let requested = ["d", "x", "a", "c"];
+    assert_eq!(read_many(store, &requested, 999), (keys(&["d", "a", "c"]), true));
+    assert_eq!(read_many(store, &requested, 20), (keys(&["d", "a", "c"]), true));
+    assert_eq!(read_many(store, &requested, 19), (keys(&["d", "a"]), false));
+    assert_eq!(read_many(store, &requested, 0), (keys(&["d"]), false));
+    assert_eq!(read_many(store, &[], 0), (vec![], true));
+}
+
+pub fn bulk_reads_skip_corrupt_rows(store: &impl TestStore) {
+    for name in ["a", "b", "c", "d"] {
+        put(store, 0, name, "0123456789");
+    }
+    for name in ["a", "c"] {
+        store.corrupt_row(Partition(0), &key(name));
+    }
+    let corrupt_count = store.stats().corrupt_rows;
+    assert_eq!(scan(store, None, 9, 999), (keys(&["b", "d"]), true));
+    assert_eq!(store.stats().corrupt_rows, corrupt_count + 2);
+    assert_eq!(scan(store, None, 1, 999), (keys(&["b"]), false));
+    assert_eq!(scan(store, Some("b"), 1, 999), (keys(&["d"]), true));
+    assert_eq!(read_many(store, &["a", "b"], 999), (keys(&["b"]), true));
+    for name in ["b", "d"] {
+        store.corrupt_row(Partition(0), &key(name));
+    }
+    assert_eq!(scan(store, None, 1, 1), (vec![], true), "the scan terminates");
+    assert_eq!(read_many(store, &["a", "d"], 0), (vec![], true));
+    let leaves = scan_all_leaves(store, 0, 1);
+    assert_eq!(leaves.len(), 4);
+    assert!(leaves.iter().all(|leaf| leaf.hash.is_none()));
+}

@@ -1,0 +1,282 @@
+//! Property tests of incremental Merkle tree maintenance. For any interleaving of writes and
+//! rebuilds, the tree updated from the store's replies must equal the tree computed from its rows.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+
+use super::*;
+use crate::protocol::merkle::MerkleTree;
+
+const TREE_WIDTH: u32 = 16;
+const PARTITIONS: u32 = 3;
+
+/// One partition's Merkle tree and state hashes, maintained only from the store's replies.
+struct TreeTracker {
+    tree: MerkleTree,
+    state_hashes: BTreeMap<ItemKey, StateHash>,
+    rebuild: Option<TreeRebuild>,
+    completed_rebuilds: usize,
+    /// Assertion failures, collected for the test thread. A panic on a store thread would surface
+    /// only as a store error.
+    failures: Vec<String>,
+}
+
+/// A Merkle tree that is being rebuilt from a scan of the rows.
+struct TreeRebuild {
+    tree: MerkleTree,
+    /// The last key that the rebuild has covered.
+    cursor: Option<ItemKey>,
+    limit: usize,
+}
+
+impl TreeTracker {
+    fn new() -> Self {
+        TreeTracker {
+            tree: MerkleTree::new(TREE_WIDTH),
+            state_hashes: BTreeMap::new(),
+            rebuild: None,
+            completed_rebuilds: 0,
+            failures: Vec::new(),
+        }
+    }
+
+    fn on_change(&mut self, change: &LeafChange) {
+        let LeafChange { key, before, after, .. } = change;
+        let previous_hash = match after {
+            Some(after) => self.state_hashes.insert(key.clone(), *after),
+            None => self.state_hashes.remove(key),
+        };
+        if previous_hash != *before || before == after {
+            self.failures.push(format!("{change:?} follows on {previous_hash:?}"));
+        }
+        self.tree.update(key, *before, *after);
+        if let Some(rebuild) = &mut self.rebuild
+            && rebuild.cursor.as_ref() >= Some(key)
+        {
+            rebuild.tree.update(key, *before, *after);
+        }
+    }
+
+    /// Adds a batch of leaves to the tree being rebuilt. Returns whether more batches remain.
+    fn on_leaves(&mut self, leaves: Vec<MerkleLeaf>, done: bool) -> bool {
+        let Some(rebuild) = &mut self.rebuild else {
+            self.failures.push("received leaves without a rebuild in progress".into());
+            return false;
+        };
+        for leaf in leaves {
+            rebuild.tree.update(&leaf.key, None, leaf.hash);
+            rebuild.cursor = Some(leaf.key);
+        }
+        if done {
+            if rebuild.tree != self.tree {
+                self.failures.push(format!(
+                    "derived {} items, kept {}",
+                    rebuild.tree.item_count(),
+                    self.tree.item_count()
+                ));
+            }
+            self.completed_rebuilds += 1;
+            self.rebuild = None;
+        }
+        !done
+    }
+}
+
+/// A store with one tree tracker per partition, and a channel that closes after the last reply.
+struct TestHarness<S> {
+    store: Arc<S>,
+    trackers: Arc<Vec<Mutex<TreeTracker>>>,
+    completion_sender: mpsc::Sender<()>,
+}
+
+impl<S> Clone for TestHarness<S> {
+    fn clone(&self) -> Self {
+        TestHarness {
+            store: self.store.clone(),
+            trackers: self.trackers.clone(),
+            completion_sender: self.completion_sender.clone(),
+        }
+    }
+}
+
+impl<S: TestStore> TestHarness<S> {
+    fn tracker(&self, partition: Partition) -> std::sync::MutexGuard<'_, TreeTracker> {
+        self.trackers[partition.0 as usize].lock().expect("not poisoned")
+    }
+
+    fn submit(&self, partition: Partition, request: StoreRequest) {
+        let harness = self.clone();
+        let done = move |reply| harness.on_reply(partition, reply);
+        self.store.submit(request, Box::new(done));
+    }
+
+    fn on_reply(&self, partition: Partition, reply: Result<StoreReply, StoreError>) {
+        let mut tracker = self.tracker(partition);
+        match reply {
+            Ok(StoreReply::Updated(_, change)) => {
+                change.iter().for_each(|change| tracker.on_change(change));
+            }
+            Ok(StoreReply::RowsDeleted(changes)) => {
+                changes.iter().for_each(|change| tracker.on_change(change));
+            }
+            Ok(StoreReply::Leaves { leaves, done }) => {
+                let has_more = tracker.on_leaves(leaves, done);
+                drop(tracker);
+                if has_more {
+                    self.continue_rebuild(partition);
+                }
+                return;
+            }
+            Ok(StoreReply::Hints(hints)) => {
+                drop(tracker);
+                for hint in hints {
+                    let state = hint.row.map(|row| row.set.hash());
+                    let hint = (hint.id, hint.partition, hint.key, state);
+                    let partition = hint.1;
+                    self.submit(partition, StoreRequest::DropHints { hints: vec![hint] });
+                }
+                return;
+            }
+            other => tracker.failures.push(format!("{other:?}")),
+        }
+        self.completion_sender.send(()).expect("the test waits");
+    }
+
+    /// Requests the next batch of leaves if the partition has a rebuild in progress.
+    fn continue_rebuild(&self, partition: Partition) {
+        let tracker = self.tracker(partition);
+        let Some(rebuild) = &tracker.rebuild else {
+            return;
+        };
+        let request = StoreRequest::ScanLeaves {
+            partition,
+            after: rebuild.cursor.clone(),
+            limit: rebuild.limit,
+        };
+        drop(tracker);
+        self.submit(partition, request);
+    }
+
+    fn run_step(&self, step: &TestOperation, step_number: u64) {
+        let (TestOperation::Write(p, ..)
+        | TestOperation::Sync(p, ..)
+        | TestOperation::PurgeRows(p, ..)
+        | TestOperation::DeliverHints(p)
+        | TestOperation::RebuildTree(p, _)) = step;
+        let partition = Partition(*p);
+        let name = |number: &u8| format!("item {number}");
+        match step {
+            TestOperation::Write(p, k, hinted) => {
+                let hints = if *hinted { vec![NodeId(2)] } else { vec![] };
+                let write = update(*p, &name(k), blind_write("x", step_number), hints);
+                self.submit(partition, write);
+            }
+            TestOperation::Sync(p, k, counter) => {
+                let sync = Mutation::Sync { set: peer_delta(*counter, "theirs"), max_actors: 20 };
+                self.submit(partition, update(*p, &name(k), sync, vec![]));
+            }
+            TestOperation::PurgeRows(_, names) => {
+                // The tracked hashes may be stale. An item that has changed since is not purged.
+                let tracker = self.tracker(partition);
+                let keys = names.iter().map(|number| key(&name(number)));
+                let items = keys
+                    .filter_map(|key| Some((key.clone(), *tracker.state_hashes.get(&key)?)))
+                    .collect();
+                drop(tracker);
+                let request = StoreRequest::DeleteRows { partition, items, hints: true };
+                self.submit(partition, request);
+            }
+            TestOperation::DeliverHints(_) => {
+                let target = NodeId(2);
+                self.submit(partition, StoreRequest::ReadHints { target, limit: 3 });
+            }
+            TestOperation::RebuildTree(_, limit) => {
+                let mut tracker = self.tracker(partition);
+                if tracker.rebuild.is_none() {
+                    tracker.rebuild = Some(TreeRebuild {
+                        tree: MerkleTree::new(TREE_WIDTH),
+                        cursor: None,
+                        limit: *limit,
+                    });
+                    drop(tracker);
+                    self.continue_rebuild(partition);
+                }
+            }
+        }
+    }
+}
+
+#[derive(Clone, Debug)]
+enum TestOperation {
+    /// Writes an item, with a hint if the flag is set.
+    Write(u32, u8, bool),
+    Sync(u32, u8, u64),
+    PurgeRows(u32, Vec<u8>),
+    /// Treats hints as delivered, and drops them with their rows.
+    DeliverHints(u32),
+    /// Starts a Merkle tree rebuild with this batch size, unless one is in progress.
+    RebuildTree(u32, usize),
+}
+
+fn steps() -> impl Strategy<Value = Vec<TestOperation>> {
+    let partition = || 0..PARTITIONS;
+    let step = prop_oneof![
+        8 => (partition(), 0u8..12, any::<bool>()).prop_map(|(p, k, h)| TestOperation::Write(p, k, h)),
+        3 => (partition(), 0u8..12, 1u64..9).prop_map(|(p, k, c)| TestOperation::Sync(p, k, c)),
+        2 => (partition(), prop::collection::vec(0u8..12, 1..4)).prop_map(|(p, k)| TestOperation::PurgeRows(p, k)),
+        1 => partition().prop_map(TestOperation::DeliverHints),
+        2 => (partition(), 1usize..4).prop_map(|(p, l)| TestOperation::RebuildTree(p, l)),
+    ];
+    prop::collection::vec(step, 0..60)
+}
+
+/// Runs each workload on its own thread, then checks that the Merkle trees match the stored rows.
+fn assert_trees_match_rows<S: TestStore>(store: Arc<S>, workloads: &[Vec<TestOperation>]) {
+    let (completion_sender, completions) = mpsc::channel();
+    let trackers = (0..PARTITIONS).map(|_| Mutex::new(TreeTracker::new())).collect();
+    let harness = TestHarness { store, trackers: Arc::new(trackers), completion_sender };
+    std::thread::scope(|scope| {
+        for (workload, number) in workloads.iter().zip(1u64..) {
+            let harness = harness.clone();
+            scope.spawn(move || {
+                for (step, step_number) in workload.iter().zip(1u64..) {
+                    harness.run_step(step, number * 1000 + step_number);
+                }
+            });
+        }
+    });
+    let TestHarness { store, trackers, completion_sender } = harness;
+    drop(completion_sender);
+    completions.iter().for_each(drop);
+    for (tracker, partition) in trackers.iter().zip(0..) {
+        let tracker = tracker.lock().expect("not poisoned");
+        assert_eq!(tracker.failures, Vec::<String>::new());
+        assert!(tracker.rebuild.is_none(), "every rebuild finishes");
+        let started_rebuilds = |step: &&TestOperation| matches!(step, TestOperation::RebuildTree(p, _) if *p == partition);
+        let started_rebuilds = workloads.iter().flatten().filter(started_rebuilds).count();
+        assert!(
+            tracker.completed_rebuilds <= started_rebuilds
+                && (tracker.completed_rebuilds > 0) == (started_rebuilds > 0)
+        );
+        let mut tree = MerkleTree::new(TREE_WIDTH);
+        for (key, row) in store.partition_rows(Partition(partition)) {
+            tree.update(&key, None, Some(row.set.hash()));
+        }
+        assert_eq!(tree, tracker.tree);
+    }
+}
+
+crate::suite::tiered_proptest! {
+    quick: 5, full: 40,
+    fn merkle_trees_match_rows_in_memory(steps in steps()) {
+        assert_trees_match_rows(memory_store().0, &[steps]);
+    }
+}
+
+crate::suite::tiered_proptest! {
+    quick: 5, full: 40,
+    fn merkle_trees_match_rows_in_sqlite(workloads in prop::collection::vec(steps(), 1..4)) {
+        let (store, _dir) = sqlite_store(2);
+        assert_trees_match_rows(store, &workloads);
+    }
+}

@@ -1,0 +1,163 @@
+//! Differential test: both stores handle random Raft commits identically, even when the SQLite
+//! store is reopened at arbitrary points.
+
+use super::strict::*;
+use super::*;
+use crate::protocol::strict::entry::{Change, Command, Entry, Index};
+use crate::protocol::strict::storage::{
+    Commit, HardState, StoredNode, StrictStoreReply, StrictStoreRequest,
+};
+
+const GROUP_COUNT: u32 = 3;
+const ITEM_COUNT: u64 = 4;
+
+#[derive(Clone, Debug)]
+enum TestOperation {
+    Commit {
+        group: u32,
+        vote: bool,
+        /// Number of entries at the end of the log that the new entries overwrite.
+        truncate_count: u64,
+        /// The kind of command in each appended log entry; see `build_entry`.
+        append: Vec<u8>,
+        /// Number of new entries to apply, and the distance back to an already applied entry that
+        /// is repeated.
+        apply: (u64, u64),
+        compact_before: Index,
+    },
+    /// Reopens the SQLite store after a clean or unclean shutdown.
+    Reopen { clean_shutdown: bool },
+}
+
+fn steps() -> impl Strategy<Value = Vec<TestOperation>> {
+    let commit = (
+        (0..GROUP_COUNT, any::<bool>(), 0..4u64),
+        prop::collection::vec(0..22u8, 0..6),
+        (0..9u64, 0..3u64),
+        0..60u64,
+    );
+    let commit =
+        commit.prop_map(|((group, vote, truncate_count), append, apply, compact_before)| {
+            TestOperation::Commit { group, vote, truncate_count, append, apply, compact_before }
+        });
+    let reopen = any::<bool>().prop_map(|clean_shutdown| TestOperation::Reopen { clean_shutdown });
+    prop::collection::vec(prop_oneof![12 => commit, 1 => reopen], 1..40)
+}
+
+/// Builds the log entry at `index`, with a command selected by `kind`.
+fn build_entry(index: Index, kind: u8) -> Arc<Entry> {
+    let item = format!("item {}", u64::from(kind) % ITEM_COUNT);
+    match kind {
+        0..8 => put_entry(index, &item, &format!("value {kind} of {index}")),
+        8..12 => write_entry(index, &item, Change::Delete),
+        12..16 => write_entry(index, &item, Change::Keep),
+        16 => entry(index, Command::Noop),
+        17 => entry(index, Command::SetMembership(members(&[1, index]))),
+        20.. => {
+            let others = ["one", "two"].map(|value| {
+                let item = format!("item {}", (u64::from(kind) + value.len() as u64) % ITEM_COUNT);
+                put_entry(index, &item, value).command.writes().to_vec()
+            });
+            let mut writes = build_entry(index, kind % 8).command.writes().to_vec();
+            writes.extend(others.into_iter().flatten().take(1));
+            entry(index, Command::WriteBatch(writes))
+        }
+        _ => {
+            let before_us = index / 2;
+            entry(index, Command::ExpireResponses { before_us })
+        }
+    }
+}
+
+/// Builds a commit that is usually, but not always, valid for the model's state. Returns `None` for
+/// a reopen step.
+fn build_commit(step: &TestOperation, stored: &StoredNode) -> Option<Commit> {
+    let TestOperation::Commit { group, vote, truncate_count, append, apply, compact_before } = step
+    else {
+        return None;
+    };
+    let stored_group = &stored.groups[*group as usize];
+    let applied = stored_group.applied.0;
+    let last = applied + stored_group.unapplied_entries.len() as Index;
+    let first = (last + 1).saturating_sub(*truncate_count).max(1);
+    let append: Vec<_> =
+        append.iter().zip(first..).map(|(kind, index)| build_entry(index, *kind)).collect();
+    let stored = stored_group
+        .unapplied_entries
+        .iter()
+        .filter(|entry| append.is_empty() || entry.index < first);
+    let mut to_apply: Vec<Arc<Entry>> = stored.cloned().map(Arc::new).collect();
+    to_apply.extend(append.iter().filter(|entry| entry.index > applied).cloned());
+    to_apply.truncate(apply.0 as usize);
+    // Repeat a log entry that was already applied.
+    let duplicate = (applied > apply.1).then(|| build_entry(applied - apply.1, 1));
+    Some(Commit {
+        group: Partition(*group),
+        sequence: 0,
+        depends_on_previous: false,
+        snapshot_update: None,
+        hard_state: vote.then_some(HardState { term: last, voted_for: None }),
+        append,
+        apply: duplicate.into_iter().chain(to_apply).collect(),
+        can_defer_sync: false,
+        compact_before: *compact_before,
+    })
+}
+
+/// Returns the stored state without the first log indexes, which differ because compacted entries
+/// are deleted lazily.
+fn comparable_state(store: &impl Store) -> StoredNode {
+    let mut stored = store.load_strict_state().expect("reads");
+    stored.groups.iter_mut().for_each(|group| group.first_index = 0);
+    stored
+}
+
+fn assert_stores_agree(steps: &[TestOperation]) {
+    let model = MemoryStore::new(7);
+    let dir = TempDir::new().expect("a directory");
+    let open = || {
+        let options = StoreOptions {
+            file_count: Some(1),
+            max_unindexed_rows: 3,
+            ..StoreOptions::new(dir.path(), 7)
+        };
+        SqliteStore::open(options).expect("opens")
+    };
+    let mut store = open();
+    bootstrap_groups(&model, 0..GROUP_COUNT);
+    bootstrap_groups(&*store, 0..GROUP_COUNT);
+    for step in steps {
+        match build_commit(step, &comparable_state(&model)) {
+            Some(commit) => {
+                let request = || StrictStoreRequest::Commit(commit.clone());
+                let expected = execute_strict(&model, request());
+                assert_eq!(execute_strict(&*store, request()), expected);
+                assert!(matches!(expected, Ok(StrictStoreReply::Done) | Err(StoreError::Io(_))));
+            }
+            None => {
+                if matches!(step, TestOperation::Reopen { clean_shutdown: true }) {
+                    store.close();
+                }
+                drop(store);
+                store = open();
+            }
+        }
+        assert_eq!(comparable_state(&*store), comparable_state(&model));
+    }
+    for group in 0..GROUP_COUNT {
+        for number in 0..ITEM_COUNT.max(80) {
+            let item = format!("item {}", number % ITEM_COUNT);
+            let request = Some(request_id(number));
+            let expected = read_item(&model, group, &item, request);
+            assert_eq!(read_item(&*store, group, &item, request), expected);
+        }
+    }
+}
+
+crate::suite::tiered_proptest! {
+    // Few cases, because each one fsyncs dozens of commits.
+    quick: 3, full: 24,
+    fn stores_agree_on_raft_group_state(steps in steps()) {
+        assert_stores_agree(&steps);
+    }
+}

@@ -1,0 +1,124 @@
+//! Tests of paged snapshot transfer between Raft groups.
+
+use super::strict::*;
+use super::*;
+use crate::protocol::strict::entry::Membership;
+use crate::protocol::strict::storage::{
+    Commit, GroupState, HardState, MissingState, SnapshotCursor, SnapshotUpdate, StrictStoreReply,
+    StrictStoreRequest,
+};
+
+/// Transfers a snapshot of group `from` to group `to` page by page, and returns the number of
+/// pages.
+pub fn transfer_snapshot(store: &(impl Store + ?Sized), from: u32, to: u32) -> usize {
+    let install = |install: SnapshotUpdate| {
+        let install = Some(Box::new(install));
+        assert_committed(store, Commit { snapshot_update: install, ..commit(to, &[], &[]) });
+    };
+    loop {
+        let keys = StrictStoreRequest::ListKeys { group: Partition(to), limit: 3 };
+        match execute_strict(store, keys) {
+            Ok(StrictStoreReply::Keys(keys)) if keys.is_empty() => break,
+            Ok(StrictStoreReply::Keys(keys)) => install(SnapshotUpdate {
+                deleted_keys: keys,
+                missing: Some(MissingState::Everything),
+                ..SnapshotUpdate::default()
+            }),
+            other => panic!("not keys: {other:?}"),
+        }
+    }
+    let (mut cursor, mut pages) = (Some(SnapshotCursor::Items { after: None }), 0);
+    while let Some(page_start) = cursor {
+        let page = StrictStoreRequest::ReadSnapshotPage {
+            group: Partition(from),
+            from: page_start,
+            max_bytes: 500,
+        };
+        let Ok(StrictStoreReply::SnapshotPage(page)) = execute_strict(store, page) else {
+            panic!("not a page");
+        };
+        assert_eq!(page.catch_up_index, page.state.applied.0);
+        cursor = page.next;
+        let (catch_up_index, change_feeds) =
+            (page.catch_up_index, page.state.tracked_tables.clone());
+        install(SnapshotUpdate {
+            state: (pages == 0).then_some((page.state, false)),
+            deleted_keys: Vec::new(),
+            items: page.items,
+            dedup_records: page.dedup_records,
+            change_records: page.change_records,
+            tracked_tables: change_feeds,
+            missing: cursor.is_some().then_some(MissingState::DedupRecords { catch_up_index }),
+        });
+        pages += 1;
+    }
+    pages
+}
+
+pub fn snapshot_is_transferred_in_pages(store: &impl TestStore) {
+    bootstrap_groups(store, 0..2);
+    let join_request = StrictStoreRequest::SaveBootstrap {
+        bootstrap_record: Bytes::from_static(b"founded"),
+        groups: vec![(Partition(2), Membership::default())],
+        version_offset: 0,
+    };
+    assert_eq!(execute_strict(store, join_request), Ok(StrictStoreReply::Done));
+    assert_eq!(stored_group(store, 2).missing, Some(MissingState::Everything));
+    let long_value = "x".repeat(200);
+    let log: Vec<_> = (1..=30)
+        .map(|index| put_entry(index, &format!("item {}", index % 12), &long_value))
+        .collect();
+    assert_committed(store, commit(0, &log, &log[..29]));
+    // Give the receiving group stale items, and a log that ends before the snapshot.
+    let old = [put_entry(1, "item 3", "old"), put_entry(2, "old", "old")];
+    assert_committed(store, commit(1, &old, &old[..1]));
+    store.corrupt_strict_row(Partition(1), &key("item 3"));
+    for to in [1, 2] {
+        assert!(transfer_snapshot(store, 0, to) > 4);
+        for number in 0..12 {
+            let item = format!("item {number}");
+            let request = Some(request_id(number + 18));
+            assert_eq!(read_item(store, to, &item, request), read_item(store, 0, &item, request));
+        }
+        assert_eq!(read_value(store, to, "old"), None);
+        let target = stored_group(store, to);
+        let source = stored_group(store, 0);
+        assert_eq!((target.applied, target.first_index), (source.applied, 30));
+        assert_eq!((target.members, target.missing), (source.members, None));
+        assert_rejected(store, commit(to, &[put_entry(31, "a", "x")], &[]));
+        assert_committed(store, commit(to, &log[29..], &log[29..]));
+    }
+    // A removed member keeps its Raft hard state and its log position.
+    let vote = HardState { term: 3, voted_for: None };
+    let reset = SnapshotUpdate {
+        state: Some((GroupState { applied: (40, 9), ..GroupState::default() }, false)),
+        missing: Some(MissingState::Everything),
+        ..SnapshotUpdate::default()
+    };
+    let leave = Commit {
+        hard_state: Some(vote),
+        snapshot_update: Some(Box::new(reset)),
+        ..commit(1, &[], &[])
+    };
+    assert_committed(store, leave);
+    let removed_member = stored_group(store, 1);
+    assert_eq!(
+        (removed_member.hard_state, removed_member.applied, removed_member.first_index),
+        (vote, (40, 9), 41)
+    );
+    // A witness has no items, but still appends and applies log entries.
+    let next = [put_entry(41, "a", "one")];
+    assert_committed(store, commit(1, &next, &next));
+    assert_eq!(read_value(store, 1, "a"), None);
+    let state = StrictStoreRequest::ReadSnapshotPage {
+        group: Partition(1),
+        from: SnapshotCursor::StateOnly,
+        max_bytes: 1_000,
+    };
+    match execute_strict(store, state) {
+        Ok(StrictStoreReply::SnapshotPage(page)) => {
+            assert_eq!((page.state.applied.0, page.items, page.next), (41, vec![], None));
+        }
+        other => panic!("not a page: {other:?}"),
+    }
+}

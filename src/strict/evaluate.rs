@@ -1,0 +1,540 @@
+//! Evaluates a request against the current state of its item.
+//!
+//! Guarantees: a request with a deduplication record is not executed again, and a request whose
+//! record may have expired is rejected. Evaluation has no side effects; the caller must log the
+//! result.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::derived::rows;
+use super::edits;
+use super::entry::{Change, DedupRecord, Write};
+use super::planted_bugs::{PlantedBug, is_planted};
+use super::request::{
+    Condition, ExpiryPolicy, Item, Rejection, Request, RequestAttempt, RequestKind, Response,
+};
+use super::request::{MAX_DEDUP_VALUE_BYTES, Version, WriteOutcome};
+use super::transactions::intent::WriteIntent;
+use super::transactions::{TransactionRecord, TransactionStep, participant};
+
+/// The minimum retention of a deduplication record, measured from the request's first attempt.
+/// Longer than clients keep retrying.
+pub const DEDUP_RETENTION_US: u64 = 10 * 60 * 1_000_000;
+
+/// How far versions may be ahead of the clock, in microseconds. Versions start at the bootstrap
+/// timestamp, and clocks may be wrong.
+pub const MAX_VERSION_LEAD_US: u64 = 3_600 * 1_000_000;
+
+/// The leader's state against which a request is evaluated.
+#[derive(Clone, Debug)]
+pub struct EvaluationContext<'a> {
+    /// The latest state of the item, including uncommitted writes.
+    pub item: Option<&'a Item>,
+    /// True if the item's TTL has expired.
+    pub is_expired: bool,
+    /// The deduplication record for the request id, if there is one.
+    pub dedup_record: Option<&'a DedupRecord>,
+    /// Deduplication records of requests first sent before this time may have expired.
+    pub dedup_horizon_us: u64,
+    pub now_us: u64,
+    /// The version that the item gets if this request changes it.
+    pub next_version: Version,
+    /// The result of the request's operation, if the table's module has already run it.
+    pub module_run: Option<&'a OperationRun>,
+    /// True if the transaction's coordinator has sent no heartbeat for so long that the transaction
+    /// may be aborted.
+    pub coordinator_timed_out: bool,
+}
+
+/// The result of running an operation in a data type module, with the item version it was based on.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct OperationRun {
+    /// The version of the item that the operation ran on, or `None` if the item did not exist.
+    pub base_version: Option<Version>,
+    pub result: OperationResult,
+}
+
+/// The result of running an operation in a data type module.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum OperationResult {
+    Item {
+        /// The new value as clients read it.
+        value: Bytes,
+        content_type: Arc<str>,
+        /// The data type's internal state, if it differs from the value.
+        state: Option<Bytes>,
+    },
+    /// The data type rejected the operation. `is_invalid` means that it would do so in any state.
+    Rejected { reason: Arc<str>, is_invalid: bool },
+    /// The module failed or could not be run.
+    Failed(Rejection),
+}
+
+/// The result of evaluating a request: the leader's next step.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Evaluation {
+    /// Propose the write, and respond once it is committed. `returned_item` goes into the response,
+    /// for example the item that failed the condition.
+    Propose { write: Write, returned_item: Option<Item> },
+    /// Respond without a log entry, once the state that was read is committed and leadership is
+    /// confirmed.
+    Respond(Response),
+    /// The table's data type module must first run the operation on the current item.
+    RunOperation,
+    /// The group must first raise its versions above this version of a restored item.
+    NeedsVersionBump(Version),
+    /// The item has expired. The leader must log its deletion and then evaluate the request again.
+    Expired,
+    /// The item has a write intent. The request must wait until the intent is resolved.
+    BlockedByIntent(Box<WriteIntent>),
+    /// The transaction record cannot expire until the transaction's write intents are resolved.
+    UnresolvedIntents(Box<TransactionRecord>),
+    /// The group must first expire the deduplication records of requests first sent before this
+    /// time, in microseconds since the Unix epoch.
+    NeedsDedupExpiry { until_us: u64 },
+}
+
+/// Evaluates a request and returns the leader's next step.
+pub fn evaluate(request: &Request, current: &EvaluationContext<'_>) -> Evaluation {
+    let attempt = &request.attempt;
+    let kind = &request.kind;
+    if let RequestKind::TransactionStep(step) = kind
+        && **step != TransactionStep::Read
+    {
+        return participant::evaluate(request, step, current);
+    }
+    if let RequestKind::IndexTask(task) = kind {
+        return rows::evaluate(request, task, current);
+    }
+    if !kind.is_read()
+        && let Some(response) = deduplicate(attempt, current)
+    {
+        return Evaluation::Respond(response);
+    }
+    if let Some(intent) = current.item.and_then(WriteIntent::from_row)
+        && !is_planted(PlantedBug::WriteIgnoresIntent)
+    {
+        return Evaluation::BlockedByIntent(Box::new(intent));
+    }
+    if current.is_expired {
+        return participant::expiry_prerequisite(request, current).unwrap_or(Evaluation::Expired);
+    }
+    if let RequestKind::TransactionStep(step) = kind {
+        return participant::evaluate(request, step, current);
+    }
+    if kind.is_read() {
+        return Evaluation::Respond(Response::Item(current.item.cloned()));
+    }
+    let (outcome, change, returned_item) = match evaluate_write(kind, current) {
+        Ok(evaluated) => evaluated,
+        Err(evaluation) => return *evaluation,
+    };
+    // A successful DynamoDB write gets a deduplication record even if it changes nothing, because a
+    // later retry might change the item.
+    let is_successful_edit =
+        matches!(kind, RequestKind::DynamoDbWrite(_)) && !outcome.is_rejection();
+    let needs_no_log =
+        !is_successful_edit && (attempt.is_first || is_planted(PlantedBug::RejectionNotRecorded));
+    if change == Change::Keep && needs_no_log {
+        return Evaluation::Respond(Response::Written { outcome, returned_item });
+    }
+    Evaluation::Propose {
+        write: Write {
+            key: request.key.clone(),
+            change,
+            written_at_us: current.now_us,
+            dedup_record: new_dedup_record(attempt, outcome, current.now_us),
+        },
+        returned_item,
+    }
+}
+
+/// Returns a write's outcome, its change, and the item for its first response. `Err` holds a step
+/// that the leader must take instead.
+fn evaluate_write(
+    kind: &RequestKind,
+    current: &EvaluationContext<'_>,
+) -> Result<(WriteOutcome, Change, Option<Item>), Box<Evaluation>> {
+    let (outcome, change) = match (kind, failed_condition(kind.condition(), current.item)) {
+        (RequestKind::DynamoDbWrite(edit), _) => return Ok(edits::evaluate(edit, current)),
+        (_, Some(failure)) => (failure, Change::Keep),
+        (_, None) => compute_change(kind, current)?,
+    };
+    let returned_item = match (kind, &outcome) {
+        // An unconditional check comes from a read-only transaction, which needs the item.
+        (RequestKind::Check { condition: Condition::None }, _)
+        | (_, WriteOutcome::ConditionFailed { .. }) => current.item.cloned(),
+        (_, WriteOutcome::Done { version }) => operation_result_item(kind, *version, &change),
+        _ => None,
+    };
+    Ok((outcome, change, returned_item))
+}
+
+/// Computes the change for a write whose condition holds. `Err` holds a step that the leader must
+/// take instead.
+fn compute_change(
+    kind: &RequestKind,
+    current: &EvaluationContext<'_>,
+) -> Result<(WriteOutcome, Change), Box<Evaluation>> {
+    let before = current.item;
+    match kind {
+        RequestKind::Put { value, content_type, expiry, .. } => {
+            let put = Change::Put {
+                value: value.clone(),
+                content_type: content_type.clone(),
+                expires_at_us: expiry.resolve(current.now_us, before),
+                state: None,
+            };
+            Ok((success_outcome(current), put))
+        }
+        RequestKind::ApplyOperation { expiry, .. } => {
+            let base_version = before.map(|item| item.version);
+            let is_current = |module_run: &&OperationRun| {
+                module_run.base_version == base_version
+                    || is_planted(PlantedBug::OperationOnStaleState)
+            };
+            let module_run = current.module_run.filter(is_current);
+            evaluate_operation(
+                module_run.ok_or_else(|| Box::new(Evaluation::RunOperation))?,
+                *expiry,
+                current,
+            )
+        }
+        RequestKind::Restore { item, keeps_version } => {
+            evaluate_restore(item, *keeps_version, current)
+        }
+        RequestKind::Check { .. } => {
+            let version = before.map_or(Version(0), |item| item.version);
+            Ok((WriteOutcome::Done { version }, Change::Keep))
+        }
+        _ if before.is_none() => Ok((WriteOutcome::NotFound, Change::Keep)),
+        _ => Ok((success_outcome(current), Change::Delete)),
+    }
+}
+
+/// Evaluates the restore of an item from a backup.
+fn evaluate_restore(
+    item: &Item,
+    keeps_version: bool,
+    current: &EvaluationContext<'_>,
+) -> Result<(WriteOutcome, Change), Box<Evaluation>> {
+    let mut item = item.clone();
+    if !keeps_version {
+        item.version = current.next_version;
+    } else if item.version >= current.next_version
+        && item.version.0 <= current.now_us + MAX_VERSION_LEAD_US
+    {
+        // Without a version bump, the item's next write would get a lower version.
+        return Err(Box::new(Evaluation::NeedsVersionBump(item.version)));
+    } else if item.version >= current.next_version {
+        let reason = format!(
+            "version {} of the backup is yet to come here: the clocks were behind when this cluster \
+             began to have strict tables; restore it into another cluster",
+            item.version.0
+        );
+        let rejected = Response::Rejected(Rejection::NotReady(reason));
+        return Err(Box::new(Evaluation::Respond(rejected)));
+    }
+    let version = item.version;
+    Ok((WriteOutcome::Done { version }, Change::Restore(Box::new(item))))
+}
+
+/// Converts the module's result for an operation into a write outcome and a change.
+fn evaluate_operation(
+    module_run: &OperationRun,
+    expiry: ExpiryPolicy,
+    current: &EvaluationContext<'_>,
+) -> Result<(WriteOutcome, Change), Box<Evaluation>> {
+    match &module_run.result {
+        OperationResult::Failed(rejection) => {
+            Err(Box::new(Evaluation::Respond(Response::Rejected(rejection.clone()))))
+        }
+        OperationResult::Rejected { reason, is_invalid } => {
+            let (reason, is_invalid) = (reason.clone(), *is_invalid);
+            Ok((WriteOutcome::OperationRejected { reason, is_invalid }, Change::Keep))
+        }
+        OperationResult::Item { value, content_type, state } => {
+            let outcome = match value.len() <= MAX_DEDUP_VALUE_BYTES {
+                true => WriteOutcome::OperationApplied {
+                    version: current.next_version,
+                    value: value.clone(),
+                    content_type: content_type.clone(),
+                },
+                false => success_outcome(current),
+            };
+            let put = Change::Put {
+                value: value.clone(),
+                content_type: content_type.clone(),
+                expires_at_us: expiry.resolve(current.now_us, current.item),
+                state: state.clone(),
+            };
+            Ok((outcome, put))
+        }
+    }
+}
+
+/// Returns the item that an operation produced, for its first response, or `None` for other
+/// requests.
+fn operation_result_item(kind: &RequestKind, version: Version, change: &Change) -> Option<Item> {
+    match (kind, change) {
+        (
+            RequestKind::ApplyOperation { .. },
+            Change::Put { value, content_type, expires_at_us, .. },
+        ) => Some(Item {
+            version,
+            value: value.clone(),
+            content_type: content_type.clone(),
+            expires_at_us: *expires_at_us,
+            written_us: 0,
+            state: None,
+        }),
+        _ => None,
+    }
+}
+
+/// Returns the response for a write that is a duplicate or too old to deduplicate, or `None` if the
+/// write may be executed.
+pub(super) fn deduplicate(
+    attempt: &RequestAttempt,
+    current: &EvaluationContext<'_>,
+) -> Option<Response> {
+    if let Some(dedup_record) = current.dedup_record {
+        return Some(replay_response(attempt, dedup_record));
+    }
+    // A request without a timestamp is assumed to be as old as the retention period.
+    let sent_us = match attempt.sent_us {
+        0 => current.now_us.saturating_sub(DEDUP_RETENTION_US),
+        sent_us => sent_us,
+    };
+    let may_have_expired = sent_us < current.dedup_horizon_us;
+    may_have_expired.then_some(Response::Rejected(Rejection::DedupRecordExpired))
+}
+
+pub(super) fn new_dedup_record(
+    attempt: &RequestAttempt,
+    outcome: WriteOutcome,
+    now_us: u64,
+) -> DedupRecord {
+    DedupRecord {
+        request_id: attempt.request_id,
+        digest: attempt.digest,
+        sent_us: match attempt.sent_us {
+            0 => now_us,
+            sent_us => sent_us,
+        },
+        outcome,
+    }
+}
+
+/// Returns the recorded response to a retry, or a rejection if a different request reuses the id.
+fn replay_response(attempt: &RequestAttempt, dedup_record: &DedupRecord) -> Response {
+    if attempt.digest != dedup_record.digest {
+        return Response::Rejected(Rejection::IdempotencyKeyReused);
+    }
+    Response::Written { outcome: dedup_record.outcome.clone(), returned_item: None }
+}
+
+fn success_outcome(current: &EvaluationContext<'_>) -> WriteOutcome {
+    WriteOutcome::Done { version: current.next_version }
+}
+
+/// Returns the failure outcome if the condition does not hold, and `None` if it does.
+fn failed_condition(condition: &Condition, item: Option<&Item>) -> Option<WriteOutcome> {
+    let version = item.map(|item| item.version);
+    let condition_holds = match condition {
+        Condition::None => true,
+        Condition::Exists => version.is_some(),
+        Condition::Absent => version.is_none(),
+        Condition::VersionIn(versions) => {
+            version.is_some_and(|version| versions.contains(&version))
+        }
+    };
+    (!condition_holds).then_some(WriteOutcome::ConditionFailed { version })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::id::{ItemKey, Partition, TableId};
+    use super::*;
+
+    const NOW_US: u64 = 2 * DEDUP_RETENTION_US;
+
+    fn item(version: u64) -> Item {
+        Item {
+            version: Version(version),
+            value: Bytes::from_static(b"old"),
+            content_type: Arc::from("text/plain"),
+            expires_at_us: None,
+            written_us: 1,
+            state: None,
+        }
+    }
+
+    fn request(kind: RequestKind, is_first: bool) -> Request {
+        Request {
+            partition: Partition(0),
+            key: ItemKey::new(TableId(1), b"key", None),
+            kind,
+            attempt: RequestAttempt {
+                request_id: crate::request::StrictRequestId([1; 16]),
+                digest: 7,
+                sent_us: NOW_US - 1,
+                is_first,
+            },
+        }
+    }
+
+    fn put(condition: Condition) -> RequestKind {
+        RequestKind::Put {
+            value: Bytes::from_static(b"new"),
+            content_type: Arc::from("text/plain"),
+            expiry: ExpiryPolicy::Never,
+            condition,
+        }
+    }
+
+    fn context_for(item: Option<&Item>) -> EvaluationContext<'_> {
+        EvaluationContext {
+            item,
+            is_expired: false,
+            dedup_record: None,
+            dedup_horizon_us: NOW_US - DEDUP_RETENTION_US,
+            now_us: NOW_US,
+            next_version: Version(9),
+            module_run: None,
+            coordinator_timed_out: false,
+        }
+    }
+
+    /// Evaluates a write, and returns its outcome and whether it needs a log entry.
+    fn write_outcome(
+        kind: RequestKind,
+        item: Option<&Item>,
+        is_first: bool,
+    ) -> (WriteOutcome, bool) {
+        match evaluate(&request(kind, is_first), &context_for(item)) {
+            Evaluation::Propose { write, .. } => (write.dedup_record.outcome, true),
+            Evaluation::Respond(Response::Written { outcome, .. }) => (outcome, false),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn conditions_are_evaluated_against_current_item() {
+        let old = item(4);
+        let done = WriteOutcome::Done { version: Version(9) };
+        let condition_failed =
+            |version: Option<u64>| WriteOutcome::ConditionFailed { version: version.map(Version) };
+        let version_is = |versions: &[u64]| {
+            Condition::VersionIn(versions.iter().copied().map(Version).collect())
+        };
+        let delete = |condition| RequestKind::Delete { condition };
+        let cases = [
+            (put(Condition::None), None, done.clone()),
+            (put(Condition::None), Some(&old), done.clone()),
+            (put(Condition::Exists), None, condition_failed(None)),
+            (put(Condition::Exists), Some(&old), done.clone()),
+            (put(Condition::Absent), None, done.clone()),
+            (put(Condition::Absent), Some(&old), condition_failed(Some(4))),
+            (put(version_is(&[3, 4])), Some(&old), done.clone()),
+            (put(version_is(&[3, 5])), Some(&old), condition_failed(Some(4))),
+            (put(version_is(&[4])), None, condition_failed(None)),
+            (delete(Condition::None), None, WriteOutcome::NotFound),
+            (delete(Condition::Exists), None, condition_failed(None)),
+            (delete(version_is(&[4])), None, condition_failed(None)),
+            (delete(version_is(&[4])), Some(&old), done.clone()),
+            (delete(Condition::None), Some(&old), done),
+        ];
+        for (kind, item, expected) in cases {
+            let is_done = matches!(expected, WriteOutcome::Done { .. });
+            assert_eq!(write_outcome(kind.clone(), item, true), (expected.clone(), is_done));
+            assert_eq!(write_outcome(kind, item, false), (expected, true));
+        }
+    }
+
+    #[test]
+    fn retry_replays_response_and_reused_request_id_is_rejected() {
+        let mut dedup_record = DedupRecord {
+            request_id: crate::request::StrictRequestId([1; 16]),
+            digest: 7,
+            sent_us: 1,
+            outcome: WriteOutcome::NotFound,
+        };
+        let evaluate_with = |dedup_record: &DedupRecord| {
+            let current =
+                EvaluationContext { dedup_record: Some(dedup_record), ..context_for(None) };
+            evaluate(&request(put(Condition::None), true), &current)
+        };
+        let first = Response::Written { outcome: WriteOutcome::NotFound, returned_item: None };
+        assert_eq!(evaluate_with(&dedup_record), Evaluation::Respond(first));
+        dedup_record.digest = 8;
+        let reused = Response::Rejected(Rejection::IdempotencyKeyReused);
+        assert_eq!(evaluate_with(&dedup_record), Evaluation::Respond(reused));
+    }
+
+    #[test]
+    fn request_older_than_dedup_horizon_is_rejected() {
+        let rejection = Evaluation::Respond(Response::Rejected(Rejection::DedupRecordExpired));
+        let mut request = request(put(Condition::None), true);
+        request.attempt.sent_us = NOW_US - DEDUP_RETENTION_US - 1;
+        assert_eq!(evaluate(&request, &context_for(None)), rejection);
+        // A request without a timestamp is rejected only if deduplication records were expired
+        // early.
+        request.attempt.sent_us = 0;
+        let mut context = context_for(None);
+        assert!(matches!(evaluate(&request, &context), Evaluation::Propose { .. }));
+        context.dedup_horizon_us += 1;
+        assert_eq!(evaluate(&request, &context), rejection);
+    }
+
+    #[test]
+    fn expired_item_is_deleted_before_evaluation() {
+        let old = item(4);
+        let current = EvaluationContext { is_expired: true, ..context_for(Some(&old)) };
+        for kind in [RequestKind::Get, put(Condition::Absent)] {
+            let request = request(kind, true);
+            assert_eq!(evaluate(&request, &current), Evaluation::Expired);
+        }
+    }
+
+    #[test]
+    fn operation_result_is_valid_only_for_its_base_version() {
+        let old = item(4);
+        let add = |condition| RequestKind::ApplyOperation {
+            operation: Bytes::from_static(b"1"),
+            expiry: ExpiryPolicy::Unchanged,
+            condition,
+        };
+        let evaluate_with = |base_version: u64, result: OperationResult, condition| {
+            let base_version = Some(Version(base_version));
+            let module_run = OperationRun { base_version, result };
+            let current =
+                EvaluationContext { module_run: Some(&module_run), ..context_for(Some(&old)) };
+            evaluate(&request(add(condition), true), &current)
+        };
+        let result_of_length = |length: usize| OperationResult::Item {
+            value: Bytes::from(vec![b'1'; length]),
+            content_type: Arc::from("text/plain"),
+            state: None,
+        };
+        assert_eq!(
+            evaluate(&request(add(Condition::None), true), &context_for(Some(&old))),
+            Evaluation::RunOperation
+        );
+        assert_eq!(
+            evaluate_with(3, result_of_length(1), Condition::None),
+            Evaluation::RunOperation
+        );
+        let done = evaluate_with(4, result_of_length(1), Condition::Exists);
+        assert!(matches!(done, Evaluation::Propose { returned_item: None, .. }), "{done:?}");
+        let long = evaluate_with(4, result_of_length(MAX_DEDUP_VALUE_BYTES + 1), Condition::Exists);
+        assert!(matches!(long, Evaluation::Propose { returned_item: Some(_), .. }), "{long:?}");
+        let condition_failed = evaluate_with(4, result_of_length(1), Condition::Absent);
+        assert!(matches!(condition_failed, Evaluation::Respond(_)), "{condition_failed:?}");
+        let rejected = OperationResult::Rejected { reason: "no".into(), is_invalid: false };
+        let rejected = evaluate_with(4, rejected, Condition::None);
+        assert!(matches!(rejected, Evaluation::Respond(Response::Written { .. })), "{rejected:?}");
+    }
+}

@@ -1,0 +1,517 @@
+//! The state shared by all Raft groups of a node: clocks, random numbers, store jobs and outgoing
+//! messages.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use super::super::derived::Derivation;
+use super::super::entry::{DedupRecord, Index, Member};
+use super::super::id::{ItemKey, NodeId, Partition, TableId};
+use super::super::pending::PendingMap;
+use super::super::planted_bugs::{PlantedBug, is_planted};
+use super::super::raft;
+use super::super::request::{self, Item, Request, Response, StrictRequestId, Version};
+use super::super::storage::{Commit, StrictStoreReply, StrictStoreRequest};
+use super::super::time::Now;
+use super::super::transactions::{TransactionAttempt, TransactionRecord};
+use super::bootstrap::BootstrapDecision;
+use super::drop_table::PurgeScheduler;
+use super::expiry::ExpirySweep;
+use super::intents::InternalRequest;
+use super::messages::SnapshotMessage;
+use super::operations::LoadedRequest;
+use super::read_index::{ReadIndexBatcher, TermChangeCounter};
+use super::response_queue::ReadRound;
+use super::router::RequestOrigin;
+use super::snapshot::MAX_CONCURRENT_SNAPSHOTS;
+use super::{ControlMessage, Effect, ForwardedRequest, MemberReply, Message, bootstrap};
+
+/// How many forwarded requests a node remembers to detect network duplicates. Duplicates arrive
+/// within milliseconds, and this covers at least a second.
+const MAX_SEEN_RPCS: usize = 65_536;
+/// The size limit of the forwarded requests that are waiting for the store or a leader. Further
+/// requests are rejected immediately, but a single request may have any size.
+const MAX_FORWARDED_BYTES: usize = 256 << 20;
+/// The size charged per request in addition to its key and value, for buffers and the response.
+/// Limits the pending requests to 8,192, as for eventual tables.
+const REQUEST_OVERHEAD_BYTES: usize = 32 << 10;
+/// The minimum interval between log lines about store failures, in milliseconds. All groups hit the
+/// same failure repeatedly.
+const STORE_ERROR_LOG_INTERVAL_MS: u64 = 10_000;
+
+/// Returns the estimated memory use of a request, in bytes.
+pub(super) fn size_bytes(request: &Request) -> usize {
+    let payload_bytes = match &request.kind {
+        request::RequestKind::Put { value: payload_bytes, .. }
+        | request::RequestKind::DynamoDbWrite(payload_bytes) => payload_bytes.len(),
+        request::RequestKind::ApplyOperation { operation, .. } => operation.len(),
+        request::RequestKind::Restore { item, .. } => item.value.len(),
+        // Range reads are charged for the maximum size of their response.
+        request::RequestKind::Scan(scan) => scan.max_bytes as usize,
+        request::RequestKind::IndexTask(task) => task.size_bytes(),
+        request::RequestKind::ReadChanges(query) | request::RequestKind::ReadHistory(_, query) => {
+            query.max_bytes as usize
+        }
+        request::RequestKind::TransactionStep(step) => step.value_bytes(),
+        // The parts of a transaction are charged when they are sent to their leaders.
+        request::RequestKind::Transact(_)
+        | request::RequestKind::Get
+        | request::RequestKind::GetStale
+        | request::RequestKind::Check { .. }
+        | request::RequestKind::Delete { .. }
+        | request::RequestKind::DropTable => 0,
+    };
+    REQUEST_OVERHEAD_BYTES + payload_bytes + request.key.as_bytes().len()
+}
+
+/// Reserves memory for a forwarded request, and releases it when dropped.
+#[derive(Debug)]
+pub(super) struct MemoryPermit {
+    used_bytes: Arc<AtomicUsize>,
+    bytes: usize,
+}
+
+impl Drop for MemoryPermit {
+    fn drop(&mut self) {
+        self.used_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
+/// The reply address of a request: the sending node, which may be this one, and its RPC id.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct RequestSender {
+    pub node: NodeId,
+    pub rpc_id: u64,
+}
+
+/// A request that a group member is processing.
+#[derive(Debug)]
+pub(super) struct PendingRequest {
+    pub sender: RequestSender,
+    pub request: Arc<Request>,
+    /// The client's deadline, on this node's monotonic clock.
+    pub deadline_ms: u64,
+    /// `None` for local requests, whose memory the request router accounts for.
+    pub _permit: Option<MemoryPermit>,
+}
+
+/// An outstanding store request, module call or internal request, with the state needed to handle
+/// its result.
+#[derive(Debug)]
+pub(super) enum Job {
+    /// Writes the bootstrap record. The messages are sent once it is durable.
+    SaveBootstrap(bootstrap::OutgoingMessages),
+    Commit(Partition, Box<PendingCommit>),
+    /// Reads an item for a client. The result is valid only if the leadership epoch has not
+    /// changed.
+    Get {
+        epoch: u64,
+        /// The ReadIndex round to wait for, or `None` if the read uses batched ReadIndex.
+        round: Option<ReadRound>,
+        pending: PendingRequest,
+    },
+    /// Reads a range for a client. `committed_txns` were known to be committed before the read.
+    Scan {
+        epoch: u64,
+        round: ReadRound,
+        pending: PendingRequest,
+        committed_txns: BTreeSet<StrictRequestId>,
+    },
+    /// Reads a page of the leader's outbox.
+    ReadOutbox {
+        group: Partition,
+        epoch: u64,
+    },
+    /// Reads a batch of the change feed or of a table's history.
+    ReadChanges {
+        epoch: u64,
+        pending: PendingRequest,
+    },
+    /// Reads the item and deduplication record needed to evaluate a write.
+    ReadForWrite {
+        epoch: u64,
+        pending: PendingRequest,
+    },
+    /// Reads the item at this position of a single-group transaction.
+    ReadTransactionPart {
+        group: Partition,
+        transaction: u64,
+        position: usize,
+    },
+    /// Reads an item from the local replica for a client that accepts stale data.
+    StaleRead(PendingRequest),
+    FetchEntries {
+        group: Partition,
+        from: Index,
+    },
+    /// Reads the next items of a dropped table. `pending` is the drop request, if one is waiting.
+    ScanDroppedTable {
+        group: Partition,
+        epoch: u64,
+        table: TableId,
+        pending: Option<PendingRequest>,
+    },
+    /// Deletes expired deduplication records, and change records of dropped tables.
+    CollectGarbage,
+    /// Queries the store for expired items.
+    FindExpired,
+    /// Checks a batch of rows for corruption in the background.
+    Scrub(Partition),
+    /// Reads the leader's page for the replica audit with this id.
+    Audit(Partition, u64),
+    /// Runs an operation in a data type module, on the item at `base_version`.
+    RunOperation {
+        epoch: u64,
+        base_version: Option<Version>,
+        loaded: Box<LoadedRequest>,
+    },
+    /// Lists the old items to delete, for the snapshot step with this id.
+    ListKeysToDelete(Partition, u64),
+    /// Reads a snapshot or audit page that another member has requested.
+    ReadSnapshotPage {
+        group: Partition,
+        to: NodeId,
+        rpc_id: u64,
+    },
+    /// Scans for corrupt rows, for the row repair step with this id.
+    FindCorruptRows(Partition, u64),
+    WriteRepairedRow(Partition, u64),
+    /// Reads an item for a replica whose own row is corrupt.
+    ReadRowForPeer {
+        group: Partition,
+        key: ItemKey,
+        to: RequestSender,
+    },
+    /// Creates a group in the store so that this node can join it.
+    Join(Partition),
+    /// Reloads all groups from the store after a new bootstrap decision.
+    ReloadGroups,
+    /// Persists a step of a group's forced reconfiguration.
+    ResetGroup(Partition),
+    /// A request from this group to another, about a transaction or an outbox delivery.
+    InternalRequest(Partition, InternalRequest),
+}
+
+/// A store commit, with the ids needed to handle its completion.
+#[derive(Clone, Debug)]
+pub(super) struct PendingCommit {
+    pub commit: Commit,
+    /// The write id to pass to Raft once the commit is durable.
+    pub raft_write_id: Option<u64>,
+    /// The id of the snapshot step, if the commit contains a snapshot update.
+    pub snapshot_step_id: u64,
+}
+
+pub(super) struct GroupContext {
+    pub me: Member,
+    pub now: Now,
+    /// The cluster's time, in microseconds since the Unix epoch.
+    pub time_us: u64,
+    /// The id of the active bootstrap decision, or 0 before the bootstrap.
+    pub bootstrap_id: u64,
+    /// The minimum item version of each group that was forcibly reconfigured.
+    min_versions: BTreeMap<Partition, Version>,
+    /// The number of partitions in the cluster, or 0 until the layout is known.
+    pub partitions: u32,
+    /// The latest history and index definitions that this node has learned, by table.
+    pub known_derivations: BTreeMap<TableId, Arc<Derivation>>,
+    pub rng: Box<dyn FnMut() -> u64 + Send>,
+    pub effects: Vec<Effect>,
+    /// The message to send to each peer at the end of the step.
+    outgoing: Vec<(NodeId, Message)>,
+    pub read_index: ReadIndexBatcher,
+    pub term_changes: TermChangeCounter,
+    last_job: u64,
+    pub jobs: PendingMap<u64, Job>,
+    /// Replies to requests that this node sent to its own members, by RPC id.
+    pub local_replies: Vec<(u64, MemberReply)>,
+    /// The timer deadlines of all groups, earliest first.
+    pub deadlines: BTreeSet<(u64, Partition)>,
+    /// The background search for expired items.
+    pub expiry_sweep: ExpirySweep,
+    /// The groups that still hold data of dropped tables.
+    pub purges: PurgeScheduler,
+    /// The nodes that the failure detector suspects.
+    pub down_nodes: BTreeSet<NodeId>,
+    /// The groups that hold one of this node's snapshot transfer slots.
+    pub active_snapshots: BTreeSet<Partition>,
+    /// The groups that this node has left and has yet to remove from memory.
+    pub left_groups: Vec<Partition>,
+    /// When any local group last committed a write.
+    pub last_write_ms: Option<u64>,
+    /// True if the node is shutting down.
+    pub is_stopping: bool,
+    /// True if some group's membership may differ from the layout.
+    pub needs_membership_check: bool,
+    /// The most recent forwarded writes, used to drop network duplicates.
+    seen_rpcs: BTreeSet<RequestSender>,
+    seen_rpc_order: VecDeque<RequestSender>,
+    /// The total size of the forwarded requests being processed.
+    forwarded_bytes: Arc<AtomicUsize>,
+    /// The earliest time at which another store failure is logged.
+    next_store_error_log_ms: u64,
+    /// The requests between groups queued in this step, as job id, request and timeout.
+    pub internal_requests: Vec<(u64, Arc<Request>, u64)>,
+    /// The queued responses for local groups and transaction coordinators.
+    pub internal_responses: Vec<(RequestOrigin, Response)>,
+    /// Committed transactions with unresolved intents, whose coordinators appear to have failed.
+    pub abandoned_transactions: Vec<(TransactionAttempt, TransactionRecord)>,
+}
+
+impl GroupContext {
+    pub fn new(me: Member, now: Now, mut rng: Box<dyn FnMut() -> u64 + Send>) -> Self {
+        GroupContext {
+            me,
+            now,
+            time_us: now.wall_us,
+            bootstrap_id: 0,
+            min_versions: BTreeMap::new(),
+            partitions: 0,
+            known_derivations: BTreeMap::new(),
+            read_index: ReadIndexBatcher::new(rng()),
+            term_changes: TermChangeCounter::new(rng()),
+            rng,
+            effects: Vec::new(),
+            outgoing: Vec::new(),
+            last_job: 0,
+            jobs: PendingMap::new(),
+            local_replies: Vec::new(),
+            deadlines: BTreeSet::new(),
+            expiry_sweep: ExpirySweep::default(),
+            purges: PurgeScheduler::default(),
+            down_nodes: BTreeSet::new(),
+            active_snapshots: BTreeSet::new(),
+            left_groups: Vec::new(),
+            last_write_ms: None,
+            is_stopping: false,
+            needs_membership_check: true,
+            seen_rpcs: BTreeSet::new(),
+            seen_rpc_order: VecDeque::new(),
+            forwarded_bytes: Arc::default(),
+            next_store_error_log_ms: 0,
+            internal_requests: Vec::new(),
+            internal_responses: Vec::new(),
+            abandoned_transactions: Vec::new(),
+        }
+    }
+
+    /// Activates a bootstrap decision.
+    pub fn set_bootstrap(&mut self, decision: Option<&BootstrapDecision>) {
+        self.bootstrap_id = decision.map_or(0, |decision| decision.id);
+        let reset = decision.into_iter().flat_map(|decision| &decision.resets);
+        self.min_versions = reset.map(|reset| (reset.group, reset.min_version())).collect();
+        self.needs_membership_check = true;
+    }
+
+    /// Returns the minimum version of a group's items, which is 0 unless it was forcibly
+    /// reconfigured.
+    pub fn min_version(&self, group: Partition) -> Version {
+        self.min_versions.get(&group).copied().unwrap_or(Version(0))
+    }
+
+    /// Cancels all timers and jobs except bootstrap writes, before the groups are reloaded.
+    pub fn reset(&mut self) {
+        self.bootstrap_id = 0;
+        let cancelled = self.jobs.iter();
+        let cancelled = cancelled.filter(|(_, job)| !matches!(job, Job::SaveBootstrap(_)));
+        for job_id in cancelled.map(|(job_id, _)| *job_id).collect::<Vec<u64>>() {
+            self.jobs.remove(&job_id);
+        }
+        self.deadlines.clear();
+        self.active_snapshots.clear();
+        self.left_groups.clear();
+        self.read_index = ReadIndexBatcher::new((self.rng)());
+        self.expiry_sweep = ExpirySweep::default();
+        self.purges = PurgeScheduler::default();
+    }
+
+    pub fn now_ms(&self) -> u64 {
+        self.now.monotonic_ms
+    }
+
+    /// Submits a store request, and returns its job id.
+    pub fn submit_to_store(&mut self, client_request_id: StrictStoreRequest, job: Job) -> u64 {
+        let job = self.register_job(job);
+        self.effects.push(Effect::Store { job, client_request_id });
+        job
+    }
+
+    /// Registers an outstanding job, and returns its id.
+    pub fn register_job(&mut self, job: Job) -> u64 {
+        self.last_job += 1;
+        self.jobs.insert(self.last_job, job);
+        self.last_job
+    }
+
+    /// Queues a request to another group's leader, and registers the job that handles the response.
+    pub fn send_internal_request(&mut self, purpose: Job, request: Request, timeout_ms: u64) {
+        let job = self.register_job(purpose);
+        self.internal_requests.push((job, Arc::new(request), timeout_ms));
+    }
+
+    /// Returns the id of the most recently registered job.
+    pub fn last_job(&self) -> u64 {
+        self.last_job
+    }
+
+    fn message_to(&mut self, to: NodeId) -> &mut Message {
+        let existing = self.outgoing.iter().position(|(node, _)| *node == to);
+        let position = existing.unwrap_or_else(|| {
+            self.outgoing.push((to, Message::default()));
+            self.outgoing.len() - 1
+        });
+        &mut self.outgoing[position].1
+    }
+
+    pub fn send_raft(&mut self, to: NodeId, group: Partition, message: raft::Message) {
+        self.message_to(to).raft.push((group, message));
+    }
+
+    pub fn message(&mut self, to: NodeId, group: Partition, message: SnapshotMessage) {
+        self.message_to(to).snapshot.push((group, message));
+    }
+
+    /// Asks a peer to reply, so that this node learns its store id.
+    pub fn send_hello(&mut self, to: NodeId) {
+        self.message_to(to).hello = true;
+    }
+
+    /// Ensures that a message, which carries this node's store id, goes to the peer in this step.
+    pub fn reply_to_hello(&mut self, to: NodeId) {
+        self.message_to(to);
+    }
+
+    /// Acknowledges a peer's ReadIndex probe.
+    pub fn acknowledge_probe(&mut self, to: NodeId, probe_id: u64) {
+        self.message_to(to).read_index.acked_probe_id = probe_id;
+    }
+
+    /// Acquires or keeps a snapshot transfer slot for the group. Returns false if all slots are
+    /// taken.
+    pub fn try_acquire_snapshot_slot(&mut self, group: Partition) -> bool {
+        let has_slot = self.active_snapshots.len() < MAX_CONCURRENT_SNAPSHOTS
+            || self.active_snapshots.contains(&group);
+        if has_slot {
+            self.active_snapshots.insert(group);
+        }
+        has_slot
+    }
+
+    pub fn send_bootstrap_messages(&mut self, messages: bootstrap::OutgoingMessages) {
+        for (to, message) in messages {
+            self.message_to(to).bootstrap.push(message);
+        }
+    }
+
+    /// Reserves memory for a forwarded request. Returns `None` if the node is overloaded.
+    pub fn try_acquire_permit(&self, request: &Request) -> Option<MemoryPermit> {
+        let bytes = size_bytes(request);
+        let in_use = self.forwarded_bytes.load(Ordering::Relaxed);
+        if in_use > 0 && in_use + bytes > MAX_FORWARDED_BYTES {
+            return None;
+        }
+        self.forwarded_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let used_bytes = self.forwarded_bytes.clone();
+        Some(MemoryPermit { used_bytes, bytes })
+    }
+
+    pub fn request(&mut self, to: NodeId, request: ForwardedRequest) {
+        self.message_to(to).requests.push(request);
+    }
+
+    /// Queues a control message for a group's member on node `to`.
+    pub fn control(&mut self, to: NodeId, group: Partition, control: ControlMessage) {
+        self.message_to(to).controls.push((group, control));
+    }
+
+    pub fn reply(&mut self, to: RequestSender, reply: MemberReply) {
+        if to.node == self.me.node {
+            self.local_replies.push((to.rpc_id, reply));
+            return;
+        }
+        self.message_to(to.node).replies.push((to.rpc_id, reply));
+    }
+
+    /// Records a forwarded request, and returns false if it is a network duplicate. Otherwise one
+    /// copy could be rejected and the other executed, while the client sees only the rejection.
+    pub fn is_first_delivery(&mut self, sender: RequestSender) -> bool {
+        if !self.seen_rpcs.insert(sender) {
+            return is_planted(PlantedBug::DuplicateRequestAccepted);
+        }
+        self.seen_rpc_order.push_back(sender);
+        if self.seen_rpc_order.len() > MAX_SEEN_RPCS
+            && let Some(oldest) = self.seen_rpc_order.pop_front()
+        {
+            self.seen_rpcs.remove(&oldest);
+        }
+        true
+    }
+
+    pub fn respond(&mut self, to: RequestSender, response: Response) {
+        self.reply(to, MemberReply::Response(response));
+    }
+
+    /// Removes and returns the message that this node has addressed to itself, if any.
+    pub fn take_loopback_message(&mut self) -> Option<Message> {
+        let position = self.outgoing.iter().position(|(node, _)| *node == self.me.node)?;
+        Some(self.outgoing.swap_remove(position).1)
+    }
+
+    /// Sends a ReadIndex probe to each peer for which reads are waiting.
+    pub fn send_read_index_probes(&mut self) {
+        let mut probes = Vec::new();
+        let now_ms = self.now_ms();
+        self.read_index.start_probes(now_ms, |node, probe_id| probes.push((node, probe_id)));
+        for (node, probe_id) in probes {
+            self.message_to(node).read_index.probe_id = probe_id;
+        }
+    }
+
+    /// Emits this step's outgoing messages, one per peer.
+    pub fn flush(&mut self) {
+        for (to, mut message) in self.outgoing.drain(..) {
+            message.read_index.term_changes = self.term_changes.reported_count();
+            message.bootstrap_id = self.bootstrap_id;
+            message.store_id = self.me.store_id;
+            message.wall_us = self.now.wall_us;
+            self.effects.push(Effect::Send { to, message });
+        }
+    }
+
+    /// Logs a store failure, at most once per [`STORE_ERROR_LOG_INTERVAL_MS`].
+    pub fn report_store_error(&mut self, error: &str) {
+        let now_ms = self.now_ms();
+        if now_ms >= self.next_store_error_log_ms {
+            self.next_store_error_log_ms = now_ms + STORE_ERROR_LOG_INTERVAL_MS;
+            self.log_fault(format!(
+                "store write for strict tables failed, retrying every second: {error}"
+            ));
+        }
+    }
+
+    pub fn log_fault(&mut self, text: String) {
+        self.effects.push(Effect::Fault { text });
+    }
+}
+
+impl fmt::Debug for GroupContext {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("GroupContext")
+            .field("me", &self.me)
+            .field("now", &self.now)
+            .field("jobs", &self.jobs)
+            .finish_non_exhaustive()
+    }
+}
+
+impl StrictStoreReply {
+    /// Extracts the item and the deduplication record from the reply to a read.
+    pub(super) fn into_item(self) -> (Option<Item>, Option<DedupRecord>) {
+        match self {
+            StrictStoreReply::Item { item, dedup_record } => (item, dedup_record),
+            _ => (None, None),
+        }
+    }
+}

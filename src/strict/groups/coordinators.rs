@@ -1,0 +1,189 @@
+//! Runs a node's transaction coordinators, which reach the leaders through the request router like
+//! any client.
+
+use std::collections::BTreeMap;
+
+use super::super::request::{Request, RequestKind, Response, StrictRequestId};
+use super::super::transactions::coordinator::{
+    Coordinator, CoordinatorAction, CoordinatorEnv, StepId,
+};
+use super::super::transactions::{TransactionAttempt, TransactionRecord};
+use super::context::{GroupContext, Job};
+use super::router::RequestOrigin;
+use super::{Effect, RaftGroups};
+
+/// The running transaction coordinators of a node, by id.
+#[derive(Debug, Default)]
+pub(super) struct Coordinators {
+    running: BTreeMap<u64, RunningCoordinator>,
+    last_id: u64,
+    /// The ids of the coordinators that are recovering abandoned transactions, by transaction.
+    recovering: BTreeMap<StrictRequestId, u64>,
+}
+
+#[derive(Debug)]
+struct RunningCoordinator {
+    coordinator: Coordinator,
+    /// The id of the client's request, or `None` for a recovery coordinator.
+    client: Option<u64>,
+    recovered_txn: Option<StrictRequestId>,
+}
+
+impl Coordinators {
+    pub fn is_busy(&self) -> bool {
+        !self.running.is_empty()
+    }
+
+    fn insert(&mut self, running: RunningCoordinator) -> u64 {
+        self.last_id += 1;
+        if let Some(txn_id) = running.recovered_txn {
+            self.recovering.insert(txn_id, self.last_id);
+        }
+        self.running.insert(self.last_id, running);
+        self.last_id
+    }
+}
+
+impl GroupContext {
+    fn coordinator_env(&mut self) -> CoordinatorEnv<'_> {
+        CoordinatorEnv { now_ms: self.now.monotonic_ms, time_us: self.time_us, rng: &mut *self.rng }
+    }
+}
+
+impl RaftGroups {
+    /// Starts a coordinator for a client's transaction.
+    pub(super) fn start_transaction(&mut self, client: u64, request: Request, timeout_ms: u64) {
+        let RequestKind::Transact(transaction) = request.kind else {
+            return;
+        };
+        let mut actions = Vec::new();
+        let mut env = self.ctx.coordinator_env();
+        let attempt = &request.attempt;
+        let coordinator =
+            Coordinator::begin(*transaction, attempt, timeout_ms, &mut env, &mut actions);
+        let coordinator_id = self.coordinators.insert(RunningCoordinator {
+            coordinator,
+            client: Some(client),
+            recovered_txn: None,
+        });
+        self.execute_coordinator_actions(coordinator_id, actions);
+    }
+
+    /// Starts a coordinator that resolves the intents of an abandoned committed transaction, unless
+    /// one is running.
+    fn recover_transaction(&mut self, txn: TransactionAttempt, decision: TransactionRecord) {
+        if self.coordinators.recovering.contains_key(&txn.request_id) {
+            return;
+        }
+        let mut actions = Vec::new();
+        let coordinator =
+            Coordinator::recover(txn, decision, &mut self.ctx.coordinator_env(), &mut actions);
+        let coordinator_id = self.coordinators.insert(RunningCoordinator {
+            coordinator,
+            client: None,
+            recovered_txn: Some(txn.request_id),
+        });
+        self.execute_coordinator_actions(coordinator_id, actions);
+    }
+
+    /// Executes a coordinator's actions, and removes the coordinator if it has finished.
+    fn execute_coordinator_actions(
+        &mut self,
+        coordinator_id: u64,
+        actions: Vec<CoordinatorAction>,
+    ) {
+        let Some(running) = self.coordinators.running.get_mut(&coordinator_id) else {
+            return;
+        };
+        let client = running.client;
+        if running.coordinator.is_finished() {
+            let recovered_txn = running.recovered_txn;
+            self.coordinators.running.remove(&coordinator_id);
+            recovered_txn.map(|txn_id| self.coordinators.recovering.remove(&txn_id));
+        }
+        for action in actions {
+            match action {
+                CoordinatorAction::Respond(response) => {
+                    let respond = client
+                        .map(|client_request_id| Effect::Respond { client_request_id, response });
+                    self.ctx.effects.extend(respond);
+                }
+                CoordinatorAction::SendRequest { step_id, request, timeout_ms } => self
+                    .start_request(
+                        RequestOrigin::Coordinator(coordinator_id, step_id),
+                        request,
+                        timeout_ms,
+                    ),
+            }
+        }
+    }
+
+    fn on_coordinator_response(
+        &mut self,
+        coordinator_id: u64,
+        step_id: StepId,
+        response: Response,
+    ) {
+        let mut actions = Vec::new();
+        if let Some(running) = self.coordinators.running.get_mut(&coordinator_id) {
+            let mut env = self.ctx.coordinator_env();
+            let coordinator = &mut running.coordinator;
+            coordinator.on_response(step_id, response, &mut env, &mut actions);
+            self.execute_coordinator_actions(coordinator_id, actions);
+        }
+    }
+
+    /// Runs the timers of all coordinators.
+    pub(super) fn tick_coordinators(&mut self) {
+        let mut due = Vec::new();
+        for (coordinator_id, running) in &mut self.coordinators.running {
+            let mut actions = Vec::new();
+            let mut env = self.ctx.coordinator_env();
+            running.coordinator.tick(&mut env, &mut actions);
+            if !actions.is_empty() || running.coordinator.is_finished() {
+                due.push((*coordinator_id, actions));
+            }
+        }
+        for (coordinator_id, actions) in due {
+            self.execute_coordinator_actions(coordinator_id, actions);
+        }
+    }
+
+    /// Sends queued internal requests and delivers their responses. Returns false if the queues
+    /// were empty.
+    pub(super) fn process_internal_requests(&mut self) -> bool {
+        let ctx = &mut self.ctx;
+        if ctx.internal_requests.is_empty()
+            && ctx.internal_responses.is_empty()
+            && ctx.abandoned_transactions.is_empty()
+        {
+            return false;
+        }
+        let requests = std::mem::take(&mut ctx.internal_requests);
+        let responses = std::mem::take(&mut ctx.internal_responses);
+        let abandoned = std::mem::take(&mut ctx.abandoned_transactions);
+        for (job, request, timeout_ms) in requests {
+            self.start_request(RequestOrigin::Internal(job), request, timeout_ms);
+        }
+        for (origin, response) in responses {
+            match origin {
+                RequestOrigin::Coordinator(coordinator_id, step_id) => {
+                    self.on_coordinator_response(coordinator_id, step_id, response)
+                }
+                RequestOrigin::Internal(job) => {
+                    if let Some(Job::InternalRequest(group, internal)) = self.ctx.jobs.remove(&job)
+                    {
+                        self.with_group(group, |group, ctx| {
+                            group.on_internal_response(ctx, internal, response)
+                        });
+                    }
+                }
+                RequestOrigin::Client(_) | RequestOrigin::Node(_) => {}
+            }
+        }
+        for (txn, decision) in abandoned {
+            self.recover_transaction(txn, decision);
+        }
+        true
+    }
+}

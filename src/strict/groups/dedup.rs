@@ -1,0 +1,167 @@
+//! Expiry and size limit of the deduplication tables.
+//!
+//! Deduplication records are retained for ten minutes. Many operations with large results could
+//! fill the disk in that time, so a node over its limit has its groups expire the oldest records
+//! early. A request whose record may have expired is rejected rather than executed again.
+//!
+//! An active group expires records as part of its writes. In an idle group the leader does so on a
+//! timer; otherwise the last records would remain indefinitely and be part of every snapshot.
+
+use std::collections::BTreeMap;
+
+use super::super::entry::DedupRecord;
+use super::super::evaluate::DEDUP_RETENTION_US;
+use super::super::request::WriteOutcome;
+use super::context::GroupContext;
+use super::group::RaftGroup;
+use super::requests::DEDUP_EXPIRY_INTERVAL_US;
+use super::{ControlMessage, RaftGroups};
+
+/// The size limit of a node's deduplication records. The store deletes expired ones gradually and
+/// may hold twice as much, 1 GiB. Records from before startup are not counted; they expire once
+/// overdue, when their group has a leader.
+pub(super) const MAX_DEDUP_BYTES: usize = 512 << 20;
+/// The size of a deduplication record excluding its value, in bytes.
+const RECORD_OVERHEAD_BYTES: usize = 96;
+/// The width of the time buckets in which records are counted, in microseconds. A group has at most
+/// about 130 buckets.
+const BUCKET_WIDTH_US: u64 = 5_000_000;
+/// Records younger than this many microseconds are retained regardless of size, so that a leader
+/// with a fast clock does not reject a fresh request as too old.
+const MIN_RETENTION_US: u64 = 10_000_000;
+/// The maximum age of a group's deduplication records right after a write, in microseconds.
+const MAX_RECORD_AGE_US: u64 = DEDUP_RETENTION_US + 2 * DEDUP_EXPIRY_INTERVAL_US;
+/// How often a node checks its deduplication tables, in milliseconds.
+const CHECK_INTERVAL_MS: u64 = 1_000;
+
+/// The size of a group's deduplication records, per time bucket and in total.
+#[derive(Debug, Default)]
+pub(super) struct DedupUsage {
+    buckets: BTreeMap<u64, usize>,
+    bytes: usize,
+}
+
+impl DedupUsage {
+    /// Creates the accounting at startup. The stored records are unknown, but the horizon bounds
+    /// their timestamps, because a later write would have advanced it.
+    pub fn from_horizon(dedup_horizon_us: u64) -> Self {
+        let newest_us = dedup_horizon_us.checked_add(MAX_RECORD_AGE_US);
+        let newest_us = newest_us.filter(|_| dedup_horizon_us != 0);
+        DedupUsage {
+            buckets: newest_us.iter().map(|us| (us / BUCKET_WIDTH_US, 0)).collect(),
+            bytes: 0,
+        }
+    }
+
+    /// Returns a new deduplication horizon if some records are overdue, or else `None`. Requests
+    /// older than the horizon are rejected, so it never passes the newest possible record (see
+    /// [`Self::from_horizon`]), even if the clock is far ahead.
+    fn overdue_horizon(&self, time_us: u64) -> Option<u64> {
+        let older_than =
+            |age_us| self.buckets.range(..time_us.saturating_sub(age_us) / BUCKET_WIDTH_US);
+        older_than(MAX_RECORD_AGE_US).next()?;
+        let (last, _) = older_than(DEDUP_RETENTION_US + DEDUP_EXPIRY_INTERVAL_US).next_back()?;
+        Some((last + 1) * BUCKET_WIDTH_US)
+    }
+
+    /// Accounts for a new deduplication record.
+    pub fn add(&mut self, record: &DedupRecord) {
+        let value_bytes = match &record.outcome {
+            WriteOutcome::OperationApplied { value: value_bytes, .. } => value_bytes.len(),
+            WriteOutcome::OperationRejected { reason, .. } => reason.len(),
+            _ => 0,
+        };
+        let bytes = RECORD_OVERHEAD_BYTES + value_bytes;
+        *self.buckets.entry(record.sent_us / BUCKET_WIDTH_US).or_default() += bytes;
+        self.bytes += bytes;
+    }
+
+    /// Removes the buckets of requests first sent before this time.
+    pub fn expire_before(&mut self, before_us: u64) {
+        let retained = self.buckets.split_off(&(before_us / BUCKET_WIDTH_US));
+        let expired = std::mem::replace(&mut self.buckets, retained);
+        self.bytes -= expired.values().sum::<usize>();
+    }
+}
+
+impl RaftGroups {
+    /// Expires the oldest deduplication records if they are overdue or exceed the node's size
+    /// limit.
+    pub(super) fn enforce_dedup_limits(&mut self) {
+        let now_ms = self.ctx.now_ms();
+        if now_ms < self.next_dedup_check_ms {
+            return;
+        }
+        self.next_dedup_check_ms = now_ms + CHECK_INTERVAL_MS;
+        for group in self.groups.values_mut().filter(|group| group.is_leader) {
+            if let Some(before_us) = group.dedup_usage.overdue_horizon(self.ctx.time_us) {
+                group.expire_dedup_before(&mut self.ctx, before_us);
+            }
+        }
+        let group_sizes = self.groups.values().map(|group| group.dedup_usage.bytes);
+        let mut bytes: usize = group_sizes.sum();
+        if bytes <= self.max_dedup_bytes {
+            return;
+        }
+        let mut buckets: BTreeMap<u64, usize> = BTreeMap::new();
+        for (bucket, bytes) in (self.groups.values()).flat_map(|group| &group.dedup_usage.buckets) {
+            *buckets.entry(*bucket).or_default() += bytes;
+        }
+        let mut before_us = 0;
+        for (bucket, bucket_bytes) in buckets {
+            if bytes > self.max_dedup_bytes {
+                before_us = (bucket + 1).saturating_mul(BUCKET_WIDTH_US);
+                bytes -= bucket_bytes;
+            }
+        }
+        for group in self.groups.values_mut() {
+            let first = group.dedup_usage.buckets.first_key_value();
+            if first.is_some_and(|(bucket, _)| bucket * BUCKET_WIDTH_US < before_us) {
+                group.request_dedup_expiry(&mut self.ctx, before_us);
+            }
+        }
+    }
+}
+
+impl RaftGroup {
+    /// Asks the group's leader to expire the records of requests first sent before this time.
+    fn request_dedup_expiry(&mut self, ctx: &mut GroupContext, before_us: u64) {
+        match self.raft.leader() {
+            _ if self.is_leader => self.expire_dedup_before(ctx, before_us),
+            Some(leader) => {
+                ctx.control(leader.node, self.id, ControlMessage::ExpireResponses { before_us })
+            }
+            // Without a leader, the expiry is left to a later check.
+            None => {}
+        }
+    }
+
+    /// Proposes to expire the records of requests first sent before this time, if this member is
+    /// the leader. Records younger than [`MIN_RETENTION_US`] are retained.
+    pub fn expire_dedup_before(&mut self, ctx: &mut GroupContext, before_us: u64) {
+        let before_us = before_us.min(ctx.time_us.saturating_sub(MIN_RETENTION_US));
+        if self.is_leader && before_us > self.proposed_dedup_horizon_us {
+            self.propose_dedup_expiry(ctx.now_ms(), before_us);
+            self.execute_actions(ctx);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clock_far_ahead_does_not_move_horizon_past_newest_record() {
+        let dedup_horizon_us = 1_000 * BUCKET_WIDTH_US;
+        let newest_us = dedup_horizon_us + MAX_RECORD_AGE_US;
+        let usage = DedupUsage::from_horizon(dedup_horizon_us);
+        assert_eq!(usage.overdue_horizon(newest_us + DEDUP_RETENTION_US), None);
+        assert_eq!(usage.overdue_horizon(u64::MAX), Some(newest_us + BUCKET_WIDTH_US));
+        // These horizons belong to a group that was never written to and a group that the member
+        // has left.
+        for dedup_horizon_us in [0, u64::MAX] {
+            assert_eq!(DedupUsage::from_horizon(dedup_horizon_us).overdue_horizon(u64::MAX), None);
+        }
+    }
+}

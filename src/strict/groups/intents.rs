@@ -1,0 +1,481 @@
+//! Handling of write intents on a group's leader.
+//!
+//! A read that encounters an intent consults the transaction record. A write waits until the intent
+//! is resolved. Meanwhile the leader polls the transaction record's leader, which aborts the
+//! transaction after one second without a coordinator heartbeat. The expiry sweep finds intents
+//! that no request encounters.
+//!
+//! Guarantees: reads never wait for a coordinator, and a scan sees all of a transaction's writes or
+//! none. The durable state of an intent is in its row; the state here is safely discarded when
+//! leadership is lost.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::super::entry::Index;
+use super::super::evaluate::Evaluation;
+use super::super::id::{ItemKey, Partition};
+use super::super::request::{
+    Item, RangeScanPage, Rejection, Request, RequestAttempt, RequestKind, Response,
+    StrictRequestId, Version,
+};
+use super::super::transactions::intent::WriteIntent;
+use super::super::transactions::{
+    StatusRequester, TransactionAttempt, TransactionStep, participant,
+};
+use super::context::{GroupContext, Job, PendingRequest};
+use super::group::{RaftGroup, send_responses};
+use super::requests::{generate_request_id, reject};
+use super::response_queue::{PendingResponse, ReadRound};
+
+/// A transaction may be aborted after this many milliseconds without a coordinator heartbeat.
+const COORDINATOR_TIMEOUT_MS: u64 = 1_000;
+/// How often a leader polls the transaction status of a blocking intent, in milliseconds.
+const STATUS_POLL_INTERVAL_MS: u64 = 200;
+/// The timeout of requests that query or resolve a blocking intent, in milliseconds.
+const INTENT_REQUEST_TIMEOUT_MS: u64 = 3_000;
+/// The number of tracked coordinator heartbeats above which timed-out ones are evicted. The timeout
+/// of an evicted coordinator restarts at the next query.
+const MAX_TRACKED_COORDINATORS: usize = 4_096;
+
+/// A leader's volatile state about write intents and their coordinators.
+#[derive(Debug, Default)]
+pub(super) struct IntentTracker {
+    /// The intents that block requests or are overdue, by item.
+    blocking: BTreeMap<ItemKey, BlockingIntent>,
+    /// The time of the last coordinator heartbeat, for each transaction whose record is in this
+    /// group.
+    last_heartbeats: BTreeMap<StrictRequestId, u64>,
+    /// The scans that are waiting for transaction statuses, by scan id.
+    pending_scans: BTreeMap<u64, PendingScan>,
+}
+
+/// A write intent that must be resolved, with the requests that it blocks.
+#[derive(Debug)]
+struct BlockingIntent {
+    txn: TransactionAttempt,
+    waiting: Vec<PendingRequest>,
+    /// When to query the transaction's status next, or `None` while a query is in flight.
+    due_ms: Option<u64>,
+}
+
+/// A range scan that encountered write intents and awaits the status of their transactions.
+#[derive(Debug)]
+struct PendingScan {
+    pending: PendingRequest,
+    round: ReadRound,
+    required_index: Index,
+    page: RangeScanPage,
+    /// The transactions known to be committed.
+    committed_txns: BTreeSet<StrictRequestId>,
+    outstanding_queries: usize,
+    /// True if a transaction may have committed after the items were read, so the scan must be
+    /// repeated.
+    needs_rescan: bool,
+    rejection: Option<Rejection>,
+}
+
+/// The purpose of a request that one Raft group sent to another, with the state needed to handle
+/// the response.
+#[derive(Debug)]
+pub(super) enum InternalRequest {
+    /// A transaction status query for a read that encountered an intent at `group_version`.
+    StatusForRead {
+        epoch: u64,
+        round: Option<ReadRound>,
+        pending: PendingRequest,
+        intent: Box<WriteIntent>,
+        group_version: Version,
+    },
+    /// A transaction status query for a scan that encountered an intent.
+    StatusForScan { scan_id: u64, txn: TransactionAttempt },
+    /// A transaction status query for a blocking intent on this item.
+    StatusForCleanup { key: ItemKey, txn: TransactionAttempt },
+    /// A request to resolve the blocking intent on this item.
+    ResolveIntent { key: ItemKey },
+    /// A delivery of outbox records to the partition `to`.
+    DeliverOutbox { epoch: u64, to: Partition },
+}
+
+impl IntentTracker {
+    /// Returns when the next transaction status poll is due, or `None` if none is scheduled.
+    pub fn due_ms(&self) -> Option<u64> {
+        self.blocking.values().filter_map(|blocking| blocking.due_ms).min()
+    }
+
+    /// Resets the tracker after losing leadership, and returns all waiting requests.
+    pub fn drain(&mut self) -> impl Iterator<Item = PendingRequest> + use<> {
+        let intents = std::mem::take(self);
+        let blocking = intents.blocking.into_values().flat_map(|blocking| blocking.waiting);
+        blocking.chain(intents.pending_scans.into_values().map(|pending_scan| pending_scan.pending))
+    }
+
+    /// Returns the requests that were blocked by an intent on `key`, which has just been
+    /// overwritten.
+    pub fn on_write(&mut self, key: &ItemKey) -> Vec<PendingRequest> {
+        if self.blocking.is_empty() {
+            return Vec::new();
+        }
+        self.blocking.remove(key).map_or_else(Vec::new, |blocking| blocking.waiting)
+    }
+
+    /// Returns true if a blocked writer may abort the transaction because its coordinator has timed
+    /// out. A query from the coordinator counts as a heartbeat.
+    fn coordinator_timed_out(
+        &mut self,
+        txn: &TransactionAttempt,
+        requester: StatusRequester,
+        now_ms: u64,
+    ) -> bool {
+        if self.last_heartbeats.len() > MAX_TRACKED_COORDINATORS {
+            self.last_heartbeats
+                .retain(|_, heartbeat_ms| now_ms < *heartbeat_ms + COORDINATOR_TIMEOUT_MS);
+        }
+        match requester {
+            StatusRequester::Reader => false,
+            StatusRequester::Coordinator => {
+                self.last_heartbeats.insert(txn.request_id, now_ms);
+                false
+            }
+            // A coordinator without any heartbeat may have just started, so its timeout begins now.
+            StatusRequester::BlockedWriter => {
+                now_ms
+                    >= *self.last_heartbeats.entry(txn.request_id).or_insert(now_ms)
+                        + COORDINATOR_TIMEOUT_MS
+            }
+        }
+    }
+}
+
+/// Builds a status query for the leader of a transaction's record.
+fn status_request(txn: &TransactionAttempt, requester: StatusRequester) -> Request {
+    Request {
+        partition: txn.record_partition,
+        key: txn.record_key(),
+        kind: RequestKind::TransactionStep(Box::new(TransactionStep::QueryStatus {
+            txn: *txn,
+            requester,
+        })),
+        attempt: RequestAttempt {
+            request_id: StrictRequestId([0; 16]),
+            digest: txn.digest,
+            sent_us: txn.started_us,
+            is_first: true,
+        },
+    }
+}
+
+impl RaftGroup {
+    /// Returns true if the request is a blocked writer's status query, and the transaction's
+    /// coordinator has timed out.
+    pub(super) fn coordinator_timed_out(&mut self, ctx: &GroupContext, kind: &RequestKind) -> bool {
+        match kind {
+            RequestKind::TransactionStep(step) => match &**step {
+                TransactionStep::QueryStatus { txn, requester } => {
+                    self.intents.coordinator_timed_out(txn, *requester, ctx.now_ms())
+                }
+                _ => false,
+            },
+            _ => false,
+        }
+    }
+
+    /// Serves a read of an item with a write intent, by querying the transaction's status.
+    pub(super) fn read_through_intent(
+        &mut self,
+        ctx: &mut GroupContext,
+        pending: PendingRequest,
+        round: Option<ReadRound>,
+        intent: WriteIntent,
+    ) {
+        let group_version = self.overlay.version(self.commit_index);
+        let is_expiry_sweep = (pending.sender.node, pending.sender.rpc_id) == (ctx.me.node, 0);
+        if is_expiry_sweep {
+            // The expiry sweep found an overdue intent, so resolve it.
+            return self.wait_for_intent(ctx, &pending.request.key, intent.txn, None);
+        }
+        if !participant::must_query_status(&pending.request.kind) {
+            return self.respond_to_read(
+                ctx,
+                pending,
+                round,
+                (participant::visible_item(intent, None), group_version),
+            );
+        }
+        let query = status_request(&intent.txn, StatusRequester::Reader);
+        let timeout_ms = pending.deadline_ms.saturating_sub(ctx.now_ms());
+        let internal = InternalRequest::StatusForRead {
+            epoch: self.epoch,
+            round,
+            pending,
+            intent: Box::new(intent),
+            group_version,
+        };
+        ctx.send_internal_request(Job::InternalRequest(self.id, internal), query, timeout_ms);
+    }
+
+    /// Handles a step that evaluation requires before the request can proceed. Returns the request
+    /// if it can be evaluated again now, and `None` if it was queued or is finished.
+    pub(super) fn handle_prerequisite(
+        &mut self,
+        ctx: &mut GroupContext,
+        pending: PendingRequest,
+        prerequisite: Evaluation,
+    ) -> Option<PendingRequest> {
+        match prerequisite {
+            // The item expired and a transaction is rewriting it. Retry the read later to see the
+            // result.
+            Evaluation::BlockedByIntent(_) if pending.request.kind.is_read() => {
+                self.park(ctx, pending)
+            }
+            Evaluation::BlockedByIntent(intent) => {
+                let key = pending.request.key.clone();
+                self.wait_for_intent(ctx, &key, intent.txn, Some(pending));
+            }
+            Evaluation::UnresolvedIntents(decision) => {
+                let txn = decision.attempt(&pending.request.key, self.id);
+                ctx.abandoned_transactions.extend(txn.map(|txn| (txn, *decision)));
+            }
+            Evaluation::NeedsDedupExpiry { until_us } => {
+                self.propose_dedup_expiry(ctx.now_ms(), until_us);
+                if self.proposed_dedup_horizon_us >= until_us {
+                    return Some(pending);
+                }
+                self.park(ctx, pending);
+            }
+            _ => return Some(pending),
+        }
+        None
+    }
+
+    /// Starts resolving a blocking or overdue intent, and queues the blocked request, if any.
+    pub(super) fn wait_for_intent(
+        &mut self,
+        ctx: &mut GroupContext,
+        key: &ItemKey,
+        txn: TransactionAttempt,
+        pending: Option<PendingRequest>,
+    ) {
+        if let Some(pending) = &pending {
+            ctx.deadlines.insert((pending.deadline_ms, self.id));
+        }
+        if let Some(blocking) = self.intents.blocking.get_mut(key) {
+            if blocking.txn != txn {
+                (blocking.txn, blocking.due_ms) = (txn, Some(ctx.now_ms()));
+            }
+            return blocking.waiting.extend(pending);
+        }
+        let blocking = BlockingIntent { txn, waiting: pending.into_iter().collect(), due_ms: None };
+        self.intents.blocking.insert(key.clone(), blocking);
+        self.query_blocking_intent(ctx, key.clone(), txn);
+    }
+
+    /// Queries the transaction status of a blocking intent, which aborts the transaction if its
+    /// coordinator has timed out.
+    fn query_blocking_intent(
+        &mut self,
+        ctx: &mut GroupContext,
+        key: ItemKey,
+        txn: TransactionAttempt,
+    ) {
+        let internal =
+            Job::InternalRequest(self.id, InternalRequest::StatusForCleanup { key, txn });
+        ctx.send_internal_request(
+            internal,
+            status_request(&txn, StatusRequester::BlockedWriter),
+            INTENT_REQUEST_TIMEOUT_MS,
+        );
+    }
+
+    /// Polls the status of intents that are still blocking, and rejects blocked requests whose
+    /// deadline has passed.
+    pub(super) fn tick_intents(&mut self, ctx: &mut GroupContext) {
+        let now_ms = ctx.now_ms();
+        let mut due = Vec::new();
+        for (key, blocking) in &mut self.intents.blocking {
+            for pending in blocking.waiting.extract_if(.., |waiter| waiter.deadline_ms <= now_ms) {
+                reject(ctx, &pending, Rejection::TransactionConflict);
+            }
+            if blocking.due_ms.take_if(|due_ms| *due_ms <= now_ms).is_some() {
+                due.push((key.clone(), blocking.txn));
+            }
+        }
+        for (key, txn) in due {
+            self.query_blocking_intent(ctx, key, txn);
+        }
+    }
+
+    /// Handles the response to an internal request.
+    pub(super) fn on_internal_response(
+        &mut self,
+        ctx: &mut GroupContext,
+        internal: InternalRequest,
+        response: Response,
+    ) {
+        match internal {
+            InternalRequest::StatusForRead { epoch, pending, .. } if epoch != self.epoch => {
+                self.dispatch_request(ctx, pending)
+            }
+            InternalRequest::StatusForRead { round, pending, intent, group_version, .. } => {
+                match response {
+                    Response::TransactionStatus(decision) => {
+                        let item = participant::visible_item(*intent, decision.as_deref());
+                        self.respond_to_read(ctx, pending, round, (item, group_version));
+                    }
+                    rejection => ctx.respond(pending.sender, rejection),
+                }
+            }
+            InternalRequest::StatusForScan { scan_id, txn } => {
+                self.on_scan_intent_status(ctx, scan_id, &txn, response)
+            }
+            InternalRequest::StatusForCleanup { key, txn } => {
+                self.on_blocking_intent_status(ctx, key, txn, &response)
+            }
+            InternalRequest::DeliverOutbox { epoch, .. } if epoch != self.epoch => {}
+            InternalRequest::DeliverOutbox { to, .. } => {
+                self.on_outbox_response(ctx, to, &response)
+            }
+            InternalRequest::ResolveIntent { key } => {
+                // Retry the blocked requests. Any that encounters another intent waits again.
+                for pending in self.intents.on_write(&key) {
+                    self.dispatch_request(ctx, pending);
+                }
+            }
+        }
+        self.execute_actions(ctx);
+    }
+
+    fn on_blocking_intent_status(
+        &mut self,
+        ctx: &mut GroupContext,
+        key: ItemKey,
+        txn: TransactionAttempt,
+        response: &Response,
+    ) {
+        let blocking = self.intents.blocking.get_mut(&key);
+        let Some(blocking) = blocking.filter(|blocking| blocking.txn == txn) else {
+            return;
+        };
+        let Some(committed) = participant::commit_status(&txn, response) else {
+            blocking.due_ms = Some(ctx.now_ms() + STATUS_POLL_INTERVAL_MS);
+            return;
+        };
+        let request_id = generate_request_id(ctx);
+        let request = Request {
+            partition: self.id,
+            key: key.clone(),
+            kind: RequestKind::TransactionStep(Box::new(TransactionStep::ResolveIntent {
+                txn,
+                committed,
+            })),
+            attempt: RequestAttempt {
+                request_id,
+                ..status_request(&txn, StatusRequester::BlockedWriter).attempt
+            },
+        };
+        let internal = Job::InternalRequest(self.id, InternalRequest::ResolveIntent { key });
+        ctx.send_internal_request(internal, request, INTENT_REQUEST_TIMEOUT_MS);
+    }
+
+    /// Completes a scan whose page may contain write intents. The transactions in `committed`
+    /// committed before the page was read. Any other transaction is queried: if it is undecided, it
+    /// was also undecided during the read; if it has committed, the scan is repeated.
+    pub(super) fn resolve_scan_intents(
+        &mut self,
+        ctx: &mut GroupContext,
+        pending: PendingRequest,
+        (round, required_index): (ReadRound, Index),
+        (page, committed_txns): (RangeScanPage, BTreeSet<StrictRequestId>),
+    ) {
+        let intents = page.items.iter().filter_map(|(_, item)| WriteIntent::from_row(item));
+        let undecided = intents.map(|intent| intent.txn);
+        let undecided = undecided.filter(|txn| !committed_txns.contains(&txn.request_id));
+        let undecided: BTreeMap<StrictRequestId, TransactionAttempt> =
+            undecided.map(|txn| (txn.request_id, txn)).collect();
+        let pending_scan = PendingScan {
+            outstanding_queries: undecided.len(),
+            pending,
+            round,
+            required_index,
+            page,
+            committed_txns,
+            needs_rescan: false,
+            rejection: None,
+        };
+        if undecided.is_empty() {
+            return self.finish_scan(ctx, pending_scan);
+        }
+        let timeout_ms = pending_scan.pending.deadline_ms.saturating_sub(ctx.now_ms());
+        // Use the job id of the first status query as the scan id.
+        let scan_id = ctx.last_job() + 1;
+        for txn in undecided.into_values() {
+            let internal = InternalRequest::StatusForScan { scan_id, txn };
+            ctx.send_internal_request(
+                Job::InternalRequest(self.id, internal),
+                status_request(&txn, StatusRequester::Reader),
+                timeout_ms,
+            );
+        }
+        self.intents.pending_scans.insert(scan_id, pending_scan);
+    }
+
+    fn on_scan_intent_status(
+        &mut self,
+        ctx: &mut GroupContext,
+        scan_id: u64,
+        txn: &TransactionAttempt,
+        response: Response,
+    ) {
+        let Some(pending_scan) = self.intents.pending_scans.get_mut(&scan_id) else {
+            return;
+        };
+        match response {
+            Response::TransactionStatus(Some(decision)) if decision.commits(txn) => {
+                pending_scan.committed_txns.insert(txn.request_id);
+                pending_scan.needs_rescan = true;
+            }
+            Response::TransactionStatus(_) => {}
+            Response::Rejected(rejection) => pending_scan.rejection = Some(rejection),
+            _ => {}
+        }
+        pending_scan.outstanding_queries -= 1;
+        if pending_scan.outstanding_queries > 0 {
+            return;
+        }
+        let Some(pending_scan) = self.intents.pending_scans.remove(&scan_id) else {
+            return;
+        };
+        match pending_scan.rejection {
+            Some(rejection) => reject(ctx, &pending_scan.pending, rejection),
+            None if pending_scan.needs_rescan => {
+                self.start_scan(ctx, pending_scan.pending, pending_scan.committed_txns)
+            }
+            None => self.finish_scan(ctx, pending_scan),
+        }
+    }
+
+    /// Replaces the intents in a scan's page with the visible items, and queues the response.
+    fn finish_scan(&mut self, ctx: &mut GroupContext, pending_scan: PendingScan) {
+        let RequestKind::Scan(scan) = &pending_scan.pending.request.kind else {
+            return;
+        };
+        let resolve = |item: Item| match WriteIntent::from_row(&item) {
+            None => Some(item),
+            Some(intent) => {
+                let committed = pending_scan.committed_txns.contains(&intent.txn.request_id);
+                intent.resolved_item(committed).map(|item| scan.projection.apply(item))
+            }
+        };
+        let items = pending_scan.page.items.into_iter();
+        let items = items.filter_map(|(key, item)| Some((key, resolve(item)?)));
+        let page =
+            RangeScanPage { items: items.collect(), resume_after: pending_scan.page.resume_after };
+        let ready = PendingResponse {
+            sender: pending_scan.pending.sender,
+            response: Response::ScanPage(page),
+            is_logged: false,
+        };
+        let mut released = Vec::new();
+        self.responses.add(pending_scan.required_index, pending_scan.round, ready, &mut released);
+        send_responses(ctx, released);
+    }
+}

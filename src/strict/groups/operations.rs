@@ -1,0 +1,135 @@
+//! Data type operations, which the leader runs in the table's module against the item's latest
+//! state.
+//!
+//! The runtime calls the module asynchronously, so the operations on one item are queued and run
+//! one at a time. If another write changes the item meanwhile, the operation is run again on the
+//! new state. Only its result is logged.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+
+use super::super::entry::DedupRecord;
+use super::super::evaluate::{OperationResult, OperationRun};
+use super::super::id::ItemKey;
+use super::super::request::Item;
+use super::context::{GroupContext, Job, PendingRequest};
+use super::group::RaftGroup;
+use super::{Effect, RaftGroups};
+
+/// An operation for the runtime to run in a data type module.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct OperationCall {
+    pub key: ItemKey,
+    pub operation: Bytes,
+    /// The item's current state, or `None` if the item does not exist.
+    pub state: Option<Bytes>,
+    /// An id that is unique among the item's operations, and the cluster time in microseconds since
+    /// the Unix epoch.
+    pub event: (u64, u64),
+}
+
+/// A request together with the stored state needed to evaluate it.
+#[derive(Debug)]
+pub(super) struct LoadedRequest {
+    pub pending: PendingRequest,
+    /// The item as read from the store.
+    pub stored_item: Option<Item>,
+    pub dedup_record: Option<DedupRecord>,
+    /// The job id of the store read, or 0 if there was none. The overlay retains later writes until
+    /// this read is released.
+    pub read_job: u64,
+}
+
+impl LoadedRequest {
+    /// Wraps a request that holds no store read open and has no stored deduplication record.
+    pub fn without_read(pending: PendingRequest, stored_item: Option<Item>) -> Self {
+        LoadedRequest { pending, stored_item, dedup_record: None, read_job: 0 }
+    }
+}
+
+impl RaftGroup {
+    /// Runs the request's operation in the module, or queues it behind the item's running
+    /// operation.
+    pub(super) fn run_operation(
+        &mut self,
+        ctx: &mut GroupContext,
+        loaded: LoadedRequest,
+        item: Option<&Item>,
+    ) {
+        let request = &loaded.pending.request;
+        let Some(operation) = request.kind.operation() else {
+            return;
+        };
+        let key = request.key.clone();
+        if let Some(waiting) = self.operation_queues.get_mut(&key) {
+            return waiting.push_back(loaded);
+        }
+        let call = OperationCall {
+            operation: operation.clone(),
+            state: item.map(|item| item.state.as_ref().unwrap_or(&item.value).clone()),
+            event: (self.next_version().0, ctx.time_us),
+            key: key.clone(),
+        };
+        self.operation_queues.insert(key, VecDeque::new());
+        let (epoch, base_version) = (self.epoch, item.map(|item| item.version));
+        ctx.call_module(call, Job::RunOperation { epoch, base_version, loaded: Box::new(loaded) });
+    }
+
+    /// Evaluates a request with its module result, and starts the item's next queued operation.
+    pub(super) fn on_operation_result(
+        &mut self,
+        ctx: &mut GroupContext,
+        epoch: u64,
+        loaded: LoadedRequest,
+        module_run: &OperationRun,
+    ) {
+        let key = loaded.pending.request.key.clone();
+        let mut waiting = self.operation_queues.remove(&key).unwrap_or_default();
+        if epoch != self.epoch {
+            for loaded in std::iter::once(loaded).chain(waiting) {
+                self.overlay.end_read(loaded.read_job);
+                self.dispatch_request(ctx, loaded.pending);
+            }
+            return self.execute_actions(ctx);
+        }
+        if loaded.pending.deadline_ms > ctx.now_ms() {
+            self.evaluate_request(ctx, loaded, Some(module_run));
+        } else {
+            self.overlay.end_read(loaded.read_job);
+        }
+        while !self.operation_queues.contains_key(&key)
+            && let Some(next) = waiting.pop_front()
+        {
+            self.evaluate_request(ctx, next, None);
+        }
+        if let Some(queue) = self.operation_queues.get_mut(&key) {
+            // Queued operations are concurrent, so reordering them is harmless.
+            queue.extend(waiting);
+        }
+        self.execute_actions(ctx);
+    }
+}
+
+impl RaftGroups {
+    /// Passes the result of a module call to the group that requested it.
+    pub(super) fn on_operation_finished(&mut self, job: u64, result: OperationResult) {
+        if let Some(Job::RunOperation { epoch, base_version, loaded }) = self.ctx.jobs.remove(&job)
+        {
+            let partition = loaded.pending.request.partition;
+            let module_run = OperationRun { base_version, result };
+            self.with_group(partition, |group, ctx| {
+                group.on_operation_result(ctx, epoch, *loaded, &module_run);
+            });
+        }
+    }
+}
+
+impl GroupContext {
+    /// Emits the effect that runs an operation in the table's module.
+    fn call_module(&mut self, call: OperationCall, job: Job) {
+        let job = self.register_job(job);
+        let call = Box::new(call);
+        self.effects.push(Effect::RunOperation { job, run: call });
+    }
+}

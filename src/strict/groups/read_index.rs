@@ -1,0 +1,342 @@
+//! Batched ReadIndex: confirms leadership for many Raft groups with one round trip per peer.
+//!
+//! Before serving a read, a leader needs confirmation from a member whose vote any newer leader
+//! would have required (thesis §6.4). A round of messages per group costs more than the read
+//! itself. However, a node leads many groups whose followers share a few nodes, and elections are
+//! rare.
+//!
+//! Each node therefore counts the term changes of all its members, and includes that counter in
+//! every message. A leader records the counter that arrived with a follower's latest response in
+//! the current term. While the counter is unchanged, that follower is still in the term and has
+//! voted for no other leader. One *probe* of the follower's node thus confirms all earlier reads in
+//! all such groups. A probe is sent once the event queue is empty, so that concurrent reads share
+//! it. Probes are pipelined, so a read takes one round trip and the two nodes do not idle in turns.
+//!
+//! If the counter has changed or the probe times out, the groups fall back to their own ReadIndex
+//! rounds.
+//!
+//! Guarantees: a read completes only after a probe that was sent after its item was read, or after
+//! a ReadIndex round of its group.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use serde::{Deserialize, Serialize};
+
+use super::super::entry::{Member, Membership};
+use super::super::id::{NodeId, Partition};
+use super::super::planted_bugs::{PlantedBug, is_planted};
+use super::context::GroupContext;
+use super::group::RaftGroup;
+use super::response_queue::PendingResponse;
+use super::{MemberReply, RaftGroups};
+
+/// The timeout of a ReadIndex probe, in milliseconds. Peers respond from memory, so a delay
+/// indicates a problem, and the groups fall back to their own rounds.
+const PROBE_TIMEOUT_MS: u64 = 20;
+
+/// The limit on unacknowledged probes per peer. When it is reached, later reads share the next
+/// probe.
+const MAX_IN_FLIGHT_PROBES: usize = 4;
+
+/// The number of term changes across all members of a node, see
+/// [`TermChangeCounter::reported_count`].
+pub(in super::super) type TermChangeCount = u64;
+
+/// The batched ReadIndex fields that every message between nodes carries.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
+pub(in super::super) struct ReadIndexHeader {
+    /// The sender's term change counter, see [`TermChangeCounter::reported_count`].
+    pub term_changes: TermChangeCount,
+    /// The id of a probe that the receiver should acknowledge, or 0.
+    pub probe_id: u64,
+    /// The id of the probe that this message acknowledges, or 0.
+    pub acked_probe_id: u64,
+}
+
+/// Counts how often any of this node's Raft members has entered a new term.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub(in super::super) struct TermChangeCounter {
+    count: TermChangeCount,
+    count_at_step_start: TermChangeCount,
+}
+
+impl TermChangeCounter {
+    /// Creates a counter from a random seed, so that it repeats no value of an earlier incarnation
+    /// of this process.
+    pub fn new(seed: TermChangeCount) -> Self {
+        let count = (seed >> 1) + 1;
+        TermChangeCounter { count, count_at_step_start: count }
+    }
+
+    /// Marks the start of a state machine step. Messages are sent when the step finishes.
+    pub fn begin_step(&mut self) {
+        self.count_at_step_start = self.count;
+    }
+
+    /// Counts a term change of one local member.
+    pub fn on_term_change(&mut self) {
+        self.count += u64::from(!is_planted(PlantedBug::TermChangeIgnored));
+    }
+
+    /// Returns the counter for this step's messages. Returns 0 (unknown) if a term changed during
+    /// the step, since a response from the old term may be in the same message.
+    pub fn reported_count(&self) -> TermChangeCount {
+        match self.count == self.count_at_step_start {
+            true => self.count,
+            false => 0,
+        }
+    }
+}
+
+/// A follower that has acknowledged this leader's term, with its node's term change counter at that
+/// time.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub(in super::super) struct LeadershipAck {
+    pub follower: Member,
+    pub term_changes: TermChangeCount,
+}
+
+impl LeadershipAck {
+    /// Returns true if no other leader can be elected without the vote of this follower or of `me`.
+    pub fn forms_quorum(&self, me: Member, members: &Membership) -> bool {
+        let voters = &members.voters;
+        let both_are_voters = voters.contains(&self.follower) && voters.contains(&me);
+        members.outgoing_voters.is_empty() && voters.len() <= 3 && both_are_voters
+    }
+}
+
+/// A read response that waits for a ReadIndex probe to confirm its group's leadership.
+#[derive(Debug)]
+pub(super) struct BatchedRead {
+    pub group: Partition,
+    pub epoch: u64,
+    pub ack: LeadershipAck,
+    pub ready: PendingResponse,
+}
+
+/// An unacknowledged ReadIndex probe, with the reads that it will confirm.
+#[derive(Debug)]
+struct ReadIndexProbe {
+    probe_id: u64,
+    sent_ms: u64,
+    reads: Vec<BatchedRead>,
+}
+
+/// The ReadIndex probes and waiting reads for one peer.
+#[derive(Debug, Default)]
+struct PeerProbes {
+    /// The unacknowledged probes, oldest first.
+    in_flight: VecDeque<ReadIndexProbe>,
+    /// The reads that arrived after the last probe was sent.
+    next_batch: Vec<BatchedRead>,
+}
+
+impl PeerProbes {
+    fn is_due(&self) -> bool {
+        self.in_flight.len() < MAX_IN_FLIGHT_PROBES && !self.next_batch.is_empty()
+    }
+}
+
+/// Batches the leadership confirmations of all of a node's groups by peer.
+#[derive(Debug)]
+pub(super) struct ReadIndexBatcher {
+    nodes: BTreeMap<NodeId, PeerProbes>,
+    last_probe_id: u64,
+}
+
+impl ReadIndexBatcher {
+    /// Creates a batcher. `last_probe_id` must be random, so that acknowledgements for an earlier
+    /// incarnation of this process are ignored.
+    pub fn new(last_probe_id: u64) -> Self {
+        ReadIndexBatcher { nodes: BTreeMap::new(), last_probe_id: last_probe_id >> 1 }
+    }
+
+    pub fn add(&mut self, read: BatchedRead) {
+        let peer = self.nodes.entry(read.ack.follower.node).or_default();
+        peer.next_batch.push(read);
+    }
+
+    pub fn is_busy(&self) -> bool {
+        self.nodes.values().any(|peer| !peer.in_flight.is_empty())
+    }
+
+    /// Returns true if reads are waiting and a probe can be sent for them.
+    pub fn has_batched_reads(&self) -> bool {
+        self.nodes.values().any(PeerProbes::is_due)
+    }
+
+    /// Starts a probe for each peer with waiting reads, and calls `send_probe` with its id.
+    pub fn start_probes(&mut self, now_ms: u64, mut send_probe: impl FnMut(NodeId, u64)) {
+        for (node, peer) in &mut self.nodes {
+            if peer.is_due() {
+                self.last_probe_id += 1;
+                peer.in_flight.push_back(ReadIndexProbe {
+                    probe_id: self.last_probe_id,
+                    sent_ms: now_ms,
+                    reads: std::mem::take(&mut peer.next_batch),
+                });
+                send_probe(*node, self.last_probe_id);
+            }
+        }
+    }
+
+    /// Removes and returns the reads of the acknowledged probe and of all earlier probes to that
+    /// peer.
+    fn complete_probe(&mut self, from: NodeId, probe_id: u64) -> Vec<BatchedRead> {
+        let Some(PeerProbes { in_flight, .. }) = self.nodes.get_mut(&from) else {
+            return Vec::new();
+        };
+        let position = in_flight.iter().position(|probe| probe.probe_id == probe_id);
+        let completed = in_flight.drain(..position.map_or(0, |position| position + 1));
+        completed.flat_map(|probe| probe.reads).collect()
+    }
+
+    /// Removes and returns all reads for the peers whose oldest probe satisfies `is_lost`.
+    fn abandon_probes(&mut self, is_lost: impl Fn(NodeId, u64) -> bool) -> Vec<BatchedRead> {
+        let mut abandoned = Vec::new();
+        for (node, peer) in &mut self.nodes {
+            let oldest = peer.in_flight.front();
+            if oldest.is_some_and(|probe| is_lost(*node, probe.sent_ms)) {
+                abandoned.extend(peer.in_flight.drain(..).flat_map(|probe| probe.reads));
+                abandoned.append(&mut peer.next_batch);
+            }
+        }
+        abandoned
+    }
+}
+
+impl RaftGroup {
+    /// Returns the follower acknowledgement to use for batched ReadIndex, or `None` if the group
+    /// needs its own round.
+    pub fn usable_leadership_ack(&self, ctx: &GroupContext) -> Option<LeadershipAck> {
+        let is_usable = |ack: &LeadershipAck| {
+            let members = self.raft.members();
+            !ctx.down_nodes.contains(&ack.follower.node) && ack.forms_quorum(ctx.me, members)
+        };
+        self.leadership_ack.filter(is_usable)
+    }
+
+    /// Records a follower's response in the current term. Prefers the lowest live member, so that
+    /// many groups probe the same peer.
+    pub fn record_leadership_ack(
+        &mut self,
+        ctx: &GroupContext,
+        follower: Member,
+        term_changes: TermChangeCount,
+    ) {
+        let is_better = |ack: LeadershipAck| {
+            follower <= ack.follower || ctx.down_nodes.contains(&ack.follower.node)
+        };
+        if self.leadership_ack.is_none_or(is_better) {
+            self.leadership_ack = Some(LeadershipAck { follower, term_changes });
+        }
+    }
+
+    /// Responds to a read if the peer's term change counter is unchanged, and otherwise falls back
+    /// to the group's own ReadIndex round. `count` is 0 if unknown.
+    fn finish_batched_read(
+        &mut self,
+        ctx: &mut GroupContext,
+        read: BatchedRead,
+        count: TermChangeCount,
+    ) {
+        let BatchedRead { ack, ready, .. } = read;
+        if read.epoch != self.epoch || !self.is_leader {
+            let leader = self.raft.leader().map(|leader| leader.node);
+            let may_have_applied = false;
+            let reply = MemberReply::NotLeader { leader, may_have_applied };
+            return ctx.reply(ready.sender, reply);
+        }
+        if count == ack.term_changes {
+            return ctx.respond(ready.sender, ready.response);
+        }
+        self.leadership_ack.take_if(|current| *current == ack);
+        self.respond_after_next_round(ctx, ready);
+        self.execute_actions(ctx);
+    }
+}
+
+impl RaftGroups {
+    /// Handles the probe and the probe acknowledgement in a peer's message.
+    pub(super) fn on_read_index_header(&mut self, from: NodeId, header: ReadIndexHeader) {
+        if header.acked_probe_id != 0 {
+            let reads = self.ctx.read_index.complete_probe(from, header.acked_probe_id);
+            self.finish_batched_reads(reads, header.term_changes);
+        }
+        if header.probe_id != 0 {
+            self.ctx.acknowledge_probe(from, header.probe_id);
+        }
+    }
+
+    /// Falls back to per-group ReadIndex for the reads that wait for an unreachable peer.
+    pub(super) fn fail_probes_to(&mut self, node: NodeId) {
+        let abandoned = self.ctx.read_index.abandon_probes(|peer, _| peer == node);
+        self.finish_batched_reads(abandoned, 0);
+    }
+
+    /// Falls back to per-group ReadIndex for the reads whose probe has timed out.
+    pub(super) fn time_out_probes(&mut self) {
+        let now_ms = self.ctx.now_ms();
+        let has_timed_out = |_, sent_ms| now_ms >= sent_ms + PROBE_TIMEOUT_MS;
+        let abandoned = self.ctx.read_index.abandon_probes(has_timed_out);
+        self.finish_batched_reads(abandoned, 0);
+    }
+
+    /// Completes batched reads, given the term change counter that their peer reported.
+    fn finish_batched_reads(&mut self, reads: Vec<BatchedRead>, count: TermChangeCount) {
+        for read in reads {
+            let Some(group) = self.groups.get_mut(&read.group) else {
+                // This node has left the group. The sender times out and retries.
+                continue;
+            };
+            group.finish_batched_read(&mut self.ctx, read, count);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::super::request::Response;
+    use super::super::context::RequestSender;
+    use super::*;
+
+    const NODE: NodeId = NodeId(2);
+
+    /// Adds a read, and returns the id of the probe started for it, or `None` if too many are in
+    /// flight.
+    fn add_read_and_probe(batcher: &mut ReadIndexBatcher, rpc_id: u64) -> Option<u64> {
+        let (node, store_id) = (NODE, 1);
+        batcher.add(BatchedRead {
+            group: Partition(0),
+            epoch: 0,
+            ack: LeadershipAck { follower: Member { node, store_id }, term_changes: 1 },
+            ready: PendingResponse {
+                sender: RequestSender { node, rpc_id },
+                response: Response::Item(None),
+                is_logged: false,
+            },
+        });
+        let mut started = None;
+        batcher.start_probes(0, |_, probe_id| started = Some(probe_id));
+        started
+    }
+
+    fn rpc_ids(reads: &[BatchedRead]) -> Vec<u64> {
+        reads.iter().map(|read| read.ready.sender.rpc_id).collect()
+    }
+
+    #[test]
+    fn probe_ack_confirms_only_reads_that_precede_the_probe() {
+        let mut batcher = ReadIndexBatcher::new(1_000);
+        let probe_ids: Vec<u64> =
+            (0..6).filter_map(|read| add_read_and_probe(&mut batcher, read)).collect();
+        assert_eq!(probe_ids.len(), MAX_IN_FLIGHT_PROBES);
+        let foreign_probe_id = probe_ids[3] + 1_000;
+        assert_eq!(rpc_ids(&batcher.complete_probe(NODE, foreign_probe_id)), [0; 0]);
+        assert_eq!(rpc_ids(&batcher.complete_probe(NODE, probe_ids[1])), [0, 1]);
+        assert_eq!(rpc_ids(&batcher.complete_probe(NODE, probe_ids[0])), [0; 0]);
+        assert!(batcher.has_batched_reads());
+        assert_eq!(rpc_ids(&batcher.abandon_probes(|_, _| true)), [2, 3, 4, 5]);
+        assert!(!batcher.is_busy());
+    }
+}

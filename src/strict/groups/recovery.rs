@@ -1,0 +1,407 @@
+//! Forced reconfiguration of Raft groups that have permanently lost their majority.
+//!
+//! An operator declares which nodes are lost, and the survivors agree on a new bootstrap decision
+//! (see the `bootstrap` module). Groups that still have a quorum are unchanged. Every other group
+//! is *reset*: the replica with the most up-to-date log applies all of it and becomes the only
+//! voter, with a log that restarts far beyond all known indexes. The other replicas are discarded,
+//! and members are added back through ordinary membership changes.
+//!
+//! Nodes ignore peers with an older bootstrap id, which fences a lost node that returns.
+//!
+//! Guarantees: everything in the chosen survivor's log is preserved. No version is assigned twice.
+//! The versions of all items in a reset group increase, because their latest writes may be lost.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::super::entry::{Index, Member, Membership, Term};
+use super::super::evaluate::MAX_VERSION_LEAD_US;
+use super::super::id::{NodeId, Partition};
+use super::super::planted_bugs::{PlantedBug, is_planted};
+use super::super::request::Version;
+use super::super::storage::{
+    Commit, GroupState, HardState, MissingState, SnapshotUpdate, StoredGroup, StrictStoreReply,
+    StrictStoreRequest,
+};
+use super::super::well_formed::in_range;
+use super::RaftGroups;
+use super::bootstrap::{BootstrapDecision, BootstrapEnv};
+use super::context::{Job, PendingCommit};
+use super::drop_table::PurgeScheduler;
+use super::group::RaftGroup;
+use super::status::{ReplicaReport, is_group_available, replicas_of};
+
+/// How many log indexes a reset group skips. More than can be in flight, so an index shows whether
+/// a replica's state predates the reset.
+const RESET_INDEX_GAP: Index = 1 << 20;
+/// A margin for versions that only the lost members knew of: more than a group writes in days. It
+/// matters only if clocks were wrong, since the current time plus [`MAX_VERSION_LEAD_US`] otherwise
+/// exceeds all versions.
+const RESET_VERSION_GAP: u64 = 1 << 36;
+/// The delay before a failed store request is retried, in milliseconds.
+const STORE_RETRY_MS: u64 = 1_000;
+
+/// The forced reconfiguration of one Raft group.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
+pub(in super::super) struct GroupReset {
+    pub group: Partition,
+    /// The group's only member right after the reset.
+    pub sole_voter: Member,
+    /// The index and term after which the new log starts.
+    pub log_start: (Index, Term),
+    /// The offset between log indexes and item versions after the reset.
+    pub version_offset: u64,
+}
+
+impl GroupReset {
+    /// Returns true if the log position and the version offset are within bounds.
+    pub fn is_well_formed(&self) -> bool {
+        in_range(&[self.log_start.0, self.log_start.1, self.version_offset])
+    }
+
+    /// Returns the version to which all items from before the reset are raised.
+    pub fn min_version(&self) -> Version {
+        Version(self.log_start.0 + self.version_offset)
+    }
+
+    /// Plans the reset of a group. Returns `None` if the group is still available with the
+    /// surviving members.
+    fn plan(
+        group: Partition,
+        primaries: &[NodeId],
+        promises: &BTreeMap<Member, Vec<ReplicaReport>>,
+    ) -> Option<Self> {
+        let replicas = replicas_of(group, promises);
+        if is_group_available(&replicas) {
+            return None;
+        }
+        let freshness =
+            |(_, report): &&(&Member, &ReplicaReport)| (report.has_full_state, report.last_log);
+        let best = match is_planted(PlantedBug::RecoveryFromShorterLog) {
+            true => replicas.iter().min_by_key(freshness),
+            false => replicas.iter().max_by_key(freshness),
+        };
+        // If no replica survives, the group restarts empty.
+        let mut primaries = primaries.iter();
+        let surviving_primary =
+            primaries.find_map(|primary| promises.keys().find(|member| member.node == *primary));
+        let sole_voter = best.map(|(member, _)| *member).or(surviving_primary);
+        let terms = replicas.iter().map(|(_, report)| report.last_log.0);
+        let indexes = replicas.iter().map(|(_, report)| report.last_log.1);
+        Some(GroupReset {
+            group,
+            sole_voter: *sole_voter.or(promises.keys().next())?,
+            log_start: (indexes.max().unwrap_or(0) + RESET_INDEX_GAP, terms.max().unwrap_or(0) + 1),
+            version_offset: 0,
+        })
+    }
+}
+
+impl BootstrapDecision {
+    /// Returns the next bootstrap decision for the surviving members, or `None` if no group needs a
+    /// reset.
+    pub(super) fn plan_recovery(
+        &self,
+        env: &BootstrapEnv,
+        promises: &BTreeMap<Member, Vec<ReplicaReport>>,
+        primaries: &[(Partition, Vec<NodeId>)],
+    ) -> Option<BootstrapDecision> {
+        let primaries = primaries.iter();
+        let new_resets = primaries
+            .filter_map(|(group, primaries)| GroupReset::plan(*group, primaries, promises));
+        // In a cloned cluster, do not restart a group empty, because a node that has yet to join
+        // may hold its data.
+        let was_reset = |group: Partition| self.resets.iter().any(|reset| reset.group == group);
+        let new_resets = new_resets.filter(|reset| {
+            let has_replica = !replicas_of(reset.group, promises).is_empty();
+            !self.is_clone || has_replica || was_reset(reset.group)
+        });
+        let mut new_resets: Vec<GroupReset> = new_resets.collect();
+        let highest = new_resets.iter().map(|reset| reset.log_start.0).max()?;
+        let version_offset = match is_planted(PlantedBug::RecoveryReusesVersions) {
+            true => self.version_offset - RESET_INDEX_GAP,
+            false => (env.now_us + MAX_VERSION_LEAD_US)
+                .max(self.version_offset + highest + RESET_VERSION_GAP),
+        };
+        let members: Vec<Member> = promises.keys().copied().collect();
+        let position = |reset: &GroupReset| members.binary_search(&reset.sole_voter).ok();
+        let position =
+            |reset: &GroupReset| position(reset).and_then(|position| u16::try_from(position).ok());
+        let mut groups: Vec<_> = (new_resets.iter())
+            .map(|reset| (reset.group, position(reset).into_iter().collect()))
+            .collect();
+        groups.sort_unstable();
+        new_resets.iter_mut().for_each(|reset| reset.version_offset = version_offset);
+        let is_older =
+            |reset: &&GroupReset| new_resets.iter().all(|other| other.group != reset.group);
+        let mut reset: Vec<GroupReset> = self.resets.iter().filter(is_older).cloned().collect();
+        reset.extend(new_resets);
+        reset.sort_unstable();
+        Some(BootstrapDecision {
+            id: env.proposal_id,
+            previous_id: self.id,
+            cluster: self.cluster,
+            is_clone: self.is_clone,
+            version_offset,
+            members,
+            groups,
+            resets: reset,
+        })
+    }
+}
+
+/// A group reset that has been decided but not yet persisted on this node.
+#[derive(Debug)]
+pub(super) struct PendingReset {
+    stored: StoredGroup,
+    reset: GroupReset,
+    /// True once the store has applied the whole old log.
+    is_applied: bool,
+    /// When to submit the next store commit, or `None` while one is in flight.
+    due_ms: Option<u64>,
+}
+
+impl PendingReset {
+    /// Returns this node's stored state of the group after the reset.
+    fn state_after_reset(&self, me: Member) -> StoredGroup {
+        let PendingReset { stored, reset, .. } = self;
+        if reset.sole_voter != me {
+            return StoredGroup {
+                hard_state: stored.hard_state,
+                applied: stored.applied,
+                first_index: stored.applied.0 + 1,
+                ..RaftGroup::initial_state(stored.group, Membership::default(), 0)
+            };
+        }
+        let mut state = stored.state();
+        for entry in &stored.unapplied_entries {
+            state.apply(entry, stored.missing.as_ref());
+        }
+        let members = Membership { voters: vec![me], ..Membership::default() };
+        StoredGroup {
+            dropped_tables: state.dropped_tables,
+            derivations: state.derivations,
+            hard_state: HardState {
+                term: stored.hard_state.term.max(reset.log_start.1),
+                voted_for: None,
+            },
+            dedup_horizon_us: state.dedup_horizon_us,
+            applied: reset.log_start,
+            first_index: reset.log_start.0 + 1,
+            ..RaftGroup::initial_state(stored.group, members, reset.version_offset)
+        }
+    }
+
+    /// Builds the next store commit: first one that applies the remaining log, then one that
+    /// installs the new state.
+    fn next_commit(&self, me: Member) -> Commit {
+        let mut commit = PendingCommit::new(self.stored.group).commit;
+        commit.can_defer_sync = false;
+        if !self.is_applied {
+            let tail = self.stored.unapplied_entries.iter().cloned();
+            commit.apply = tail.map(Arc::new).collect();
+            return commit;
+        }
+        let new_state = self.state_after_reset(me);
+        let state = GroupState {
+            // A discarded replica also expires all its deduplication records.
+            dedup_horizon_us: match new_state.missing {
+                Some(_) => u64::MAX,
+                None => new_state.dedup_horizon_us,
+            },
+            members: new_state.members,
+            version_offset: new_state.version_offset,
+            applied: new_state.applied,
+            // Changes may have been lost, so change feed readers must start over with a full scan.
+            tracked_tables: new_state.tracked_tables,
+            dropped_tables: new_state.dropped_tables,
+            derivations: new_state.derivations,
+        };
+        commit.hard_state = Some(new_state.hard_state);
+        commit.snapshot_update = Some(Box::new(SnapshotUpdate {
+            state: Some((state, false)),
+            missing: new_state.missing,
+            ..SnapshotUpdate::default()
+        }));
+        commit
+    }
+}
+
+/// Removes and returns the stored groups that predate a reset, and the cloned groups that still
+/// need one.
+pub(super) fn extract_outdated_groups(
+    me: Member,
+    decision: Option<&BootstrapDecision>,
+    stored_groups: &mut BTreeMap<Partition, StoredGroup>,
+) -> (BTreeMap<Partition, PendingReset>, BTreeMap<Partition, StoredGroup>) {
+    let reset = decision.map_or(&[][..], |decision| &decision.resets);
+    let outdated = reset.iter().filter_map(|reset| {
+        let predates_reset = |stored: &&StoredGroup| {
+            let is_member = !stored.members.voters.is_empty();
+            stored.applied.0 < reset.log_start.0 && (is_member || reset.sole_voter == me)
+        };
+        stored_groups.get(&reset.group).filter(predates_reset)?;
+        let stored = stored_groups.remove(&reset.group)?;
+        let pending_reset = PendingReset {
+            // A replica that is being discarded need not apply its log.
+            is_applied: stored.unapplied_entries.is_empty() || reset.sole_voter != me,
+            stored,
+            reset: reset.clone(),
+            due_ms: Some(0),
+        };
+        Some((reset.group, pending_reset))
+    });
+    let pending_resets = outdated.collect();
+    let is_clone = |group: &Partition, stored: &mut StoredGroup| {
+        let was_reset = reset.iter().any(|reset| reset.group == *group);
+        !was_reset && !stored.members.voters.is_empty()
+    };
+    let cloned_groups = match decision.is_some_and(|decision| decision.is_clone) {
+        true => stored_groups.extract_if(.., is_clone).collect(),
+        false => BTreeMap::new(),
+    };
+    (pending_resets, cloned_groups)
+}
+
+impl RaftGroups {
+    /// Starts a forced reconfiguration without the permanently lost nodes, or cancels it for
+    /// `None`.
+    pub(super) fn on_recover(&mut self, lost_nodes: Option<Vec<NodeId>>) {
+        let now_ms = self.ctx.now_ms();
+        if lost_nodes.is_some() {
+            let decision = self.bootstrap.decision();
+            self.earlier_resets =
+                decision.map_or_else(Vec::new, |decision| decision.resets.clone());
+        }
+        self.bootstrap.recover(now_ms, lost_nodes);
+        self.tick_bootstrap();
+    }
+
+    /// Stops the groups if this node's disk was cloned from another cluster. The first seed then
+    /// starts a forced reconfiguration, and repeats it whenever nodes join.
+    pub(super) fn recover_if_cloned(&mut self, is_first_seed: bool) {
+        if self.bootstrap.fork_if_cloned() {
+            // Cloned groups must send no messages until they are reset.
+            self.groups.clear();
+            self.dormant_groups.clear();
+            self.ctx.reset();
+            self.with_bootstrap(|_, _, _| {});
+        }
+        let decision = self.bootstrap.decision();
+        let is_clone = decision.is_some_and(|decision| decision.is_clone);
+        if is_first_seed && is_clone && !self.bootstrap.is_recovering() {
+            self.on_recover(Some(Vec::new()));
+        }
+    }
+
+    /// Returns the partitions that were reset since [`Event::Recover`](super::Event::Recover), or
+    /// `None` while the recovery is in progress.
+    pub fn recovered_partitions(&self) -> Option<Vec<Partition>> {
+        if self.bootstrap.is_recovering() || self.is_resetting() {
+            return None;
+        }
+        let decision = self.bootstrap.decision().into_iter();
+        let reset = decision.flat_map(|decision| &decision.resets);
+        let new_resets = reset.filter(|reset| !self.earlier_resets.contains(reset));
+        Some(new_resets.map(|reset| reset.group).collect())
+    }
+
+    /// Returns true while this node is reloading its groups or persisting resets.
+    pub(super) fn is_resetting(&self) -> bool {
+        self.reload_due_ms.is_some() || !self.pending_resets.is_empty()
+    }
+
+    /// Stops all groups and reloads them from the store, after a new bootstrap decision.
+    pub(super) fn reload_groups(&mut self) {
+        self.groups.clear();
+        self.dormant_groups.clear();
+        self.ctx.reset();
+        self.reload_due_ms = Some(u64::MAX);
+        self.ctx.submit_to_store(StrictStoreRequest::LoadNode, Job::ReloadGroups);
+    }
+
+    /// Restarts the groups from the state that the store has reloaded.
+    pub(super) fn on_groups_reloaded(&mut self, reply: Result<StrictStoreReply, String>) {
+        let stored_node = match reply {
+            Ok(StrictStoreReply::StoredNode(stored_node)) => stored_node,
+            Ok(_) => return,
+            Err(error) => {
+                self.ctx.report_store_error(&error);
+                self.reload_due_ms = Some(self.ctx.now_ms() + STORE_RETRY_MS);
+                return;
+            }
+        };
+        self.reload_due_ms = None;
+        let groups = stored_node.groups.into_iter();
+        self.dormant_groups = groups.map(|stored| (stored.group, stored)).collect();
+        let decision = self.bootstrap.decision();
+        (self.pending_resets, self.cloned_groups) =
+            extract_outdated_groups(self.ctx.me, decision, &mut self.dormant_groups);
+        self.ctx.purges = PurgeScheduler::new(self.dormant_groups.values());
+        self.layout.reset(&mut self.dormant_groups);
+        let local_resets = self.pending_resets.values();
+        let local_resets =
+            local_resets.filter(|pending_reset| pending_reset.reset.sole_voter == self.ctx.me);
+        let count = local_resets.count();
+        if count > 0 {
+            self.ctx.log_fault(format!(
+                "{count} partitions of strict tables go on with what this node has, without the members \
+                 that they had: their last writes may be missing"
+            ));
+        }
+        self.start_groups();
+        self.advance_resets();
+    }
+
+    /// Submits the store commits of pending resets, and retries a failed reload, when due.
+    pub(super) fn advance_resets(&mut self) {
+        let now_ms = self.ctx.now_ms();
+        if self.reload_due_ms.is_some_and(|due_ms| due_ms <= now_ms) {
+            self.reload_groups();
+        }
+        let me = self.ctx.me;
+        for (group, pending_reset) in &mut self.pending_resets {
+            if pending_reset.due_ms.take_if(|due_ms| *due_ms <= now_ms).is_some() {
+                let commit = StrictStoreRequest::Commit(pending_reset.next_commit(me));
+                self.ctx.submit_to_store(commit, Job::ResetGroup(*group));
+            }
+        }
+    }
+
+    /// Handles the completion or failure of a reset's store commit.
+    pub(super) fn on_reset_committed(
+        &mut self,
+        group: Partition,
+        reply: Result<StrictStoreReply, String>,
+    ) {
+        let Some(pending_reset) = self.pending_resets.get_mut(&group) else {
+            return;
+        };
+        let now_ms = self.ctx.now.monotonic_ms;
+        if let Err(error) = reply {
+            pending_reset.due_ms = Some(now_ms + STORE_RETRY_MS);
+            return self.ctx.report_store_error(&error);
+        }
+        if !std::mem::replace(&mut pending_reset.is_applied, true) {
+            pending_reset.due_ms = Some(now_ms);
+            return self.advance_resets();
+        }
+        let new_state = pending_reset.state_after_reset(self.ctx.me);
+        self.pending_resets.remove(&group);
+        match new_state.missing {
+            Some(MissingState::Everything) => self.layout.mark_inactive(new_state),
+            _ => {
+                self.ctx.purges.add(group);
+                self.dormant_groups.insert(group, new_state);
+            }
+        }
+        self.ctx.needs_membership_check = true;
+        if self.pending_resets.is_empty() {
+            // Run another round right away, so that the initiator learns whether the recovery is
+            // complete.
+            self.bootstrap.expedite_round(now_ms);
+        }
+    }
+}

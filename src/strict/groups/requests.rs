@@ -1,0 +1,545 @@
+//! Handling of client requests on a group member.
+//!
+//! For a write, the leader reads the item and the deduplication record from the store, without
+//! locking. It then merges in the in-flight writes, evaluates the request and proposes the result
+//! in a single step, so no other write can intervene. A read fetches the committed state
+//! concurrently with its ReadIndex round.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::super::entry::{Command, DedupRecord, Index, Write};
+use super::super::evaluate::{
+    self, DEDUP_RETENTION_US, Evaluation, EvaluationContext, OperationRun,
+};
+use super::super::id::NodeId;
+use super::super::planted_bugs::{PlantedBug, is_planted};
+use super::super::request::{Item, Rejection, RequestKind, Response, StrictRequestId, Version};
+use super::super::storage::{StrictStoreReply, StrictStoreRequest};
+use super::super::transactions::TransactionStep;
+use super::super::transactions::intent::{WriteIntent, is_intent};
+use super::context::{GroupContext, Job, PendingRequest, RequestSender};
+use super::group::{RaftGroup, send_responses};
+use super::operations::LoadedRequest;
+use super::read_index::BatchedRead;
+use super::response_queue::{PendingResponse, ReadRound};
+use super::{ControlMessage, MemberReply};
+
+/// How often a group with write traffic expires old deduplication records, in microseconds. Rare
+/// enough that the entries are negligible, and frequent enough that each removes few records.
+pub(super) const DEDUP_EXPIRY_INTERVAL_US: u64 = 60 * 1_000_000;
+
+/// How many parked requests a leader resumes at a time as backpressure eases.
+const RESUME_BATCH_SIZE: usize = 32;
+
+impl RaftGroup {
+    /// Handles a request, and executes the resulting Raft actions.
+    pub fn serve(&mut self, ctx: &mut GroupContext, pending: PendingRequest) {
+        self.last_used_ms = ctx.now_ms();
+        self.dispatch_request(ctx, pending);
+        self.execute_actions(ctx);
+    }
+
+    /// Dispatches a request by its kind. The caller must execute the resulting Raft actions.
+    pub(super) fn dispatch_request(&mut self, ctx: &mut GroupContext, pending: PendingRequest) {
+        if !self.is_leader || !self.raft.can_serve() {
+            return self.redirect_or_park(ctx, pending);
+        }
+        if self.targets_dropped_table(&pending) {
+            return reject(ctx, &pending, Rejection::TableDropped);
+        }
+        match &pending.request.kind {
+            RequestKind::DropTable => return self.drop_table(ctx, pending),
+            RequestKind::Get => return self.start_read(ctx, pending),
+            RequestKind::TransactionStep(step) if **step == TransactionStep::Read => {
+                return self.start_read(ctx, pending);
+            }
+            RequestKind::Transact(_) => return self.start_single_group_transaction(ctx, pending),
+            RequestKind::Scan(_) => return self.start_scan(ctx, pending, BTreeSet::new()),
+            RequestKind::ReadChanges(_) => return self.read_changes(ctx, pending),
+            RequestKind::ReadHistory(..) => return self.read_history(ctx, pending),
+            _ => {}
+        }
+        let Some(pending) = self.run_index_task(ctx, pending) else {
+            return;
+        };
+        let request = &pending.request;
+        let request_id = request.attempt.request_id;
+        if self.overlay.dedup_record(&request.key, request_id).is_some() {
+            return self.evaluate_request(ctx, LoadedRequest::without_read(pending, None), None);
+        }
+        if let Some(error) = self.blocking_store_error() {
+            return reject(ctx, &pending, Rejection::Storage(error));
+        }
+        let read = StrictStoreRequest::Read {
+            group: self.id,
+            key: request.key.clone(),
+            request_id: Some(request_id),
+        };
+        let epoch = self.epoch;
+        let job_id = ctx.submit_to_store(read, Job::ReadForWrite { epoch, pending });
+        self.overlay.begin_read(job_id);
+    }
+
+    /// Redirects a request to the leader, or parks it until a leader can serve it.
+    fn redirect_or_park(&mut self, ctx: &mut GroupContext, pending: PendingRequest) {
+        let leader = self.raft.leader().map(|leader| leader.node);
+        match leader {
+            Some(node) if node == ctx.me.node => {}
+            Some(node) if !ctx.down_nodes.contains(&node) => {
+                let reply = MemberReply::NotLeader { leader, may_have_applied: false };
+                return ctx.reply(pending.sender, reply);
+            }
+            // The first parked request has already triggered an election.
+            _ if !self.parked_requests.is_empty() => {}
+            Some(node) => self.raft.on_node_down(ctx.now_ms(), node, &mut self.actions),
+            None => self.request_election(ctx),
+        }
+        self.park(ctx, pending);
+    }
+
+    pub(super) fn park(&mut self, ctx: &mut GroupContext, pending: PendingRequest) {
+        ctx.deadlines.insert((pending.deadline_ms, self.id));
+        self.parked_requests.push(pending);
+    }
+
+    /// Removes a parked request. Returns `None` if the request is not parked, for example because
+    /// it is being processed.
+    pub fn unpark(&mut self, sender: RequestSender) -> Option<PendingRequest> {
+        let position = self.parked_requests.iter().position(|pending| pending.sender == sender)?;
+        Some(self.parked_requests.swap_remove(position))
+    }
+
+    /// Asks the preferred leader to campaign, or campaigns locally if that is this node or it is
+    /// down.
+    pub(super) fn request_election(&mut self, ctx: &mut GroupContext) {
+        let preferred: Option<NodeId> =
+            self.raft.members().voters.first().map(|preferred| preferred.node);
+        match preferred
+            .filter(|preferred| *preferred != ctx.me.node && !ctx.down_nodes.contains(preferred))
+        {
+            Some(preferred) => ctx.control(preferred, self.id, ControlMessage::Campaign),
+            None => self.raft.campaign(ctx.now_ms(), &mut self.actions),
+        }
+    }
+
+    /// Dispatches all requests that were waiting for a leader.
+    pub fn serve_parked(&mut self, ctx: &mut GroupContext) {
+        for pending in std::mem::take(&mut self.parked_requests) {
+            self.dispatch_request(ctx, pending);
+        }
+    }
+
+    /// Resumes requests parked by backpressure, after entries were committed or applied.
+    pub fn resume_parked(&mut self, ctx: &mut GroupContext) {
+        if !self.is_leader || self.parked_requests.is_empty() || self.overlay.is_full() {
+            return;
+        }
+        // Resume in batches, because each request needs another store read.
+        let is_idle = self.last_proposed_index <= self.commit_index;
+        let batch_size = if is_idle { usize::MAX } else { RESUME_BATCH_SIZE };
+        let remaining = self.parked_requests.split_off(batch_size.min(self.parked_requests.len()));
+        for pending in std::mem::replace(&mut self.parked_requests, remaining) {
+            self.dispatch_request(ctx, pending);
+        }
+    }
+
+    /// Rejects the parked requests whose deadline has passed.
+    pub fn time_out_parked(&mut self, ctx: &mut GroupContext) {
+        let now_ms = ctx.now_ms();
+        for pending in self.parked_requests.extract_if(.., |pending| pending.deadline_ms <= now_ms)
+        {
+            self.last_leaderless_ms = Some(now_ms);
+            ctx.reply(pending.sender, MemberReply::NoLeader);
+        }
+    }
+
+    fn start_read(&mut self, ctx: &mut GroupContext, pending: PendingRequest) {
+        let is_batched = self.usable_leadership_ack(ctx).is_some();
+        let round = (!is_batched).then(|| self.responses.next_round());
+        if let Some((_, item)) = self.overlay.item(&pending.request.key, self.commit_index) {
+            return self.complete_read(ctx, pending, round, item);
+        }
+        let read = StrictStoreRequest::Read {
+            group: self.id,
+            key: pending.request.key.clone(),
+            request_id: None,
+        };
+        let job = Job::Get { epoch: self.epoch, round, pending };
+        let job_id = ctx.submit_to_store(read, job);
+        self.overlay.begin_read(job_id);
+    }
+
+    /// Completes a read of the committed item, handling write intents and expiry first.
+    fn complete_read(
+        &mut self,
+        ctx: &mut GroupContext,
+        pending: PendingRequest,
+        round: Option<ReadRound>,
+        item: Option<Item>,
+    ) {
+        if let Some(intent) = item.as_ref().and_then(WriteIntent::from_row) {
+            return self.read_through_intent(ctx, pending, round, intent);
+        }
+        if self.is_expired(ctx, item.as_ref()) {
+            return self.evaluate_request(ctx, LoadedRequest::without_read(pending, item), None);
+        }
+        let group_version = match pending.request.kind {
+            // Only read-only transactions need the group version.
+            RequestKind::Get => Version(0),
+            _ => self.overlay.version(self.commit_index),
+        };
+        self.respond_to_read(ctx, pending, round, (item, group_version));
+    }
+
+    /// Queues the response to a read until leadership is confirmed. The item was current at
+    /// `group_version`.
+    pub(super) fn respond_to_read(
+        &mut self,
+        ctx: &mut GroupContext,
+        pending: PendingRequest,
+        round: Option<ReadRound>,
+        (item, group_version): (Option<Item>, Version),
+    ) {
+        let item = item.map(|item| Item { state: None, ..item });
+        let ready = PendingResponse {
+            sender: pending.sender,
+            response: match pending.request.kind {
+                RequestKind::Get => Response::Item(item),
+                _ => Response::VersionedRead { item, group_version },
+            },
+            is_logged: false,
+        };
+        match round.ok_or_else(|| self.usable_leadership_ack(ctx)) {
+            Ok(round) => self.respond_after_round(ctx, round, ready),
+            Err(None) => self.respond_after_next_round(ctx, ready),
+            Err(Some(ack)) => {
+                ctx.read_index.add(BatchedRead { group: self.id, epoch: self.epoch, ack, ready })
+            }
+        }
+    }
+
+    fn respond_after_round(
+        &mut self,
+        ctx: &mut GroupContext,
+        round: ReadRound,
+        ready: PendingResponse,
+    ) {
+        let mut released = Vec::new();
+        self.responses.add(0, round, ready, &mut released);
+        send_responses(ctx, released);
+    }
+
+    pub(super) fn respond_after_next_round(
+        &mut self,
+        ctx: &mut GroupContext,
+        ready: PendingResponse,
+    ) {
+        let round = self.responses.next_round();
+        self.respond_after_round(ctx, round, ready);
+    }
+
+    /// Handles the store's reply for a client read.
+    pub fn on_item_read(
+        &mut self,
+        ctx: &mut GroupContext,
+        job: u64,
+        (epoch, round, pending): (u64, Option<ReadRound>, PendingRequest),
+        reply: Result<StrictStoreReply, String>,
+    ) {
+        match reply {
+            _ if epoch != self.epoch => self.dispatch_request(ctx, pending),
+            Err(error) => reject(ctx, &pending, Rejection::Storage(error)),
+            Ok(reply) => {
+                let newer = self.overlay.item(&pending.request.key, self.commit_index);
+                let item = newer.map_or_else(|| reply.into_item().0, |(_, item)| item);
+                self.complete_read(ctx, pending, round, item);
+            }
+        }
+        self.overlay.end_read(job);
+        self.execute_actions(ctx);
+    }
+
+    /// Evaluates a write once the store has returned its item and deduplication record.
+    pub fn on_write_state_read(
+        &mut self,
+        ctx: &mut GroupContext,
+        job: u64,
+        (epoch, pending): (u64, PendingRequest),
+        reply: Result<StrictStoreReply, String>,
+    ) {
+        match reply {
+            _ if pending.deadline_ms <= ctx.now_ms() => {}
+            _ if epoch != self.epoch || !self.raft.can_serve() => {
+                self.dispatch_request(ctx, pending)
+            }
+            Err(error) => reject(ctx, &pending, Rejection::Storage(error)),
+            Ok(reply) => {
+                let (stored_item, dedup_record) = reply.into_item();
+                let loaded = LoadedRequest { pending, stored_item, dedup_record, read_job: job };
+                self.evaluate_request(ctx, loaded, None);
+                return self.execute_actions(ctx);
+            }
+        }
+        self.overlay.end_read(job);
+        self.execute_actions(ctx);
+    }
+
+    /// Evaluates a request, and releases its store read unless it must wait for a module.
+    /// `module_run` is the module's result, if available.
+    pub(super) fn evaluate_request(
+        &mut self,
+        ctx: &mut GroupContext,
+        loaded: LoadedRequest,
+        module_run: Option<&OperationRun>,
+    ) {
+        let read_job = loaded.read_job;
+        if !self.run_evaluation(ctx, loaded, module_run) {
+            self.overlay.end_read(read_job);
+        }
+    }
+
+    /// Evaluates a request and acts on the result. Returns true if the request is now waiting for
+    /// the table's module.
+    fn run_evaluation(
+        &mut self,
+        ctx: &mut GroupContext,
+        mut loaded: LoadedRequest,
+        module_run: Option<&OperationRun>,
+    ) -> bool {
+        if self.targets_dropped_table(&loaded.pending) {
+            reject(ctx, &loaded.pending, Rejection::TableDropped);
+            return false;
+        }
+        if !self.sync_derivation(ctx, loaded.pending.request.key.table()) {
+            self.park(ctx, loaded.pending);
+            return false;
+        }
+        let coordinator_timed_out = self.coordinator_timed_out(ctx, &loaded.pending.request.kind);
+        loop {
+            let request = &loaded.pending.request;
+            let overlay_item = self.overlay.item(&request.key, Index::MAX);
+            let (observed_index, newest) = match &overlay_item {
+                Some((index, item)) => (*index, item.as_ref()),
+                None => (0, loaded.stored_item.as_ref()),
+            };
+            let (dedup_index, dedup_record) = self.find_dedup_record(ctx, &loaded);
+            let ignores_horizon = is_planted(PlantedBug::DedupExpiredLocally);
+            let current = EvaluationContext {
+                is_expired: self.is_expired(ctx, newest),
+                item: newest,
+                dedup_record,
+                dedup_horizon_us: if ignores_horizon { 0 } else { self.proposed_dedup_horizon_us },
+                now_us: ctx.time_us,
+                next_version: self.next_version(),
+                module_run,
+                coordinator_timed_out,
+            };
+            match evaluate::evaluate(request, &current) {
+                Evaluation::Expired => {
+                    if !self.propose_expiry(ctx, &request.key, newest) {
+                        break;
+                    }
+                }
+                Evaluation::NeedsVersionBump(version) => {
+                    if !self.propose_version_bump(ctx, version) {
+                        break;
+                    }
+                }
+                Evaluation::RunOperation => {
+                    let item = newest.cloned();
+                    self.run_operation(ctx, loaded, item.as_ref());
+                    return true;
+                }
+                Evaluation::Propose { write, returned_item: current } => {
+                    if !self.propose_and_respond(ctx, &loaded.pending, (write, newest), current) {
+                        break;
+                    }
+                    return false;
+                }
+                Evaluation::Respond(response) => {
+                    let observed_index = observed_index.max(dedup_index);
+                    self.respond_when_confirmed(
+                        ctx,
+                        loaded.pending.sender,
+                        observed_index,
+                        response,
+                    );
+                    return false;
+                }
+                prerequisite => match self.handle_prerequisite(ctx, loaded.pending, prerequisite) {
+                    Some(pending) => loaded.pending = pending,
+                    None => return false,
+                },
+            }
+        }
+        // A proposal was rejected because of backpressure.
+        self.park(ctx, loaded.pending);
+        false
+    }
+
+    /// Returns the request's deduplication record, if any, with its log index if it comes from the
+    /// overlay and 0 otherwise.
+    fn find_dedup_record<'a>(
+        &'a self,
+        ctx: &GroupContext,
+        loaded: &'a LoadedRequest,
+    ) -> (Index, Option<&'a DedupRecord>) {
+        let request = &loaded.pending.request;
+        let (index, dedup_record) =
+            match self.overlay.dedup_record(&request.key, request.attempt.request_id) {
+                Some((index, dedup_record)) => (index, Some(dedup_record)),
+                None => (0, loaded.dedup_record.as_ref()),
+            };
+        let skips_dedup =
+            request.attempt.is_first && is_planted(PlantedBug::LateFirstAttemptApplied);
+        let has_expired = |dedup_record: &DedupRecord| {
+            is_planted(PlantedBug::DedupExpiredLocally)
+                && dedup_record.sent_us < ctx.time_us - DEDUP_RETENTION_US
+        };
+        (index, dedup_record.filter(|record| !skips_dedup && !has_expired(record)))
+    }
+
+    /// Queues a response without a log entry. It is sent once `observed_index` is committed and
+    /// ReadIndex has confirmed leadership.
+    pub(super) fn respond_when_confirmed(
+        &mut self,
+        ctx: &mut GroupContext,
+        sender: RequestSender,
+        observed_index: Index,
+        response: Response,
+    ) {
+        let mut round = self.responses.next_round();
+        if is_planted(PlantedBug::RejectionSkipsReadIndex) {
+            round = 0;
+        }
+        // This rejection may depend on an uncommitted deduplication horizon, which only this leader
+        // can have proposed.
+        let index = match response {
+            Response::Rejected(Rejection::DedupRecordExpired) => self.last_proposed_index,
+            _ => observed_index,
+        };
+        let ready = PendingResponse { sender, response, is_logged: false };
+        let mut released = Vec::new();
+        self.responses.add(index, round, ready, &mut released);
+        send_responses(ctx, released);
+    }
+
+    /// Proposes a request's write, and queues the response until it is committed. Returns false
+    /// under backpressure.
+    fn propose_and_respond(
+        &mut self,
+        ctx: &mut GroupContext,
+        pending: &PendingRequest,
+        (write, before): (Write, Option<&Item>),
+        returned_item: Option<Item>,
+    ) -> bool {
+        let (sender, outcome) = (pending.sender, write.dedup_record.outcome.clone());
+        let rows = match self.derived_rows(ctx, &pending.request.kind, &write, before) {
+            Ok(rows) => rows,
+            Err(rejection) => {
+                self.respond_when_confirmed(
+                    ctx,
+                    sender,
+                    self.last_proposed_index,
+                    Response::Rejected(rejection),
+                );
+                return true;
+            }
+        };
+        let Some(index) = self.propose_write(ctx, write, rows) else {
+            return false;
+        };
+        let ready = PendingResponse {
+            sender,
+            response: Response::Written { outcome, returned_item },
+            is_logged: true,
+        };
+        let mut released = Vec::new();
+        let required_index = if is_planted(PlantedBug::AnsweredUncommitted) { 0 } else { index };
+        self.responses.add(required_index, 0, ready, &mut released);
+        send_responses(ctx, released);
+        self.expire_old_dedup_records(ctx);
+        true
+    }
+
+    /// Returns true if the item exists and its TTL has expired.
+    pub(super) fn is_expired(&self, ctx: &GroupContext, item: Option<&Item>) -> bool {
+        item.is_some_and(|item| {
+            let is_expired = (self.leases).is_expired(item, ctx.now_ms(), ctx.time_us);
+            // An item with a write intent does not expire.
+            is_expired && !is_intent(item)
+        })
+    }
+
+    /// Proposes a command, and adds its writes to the overlay. Returns its index, or `None` under
+    /// backpressure.
+    pub(super) fn propose_command(
+        &mut self,
+        ctx: &GroupContext,
+        command: Command,
+        writes: &[Arc<Write>],
+    ) -> Option<Index> {
+        if self.overlay.is_full() {
+            return None;
+        }
+        let now_ms = ctx.now_ms();
+        let first = self.next_version();
+        let index = self.raft.propose(now_ms, command, &mut self.actions)?;
+        self.last_proposed_index = index;
+        for (write, version) in writes.iter().zip((first.0..).map(Version)) {
+            if let Some(expires_at_us) = write.change.expires_at_us() {
+                let times_us = (write.written_at_us, expires_at_us);
+                self.leases.record_write(now_ms, version, times_us);
+            }
+            self.parked_requests.extend(self.intents.on_write(&write.key));
+        }
+        self.overlay.propose(index, writes);
+        Some(index)
+    }
+
+    /// Proposes to raise the group's versions past `above`, and at least to the current time, so
+    /// that another bump is rarely needed. Returns false under backpressure.
+    fn propose_version_bump(&mut self, ctx: &GroupContext, above: Version) -> bool {
+        let min_version = ctx.time_us.max(above.0);
+        let offset = min_version.saturating_sub(self.raft.next_index());
+        let command = Command::BumpVersions { offset };
+        let proposed = self.raft.propose(ctx.now_ms(), command, &mut self.actions);
+        let Some(index) = proposed else {
+            return false;
+        };
+        self.last_proposed_index = index;
+        self.overlay.set_version_offset(index, offset);
+        true
+    }
+
+    /// Proposes to expire deduplication records past their retention, at most once per
+    /// [`DEDUP_EXPIRY_INTERVAL_US`].
+    pub(super) fn expire_old_dedup_records(&mut self, ctx: &GroupContext) {
+        // Add a margin for clock skew, so that no record expires early by another leader's clock.
+        let before_us = (ctx.time_us).saturating_sub(DEDUP_RETENTION_US + DEDUP_EXPIRY_INTERVAL_US);
+        if before_us >= self.proposed_dedup_horizon_us.saturating_add(DEDUP_EXPIRY_INTERVAL_US) {
+            self.propose_dedup_expiry(ctx.now_ms(), before_us);
+        }
+    }
+
+    /// Proposes to expire the deduplication records of requests first sent before this time.
+    pub(super) fn propose_dedup_expiry(&mut self, now_ms: u64, before_us: u64) {
+        let command = Command::ExpireResponses { before_us };
+        let proposed = self.raft.propose(now_ms, command, &mut self.actions);
+        if let Some(index) = proposed {
+            self.last_proposed_index = index;
+            self.proposed_dedup_horizon_us = before_us;
+        }
+    }
+}
+
+/// Generates a request id. It starts with a timestamp, so that stores insert it in append order.
+pub(super) fn generate_request_id(ctx: &mut GroupContext) -> StrictRequestId {
+    let time = u128::from(ctx.time_us) << 64;
+    StrictRequestId((time | u128::from((ctx.rng)())).to_be_bytes())
+}
+
+pub(super) fn reject(ctx: &mut GroupContext, pending: &PendingRequest, rejection: Rejection) {
+    ctx.respond(pending.sender, Response::Rejected(rejection));
+}

@@ -1,0 +1,529 @@
+//! Routes client requests to Raft leaders, and retries them.
+//!
+//! The receiving node sends a request to the presumed leader. If that node has lost leadership,
+//! times out or goes down, the request is retried on another node with the same request id, until
+//! the client's deadline.
+//!
+//! Guarantees: each client gets exactly one response. Only the reply to the latest attempt counts,
+//! because an earlier rejection says nothing about a later attempt. A write that may still be in
+//! flight is never reported as not applied.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::super::id::{NodeId, Partition};
+use super::super::pending::PendingMap;
+use super::super::request::{Rejection, Request, RequestKind, Response};
+use super::super::transactions::coordinator::StepId;
+use super::context::{PendingRequest, RequestSender, size_bytes};
+use super::{ControlMessage, Effect, MemberReply, RaftGroups};
+
+/// How long a node waits for a reply before it wakes the group and tries another member, in
+/// milliseconds. Roughly the time until an election starts. Doubles with each attempt.
+const INITIAL_ATTEMPT_TIMEOUT_MS: u64 = 500;
+/// The delay before a retry when no leader is known, in milliseconds.
+const RETRY_DELAY_MS: u64 = 20;
+/// How many leader redirects are followed without a delay. More indicate a redirect loop, which
+/// lasts until the members learn of a new leader.
+const MAX_REDIRECTS: u32 = 3;
+/// The limit on the total size of pending client requests. Further requests are rejected
+/// immediately, but an idle node accepts a request of any size.
+const MAX_PENDING_BYTES: usize = 256 << 20;
+
+/// The least time between two log lines about mismatched responses, in milliseconds. A faulty peer
+/// causes one with every retry.
+const MISMATCH_LOG_INTERVAL_MS: u64 = 10_000;
+
+/// The source of a routed request, to which the response is delivered.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum RequestOrigin {
+    Client(u64),
+    /// A peer that cannot reach the leader and uses this node as a relay.
+    Node(RequestSender),
+    /// A local Raft group that sent an internal request, identified by job id.
+    Internal(u64),
+    /// A local transaction coordinator, identified by its id.
+    Coordinator(u64, StepId),
+}
+
+/// A request that awaits a response from its group's leader, with its retry state.
+#[derive(Debug)]
+struct RoutedRequest {
+    origin: RequestOrigin,
+    request: Arc<Request>,
+    deadline_ms: u64,
+    /// When the current attempt times out or the next retry is due.
+    due_ms: u64,
+    attempt_timeout_ms: u64,
+    sent_to: Option<NodeId>,
+    /// The node that failed the last attempt, which the next attempt avoids.
+    failed_node: Option<NodeId>,
+    /// The nodes that reported not knowing the group or its leader.
+    non_members: Vec<NodeId>,
+    /// True if the current target was asked to relay the request to the leader.
+    should_relay: bool,
+    /// The number of redirects followed since the last retry delay.
+    redirects: u32,
+    /// True if an earlier attempt may have been executed, or may still be.
+    may_have_applied: bool,
+}
+
+/// The requests that this node is routing to group leaders.
+#[derive(Debug)]
+pub(super) struct RequestRouter {
+    /// The pending requests, by the RPC id of their latest attempt.
+    requests: PendingMap<u64, RoutedRequest>,
+    /// No request has a timeout or retry before this time.
+    due_ms: u64,
+    last_rpc_id: u64,
+    pending_bytes: usize,
+    /// The last known leader of each group that this node is not a member of. For its own groups,
+    /// the last successful relay.
+    leader_cache: BTreeMap<Partition, NodeId>,
+    /// When the next mismatched response may be logged.
+    next_mismatch_log_ms: u64,
+}
+
+impl RequestRouter {
+    /// Creates a router. `first_rpc_id` must start a range of ids that no earlier incarnation of
+    /// this process used.
+    pub fn new(first_rpc_id: u64) -> Self {
+        RequestRouter {
+            requests: PendingMap::new(),
+            due_ms: u64::MAX,
+            last_rpc_id: first_rpc_id,
+            pending_bytes: 0,
+            leader_cache: BTreeMap::new(),
+            next_mismatch_log_ms: 0,
+        }
+    }
+
+    pub fn is_busy(&self) -> bool {
+        !self.requests.is_empty()
+    }
+
+    /// Stores a request under a new RPC id, so that replies to earlier attempts are ignored.
+    fn insert(&mut self, routed: RoutedRequest) -> u64 {
+        self.last_rpc_id += 1;
+        self.insert_with_id(self.last_rpc_id, routed);
+        self.last_rpc_id
+    }
+
+    fn insert_with_id(&mut self, rpc_id: u64, routed: RoutedRequest) {
+        self.due_ms = self.due_ms.min(routed.due_ms);
+        self.requests.insert(rpc_id, routed);
+    }
+
+    fn remove(&mut self, rpc_id: u64) -> Option<RoutedRequest> {
+        self.requests.remove(&rpc_id)
+    }
+
+    /// Returns the RPC ids of the requests with an expired timer, earliest first.
+    fn due_requests(&mut self, now_ms: u64) -> Vec<u64> {
+        if now_ms < self.due_ms {
+            return Vec::new();
+        }
+        let entries = self.requests.iter();
+        let entries = entries.map(|(rpc_id, routed)| (routed.due_ms, *rpc_id));
+        let (mut due, later): (Vec<_>, Vec<_>) = entries.partition(|(due_ms, _)| *due_ms <= now_ms);
+        due.sort_unstable();
+        self.due_ms = later.iter().map(|(due_ms, _)| *due_ms).min().unwrap_or(u64::MAX);
+        due.into_iter().map(|(_, rpc_id)| rpc_id).collect()
+    }
+
+    /// Returns the RPC ids of the requests whose current attempt went to `node`.
+    fn requests_sent_to(&self, node: NodeId) -> Vec<u64> {
+        let sent_to = |routed: &RoutedRequest| routed.sent_to == Some(node);
+        let entries = self.requests.iter();
+        let sent_to = entries.filter(|(_, routed)| sent_to(routed));
+        sorted(sent_to.map(|(rpc_id, _)| *rpc_id))
+    }
+}
+
+/// Sorts RPC ids, so that processing order does not depend on the map's iteration order.
+fn sorted(rpc_ids: impl Iterator<Item = u64>) -> Vec<u64> {
+    let mut rpc_ids: Vec<u64> = rpc_ids.collect();
+    rpc_ids.sort_unstable();
+    rpc_ids
+}
+
+impl RoutedRequest {
+    fn is_read(&self) -> bool {
+        self.request.kind.is_read()
+    }
+
+    /// Returns true if the request may be relayed through another node. Only the originating node
+    /// uses relays, which prevents loops.
+    fn may_relay(&self) -> bool {
+        !matches!(self.origin, RequestOrigin::Node(_)) && self.request.kind != RequestKind::GetStale
+    }
+
+    /// Abandons the current attempt, which the unresponsive target may still execute.
+    fn mark_response_lost(&mut self) {
+        self.failed_node = self.sent_to.take();
+        self.may_have_applied |= self.failed_node.is_some() && !self.is_read();
+    }
+}
+
+impl RaftGroups {
+    /// Returns the last known leader of a partition, or `None` if this node knows of none.
+    pub fn leader(&self, partition: Partition) -> Option<NodeId> {
+        let group = self.groups.get(&partition);
+        let leader = group.and_then(|group| group.raft.leader());
+        let leader = leader.map(|leader| leader.node);
+        leader.or_else(|| self.router.leader_cache.get(&partition).copied())
+    }
+
+    /// Starts a client request, through a coordinator if it is a transaction.
+    pub(super) fn on_client_request(
+        &mut self,
+        client: u64,
+        request: Arc<Request>,
+        timeout_ms: u64,
+    ) {
+        if self.ctx.bootstrap_id == 0 {
+            // A client is waiting, so start the bootstrap without further delay.
+            let now_ms = self.ctx.now_ms();
+            self.with_bootstrap(|bootstrap, _, _| bootstrap.expedite_round(now_ms));
+            self.tick_bootstrap();
+        }
+        match request.kind {
+            RequestKind::Transact(_) => {
+                self.start_transaction(client, Arc::unwrap_or_clone(request), timeout_ms)
+            }
+            _ => self.start_request(RequestOrigin::Client(client), request, timeout_ms),
+        }
+    }
+
+    pub(super) fn start_request(
+        &mut self,
+        origin: RequestOrigin,
+        mut request: Arc<Request>,
+        timeout_ms: u64,
+    ) {
+        if request.attempt.is_first && request.attempt.sent_us == 0 {
+            Arc::make_mut(&mut request).attempt.sent_us = self.ctx.time_us;
+        }
+        let now_ms = self.ctx.now_ms();
+        let mut routed = RoutedRequest {
+            origin,
+            deadline_ms: now_ms + timeout_ms,
+            due_ms: 0,
+            attempt_timeout_ms: INITIAL_ATTEMPT_TIMEOUT_MS,
+            sent_to: None,
+            failed_node: None,
+            non_members: Vec::new(),
+            should_relay: false,
+            redirects: 0,
+            may_have_applied: false,
+            request,
+        };
+        routed.may_have_applied = !routed.request.attempt.is_first && !routed.is_read();
+        let bytes = size_bytes(&routed.request);
+        if self.router.pending_bytes > 0 && self.router.pending_bytes + bytes > MAX_PENDING_BYTES {
+            return self.deliver_response(origin, Response::Rejected(Rejection::Overloaded));
+        }
+        self.router.pending_bytes += bytes;
+        self.route(routed, None);
+    }
+
+    /// Sends a request to `leader_hint`, or else to the most likely leader.
+    fn route(&mut self, routed: RoutedRequest, leader_hint: Option<NodeId>) {
+        let to = leader_hint.or_else(|| self.choose_target(&routed));
+        let relay = self.relay_for(&routed).filter(|_| to == Some(self.ctx.me.node));
+        match relay {
+            Some(relay) => self.send_attempt(routed, Some(relay), true),
+            None => self.send_attempt(routed, to, false),
+        }
+    }
+
+    /// Returns the member that last relayed successfully, if this node still knows no leader
+    /// itself.
+    fn relay_for(&self, routed: &RoutedRequest) -> Option<NodeId> {
+        let partition = routed.request.partition;
+        let relay = *self.router.leader_cache.get(&partition)?;
+        let group = self.groups.get(&partition)?;
+        let is_eligible =
+            routed.failed_node != Some(relay) && !self.ctx.down_nodes.contains(&relay);
+        let is_needed = group.raft.leader().is_none() && routed.may_relay();
+        (is_eligible && is_needed).then_some(relay)
+    }
+
+    /// Sends one attempt to `to`, or schedules a retry if there is no target. With `should_relay`,
+    /// a target that is not the leader forwards the request.
+    fn send_attempt(&mut self, mut routed: RoutedRequest, to: Option<NodeId>, should_relay: bool) {
+        let now_ms = self.ctx.now_ms();
+        let remaining_ms = routed.deadline_ms.saturating_sub(now_ms);
+        let Some(to) = to.filter(|_| self.ctx.bootstrap_id != 0) else {
+            routed.due_ms = routed.deadline_ms.min(now_ms + routed.attempt_timeout_ms);
+            self.router.insert(routed);
+            return;
+        };
+        routed.sent_to = Some(to);
+        routed.should_relay = should_relay;
+        routed.due_ms = now_ms + routed.attempt_timeout_ms.min(remaining_ms);
+        let mut request = routed.request.clone();
+        if routed.may_have_applied && request.attempt.is_first {
+            Arc::make_mut(&mut request).attempt.is_first = false;
+        }
+        // The target gets a shorter timeout, so that its error arrives before this node's deadline.
+        let timeout_ms = remaining_ms - remaining_ms / 10;
+        let rpc_id = self.router.insert(routed);
+        if to != self.ctx.me.node {
+            let forwarded = super::ForwardedRequest {
+                rpc_id,
+                derivations: self.ctx.derivations_for(&request),
+                request,
+                timeout_ms,
+                should_relay,
+            };
+            return self.ctx.request(to, forwarded);
+        }
+        let pending = PendingRequest {
+            sender: RequestSender { node: to, rpc_id },
+            deadline_ms: now_ms + timeout_ms,
+            request,
+            _permit: None,
+        };
+        self.serve(pending);
+    }
+
+    /// Returns the most likely leader for a request, or any replica for a stale read. Returns
+    /// `None` if no candidate is known.
+    fn choose_target(&mut self, routed: &RoutedRequest) -> Option<NodeId> {
+        let me = self.ctx.me.node;
+        let partition = routed.request.partition;
+        let is_eligible = |node: &NodeId, down: &BTreeSet<NodeId>| {
+            !down.contains(node) && routed.failed_node != Some(*node)
+        };
+        let is_stale = matches!(routed.request.kind, RequestKind::GetStale);
+        if is_stale && self.can_serve_stale_read(partition) {
+            return Some(me);
+        }
+        let group = self.group(partition);
+        if let Some(group) = group.filter(|group| !is_stale && !group.raft.is_removed()) {
+            // Without a responsive leader, queue the request on the local member until one is
+            // elected.
+            let leader = group.raft.leader().map(|leader| leader.node);
+            let leader = leader.filter(|node| is_eligible(node, &self.ctx.down_nodes));
+            return Some(leader.unwrap_or(me));
+        }
+        let cached_leader = self.router.leader_cache.get(&partition).copied();
+        let mut candidates: Vec<NodeId> = cached_leader.into_iter().collect();
+        candidates.extend(self.candidates(partition));
+        candidates.retain(|node| *node != me);
+        let may_be_member = |node: &&NodeId| !routed.non_members.contains(node);
+        candidates
+            .iter()
+            .filter(may_be_member)
+            .find(|node| is_eligible(node, &self.ctx.down_nodes))
+            .or_else(|| candidates.iter().find(|node| routed.failed_node != Some(**node)))
+            .or_else(|| candidates.first())
+            .copied()
+    }
+
+    /// Handles the reply to a routed request.
+    pub(super) fn on_reply(&mut self, from: NodeId, rpc_id: u64, reply: MemberReply) {
+        let Some(mut routed) = self.router.remove(rpc_id) else {
+            // The attempt was superseded by a retry, or the request has timed out.
+            return;
+        };
+        if routed.sent_to != Some(from) {
+            self.router.insert_with_id(rpc_id, routed);
+            return self.report_mismatch(from);
+        }
+        match reply {
+            MemberReply::Response(response) if !response.matches(&routed.request.kind) => {
+                // The request may have been executed, so this counts as a lost response.
+                routed.mark_response_lost();
+                routed.due_ms = routed.deadline_ms.min(self.ctx.now_ms() + RETRY_DELAY_MS);
+                self.router.insert(routed);
+                self.report_mismatch(from);
+            }
+            MemberReply::Response(response) => {
+                let partition = routed.request.partition;
+                if from != self.ctx.me.node && (routed.should_relay || !self.is_member(partition)) {
+                    self.router.leader_cache.insert(partition, from);
+                }
+                self.finish_request(routed, response);
+            }
+            MemberReply::NoLeader => {
+                routed.sent_to = None;
+                self.time_out_request(routed);
+            }
+            MemberReply::NotLeader { leader, may_have_applied } => {
+                routed.sent_to = None;
+                routed.failed_node = None;
+                routed.may_have_applied |= may_have_applied;
+                routed.redirects += 1;
+                if leader.is_none() && from != self.ctx.me.node {
+                    // Once every candidate has been tried, start over, because the membership may
+                    // have changed.
+                    if routed.non_members.contains(&from) {
+                        routed.non_members.clear();
+                    }
+                    routed.non_members.push(from);
+                }
+                if leader.is_some() && routed.redirects <= MAX_REDIRECTS {
+                    return self.route(routed, leader);
+                }
+                routed.due_ms = routed.deadline_ms.min(self.ctx.now_ms() + RETRY_DELAY_MS);
+                self.router.insert(routed);
+            }
+        }
+    }
+
+    /// Logs that a response did not match its request, at most once per [`MISMATCH_LOG_INTERVAL_MS`].
+    fn report_mismatch(&mut self, from: NodeId) {
+        let now_ms = self.ctx.now_ms();
+        if now_ms >= self.router.next_mismatch_log_ms {
+            self.router.next_mismatch_log_ms = now_ms + MISMATCH_LOG_INTERVAL_MS;
+            self.ctx.log_fault(format!(
+                "node {from} sent a response that does not match its request; ignoring it and \
+                 retrying. This is a bug: please report it with that node's version"
+            ));
+        }
+    }
+
+    /// Schedules a retry, preferably on another node, for a request that the transport could not
+    /// send.
+    pub(super) fn on_request_undelivered(&mut self, to: NodeId, rpc_id: u64) {
+        if let Some(mut routed) = self.router.remove(rpc_id) {
+            routed.sent_to = None;
+            routed.failed_node = Some(to);
+            routed.due_ms = routed.deadline_ms.min(self.ctx.now_ms() + RETRY_DELAY_MS);
+            self.router.insert(routed);
+        }
+    }
+
+    /// Retries the requests that are in flight to a failed node on other nodes.
+    pub(super) fn reroute_from(&mut self, node: NodeId) {
+        for rpc_id in self.router.requests_sent_to(node) {
+            if let Some(mut routed) = self.router.remove(rpc_id) {
+                routed.mark_response_lost();
+                self.route(routed, None);
+            }
+        }
+    }
+
+    /// Retries all pending requests, once the groups have been bootstrapped or reloaded.
+    pub(super) fn retry_all_requests(&mut self) {
+        let entries = self.router.requests.iter();
+        for rpc_id in sorted(entries.map(|(rpc_id, _)| *rpc_id)) {
+            if let Some(mut routed) = self.router.remove(rpc_id) {
+                routed.mark_response_lost();
+                routed.failed_node = None;
+                self.route(routed, None);
+            }
+        }
+    }
+
+    /// Retries or fails the requests whose timers have expired.
+    pub(super) fn tick_router(&mut self) {
+        let now_ms = self.ctx.now_ms();
+        for rpc_id in self.router.due_requests(now_ms) {
+            let Some(mut routed) = self.router.remove(rpc_id) else {
+                continue;
+            };
+            if routed.deadline_ms <= now_ms {
+                self.time_out_request(routed);
+                continue;
+            }
+            routed.redirects = 0;
+            if routed.sent_to.is_none() {
+                self.route(routed, None);
+                continue;
+            }
+            // The attempt timed out, so the group may need an election.
+            let partition = routed.request.partition;
+            self.wake(partition);
+            routed.attempt_timeout_ms *= 2;
+            // If this node has left the group, its member has discarded the request, which must be
+            // resent.
+            if routed.sent_to == Some(self.ctx.me.node) && self.is_member(partition) {
+                self.try_relay(rpc_id, routed);
+                continue;
+            }
+            routed.mark_response_lost();
+            self.route(routed, None);
+        }
+    }
+
+    /// Handles the timeout of an attempt on the local member. If the request is only waiting for a
+    /// leader, relays it through another member, which may reach a leader that this node cannot.
+    fn try_relay(&mut self, rpc_id: u64, mut routed: RoutedRequest) {
+        let me = self.ctx.me.node;
+        let sender = RequestSender { node: me, rpc_id };
+        let down = self.ctx.down_nodes.clone();
+        let group = self.groups.get_mut(&routed.request.partition);
+        let other = group.and_then(|group| {
+            let other = group.nodes().find(|node| *node != me && !down.contains(node));
+            other.filter(|_| {
+                routed.may_relay() && !group.is_leader && group.unpark(sender).is_some()
+            })
+        });
+        if other.is_some() {
+            return self.send_attempt(routed, other, true);
+        }
+        routed.due_ms = routed.deadline_ms.min(self.ctx.now_ms() + routed.attempt_timeout_ms);
+        self.router.insert_with_id(rpc_id, routed);
+    }
+
+    /// Wakes all members of a group, so that they elect a leader if there is none.
+    fn wake(&mut self, partition: Partition) {
+        let group = self.group(partition);
+        let members: Vec<NodeId> = match group {
+            Some(group) => group.nodes().collect(),
+            None => self.candidates(partition),
+        };
+        for node in members {
+            self.ctx.control(node, partition, ControlMessage::Wake);
+        }
+    }
+
+    /// Fails a request whose client deadline has passed.
+    fn time_out_request(&mut self, mut routed: RoutedRequest) {
+        routed.mark_response_lost();
+        let reason = match self.not_ready_reason() {
+            Some(rejection) => rejection,
+            None => Rejection::QuorumUnmet { may_have_applied: routed.may_have_applied },
+        };
+        self.finish_request(routed, Response::Rejected(reason));
+    }
+
+    fn finish_request(&mut self, routed: RoutedRequest, mut response: Response) {
+        self.router.pending_bytes -= size_bytes(&routed.request);
+        if routed.may_have_applied
+            && let Response::Rejected(rejection) = &mut response
+            && matches!(
+                rejection,
+                Rejection::Overloaded
+                    | Rejection::NotReady(_)
+                    | Rejection::QuorumUnmet { .. }
+                    | Rejection::Storage(_)
+                    | Rejection::ModuleFailed(_)
+                    | Rejection::Quarantined(_)
+                    | Rejection::TransactionConflict
+            )
+        {
+            // These errors promise that nothing was written, which is known only for the last
+            // attempt.
+            *rejection = Rejection::QuorumUnmet { may_have_applied: true };
+        }
+        self.deliver_response(routed.origin, response);
+    }
+
+    fn deliver_response(&mut self, origin: RequestOrigin, response: Response) {
+        match origin {
+            RequestOrigin::Client(client_request_id) => {
+                let respond = Effect::Respond { client_request_id, response };
+                self.ctx.effects.push(respond);
+            }
+            RequestOrigin::Node(sender) => self.ctx.respond(sender, response),
+            // Queue these responses, because their handlers may send further requests immediately.
+            RequestOrigin::Internal(_) | RequestOrigin::Coordinator(..) => {
+                self.ctx.internal_responses.push((origin, response))
+            }
+        }
+    }
+}

@@ -1,0 +1,302 @@
+//! Single-group transactions, which commit in one log entry without write intents.
+//!
+//! The leader reads all items, evaluates all parts in one step, and proposes the result as one
+//! entry.
+//!
+//! Guarantees: each write uses the request id that its write intent would have. A coordinator can
+//! therefore safely fall back to intents if the outcome is unknown or one entry is not enough.
+
+use std::sync::Arc;
+
+use super::super::entry::{Change, Command, DedupRecord, Index, Write};
+use super::super::evaluate::{self, Evaluation, EvaluationContext, deduplicate};
+use super::super::request::{
+    Item, Rejection, Request, RequestAttempt, RequestKind, Response, StrictRequestId, Version,
+    WriteOutcome,
+};
+use super::super::storage::{StrictStoreReply, StrictStoreRequest};
+use super::super::transactions::intent::is_intent;
+use super::super::transactions::{Transaction, TransactionAttempt, TransactionPart};
+use super::context::{GroupContext, Job, PendingRequest};
+use super::group::{RaftGroup, send_responses};
+use super::requests::reject;
+use super::response_queue::PendingResponse;
+
+/// The size limit of the values in one log entry, which must fit into a network frame. Checked
+/// after evaluation, since a small update can produce a large item.
+const MAX_ENTRY_BYTES: usize = 16 << 20;
+
+/// A single-group transaction whose items are being read from the store.
+#[derive(Debug)]
+pub(super) struct TransactionReads {
+    epoch: u64,
+    pending: PendingRequest,
+    /// The stored item and deduplication record for each part.
+    stored: Vec<(Option<Item>, Option<DedupRecord>)>,
+    /// The job ids of the store reads. The overlay retains later writes until all are released.
+    read_jobs: Vec<u64>,
+    outstanding_reads: usize,
+    error: Option<String>,
+}
+
+/// The writes and responses that result from evaluating a single-group transaction.
+#[derive(Default)]
+struct EvaluatedTransaction {
+    writes: Vec<Arc<Write>>,
+    responses: Vec<Option<Response>>,
+    is_rejected: bool,
+    observed_index: Index,
+}
+
+fn transaction_of(pending: &PendingRequest) -> Option<&Transaction> {
+    match &pending.request.kind {
+        RequestKind::Transact(transaction) => Some(transaction),
+        _ => None,
+    }
+}
+
+impl RaftGroup {
+    /// Starts the store reads for all items of a single-group transaction.
+    pub(super) fn start_single_group_transaction(
+        &mut self,
+        ctx: &mut GroupContext,
+        pending: PendingRequest,
+    ) {
+        let Some(transaction) = transaction_of(&pending) else {
+            return;
+        };
+        let txn = TransactionAttempt::from_request(&pending.request);
+        let items = transaction.parts.iter().enumerate();
+        let items =
+            items.map(|(position, part)| (part.key.clone(), txn.intent_request_id(position)));
+        // Also read the transaction record, because a client retry may already have been rejected.
+        let txn_record = (txn.digest != 0).then(|| (txn.record_key(), txn.request_id));
+        let items: Vec<_> = items.chain(txn_record).collect();
+        let first_job = ctx.last_job() + 1;
+        let mut read_jobs = Vec::with_capacity(items.len());
+        for (position, (key, request_id)) in items.into_iter().enumerate() {
+            let read =
+                StrictStoreRequest::Read { group: self.id, key, request_id: Some(request_id) };
+            let job = Job::ReadTransactionPart { group: self.id, transaction: first_job, position };
+            let job = ctx.submit_to_store(read, job);
+            self.overlay.begin_read(job);
+            read_jobs.push(job);
+        }
+        let state = TransactionReads {
+            epoch: self.epoch,
+            pending,
+            stored: vec![(None, None); read_jobs.len()],
+            outstanding_reads: read_jobs.len(),
+            read_jobs,
+            error: None,
+        };
+        self.transaction_reads.insert(first_job, state);
+    }
+
+    /// Records one item read from the store, and evaluates the transaction after the last one.
+    pub fn on_transaction_part_read(
+        &mut self,
+        ctx: &mut GroupContext,
+        (first_job, position): (u64, usize),
+        reply: Result<StrictStoreReply, String>,
+    ) {
+        let Some(state) = self.transaction_reads.get_mut(&first_job) else {
+            return;
+        };
+        match reply {
+            Ok(reply) => state.stored[position] = reply.into_item(),
+            Err(error) => state.error = Some(error),
+        }
+        state.outstanding_reads -= 1;
+        if state.outstanding_reads > 0 {
+            return;
+        }
+        let Some(state) = self.transaction_reads.remove(&first_job) else {
+            return;
+        };
+        let read_jobs = state.read_jobs.clone();
+        self.finish_single_group_transaction(ctx, state);
+        read_jobs.into_iter().for_each(|read| self.overlay.end_read(read));
+        self.execute_actions(ctx);
+    }
+
+    fn finish_single_group_transaction(&mut self, ctx: &mut GroupContext, state: TransactionReads) {
+        let pending = state.pending;
+        if pending.deadline_ms <= ctx.now_ms() {
+            return;
+        }
+        if state.epoch != self.epoch || !self.raft.can_serve() {
+            return self.dispatch_request(ctx, pending);
+        }
+        if let Some(error) = state.error.or_else(|| self.blocking_store_error()) {
+            return reject(ctx, &pending, Rejection::Storage(error));
+        }
+        let Some(transaction) = transaction_of(&pending) else {
+            return;
+        };
+        let is_read_only = transaction.is_read_only();
+        let mut tables = transaction.parts.iter().map(|part| part.key.table());
+        if !is_read_only && !tables.all(|table| self.sync_derivation(ctx, table)) {
+            return self.park(ctx, pending);
+        }
+        let evaluated = match is_read_only {
+            true => self.evaluate_transaction_reads(ctx, transaction, &state.stored),
+            false => {
+                self.evaluate_transaction_writes(ctx, &pending.request, transaction, &state.stored)
+            }
+        };
+        let EvaluatedTransaction { writes, responses, is_rejected, observed_index } =
+            match evaluated {
+                Ok(evaluated) => evaluated,
+                Err(rejection) => return reject(ctx, &pending, rejection),
+            };
+        let response = Response::Transaction { is_committed: !is_rejected, responses };
+        if is_rejected || is_read_only {
+            return self.respond_when_confirmed(ctx, pending.sender, observed_index, response);
+        }
+        let command = Command::WriteBatch(writes.clone());
+        let Some(index) = self.propose_command(ctx, command, &writes) else {
+            return self.park(ctx, pending);
+        };
+        let ready = PendingResponse { sender: pending.sender, response, is_logged: true };
+        let mut released = Vec::new();
+        self.responses.add(index, 0, ready, &mut released);
+        send_responses(ctx, released);
+        self.expire_old_dedup_records(ctx);
+    }
+
+    /// Reads the committed items of a read-only transaction. Reports a conflict if one has a write
+    /// intent or has expired, so that the coordinator uses the multi-step protocol.
+    fn evaluate_transaction_reads(
+        &self,
+        ctx: &GroupContext,
+        transaction: &Transaction,
+        stored: &[(Option<Item>, Option<DedupRecord>)],
+    ) -> Result<EvaluatedTransaction, Rejection> {
+        let items = transaction.parts.iter().zip(stored);
+        let items = items.map(|(part, (stored, _))| {
+            let newer = self.overlay.item(&part.key, self.commit_index);
+            let item = newer.map_or_else(|| stored.clone(), |(_, item)| item);
+            if item.as_ref().is_some_and(is_intent) || self.is_expired(ctx, item.as_ref()) {
+                return Err(Rejection::TransactionConflict);
+            }
+            let item = item.map(|item| Item { state: None, ..item });
+            Ok(Some(Response::Item(item)))
+        });
+        Ok(EvaluatedTransaction {
+            writes: Vec::new(),
+            responses: items.collect::<Result<_, _>>()?,
+            is_rejected: false,
+            observed_index: 0,
+        })
+    }
+
+    /// Evaluates all parts against the latest state. Reports a conflict if one log entry cannot
+    /// handle the transaction, so that the coordinator falls back to write intents.
+    fn evaluate_transaction_writes(
+        &self,
+        ctx: &GroupContext,
+        request: &Request,
+        transaction: &Transaction,
+        stored: &[(Option<Item>, Option<DedupRecord>)],
+    ) -> Result<EvaluatedTransaction, Rejection> {
+        let txn = TransactionAttempt::from_request(request);
+        let newest = self.overlay.item(&txn.record_key(), Index::MAX);
+        let txn_record = stored.get(transaction.parts.len());
+        if newest.is_some() || txn_record.is_some_and(|(txn_record, _)| txn_record.is_some()) {
+            return Err(Rejection::TransactionConflict);
+        }
+        let mut next_version = self.next_version();
+        let mut evaluated = EvaluatedTransaction::default();
+        let mut previous_items = Vec::new();
+        for (position, (part, (stored, dedup_record))) in
+            transaction.parts.iter().zip(stored).enumerate()
+        {
+            let newest = self.overlay.item(&part.key, Index::MAX);
+            let (index, item) = newest.unwrap_or_else(|| (0, stored.clone()));
+            evaluated.observed_index = evaluated.observed_index.max(index);
+            let request_id = txn.intent_request_id(position);
+            if dedup_record.is_some() || self.overlay.dedup_record(&part.key, request_id).is_some()
+            {
+                return Err(Rejection::TransactionConflict);
+            }
+            let current = EvaluationContext {
+                item: item.as_ref(),
+                is_expired: self.is_expired(ctx, item.as_ref()),
+                dedup_record: None,
+                dedup_horizon_us: self.proposed_dedup_horizon_us,
+                now_us: ctx.time_us,
+                next_version,
+                module_run: None,
+                coordinator_timed_out: false,
+            };
+            let single_request = request_for_part(request, part, request_id);
+            if deduplicate(&single_request.attempt, &current).is_some() {
+                return Err(Rejection::DedupRecordExpired);
+            }
+            let (write, response) = match evaluate::evaluate(&single_request, &current) {
+                Evaluation::Propose { write, returned_item: current } => {
+                    let outcome = write.dedup_record.outcome.clone();
+                    (Some(write), Response::Written { outcome, returned_item: current })
+                }
+                Evaluation::Respond(response) => (None, response),
+                _ => return Err(Rejection::TransactionConflict),
+            };
+            let Response::Written { outcome, .. } = &response else {
+                return Err(Rejection::TransactionConflict);
+            };
+            evaluated.is_rejected |= outcome.is_rejection();
+            let write =
+                write.unwrap_or_else(|| no_op_write(&single_request, outcome.clone(), ctx.time_us));
+            evaluated.writes.push(Arc::new(write));
+            evaluated.responses.push(Some(response));
+            next_version = Version(next_version.0 + 1);
+            previous_items.push(item);
+        }
+        if evaluated.is_rejected {
+            return Ok(evaluated.keep_only_rejections());
+        }
+        let rows =
+            self.transaction_derived_rows(ctx, txn.request_id, &evaluated.writes, &previous_items);
+        evaluated.writes.extend(rows.ok_or(Rejection::TransactionConflict)?);
+        let bytes = evaluated.writes.iter().map(|write| write.change.value_bytes());
+        match bytes.sum() {
+            0..=MAX_ENTRY_BYTES => Ok(evaluated),
+            _ => Err(Rejection::TransactionConflict),
+        }
+    }
+}
+
+impl EvaluatedTransaction {
+    /// Clears the responses of the parts that would have succeeded.
+    fn keep_only_rejections(mut self) -> Self {
+        for (response, write) in self.responses.iter_mut().zip(&self.writes) {
+            response.take_if(|_| !write.dedup_record.outcome.is_rejection());
+        }
+        self
+    }
+}
+
+/// Converts one part of a transaction into a standalone request.
+fn request_for_part(
+    request: &Request,
+    part: &TransactionPart,
+    request_id: StrictRequestId,
+) -> Request {
+    Request {
+        partition: part.partition,
+        key: part.key.clone(),
+        kind: part.kind.clone(),
+        attempt: RequestAttempt { request_id, is_first: true, ..request.attempt },
+    }
+}
+
+/// Creates a write that leaves the item unchanged and only stores a deduplication record.
+fn no_op_write(request: &Request, outcome: WriteOutcome, now_us: u64) -> Write {
+    Write {
+        key: request.key.clone(),
+        change: Change::Keep,
+        written_at_us: now_us,
+        dedup_record: evaluate::new_dedup_record(&request.attempt, outcome, now_us),
+    }
+}

@@ -1,0 +1,631 @@
+//! Snapshot transfer between members, and deletion of a replica.
+//!
+//! A member that joins a group, or needs compacted entries, pulls the items and deduplication
+//! records from another member in small pages. Meanwhile it follows the log from the index of the
+//! first page. Later pages are newer, so some entries are replayed onto items that already reflect
+//! them. This is harmless: the replica is consistent once it has applied the log up to the index of
+//! the last page.
+//!
+//! Guarantees: until then the member serves no requests, leads only to transfer leadership, and is
+//! not promoted to voter. A page older than the applied entries is never installed, since it could
+//! resurrect deleted items. All old rows are deleted before the first page. An interrupted transfer
+//! resumes where it stopped.
+//!
+//! A witness stays at the start of a transfer until it is promoted to a full replica or removed. If
+//! it needs compacted entries, it installs the group state without items and follows the log from
+//! there.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use super::super::entry::{Entry, Index};
+use super::super::id::{ItemKey, NodeId};
+use super::super::planted_bugs::{PlantedBug, is_planted};
+use super::super::raft;
+use super::super::storage::{
+    GroupState, MissingState, SnapshotCursor, SnapshotPage, SnapshotUpdate, StrictStoreReply,
+    StrictStoreRequest,
+};
+use super::context::{GroupContext, Job, PendingCommit};
+use super::derived::PendingDerivations;
+use super::drop_table::GroupPurge;
+use super::group::RaftGroup;
+use super::messages::SnapshotMessage;
+use super::overlay::WriteOverlay;
+
+/// How many groups of a node receive snapshots concurrently. Enough to transfer many small groups
+/// within seconds, without filling the disk queues.
+pub(super) const MAX_CONCURRENT_SNAPSHOTS: usize = 8;
+/// The size of a snapshot page: a few milliseconds of disk or network time.
+pub(super) const SNAPSHOT_PAGE_BYTES: usize = 256 << 10;
+/// How many items of a discarded replica are deleted per store commit.
+const DELETE_BATCH_SIZE: usize = 500;
+/// The size limit of committed entries buffered while waiting for a page. Above it, the entries are
+/// applied and the page is requested again.
+const MAX_BUFFERED_BYTES: usize = 16 << 20;
+/// How long a member waits for a snapshot page before trying another source, in milliseconds.
+const PAGE_TIMEOUT_MS: u64 = 1_000;
+/// The delay before a blocked snapshot transfer tries again, in milliseconds.
+const RETRY_DELAY_MS: u64 = 50;
+/// A member that never learned the membership assumes it was removed after this many milliseconds
+/// without a message.
+const ORPHAN_TIMEOUT_MS: u64 = 10_000;
+
+/// The event that a snapshot transfer is waiting for. The random ids filter out stale replies.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum SnapshotStep {
+    /// No request is outstanding; the transfer continues when its timer fires.
+    Idle,
+    /// A request to the local store is outstanding.
+    AwaitingStore(u64),
+    /// A page request to another member is outstanding.
+    AwaitingPage(u64),
+}
+
+/// The receiver's state of a snapshot transfer.
+#[derive(Debug)]
+pub(super) struct SnapshotTransfer {
+    /// The data still missing once all in-flight commits complete, or `None` if they complete the
+    /// replica.
+    missing: Option<MissingState>,
+    /// True if all old items are deleted and none has been written since.
+    is_cleared: bool,
+    /// True if the store had applied all submitted entries when the remaining keys were requested.
+    was_store_caught_up: bool,
+    /// The member that serves the pages, for as long as it responds.
+    source: Option<NodeId>,
+    /// The position in the source's deduplication records. Valid only for that source's store.
+    dedup_cursor: u128,
+    step: SnapshotStep,
+    due_ms: u64,
+    /// The number of page requests that have timed out since the last page arrived.
+    failed_attempts: usize,
+    /// The index of the last entry submitted to the store for applying.
+    submitted_index: Index,
+    /// The highest index that may be applied before the next page arrives.
+    apply_limit: Index,
+    buffered: VecDeque<Arc<Entry>>,
+    buffered_bytes: usize,
+    /// Whether the leader designated this member a witness, with the leader's applied index at that
+    /// time.
+    announced_witness_role: Option<(Index, bool)>,
+    /// How long the member has waited to learn whether it is a witness, since its last request.
+    role_wait_ms: u64,
+    /// True if the member needs only the group state, after which its log restarts.
+    needs_state_only: bool,
+    /// True if the member is a witness with nothing left to transfer.
+    is_idle_witness: bool,
+}
+
+impl SnapshotTransfer {
+    pub fn new(missing: MissingState, submitted_index: Index) -> Box<Self> {
+        let apply_limit = match missing {
+            MissingState::Entries { .. } => Index::MAX,
+            _ => submitted_index,
+        };
+        Box::new(SnapshotTransfer {
+            missing: Some(missing),
+            is_cleared: false,
+            was_store_caught_up: false,
+            source: None,
+            dedup_cursor: 0,
+            step: SnapshotStep::Idle,
+            due_ms: 0,
+            failed_attempts: 0,
+            submitted_index,
+            apply_limit,
+            buffered: VecDeque::new(),
+            buffered_bytes: 0,
+            announced_witness_role: None,
+            role_wait_ms: 0,
+            needs_state_only: false,
+            is_idle_witness: false,
+        })
+    }
+
+    /// Returns when the transfer's timer fires, or `None` if it is idle or waiting for the store.
+    pub fn due_ms(&self) -> Option<u64> {
+        let awaits_store = matches!(self.step, SnapshotStep::AwaitingStore(_));
+        (!awaits_store && !self.is_idle_witness).then_some(self.due_ms)
+    }
+
+    /// Buffers committed entries, and returns those that may be applied now. A witness has no
+    /// items, so it applies all of them.
+    pub fn buffer_entries(
+        &mut self,
+        entries: Vec<Arc<Entry>>,
+        is_witness: bool,
+    ) -> Vec<Arc<Entry>> {
+        self.buffered_bytes += entries.iter().map(|entry| raft::size_bytes(entry)).sum::<usize>();
+        self.buffered.extend(entries);
+        if is_witness {
+            return self.release(Index::MAX);
+        }
+        if self.buffered_bytes > MAX_BUFFERED_BYTES {
+            self.is_cleared = false;
+            return self.release(Index::MAX);
+        }
+        if self.is_cleared && is_planted(PlantedBug::StaleSnapshotPageApplied) {
+            return self.release(Index::MAX);
+        }
+        self.release(self.apply_limit)
+    }
+
+    fn release(&mut self, up_to: Index) -> Vec<Arc<Entry>> {
+        let mut released = Vec::new();
+        while let Some(entry) = self.buffered.pop_front_if(|entry| entry.index <= up_to) {
+            self.buffered_bytes -= raft::size_bytes(&entry);
+            self.submitted_index = entry.index;
+            released.push(entry);
+        }
+        released
+    }
+
+    /// Returns true if the next step moves items and so counts towards
+    /// [`MAX_CONCURRENT_SNAPSHOTS`]. A group that is waiting for its leader must not hold a slot,
+    /// since that leader may be waiting for other transfers.
+    fn needs_transfer_slot(&self, is_witness: Option<bool>) -> bool {
+        match self.missing {
+            _ if is_witness == Some(true) => false,
+            None | Some(MissingState::Entries { .. }) => false,
+            Some(MissingState::Everything) => !self.is_cleared || is_witness.is_some(),
+            Some(MissingState::Items { .. } | MissingState::DedupRecords { .. }) => true,
+        }
+    }
+
+    /// Returns the data still missing after a page whose continuation cursor is `next`.
+    fn missing_after_page(
+        &mut self,
+        next: Option<SnapshotCursor>,
+        catch_up_index: Index,
+    ) -> MissingState {
+        match next {
+            Some(SnapshotCursor::Items { after }) => MissingState::Items { after, catch_up_index },
+            Some(SnapshotCursor::DedupRecords { .. })
+                if is_planted(PlantedBug::SnapshotOmitsDedupTable) =>
+            {
+                MissingState::Entries { catch_up_index }
+            }
+            Some(SnapshotCursor::DedupRecords { after }) => {
+                self.dedup_cursor = after;
+                MissingState::DedupRecords { catch_up_index }
+            }
+            None | Some(SnapshotCursor::StateOnly) => MissingState::Entries { catch_up_index },
+        }
+    }
+
+    fn pause(&mut self, ctx: &GroupContext, delay_ms: u64) {
+        self.step = SnapshotStep::Idle;
+        self.due_ms = ctx.now_ms() + delay_ms;
+    }
+}
+
+impl RaftGroup {
+    /// Returns true if this replica has all items and may serve reads.
+    pub fn has_full_state(&self) -> bool {
+        self.snapshot.is_none() || is_planted(PlantedBug::ServesWithoutFullState)
+    }
+
+    /// Returns whether this member is a witness, or `None` if that is not known yet.
+    pub fn is_witness(&self) -> Option<bool> {
+        let from_log = self.raft.is_witness();
+        match self.snapshot.as_ref().and_then(|transfer| transfer.announced_witness_role) {
+            // A log that lags behind the leader's announcement may describe an earlier membership.
+            Some((index, from_leader)) if from_log.is_none() || self.commit_index < index => {
+                Some(from_leader)
+            }
+            _ => from_log,
+        }
+    }
+
+    /// Handles a snapshot or row repair message from another member.
+    pub fn on_snapshot_message(
+        &mut self,
+        ctx: &mut GroupContext,
+        from: NodeId,
+        message: SnapshotMessage,
+    ) {
+        self.last_used_ms = ctx.now_ms();
+        match message {
+            SnapshotMessage::NeedsSnapshot { applied, is_witness } => {
+                if !self.raft.has_entry(applied) {
+                    self.discard_replica(ctx);
+                    if let Some(transfer) = &mut self.snapshot {
+                        transfer.announced_witness_role = Some((applied.0, is_witness));
+                        // A state-only page may be in flight, and must not be mistaken for a
+                        // complete snapshot.
+                        transfer.needs_state_only |= is_witness;
+                    }
+                    self.advance_snapshot(ctx);
+                }
+            }
+            SnapshotMessage::PageRequest { rpc_id, from: cursor, applied } => {
+                let is_member = self.nodes().any(|node| node == from);
+                let is_recent_enough = self.store_applied.0 >= applied
+                    || is_planted(PlantedBug::StaleSnapshotPageApplied);
+                if self.snapshot.is_none() && is_member && is_recent_enough {
+                    let page = StrictStoreRequest::ReadSnapshotPage {
+                        group: self.id,
+                        from: cursor,
+                        max_bytes: SNAPSHOT_PAGE_BYTES,
+                    };
+                    let group = self.id;
+                    let to = from;
+                    ctx.submit_to_store(page, Job::ReadSnapshotPage { group, to, rpc_id });
+                }
+            }
+            SnapshotMessage::PageResponse { rpc_id, page } => {
+                if let Some(page) = self.accept_audit_page(from, rpc_id, *page) {
+                    self.on_snapshot_page(ctx, rpc_id, page);
+                }
+            }
+            SnapshotMessage::RowRequest { rpc_id, key, applied } => {
+                if self.nodes().any(|node| node == from) {
+                    self.on_row_request(ctx, (from, rpc_id), key, applied);
+                }
+            }
+            SnapshotMessage::RowResponse { rpc_id, row } => self.on_row_fetched(ctx, rpc_id, row),
+        }
+        self.execute_actions(ctx);
+    }
+
+    /// Marks the local replica as unusable, and restarts the snapshot transfer from the beginning.
+    fn discard_replica(&mut self, ctx: &mut GroupContext) {
+        let is_discarded = |transfer: &SnapshotTransfer| {
+            matches!(transfer.missing, Some(MissingState::Everything))
+        };
+        if self.snapshot.as_deref().is_some_and(is_discarded) {
+            return;
+        }
+        self.cancel_row_repair(ctx);
+        let mut transfer = SnapshotTransfer::new(MissingState::Everything, self.commit_index);
+        if let Some(previous) = self.snapshot.take() {
+            transfer.submitted_index = previous.submitted_index;
+            transfer.buffered = previous.buffered;
+            transfer.buffered_bytes = previous.buffered_bytes;
+        }
+        self.snapshot = Some(transfer);
+        let now_ms = ctx.now_ms();
+        self.raft.set_has_full_state(now_ms, false, &mut self.actions);
+        // Persist that the replica is incomplete before deleting any row.
+        self.commit_snapshot_update(
+            ctx,
+            SnapshotUpdate { missing: Some(MissingState::Everything), ..SnapshotUpdate::default() },
+            None,
+        );
+    }
+
+    /// Advances the snapshot transfer, if there is one and its next step is due.
+    pub fn advance_snapshot(&mut self, ctx: &mut GroupContext) {
+        if self.raft.is_removed() {
+            self.discard_replica(ctx);
+        }
+        let is_removed = self.is_removed_or_orphaned(ctx);
+        let is_witness = self.is_witness();
+        let has_partial_data =
+            |transfer: &SnapshotTransfer| transfer.missing != Some(MissingState::Everything);
+        if is_witness == Some(true) && self.snapshot.as_deref().is_some_and(has_partial_data) {
+            self.discard_replica(ctx);
+        }
+        let Some(transfer) = &mut self.snapshot else {
+            return;
+        };
+        let is_witness_ready = is_witness == Some(true)
+            && transfer.is_cleared
+            && !transfer.needs_state_only
+            && !is_removed;
+        if is_witness_ready && transfer.step == SnapshotStep::Idle {
+            transfer.is_idle_witness = true;
+            ctx.active_snapshots.remove(&self.id);
+            return;
+        }
+        if std::mem::take(&mut transfer.is_idle_witness) {
+            transfer.pause(ctx, 0);
+        }
+        if transfer.due_ms().is_none_or(|due_ms| ctx.now_ms() < due_ms) {
+            return;
+        }
+        if let SnapshotStep::AwaitingPage(_) = transfer.step {
+            // The source timed out, so release the transfer slot to a waiting group.
+            transfer.failed_attempts += 1;
+            transfer.source = None;
+            ctx.active_snapshots.remove(&self.id);
+            return transfer.pause(ctx, 2 * RETRY_DELAY_MS);
+        }
+        if !transfer.needs_transfer_slot(is_witness.filter(|_| !is_removed)) {
+            ctx.active_snapshots.remove(&self.id);
+        } else if !ctx.try_acquire_snapshot_slot(self.id) {
+            return transfer.pause(ctx, RETRY_DELAY_MS);
+        }
+        self.run_snapshot_step(ctx, is_witness, is_removed);
+    }
+
+    /// Executes the next step of the snapshot transfer. A removed member deletes its rows and then
+    /// leaves.
+    fn run_snapshot_step(
+        &mut self,
+        ctx: &mut GroupContext,
+        is_witness: Option<bool>,
+        is_removed: bool,
+    ) {
+        let Some(transfer) = &mut self.snapshot else {
+            return;
+        };
+        match transfer.missing {
+            None => {}
+            Some(MissingState::Everything) if !transfer.is_cleared => {
+                let rpc_id = (ctx.rng)();
+                transfer.step = SnapshotStep::AwaitingStore(rpc_id);
+                transfer.was_store_caught_up = self.store_applied.0 >= transfer.submitted_index;
+                let group = self.id;
+                let limit = if is_planted(PlantedBug::SnapshotKeepsOldItems) {
+                    0
+                } else {
+                    DELETE_BATCH_SIZE
+                };
+                ctx.submit_to_store(
+                    StrictStoreRequest::ListKeys { group, limit },
+                    Job::ListKeysToDelete(group, rpc_id),
+                );
+            }
+            Some(MissingState::Everything) if is_removed => self.leave(ctx),
+            // The leader will shortly announce whether this member is a witness, unless the member
+            // has discarded that entry. In that case, request the group state after a timeout.
+            Some(MissingState::Everything) if is_witness.is_none() => {
+                transfer.role_wait_ms = (transfer.role_wait_ms + RETRY_DELAY_MS) % PAGE_TIMEOUT_MS;
+                match transfer.role_wait_ms == 0 && self.raft.leader().is_some() {
+                    true => self.request_snapshot_page(ctx),
+                    false => transfer.pause(ctx, RETRY_DELAY_MS),
+                }
+            }
+            Some(MissingState::Entries { catch_up_index }) => {
+                if self.store_applied.0 >= catch_up_index {
+                    transfer.missing = None;
+                    self.commit_snapshot_update(ctx, SnapshotUpdate::default(), None);
+                } else {
+                    transfer.pause(ctx, RETRY_DELAY_MS);
+                }
+            }
+            Some(_) => self.request_snapshot_page(ctx),
+        }
+    }
+
+    /// Returns true if this member was removed, or never learned the membership and has lost
+    /// contact with the group.
+    fn is_removed_or_orphaned(&self, ctx: &GroupContext) -> bool {
+        let has_no_peers = self.raft.members().voters.is_empty() && self.raft.leader().is_none();
+        let is_orphaned = has_no_peers && ctx.now_ms() > self.last_used_ms + ORPHAN_TIMEOUT_MS;
+        self.raft.is_removed() || is_orphaned
+    }
+
+    /// Leaves the group, keeping only the state needed to vote safely if this node rejoins.
+    fn leave(&mut self, ctx: &mut GroupContext) {
+        let forgets_commit = is_planted(PlantedBug::RemovedMemberLosesLogPosition);
+        let state = GroupState {
+            applied: if forgets_commit {
+                self.store_applied
+            } else {
+                self.raft.last_known_committed().max(self.store_applied)
+            },
+            dedup_horizon_us: u64::MAX,
+            ..GroupState::default()
+        };
+        self.is_leaving = true;
+        self.commit_snapshot_update(
+            ctx,
+            SnapshotUpdate {
+                state: Some((state, false)),
+                missing: Some(MissingState::Everything),
+                ..SnapshotUpdate::default()
+            },
+            None,
+        );
+    }
+
+    /// Picks the live replica to fetch from: first the leader, then each other member in turn.
+    /// Returns `None` if all are down.
+    pub(super) fn choose_source_replica(
+        &self,
+        ctx: &GroupContext,
+        failed_attempts: usize,
+    ) -> Option<NodeId> {
+        let is_eligible = |node: &NodeId| *node != ctx.me.node && !ctx.down_nodes.contains(node);
+        let leader = self.raft.leader().map(|leader| leader.node);
+        let mut candidates: Vec<NodeId> = leader.into_iter().chain(self.nodes()).collect();
+        candidates.retain(is_eligible);
+        let count = candidates.len().max(1);
+        candidates.get(failed_attempts % count).copied()
+    }
+
+    fn request_snapshot_page(&mut self, ctx: &mut GroupContext) {
+        let failed_attempts = self.snapshot.as_ref().map_or(0, |transfer| transfer.failed_attempts);
+        let source = self.choose_source_replica(ctx, failed_attempts);
+        let is_witness = self.is_witness() != Some(false);
+        let Some(transfer) = &mut self.snapshot else {
+            return;
+        };
+        transfer.needs_state_only = is_witness;
+        if transfer.source.is_none_or(|node| ctx.down_nodes.contains(&node)) {
+            (transfer.source, transfer.dedup_cursor) = (source, 0);
+        }
+        let Some(source) = transfer.source else {
+            ctx.active_snapshots.remove(&self.id);
+            return transfer.pause(ctx, PAGE_TIMEOUT_MS);
+        };
+        let from = match &transfer.missing {
+            Some(MissingState::Items { after, .. }) => {
+                SnapshotCursor::Items { after: after.clone() }
+            }
+            Some(MissingState::DedupRecords { .. }) => {
+                SnapshotCursor::DedupRecords { after: transfer.dedup_cursor }
+            }
+            _ if is_witness => SnapshotCursor::StateOnly,
+            _ => SnapshotCursor::Items { after: None },
+        };
+        let rpc_id = (ctx.rng)();
+        transfer.step = SnapshotStep::AwaitingPage(rpc_id);
+        transfer.due_ms = ctx.now_ms() + PAGE_TIMEOUT_MS;
+        let request =
+            SnapshotMessage::PageRequest { rpc_id, from, applied: transfer.submitted_index };
+        ctx.message(source, self.id, request);
+    }
+
+    /// Deletes the next batch of old items that the store has listed, or continues the transfer if
+    /// none remain.
+    pub fn on_keys_to_delete(
+        &mut self,
+        ctx: &mut GroupContext,
+        step: u64,
+        reply: Result<StrictStoreReply, String>,
+    ) {
+        let transfer = self.snapshot.as_mut();
+        let Some(transfer) =
+            transfer.filter(|transfer| transfer.step == SnapshotStep::AwaitingStore(step))
+        else {
+            return;
+        };
+        transfer.pause(ctx, 0);
+        match reply {
+            Ok(StrictStoreReply::Keys(keys)) if keys.is_empty() => {
+                transfer.is_cleared = transfer.was_store_caught_up;
+                if !transfer.is_cleared {
+                    transfer.pause(ctx, RETRY_DELAY_MS);
+                }
+                self.advance_snapshot(ctx);
+            }
+            Ok(StrictStoreReply::Keys(keys)) => self.delete_old_items(ctx, keys),
+            _ => transfer.pause(ctx, PAGE_TIMEOUT_MS),
+        }
+        self.execute_actions(ctx);
+    }
+
+    fn delete_old_items(&mut self, ctx: &mut GroupContext, keys: Vec<ItemKey>) {
+        let update = SnapshotUpdate {
+            deleted_keys: keys,
+            missing: Some(MissingState::Everything),
+            ..SnapshotUpdate::default()
+        };
+        self.commit_snapshot_update(ctx, update, None);
+    }
+
+    fn on_snapshot_page(&mut self, ctx: &mut GroupContext, rpc_id: u64, page: SnapshotPage) {
+        let Some(transfer) = &mut self.snapshot else {
+            return;
+        };
+        if transfer.step != SnapshotStep::AwaitingPage(rpc_id) {
+            return;
+        }
+        transfer.pause(ctx, RETRY_DELAY_MS);
+        let (applied, _) = page.state.applied;
+        if applied < transfer.submitted_index && !is_planted(PlantedBug::StaleSnapshotPageApplied) {
+            return;
+        }
+        let is_first = matches!(transfer.missing, Some(MissingState::Everything));
+        let tracked_tables = page.state.tracked_tables.clone();
+        let mut state = None;
+        let mut raft_write_id = None;
+        if is_first {
+            let installed = self.raft.install_snapshot(page.state.applied, &page.state.members);
+            let Some((rpc_id, keeps_log_tail)) = installed.filter(|_| transfer.is_cleared) else {
+                return;
+            };
+            transfer.buffered.retain(|entry| entry.index > applied);
+            transfer.buffered_bytes =
+                transfer.buffered.iter().map(|entry| raft::size_bytes(entry)).sum();
+            transfer.submitted_index = applied;
+            self.commit_index = self.commit_index.max(applied);
+            self.state = page.state.clone();
+            self.proposed_dedup_horizon_us = page.state.dedup_horizon_us;
+            self.purge = GroupPurge::default();
+            self.pending_derivations = PendingDerivations::default();
+            ctx.purges.add(self.id);
+            self.overlay = WriteOverlay::new(page.state.version_offset);
+            raft_write_id = Some(rpc_id);
+            state = Some((page.state, keeps_log_tail));
+        }
+        if transfer.needs_state_only {
+            transfer.needs_state_only = false;
+            let update = SnapshotUpdate {
+                state,
+                missing: transfer.missing.clone(),
+                ..SnapshotUpdate::default()
+            };
+            return self.commit_snapshot_update(ctx, update, raft_write_id);
+        }
+        let previous_index = match &transfer.missing {
+            Some(
+                MissingState::Items { catch_up_index, .. }
+                | MissingState::DedupRecords { catch_up_index },
+            ) => *catch_up_index,
+            _ => 0,
+        };
+        let catch_up_index = previous_index.max(page.catch_up_index);
+        transfer.failed_attempts = 0;
+        transfer.missing = Some(transfer.missing_after_page(page.next, catch_up_index));
+        // Hold back later entries, because the applied state must not be newer than the next page.
+        transfer.apply_limit = match transfer.missing {
+            Some(MissingState::Entries { .. }) => Index::MAX,
+            _ => applied.max(transfer.submitted_index),
+        };
+        let released = transfer.release(transfer.apply_limit);
+        (page.dedup_records.iter()).for_each(|record| self.dedup_usage.add(record));
+        let update = SnapshotUpdate {
+            state,
+            deleted_keys: Vec::new(),
+            items: page.items,
+            dedup_records: page.dedup_records,
+            change_records: page.change_records,
+            tracked_tables,
+            missing: transfer.missing.clone(),
+        };
+        self.commit_snapshot_update(ctx, update, raft_write_id);
+        self.queue_for_apply(released);
+    }
+
+    /// Queues a store commit for a snapshot update, ordered after all earlier changes.
+    fn commit_snapshot_update(
+        &mut self,
+        ctx: &mut GroupContext,
+        update: SnapshotUpdate,
+        raft_write_id: Option<u64>,
+    ) {
+        self.flush_commit(ctx);
+        let step = (ctx.rng)();
+        if let Some(transfer) = &mut self.snapshot {
+            transfer.step = SnapshotStep::AwaitingStore(step);
+        }
+        let mut batch = PendingCommit::new(self.id);
+        batch.snapshot_step_id = step;
+        batch.commit.snapshot_update = Some(Box::new(update));
+        batch.commit.can_defer_sync = false;
+        batch.raft_write_id = raft_write_id;
+        self.pending_commit = Some(batch);
+    }
+
+    /// Continues or completes the transfer after the store has committed a snapshot update.
+    pub fn on_snapshot_update_stored(&mut self, ctx: &mut GroupContext, step: u64) {
+        let transfer = self.snapshot.as_mut();
+        let Some(transfer) =
+            transfer.filter(|transfer| transfer.step == SnapshotStep::AwaitingStore(step))
+        else {
+            return;
+        };
+        transfer.pause(ctx, 0);
+        if self.is_leaving {
+            ctx.active_snapshots.remove(&self.id);
+            ctx.left_groups.push(self.id);
+        } else if transfer.missing.is_none() {
+            ctx.active_snapshots.remove(&self.id);
+            let buffered = transfer.release(Index::MAX);
+            self.snapshot = None;
+            self.queue_for_apply(buffered);
+            let now_ms = ctx.now_ms();
+            self.raft.set_has_full_state(now_ms, true, &mut self.actions);
+            if self.raft.can_serve() {
+                self.on_became_leader(ctx);
+            }
+        } else {
+            self.advance_snapshot(ctx);
+        }
+    }
+}

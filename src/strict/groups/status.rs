@@ -1,0 +1,356 @@
+//! Replication status for operators: which partitions are under-replicated or unavailable.
+//!
+//! The status is computed on demand from the replica reports of all nodes, so it has no cost until
+//! it is requested.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::super::entry::{Command, Index, Member, Membership, Term};
+use super::super::id::{NodeId, Partition};
+use super::super::storage::StoredGroup;
+use super::super::well_formed::{MAX_MEMBERS, in_range};
+use super::RaftGroups;
+use super::bootstrap::{BootstrapMessage, OutgoingMessages};
+use super::group::RaftGroup;
+
+/// How long a status check waits for live peers, in milliseconds. They respond from memory.
+const STATUS_TIMEOUT_MS: u64 = 1_000;
+
+/// How long a group counts as leaderless after a request timed out waiting for a leader, in
+/// milliseconds. Clients retry sooner.
+const LEADERLESS_WINDOW_MS: u64 = 60_000;
+
+/// The state of one member's replica of a group, as reported to other nodes.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
+pub(in super::super) struct ReplicaReport {
+    pub group: Partition,
+    /// The term and index of the replica's last log entry.
+    pub last_log: (Term, Index),
+    /// The voters in the replica's latest membership.
+    pub voters: Vec<Member>,
+    pub outgoing_voters: Vec<Member>,
+    /// The log-only members in the replica's latest membership.
+    pub witnesses: Vec<Member>,
+    /// True if the replica has all items.
+    pub has_full_state: bool,
+}
+
+/// A partition whose Raft group has fewer full replicas than the layout requires.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct UnderReplicated {
+    pub partition: Partition,
+    /// True if enough members are up to serve reads and writes.
+    pub is_available: bool,
+    /// The unreachable nodes that should hold a replica.
+    pub down_nodes: Vec<NodeId>,
+    /// The reachable nodes without a full replica: they are receiving a snapshot or have lost their
+    /// data.
+    pub incomplete_nodes: Vec<NodeId>,
+}
+
+/// The state of the running status check, and the result of the last one.
+#[derive(Debug, Default)]
+pub(super) struct StatusChecks {
+    /// The id of the most recently started status check.
+    last_started: u64,
+    last_finished: u64,
+    deadline_ms: u64,
+    pending_nodes: BTreeSet<NodeId>,
+    reports_by_member: BTreeMap<Member, Vec<ReplicaReport>>,
+    under_replicated: Vec<UnderReplicated>,
+}
+
+impl ReplicaReport {
+    /// Returns true if the log position and the membership are within bounds.
+    pub(super) fn is_well_formed(&self) -> bool {
+        let lists = [&self.voters, &self.outgoing_voters, &self.witnesses];
+        in_range(&[self.last_log.0, self.last_log.1])
+            && lists.iter().all(|list| list.len() <= MAX_MEMBERS)
+    }
+
+    fn from_group(group: &RaftGroup) -> Self {
+        let (index, term) = group.raft.last_log();
+        let members = group.raft.members();
+        ReplicaReport {
+            group: group.id,
+            last_log: (term, index),
+            voters: members.voters.clone(),
+            outgoing_voters: members.outgoing_voters.clone(),
+            witnesses: members.witnesses.clone(),
+            has_full_state: group.has_full_state(),
+        }
+    }
+
+    fn from_stored(stored: &StoredGroup) -> Self {
+        let (index, term) = stored
+            .unapplied_entries
+            .last()
+            .map_or(stored.applied, |entry| (entry.index, entry.term));
+        let members = newest_members(stored);
+        ReplicaReport {
+            group: stored.group,
+            last_log: (term, index),
+            voters: members.voters.clone(),
+            outgoing_voters: members.outgoing_voters.clone(),
+            witnesses: members.witnesses.clone(),
+            has_full_state: stored.missing.is_none(),
+        }
+    }
+
+    /// Returns true if the member is a voter, and during joint consensus a voter in both
+    /// configurations.
+    fn is_full_voter(&self, member: &Member) -> bool {
+        let is_outgoing_voter =
+            self.outgoing_voters.is_empty() || self.outgoing_voters.contains(member);
+        self.voters.contains(member) && is_outgoing_voter
+    }
+
+    /// Returns true if the members that satisfy `is_present` form a quorum.
+    fn has_quorum(&self, is_present: impl Fn(&Member) -> bool) -> bool {
+        is_quorum(&self.voters, &self.outgoing_voters, is_present)
+    }
+}
+
+/// Returns the latest membership in a stored group's log.
+fn newest_members(stored: &StoredGroup) -> &Membership {
+    let changes = stored.unapplied_entries.iter().rev();
+    let mut changes = changes.filter_map(|entry| match &entry.command {
+        Command::SetMembership(members) => Some(members),
+        _ => None,
+    });
+    changes.next().unwrap_or(&stored.members)
+}
+
+fn is_quorum(
+    voters: &[Member],
+    outgoing_voters: &[Member],
+    is_present: impl Fn(&Member) -> bool,
+) -> bool {
+    let has_majority = |voters: &[Member]| {
+        let present = voters.iter().filter(|voter| is_present(voter));
+        present.count() * 2 > voters.len()
+    };
+    has_majority(voters) && (outgoing_voters.is_empty() || has_majority(outgoing_voters))
+}
+
+/// A member and its report for one group.
+type ReportedReplica<'h> = (&'h Member, &'h ReplicaReport);
+
+/// Returns the members that reported a replica of the group, with their reports.
+pub(super) fn replicas_of(
+    group: Partition,
+    reports_by_member: &BTreeMap<Member, Vec<ReplicaReport>>,
+) -> Vec<ReportedReplica<'_>> {
+    let find_report = |(member, reports): (_, &'_ Vec<ReplicaReport>)| {
+        let position = reports.binary_search_by_key(&group, |report| report.group);
+        position.ok().map(|position| (member, position))
+    };
+    let replicas = reports_by_member.iter().filter_map(find_report);
+    replicas.map(|(member, position)| (member, &reports_by_member[member][position])).collect()
+}
+
+fn newest_report<'h>(replicas: &[ReportedReplica<'h>]) -> Option<&'h ReplicaReport> {
+    let reports = replicas.iter().map(|(_, report)| *report);
+    reports.max_by_key(|report| report.last_log)
+}
+
+/// Returns the memberships that could be in effect after another failure: the latest one if a
+/// quorum has it, and otherwise every reported one.
+fn possible_memberships<'h>(replicas: &[ReportedReplica<'h>]) -> Vec<&'h ReplicaReport> {
+    let Some(newest) = newest_report(replicas) else {
+        return Vec::new();
+    };
+    let is_same = |view: &ReplicaReport| {
+        view.voters == newest.voters && view.outgoing_voters == newest.outgoing_voters
+    };
+    let has_newest =
+        |member: &Member| replicas.iter().any(|(other, view)| *other == member && is_same(view));
+    if newest.has_quorum(has_newest) {
+        return vec![newest];
+    }
+    let views = replicas.iter().map(|(_, view)| *view);
+    views.filter(|view| !view.voters.is_empty()).collect()
+}
+
+/// Returns true if these replicas form a quorum and at least one has full state.
+pub(super) fn is_group_available(replicas: &[ReportedReplica<'_>]) -> bool {
+    let is_present = |member: &Member| replicas.iter().any(|(other, _)| *other == member);
+    let has_items = replicas.iter().any(|(_, report)| report.has_full_state);
+    has_items && newest_report(replicas).is_some_and(|newest| newest.has_quorum(is_present))
+}
+
+/// Compares a partition's reported replicas with its primaries. Returns `None` if it is fully
+/// replicated. `initial_nodes` held the partition at bootstrap.
+fn assess_partition(
+    partition: Partition,
+    primaries: &[NodeId],
+    initial_nodes: impl Iterator<Item = NodeId>,
+    reports_by_member: &BTreeMap<Member, Vec<ReplicaReport>>,
+) -> Option<UnderReplicated> {
+    let replicas = replicas_of(partition, reports_by_member);
+    let newest = newest_report(&replicas);
+    let is_available = is_group_available(&replicas);
+    let voters = newest.map_or(&[][..], |newest| &newest.voters);
+    // A replica rebuilt after a disk loss counts only once its member is a voter in every possible
+    // membership.
+    let views = possible_memberships(&replicas);
+    let is_full_voter = |member: &Member| views.iter().all(|view| view.is_full_voter(member));
+    let has_replica = |node: &NodeId| {
+        let mut replicas = replicas.iter().filter(|(_, report)| report.has_full_state);
+        replicas.any(|(member, _)| member.node == *node && is_full_voter(member))
+    };
+    let replica_count = voters.iter().filter(|voter| has_replica(&voter.node)).count();
+    if is_available && replica_count >= primaries.len() {
+        return None;
+    }
+    let missing_nodes: BTreeSet<NodeId> = match newest {
+        _ if is_available => primaries.iter().copied().collect(),
+        Some(newest) => {
+            let members = newest.voters.iter().chain(&newest.outgoing_voters);
+            members.map(|member| member.node).collect()
+        }
+        None => initial_nodes.chain(primaries.iter().copied()).collect(),
+    };
+    let has_reported = |node: &NodeId| reports_by_member.keys().any(|member| member.node == *node);
+    // A witness is not expected to have items.
+    let witnesses = newest.map_or(&[][..], |newest| &newest.witnesses);
+    let is_witness =
+        |node: &NodeId| witnesses.iter().any(|witness| witness.node == *node) && has_reported(node);
+    let missing_nodes = missing_nodes.into_iter();
+    let missing_nodes = missing_nodes.filter(|node| !has_replica(node) && !is_witness(node));
+    let (incomplete_nodes, down_nodes) = missing_nodes.partition(has_reported);
+    Some(UnderReplicated { partition, is_available, down_nodes, incomplete_nodes })
+}
+
+impl RaftGroups {
+    /// Returns a report for each local replica, sorted by partition.
+    pub(super) fn replica_reports(&self) -> Vec<ReplicaReport> {
+        let groups = self.groups.values();
+        let running = groups.filter(|group| !group.is_leaving && !group.raft.is_removed());
+        let dormant = self.dormant_groups.values().map(ReplicaReport::from_stored);
+        // Cloned replicas report no voters, so that they never form a quorum.
+        let cloned = self.cloned_groups.values().map(|stored| ReplicaReport {
+            voters: Vec::new(),
+            outgoing_voters: Vec::new(),
+            ..ReplicaReport::from_stored(stored)
+        });
+        let reports = running.map(ReplicaReport::from_group).chain(dormant);
+        let mut reports: Vec<ReplicaReport> = reports.chain(cloned).collect();
+        reports.sort_unstable_by_key(|report| report.group);
+        reports
+    }
+
+    /// Requests replica reports from all live peers, unless a status check is already running.
+    pub(super) fn start_status_check(&mut self) {
+        if self.status_checks.last_started > self.status_checks.last_finished {
+            return;
+        }
+        let me = self.ctx.me.node;
+        let nodes = self.bootstrap.target_layout().nodes.iter();
+        let others = nodes.filter(|node| **node != me && !self.ctx.down_nodes.contains(node));
+        self.status_checks.pending_nodes = others.copied().collect();
+        self.status_checks.last_started += 1;
+        self.status_checks.deadline_ms = self.ctx.now_ms() + STATUS_TIMEOUT_MS;
+        self.status_checks.reports_by_member.clear();
+        let check_id = self.status_checks.last_started;
+        let request_for = |node: &NodeId| (*node, BootstrapMessage::StatusRequest { check_id });
+        let messages: OutgoingMessages =
+            self.status_checks.pending_nodes.iter().map(request_for).collect();
+        self.ctx.send_bootstrap_messages(messages);
+        self.try_finish_status_check();
+    }
+
+    /// Responds to a peer's status request with the local replica reports.
+    pub(super) fn on_status_request(&mut self, from: NodeId, check_id: u64) {
+        let response = BootstrapMessage::StatusResponse {
+            check_id,
+            bootstrap_id: self.ctx.bootstrap_id,
+            store_id: self.ctx.me.store_id,
+            reports: self.replica_reports(),
+        };
+        self.ctx.send_bootstrap_messages(vec![(from, response)]);
+    }
+
+    /// Records a peer's replica reports for the running status check.
+    pub(super) fn on_status_response(
+        &mut self,
+        from: Member,
+        check_id: u64,
+        reports: Vec<ReplicaReport>,
+    ) {
+        if check_id == self.status_checks.last_started
+            && self.status_checks.pending_nodes.remove(&from.node)
+        {
+            self.status_checks.reports_by_member.insert(from, reports);
+            self.try_finish_status_check();
+        }
+    }
+
+    /// Completes the status check once all live peers have responded or the deadline has passed.
+    pub(super) fn try_finish_status_check(&mut self) {
+        let checks = &mut self.status_checks;
+        let down = &self.ctx.down_nodes;
+        let has_timed_out = self.ctx.now.monotonic_ms >= checks.deadline_ms;
+        let is_complete =
+            has_timed_out || checks.pending_nodes.iter().all(|node| down.contains(node));
+        if checks.last_started == checks.last_finished || !is_complete {
+            return;
+        }
+        let mut reports_by_member = std::mem::take(&mut self.status_checks.reports_by_member);
+        reports_by_member.insert(self.ctx.me, self.replica_reports());
+        let decision = self.bootstrap.decision();
+        let under_replicated = self.bootstrap.target_layout().primaries.iter();
+        let under_replicated = under_replicated.filter_map(|(partition, primaries)| {
+            let initial_nodes = decision.into_iter();
+            let initial_nodes = initial_nodes.flat_map(|decision| decision.members(*partition));
+            let initial_nodes = initial_nodes.map(|member| member.node);
+            assess_partition(*partition, primaries, initial_nodes, &reports_by_member)
+        });
+        self.status_checks.under_replicated = under_replicated.collect();
+        self.status_checks.last_finished = self.status_checks.last_started;
+    }
+
+    /// Returns the id of the status check that [`Event::CheckStatus`](super::Event::CheckStatus)
+    /// started or joined.
+    pub fn last_status_check(&self) -> u64 {
+        self.status_checks.last_started
+    }
+
+    /// Returns the under-replicated partitions found by this status check or a later one, or `None`
+    /// while it is running.
+    pub fn under_replicated(&self, check_id: u64) -> Option<&[UnderReplicated]> {
+        (self.status_checks.last_finished >= check_id)
+            .then_some(&self.status_checks.under_replicated[..])
+    }
+
+    /// Counts this node's unavailable groups: those without a live quorum, or in which a request
+    /// recently timed out waiting for a leader. An idle group with a quorum does not count, since
+    /// it elects a leader on demand.
+    pub fn leaderless_group_count(&self) -> usize {
+        let (me, down) = (self.ctx.me, &self.ctx.down_nodes);
+        let is_up = |member: &Member| match member.node == me.node {
+            true => *member == me,
+            false => !down.contains(&member.node) && self.has_current_store_id(member),
+        };
+        let is_stuck = |group: &RaftGroup| {
+            let members = group.raft.members();
+            let is_recent =
+                |timed_out_ms: u64| self.ctx.now_ms() < timed_out_ms + LEADERLESS_WINDOW_MS;
+            let had_request_timeout =
+                group.last_leaderless_ms.is_some_and(is_recent) && group.raft.leader().is_none();
+            had_request_timeout || !is_quorum(&members.voters, &members.outgoing_voters, is_up)
+        };
+        let running = self.groups.values();
+        let running = running.filter(|group| {
+            let is_member = !group.is_leaving && !group.raft.is_removed();
+            is_member && !group.raft.members().voters.is_empty()
+        });
+        let dormant = self.dormant_groups.values().map(newest_members);
+        let dormant = dormant.filter(|members| !members.voters.is_empty());
+        let stuck =
+            dormant.filter(|members| !is_quorum(&members.voters, &members.outgoing_voters, is_up));
+        running.filter(|group| is_stuck(group)).count() + stuck.count()
+    }
+}

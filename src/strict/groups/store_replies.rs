@@ -1,0 +1,268 @@
+//! Dispatches store replies to the code that requested them.
+
+use super::super::entry::Index;
+use super::super::id::{ItemKey, NodeId, Partition};
+use super::super::request::{Item, ItemAfterChange, Rejection, Response, Version};
+use super::super::storage::StrictStoreReply;
+use super::super::transactions::intent;
+use super::context::{GroupContext, Job, PendingRequest};
+use super::messages::SnapshotMessage;
+use super::{MemberReply, RaftGroups, row_repair};
+
+impl Job {
+    /// Returns the group if this job reads items for a client, and `None` otherwise.
+    fn client_read_group(&self) -> Option<Partition> {
+        match self {
+            Job::Get { pending, .. }
+            | Job::Scan { pending, .. }
+            | Job::ReadChanges { pending, .. }
+            | Job::ReadForWrite { pending, .. }
+            | Job::StaleRead(pending) => Some(pending.request.partition),
+            Job::ReadTransactionPart { group, .. } => Some(*group),
+            _ => None,
+        }
+    }
+
+    /// Returns the reply to use when a job hits corrupt data other than item rows.
+    fn reply_for_corruption(&self, reason: String) -> Result<StrictStoreReply, String> {
+        match self {
+            // Treat corrupt log entries as compacted, so that the follower gets a snapshot.
+            Job::FetchEntries { .. } => Ok(StrictStoreReply::Entries(Vec::new())),
+            Job::ReadOutbox { .. } => Ok(StrictStoreReply::Unreadable(reason)),
+            _ => Err(reason),
+        }
+    }
+
+    /// Returns true if the job reads item rows, which can be repaired from other replicas.
+    fn reads_rows(&self) -> bool {
+        let is_for_member =
+            matches!(self, Job::ReadSnapshotPage { .. } | Job::ReadRowForPeer { .. });
+        is_for_member || self.client_read_group().is_some()
+    }
+}
+
+/// Returns mutable references to all items in a store reply.
+fn items_in_reply(reply: &mut StrictStoreReply) -> Vec<&mut Item> {
+    match reply {
+        StrictStoreReply::Item { item, .. } => item.iter_mut().collect(),
+        StrictStoreReply::ScanPage(page) => page.items.iter_mut().map(|(_, item)| item).collect(),
+        StrictStoreReply::Changes(Some(batch)) => {
+            let changes = batch.changes.iter_mut();
+            let items = changes.filter_map(|change| match &mut change.new_state {
+                ItemAfterChange::Item(item) => Some(&mut **item),
+                _ => None,
+            });
+            items.collect()
+        }
+        _ => Vec::new(),
+    }
+}
+
+impl RaftGroups {
+    /// Handles a store reply: raises item versions in forcibly reconfigured groups, diverts
+    /// corruption to row repair, and dispatches the rest.
+    pub(super) fn on_store_reply(
+        &mut self,
+        job_id: u64,
+        mut reply: Result<StrictStoreReply, String>,
+    ) {
+        let Some(job) = self.ctx.jobs.remove(&job_id) else {
+            return;
+        };
+        if let (Some(group), Ok(reply)) = (job.client_read_group(), &mut reply) {
+            let min_version = self.ctx.min_version(group);
+            if min_version > Version(0) {
+                let items = items_in_reply(reply).into_iter();
+                items.for_each(|item| intent::raise_versions(item, min_version));
+            }
+        }
+        let reply = match reply {
+            Ok(StrictStoreReply::Unreadable(reason)) if job.reads_rows() => {
+                return self.on_unreadable(job_id, job, reason);
+            }
+            Ok(StrictStoreReply::Unreadable(reason)) => job.reply_for_corruption(reason),
+            reply => reply,
+        };
+        self.on_job_done(job_id, job, reply);
+    }
+
+    /// Dispatches a store reply to the handler of its job.
+    fn on_job_done(&mut self, id: u64, job: Job, reply: Result<StrictStoreReply, String>) {
+        match job {
+            Job::Get { .. }
+            | Job::Scan { .. }
+            | Job::ReadChanges { .. }
+            | Job::ReadForWrite { .. }
+            | Job::StaleRead(_) => self.on_client_read(id, job, reply),
+            Job::ReadTransactionPart { group, transaction, position } => {
+                self.with_group(group, |group, ctx| {
+                    group.on_transaction_part_read(ctx, (transaction, position), reply);
+                });
+            }
+            Job::ReloadGroups => self.on_groups_reloaded(reply),
+            Job::ResetGroup(partition) => self.on_reset_committed(partition, reply),
+            Job::SaveBootstrap(messages) => self.on_bootstrap_persisted(messages, reply),
+            Job::Commit(partition, batch) => {
+                self.with_group(partition, |group, ctx| {
+                    group.on_store_commit(ctx, batch, reply);
+                });
+            }
+            Job::ListKeysToDelete(group, step) => {
+                self.with_group(group, |group, ctx| group.on_keys_to_delete(ctx, step, reply));
+            }
+            // The replica was discarded during the read, so the receiver would mistake missing
+            // items for deleted ones.
+            Job::ReadSnapshotPage { group, .. } if !self.has_full_state(group) => {}
+            Job::ReadSnapshotPage { group, to, rpc_id: id } => {
+                on_page_read(&mut self.ctx, (group, to, id), reply);
+            }
+            Job::ReadRowForPeer { group, to, .. } => {
+                let reply = reply.ok().filter(|_| self.has_full_state(group));
+                row_repair::on_row_read(&mut self.ctx, group, to, reply);
+            }
+            Job::FindCorruptRows(partition, step) => {
+                self.with_group(partition, |group, ctx| {
+                    group.on_corruption_scan(ctx, step, reply);
+                });
+            }
+            Job::WriteRepairedRow(partition, step) => {
+                self.with_group(partition, |group, ctx| group.on_row_repaired(ctx, step));
+            }
+            Job::Join(partition) => self.on_joined(partition, reply.is_ok()),
+            Job::ScanDroppedTable { group, epoch, table, pending } => {
+                self.with_group(group, |group, ctx| {
+                    group.on_dropped_table_scanned(ctx, id, (epoch, table, pending), reply);
+                });
+            }
+            Job::CollectGarbage => self.on_garbage_collected(reply),
+            Job::FindExpired => self.on_expiries_read(reply),
+            Job::Scrub(partition) => self.on_scrubbed(partition, reply),
+            Job::Audit(partition, id) => self.on_audit_page_read((partition, id), reply),
+            // These jobs are not store requests and complete through other events.
+            Job::RunOperation { .. } | Job::InternalRequest(..) => {}
+            Job::FetchEntries { group, from } => self.on_entries(group, from, reply),
+            Job::ReadOutbox { group, epoch } => {
+                self.with_group(group, |group, ctx| {
+                    group.on_outbox_page_read(ctx, (id, epoch), reply);
+                });
+            }
+        }
+    }
+
+    /// Passes log entries read from the store to Raft. After a failed read, the leader retries on
+    /// its own.
+    fn on_entries(
+        &mut self,
+        group: Partition,
+        from: Index,
+        reply: Result<StrictStoreReply, String>,
+    ) {
+        if let Ok(StrictStoreReply::Entries(entries)) = reply {
+            self.with_group(group, |group, ctx| {
+                group.with_raft(ctx, |raft, now_ms, actions| {
+                    raft.on_entries(now_ms, from, entries, actions);
+                });
+            });
+        }
+    }
+
+    /// Starts a row repair after a job has hit locally corrupt data.
+    fn on_unreadable(&mut self, job_id: u64, job: Job, reason: String) {
+        let (partition, pending) = match job {
+            Job::Get { pending, .. }
+            | Job::Scan { pending, .. }
+            | Job::ReadChanges { pending, .. }
+            | Job::ReadForWrite { pending, .. } => (pending.request.partition, pending),
+            Job::StaleRead(pending) => return self.on_unreadable_stale_read(&pending, reason),
+            Job::ReadRowForPeer { group, key, to } => {
+                row_repair::on_row_read(&mut self.ctx, group, to, None);
+                return self.on_corruption(group, Some(&key));
+            }
+            Job::ReadSnapshotPage { group, .. } => return self.on_corruption(group, None),
+            _ => return,
+        };
+        self.with_group(partition, |group, ctx| {
+            group.overlay.end_read(job_id);
+            group.on_unreadable(ctx, pending, reason);
+            group.execute_actions(ctx);
+        });
+    }
+
+    fn has_full_state(&self, group: Partition) -> bool {
+        self.groups.get(&group).is_some_and(|group| group.has_full_state())
+    }
+
+    /// Handles a stale read of a corrupt row. The sender is asked to retry while a repair is
+    /// expected, and gets an error otherwise.
+    fn on_unreadable_stale_read(&mut self, pending: &PendingRequest, reason: String) {
+        let (partition, key) = (pending.request.partition, &pending.request.key);
+        self.on_corruption(partition, Some(key));
+        let group = self.groups.get(&partition);
+        let reply = match group.is_some_and(|group| group.expects_repair(&self.ctx, Some(key))) {
+            true => MemberReply::NotLeader { leader: None, may_have_applied: false },
+            false => MemberReply::Response(Response::Rejected(Rejection::Storage(reason))),
+        };
+        self.ctx.reply(pending.sender, reply);
+    }
+
+    pub(super) fn on_corruption(&mut self, partition: Partition, key: Option<&ItemKey>) {
+        self.with_group(partition, |group, ctx| {
+            group.on_corruption(ctx, key);
+            group.execute_actions(ctx);
+        });
+    }
+
+    /// Dispatches the store's reply for a client request.
+    fn on_client_read(&mut self, job_id: u64, job: Job, reply: Result<StrictStoreReply, String>) {
+        match job {
+            Job::Get { epoch, round, pending } => {
+                self.with_group(pending.request.partition, |group, ctx| {
+                    group.on_item_read(ctx, job_id, (epoch, round, pending), reply);
+                });
+            }
+            Job::Scan { epoch, round, pending, committed_txns } => {
+                self.with_group(pending.request.partition, |group, ctx| {
+                    let scan_state = (epoch, round, pending, committed_txns);
+                    group.on_scan_read(ctx, job_id, scan_state, reply);
+                });
+            }
+            Job::ReadChanges { epoch, pending } => {
+                self.with_group(pending.request.partition, |group, ctx| {
+                    group.on_changes_read(ctx, job_id, (epoch, pending), reply);
+                });
+            }
+            Job::ReadForWrite { epoch, pending } => {
+                self.with_group(pending.request.partition, |group, ctx| {
+                    group.on_write_state_read(ctx, job_id, (epoch, pending), reply);
+                });
+            }
+            Job::StaleRead(pending) => {
+                let response = match reply {
+                    Ok(reply) => Response::Item(intent::ignore_intent(reply.into_item().0)),
+                    Err(error) => Response::Rejected(Rejection::Storage(error)),
+                };
+                self.ctx.respond(pending.sender, response);
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Sends a page read from the store to the member that requested it.
+fn on_page_read(
+    ctx: &mut GroupContext,
+    (group, to, rpc_id): (Partition, NodeId, u64),
+    reply: Result<StrictStoreReply, String>,
+) {
+    match reply {
+        Ok(StrictStoreReply::SnapshotPage(page)) => {
+            ctx.message(to, group, SnapshotMessage::PageResponse { rpc_id, page })
+        }
+        Ok(_) => {}
+        // The requester times out and tries another replica.
+        Err(error) => ctx.log_fault(format!(
+            "failed to read a snapshot page of partition {} for node {to}: {error}",
+            group.0
+        )),
+    }
+}

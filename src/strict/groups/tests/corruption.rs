@@ -1,0 +1,169 @@
+//! Tests that corrupt rows are repaired from other replicas, transparently to clients.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::super::super::id::{ItemKey, Partition};
+use super::super::super::planted_bugs::PlantedBug;
+use super::super::super::range::KeyRange;
+use super::super::super::request::{RangeScan, Rejection, RequestKind, Response, ScanProjection};
+use super::clients::key;
+use super::outages::{call_node, is_leader, is_success, put, three_node_cluster, value};
+use super::test_cluster::{SimulationConfig, TestCluster};
+use super::{assert_detected, run_simulation};
+use crate::tests::seeded_tests;
+
+impl TestCluster {
+    /// Corrupts random rows on one node, but only rows that are intact on all replicas.
+    pub fn corrupt_random_rows(&mut self, node: usize) {
+        for number in 0..self.config.keys {
+            let (group, key) = (Partition(number % self.config.partitions), key(number));
+            let lacks_intact_row = |node: &super::test_cluster::SimulatedNode| {
+                let replica = node.store.groups.get(&group);
+                replica.is_some_and(|replica| {
+                    replica.corrupt_keys.contains(&key) || replica.missing.is_some()
+                })
+            };
+            if self.nodes.iter().any(lacks_intact_row) || self.rng.chance(500) {
+                continue;
+            }
+            self.corrupt_row(node, group, &key);
+        }
+    }
+
+    fn corrupt_row(&mut self, node: usize, group: Partition, key: &ItemKey) {
+        self.log_trace(|| format!("{key:?} is corrupted on node {node}"));
+        let replica = self.nodes[node].store.groups.get_mut(&group);
+        if let Some(replica) = replica.filter(|replica| replica.items.contains_key(key)) {
+            replica.corrupt_keys.insert(key.clone());
+        }
+    }
+}
+
+/// Returns true if the node has no corrupt rows.
+fn is_intact(cluster: &TestCluster, node: usize) -> bool {
+    let mut replicas = cluster.nodes[node].store.groups.values();
+    replicas.all(|replica| replica.corrupt_keys.is_empty())
+}
+
+const GROUP: Partition = Partition(0);
+
+#[test]
+fn leader_repairs_corrupt_row_before_responding() {
+    let mut cluster = three_node_cluster();
+    let scan = RequestKind::Scan(RangeScan {
+        range: KeyRange::default(),
+        reverse: false,
+        limit: 10,
+        max_bytes: 10_000,
+        projection: ScanProjection::Values,
+        background: false,
+    });
+    for request in [RequestKind::Get, scan, put("second")] {
+        // Wait first, because corruption that recurs right after a repair is treated as a corrupt
+        // file.
+        cluster.run_until(cluster.now_ms + 15_000);
+        cluster.corrupt_row(0, GROUP, &key(0));
+        let before_ms = cluster.now_ms;
+        match call_node(&mut cluster, 1, &request, 5_000) {
+            Response::Item(item) => assert_eq!(item.map(|item| item.value), Some("first".into())),
+            Response::ScanPage(page) => assert_eq!(page.items.len(), 1),
+            other => assert!(is_success(&other), "{other:?}"),
+        }
+        assert!(cluster.now_ms < before_ms + 300, "{request:?}");
+        cluster.run_until(cluster.now_ms + 100);
+        assert!(is_intact(&cluster, 0) && is_leader(&cluster, 0), "{request:?}");
+    }
+}
+
+#[test]
+fn follower_repairs_corrupt_row_on_stale_read() {
+    let mut cluster = three_node_cluster();
+    cluster.run_until(cluster.now_ms + 1_000);
+    cluster.corrupt_row(2, GROUP, &key(0));
+    let stale = call_node(&mut cluster, 2, &RequestKind::GetStale, 1_000);
+    assert_eq!(value(stale), Some(Bytes::from_static(b"first")));
+    assert!(is_intact(&cluster, 2));
+}
+
+#[test]
+fn scrub_repairs_row_that_no_client_reads() {
+    let mut cluster = three_node_cluster();
+    cluster.run_until(cluster.now_ms + 10_000);
+    for node in 0..3 {
+        cluster.corrupt_row(node, GROUP, &key(0));
+        assert!(!is_intact(&cluster, node));
+        cluster.run_until(cluster.now_ms + 30_000);
+        assert!(is_intact(&cluster, node), "node {node}");
+    }
+    let read = call_node(&mut cluster, 1, &RequestKind::Get, 1_000);
+    assert_eq!(value(read), Some(Bytes::from_static(b"first")));
+}
+
+#[test]
+fn two_corrupt_replicas_repair_each_other() {
+    let mut cluster = three_node_cluster();
+    cluster.run_until(cluster.now_ms + 1_000);
+    for number in 1..4 {
+        let other = key(number);
+        let replicas = cluster.nodes.iter_mut();
+        let replicas =
+            replicas.map(|node| node.store.groups.get_mut(&GROUP).expect("the node has a replica"));
+        for replica in replicas {
+            let item = replica.items[&key(0)].clone();
+            replica.items.insert(other.clone(), item);
+        }
+    }
+    cluster.crash(2);
+    cluster.corrupt_row(0, GROUP, &key(0));
+    cluster.corrupt_row(0, GROUP, &key(1));
+    cluster.corrupt_row(1, GROUP, &key(2));
+    cluster.corrupt_row(1, GROUP, &key(3));
+    for node in [0, 1] {
+        let stale = call_node(&mut cluster, node, &RequestKind::GetStale, 1_000);
+        assert_eq!(value(stale), Some(Bytes::from_static(b"first")));
+    }
+    cluster.run_until(cluster.now_ms + 500);
+    assert!(is_intact(&cluster, 0), "one corrupt row triggers a full scan");
+    assert!(is_success(&call_node(&mut cluster, 1, &put("second"), 1_000)));
+}
+
+#[test]
+fn client_gets_error_when_all_replicas_are_corrupt() {
+    let mut cluster = three_node_cluster();
+    cluster.run_until(cluster.now_ms + 1_000);
+    for node in 0..3 {
+        cluster.corrupt_row(node, GROUP, &key(0));
+    }
+    let rejected = call_node(&mut cluster, 1, &RequestKind::Get, 20_000);
+    let is_storage_error = matches!(rejected, Response::Rejected(Rejection::Storage(_)));
+    assert!(is_storage_error, "{rejected:?}");
+    let written = call_node(&mut cluster, 1, &put("second"), 20_000);
+    assert!(!is_success(&written), "a write cannot be evaluated against a corrupt row");
+}
+
+/// Row corruption in addition to all other faults.
+const CORRUPTION_PLAN: SimulationConfig =
+    SimulationConfig { nodes: 3, corrupts_rows: true, ..SimulationConfig::WITH_FAULTS };
+
+fn history_is_linearizable_under_row_corruption(seeds: Range<u64>) {
+    for seed in seeds {
+        run_simulation(CORRUPTION_PLAN, seed, 6_000).unwrap_or_else(|error| panic!("{error}"));
+    }
+}
+seeded_tests!(history_is_linearizable_under_row_corruption, quick: 2, full: 20);
+
+#[test]
+fn late_row_repair_response_is_ignored() {
+    // With these seeds, the repair response arrives after a snapshot transfer has begun, and after
+    // a write.
+    history_is_linearizable_under_row_corruption(371..372);
+    history_is_linearizable_under_row_corruption(556..557);
+}
+
+#[test]
+#[ignore = "full tier"]
+fn detects_repair_with_stale_row() {
+    assert_detected(PlantedBug::RepairedWithStaleRow, CORRUPTION_PLAN, 200, 6_000);
+}

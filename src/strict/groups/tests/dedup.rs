@@ -1,0 +1,57 @@
+//! Tests of the size limit and expiry of the deduplication tables.
+
+use super::super::super::request::{Rejection, RequestKind, Response, StrictRequestId};
+use super::outages::{call_node, call_with_id, is_success, put, three_node_cluster};
+use super::test_cluster::TestCluster;
+
+#[test]
+fn oldest_dedup_records_expire_when_node_exceeds_limit() {
+    const MAX_DEDUP_BYTES: usize = 1_000;
+    let mut cluster = three_node_cluster();
+    // Node 2 is a follower, so it must ask the leader to expire the records.
+    let limited_node = cluster.nodes[2].groups.as_mut().expect("the node is running");
+    limited_node.max_dedup_bytes = MAX_DEDUP_BYTES;
+    let (old_id, recent_id) = (StrictRequestId([1; 16]), StrictRequestId([2; 16]));
+    assert!(is_success(&call_with_id(&mut cluster, 1, &put("old"), 1_000, (old_id, true))));
+    for _ in 0..20 {
+        assert!(is_success(&call_node(&mut cluster, 1, &put("other"), 1_000)));
+    }
+    cluster.run_until(cluster.now_ms + 20_000);
+    let response = call_with_id(&mut cluster, 1, &put("young"), 1_000, (recent_id, true));
+    assert!(is_success(&response), "{response:?}");
+    for node in 0..3 {
+        let retry = call_with_id(&mut cluster, node, &put("young"), 1_000, (recent_id, false));
+        assert_eq!(retry, response);
+        let retry = call_with_id(&mut cluster, node, &put("old"), 1_000, (old_id, false));
+        assert_eq!(retry, Response::Rejected(Rejection::DedupRecordExpired));
+    }
+    let replicas = cluster.nodes.iter().map(|node| &node.store.groups);
+    for replica in replicas.flat_map(|groups| groups.values()) {
+        assert!(replica.dedup_records.len() < 5, "{} are left", replica.dedup_records.len());
+    }
+}
+
+#[test]
+fn idle_group_expires_dedup_records_and_quiesces() {
+    const MINUTE_MS: u64 = 60_000;
+    let record_counts = |cluster: &TestCluster| -> Vec<usize> {
+        let replicas = cluster.nodes.iter().flat_map(|node| node.store.groups.values());
+        replicas.map(|replica| replica.dedup_records.len()).collect()
+    };
+    for restarts in [false, true] {
+        let mut cluster = three_node_cluster();
+        cluster.run_until(cluster.now_ms + 10 * MINUTE_MS);
+        if restarts {
+            (0..3).for_each(|node| cluster.crash(node));
+            (0..3).for_each(|node| cluster.start(node));
+            call_node(&mut cluster, 0, &RequestKind::Get, 10_000);
+        }
+        cluster.run_until(cluster.now_ms + MINUTE_MS / 2);
+        assert_eq!(record_counts(&cluster), [1; 3]);
+        cluster.run_until(cluster.now_ms + 3 * MINUTE_MS);
+        assert_eq!(record_counts(&cluster), [0; 3]);
+        let messages = cluster.message_count;
+        cluster.run_until(cluster.now_ms + 15 * MINUTE_MS);
+        assert_eq!(cluster.message_count, messages);
+    }
+}

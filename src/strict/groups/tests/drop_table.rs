@@ -1,0 +1,148 @@
+//! Tests of dropping tables and purging their data.
+
+use super::super::super::id::{ItemKey, TableId};
+use super::super::super::range::KeyRange;
+use super::super::super::request::{
+    ChangeQuery, ChangeQueryStart, RangeScan, RangeScanPage, Rejection, RequestKind, Response,
+    ScanProjection, StrictRequestId,
+};
+use super::outages::{call_with_key, is_success, put, three_node_cluster, value};
+use super::test_cluster::TestCluster;
+
+/// More items than one purge batch deletes.
+const ITEM_COUNT: u32 = 1_200;
+
+fn key(table: u64, number: u32) -> ItemKey {
+    ItemKey::new(TableId(table), &number.to_be_bytes(), None)
+}
+
+/// Sends a request with a fresh id for one item of a table, and waits for the response.
+fn kind(
+    cluster: &mut TestCluster,
+    node: usize,
+    (table, number): (u64, u32),
+    kind: &RequestKind,
+) -> Response {
+    let request_id = StrictRequestId(u128::from(cluster.rng.next_u64()).to_be_bytes());
+    call_with_key(cluster, node, (&key(table, number), kind), 5_000, (request_id, true))
+}
+
+/// Returns the number of items and change records of the table on each node.
+fn remaining_rows(cluster: &TestCluster, table: u64) -> [(usize, usize); 3] {
+    [0, 1, 2].map(|node| {
+        let mut replicas = cluster.nodes[node].store.groups.values();
+        let replica = replicas.next().expect("one group");
+        let items = replica.items.keys();
+        let items = items.filter(|key| key.table() == TableId(table));
+        let change_records = replica.change_records.to_vec();
+        let change_records =
+            change_records.iter().filter(|record| record.key.table() == TableId(table));
+        (items.count(), change_records.count())
+    })
+}
+
+/// Returns a three-node cluster with two tables. Change tracking is enabled for the first.
+fn populated_cluster() -> TestCluster {
+    let mut cluster = three_node_cluster();
+    let read_changes = RequestKind::ReadChanges(ChangeQuery {
+        start: ChangeQueryStart::Now,
+        limit: 1,
+        max_bytes: 1,
+    });
+    assert!(matches!(kind(&mut cluster, 0, (1, 0), &read_changes), Response::Changes(_)));
+    for number in 0..ITEM_COUNT {
+        assert!(is_success(&kind(&mut cluster, 0, (1, number), &put("old"))));
+    }
+    assert!(is_success(&kind(&mut cluster, 0, (2, 0), &put("other"))));
+    cluster.run_until(cluster.now_ms + 1_000);
+    assert_eq!(remaining_rows(&cluster, 1), [(ITEM_COUNT as usize, ITEM_COUNT as usize); 3]);
+    cluster
+}
+
+#[test]
+fn dropped_table_rejects_requests_and_is_purged() {
+    let mut cluster = populated_cluster();
+    assert!(is_success(&kind(&mut cluster, 1, (1, 0), &RequestKind::DropTable)));
+    let scan_request = RequestKind::Scan(RangeScan {
+        range: KeyRange::for_table(TableId(1)),
+        reverse: false,
+        limit: 10,
+        max_bytes: 1_000,
+        projection: ScanProjection::Values,
+        background: false,
+    });
+    let assert_table_dropped = |response: Response| {
+        assert_eq!(response, Response::Rejected(Rejection::TableDropped));
+    };
+    for node in 0..3 {
+        for request in [
+            &put("late"),
+            &RequestKind::Get,
+            &scan_request,
+            &RequestKind::Delete { condition: super::super::super::request::Condition::None },
+        ] {
+            assert_table_dropped(kind(&mut cluster, node, (1, 7), request));
+        }
+    }
+    // Crash the leader in the middle of the purge.
+    assert_ne!(remaining_rows(&cluster, 1)[1].0, 0, "there is more than one step");
+    cluster.crash(0);
+    assert_table_dropped(kind(&mut cluster, 1, (1, 7), &put("late")));
+    cluster.start(0);
+    cluster.run_until(cluster.now_ms + 3_000);
+    assert_eq!(remaining_rows(&cluster, 1), [(0, 0); 3]);
+    assert_eq!(remaining_rows(&cluster, 2), [(1, 0); 3]);
+    // A table recreated with the same name has a different id.
+    assert_eq!(value(kind(&mut cluster, 2, (3, 7), &RequestKind::Get)), None);
+    assert!(is_success(&kind(&mut cluster, 2, (3, 7), &put("new"))));
+    assert!(
+        is_success(&kind(&mut cluster, 0, (1, 0), &RequestKind::DropTable)),
+        "dropping is idempotent"
+    );
+
+    // The drop survives a restart of every node.
+    for node in 0..3 {
+        cluster.crash(node);
+        cluster.start(node);
+    }
+    assert_table_dropped(kind(&mut cluster, 2, (1, 7), &put("late")));
+    let Response::ScanPage(RangeScanPage { items, .. }) = kind(
+        &mut cluster,
+        0,
+        (2, 0),
+        &match scan_request {
+            RequestKind::Scan(scan) => {
+                RequestKind::Scan(RangeScan { range: KeyRange::for_table(TableId(2)), ..scan })
+            }
+            _ => unreachable!("the request is a scan"),
+        },
+    ) else {
+        panic!("not a list");
+    };
+    assert_eq!(items.len(), 1);
+}
+
+#[test]
+fn dedup_records_of_dropped_table_expire_after_retention() {
+    let mut cluster = populated_cluster();
+    assert!(is_success(&kind(&mut cluster, 1, (1, 0), &RequestKind::DropTable)));
+    let dedup_record_count = |cluster: &TestCluster| {
+        let replicas = cluster.nodes.iter().flat_map(|node| node.store.groups.values());
+        replicas.map(|replica| replica.dedup_records.len()).max()
+    };
+    cluster.run_until(cluster.now_ms + 10 * 60_000);
+    assert!(
+        dedup_record_count(&cluster) > Some(ITEM_COUNT as usize),
+        "records are retained for ten minutes"
+    );
+    // The records must still expire after a restart.
+    for node in 0..3 {
+        cluster.crash(node);
+        cluster.start(node);
+    }
+    cluster.run_until(cluster.now_ms + 3 * 60_000);
+    assert_eq!(dedup_record_count(&cluster), Some(0));
+    let messages = cluster.message_count;
+    cluster.run_until(cluster.now_ms + 60_000);
+    assert_eq!(cluster.message_count, messages, "nothing is left to do");
+}

@@ -1,0 +1,311 @@
+//! Tests of forced reconfiguration after the permanent loss of a majority, which must preserve all
+//! data that a survivor has.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::super::super::id::{ItemKey, Partition};
+use super::super::super::linearizability::RegisterResponse;
+use super::super::super::planted_bugs::PlantedBug;
+use super::super::super::request::{RequestKind, Response, Version, WriteOutcome};
+use super::super::Event;
+use super::outages::{call_node, is_success, put, three_node_cluster, value};
+use super::test_cluster::{START_TIME_US, SimulationConfig, TestCluster, id};
+use super::witness::write_all;
+use crate::tests::{assert_bug_detected, seeded_tests};
+
+/// Runs a forced reconfiguration from `node`. Returns the reset partitions, or `None` if it does
+/// not finish within 20 seconds.
+fn recover(cluster: &mut TestCluster, node: usize, lost: &[usize]) -> Option<Vec<Partition>> {
+    let lost_nodes = Some(lost.iter().copied().map(id).collect());
+    cluster.step(node, Event::Recover { lost_nodes });
+    (0..20_000).find_map(|_| {
+        cluster.run_until(cluster.now_ms + 1);
+        cluster.nodes[node].groups.as_ref()?.recovered_partitions()
+    })
+}
+
+fn version(response: &Response) -> u64 {
+    match response {
+        Response::Item(Some(item)) => item.version.0,
+        Response::Written { outcome: WriteOutcome::Done { version }, .. } => version.0,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn sole_survivor_serves_after_forced_reconfiguration() {
+    let mut cluster = three_node_cluster();
+    let before = version(&call_node(&mut cluster, 1, &RequestKind::Get, 1_000));
+    cluster.run_until(cluster.now_ms + 1_000);
+    // Commit one more write that the future survivor does not receive.
+    cluster.blocked_links.extend([(0, 1), (1, 0), (2, 1), (1, 2)]);
+    let lost = version(&call_node(&mut cluster, 0, &put("lost"), 1_000));
+    cluster.crash(0);
+    cluster.crash(2);
+    cluster.blocked_links.clear();
+    cluster.run_until(cluster.now_ms + 2_000);
+    assert!(!is_success(&call_node(&mut cluster, 1, &put("vain"), 1_000)));
+    let start_ms = cluster.now_ms;
+    let reset_partitions = recover(&mut cluster, 1, &[0, 2]).expect("recovery finishes");
+    println!("after {} ms", cluster.now_ms - start_ms);
+    assert_eq!(reset_partitions, [Partition(0)]);
+    let observed = call_node(&mut cluster, 1, &RequestKind::Get, 1_000);
+    assert!(version(&observed) > lost && lost > before);
+    assert_eq!(value(observed.clone()), Some(Bytes::from_static(b"first")));
+    let written = call_node(&mut cluster, 1, &put("second"), 1_000);
+    assert!(version(&written) > version(&observed));
+    // The reconfiguration and the new write must survive a restart.
+    cluster.crash(1);
+    cluster.start(1);
+    let read = call_node(&mut cluster, 1, &RequestKind::Get, 1_000);
+    assert_eq!(version(&read), version(&written));
+    assert_eq!(value(read), Some(Bytes::from_static(b"second")));
+    // The lost nodes return, and must not bring back their old state.
+    cluster.start(0);
+    cluster.start(2);
+    cluster.run_until(cluster.now_ms + 5_000);
+    for node in 0..3 {
+        let read = call_node(&mut cluster, node, &RequestKind::Get, 1_000);
+        assert_eq!(version(&read), version(&written), "at node {node}");
+    }
+    assert_eq!(recover(&mut cluster, 1, &[]), Some(Vec::new()), "no group needs another reset");
+}
+
+#[test]
+fn versions_after_recovery_exceed_restored_versions() {
+    const LATER_MS: u64 = 10 * 86_400_000;
+    let mut cluster = three_node_cluster();
+    let Response::Item(Some(mut item)) = call_node(&mut cluster, 1, &RequestKind::Get, 1_000)
+    else {
+        panic!("the item exists");
+    };
+    cluster.advance_wall_clocks(LATER_MS);
+    cluster.run_until(cluster.now_ms + 1_000);
+    // The backup comes from a cluster whose clocks are half an hour ahead.
+    item.version = Version(START_TIME_US + LATER_MS * 1_000 + 1_800_000_000);
+    let restore = RequestKind::Restore { item: Box::new(item), keeps_version: true };
+    let restored = version(&call_node(&mut cluster, 1, &restore, 1_000));
+    cluster.run_until(cluster.now_ms + 1_000);
+    cluster.crash(0);
+    cluster.crash(2);
+    cluster.run_until(cluster.now_ms + 2_000);
+    assert_eq!(recover(&mut cluster, 1, &[0, 2]), Some(vec![Partition(0)]));
+    let observed = version(&call_node(&mut cluster, 1, &RequestKind::Get, 1_000));
+    let written = version(&call_node(&mut cluster, 1, &put("next"), 1_000));
+    assert!(restored < observed && observed < written, "{restored}, {observed}, {written}");
+}
+
+#[test]
+fn recovery_waits_for_all_survivors() {
+    let plan = SimulationConfig { nodes: 5, partitions: 5, ..SimulationConfig::NO_FAULTS };
+    let mut cluster = TestCluster::new(plan, 1);
+    cluster.run_until(3_000);
+    for node in 0..3 {
+        cluster.crash(node);
+    }
+    assert_eq!(recover(&mut cluster, 3, &[0, 1]), None);
+    cluster.step(3, Event::Recover { lost_nodes: None });
+    assert_eq!(recover(&mut cluster, 4, &[0, 1]), None);
+    cluster.start(2);
+    let reset_partitions = recover(&mut cluster, 4, &[0, 1]);
+    // Partition n is placed on nodes n, n + 1 and n + 2, modulo 5.
+    assert_eq!(reset_partitions, Some(vec![Partition(0), Partition(4)]));
+}
+
+/// Returns all versions that clients have observed.
+fn versions(cluster: &TestCluster) -> Vec<u64> {
+    let histories = cluster.clients.histories.values().flatten();
+    let versions = histories.filter_map(|operation| match &operation.response.as_ref()?.1 {
+        RegisterResponse::Item(Some((version, _))) => Some(version.0),
+        RegisterResponse::Write(WriteOutcome::Done { version }) => Some(version.0),
+        _ => None,
+    });
+    versions.collect()
+}
+
+/// Returns the item values of the most up-to-date surviving replica of each group.
+fn freshest(cluster: &TestCluster, survivors: &[usize]) -> BTreeMap<ItemKey, Bytes> {
+    let mut values = BTreeMap::new();
+    for partition in 0..cluster.config.partitions {
+        let replicas = survivors.iter().map(|node| &cluster.nodes[*node].store.groups);
+        let replicas = replicas.filter_map(|groups| groups.get(&Partition(partition)));
+        let full_replicas = replicas.filter(|replica| replica.missing.is_none());
+        let freshest =
+            full_replicas.map(|replica| replica.replay_log()).max_by_key(|(last, _)| *last);
+        values.extend(freshest.map(|(_, items)| items).unwrap_or_default());
+    }
+    values
+}
+
+/// Isolates two of five nodes under load, loses the other three, and checks data, versions and
+/// availability after recovery.
+fn run_recovery(seed: u64) -> Result<(), String> {
+    let plan = SimulationConfig {
+        nodes: 5,
+        replicas: 5,
+        keys: 6,
+        fault_interval_ms: 0,
+        ..SimulationConfig::WITH_FAULTS
+    };
+    let mut cluster = TestCluster::new(plan, seed);
+    cluster.start_workload();
+    cluster.run_until(3_000);
+    let lost: Vec<usize> = (0..3).map(|step| (seed as usize + step) % 5).collect();
+    let survivors: Vec<usize> = (0..5).filter(|node| !lost.contains(node)).collect();
+    // Isolate the survivors at different times, so that their logs differ.
+    for node in &survivors {
+        for other in (0..5).filter(|other| other != node) {
+            cluster.blocked_links.extend([(*node, other), (other, *node)]);
+        }
+        cluster.run_until(cluster.now_ms + 200);
+    }
+    cluster.run_until(cluster.now_ms + 1_000);
+    lost.iter().for_each(|node| cluster.crash(*node));
+    cluster.clients.is_stopped = true;
+    cluster.config.loss_per_mille = 0;
+    cluster.run_until(cluster.now_ms + 20_000);
+    cluster.blocked_links.clear();
+    cluster.run_until(cluster.now_ms + 2_000);
+    let expected = freshest(&cluster, &survivors);
+    let highest = versions(&cluster).into_iter().max().unwrap_or(0);
+    // One survivor crashes, possibly in the middle of the recovery.
+    let lost_ids = Some(lost.iter().copied().map(id).collect());
+    cluster.step(survivors[0], Event::Recover { lost_nodes: lost_ids });
+    let victim = survivors[cluster.rng.below(2) as usize];
+    let delay_ms = cluster.rng.below(150);
+    cluster.run_until(cluster.now_ms + delay_ms);
+    cluster.crash(victim);
+    cluster.start(victim);
+    let reset_partitions =
+        recover(&mut cluster, survivors[0], &lost).ok_or("recovery did not finish")?;
+    // Groups that the first attempt has reset are not reset again.
+    assert!(reset_partitions.len() <= 2, "{reset_partitions:?}");
+    cluster.clients.histories.clear();
+    cluster.read_all();
+    let lowest = versions(&cluster).into_iter().min().unwrap_or(u64::MAX);
+    if lowest <= highest {
+        return Err(format!("version {lowest} comes after {highest}"));
+    }
+    let histories = cluster.clients.histories.iter();
+    let observed = histories.filter_map(|(key, history)| match &history[0].response {
+        Some((_, RegisterResponse::Item(Some((_, value))))) => {
+            Some((super::key(*key), value.clone()))
+        }
+        _ => None,
+    });
+    let observed: BTreeMap<ItemKey, Bytes> = observed.collect();
+    if observed != expected {
+        println!("{}", cluster.trace.take().unwrap_or_default().join("\n"));
+        return Err(format!("read {observed:?}, expected {expected:?}"));
+    }
+    cluster.clients.is_stopped = false;
+    cluster.start_workload();
+    cluster.run_until(cluster.now_ms + 5_000);
+    match versions(&cluster).len() {
+        count @ 0..50 => {
+            println!("{}", cluster.trace.take().unwrap_or_default().join("\n"));
+            Err(format!("only {count} responses have a version afterwards"))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn recovery_preserves_all_data_of_survivors(seeds: Range<u64>) {
+    for seed in seeds {
+        run_recovery(seed).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+    }
+}
+seeded_tests!(recovery_preserves_all_data_of_survivors, quick: 2, full: 20);
+
+#[test]
+#[ignore = "full tier"]
+fn planted_recovery_bugs_are_detected() {
+    for bug in [PlantedBug::RecoveryFromShorterLog, PlantedBug::RecoveryReusesVersions] {
+        assert_bug_detected(bug, 0..50, |seed| run_recovery(seed).err());
+    }
+}
+
+#[test]
+fn cloned_disks_form_independent_cluster() {
+    for all_at_once in [true, false] {
+        let mut cluster = three_node_cluster();
+        cluster.run_until(cluster.now_ms + 1_000);
+        let before = version(&call_node(&mut cluster, 1, &RequestKind::Get, 1_000));
+        let old = cluster.nodes[0].store.clone();
+        assert!(is_success(&call_node(&mut cluster, 1, &put("second"), 1_000)));
+        (0..3).for_each(|node| cluster.crash(node));
+        // The image of the first disk is older than the others.
+        cluster.nodes[0].store = old;
+        cluster.cluster = 2;
+        let steps: &[&[usize]] = match all_at_once {
+            true => &[&[0, 1, 2]],
+            false => &[&[0], &[0, 1], &[0, 1, 2]],
+        };
+        for nodes in steps {
+            (cluster.members, cluster.layout) = (nodes.to_vec(), nodes.to_vec());
+            for node in *nodes {
+                match cluster.is_up(*node) {
+                    true => cluster.send_layout(*node),
+                    false => cluster.start(*node),
+                }
+            }
+            cluster.run_until(cluster.now_ms + 5_000);
+            let observed =
+                call_node(&mut cluster, nodes[nodes.len() - 1], &RequestKind::Get, 1_000);
+            assert!(version(&observed) > before);
+            let newest: &[u8] = if all_at_once { b"second" } else { b"first" };
+            assert_eq!(value(observed), Some(Bytes::from_static(newest)));
+        }
+        assert!(is_success(&call_node(&mut cluster, 2, &put("third"), 1_000)));
+        cluster.run_until(cluster.now_ms + 5_000);
+        assert_eq!(cluster.check_placement(), Ok(()));
+        let messages = cluster.message_count;
+        cluster.run_until(cluster.now_ms + 60_000);
+        assert_eq!(cluster.message_count, messages, "quiescent groups send nothing");
+    }
+}
+
+/// The disks are cloned at different times and the clones start in quick succession, so several
+/// forced reconfigurations overlap.
+fn clones_started_in_succession_have_all_items(seeds: Range<u64>) {
+    for seed in seeds {
+        let nodes = 3 + 2 * (seed % 2) as usize;
+        let plan = SimulationConfig {
+            nodes,
+            partitions: 5,
+            max_read_ms: 30,
+            ..SimulationConfig::NO_FAULTS
+        };
+        let mut cluster = TestCluster::new(plan, seed);
+        let mut disk_images = Vec::new();
+        for node in 0..nodes {
+            write_all(&mut cluster, node);
+            cluster.crash(node);
+            disk_images.push(cluster.nodes[node].store.clone());
+            write_all(&mut cluster, (node + 1) % nodes);
+            cluster.start(node);
+        }
+        (0..nodes).for_each(|node| cluster.crash(node));
+        cluster.cluster = 2;
+        for (node, replica) in disk_images.into_iter().enumerate() {
+            cluster.nodes[node].store = replica;
+            (cluster.members, cluster.layout) = ((0..=node).collect(), (0..=node).collect());
+            cluster.start(node);
+            (0..node).for_each(|other| cluster.send_layout(other));
+            let pause_ms = cluster.rng.below(1_000);
+            cluster.run_until(cluster.now_ms + pause_ms);
+        }
+        cluster.run_until(cluster.now_ms + 30_000);
+        let groups = cluster.nodes.iter().flat_map(|node| &node.store.groups);
+        let full_replicas = groups.filter(|(_, replica)| replica.missing.is_none());
+        assert!(full_replicas.map(|(_, replica)| replica.items.len()).eq([1; 15]), "seed {seed}");
+        // A follower may not learn that its last entry is committed until the group's next request.
+        write_all(&mut cluster, 0);
+        cluster.run_until(cluster.now_ms + 5_000);
+        assert_eq!(cluster.check_placement(), Ok(()), "seed {seed}");
+    }
+}
+seeded_tests!(clones_started_in_succession_have_all_items, quick: 2, full: 20);

@@ -1,0 +1,324 @@
+//! Tests that range scans are linearizable and that the change feed misses no change, under faults.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::super::super::id::{ItemKey, Partition, TableId};
+use super::super::super::planted_bugs::PlantedBug;
+use super::super::super::range::KeyRange;
+use super::super::super::request::{
+    ChangeQuery, ChangeQueryStart, ChangedItem, Condition, ExpiryPolicy, ItemAfterChange,
+    RangeScan, RangeScanPage, Request, RequestAttempt, RequestKind, Response, ScanProjection,
+    StrictRequestId, Version, WriteOutcome,
+};
+use super::super::Event;
+use super::clients::key;
+use super::outages::{call_node, is_success, put, three_node_cluster, value};
+use super::test_cluster::{START_TIME_US, SimulationConfig, TestCluster};
+use crate::tests::assert_bug_detected;
+
+const TABLE: TableId = TableId(7);
+
+fn scan_request(limit: u32, reverse: bool) -> RequestKind {
+    RequestKind::Scan(RangeScan {
+        range: KeyRange::for_table(TABLE),
+        reverse,
+        limit,
+        max_bytes: 10_000,
+        projection: ScanProjection::Values,
+        background: false,
+    })
+}
+
+/// Sends a request to a random node, and returns the id under which the response arrives.
+fn send(
+    cluster: &mut TestCluster,
+    partition: u32,
+    key: &ItemKey,
+    kind: RequestKind,
+    attempt: (StrictRequestId, bool),
+) -> u64 {
+    let client_request_id = 1 + cluster.rng.next_u64() / 2;
+    let kind = Arc::new(Request {
+        partition: Partition(partition),
+        key: key.clone(),
+        kind,
+        attempt: RequestAttempt {
+            request_id: attempt.0,
+            digest: 1,
+            sent_us: 0,
+            is_first: attempt.1,
+        },
+    });
+    let timeout_ms = 2_000;
+    let node = cluster.rng.below(cluster.config.nodes as u64) as usize;
+    if cluster.is_up(node) {
+        let event = Event::Client { client_request_id, request: kind, timeout_ms };
+        cluster.step(node, event);
+    }
+    client_request_id
+}
+
+fn random_request_id(cluster: &mut TestCluster) -> StrictRequestId {
+    StrictRequestId(u128::from(cluster.rng.next_u64()).to_be_bytes())
+}
+
+/// Increments two items alternately while scans read both. Returns the number of scans checked.
+fn run_concurrent_scans(seed: u64) -> Result<usize, String> {
+    let plan =
+        SimulationConfig { nodes: 3, partitions: 1, clients: 0, ..SimulationConfig::WITH_FAULTS };
+    let mut cluster = TestCluster::new(plan, seed);
+    cluster.start_workload();
+    cluster.run_until(500);
+    // The scans in flight, each with the number of writes completed before it began.
+    let mut pending_scans: BTreeMap<u64, u64> = BTreeMap::new();
+    let mut scan_count = 0;
+    for step in 0..60 {
+        let (item, number) = (key(step % 2), step / 2 + 1);
+        let (request_id, mut is_first) = (random_request_id(&mut cluster), true);
+        let write = RequestKind::Put {
+            value: number.to_string().into(),
+            content_type: Arc::from("text/plain"),
+            expiry: ExpiryPolicy::Never,
+            condition: Condition::None,
+        };
+        'tries: loop {
+            let request = send(&mut cluster, 0, &item, write.clone(), (request_id, is_first));
+            is_first = false;
+            for _ in 0..100 {
+                let until_ms = cluster.now_ms + cluster.rng.below(20);
+                cluster.run_until(until_ms);
+                if cluster.rng.chance(300) {
+                    let reverse = cluster.rng.chance(500);
+                    let request_id = StrictRequestId([0; 16]);
+                    let scan_id =
+                        send(&mut cluster, 0, &item, scan_request(9, reverse), (request_id, true));
+                    pending_scans.insert(scan_id, u64::from(step));
+                }
+                for (request, response) in std::mem::take(&mut cluster.responses) {
+                    if let (Some(step), Response::ScanPage(page)) =
+                        (pending_scans.remove(&request), &response)
+                    {
+                        check_scan(step, page)
+                            .map_err(|reason| format!("seed {seed}: {reason}"))?;
+                        scan_count += 1;
+                    } else if !matches!(response, Response::ScanPage(_)) {
+                        cluster.responses.insert(request, response);
+                    }
+                }
+                if let Some(response) = cluster.responses.remove(&request) {
+                    if is_success(&response) {
+                        break 'tries;
+                    }
+                    break;
+                }
+            }
+        }
+    }
+    Ok(scan_count)
+}
+
+/// Checks that a scan is a consistent snapshot and includes all writes completed before it began.
+fn check_scan(completed_writes: u64, page: &RangeScanPage) -> Result<(), String> {
+    let number = |wanted_key: &ItemKey| -> u64 {
+        let found = page.items.iter().find(|(key, _)| key == wanted_key);
+        found.map_or(0, |(_, item)| {
+            let text = std::str::from_utf8(&item.value).expect("the value is UTF-8");
+            text.parse().expect("the value is a number")
+        })
+    };
+    let (first, second) = (number(&key(0)), number(&key(1)));
+    match (first == second || first == second + 1) && first + second >= completed_writes {
+        true => Ok(()),
+        false => Err(format!("{first} and {second} after {completed_writes} steps")),
+    }
+}
+
+#[test]
+fn scan_returns_consistent_snapshot() {
+    let scan_count: usize = (0..10)
+        .map(|seed| run_concurrent_scans(seed).unwrap_or_else(|error| panic!("{error}")))
+        .sum();
+    assert!(scan_count > 300, "{scan_count}");
+}
+
+#[test]
+#[ignore = "full tier"]
+fn detects_scan_that_misses_an_applied_entry() {
+    assert_bug_detected(PlantedBug::StaleStoreReadUsed, 0..10, |seed| {
+        run_concurrent_scans(seed).err()
+    });
+}
+
+#[test]
+fn scan_omits_expired_items() {
+    let mut cluster = three_node_cluster();
+    let RequestKind::Put { value: text, content_type, condition, .. } = put("mine") else {
+        unreachable!("the request is a put");
+    };
+    let expires_at_us = START_TIME_US + (cluster.now_ms + 300) * 1_000;
+    let lock = RequestKind::Put {
+        value: text,
+        content_type,
+        condition,
+        expiry: ExpiryPolicy::At(expires_at_us),
+    };
+    assert!(is_success(&call_node(&mut cluster, 1, &lock, 1_000)));
+    let count =
+        |cluster: &mut TestCluster| match call_node(cluster, 2, &scan_request(9, false), 1_000) {
+            Response::ScanPage(page) => page.items.len(),
+            other => panic!("{other:?}"),
+        };
+    assert_eq!(count(&mut cluster), 1);
+    while cluster.now_ms * 1_000 + START_TIME_US < expires_at_us {
+        cluster.run_until(cluster.now_ms + 1);
+    }
+    assert_eq!(count(&mut cluster), 0);
+    assert_eq!(value(call_node(&mut cluster, 1, &RequestKind::Get, 1_000)), None);
+}
+
+/// A change feed consumer, with its cursors and the latest change of each item.
+#[derive(Default)]
+struct ChangeFeedReader {
+    cursors: BTreeMap<u32, Version>,
+    latest_changes: BTreeMap<ItemKey, ChangedItem>,
+}
+
+impl ChangeFeedReader {
+    /// Reads a partition's changes until caught up. Returns false if a request fails or times out.
+    fn read(&mut self, cluster: &mut TestCluster, partition: u32) -> bool {
+        loop {
+            let cursor = self.cursors.get(&partition);
+            let query = RequestKind::ReadChanges(ChangeQuery {
+                start: cursor
+                    .map_or(ChangeQueryStart::Now, |cursor| ChangeQueryStart::After(*cursor)),
+                limit: 2,
+                max_bytes: 1_000,
+            });
+            let request =
+                send(cluster, partition, &key(0), query, (StrictRequestId([0; 16]), true));
+            let until_ms = cluster.now_ms + 2_500;
+            while cluster.now_ms < until_ms && !cluster.responses.contains_key(&request) {
+                cluster.run_until(cluster.now_ms + 1);
+            }
+            let batch = match cluster.responses.remove(&request) {
+                Some(Response::Changes(batch)) => batch,
+                Some(Response::Rejected(rejection)) => {
+                    assert_ne!(rejection.to_string(), "", "{rejection:?}");
+                    let cursor_expired = super::super::super::request::Rejection::CursorExpired;
+                    assert_ne!(rejection, cursor_expired, "all changes are retained in this test");
+                    return false;
+                }
+                other => {
+                    assert!(other.is_none(), "{other:?}");
+                    return false;
+                }
+            };
+            let before = self.cursors.insert(partition, batch.cursor);
+            assert!(before <= Some(batch.cursor), "cursors are monotonic");
+            for change in batch.changes {
+                let latest = self.latest_changes.get(&change.key);
+                assert!(latest.is_none_or(|latest| latest.version < change.version), "{change:?}");
+                self.latest_changes.insert(change.key.clone(), change);
+            }
+            if batch.is_caught_up {
+                return true;
+            }
+        }
+    }
+}
+
+/// Consumes the change feed during a workload, and checks that the result matches the final items.
+fn check_change_feed(plan: SimulationConfig, seed: u64) {
+    let mut cluster = TestCluster::new(plan, seed);
+    let mut reader = ChangeFeedReader::default();
+    for partition in 0..plan.partitions {
+        while !reader.read(&mut cluster, partition) {}
+    }
+    cluster.start_workload();
+    while cluster.now_ms < 6_000 {
+        let until_ms = cluster.now_ms + cluster.rng.below(300);
+        cluster.run_until(until_ms);
+        let partition = cluster.rng.below(u64::from(plan.partitions)) as u32;
+        reader.read(&mut cluster, partition);
+    }
+    cluster.finish();
+    for partition in 0..plan.partitions {
+        assert!(reader.read(&mut cluster, partition));
+    }
+    cluster.run_until(cluster.now_ms + 1_000);
+    for number in 0..plan.keys {
+        let partition = Partition(number % plan.partitions);
+        let replicas = cluster.nodes.iter().filter_map(|node| node.store.groups.get(&partition));
+        let newest = replicas
+            .filter(|replica| replica.missing.is_none())
+            .max_by_key(|replica| replica.state.applied)
+            .expect("a full replica exists");
+        let latest = reader.latest_changes.get(&key(number)).map(|change| &change.new_state);
+        let from_feed = match latest {
+            Some(ItemAfterChange::Item(item)) => Some(&**item),
+            Some(ItemAfterChange::Deleted | ItemAfterChange::Expired) | None => None,
+        };
+        assert_eq!(from_feed, newest.items.get(&key(number)), "seed {seed}, item {number}");
+    }
+}
+
+#[test]
+fn change_feed_misses_no_change() {
+    for seed in 0..10 {
+        check_change_feed(SimulationConfig::WITH_FAULTS, seed);
+    }
+    for seed in 0..10 {
+        let plan = SimulationConfig {
+            nodes: 5,
+            changes_membership: true,
+            ..SimulationConfig::WITH_FAULTS
+        };
+        check_change_feed(plan, seed);
+    }
+}
+
+#[test]
+fn restored_item_keeps_its_version_or_gets_a_newer_one() {
+    let mut cluster = three_node_cluster();
+    let created = call_node(&mut cluster, 1, &put("old"), 1_000);
+    let version = |response: &Response| match response {
+        Response::Written { outcome: WriteOutcome::Done { version }, .. } => *version,
+        other => panic!("{other:?}"),
+    };
+    let first = version(&created);
+    let Response::Item(Some(mut item)) = call_node(&mut cluster, 1, &RequestKind::Get, 1_000)
+    else {
+        panic!("the item exists");
+    };
+    let delete = RequestKind::Delete { condition: Condition::None };
+    assert!(is_success(&call_node(&mut cluster, 1, &delete, 1_000)));
+    item.written_us = 7;
+    let restore = |item: &super::super::super::request::Item, keeps_version| RequestKind::Restore {
+        item: Box::new(item.clone()),
+        keeps_version,
+    };
+    let restored = call_node(&mut cluster, 2, &restore(&item, true), 1_000);
+    assert_eq!(version(&restored), first);
+    let current = call_node(&mut cluster, 1, &RequestKind::Get, 1_000);
+    assert_eq!(current, Response::Item(Some(item.clone())));
+    let raised = version(&call_node(&mut cluster, 2, &restore(&item, false), 1_000));
+    assert!(raised > first);
+    // Restore a version from another group, which this group has not reached yet.
+    item.version = Version(raised.0 + 9);
+    let ahead = call_node(&mut cluster, 0, &restore(&item, true), 1_000);
+    assert_eq!(version(&ahead), item.version);
+    let next = version(&call_node(&mut cluster, 0, &put("next"), 1_000));
+    assert!(next > item.version);
+    // The raised version offset must survive leader changes and restarts.
+    cluster.run_until(cluster.now_ms + 500);
+    for node in 0..3 {
+        cluster.crash(node);
+        cluster.start(node);
+        let later = version(&call_node(&mut cluster, 1, &put("later"), 5_000));
+        assert!(later > next, "{later:?} after {next:?}");
+    }
+    item.version = Version(u64::MAX / 2);
+    let rejected = call_node(&mut cluster, 0, &restore(&item, true), 1_000);
+    assert!(matches!(rejected, Response::Rejected(_)), "{rejected:?}");
+}

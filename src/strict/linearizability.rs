@@ -1,0 +1,619 @@
+//! Linearizability checker for the client-observed history of one item.
+//!
+//! The checker searches for a total order that explains every response and respects real time: an
+//! operation that completed before another was invoked comes first. Linearizability is a local
+//! property, so each item is checked separately.
+//!
+//! The algorithm is Wing and Gong's backtracking search (*Testing and Verifying Concurrent
+//! Objects*, 1993), with memoization of visited states (Lowe, 2017). Versions fix the order of all
+//! observed writes, so the search branches only on indeterminate writes, which got no response. If
+//! several of these fit, it greedily picks the most constrained one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use bytes::Bytes;
+
+use super::request::{Condition, Version, WriteOutcome};
+
+#[cfg(test)]
+mod exhaustive;
+#[cfg(test)]
+mod tests;
+
+/// One operation as its client observed it. All times come from one clock, in any unit.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Operation {
+    /// The client's name, for violation reports.
+    pub client: String,
+    /// When the request was sent. 0 for a stale read, which may return any earlier state.
+    pub invoked_at: u64,
+    pub request: RegisterRequest,
+    /// The completion time and the response, or `None` if the outcome is unknown.
+    pub response: Option<(u64, RegisterResponse)>,
+}
+
+/// The request of an operation in a checked history.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum RegisterRequest {
+    Get,
+    Put { value: Bytes, condition: Condition },
+    Delete { condition: Condition },
+}
+
+/// The response of an operation in a checked history.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum RegisterResponse {
+    /// The version and value that a read returned, or `None` if the item did not exist.
+    Item(Option<(Version, Bytes)>),
+    /// The outcome of a write.
+    Write(WriteOutcome),
+}
+
+/// A minimal set of operations that is not linearizable.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub struct LinearizabilityViolation {
+    /// The operations in invocation order. Removing any one response makes the history
+    /// linearizable.
+    pub operations: Vec<Operation>,
+}
+
+/// Checks that the operations on one initially absent item are linearizable. Returns a minimal
+/// counterexample if they are not.
+pub fn check(operations: &[Operation]) -> Result<(), LinearizabilityViolation> {
+    let mut history = operations.to_vec();
+    history.sort_by_key(|operation| operation.invoked_at);
+    if LinearizationSearch::new(&history).is_linearizable() {
+        return Ok(());
+    }
+    shrink_to_failing_prefix(&mut history);
+    remove_irrelevant_responses(&mut history);
+    let read_values: BTreeSet<Bytes> =
+        history.iter().filter_map(Operation::read_value).cloned().collect();
+    history.retain(|operation| match &operation.request {
+        RegisterRequest::Put { value, .. } => {
+            operation.response.is_some() || read_values.contains(value)
+        }
+        _ => operation.response.is_some(),
+    });
+    Err(LinearizabilityViolation { operations: history })
+}
+
+/// Truncates the history to its shortest prefix that is not linearizable.
+fn shrink_to_failing_prefix(operations: &mut Vec<Operation>) {
+    let mut completion_times: Vec<u64> =
+        operations.iter().filter_map(Operation::completed_at).collect();
+    completion_times.sort_unstable();
+    let prefix_until = |end: u64| -> Vec<Operation> {
+        let invoked = operations.iter().filter(|operation| operation.invoked_at <= end);
+        let is_in_prefix = |operation: &Operation| {
+            operation.completed_at().is_none_or(|completed_at| completed_at <= end)
+        };
+        invoked
+            .filter_map(|operation| {
+                if is_in_prefix(operation) {
+                    Some(operation.clone())
+                } else {
+                    operation.without_response()
+                }
+            })
+            .collect()
+    };
+    let first_failing = completion_times
+        .partition_point(|end| LinearizationSearch::new(&prefix_until(*end)).is_linearizable());
+    if let Some(end) = completion_times.get(first_failing) {
+        *operations = prefix_until(*end);
+    }
+}
+
+/// Removes responses in ever smaller chunks, as long as the history remains non-linearizable.
+fn remove_irrelevant_responses(operations: &mut Vec<Operation>) {
+    let mut chunk_size = operations.len().div_ceil(2);
+    loop {
+        let mut from = 0;
+        while from < operations.len() {
+            let to = (from + chunk_size).min(operations.len());
+            let stripped = operations[from..to].iter().filter_map(Operation::without_response);
+            let candidate: Vec<Operation> = (operations[..from].iter().cloned())
+                .chain(stripped)
+                .chain(operations[to..].iter().cloned())
+                .collect();
+            if candidate == *operations || LinearizationSearch::new(&candidate).is_linearizable() {
+                from = to;
+            } else {
+                from = to - (operations.len() - candidate.len());
+                *operations = candidate;
+            }
+        }
+        if chunk_size == 1 {
+            return;
+        }
+        chunk_size = chunk_size.div_ceil(2);
+    }
+}
+
+impl Operation {
+    fn completed_at(&self) -> Option<u64> {
+        self.response.as_ref().map(|(completed_at, _)| *completed_at)
+    }
+
+    /// Returns the operation as if its response was lost, or `None` for reads and rejected writes,
+    /// which then constrain nothing.
+    fn without_response(&self) -> Option<Operation> {
+        let may_change = !matches!(
+            (&self.request, &self.response),
+            (RegisterRequest::Get, _)
+                | (
+                    _,
+                    Some((
+                        _,
+                        RegisterResponse::Write(
+                            WriteOutcome::ConditionFailed { .. } | WriteOutcome::NotFound
+                        )
+                    ))
+                )
+        );
+        may_change.then(|| Operation { response: None, ..self.clone() })
+    }
+
+    /// Returns the value that a read returned, or `None` for writes and absent items.
+    fn read_value(&self) -> Option<&Bytes> {
+        match &self.response {
+            Some((_, RegisterResponse::Item(Some((_, value))))) => Some(value),
+            _ => None,
+        }
+    }
+
+    fn condition(&self) -> &Condition {
+        match &self.request {
+            RegisterRequest::Get => &Condition::None,
+            RegisterRequest::Put { condition, .. } | RegisterRequest::Delete { condition } => {
+                condition
+            }
+        }
+    }
+}
+
+/// A write whose version some client observed, which fixes its position in the order.
+#[derive(Clone, Copy)]
+struct ObservedWrite<'a> {
+    version: Version,
+    /// The index of the write operation that was acknowledged with this version, if any.
+    writer: Option<usize>,
+    /// The written value, if a read returned it.
+    value: Option<&'a Bytes>,
+}
+
+/// The state of the item at one point of a linearization.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum RegisterState {
+    Absent,
+    /// The item holds the value of the observed write with this index.
+    Observed(usize),
+    /// The item holds a value that no client observed. Its version lies between those of two
+    /// observed writes.
+    Unobserved,
+}
+
+/// A partial linearization.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct SearchState {
+    /// All completed operations before this position are linearized.
+    first_pending: usize,
+    /// The positions after `first_pending` that are also linearized.
+    linearized_later: BTreeSet<usize>,
+    /// The index of the next observed write to linearize.
+    next_write: usize,
+    register: RegisterState,
+    /// The indeterminate operations (those without a response) that are linearized.
+    used_indeterminate: BTreeSet<usize>,
+}
+
+struct LinearizationSearch<'a> {
+    operations: &'a [Operation],
+    /// The indexes of the operations that got a response.
+    completed: Vec<usize>,
+    observed_writes: Vec<ObservedWrite<'a>>,
+    /// The indexes of the puts that got no response, by value. `deletions` lists such deletes.
+    puts: BTreeMap<&'a Bytes, Vec<usize>>,
+    deletions: Vec<usize>,
+    /// The indeterminate puts that are not required to explain the value of any read.
+    unread_puts: Vec<usize>,
+}
+
+impl<'a> LinearizationSearch<'a> {
+    /// Prepares a search. `operations` must be sorted by invocation time.
+    fn new(operations: &'a [Operation]) -> Self {
+        let mut observed_writes: Vec<ObservedWrite<'a>> = Vec::new();
+        let mut observed_versions: BTreeMap<Version, Option<&Bytes>> = BTreeMap::new();
+        let mut puts: BTreeMap<&Bytes, Vec<usize>> = BTreeMap::new();
+        let (mut completed, mut deletions) = (Vec::new(), Vec::new());
+        for (index, operation) in operations.iter().enumerate() {
+            match (&operation.response, &operation.request) {
+                (Some(_), _) => completed.push(index),
+                (None, RegisterRequest::Put { value, .. }) => {
+                    puts.entry(value).or_default().push(index)
+                }
+                (None, RegisterRequest::Delete { .. }) => deletions.push(index),
+                (None, RegisterRequest::Get) => {}
+            }
+            match &operation.response {
+                Some((_, RegisterResponse::Item(Some((version, value))))) => {
+                    observed_versions.insert(*version, Some(value));
+                }
+                Some((
+                    _,
+                    RegisterResponse::Write(WriteOutcome::ConditionFailed {
+                        version: Some(version),
+                    }),
+                )) => {
+                    observed_versions.entry(*version).or_default();
+                }
+                Some((_, RegisterResponse::Write(WriteOutcome::Done { version }))) => {
+                    observed_writes.push(ObservedWrite {
+                        version: *version,
+                        writer: Some(index),
+                        value: None,
+                    })
+                }
+                _ => {}
+            }
+        }
+        for step in &observed_writes {
+            observed_versions.remove(&step.version);
+        }
+        observed_writes.extend(
+            observed_versions.into_iter().map(|(version, value)| ObservedWrite {
+                version,
+                writer: None,
+                value,
+            }),
+        );
+        observed_writes.sort_by_key(|step| step.version);
+        let read_values: BTreeSet<&Bytes> =
+            observed_writes.iter().filter_map(|step| step.value).collect();
+        let unread_puts =
+            (puts.iter()).filter(|(value, puts)| puts.len() > 1 || !read_values.contains(*value));
+        let unread_puts = unread_puts.flat_map(|(_, puts)| puts).copied().collect();
+        LinearizationSearch { operations, completed, observed_writes, puts, deletions, unread_puts }
+    }
+
+    fn is_linearizable(&self) -> bool {
+        let mut stack = vec![SearchState {
+            first_pending: 0,
+            linearized_later: BTreeSet::new(),
+            next_write: 0,
+            register: RegisterState::Absent,
+            used_indeterminate: BTreeSet::new(),
+        }];
+        let mut visited = BTreeSet::new();
+        while let Some(mut state) = stack.pop() {
+            let earliest_completion = self.linearize_reads(&mut state);
+            if state.first_pending == self.completed.len() {
+                return true;
+            }
+            let stack_len = stack.len();
+            self.push_unobserved_writes(&state, earliest_completion, &mut stack);
+            let is_branch = stack.len() > stack_len;
+            if is_branch && !visited.insert(state.clone()) {
+                stack.truncate(stack_len);
+                continue;
+            }
+            stack.extend(self.apply_next_observed_write(state, earliest_completion));
+        }
+        false
+    }
+
+    /// Linearizes all reads and rejections that match the current state, which is always safe.
+    /// Returns the earliest completion time of the remaining operations; an operation invoked later
+    /// cannot be next.
+    fn linearize_reads(&self, state: &mut SearchState) -> u64 {
+        loop {
+            let mut earliest_completion = u64::MAX;
+            let mut matching = Vec::new();
+            for (position, index) in self.completed.iter().enumerate().skip(state.first_pending) {
+                let operation = &self.operations[*index];
+                if operation.invoked_at > earliest_completion {
+                    break;
+                }
+                if state.linearized_later.contains(&position) {
+                    continue;
+                }
+                earliest_completion =
+                    earliest_completion.min(operation.completed_at().unwrap_or(u64::MAX));
+                if self.explains_response(state.register, operation) {
+                    matching.push(position);
+                }
+            }
+            matching.retain(|position| {
+                self.operations[self.completed[*position]].invoked_at <= earliest_completion
+            });
+            if matching.is_empty() {
+                return earliest_completion;
+            }
+            for position in matching {
+                state.mark_linearized(position);
+            }
+        }
+    }
+
+    fn version(&self, register: RegisterState) -> Option<Version> {
+        match register {
+            RegisterState::Observed(step) => Some(self.observed_writes[step].version),
+            RegisterState::Absent | RegisterState::Unobserved => None,
+        }
+    }
+
+    /// Returns true if the operation is a read or a rejected write whose response matches the
+    /// register state.
+    fn explains_response(&self, register: RegisterState, operation: &Operation) -> bool {
+        let is_absent = register == RegisterState::Absent;
+        match &operation.response {
+            Some((_, RegisterResponse::Item(None))) => is_absent,
+            Some((_, RegisterResponse::Item(Some((version, value))))) => match register {
+                RegisterState::Observed(step) => {
+                    self.observed_writes[step].version == *version
+                        && self.value(step) == Some(value)
+                }
+                _ => false,
+            },
+            Some((_, RegisterResponse::Write(WriteOutcome::NotFound))) => {
+                is_absent && matches!(operation.condition(), Condition::None | Condition::Absent)
+            }
+            Some((_, RegisterResponse::Write(WriteOutcome::ConditionFailed { version }))) => {
+                let is_known = is_absent || self.version(register).is_some();
+                let condition_holds = match operation.condition() {
+                    Condition::None => true,
+                    Condition::Exists => !is_absent,
+                    Condition::Absent => is_absent,
+                    Condition::VersionIn(versions) => {
+                        version.is_some_and(|candidate| versions.contains(&candidate))
+                    }
+                };
+                is_known && *version == self.version(register) && !condition_holds
+            }
+            _ => false,
+        }
+    }
+
+    /// Returns the value of an observed write, or `None` if it is unknown.
+    fn value(&self, step: usize) -> Option<&Bytes> {
+        let step = self.observed_writes[step];
+        match step.writer.map(|writer| &self.operations[writer].request) {
+            Some(RegisterRequest::Put { value, .. }) => Some(value),
+            _ => step.value,
+        }
+    }
+
+    /// Returns true if the write would succeed in this register state, just before the observed
+    /// write with index `before`.
+    fn allows_write(&self, register: RegisterState, before: usize, operation: &Operation) -> bool {
+        let is_absent = register == RegisterState::Absent;
+        let is_possible = !is_absent || matches!(operation.request, RegisterRequest::Put { .. });
+        let condition_holds = match (operation.condition(), register) {
+            (Condition::None, _) => true,
+            (Condition::Exists, _) => !is_absent,
+            (Condition::Absent, _) => is_absent,
+            (Condition::VersionIn(_), RegisterState::Absent) => false,
+            (Condition::VersionIn(versions), RegisterState::Observed(step)) => {
+                versions.contains(&self.observed_writes[step].version)
+            }
+            (Condition::VersionIn(versions), RegisterState::Unobserved) => {
+                self.matches_unobserved_version(versions, before)
+            }
+        };
+        is_possible && condition_holds
+    }
+
+    /// Returns true if one of the versions could belong to an unobserved write just before the
+    /// observed write with index `before`.
+    fn matches_unobserved_version(&self, versions: &[Version], before: usize) -> bool {
+        let lower = before.checked_sub(1).map(|last| self.observed_writes[last].version);
+        let upper = self.observed_writes.get(before).map(|next| next.version);
+        let fits = |candidate: &Version| {
+            Some(*candidate) > lower && upper.is_none_or(|upper| *candidate < upper)
+        };
+        versions.iter().any(fits)
+    }
+
+    /// Returns the state after the next observed write, or `None` if that write cannot be
+    /// linearized next.
+    fn apply_next_observed_write(
+        &self,
+        mut state: SearchState,
+        earliest_completion: u64,
+    ) -> Option<SearchState> {
+        let step = self.observed_writes.get(state.next_write)?;
+        let last = state.next_write.checked_sub(1).map(|last| self.observed_writes[last].version);
+        if last == Some(step.version) {
+            return None;
+        }
+        let mut is_put = true;
+        if let Some(writer) = step.writer {
+            let operation = &self.operations[writer];
+            if operation.invoked_at > earliest_completion
+                || !self.allows_write(state.register, state.next_write, operation)
+            {
+                return None;
+            }
+            is_put = matches!(operation.request, RegisterRequest::Put { .. });
+            let position = self.completed.partition_point(|index| *index < writer);
+            state.mark_linearized(position);
+        } else {
+            let writer = match step.value {
+                Some(value) => self.choose_indeterminate_write(
+                    &state,
+                    earliest_completion,
+                    self.puts.get(value)?,
+                )?,
+                None => {
+                    self.choose_indeterminate_write(&state, earliest_completion, &self.unread_puts)?
+                }
+            };
+            state.used_indeterminate.insert(writer);
+        }
+        state.register =
+            if is_put { RegisterState::Observed(state.next_write) } else { RegisterState::Absent };
+        state.next_write += 1;
+        Some(state)
+    }
+
+    /// Pushes the states that follow an unobserved put or delete, where such a write could explain
+    /// the next operation.
+    fn push_unobserved_writes(
+        &self,
+        state: &SearchState,
+        earliest_completion: u64,
+        stack: &mut Vec<SearchState>,
+    ) {
+        let writers = self.next_writers(state, earliest_completion);
+        let is_allowed = |register| {
+            let mut writers = writers.iter().map(|writer| &self.operations[*writer]);
+            writers.any(|writer| self.allows_write(register, state.next_write, writer))
+        };
+        let is_blocked = !writers.is_empty() && !is_allowed(state.register);
+        if state.register != RegisterState::Absent
+            && ((is_blocked && is_allowed(RegisterState::Absent))
+                || self.expects_absent_item(state, earliest_completion))
+            && let Some(deletion) =
+                self.choose_indeterminate_write(state, earliest_completion, &self.deletions)
+        {
+            let mut after = state.clone();
+            after.register = RegisterState::Absent;
+            after.used_indeterminate.insert(deletion);
+            stack.push(after);
+        }
+        // A put that is the only candidate for the next observed write cannot also precede that
+        // write.
+        let is_free = |put: &&usize| writers.len() > 1 || !writers.contains(put);
+        let puts = self.unread_puts.iter().filter(is_free);
+        if is_blocked
+            && is_allowed(RegisterState::Unobserved)
+            && let Some(put) = self.choose_indeterminate_write(state, earliest_completion, puts)
+        {
+            let mut after = state.clone();
+            after.register = RegisterState::Unobserved;
+            after.used_indeterminate.insert(put);
+            stack.push(after);
+        }
+    }
+
+    /// Returns the operations that could have produced the next observed write.
+    fn next_writers(&self, state: &SearchState, earliest_completion: u64) -> Vec<usize> {
+        let Some(step) = self.observed_writes.get(state.next_write) else {
+            return Vec::new();
+        };
+        if let Some(writer) = step.writer {
+            return vec![writer];
+        }
+        let puts: Vec<&usize> = match step.value {
+            Some(value) => self.puts.get(value).into_iter().flatten().collect(),
+            None => self.unread_puts.iter().collect(),
+        };
+        let is_candidate = |put: &&usize| {
+            self.operations[**put].invoked_at <= earliest_completion
+                && !state.used_indeterminate.contains(put)
+        };
+        puts.into_iter().filter(is_candidate).copied().collect()
+    }
+
+    /// Returns true if an operation that can be linearized next found the item absent.
+    fn expects_absent_item(&self, state: &SearchState, earliest_completion: u64) -> bool {
+        let remaining = self.completed.iter().enumerate().skip(state.first_pending);
+        remaining
+            .map(|(position, index)| (position, &self.operations[*index]))
+            .take_while(|(_, operation)| operation.invoked_at <= earliest_completion)
+            .any(|(position, operation)| {
+                !state.linearized_later.contains(&position)
+                    && self.explains_response(RegisterState::Absent, operation)
+            })
+    }
+
+    /// Picks the indeterminate write with the strictest condition among those that can be next.
+    /// Returns `None` if none can.
+    fn choose_indeterminate_write<'b>(
+        &self,
+        state: &SearchState,
+        earliest_completion: u64,
+        candidates: impl IntoIterator<Item = &'b usize>,
+    ) -> Option<usize> {
+        let fits = |index: &usize| {
+            let operation = &self.operations[*index];
+            operation.invoked_at <= earliest_completion
+                && !state.used_indeterminate.contains(index)
+                && self.allows_write(state.register, state.next_write, operation)
+        };
+        let permissiveness = |index: &usize| match self.operations[*index].condition() {
+            Condition::VersionIn(_) => 0,
+            Condition::Exists | Condition::Absent => 1,
+            Condition::None => 2,
+        };
+        candidates.into_iter().copied().filter(fits).min_by_key(permissiveness)
+    }
+}
+
+impl SearchState {
+    /// Adds a completed operation to the linearization.
+    fn mark_linearized(&mut self, position: usize) {
+        self.linearized_later.insert(position);
+        while self.linearized_later.remove(&self.first_pending) {
+            self.first_pending += 1;
+        }
+    }
+}
+
+impl fmt::Display for LinearizabilityViolation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "no order of these requests explains their answers:")?;
+        self.operations.iter().try_for_each(|operation| write!(f, "\n  {operation}"))
+    }
+}
+
+impl fmt::Display for Operation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let completed_at =
+            self.completed_at().map_or("?".into(), |completed_at| completed_at.to_string());
+        write!(f, "{}..{completed_at} {}: ", self.invoked_at, self.client)?;
+        match &self.request {
+            RegisterRequest::Get => write!(f, "get")?,
+            RegisterRequest::Put { value, .. } => write!(f, "put {}", preview(value))?,
+            RegisterRequest::Delete { .. } => write!(f, "delete")?,
+        }
+        match self.condition() {
+            Condition::None => {}
+            Condition::Exists => write!(f, " if there is one")?,
+            Condition::Absent => write!(f, " if there is none")?,
+            Condition::VersionIn(versions) => {
+                write!(f, " if it is")?;
+                for version in versions {
+                    write!(f, " {}", version.0)?;
+                }
+            }
+        }
+        match &self.response {
+            None => write!(f, " -> no answer"),
+            Some((_, RegisterResponse::Item(None))) => write!(f, " -> none"),
+            Some((_, RegisterResponse::Item(Some((version, value))))) => {
+                write!(f, " -> {}, version {}", preview(value), version.0)
+            }
+            Some((_, RegisterResponse::Write(outcome))) => match outcome {
+                WriteOutcome::Done { version } => write!(f, " -> done, version {}", version.0),
+                WriteOutcome::NotFound => write!(f, " -> not found"),
+                WriteOutcome::ConditionFailed { version: None } => {
+                    write!(f, " -> refused, there is none")
+                }
+                WriteOutcome::ConditionFailed { version: Some(version) } => {
+                    write!(f, " -> refused, it is {}", version.0)
+                }
+                other => write!(f, " -> {other:?}"),
+            },
+        }
+    }
+}
+
+/// Returns the first bytes of a value, escaped and quoted.
+fn preview(value: &Bytes) -> String {
+    const PREVIEW_BYTES: usize = 24;
+    let ellipsis = if value.len() > PREVIEW_BYTES { "..." } else { "" };
+    format!("\"{}{ellipsis}\"", value[..value.len().min(PREVIEW_BYTES)].escape_ascii())
+}

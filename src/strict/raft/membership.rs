@@ -1,0 +1,294 @@
+//! Membership changes and leadership transfer.
+//!
+//! One change runs at a time. New members first catch up as learners, then the group enters joint
+//! consensus, and finally it switches to the new voters (thesis §4.2.1, §4.3). Each step is a log
+//! entry, and starts only after the previous step and an entry of the leader's own term are
+//! committed.
+
+use std::collections::BTreeSet;
+
+use super::super::entry::{Command, Member, Membership};
+use super::super::planted_bugs::{PlantedBug, is_planted};
+use super::election::ELECTION_TIMEOUT_MS;
+use super::follower::FollowerState;
+use super::leader::LeadershipTransfer;
+use super::progress::FollowerProgress;
+use super::{Action, MessageBody, Raft, Role};
+
+impl Raft {
+    /// Starts a membership change towards `target`, whose first voter is the preferred leader.
+    /// Returns immediately; a later call replaces the target. Only a leader acts on the target, and
+    /// discards it on stepping down, so call this again after [`Action::BecameLeader`] while
+    /// [`Raft::members`] differs.
+    ///
+    /// The target is ignored unless a majority of its voters are full replicas rather than
+    /// witnesses.
+    pub fn change_members(&mut self, now_ms: u64, target: &Membership, actions: &mut Vec<Action>) {
+        self.now_ms = now_ms;
+        let mut seen = BTreeSet::new();
+        let is_new = |voter: &&Member| seen.insert(**voter);
+        let target = Membership {
+            voters: target.voters.iter().filter(is_new).copied().collect(),
+            ..target.clone()
+        };
+        let has_full_replica_majority = target.witnesses.is_empty()
+            || target.witnesses.len() * 2 < target.voters.len()
+            || is_planted(PlantedBug::WitnessMajorityAllowed);
+        if let Role::Leader(leader_state) = &mut self.role {
+            let is_unchanged =
+                target.voters.is_empty() || self.log.members().1.has_same_roles(&target);
+            leader_state.target_membership =
+                Some(target).filter(|_| !is_unchanged && has_full_replica_majority);
+            if leader_state.target_membership.is_some() {
+                // The change needs fresh responses from the followers.
+                self.unquiesce();
+            }
+            self.advance(actions);
+        }
+    }
+
+    /// Probes `peers` to find out whether this member still belongs to the group. The leader
+    /// responds with a heartbeat or a [removal notice](Raft::is_removed).
+    pub fn probe_membership(&mut self, now_ms: u64, peers: &[Member], actions: &mut Vec<Action>) {
+        self.now_ms = now_ms;
+        for member in peers.iter().filter(|member| **member != self.me) {
+            self.send(*member, MessageBody::ProbeLeader, actions);
+        }
+    }
+
+    /// Appends the next step of a membership change once the previous step is committed. Returns
+    /// false if nothing was appended.
+    pub(super) fn advance_membership_change(&mut self) -> bool {
+        let Role::Leader(leader_state) = &mut self.role else {
+            return false;
+        };
+        let (index, members) = self.log.members();
+        let is_committed = leader_state.has_committed_in_term && *index <= self.log.commit_index();
+        let is_inherited = *index < leader_state.term_start_index
+            && is_planted(PlantedBug::InheritedConfigAssumedCommitted);
+        if !is_committed && !is_inherited || leader_state.transfer.is_some() {
+            return false;
+        }
+        let next = if members.outgoing_voters.is_empty() {
+            let Some(target) = &leader_state.target_membership else {
+                return false;
+            };
+            let is_ready = |member: &Member| {
+                let is_witness = target.witnesses.contains(member);
+                match leader_state.progress_of(*member) {
+                    Some(other) => {
+                        let reached_index =
+                            if is_witness { other.match_index } else { other.full_state_index };
+                        reached_index >= leader_state.catch_up_index.max(*index)
+                            && self.now_ms < other.last_contact_ms + ELECTION_TIMEOUT_MS
+                            && (!is_witness
+                                || leader_state.full_replicas_reach(target, other.compaction_index))
+                    }
+                    None => *member == self.me && (self.has_full_state || is_witness),
+                }
+            };
+            let next = next_membership(members, target, is_ready);
+            if members.has_same_roles(target) {
+                leader_state.target_membership = None;
+            }
+            next
+        } else {
+            let mut next = members.clone();
+            next.outgoing_voters.clear();
+            next.witnesses = members.witnesses.clone();
+            next.witnesses.retain(|member| next.voters.contains(member));
+            Some(next)
+        };
+        let Some(next) = next else {
+            return false;
+        };
+        self.append(Command::SetMembership(next));
+        true
+    }
+
+    /// Updates the leader's follower list to the current membership, keeping the progress of
+    /// existing followers.
+    pub(super) fn sync_followers(&mut self) {
+        let last = self.log.last().0;
+        let members = &self.log.members().1;
+        let Role::Leader(leader_state) = &mut self.role else {
+            return;
+        };
+        let mut previous = std::mem::take(&mut leader_state.followers);
+        for member in members.all() {
+            let is_tracked = leader_state.progress_of(member).is_some();
+            if member == self.me || is_tracked {
+                continue;
+            }
+            let position = previous.iter().position(|other| other.member == member);
+            leader_state.followers.push(match position {
+                Some(position) => previous.swap_remove(position),
+                None => FollowerProgress::incoming_value(member, last, self.now_ms),
+            });
+        }
+    }
+
+    /// Notifies the members that a committed membership change has removed. A removed leader
+    /// transfers leadership and steps down (thesis §4.2.2).
+    pub(super) fn notify_removed_members(
+        &mut self,
+        old_membership: &Membership,
+        actions: &mut Vec<Action>,
+    ) {
+        if !matches!(self.role, Role::Leader(_)) {
+            return;
+        }
+        let members = self.log.members().1.clone();
+        let mut removed: Vec<Member> = old_membership
+            .all()
+            .filter(|member| members.all().all(|other| other != *member))
+            .collect();
+        removed.sort_unstable();
+        removed.dedup();
+        let as_of = self.last_known_committed();
+        for member in removed {
+            if member != self.me {
+                self.send(member, MessageBody::Removed { member, as_of }, actions);
+                continue;
+            }
+            if let Some(next) = self.best_transfer_target() {
+                self.send(next, MessageBody::TimeoutNow, actions);
+            }
+            self.become_role(Role::Follower(FollowerState::default()), actions);
+            self.removed_as_of = Some(as_of);
+            self.deadline_ms = None;
+        }
+    }
+
+    /// Returns the live non-witness voter with the longest log, or `None` if there is none or this
+    /// member is not the leader.
+    fn best_transfer_target(&self) -> Option<Member> {
+        let Role::Leader(leader_state) = &self.role else {
+            return None;
+        };
+        let members = self.members();
+        let followers = leader_state.followers.iter();
+        let is_eligible = |other: &&FollowerProgress| {
+            let may_serve = members.voters.contains(&other.member)
+                && !members.witnesses.contains(&other.member);
+            may_serve && !self.is_down(other.member)
+        };
+        // Prefer a voter with full state, since any other would have to transfer leadership again.
+        followers
+            .filter(is_eligible)
+            .max_by_key(|other| (other.full_state_index > 0, other.match_index))
+            .map(|other| other.member)
+    }
+
+    /// Transfers leadership to the voter `to`, or by default to the most up-to-date one (thesis
+    /// §3.10). Proposals are rejected during the transfer, which ends with
+    /// [`Action::BecameFollower`]. After an election timeout the transfer is aborted, and
+    /// [`Action::BecameLeader`] is emitted again. Does nothing if there is no other live voter.
+    pub fn transfer_leadership(
+        &mut self,
+        now_ms: u64,
+        to: Option<Member>,
+        actions: &mut Vec<Action>,
+    ) {
+        self.now_ms = now_ms;
+        let is_voter = |member: &Member| self.members().voters.contains(member);
+        let Some(target) = to.filter(is_voter).or_else(|| self.best_transfer_target()) else {
+            return;
+        };
+        if target == self.me {
+            return;
+        }
+        self.unquiesce();
+        if let Role::Leader(leader_state) = &mut self.role {
+            leader_state.transfer = Some(LeadershipTransfer {
+                member: target,
+                deadline_ms: now_ms + ELECTION_TIMEOUT_MS,
+                timeout_now_sent: false,
+            });
+        }
+        self.advance(actions);
+    }
+
+    /// Sends `TimeoutNow` to the transfer target once its log has caught up.
+    pub(super) fn send_timeout_now(&mut self, actions: &mut Vec<Action>) {
+        let Role::Leader(leader_state) = &mut self.role else {
+            return;
+        };
+        let last = self.log.last().0;
+        let mut followers = leader_state.followers.iter();
+        let Some(transfer) =
+            leader_state.transfer.as_mut().filter(|transfer| !transfer.timeout_now_sent)
+        else {
+            return;
+        };
+        if followers.any(|other| other.member == transfer.member && other.match_index == last) {
+            transfer.timeout_now_sent = true;
+            let member = transfer.member;
+            self.send(member, MessageBody::TimeoutNow, actions);
+        }
+    }
+
+    /// Resumes serving if a leadership transfer has timed out. A leader without full state keeps
+    /// prompting the runtime to transfer, even if no target was available at first.
+    pub(super) fn abort_overdue_transfer(&mut self, actions: &mut Vec<Action>) {
+        let Role::Leader(leader_state) = &mut self.role else {
+            return;
+        };
+        let is_overdue = |transfer: &mut LeadershipTransfer| transfer.deadline_ms <= self.now_ms;
+        let was_aborted = leader_state.transfer.take_if(is_overdue).is_some();
+        let must_transfer = leader_state.transfer.is_none() && !self.has_full_state;
+        if (was_aborted || must_transfer) && leader_state.has_committed_in_term {
+            let term = self.hard_state.term;
+            actions.push(Action::BecameLeader { term });
+        }
+    }
+}
+
+fn sorted<'m>(members: impl IntoIterator<Item = &'m Member>) -> BTreeSet<Member> {
+    members.into_iter().copied().collect()
+}
+
+/// Returns the next membership on the way to `target`, or `None` if the target is reached or must
+/// wait. Learners are promoted once all of them, and a majority of the new voters, are ready.
+fn next_membership(
+    members: &Membership,
+    target: &Membership,
+    is_ready: impl Fn(&Member) -> bool,
+) -> Option<Membership> {
+    let is_witness = |member: &&Member| target.witnesses.contains(member);
+    // A witness that becomes a full replica has to catch up like a new member.
+    let is_promoted_witness =
+        |member: &&Member| members.witnesses.contains(member) && !is_witness(member);
+    let is_new = |member: &&Member| !members.voters.contains(member) || is_promoted_witness(member);
+    let new_voters: Vec<&Member> = target.voters.iter().filter(is_new).collect();
+    let is_non_voter = |member: &&Member| !members.voters.contains(member);
+    let target_learners = target.learners.iter().filter(is_non_voter);
+    let has_vote = |member: &&Member| members.voters.contains(member);
+    let voting_witnesses = members.witnesses.iter().filter(has_vote);
+    let learners = sorted(new_voters.iter().copied().chain(target_learners));
+    let witnesses = sorted(voting_witnesses.chain(new_voters.iter().copied().filter(is_witness)));
+    if learners != sorted(&members.learners) || witnesses != sorted(&members.witnesses) {
+        return Some(Membership {
+            voters: members.voters.clone(),
+            outgoing_voters: Vec::new(),
+            learners: learners.into_iter().collect(),
+            witnesses: witnesses.into_iter().collect(),
+        });
+    }
+    let ready_count = target.voters.iter().filter(|member| is_ready(member)).count();
+    let has_ready_quorum =
+        ready_count > target.voters.len() / 2 && new_voters.into_iter().all(is_ready);
+    if members.has_same_roles(target) || !has_ready_quorum {
+        return None;
+    }
+    let outgoing_witnesses = members
+        .witnesses
+        .iter()
+        .filter(|witness| !is_promoted_witness(witness) || !target.voters.contains(witness));
+    Some(Membership {
+        voters: target.voters.clone(),
+        outgoing_voters: members.voters.clone(),
+        learners: target.learners.clone(),
+        witnesses: sorted(target.witnesses.iter().chain(outgoing_witnesses)).into_iter().collect(),
+    })
+}

@@ -1,0 +1,59 @@
+//! Measures write unavailability during leader failover, with the latencies of a busy node: a few
+//! milliseconds per message, and up to 30 ms per fsync.
+
+use super::simulation::RaftSimulation;
+use crate::planted_bugs;
+
+/// Injects a fault into the leader of an active or quiescent group. Returns the longest time until
+/// another member serves, over 200 seeds.
+fn max_failover_ms(is_active: bool, inject_fault: impl Fn(&mut RaftSimulation, usize)) -> u64 {
+    planted_bugs::clear();
+    let failover_ms = |seed| {
+        let mut sim = RaftSimulation::new(seed, 3, 3);
+        for node in &mut sim.nodes {
+            node.max_disk_latency_ms = 30;
+        }
+        sim.run_until(5000);
+        let can_serve = |sim: &RaftSimulation, node_index: usize| {
+            let raft = sim.nodes[node_index].raft.as_ref();
+            raft.is_some_and(|raft| raft.can_serve())
+        };
+        let leader = (0..3).find(|node_index| can_serve(&sim, *node_index));
+        let leader = leader.expect("a group has a leader after five seconds");
+        sim.propose(leader);
+        sim.run_until(if is_active { 5050 } else { 7000 });
+        let start_ms = sim.now;
+        inject_fault(&mut sim, leader);
+        while !(0..3).any(|node_index| node_index != leader && can_serve(&sim, node_index)) {
+            sim.run_until(sim.now + 1);
+            let elapsed_ms = sim.now - start_ms;
+            assert!(elapsed_ms < 60_000, "seed {seed}: no leader after a minute");
+            if elapsed_ms == 1000 {
+                // Simulate a request timeout, which wakes the group.
+                sim.with_raft((leader + 1) % 3, |raft, now, actions| raft.wake(now, actions));
+            }
+        }
+        assert_eq!(sim.invariants.violation, None);
+        sim.now - start_ms
+    };
+    (0..200).map(failover_ms).max().unwrap_or_default()
+}
+
+#[test]
+fn writes_resume_quickly_after_leader_failure() {
+    for is_active in [false, true] {
+        let transfer_ms = max_failover_ms(is_active, |sim, leader| {
+            sim.with_raft(leader, |raft, now, actions| {
+                raft.transfer_leadership(now, None, actions)
+            });
+        });
+        let kill_ms = max_failover_ms(is_active, |sim, leader| sim.kill(leader));
+        let hang_ms = max_failover_ms(is_active, |sim, leader| {
+            sim.nodes[leader].frozen_until = sim.now + 100_000;
+        });
+        println!(
+            "at most {transfer_ms} ms after a stop, {kill_ms} after a kill, {hang_ms} after a hang"
+        );
+        assert!(transfer_ms < 250 && kill_ms < 1500 && hang_ms < 3500);
+    }
+}

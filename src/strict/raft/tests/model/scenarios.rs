@@ -1,0 +1,213 @@
+//! Initial scenarios for the Raft model checker, and the planted bugs that each must detect.
+
+use std::sync::Arc;
+
+use stateright::{Checker, Model};
+
+use super::super::super::MessageBody;
+use super::{InFlightMessage, ModelAction, ModelBounds, ModelMessage, NOW_MS, RaftModel, State};
+use crate::entry::Membership;
+use crate::planted_bugs::PlantedBug;
+
+/// Leaves the group in its initial state.
+fn no_setup(_: &mut State) {}
+
+/// Elects node 0 and replicates its first entry to all members.
+fn stable_leader(state: &mut State) {
+    state.apply_action(&ModelAction::Campaign(0));
+    state.run(&[0, 1, 2], |_| false);
+}
+
+/// Makes node 0 and then node 2 lead and persist an entry that no other member has, and re-elects
+/// node 0.
+fn divergent_logs(state: &mut State) {
+    stable_leader(state);
+    state.apply_action(&ModelAction::Propose(0));
+    state.apply_action(&ModelAction::CompleteWrites(0));
+    state.network.clear();
+    state.apply_action(&ModelAction::Campaign(2));
+    state.run(&[1, 2], |state| state.invariants.leader_count() == 2);
+    state.apply_action(&ModelAction::CompleteWrites(2));
+    state.network.clear();
+    state.apply_action(&ModelAction::Crash(2));
+    state.apply_action(&ModelAction::Crash(0));
+    // The first campaign fails, because the others have already voted in that term.
+    state.apply_action(&ModelAction::Campaign(0));
+    state.apply_action(&ModelAction::Campaign(0));
+    state.run(&[0, 1], |state| state.invariants.leader_count() == 3);
+    // Node 2 learns of the new term, but does not receive the new entries.
+    let is_append = |in_flight: &Arc<InFlightMessage>| match &in_flight.3 {
+        ModelMessage::Raft(message, _) => matches!(message.body, MessageBody::AppendEntries { .. }),
+        ModelMessage::Probe | ModelMessage::ProbeAck(_) => false,
+    };
+    state.network.retain(|in_flight| in_flight.2 != 2 || !is_append(in_flight));
+}
+
+/// Makes node 0 start a change to a single-voter membership, and crash before replicating it.
+fn unreplicated_membership_change(state: &mut State) {
+    stable_leader(state);
+    let mut actions = Vec::new();
+    let node = Arc::make_mut(&mut state.nodes[0]);
+    node.raft.change_members(NOW_MS, &Membership::from_voters(vec![node.me]), &mut actions);
+    state.execute_actions(0, actions);
+    state.apply_action(&ModelAction::CompleteWrites(0));
+    state.network.clear();
+    state.apply_action(&ModelAction::Crash(0));
+}
+
+/// Elects node 0, and requests a membership in which node 3 votes in place of node 2, with the
+/// given witnesses.
+fn add_witnesses(state: &mut State, witnesses: &[usize]) {
+    let budget = state.budget;
+    state.budget.elections_only = false;
+    stable_leader(state);
+    let member = |node_index: &usize| state.nodes[*node_index].me;
+    let target = Membership {
+        voters: [0, 1, 3].iter().map(member).collect(),
+        outgoing_voters: Vec::new(),
+        learners: vec![member(&2)],
+        witnesses: witnesses.iter().map(member).collect(),
+    };
+    let mut actions = Vec::new();
+    let node = Arc::make_mut(&mut state.nodes[0]);
+    node.raft.change_members(NOW_MS, &target, &mut actions);
+    // The model has no heartbeats, so use a ReadIndex round to make the leader contact the new
+    // member.
+    node.raft.request_read_index(NOW_MS, &mut actions);
+    state.execute_actions(0, actions);
+    state.run(&[0, 1, 3], |_| false);
+    state.budget.elections_only = budget.elections_only;
+}
+
+/// Replaces node 2 with a witness, then crashes the leader so that a new election is needed.
+fn witness_after_leader_crash(state: &mut State) {
+    add_witnesses(state, &[3]);
+    let members = state.nodes[0].raft.members();
+    assert!(members.outgoing_voters.is_empty() && members.witnesses.len() == 1, "{members:?}");
+    state.network.clear();
+    state.apply_action(&ModelAction::Crash(0));
+}
+
+/// Requests an invalid membership in which two of three voters are witnesses.
+fn witness_majority_requested(state: &mut State) {
+    add_witnesses(state, &[1, 3]);
+}
+
+/// Explores all states breadth-first, and returns the first invariant violation, or `None` if there
+/// is none.
+fn find_violation(
+    bounds: ModelBounds,
+    setup: fn(&mut State),
+    planted_bug: Option<PlantedBug>,
+) -> Option<String> {
+    let model = RaftModel { bounds, setup, planted_bug };
+    let checker = model.checker().spawn_bfs().join();
+    println!(
+        "{bounds:?}, {planted_bug:?}: {} states, {} deep",
+        checker.unique_state_count(),
+        checker.max_depth()
+    );
+    let trace = checker.discovery("invariants hold")?;
+    trace.last_state().invariants.violation.clone()
+}
+
+/// Asserts that the invariants hold within the bounds, and that each planted bug violates them.
+fn check(bounds: ModelBounds, setup: fn(&mut State), bugs: &[PlantedBug]) {
+    assert_eq!(find_violation(bounds, setup, None), None);
+    for bug in bugs {
+        let violation = find_violation(bounds, setup, Some(*bug));
+        assert!(violation.is_some(), "{bug:?} was not found");
+    }
+}
+
+const NO_CLIENTS: ModelBounds = ModelBounds {
+    elections: &[0, 1],
+    nodes: 3,
+    isolated_node: None,
+    elections_only: false,
+    crashes: 0,
+    writer: None,
+    reader: None,
+    batched_reader: None,
+};
+
+#[test]
+#[ignore = "full tier"]
+fn crashes_preserve_invariants() {
+    let bounds = ModelBounds { crashes: 1, ..NO_CLIENTS };
+    let bugs = [PlantedBug::VoteBeforeSync, PlantedBug::EntryBeforeSync];
+    check(bounds, no_setup, &bugs);
+}
+
+#[test]
+#[ignore = "full tier"]
+fn new_leader_reads_acknowledged_writes() {
+    let bounds = ModelBounds { writer: Some(0), reader: Some(1), ..NO_CLIENTS };
+    check(bounds, stable_leader, &[PlantedBug::LeaderServesEarly]);
+}
+
+#[test]
+#[ignore = "full tier"]
+fn deposed_leader_serves_no_stale_read() {
+    let bounds = ModelBounds { writer: Some(1), reader: Some(0), ..NO_CLIENTS };
+    check(bounds, stable_leader, &[PlantedBug::ReadIndexSkipped]);
+}
+
+#[test]
+#[ignore = "full tier"]
+fn batched_read_index_serves_no_stale_read() {
+    let bounds = ModelBounds { crashes: 1, writer: Some(1), batched_reader: Some(0), ..NO_CLIENTS };
+    check(bounds, stable_leader, &[PlantedBug::TermChangeIgnored]);
+}
+
+/// Reproduces the scenario in figure 3.7 of Ongaro's thesis.
+#[test]
+#[ignore = "full tier"]
+fn old_term_entries_commit_only_through_current_term() {
+    let bounds =
+        ModelBounds { elections: &[0, 2, 0, 0, 2], crashes: 2, writer: Some(0), ..NO_CLIENTS };
+    check(bounds, divergent_logs, &[PlantedBug::OldTermCounted]);
+}
+
+#[test]
+#[ignore = "full tier"]
+fn joint_consensus_requires_both_majorities() {
+    let bounds = ModelBounds { elections: &[0, 0, 2], crashes: 1, ..NO_CLIENTS };
+    let bugs =
+        [PlantedBug::JointQuorumIgnoresOldVoters, PlantedBug::InheritedConfigAssumedCommitted];
+    check(bounds, unreplicated_membership_change, &bugs);
+}
+
+#[test]
+#[ignore = "full tier"]
+fn witness_vote_is_counted_once() {
+    let bounds = ModelBounds {
+        elections: &[0, 0, 1],
+        elections_only: true,
+        crashes: 1,
+        nodes: 4,
+        ..NO_CLIENTS
+    };
+    check(bounds, witness_after_leader_crash, &[PlantedBug::VoteCountsTwice]);
+}
+
+#[test]
+#[ignore = "full tier"]
+fn witness_leader_serves_no_reads() {
+    let bounds = ModelBounds {
+        elections: &[0, 3],
+        isolated_node: Some(2),
+        crashes: 1,
+        nodes: 4,
+        reader: Some(3),
+        ..NO_CLIENTS
+    };
+    check(bounds, witness_after_leader_crash, &[PlantedBug::ServesWithoutFullState]);
+}
+
+#[test]
+#[ignore = "full tier"]
+fn witnesses_never_form_a_majority() {
+    let bounds = ModelBounds { elections: &[0, 1], nodes: 4, ..NO_CLIENTS };
+    check(bounds, witness_majority_requested, &[PlantedBug::WitnessMajorityAllowed]);
+}

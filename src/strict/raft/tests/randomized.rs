@@ -1,0 +1,210 @@
+//! Randomized Raft tests: a period of injected faults, followed by a fault-free period in which the
+//! group must converge.
+
+use std::ops::Range;
+
+use super::simulation::RaftSimulation;
+use crate::entry::{Member, Membership};
+use crate::planted_bugs;
+use crate::tests::seeded_tests;
+
+/// The duration of the fault injection period.
+const FAULT_PERIOD_MS: u64 = 12_000;
+
+/// The time that a group gets to converge after the last fault.
+const RECOVERY_MS: u64 = 10_000;
+
+/// A fault or disruptive event that the simulation can inject.
+#[derive(Clone, Copy, Debug)]
+pub enum Fault {
+    Crash,
+    /// A node is paused for a few seconds, and then resumes.
+    Freeze,
+    /// Messages between two nodes are dropped in one direction.
+    OneWayLinkFailure,
+    /// Messages between two nodes are dropped in both directions.
+    LinkFailure,
+    /// The network is partitioned into two sides.
+    NetworkPartition,
+    /// The network drops, duplicates and reorders messages.
+    LossyNetwork,
+    SlowDisk,
+    /// A node's failure detector wrongly suspects a peer.
+    FalseSuspicion,
+    LeadershipTransfer,
+    /// A node restarts with an empty disk.
+    DiskLoss,
+    /// A request timeout wakes the group.
+    Wake,
+    /// The target membership changes to a random set of nodes.
+    MembershipChange,
+}
+
+const ALL_FAULTS: [Fault; 12] = [
+    Fault::Crash,
+    Fault::Freeze,
+    Fault::OneWayLinkFailure,
+    Fault::LinkFailure,
+    Fault::NetworkPartition,
+    Fault::LossyNetwork,
+    Fault::SlowDisk,
+    Fault::FalseSuspicion,
+    Fault::LeadershipTransfer,
+    Fault::DiskLoss,
+    Fault::Wake,
+    Fault::MembershipChange,
+];
+
+fn inject_fault(sim: &mut RaftSimulation, target_nodes: &mut Vec<usize>, fault: Fault) {
+    let node_index = sim.random_node();
+    let other = sim.random_node();
+    match fault {
+        Fault::Crash => sim.crash(node_index),
+        Fault::Freeze => sim.nodes[node_index].frozen_until = sim.now + sim.random_below(4000),
+        Fault::OneWayLinkFailure => {
+            sim.failed_links.insert((node_index, other));
+        }
+        Fault::LinkFailure => sim.disconnect(node_index, other),
+        Fault::NetworkPartition => {
+            let sides = sim.random_below(32);
+            for (one, other) in sim.pairs() {
+                if (sides >> one) & 1 != (sides >> other) & 1 {
+                    sim.disconnect(one, other);
+                }
+            }
+        }
+        Fault::LossyNetwork => sim.loss_percent = sim.random_below(3) * 10,
+        Fault::SlowDisk => {
+            sim.nodes[node_index].max_disk_latency_ms =
+                if sim.random_below(2) == 0 { 3 } else { 700 };
+        }
+        Fault::FalseSuspicion => sim.suspect(node_index, other),
+        Fault::LeadershipTransfer => sim.with_raft(node_index, |raft, now, actions| {
+            raft.transfer_leadership(now, None, actions);
+        }),
+        Fault::DiskLoss => sim.wipe(node_index),
+        Fault::Wake => sim.with_raft(node_index, |raft, now, actions| raft.wake(now, actions)),
+        Fault::MembershipChange => {
+            let count = 1 + sim.random_node();
+            let all = 0..sim.nodes.len();
+            *target_nodes = all.cycle().skip(node_index).take(count).collect();
+        }
+    }
+}
+
+/// Issues a few reads and writes on a random node, and repeats the membership request as the
+/// runtime does.
+fn run_workload(sim: &mut RaftSimulation, target_nodes: &[usize]) {
+    let node_index = sim.random_node();
+    for _ in 0..sim.random_below(4) {
+        sim.propose(node_index);
+        sim.read(node_index);
+    }
+    request_membership(sim, node_index, target_nodes);
+}
+
+/// Requests a membership change to `target_nodes` on one member.
+fn request_membership(sim: &mut RaftSimulation, node_index: usize, target_nodes: &[usize]) {
+    let voters: Vec<Member> = target_nodes.iter().map(|node| sim.nodes[*node].me).collect();
+    sim.with_raft(node_index, |raft, now, actions| {
+        raft.change_members(now, &Membership::from_voters(voters), actions);
+    });
+}
+
+/// Heals all faults, and checks that all members catch up and the group then quiesces.
+fn check_convergence(sim: &mut RaftSimulation, target_nodes: &[usize]) {
+    sim.heal();
+    let end = sim.now + RECOVERY_MS;
+    let mut is_written = false;
+    while sim.now < end && sim.invariants.violation.is_none() {
+        for node_index in 0..sim.nodes.len() {
+            request_membership(sim, node_index, target_nodes);
+            is_written |= sim.propose(node_index);
+        }
+        if !is_written && sim.now.is_multiple_of(1000) {
+            let node_index = sim.random_node();
+            sim.with_raft(node_index, |raft, now, actions| raft.wake(now, actions));
+        }
+        sim.run_until(sim.now / 100 * 100 + 100);
+    }
+    sim.run_until(end + 20_000);
+    let commit_index = sim.invariants.commit_index();
+    for node_index in target_nodes {
+        let applied = sim.applied(*node_index);
+        sim.invariants.check(applied == commit_index && is_written, || {
+            format!("stuck: node {node_index} has {applied} of {commit_index} entries")
+        });
+    }
+    let messages = sim.message_count;
+    sim.run_until(sim.now + 10_000);
+    let is_quiescent = sim.is_quiescent() && messages == sim.message_count;
+    sim.invariants.check(is_quiescent, || "a caught-up group did not quiesce".into());
+}
+
+/// The cluster size and the fault types of one randomized run.
+pub struct FaultPlan {
+    pub nodes: usize,
+    /// The number of nodes that are initial voters.
+    pub voters: usize,
+    pub faults: Vec<Fault>,
+}
+
+impl FaultPlan {
+    /// Derives a plan from the seed. Each run uses only a few fault types, which reaches states
+    /// that a mix of all types does not (swarm testing).
+    pub fn from_seed(seed: u64) -> Self {
+        let nodes = 1 + seed % 5;
+        let mut rng = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let faults = (0..=rng >> 62).map(|_| {
+            rng = rng.rotate_left(5).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+            ALL_FAULTS[(rng >> 40) as usize % ALL_FAULTS.len()]
+        });
+        FaultPlan {
+            faults: faults.collect(),
+            nodes: nodes as usize,
+            voters: 1 + (seed / 5 % nodes) as usize,
+        }
+    }
+}
+
+/// Runs one simulation, and returns its first invariant violation, if any. A verbose run prints
+/// every event.
+pub fn run(seed: u64, plan: &FaultPlan, is_verbose: bool) -> Option<String> {
+    let mut sim = RaftSimulation::new(seed, plan.nodes, plan.voters);
+    sim.is_verbose = is_verbose;
+    let mut target_nodes: Vec<usize> = (0..plan.voters).collect();
+    sim.run_until(1000 + seed % 2000);
+    while sim.now < FAULT_PERIOD_MS && sim.invariants.violation.is_none() {
+        match sim.random_below(16) {
+            0..=2 => {
+                let fault_index = sim.random_below(plan.faults.len() as u64) as usize;
+                inject_fault(&mut sim, &mut target_nodes, plan.faults[fault_index]);
+            }
+            3 | 4 => {
+                let node_index = sim.random_node();
+                sim.restart(node_index);
+            }
+            5 => sim.heal_network(),
+            _ => {}
+        }
+        run_workload(&mut sim, &target_nodes);
+        let pause = sim.random_below(60) * sim.random_below(3);
+        sim.run_until(sim.now + pause);
+    }
+    if sim.invariants.violation.is_none() {
+        check_convergence(&mut sim, &target_nodes);
+    }
+    sim.invariants.violation
+}
+
+fn invariants_hold_under_random_faults(seeds: Range<u64>) {
+    planted_bugs::clear();
+    for seed in seeds {
+        let plan = FaultPlan::from_seed(seed);
+        if let Some(violation) = run(seed, &plan, false) {
+            run(seed, &plan, true);
+            panic!("seed {seed}, {violation}");
+        }
+    }
+}
+seeded_tests!(invariants_hold_under_random_faults, quick: 100, full: 1000);

@@ -1,0 +1,430 @@
+//! The coordinator's commit protocol: acquire write intents, write the transaction record, and
+//! resolve the intents.
+
+use std::collections::BTreeSet;
+
+use super::super::super::planted_bugs::{PlantedBug, is_planted};
+use super::super::super::request::{
+    MAX_DEDUP_VALUE_BYTES, Rejection, Response, StrictRequestId, Version, WriteOutcome,
+};
+use super::super::{TransactionRecord, TransactionStep};
+use super::{
+    Coordinator, CoordinatorAction, CoordinatorEnv, CoordinatorPhase, IntentStatus,
+    ProposedDecision, StepKind,
+};
+
+/// How long a coordinator tries to clean up after responding to the client, in milliseconds. The
+/// group leaders take over afterwards.
+const CLEANUP_TIMEOUT_MS: u64 = 10_000;
+/// The maximum backoff before the second attempt, in milliseconds. Doubles with each attempt, up to
+/// `MAX_BACKOFF_DOUBLINGS` times.
+const INITIAL_BACKOFF_MS: u64 = 8;
+const MAX_BACKOFF_DOUBLINGS: u32 = 5;
+
+impl Coordinator {
+    /// Starts an attempt. The first attempt requests all intents in parallel, and later ones
+    /// request them sequentially.
+    pub(super) fn begin_attempt(
+        &mut self,
+        env: &mut CoordinatorEnv<'_>,
+        actions: &mut Vec<CoordinatorAction>,
+    ) {
+        self.phase = CoordinatorPhase::WritingIntents;
+        self.last_heartbeat_ms = env.now_ms;
+        self.intents = vec![IntentStatus::NotRequested; self.parts.len()];
+        while self.request_next_intent(env, actions) && self.attempt_number == 0 {}
+    }
+
+    fn request_intent(
+        &mut self,
+        position: usize,
+        env: &CoordinatorEnv<'_>,
+        actions: &mut Vec<CoordinatorAction>,
+    ) {
+        self.intents[position] = IntentStatus::Requested;
+        let part = &self.parts[position];
+        let step = TransactionStep::WriteIntent {
+            txn: self.txn,
+            kind: part.kind.clone(),
+            waits_on_conflict: self.attempt_number > 0,
+        };
+        let item = (part.partition, part.key.clone());
+        // Reserve a fifth of the remaining time for writing the transaction record.
+        let timeout_ms = self.remaining_ms(env) * 4 / 5;
+        let request_id = self.txn.intent_request_id(position);
+        self.send_step(
+            StepKind::WriteIntent(position),
+            item,
+            (step, request_id),
+            timeout_ms,
+            actions,
+        );
+    }
+
+    /// Requests the next write intent in key order. Returns false if all have been requested.
+    fn request_next_intent(
+        &mut self,
+        env: &CoordinatorEnv<'_>,
+        actions: &mut Vec<CoordinatorAction>,
+    ) -> bool {
+        let unrequested = (0..self.parts.len())
+            .filter(|position| self.intents[*position] == IntentStatus::NotRequested);
+        let Some(next) = unrequested.min_by_key(|position| &self.parts[*position].key) else {
+            return false;
+        };
+        self.request_intent(next, env, actions);
+        true
+    }
+
+    pub(super) fn on_intent_response(
+        &mut self,
+        position: usize,
+        response: Response,
+        env: &mut CoordinatorEnv<'_>,
+        actions: &mut Vec<CoordinatorAction>,
+    ) {
+        if self.intents[position] != IntentStatus::Requested {
+            return;
+        }
+        self.intents[position] = match response {
+            // A deduplicated response omits the item, so a read-only transaction has to start
+            // another attempt.
+            Response::Written { outcome: WriteOutcome::Done { version }, returned_item: None }
+                if self.is_read_only && version > Version(0) =>
+            {
+                IntentStatus::Conflict
+            }
+            Response::Written { ref outcome, .. } if !outcome.is_rejection() => {
+                IntentStatus::Acquired(response)
+            }
+            Response::Rejected(Rejection::TransactionConflict) => IntentStatus::Conflict,
+            Response::Rejected(Rejection::QuorumUnmet { .. }) => {
+                IntentStatus::Rejected(timeout_response())
+            }
+            Response::Rejected(
+                Rejection::DedupRecordExpired
+                | Rejection::IdempotencyKeyReused
+                | Rejection::NotReady(_)
+                | Rejection::Overloaded,
+            ) => {
+                // These rejections apply to the whole transaction, not to one item.
+                let is_transient = matches!(
+                    response,
+                    Response::Rejected(Rejection::NotReady(_) | Rejection::Overloaded)
+                );
+                let response = match is_transient && self.is_client_retry {
+                    true => self.indeterminate_response(),
+                    false => response,
+                };
+                self.respond(response, actions);
+                IntentStatus::Conflict
+            }
+            rejection => IntentStatus::Rejected(rejection),
+        };
+        let any_intent = |predicate: fn(&IntentStatus) -> bool| self.intents.iter().any(predicate);
+        if any_intent(|intent| *intent == IntentStatus::Requested) {
+            return;
+        }
+        if any_intent(|intent| matches!(intent, IntentStatus::Rejected(_))) {
+            self.decide(ProposedDecision::Reject, env, actions);
+        } else if any_intent(|intent| *intent == IntentStatus::Conflict) {
+            self.had_conflict = true;
+            self.decide(ProposedDecision::Retry, env, actions);
+        } else if !self.request_next_intent(env, actions) {
+            self.decide(ProposedDecision::Commit, env, actions);
+        }
+    }
+
+    /// Writes the transaction record, unless a rejected attempt has left no intents and needs no
+    /// record.
+    pub(super) fn decide(
+        &mut self,
+        proposal: ProposedDecision,
+        env: &mut CoordinatorEnv<'_>,
+        actions: &mut Vec<CoordinatorAction>,
+    ) {
+        // A transient rejection, such as a lost quorum, is not recorded, because a retry may
+        // succeed.
+        let is_transient = |intent: &IntentStatus| matches!(intent, IntentStatus::Rejected(reason) if !matches!(reason, Response::Written { .. }));
+        let is_final = !self.intents.iter().any(is_transient);
+        let must_record_responses = self.has_idempotency_key && self.is_client_retry && is_final;
+        if proposal == ProposedDecision::Reject && self.is_client_retry && !is_final {
+            // An earlier client attempt may still commit.
+            self.respond(self.indeterminate_response(), actions);
+        }
+        let holds_no_intent = |intent: &IntentStatus| {
+            matches!(intent, IntentStatus::NotRequested | IntentStatus::Conflict)
+        };
+        let is_rejected = |intent: &IntentStatus| matches!(intent, IntentStatus::Rejected(reason) if *reason != timeout_response());
+        let wrote_no_intents =
+            (self.intents.iter()).all(|intent| holds_no_intent(intent) || is_rejected(intent));
+        if proposal == ProposedDecision::Reject && wrote_no_intents && !must_record_responses {
+            return self.finish_with(self.aborted_response(), actions);
+        }
+        if proposal != ProposedDecision::Commit && is_planted(PlantedBug::AbortNotRecorded) {
+            self.respond(self.aborted_response(), actions);
+            return self.resolve_intents(false, false, env, actions);
+        }
+        let items = self.parts.iter();
+        let items = items.map(|part| (part.partition, part.key.clone()));
+        let decision = TransactionRecord {
+            committed: proposal == ProposedDecision::Commit,
+            responses: match proposal {
+                ProposedDecision::Commit => {
+                    self.has_idempotency_key.then(|| trim_for_record(self.responses()))
+                }
+                ProposedDecision::Reject => {
+                    must_record_responses.then(|| trim_for_record(self.responses()))
+                }
+                ProposedDecision::Retry => None,
+            },
+            unresolved_items: match proposal {
+                ProposedDecision::Commit => items.collect(),
+                _ => Vec::new(),
+            },
+            ..TransactionRecord::aborted(&self.txn)
+        };
+        self.phase = CoordinatorPhase::Deciding(proposal);
+        let timeout_ms = match proposal {
+            ProposedDecision::Commit => self.remaining_ms(env),
+            _ => self.remaining_ms(env).max(CLEANUP_TIMEOUT_MS),
+        };
+        let record_location = (self.txn.record_partition, self.txn.record_key());
+        let step = TransactionStep::Decide { txn: self.txn, decision };
+        let request_id = self.txn.request_id;
+        self.send_step(
+            StepKind::Decision,
+            record_location,
+            (step, request_id),
+            timeout_ms,
+            actions,
+        );
+    }
+
+    /// Handles the response to writing the transaction record: success, an earlier decision, or a
+    /// failure.
+    pub(super) fn on_decide_response(
+        &mut self,
+        proposal: ProposedDecision,
+        response: Response,
+        env: &mut CoordinatorEnv<'_>,
+        actions: &mut Vec<CoordinatorAction>,
+    ) {
+        match (response, proposal) {
+            (Response::TransactionStatus(Some(decision)), _) => {
+                self.on_existing_decision(*decision, env, actions)
+            }
+            (Response::Written { .. }, ProposedDecision::Commit) => {
+                self.respond(self.committed_response(), actions);
+                self.resolve_intents(true, false, env, actions);
+            }
+            (Response::Written { .. }, ProposedDecision::Reject) => {
+                self.respond(self.aborted_response(), actions);
+                self.resolve_intents(false, false, env, actions);
+            }
+            (Response::Written { .. }, ProposedDecision::Retry) => {
+                self.resolve_intents(false, true, env, actions)
+            }
+            // The group leaders clean up any remaining intents.
+            (Response::Rejected(rejection), ProposedDecision::Commit) => {
+                self.finish_with(Response::Rejected(rejection), actions);
+            }
+            (_, ProposedDecision::Commit) => {
+                self.finish_with(self.indeterminate_response(), actions)
+            }
+            (_, ProposedDecision::Reject) if !self.is_client_retry => {
+                self.finish_with(self.aborted_response(), actions)
+            }
+            _ => self.finish_with(self.indeterminate_response(), actions),
+        }
+    }
+
+    /// Adopts the decision in an existing transaction record.
+    pub(super) fn on_existing_decision(
+        &mut self,
+        decision: TransactionRecord,
+        env: &mut CoordinatorEnv<'_>,
+        actions: &mut Vec<CoordinatorAction>,
+    ) {
+        if decision.digest != self.txn.digest {
+            self.respond(Response::Rejected(Rejection::IdempotencyKeyReused), actions);
+            return self.resolve_intents(false, false, env, actions);
+        }
+        let (committed, should_retry) = (decision.committed, decision.responses.is_none());
+        let is_resolved = committed && decision.unresolved_items.is_empty();
+        let response = match decision.responses {
+            Some(responses) => Some(Response::Transaction { is_committed: committed, responses }),
+            None => committed.then(|| self.committed_response()),
+        };
+        if let Some(response) = response {
+            self.respond(response, actions);
+        }
+        if is_resolved {
+            self.phase = CoordinatorPhase::Finished;
+            return;
+        }
+        self.resolve_intents(committed, should_retry && !committed, env, actions);
+    }
+
+    /// Resolves every write intent that this attempt may have written.
+    pub(super) fn resolve_intents(
+        &mut self,
+        committed: bool,
+        should_retry: bool,
+        env: &mut CoordinatorEnv<'_>,
+        actions: &mut Vec<CoordinatorAction>,
+    ) {
+        let may_have_intent = |position: &usize| {
+            let intent = self.intents.get(*position);
+            // After a commit, resolve all items, since another coordinator may have written their
+            // intents.
+            let holds_no_intent = |intent: &IntentStatus| {
+                matches!(intent, IntentStatus::NotRequested | IntentStatus::Conflict)
+            };
+            committed || intent.is_some_and(|intent| !holds_no_intent(intent))
+        };
+        let unresolved: BTreeSet<usize> = (0..self.parts.len()).filter(may_have_intent).collect();
+        for position in &unresolved {
+            let part = &self.parts[*position];
+            let step = TransactionStep::ResolveIntent { txn: self.txn, committed };
+            let item = (part.partition, part.key.clone());
+            // Generated request ids start with a timestamp, so that stores insert them in append
+            // order.
+            let request_id = u128::from(env.time_us) << 64 | u128::from((env.rng)());
+            let step = (step, StrictRequestId(request_id.to_be_bytes()));
+            self.send_step(
+                StepKind::ResolveIntent(*position),
+                item,
+                step,
+                CLEANUP_TIMEOUT_MS,
+                actions,
+            );
+        }
+        let is_empty = unresolved.is_empty();
+        self.phase = CoordinatorPhase::ResolvingIntents {
+            unresolved,
+            committed,
+            all_succeeded: true,
+            should_retry,
+        };
+        if is_empty {
+            self.on_intents_resolved(env, actions);
+        }
+    }
+
+    pub(super) fn on_intents_resolved(
+        &mut self,
+        env: &mut CoordinatorEnv<'_>,
+        actions: &mut Vec<CoordinatorAction>,
+    ) {
+        let CoordinatorPhase::ResolvingIntents { committed, all_succeeded, should_retry, .. } =
+            self.phase
+        else {
+            return;
+        };
+        self.phase = CoordinatorPhase::Finished;
+        if should_retry && !self.has_responded {
+            let max_backoff_ms =
+                INITIAL_BACKOFF_MS << self.attempt_number.min(MAX_BACKOFF_DOUBLINGS);
+            self.phase = CoordinatorPhase::BackingOff {
+                until_ms: env.now_ms + 1 + (env.rng)() % max_backoff_ms,
+            };
+        } else if committed && all_succeeded {
+            self.phase = CoordinatorPhase::MarkingResolved;
+            let record_location = (self.txn.record_partition, self.txn.record_key());
+            let request_id = u128::from(env.time_us) << 64 | u128::from((env.rng)());
+            let step = (
+                TransactionStep::MarkResolved { txn: self.txn },
+                StrictRequestId(request_id.to_be_bytes()),
+            );
+            self.send_step(
+                StepKind::MarkResolved,
+                record_location,
+                step,
+                CLEANUP_TIMEOUT_MS,
+                actions,
+            );
+        }
+    }
+
+    /// Returns the per-item responses for the client.
+    pub(super) fn responses(&self) -> Vec<Option<Response>> {
+        let responses = self.intents.iter().map(|intent| match intent {
+            IntentStatus::Acquired(Response::Written { returned_item, .. })
+                if self.is_read_only =>
+            {
+                Some(Response::Item(returned_item.clone()))
+            }
+            IntentStatus::Acquired(response) | IntentStatus::Rejected(response) => {
+                Some(response.clone())
+            }
+            IntentStatus::Requested => Some(timeout_response()),
+            IntentStatus::Conflict => Some(Response::Rejected(Rejection::TransactionConflict)),
+            IntentStatus::NotRequested => None,
+        });
+        responses.collect()
+    }
+
+    pub(super) fn committed_response(&self) -> Response {
+        Response::Transaction { is_committed: true, responses: self.responses() }
+    }
+
+    /// Builds the response that reports why the transaction aborted. A read-only transaction
+    /// returns no partial results.
+    pub(super) fn aborted_response(&self) -> Response {
+        if self.is_read_only {
+            let mut intents = self.intents.iter();
+            return match intents.find(|intent| matches!(intent, IntentStatus::Rejected(_))) {
+                Some(IntentStatus::Rejected(rejection)) => rejection.clone(),
+                _ => timeout_response(),
+            };
+        }
+        let has_timed_out = |intent: &IntentStatus| match intent {
+            IntentStatus::Rejected(reason) => *reason == timeout_response(),
+            intent => *intent == IntentStatus::Requested,
+        };
+        if self.intents.iter().all(has_timed_out) {
+            return timeout_response();
+        }
+        let mut responses = self.responses();
+        for (response, intent) in responses.iter_mut().zip(&self.intents) {
+            if matches!(intent, IntentStatus::Acquired(_)) {
+                *response = None;
+            }
+        }
+        Response::Transaction { is_committed: false, responses }
+    }
+
+    /// Returns the response for a transaction that may or may not have committed.
+    pub(super) fn indeterminate_response(&self) -> Response {
+        Response::Rejected(Rejection::QuorumUnmet { may_have_applied: true })
+    }
+}
+
+/// Returns the rejection for an item whose leader did not respond in time.
+pub(super) fn timeout_response() -> Response {
+    Response::Rejected(Rejection::QuorumUnmet { may_have_applied: false })
+}
+
+/// Trims responses for storage in the transaction record: removes returned items, and also
+/// operation results if their total size is too large.
+fn trim_for_record(mut responses: Vec<Option<Response>>) -> Vec<Option<Response>> {
+    let value_bytes = |response: &Option<Response>| match response {
+        Some(Response::Written {
+            outcome: WriteOutcome::OperationApplied { value, .. }, ..
+        }) => value.len(),
+        _ => 0,
+    };
+    let is_too_large = responses.iter().map(value_bytes).sum::<usize>() > MAX_DEDUP_VALUE_BYTES;
+    for response in responses.iter_mut().flatten() {
+        if let Response::Written { outcome, returned_item } = response {
+            *returned_item = None;
+            if let (true, WriteOutcome::OperationApplied { version, .. }) =
+                (is_too_large, &*outcome)
+            {
+                *outcome = WriteOutcome::Done { version: *version };
+            }
+        }
+    }
+    responses
+}

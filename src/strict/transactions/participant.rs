@@ -1,0 +1,278 @@
+//! Evaluates transaction steps on the leaders of items and of transaction records.
+//!
+//! Guarantees, in addition to those of [`evaluate`](crate::evaluate): an intent is written only if
+//! the item has no other intent and the write would succeed. An intent is resolved only for its own
+//! transaction. The first decision in a transaction record is final.
+
+use bytes::Bytes;
+
+use super::super::entry::{Change, DedupRecord, Write};
+use super::super::evaluate::{self, Evaluation, EvaluationContext, deduplicate};
+use super::super::planted_bugs::{PlantedBug, is_planted};
+use super::super::request::{
+    Item, Rejection, Request, RequestAttempt, RequestKind, Response, Version, WriteOutcome,
+};
+use super::intent::{IntentEffect, WriteIntent};
+use super::{
+    StatusRequester, TRANSACTION_RECORD_TABLE, TransactionAttempt, TransactionRecord,
+    TransactionStep,
+};
+
+/// How long a transaction record without unresolved intents is retained, in microseconds. Longer
+/// than any earlier request can be in flight.
+const RECORD_RETENTION_US: u64 = 20 * 60 * 1_000_000;
+/// The delay after which the transaction record's leader resolves the intents of a committed
+/// transaction, if the coordinator has not, in microseconds.
+const RECOVERY_DELAY_US: u64 = 5_000_000;
+
+/// Evaluates a transaction step against the current state of its item or transaction record.
+pub fn evaluate(
+    request: &Request,
+    step: &TransactionStep,
+    current: &EvaluationContext<'_>,
+) -> Evaluation {
+    match step {
+        TransactionStep::WriteIntent { txn, kind, waits_on_conflict } => {
+            write_intent(request, (txn, kind, *waits_on_conflict), current)
+        }
+        TransactionStep::ResolveIntent { txn, committed } => {
+            resolve_intent(request, txn, *committed, current)
+        }
+        TransactionStep::QueryStatus { txn, requester } => {
+            query_status(request, txn, *requester, current)
+        }
+        TransactionStep::Decide { decision, .. } => decide(request, decision, current),
+        TransactionStep::MarkResolved { .. } => mark_resolved(request, current),
+        TransactionStep::Read => Evaluation::Respond(Response::VersionedRead {
+            item: current.item.cloned(),
+            group_version: current.next_version,
+        }),
+    }
+}
+
+fn write_intent(
+    request: &Request,
+    (txn, kind, waits_on_conflict): (&TransactionAttempt, &RequestKind, bool),
+    current: &EvaluationContext<'_>,
+) -> Evaluation {
+    if let Some(response) = deduplicate(&request.attempt, current)
+        && !is_planted(PlantedBug::IntentWrittenTwice)
+    {
+        return Evaluation::Respond(response);
+    }
+    if let Some(intent) = current.item.and_then(WriteIntent::from_row) {
+        return match waits_on_conflict {
+            true => Evaluation::BlockedByIntent(Box::new(intent)),
+            false => Evaluation::Respond(Response::Rejected(Rejection::TransactionConflict)),
+        };
+    }
+    // Evaluate as a first attempt, so that a rejection is not logged here. Only the transaction
+    // record stores rejections.
+    let single_request = Request {
+        partition: request.partition,
+        key: request.key.clone(),
+        kind: kind.clone(),
+        attempt: RequestAttempt { is_first: true, ..request.attempt },
+    };
+    let without_dedup = EvaluationContext { dedup_record: None, ..current.clone() };
+    let (dedup_record, after, returned_item) =
+        match evaluate::evaluate(&single_request, &without_dedup) {
+            Evaluation::Propose { write, returned_item } => {
+                let after = match write.resulting_item(current.next_version) {
+                    Some(Some(item)) => IntentEffect::Put(item),
+                    Some(None) => IntentEffect::Delete,
+                    None => IntentEffect::Keep,
+                };
+                (write.dedup_record, after, returned_item)
+            }
+            Evaluation::Respond(Response::Written { outcome, returned_item })
+                if !outcome.is_rejection()
+                    && !is_planted(PlantedBug::ConditionCheckWithoutIntent) =>
+            {
+                let dedup_record =
+                    evaluate::new_dedup_record(&request.attempt, outcome, current.now_us);
+                (dedup_record, IntentEffect::Keep, returned_item)
+            }
+            other => return other,
+        };
+    let intent = WriteIntent { txn: *txn, before: current.item.cloned(), after };
+    Evaluation::Propose {
+        write: Write {
+            key: request.key.clone(),
+            change: intent.to_change(Some(current.now_us)),
+            written_at_us: current.now_us,
+            dedup_record,
+        },
+        returned_item,
+    }
+}
+
+fn resolve_intent(
+    request: &Request,
+    txn: &TransactionAttempt,
+    committed: bool,
+    current: &EvaluationContext<'_>,
+) -> Evaluation {
+    let belongs_to_txn = |intent: &WriteIntent| {
+        let is_same = (intent.txn.request_id, intent.txn.digest) == (txn.request_id, txn.digest);
+        is_same || is_planted(PlantedBug::ForeignIntentResolved)
+    };
+    match current.item.and_then(WriteIntent::from_row).filter(belongs_to_txn) {
+        Some(intent) => propose_change(request, intent.resolve(committed), current),
+        None => no_op_response(),
+    }
+}
+
+/// Returns success for a step that has nothing to change.
+fn no_op_response() -> Evaluation {
+    Evaluation::Respond(Response::Written {
+        outcome: WriteOutcome::Done { version: Version(0) },
+        returned_item: None,
+    })
+}
+
+fn propose_change(
+    request: &Request,
+    change: Change,
+    current: &EvaluationContext<'_>,
+) -> Evaluation {
+    let outcome = WriteOutcome::Done { version: current.next_version };
+    Evaluation::Propose {
+        write: Write {
+            key: request.key.clone(),
+            change,
+            written_at_us: current.now_us,
+            dedup_record: DedupRecord {
+                request_id: request.attempt.request_id,
+                digest: request.attempt.digest,
+                sent_us: current.now_us,
+                outcome,
+            },
+        },
+        returned_item: None,
+    }
+}
+
+/// Decodes a transaction record. Returns `None` if the row is absent or malformed.
+pub fn decode_record(row: Option<&Item>) -> Option<TransactionRecord> {
+    row.and_then(|row| postcard::from_bytes(&row.value).ok())
+}
+
+fn record_change(decision: &TransactionRecord, now_us: u64) -> Change {
+    let bytes = postcard::to_stdvec(decision).expect("a decision encodes into memory");
+    let ttl_us = match decision.unresolved_items.is_empty() {
+        true => RECORD_RETENTION_US,
+        false => RECOVERY_DELAY_US,
+    };
+    Change::Put {
+        value: Bytes::from(bytes),
+        content_type: "application/octet-stream".into(),
+        expires_at_us: Some(now_us + ttl_us),
+        state: None,
+    }
+}
+
+fn query_status(
+    request: &Request,
+    txn: &TransactionAttempt,
+    requester: StatusRequester,
+    current: &EvaluationContext<'_>,
+) -> Evaluation {
+    let status_response = |decision| Evaluation::Respond(Response::TransactionStatus(decision));
+    match decode_record(current.item) {
+        Some(decision) if requester == StatusRequester::Coordinator => {
+            status_response(Some(Box::new(decision)))
+        }
+        Some(decision) => status_response(Some(Box::new(decision.status_only()))),
+        None if requester != StatusRequester::BlockedWriter => status_response(None),
+        // The transaction is too old to commit now, and a commit record would have outlived its
+        // intents, so it is aborted.
+        None if txn.started_us < current.dedup_horizon_us => {
+            status_response(Some(Box::new(TransactionRecord::aborted(txn))))
+        }
+        None if !current.coordinator_timed_out => status_response(None),
+        None => propose_change(
+            request,
+            record_change(&TransactionRecord::aborted(txn), current.now_us),
+            current,
+        ),
+    }
+}
+
+fn decide(
+    request: &Request,
+    decision: &TransactionRecord,
+    current: &EvaluationContext<'_>,
+) -> Evaluation {
+    if let Some(earlier) = decode_record(current.item) {
+        return Evaluation::Respond(Response::TransactionStatus(Some(Box::new(earlier))));
+    }
+    match deduplicate(&request.attempt, current) {
+        Some(response) if !is_planted(PlantedBug::PausedCoordinatorCommits) => {
+            Evaluation::Respond(response)
+        }
+        _ => propose_change(request, record_change(decision, current.now_us), current),
+    }
+}
+
+fn mark_resolved(request: &Request, current: &EvaluationContext<'_>) -> Evaluation {
+    match decode_record(current.item).filter(|decision| !decision.unresolved_items.is_empty()) {
+        None => no_op_response(),
+        Some(mut decision) => {
+            decision.unresolved_items.clear();
+            propose_change(request, record_change(&decision, current.now_us), current)
+        }
+    }
+}
+
+/// Returns the step required before an expired transaction record may be deleted, or `None` if the
+/// item may be deleted now.
+pub fn expiry_prerequisite(
+    request: &Request,
+    current: &EvaluationContext<'_>,
+) -> Option<Evaluation> {
+    if request.key.table() != TRANSACTION_RECORD_TABLE
+        || is_planted(PlantedBug::TransactionRecordExpiresEarly)
+    {
+        return None;
+    }
+    let decision = decode_record(current.item)?;
+    if !decision.unresolved_items.is_empty() {
+        return Some(Evaluation::UnresolvedIntents(Box::new(decision)));
+    }
+    // Retries of the transaction must be rejected as too old before its record is deleted.
+    let can_be_retried = decision.started_us >= current.dedup_horizon_us;
+    let until_us = decision.started_us.checked_add(1)?;
+    can_be_retried.then_some(Evaluation::NeedsDedupExpiry { until_us })
+}
+
+/// Returns true if a reader that encounters a write intent must query the transaction record. False
+/// only with a planted bug.
+pub fn must_query_status(kind: &RequestKind) -> bool {
+    let is_transaction_read = matches!(kind, RequestKind::TransactionStep(_));
+    !(is_transaction_read && is_planted(PlantedBug::ReadOnlyIgnoresIntents))
+}
+
+/// Returns the item that a reader sees behind a write intent, given the transaction record.
+pub fn visible_item(intent: WriteIntent, decision: Option<&TransactionRecord>) -> Option<Item> {
+    if is_planted(PlantedBug::IntentReadAsAborted) || is_planted(PlantedBug::IntentReadAsCommitted)
+    {
+        return intent.resolved_item(is_planted(PlantedBug::IntentReadAsCommitted));
+    }
+    let committed = decision.is_some_and(|decision| decision.commits(&intent.txn));
+    intent.resolved_item(committed)
+}
+
+/// Interprets the response to a blocked writer's status query. Returns whether the transaction
+/// committed, or `None` if it is undecided.
+pub fn commit_status(txn: &TransactionAttempt, response: &Response) -> Option<bool> {
+    match response {
+        Response::TransactionStatus(Some(decision)) => Some(decision.commits(txn)),
+        // The status query has just aborted the transaction.
+        Response::Written { .. } => Some(false),
+        Response::TransactionStatus(None) if is_planted(PlantedBug::PendingIntentDropped) => {
+            Some(false)
+        }
+        _ => None,
+    }
+}

@@ -1,0 +1,186 @@
+//! Queries a peer for its record of this node's name, before this node joins the cluster.
+//!
+//! The query is a handshake request with the extra header `Kinfold-Asks`. The peer responds with a
+//! [`PeerReport`] in JSON and does not upgrade the connection. Release 0.1 treats the query as a
+//! normal handshake: it returns 409 if the name is its own, and otherwise accepts. In that case the
+//! querying node disconnects and looks the name up in `GET /v1/cluster`.
+
+use std::io::{self, ErrorKind};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::{BodyExt, Empty, Full, Limited};
+use hyper::header::{CONTENT_TYPE, HOST, HeaderMap, HeaderValue};
+use hyper::{Request, Response, StatusCode, Uri};
+use hyper_util::rt::TokioIo;
+use serde_json::Value;
+use tokio::time::timeout;
+
+use super::connector::connect_to_peer;
+use super::handshake::{self, HandshakeError};
+use super::peer_auth;
+use super::{DIAL_TIMEOUT_MS, TransportIdentity};
+use crate::format;
+use crate::protocol::effect::Address;
+use crate::protocol::membership::MemberStatus;
+use crate::protocol::membership::admission::{MemberReport, PeerReport, QueryOutcome};
+
+/// Timeout for the entire query, including the connection attempt.
+const QUERY_TIMEOUT: Duration = Duration::from_millis(DIAL_TIMEOUT_MS);
+const QUERY_HEADER: &str = "kinfold-asks";
+/// Maximum response size. A member list takes about 300 bytes per member.
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
+
+/// Returns the node name for which a peer report is requested, or `None` for any other request.
+pub fn queried_node_name(headers: &HeaderMap) -> Option<String> {
+    headers.get(QUERY_HEADER)?;
+    let offer = handshake::parse_request(headers).ok()?;
+    Some(offer.name.to_string())
+}
+
+/// Builds the JSON response that carries a peer report.
+pub fn peer_report_response(report: &PeerReport) -> Response<Full<Bytes>> {
+    let text = serde_json::to_vec(report).expect("a peer report is serializable");
+    let mut response = Response::new(Full::from(text));
+    let json = HeaderValue::from_static("application/json");
+    response.headers_mut().insert(CONTENT_TYPE, json);
+    response
+}
+
+/// Builds the 503 response that peers get while this node is not participating in the cluster.
+pub fn not_ready_response() -> Response<Full<Bytes>> {
+    HandshakeError::NotParticipating.to_response()
+}
+
+/// Queries the node at `address` for its record of this node's name.
+pub async fn request_peer_report(identity: &TransportIdentity, address: &Address) -> QueryOutcome {
+    match timeout(QUERY_TIMEOUT, fetch_report(identity, address)).await {
+        Ok(Ok(Some(report))) => QueryOutcome::Report(Box::new(report)),
+        Ok(Err(error)) if is_peer_absent(&error) => QueryOutcome::ConnectionRefused,
+        Ok(Ok(None) | Err(_)) | Err(_) => QueryOutcome::NoResponse,
+    }
+}
+
+/// Returns true if the connection was refused or the host name does not resolve.
+fn is_peer_absent(error: &io::Error) -> bool {
+    // DNS failures have no dedicated `ErrorKind`.
+    error.kind() == ErrorKind::ConnectionRefused
+        || error.raw_os_error().is_none() && error.to_string().contains("lookup address")
+}
+
+async fn fetch_report(
+    identity: &TransportIdentity,
+    address: &Address,
+) -> io::Result<Option<PeerReport>> {
+    let versions: Vec<u32> = (format::FIRST_VERSION..=format::NEWEST).collect();
+    // Omit the cluster id: every node accepts a handshake that has none.
+    let unjoined_identity = TransportIdentity::new(&identity.name, &identity.address);
+    let Some(mut request) =
+        handshake::request::<Empty<Bytes>>(&unjoined_identity, &versions, address)
+    else {
+        return Ok(None);
+    };
+    request.headers_mut().insert(QUERY_HEADER, HeaderValue::from_static("1"));
+    let response = send(identity, address, request).await?;
+    let report = match response.status() {
+        StatusCode::OK => serde_json::from_slice(response.body()).ok(),
+        StatusCode::SWITCHING_PROTOCOLS => {
+            let peer_info =
+                handshake::parse_response(&unjoined_identity, &versions, response.headers());
+            match peer_info {
+                Ok(peer_info) => Some(PeerReport {
+                    known: fetch_legacy_member_record(identity, address).await,
+                    cluster: peer_info.cluster,
+                    ..legacy_report(&peer_info.name)
+                }),
+                Err(_) => None,
+            }
+        }
+        StatusCode::CONFLICT => {
+            let problem: Option<Value> = serde_json::from_slice(response.body()).ok();
+            let code = problem.as_ref().and_then(|problem| problem["code"].as_str());
+            (code == Some("same_name")).then(|| legacy_report(&identity.name))
+        }
+        _ => None,
+    };
+    Ok(report)
+}
+
+/// Builds the default peer report for a node running release 0.1, which cannot send one.
+fn legacy_report(name: &str) -> PeerReport {
+    PeerReport {
+        name: name.into(),
+        life: None,
+        serves: true,
+        cluster: None,
+        would_join: Vec::new(),
+        oldest: format::FIRST_VERSION,
+        known: None,
+        could_refill: false,
+    }
+}
+
+/// Looks up this node's name in the member list of a peer running release 0.1. Returns `None` if
+/// the name is not listed or the request fails. That release does not report incarnations, so the
+/// record cannot show whether the local data directory is stale.
+async fn fetch_legacy_member_record(
+    identity: &TransportIdentity,
+    address: &Address,
+) -> Option<MemberReport> {
+    let mut request = Request::new(Empty::<Bytes>::new());
+    *request.uri_mut() = Uri::from_static("/v1/cluster");
+    let host = HeaderValue::from_str(address).ok()?;
+    request.headers_mut().insert(HOST, host);
+    let response = send(identity, address, request).await.ok()?;
+    let view: Value = serde_json::from_slice(response.body()).ok()?;
+    let mut members = view["members"].as_array()?.iter();
+    let entry = members.find(|member| member["node"].as_str() == Some(&identity.name))?;
+    Some(MemberReport {
+        address: entry["address"].as_str()?.into(),
+        status: MemberStatus::Up,
+        is_up: entry["up"].as_bool()?,
+        born: 0,
+        incarnation: 0,
+        heartbeat: 0,
+        before: None,
+    })
+}
+
+/// Sends one request on a new connection and reads the full response.
+async fn send(
+    identity: &TransportIdentity,
+    address: &Address,
+    request: Request<Empty<Bytes>>,
+) -> io::Result<Response<Bytes>> {
+    let stream = connect_to_peer(identity.tls.as_ref(), address, QUERY_TIMEOUT).await?;
+    let binding = stream.channel_binding();
+    let (mut sender, driver) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
+        .await
+        .map_err(io::Error::other)?;
+    let round_trip = async move {
+        let response = peer_auth::send_authenticated(
+            &identity.peer_auth,
+            &mut sender,
+            request,
+            address,
+            binding,
+        )
+        .await
+        .map_err(io::Error::other)?;
+        let (head, body) = response.into_parts();
+        if head.status == StatusCode::SWITCHING_PROTOCOLS {
+            return Ok(Response::from_parts(head, Bytes::new()));
+        }
+        let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await;
+        let body = body.map_err(io::Error::other)?.to_bytes();
+        Ok(Response::from_parts(head, body))
+    };
+    // Only the response matters. Ignore any error with which the peer closes the connection.
+    let mut round_trip = std::pin::pin!(round_trip);
+    let mut driver = std::pin::pin!(driver);
+    tokio::select! {
+        biased;
+        response = &mut round_trip => response,
+        _closed = &mut driver => round_trip.await,
+    }
+}

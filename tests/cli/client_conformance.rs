@@ -1,0 +1,545 @@
+//! Tests the Rust client against real nodes, including the conformance suite `clients/cases.json`
+//! that all clients share.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use kinfold_client::{
+    Answer, Ask, Client, ClientError, Context, Found, Item, Key, Problem, Value as Bytes,
+};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::common::http::runtime;
+use crate::common::{Cluster, ClusterConfig, Node, wait_until};
+
+const CONFORMANCE_SUITE_JSON: &str = include_str!("../../clients/cases.json");
+
+#[derive(Deserialize)]
+struct ConformanceSuite {
+    tables: BTreeMap<String, Value>,
+    cases: Vec<ConformanceCase>,
+}
+
+#[derive(Deserialize)]
+struct ConformanceCase {
+    name: String,
+    steps: Vec<Value>,
+}
+
+fn text(field: &Value) -> String {
+    field.as_str().expect("a text").to_owned()
+}
+
+fn decode_base64(field: &Value) -> Vec<u8> {
+    STANDARD.decode(field.as_str().expect("base64")).expect("base64")
+}
+
+/// Parses a partition or sort key, given as a string or as `{"base64": …}`.
+fn parse_key_part(field: &Value) -> Vec<u8> {
+    match field.get("base64") {
+        Some(bytes) => decode_base64(bytes),
+        None => text(field).into_bytes(),
+    }
+}
+
+fn parse_key(args: &Value) -> Key {
+    let partition = parse_key_part(&args["key"]);
+    match args.get("sort") {
+        Some(sort) => Key::sorted(partition, parse_key_part(sort)),
+        None => partition.into(),
+    }
+}
+
+/// Returns the body and content type specified by a step's arguments.
+fn parse_value(args: &Value) -> (Vec<u8>, &'static str) {
+    if let Some(json) = args.get("json") {
+        return (json.to_string().into_bytes(), "application/json");
+    }
+    match args.get("text") {
+        Some(field) => (text(field).into_bytes(), "text/plain; charset=utf-8"),
+        None => (decode_base64(&args["base64"]), "application/octet-stream"),
+    }
+}
+
+/// Converts an item to JSON in the same shape as `expected`, for comparison.
+fn item_to_json(item: &Item, expected: &Value) -> Value {
+    let parse_json = |value: &Bytes| value.json::<Value>().expect("JSON");
+    match &item.found {
+        Found::Absent => json!({"absent": true}),
+        Found::Siblings(siblings) => {
+            let values = siblings.iter().filter_map(|entry| entry.value.as_ref());
+            let mut values: Vec<Value> = values.map(parse_json).collect();
+            values.sort_by_key(Value::to_string);
+            json!({"siblings": values})
+        }
+        Found::Value(value) => match expected {
+            _ if expected.get("text").is_some() => {
+                json!({"text": String::from_utf8_lossy(&value.bytes)})
+            }
+            _ if expected.get("base64").is_some() => {
+                json!({"base64": STANDARD.encode(&value.bytes)})
+            }
+            _ if expected.get("entries").is_some() => {
+                json!({"entries": parse_json(value).as_array().map(Vec::len)})
+            }
+            _ => json!({"json": parse_json(value)}),
+        },
+    }
+}
+
+fn with_entry(versions: Vec<Vec<String>>, entry: &str) -> Vec<String> {
+    let mut entries: Vec<String> = versions.into_iter().flatten().collect();
+    entries.push(entry.to_owned());
+    entries.sort();
+    entries.dedup();
+    entries
+}
+
+/// Executes the steps of the conformance suite.
+struct ConformanceRunner<'c> {
+    client: Client,
+    cluster: &'c Cluster,
+    /// The change feed cursor for each table.
+    cursors: BTreeMap<String, String>,
+    /// Contexts saved by earlier steps, keyed by name.
+    saved_contexts: RefCell<BTreeMap<String, Context>>,
+}
+
+/// Returns a step's expectation without its ETag and version checks (`is` and `after`).
+fn without_version(expected: &Value) -> Value {
+    let mut expected = expected.clone();
+    if let Some(fields) = expected.as_object_mut() {
+        fields.retain(|name, _| name != "is" && name != "after");
+    }
+    match expected.as_object().is_some_and(serde_json::Map::is_empty) {
+        true => Value::Null,
+        false => expected,
+    }
+}
+
+impl ConformanceRunner<'_> {
+    fn saved_context(&self, name: &Value) -> Context {
+        self.saved_contexts.borrow()[name.as_str().expect("a name")].clone()
+    }
+
+    /// Saves the context if the step has a `keep` name, and checks its ETag and version against
+    /// `is` and `after`.
+    fn save_and_check_version(&self, args: &Value, expected: &Value, actual: &Context) {
+        if let Some(name) = args["keep"].as_str() {
+            self.saved_contexts.borrow_mut().insert(name.to_owned(), actual.clone());
+        }
+        if expected["is"].is_string() {
+            let saved = self.saved_context(&expected["is"]);
+            let etag_and_version =
+                |context: &Context| (context.etag().to_owned(), context.version());
+            assert_eq!(etag_and_version(actual), etag_and_version(&saved), "{expected}");
+        }
+        if expected["after"].is_string() {
+            let saved = self.saved_context(&expected["after"]);
+            assert!(actual.version() > saved.version(), "{expected}");
+            assert_ne!(actual.etag(), saved.etag(), "{expected}");
+        }
+    }
+
+    /// Checks the current item state that a failed precondition returns.
+    fn check_current_item(&self, problem: &Problem, expected: &Value) {
+        if expected.is_null() {
+            return;
+        }
+        let current = problem.context().expect("a failed precondition has a context");
+        self.save_and_check_version(&Value::Null, expected, current);
+        let expected = without_version(expected);
+        if !expected.is_null() {
+            let item = problem.item().expect("the response has the item");
+            assert_eq!(item_to_json(item, &expected), expected);
+        }
+    }
+
+    fn node(&self, name: &Value) -> &Node {
+        &self.cluster.nodes[self.cluster.node_index(name.as_str().expect("a name"))]
+    }
+
+    /// Executes a step's client call and returns the result as JSON. `call_index` distinguishes
+    /// concurrent calls of the same step.
+    async fn call(
+        &self,
+        verb: &str,
+        args: &Value,
+        expected: &Value,
+        call_index: Option<usize>,
+    ) -> Result<Value, ClientError> {
+        let table = self.client.table(args["table"].as_str().unwrap_or_default());
+        Ok(match verb {
+            "get" => {
+                let item = table.get(parse_key(args)).await?;
+                self.save_and_check_version(args, expected, item.context());
+                match expected.get("expires") {
+                    Some(_) => json!({"expires": item.expires}),
+                    None => item_to_json(&item, expected),
+                }
+            }
+            "put" => {
+                let (bytes, media_type) = parse_value(args);
+                let mut put = table.put(parse_key(args), bytes).content_type(media_type);
+                if let Some(expiry) = args["expires"].as_str() {
+                    put = put.expires(expiry);
+                }
+                if let Some(name) = args["idempotency_key"].as_str() {
+                    put = put.idempotency_key(name);
+                }
+                if args["if_absent"] == true {
+                    put = put.if_absent();
+                }
+                if args["if_match"].is_string() {
+                    put = put.if_match(self.saved_context(&args["if_match"]).etag());
+                }
+                self.save_and_check_version(args, expected, &put.await?);
+                Value::Null
+            }
+            "delete" => {
+                let mut delete = table.delete(parse_key(args));
+                if args["if_match"].is_string() {
+                    delete = delete.if_match(self.saved_context(&args["if_match"]).etag());
+                }
+                delete.await?;
+                Value::Null
+            }
+            "update" => {
+                let entry = match call_index {
+                    Some(call_index) => format!("{}{call_index}", text(&args["add"])),
+                    None => text(&args["add"]),
+                };
+                let change = |versions| with_entry(versions, &entry);
+                json!({"json": table.update(parse_key(args), change).await?})
+            }
+            "operate" => {
+                let mut call = table.operate(parse_key(args), args["operation"].to_string());
+                if let Some(name) = args["idempotency_key"].as_str() {
+                    call = call.idempotency_key(name);
+                }
+                item_to_json(&call.await?, expected)
+            }
+            "count" => {
+                let counters = self.client.counters(text(&args["table"]));
+                let number = match args["set"].as_i64() {
+                    Some(set) => counters.set(parse_key(args), set, args["min"].as_i64()).await?,
+                    None => {
+                        let add = args["add"].as_i64().expect("a number");
+                        counters.add(parse_key(args), add).await?
+                    }
+                };
+                json!({ "json": number })
+            }
+            "list" => self.list(args, expected).await?,
+            "batch" => self.batch(args).await?,
+            other => panic!("unknown step {other}"),
+        })
+    }
+
+    async fn list(&self, args: &Value, expected: &Value) -> Result<Value, ClientError> {
+        let table = self.client.table(text(&args["table"]));
+        let mut list = match args.get("key") {
+            Some(key) => table.list(parse_key_part(key)),
+            None => table.list_all(),
+        };
+        if let Some(prefix) = args["prefix"].as_str() {
+            list = list.prefix(prefix);
+        }
+        if let Some(start) = args["start"].as_str() {
+            list = list.start(start);
+        }
+        if args["reverse"] == true {
+            list = list.parameter("reverse", true);
+        }
+        if let Some(page) = args["page"].as_u64() {
+            list = list.parameter("limit", page);
+        }
+        let (mut entries, mut keys) = (list.entries(), Vec::new());
+        while let Some(entry) = entries.next().await? {
+            keys.push(String::from_utf8_lossy(entry.key.sort().unwrap_or_default()).into_owned());
+        }
+        Ok(match expected.get("count") {
+            Some(_) => json!({"count": keys.len()}),
+            None => json!({"sort_keys": keys}),
+        })
+    }
+
+    async fn batch(&self, args: &Value) -> Result<Value, ClientError> {
+        let table = text(&args["table"]);
+        if let Some(count) = args["puts"].as_u64() {
+            let put = |number: u64| {
+                let number = number.to_string();
+                Ask::put(&table, number.as_str(), number.clone(), "application/json")
+            };
+            let requests: Vec<Ask> = (0..count).map(put).collect();
+            let responses = self.client.batch(&requests).await?;
+            let is_written = |response: &&Answer| matches!(response, Answer::Written(_));
+            return Ok(json!({"written": responses.iter().filter(is_written).count()}));
+        }
+        let keys = args["gets"].as_array().expect("keys");
+        let requests: Vec<Ask> = keys.iter().map(|key| Ask::get(&table, text(key))).collect();
+        let values = self.client.batch(&requests).await?.into_iter().map(|response| {
+            let Answer::Item(item) = response else { panic!("{response:?}") };
+            let value = item.values().next().map(|value| value.json::<Value>());
+            value.map_or(Value::Null, |value| value.expect("JSON"))
+        });
+        Ok(json!({"values": values.collect::<Vec<_>>()}))
+    }
+
+    async fn changes(&mut self, args: &Value, expected: &Value) -> Value {
+        let name = text(&args["table"]);
+        let table = self.client.table(&name);
+        let mut call = table.changes().parameter("limit", 1000);
+        if let Some(cursor) = self.cursors.get(&name) {
+            call = call.since(cursor);
+        }
+        if *expected != json!({"keys": []}) {
+            // Long-poll, because the feed is read from one primary, which may not have the writes
+            // yet.
+            call = call.wait("20s");
+        }
+        let changes = call.await.expect("changes");
+        self.cursors.insert(name, changes.cursor);
+        let wants_deleted = expected.get("deleted").is_some();
+        let items = changes.items.iter();
+        let items =
+            items.filter(|entry| matches!(entry.item.found, Found::Absent) == wants_deleted);
+        let keys = items.map(|entry| String::from_utf8_lossy(entry.key.partition()).into_owned());
+        let keys: Vec<String> = keys.collect();
+        match wants_deleted {
+            true => json!({"deleted": keys}),
+            false => json!({"keys": keys}),
+        }
+    }
+
+    async fn run_step(&mut self, step: &Value) {
+        let fields = step.as_object().expect("a step");
+        let is_verb = |name: &&String| {
+            !["gives", "fails", "times", "done", "within"].contains(&name.as_str())
+        };
+        let verb = fields.keys().find(is_verb).expect("the step has a verb");
+        let args = &step[verb];
+        let expected = &step["gives"];
+        let result = match verb.as_str() {
+            "wait" => {
+                let wait = Duration::from_secs_f64(args.as_f64().expect("seconds"));
+                tokio::time::sleep(wait).await;
+                return;
+            }
+            "kill" => return self.node(args).kill9(),
+            "pause" => return self.node(args).pause(),
+            "resume" => return self.node(args).resume(),
+            "start" => {
+                let node = self.node(args);
+                // `wait_ready` calls `block_on`, which is not allowed directly in an async task.
+                return tokio::task::block_in_place(|| {
+                    node.start();
+                    node.wait_ready();
+                });
+            }
+            "changes" => Ok(self.changes(args, expected).await),
+            _ => match step["times"].as_u64() {
+                None => self.call(verb, args, expected, None).await,
+                Some(times) => {
+                    let calls = (0..times as usize).map(|call_index| {
+                        let runner = &*self;
+                        async move { runner.call(verb, args, expected, Some(call_index)).await }
+                    });
+                    let calls = join_all(calls).await;
+                    let is_expected_failure =
+                        |result: &&Result<Value, ClientError>| match (result, &step["fails"]) {
+                            (Err(ClientError::Refused(problem)), code) => *code == problem.code,
+                            _ => false,
+                        };
+                    let failed = calls.iter().filter(is_expected_failure).count();
+                    let succeeded = calls.iter().filter(|result| result.is_ok()).count();
+                    assert_eq!(failed + succeeded, calls.len(), "{step}: {calls:?}");
+                    let expected = step["done"].as_u64().unwrap_or(times);
+                    assert_eq!(succeeded as u64, expected, "{step}");
+                    return;
+                }
+            },
+        };
+        match (result, step["fails"].as_str()) {
+            (Ok(result), None) => {
+                let expected = without_version(expected);
+                assert!(expected.is_null() || result == expected, "{step}: {result}");
+            }
+            (Err(ClientError::Refused(problem)), Some(code)) => {
+                assert_eq!(problem.code, code);
+                self.check_current_item(&problem, expected);
+            }
+            (result, _) => panic!("{step}: {result:?}"),
+        }
+    }
+}
+
+/// Runs futures concurrently and returns their results in order.
+async fn join_all<T>(futures: impl Iterator<Item = impl Future<Output = T>>) -> Vec<T> {
+    let mut pending: Vec<_> = futures.map(|future| (Box::pin(future), None)).collect();
+    std::future::poll_fn(|context| {
+        let mut is_done = true;
+        for (future, result) in pending.iter_mut().filter(|(_, result)| result.is_none()) {
+            match future.as_mut().poll(context) {
+                std::task::Poll::Ready(value) => *result = Some(value),
+                std::task::Poll::Pending => is_done = false,
+            }
+        }
+        match is_done {
+            true => std::task::Poll::Ready(()),
+            false => std::task::Poll::Pending,
+        }
+    })
+    .await;
+    pending.into_iter().filter_map(|(_, result)| result).collect()
+}
+
+fn client(cluster: &Cluster) -> Client {
+    let endpoints: Vec<String> = cluster.nodes.iter().map(Node::endpoint).collect();
+    Client::new(&endpoints.join(",")).expect("endpoints")
+}
+
+#[test]
+fn rust_client_passes_conformance_suite() {
+    let cluster = Cluster::start(3, ClusterConfig::default());
+    let ConformanceSuite { tables, cases } =
+        serde_json::from_str(CONFORMANCE_SUITE_JSON).expect("cases");
+    for (name, settings) in &tables {
+        let path = format!("/v1/tables/{name}");
+        let put = kinfold_client::Request::put(path, settings.to_string());
+        let response =
+            cluster.client(0).send(put.content_type("application/json").expect("a type"));
+        assert!(response.status.is_success(), "{name}: {:?}", response.problem());
+    }
+    runtime().block_on(async {
+        let mut runner = ConformanceRunner {
+            client: client(&cluster),
+            cluster: &cluster,
+            cursors: BTreeMap::new(),
+            saved_contexts: RefCell::default(),
+        };
+        for case in &cases {
+            println!("{}", case.name);
+            for step in &case.steps {
+                let timeout = step["within"].as_f64().unwrap_or(600.0);
+                let timeout = Duration::from_secs_f64(timeout);
+                let result = tokio::time::timeout(timeout, runner.run_step(step)).await;
+                assert!(result.is_ok(), "timed out: {step}");
+            }
+        }
+        check_oversized_value_does_not_fail_batch(&runner.client).await;
+        check_reverse_pagination(&runner.client).await;
+    });
+}
+
+async fn check_oversized_value_does_not_fail_batch(client: &Client) {
+    let settings = r#"{"reconciler":"lww","max_value_bytes":"16MiB"}"#;
+    client.make_table("roomy", settings).await.expect("made");
+    let put = |table: &str, key: &str, mebibytes: usize| {
+        Ask::put(table, key, vec![0_u8; mebibytes << 20], "application/x-thing")
+    };
+    let requests = [
+        put("profiles", "before", 0),
+        put("profiles", "large", 2),
+        put("profiles", "larger", 3),
+        put("roomy", "huge", 13),
+        put("profiles", "after", 0),
+    ];
+    let responses = client.batch(&requests).await.expect("responses");
+    let codes = responses.iter().map(|response| match response {
+        Answer::Failed(problem) => &*problem.code,
+        _ => "",
+    });
+    let codes: Vec<&str> = codes.collect();
+    assert_eq!(codes, ["", "too_large", "too_large", "", ""]);
+    for (table, key) in [("profiles", "after"), ("roomy", "huge")] {
+        let item = client.table(table).get(key).await.expect("a response");
+        assert_eq!(item.values().count(), 1, "{key}");
+    }
+    // Dropping a table that does not exist succeeds.
+    for _ in 0..2 {
+        client.drop_table("roomy").await.expect("dropped");
+    }
+    assert!(client.table("roomy").get("huge").await.is_err());
+}
+
+async fn check_reverse_pagination(client: &Client) {
+    let orders = client.table("orders");
+    let key = |number: u8| Key::sorted("back", [number]);
+    for number in 0..6 {
+        orders.put(key(number), "v").await.expect("written");
+    }
+    let keys = |page: kinfold_client::Page| -> Vec<Key> {
+        page.items.into_iter().map(|entry| entry.key).collect()
+    };
+    let previous_page = orders.list("back").before(&key(4)).parameter("limit", 2);
+    assert_eq!(keys(previous_page.await.expect("a page")), [key(3), key(2)]);
+}
+
+#[allow(dead_code)]
+#[path = "../../examples/shop/main.rs"]
+mod shop;
+
+#[test]
+fn shop_example_survives_node_restart() {
+    let tables = "[tables.carts]\nreconciler = \"or-cart\"\n[tables.people]\nreconciler = \"lww-map\"\n\
+                  [tables.events]\nreconciler = \"lww\"\nsort_keys = true\n[tables.sessions]\n";
+    let cluster = Cluster::start(3, ClusterConfig::from_toml(tables));
+    let orders = runtime().block_on(async {
+        let shop = client(&cluster);
+        let (carts, people) = (shop.carts("carts"), shop.maps("people"));
+        for round in 0..30 {
+            match round {
+                10 => cluster.nodes[1].kill9(),
+                20 => tokio::task::block_in_place(|| cluster.restart(1)),
+                _ => {}
+            }
+            carts.add("ada", "apple", 1).await.expect("added");
+            people.set("ada", json!({"rounds": round})).await.expect("set");
+            shop::order(&shop, "ada", &format!("{round:02}")).await.expect("ordered");
+        }
+        let mut list = shop.table("events").list("ada").entries();
+        let mut orders = Vec::new();
+        while let Some(order) = list.next().await.expect("a page") {
+            let value = order.item.values().next().expect("a value");
+            orders.push(value.json::<Value>().expect("JSON"));
+        }
+        orders
+    });
+    assert_eq!(orders, vec![json!({"apple": 1}); 30]);
+}
+
+#[test]
+fn client_routes_requests_directly_to_primaries() {
+    let cluster = Cluster::start(5, ClusterConfig::from_toml("[tables.raw]\n"));
+    let forwarded = || -> f64 {
+        let forwarded_by = |node: &Node| -> f64 {
+            let text = String::from_utf8(node.http().get("/metrics").body.to_vec()).expect("text");
+            let mut lines = text.lines();
+            let line = lines.find_map(|line| line.strip_prefix("kinfold_forwarded_total "));
+            line.and_then(|count| count.parse().ok()).expect("a count")
+        };
+        cluster.nodes.iter().map(forwarded_by).sum()
+    };
+    let client = client(&cluster);
+    let send_requests = || {
+        runtime().block_on(async {
+            let table = client.table("raw");
+            for number in 0..100 {
+                table.put(format!("k{number}"), "v").await.expect("written");
+                table.get(format!("k{number}")).await.expect("read");
+            }
+        });
+    };
+    // Two of the five nodes are not primaries for a given item, so some requests are forwarded
+    // until the client has learned the ring.
+    wait_until("the client knows the ring", || {
+        let before = forwarded();
+        send_requests();
+        forwarded() == before
+    });
+}

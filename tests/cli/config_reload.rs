@@ -1,0 +1,154 @@
+//! Tests controlling a running node: config reload on SIGHUP, config validation and draining.
+
+use std::fs;
+use std::process::{Command, Stdio};
+
+use kinfold_client::Request;
+use serde_json::json;
+
+use super::{CommandOutput, cli_command, run_cli};
+use crate::common::{
+    Cluster, ClusterConfig, KINFOLD_BIN, LaunchOptions, Node, ResponseExt, cancel_kill_on_exit,
+    item_url, kill_on_exit, report_skipped, signals, wait_for_child, wait_until,
+};
+
+fn send_sighup(node: &Node) {
+    let status = Command::new("kill").args(["-s", "HUP", &node.pid().to_string()]).status();
+    assert!(status.expect("run kill").success());
+}
+
+/// Runs a CLI command that needs no server.
+fn run_offline(arguments: &[&str]) -> CommandOutput {
+    cli_command("http://127.0.0.1:1", arguments).output().expect("run command").into()
+}
+
+/// Returns launch options without a controlling terminal. With a terminal, SIGHUP would shut the
+/// node down.
+fn detached() -> LaunchOptions {
+    LaunchOptions { wrapper: vec!["setsid".to_owned()], ..LaunchOptions::default() }
+}
+
+#[test]
+fn sighup_reloads_config() {
+    let cluster = Cluster::prepare(1, ClusterConfig::from_toml("[tables.raw]\nn = 1\n"));
+    let node = &cluster.nodes[0];
+    node.set_launch(detached());
+    node.start();
+    node.wait_ready();
+    let file = cluster.dir().join(&node.name).join("node.toml");
+    let text = fs::read_to_string(&file).expect("its config");
+    let updated_config =
+        text.replace("[node]\n", "[node]\nlog = \"kinfold=debug\"\nweight = 2.0\n");
+    fs::write(&file, format!("{updated_config}[tables.more]\nn = 1\n")).expect("write file");
+    send_sighup(node);
+    wait_until("the table is there", || node.http().get("/v1/tables/more").status == 200);
+    let restart_notice = "these changes take effect after a restart: node.weight";
+    wait_until("the node logs the settings that need a restart", || {
+        node.log_text().contains(restart_notice)
+    });
+    // An invalid config is rejected, and the previous one stays in effect.
+    fs::write(&file, "[node]\nname = \"\"\n").expect("write file");
+    send_sighup(node);
+    wait_until("the failed reload is logged", || {
+        node.log_text().contains("keeping the previous config")
+    });
+    node.http().put(&item_url("more", "k"), "v").assert_status(204);
+    fs::write(&file, text).expect("write file");
+}
+
+#[test]
+fn log_level_changes_without_restart() {
+    let cluster = Cluster::prepare(1, ClusterConfig::from_toml("[tables.raw]\nn = 1\n"));
+    let node = &cluster.nodes[0];
+    let file = cluster.dir().join(&node.name).join("node.toml");
+    let text = fs::read_to_string(&file).expect("its config");
+    let log = cluster.dir().join("log");
+    let mut process = Command::new("setsid")
+        .args([KINFOLD_BIN, "serve", "--config"])
+        .arg(&file)
+        .env_clear()
+        .stderr(fs::File::create(&log).expect("a file"))
+        .spawn()
+        .expect("run setsid");
+    kill_on_exit(&process);
+    node.wait_ready();
+    fs::write(&file, text.replace("[node]\n", "[node]\nlog = \"kinfold=debug\"\n"))
+        .expect("written");
+    signals::signal(&process, "HUP");
+    wait_until("debug lines are logged", || {
+        node.http().get(&item_url("raw", "k"));
+        fs::read_to_string(&log).is_ok_and(|log| log.contains("DEBUG"))
+    });
+    signals::terminate(&process);
+    assert_eq!(wait_for_child(&mut process).code(), Some(0));
+    cancel_kill_on_exit(&process);
+}
+
+#[test]
+fn node_exits_when_its_terminal_closes() {
+    let cluster = Cluster::prepare(1, ClusterConfig::from_toml("[tables.raw]\nn = 1\n"));
+    let node = &cluster.nodes[0];
+    let file = cluster.dir().join(&node.name).join("node.toml");
+    let binary = KINFOLD_BIN;
+    let command = format!("exec {binary} serve --config {}", file.display());
+    let terminal = Command::new("script")
+        .args(["--quiet", "--return", "--command", &command, "/dev/null"])
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .spawn();
+    let Ok(mut terminal) = terminal else {
+        report_skipped("`script` not found; it is needed to create a terminal");
+        return;
+    };
+    wait_until("the node is ready", || {
+        node.http().try_send(Request::get("/readyz")).is_ok_and(|response| response.status == 200)
+    });
+    terminal.kill().expect("kill process");
+    terminal.wait().expect("wait for process");
+    wait_until("the node has exited", || node.http().try_send(Request::get("/healthz")).is_err());
+}
+
+#[test]
+fn drained_node_fails_readiness_but_serves_requests() {
+    let cluster = Cluster::start(1, ClusterConfig::from_toml("[tables.raw]\nn = 1\n"));
+    let node = &cluster.nodes[0];
+    let stdout = run_cli(&cluster, 0, &["cluster", "drain"]).assert_exit_code(0).text();
+    assert!(stdout.contains("sends clients to other nodes"), "{stdout}");
+    let reason = node.readiness_error().expect("a drained node is not ready");
+    assert!(reason.contains("cluster drain --end"), "{reason}");
+    let written = node.http().put(&item_url("raw", "late"), "v").assert_status(204);
+    assert_eq!(written.header("connection"), Some("close"));
+    run_cli(&cluster, 0, &["cluster", "drain", "--end"]).assert_exit_code(0);
+    assert_eq!(node.readiness_error(), None);
+    let read = node.http().get(&item_url("raw", "late")).assert_status(200);
+    assert_eq!(read.header("connection"), None);
+    let two_endpoints = format!("{0},{0}", node.endpoint());
+    let rejected = cli_command(&two_endpoints, &["cluster", "drain"]).output();
+    CommandOutput::from(rejected.expect("run command"))
+        .assert_exit_code(2)
+        .assert_stderr_contains("--endpoint");
+}
+
+#[test]
+fn config_check_and_show_work_offline() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let file = dir.path().join("node.toml");
+    let path = file.to_str().expect("text");
+    fs::write(&file, "\u{feff}[node]\r\nname = \"a\"\r\n[tables.t]\r\nn = 1\r\n").expect("written");
+    let stdout = run_offline(&["config", "check", path, "--zone", "z"]).assert_exit_code(0).text();
+    assert!(stdout.ends_with("fine, for node a with one table\n"), "{stdout}");
+    let output = ["--json", "config", "show", "--config", path, "--zone", "z"];
+    let output = run_offline(&output).assert_exit_code(0).json();
+    let settings = output["settings"].as_array().expect("a list");
+    let find_setting = |key: &str| settings.iter().find(|setting| setting["key"] == key);
+    assert_eq!(
+        find_setting("node.zone").expect("the entry exists")["from"],
+        "--zone or KINFOLD_ZONE"
+    );
+    assert_eq!(find_setting("tables.t.n").expect("the entry exists")["value"], json!(1));
+    fs::write(&file, "[node]\nname = \"a\"\n[access]\nmode = \"warn\"\nsecret_file = \"/none\"\n")
+        .expect("written");
+    let rejected = run_offline(&["config", "check", path]).assert_exit_code(2);
+    let stderr = rejected.stderr;
+    assert_eq!(stderr.matches("No such file").count(), 1, "{stderr}");
+}

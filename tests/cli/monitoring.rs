@@ -1,0 +1,78 @@
+//! Checks that the exported metrics, alert rules, Grafana dashboard and monitoring docs are
+//! consistent.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+
+use super::{run_cli, shared_cluster};
+use crate::common::{ResponseExt, item_url};
+
+/// Metrics that the test cluster does not export, because they require backups, authentication or
+/// TLS.
+const OPTIONAL_METRICS: [&str; 5] = [
+    "kinfold_backup_finished_seconds",
+    "kinfold_certificate_days_left",
+    "kinfold_insufficient_keys",
+    "kinfold_plain_connections",
+    "kinfold_unproven_peers",
+];
+
+fn read_repo_file(path: &str) -> String {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(path);
+    fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
+}
+
+/// Extracts the metric names in a text, without Prometheus suffixes such as `_total`.
+fn metric_names(text: &str) -> BTreeSet<String> {
+    let is_word = |byte: char| byte.is_ascii_alphanumeric() || byte == '_';
+    let words = text.split(|byte| !is_word(byte));
+    let words = words.filter(|word| word.starts_with("kinfold_") || word.starts_with("process_"));
+    let base_names = words.map(|word| {
+        let suffixes = ["_total", "_bucket", "_sum", "_count"];
+        suffixes.iter().find_map(|suffix| word.strip_suffix(suffix)).unwrap_or(word)
+    });
+    base_names.map(str::to_owned).collect()
+}
+
+#[test]
+fn referenced_metrics_are_exported_and_documented() {
+    let cluster = shared_cluster();
+    let node = &cluster.nodes[0];
+    run_cli(&cluster, 0, &["put", "raw", "watched", "1"]).assert_exit_code(0);
+    node.http().get(&item_url("raw", "watched")).assert_status(200);
+    node.http().get("/v1/tables/feed/changes").assert_status(200);
+    let text = node.http().get("/metrics").assert_status(200).text();
+    let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
+    let exported: BTreeSet<String> =
+        types.filter_map(|line| line.split(' ').next().map(str::to_owned)).collect();
+    for file in [
+        "deploy/prometheus/kinfold.rules.yml",
+        "deploy/prometheus/kinfold-backup.rules.yml",
+        "deploy/grafana/kinfold.json",
+    ] {
+        let referenced = metric_names(&read_repo_file(file));
+        let missing = referenced.iter().filter(|name| !exported.contains(*name));
+        let missing: Vec<&String> =
+            missing.filter(|name| !OPTIONAL_METRICS.contains(&name.as_str())).collect();
+        assert!(!referenced.is_empty() && missing.is_empty(), "{file}: {missing:?}");
+    }
+    let page = read_repo_file("docs/monitoring.md");
+    let documented = metric_names(&page);
+    let undocumented: Vec<&String> = exported.difference(&documented).collect();
+    assert!(undocumented.is_empty(), "docs/monitoring.md lacks {undocumented:?}");
+    for file in ["kinfold.rules.yml", "kinfold-backup.rules.yml"] {
+        for line in read_repo_file(&format!("deploy/prometheus/{file}")).lines() {
+            if let Some((_, alert)) = line.split_once("alert: ") {
+                assert!(page.contains(&format!("`{alert}`")), "the page lacks {alert}");
+            }
+        }
+    }
+    for line in [
+        "kinfold_ready 1",
+        "kinfold_table_items_total{table=\"raw\",action=\"write\"}",
+        "kinfold_changes_behind_seconds{table=\"feed\"} 0",
+    ] {
+        assert!(text.contains(line), "{line} is not in {text}");
+    }
+}

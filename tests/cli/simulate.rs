@@ -1,0 +1,100 @@
+//! Tests the output and exit codes of `kinfold reconciler simulate` and `kinfold simulate`.
+
+use std::fs;
+
+use super::{CommandOutput, cli_command, prebuilt_module_path};
+
+fn simulate(arguments: &[&str]) -> CommandOutput {
+    let mut full_args = vec!["reconciler", "simulate"];
+    full_args.extend(arguments);
+    cli_command("http://127.0.0.1:1", &full_args).output().expect("run command").into()
+}
+
+#[test]
+fn a_lawful_module_converges() {
+    for module in ["cart-union.wasm", "pn-counter.wasm"] {
+        let module = prebuilt_module_path(module);
+        let output = simulate(&[&module, "--seed", "1", "--minutes", "0.02"]).assert_exit_code(0);
+        let text = output.text();
+        assert!(text.contains("converges"), "{text}");
+        assert!(text.contains("equal byte for byte"), "{text}");
+    }
+    for module in ["text.wasm", "test/unsorted.wasm"] {
+        simulate(&[&prebuilt_module_path(module), "--seed", "1", "--minutes", "0.02"])
+            .assert_exit_code(0);
+    }
+    let module = prebuilt_module_path("lww.wasm");
+    let arguments = [&module[..], "--seed", "1", "--minutes", "0.02", "--json"];
+    let output = simulate(&arguments).assert_exit_code(0);
+    let stats = &output.json()["figures"];
+    assert_eq!(output.json()["verdict"], "converges");
+    assert!(stats["folds"]["compared"].as_u64() > Some(0), "{stats}");
+    assert!(stats["folds"]["max_fuel"].as_u64() > Some(0), "{stats}");
+    // The same seed reproduces the run in another process.
+    assert_eq!(simulate(&arguments).assert_exit_code(0).json(), output.json());
+}
+
+/// The `misbehave` test module concatenates its inputs by default, so it diverges.
+#[test]
+fn divergence_report_includes_replay_command() {
+    let dir = tempfile::tempdir().unwrap();
+    for (name, value) in [("1", "x"), ("2", "y"), ("3", "zz")] {
+        fs::write(dir.path().join(name), value).unwrap();
+    }
+    let module = prebuilt_module_path("test/misbehave.wasm");
+    let samples = dir.path().to_str().expect("text");
+    let arguments = [&module[..], "--samples", samples, "--seed", "7"];
+    let failure = simulate(&arguments).assert_exit_code(1);
+    let text = failure.text();
+    assert!(text.contains("does not converge"), "{text}");
+    assert!(text.contains("  writes "), "{text}");
+    assert!(text.contains("^"), "the difference must be marked: {text}");
+    let failure =
+        failure.assert_stderr_contains("does not converge").assert_stderr_contains("--seed");
+
+    // The printed replay command must reproduce the same counterexample.
+    let (_, replay) = text.split_once("again: kinfold ").expect("a command");
+    let replay: Vec<&str> = replay.lines().next().expect("a line").split(' ').collect();
+    let replay: CommandOutput =
+        cli_command("http://127.0.0.1:1", &replay).output().expect("run command").into();
+    let replay = replay.assert_exit_code(1);
+    let paths = |text: &str| -> Vec<String> {
+        let lines = text.lines().filter(|line| line.contains("  =  "));
+        lines.map(str::to_owned).collect()
+    };
+    assert_eq!(paths(&replay.text()).len(), 2, "{}", replay.text());
+    assert_eq!(paths(&replay.text()), paths(&failure.text()));
+
+    let json = simulate(&[&arguments[..], &["--json"]].concat()).assert_exit_code(1);
+    let json = json.json();
+    assert_eq!(json["verdict"], "diverges");
+    assert_eq!(json["divergence"]["paths"].as_array().map(Vec::len), Some(2));
+}
+
+#[test]
+fn unsupported_faults_and_modules_are_rejected() {
+    let module = prebuilt_module_path("lww.wasm");
+    simulate(&[&module, "--faults", "wipe"])
+        .assert_exit_code(2)
+        .assert_stderr_contains("takes away what was written");
+    simulate(&[&prebuilt_module_path("test/imports.wasm")])
+        .assert_exit_code(1)
+        .assert_stderr_contains("imports");
+    simulate(&["no-such.wasm"]).assert_exit_code(1).assert_stderr_contains("no-such.wasm");
+}
+
+/// The command succeeds even though a single seed does not exercise every check.
+#[test]
+fn simulate_reports_how_often_each_check_ran() {
+    let run = |extra_args: &[&str]| -> CommandOutput {
+        let arguments = ["simulate", "--seed", "2", "--minutes", "0.02", "--faults", "none"];
+        let mut command = cli_command("http://127.0.0.1:1", &[&arguments[..], extra_args].concat());
+        CommandOutput::from(command.output().expect("run command")).assert_exit_code(0)
+    };
+    let text = run(&[]).text();
+    assert!(text.contains("linearizability 1"), "{text}");
+    let json = run(&["--json"]).json();
+    assert_eq!(json["checks"]["linearizability"], 1);
+    assert_eq!(json["checks"]["ttl-removal"], 0);
+    assert_eq!(json["exemptions"], serde_json::json!({}));
+}

@@ -1,0 +1,69 @@
+//! A compiled-module cache shared by all test nodes. Without it, each node would spend a CPU second
+//! compiling the same modules.
+//!
+//! Sharing is safe, because a node only loads code that an identical compiler produced from
+//! identical module bytes.
+
+use std::fs;
+use std::io::{BufRead, BufReader};
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::Once;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+const SHARED_CACHE_DIR: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/kinfold/compiled");
+
+/// Copies the shared cache into a node's data directory before it starts.
+pub fn copy_to_node(data_dir: &Path) {
+    static COMPILE_BUILT_INS: Once = Once::new();
+    COMPILE_BUILT_INS.call_once(compile_built_ins);
+    copy_missing_files(Path::new(SHARED_CACHE_DIR), &data_dir.join("compiled"));
+}
+
+/// Fills the cache with the built-in modules, which the first nodes would otherwise all compile at once.
+fn compile_built_ins() {
+    let mut child = Command::new(super::KINFOLD_BIN)
+        .args(["dev", "--nodes", "1", "--port-base", "0", "--json"])
+        .env_clear()
+        .env("XDG_CACHE_HOME", env!("CARGO_TARGET_TMPDIR"))
+        .stdout(Stdio::piped())
+        .spawn()
+        .expect("run kinfold");
+    super::kill_on_exit(&child);
+    // `kinfold dev` prints one line once its modules are compiled.
+    let mut stdout = BufReader::new(child.stdout.take().expect("a pipe"));
+    stdout.read_line(&mut String::new()).expect("UTF-8");
+    super::signals::terminate(&child);
+    super::wait_for_child(&mut child);
+    super::cancel_kill_on_exit(&child);
+}
+
+/// Adds the modules that a node has compiled to the shared cache.
+pub fn save_from_node(data_dir: &Path) {
+    copy_missing_files(&data_dir.join("compiled"), Path::new(SHARED_CACHE_DIR));
+}
+
+/// Copies the compiled files that are missing from `to`. Errors are ignored, because a node can
+/// always recompile.
+fn copy_missing_files(from: &Path, to: &Path) {
+    let Ok(files) = fs::read_dir(from) else {
+        return;
+    };
+    for file in files.flatten() {
+        let (name, destination) = (file.file_name(), to.join(file.file_name()));
+        let is_code = destination.extension().is_some_and(|kind| kind == "code");
+        if !is_code || destination.exists() || fs::create_dir_all(to).is_err() {
+            continue;
+        }
+        // Copy to a temporary name and rename, so that concurrent readers never see a partial file.
+        static NEXT_TEMP_ID: AtomicU32 = AtomicU32::new(0);
+        let (process, number) = (std::process::id(), NEXT_TEMP_ID.fetch_add(1, Ordering::Relaxed));
+        let temp_name = format!("{}.{process}.{number}", name.to_string_lossy());
+        let temp_path = to.join(temp_name);
+        if fs::copy(file.path(), &temp_path).is_err()
+            || fs::rename(&temp_path, &destination).is_err()
+        {
+            drop(fs::remove_file(temp_path));
+        }
+    }
+}

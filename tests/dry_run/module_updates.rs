@@ -1,0 +1,152 @@
+//! Tests that replacing a module in use first triggers a dry run on the stored items.
+
+use serde_json::{Value, json};
+
+use super::{
+    read_module, run_cli, shared_cluster, wait_for_replication, wasm_path, write_siblings,
+};
+use crate::common::{Cluster, Request, ResponseExt, eventually, item_url};
+
+fn upload_module(cluster: &Cluster, name: &str, query: &str, module: &str) -> crate::common::Reply {
+    let request = Request::put(format!("/v1/reconcilers/{name}{query}"), read_module(module));
+    let request = request.content_type("application/wasm").expect("a header");
+    cluster.client(0).send(request)
+}
+
+fn create_table(cluster: &Cluster, name: &str, reconciler: &str) {
+    let definition = json!({ "reconciler": reconciler }).to_string();
+    let path = format!("/v1/tables/{name}");
+    cluster.client(0).put(&path, definition).assert_status(201);
+    for node in &cluster.nodes {
+        eventually(&format!("{} has the table {name}", node.name), || {
+            match node.http().get(&path).status.as_u16() {
+                200 => Ok(()),
+                status => Err(status.to_string()),
+            }
+        });
+    }
+}
+
+fn current_digest(cluster: &Cluster, name: &str) -> Value {
+    let path = format!("/v1/reconcilers/{name}");
+    cluster.client(0).get(&path).assert_status(200).json_body()["digest"].clone()
+}
+
+#[test]
+fn module_update_that_changes_reads_requires_confirmation() {
+    let cluster = shared_cluster();
+    upload_module(&cluster, "mine", "", "cart-union.wasm").assert_status(201);
+    create_table(&cluster, "changing", "mine");
+    let sibling_values = [r#"{"apple":1}"#, r#"{"pear":1}"#];
+    write_siblings(&cluster, "changing", "bob", &sibling_values);
+    wait_for_replication(&cluster, "changing", &["bob".to_owned()], 2);
+    let original_digest = current_digest(&cluster, "mine");
+    let read =
+        || cluster.client(1).get(&item_url("changing", "bob")).assert_status(200).json_body();
+    assert_eq!(read(), json!({"apple": 1, "pear": 1}));
+
+    let rejected = upload_module(&cluster, "mine", "", "lww.wasm");
+    let response = rejected.json_body();
+    let detail = rejected.assert_error(409, "needs_confirm");
+    assert!(detail.contains("?confirm=mine"), "{detail}");
+    let dry_run_report = &response["trials"][0];
+    assert_eq!(
+        (&dry_run_report["table"], &dry_run_report["different"]),
+        (&json!("changing"), &json!(1))
+    );
+    let difference = &dry_run_report["differences"][0];
+    assert_eq!(difference["present"]["value"], json!({"apple": 1, "pear": 1}));
+    assert_eq!(difference["candidate"]["value"], json!({"pear": 1}));
+    assert_eq!(
+        (current_digest(&cluster, "mine"), read()),
+        (original_digest.clone(), json!({"apple": 1, "pear": 1}))
+    );
+
+    // Changing a table's reconciler and rolling back a module also require confirmation.
+    let path = "/v1/tables/changing";
+    for reconciler in ["lww", "none"] {
+        let patch = Request::new(hyper::Method::PATCH, path)
+            .body(json!({ "reconciler": reconciler }).to_string())
+            .content_type("application/json");
+        cluster.client(0).send(patch.expect("a header")).assert_error(409, "needs_confirm");
+    }
+    upload_module(&cluster, "mine", "?confirm=mine", "lww.wasm").assert_status(201);
+    assert_ne!(current_digest(&cluster, "mine"), original_digest);
+    cluster
+        .client(0)
+        .post("/v1/reconcilers/mine/rollback", "{}")
+        .assert_error(409, "needs_confirm");
+    cluster.client(0).post("/v1/reconcilers/mine/rollback?confirm=mine", "{}").assert_status(200);
+    assert_eq!(current_digest(&cluster, "mine"), original_digest);
+    // An upload that changes no results needs no confirmation.
+    upload_module(&cluster, "mine", "", "cart-union.wasm").assert_status(200);
+}
+
+#[test]
+fn states_stay_readable_across_module_versions() {
+    let cluster = shared_cluster();
+    upload_module(&cluster, "bag", "", "or-cart.wasm").assert_status(201);
+    create_table(&cluster, "bags", "bag");
+    let operate = |key: &str, operation: Value| {
+        let path = format!("{}/operations", item_url("bags", key));
+        cluster.client(0).post(&path, operation.to_string())
+    };
+    operate("old", json!({"add": "fig"})).assert_status(200);
+    wait_for_replication(&cluster, "bags", &["old".to_owned()], 1);
+    // Replace the module with a different data type, which cannot read the existing state.
+    upload_module(&cluster, "bag", "", "pn-counter.wasm").assert_error(409, "needs_confirm");
+    upload_module(&cluster, "bag", "?confirm=bag", "pn-counter.wasm").assert_status(201);
+    operate("new", json!({"add": 3})).assert_status(200);
+    assert_eq!(
+        operate("old", json!({"add": "fig"})).assert_status(200).json_body(),
+        json!({"fig": 2})
+    );
+    for node in &cluster.nodes {
+        let read =
+            |key: &str| node.http().get(&item_url("bags", key)).assert_status(200).json_body();
+        assert_eq!((read("old"), read("new")), (json!({"fig": 2}), json!(3)));
+    }
+    // Although reads still work, the regression is reported, with a list of the affected items.
+    let health =
+        cluster.client(0).get("/v1/reconcilers/bag").assert_status(200).json_body()["health"]
+            .clone();
+    assert_eq!(health["regressed_items"], 1, "{health}");
+    assert_eq!(health["last_regression"]["item"], item_url("bags", "old"));
+    let metrics = cluster.client(0).get("/metrics").assert_status(200).text();
+    assert!(metrics.contains("kinfold_reconciler_regressed_items{name=\"bag\"} 1"), "{metrics}");
+    let failures = run_cli(&cluster.nodes[2], &["reconciler", "failures", "bag"]);
+    assert_eq!(failures.code, Some(7), "{}", failures.stderr);
+    assert!(
+        failures.stdout.contains("old") && !failures.stdout.contains("new"),
+        "{}",
+        failures.stdout
+    );
+    let listing = run_cli(&cluster.nodes[0], &["reconciler", "list"]).stdout;
+    assert!(listing.contains("REFUSES 1 items"), "{listing}");
+
+    cluster.client(0).post("/v1/reconcilers/bag/rollback?confirm=bag", "{}").assert_status(200);
+    for node in &cluster.nodes {
+        let read =
+            |key: &str| node.http().get(&item_url("bags", key)).assert_status(200).json_body();
+        assert_eq!((read("old"), read("new")), (json!({"fig": 2}), json!(3)));
+    }
+}
+
+#[test]
+fn replay_command_merges_stored_siblings_locally() {
+    let cluster = shared_cluster();
+    create_table(&cluster, "desks", "cart-union");
+    write_siblings(&cluster, "desks", "desk", &[r#"{"apple":1}"#, r#"{"pear":1}"#]);
+    wait_for_replication(&cluster, "desks", &["desk".to_owned()], 2);
+    let file = wasm_path("cart-union.wasm");
+    let file = file.to_str().expect("text");
+    let node = &cluster.nodes[0];
+    let replayed = run_cli(node, &["reconciler", "replay", file, "desks", "desk"]);
+    assert_eq!(replayed.code, Some(0), "{}", replayed.stderr);
+    assert!(replayed.stdout.contains(r#"{"apple":1,"pear":1}"#), "{}", replayed.stdout);
+    let unlawful = wasm_path("test/mistakes/first_wins.wasm");
+    let unlawful = unlawful.to_str().expect("text");
+    let replayed = run_cli(node, &["reconciler", "replay", unlawful, "desks", "desk"]);
+    assert_eq!(replayed.code, Some(1), "{}", replayed.stdout);
+    assert!(replayed.stdout.contains("not order-free"), "{}", replayed.stdout);
+}

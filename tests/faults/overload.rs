@@ -1,0 +1,280 @@
+//! Tests load shedding: an overloaded node rejects excess requests before doing any work for them,
+//! and stays in the cluster.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::time::Duration;
+
+use kinfold::clock::{Clock, SystemClock};
+
+use super::workload::WORKLOAD_TABLES;
+use crate::common::{
+    Cluster, ClusterConfig, LaunchOptions, Request, ResponseExt, eventually, item_url, wait_until,
+};
+
+/// File descriptor limit of the overloaded node.
+const OPEN_FILE_LIMIT: usize = 600;
+/// The node's admission limit on the total size of in-flight request bodies.
+const MAX_BUFFERED_BODY_BYTES: usize = 64 << 20;
+
+/// A PUT request whose body has only been partially sent.
+struct StalledUpload {
+    stream: TcpStream,
+    remaining_bytes: usize,
+}
+
+impl StalledUpload {
+    /// Sends the request headers and the first `sent` bytes of the body.
+    fn begin(cluster: &Cluster, key: &str, bytes: usize, sent: usize) -> StalledUpload {
+        let mut stream = TcpStream::connect(cluster.nodes[0].address()).expect("a connection");
+        let path = item_url("raw", key);
+        write!(stream, "PUT {path} HTTP/1.1\r\nhost: a\r\ncontent-length: {bytes}\r\n\r\n")
+            .expect("write to socket");
+        stream.write_all(&vec![b'x'; sent]).expect("write to socket");
+        StalledUpload { stream, remaining_bytes: bytes - sent }
+    }
+
+    /// Sends the rest of the body and returns the response's status line and headers.
+    fn finish(mut self) -> String {
+        self.stream.write_all(&vec![b'x'; self.remaining_bytes]).expect("write to socket");
+        read_response_head(&mut self.stream)
+    }
+}
+
+/// Reads a response's status line and headers.
+fn read_response_head(stream: &mut TcpStream) -> String {
+    let mut text = String::new();
+    let mut byte = [0];
+    while !text.ends_with("\r\n\r\n") && matches!(stream.read(&mut byte), Ok(1)) {
+        text.push(byte[0].into());
+    }
+    text
+}
+
+/// Waits until at least `count` item requests are in flight on node 0.
+fn wait_in_flight(cluster: &Cluster, count: usize) {
+    eventually("the requests are in flight", || {
+        let metrics = cluster.client(0).get("/metrics").assert_status(200).text();
+        let line = metrics
+            .lines()
+            .find_map(|line| line.strip_prefix("kinfold_requests_in_flight "))
+            .expect("a gauge")
+            .to_owned();
+        // The gauge includes the metrics request itself.
+        match line.parse::<usize>() {
+            Ok(in_flight) if in_flight > count => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    });
+}
+
+/// Sends a request that the overloaded node must reject.
+#[track_caller]
+fn assert_overloaded(cluster: &Cluster, request: Request) {
+    let response = cluster.client(0).send(request);
+    assert_eq!(response.header("retry-after"), Some("1"));
+    assert!(response.header("x-request-id").is_some());
+    let detail = response.assert_error(503, "overloaded");
+    assert!(detail.contains("nothing was done"), "{detail}");
+}
+
+#[test]
+fn excess_requests_are_rejected_before_reading_body() {
+    let cluster = Cluster::start(3, ClusterConfig::from_toml(WORKLOAD_TABLES));
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let request_limit = (128 * cores).clamp(256, 1024);
+    let uploads: Vec<StalledUpload> = (0..request_limit)
+        .map(|number| StalledUpload::begin(&cluster, &format!("slow-{number}"), 10, 9))
+        .collect();
+    wait_in_flight(&cluster, request_limit);
+    assert_overloaded(&cluster, Request::put(item_url("raw", "one-more"), "v"));
+    assert_overloaded(&cluster, Request::get(item_url("raw", "slow-1")));
+    // Other nodes, and the health and admin endpoints, are unaffected.
+    cluster.client(1).put(&item_url("raw", "elsewhere"), "v").assert_status(204);
+    for path in ["/healthz", "/readyz", "/v1/cluster", "/v1/tables"] {
+        cluster.client(0).get(path).assert_status(200);
+    }
+    for client in uploads {
+        let response = client.finish();
+        assert!(response.starts_with("HTTP/1.1 204"), "{response}");
+    }
+    cluster.client(0).put(&item_url("raw", "one-more"), "v").assert_status(204);
+    let metrics = cluster.client(0).get("/metrics").text();
+    assert!(
+        metrics.contains(r#"kinfold_requests_total{kind="put",status="503",code="overloaded"} 1"#),
+        "{metrics}"
+    );
+    wait_until("the overload is logged", || {
+        cluster.nodes[0].log_text().contains("overloaded: requests were refused")
+    });
+}
+
+#[test]
+fn body_exceeding_memory_budget_is_rejected_before_upload() {
+    const VALUE_BYTES: usize = 1_000_000;
+    let cluster = Cluster::start(3, ClusterConfig::from_toml(WORKLOAD_TABLES));
+    let count = MAX_BUFFERED_BODY_BYTES / VALUE_BYTES;
+    let uploads: Vec<StalledUpload> = (0..count)
+        .map(|number| StalledUpload::begin(&cluster, &format!("large-{number}"), VALUE_BYTES, 1))
+        .collect();
+    wait_in_flight(&cluster, count);
+    let free_bytes = MAX_BUFFERED_BODY_BYTES - count * VALUE_BYTES;
+    // With `Expect: 100-continue`, the request is rejected before its body is sent.
+    let mut stream = TcpStream::connect(cluster.nodes[0].address()).expect("a connection");
+    let path = item_url("raw", "one-more");
+    write!(
+        stream,
+        "PUT {path} HTTP/1.1\r\nhost: a\r\nexpect: 100-continue\r\ncontent-length: {}\r\n\r\n",
+        free_bytes + 1
+    )
+    .expect("write to socket");
+    let response = read_response_head(&mut stream);
+    assert!(response.starts_with("HTTP/1.1 503"), "{response}");
+    // Reads, and writes that fit in the remaining budget, still succeed.
+    cluster.client(0).put(&item_url("raw", "small"), "v").assert_status(204);
+    assert_eq!(cluster.client(0).get(&item_url("raw", "small")).assert_status(200).text(), "v");
+    for client in uploads {
+        let response = client.finish();
+        assert!(response.starts_with("HTTP/1.1 204"), "{response}");
+    }
+    let value = "x".repeat(free_bytes + 1);
+    cluster.client(0).put(&path, value).assert_status(204);
+}
+
+#[test]
+fn connection_limit_rejects_clients_but_admits_peers() {
+    let cluster = Cluster::prepare(3, ClusterConfig::from_toml(WORKLOAD_TABLES));
+    let ulimit_script = format!("ulimit -n {OPEN_FILE_LIMIT}; exec \"$0\" \"$@\"");
+    cluster.nodes[0].set_launch(LaunchOptions {
+        wrapper: ["sh", "-c", &ulimit_script].map(str::to_owned).into(),
+        ..LaunchOptions::default()
+    });
+    cluster.start_all();
+    cluster.client(0).put(&item_url("raw", "k"), "v").assert_status(204);
+    // Exceed the connection limit, which is a quarter of the file descriptor limit.
+    let mut idle = Vec::new();
+    for _ in 0..OPEN_FILE_LIMIT / 4 + 10 {
+        idle.push(TcpStream::connect(cluster.nodes[0].address()).expect("a connection"));
+    }
+    let get_on_new_connection = || {
+        let mut stream = TcpStream::connect(cluster.nodes[0].address()).expect("a connection");
+        let path = item_url("raw", "k");
+        write!(stream, "GET {path} HTTP/1.1\r\nhost: a\r\n\r\n").expect("write to socket");
+        read_response_head(&mut stream).to_lowercase()
+    };
+    eventually("new connections are rejected", || {
+        let response = get_on_new_connection();
+        match response.starts_with("http/1.1 503") {
+            true if response.contains("retry-after: 1")
+                && response.contains("connection: close") =>
+            {
+                Ok(())
+            }
+            _ => Err(response),
+        }
+    });
+    // Health checks still succeed, and a restarted peer can still connect.
+    let mut stream = TcpStream::connect(cluster.nodes[0].address()).expect("a connection");
+    write!(stream, "GET /healthz HTTP/1.1\r\nhost: a\r\n\r\n").expect("write to socket");
+    let response = read_response_head(&mut stream);
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+    cluster.nodes[1].kill9();
+    cluster.nodes[1].start();
+    cluster.nodes[1].wait_ready();
+    cluster.wait_for_peer_status(1, 0, true);
+    wait_until("the overloaded node responds to its peer", || {
+        let response = cluster.client(1).get(&format!("{}?r=all", item_url("raw", "k")));
+        response.status == 200
+    });
+    drop(idle);
+    eventually("new connections are accepted again", || {
+        let response = get_on_new_connection();
+        match response.starts_with("http/1.1 200") {
+            true => Ok(()),
+            false => Err(response),
+        }
+    });
+}
+
+/// Abandoned connections would eventually exhaust the node's file descriptors.
+#[test]
+fn idle_connections_are_closed() {
+    /// The minimum `idle_timeout`, minus one second of rounding by the node.
+    const MIN_IDLE_TIME: Duration = Duration::from_secs(4);
+    let cluster = Cluster::start(1, ClusterConfig::from_toml("[serving]\nidle_timeout = \"5s\"\n"));
+    let address = cluster.nodes[0].address();
+    let clock = SystemClock::new();
+    let now_ms = || u128::from(clock.now().monotonic_ms);
+    let get = "GET /healthz HTTP/1.1\r\nhost: a\r\n\r\n";
+    let assert_closed_when_idle = |sent: &str| {
+        let start_ms = now_ms();
+        let mut stream = TcpStream::connect(&address).expect("a connection");
+        // Below the default of 75 s, so that a node which ignores the setting fails the test.
+        let timeout = Some(Duration::from_secs(60));
+        stream.set_read_timeout(timeout).expect("set timeout");
+        stream.write_all(sent.as_bytes()).expect("write to socket");
+        if sent == get {
+            let response = read_response_head(&mut stream);
+            assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+        }
+        let mut rest = Vec::new();
+        // Blocks until the node closes the connection.
+        stream.read_to_end(&mut rest).expect("the connection closes cleanly");
+        let idle_ms = now_ms() - start_ms;
+        assert!(idle_ms >= MIN_IDLE_TIME.as_millis(), "{sent:?}: {idle_ms} ms");
+    };
+    std::thread::scope(|scope| {
+        for sent in ["", "GET /healthz HT", get] {
+            let assert_closed_when_idle = &assert_closed_when_idle;
+            scope.spawn(move || assert_closed_when_idle(sent));
+        }
+    });
+}
+
+/// Returns a process's peak resident memory in MiB.
+fn peak_mib(pid: u32) -> u64 {
+    let status =
+        std::fs::read_to_string(format!("/proc/{pid}/status")).expect("read process status");
+    let line = status.lines().find(|line| line.starts_with("VmHWM"));
+    let kib = line.and_then(|line| line.split_whitespace().nth(1));
+    kib.expect("a peak").parse::<u64>().expect("a number") >> 10
+}
+
+#[test]
+fn concurrent_reads_of_large_item_use_bounded_memory() {
+    const SIBLING_COUNT: usize = 12;
+    const READER_COUNT: usize = 8;
+    let cluster = Cluster::prepare(1, ClusterConfig::from_toml("[tables.raw]\nn = 1\n"));
+    cluster.start_all();
+    let path = item_url("raw", "heavy");
+    for version in 0..SIBLING_COUNT {
+        cluster.client(0).put(&path, vec![version as u8; 1 << 20]).assert_status(204);
+    }
+    // After a restart, the node learns that the item is large by scanning its rows.
+    assert_eq!(cluster.nodes[0].stop().code(), Some(0));
+    cluster.restart(0);
+    let before = peak_mib(cluster.nodes[0].pid());
+    let list = "/v1/tables/raw/items".to_owned();
+    for (path, status) in [(path, 300), (list, 200)] {
+        let path = format!("{path}?timeout_ms=60000");
+        std::thread::scope(|scope| {
+            for _ in 0..READER_COUNT {
+                scope.spawn(|| {
+                    // Retry: a node that was starved of CPU for a second rejects the requests that
+                    // queued up meanwhile.
+                    let response = eventually("the node is ready", || {
+                        let response = cluster.client(0).get(&path);
+                        if response.status == 503 && response.problem().code == "not_ready" {
+                            return Err(response.text());
+                        }
+                        Ok(response)
+                    });
+                    response.assert_status(status)
+                });
+            }
+        });
+    }
+    let growth_mib = peak_mib(cluster.nodes[0].pid()) - before;
+    // Without queueing, these reads use 630 MiB, even in a release build.
+    assert!(growth_mib < 400, "{READER_COUNT} readers took {growth_mib} MiB");
+}

@@ -1,0 +1,144 @@
+//! Tests nodes whose data directory is restored from an older copy.
+
+use std::fs;
+
+use super::{copy_dir, wait_for_log, wait_for_readiness_error};
+use crate::common::{Cluster, ClusterConfig, ResponseExt, eventually, item_url, wait_until};
+
+/// Writes ten items with the given key prefix to all three replicas.
+fn write_items(cluster: &Cluster, prefix: &str) {
+    for key in 0..10 {
+        let path = format!("{}?w=3", item_url("raw", format!("{prefix}{key}")));
+        cluster.client(0).put(&path, "v").assert_status(204);
+    }
+}
+
+/// Waits until node 2's heartbeat counter exceeds the value reserved in an earlier copy of its
+/// directory.
+fn wait_past_reserved_heartbeats(cluster: &Cluster) {
+    let comparisons = || {
+        let text = cluster.client(2).get("/metrics").assert_status(200).text();
+        let line = text.lines().find(|line| line.starts_with("kinfold_exchange_roots_total"));
+        let count = line.and_then(|line| line.split_whitespace().last());
+        count.and_then(|count| count.parse::<f64>().ok()).expect("a metric value")
+    };
+    let before = comparisons();
+    // Use anti-entropy as a clock: about 256 comparisons and 10 heartbeats per second, fewer on a
+    // busy machine.
+    wait_until("time passes", || comparisons() >= before + 3_000.0);
+}
+
+const TABLE_CONFIG: &str = "exchange_interval = \"1s\"\nreap_after = \"10s\"\n[tables.raw]\n";
+
+#[test]
+fn restored_volume_snapshot_is_detected_and_rebuilt() {
+    // Avoid tombstone GC during this test, because it would be a second reason to rebuild the node.
+    let tables = "exchange_interval = \"1s\"\n[tables.raw]\n";
+    let cluster = Cluster::start(3, ClusterConfig::from_toml(tables));
+    write_items(&cluster, "old");
+    let node = &cluster.nodes[2];
+    let snapshot = cluster.dir().join("snapshot");
+    // Pause the node, so that the copy is atomic like a volume snapshot.
+    node.pause();
+    copy_dir(&node.data_dir(), &snapshot);
+    node.resume();
+    write_items(&cluster, "new");
+    wait_past_reserved_heartbeats(&cluster);
+    node.kill9();
+    copy_dir(&snapshot, &node.data_dir());
+    node.start();
+    wait_for_log(node, "older copy");
+    assert!(cluster.wait_healthy());
+    wait_until("the node has the newer writes", || {
+        let key = |key| format!("{}?r=1", item_url("raw", format!("new{key}")));
+        (0..10).all(|n| node.http().get(&key(n)).status == 200)
+    });
+}
+
+/// Copies node 2's directory, deletes items and waits for tombstone GC, then kills the node and
+/// restores the copy.
+fn restore_copy_older_than_gc(cluster: &Cluster) -> std::path::PathBuf {
+    let node = &cluster.nodes[2];
+    let backup = cluster.dir().join("backup");
+    node.stop();
+    copy_dir(&node.data_dir(), &backup);
+    node.start();
+    assert!(cluster.wait_healthy());
+    for key in 0..10 {
+        cluster.client(0).delete(&item_url("raw", format!("old{key}"))).assert_status(204);
+    }
+    wait_until("the tombstones are purged", || {
+        let purged_tombstones = |index: usize| {
+            let text = cluster.client(index).get("/metrics").assert_status(200).text();
+            let line = "kinfold_tombstones_reaped_total ";
+            let count = text.lines().find_map(|text| text.strip_prefix(line)?.parse::<f64>().ok());
+            count.unwrap_or(0.0)
+        };
+        (0..3).all(|index| purged_tombstones(index) >= 10.0)
+    });
+    node.kill9();
+    copy_dir(&backup, &node.data_dir());
+    backup
+}
+
+#[test]
+fn directory_older_than_tombstone_gc_resurrects_nothing() {
+    let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
+    write_items(&cluster, "old");
+    write_items(&cluster, "kept");
+    restore_copy_older_than_gc(&cluster);
+    let node = &cluster.nodes[2];
+    node.start();
+    wait_for_log(node, "set aside");
+    assert!(cluster.wait_healthy());
+    wait_until("the node is rebuilt", || {
+        let key = |key| format!("{}?r=1", item_url("raw", format!("kept{key}")));
+        (0..10).all(|n| node.http().get(&key(n)).status == 200)
+    });
+    for key in 0..10 {
+        let path = format!("{}?r=3", item_url("raw", format!("old{key}")));
+        eventually("all three replicas respond", || {
+            match cluster.client(key % 3).get(&path).status.as_u16() {
+                404 => Ok(()),
+                503 => Err("not yet".to_owned()),
+                status => panic!("old{key} is back: {status}"),
+            }
+        });
+    }
+    let mut entries = fs::read_dir(node.data_dir()).expect("a data directory");
+    let is_outdated_dir = |name: &str| name.starts_with("outdated-");
+    assert!(entries.any(|entry| {
+        let name = entry.expect("an entry").file_name();
+        is_outdated_dir(name.to_str().expect("a name"))
+    }));
+}
+
+#[test]
+fn outdated_directory_with_unreplicated_table_needs_operator() {
+    let tables = format!("{TABLE_CONFIG}[tables.single]\nn = 1\n");
+    let cluster = Cluster::start(3, ClusterConfig::from_toml(&tables));
+    write_items(&cluster, "old");
+    restore_copy_older_than_gc(&cluster);
+    let node = &cluster.nodes[2];
+    let before = super::dir_contents(&node.data_dir());
+    node.start();
+    wait_for_readiness_error(node, "restore a newer copy");
+    node.stop();
+    assert!(before == super::dir_contents(&node.data_dir()), "something changed");
+}
+
+#[test]
+fn normal_restart_is_not_reported_as_outdated() {
+    let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
+    write_items(&cluster, "old");
+    let node = &cluster.nodes[2];
+    for round in 0..4 {
+        match round % 2 {
+            0 => assert!(node.stop().success()),
+            _ => node.kill9(),
+        }
+        node.start();
+        assert!(cluster.wait_healthy());
+    }
+    assert!(!node.log_text().contains("older copy"), "{}", node.log_text());
+}

@@ -1,0 +1,442 @@
+//! End-to-end tests of the module author's workflow in docs/reconcilers.md: create, test, build,
+//! check and push a crate, then use it in a table. Also checks the error message at each step.
+//!
+//! Requires cargo with a registry or mirror, and a WebAssembly target; otherwise the tests print
+//! SKIPPED with the reason. Build output is cached under `target/tmp`, so only the first run takes
+//! minutes.
+
+use std::env;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output, Stdio};
+
+use crate::common::{
+    Cluster, ClusterConfig, ClusterHandle, KINFOLD_BIN, SharedCluster, eventually, report_skipped,
+};
+use serde_json::Value;
+use tempfile::TempDir;
+
+/// Size limit for the template module, to catch accidental bloat. Built-in modules are 20 to 110
+/// kB.
+const MAX_MODULE_BYTES: u64 = 150_000;
+
+/// Returns the cluster shared by all tests in this file.
+fn shared_cluster() -> ClusterHandle {
+    static CLUSTER: SharedCluster = SharedCluster::new();
+    CLUSTER.get(|| Cluster::start(3, ClusterConfig::default()))
+}
+
+struct CommandOutput {
+    code: Option<i32>,
+    stdout: String,
+    stderr: String,
+}
+
+impl From<Output> for CommandOutput {
+    fn from(output: Output) -> Self {
+        CommandOutput {
+            code: output.status.code(),
+            stdout: String::from_utf8(output.stdout).expect("text"),
+            stderr: String::from_utf8(output.stderr).expect("text"),
+        }
+    }
+}
+
+impl CommandOutput {
+    #[track_caller]
+    fn assert_exit_code(self, code: i32) -> Self {
+        assert_eq!(self.code, Some(code), "stdout: {}\nstderr: {}", self.stdout, self.stderr);
+        self
+    }
+
+    /// Asserts that stdout or stderr contains `expected`.
+    #[track_caller]
+    fn assert_output_contains(self, expected: &str) -> Self {
+        assert!(
+            self.stdout.contains(expected) || self.stderr.contains(expected),
+            "{expected:?} is not in\nstdout: {}\nstderr: {}",
+            self.stdout,
+            self.stderr
+        );
+        self
+    }
+
+    /// Asserts that the last line of stderr, after cargo's output, is a kinfold error containing
+    /// `expected`.
+    #[track_caller]
+    fn assert_error_contains(self, expected: &str) -> Self {
+        let last = self.stderr.lines().last().unwrap_or_default();
+        assert!(last.starts_with("kinfold: "), "{}", self.stderr);
+        assert!(last.contains(expected), "{expected:?} is not in {last:?}");
+        self
+    }
+}
+
+/// A temporary directory in which a test runs a module author's commands.
+struct ModuleWorkspace {
+    home: TempDir,
+    crate_dir: PathBuf,
+}
+
+impl ModuleWorkspace {
+    /// Runs `kinfold reconciler new`. Reports a skip and returns `None` if cargo cannot resolve the
+    /// dependencies.
+    fn new(arguments: &[&str]) -> Option<Self> {
+        let home = tempfile::Builder::new()
+            .prefix("kinfold author ")
+            .tempdir()
+            .expect("a temporary directory");
+        let mut workspace = ModuleWorkspace { crate_dir: home.path().to_owned(), home };
+        let new = [&["reconciler", "new"][..], arguments].concat();
+        workspace.run_cli(&new).assert_exit_code(0).assert_output_contains("cargo test");
+        workspace.crate_dir = workspace.home.path().join(arguments[0]);
+        for offline in ["false", "true"] {
+            let mut cargo = workspace.command("cargo", &["generate-lockfile"]);
+            let lockfile_result = cargo.env("CARGO_NET_OFFLINE", offline).output();
+            if lockfile_result.expect("cargo runs").status.success() {
+                return Some(workspace);
+            }
+        }
+        report_skipped("cargo has no access to a registry or mirror");
+        None
+    }
+
+    fn command(&self, program: &str, arguments: &[&str]) -> Command {
+        let mut command = Command::new(program);
+        // Do not pass the test runner's cargo, rustc and kinfold variables on to the child process.
+        for (key, _) in env::vars_os() {
+            let key = key.to_string_lossy().into_owned();
+            let is_kinfold_var = key.starts_with("KINFOLD_") && key != "KINFOLD_WASM_TOOLCHAIN";
+            let is_cargo_var = key.starts_with("CARGO_") && key != "CARGO_HOME";
+            let is_rustc_var = key.starts_with("RUSTC_") || key == "RUSTFLAGS";
+            if is_kinfold_var || is_cargo_var || is_rustc_var || key == "LD_LIBRARY_PATH" {
+                command.env_remove(key);
+            }
+        }
+        command
+            .args(arguments)
+            .current_dir(&self.crate_dir)
+            .env("KINFOLD_ENDPOINT", shared_cluster().nodes[0].endpoint())
+            .env("CARGO_BUILD_JOBS", "1")
+            .env("CARGO_TARGET_DIR", module_target_dir())
+            .stdin(Stdio::null());
+        command
+    }
+
+    #[track_caller]
+    fn run(&self, program: &str, arguments: &[&str]) -> CommandOutput {
+        let output = self.command(program, arguments).output();
+        output.expect("run command").into()
+    }
+
+    #[track_caller]
+    fn run_cli(&self, arguments: &[&str]) -> CommandOutput {
+        self.run(KINFOLD_BIN, arguments)
+    }
+
+    /// Runs an idempotent command, retrying on timeouts. On a loaded machine, compiling a module
+    /// can exceed the client's timeout.
+    #[track_caller]
+    fn run_cli_with_retries(&self, arguments: &[&str]) -> CommandOutput {
+        const MAX_ATTEMPTS: usize = 20;
+        for _ in 1..MAX_ATTEMPTS {
+            let result = self.run_cli(arguments);
+            if result.code != Some(5) {
+                return result;
+            }
+        }
+        self.run_cli(arguments)
+    }
+
+    /// Runs `kinfold reconciler push`, with retries.
+    #[track_caller]
+    fn push(&self, file: &str) -> CommandOutput {
+        self.run_cli_with_retries(&["reconciler", "push", file])
+    }
+
+    /// Runs `kinfold reconciler build`. Reports a skip and returns false if the WebAssembly target
+    /// is missing.
+    #[track_caller]
+    fn build(&self) -> bool {
+        let result = self.run_cli(&["reconciler", "build"]);
+        if result.stderr.contains("has no target wasm32") {
+            result
+                .assert_exit_code(1)
+                .assert_error_contains("rustup target add wasm32-unknown-unknown");
+            report_skipped("there is no WebAssembly target");
+            return false;
+        }
+        result.assert_exit_code(0).assert_output_contains("imports nothing");
+        true
+    }
+
+    fn edit_source(&self, from: &str, to: &str) {
+        let path = self.crate_dir.join("src/lib.rs");
+        let text = fs::read_to_string(&path).expect("read module source");
+        assert!(text.contains(from), "{from:?} is not in the template");
+        fs::write(&path, text.replace(from, to)).expect("write file");
+    }
+}
+
+/// Returns cargo's target directory for modules, which is cached between runs.
+fn module_target_dir() -> &'static Path {
+    Path::new(concat!(env!("CARGO_TARGET_TMPDIR"), "/author"))
+}
+
+/// Waits until a node returns the expected value and sibling count. This can take a moment, because
+/// nodes fetch modules on demand.
+#[track_caller]
+fn wait_for_value(
+    workspace: &ModuleWorkspace,
+    table: &str,
+    node: usize,
+    expected: &str,
+    siblings: u64,
+) {
+    let endpoint = shared_cluster().nodes[node].endpoint();
+    eventually(&format!("node {node} returns {expected}"), || {
+        let arguments = ["get", table, "one", "--json", "--endpoint", &endpoint];
+        let result = workspace.run_cli(&arguments);
+        let response: Value =
+            serde_json::from_str(&result.stdout).map_err(|_| result.stderr.clone())?;
+        let actual = response["json"].to_string();
+        if actual == expected && response["siblings"] == siblings {
+            Ok(())
+        } else {
+            Err(response.to_string())
+        }
+    });
+}
+
+#[test]
+fn reconciler_workflow_deploys_lawful_merge_and_rejects_unlawful_one() {
+    let Some(workspace) = ModuleWorkspace::new(&["wish-list"]) else {
+        return;
+    };
+    workspace
+        .run("cargo", &["test"])
+        .assert_exit_code(0)
+        .assert_output_contains("test tests::the_merge_is_lawful ... ok");
+    if !workspace.build() {
+        return;
+    }
+    let module = workspace.crate_dir.join("wish-list.wasm");
+    let bytes = fs::read(&module).expect("the module");
+    assert!((bytes.len() as u64) < MAX_MODULE_BYTES, "{} bytes", bytes.len());
+    let home_path = workspace.home.path().to_str().expect("text");
+    for path in [home_path, env!("CARGO_TARGET_TMPDIR")] {
+        let is_embedded = bytes.windows(path.len()).any(|part| part == path.as_bytes());
+        assert!(!is_embedded, "{path} is in the module");
+    }
+    workspace
+        .run_cli(&["reconciler", "check", "wish-list.wasm"])
+        .assert_exit_code(0)
+        .assert_output_contains("no counterexample in");
+    workspace.push("wish-list.wasm").assert_exit_code(0).assert_output_contains("wish-list");
+    workspace
+        .run_cli_with_retries(&["table", "set", "things", "--reconciler", "wish-list"])
+        .assert_exit_code(0);
+
+    // Write two concurrent values through different nodes.
+    workspace
+        .run_cli_with_retries(&["put", "things", "one", r#"{"fig":["ann"]}"#])
+        .assert_exit_code(0);
+    let other_endpoint = shared_cluster().nodes[1].endpoint();
+    let put =
+        ["put", "things", "one", r#"{"nut":["bob"],"fig":["bob"]}"#, "--endpoint", &other_endpoint];
+    eventually("the other node knows the table", || {
+        let result = workspace.run_cli(&put);
+        (result.code == Some(0)).then_some(()).ok_or(result.stderr)
+    });
+    let merged = r#"{"fig":["ann","bob"],"nut":["bob"]}"#;
+    for node in 0..3 {
+        wait_for_value(&workspace, "things", node, merged, 2);
+    }
+
+    // Make the merge non-commutative: the last sibling in input order wins.
+    workspace.edit_source(
+        "self.0.entry(wish).or_default().extend(names);",
+        "self.0.insert(wish, names);",
+    );
+    workspace
+        .run("cargo", &["test", "lawful"])
+        .assert_exit_code(101)
+        .assert_output_contains("not order-free")
+        .assert_output_contains("KINFOLD_SEED=");
+    assert!(workspace.build(), "an unlawful module still builds");
+    workspace
+        .run_cli(&["reconciler", "check", "wish-list.wasm"])
+        .assert_exit_code(1)
+        .assert_output_contains("not order-free")
+        .assert_error_contains("not lawful");
+    workspace
+        .push("wish-list.wasm")
+        .assert_exit_code(1)
+        .assert_output_contains("fold(a, b)")
+        .assert_error_contains("not lawful");
+    // After the rejected push, the table still uses the previous module.
+    wait_for_value(&workspace, "things", 0, merged, 2);
+
+    // A syntax error prints cargo's output and one kinfold error line, and leaves the old module
+    // file intact.
+    workspace.edit_source("use std::collections", "uze std::collections");
+    let before = fs::read(&module).expect("the module");
+    workspace
+        .run_cli(&["reconciler", "build"])
+        .assert_exit_code(1)
+        .assert_output_contains("error")
+        .assert_error_contains("wish-list does not build; cargo says why above");
+    assert_eq!(fs::read(&module).expect("the module"), before);
+}
+
+#[test]
+fn data_type_template_applies_operations() {
+    let Some(workspace) = ModuleWorkspace::new(&["tally", "--data-type"]) else {
+        return;
+    };
+    workspace
+        .run("cargo", &["test"])
+        .assert_exit_code(0)
+        .assert_output_contains("test tests::the_data_type_is_lawful ... ok");
+    if !workspace.build() {
+        return;
+    }
+    workspace
+        .run_cli(&["reconciler", "check", "tally.wasm"])
+        .assert_exit_code(0)
+        .assert_output_contains("data type");
+    workspace.push("tally.wasm").assert_exit_code(0);
+    workspace
+        .run_cli_with_retries(&["table", "set", "polls", "--reconciler", "tally"])
+        .assert_exit_code(0);
+    for node in 0..2 {
+        let endpoint = shared_cluster().nodes[node].endpoint();
+        let vote = ["op", "polls", "one", r#"{"vote":"fig"}"#, "--endpoint", &endpoint];
+        eventually("the node has the module", || {
+            let result = workspace.run_cli(&vote);
+            (result.code == Some(0)).then_some(()).ok_or(result.stderr)
+        });
+    }
+    let view = workspace.run_cli(&["get", "polls", "one"]).assert_exit_code(0);
+    assert_eq!(view.stdout.trim(), r#"{"fig":2}"#);
+    workspace
+        .run_cli(&["op", "polls", "one", r#"{"vote":""}"#])
+        .assert_exit_code(1)
+        .assert_error_contains("a vote needs a choice");
+
+    // Summing counts instead of taking the maximum double-counts shared votes, which the law check
+    // must detect.
+    workspace.edit_source("*larger = count.max(*larger);", "*larger += count;");
+    workspace
+        .run("cargo", &["test", "lawful"])
+        .assert_exit_code(101)
+        .assert_output_contains("not ")
+        .assert_output_contains("KINFOLD_SEED=");
+}
+
+#[test]
+fn strict_type_template_rejects_invalid_operations() {
+    let Some(workspace) = ModuleWorkspace::new(&["till", "--strict"]) else {
+        return;
+    };
+    workspace
+        .run("cargo", &["test"])
+        .assert_exit_code(0)
+        .assert_output_contains("test tests::the_data_type_is_lawful ... ok");
+    if !workspace.build() {
+        return;
+    }
+    workspace
+        .run_cli(&["reconciler", "check", "till.wasm"])
+        .assert_exit_code(0)
+        .assert_output_contains("data type");
+    workspace.push("till.wasm").assert_exit_code(0);
+    workspace
+        .run_cli(&["table", "set", "tills", "--reconciler", "till"])
+        .assert_exit_code(1)
+        .assert_error_contains("strict");
+    let set = ["table", "set", "tills", "--consistency", "strict"];
+    workspace
+        .run_cli_with_retries(&[&set[..], &["--reconciler", "till"]].concat())
+        .assert_exit_code(0);
+    let operate =
+        |operation: &str| workspace.run_cli_with_retries(&["op", "tills", "one", operation]);
+    assert_eq!(operate(r#"{"deposit":10}"#).assert_exit_code(0).stdout.trim(), "10");
+    assert_eq!(operate(r#"{"withdraw":7}"#).assert_exit_code(0).stdout.trim(), "3");
+    let forbidden = workspace.run_cli(&["op", "tills", "one", r#"{"withdraw":7}"#]);
+    forbidden.assert_exit_code(4).assert_error_contains("the purse holds 3 coins");
+    let view = workspace.run_cli(&["get", "tills", "one"]).assert_exit_code(0);
+    assert_eq!(view.stdout.trim(), "3");
+}
+
+#[test]
+fn authoring_errors_suggest_a_remedy() {
+    let home = tempfile::tempdir().expect("a temporary directory");
+    let workspace = ModuleWorkspace { crate_dir: home.path().to_owned(), home };
+    workspace
+        .run_cli(&["reconciler", "new", "Wish_List"])
+        .assert_exit_code(2)
+        .assert_error_contains("try \"wish-list\"");
+    workspace
+        .run_cli(&["reconciler", "build"])
+        .assert_exit_code(1)
+        .assert_error_contains("has no Cargo.toml");
+    workspace
+        .run_cli(&["reconciler", "new", "wish-list", "--json"])
+        .assert_exit_code(0)
+        .assert_output_contains("\"path\":\"wish-list\"");
+    workspace
+        .run_cli(&["reconciler", "new", "wish-list"])
+        .assert_exit_code(1)
+        .assert_error_contains("is there already; nothing was written");
+
+    let mut command = workspace.command(KINFOLD_BIN, &["reconciler", "build", "wish-list"]);
+    let empty = workspace.home.path().join("nothing here");
+    let result = command.env("KINFOLD_WASM_TOOLCHAIN", &empty).output().expect("run command");
+    let result = CommandOutput::from(result);
+    if result.code == Some(0) {
+        report_skipped("the error for a missing WebAssembly target: this Rust has the target");
+        return;
+    }
+    result.assert_exit_code(1).assert_error_contains("holds no tool chain");
+    let mut command = workspace.command(KINFOLD_BIN, &["reconciler", "build", "wish-list"]);
+    let result = command
+        .env_remove("KINFOLD_WASM_TOOLCHAIN")
+        .env("XDG_CACHE_HOME", &empty)
+        .output()
+        .expect("run command");
+    CommandOutput::from(result)
+        .assert_exit_code(1)
+        .assert_error_contains("rustup target add wasm32-unknown-unknown")
+        .assert_error_contains("scripts/install-wasm-toolchain.sh");
+}
+
+/// A crate may need its own rustflags for WebAssembly, as `getrandom` does to select a backend.
+#[test]
+fn build_honors_crate_rustflags() {
+    let home = tempfile::tempdir().expect("a temporary directory");
+    let workspace = ModuleWorkspace { crate_dir: home.path().to_owned(), home };
+    let write = |path: &str, text: &str| {
+        let path = workspace.crate_dir.join(path);
+        fs::create_dir_all(path.parent().expect("a directory")).expect("create directory");
+        fs::write(path, text).expect("write file");
+    };
+    let manifest = "[package]\nname = \"flags\"\nversion = \"0.1.0\"\nedition = \"2024\"\n\n\
+        [lib]\ncrate-type = [\"cdylib\"]\n\n[workspace]\n";
+    write("Cargo.toml", manifest);
+    write("src/lib.rs", "#[cfg(not(mine))]\ncompile_error!(\"the flag is gone\");\n");
+    let config = "[target.wasm32-unknown-unknown]\nrustflags = [\"--cfg\", \"mine\"]\n";
+    for (config, rustflags) in [(config, None), ("", Some("--cfg mine"))] {
+        write(".cargo/config.toml", config);
+        let mut command = workspace.command(KINFOLD_BIN, &["reconciler", "build"]);
+        command.envs(rustflags.map(|flags| ("RUSTFLAGS", flags)));
+        let result = CommandOutput::from(command.output().expect("run command"));
+        if result.stderr.contains("has no target wasm32") {
+            report_skipped("there is no WebAssembly target");
+            return;
+        }
+        // The crate compiles, so the flag was passed. The build only fails because nothing is
+        // exported.
+        result.assert_exit_code(1).assert_error_contains("builds, and is no module");
+    }
+}

@@ -1,0 +1,353 @@
+//! Tests the module lifecycle: durable upload, rollback, pinning, fetching missed versions,
+//! quarantine and deletion.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use crate::common::{Cluster, ClusterConfig, ResponseExt, eventually, item_url, wait_until};
+use serde_json::{Value, json};
+
+const TABLE_CONFIG: &str = r#"
+[sandbox]
+fuel = 10_000_000
+
+[tables.raw]
+"#;
+
+fn read_module(name: &str) -> Vec<u8> {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("reconcilers/prebuilt");
+    fs::read(dir.join(name)).expect("a prebuilt module")
+}
+
+/// Uploads a prebuilt module under `name`, even if it is unlawful, and returns the response body.
+fn upload(cluster: &Cluster, node: usize, name: &str, file: &str) -> Value {
+    // Use a long timeout, because a debug build compiles the module slowly on every node.
+    let path = format!("/v1/reconcilers/{name}?accept=unlawful&timeout_ms=60000");
+    cluster.client(node).put(&path, read_module(file)).assert_status(201).json_body()
+}
+
+fn create_table(cluster: &Cluster, node: usize, name: &str, definition: &Value) {
+    let path = format!("/v1/tables/{name}?timeout_ms=60000");
+    cluster.client(node).put(&path, definition.to_string()).assert_status(201);
+}
+
+/// Waits until a node returns an item's merged value. Returns the value and the
+/// `Kinfold-Reconciler` header.
+fn wait_for_merged_value(cluster: &Cluster, node: usize, path: &str) -> (String, String) {
+    eventually("the item is merged", || {
+        let reply = cluster.client(node).get(path);
+        match reply.status.as_u16() {
+            200 => {
+                let reconciler = reply.header("kinfold-reconciler").expect("reconciler header");
+                Ok((reply.text(), reconciler.to_owned()))
+            }
+            status => Err(format!("{status}: {}", reply.text())),
+        }
+    })
+}
+
+/// Writes `value` twice without a context, creating two siblings.
+fn write_siblings(cluster: &Cluster, node: usize, path: &str, value: &str) {
+    for _ in 0..2 {
+        eventually("a write is accepted", || {
+            let reply = cluster.client(node).put(path, value.to_owned());
+            match reply.status.as_u16() {
+                204 => Ok(()),
+                status => Err(format!("{status}: {}", reply.text())),
+            }
+        });
+    }
+}
+
+fn module_status(cluster: &Cluster, node: usize, name: &str) -> Value {
+    let path = format!("/v1/reconcilers/{name}");
+    cluster.client(node).get(&path).assert_status(200).json_body()
+}
+
+#[test]
+fn upload_survives_loss_of_receiving_node() {
+    let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
+    create_table(&cluster, 0, "before", &json!({}));
+    let response = upload(&cluster, 0, "mine", "test/misbehave.wasm");
+    create_table(&cluster, 0, "wishes", &json!({"reconciler": "mine"}));
+    // Kill and wipe the node right after it acknowledges.
+    cluster.nodes[0].kill9();
+    cluster.nodes[0].wipe_data();
+    for node in [1, 2] {
+        let module_info = eventually("the remaining nodes have the module", || {
+            let reply = cluster.client(node).get("/v1/reconcilers/mine");
+            match reply.status.as_u16() {
+                200 => Ok(reply.json_body()),
+                status => Err(status.to_string()),
+            }
+        });
+        assert_eq!(module_info["digest"], response["digest"]);
+    }
+    let path = item_url("wishes", "k");
+    write_siblings(&cluster, 1, &path, "x");
+    for node in [1, 2] {
+        let (value, reconciler) = wait_for_merged_value(&cluster, node, &path);
+        assert_eq!(value, "xx");
+        assert_eq!(reconciler, format!("mine@{}", response["digest"].as_str().expect("text")));
+    }
+    // The wiped node fetches the catalog, module and data from its peers.
+    cluster.restart(0);
+    assert_eq!(wait_for_merged_value(&cluster, 0, &path).0, "xx");
+}
+
+#[test]
+fn catalog_changes_require_majority() {
+    let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
+    upload(&cluster, 0, "mine", "test/misbehave.wasm");
+    cluster.nodes[1].pause();
+    cluster.nodes[2].pause();
+    let rejected = cluster.client(0).put("/v1/tables/t?timeout_ms=1000", "{}");
+    assert!(rejected.header("retry-after").is_some());
+    let detail = rejected.assert_error(503, "quorum_unmet");
+    assert!(detail.contains("1 of the 2 nodes"), "{detail}");
+    assert!(detail.contains("nothing was changed"), "{detail}");
+    let other = "/v1/reconcilers/other?accept=unlawful&timeout_ms=1000";
+    cluster
+        .client(0)
+        .put(other, read_module("test/misbehave.core.wasm"))
+        .assert_error(503, "quorum_unmet");
+    cluster.client(0).get("/v1/reconcilers/other").assert_error(404, "no_such_reconciler");
+    cluster
+        .client(0)
+        .delete("/v1/reconcilers/mine?confirm=mine&timeout_ms=1000")
+        .assert_error(503, "quorum_unmet");
+    cluster.client(0).get("/v1/reconcilers/mine").assert_status(200);
+    // With two of three nodes up, changes succeed again.
+    cluster.nodes[1].resume();
+    upload(&cluster, 0, "other", "test/misbehave.core.wasm");
+    create_table(&cluster, 0, "t", &json!({"reconciler": "other"}));
+    cluster.nodes[2].resume();
+    wait_until("the third node has the table", || {
+        cluster.client(2).get("/v1/tables/t").status.as_u16() == 200
+    });
+}
+
+#[test]
+fn restarted_node_fetches_missed_module_version() {
+    let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
+    let first = upload(&cluster, 0, "mine", "test/misbehave.wasm");
+    create_table(&cluster, 0, "wishes", &json!({"reconciler": "mine"}));
+    let path = item_url("wishes", "k");
+    write_siblings(&cluster, 0, &path, "x");
+    assert_eq!(wait_for_merged_value(&cluster, 2, &path).0, "xx");
+    cluster.nodes[2].kill9();
+    let second = upload(&cluster, 0, "mine", "test/misbehave.core.wasm");
+    assert_ne!(first["digest"], second["digest"]);
+    cluster.restart(2);
+    // While catching up, the node merges with the old or the new version, or returns siblings.
+    let second_reconciler = format!("mine@{}", second["digest"].as_str().expect("text"));
+    let first_reconciler = format!("mine@{}", first["digest"].as_str().expect("text"));
+    wait_until("the node merges with the new version", || {
+        let reply = cluster.client(2).get(&path);
+        match reply.status.as_u16() {
+            200 => {
+                let reconciler = reply.header("kinfold-reconciler").expect("reconciler header");
+                assert!(
+                    reconciler == second_reconciler || reconciler == first_reconciler,
+                    "{reconciler}"
+                );
+                assert_eq!(reply.text(), "xx");
+                reconciler == second_reconciler
+            }
+            300 => {
+                let reason = reply.header("kinfold-reconcile-error").expect("a reason");
+                assert!(reason.contains("has not arrived"), "{reason}");
+                false
+            }
+            _ => false,
+        }
+    });
+}
+
+#[test]
+fn rollback_skips_pinned_tables_and_is_reversible() {
+    let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
+    let digest = |response: &Value| response["digest"].as_str().expect("a digest").to_owned();
+    let first = digest(&upload(&cluster, 0, "mine", "test/misbehave.wasm"));
+    let second = digest(&upload(&cluster, 1, "mine", "test/misbehave.core.wasm"));
+    create_table(&cluster, 0, "follows", &json!({"reconciler": "mine"}));
+    let pin = json!({"reconciler": "mine", "reconciler_digest": second});
+    create_table(&cluster, 0, "pinned", &pin);
+    let active_digest = |node: usize, table: &str| {
+        let reply = cluster.client(node).get(&format!("/v1/tables/{table}"));
+        let document = reply.assert_status(200).json_body();
+        document["folds_with"]["digest"].as_str().map(str::to_owned)
+    };
+    let roll_back = |node: usize, body: &Value| {
+        let path = "/v1/reconcilers/mine/rollback?timeout_ms=60000";
+        cluster.client(node).post(path, body.to_string())
+    };
+    let response = roll_back(2, &json!({})).assert_status(200).json_body();
+    assert_eq!(response["rolled_back"], json!({"from": second, "to": first, "changed": true}));
+    assert_eq!(active_digest(2, "follows"), Some(first.clone()));
+    assert_eq!(active_digest(2, "pinned"), Some(second.clone()));
+    // The rollback must survive the loss of the node that accepted it.
+    cluster.nodes[2].kill9();
+    cluster.nodes[2].wipe_data();
+    for node in [0, 1] {
+        wait_until("the other nodes have the rollback", || {
+            active_digest(node, "follows").as_ref() == Some(&first)
+        });
+        assert_eq!(active_digest(node, "pinned"), Some(second.clone()));
+    }
+    let path = item_url("pinned", "k");
+    write_siblings(&cluster, 0, &path, "y");
+    assert_eq!(wait_for_merged_value(&cluster, 1, &path).1, format!("mine@{second}"));
+    let path = item_url("follows", "k");
+    write_siblings(&cluster, 0, &path, "y");
+    assert_eq!(wait_for_merged_value(&cluster, 1, &path).1, format!("mine@{first}"));
+
+    let document = module_status(&cluster, 0, "mine");
+    assert_eq!(document["previous"], second);
+    let history: Vec<(&Value, &Value)> = document["history"]
+        .as_array()
+        .expect("a history")
+        .iter()
+        .map(|entry| (&entry["deed"], &entry["node"]))
+        .collect();
+    let (uploaded, rolled_back) = (json!("uploaded"), json!("rolled back"));
+    let (a, b, c) = (json!("a"), json!("b"), json!("c"));
+    assert_eq!(history, [(&uploaded, &a), (&uploaded, &b), (&rolled_back, &c)]);
+    let pinned = document["versions"]
+        .as_array()
+        .expect("versions")
+        .iter()
+        .find(|version| version["digest"] == second)
+        .expect("the second");
+    assert_eq!(pinned["pinned_by"], json!(["pinned"]));
+    let response = roll_back(0, &json!({"digest": second})).assert_status(200).json_body();
+    assert_eq!(response["digest"], second);
+    let unknown = json!({"digest": format!("sha256:{}", "0".repeat(64))});
+    roll_back(0, &unknown).assert_error(404, "no_such_reconciler");
+    let path = "/v1/reconcilers/lww/rollback";
+    cluster.client(0).post(path, "{}").assert_error(409, "no_earlier_version");
+}
+
+#[test]
+fn module_deletion_is_blocked_while_in_use_and_then_permanent() {
+    let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
+    upload(&cluster, 0, "mine", "test/misbehave.wasm");
+    create_table(&cluster, 0, "wishes", &json!({"reconciler": "mine"}));
+    let path = "/v1/reconcilers/mine?confirm=mine&timeout_ms=60000";
+    cluster.client(0).delete("/v1/reconcilers/mine").assert_error(400, "bad_request");
+    let reply = cluster.client(0).delete(path);
+    assert_eq!(reply.json_body()["tables"], json!(["wishes"]));
+    let detail = reply.assert_error(409, "reconciler_in_use");
+    assert!(detail.contains("the table wishes"), "{detail}");
+    cluster.client(0).delete("/v1/reconcilers/lww?confirm=lww").assert_error(409, "built_in");
+    // A node that is down during the deletion must not resurrect the module.
+    cluster.nodes[2].kill9();
+    let table = "/v1/tables/wishes?confirm=wishes&timeout_ms=60000";
+    cluster.client(0).delete(table).assert_status(204);
+    cluster.client(0).delete(path).assert_status(204);
+    cluster.restart(2);
+    for node in 0..3 {
+        wait_until("the module is deleted on every node", || {
+            cluster.client(node).get("/v1/reconcilers/mine").status.as_u16() == 404
+        });
+    }
+    // A new module with the same name starts with an empty history.
+    upload(&cluster, 2, "mine", "test/misbehave.core.wasm");
+    let document = module_status(&cluster, 2, "mine");
+    assert_eq!(document["versions"].as_array().map(Vec::len), Some(1));
+    assert_eq!(document["history"].as_array().map(Vec::len), Some(1));
+}
+
+/// Returns the value of the node's metric whose line starts with `line`.
+fn metric(cluster: &Cluster, node: usize, line: &str) -> f64 {
+    let text = cluster.client(node).get("/metrics").assert_status(200).text();
+    let value = text.lines().find_map(|entry| entry.strip_prefix(line)?.trim().parse().ok());
+    value.unwrap_or_else(|| panic!("no {line} in {text}"))
+}
+
+#[test]
+fn failing_item_does_not_affect_other_items() {
+    let cluster = Cluster::start(1, ClusterConfig::from_toml(TABLE_CONFIG));
+    upload(&cluster, 0, "mine", "test/misbehave.wasm");
+    let definition = json!({"reconciler": "mine", "n": 1, "r": 1, "w": 1});
+    create_table(&cluster, 0, "t", &definition);
+    let poison_item = item_url("t", "poison");
+    write_siblings(&cluster, 0, &poison_item, "spin");
+    for round in 0..40 {
+        let reply = cluster.client(0).get(&poison_item).assert_status(300);
+        let reason = reply.header("kinfold-reconcile-error").expect("a reason");
+        assert!(reason.contains("ran out of fuel"), "{reason}");
+        let healthy = item_url("t", format!("k{round}"));
+        write_siblings(&cluster, 0, &healthy, "x");
+        assert_eq!(wait_for_merged_value(&cluster, 0, &healthy).0, "xx");
+    }
+    let health = &module_status(&cluster, 0, "mine")["health"];
+    assert_eq!(health["quarantined_since"], Value::Null);
+    assert_eq!(health["failing_items"], 1);
+    assert_eq!(health["last_failure"]["item"], poison_item);
+    let failures = health["failures"].as_u64().expect("a count");
+    assert!(failures < 20, "{failures} of 40 reads burnt their fuel");
+    assert!(health["spared"].as_u64() > Some(20), "{health}");
+    // Once a client overwrites the bad siblings, the item is merged again immediately.
+    let token = cluster.client(0).get(&poison_item).assert_status(300);
+    let token = token.header("kinfold-context").expect("a context").to_owned();
+    cluster.client(0).put_with_context(&poison_item, "x", &token).assert_status(204);
+    cluster.client(0).put(&poison_item, "x").assert_status(204);
+    let reply = cluster.client(0).get(&poison_item).assert_status(200);
+    assert_eq!(reply.text(), "xx");
+}
+
+#[test]
+fn failing_module_is_quarantined_until_probe_or_rollback() {
+    let cluster = Cluster::start(1, ClusterConfig::from_toml(TABLE_CONFIG));
+    upload(&cluster, 0, "mine", "test/misbehave.core.wasm");
+    upload(&cluster, 0, "mine", "test/misbehave.wasm");
+    let definition = json!({"reconciler": "mine", "n": 1, "r": 1, "w": 1});
+    create_table(&cluster, 0, "t", &definition);
+    for number in 0..16 {
+        write_siblings(&cluster, 0, &item_url("t", format!("bad{number}")), "trap");
+    }
+    let quarantined =
+        || module_status(&cluster, 0, "mine")["health"]["quarantined_since"].is_string();
+    for number in 0..16 {
+        cluster.client(0).get(&item_url("t", format!("bad{number}"))).assert_status(300);
+    }
+    assert!(quarantined());
+    let gauge = "kinfold_reconciler_quarantined{name=\"mine\"}";
+    assert_eq!(metric(&cluster, 0, gauge), 1.0);
+    let healthy_item = item_url("t", "good");
+    // Writes are still accepted during quarantine.
+    write_siblings(&cluster, 0, &healthy_item, "x");
+    let before = metric(&cluster, 0, "kinfold_reconciler_runs_total{name=\"mine\"}");
+    // Read two items, because one of the reads may be let through as a probe.
+    let reason = ["bad3", "bad4"].map(|key| {
+        let reply = cluster.client(0).get(&item_url("t", key)).assert_status(300);
+        let reason = reply.header("kinfold-reconcile-error");
+        reason.expect("a reason").to_owned()
+    });
+    assert!(reason.iter().any(|reason| reason.contains("quarantined")), "{reason:?}");
+    let after = metric(&cluster, 0, "kinfold_reconciler_runs_total{name=\"mine\"}");
+    assert!(after <= before + 1.0, "one probe at most: {before}, then {after}");
+
+    // Periodic probes on healthy items end the quarantine automatically.
+    wait_until("probes have ended the quarantine", || {
+        std::thread::sleep(Duration::from_millis(20));
+        cluster.client(0).get(&healthy_item);
+        !quarantined()
+    });
+    assert_eq!(cluster.client(0).get(&healthy_item).assert_status(200).text(), "xx");
+    assert_eq!(metric(&cluster, 0, gauge), 0.0);
+
+    // Trigger the quarantine again; a rollback must end it immediately.
+    wait_until("the module is quarantined again", || {
+        for number in 0..16 {
+            cluster.client(0).get(&item_url("t", format!("bad{number}")));
+        }
+        quarantined()
+    });
+    let path = "/v1/reconcilers/mine/rollback?timeout_ms=60000";
+    let response = cluster.client(0).post(path, "{}").assert_status(200).json_body();
+    assert_eq!(response["health"]["quarantined_since"], Value::Null);
+    assert_eq!(cluster.client(0).get(&healthy_item).assert_status(200).text(), "xx");
+}

@@ -1,0 +1,169 @@
+//! Tests scans and batches on real nodes while nodes are killed and wiped.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::thread;
+
+use crate::common::http::runtime;
+use crate::common::{Cluster, ClusterConfig, ResponseExt, StopOnDrop, wait_until};
+use kinfold_client::{Answer, Ask, Client, Key};
+use serde_json::json;
+
+const TABLE_CONFIG: &str = "[tables.events]\nsort_keys = true\n\n[tables.raw]\n";
+
+/// Number of items that exist throughout the test.
+const STABLE_ITEM_COUNT: usize = 2_500;
+/// Number of items that are repeatedly written and deleted during the scans.
+const CHURN_ITEM_COUNT: usize = 60;
+
+/// Creates a client with all nodes as endpoints.
+fn client(cluster: &Cluster) -> Client {
+    Client::new(&cluster.seeds().join(",")).expect("endpoints")
+}
+
+fn key(number: usize) -> Key {
+    Key::sorted(format!("customer-{}", number % 3), format!("{number:05}"))
+}
+
+#[test]
+fn scan_is_complete_while_nodes_crash_and_lose_disks() {
+    let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
+    let client = client(&cluster);
+    let put =
+        |number: usize| Ask::put("events", key(number), format!("{number}"), "application/json");
+    let requests: Vec<Ask> = (0..STABLE_ITEM_COUNT).map(put).collect();
+    let responses = runtime().block_on(client.batch(&requests)).expect("responses");
+    assert_eq!(responses.len(), STABLE_ITEM_COUNT);
+    for response in &responses {
+        assert!(matches!(response, Answer::Written(_)), "{response:?}");
+    }
+    // Wait for full replication before destroying a replica.
+    cluster.wait_no_hints();
+
+    let (stop, completed_scans) = (AtomicBool::new(false), AtomicUsize::new(0));
+    thread::scope(|scope| {
+        let _stop = StopOnDrop(&stop);
+        scope.spawn(|| {
+            while !stop.load(Ordering::SeqCst) {
+                assert_scan_complete(&client);
+                completed_scans.fetch_add(1, Ordering::SeqCst);
+            }
+        });
+        // Write and delete additional items, so that scans encounter tombstones.
+        scope.spawn(|| {
+            let events = client.table("events");
+            for number in (STABLE_ITEM_COUNT..STABLE_ITEM_COUNT + CHURN_ITEM_COUNT).cycle() {
+                if stop.load(Ordering::SeqCst) {
+                    break;
+                }
+                runtime().block_on(async {
+                    events.put(key(number), "moved").await.expect("written");
+                    events.delete(key(number)).await.expect("deleted");
+                });
+            }
+        });
+        let wait_for_more_scans = || {
+            let before = completed_scans.load(Ordering::SeqCst);
+            wait_until("two more scans complete", || {
+                completed_scans.load(Ordering::SeqCst) >= before + 2
+            });
+        };
+        wait_for_more_scans();
+        for node in 0..3 {
+            cluster.nodes[node].kill9();
+            wait_for_more_scans();
+            if node == 1 {
+                cluster.nodes[node].wipe_data();
+            }
+            cluster.restart(node);
+            wait_for_more_scans();
+            assert!(cluster.wait_healthy());
+            cluster.wait_no_hints();
+        }
+        stop.store(true, Ordering::SeqCst);
+    });
+}
+
+/// Scans the table page by page, and asserts that no stable item is missing and no item appears
+/// twice.
+fn assert_scan_complete(client: &Client) {
+    let events = client.table("events");
+    let mut occurrences: BTreeMap<Vec<u8>, usize> = BTreeMap::new();
+    let mut cursor = None;
+    loop {
+        let list = events.list_all().parameter("limit", 300);
+        let page = list.after(cursor.as_deref());
+        let page = runtime().block_on(page.into_future()).expect("a page");
+        for entry in page.items {
+            let sort = entry.key.sort().expect("a sort key").to_owned();
+            *occurrences.entry(sort).or_default() += 1;
+        }
+        cursor = page.cursor;
+        if cursor.is_none() {
+            break;
+        }
+    }
+    for number in 0..STABLE_ITEM_COUNT {
+        let count = occurrences.remove(format!("{number:05}").as_bytes());
+        assert_eq!(count, Some(1), "item {number}");
+    }
+    assert!(occurrences.values().all(|count| *count == 1), "{occurrences:?}");
+}
+
+#[test]
+fn streaming_scan_resumes_on_another_node() {
+    let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
+    let client = client(&cluster);
+    let requests =
+        (0..1_500).map(|number| Ask::put("raw", format!("k{number}"), "x", "text/plain"));
+    let requests: Vec<Ask> = requests.collect();
+    let responses = runtime().block_on(client.batch(&requests)).expect("responses");
+    assert!(responses.iter().all(|response| matches!(response, Answer::Written(_))));
+    let ndjson = |path: &str| {
+        crate::common::http::with_header(
+            kinfold_client::Request::get(path),
+            "accept",
+            "application/x-ndjson",
+        )
+    };
+    let first =
+        cluster.client(0).send(ndjson("/v1/tables/raw/items?limit=700")).assert_status(200).text();
+    let cursor = first.lines().last().expect("a cursor");
+    let cursor: serde_json::Value = serde_json::from_str(cursor).expect("JSON");
+    let cursor = cursor["cursor"].as_str().expect("more follows");
+    cluster.nodes[0].kill9();
+    let rest = cluster.client(1).send(ndjson(&format!("/v1/tables/raw/items?cursor={cursor}")));
+    let rest = rest.assert_status(200).text();
+    let keys = [&first, &rest].into_iter().flat_map(|text| text.lines());
+    let keys: Vec<String> = keys
+        .map(|line| serde_json::from_str::<serde_json::Value>(line).expect("JSON"))
+        .filter_map(|line| line["partition_key"].as_str().map(str::to_owned))
+        .collect();
+    assert_eq!(keys.len(), 1_500);
+    assert_eq!(keys.iter().collect::<BTreeSet<_>>().len(), 1_500);
+    assert!(rest.ends_with("{\"cursor\":null}\n"));
+}
+
+#[test]
+fn batch_reports_status_per_request() {
+    let cluster = Cluster::start(3, ClusterConfig::from_toml(TABLE_CONFIG));
+    cluster.nodes[2].kill9();
+    cluster.wait_for_peer_status(0, 2, false);
+    let body = json!({"requests": [
+        {"put": {"table": "raw", "partition_key": "a", "value": 1}},
+        {"put": {"table": "raw", "partition_key": "b", "value": 2, "w": 3}},
+        {"get": {"table": "raw", "partition_key": "c", "r": "all"}},
+    ]});
+    let reply = cluster.client(0).post("/v1/batch?timeout_ms=10000", body.to_string());
+    let response = reply.assert_status(409).json_body();
+    let statuses: Vec<u64> = response["answers"]
+        .as_array()
+        .expect("responses")
+        .iter()
+        .map(|response| response["status"].as_u64().expect("a number"))
+        .collect();
+    assert_eq!(statuses[0], 204, "{response}");
+    assert!(statuses[1..].iter().all(|status| [503, 504].contains(status)), "{response}");
+    assert_eq!(response["failed"], 2);
+    assert_eq!(cluster.client(1).get("/v1/tables/raw/items/a").assert_status(200).text(), "1");
+}

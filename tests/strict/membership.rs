@@ -1,0 +1,100 @@
+//! Tests strict tables while nodes join, leave and lose their disks.
+
+use super::leader_failover::increment_during_faults;
+use super::*;
+
+const ITEM_COUNT: usize = 40;
+
+fn path(number: usize) -> String {
+    format!("{}?timeout_ms=60000", item_url("locks", format!("i{number}")))
+}
+
+/// Waits until every Raft group is fully replicated, then checks that node `reader` serves all
+/// items while `node` is down.
+fn assert_tolerates_loss_of(cluster: &Cluster, node: usize, reader: usize, value: &str) {
+    cluster.nodes.iter().for_each(wait_fully_replicated);
+    cluster.nodes[node].kill9();
+    for path in (0..ITEM_COUNT).map(path) {
+        assert_eq!(cluster.client(reader).get(&path).assert_status(200).text(), value);
+    }
+    cluster.restart(node);
+}
+
+#[test]
+fn items_are_replicated_to_new_and_wiped_nodes() {
+    let cluster = Cluster::prepare(3, ClusterConfig::from_toml(STRICT_TABLE_CONFIG));
+    let [a, b, c] = &cluster.nodes[..] else { unreachable!("three nodes") };
+    a.configure(&[a.address()], STRICT_TABLE_CONFIG);
+    a.start();
+    a.wait_ready();
+    for number in 0..ITEM_COUNT {
+        a.http().put(&path(number), "first").assert_status(204);
+    }
+    b.start();
+    c.start();
+    assert!(cluster.wait_healthy());
+    assert_tolerates_loss_of(&cluster, 0, 1, "first");
+    for number in 0..ITEM_COUNT {
+        b.http().put(&path(number), "second").assert_status(204);
+    }
+    c.kill9();
+    c.wipe_data();
+    c.start();
+    assert!(cluster.wait_healthy());
+    assert_tolerates_loss_of(&cluster, 0, 2, "second");
+    assert_eq!(a.members(), ["a", "b", "c"]);
+}
+
+/// Runs routine maintenance, using only the cluster status to decide when the next step is safe.
+/// Clients of the other nodes must see no errors and lose no writes.
+#[test]
+fn membership_changes_cause_no_client_errors() {
+    let cluster = Cluster::prepare(4, ClusterConfig::default());
+    let [a, b, c, d] = &cluster.nodes[..] else { unreachable!("four nodes") };
+    for node in [a, b, c] {
+        // List only three seeds, because strict tables wait for all seeds before they bootstrap.
+        node.configure(&cluster.seeds()[..3], "");
+        node.start();
+    }
+    wait_until("three nodes are up", || {
+        let mut nodes = [a, b, c].into_iter();
+        nodes.all(|node| node.readiness_error().is_none() && node.live_member_count() == Ok(3))
+    });
+    let strict = r#"{"consistency":"strict"}"#;
+    a.http().put("/v1/tables/locks", strict).assert_status(201);
+    wait_fully_replicated(a);
+    let wait_for_members = |names: &[&str]| {
+        wait_until("the members are as they should be", || {
+            let is_up = b.live_member_count() == Ok(names.len());
+            is_up && a.members() == names && b.members() == names
+        });
+        wait_fully_replicated(b);
+    };
+    increment_during_faults(&cluster, [0, 1], |wait_for_progress| {
+        // Restart a node, as for an upgrade or a config change.
+        assert!(c.stop().success());
+        wait_for_progress();
+        c.start();
+        wait_for_members(&["a", "b", "c"]);
+        // Add a node.
+        d.start();
+        wait_for_members(&["a", "b", "c", "d"]);
+        wait_for_progress();
+        // Decommission a node.
+        c.http().post("/v1/cluster/leave", "").assert_status(202);
+        wait_for_members(&["a", "b", "d"]);
+        assert!(c.stop().success());
+        wait_for_progress();
+        // Replace a dead node with a new one.
+        d.kill9();
+        wait_for_progress();
+        wait_until("d is removed", || {
+            let remove = Request::delete("/v1/cluster/members/d");
+            a.http().send(remove).status == 202
+        });
+        c.wipe_data();
+        c.start();
+        wait_for_members(&["a", "b", "c"]);
+        wait_for_progress();
+    });
+}

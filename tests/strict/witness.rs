@@ -1,0 +1,30 @@
+//! Tests that a witness (log-only voter) replaces a node that has been down for a few seconds, so
+//! that a second failure is tolerated.
+
+use std::time::Duration;
+
+use super::leader_failover::increment_during_faults;
+use super::*;
+
+/// The API does not show when a witness has taken over, so this test has to sleep. The Raft group
+/// unit tests check the same in virtual time.
+#[test]
+#[ignore = "long tier"]
+fn five_nodes_tolerate_two_sequential_failures() {
+    let cluster = Cluster::start(5, ClusterConfig::default());
+    let strict = r#"{"consistency":"strict"}"#;
+    cluster.client(0).put("/v1/tables/locks", strict).assert_status(201);
+    wait_fully_replicated(&cluster.nodes[0]);
+    increment_during_faults(&cluster, [0, 1], |wait_for_progress| {
+        cluster.nodes[4].kill9();
+        wait_for_progress();
+        // Wait twice as long as it takes for witnesses to replace the dead node.
+        std::thread::sleep(Duration::from_secs(15));
+        cluster.nodes[3].kill9();
+        wait_for_progress();
+        cluster.restart(3);
+        cluster.restart(4);
+        wait_fully_replicated(&cluster.nodes[0]);
+        wait_for_progress();
+    });
+}
