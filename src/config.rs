@@ -288,9 +288,8 @@ impl Config {
             // A document with a duplicate key does not parse, so keys cannot be looked up. The
             // error's span is the key itself.
             let is_duplicate_key = error.message() == "duplicate key";
-            let key = error.span().and_then(|span| match is_duplicate_key {
-                true => text.get(span).map(one_line),
-                false => lines.key_at(span),
+            let key = error.span().and_then(|span| {
+                if is_duplicate_key { text.get(span).map(one_line) } else { lines.key_at(span) }
             });
             ConfigError::Invalid {
                 location: location_prefix(file, line),

@@ -183,9 +183,10 @@ fn mirror_stays_in_sync_across_node_failures() {
         for number in 0..ITEM_COUNT {
             let path = item_url("sessions", format!("{number}"));
             let node = if round == 1 { 1 } else { number % 3 };
-            match round == 2 && number % 3 == 0 {
-                true => cluster.client(node).delete(&path).assert_status(204),
-                false => cluster.client(node).put(&path, format!("{round}")).assert_status(204),
+            if round == 2 && number % 3 == 0 {
+                cluster.client(node).delete(&path).assert_status(204)
+            } else {
+                cluster.client(node).put(&path, format!("{round}")).assert_status(204)
             };
             if number % 50 == 0 {
                 poll(&mut mirror);

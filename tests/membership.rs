@@ -90,10 +90,7 @@ fn separate_clusters_never_merge_and_unjoined_nodes_report_reason() {
     let wait_for_reason = |node: &crate::common::Node, expected: &[&str]| {
         eventually("the node says why it is not ready", || {
             let reason = node.readiness_error().ok_or("the node is ready")?;
-            match expected.iter().all(|text| reason.contains(text)) {
-                true => Ok(()),
-                false => Err(reason),
-            }
+            if expected.iter().all(|text| reason.contains(text)) { Ok(()) } else { Err(reason) }
         });
     };
     wait_for_reason(c, &["no seed answers", &dead_address]);
@@ -119,9 +116,10 @@ fn separate_clusters_never_merge_and_unjoined_nodes_report_reason() {
     b.wait_ready();
     eventually("b names the cluster that it found", || {
         let output = b.log_text();
-        match output.contains("other cluster") || output.contains("belongs to cluster") {
-            true => Ok(()),
-            false => Err(output),
+        if output.contains("other cluster") || output.contains("belongs to cluster") {
+            Ok(())
+        } else {
+            Err(output)
         }
     });
     assert_eq!(a.members(), ["a"]);
@@ -159,9 +157,10 @@ fn wait_for_table(cluster: &Cluster, name: &str, expected: &Value) {
             let response = node.http().get(&format!("/v1/tables/{name}"));
             let actual = response.json_body();
             let expected = expected.as_object().expect("an object");
-            match expected.iter().all(|(key, value)| actual[key] == *value) {
-                true => Ok(()),
-                false => Err(actual.to_string()),
+            if expected.iter().all(|(key, value)| actual[key] == *value) {
+                Ok(())
+            } else {
+                Err(actual.to_string())
             }
         });
     }
@@ -310,13 +309,11 @@ fn wait_for_members(cluster: &Cluster, names: &[&str]) {
             let is_rebalanced = view["layout_version"] == view["layout_read"];
             let is_fully_replicated = names.len() < 3 || view["under_replicated"] == 0;
             let up = node.live_member_count()?;
-            match node.members() == names
-                && up == names.len()
-                && is_rebalanced
-                && is_fully_replicated
+            if node.members() == names && up == names.len() && is_rebalanced && is_fully_replicated
             {
-                true => node.readiness_error().map_or(Ok(()), Err),
-                false => Err(view.to_string()),
+                node.readiness_error().map_or(Ok(()), Err)
+            } else {
+                Err(view.to_string())
             }
         });
     }
@@ -326,10 +323,7 @@ fn wait_for_members(cluster: &Cluster, names: &[&str]) {
 fn wait_not_ready(node: &crate::common::Node, expected: &str) {
     eventually(&format!("{} says why it is not ready", node.name), || {
         let reason = node.readiness_error().ok_or("the node is ready")?;
-        match reason.contains(expected) {
-            true => Ok(()),
-            false => Err(reason),
-        }
+        if reason.contains(expected) { Ok(()) } else { Err(reason) }
     });
     node.http().put(&item_url("raw", "k"), "v").assert_error(503, "not_ready");
 }

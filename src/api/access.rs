@@ -207,16 +207,17 @@ impl AccessControl {
             return caller((Principal::AuthDisabled, None), None);
         }
         let catalog = node.catalog();
-        let principal = match header_flags.has(HeaderFlags::AUTHORIZATION) {
-            true => match authenticate_header(headers, &catalog, || node.cluster_time_us()) {
+        let principal = if header_flags.has(HeaderFlags::AUTHORIZATION) {
+            match authenticate_header(headers, &catalog, || node.cluster_time_us()) {
                 (Principal::Unauthenticated(AuthFailure::UnknownKey), presented_key_id)
                     if node.readiness().is_err() =>
                 {
                     (Principal::Unauthenticated(AuthFailure::KeysNotSynced), presented_key_id)
                 }
                 found => found,
-            },
-            false => (Principal::Unauthenticated(AuthFailure::MissingKey), None),
+            }
+        } else {
+            (Principal::Unauthenticated(AuthFailure::MissingKey), None)
         };
         Caller {
             is_stale: self.is_stale(node, clock.now().monotonic_ms),
@@ -271,13 +272,12 @@ impl AccessControl {
         let isolated_for = node.time_since_peer_contact();
         let is_stale = isolated_for.is_some_and(|isolated_for| isolated_for >= stale_after);
         if state.is_stale.swap(is_stale, Ordering::Relaxed) != is_stale {
-            match is_stale {
-                true => tracing::warn!(
+            if is_stale {
+                tracing::warn!(
                     "rejecting authenticated requests: no peer contact since startup or for longer than access.stale_after"
-                ),
-                false => {
-                    tracing::info!("peer contact restored; serving authenticated requests again")
-                }
+                )
+            } else {
+                tracing::info!("peer contact restored; serving authenticated requests again")
             }
         }
         is_stale
@@ -319,9 +319,10 @@ fn authenticate_header(
             false
         }
     };
-    let principal = match secret_matches {
-        true => principal_for_key(catalog, token.id, now_us),
-        false => Principal::Unauthenticated(AuthFailure::UnknownKey),
+    let principal = if secret_matches {
+        principal_for_key(catalog, token.id, now_us)
+    } else {
+        Principal::Unauthenticated(AuthFailure::UnknownKey)
     };
     (principal, Some(token.id))
 }

@@ -444,9 +444,10 @@ async fn restore_items(
 
 /// Parses the request's quorum parameters according to the table's consistency mode.
 fn parse_quorum(query: &Query, table: &Table) -> Result<QuorumOptions, Problem> {
-    match table.definition.is_strict() {
-        true => strict::backup_quorum(query, &table.definition),
-        false => QuorumOptions::from_query(query, &table.definition),
+    if table.definition.is_strict() {
+        strict::backup_quorum(query, &table.definition)
+    } else {
+        QuorumOptions::from_query(query, &table.definition)
     }
 }
 

@@ -306,16 +306,20 @@ async fn execute_chunk(
         tokio::join!(node.execute_items(eventual), node.execute_strict_batch(strict));
     let (mut eventual, mut strict) = (eventual.into_iter(), strict.into_iter());
     let result = to_execute.iter().map(|entry| match &entry.node_request {
-        NodeRequest::Eventual(_) => eventual.next().map(|result| match entry.may_read_value {
-            true => EntryResult::Eventual(result),
-            false => EntryResult::Eventual(items::without_view(result)),
+        NodeRequest::Eventual(_) => eventual.next().map(|result| {
+            if entry.may_read_value {
+                EntryResult::Eventual(result)
+            } else {
+                EntryResult::Eventual(items::without_view(result))
+            }
         }),
-        NodeRequest::Strict(_, precondition) => {
-            strict.next().map(|result| match entry.may_read_value {
-                true => EntryResult::Strict(result, precondition.clone()),
-                false => EntryResult::Strict(strict_without_view(result), precondition.clone()),
-            })
-        }
+        NodeRequest::Strict(_, precondition) => strict.next().map(|result| {
+            if entry.may_read_value {
+                EntryResult::Strict(result, precondition.clone())
+            } else {
+                EntryResult::Strict(strict_without_view(result), precondition.clone())
+            }
+        }),
     });
     result.map(|result| result.expect("each request has a result")).collect()
 }
@@ -467,10 +471,8 @@ impl BatchResponseBuilder {
                 self.failed
             );
             let problem = Problem::new(ErrorCode::BatchIncomplete, detail);
-            let problem = match self.may_have_written {
-                true => problem.with_unknown_outcome(),
-                false => problem,
-            };
+            let problem =
+                if self.may_have_written { problem.with_unknown_outcome() } else { problem };
             return problem
                 .for_method(&Method::POST)
                 .with_field("failed", json!(self.failed))

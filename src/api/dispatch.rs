@@ -84,9 +84,10 @@ impl Api {
     /// Returns the limiter for a scan. Background scans have their own, so that they do not take
     /// permits from clients.
     pub(crate) fn scan_limiter(&self, parts: &Parts) -> &Arc<ConcurrencyLimiter> {
-        match scans::is_background_scan(parts.uri.query()) {
-            true => &self.background_limiter,
-            false => &self.limiter,
+        if scans::is_background_scan(parts.uri.query()) {
+            &self.background_limiter
+        } else {
+            &self.limiter
         }
     }
 
@@ -151,16 +152,11 @@ impl Api {
         if let Some(table) = written_table {
             write_checks::ensure_not_replaced(&self.node, &table)?;
         }
-        let response = match needs_tracking(&response) {
-            true => {
-                track_response_bytes(
-                    &self.limiter,
-                    response,
-                    std::mem::take(&mut permit.reservation),
-                )
+        let response = if needs_tracking(&response) {
+            track_response_bytes(&self.limiter, response, std::mem::take(&mut permit.reservation))
                 .await
-            }
-            false => response,
+        } else {
+            response
         };
         Ok(response.map(ResponseBody::from))
     }

@@ -91,12 +91,13 @@ fn readiness(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
     }
     node.load_balancer_readiness().map_err(|reason| {
         // The reason may reveal internal addresses, so it requires the `observe` permission.
-        match request.caller.is_allowed(Action::Observe, Scope::Cluster) {
-            true => Problem::new(ErrorCode::NotReady, reason),
-            false => Problem::new(
+        if request.caller.is_allowed(Action::Observe, Scope::Cluster) {
+            Problem::new(ErrorCode::NotReady, reason)
+        } else {
+            Problem::new(
                 ErrorCode::NotReady,
                 "this node is not ready; a key that may observe is told why",
-            ),
+            )
         }
     })?;
     Ok(ok_response("text/plain; charset=utf-8", "ready\n"))

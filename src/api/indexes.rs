@@ -127,9 +127,10 @@ fn find_index(table: &Table, segment: &str) -> Result<SecondaryIndex, Problem> {
     derivations::index(table, &name).ok_or_else(|| {
         let index_names: Vec<&str> =
             table.definition.indexes.0.keys().map(|entry| &**entry).collect();
-        let hint = match index_names.is_empty() {
-            true => "it has none, and a strict table gets some with its setting indexes".to_owned(),
-            false => format!("it has {}", index_names.join(", ")),
+        let hint = if index_names.is_empty() {
+            "it has none, and a strict table gets some with its setting indexes".to_owned()
+        } else {
+            format!("it has {}", index_names.join(", "))
         };
         let (table, name) = (&table.name, path::truncate(&name));
         Problem::new(ErrorCode::NoSuchIndex, format_args!("{table} has no index {name:?}; {hint}"))
@@ -194,9 +195,10 @@ fn index_scan_range(
     lookup: &IndexLookup,
     query: &Query,
 ) -> Result<ScanRange, Problem> {
-    let partition = match index.is_local {
-        true => node.partition(&table.name, &lookup.partition_key),
-        false => index.lookup_partition(lookup, node.partition_count().max(1)),
+    let partition = if index.is_local {
+        node.partition(&table.name, &lookup.partition_key)
+    } else {
+        index.lookup_partition(lookup, node.partition_count().max(1))
     };
     let range = index.range(table.id, lookup);
     let bounds = [range.start(), range.end().unwrap_or_default()];

@@ -275,8 +275,8 @@ impl<'a> ItemJson<'a> {
         if table.definition.is_strict() {
             item_json.set_strict_version(&item.key, &item.response);
         }
-        match keys_only {
-            true => ItemJson {
+        if keys_only {
+            ItemJson {
                 partition_key: item_json.partition_key,
                 partition_key_base64: item_json.partition_key_base64,
                 sort_key: item_json.sort_key,
@@ -285,8 +285,9 @@ impl<'a> ItemJson<'a> {
                 etag: item_json.etag,
                 version: item_json.version,
                 ..ItemJson::default()
-            },
-            false => item_json,
+            }
+        } else {
+            item_json
         }
     }
 
@@ -296,10 +297,11 @@ impl<'a> ItemJson<'a> {
         if let Response::Absent { context } = &item.response {
             item_json.deleted = true;
             item_json.expired = item.expired;
-            let context = match table.definition.is_strict() {
+            let context = if table.definition.is_strict() {
                 // This context makes the next write conditional on the item being absent.
-                true => Some(conversions::version_to_context(None)),
-                false => context.clone(),
+                Some(conversions::version_to_context(None))
+            } else {
+                context.clone()
             };
             item_json.context =
                 context.as_ref().map(|context| context_token::encode_for_read(&item.key, context));
@@ -385,12 +387,11 @@ pub fn parse_bytes_field<'a>(
 
 /// Decodes base64, ignoring whitespace and missing padding.
 fn decode_base64(name: &str, base64: &str) -> Result<Vec<u8>, String> {
-    let decoded = match base64.bytes().any(|byte| byte.is_ascii_whitespace()) {
-        true => {
-            let stripped = base64.split_ascii_whitespace().collect::<String>();
-            LENIENT_BASE64.decode(stripped)
-        }
-        false => LENIENT_BASE64.decode(base64),
+    let decoded = if base64.bytes().any(|byte| byte.is_ascii_whitespace()) {
+        let stripped = base64.split_ascii_whitespace().collect::<String>();
+        LENIENT_BASE64.decode(stripped)
+    } else {
+        LENIENT_BASE64.decode(base64)
     };
     decoded.map_err(|error| format!("{name} is not base64 in the standard alphabet: {error}"))
 }

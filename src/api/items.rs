@@ -231,14 +231,15 @@ async fn get(
     let (parts, header_flags) = (request.parts, request.header_flags);
     let query = Query::parse(parts.uri.query(), &READ_PARAMS).map_err(|problem| {
         let has_scan_params = scans::has_scan_params(parts.uri.query().unwrap_or_default());
-        match has_scan_params && !target.table.definition.sort_keys {
-            true => Problem::bad_request(format_args!(
+        if has_scan_params && !target.table.definition.sort_keys {
+Problem::bad_request(format_args!(
                 "{0} has no sort keys, so this path is one item and no list; all items of the table \
                  are at /v1/tables/{0}/items",
                 target.table.name
-            )),
-            false => problem,
-        }
+            ))
+} else {
+problem
+}
     })?;
     let raw = query.flag("siblings")?;
     let is_explain = query.flag("explain")?;
@@ -397,9 +398,10 @@ async fn apply_operation(
     )?;
     target.reserve_memory(node, permit, &mut quorum).await?;
     // Only editable data types use the causal context of an operation.
-    let client_context = match target.table.is_editable() {
-        true => context_token::from_headers(header_flags, &parts.headers, &target.key)?,
-        false => None,
+    let client_context = if target.table.is_editable() {
+        context_token::from_headers(header_flags, &parts.headers, &target.key)?
+    } else {
+        None
     };
     let is_minimal =
         client_context.is_some() && prefers_return(header_flags, &parts.headers, "minimal");

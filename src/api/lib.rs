@@ -197,9 +197,10 @@ pub struct ApiRequest<'a> {
 impl ApiRequest<'_> {
     /// Formats the client's identity and address for logging.
     pub fn describe_client(&self) -> String {
-        match self.caller.is_auth_disabled() {
-            true => self.remote_address(),
-            false => format!("{}, from {}", self.caller, self.remote_address()),
+        if self.caller.is_auth_disabled() {
+            self.remote_address()
+        } else {
+            format!("{}, from {}", self.caller, self.remote_address())
         }
     }
 

@@ -196,10 +196,7 @@ impl ConcurrencyLimiter {
     /// Attaches `reservation` to a response body, or counts the body against the byte limit if the
     /// reservation is empty.
     pub fn track_with_reservation(&self, bytes: Bytes, reservation: MemoryReservation) -> Bytes {
-        match reservation.is_empty() {
-            true => self.track_bytes(bytes),
-            false => reservation.attach_to(bytes),
-        }
+        if reservation.is_empty() { self.track_bytes(bytes) } else { reservation.attach_to(bytes) }
     }
 
     /// Counts a response body against the byte limit until it is dropped.

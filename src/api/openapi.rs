@@ -187,12 +187,13 @@ fn expand_response(shorthand: Value) -> Value {
         Value::Array(lines) => join_lines(lines),
         _ => return expand("", shorthand),
     };
-    match text.chars().all(char::is_alphanumeric) {
-        true => component_ref("responses", &text),
-        false => json!({
+    if text.chars().all(char::is_alphanumeric) {
+        component_ref("responses", &text)
+    } else {
+        json!({
             "description": text,
             "content": {"application/problem+json": {"schema": component_ref("schemas", "Problem")}},
-        }),
+        })
     }
 }
 

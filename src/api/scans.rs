@@ -351,9 +351,10 @@ impl Scan {
         is_streaming: bool,
     ) -> Result<Response<ResponseBody>, Problem> {
         node.require_scan_support("lists and batches")?;
-        self.rate_limits = match self.page_request.background {
-            true => RateLimitScope::for_background_work(caller, &self.table),
-            false => RateLimitScope::new(caller, &self.table),
+        self.rate_limits = if self.page_request.background {
+            RateLimitScope::for_background_work(caller, &self.table)
+        } else {
+            RateLimitScope::new(caller, &self.table)
         };
         self.rate_limits.admit(node, usage::SINGLE_READ)?;
         let (page, reservation) =
@@ -433,9 +434,10 @@ impl Scan {
 
 /// Parses a scan's quorum parameters according to the table's consistency mode.
 fn parse_quorum(query: &Query, table: &TableDefinition) -> Result<QuorumOptions, Problem> {
-    match table.is_strict() {
-        true => strict::scan_quorum(query, table),
-        false => QuorumOptions::from_query(query, table),
+    if table.is_strict() {
+        strict::scan_quorum(query, table)
+    } else {
+        QuorumOptions::from_query(query, table)
     }
 }
 

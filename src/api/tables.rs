@@ -75,9 +75,12 @@ fn list(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
         .tables()
         .iter()
         .filter(|(name, _)| request.caller.can_see_table(name))
-        .map(|(name, table)| match request.caller.is_allowed(Action::Observe, Scope::Table(name)) {
-            true => Value::Object(table_to_json(name, &table.definition)),
-            false => json!({ "name": name }),
+        .map(|(name, table)| {
+            if request.caller.is_allowed(Action::Observe, Scope::Table(name)) {
+                Value::Object(table_to_json(name, &table.definition))
+            } else {
+                json!({ "name": name })
+            }
         })
         .collect();
     Ok(super::json(StatusCode::OK, &json!({ "tables": tables })))
@@ -88,9 +91,12 @@ impl Endpoint {
     pub const TABLE: Self = Endpoint {
         methods: "GET, HEAD, PUT, PATCH, DELETE",
         category: EndpointCategory::Cluster,
-        permission: RequiredPermission::Custom(|auth| match auth.is_read() {
-            true => auth.authorize_table(Action::Observe),
-            false => auth.authorize_table(Action::Define),
+        permission: RequiredPermission::Custom(|auth| {
+            if auth.is_read() {
+                auth.authorize_table(Action::Observe)
+            } else {
+                auth.authorize_table(Action::Define)
+            }
         }),
         metric_label: "table",
         handler: Handler::Function(|api, path_params, request| {

@@ -160,12 +160,13 @@ fn validate_transaction(entries: &[ValidatedEntry]) -> Result<(), Problem> {
         )));
     }
     let is_get = |entry: &ValidatedEntry| entry.kind == EntryKind::Get;
-    match entries.iter().any(is_get) && !entries.iter().all(is_get) {
-        true => Err(Problem::bad_request(
+    if entries.iter().any(is_get) && !entries.iter().all(is_get) {
+        Err(Problem::bad_request(
             "a transaction either reads or writes: send its gets alone, and have the writes say \
              with if_match or check what they rely on",
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 
@@ -231,9 +232,12 @@ fn to_http_response(
             NodeRequest::Strict(_, precondition) => precondition.clone(),
             NodeRequest::Eventual(_) => Default::default(),
         };
-        result.map(|result| match entry.may_read_value {
-            true => EntryResult::Strict(result, precondition),
-            false => EntryResult::Strict(without_view(result), precondition),
+        result.map(|result| {
+            if entry.may_read_value {
+                EntryResult::Strict(result, precondition)
+            } else {
+                EntryResult::Strict(without_view(result), precondition)
+            }
         })
     });
     let result: Vec<Option<EntryResult>> = result.collect();

@@ -15,9 +15,10 @@ const DATA_TYPE_METHODS: &str = "GET, HEAD, DELETE";
 
 /// Returns the HTTP methods that this table's items support.
 pub fn allowed_methods(table: &Table) -> &'static str {
-    match table.is_data_type() && !table.is_editable() {
-        true => DATA_TYPE_METHODS,
-        false => VALUE_TABLE_METHODS,
+    if table.is_data_type() && !table.is_editable() {
+        DATA_TYPE_METHODS
+    } else {
+        VALUE_TABLE_METHODS
     }
 }
 

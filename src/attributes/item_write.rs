@@ -201,9 +201,10 @@ impl ItemWrite {
             let [old, new] = entries.each_ref().map(Option::as_ref);
             let key_changed =
                 |(old, new)| index.keys.iter().any(|key| key.value_in(old) != key.value_in(new));
-            let units = match old.zip(new).is_some_and(key_changed) {
-                true => units(old) + units(new),
-                false => units(old).max(units(new)),
+            let units = if old.zip(new).is_some_and(key_changed) {
+                units(old) + units(new)
+            } else {
+                units(old).max(units(new))
             };
             (old != new).then(|| (index.name.clone(), units))
         };

@@ -30,10 +30,7 @@ pub fn parse_item(json: &[u8]) -> Result<Attributes, AttributeError> {
     let validation_error = Cell::new(None);
     let item = parse(json, MapVisitor(ValueVisitor::new(&validation_error)), &validation_error)?;
     let is_valid_name = |name: &String| (1..=MAX_NAME_BYTES).contains(&name.len());
-    match item.keys().all(is_valid_name) {
-        true => Ok(item),
-        false => Err(AttributeError::BadName),
-    }
+    if item.keys().all(is_valid_name) { Ok(item) } else { Err(AttributeError::BadName) }
 }
 
 /// Parses a single attribute value.
@@ -317,8 +314,9 @@ fn write_string(json: &mut String, text: &str) {
     // Branch-free, so that the compiler can vectorize the loop.
     let needs_escape =
         |found: bool, byte: u8| found | (byte < b' ') | (byte == b'"') | (byte == b'\\');
-    match text.bytes().fold(false, needs_escape) {
-        true => json.push_str(&serde_json::Value::from(text).to_string()),
-        false => json.extend(["\"", text, "\""]),
+    if text.bytes().fold(false, needs_escape) {
+        json.push_str(&serde_json::Value::from(text).to_string())
+    } else {
+        json.extend(["\"", text, "\""])
     }
 }

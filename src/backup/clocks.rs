@@ -41,9 +41,10 @@ impl ClusterClock {
         offsets_us.push(0);
         offsets_us.sort_unstable();
         let local_offset_us = offsets_us[offsets_us.len() / 2];
-        match local_offset_us.abs() < SKEW_TOLERANCE_US {
-            true => ClusterClock::default(),
-            false => ClusterClock { local_offset_us },
+        if local_offset_us.abs() < SKEW_TOLERANCE_US {
+            ClusterClock::default()
+        } else {
+            ClusterClock { local_offset_us }
         }
     }
 

@@ -119,10 +119,7 @@ impl ClusterClient {
 
     /// Adds this client's priority to a bulk read or write request.
     fn apply_priority(&self, request: Request) -> Request {
-        match self.in_background {
-            true => request,
-            false => request.query("background", "false"),
-        }
+        if self.in_background { request } else { request.query("background", "false") }
     }
 
     /// Returns the underlying client, for typed calls.

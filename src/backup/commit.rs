@@ -223,18 +223,15 @@ pub fn commit_run(
         BackupError::Busy(_) => BackupError::InUse(plan.file.clone()),
         other => other,
     })?;
-    match backup_exists {
+    if backup_exists {
         // The staged data is committed, so the staging file can be deleted.
-        true => {
-            staging.execute("DETACH old")?;
-            drop(staging);
-            remove(&path)?;
-        }
-        false => {
-            let renamed = fs::rename(&path, &plan.file).and_then(|()| sync_parent_dir(&plan.file));
-            renamed.map_err(file_error)?;
-            drop(staging);
-        }
+        staging.execute("DETACH old")?;
+        drop(staging);
+        remove(&path)?;
+    } else {
+        let renamed = fs::rename(&path, &plan.file).and_then(|()| sync_parent_dir(&plan.file));
+        renamed.map_err(file_error)?;
+        drop(staging);
     }
     Ok(report)
 }
@@ -269,19 +266,19 @@ fn commit_transaction(
     let staged_checksum = sum_checksums(connection, "SELECT checksum FROM main.stored")?;
     connection.execute_batch("BEGIN")?;
     let retention_us = effective_retention_us(plan, connection, backup_exists)?;
-    let (schema, mut total_checksum) = match backup_exists {
-        true => {
-            let until_run = retention_us.map(|_| run_number);
-            ("old", merge_staged_items(connection, plan.full, until_run, staged_checksum)?)
-        }
-        false => ("main", staged_checksum),
+    let (schema, mut total_checksum) = if backup_exists {
+        let until_run = retention_us.map(|_| run_number);
+        ("old", merge_staged_items(connection, plan.full, until_run, staged_checksum)?)
+    } else {
+        ("main", staged_checksum)
     };
     for table in &plan.tables_to_remove {
         total_checksum = remove_table(connection, schema, table, total_checksum)?;
     }
-    let dropped_tables = match plan.tables.is_empty() {
-        true => mark_dropped_tables(connection, schema, run_number, cluster_tables)?,
-        false => Vec::new(),
+    let dropped_tables = if plan.tables.is_empty() {
+        mark_dropped_tables(connection, schema, run_number, cluster_tables)?
+    } else {
+        Vec::new()
     };
     if let Some(retention_us) = retention_us {
         set_metadata(connection, schema, "keep_us", &retention_us.to_string())?;

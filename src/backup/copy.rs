@@ -94,9 +94,10 @@ pub fn copy(
     let r = majority(old.definition.n, &cluster);
     let copier = ItemCopier::new(sources, &cluster, clock, old, &target, r);
     let mut feed = ChangeFeedReader::start(source, old)?;
-    match target.resumed {
-        true => drop(copier.copy_differences(on_progress)?),
-        false => copier.copy_all(on_progress)?,
+    if target.resumed {
+        drop(copier.copy_differences(on_progress)?)
+    } else {
+        copier.copy_all(on_progress)?
     }
     feed.catch_up(&copier, on_progress)?;
     copier.check_conflicts()?;
@@ -164,9 +165,10 @@ impl ChangeFeedReader {
     /// Fetches the next page of changes. The client retries transient errors.
     fn fetch_changes(&self) -> Result<Changes, BackupError> {
         let call = self.source.client().table(&self.table).changes();
-        let call = match self.cursor.is_empty() {
-            true => call,
-            false => call.since(&self.cursor).parameter("limit", CHANGE_BATCH_SIZE),
+        let call = if self.cursor.is_empty() {
+            call
+        } else {
+            call.since(&self.cursor).parameter("limit", CHANGE_BATCH_SIZE)
         };
         Ok(self.source.block_on(call.into_future())?)
     }

@@ -166,15 +166,19 @@ impl<'p> BackupFile<'p> {
     /// Opens a backup. A read-only connection sees one snapshot until it is closed, and blocks
     /// backup runs from committing.
     pub fn open(path: &'p Path, writable: bool) -> Result<Self, BackupError> {
-        let access_mode = match writable {
-            true => OpenFlags::SQLITE_OPEN_READ_WRITE,
-            false => OpenFlags::SQLITE_OPEN_READ_ONLY,
+        let access_mode = if writable {
+            OpenFlags::SQLITE_OPEN_READ_WRITE
+        } else {
+            OpenFlags::SQLITE_OPEN_READ_ONLY
         };
         // Open the file first for a precise error: SQLite reports a missing file only as "cannot
         // open".
-        let file_handle = SharedFile::open(path).and_then(|file| match file.metadata()?.is_dir() {
-            true => Err(io::ErrorKind::IsADirectory.into()),
-            false => Ok(file),
+        let file_handle = SharedFile::open(path).and_then(|file| {
+            if file.metadata()?.is_dir() {
+                Err(io::ErrorKind::IsADirectory.into())
+            } else {
+                Ok(file)
+            }
         });
         let file_handle =
             file_handle.map_err(|source| BackupError::File { path: path.to_owned(), source })?;

@@ -286,9 +286,10 @@ impl TableLoader<'_> {
             let batch = std::mem::take(batch);
             batch_sender.semaphore.acquire(batch.body.len());
             let result = queue.send(batch);
-            match result.is_err() || batch_sender.aborted.load(Ordering::Relaxed) {
-                true => Err(BackupError::Unsupported("the restore was ended".to_owned())),
-                false => Ok(()),
+            if result.is_err() || batch_sender.aborted.load(Ordering::Relaxed) {
+                Err(BackupError::Unsupported("the restore was ended".to_owned()))
+            } else {
+                Ok(())
             }
         };
         history::for_each_item(

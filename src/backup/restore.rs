@@ -334,13 +334,14 @@ impl TableRestoreReport {
 /// Fails if the backup's tables, modules or access keys do not match their stored hash, unless the
 /// plan skips corruption.
 fn check_manifest(file: &BackupFile<'_>, plan: &RestorePlan) -> Result<(), BackupError> {
-    match plan.skip_corrupt || manifest_is_intact(file)? {
-        true => Ok(()),
-        false => Err(BackupError::Corrupt(
+    if plan.skip_corrupt || manifest_is_intact(file)? {
+        Ok(())
+    } else {
+        Err(BackupError::Corrupt(
             "nothing was restored, because what the file says of tables, modules or access keys was \
              changed since it was written; --skip-damaged takes it as it is"
                 .to_owned(),
-        )),
+        ))
     }
 }
 

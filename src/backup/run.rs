@@ -144,10 +144,7 @@ fn run_once(
 ) -> Result<BackupReport, BackupError> {
     let source = &sources[0];
     let exists = plan.file.exists();
-    let backup_file = match exists {
-        true => Some(BackupFile::open(&plan.file, false)?),
-        false => None,
-    };
+    let backup_file = if exists { Some(BackupFile::open(&plan.file, false)?) } else { None };
     let cluster = source.cluster()?;
     let clock = check_endpoints(sources, &cluster.id, CLUSTER_CHECK_TIMEOUT)?;
     clock.warn_if_skewed();
@@ -211,13 +208,14 @@ fn check_same_cluster(
     let backup_cluster_id = backup_file
         .metadata("cluster")?
         .ok_or_else(|| BackupError::NoCompleteBackup(backup_file.path.to_owned()))?;
-    match backup_cluster_id == cluster.id {
-        true => Ok(()),
-        false => Err(BackupError::ClusterMismatch {
+    if backup_cluster_id == cluster.id {
+        Ok(())
+    } else {
+        Err(BackupError::ClusterMismatch {
             path: backup_file.path.to_owned(),
             file_cluster: backup_cluster_id,
             current_cluster: cluster.id.clone(),
-        }),
+        })
     }
 }
 

@@ -471,18 +471,19 @@ pub fn read_partition_key(
 fn parse_row(row: &Row<'_>) -> rusqlite::Result<CheckedRow> {
     let item = BackupItem::from_row(row)?;
     let checksum = decode_checksum(&row.get::<_, Vec<u8>>(15)?);
-    Ok(match item.checksum() == checksum {
-        true => CheckedRow::Intact(Box::new(StoredItem {
+    Ok(if item.checksum() == checksum {
+        CheckedRow::Intact(Box::new(StoredItem {
             item,
             checksum,
             first_run: row.get(12)?,
             superseded_by_run: row.get(16)?,
-        })),
-        false => CheckedRow::Corrupt {
+        }))
+    } else {
+        CheckedRow::Corrupt {
             name: item.name(),
             reason: "its checksum is wrong".to_owned(),
             superseded_by_run: row.get(16)?,
-        },
+        }
     })
 }
 

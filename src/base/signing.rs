@@ -81,10 +81,7 @@ impl SignableRequest<'_> {
         if !self.with_hmac_input(at_us, &nonce, |parts| secrets.verify(parts, &signature)) {
             return Err(SignatureError::Mismatch);
         }
-        match at_us.abs_diff(now_us) > MAX_AGE_US {
-            true => Err(SignatureError::Expired),
-            false => Ok(nonce),
-        }
+        if at_us.abs_diff(now_us) > MAX_AGE_US { Err(SignatureError::Expired) } else { Ok(nonce) }
     }
 }
 

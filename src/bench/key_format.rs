@@ -91,13 +91,11 @@ impl KeyFormatter {
     }
 
     fn write_partition_key(&self, key: u64, path: &mut BytesMut) -> std::fmt::Result {
-        let number = match self.has_sort_keys {
-            true => key / ITEMS_PER_PARTITION_KEY,
-            false => key,
-        };
-        match key < self.loaded_keys {
-            true => write!(path, "bench-{number}"),
-            false => write!(path, "bench-{}-{number}", self.run_id),
+        let number = if self.has_sort_keys { key / ITEMS_PER_PARTITION_KEY } else { key };
+        if key < self.loaded_keys {
+            write!(path, "bench-{number}")
+        } else {
+            write!(path, "bench-{}-{number}", self.run_id)
         }
     }
 

@@ -126,9 +126,10 @@ pub fn apply_with_evicted_keys(
         let is_evicted = |key| evicted.iter().any(|evicted| evicted.idempotency.dot() == key);
         version.idempotency_dot().is_some_and(is_evicted) && !after.covers(dot)
     };
-    match incoming.siblings().any(is_uncovered_duplicate) {
-        true => apply_and_collect_evictions(row, &[], mutation),
-        false => applied,
+    if incoming.siblings().any(is_uncovered_duplicate) {
+        apply_and_collect_evictions(row, &[], mutation)
+    } else {
+        applied
     }
 }
 

@@ -68,9 +68,10 @@ impl KeyRange {
         end: Option<&[u8]>,
     ) -> Self {
         // Without its terminator, an encoded partition key preserves both order and prefixes.
-        let encode_bound = |key: &[u8]| match key.is_empty() {
-            true => table.0.to_be_bytes().to_vec(),
-            false => {
+        let encode_bound = |key: &[u8]| {
+            if key.is_empty() {
+                table.0.to_be_bytes().to_vec()
+            } else {
                 let key = ItemKey::new(table, key, None);
                 key.as_bytes()[..key.as_bytes().len() - 2].to_vec()
             }

@@ -280,10 +280,7 @@ impl SiblingSet {
     /// Returns when the item stops being readable, in microseconds since the Unix epoch: 0 if it is
     /// deleted, `None` if it never expires.
     pub fn visible_until_us(&self) -> Option<u64> {
-        match self.is_absent() {
-            true => Some(0),
-            false => self.expires_at_us(),
-        }
+        if self.is_absent() { Some(0) } else { self.expires_at_us() }
     }
 
     /// Returns the latest timestamp of any seen write.

@@ -362,16 +362,14 @@ fn print_keys(output: &Output, listing: &Value) -> Result<(), CliError> {
 
 /// Reads an access key from a file, or from stdin if the path is `-`.
 pub fn read_key(source: &Path) -> Result<String, CliError> {
-    let text = match source.as_os_str() == "-" {
-        true => std::io::read_to_string(std::io::stdin())
-            .map_err(|source| CliError::Input { source })?,
-        false => {
-            let file_error =
-                |source_error| CliError::File { path: source.to_owned(), source: source_error };
-            let bytes = std::fs::read(source).map_err(file_error)?;
-            let text = crate::text::as_utf8(&bytes).map_err(std::io::Error::other);
-            String::from_utf8_lossy(&text.map_err(file_error)?).into_owned()
-        }
+    let text = if source.as_os_str() == "-" {
+        std::io::read_to_string(std::io::stdin()).map_err(|source| CliError::Input { source })?
+    } else {
+        let file_error =
+            |source_error| CliError::File { path: source.to_owned(), source: source_error };
+        let bytes = std::fs::read(source).map_err(file_error)?;
+        let text = crate::text::as_utf8(&bytes).map_err(std::io::Error::other);
+        String::from_utf8_lossy(&text.map_err(file_error)?).into_owned()
     };
     Ok(text.trim().to_owned())
 }

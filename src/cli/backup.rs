@@ -109,10 +109,8 @@ pub fn sources(common: &GlobalArgs) -> Result<Vec<ClusterClient>, CliError> {
 
 /// Returns a callback that draws a progress spinner on stderr, unless `--json` is set.
 pub fn progress_reporter(output: &Output) -> impl FnMut(&Progress) + Send + use<> {
-    let target = match output.json {
-        true => ProgressDrawTarget::hidden(),
-        false => ProgressDrawTarget::stderr(),
-    };
+    let target =
+        if output.json { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr() };
     let bar = ProgressBar::with_draw_target(None, target);
     let style = "{spinner} {msg}: {human_pos} items, {per_sec}, {elapsed}";
     let bar = match ProgressStyle::with_template(style) {

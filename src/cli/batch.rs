@@ -65,9 +65,10 @@ pub fn parse_requests(text: &str) -> Result<Vec<&RawValue>, CliError> {
             parsed.push(value);
         }
     }
-    match parsed.is_empty() {
-        true => Err(CliError::Usage("the file has no requests".to_owned())),
-        false => Ok(parsed),
+    if parsed.is_empty() {
+        Err(CliError::Usage("the file has no requests".to_owned()))
+    } else {
+        Ok(parsed)
     }
 }
 

@@ -328,10 +328,8 @@ async fn preflight_check(
 /// Runs `kinfold bench`.
 pub async fn run(common: &GlobalArgs, args: BenchArgs) -> Result<(), CliError> {
     let output = common.output();
-    let endpoints = match args.server.is_empty() {
-        true => common.endpoint.clone(),
-        false => args.server.join(","),
-    };
+    let endpoints =
+        if args.server.is_empty() { common.endpoint.clone() } else { args.server.join(",") };
     let access = common.access()?;
     let servers = servers(&endpoints, &access)?;
     let workload = Workload::from(args.workload);

@@ -61,14 +61,12 @@ pub async fn run(common: &GlobalArgs, args: ChangesArgs) -> Result<(), CliError>
     let output = common.output();
     let client = common.client_with_timeout(Some(LONG_POLL_TIMEOUT_MS))?;
     let path = format!("/v1/tables/{}/changes", segment(args.table.as_bytes()));
-    let mut cursor = match args.start {
-        true => Some("start".to_owned()),
-        false => args.cursor.clone(),
-    };
+    let mut cursor = if args.start { Some("start".to_owned()) } else { args.cursor.clone() };
     if cursor.is_none() {
-        output.info(match args.follow {
-            true => "waits for what changes from now on, until Ctrl-C; --start shows earlier changes, too",
-            false => "nothing has changed since now: --start shows what is kept, --follow waits",
+        output.info(if args.follow {
+            "waits for what changes from now on, until Ctrl-C; --start shows earlier changes, too"
+        } else {
+            "nothing has changed since now: --start shows what is kept, --follow waits"
         })?;
     }
     loop {
@@ -90,9 +88,10 @@ pub async fn run(common: &GlobalArgs, args: ChangesArgs) -> Result<(), CliError>
             Err(error) => return Err(error),
         };
         for item in &page.items {
-            match output.json {
-                true => output.line(item.get())?,
-                false => print_change(&output, &item_cells::parse_item(item.get()))?,
+            if output.json {
+                output.line(item.get())?
+            } else {
+                print_change(&output, &item_cells::parse_item(item.get()))?
             }
         }
         let is_caught_up = page.items.is_empty() && !args.follow;

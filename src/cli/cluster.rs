@@ -119,9 +119,10 @@ pub async fn run(common: &GlobalArgs, command: ClusterCommand) -> Result<(), Cli
 /// Fails if `--endpoint` lists several nodes, because the command would then act on an arbitrary
 /// one.
 fn require_one_node(common: &GlobalArgs) -> Result<(), CliError> {
-    match common.endpoint.contains(',') {
-        true => Err(CliError::Usage("name the one node that is meant with --endpoint".to_owned())),
-        false => Ok(()),
+    if common.endpoint.contains(',') {
+        Err(CliError::Usage("name the one node that is meant with --endpoint".to_owned()))
+    } else {
+        Ok(())
     }
 }
 
@@ -132,22 +133,24 @@ async fn drain(
     stop_draining: bool,
 ) -> Result<(), CliError> {
     require_one_node(common)?;
-    let request = match stop_draining {
-        true => Request::delete("/v1/cluster/drain"),
-        false => Request::post("/v1/cluster/drain", ""),
+    let request = if stop_draining {
+        Request::delete("/v1/cluster/drain")
+    } else {
+        Request::post("/v1/cluster/drain", "")
     };
     let response: Value = expect_success(client.send(request).await?)?.json()?;
     if output.json {
         return output.json(&response);
     }
     let node = cell(&response["node"]);
-    output.line(&match stop_draining {
-        true => format!("{node} has clients come again"),
-        false => format!(
+    output.line(&if stop_draining {
+format!("{node} has clients come again")
+} else {
+format!(
             "{node} sends clients to other nodes, and serves whoever still comes; stop it when your \
              load balancer has noticed"
-        ),
-    })
+        )
+})
 }
 
 async fn leave(common: &GlobalArgs, output: &Output, client: &Client) -> Result<(), CliError> {
@@ -230,9 +233,10 @@ fn print_status(output: &Output, response: &Value) -> Result<(), CliError> {
     ];
     output.table(&header, rows)?;
     let (newest, read) = (&response["layout_version"], &response["layout_read"]);
-    let transition_suffix = match newest == read || read.is_null() {
-        true => String::new(),
-        false => format!(" (reads still go by {})", cell(read)),
+    let transition_suffix = if newest == read || read.is_null() {
+        String::new()
+    } else {
+        format!(" (reads still go by {})", cell(read))
     };
     output.line(&format!(
         "seen from {}, layout {}{transition_suffix}, {} under-replicated partitions, {} strays",
@@ -266,9 +270,10 @@ fn security_summary(members: &[Value]) -> Vec<String> {
     let mut nodes_by_status: BTreeMap<(String, String), Vec<String>> = BTreeMap::new();
     for member in members {
         let secrets: Vec<String> = array_field(member, "secrets").iter().map(cell).collect();
-        let secrets = match secrets.is_empty() {
-            true => "no secret".to_owned(),
-            false => format!("secrets {}", secrets.join(" and ")),
+        let secrets = if secrets.is_empty() {
+            "no secret".to_owned()
+        } else {
+            format!("secrets {}", secrets.join(" and "))
         };
         // Older releases do not report a mode, because they have no authentication.
         let mode = member["access"].as_str().unwrap_or("off");
@@ -279,10 +284,7 @@ fn security_summary(members: &[Value]) -> Vec<String> {
     let reported = nodes_by_status.iter().filter(|((mode, _), _)| !is_uniform || mode != "off");
     reported
         .map(|((mode, secrets), nodes)| {
-            let nodes = match is_uniform {
-                true => "all members".to_owned(),
-                false => nodes.join(", "),
-            };
+            let nodes = if is_uniform { "all members".to_owned() } else { nodes.join(", ") };
             format!("access mode {mode}: {nodes}, with {secrets}")
         })
         .collect()

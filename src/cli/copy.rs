@@ -88,14 +88,15 @@ fn print_result(output: &Output, plan: &CopyPlan, result: &CopyReport) -> Result
         return output.line(&format!("{to} has taken the place of {from} already"));
     }
     let items = pluralize(result.items, "item");
-    output.line(&match result.switched {
-        true => format!(
+    output.line(&if result.switched {
+format!(
             "{to} has the {items} of {from}, and has taken its place; neither took writes for {:.1} s",
             result.write_downtime.as_secs_f64()
-        ),
-        false => format!(
+        )
+} else {
+format!(
             "{to} has the {items} of {from}, and stays closed: the same command with --switch copies \
              what has changed by then, and opens it"
-        ),
-    })
+        )
+})
 }

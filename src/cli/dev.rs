@@ -130,10 +130,8 @@ pub async fn run(common: &GlobalArgs, args: DevArgs) -> Result<(), CliError> {
     let scheme = if args.secure { "https" } else { "http" };
     let endpoints: Vec<String> =
         addresses.iter().map(|address| format!("{scheme}://{address}")).collect();
-    let security_files = match args.secure {
-        true => Some(DevSecurityFiles::create(&data_dir.join("access"))?),
-        false => None,
-    };
+    let security_files =
+        if args.secure { Some(DevSecurityFiles::create(&data_dir.join("access"))?) } else { None };
 
     let (stop, stopped) = watch::channel(());
     let mut nodes = JoinSet::new();

@@ -148,12 +148,11 @@ pub async fn run(common: &GlobalArgs, args: ListArgs) -> Result<(), CliError> {
         Some(cursor) => {
             let hint = format!("more may follow: --all, or --cursor {cursor}");
             // If stdout is redirected, warn on stderr that the list is incomplete.
-            match output.terminal {
-                true => output.info(&hint),
-                false => {
-                    logging::print_to_stderr(&format!("kinfold: {hint}"));
-                    Ok(())
-                }
+            if output.terminal {
+                output.info(&hint)
+            } else {
+                logging::print_to_stderr(&format!("kinfold: {hint}"));
+                Ok(())
             }
         }
         None => Ok(()),
@@ -274,21 +273,21 @@ fn print_items(output: &Output, items: &[Value]) -> Result<(), CliError> {
     let has_values = items.iter().any(|item| item.get("written_at").is_some());
     let mut header = vec!["key"];
     header.extend(has_sort_keys.then_some("sort key"));
-    match has_values {
-        true => header.extend(["written at", "type", "value"]),
-        false => header.push("etag"),
+    if has_values {
+        header.extend(["written at", "type", "value"])
+    } else {
+        header.push("etag")
     }
     header.extend(has_expiry.then_some("expires"));
     let rows = items.iter().map(|item| {
         let mut row = vec![field_preview(item, "partition_key")];
         row.extend(has_sort_keys.then(|| field_preview(item, "sort_key")));
-        match has_values {
-            true => {
-                row.push(cell(&item["written_at"]));
-                row.push(cell(&item["content_type"]));
-                row.push(value_preview(item));
-            }
-            false => row.push(cell(&item["etag"])),
+        if has_values {
+            row.push(cell(&item["written_at"]));
+            row.push(cell(&item["content_type"]));
+            row.push(value_preview(item));
+        } else {
+            row.push(cell(&item["etag"]))
         }
         row.extend(has_expiry.then(|| cell(&item["expires"])));
         row

@@ -171,9 +171,10 @@ fn print_report(output: &Output, report: &RestoreReport, is_dry_run: bool) -> Re
         output.line(&format!("left out: {name}: {reason}"))?;
     }
     for TableRestoreFailure { name, reason, is_closed, .. } in &report.failed_tables {
-        let remedy = match is_closed {
-            true => "it stays closed, and the same command goes on with it".to_owned(),
-            false => format!("--table {name} --as {name} tries it alone"),
+        let remedy = if is_closed {
+            "it stays closed, and the same command goes on with it".to_owned()
+        } else {
+            format!("--table {name} --as {name} tries it alone")
         };
         output.line(&format!("not restored: {name}: {reason}; {remedy}"))?;
     }

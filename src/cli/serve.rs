@@ -301,12 +301,13 @@ fn log_reload(changed_keys: &[String]) {
         .iter()
         .map(String::as_str)
         .partition(|key| config::BOOTSTRAP_ONLY_KEYS.contains(key));
-    match needs_restart.is_empty() {
-        true => tracing::info!("config reloaded"),
-        false => tracing::warn!(
+    if needs_restart.is_empty() {
+        tracing::info!("config reloaded")
+    } else {
+        tracing::warn!(
             "config reloaded; these changes take effect after a restart: {}",
             needs_restart.join(", ")
-        ),
+        )
     }
     if !bootstrap_only.is_empty() {
         tracing::warn!(

@@ -80,8 +80,9 @@ pub fn curly_quote_hint(text: &str, span: Option<std::ops::Range<usize>>) -> &'s
         let start = text.get(..span.start)?.rfind('\n').map_or(0, |offset| offset + 1);
         text.get(start..)?.lines().next()
     });
-    match line.is_some_and(|line| line.contains(['“', '”', '„', '‘', '’'])) {
-        true => "; the quotes around it are curly, and TOML wants straight ones (\")",
-        false => "",
+    if line.is_some_and(|line| line.contains(['“', '”', '„', '‘', '’'])) {
+        "; the quotes around it are curly, and TOML wants straight ones (\")"
+    } else {
+        ""
     }
 }

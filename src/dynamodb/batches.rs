@@ -27,10 +27,7 @@ const MAX_RESPONSE_BYTES: usize = 16 << 20;
 fn request_items<'j>(request: &Params<'j>, operation: &str) -> Result<Params<'j>> {
     let tables = request.object("RequestItems")?.unwrap_or_default();
     let is_empty = tables.names().next().is_none();
-    match is_empty {
-        true => Err(error::no_request_items(operation)),
-        false => Ok(tables),
-    }
+    if is_empty { Err(error::no_request_items(operation)) } else { Ok(tables) }
 }
 
 /// Returns whether `error` is transient, so that the client can retry the item.

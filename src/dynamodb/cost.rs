@@ -67,10 +67,8 @@ impl ConsumedCapacity {
                 units * if self.transaction_units_field.is_some() { 2.0 } else { 1.0 };
             return;
         };
-        let index_kind = match index.is_local {
-            true => "LocalSecondaryIndexes",
-            false => "GlobalSecondaryIndexes",
-        };
+        let index_kind =
+            if index.is_local { "LocalSecondaryIndexes" } else { "GlobalSecondaryIndexes" };
         *used.index_units.entry((index_kind, index.name.clone())).or_default() += units;
     }
 

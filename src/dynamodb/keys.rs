@@ -36,11 +36,12 @@ impl ItemLocation {
     /// Locates an item by primary key. Fails unless `key` has exactly the table's key attributes.
     pub fn from_key(node: &Node, table: &DynamoTable, key: &Attributes) -> Result<Self> {
         let keys = &table.shape().keys;
-        match keys.iter().count() == key.len()
+        if keys.iter().count() == key.len()
             && keys.iter().all(|attribute| attribute.value_in(key).is_some())
         {
-            true => ItemLocation::from_item(node, table, key),
-            false => Err(error::key_mismatch()),
+            ItemLocation::from_item(node, table, key)
+        } else {
+            Err(error::key_mismatch())
         }
     }
 

@@ -89,9 +89,10 @@ impl<'j> Params<'j> {
 pub fn parse_table_name(name: &str, param_path: &str) -> Result<String> {
     let name = table_name_from_arn(name).unwrap_or(name);
     let mut validator = ParamValidator::default();
-    match name.is_empty() {
-        true => validator.check_length(param_path, name, 0, 1..=1),
-        false => validator.check_name(param_path, name),
+    if name.is_empty() {
+        validator.check_length(param_path, name, 0, 1..=1)
+    } else {
+        validator.check_name(param_path, name)
     }
     validator.finish().map(|()| name.to_owned())
 }
@@ -263,8 +264,9 @@ pub fn truncate_list(list: &str) -> String {
 }
 
 fn range_violation(quantity: &str, number: i64, range: &RangeInclusive<i64>) -> Option<Error> {
-    match number < *range.start() {
-        true => Some(error::below_minimum(quantity, range.start())),
-        false => (number > *range.end()).then(|| error::above_maximum(quantity, range.end())),
+    if number < *range.start() {
+        Some(error::below_minimum(quantity, range.start()))
+    } else {
+        (number > *range.end()).then(|| error::above_maximum(quantity, range.end()))
     }
 }

@@ -214,9 +214,10 @@ pub fn build_key_condition(
     let mut matched = Vec::new();
     for (key, is_sort_key) in keys.iter().zip([false, true]) {
         let Some(index) = predicates.iter().position(|(name, _)| *name == key.name) else {
-            match is_sort_key && predicates.is_empty() {
-                true => break,
-                false => return Err(error::key_condition_missing(&key.name)),
+            if is_sort_key && predicates.is_empty() {
+                break;
+            } else {
+                return Err(error::key_condition_missing(&key.name));
             }
         };
         let (_, predicate) = predicates.remove(index);

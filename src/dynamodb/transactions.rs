@@ -54,12 +54,11 @@ impl IdempotencyToken {
         request: &Params<'_>,
         actions: &str,
     ) -> Result<Option<Self>> {
-        let id = match request.has("ClientRequestToken") {
-            true => {
-                let token = validator.required_string(request, "ClientRequestToken", 1..=36)?;
-                Some(hash_parts(&[&context.account_id(), token.as_bytes()]))
-            }
-            false => context.invocation().map(|invocation| invocation.hash),
+        let id = if request.has("ClientRequestToken") {
+            let token = validator.required_string(request, "ClientRequestToken", 1..=36)?;
+            Some(hash_parts(&[&context.account_id(), token.as_bytes()]))
+        } else {
+            context.invocation().map(|invocation| invocation.hash)
         };
         // Normalize the JSON before hashing, because a retry may order its fields differently.
         let actions: Option<serde_json::Value> = request.get(actions)?;
@@ -122,9 +121,10 @@ fn collect_or_cancel<T>(actions: impl Iterator<Item = Result<T>>) -> Result<Vec<
             action => action,
         });
     }
-    match results.iter().all(Result::is_ok) {
-        true => results.into_iter().collect(),
-        false => Err(cancellation_error(results.into_iter().map(Result::err))),
+    if results.iter().all(Result::is_ok) {
+        results.into_iter().collect()
+    } else {
+        Err(cancellation_error(results.into_iter().map(Result::err)))
     }
 }
 

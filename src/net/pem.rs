@@ -56,9 +56,10 @@ pub fn certificates(
 ) -> Result<Vec<CertificateDer<'static>>, PemError> {
     let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(contents).collect();
     let parsed = parsed.map_err(|error| PemError::invalid(path, error))?;
-    match parsed.is_empty() {
-        true => Err(PemError::MissingSection { path: path.to_owned(), section: "certificate" }),
-        false => Ok(parsed),
+    if parsed.is_empty() {
+        Err(PemError::MissingSection { path: path.to_owned(), section: "certificate" })
+    } else {
+        Ok(parsed)
     }
 }
 

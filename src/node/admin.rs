@@ -265,9 +265,10 @@ impl Node {
             }
         };
         let added = module.clone();
-        let change = match options.keep_current {
-            false => CatalogChange::SetReconciler { name: name.into(), module: added },
-            true => CatalogChange::AddModule { name: name.into(), module: added },
+        let change = if options.keep_current {
+            CatalogChange::AddModule { name: name.into(), module: added }
+        } else {
+            CatalogChange::SetReconciler { name: name.into(), module: added }
         };
         if !options.confirmed {
             self.preflight_catalog_change(&change, name).await?;

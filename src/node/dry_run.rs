@@ -248,9 +248,10 @@ fn prepare(
         }
     };
     if let Some(reason) = candidate.incompatibility(&table.definition) {
-        let advice = match table.definition.is_strict() {
-            true => "a strict table takes data types, whose operations are carried out one by one",
-            false => "try it on a strict table",
+        let advice = if table.definition.is_strict() {
+            "a strict table takes data types, whose operations are carried out one by one"
+        } else {
+            "try it on a strict table"
         };
         return Err(AdminError::InvalidModule(format!(
             "{} cannot use this module, which {reason}; {advice}",

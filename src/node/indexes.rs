@@ -218,10 +218,8 @@ impl Node {
             });
             let mut fetched = self.get_all(gets.collect()).await?.into_iter();
             for (row, entry) in entries {
-                let item = match needs_fetch(entry) {
-                    true => fetched.next().flatten(),
-                    false => entry.item.clone(),
-                };
+                let item =
+                    if needs_fetch(entry) { fetched.next().flatten() } else { entry.item.clone() };
                 // Recheck the index key: the item may have changed since the entry was read, or the
                 // entry's deletion may be in flight.
                 let matches_entry = |item: &Item| {

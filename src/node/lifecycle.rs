@@ -14,9 +14,10 @@ impl Node {
             return Err("it is shutting down".to_owned());
         }
         self.machine.lock().readiness()?;
-        match self.is_creating_tables() {
-            true => Err("it makes the tables of its config file".to_owned()),
-            false => Ok(()),
+        if self.is_creating_tables() {
+            Err("it makes the tables of its config file".to_owned())
+        } else {
+            Ok(())
         }
     }
 

@@ -71,13 +71,14 @@ impl Node {
         });
         let other_down_members: Vec<&str> =
             other_down_members.map(|member| &*member.name).collect();
-        match other_down_members.is_empty() {
-            true => Ok(resolved),
-            false => Err(AdminError::Rejected(Rejection::NotReady(format!(
+        if other_down_members.is_empty() {
+            Ok(resolved)
+        } else {
+            Err(AdminError::Rejected(Rejection::NotReady(format!(
                 "{} does not answer either, and may have what the lost nodes had; start it, or name \
                  it as lost, too. Nothing was changed",
                 other_down_members.join(", ")
-            )))),
+            ))))
         }
     }
 

@@ -40,10 +40,7 @@ impl Node {
     /// Passes a client request to the state machine: batched on a single-threaded runtime, directly
     /// otherwise.
     pub(super) fn submit_input(&self, input: Input) {
-        match self.is_single_threaded {
-            true => self.enqueue_input(input),
-            false => self.step(input),
-        }
+        if self.is_single_threaded { self.enqueue_input(input) } else { self.step(input) }
     }
 
     /// Executes item requests as a batch that shares network messages and commits. Returns the

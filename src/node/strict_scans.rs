@@ -113,10 +113,7 @@ impl Node {
             {
                 return Ok(builder.finish(next));
             }
-            fan_out = match is_truncated {
-                true => 1,
-                false => (fan_out * 4).min(MAX_SCAN_FAN_OUT),
-            };
+            fan_out = if is_truncated { 1 } else { (fan_out * 4).min(MAX_SCAN_FAN_OUT) };
         }
     }
 
@@ -249,9 +246,10 @@ pub(super) fn to_page_item(request: &ScanPageRequest, key: ItemKey, item: Item) 
         key,
         written_at_us,
         state: set.hash(),
-        response: match request.raw {
-            true => Response::Siblings { set, reason: None, raw: true },
-            false => Response::Value(conversions::to_value_response(item)),
+        response: if request.raw {
+            Response::Siblings { set, reason: None, raw: true }
+        } else {
+            Response::Value(conversions::to_value_response(item))
         },
         expired: false,
     }

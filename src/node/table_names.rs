@@ -336,9 +336,10 @@ impl Node {
         if !is_strict && !self.machine.lock().has_strict_groups() {
             return Ok(ReservationOutcome::Skipped);
         }
-        let deadline_ms = match is_strict {
-            true => deadline_ms,
-            false => deadline_ms.min(self.now_ms() + EVENTUAL_RESERVATION_TIMEOUT_MS),
+        let deadline_ms = if is_strict {
+            deadline_ms
+        } else {
+            deadline_ms.min(self.now_ms() + EVENTUAL_RESERVATION_TIMEOUT_MS)
         };
         match self.try_reserve_name(name, definition, deadline_ms).await {
             Err(error) if !is_strict => {
@@ -407,13 +408,12 @@ impl Node {
     ) -> Result<(), AdminError> {
         let definition = record.definition.as_ref();
         let is_strict = definition.is_some_and(TableDefinition::is_strict);
-        match is_strict && self.catalog().table(name).is_none() {
-            true => {
-                let table = TableId::from_name(name, record.incarnation);
-                self.drop_table_in_groups(table, deadline_ms).await?;
-                self.drop_table_in_groups(hidden_table_id(table), deadline_ms).await
-            }
-            false => Ok(()),
+        if is_strict && self.catalog().table(name).is_none() {
+            let table = TableId::from_name(name, record.incarnation);
+            self.drop_table_in_groups(table, deadline_ms).await?;
+            self.drop_table_in_groups(hidden_table_id(table), deadline_ms).await
+        } else {
+            Ok(())
         }
     }
 

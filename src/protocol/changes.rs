@@ -283,9 +283,10 @@ impl CatchUpPoint {
     pub fn is_within_retention(&self, now: CatchUpPoint, retention_ms: u64) -> Option<bool> {
         let max_lag_us =
             retention_ms.saturating_add(TOMBSTONE_EXTRA_RETENTION_MS / 2).saturating_mul(1_000);
-        match self.at_us.saturating_add(max_lag_us) >= now.at_us {
-            true => Some(true),
-            false => (self.layout_version == now.layout_version).then_some(false),
+        if self.at_us.saturating_add(max_lag_us) >= now.at_us {
+            Some(true)
+        } else {
+            (self.layout_version == now.layout_version).then_some(false)
         }
     }
 }

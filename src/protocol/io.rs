@@ -221,9 +221,10 @@ impl NodeState {
     /// Returns the cluster time that determines expiry, in microseconds since the Unix epoch, or 0
     /// if it is unknown.
     pub fn cluster_time_us(&self) -> u64 {
-        match is_planted(PlantedBug::ExpiryByLocalClock) {
-            true => self.now.wall_us,
-            false => self.clock.time_us(self.now),
+        if is_planted(PlantedBug::ExpiryByLocalClock) {
+            self.now.wall_us
+        } else {
+            self.clock.time_us(self.now)
         }
     }
 

@@ -122,9 +122,10 @@ impl Machine {
         let first_id = rng() >> 1;
         // A restored disk is indistinguishable from a restart without contacting peers, which may
         // be unreachable. Use new actor epochs in every process, so that no dot is reused.
-        let incarnation = match is_planted(PlantedBug::IncarnationReused) {
-            true => incarnation,
-            false => incarnation ^ rng(),
+        let incarnation = if is_planted(PlantedBug::IncarnationReused) {
+            incarnation
+        } else {
+            incarnation ^ rng()
         };
         let mut machine = Machine {
             node_state: NodeState::new(me, now, incarnation, first_id, rng),

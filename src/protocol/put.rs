@@ -375,10 +375,11 @@ impl QuorumWrite {
             return replica.replica_sets;
         }
         let active_fallbacks = self.active_fallbacks.iter().filter(|(other, _)| *other == node);
-        match self.strict_quorum && !is_planted(PlantedBug::StrictQuorumCountsFallbacks) {
-            true => ReplicaSetMask::default(),
-            false => active_fallbacks
-                .fold(ReplicaSetMask::default(), |all, (_, replica_sets)| all.union(*replica_sets)),
+        if self.strict_quorum && !is_planted(PlantedBug::StrictQuorumCountsFallbacks) {
+            ReplicaSetMask::default()
+        } else {
+            active_fallbacks
+                .fold(ReplicaSetMask::default(), |all, (_, replica_sets)| all.union(*replica_sets))
         }
     }
 

@@ -83,10 +83,7 @@ impl StrictTables {
         let has_raft_state = stored.bootstrap_record.is_some() || !stored.groups.is_empty();
         self.stored = Some(stored);
         self.is_loaded_from_disk = has_raft_state;
-        match has_raft_state {
-            true => self.start_groups(io),
-            false => self.on_tables_changed(io),
-        }
+        if has_raft_state { self.start_groups(io) } else { self.on_tables_changed(io) }
     }
 
     /// Starts the Raft groups when the first strict table appears, and updates their index and

@@ -125,11 +125,10 @@ fn to_law_failure(failure: CallError) -> kinfold_laws::Failure {
 
 /// Returns an error if the check has timed out or been cancelled.
 fn check_cancelled() -> Result<(), kinfold_laws::Failure> {
-    match cancellation::is_cancelled() {
-        true => Err(kinfold_laws::Failure::Unavailable(
-            "the check timed out or was cancelled".to_owned(),
-        )),
-        false => Ok(()),
+    if cancellation::is_cancelled() {
+        Err(kinfold_laws::Failure::Unavailable("the check timed out or was cancelled".to_owned()))
+    } else {
+        Ok(())
     }
 }
 

@@ -281,9 +281,10 @@ impl QuarantineTracker {
             if same_input_blocked || item_blocked {
                 breaker.short_circuited += 1;
                 let text = format!("{}; it is tried again after a while", failing.error);
-                return Admission::ShortCircuit(match failing.is_rejected {
-                    true => ModuleResponse::Rejected(text),
-                    false => ModuleResponse::Failed(text),
+                return Admission::ShortCircuit(if failing.is_rejected {
+                    ModuleResponse::Rejected(text)
+                } else {
+                    ModuleResponse::Failed(text)
                 });
             }
         }

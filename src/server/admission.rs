@@ -417,9 +417,8 @@ impl AdmissionController {
 
     /// Returns the seeds, with each alias of this node replaced by its advertised address.
     fn resolve_seed_aliases(&self, aliases: &[Address]) -> Vec<Address> {
-        let canonicalize = |seed: &Address| match aliases.contains(seed) {
-            true => self.identity.address.clone(),
-            false => seed.clone(),
+        let canonicalize = |seed: &Address| {
+            if aliases.contains(seed) { self.identity.address.clone() } else { seed.clone() }
         };
         self.identity.seeds.iter().map(canonicalize).collect()
     }

@@ -309,9 +309,10 @@ pub async fn serve_connection<S>(
         let is_stale =
             state.request_is_stale.swap(false, Ordering::Relaxed) && !request.method().is_safe();
         async move {
-            let mut response = match is_stale {
-                true => ctx.api.reject_stale_request(request),
-                false => ctx.api.handle(request, remote_addr).await,
+            let mut response = if is_stale {
+                ctx.api.reject_stale_request(request)
+            } else {
+                ctx.api.handle(request, remote_addr).await
             };
             let is_upgrade = response.status() == StatusCode::SWITCHING_PROTOCOLS;
             // Close keep-alive connections, so that their clients reconnect to another node.

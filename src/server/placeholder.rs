@@ -164,9 +164,10 @@ impl PlaceholderNode {
         node.start(transport.clone(), initial_effects, move |cluster| {
             peer_identity.join_cluster(cluster);
         });
-        let peer_policy = watch::Sender::new(match was_removed {
-            true => PeerConnectionPolicy::Accept(transport.clone()),
-            false => PeerConnectionPolicy::Wait,
+        let peer_policy = watch::Sender::new(if was_removed {
+            PeerConnectionPolicy::Accept(transport.clone())
+        } else {
+            PeerConnectionPolicy::Wait
         });
         let peer = peer_handler(&node, &peer_policy, status, handler_identity);
         let api = Api::new(node.clone(), metrics, clock, peer);

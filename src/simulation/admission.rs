@@ -143,9 +143,10 @@ impl Simulation {
                 self.trace_event(None, || format!("{name} discards its outdated data"));
                 let incarnation = self.rng.next_u64();
                 let old = std::mem::replace(&mut self.nodes[node].disk, SimDisk::new(incarnation));
-                match old.was_full {
-                    true => self.nodes[node].disk.replace_strict_file(&old.store),
-                    false => self.strict_store_resets += u64::from(!self.strict_items.is_empty()),
+                if old.was_full {
+                    self.nodes[node].disk.replace_strict_file(&old.store)
+                } else {
+                    self.strict_store_resets += u64::from(!self.strict_items.is_empty())
                 }
                 persisted.iter_mut().for_each(MembershipRecord::mark_data_lost);
                 Some(persisted)

@@ -96,9 +96,10 @@ impl Nemesis {
         sim.rechecks_admission = kinds.contains_any(&identity_faults);
         if kinds.contains(FaultKind::ClockDrift) {
             for node in 0..sim.len() {
-                let offset_us = match node < sim.settings.max_wrong_clocks {
-                    true => nemesis.random_clock_offset_us(),
-                    false => 0,
+                let offset_us = if node < sim.settings.max_wrong_clocks {
+                    nemesis.random_clock_offset_us()
+                } else {
+                    0
                 };
                 let drift_ppm = nemesis.random_below(u64::from(MAX_DRIFT_PPM) + 1) as u32;
                 sim.nodes[node].clock = NodeClock { offset_us, drift_ppm };

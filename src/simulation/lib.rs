@@ -256,10 +256,8 @@ const SEED_NODE_COUNT: usize = 3;
 impl Simulation {
     /// Creates a cluster and starts all its nodes.
     pub fn new(seed: u64, settings: SimSettings) -> Self {
-        let scenario = match settings.change_feeds {
-            true => Scenario::with_change_feeds(),
-            false => Scenario::default(),
-        };
+        let scenario =
+            if settings.change_feeds { Scenario::with_change_feeds() } else { Scenario::default() };
         Simulation::with_scenario(seed, settings, scenario)
     }
 

@@ -119,10 +119,7 @@ fn is_after_cursor(
     key: &ItemKey,
     reverse: bool,
 ) -> bool {
-    let follows = |after: &ItemKey| match reverse {
-        false => key > after,
-        true => key < after,
-    };
+    let follows = |after: &ItemKey| if reverse { key < after } else { key > after };
     partition > cursor.partition
         || partition == cursor.partition && cursor.after.as_ref().is_none_or(follows)
 }

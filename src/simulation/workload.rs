@@ -134,10 +134,8 @@ impl WorkloadRun {
         let items = ItemHistory::for_all_items(&sim);
         let (warm_items, cold_items): (Vec<usize>, Vec<usize>) =
             (0..items.len()).partition(|&item| items[item].table.key_count < COLD_TABLE_MIN_KEYS);
-        let change_consumer = match plan.reads_change_feed {
-            true => Some(FeedConsumer::new(seed, &mut sim)?),
-            false => None,
-        };
+        let change_consumer =
+            if plan.reads_change_feed { Some(FeedConsumer::new(seed, &mut sim)?) } else { None };
         let strict = plan.strict.then(|| StrictClients::new(seed, &mut sim));
         let strict = strict.transpose()?;
         let nemesis = Nemesis::new(seed, plan.faults, plan.fault_interval_ms(), &mut sim);
@@ -385,9 +383,10 @@ impl WorkloadRun {
         let value =
             (self.random_index(delete_one_in) > 0).then(|| format!("{client}.{}", self.operations));
         let value = value.map(Bytes::from);
-        let expires_at_ms = match self.plan.uses_ttl {
-            true => expiry::random_expiry_ms(self.sim.now_ms, self.rng.next_u64()),
-            false => None,
+        let expires_at_ms = if self.plan.uses_ttl {
+            expiry::random_expiry_ms(self.sim.now_ms, self.rng.next_u64())
+        } else {
+            None
         };
         let write = self.items[item].add_write(ClientWrite {
             value: value.clone(),

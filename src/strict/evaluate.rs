@@ -256,13 +256,14 @@ fn evaluate_operation(
             Ok((WriteOutcome::OperationRejected { reason, is_invalid }, Change::Keep))
         }
         OperationResult::Item { value, content_type, state } => {
-            let outcome = match value.len() <= MAX_DEDUP_VALUE_BYTES {
-                true => WriteOutcome::OperationApplied {
+            let outcome = if value.len() <= MAX_DEDUP_VALUE_BYTES {
+                WriteOutcome::OperationApplied {
                     version: current.next_version,
                     value: value.clone(),
                     content_type: content_type.clone(),
-                },
-                false => success_outcome(current),
+                }
+            } else {
+                success_outcome(current)
             };
             let put = Change::Put {
                 value: value.clone(),

@@ -57,9 +57,10 @@ impl GroupRows<'_> {
 pub fn scan_items(items: &BTreeMap<ItemKey, Item>, scan: &RangeScan) -> RangeScanPage {
     let rows = scan.range.entries_in(items);
     let rows = rows.map(|(key, item)| (key.clone(), item.clone()));
-    match scan.reverse {
-        false => RangeScanPage::new(scan, rows, None),
-        true => RangeScanPage::new(scan, rows.rev(), None),
+    if scan.reverse {
+        RangeScanPage::new(scan, rows.rev(), None)
+    } else {
+        RangeScanPage::new(scan, rows, None)
     }
 }
 

@@ -45,9 +45,10 @@ fn serve_page(page: String) -> u16 {
             let mut stream = stream.expect("a connection");
             let mut request = [0; 4096];
             let request_len = stream.read(&mut request).unwrap_or(0);
-            let (status, body) = match request[..request_len].starts_with(b"GET / ") {
-                true => ("200 OK", page.as_str()),
-                false => ("404 Not Found", ""),
+            let (status, body) = if request[..request_len].starts_with(b"GET / ") {
+                ("200 OK", page.as_str())
+            } else {
+                ("404 Not Found", "")
             };
             let response = format!(
                 "HTTP/1.1 {status}\r\nContent-Type: text/html\r\nConnection: close\r\n\

@@ -115,10 +115,7 @@ fn without_version(expected: &Value) -> Value {
     if let Some(fields) = expected.as_object_mut() {
         fields.retain(|name, _| name != "is" && name != "after");
     }
-    match expected.as_object().is_some_and(serde_json::Map::is_empty) {
-        true => Value::Null,
-        false => expected,
-    }
+    if expected.as_object().is_some_and(serde_json::Map::is_empty) { Value::Null } else { expected }
 }
 
 impl ConformanceRunner<'_> {
@@ -310,10 +307,7 @@ impl ConformanceRunner<'_> {
             items.filter(|entry| matches!(entry.item.found, Found::Absent) == wants_deleted);
         let keys = items.map(|entry| String::from_utf8_lossy(entry.key.partition()).into_owned());
         let keys: Vec<String> = keys.collect();
-        match wants_deleted {
-            true => json!({"deleted": keys}),
-            false => json!({"keys": keys}),
-        }
+        if wants_deleted { json!({"deleted": keys}) } else { json!({"keys": keys}) }
     }
 
     async fn run_step(&mut self, step: &Value) {
@@ -389,10 +383,7 @@ async fn join_all<T>(futures: impl Iterator<Item = impl Future<Output = T>>) -> 
                 std::task::Poll::Pending => is_done = false,
             }
         }
-        match is_done {
-            true => std::task::Poll::Ready(()),
-            false => std::task::Poll::Pending,
-        }
+        if is_done { std::task::Poll::Ready(()) } else { std::task::Poll::Pending }
     })
     .await;
     pending.into_iter().filter_map(|(_, result)| result).collect()

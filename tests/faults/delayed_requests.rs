@@ -20,9 +20,10 @@ fn wait_for_converged_value(cluster: &Cluster, path: &str) -> String {
     eventually("the nodes agree", || {
         let read_from = |node: usize| cluster.client(node).get(path).text();
         let first = read_from(0);
-        match (1..cluster.nodes.len()).all(|node| read_from(node) == first) {
-            true => Ok(first),
-            false => Err(format!("{path} differs")),
+        if (1..cluster.nodes.len()).all(|node| read_from(node) == first) {
+            Ok(first)
+        } else {
+            Err(format!("{path} differs"))
         }
     })
 }

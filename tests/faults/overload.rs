@@ -189,10 +189,7 @@ fn connection_limit_rejects_clients_but_admits_peers() {
     drop(idle);
     eventually("new connections are accepted again", || {
         let response = get_on_new_connection();
-        match response.starts_with("http/1.1 200") {
-            true => Ok(()),
-            false => Err(response),
-        }
+        if response.starts_with("http/1.1 200") { Ok(()) } else { Err(response) }
     });
 }
 

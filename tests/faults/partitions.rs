@@ -141,9 +141,10 @@ fn retry_on_partitioned_nodes_is_deduplicated() {
                 json!(100 + 3 * EXTRA_OPS_PER_NODE),
                 json!({"fig": 1, "nut": 3 * EXTRA_OPS_PER_NODE}),
             );
-            match observed == (Some(expected.0.clone()), Some(expected.1.clone())) {
-                true => Ok(()),
-                false => Err(format!("{observed:?} instead of {expected:?}")),
+            if observed == (Some(expected.0.clone()), Some(expected.1.clone())) {
+                Ok(())
+            } else {
+                Err(format!("{observed:?} instead of {expected:?}"))
             }
         });
     }

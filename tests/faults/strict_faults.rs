@@ -221,10 +221,7 @@ impl<'c> FaultInjector<'c> {
         while seen_statuses.last() != Some(&json!([])) {
             let new_status = eventually("replication makes progress", || {
                 let status = self.cluster.nodes[0].try_cluster_status()?["strict"]["says"].clone();
-                match seen_statuses.contains(&status) {
-                    true => Err(status.to_string()),
-                    false => Ok(status),
-                }
+                if seen_statuses.contains(&status) { Err(status.to_string()) } else { Ok(status) }
             });
             seen_statuses.push(new_status);
         }

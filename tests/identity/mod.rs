@@ -52,10 +52,7 @@ pub fn copy_dir(from: &Path, to: &Path) {
 fn wait_for_readiness_error(node: &Node, expected: &str) {
     eventually(&format!("node {} reports {expected:?}", node.name), || {
         let reason = node.readiness_error().ok_or("the node is ready")?;
-        match reason.contains(expected) {
-            true => Ok(()),
-            false => Err(reason),
-        }
+        if reason.contains(expected) { Ok(()) } else { Err(reason) }
     });
 }
 
@@ -64,9 +61,6 @@ fn wait_for_readiness_error(node: &Node, expected: &str) {
 pub fn wait_for_log(node: &Node, expected: &str) {
     eventually(&format!("node {} logs {expected:?}", node.name), || {
         let log = node.log_text();
-        match log.contains(expected) {
-            true => Ok(()),
-            false => Err("not yet".to_owned()),
-        }
+        if log.contains(expected) { Ok(()) } else { Err("not yet".to_owned()) }
     });
 }

@@ -111,12 +111,15 @@ impl Ask {
         let mut request = Self::new("put", table, key);
         let value = value.into();
         let text = std::str::from_utf8(&value).ok();
-        let inline_value = text.and_then(|text| match is_json(media_type) {
-            // Embed JSON verbatim, unless it has surrounding whitespace, which would be lost.
-            true => RawValue::from_string(text.to_owned())
-                .ok()
-                .filter(|json| json.get().len() == text.len()),
-            false => to_raw_value(text).ok(),
+        let inline_value = text.and_then(|text| {
+            if is_json(media_type) {
+                // Embed JSON verbatim, unless it has surrounding whitespace, which would be lost.
+                RawValue::from_string(text.to_owned())
+                    .ok()
+                    .filter(|json| json.get().len() == text.len())
+            } else {
+                to_raw_value(text).ok()
+            }
         });
         request.fields.value_base64 = inline_value.is_none().then(|| STANDARD.encode(&value));
         request.fields.value = inline_value;

@@ -131,10 +131,7 @@ impl Call<Context> {
         self.request = self.request.and_then(|request| {
             let is_small = request.body.len() <= MAX_ECHOED_VALUE_BYTES;
             let request = request.header(name, value)?;
-            match is_small {
-                true => request.header(PREFER, "return=representation"),
-                false => Ok(request),
-            }
+            if is_small { request.header(PREFER, "return=representation") } else { Ok(request) }
         });
         self
     }
@@ -160,9 +157,10 @@ impl<T: Send + 'static> IntoFuture for Call<T> {
                 return (self.parse_reply)(self.client.send_with_retries(&request).await?);
             };
             request = request.header(IDEMPOTENCY_KEY, &key)?;
-            request.key_source = match self.is_key_generated {
-                true => IdempotencyKeySource::Generated,
-                false => IdempotencyKeySource::Caller,
+            request.key_source = if self.is_key_generated {
+                IdempotencyKeySource::Generated
+            } else {
+                IdempotencyKeySource::Caller
             };
             let outcome = self.client.run_attempts(&request, true).await;
             outcome.result.and_then(self.parse_reply).map_err(|error| match error {

@@ -300,9 +300,10 @@ pub(crate) async fn round_trip(
                     endpoint: endpoint.url.clone(),
                     source: error.into_error(),
                 };
-                return Err(match is_fresh {
-                    true => SendError::Failed(broken),
-                    false => SendError::StaleConnection(broken),
+                return Err(if is_fresh {
+                    SendError::Failed(broken)
+                } else {
+                    SendError::StaleConnection(broken)
                 });
             }
         }

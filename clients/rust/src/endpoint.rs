@@ -53,12 +53,13 @@ const HTTPS_PORT: u16 = 443;
 pub fn servers(endpoints: &str, access: &Access) -> Result<Vec<DialTarget>, ClientError> {
     let endpoints = endpoints.split(',').map(|text| {
         let endpoint = Endpoint::parse(text.trim(), access)?;
-        match endpoint.prefix.is_empty() {
-            true => Ok(endpoint.target),
-            false => Err(ClientError::BadEndpoint {
+        if endpoint.prefix.is_empty() {
+            Ok(endpoint.target)
+        } else {
+            Err(ClientError::BadEndpoint {
                 endpoint: text.trim().to_owned(),
                 reason: "this speaks to the nodes themselves, which have no path",
-            }),
+            })
         }
     });
     endpoints.collect()

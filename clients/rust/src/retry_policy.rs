@@ -234,10 +234,7 @@ impl<'s> RetryState<'s> {
             (self.is_probing, self.next_step_at) = (true, now + probe_timeout);
             return Some((endpoint_index, AttemptKind::HealthProbe));
         }
-        let since = match self.is_probing {
-            true => now - probe_timeout,
-            false => started,
-        };
+        let since = if self.is_probing { now - probe_timeout } else { started };
         let is_hung = self.health.record_timeout(endpoint_index, since, now)
             || (self.is_probing && is_long_poll);
         // A hung node has received the request and may still process it.

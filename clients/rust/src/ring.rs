@@ -116,10 +116,7 @@ fn primaries_by_partition(ring: &RingResponse, node_names: &[Option<String>]) ->
     let primaries = ring.owners.iter();
     let primaries: Vec<Vec<usize>> =
         primaries.map(|primaries| primaries.iter().filter_map(to_endpoint).collect()).collect();
-    match primaries.len().is_power_of_two() {
-        true => primaries,
-        false => Vec::new(),
-    }
+    if primaries.len().is_power_of_two() { primaries } else { Vec::new() }
 }
 
 impl Client {

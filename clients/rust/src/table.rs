@@ -64,10 +64,7 @@ impl Client {
         let path = format!("/v1/tables/{}", segment(name.as_bytes()));
         let request = Request::put(path, settings).content_type("application/json")?;
         let reply = self.send_with_retries(&request).await?;
-        match reply.status.is_success() {
-            true => Ok(()),
-            false => Err(ClientError::Refused(reply.problem())),
-        }
+        if reply.status.is_success() { Ok(()) } else { Err(ClientError::Refused(reply.problem())) }
     }
 
     /// Drops a table and all its items. Succeeds if the table does not exist.
@@ -77,9 +74,10 @@ impl Client {
         let reply = self.send_with_retries(&request).await?;
         let problem = reply.problem();
         // An earlier attempt of this call may have deleted the table.
-        match reply.status.is_success() || problem.code == "no_such_table" {
-            true => Ok(()),
-            false => Err(ClientError::Refused(problem)),
+        if reply.status.is_success() || problem.code == "no_such_table" {
+            Ok(())
+        } else {
+            Err(ClientError::Refused(problem))
         }
     }
 }
@@ -129,8 +127,9 @@ impl Table {
 
 /// Parses the response to a put or delete.
 fn parse_write_reply(reply: Reply) -> Result<Context, ClientError> {
-    match reply.status.is_success() || is_absent(&reply) {
-        true => Ok(Context::from_reply(&reply)),
-        false => Err(ClientError::Refused(reply.problem())),
+    if reply.status.is_success() || is_absent(&reply) {
+        Ok(Context::from_reply(&reply))
+    } else {
+        Err(ClientError::Refused(reply.problem()))
     }
 }

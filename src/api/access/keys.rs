@@ -446,10 +446,7 @@ async fn revoke_key(node: &Node, id: &str, request: &mut ApiRequest<'_>) -> ApiR
     let issuer = KeyIssuer::authenticate(node, request, b"")?;
     let catalog = node.catalog();
     let (id, _) = issuer.find(&catalog, id)?;
-    let ids = match keep_child_keys {
-        true => BTreeSet::from([id]),
-        false => catalog.with_descendants([id]),
-    };
+    let ids = if keep_child_keys { BTreeSet::from([id]) } else { catalog.with_descendants([id]) };
     let revoked: Vec<String> = ids.iter().map(ToString::to_string).collect();
     let change = CatalogChange::RevokeKeys { ids, keeps_children: keep_child_keys };
     let applied = publish(node, request, change, timeout_ms).await?;

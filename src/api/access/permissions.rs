@@ -49,10 +49,7 @@ impl RequiredPermission {
             RequiredPermission::None => Ok(()),
             RequiredPermission::Authenticated => caller.require_authenticated(),
             RequiredPermission::Item => {
-                let action = match request.is_read() {
-                    true => Action::Read,
-                    false => Action::Write,
-                };
+                let action = if request.is_read() { Action::Read } else { Action::Write };
                 caller.authorize(
                     action,
                     Scope::Items(&request.resource_name(), &request.decoded_param(2)),
@@ -112,9 +109,10 @@ impl AuthorizationRequest<'_> {
             let mut grants = key.grants.iter();
             grants.any(|grant| grant.has_action(Action::Define))
         });
-        match is_in_use || has_define_grant {
-            true => Ok(()),
-            false => caller.deny_or_warn(Action::Define, "define for a table"),
+        if is_in_use || has_define_grant {
+            Ok(())
+        } else {
+            caller.deny_or_warn(Action::Define, "define for a table")
         }
     }
 }

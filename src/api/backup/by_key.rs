@@ -61,9 +61,10 @@ pub async fn read(
         if document.len() >= MAX_RESPONSE_BYTES {
             break;
         }
-        let sibling_sets = match table.definition.is_strict() {
-            true => read_strict(node, table, chunk, quorum, in_background).await?,
-            false => read_eventual(node, table, chunk, quorum).await?,
+        let sibling_sets = if table.definition.is_strict() {
+            read_strict(node, table, chunk, quorum, in_background).await?
+        } else {
+            read_eventual(node, table, chunk, quorum).await?
         };
         for (key, set) in chunk.iter().copied().zip(sibling_sets) {
             let record = match set {

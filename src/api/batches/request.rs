@@ -294,9 +294,10 @@ fn validate_entry(
     }
     let key = ItemKey::new(table.id, &partition_key, sort_key.as_deref());
     let partition = node.partition(&table.name, &partition_key);
-    let node_request = match table.definition.is_strict() {
-        false => fields.to_eventual_request(node, kind, &table, (partition, &key))?,
-        true => fields.to_strict_request(node, retry_info, kind, &table, (partition, &key))?,
+    let node_request = if table.definition.is_strict() {
+        fields.to_strict_request(node, retry_info, kind, &table, (partition, &key))?
+    } else {
+        fields.to_eventual_request(node, kind, &table, (partition, &key))?
     };
     Ok(ValidatedEntry {
         kind,
@@ -532,12 +533,13 @@ impl EntryFields<'_> {
 /// Rejects a value or operation that exceeds the table's `max_value_bytes`.
 fn check_size(table: &Table, value: &Bytes) -> Result<(), Problem> {
     let max_bytes = table.definition.max_value_bytes;
-    match value.len() as u64 > max_bytes {
-        true => Err(Problem::bad_request(format_args!(
+    if value.len() as u64 > max_bytes {
+        Err(Problem::bad_request(format_args!(
             "it has {} bytes, and the table takes {max_bytes}",
             value.len()
-        ))),
-        false => Ok(()),
+        )))
+    } else {
+        Ok(())
     }
 }
 
@@ -563,10 +565,7 @@ impl Problem {
                 | ErrorCode::AccessKeyRevoked
                 | ErrorCode::NotStrict
         );
-        let problem = match keep_code {
-            true => self,
-            false => self.with_code(ErrorCode::BadRequest),
-        };
+        let problem = if keep_code { self } else { self.with_code(ErrorCode::BadRequest) };
         problem.with_prefix(format_args!("request {index}: ")).with_field("request", index.into())
     }
 }

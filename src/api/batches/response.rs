@@ -150,9 +150,10 @@ impl<'a> EntryResponse<'a> {
         let problem = Problem::from(rejection.clone());
         Self::problem(
             entry,
-            match is_quorum_unmet && timed_out {
-                true => problem.with_code(ErrorCode::WriteOutcomeUnknown),
-                false => problem,
+            if is_quorum_unmet && timed_out {
+                problem.with_code(ErrorCode::WriteOutcomeUnknown)
+            } else {
+                problem
             },
         )
     }

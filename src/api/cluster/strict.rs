@@ -43,12 +43,13 @@ fn warnings(view: &StrictTablesStatus) -> Vec<String> {
     if !unusable.partitions.is_empty() {
         let lost = "without the copies that they had";
         let down: Vec<&str> = unusable.down_nodes.iter().map(|node| &**node).collect();
-        let hint = match down.is_empty() {
-            true => String::new(),
-            false => format!(
+        let hint = if down.is_empty() {
+            String::new()
+        } else {
+            format!(
                 "; start them, or if they are gone for good: kinfold cluster recover --lost {}",
                 down.join(",")
-            ),
+            )
         };
         warnings.push(format!(
             "strict tables: {} cannot be written or read{}{hint}",
@@ -74,30 +75,27 @@ fn describe_nodes(degraded: &DegradedPartitions, empty: &str) -> String {
     let describe = |nodes: &BTreeSet<Arc<str>>, state: &str| {
         let names: Vec<&str> = nodes.iter().map(|node| &**node).collect();
         let (last, first) = names.split_last()?;
-        Some(match first.is_empty() {
-            true => format!("{last} is {state}"),
-            false => format!("{} and {last} are {state}", first.join(", ")),
+        Some(if first.is_empty() {
+            format!("{last} is {state}")
+        } else {
+            format!("{} and {last} are {state}", first.join(", "))
         })
     };
     let down = describe(&degraded.down_nodes, "missing");
     let clauses: Vec<String> =
         down.into_iter().chain(describe(&degraded.nodes_without_data, empty)).collect();
-    match clauses.is_empty() {
-        true => String::new(),
-        false => format!(": {}", clauses.join(", ")),
-    }
+    if clauses.is_empty() { String::new() } else { format!(": {}", clauses.join(", ")) }
 }
 
 /// Describes which partitions may have lost writes in a forced reconfiguration.
 pub fn recovery_summary(reconfigured: &[u32]) -> String {
-    match reconfigured.is_empty() {
-        true => "strict tables had lost no majority, and lack nothing".to_owned(),
-        false => {
-            format!(
-                "strict tables go on; their last writes may be missing in {}",
-                format_partitions(reconfigured)
-            )
-        }
+    if reconfigured.is_empty() {
+        "strict tables had lost no majority, and lack nothing".to_owned()
+    } else {
+        format!(
+            "strict tables go on; their last writes may be missing in {}",
+            format_partitions(reconfigured)
+        )
     }
 }
 

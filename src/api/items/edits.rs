@@ -27,19 +27,20 @@ pub fn build_put(
     client_context: Context,
     return_representation: bool,
 ) -> ItemOperation {
-    match table.is_editable() {
-        true => ItemOperation::Edit(DocumentEdit {
+    if table.is_editable() {
+        ItemOperation::Edit(DocumentEdit {
             body: value,
             is_full_document: true,
             client_context,
             minimal_response: !return_representation,
-        }),
-        false => ItemOperation::Put {
+        })
+    } else {
+        ItemOperation::Put {
             client_context,
             value,
             content_type,
             return_item: return_representation,
-        },
+        }
     }
 }
 

@@ -42,9 +42,12 @@ impl Endpoint {
     pub const RECONCILER: Self = Endpoint {
         methods: "GET, HEAD, PUT, DELETE",
         category: EndpointCategory::Cluster,
-        permission: RequiredPermission::Custom(|auth| match auth.is_read() {
-            true => auth.authorize_global(Action::Observe),
-            false => auth.authorize_module_change(),
+        permission: RequiredPermission::Custom(|auth| {
+            if auth.is_read() {
+                auth.authorize_global(Action::Observe)
+            } else {
+                auth.authorize_module_change()
+            }
         }),
         metric_label: "reconciler",
         handler: Handler::Function(|api, path_params, request| {

@@ -193,10 +193,7 @@ impl IfMatch {
     }
 
     fn condition(self) -> Condition {
-        match self.is_wildcard {
-            true => Condition::Exists,
-            false => Condition::VersionIn(self.versions),
-        }
+        if self.is_wildcard { Condition::Exists } else { Condition::VersionIn(self.versions) }
     }
 
     /// Returns true if an item with this version satisfies the header.
@@ -207,12 +204,13 @@ impl IfMatch {
 
 /// Rejects `If-Unmodified-Since`, whose one-second resolution cannot distinguish writes.
 fn reject_if_unmodified_since(headers: &HeaderMap) -> Result<(), Problem> {
-    match headers.contains_key(IF_UNMODIFIED_SINCE) {
-        false => Ok(()),
-        true => Err(Problem::bad_request(
+    if headers.contains_key(IF_UNMODIFIED_SINCE) {
+        Err(Problem::bad_request(
             "If-Unmodified-Since is not offered, since an item can change twice in a second; send \
              the ETag that you read as If-Match",
-        )),
+        ))
+    } else {
+        Ok(())
     }
 }
 

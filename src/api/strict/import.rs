@@ -29,9 +29,10 @@ pub async fn restore(
             ));
         }
         let key = ItemKey::new(table.id, &partition_key, sort_key.as_deref());
-        let kind = match set.is_empty() {
-            true => RequestKind::Delete { condition: Condition::None },
-            false => restore_request(node, table, &key, set, keeps_version).await?,
+        let kind = if set.is_empty() {
+            RequestKind::Delete { condition: Condition::None }
+        } else {
+            restore_request(node, table, &key, set, keeps_version).await?
         };
         requests.push(StrictItemRequest {
             partition: node.partition(&table.name, &partition_key),

@@ -97,11 +97,12 @@ pub fn check_quorum<'a>(get: impl Fn(&str) -> Option<&'a str>) -> Result<(), Pro
 
 /// Rejects `siblings=true`, because strict items have no siblings.
 fn reject_siblings(query: &Query) -> Result<(), Problem> {
-    match query.flag("siblings")? {
-        false => Ok(()),
-        true => Err(Problem::bad_request(
+    if query.flag("siblings")? {
+        Err(Problem::bad_request(
             "siblings=true: an item of a strict table has one value, and no siblings; leave it out",
-        )),
+        ))
+    } else {
+        Ok(())
     }
 }
 
@@ -165,9 +166,10 @@ async fn get(
         return Box::pin(poll).await;
     }
     let result = submit(node, target, read_kind, None, timeout_ms).await;
-    match is_explain {
-        true => Ok(explain::explanation_response(node, target, result)),
-        false => response::for_read(target, request, &if_match, result),
+    if is_explain {
+        Ok(explain::explanation_response(node, target, result))
+    } else {
+        response::for_read(target, request, &if_match, result)
     }
 }
 

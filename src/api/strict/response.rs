@@ -45,10 +45,7 @@ impl From<Rejection> for Problem {
             Rejection::TableDropped => (ErrorCode::NoSuchTable, false),
         };
         let problem = Problem::new(code, &rejection);
-        match may_be_done {
-            true => problem.with_unknown_outcome(),
-            false => problem,
-        }
+        if may_be_done { problem.with_unknown_outcome() } else { problem }
     }
 }
 
@@ -193,9 +190,10 @@ fn write_success(
 
 /// Builds the error for an operation that the module rejected, with the module's reason.
 fn operation_error(reason: &str, is_malformed: bool) -> Problem {
-    match is_malformed {
-        true => Problem::new(ErrorCode::BadOperation, reason),
-        false => Problem::new(ErrorCode::OperationRejected, reason),
+    if is_malformed {
+        Problem::new(ErrorCode::BadOperation, reason)
+    } else {
+        Problem::new(ErrorCode::OperationRejected, reason)
     }
 }
 
@@ -298,9 +296,10 @@ fn precondition_error(current: Option<Version>, reason: &str, has_weak_etag: boo
         Some(Version(version)) => format!("there is an item of version {version}, and {reason}"),
         None => "there is no such item".to_owned(),
     };
-    let weak_hint = match has_weak_etag {
-        true => "; a weak tag (W/…) never matches here: send the ETag as a node gave it",
-        false => "",
+    let weak_hint = if has_weak_etag {
+        "; a weak tag (W/…) never matches here: send the ETag as a node gave it"
+    } else {
+        ""
     };
     Problem::new(
         ErrorCode::PreconditionFailed,

@@ -29,11 +29,10 @@ pub fn check_all_nodes_up(sources: &[ClusterClient], table: &str) -> Result<(), 
     let members = sources[0].members()?;
     let down_nodes = members.iter().filter(|member| !member.is_up);
     let down_nodes: Vec<&str> = down_nodes.map(|member| &*member.name).collect();
-    match down_nodes.is_empty() {
-        true => wait_for_hints(sources),
-        false => {
-            Err(BackupError::NodesDown { table: table.to_owned(), nodes: down_nodes.join(", ") })
-        }
+    if down_nodes.is_empty() {
+        wait_for_hints(sources)
+    } else {
+        Err(BackupError::NodesDown { table: table.to_owned(), nodes: down_nodes.join(", ") })
     }
 }
 
@@ -127,9 +126,10 @@ fn check_writes_blocked(source: &ClusterClient, plan: &CopyPlan) -> Result<(), B
     let source_table = tables.iter().find(|table| table.name == plan.from);
     let moved_to =
         source_table.and_then(|source_table| source_table.definition.moved_to.as_deref());
-    match moved_to == Some(&*plan.to) {
-        true => Ok(()),
-        false => unsupported(format!("somebody had {} take writes again", plan.from)),
+    if moved_to == Some(&*plan.to) {
+        Ok(())
+    } else {
+        unsupported(format!("somebody had {} take writes again", plan.from))
     }
 }
 

@@ -163,11 +163,12 @@ fn reuse_existing_table(
             source.patch_table(name, &json!({"restoring": null}))?;
         }
     }
-    match is_in_use {
-        true => unsupported(format!(
+    if is_in_use {
+        unsupported(format!(
             "there is a table {name} with items, and nothing was copied; give the new one another name"
-        )),
-        false => Ok(false),
+        ))
+    } else {
+        Ok(false)
     }
 }
 
@@ -195,12 +196,13 @@ fn choose_conversion(
         module_cache,
     )?;
     let probe_key = ItemKey::new(TableId(0), b"any", None);
-    match view.value_after(&probe_key, &[json!({"set": 7})]) == Some(json!(7)) {
-        true => Ok(ItemConversion::Number(Box::new(view))),
-        false => unsupported(format!(
+    if view.value_after(&probe_key, &[json!({"set": 7})]) == Some(json!(7)) {
+        Ok(ItemConversion::Number(Box::new(view)))
+    } else {
+        unsupported(format!(
             "the items of {} cannot become those of {}, whose data type is {}: name a table of the same \
              data type, or one without a reconciler",
             source_table.name, target_table.name, target_module.name
-        )),
+        ))
     }
 }

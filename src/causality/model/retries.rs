@@ -126,13 +126,14 @@ impl RetryModel {
     fn apply_step(&mut self, step: &Step) {
         match *step {
             Step::Write { node, blind } => {
-                let (context, predecessors) = match blind {
-                    true => Default::default(),
-                    false => (
+                let (context, predecessors) = if blind {
+                    Default::default()
+                } else {
+                    (
                         self.replicas[node].row.set.context().clone(),
                         // The client has also seen every write that the live versions superseded.
                         self.with_predecessors(self.live_writes(node)),
-                    ),
+                    )
                 };
                 let write = self.request_contexts.len();
                 self.request_contexts.push(context);

@@ -126,9 +126,10 @@ fn check_host(host: &str) -> Result<(), CliError> {
         return Err(CliError::Usage(message));
     }
     let is_name = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '*');
-    match is_address || host.chars().all(is_name) {
-        true => Ok(()),
-        false => Err(CliError::Usage(format!("{host:?} is no host"))),
+    if is_address || host.chars().all(is_name) {
+        Ok(())
+    } else {
+        Err(CliError::Usage(format!("{host:?} is no host")))
     }
 }
 

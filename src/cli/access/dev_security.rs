@@ -46,12 +46,11 @@ impl DevSecurityFiles {
             files::create(&secret, &format!("{}\n", new_secret().to_base64()))?;
         }
         let paths = ["pem", "key"].map(|extension| dir.join(format!("localhost.{extension}")));
-        let certificate = match paths.iter().all(|file| file.exists()) {
-            true => paths,
-            false => {
-                let hosts = ["localhost", "127.0.0.1"].map(str::to_owned);
-                authority.issue("localhost", &hosts, false)?
-            }
+        let certificate = if paths.iter().all(|file| file.exists()) {
+            paths
+        } else {
+            let hosts = ["localhost", "127.0.0.1"].map(str::to_owned);
+            authority.issue("localhost", &hosts, false)?
         };
         Ok(DevSecurityFiles {
             dir: dir.to_owned(),

@@ -86,32 +86,29 @@ impl ExportSource<'_> {
             next: Option<Box<RawValue>>,
         }
         let table = &self.args.table;
-        let reply = match self.is_dynamodb {
-            true => {
-                let body = format!(
-                    r#"{{"TableName":"{table}","ExclusiveStartKey":{}}}"#,
-                    next.unwrap_or("null")
-                );
-                retry_with_backoff(|| call_dynamodb(&self.client, "Scan", &body)).await?
-            }
-            false => {
-                let list =
-                    Request::get(format!("{}/items", table_path(table))).query("limit", "1000");
-                let list = next
-                    .iter()
-                    .fold(list, |list, cursor| list.query("cursor", cursor.trim_matches('"')));
-                retry_with_backoff(|| async {
-                    expect_success(self.client.send(list.clone()).await?)
-                })
+        let reply = if self.is_dynamodb {
+            let body = format!(
+                r#"{{"TableName":"{table}","ExclusiveStartKey":{}}}"#,
+                next.unwrap_or("null")
+            );
+            retry_with_backoff(|| call_dynamodb(&self.client, "Scan", &body)).await?
+        } else {
+            let list = Request::get(format!("{}/items", table_path(table))).query("limit", "1000");
+            let list = next
+                .iter()
+                .fold(list, |list, cursor| list.query("cursor", cursor.trim_matches('"')));
+            retry_with_backoff(|| async { expect_success(self.client.send(list.clone()).await?) })
                 .await?
-            }
         };
         let ScanPage { items, next } = reply.json()?;
-        let records = items.iter().map(|item| match self.is_dynamodb {
-            true => json::parse_item(item.get().as_bytes())
-                .map(Record::Attributes)
-                .map_err(kinfold_dynamodb::error_message),
-            false => self.record_from_listed_item(item.get()),
+        let records = items.iter().map(|item| {
+            if self.is_dynamodb {
+                json::parse_item(item.get().as_bytes())
+                    .map(Record::Attributes)
+                    .map_err(kinfold_dynamodb::error_message)
+            } else {
+                self.record_from_listed_item(item.get())
+            }
         });
         let records = records.collect::<Result<_, _>>().map_err(usage_error)?;
         Ok((records, next.map(|next| next.get().to_owned())))
@@ -303,8 +300,9 @@ pub async fn run(common: &GlobalArgs, args: ExportArgs) -> Result<(), CliError> 
     }
     bar.finish_and_clear();
     checkpoint.remove()?;
-    match output.json {
-        true => output.json(&json!({"table": args.table, "items": state.items, "file": path})),
-        false => output.line(&format!("{} items were written to {}", state.items, path.display())),
+    if output.json {
+        output.json(&json!({"table": args.table, "items": state.items, "file": path}))
+    } else {
+        output.line(&format!("{} items were written to {}", state.items, path.display()))
     }
 }

@@ -84,13 +84,14 @@ impl InputFiles {
             }
         }
         files.paths.sort();
-        match files.paths.is_empty() {
-            true => Err(usage_error(format_args!(
+        if files.paths.is_empty() {
+            Err(usage_error(format_args!(
                 "{} has no files that end with .json, .ndjson, .jsonl, .csv or .tsv, gzipped or not; an \
                  export in the format ION cannot be read",
                 path.display()
-            ))),
-            false => Ok(files),
+            )))
+        } else {
+            Ok(files)
         }
     }
 

@@ -232,11 +232,10 @@ async fn resolve_target(
     }
     let mut table: Value = expect_success(reply)?.json()?;
     if let Ok(shape) = serde_json::from_value(table["schema"]["shape"].take()) {
-        return match args.partition_key.is_some() || args.operations {
-            true => Err(usage_error(
-                "a table of the DynamoDB API knows its keys, and takes no operations",
-            )),
-            false => Ok((ImportTarget::DynamoDb(shape), to_create.is_some())),
+        return if args.partition_key.is_some() || args.operations {
+            Err(usage_error("a table of the DynamoDB API knows its keys, and takes no operations"))
+        } else {
+            Ok((ImportTarget::DynamoDb(shape), to_create.is_some()))
         };
     }
     let mut fields: Vec<String> =
@@ -369,9 +368,10 @@ pub async fn run(common: &GlobalArgs, args: ImportArgs) -> Result<(), CliError> 
     }
     bar.finish_and_clear();
     checkpoint.remove()?;
-    match output.json {
-        true => output
-            .json(&json!({"table": args.table, "items": total, "before": already_imported, "created": is_new})),
-        false => output.line(&format!("{total} items were written to {}", args.table)),
+    if output.json {
+        output
+            .json(&json!({"table": args.table, "items": total, "before": already_imported, "created": is_new}))
+    } else {
+        output.line(&format!("{total} items were written to {}", args.table))
     }
 }

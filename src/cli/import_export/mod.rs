@@ -139,10 +139,8 @@ impl Checkpoint {
 
 /// Shows on a terminal how many items are done, of so many if that is known.
 fn progress_bar(output: &Output, message: &'static str, total: Option<u64>) -> ProgressBar {
-    let target = match output.json {
-        true => ProgressDrawTarget::hidden(),
-        false => ProgressDrawTarget::stderr(),
-    };
+    let target =
+        if output.json { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr() };
     let template = match total {
         Some(_) => "{msg} {bar:30} {human_pos} of {human_len} items, {eta} left",
         None => "{msg} {human_pos} items",

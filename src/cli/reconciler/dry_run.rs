@@ -362,10 +362,8 @@ fn format_result(result: &Value, other: &Value) -> String {
         Some("value") => {
             let mut lines = Vec::new();
             let is_json = other["outcome"] == "value" && other["value_base64"] == false;
-            let counterpart = match is_json {
-                true => Counterpart::Present(&other["value"]),
-                false => Counterpart::None,
-            };
+            let counterpart =
+                if is_json { Counterpart::Present(&other["value"]) } else { Counterpart::None };
             pretty_print_diff(&result["value"], counterpart, "", 0, &mut lines);
             if lines.len() > MAX_VALUE_LINES {
                 let omitted = lines.len() - MAX_VALUE_LINES;

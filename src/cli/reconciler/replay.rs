@@ -70,9 +70,10 @@ pub async fn run(common: &GlobalArgs, args: ReplayArgs) -> Result<(), CliError> 
     let loaded =
         loaded.map_err(|source| CheckError::Invalid { file: args.file.clone(), source })?;
     let replay = ReplayResult::run(&sandbox, &loaded, &siblings);
-    match output.json {
-        true => output.json(&replay.to_json())?,
-        false => replay.print(&output, &siblings)?,
+    if output.json {
+        output.json(&replay.to_json())?
+    } else {
+        replay.print(&output, &siblings)?
     }
     replay.check_success(&args.file)
 }

@@ -68,9 +68,10 @@ fn format_time(time: &Value) -> String {
 /// Returns the summary printed above the version table: usage, current version and health.
 fn summary_lines(response: &Value) -> Vec<String> {
     let tables: Vec<String> = output::array_field(response, "tables").iter().map(cell).collect();
-    let usage = match tables.is_empty() {
-        true => "no table uses it".to_owned(),
-        false => format!("folds {}", tables.join(", ")),
+    let usage = if tables.is_empty() {
+        "no table uses it".to_owned()
+    } else {
+        format!("folds {}", tables.join(", "))
     };
     let health = &response["health"];
     let count = |name: &str| health[name].as_u64().unwrap_or_default();
@@ -99,9 +100,10 @@ fn summary_lines(response: &Value) -> Vec<String> {
             cell(&failure["item"])
         ));
     }
-    let remedy = match response["previous"].is_string() {
-        true => "`kinfold reconciler rollback` goes back",
-        false => "push a version that works",
+    let remedy = if response["previous"].is_string() {
+        "`kinfold reconciler rollback` goes back"
+    } else {
+        "push a version that works"
     };
     let regression = &health["last_regression"];
     if regression.is_object() {

@@ -260,11 +260,10 @@ fn report_divergence(
             output.line(&line)?;
         }
         output.line("")?;
-        let required_faults = match plan.faults == FaultSet::NONE {
-            true => {
-                "no fault was needed: clients that write at the same time are enough".to_owned()
-            }
-            false => format!("it took these faults: {}", plan.faults),
+        let required_faults = if plan.faults == FaultSet::NONE {
+            "no fault was needed: clients that write at the same time are enough".to_owned()
+        } else {
+            format!("it took these faults: {}", plan.faults)
         };
         let omitted = trace.original_write_count.saturating_sub(trace.steps.len());
         let omitted = match omitted {
@@ -306,10 +305,7 @@ fn format_conflicts(merge_stats: &MergeStats) -> String {
 fn format_fault_counts(faults: &BTreeMap<FaultKind, u64>) -> String {
     let faults: Vec<String> =
         faults.iter().map(|(kind, count)| format!("{} {count}", kind.name())).collect();
-    match faults.is_empty() {
-        true => "none".to_owned(),
-        false => faults.join(", "),
-    }
+    if faults.is_empty() { "none".to_owned() } else { faults.join(", ") }
 }
 
 fn report_convergence(
@@ -331,9 +327,10 @@ fn report_convergence(
         }))?;
     }
     if is_inconclusive {
-        let advice = match subject.may_reject_samples {
-            true => "give it values that it accepts with --samples DIR",
-            false => "play longer with --minutes, or give it other values with --samples DIR",
+        let advice = if subject.may_reject_samples {
+            "give it values that it accepts with --samples DIR"
+        } else {
+            "play longer with --minutes, or give it other values with --samples DIR"
         };
         return Err(ModuleSimulationError::Inconclusive { module, advice }.into());
     }

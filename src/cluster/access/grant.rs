@@ -160,9 +160,10 @@ impl FromStr for Grant {
         };
         // A name prefix uses the same characters as a name, but may be empty or consist only of
         // dots.
-        let is_valid = match is_wildcard {
-            true => name.is_empty() || table_spec::is_valid_name(&format!("{name}x")),
-            false => table_spec::is_valid_name(name),
+        let is_valid = if is_wildcard {
+            name.is_empty() || table_spec::is_valid_name(&format!("{name}x"))
+        } else {
+            table_spec::is_valid_name(name)
         };
         if !is_valid {
             return Err(GrantError::InvalidTablePattern(tables.to_owned()));
@@ -224,10 +225,7 @@ impl Grant {
 
     /// Returns whether the grant's table pattern matches `table`.
     pub fn matches_table(&self, table: &str) -> bool {
-        match self.is_wildcard {
-            true => table.starts_with(&*self.tables),
-            false => *table == *self.tables,
-        }
+        if self.is_wildcard { table.starts_with(&*self.tables) } else { *table == *self.tables }
     }
 
     /// Returns whether the grant allows `action` on `scope`.
@@ -252,9 +250,10 @@ impl Grant {
     /// Returns whether this grant's tables and key prefix include those of `other`, ignoring
     /// actions.
     fn contains_scope_of(&self, other: &Grant) -> bool {
-        let tables = match other.is_wildcard {
-            true => self.is_wildcard && other.tables.starts_with(&*self.tables),
-            false => self.matches_table(&other.tables),
+        let tables = if other.is_wildcard {
+            self.is_wildcard && other.tables.starts_with(&*self.tables)
+        } else {
+            self.matches_table(&other.tables)
         };
         tables && other.prefix.starts_with(&self.prefix)
     }

@@ -263,9 +263,10 @@ impl Catalog {
                 self.check_set_key(*id, created_by).map(|()| Vec::new())
             }
             CatalogChange::RevokeKeys { ids, .. } => {
-                match ids.iter().any(|id| self.key(*id).is_some()) {
-                    true => Ok(Vec::new()),
-                    false => Err(CatalogChangeError::NoSuchKey),
+                if ids.iter().any(|id| self.key(*id).is_some()) {
+                    Ok(Vec::new())
+                } else {
+                    Err(CatalogChangeError::NoSuchKey)
                 }
             }
         }

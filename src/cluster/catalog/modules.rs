@@ -92,12 +92,11 @@ impl ModuleInfo {
         name: &str,
         table: &TableDefinition,
     ) -> Option<(String, &'static str)> {
-        let advice = match table.is_strict() {
-            true => "leave it out, or name a data type, which takes operations",
-            false => {
-                "make the table with consistency = \"strict\", which is fixed when it is made, or \
+        let advice = if table.is_strict() {
+            "leave it out, or name a data type, which takes operations"
+        } else {
+            "make the table with consistency = \"strict\", which is fixed when it is made, or \
                  name another reconciler"
-            }
         };
         let reason = self.incompatibility(table)?;
         Some((format!("{name:?} {reason}"), advice))

@@ -162,9 +162,10 @@ pub(super) mod duration {
         }
         let duration_ms =
             expiry::parse_duration_ms(&text).ok_or_else(|| invalid("is no span of time"))?;
-        match allowed.contains(&duration_ms) {
-            true => Ok(Some(duration_ms)),
-            false => Err(invalid("is too short or too long")),
+        if allowed.contains(&duration_ms) {
+            Ok(Some(duration_ms))
+        } else {
+            Err(invalid("is too short or too long"))
         }
     }
 }

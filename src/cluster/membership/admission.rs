@@ -339,17 +339,16 @@ impl AdmissionCheck<'_> {
                 if self.is_standalone {
                     // A running node keeps running, because the other node's config may be the
                     // wrong one.
-                    match self.is_serving || peer_would_join {
-                        true => continue,
-                        false => {
-                            return Some(AdmissionDecision::Wait(
-                                MembershipFault::StandaloneClusterConflict {
-                                    address,
-                                    peer_cluster,
-                                    local_cluster,
-                                },
-                            ));
-                        }
+                    if self.is_serving || peer_would_join {
+                        continue;
+                    } else {
+                        return Some(AdmissionDecision::Wait(
+                            MembershipFault::StandaloneClusterConflict {
+                                address,
+                                peer_cluster,
+                                local_cluster,
+                            },
+                        ));
                     }
                 }
                 let peer_joins = peer_would_join && local_cluster < peer_cluster;

@@ -63,9 +63,10 @@ impl Membership {
         // node until every node uses the next layout. Wait for that only if this node has never
         // been ready.
         let is_new = self.started_empty && !self.has_been_ready;
-        match is_new && !self.peers_share_read_layout() {
-            true => Err(NotReadyReason::AwaitingLayout),
-            false => Ok(()),
+        if is_new && !self.peers_share_read_layout() {
+            Err(NotReadyReason::AwaitingLayout)
+        } else {
+            Ok(())
         }
     }
 

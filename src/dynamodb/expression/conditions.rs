@@ -127,9 +127,10 @@ impl Parser<'_> {
                 _ => self.syntax_error(),
             });
         }
-        let close = match self.is_partiql() && self.eat("[") {
-            true => "]",
-            false => self.expect("(").map(|()| ")")?,
+        let close = if self.is_partiql() && self.eat("[") {
+            "]"
+        } else {
+            self.expect("(").map(|()| ")")?
         };
         let candidates = self.parse_separated(",", Self::parse_operand)?;
         if candidates.len() > MAX_IN_OPERANDS {
@@ -222,10 +223,11 @@ impl Parser<'_> {
 
 /// Returns the error for a function that is unknown or not allowed in this position.
 pub(super) fn invalid_function_error(name: &str) -> error::Error {
-    match CONDITION_FUNCTIONS.contains(&name)
+    if CONDITION_FUNCTIONS.contains(&name)
         || ["size", "if_not_exists", "list_append"].contains(&name)
     {
-        true => error::misplaced_function(name),
-        false => error::unknown_function(name),
+        error::misplaced_function(name)
+    } else {
+        error::unknown_function(name)
     }
 }

@@ -62,10 +62,7 @@ fn placeholder_definitions<'j>(
         return Err(error::bad_placeholder(param, key));
     }
     let is_empty = definitions.names().next().is_none();
-    match is_empty {
-        true => Err(error::no_placeholders(param)),
-        false => Ok(definitions),
-    }
+    if is_empty { Err(error::no_placeholders(param)) } else { Ok(definitions) }
 }
 
 impl Placeholders {

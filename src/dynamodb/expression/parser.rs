@@ -134,10 +134,7 @@ impl<'t> Parser<'t> {
     }
 
     pub fn expect(&mut self, expected: &str) -> Result<()> {
-        match self.eat(expected) {
-            true => Ok(()),
-            false => Err(self.syntax_error()),
-        }
+        if self.eat(expected) { Ok(()) } else { Err(self.syntax_error()) }
     }
 
     /// Returns the function name if the next tokens start a call, otherwise `None`. PartiQL
@@ -145,9 +142,8 @@ impl<'t> Parser<'t> {
     pub(super) fn peek_function_name(&self) -> Option<String> {
         let (name, bracket) = (self.peek(), self.token_at(self.position + 1));
         let is_call = name.kind == TokenKind::Identifier && bracket.text == "(";
-        is_call.then(|| match self.is_partiql() {
-            true => name.text.to_ascii_lowercase(),
-            false => name.text.to_owned(),
+        is_call.then(|| {
+            if self.is_partiql() { name.text.to_ascii_lowercase() } else { name.text.to_owned() }
         })
     }
 

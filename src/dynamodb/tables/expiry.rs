@@ -162,9 +162,10 @@ async fn backfill_expiry_times(
         expiry: ExpiryPolicy::Never,
         condition: Condition::None,
     };
-    match is_final_pass {
-        true => check_written(node.execute_strict(marker_request(put)).await),
-        false => Ok(()),
+    if is_final_pass {
+        check_written(node.execute_strict(marker_request(put)).await)
+    } else {
+        Ok(())
     }
 }
 

@@ -356,9 +356,10 @@ impl ModuleComparator {
         results: &mut DryRunResults,
     ) {
         let is_single = set.len() == 1;
-        match is_single {
-            true => results.single_states += 1,
-            false => results.sibling_sets += 1,
+        if is_single {
+            results.single_states += 1
+        } else {
+            results.sibling_sets += 1
         }
         if set.is_absent() {
             results.deleted += 1;

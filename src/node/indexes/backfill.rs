@@ -98,11 +98,12 @@ impl Node {
     pub(super) fn ensure_definition_unchanged(&self, table: &Table) -> Result<(), Rejection> {
         let tables = self.tables();
         let current = tables.get(&table.name);
-        match current.is_some_and(|current| {
+        if current.is_some_and(|current| {
             current.id == table.id && current.creation_versions == table.creation_versions
         }) {
-            true => Ok(()),
-            false => Err(Rejection::NotReady("the table has changed".to_owned())),
+            Ok(())
+        } else {
+            Err(Rejection::NotReady("the table has changed".to_owned()))
         }
     }
 
@@ -181,13 +182,14 @@ impl Node {
         let (mut done, mut pending) = (Vec::new(), Vec::new());
         for ((group, last_version), outbox) in scanned_groups.into_iter().zip(outboxes) {
             // An outbox record has the version that follows the write that produced it.
-            match outbox
+            if outbox
                 .items
                 .first()
                 .is_some_and(|(key, _)| row_version(key).0 <= last_version.0.saturating_add(1))
             {
-                true => pending.push((group, last_version)),
-                false => done.push(group),
+                pending.push((group, last_version))
+            } else {
+                done.push(group)
             }
         }
         self.sync_derivation(table, done, Some(index.key_prefix)).await?;

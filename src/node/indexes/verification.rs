@@ -111,9 +111,10 @@ impl Node {
                 );
                 let page = self.scan_all(vec![scan_request]).await?.remove(0);
                 remaining = remaining_range(range, &page);
-                let repairs = match is_item_range {
-                    true => self.find_missing_entries(table, index, group, &page.items).await?,
-                    false => self.find_stale_entries(table, index, &page.items).await?,
+                let repairs = if is_item_range {
+                    self.find_missing_entries(table, index, group, &page.items).await?
+                } else {
+                    self.find_stale_entries(table, index, &page.items).await?
                 };
                 repaired += self.request_all(repairs.into_iter(), Some).await?.len();
                 if !page.items.is_empty() {
@@ -150,9 +151,10 @@ impl Node {
         let (mut gets, mut expected) = (Vec::new(), Vec::new());
         for (key, item) in items {
             if let Ok(Some(entry)) = index.entry_key(key, item) {
-                let entry_partition = match index.is_local {
-                    true => group,
-                    false => entry_partition(&entry, self.partition_count()),
+                let entry_partition = if index.is_local {
+                    group
+                } else {
+                    entry_partition(&entry, self.partition_count())
                 };
                 gets.push(background_request(entry_partition, entry, RequestKind::Get));
                 expected.push((key, index.entry_value(key, item)));

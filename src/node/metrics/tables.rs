@@ -32,10 +32,7 @@ impl ChangeFeedLag {
 
     fn seconds(&self, now_ms: u64) -> u64 {
         let age_ms = now_ms.saturating_sub(self.recorded_at_ms.load(Ordering::Relaxed));
-        match age_ms < LAG_SAMPLE_TTL_MS {
-            true => self.seconds.load(Ordering::Relaxed),
-            false => 0,
-        }
+        if age_ms < LAG_SAMPLE_TTL_MS { self.seconds.load(Ordering::Relaxed) } else { 0 }
     }
 }
 

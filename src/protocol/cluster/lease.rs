@@ -32,11 +32,10 @@ impl HeartbeatLeaseRenewer {
         }
         self.last_checked = version;
         self.has_final_lease = io.draining;
-        let next = match io.draining {
-            true => Some(HeartbeatLease::for_shutdown(current)),
-            false => {
-                HeartbeatLease::renew_if_due(self.lease, membership.gossip_interval_ms(), current)
-            }
+        let next = if io.draining {
+            Some(HeartbeatLease::for_shutdown(current))
+        } else {
+            HeartbeatLease::renew_if_due(self.lease, membership.gossip_interval_ms(), current)
         };
         if let Some(lease) = next {
             self.lease = next;

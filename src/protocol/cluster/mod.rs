@@ -205,10 +205,7 @@ impl ClusterView {
     /// Returns `Ok` if this node can serve clients, and otherwise the reason.
     pub fn readiness(&self, now_ms: u64) -> Result<(), String> {
         self.membership.is_ready(now_ms).map_err(|reason| reason.to_string())?;
-        match self.write_rings.is_empty() {
-            true => Err("no layout is known yet".to_owned()),
-            false => Ok(()),
-        }
+        if self.write_rings.is_empty() { Err("no layout is known yet".to_owned()) } else { Ok(()) }
     }
 
     /// Records which partitions the rebuild has not finished.

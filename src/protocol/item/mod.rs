@@ -244,9 +244,10 @@ impl ItemCoordinator {
         if !io.cluster.has_partition(item.partition) {
             return Err(Rejection::NotReady("the layout has no such partition".to_owned()));
         }
-        match self.has_capacity_for(item.operation.size_bytes()) {
-            true => Ok(table.clone()),
-            false => Err(Rejection::Overloaded),
+        if self.has_capacity_for(item.operation.size_bytes()) {
+            Ok(table.clone())
+        } else {
+            Err(Rejection::Overloaded)
         }
     }
 
@@ -398,12 +399,11 @@ impl ItemCoordinator {
                     || stored
                     || matches!(pending.stage, RequestStage::Forwarded));
             let is_merging = matches!(pending.stage, RequestStage::MergingForRead { .. });
-            let rejection = match is_merging && pending.origin.is_client() {
-                true => Rejection::MergeTimedOut,
-                false => {
-                    io.counters.quorum_unmet += 1;
-                    Rejection::quorum_unmet(needed, 0, may_be_stored)
-                }
+            let rejection = if is_merging && pending.origin.is_client() {
+                Rejection::MergeTimedOut
+            } else {
+                io.counters.quorum_unmet += 1;
+                Rejection::quorum_unmet(needed, 0, may_be_stored)
             };
             self.reject(io, id, rejection);
         }

@@ -261,10 +261,8 @@ impl ItemCoordinator {
                     self.respond_once(io, id, Response::Absent { context });
                 } else {
                     // A retried delete must not remove writes made since its first attempt.
-                    let client_context = match is_duplicate {
-                        true => Context::new(),
-                        false => set.context().clone(),
-                    };
+                    let client_context =
+                        if is_duplicate { Context::new() } else { set.context().clone() };
                     pending.item.operation =
                         ItemOperation::Delete { client_context: Some(client_context) };
                     self.start_request(io, id);

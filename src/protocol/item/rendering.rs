@@ -79,21 +79,24 @@ pub(crate) fn render_item(
     }
     let Some(module) = &table.module else {
         // Report it if the table's reconciler is unavailable on this node.
-        let reason =
-            table.definition.reconciler.as_ref().map(|name| match table.reconciler_deleted {
-                true => format!(
+        let reason = table.definition.reconciler.as_ref().map(|name| {
+            if table.reconciler_deleted {
+                format!(
                     "the reconciler {name} was deleted; upload it again, or give the table another"
-                ),
-                false => format!("the reconciler {name} is not known on this node yet"),
-            });
+                )
+            } else {
+                format!("the reconciler {name} is not known on this node yet")
+            }
+        });
         return RenderStep::Respond(Response::Siblings { set, reason, raw: false });
     };
     let request = module_request(table, key, module, &set);
     // Stored values must stay readable even if the table's size limit was lowered. Otherwise keep
     // the limit, so that clients can write a merged value back.
-    let stored_bytes = match is_data_type {
-        true => 2 * value_sizes(&set).sum::<u64>(),
-        false => value_sizes(&set).max().unwrap_or(0),
+    let stored_bytes = if is_data_type {
+        2 * value_sizes(&set).sum::<u64>()
+    } else {
+        value_sizes(&set).max().unwrap_or(0)
     };
     let request = ModuleRequest {
         render: is_data_type,

@@ -157,10 +157,7 @@ impl Machine {
             expiry_lag_s: lag_us / 1_000_000,
             hints_held: self.hints.total(),
             hints_waiting_s: self.hints.backlog_age_ms(self.node_state.now) / 1_000,
-            anti_entropy_age_s: match self.has_replica_peers() {
-                true => compared_ms_ago / 1_000,
-                false => 0,
-            },
+            anti_entropy_age_s: if self.has_replica_peers() { compared_ms_ago / 1_000 } else { 0 },
             requests_in_flight: self.coordinator.len() as u64,
             strict_rows_differing: self.strict.rows_differing(),
             groups_without_leader: self.strict.leaderless_group_count(),

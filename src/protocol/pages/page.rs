@@ -141,10 +141,8 @@ impl ScanCoordinator {
         let (r, strict) = (pending.params.r as usize, pending.params.strict_quorum);
         let is_up = |node| io.cluster.is_up(node);
         let range_read = QuorumRangeRead::new(preference, n, r, strict, io.me, is_up);
-        pending.range_read = Some(match pending.params.hash_only {
-            true => range_read.hashes_only(),
-            false => range_read,
-        });
+        pending.range_read =
+            Some(if pending.params.hash_only { range_read.hashes_only() } else { range_read });
         pending.hedge_ms = io.now.monotonic_ms + HEDGE_DELAY_MS;
         self.advance(io, page_id);
     }

@@ -219,9 +219,10 @@ impl QuorumRangeRead {
 
     /// Records a replica's rows. An invalid response counts as a failure.
     pub fn on_rows(&mut self, node: NodeId, range: &KeyRange, reverse: bool, rows: ScanResponse) {
-        let status = match is_valid_response(range, reverse, &rows) {
-            true => ReplicaScanStatus::Rows(rows),
-            false => ReplicaScanStatus::Failed,
+        let status = if is_valid_response(range, reverse, &rows) {
+            ReplicaScanStatus::Rows(rows)
+        } else {
+            ReplicaScanStatus::Failed
         };
         self.record_result(node, status);
     }
@@ -282,10 +283,8 @@ impl QuorumRangeRead {
 
     /// Joins the responses, up to the last key that all of them cover.
     pub fn join(self, reverse: bool) -> RangeReadResult {
-        let comes_before = |left: &ItemKey, other: &ItemKey| match reverse {
-            false => left < other,
-            true => left > other,
-        };
+        let comes_before =
+            |left: &ItemKey, other: &ItemKey| if reverse { left > other } else { left < other };
         let mut joined = RangeReadResult::default();
         let mut is_first = true;
         let hashes_only = self.hash_only;
@@ -335,10 +334,8 @@ fn common_prefix_matches(left: &ScanResponse, right: &ScanResponse) -> bool {
 /// cannot make a scan loop.
 fn is_valid_response(range: &KeyRange, reverse: bool, response: &ScanResponse) -> bool {
     let rows = &response.rows;
-    let in_order = rows.is_sorted_by(|left, next| match reverse {
-        false => left.key < next.key,
-        true => left.key > next.key,
-    });
+    let in_order = rows
+        .is_sorted_by(|left, next| if reverse { left.key > next.key } else { left.key < next.key });
     let in_range = rows.iter().all(|row| range.contains(&row.key));
     in_order && in_range && (response.done || !rows.is_empty())
 }

@@ -37,9 +37,10 @@ impl PageRenderer {
     ) {
         let written_at_us = set.newest_us();
         let expired = table.has_expired(&set, io.cluster_time_us());
-        let step = match raw {
-            true => RenderStep::Respond(Response::Siblings { set, reason: None, raw }),
-            false => render_item(table, &key, set, state, io.cluster_time_us()),
+        let step = if raw {
+            RenderStep::Respond(Response::Siblings { set, reason: None, raw })
+        } else {
+            render_item(table, &key, set, state, io.cluster_time_us())
         };
         let response = match step {
             RenderStep::Respond(response) => response,

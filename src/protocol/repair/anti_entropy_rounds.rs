@@ -239,9 +239,10 @@ impl AntiEntropy {
         if self.session_queue.len() >= MAX_QUEUED_SESSIONS {
             return true;
         }
-        match for_rebuild {
-            true => self.session_queue.push_front((peer_tree, items)),
-            false => self.session_queue.push_back((peer_tree, items)),
+        if for_rebuild {
+            self.session_queue.push_front((peer_tree, items))
+        } else {
+            self.session_queue.push_back((peer_tree, items))
         }
         false
     }

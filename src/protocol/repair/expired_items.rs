@@ -384,9 +384,10 @@ impl ExpiredItems {
         let Some(mut batch) = self.batch.take() else {
             return;
         };
-        let quorum = match is_planted(PlantedBug::ExpiryByLocalClock) {
-            true => 0,
-            false => batch.primaries.len() / 2 + 1,
+        let quorum = if is_planted(PlantedBug::ExpiryByLocalClock) {
+            0
+        } else {
+            batch.primaries.len() / 2 + 1
         };
         if !batch.is_removing {
             let votes = std::mem::take(&mut batch.votes).into_iter();

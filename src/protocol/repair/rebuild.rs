@@ -275,10 +275,9 @@ impl Rebuild {
                 let is_pending = self.tasks.get(&other).is_some_and(|task| task.for_layout);
                 !is_pending && !cluster.membership.is_removed(node)
             };
-            let has_other_source = sources.iter().any(|&node| match node == io.me {
-                true => is_synced,
-                false => has_transferred(node),
-            });
+            let has_other_source = sources
+                .iter()
+                .any(|&node| if node == io.me { is_synced } else { has_transferred(node) });
             if has_other_source || cluster.membership.is_removed(peer_tree.peer) {
                 self.remove_task(peer_tree);
             }

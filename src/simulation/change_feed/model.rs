@@ -195,9 +195,10 @@ impl ChangeFeedModel {
 
     /// Returns true if the conditions for tombstone GC are met.
     fn may_collect_tombstone(&self, state: &FeedModelState) -> bool {
-        let min_age_us = match self.has_bug(FeedBug::GcIgnoresRetention) {
-            true => 0,
-            false => (CHANGE_RETENTION_MS + TOMBSTONE_EXTRA_RETENTION_MS) * 1_000,
+        let min_age_us = if self.has_bug(FeedBug::GcIgnoresRetention) {
+            0
+        } else {
+            (CHANGE_RETENTION_MS + TOMBSTONE_EXTRA_RETENTION_MS) * 1_000
         };
         let has_misplaced_row =
             |node: &FeedModelNode| node.role != ReplicaRole::Primary && node.stored.set.is_some();
@@ -397,9 +398,10 @@ impl stateright::Model for ChangeFeedModel {
             FeedAction::RecordSyncPoint => {
                 let comparison = state.comparison.take()?;
                 let node = &mut state.nodes[comparison.from];
-                let local_position = match self.has_bug(FeedBug::SyncPointRecordedLate) {
-                    true => node.stored.log_position(),
-                    false => comparison.initiator_position,
+                let local_position = if self.has_bug(FeedBug::SyncPointRecordedLate) {
+                    node.stored.log_position()
+                } else {
+                    comparison.initiator_position
                 };
                 record_sync_point(node, local_position, comparison.responder_position?);
             }

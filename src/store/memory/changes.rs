@@ -154,21 +154,19 @@ impl MemoryChangeLog {
         let mut start = self.heads;
         for partition in request.partitions.iter() {
             let file = file_of(partition) as usize;
-            let sequence = match position.log_id == log {
-                true => position.sequence_for(partition),
-                false => {
-                    let sync_key =
-                        |peer_sequence| (partition, class, position.log_id, peer_sequence);
-                    let last = sync_key(position.sequence_for(partition));
-                    let sync_point = self.sync_points.range(sync_key(0)..=last).next_back();
-                    let has_full_history =
-                        *since_us <= request.subscribed_at_us && request.is_within_retention;
-                    let log_start = has_full_history.then_some(pruned_through[file]);
-                    let sync_point = sync_point.map(|(_, (local_sequence, _))| *local_sequence);
-                    sync_point
-                        .filter(|local_sequence| *local_sequence >= pruned_through[file])
-                        .or(log_start)?
-                }
+            let sequence = if position.log_id == log {
+                position.sequence_for(partition)
+            } else {
+                let sync_key = |peer_sequence| (partition, class, position.log_id, peer_sequence);
+                let last = sync_key(position.sequence_for(partition));
+                let sync_point = self.sync_points.range(sync_key(0)..=last).next_back();
+                let has_full_history =
+                    *since_us <= request.subscribed_at_us && request.is_within_retention;
+                let log_start = has_full_history.then_some(pruned_through[file]);
+                let sync_point = sync_point.map(|(_, (local_sequence, _))| *local_sequence);
+                sync_point
+                    .filter(|local_sequence| *local_sequence >= pruned_through[file])
+                    .or(log_start)?
             };
             if sequence < pruned_through[file] {
                 return None;

@@ -49,9 +49,10 @@ pub const INSERT_KEY_SQL: &str =
 /// exist.
 pub fn current_generation(connection: &Connection) -> rusqlite::Result<u64> {
     let has_table = "SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name = 'older_keys'";
-    match connection.prepare(has_table)?.exists([])? {
-        true => Ok(file::get_property(connection, GENERATION_PROPERTY)?.unwrap_or(1)),
-        false => Ok(0),
+    if connection.prepare(has_table)?.exists([])? {
+        Ok(file::get_property(connection, GENERATION_PROPERTY)?.unwrap_or(1))
+    } else {
+        Ok(0)
     }
 }
 

@@ -224,10 +224,7 @@ impl UnindexedRows {
             return Vec::new();
         };
         let rows = rows_in_range(rows, range).map(|(key, pointer)| (key.clone(), pointer.id));
-        match reverse {
-            false => rows.take(limit).collect(),
-            true => rows.rev().take(limit).collect(),
-        }
+        if reverse { rows.rev().take(limit).collect() } else { rows.take(limit).collect() }
     }
 
     /// Returns the number of evictions so far. A snapshot opened after this call contains the index

@@ -48,10 +48,7 @@ impl IndexedValue {
             Some(b'-' | b'0'..=b'9') => encode_number(text).ok_or(FieldError::TooLong)?,
             _ => return Err(FieldError::NotIndexable),
         };
-        match length <= MAX_FIELD_BYTES {
-            true => Ok(IndexedValue(bytes)),
-            false => Err(FieldError::TooLong),
-        }
+        if length <= MAX_FIELD_BYTES { Ok(IndexedValue(bytes)) } else { Err(FieldError::TooLong) }
     }
 
     /// Encodes a DynamoDB key attribute. Binary values sort bytewise, like strings.

@@ -78,9 +78,10 @@ pub fn watermark(row: Option<&Item>) -> Version {
 
 /// Returns the outbox records above the watermark, which the destination has not applied yet.
 pub fn unapplied_records(watermark: Version, records: &[OutboxRecord]) -> &[OutboxRecord] {
-    match is_planted(PlantedBug::StaleIndexUpdateApplied) {
-        true => records,
-        false => &records[records.partition_point(|record| record.sequence <= watermark)..],
+    if is_planted(PlantedBug::StaleIndexUpdateApplied) {
+        records
+    } else {
+        &records[records.partition_point(|record| record.sequence <= watermark)..]
     }
 }
 
@@ -117,9 +118,10 @@ impl DeliveryPass {
     /// Records whether a destination acknowledged its batch.
     pub fn on_response(&mut self, from: Partition, is_acknowledged: bool) {
         let sequences = self.in_flight.remove(&from).unwrap_or_default();
-        match is_acknowledged || is_planted(PlantedBug::OutboxRecordRemovedEarly) {
-            true => self.acknowledged.extend(sequences),
-            false => drop(self.failed_partitions.insert(from)),
+        if is_acknowledged || is_planted(PlantedBug::OutboxRecordRemovedEarly) {
+            self.acknowledged.extend(sequences)
+        } else {
+            drop(self.failed_partitions.insert(from))
         }
     }
 

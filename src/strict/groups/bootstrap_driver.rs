@@ -144,10 +144,7 @@ impl RaftGroups {
                 now_us: self.ctx.time_us,
                 now_ms: self.ctx.now_ms(),
                 proposal_id: (self.ctx.rng)().max(1),
-                reports: match wants_reports {
-                    true => self.replica_reports(),
-                    false => Vec::new(),
-                },
+                reports: if wants_reports { self.replica_reports() } else { Vec::new() },
             };
             self.with_bootstrap(|bootstrap, _, messages| {
                 bootstrap.on_message(from, message, env, messages)

@@ -240,9 +240,10 @@ impl RaftGroups {
             let has_witnesses = |group: &RaftGroup| !group.raft.members().witnesses.is_empty();
             let is_witness_change = !target.witnesses.is_empty()
                 || self.groups.get(&partition).is_some_and(has_witnesses);
-            let (count, limit) = match is_witness_change {
-                true => (&mut witness_changes, MAX_CONCURRENT_WITNESS_CHANGES),
-                false => (&mut changes, MAX_CONCURRENT_MEMBERSHIP_CHANGES),
+            let (count, limit) = if is_witness_change {
+                (&mut witness_changes, MAX_CONCURRENT_WITNESS_CHANGES)
+            } else {
+                (&mut changes, MAX_CONCURRENT_MEMBERSHIP_CHANGES)
             };
             if *count < limit {
                 *count += usize::from(self.drive_membership_change(partition, &target));

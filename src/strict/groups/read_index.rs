@@ -81,10 +81,7 @@ impl TermChangeCounter {
     /// Returns the counter for this step's messages. Returns 0 (unknown) if a term changed during
     /// the step, since a response from the old term may be in the same message.
     pub fn reported_count(&self) -> TermChangeCount {
-        match self.count == self.count_at_step_start {
-            true => self.count,
-            false => 0,
-        }
+        if self.count == self.count_at_step_start { self.count } else { 0 }
     }
 }
 

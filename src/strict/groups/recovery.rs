@@ -79,9 +79,10 @@ impl GroupReset {
         }
         let freshness =
             |(_, report): &&(&Member, &ReplicaReport)| (report.has_full_state, report.last_log);
-        let best = match is_planted(PlantedBug::RecoveryFromShorterLog) {
-            true => replicas.iter().min_by_key(freshness),
-            false => replicas.iter().max_by_key(freshness),
+        let best = if is_planted(PlantedBug::RecoveryFromShorterLog) {
+            replicas.iter().min_by_key(freshness)
+        } else {
+            replicas.iter().max_by_key(freshness)
         };
         // If no replica survives, the group restarts empty.
         let mut primaries = primaries.iter();
@@ -120,10 +121,11 @@ impl BootstrapDecision {
         });
         let mut new_resets: Vec<GroupReset> = new_resets.collect();
         let highest = new_resets.iter().map(|reset| reset.log_start.0).max()?;
-        let version_offset = match is_planted(PlantedBug::RecoveryReusesVersions) {
-            true => self.version_offset - RESET_INDEX_GAP,
-            false => (env.now_us + MAX_VERSION_LEAD_US)
-                .max(self.version_offset + highest + RESET_VERSION_GAP),
+        let version_offset = if is_planted(PlantedBug::RecoveryReusesVersions) {
+            self.version_offset - RESET_INDEX_GAP
+        } else {
+            (env.now_us + MAX_VERSION_LEAD_US)
+                .max(self.version_offset + highest + RESET_VERSION_GAP)
         };
         let members: Vec<Member> = promises.keys().copied().collect();
         let position = |reset: &GroupReset| members.binary_search(&reset.sole_voter).ok();
@@ -258,9 +260,10 @@ pub(super) fn extract_outdated_groups(
         let was_reset = reset.iter().any(|reset| reset.group == *group);
         !was_reset && !stored.members.voters.is_empty()
     };
-    let cloned_groups = match decision.is_some_and(|decision| decision.is_clone) {
-        true => stored_groups.extract_if(.., is_clone).collect(),
-        false => BTreeMap::new(),
+    let cloned_groups = if decision.is_some_and(|decision| decision.is_clone) {
+        stored_groups.extract_if(.., is_clone).collect()
+    } else {
+        BTreeMap::new()
     };
     (pending_resets, cloned_groups)
 }

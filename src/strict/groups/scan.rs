@@ -131,14 +131,14 @@ impl RaftGroup {
     ) -> RangeScanPage {
         let mut items = stored.clone();
         let is_beyond_page = |key: &ItemKey| {
-            resume_after.is_some_and(|resume_after| match scan.reverse {
-                false => key > resume_after,
-                true => key < resume_after,
+            resume_after.is_some_and(|resume_after| {
+                if scan.reverse { key < resume_after } else { key > resume_after }
             })
         };
-        let overlay_items = match is_planted(PlantedBug::StaleStoreReadUsed) {
-            true => Vec::new(),
-            false => self.overlay.items(&scan.range, up_to),
+        let overlay_items = if is_planted(PlantedBug::StaleStoreReadUsed) {
+            Vec::new()
+        } else {
+            self.overlay.items(&scan.range, up_to)
         };
         // Keys beyond the end of the store's page belong to the next page.
         for (key, (_, new_state)) in
@@ -150,9 +150,10 @@ impl RaftGroup {
             };
         }
         let resume_after = resume_after.cloned();
-        match scan.reverse {
-            false => RangeScanPage::new(scan, items.into_iter(), resume_after),
-            true => RangeScanPage::new(scan, items.into_iter().rev(), resume_after),
+        if scan.reverse {
+            RangeScanPage::new(scan, items.into_iter().rev(), resume_after)
+        } else {
+            RangeScanPage::new(scan, items.into_iter(), resume_after)
         }
     }
 

@@ -139,11 +139,10 @@ impl RaftGroup {
         if !is_read_only && !tables.all(|table| self.sync_derivation(ctx, table)) {
             return self.park(ctx, pending);
         }
-        let evaluated = match is_read_only {
-            true => self.evaluate_transaction_reads(ctx, transaction, &state.stored),
-            false => {
-                self.evaluate_transaction_writes(ctx, &pending.request, transaction, &state.stored)
-            }
+        let evaluated = if is_read_only {
+            self.evaluate_transaction_reads(ctx, transaction, &state.stored)
+        } else {
+            self.evaluate_transaction_writes(ctx, &pending.request, transaction, &state.stored)
         };
         let EvaluatedTransaction { writes, responses, is_rejected, observed_index } =
             match evaluated {

@@ -373,9 +373,10 @@ impl RaftGroup {
             // has discarded that entry. In that case, request the group state after a timeout.
             Some(MissingState::Everything) if is_witness.is_none() => {
                 transfer.role_wait_ms = (transfer.role_wait_ms + RETRY_DELAY_MS) % PAGE_TIMEOUT_MS;
-                match transfer.role_wait_ms == 0 && self.raft.leader().is_some() {
-                    true => self.request_snapshot_page(ctx),
-                    false => transfer.pause(ctx, RETRY_DELAY_MS),
+                if transfer.role_wait_ms == 0 && self.raft.leader().is_some() {
+                    self.request_snapshot_page(ctx)
+                } else {
+                    transfer.pause(ctx, RETRY_DELAY_MS)
                 }
             }
             Some(MissingState::Entries { catch_up_index }) => {

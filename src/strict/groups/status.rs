@@ -330,9 +330,12 @@ impl RaftGroups {
     /// it elects a leader on demand.
     pub fn leaderless_group_count(&self) -> usize {
         let (me, down) = (self.ctx.me, &self.ctx.down_nodes);
-        let is_up = |member: &Member| match member.node == me.node {
-            true => *member == me,
-            false => !down.contains(&member.node) && self.has_current_store_id(member),
+        let is_up = |member: &Member| {
+            if member.node == me.node {
+                *member == me
+            } else {
+                !down.contains(&member.node) && self.has_current_store_id(member)
+            }
         };
         let is_stuck = |group: &RaftGroup| {
             let members = group.raft.members();

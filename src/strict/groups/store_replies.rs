@@ -198,9 +198,10 @@ impl RaftGroups {
         let (partition, key) = (pending.request.partition, &pending.request.key);
         self.on_corruption(partition, Some(key));
         let group = self.groups.get(&partition);
-        let reply = match group.is_some_and(|group| group.expects_repair(&self.ctx, Some(key))) {
-            true => MemberReply::NotLeader { leader: None, may_have_applied: false },
-            false => MemberReply::Response(Response::Rejected(Rejection::Storage(reason))),
+        let reply = if group.is_some_and(|group| group.expects_repair(&self.ctx, Some(key))) {
+            MemberReply::NotLeader { leader: None, may_have_applied: false }
+        } else {
+            MemberReply::Response(Response::Rejected(Rejection::Storage(reason)))
         };
         self.ctx.reply(pending.sender, reply);
     }

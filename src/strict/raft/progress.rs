@@ -172,13 +172,12 @@ impl FollowerProgress {
 /// Returns the highest value that a quorum has reached. Joint consensus requires majorities of both
 /// the old and the new voters (thesis §4.3).
 pub fn quorum_value(members: &Membership, value: impl Fn(Member) -> u64) -> u64 {
-    let value = |member| match is_planted(PlantedBug::VoteCountsTwice)
-        && members.witnesses.contains(&member)
-    {
-        true => {
+    let value = |member| {
+        if is_planted(PlantedBug::VoteCountsTwice) && members.witnesses.contains(&member) {
             (members.learners.iter().map(|learner| value(*learner))).fold(value(member), u64::max)
+        } else {
+            value(member)
         }
-        false => value(member),
     };
     let incoming_value = majority_value(&members.voters, &value);
     if members.outgoing_voters.is_empty() || is_planted(PlantedBug::JointQuorumIgnoresOldVoters) {

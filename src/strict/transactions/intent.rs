@@ -46,10 +46,7 @@ pub fn is_intent(row: &Item) -> bool {
 impl WriteIntent {
     /// Decodes a write intent. Returns `None` if the row is an ordinary item.
     pub fn from_row(row: &Item) -> Option<Self> {
-        match is_intent(row) {
-            true => postcard::from_bytes(&row.value).ok(),
-            false => None,
-        }
+        if is_intent(row) { postcard::from_bytes(&row.value).ok() } else { None }
     }
 
     /// Returns the change that stores this intent, with a cleanup deadline measured from `now_us`.

@@ -61,9 +61,10 @@ fn write_intent(
         return Evaluation::Respond(response);
     }
     if let Some(intent) = current.item.and_then(WriteIntent::from_row) {
-        return match waits_on_conflict {
-            true => Evaluation::BlockedByIntent(Box::new(intent)),
-            false => Evaluation::Respond(Response::Rejected(Rejection::TransactionConflict)),
+        return if waits_on_conflict {
+            Evaluation::BlockedByIntent(Box::new(intent))
+        } else {
+            Evaluation::Respond(Response::Rejected(Rejection::TransactionConflict))
         };
     }
     // Evaluate as a first attempt, so that a rejection is not logged here. Only the transaction
@@ -160,10 +161,8 @@ pub fn decode_record(row: Option<&Item>) -> Option<TransactionRecord> {
 
 fn record_change(decision: &TransactionRecord, now_us: u64) -> Change {
     let bytes = postcard::to_stdvec(decision).expect("a decision encodes into memory");
-    let ttl_us = match decision.unresolved_items.is_empty() {
-        true => RECORD_RETENTION_US,
-        false => RECOVERY_DELAY_US,
-    };
+    let ttl_us =
+        if decision.unresolved_items.is_empty() { RECORD_RETENTION_US } else { RECOVERY_DELAY_US };
     Change::Put {
         value: Bytes::from(bytes),
         content_type: "application/octet-stream".into(),

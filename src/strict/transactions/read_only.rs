@@ -80,9 +80,10 @@ impl ReadOnlyTransaction {
         self.failed_validations += u32::from(self.previous_versions.is_some());
         self.previous_versions = Some(versions);
         self.current_round = vec![None; current_round.len()];
-        match self.failed_validations < MAX_FAILED_VALIDATIONS {
-            true => Ok(ReadProgress::ReadAgain),
-            false => Ok(ReadProgress::Contended),
+        if self.failed_validations < MAX_FAILED_VALIDATIONS {
+            Ok(ReadProgress::ReadAgain)
+        } else {
+            Ok(ReadProgress::Contended)
         }
     }
 }

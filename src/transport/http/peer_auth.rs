@@ -402,9 +402,9 @@ pub(super) async fn send_authenticated(
         let current = response.headers().get(name);
         current.is_none_or(|current| current.as_bytes() == header(&challenge_headers, name))
     };
-    match is_unchanged(NODE_HEADER) && is_unchanged(CLUSTER_HEADER) && is_unchanged(VERSION_HEADER)
-    {
-        true => Ok(response),
-        false => Err(PeerAuthError::Unauthenticated { peer: peer() }.into()),
+    if is_unchanged(NODE_HEADER) && is_unchanged(CLUSTER_HEADER) && is_unchanged(VERSION_HEADER) {
+        Ok(response)
+    } else {
+        Err(PeerAuthError::Unauthenticated { peer: peer() }.into())
     }
 }

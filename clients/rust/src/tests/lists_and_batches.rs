@@ -13,9 +13,10 @@ async fn range_query_resumes_from_cursor() {
             {"deleted":true,"dot":"a:2","written_at":"2026"}]}
         ],"cursor":"on"}"#;
     let server = MockServer::new(move |received| {
-        let body = match received.request_line.contains("cursor=on") {
-            true => r#"{"items":[],"cursor":null}"#,
-            false => first_page,
+        let body = if received.request_line.contains("cursor=on") {
+            r#"{"items":[],"cursor":null}"#
+        } else {
+            first_page
         };
         mock_response(200, &[], body)
     });

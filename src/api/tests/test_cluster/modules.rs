@@ -75,9 +75,10 @@ impl ModuleRegistry for FakeModules {
         if !bytes.starts_with(b"\0asm") {
             return Err(ModuleError::Invalid("it does not begin with \\0asm".into()));
         }
-        let kind = match bytes.ends_with(b"data type") {
-            true => ModuleKind::DataType,
-            false => ModuleKind::Reconciler,
+        let kind = if bytes.ends_with(b"data type") {
+            ModuleKind::DataType
+        } else {
+            ModuleKind::Reconciler
         };
         let mut module = module_info(Digest::of(bytes), bytes.len(), kind);
         if bytes.ends_with(b"unlawful") {

@@ -329,9 +329,10 @@ fn wiped_or_restored_node_serves_no_reads_until_rebuilt() {
         }
         network.set_transfer_duration(4_000);
         network.stop("b");
-        match wipe {
-            true => network.wipe("b"),
-            false => network.restore("b", old.clone()),
+        if wipe {
+            network.wipe("b")
+        } else {
+            network.restore("b", old.clone())
         }
         network.start("b");
         network.run_until(network.now_ms() + 3_000);

@@ -47,9 +47,10 @@ impl PeerRequestHandler {
             reverse: scan_request.reverse,
             max_rows: MAX_SCAN_ROWS,
             max_live_rows: scan_request.limit as usize,
-            max_bytes: match background {
-                true => io.budget.batch_bytes().min(MAX_SCAN_BYTES),
-                false => MAX_SCAN_BYTES,
+            max_bytes: if background {
+                io.budget.batch_bytes().min(MAX_SCAN_BYTES)
+            } else {
+                MAX_SCAN_BYTES
             },
             stop_at_corruption: true,
             hashes_only: scan_request.hashes_only,
@@ -62,9 +63,10 @@ impl PeerRequestHandler {
             (false, _) => None,
         };
         let operation = PendingOperation::Scan { partition, background_task };
-        match background {
-            true => self.defer(io, sender, operation, request),
-            false => self.submit_to_store(io, sender, operation, request),
+        if background {
+            self.defer(io, sender, operation, request)
+        } else {
+            self.submit_to_store(io, sender, operation, request)
         }
     }
 }

@@ -115,19 +115,17 @@ impl<'r> ChangeFeedReader<'r> {
             |partition: &Partition| file_for_partition(*partition, self.connections.len()) == file;
         for partition in self.request.partitions.iter().filter(is_in_file) {
             let sequence = cursor.sequence_for(partition);
-            let sequence = match cursor.log_id == log_id
+            let sequence = if cursor.log_id == log_id
                 && cursor.sequences.len() == self.connections.len()
             {
-                true => Some(sequence).filter(|sequence| *sequence >= truncated_through),
-                false => {
-                    let translated =
-                        self.translate_sequence(connection, partition, cursor.log_id, sequence)?;
-                    let covers_feed_start =
-                        since_us.cast_unsigned() <= self.request.subscribed_at_us;
-                    let can_replay_all = covers_feed_start && self.request.is_within_retention;
-                    let replay_start = can_replay_all.then_some(truncated_through);
-                    translated.filter(|sequence| *sequence >= truncated_through).or(replay_start)
-                }
+                Some(sequence).filter(|sequence| *sequence >= truncated_through)
+            } else {
+                let translated =
+                    self.translate_sequence(connection, partition, cursor.log_id, sequence)?;
+                let covers_feed_start = since_us.cast_unsigned() <= self.request.subscribed_at_us;
+                let can_replay_all = covers_feed_start && self.request.is_within_retention;
+                let replay_start = can_replay_all.then_some(truncated_through);
+                translated.filter(|sequence| *sequence >= truncated_through).or(replay_start)
             };
             let Some(sequence) = sequence else {
                 return Ok(None);

@@ -118,10 +118,8 @@ impl<'c> PartitionScanner<'c> {
         limit: usize,
         mut visit: impl FnMut(&mut Self, RowLocation, ItemKey) -> rusqlite::Result<ControlFlow<()>>,
     ) -> rusqlite::Result<bool> {
-        let comes_before = |one: &ItemKey, other: &ItemKey| match reverse {
-            false => one < other,
-            true => one > other,
-        };
+        let comes_before =
+            |one: &ItemKey, other: &ItemKey| if reverse { one > other } else { one < other };
         // Collect the unindexed rows before opening the snapshot. A row indexed in between then
         // appears in both sources instead of in neither.
         let limit = limit.saturating_add(1);
@@ -134,9 +132,10 @@ impl<'c> PartitionScanner<'c> {
         let mut index_entries = index_entries.query((self.partition.0, start_key))?;
         while let Some(entry) = index_entries.next()? {
             let bytes = entry.get_ref(1)?.as_blob()?;
-            let is_past_range = match reverse {
-                false => range.end().is_some_and(|until| bytes >= until),
-                true => bytes < range.start(),
+            let is_past_range = if reverse {
+                bytes < range.start()
+            } else {
+                range.end().is_some_and(|until| bytes >= until)
             };
             if is_past_range {
                 break;

@@ -121,10 +121,7 @@ pub fn read_snapshot_page(
     let table = TableId((cursor >> VERSION_BITS) as u64);
     let version = Version((cursor as u64) & ((1 << VERSION_BITS) - 1));
     for table_id in change_feeds.range(table..).map(|(table, _)| *table) {
-        let after = match table_id == table {
-            true => version,
-            false => Version(0),
-        };
+        let after = if table_id == table { version } else { Version(0) };
         let (records, _) = read(connection, group, (table_id, after), RECORD_BATCH_SIZE)?;
         if let Some(last) = records.last() {
             let cursor = u128::from(table_id.0) << VERSION_BITS | u128::from(last.version.0);

@@ -82,9 +82,10 @@ fn checksum_context(row: i64) -> [u8; 8] {
 
 fn decode_error(row: i64, corruption: &RowDecodeError) -> StoreError {
     let message = format!("row {row} of the deduplication table: {corruption}");
-    match corruption.is_newer_format() {
-        true => StoreError::Io(message),
-        false => StoreError::Corrupt(message),
+    if corruption.is_newer_format() {
+        StoreError::Io(message)
+    } else {
+        StoreError::Corrupt(message)
     }
 }
 

@@ -127,9 +127,10 @@ fn checksum_context(group: Partition, index: Index) -> [u8; 12] {
 
 fn decode_error(subject: &dyn std::fmt::Display, corruption: &RowDecodeError) -> StoreError {
     let message = format!("{subject}: {corruption}");
-    match corruption.is_newer_format() {
-        true => StoreError::Io(message),
-        false => StoreError::Corrupt(message),
+    if corruption.is_newer_format() {
+        StoreError::Io(message)
+    } else {
+        StoreError::Corrupt(message)
     }
 }
 
@@ -372,9 +373,10 @@ impl RaftLogStore {
             return Ok(());
         };
         let first = index + 1;
-        let count = match keep_suffix {
-            true => (first.saturating_sub(log.first_index) as usize).min(log.row_ids.len()),
-            false => log.row_ids.len(),
+        let count = if keep_suffix {
+            (first.saturating_sub(log.first_index) as usize).min(log.row_ids.len())
+        } else {
+            log.row_ids.len()
         };
         self.compacted_rows.extend(log.row_ids.drain(..count));
         log.first_index = first;

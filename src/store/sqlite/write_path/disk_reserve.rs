@@ -69,15 +69,17 @@ fn write_budget(free: u64, size: u64, wal_bytes: u64, free_page_bytes: u64) -> W
     let reserve = (size / RESERVE_DIVISOR).min(MAX_RESERVE_BYTES);
     // Rows that fit into free pages grow only the WAL, and only temporarily, so half the reserve
     // suffices.
-    let (min_free_bytes, pending_growth) = match free_page_bytes > reserve {
-        true => (reserve / 2, wal_bytes.saturating_sub(free_page_bytes)),
-        false => (reserve, wal_bytes),
+    let (min_free_bytes, pending_growth) = if free_page_bytes > reserve {
+        (reserve / 2, wal_bytes.saturating_sub(free_page_bytes))
+    } else {
+        (reserve, wal_bytes)
     };
     // Allow for write amplification: each row is written to the WAL and then to the database.
     let budget = free.saturating_sub(min_free_bytes + pending_growth) / 4;
-    match budget >= reserve / 64 && budget > 0 {
-        true => WriteBudget::Available(budget.min(MAX_BYTES_BETWEEN_CHECKS)),
-        false => WriteBudget::Exhausted,
+    if budget >= reserve / 64 && budget > 0 {
+        WriteBudget::Available(budget.min(MAX_BYTES_BETWEEN_CHECKS))
+    } else {
+        WriteBudget::Exhausted
     }
 }
 

@@ -82,9 +82,10 @@ impl State {
         let (watermark, entries) = &mut self.groups[to];
         if !unapplied_records(Version(*watermark), &[outbox_record(update)]).is_empty() {
             *watermark = sequence;
-            match is_insert {
-                true => entries.insert(item),
-                false => entries.remove(&item),
+            if is_insert {
+                entries.insert(item)
+            } else {
+                entries.remove(&item)
             };
         }
     }

@@ -189,9 +189,10 @@ impl BootstrapScenario {
             Action::Deliver(from, to, message) => {
                 let node = to.0 as usize - 1;
                 // Give each node a distinct proposal, so that conflicting decisions are detectable.
-                let reports = match message.requests_reports() {
-                    true => vec![replica_report(node, &self.layouts[0])],
-                    false => Vec::new(),
+                let reports = if message.requests_reports() {
+                    vec![replica_report(node, &self.layouts[0])]
+                } else {
+                    Vec::new()
                 };
                 let proposal = to.0 * 100 + next.attempts;
                 let env = bootstrap_env(next.attempts, proposal, reports);

@@ -221,9 +221,10 @@ fn run_simulation(plan: SimulationConfig, seed: u64) -> Result<TestCluster, Stri
             expected.extend(expected_entries(&index, partition, &items));
         }
     }
-    match actual == expected {
-        true => Ok(cluster),
-        false => Err(format!("the entries are {actual:#?}, and not {expected:#?}")),
+    if actual == expected {
+        Ok(cluster)
+    } else {
+        Err(format!("the entries are {actual:#?}, and not {expected:#?}"))
     }
 }
 

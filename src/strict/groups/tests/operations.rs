@@ -106,9 +106,10 @@ fn run_concurrent_increments(seed: u64) -> Result<(), String> {
         }
     }
     let last = returned_sums.last().copied().unwrap_or_default();
-    match waiting.is_empty() && last == CLIENTS as i64 {
-        true => Ok(()),
-        false => Err(format!("seed {seed}: {waiting:?} still wait, and the sum is {last}")),
+    if waiting.is_empty() && last == CLIENTS as i64 {
+        Ok(())
+    } else {
+        Err(format!("seed {seed}: {waiting:?} still wait, and the sum is {last}"))
     }
 }
 

@@ -240,17 +240,12 @@ fn cloned_disks_form_independent_cluster() {
         // The image of the first disk is older than the others.
         cluster.nodes[0].store = old;
         cluster.cluster = 2;
-        let steps: &[&[usize]] = match all_at_once {
-            true => &[&[0, 1, 2]],
-            false => &[&[0], &[0, 1], &[0, 1, 2]],
-        };
+        let steps: &[&[usize]] =
+            if all_at_once { &[&[0, 1, 2]] } else { &[&[0], &[0, 1], &[0, 1, 2]] };
         for nodes in steps {
             (cluster.members, cluster.layout) = (nodes.to_vec(), nodes.to_vec());
             for node in *nodes {
-                match cluster.is_up(*node) {
-                    true => cluster.send_layout(*node),
-                    false => cluster.start(*node),
-                }
+                if cluster.is_up(*node) { cluster.send_layout(*node) } else { cluster.start(*node) }
             }
             cluster.run_until(cluster.now_ms + 5_000);
             let observed =

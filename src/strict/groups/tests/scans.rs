@@ -128,9 +128,10 @@ fn check_scan(completed_writes: u64, page: &RangeScanPage) -> Result<(), String>
         })
     };
     let (first, second) = (number(&key(0)), number(&key(1)));
-    match (first == second || first == second + 1) && first + second >= completed_writes {
-        true => Ok(()),
-        false => Err(format!("{first} and {second} after {completed_writes} steps")),
+    if (first == second || first == second + 1) && first + second >= completed_writes {
+        Ok(())
+    } else {
+        Err(format!("{first} and {second} after {completed_writes} steps"))
     }
 }
 

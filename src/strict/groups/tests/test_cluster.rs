@@ -96,16 +96,14 @@ fn apply_counter_operation(run: &OperationCall) -> OperationResult {
         text.parse().expect("value is an integer")
     };
     let sum = run.state.as_ref().map_or(0, parse_number) + parse_number(&run.operation);
-    match sum < 0 {
-        true => OperationResult::Rejected {
-            reason: "that would be below zero".into(),
-            is_invalid: false,
-        },
-        false => OperationResult::Item {
+    if sum < 0 {
+        OperationResult::Rejected { reason: "that would be below zero".into(), is_invalid: false }
+    } else {
+        OperationResult::Item {
             value: sum.to_string().into(),
             content_type: "text/plain".into(),
             state: None,
-        },
+        }
     }
 }
 

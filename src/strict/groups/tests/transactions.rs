@@ -282,9 +282,10 @@ impl Bank {
         if items.len() == ACCOUNT_COUNT as usize {
             self.snapshot_reads += 1;
             let sum: i64 = items.iter().map(balance).sum();
-            return match sum == INITIAL_BALANCE * i64::from(ACCOUNT_COUNT) {
-                true => Ok(None),
-                false => Err(format!("the accounts add up to {sum}: {items:?}")),
+            return if sum == INITIAL_BALANCE * i64::from(ACCOUNT_COUNT) {
+                Ok(None)
+            } else {
+                Err(format!("the accounts add up to {sum}: {items:?}"))
             };
         }
         let BankOperation::ReadAccounts(accounts) = &pending.operation else {

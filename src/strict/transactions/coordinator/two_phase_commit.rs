@@ -112,9 +112,10 @@ impl Coordinator {
                     response,
                     Response::Rejected(Rejection::NotReady(_) | Rejection::Overloaded)
                 );
-                let response = match is_transient && self.is_client_retry {
-                    true => self.indeterminate_response(),
-                    false => response,
+                let response = if is_transient && self.is_client_retry {
+                    self.indeterminate_response()
+                } else {
+                    response
                 };
                 self.respond(response, actions);
                 IntentStatus::Conflict

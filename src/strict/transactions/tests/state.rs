@@ -506,9 +506,10 @@ impl State {
         );
         query.key = txn.record_key();
         // Model a recent coordinator heartbeat, which leaves the transaction undecided.
-        let response = match planted_bugs::is_planted(PlantedBug::PendingIntentDropped) {
-            true => Some(Response::TransactionStatus(None)),
-            false => self.execute_request(&query, false),
+        let response = if planted_bugs::is_planted(PlantedBug::PendingIntentDropped) {
+            Some(Response::TransactionStatus(None))
+        } else {
+            self.execute_request(&query, false)
         };
         if let Some(committed) =
             response.and_then(|response| participant::commit_status(&txn, &response))

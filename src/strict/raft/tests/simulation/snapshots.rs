@@ -54,13 +54,10 @@ impl RaftSimulation {
             };
             self.write(node_index, write);
             let delay_ms = self.random_below(400);
-            match is_witness {
-                true => {
-                    self.schedule(500, node_index, Event::StartSnapshot { from, required_entry })
-                }
-                false => {
-                    self.schedule(delay_ms, node_index, Event::SnapshotDone { snapshot_count })
-                }
+            if is_witness {
+                self.schedule(500, node_index, Event::StartSnapshot { from, required_entry })
+            } else {
+                self.schedule(delay_ms, node_index, Event::SnapshotDone { snapshot_count })
             }
             self.execute_actions(node_index, actions);
         } else if !had_full_state {
