@@ -155,11 +155,11 @@ pub fn is_marker_dot(dot: Dot) -> bool {
     is_idempotency_key(dot.actor) && dot.counter == MARKER_COUNTER
 }
 
-#[cfg(test)]
-mod deletions;
 
 #[cfg(test)]
 mod tests {
+mod deletions;
+
     use std::collections::BTreeMap;
 
     use bytes::Bytes;

@@ -18,10 +18,6 @@ pub mod format;
 pub mod id;
 pub mod idempotency;
 pub mod merkle;
-#[cfg(test)]
-mod model;
-#[cfg(test)]
-mod mutation_tests;
 pub mod pending;
 pub mod planted_bugs;
 pub mod range;
@@ -31,3 +27,9 @@ pub mod samples;
 pub mod siblings;
 pub mod sorted_map;
 pub mod time;
+
+#[cfg(test)]
+mod tests {
+mod mutations;
+pub(crate) mod model;
+}

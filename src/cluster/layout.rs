@@ -32,8 +32,6 @@ use super::id::{NodeId, Partition};
 
 mod first_replicas;
 mod move_reduction;
-#[cfg(test)]
-mod oracle;
 mod rebalance;
 mod shares;
 #[cfg(test)]

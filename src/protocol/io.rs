@@ -7,8 +7,6 @@
 //! Guarantees: each response reaches the requesting component once, and internal events are
 //! dispatched in FIFO order.
 
-#[cfg(test)]
-pub(super) mod test_node;
 
 use std::collections::VecDeque;
 use std::ops::{Deref, DerefMut};
@@ -384,4 +382,9 @@ impl DerefMut for Io<'_> {
     fn deref_mut(&mut self) -> &mut NodeState {
         self.node_state
     }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+pub(crate) mod test_node;
 }

@@ -24,8 +24,6 @@ use crate::protocol::id::{ItemKey, TableId};
 use crate::protocol::siblings::Version;
 
 #[cfg(test)]
-mod mistakes;
-#[cfg(test)]
 mod tests;
 
 /// The number of test cases run for an upload. This takes about a second for the built-in modules.

@@ -7,12 +7,6 @@
 //! - If the node being read crashes, the consumer resumes on another node without replaying old
 //!   changes.
 
-#[cfg(test)]
-pub(super) mod expiry;
-#[cfg(test)]
-mod failover;
-#[cfg(test)]
-mod model;
 
 use std::collections::BTreeMap;
 
@@ -252,7 +246,11 @@ impl Simulation {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
+mod model;
+mod failover;
+pub(crate) mod expiry;
+
     use super::*;
     use crate::protocol::dot::{Actor, Epoch};
     use crate::protocol::id::NodeId;

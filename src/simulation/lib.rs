@@ -41,25 +41,17 @@ mod fault_kinds;
 pub mod faults;
 pub mod history;
 pub mod members;
-#[cfg(test)]
-mod model;
 mod module_runner;
 pub mod module_simulation;
 mod network;
 pub mod plan;
-#[cfg(test)]
-mod planted_bugs;
 mod publish;
-#[cfg(test)]
-mod repair;
 mod scans;
 pub mod seeds;
 pub mod settings;
 mod strict;
 pub mod tables;
 mod trace;
-#[cfg(test)]
-mod transcripts;
 mod violation;
 pub mod workload;
 
@@ -588,4 +580,12 @@ impl Simulation {
     pub fn trace_hash(&self) -> u64 {
         self.trace_hasher.finish()
     }
+}
+
+#[cfg(test)]
+mod tests {
+mod transcripts;
+mod repair;
+mod planted_bugs;
+pub(crate) mod model;
 }

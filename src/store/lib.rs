@@ -26,8 +26,6 @@ use kinfold_protocol::{self as protocol, format};
 pub mod memory;
 pub mod sqlite;
 mod strict;
-#[cfg(test)]
-pub(crate) mod suite;
 
 pub use crate::format::row;
 use crate::protocol::effect::{StoreError, StoreReply, StoreRequest};
@@ -129,4 +127,9 @@ pub struct StoreStats {
     pub unindexed_rows: u64,
     /// Total size of the WAL files.
     pub wal_bytes: u64,
+}
+
+#[cfg(test)]
+mod tests {
+pub(crate) mod suite;
 }

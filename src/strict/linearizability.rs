@@ -17,8 +17,6 @@ use bytes::Bytes;
 use super::request::{Condition, Version, WriteOutcome};
 
 #[cfg(test)]
-mod exhaustive;
-#[cfg(test)]
 mod tests;
 
 /// One operation as its client observed it. All times come from one clock, in any unit.

@@ -14,8 +14,6 @@ use kinfold_base::{clock, secret};
 use kinfold_protocol::{self as protocol, format};
 
 pub mod http;
-#[cfg(test)]
-mod suite;
 
 use std::sync::Arc;
 
@@ -44,4 +42,9 @@ pub trait Transport: Send + Sync + 'static {
     fn address_of(&self, _node: NodeId) -> Option<Address> {
         None
     }
+}
+
+#[cfg(test)]
+mod tests {
+pub(crate) mod suite;
 }

@@ -1,11 +1,13 @@
 //! Tests replica placement against independent implementations of the fair shares and the minimum
 //! number of moves.
 
+pub(crate) mod oracle;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 
-use super::oracle::{count_moves, min_moves};
+use crate::layout::tests::oracle::{count_moves, min_moves};
 use super::*;
 
 fn member(number: usize, weight_milli: u32, zone: usize) -> PlacementCandidate {

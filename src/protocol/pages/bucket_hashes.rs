@@ -154,7 +154,7 @@ mod tests {
     use super::*;
     use crate::effect::LeafChange;
     use crate::id::{ItemKey, Partition, TableId};
-    use crate::io::test_node::TestNode;
+    use crate::io::tests::test_node::TestNode;
     use crate::siblings::StateHash;
 
     /// Returns the response that the query emitted as an effect.

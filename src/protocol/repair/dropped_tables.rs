@@ -28,7 +28,7 @@ pub(crate) fn delete_dropped_rows(io: &mut Io<'_>, partition: Partition, leaves:
 mod tests {
     use super::*;
     use crate::id::TableId;
-    use crate::io::test_node::TestNode;
+    use crate::io::tests::test_node::TestNode;
 
     #[test]
     fn deletes_rows_of_dropped_tables_but_not_unknown_tables() {

@@ -176,7 +176,7 @@ mod tests {
     use crate::dot::{Actor, Dot, Epoch};
     use crate::effect::StoreError;
     use crate::id::NodeId;
-    use crate::io::test_node::TestNode;
+    use crate::io::tests::test_node::TestNode;
     use crate::siblings::Version;
 
     const ROW_COUNT: usize = 3 * INGEST_BATCH_ROWS;

@@ -1,5 +1,7 @@
 //! Tests that the law check rejects incorrect merge functions and accepts correct ones.
 
+mod mistakes;
+
 use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;

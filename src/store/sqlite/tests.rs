@@ -11,7 +11,7 @@ use super::files::{repair, wal};
 use super::*;
 use crate::protocol::id::NodeId;
 use crate::protocol::replica::MutationOutcome;
-use crate::suite::{blind_write, execute, key, list_hints, put, read, update, values};
+use crate::tests::suite::{blind_write, execute, key, list_hints, put, read, update, values};
 
 mod corruption;
 mod deferred_indexing;

@@ -1,5 +1,7 @@
 //! Tests the checker with linearizable and non-linearizable histories.
 
+mod exhaustive;
+
 use super::*;
 
 fn bytes(value: &str) -> Bytes {

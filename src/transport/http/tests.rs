@@ -18,7 +18,7 @@ use tokio::runtime::Runtime;
 use super::*;
 use crate::format::samples::{module, probe, write};
 use crate::format::{FIRST_VERSION, NEWEST, frame};
-use crate::suite::{TestCluster, run_on};
+use crate::tests::suite::{TestCluster, run_on};
 
 mod reconnect;
 mod secrets;

@@ -153,7 +153,7 @@ mod tests {
     use crate::changes::{ChangeLogPosition, ChangeLogStart, PartitionSet};
     use crate::id::{Partition, TableId};
     use crate::io::PendingRpc;
-    use crate::io::test_node::TestNode;
+    use crate::io::tests::test_node::TestNode;
     use crate::message::Message;
     use crate::rpc;
 

@@ -1,7 +1,7 @@
 //! Tests the bound on pending peer requests, and that responses wait for the store.
 
 use super::*;
-use crate::io::test_node::TestNode;
+use crate::io::tests::test_node::TestNode;
 use crate::message::Message;
 use crate::rpc;
 use crate::trees::UNKNOWN_REPLICATION_FACTOR;

@@ -248,7 +248,7 @@ impl TestDatabase {
     }
 }
 
-crate::suite::tiered_proptest! {
+crate::tests::suite::tiered_proptest! {
     quick: 12, full: 96,
     fn indexed_and_unindexed_rows_behave_identically(
         transactions in prop::collection::vec((steps(), any::<bool>()), 1..8),

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::protocol::replica::Mutation;
-use crate::suite::peer_delta;
+use crate::tests::suite::peer_delta;
 
 /// Rewrites a row with a future format version and a valid checksum.
 fn set_future_format_version(dir: &TempDir, key: &ItemKey) {

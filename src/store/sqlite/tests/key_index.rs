@@ -249,7 +249,7 @@ fn dangling_index_entry_is_reported_as_corrupt_and_repaired() {
     assert!(matches!(rejected, Err(StoreError::Corrupt(_))), "{rejected:?}");
     assert!(is_marked_suspect(&dir));
     let repair = crate::protocol::replica::Mutation::Repair {
-        set: crate::suite::peer_delta(9, "x"),
+        set: crate::tests::suite::peer_delta(9, "x"),
         max_actors: 20,
     };
     execute(&*store, update(0, &lost, repair, vec![])).expect("repair row");

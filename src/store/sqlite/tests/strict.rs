@@ -8,11 +8,11 @@ use crate::protocol::strict::storage::{
 };
 use crate::sqlite::files::open::OpenError;
 use crate::sqlite::strict::store_dir;
-use crate::suite::strict::{
+use crate::tests::suite::strict::{
     assert_committed, bootstrap_groups, commit, entry, execute_strict, members, put_entry,
     read_item, request_id, write_entry,
 };
-use crate::suite::strict_scans::{collect_all_garbage, drop_table_entry};
+use crate::tests::suite::strict_scans::{collect_all_garbage, drop_table_entry};
 
 /// Returns the schema version of the main store, which older releases check on open.
 fn schema_version(dir: &TempDir) -> i64 {

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
-use super::*;
+use crate::linearizability::*;
 
 /// The distance between observed versions, which leaves versions free for unobserved writes.
 const VERSION_GAP: u64 = 100;

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Layout, Partition, PlacementCandidate, fair_shares};
+use crate::layout::{Layout, Partition, PlacementCandidate, fair_shares};
 
 /// Edge cost that marks a missing edge.
 const NO_EDGE: i32 = i32::MAX;

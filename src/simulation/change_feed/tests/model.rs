@@ -26,7 +26,7 @@ use self::node::{
     CHANGE_RETENTION_MS, FeedModelNode, PARTITION, ReplicaRole, TABLE, apply_retention,
     read_changes, record_sync_point,
 };
-use crate::model::depth_covering;
+use crate::tests::model::depth_covering;
 use crate::protocol::changes::{
     CatchUpPoint, ChangeLogPosition, ChangeLogRead, ChangeLogStart, TOMBSTONE_EXTRA_RETENTION_MS,
 };

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use super::*;
+use crate::idempotency::*;
 use crate::id::TableId;
 use crate::replica::{
     ClientWrite, MintParams, Row, mint_operation_dot, plan_deduplicated_operation, plan_write,

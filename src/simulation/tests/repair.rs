@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::disk::execute_sync;
-use super::{FAST_REPAIR, NO_REPAIR, RAW_TABLE, SimSettings, Simulation};
+use crate::disk::execute_sync;
+use crate::{FAST_REPAIR, NO_REPAIR, RAW_TABLE, SimSettings, Simulation};
 use crate::protocol::context::Context;
 use crate::protocol::dot::{Actor, Dot, Epoch};
 use crate::protocol::effect::StoreRequest;

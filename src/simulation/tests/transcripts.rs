@@ -12,7 +12,7 @@ use std::fmt::Write as _;
 use bytes::Bytes;
 use goldenscript::{Command, Context as ScriptContext, Runner};
 
-use super::{RAW_TABLE, SimSettings, Simulation, UNION_TABLE};
+use crate::{RAW_TABLE, SimSettings, Simulation, UNION_TABLE};
 use crate::protocol::context::Context;
 use crate::protocol::dot::{Actor, Dot};
 use crate::protocol::id::NodeId;
@@ -287,7 +287,7 @@ impl Runner for TranscriptRunner {
 }
 
 fn run_transcript(name: &str) {
-    let path = format!("{}/transcripts/{name}", env!("CARGO_MANIFEST_DIR"));
+    let path = format!("{}/tests/transcripts/{name}", env!("CARGO_MANIFEST_DIR"));
     goldenscript::run(&mut TranscriptRunner::default(), &path)
         .unwrap_or_else(|error| panic!("{name} does not match its expected output: {error}"));
 }

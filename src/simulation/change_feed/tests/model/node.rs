@@ -4,7 +4,7 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
-use super::super::super::disk::execute_sync;
+use crate::disk::execute_sync;
 use super::NODES;
 use crate::protocol::anti_entropy::{PartitionLogPositions, RootComparison, sync_points};
 use crate::protocol::changes::{

@@ -6,8 +6,8 @@ use std::fmt::Write;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::tests::LawCheckFixture;
-use super::{Counterexample, Law, Verdict};
+use crate::laws::tests::LawCheckFixture;
+use crate::laws::{Counterexample, Law, Verdict};
 use crate::wasm::SandboxLimits;
 
 /// Every bug must be found with each of these seeds. The first is used for the generated page.

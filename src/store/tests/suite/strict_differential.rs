@@ -154,7 +154,7 @@ fn assert_stores_agree(steps: &[TestOperation]) {
     }
 }
 
-crate::suite::tiered_proptest! {
+crate::tests::suite::tiered_proptest! {
     // Few cases, because each one fsyncs dozens of commits.
     quick: 3, full: 24,
     fn stores_agree_on_raft_group_state(steps in steps()) {

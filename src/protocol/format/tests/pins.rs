@@ -10,9 +10,9 @@ use std::path::Path;
 
 use bytes::{Bytes, BytesMut};
 
-use super::frame::{self, FrameError};
-use super::token;
-use super::{FIRST_VERSION, NEWEST, record, row, samples};
+use crate::format::frame::{self, FrameError};
+use crate::format::token;
+use crate::format::{FIRST_VERSION, NEWEST, record, row, samples};
 use crate::catalog::{Catalog, Digest, TableDefinition};
 use crate::context::Context;
 use crate::dot::Epoch;
@@ -111,13 +111,13 @@ fn encode_samples(version: u32) -> Vec<(String, String)> {
     let persisted = samples::persisted_membership();
     let mut record = vec![u8::try_from(version).expect("the version fits in a byte")];
     record.extend(
-        super::encode(&persisted, version).expect("the sample is representable in this version"),
+        crate::format::encode(&persisted, version).expect("the sample is representable in this version"),
     );
     lines.push(("record".into(), hex(&record)));
     if version > FIRST_VERSION {
         let digests = persisted.catalog.entry_digests();
         lines.push(("parts".into(), format!("{digests:x?}")));
-        let keys = super::encode(&samples::access_keys(), version)
+        let keys = crate::format::encode(&samples::access_keys(), version)
             .expect("this version supports access keys");
         lines.push(("keys".into(), hex(&keys)));
         let row = expiring_row();
@@ -142,8 +142,8 @@ fn encode_samples(version: u32) -> Vec<(String, String)> {
     let file = record::write_config_tables(&tables);
     lines.push(("config-tables".into(), hex(&file)));
     for (name, definition) in &tables {
-        let value = super::encode(
-            &Some(super::definition::TableDefinitionV3::from(definition)),
+        let value = crate::format::encode(
+            &Some(crate::format::definition::TableDefinitionV3::from(definition)),
             FIRST_VERSION,
         );
         let order = Digest::of(&value.expect("the sample is representable in this version"));
@@ -229,7 +229,7 @@ fn golden_files_of_all_versions_decode() {
                     let decoded =
                         record::read_membership(&from_hex(&encoded)).expect("the sample decodes");
                     let reencoded =
-                        super::encode(&decoded, version).expect("the sample re-encodes");
+                        crate::format::encode(&decoded, version).expect("the sample re-encodes");
                     assert_eq!(hex(&reencoded), encoded[2..], "{name} of version {version}");
                     let expected = samples::persisted_membership();
                     assert!(decoded.catalog.tables().eq(expected.catalog.tables()));
@@ -240,7 +240,7 @@ fn golden_files_of_all_versions_decode() {
                 }
                 "keys" => {
                     let decoded: Catalog =
-                        super::decode(&from_hex(&encoded), version).expect("the sample decodes");
+                        crate::format::decode(&from_hex(&encoded), version).expect("the sample decodes");
                     assert_eq!(decoded, samples::access_keys());
                 }
                 "row" => {

@@ -4,7 +4,7 @@ use crate::protocol::effect::{Address, Input};
 use crate::protocol::id::NodeId;
 use crate::protocol::message::{Message, MessageId};
 
-use super::Transport;
+use crate::Transport;
 use crate::format::samples::{all_message_kinds, module, probe};
 
 /// A set of test nodes connected by the transport under test.
@@ -211,7 +211,7 @@ pub fn full_queue_reports_overloaded(cluster: &mut dyn TestCluster) {
 /// test cluster.
 macro_rules! run_on {
     ($world:expr) => {
-        $crate::suite::run_on! { $world;
+        $crate::tests::suite::run_on! { $world;
             messages_arrive_as_they_were_sent_and_in_order
             receiver_learns_sender_address_and_can_respond
             only_oversized_messages_are_undelivered
@@ -224,7 +224,7 @@ macro_rules! run_on {
     ($world:expr; $($test:ident)*) => {
         $(#[test]
         fn $test() {
-            $crate::suite::$test(&mut $world);
+            $crate::tests::suite::$test(&mut $world);
         })*
     };
 }

@@ -5,10 +5,10 @@
 //! where it takes effect, and add an entry here. An entry gives the faults, the node count, the run
 //! duration in milliseconds and the maximum number of seeds.
 
-use super::explore::{RunResult, run_seed};
-use super::faults::FaultSet;
-use super::plan::{SimulationPlan, Tempo};
-use super::{FAST_REPAIR, NO_REPAIR};
+use crate::explore::{RunResult, run_seed};
+use crate::faults::FaultSet;
+use crate::plan::{SimulationPlan, Tempo};
+use crate::{FAST_REPAIR, NO_REPAIR};
 use crate::protocol::machine::RepairSettings;
 use crate::protocol::planted_bugs::{self, PlantedBug};
 
@@ -167,10 +167,10 @@ fn detects_expiry_removing_unseen_writes() {
 #[test]
 #[ignore = "full tier"]
 fn detects_missing_short_read_protection() {
-    assert!(super::scans::tests::scan_includes_write_on_single_primary());
+    assert!(crate::scans::tests::scan_includes_write_on_single_primary());
     assert!(!planted_bugs::with_bug(
         PlantedBug::ShortRead,
-        super::scans::tests::scan_includes_write_on_single_primary
+        crate::scans::tests::scan_includes_write_on_single_primary
     ));
 }
 
@@ -237,10 +237,10 @@ fn detects_stale_write_after_process_pause() {
 #[test]
 #[ignore = "full tier"]
 fn detects_expiry_missing_from_change_feed() {
-    assert_eq!(super::change_feed::expiry::unreported_expirations(), [] as [String; 0]);
+    assert_eq!(crate::change_feed::tests::expiry::unreported_expirations(), [] as [String; 0]);
     let unreported = planted_bugs::with_bug(
         PlantedBug::LwwLosersDelayExpiry,
-        super::change_feed::expiry::unreported_expirations,
+        crate::change_feed::tests::expiry::unreported_expirations,
     );
     assert!(!unreported.is_empty());
 }

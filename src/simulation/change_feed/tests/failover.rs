@@ -1,7 +1,7 @@
 //! Tests that a change feed fails over when its primary hangs.
 
-use super::expiry::{put, start_cluster};
-use super::*;
+use crate::change_feed::tests::expiry::{put, start_cluster};
+use crate::change_feed::*;
 
 /// Time allowed for a response while the primary being read is hung.
 const FAILOVER_TIMEOUT_MS: u64 = 2_000;

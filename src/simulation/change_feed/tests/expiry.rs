@@ -6,11 +6,11 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 
-use super::super::expiry::to_expiry_us;
-use super::super::module_runner::Scenario;
-use super::super::settings::SimSettings;
-use super::super::tables::module_info;
-use super::*;
+use crate::expiry::to_expiry_us;
+use crate::module_runner::Scenario;
+use crate::settings::SimSettings;
+use crate::tables::module_info;
+use crate::change_feed::*;
 use crate::protocol::catalog::{Catalog, Digest, ModuleKind, TableDefinition};
 use crate::protocol::context::Context;
 use crate::protocol::machine::RepairSettings;
@@ -40,7 +40,7 @@ fn define_tables(catalog: &mut Catalog) {
 }
 
 /// Starts a three-node cluster with production repair settings.
-pub(super) fn start_cluster() -> Simulation {
+pub(crate) fn start_cluster() -> Simulation {
     let settings = SimSettings {
         mixed_versions: false,
         repair: RepairSettings::default(),
@@ -54,7 +54,7 @@ pub(super) fn start_cluster() -> Simulation {
 }
 
 /// Writes an item with an optional TTL, without waiting for the response.
-pub(super) fn put(
+pub(crate) fn put(
     sim: &mut Simulation,
     node: usize,
     (table, key): (&str, &str),
@@ -122,7 +122,7 @@ impl FeedReader {
 /// Writes siblings with every pair of TTLs. Returns the items for which the change feed disagrees
 /// with a GET, before expiry or a minute after.
 #[cfg(test)]
-pub(in super::super) fn unreported_expirations() -> Vec<String> {
+pub(in crate::change_feed::super) fn unreported_expirations() -> Vec<String> {
     let mut sim = start_cluster();
     let mut readers = TABLE_RECONCILERS.map(|(table, _)| FeedReader::new(&mut sim, table));
     let pairs = TTLS_MS.iter().flat_map(|one| TTLS_MS.iter().map(move |other| (*one, *other)));

@@ -10,14 +10,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use super::context::Context;
-use super::dot::{Dot, Epoch};
-use super::id::NodeId;
-use super::replica::{
+use crate::context::Context;
+use crate::dot::{Dot, Epoch};
+use crate::id::NodeId;
+use crate::replica::{
     ClientWrite, MintParams, Mutation, MutationOutcome, Row, SiblingLimits, apply, plan_merge,
     plan_write,
 };
-use super::siblings::SiblingSet;
+use crate::siblings::SiblingSet;
 
 mod retries;
 

@@ -311,7 +311,7 @@ fn for_single_file(mut request: StoreRequest) -> StoreRequest {
     request
 }
 
-crate::suite::tiered_proptest! {
+crate::tests::suite::tiered_proptest! {
     quick: 6, full: 48,
     /// Both stores return the same replies and end up with the same rows.
     fn stores_agree(steps in steps()) {

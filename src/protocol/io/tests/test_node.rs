@@ -1,6 +1,6 @@
 //! A fixture for testing one component of the node in isolation.
 
-use super::{InternalEvent, Io, NodeState};
+use crate::io::{InternalEvent, Io, NodeState};
 use crate::catalog::TableDefinition;
 use crate::cluster::ClusterView;
 use crate::effect::{Effect, StoreRequest};

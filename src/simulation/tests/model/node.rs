@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
-use super::super::disk::execute_sync;
+use crate::disk::execute_sync;
 use super::ghost::WriteMask;
 use crate::protocol::effect::{Hint, StoreReply, StoreRequest};
 use crate::protocol::id::{ItemKey, NodeId, Partition, TableId};

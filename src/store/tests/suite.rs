@@ -31,9 +31,9 @@ use self::merkle_leaves::*;
 use self::strict::*;
 use self::strict_scans::*;
 use self::strict_snapshots::*;
-use super::Store;
-use super::memory::MemoryStore;
-use super::sqlite::{SqliteStore, StoreOptions};
+use crate::Store;
+use crate::memory::MemoryStore;
+use crate::sqlite::{SqliteStore, StoreOptions};
 use crate::protocol::context::Context;
 use crate::protocol::dot::{Actor, Dot};
 use crate::protocol::effect::{Hint, LeafChange, MerkleLeaf, StoreError, StoreReply, StoreRequest};
@@ -61,17 +61,17 @@ macro_rules! tiered_proptest {
     (quick: $quick:expr, full: $full:expr, $(#[$doc:meta])* fn $name:ident $($rest:tt)*) => {
         $(#[$doc])*
         mod $name {
-            use super::*;
+            use crate::*;
 
             proptest! {
-                #![proptest_config(crate::suite::proptest_config($quick))]
+                #![proptest_config(crate::tests::suite::proptest_config($quick))]
 
                 #[test]
                 fn quick $($rest)*
             }
 
             proptest! {
-                #![proptest_config(crate::suite::proptest_config($full))]
+                #![proptest_config(crate::tests::suite::proptest_config($full))]
 
                 #[test]
                 #[ignore = "full tier"]
@@ -473,13 +473,13 @@ fn sqlite_store(files: u32) -> StoreFixture<SqliteStore> {
 macro_rules! suite {
     ($($test:ident),* $(,)?) => {
         mod in_memory {
-            $(#[test] fn $test() { super::$test(&*super::memory_store().0) })*
+            $(#[test] fn $test() { crate::$test(&*crate::memory_store().0) })*
         }
         mod in_one_file {
-            $(#[test] fn $test() { let (store, _dir) = super::sqlite_store(1); super::$test(&*store) })*
+            $(#[test] fn $test() { let (store, _dir) = crate::sqlite_store(1); crate::$test(&*store) })*
         }
         mod in_three_files {
-            $(#[test] fn $test() { let (store, _dir) = super::sqlite_store(3); super::$test(&*store) })*
+            $(#[test] fn $test() { let (store, _dir) = crate::sqlite_store(3); crate::$test(&*store) })*
         }
     };
 }

@@ -2,15 +2,15 @@
 
 use bytes::Bytes;
 
-use super::context::Context;
-use super::dot::{Dot, Epoch};
-use super::id::NodeId;
-use super::model::{CausalityModel, NO_LIMITS, Step};
-use super::replica::{
+use crate::context::Context;
+use crate::dot::{Dot, Epoch};
+use crate::id::NodeId;
+use crate::tests::model::{CausalityModel, NO_LIMITS, Step};
+use crate::replica::{
     ClientWrite, MintParams, Mutation, MutationOutcome, Row, SiblingLimits, apply,
     mint_operation_dot, plan_merge, plan_operation,
 };
-use super::siblings::SiblingSet;
+use crate::siblings::SiblingSet;
 
 #[test]
 fn new_epoch_is_used_when_counter_may_be_stale() {

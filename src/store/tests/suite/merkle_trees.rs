@@ -266,14 +266,14 @@ fn assert_trees_match_rows<S: TestStore>(store: Arc<S>, workloads: &[Vec<TestOpe
     }
 }
 
-crate::suite::tiered_proptest! {
+crate::tests::suite::tiered_proptest! {
     quick: 5, full: 40,
     fn merkle_trees_match_rows_in_memory(steps in steps()) {
         assert_trees_match_rows(memory_store().0, &[steps]);
     }
 }
 
-crate::suite::tiered_proptest! {
+crate::tests::suite::tiered_proptest! {
     quick: 5, full: 40,
     fn merkle_trees_match_rows_in_sqlite(workloads in prop::collection::vec(steps(), 1..4)) {
         let (store, _dir) = sqlite_store(2);
