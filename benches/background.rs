@@ -29,12 +29,13 @@ use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
 use clap::{Parser, ValueEnum as _};
 use comfy_table::{CellAlignment, Table, presets};
-use common::{Connection, NODE_NAMES, Servers, TABLE_CONFIG};
 use hyper::Method;
-use kinfold::protocol::machine::DEFAULT_BACKGROUND_PERCENT;
 use kinfold_client::{Answer, Ask, Client, Request};
+use kinfold_protocol::machine::DEFAULT_BACKGROUND_PERCENT;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
+
+use common::{Connection, NODE_NAMES, Servers, TABLE_CONFIG};
 use work::BackgroundWork;
 
 /// Index of the node that is killed or wiped. Clients use the other nodes.

@@ -22,12 +22,13 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use clap::Parser;
 use comfy_table::{CellAlignment, Table, presets};
-use common::{NODE_NAMES, Servers};
-use kinfold::clock::SeededRng;
+use kinfold_base::clock::SeededRng;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
+
+use common::{NODE_NAMES, Servers};
 
 /// Number of closed-loop connections: enough to saturate the nodes.
 const CLOSED_LOOP_CONNECTIONS: usize = 64;

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use criterion::Criterion;
 use criterion::measurement::Measurement;
-use kinfold::store::sqlite::Durability;
+use kinfold_store::sqlite::Durability;
 
 use scenes::Scenario;
 use scenes::cpu_time::CpuTime;

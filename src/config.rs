@@ -15,13 +15,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use kinfold_base::logging;
+use kinfold_cluster::catalog::{MAX_TABLES, TableDefinition, table_spec};
+use kinfold_protocol::effect::Address;
+use kinfold_protocol::machine::DEFAULT_BACKGROUND_PERCENT;
 use serde::{Deserialize, Serialize};
-
-use crate::logging;
-use crate::protocol::catalog::{MAX_TABLES, TableDefinition};
-use crate::protocol::effect::Address;
-use crate::protocol::machine::DEFAULT_BACKGROUND_PERCENT;
-use crate::table_spec;
 
 mod access;
 mod locate;

@@ -23,17 +23,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use kinfold_api::Api;
+use kinfold_api::access::{AccessControl, signing_secrets};
+use kinfold_base::clock::{Clock, SystemClock};
 use kinfold_net::Listener;
+use kinfold_node::Node;
+use kinfold_node::metrics::{MetricFamily, gauge};
+use kinfold_store::Store;
+use kinfold_transport::http::TransportStats;
 use tokio::sync::{oneshot, watch};
-
-use crate::api::Api;
-use crate::api::access::{AccessControl, signing_secrets};
-use crate::clock::{Clock, SystemClock};
-use crate::config::Config;
-use crate::metrics::{MetricFamily, gauge};
-use crate::node::Node;
-use crate::store::Store;
-use crate::transport::http::TransportStats;
 
 use self::admission::{AdmissionController, StartupState};
 use self::connections::ServerRuntime;
@@ -41,6 +39,7 @@ pub use self::connections::{MAX_CONNECTIONS, MAX_WRITE_STALL};
 use self::placeholder::PeerConnectionPolicy;
 use self::secrets::NodeSecrets;
 use self::start::NodeComponents;
+use crate::config::Config;
 
 /// Maximum time that in-flight requests get to finish during shutdown.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);

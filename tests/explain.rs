@@ -5,13 +5,14 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use kinfold_cluster::catalog::Digest;
+use serde_json::{Value, json};
+
 use crate::common::http::with_header;
 use crate::common::{
     Cluster, ClusterConfig, ClusterHandle, KINFOLD_BIN, Node, Request, ResponseExt, SharedCluster,
     eventually, item_url,
 };
-use kinfold::protocol::catalog::Digest;
-use serde_json::{Value, json};
 
 const TABLE_CONFIG: &str = r#"
 [sandbox]

@@ -1,9 +1,9 @@
 //! Microbenchmarks for causality tracking: merging and hashing sibling sets, and encoding context
 //! tokens.
 
-use kinfold::api::context_token;
-use kinfold::protocol::context::Context;
-use kinfold::protocol::siblings::SiblingSet;
+use kinfold_api::context_token;
+use kinfold_causality::context::Context;
+use kinfold_causality::siblings::SiblingSet;
 
 use super::{SMALL_VALUE_BYTES, Scenario, concurrent_siblings, dot, key, version};
 

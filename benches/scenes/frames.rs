@@ -1,12 +1,12 @@
 //! Microbenchmarks for encoding and decoding the peer messages of a put and a get.
 
 use bytes::{Bytes, BytesMut};
-use kinfold::format::NEWEST;
-use kinfold::format::frame::{Decoder, encode};
-use kinfold::protocol::context::Context;
-use kinfold::protocol::id::Partition;
-use kinfold::protocol::message::{Message, MessageId, ReadResponse};
-use kinfold::protocol::siblings::SiblingSet;
+use kinfold_causality::context::Context;
+use kinfold_causality::id::Partition;
+use kinfold_causality::siblings::SiblingSet;
+use kinfold_protocol::format::NEWEST;
+use kinfold_protocol::format::frame::{Decoder, encode};
+use kinfold_protocol::message::{Message, MessageId, ReadResponse};
 
 use super::{
     LARGE_VALUE_BYTES, SMALL_VALUE_BYTES, Scenario, dot, key, typical_sibling_set, version,

@@ -21,26 +21,24 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{HeaderMap, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
-use kinfold::api::Api;
-use kinfold::api::access::AccessControl;
-use kinfold::clock::{Clock, ManualClock, SeededRng, SystemClock};
-use kinfold::metrics::Metrics;
-use kinfold::node::{NoModules, Node, NodeServices};
-use kinfold::protocol::access::{
-    AccessKey, AuthMode, KeyCreator, KeyId, RateLimits, Secret, Token,
-};
-use kinfold::protocol::catalog::{
+use kinfold::server::connections;
+use kinfold_api::Api;
+use kinfold_api::access::AccessControl;
+use kinfold_base::clock::{Clock, ManualClock, SeededRng, SystemClock};
+use kinfold_causality::id::NodeId;
+use kinfold_cluster::access::{AccessKey, AuthMode, KeyCreator, KeyId, RateLimits, Secret, Token};
+use kinfold_cluster::catalog::{
     Catalog, CatalogChange, ChangeOrigin, MAX_KEYS, QuorumSize, TableDefinition,
 };
-use kinfold::protocol::effect::{Address, Input};
-use kinfold::protocol::id::NodeId;
-use kinfold::protocol::machine::Machine;
-use kinfold::protocol::membership::{GossipTiming, NodeIdentity};
-use kinfold::protocol::message::Message;
-use kinfold::server::connections;
-use kinfold::store::memory::MemoryStore;
-use kinfold::transport::Transport;
+use kinfold_cluster::membership::{GossipTiming, NodeIdentity};
 use kinfold_net::ReceiveAge;
+use kinfold_node::metrics::Metrics;
+use kinfold_node::{NoModules, Node, NodeServices};
+use kinfold_protocol::effect::{Address, Input};
+use kinfold_protocol::machine::Machine;
+use kinfold_protocol::message::Message;
+use kinfold_store::memory::MemoryStore;
+use kinfold_transport::Transport;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;

@@ -6,16 +6,16 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use kinfold::clock::SeededRng;
-use kinfold::protocol::catalog::TableDefinition;
-use kinfold::protocol::effect::{Effect, Input, RequestId};
-use kinfold::protocol::id::NodeId;
-use kinfold::protocol::machine::Machine;
-use kinfold::protocol::membership::{GossipTiming, NodeIdentity};
-use kinfold::protocol::message::{ItemRequest, Response};
-use kinfold::protocol::time::Now;
-use kinfold::store::Store;
-use kinfold::store::memory::MemoryStore;
+use kinfold_base::clock::SeededRng;
+use kinfold_causality::id::NodeId;
+use kinfold_causality::time::Now;
+use kinfold_cluster::catalog::TableDefinition;
+use kinfold_cluster::membership::{GossipTiming, NodeIdentity};
+use kinfold_protocol::effect::{Effect, Input, RequestId};
+use kinfold_protocol::machine::Machine;
+use kinfold_protocol::message::{ItemRequest, Response};
+use kinfold_store::Store;
+use kinfold_store::memory::MemoryStore;
 
 /// Name of the table that the microbenchmarks use.
 pub const TABLE: &str = "items";

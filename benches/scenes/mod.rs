@@ -21,10 +21,10 @@ use std::hint::black_box;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kinfold::protocol::context::Context;
-use kinfold::protocol::dot::{Actor, Dot, Epoch};
-use kinfold::protocol::id::{ItemKey, NodeId, TableId};
-use kinfold::protocol::siblings::{SiblingSet, Version};
+use kinfold_causality::context::Context;
+use kinfold_causality::dot::{Actor, Dot, Epoch};
+use kinfold_causality::id::{ItemKey, NodeId, TableId};
+use kinfold_causality::siblings::{SiblingSet, Version};
 
 /// Size of a typical value.
 pub const SMALL_VALUE_BYTES: usize = 900;

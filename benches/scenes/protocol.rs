@@ -6,11 +6,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kinfold::protocol::context::Context;
-use kinfold::protocol::id::{ItemKey, NodeId, Partition, RingPosition, TableId};
-use kinfold::protocol::layout::{Layout, PlacementCandidate};
-use kinfold::protocol::message::{ItemOperation, ItemRequest, Response};
-use kinfold::protocol::ring::Ring;
+use kinfold_causality::context::Context;
+use kinfold_causality::id::{ItemKey, NodeId, Partition, RingPosition, TableId};
+use kinfold_cluster::layout::{Layout, PlacementCandidate};
+use kinfold_cluster::ring::Ring;
+use kinfold_protocol::message::{ItemOperation, ItemRequest, Response};
 
 use super::memory_cluster::{MemoryCluster, TABLE};
 use super::{SMALL_VALUE_BYTES, Scenario};

@@ -6,16 +6,16 @@ use std::rc::Rc;
 use std::sync::{Arc, Condvar, Mutex};
 
 use bytes::Bytes;
-use kinfold::protocol::context::Context;
-use kinfold::protocol::dot::{Actor, Dot, Epoch};
-use kinfold::protocol::effect::{StoreReply, StoreRequest};
-use kinfold::protocol::id::{NodeId, Partition};
-use kinfold::protocol::replica::{
+use kinfold_causality::context::Context;
+use kinfold_causality::dot::{Actor, Dot, Epoch};
+use kinfold_causality::id::{NodeId, Partition};
+use kinfold_causality::siblings::SiblingSet;
+use kinfold_protocol::effect::{StoreReply, StoreRequest};
+use kinfold_protocol::replica::{
     ClientWrite, MintParams, Mutation, MutationOutcome, Row, SiblingLimits,
 };
-use kinfold::protocol::siblings::SiblingSet;
-use kinfold::store::sqlite::{Durability, SqliteStore, StoreOptions};
-use kinfold::store::{Store, row};
+use kinfold_store::sqlite::{Durability, SqliteStore, StoreOptions};
+use kinfold_store::{Store, row};
 
 use super::{
     LARGE_VALUE_BYTES, SMALL_VALUE_BYTES, Scenario, concurrent_siblings, dot, key,

@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use hyper::Method;
-use kinfold::protocol::id::RingPosition;
+use kinfold_causality::id::RingPosition;
 use kinfold_client::Client;
 use serde_json::Value;
 use tokio::task::JoinSet;

@@ -22,20 +22,20 @@ use std::time::Duration;
 use hyper::header::{AUTHORIZATION, HeaderValue, WWW_AUTHENTICATE};
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, StatusCode};
+use kinfold_base::clock::Clock;
+use kinfold_base::secret::SharedSecrets;
+use kinfold_base::signing;
+use kinfold_cluster::access::{AccessKey, Action, AuthMode, KeyId, RateLimits, Scope, Token};
+use kinfold_cluster::catalog::Catalog;
+use kinfold_node::Node;
+use kinfold_node::metrics::Metrics;
 
 use self::audit::AuditLog;
 use self::cors::BrowserPolicy;
 use self::rejection_log::{ClientId, RejectionLog};
-use super::headers::{self, HeaderFlags};
-use super::path;
-use super::problem::{ErrorCode, Problem, ProblemCode};
-use crate::clock::Clock;
-use crate::metrics::Metrics;
-use crate::node::Node;
-use crate::protocol::access::{AccessKey, Action, AuthMode, KeyId, RateLimits, Scope, Token};
-use crate::protocol::catalog::Catalog;
-use crate::secret::SharedSecrets;
-use crate::signing;
+use crate::headers::{self, HeaderFlags};
+use crate::path;
+use crate::problem::{ErrorCode, Problem, ProblemCode};
 
 pub use self::permissions::RequiredPermission;
 
@@ -576,6 +576,6 @@ fn required_grant(action: Action, scope: Scope<'_>) -> String {
     match scope {
         Scope::Cluster => format!("{action}:*"),
         Scope::Table(table) => format!("{action}:{table}"),
-        Scope::Items(table, key) => format!("{action}:{table}/{}", super::path::segment(key)),
+        Scope::Items(table, key) => format!("{action}:{table}/{}", crate::path::segment(key)),
     }
 }

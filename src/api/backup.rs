@@ -17,34 +17,34 @@ use std::sync::Arc;
 use bytes::Bytes;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{Method, Response};
-
-use super::access::RequiredPermission;
-use super::access::rate_limits::{RateLimitScope, usage};
-use super::cursor::CursorScope;
-use super::dispatch::track_response_bytes;
-use super::endpoint::{Endpoint, EndpointCategory, Handler, buffered};
-use super::limiter::RequestPermit;
-use super::lookup_errors::no_such_table;
-use super::problem::{ErrorCode, Problem};
-use super::query::{DEFAULT_TIMEOUT_MS, Query, QuorumOptions};
-use super::scans::parse_segment;
-use super::{ApiRequest, ApiResult, Body, headers, path, strict};
-use crate::node::Node;
-use crate::protocol::access::limits::Usage;
-use crate::protocol::access::{Action, Scope as AccessScope};
-use crate::protocol::catalog::Table;
-use crate::protocol::effect::{
+use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_causality::merkle::MerkleHash;
+use kinfold_causality::restore::restored;
+use kinfold_cluster::access::limits::Usage;
+use kinfold_cluster::access::{Action, Scope as AccessScope};
+use kinfold_cluster::catalog::Table;
+use kinfold_node::Node;
+use kinfold_protocol::effect::{
     BucketHashRequest, BucketHashes, ScanPage, ScanPageRequest, ScanPosition,
 };
-use crate::protocol::format::backup_stream::{
+use kinfold_protocol::format::backup_stream::{
     self, BackupRecord, MEDIA_TYPE, PartitionHashes, strip_table_id,
 };
-use crate::protocol::format::frame::MAX_FRAME_BYTES;
-use crate::protocol::id::{ItemKey, Partition};
-use crate::protocol::merkle::MerkleHash;
-use crate::protocol::message::{ItemOperation, ItemRequest, Response as NodeResponse};
-use crate::protocol::restore::restored;
-use crate::protocol::scan::{BucketFilter, KeyRange};
+use kinfold_protocol::format::frame::MAX_FRAME_BYTES;
+use kinfold_protocol::message::{ItemOperation, ItemRequest, Response as NodeResponse};
+use kinfold_protocol::scan::{BucketFilter, KeyRange};
+
+use crate::access::RequiredPermission;
+use crate::access::rate_limits::{RateLimitScope, usage};
+use crate::cursor::CursorScope;
+use crate::dispatch::track_response_bytes;
+use crate::endpoint::{Endpoint, EndpointCategory, Handler, buffered};
+use crate::limiter::RequestPermit;
+use crate::lookup_errors::no_such_table;
+use crate::problem::{ErrorCode, Problem};
+use crate::query::{DEFAULT_TIMEOUT_MS, Query, QuorumOptions};
+use crate::scans::parse_segment;
+use crate::{ApiRequest, ApiResult, Body, headers, path, strict};
 
 /// Maximum number of items in a page of state hashes or in a request body.
 const MAX_ITEMS: u32 = 10_000;

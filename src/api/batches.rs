@@ -13,31 +13,29 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{Method, Response};
+use kinfold_base::clock::Stopwatch;
+use kinfold_causality::id::TableId;
+use kinfold_cluster::access::limits::Usage;
+use kinfold_node::Node;
+use kinfold_protocol::message::{ItemOperation, ItemRequest, Response as NodeResponse};
+use kinfold_protocol::strict_tables::StrictItemRequest;
+use kinfold_strict::request::{RequestKind as StrictRequestKind, Response as StrictResponse};
 use serde_json::json;
 
 use self::request::{BatchBody, BatchMode, EntryKind, NodeRequest, ValidatedEntry};
 use self::response::{EntryResponse, EntryResult};
-use super::access::rate_limits::{self, RateLimitScope, usage};
-use super::access::{Caller, RequiredPermission};
-use super::dispatch::track_response_bytes;
-use super::endpoint::{Endpoint, EndpointCategory, Handler, buffered};
-use super::headers::{self, JSON};
-use super::large_items::MemoryReservation;
-use super::limiter::RequestPermit;
-use super::problem::{ErrorCode, Problem};
-use super::query::{DEFAULT_TIMEOUT_MS, Query};
-use super::strict::attempt::RetryInfo;
-use super::strict::without_view as strict_without_view;
-use super::{ApiRequest, Body, items, json_body};
-use crate::clock::Stopwatch;
-use crate::node::Node;
-use crate::protocol::access::limits::Usage;
-use crate::protocol::id::TableId;
-use crate::protocol::message::{ItemOperation, ItemRequest, Response as NodeResponse};
-use crate::protocol::strict::request::{
-    RequestKind as StrictRequestKind, Response as StrictResponse,
-};
-use crate::protocol::strict_tables::StrictItemRequest;
+use crate::access::rate_limits::{self, RateLimitScope, usage};
+use crate::access::{Caller, RequiredPermission};
+use crate::dispatch::track_response_bytes;
+use crate::endpoint::{Endpoint, EndpointCategory, Handler, buffered};
+use crate::headers::{self, JSON};
+use crate::large_items::MemoryReservation;
+use crate::limiter::RequestPermit;
+use crate::problem::{ErrorCode, Problem};
+use crate::query::{DEFAULT_TIMEOUT_MS, Query};
+use crate::strict::attempt::RetryInfo;
+use crate::strict::without_view as strict_without_view;
+use crate::{ApiRequest, Body, items, json_body};
 
 /// Maximum number of requests in a batch, equal to the maximum page size.
 pub const MAX_BATCH_REQUESTS: usize = 1_000;
@@ -225,7 +223,7 @@ async fn handle(
     node: &Node,
     request: &mut ApiRequest<'_>,
     permit: &mut RequestPermit<'_>,
-) -> super::ApiResult {
+) -> crate::ApiResult {
     let query = Query::parse(request.parts.uri.query(), &["timeout_ms"])?;
     let timeout_ms = query.timeout_ms(DEFAULT_TIMEOUT_MS)?;
     node.require_scan_support("lists and batches")?;

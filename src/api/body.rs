@@ -14,8 +14,8 @@ use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt;
 use hyper::body::{Body as _, Incoming};
 
-use super::headers::HeaderFlags;
-use super::problem::{ErrorCode, Problem};
+use crate::headers::HeaderFlags;
+use crate::problem::{ErrorCode, Problem};
 
 /// Timeout for reading a request body. One megabyte in 30 s is 280 kbit/s; slower clients would
 /// hold memory for too long.

@@ -13,31 +13,31 @@ use std::sync::Arc;
 
 use hyper::Response;
 use hyper::http::request::Parts;
-use tokio::sync::mpsc;
-
-use super::access::rate_limits::{RateLimitScope, usage};
-use super::access::{Caller, RequiredPermission};
-use super::cursor::{self, CursorScope};
-use super::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS};
-use super::item_json::ItemJson;
-use super::limiter::ConcurrencyLimiter;
-use super::lookup_errors::or_not_ready;
-use super::pagination::PageStream;
-use super::problem::{ErrorCode, Problem};
-use super::query::{Query, parse_u64};
-use super::response_body::ResponseBody;
-use super::{items, pagination, path};
-use crate::format;
-use crate::node::{HistoryEvent, Node};
-use crate::protocol::access::Action;
-use crate::protocol::catalog::Table;
-use crate::protocol::changes::{
+use kinfold_causality::expiry::parse_duration_ms;
+use kinfold_cluster::access::Action;
+use kinfold_cluster::catalog::Table;
+use kinfold_node::{HistoryEvent, Node};
+use kinfold_protocol::changes::{
     ChangeFeedCursor, ChangeFeedPage, ChangeFeedRequest, ChangeFeedStart, MAX_PAGE_ITEMS,
 };
-use crate::protocol::expiry::parse_duration_ms;
-use crate::protocol::message::Rejection;
-use crate::protocol::strict::derived::history::HistoryDefinition;
-use crate::protocol::strict_tables::derivations;
+use kinfold_protocol::format;
+use kinfold_protocol::message::Rejection;
+use kinfold_protocol::strict_tables::derivations;
+use kinfold_strict::derived::history::HistoryDefinition;
+use tokio::sync::mpsc;
+
+use crate::access::rate_limits::{RateLimitScope, usage};
+use crate::access::{Caller, RequiredPermission};
+use crate::cursor::{self, CursorScope};
+use crate::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS};
+use crate::item_json::ItemJson;
+use crate::limiter::ConcurrencyLimiter;
+use crate::lookup_errors::or_not_ready;
+use crate::pagination::{self, PageStream};
+use crate::problem::{ErrorCode, Problem};
+use crate::query::{Query, parse_u64};
+use crate::response_body::ResponseBody;
+use crate::{items, path};
 
 /// The default number of items per response.
 const DEFAULT_LIMIT: u32 = 100;

@@ -10,17 +10,17 @@ use std::future::ready;
 use std::sync::Arc;
 
 use hyper::{Method, StatusCode};
+use kinfold_cluster::access::Action;
+use kinfold_cluster::membership::RemoveError;
+use kinfold_node::{AdminError, MemberView, Node, TransferView};
+use kinfold_protocol::message::Rejection;
 use serde_json::{Value, json};
 
-use super::access::{RequiredPermission, audit};
-use super::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS, buffered};
-use super::problem::Problem;
-use super::query::Query;
-use super::{ApiRequest, ApiResult, path};
-use crate::node::{AdminError, MemberView, Node, TransferView};
-use crate::protocol::access::Action;
-use crate::protocol::membership::RemoveError;
-use crate::protocol::message::Rejection;
+use crate::access::{RequiredPermission, audit};
+use crate::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS, buffered};
+use crate::problem::Problem;
+use crate::query::Query;
+use crate::{ApiRequest, ApiResult, path};
 
 /// Maximum number of tables named in a warning. The rest are only counted.
 const MAX_TABLES_IN_WARNING: usize = 8;
@@ -159,7 +159,7 @@ async fn get_cluster_status(node: &Node, request: &ApiRequest<'_>) -> ApiResult 
     if let Some(strict) = strict {
         document["strict"] = strict::status_to_json(&strict);
     }
-    Ok(super::json(StatusCode::OK, &document))
+    Ok(crate::json(StatusCode::OK, &document))
 }
 
 fn transfer_to_json(transfer: &TransferView) -> Value {
@@ -244,7 +244,7 @@ async fn leave(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
     if !warnings.is_empty() {
         document["warnings"] = json!(warnings);
     }
-    Ok(super::json(StatusCode::ACCEPTED, &document))
+    Ok(crate::json(StatusCode::ACCEPTED, &document))
 }
 
 impl Endpoint {
@@ -296,7 +296,7 @@ fn drain(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
     let change = format!("members: {} is {status}", node.name());
     audit::record_change(request, node.name(), &change);
     let document = json!({"node": node.name(), "status": status});
-    Ok(super::json(StatusCode::OK, &document))
+    Ok(crate::json(StatusCode::OK, &document))
 }
 
 /// Returns warnings for tables whose N or W exceeds the number of remaining nodes.
@@ -391,7 +391,7 @@ async fn remove_member(node: &Node, member: &str, request: &ApiRequest<'_>) -> A
     let name = node.remove_member(&member).await?;
     audit::record_change(request, node.name(), &format!("members: {name} is removed"));
     let document = json!({"node": name, "status": "removed"});
-    Ok(super::json(StatusCode::ACCEPTED, &document))
+    Ok(crate::json(StatusCode::ACCEPTED, &document))
 }
 
 impl Endpoint {
@@ -464,7 +464,7 @@ fn get_ring(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
     let node_to_json =
         |(name, address): &(Arc<str>, Arc<str>)| json!({"node": **name, "address": **address});
     let nodes: Vec<Value> = view.nodes.iter().map(node_to_json).collect();
-    Ok(super::json(
+    Ok(crate::json(
         StatusCode::OK,
         &json!({
             "node": *view.node,
@@ -556,7 +556,7 @@ fn get_placement(
             })
         })
         .collect();
-    Ok(super::json(
+    Ok(crate::json(
         StatusCode::OK,
         &json!({
             "table": table,

@@ -16,12 +16,12 @@ use hyper::header::{
 use hyper::{HeaderMap, Response, StatusCode};
 use sha2::{Digest as _, Sha256};
 
-use super::access::RequiredPermission;
-use super::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS, buffered};
-use super::headers::{NO_SNIFFING, etag};
-use super::problem::{ErrorCode, Problem};
-use super::query::Query;
-use super::{ApiRequest, ApiResult, Body};
+use crate::access::RequiredPermission;
+use crate::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS, buffered};
+use crate::headers::{NO_SNIFFING, etag};
+use crate::problem::{ErrorCode, Problem};
+use crate::query::Query;
+use crate::{ApiRequest, ApiResult, Body};
 
 /// The Content Security Policy: allows only the console's own files and requests to this node.
 const CONSOLE_CSP: HeaderValue = HeaderValue::from_static(

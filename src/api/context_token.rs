@@ -4,14 +4,14 @@
 
 use hyper::HeaderMap;
 use hyper::header::HeaderValue;
+use kinfold_causality::context::Context;
+use kinfold_causality::id::ItemKey;
+use kinfold_protocol::format::token::{with_read_token, with_write_token};
 
-use super::headers::{self, HeaderFlags};
-use super::problem::{ErrorCode, Problem};
-use crate::format::token::{with_read_token, with_write_token};
-use crate::protocol::context::Context;
-use crate::protocol::id::ItemKey;
+use crate::headers::{self, HeaderFlags};
+use crate::problem::{ErrorCode, Problem};
 
-pub use crate::format::token::{
+pub use kinfold_protocol::format::token::{
     MAX_TOKEN_CHARS, MAX_TOKEN_CLOUD_DOTS, decode, encode_for_read, encode_for_write,
 };
 

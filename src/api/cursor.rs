@@ -6,11 +6,11 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use kinfold_causality::id::{ItemKey, Partition, TableId};
+use kinfold_protocol::effect::ScanPosition;
 use sha2::{Digest as _, Sha256};
 
-use super::problem::{ErrorCode, Problem};
-use crate::protocol::effect::ScanPosition;
-use crate::protocol::id::{ItemKey, Partition, TableId};
+use crate::problem::{ErrorCode, Problem};
 
 /// The first byte of a cursor, which lets later releases change the format.
 const CURSOR_FORMAT_VERSION: u8 = 1;

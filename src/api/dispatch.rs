@@ -7,6 +7,7 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::{Body as _, Incoming};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response};
+use kinfold_node::metrics::EndpointKind;
 
 use crate::access::{Caller, RequiredPermission};
 use crate::body::RequestBody;
@@ -14,7 +15,6 @@ use crate::endpoint::{Endpoint, EndpointCategory, Handler};
 use crate::headers::HeaderFlags;
 use crate::large_items::MemoryReservation;
 use crate::limiter::{ConcurrencyLimiter, RequestPermit};
-use crate::metrics::EndpointKind;
 use crate::path::PathSegments;
 use crate::problem::{ErrorCode, Problem};
 use crate::response_body::ResponseBody;

@@ -17,30 +17,30 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use hyper::header::{CONTENT_TYPE, HeaderValue, VARY};
 use hyper::{Response, StatusCode};
-use serde_json::{Map, Value, json};
-use tokio::sync::mpsc;
-
-use super::headers::JSON;
-use super::lookup_errors::no_such_table;
-use super::pagination::NDJSON;
-use super::problem::{ErrorCode, Problem};
-use super::query::Query;
-use super::reconcilers::{MAX_MODULE_BYTES, kind_label, law_check_to_json};
-use super::response_body::{MAX_BUFFERED_LINES, ResponseBody};
-use super::{ApiRequest, accept, explain, headers, json_body, path};
-use crate::node::dry_run::comparison::{
+use kinfold_causality::id::{ItemKey, NodeId};
+use kinfold_cluster::catalog::{Catalog, Digest, ModuleInfo, Table};
+use kinfold_node::dry_run::comparison::{
     ComparisonOutcome, DEFAULT_EXAMPLE_COUNT, DryRunExample, DryRunResults, MAX_REQUESTED_EXAMPLES,
     ModuleCostSamples, Percentiles, ReadResultPreview, SiblingPreview, ValuePreview,
 };
-use crate::node::dry_run::{
+use kinfold_node::dry_run::{
     CandidateModule, DEFAULT_ITEM_LIMIT, DryRunHandle, DryRunPlan, DryRunProgress, DryRunReport,
     MAX_DURATION, MAX_ITEM_LIMIT, StopReason,
 };
-use crate::node::{AdminError, Node};
-use crate::protocol::catalog::{Catalog, Digest, ModuleInfo, Table};
-use crate::protocol::id::{ItemKey, NodeId};
-use crate::protocol::message::Rejection;
-use crate::reconcile::wasm::exceeded_limit;
+use kinfold_node::{AdminError, Node};
+use kinfold_protocol::message::Rejection;
+use kinfold_reconcile::wasm::exceeded_limit;
+use serde_json::{Map, Value, json};
+use tokio::sync::mpsc;
+
+use crate::headers::{self, JSON};
+use crate::lookup_errors::no_such_table;
+use crate::pagination::NDJSON;
+use crate::problem::{ErrorCode, Problem};
+use crate::query::Query;
+use crate::reconcilers::{MAX_MODULE_BYTES, kind_label, law_check_to_json};
+use crate::response_body::{MAX_BUFFERED_LINES, ResponseBody};
+use crate::{ApiRequest, accept, explain, json_body, path};
 
 /// Maximum size of a JSON request body.
 const MAX_JSON_BYTES: u64 = 4 << 10;
@@ -76,7 +76,7 @@ async fn handle(
         response
     } else {
         let report = flatten_result(run_handle.report.await)?;
-        super::json(StatusCode::OK, &report_to_json(node, &report)).map(ResponseBody::from)
+        crate::json(StatusCode::OK, &report_to_json(node, &report)).map(ResponseBody::from)
     };
     response.headers_mut().insert(VARY, HeaderValue::from_static("Accept"));
     Ok(response)
@@ -306,7 +306,7 @@ fn sibling_to_json(names: &explain::NodeNames, sibling: &SiblingPreview) -> Valu
     document.insert("deleted".into(), json!(sibling.value.is_none()));
     document.insert("dot".into(), json!(sibling.dot.to_string()));
     document.insert("node".into(), json!(names.name_of(sibling.dot.actor.node)));
-    let written_at = super::siblings::rfc3339(sibling.written_at_us);
+    let written_at = crate::siblings::rfc3339(sibling.written_at_us);
     document.insert("written_at".into(), json!(written_at));
     Value::Object(document)
 }

@@ -6,16 +6,16 @@ use std::sync::Arc;
 
 use hyper::Response;
 
-use super::access::RequiredPermission;
-use super::dispatch::track_response_bytes;
-use super::endpoint::{Endpoint, EndpointCategory, Handler, HandlerFuture, buffered};
-use super::large_items::MemoryReservation;
-use super::limiter::ConcurrencyLimiter;
-use super::problem::{ErrorCode, Problem};
-use super::{Api, ApiRequest, Body};
+use crate::access::RequiredPermission;
+use crate::dispatch::track_response_bytes;
+use crate::endpoint::{Endpoint, EndpointCategory, Handler, HandlerFuture, buffered};
+use crate::large_items::MemoryReservation;
+use crate::limiter::ConcurrencyLimiter;
+use crate::problem::{ErrorCode, Problem};
+use crate::{Api, ApiRequest, Body};
 
 /// Handles DynamoDB API requests, including error responses. A
-/// [`SettingType`](crate::metrics::EndpointKind) in the response's extensions sets the metrics
+/// [`SettingType`](kinfold_node::metrics::EndpointKind) in the response's extensions sets the metrics
 /// label.
 pub type DynamoDbHandler = Arc<
     dyn for<'a> Fn(&'a ConcurrencyLimiter, &'a mut ApiRequest<'_>) -> DynamoDbFuture<'a>

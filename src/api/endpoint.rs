@@ -7,18 +7,18 @@ use std::ops::Range;
 use std::pin::Pin;
 
 use hyper::{Method, Response};
+use kinfold_node::metrics::EndpointKind;
 
-use super::access::RequiredPermission;
-use super::path::{self, PathSegments};
-use super::problem::Problem;
-use super::response_body::ResponseBody;
-use super::{Api, ApiRequest, ApiResult};
-use crate::metrics::EndpointKind;
+use crate::access::RequiredPermission;
+use crate::path::{self, PathSegments};
+use crate::problem::Problem;
+use crate::response_body::ResponseBody;
+use crate::{Api, ApiRequest, ApiResult};
 
 /// A set of URL paths served by one handler.
 pub struct Endpoint {
     /// Each path template with its OpenAPI definition, in the shorthand described in
-    /// [`openapi`](super::openapi). The definition is empty for undocumented paths.
+    /// [`openapi`](crate::openapi). The definition is empty for undocumented paths.
     pub paths: &'static [(&'static str, &'static str)],
     /// The supported methods, formatted for the `Allow` header.
     pub methods: &'static str,

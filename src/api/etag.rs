@@ -5,13 +5,12 @@
 
 use hyper::HeaderMap;
 use hyper::header::{HeaderValue, IF_NONE_MATCH};
+use kinfold_causality::id::ItemKey;
+use kinfold_causality::siblings::SiblingSet;
+use kinfold_cluster::catalog::{Digest, Table};
+use kinfold_protocol::message::ValueResponse;
+use kinfold_strict::request::Version;
 use sha2::{Digest as _, Sha256};
-
-use crate::protocol::catalog::{Digest, Table};
-use crate::protocol::id::ItemKey;
-use crate::protocol::message::ValueResponse;
-use crate::protocol::siblings::SiblingSet;
-use crate::protocol::strict::request::Version;
 
 const HEX_DIGITS: &[u8; 16] = b"0123456789abcdef";
 

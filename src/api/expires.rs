@@ -8,15 +8,15 @@ use std::borrow::Cow;
 use std::time::UNIX_EPOCH;
 
 use hyper::HeaderMap;
+use kinfold_causality::expiry::{self, MAX_TTL_MS, NEVER_EXPIRES_US};
+use kinfold_node::Node;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use super::headers;
-use super::path::truncate;
-use super::problem::Problem;
-use super::query::Query;
-use crate::node::Node;
-use crate::protocol::expiry::{self, MAX_TTL_MS, NEVER_EXPIRES_US};
+use crate::headers;
+use crate::path::truncate;
+use crate::problem::Problem;
+use crate::query::Query;
 
 /// The query parameter that sets a written item's expiry.
 pub const EXPIRES_PARAM: &str = "expires";

@@ -10,23 +10,23 @@ use std::sync::Arc;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hyper::{Response, StatusCode};
+use kinfold_causality::dot::Dot;
+use kinfold_causality::id::{ItemKey, NodeId};
+use kinfold_causality::siblings::Version;
+use kinfold_cluster::catalog::Table;
+use kinfold_node::Node;
+use kinfold_protocol::message::{
+    Explanation, MergeOutcome, ReplicaObservation, ReplicaReport, Response as NodeResponse,
+};
+use kinfold_reconcile::wasm::exceeded_limit;
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
-use super::problem::Problem;
-use super::siblings::rfc3339;
-use super::{Body, context_token};
-use crate::node::Node;
-use crate::protocol::catalog::Table;
-use crate::protocol::dot::Dot;
-use crate::protocol::id::{ItemKey, NodeId};
-use crate::protocol::message::{
-    Explanation, MergeOutcome, ReplicaObservation, ReplicaReport, Response as NodeResponse,
-};
-use crate::protocol::siblings::Version;
-use crate::reconcile::wasm::exceeded_limit;
+use crate::problem::Problem;
+use crate::siblings::rfc3339;
+use crate::{Body, context_token};
 
 /// Maps node ids, which are hashes of names, back to node names.
 pub struct NodeNames(BTreeMap<NodeId, Arc<str>>);
@@ -84,7 +84,7 @@ fn plain_get_status(response: &NodeResponse) -> (u16, Option<String>, Option<Str
     match response {
         NodeResponse::Value(_) | NodeResponse::Written { .. } => (200, None, None),
         NodeResponse::Siblings { .. } => (300, None, None),
-        NodeResponse::Absent { .. } => from_problem(super::items::not_found()),
+        NodeResponse::Absent { .. } => from_problem(crate::items::not_found()),
         NodeResponse::Rejected(rejection) => from_problem(rejection.clone().into()),
         NodeResponse::Explained(explanation) => plain_get_status(&explanation.response),
     }
@@ -282,7 +282,7 @@ pub fn explanation_response(
         "fuel": explanation.merge.map(|fold| fold.cost.fuel),
         "time_us": explanation.merge.map(|fold| fold.cost.time_us),
     });
-    super::json(StatusCode::OK, &ExplanationBody { value, document })
+    crate::json(StatusCode::OK, &ExplanationBody { value, document })
 }
 
 /// The body of an explain response, which embeds the value's original JSON text.

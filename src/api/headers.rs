@@ -7,7 +7,7 @@ use hyper::header::{
     IF_UNMODIFIED_SINCE, ORIGIN,
 };
 
-use super::problem::{ErrorCode, Problem};
+use crate::problem::{ErrorCode, Problem};
 
 pub use kinfold_client::headers::{
     ATTEMPT, CONTEXT, EXPIRES, IDEMPOTENCY_KEY, RECONCILE_ERROR, RECONCILER, REQUEST_ID, SENT,

@@ -6,15 +6,15 @@ use bytes::Bytes;
 use http_body_util::Full;
 use hyper::Response;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
+use kinfold_cluster::access::{Action, Scope};
+use kinfold_node::Node;
+use kinfold_node::metrics::legacy_format;
 
-use super::access::RequiredPermission;
-use super::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS, buffered};
-use super::problem::{ErrorCode, Problem};
-use super::query::Query;
-use super::{ApiRequest, ApiResult, Body, accept};
-use crate::metrics::legacy_format;
-use crate::node::Node;
-use crate::protocol::access::{Action, Scope};
+use crate::access::RequiredPermission;
+use crate::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS, buffered};
+use crate::problem::{ErrorCode, Problem};
+use crate::query::Query;
+use crate::{ApiRequest, ApiResult, Body, accept};
 
 fn reject_query_params(request: &ApiRequest<'_>) -> Result<(), Problem> {
     Query::parse(request.parts.uri.query(), &[]).map(drop)

@@ -6,18 +6,18 @@
 //! `changes?every=true`.
 
 use hyper::Response;
+use kinfold_cluster::access::Action;
+use kinfold_protocol::strict_tables::derivations;
+use kinfold_strict::derived::KeyPrefix;
+use kinfold_strict::request::Version;
 use serde::{Deserialize, Serialize};
 
-use super::access::RequiredPermission;
-use super::dispatch::track_response_bytes;
-use super::endpoint::{Endpoint, EndpointCategory, Handler, buffered};
-use super::large_items::MemoryReservation;
-use super::problem::{ErrorCode, Problem};
-use super::{Api, ApiRequest, ApiResult, Body, items};
-use crate::protocol::access::Action;
-use crate::protocol::strict::derived::KeyPrefix;
-use crate::protocol::strict::request::Version;
-use crate::protocol::strict_tables::derivations;
+use crate::access::RequiredPermission;
+use crate::dispatch::track_response_bytes;
+use crate::endpoint::{Endpoint, EndpointCategory, Handler, buffered};
+use crate::large_items::MemoryReservation;
+use crate::problem::{ErrorCode, Problem};
+use crate::{Api, ApiRequest, ApiResult, Body, items};
 
 /// Maximum request body size, enough for one position per partition of the largest ring.
 const MAX_BODY_BYTES: u64 = 2 << 20;

@@ -5,11 +5,11 @@
 //! content type, body and `expires`.
 
 use hyper::HeaderMap;
+use kinfold_causality::id::ItemKey;
+use kinfold_causality::idempotency::IdempotencyRecord;
 
-use super::headers::{self, HeaderFlags};
-use super::problem::Problem;
-use crate::protocol::id::ItemKey;
-use crate::protocol::idempotency::IdempotencyRecord;
+use crate::headers::{self, HeaderFlags};
+use crate::problem::Problem;
 
 /// Maximum length of an idempotency key, several times that of a UUID.
 pub const MAX_IDEMPOTENCY_KEY_BYTES: usize = 255;
@@ -77,9 +77,9 @@ fn build_record(
 #[cfg(test)]
 mod tests {
     use hyper::header::HeaderValue;
+    use kinfold_causality::id::TableId;
 
     use super::*;
-    use crate::protocol::id::TableId;
 
     fn parse_record(
         values: &[&'static str],

@@ -1,28 +1,28 @@
 //! `GET /v1/tables/{table}/indexes/{index}/{value}`: secondary index queries.
 //!
-//! This module parses the query. Pagination and streaming are shared with [scans](super::lists).
+//! This module parses the query. Pagination and streaming are shared with [scans](crate::lists).
 
 use std::sync::Arc;
 
 use hyper::Response;
 use hyper::header::{HeaderValue, RETRY_AFTER};
+use kinfold_cluster::access::Action;
+use kinfold_cluster::catalog::Table;
+use kinfold_node::Node;
+use kinfold_protocol::strict_tables::derivations;
+use kinfold_strict::derived::field::{FieldError, IndexedValue, MAX_FIELD_BYTES};
+use kinfold_strict::derived::index::{IndexLookup, SecondaryIndex};
 use serde_json::json;
 
-use super::access::RequiredPermission;
-use super::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS};
-use super::limiter::ConcurrencyLimiter;
-use super::lookup_errors::or_not_ready;
-use super::problem::{ErrorCode, Problem};
-use super::query::Query;
-use super::response_body::ResponseBody;
-use super::scans::{Scan, ScanRange};
-use super::{ApiRequest, items, path, scans};
-use crate::node::Node;
-use crate::protocol::access::Action;
-use crate::protocol::catalog::Table;
-use crate::protocol::strict::derived::field::{FieldError, IndexedValue, MAX_FIELD_BYTES};
-use crate::protocol::strict::derived::index::{IndexLookup, SecondaryIndex};
-use crate::protocol::strict_tables::derivations;
+use crate::access::RequiredPermission;
+use crate::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS};
+use crate::limiter::ConcurrencyLimiter;
+use crate::lookup_errors::or_not_ready;
+use crate::problem::{ErrorCode, Problem};
+use crate::query::Query;
+use crate::response_body::ResponseBody;
+use crate::scans::{self, Scan, ScanRange};
+use crate::{ApiRequest, items, path};
 
 /// The query parameters that select index entries.
 const LOOKUP_PARAMS: [&str; 5] = ["partition_key", "prefix", "start", "end", "reverse"];

@@ -5,26 +5,25 @@
 
 use std::borrow::Cow;
 
-use base64::Engine;
-use base64::alphabet;
 use base64::engine::DecodePaddingMode;
 use base64::engine::general_purpose::{GeneralPurpose, GeneralPurposeConfig, STANDARD};
+use base64::{Engine, alphabet};
 use bytes::Bytes;
+use kinfold_causality::id::ItemKey;
+use kinfold_causality::siblings::SiblingSet;
 use kinfold_client::headers::is_json;
+use kinfold_cluster::catalog::Table;
+use kinfold_protocol::effect::PageItem;
+use kinfold_protocol::message::{Response, ValueResponse};
+use kinfold_protocol::strict_tables::conversions;
+use kinfold_strict::request::{Item as StrictItem, Version};
 use serde::{Serialize, Serializer};
 use serde_json::value::RawValue;
 
-use super::context_token;
-use super::etag::EntityTag;
-use super::headers::{JSON, MAX_CONTENT_TYPE_BYTES, OCTET_STREAM, content_type_text};
-use super::siblings::{Base64, format_expiry, rfc3339};
-use crate::protocol::catalog::Table;
-use crate::protocol::effect::PageItem;
-use crate::protocol::id::ItemKey;
-use crate::protocol::message::{Response, ValueResponse};
-use crate::protocol::siblings::SiblingSet;
-use crate::protocol::strict::request::{Item as StrictItem, Version};
-use crate::protocol::strict_tables::conversions;
+use crate::context_token;
+use crate::etag::EntityTag;
+use crate::headers::{JSON, MAX_CONTENT_TYPE_BYTES, OCTET_STREAM, content_type_text};
+use crate::siblings::{Base64, format_expiry, rfc3339};
 
 /// Maximum nesting depth of a value embedded as JSON. Some parsers allow little more than 100
 /// levels, and one item must not make an entire page unparseable.

@@ -18,30 +18,31 @@ use hyper::header::{HeaderValue, IF_MATCH, IF_UNMODIFIED_SINCE, VARY};
 use hyper::{HeaderMap, Method, Response, StatusCode};
 
 pub(super) use self::unsupported_headers::reject_partial_content;
-use self::unsupported_headers::{reject_conditional_write, reject_preconditions};
-use super::access::rate_limits::{RateLimitScope, usage};
-use super::etag::EntityTag;
-use super::expires::EXPIRES_PARAM;
-use super::headers::{HeaderFlags, JSON};
-use super::limiter::RequestPermit;
-use super::lookup_errors::no_such_table_named;
-use super::problem::{ErrorCode, Problem};
-use super::query::{Query, QuorumOptions};
-use super::siblings::rfc3339;
-use super::{
-    ApiRequest, ApiResult, Body, accept, context_token, expires, explain, headers, idempotency,
-    json_body, large_items, path, scans, siblings, strict, write_checks,
-};
-use crate::metrics::Metrics;
-use crate::node::Node;
-use crate::protocol::access::{Action, Scope};
-use crate::protocol::catalog::Table;
-use crate::protocol::id::ItemKey;
-use crate::protocol::idempotency::IdempotencyRecord;
-use crate::protocol::message::{
+use kinfold_causality::id::ItemKey;
+use kinfold_causality::idempotency::IdempotencyRecord;
+use kinfold_causality::siblings::SiblingSet;
+use kinfold_cluster::access::{Action, Scope};
+use kinfold_cluster::catalog::Table;
+use kinfold_node::Node;
+use kinfold_node::metrics::Metrics;
+use kinfold_protocol::message::{
     ItemOperation, ItemRequest, Response as NodeResponse, ValueResponse,
 };
-use crate::protocol::siblings::SiblingSet;
+
+use self::unsupported_headers::{reject_conditional_write, reject_preconditions};
+use crate::access::rate_limits::{RateLimitScope, usage};
+use crate::etag::EntityTag;
+use crate::expires::{self, EXPIRES_PARAM};
+use crate::headers::{self, HeaderFlags, JSON};
+use crate::limiter::RequestPermit;
+use crate::lookup_errors::no_such_table_named;
+use crate::problem::{ErrorCode, Problem};
+use crate::query::{Query, QuorumOptions};
+use crate::siblings::{self, rfc3339};
+use crate::{
+    ApiRequest, ApiResult, Body, accept, context_token, explain, idempotency, json_body,
+    large_items, path, scans, strict, write_checks,
+};
 
 const MULTIPART: &str = "multipart/mixed";
 

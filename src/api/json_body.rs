@@ -1,12 +1,12 @@
-//! Decodes JSON request bodies, tolerating byte-order marks and UTF-16. See [`crate::text`].
+//! Decodes JSON request bodies, tolerating byte-order marks and UTF-16. See [`kinfold_base::text`].
 
 use std::borrow::Cow;
 
+use kinfold_base::text;
 use serde::de::IgnoredAny;
 
-use super::problem::Problem;
-use super::{ApiRequest, headers};
-use crate::text;
+use crate::problem::Problem;
+use crate::{ApiRequest, headers};
 
 /// Converts a body to UTF-8 and strips its byte-order mark.
 pub fn as_utf8(body: &[u8]) -> Result<Cow<'_, [u8]>, Problem> {

@@ -14,13 +14,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kinfold_base::clock::Stopwatch;
+use kinfold_protocol::message::Response as NodeResponse;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-use super::limiter::MAX_IN_FLIGHT_BYTES;
-use super::problem::{ErrorCode, Problem};
-use crate::clock::Stopwatch;
-use crate::protocol::message::Response as NodeResponse;
+use crate::limiter::MAX_IN_FLIGHT_BYTES;
+use crate::problem::{ErrorCode, Problem};
 
 /// The total sibling size at which a response needs a memory reservation.
 const LARGE_ITEM_THRESHOLD_BYTES: u64 = 1 << 20;

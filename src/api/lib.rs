@@ -30,12 +30,6 @@
 //! - A request body that times out returns 408 `request_timeout`, a module failure during an
 //!   operation 500 `reconcile_failed`, and a storage failure 500 `storage_failed`.
 
-use kinfold_base::{clock, secret, signing, text};
-use kinfold_node::{self as node, metrics};
-use kinfold_protocol::catalog::{table_changes, table_spec};
-use kinfold_protocol::{self as protocol, format};
-use kinfold_reconcile as reconcile;
-
 pub mod accept;
 pub mod access;
 mod backup;
@@ -99,6 +93,10 @@ use hyper::header::{
 use hyper::http::request::Parts;
 use hyper::server::conn::http1;
 use hyper::{Method, Request, Response, StatusCode};
+use kinfold_base::clock::{Clock, Stopwatch};
+use kinfold_cluster::access::AuthMode;
+use kinfold_node::Node;
+use kinfold_node::metrics::{EndpointKind, Metrics};
 use tracing::Instrument;
 
 use self::access::{AccessControl, Caller, cors};
@@ -112,10 +110,6 @@ use self::path::PathSegments;
 use self::problem::{ErrorCode, Problem, ProblemCode};
 use self::request_ids::RequestIdGenerator;
 use self::response_body::ResponseBody;
-use crate::clock::{Clock, Stopwatch};
-use crate::metrics::{EndpointKind, Metrics};
-use crate::node::Node;
-use crate::protocol::access::AuthMode;
 
 impl Endpoint {
     /// The routing table: every endpoint of the API.

@@ -33,8 +33,8 @@ use tokio::sync::Notify;
 use tokio::sync::futures::OwnedNotified;
 use tokio::time::timeout;
 
-use super::large_items::{LargeItemBudget, MemoryReservation};
-use super::problem::{ErrorCode, Problem};
+use crate::large_items::{LargeItemBudget, MemoryReservation};
+use crate::problem::{ErrorCode, Problem};
 
 /// Maximum concurrent item requests per core. A core serves a few thousand per second, so this is
 /// under 100 ms of work, and enough to fill a group commit during the previous fsync.

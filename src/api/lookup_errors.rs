@@ -4,10 +4,11 @@
 //! a table from its config file. It then returns `not_ready`, because a client would treat
 //! `no_such_table` as authoritative.
 
-use super::path;
-use super::problem::{ErrorCode, Problem};
-use crate::node::Node;
-use crate::protocol::message::Rejection;
+use kinfold_node::Node;
+use kinfold_protocol::message::Rejection;
+
+use crate::path;
+use crate::problem::{ErrorCode, Problem};
 
 /// Returns `no_such_table`, or `not_ready` if this node's catalog may be incomplete.
 pub(super) fn no_such_table(node: &Node) -> Problem {

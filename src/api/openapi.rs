@@ -19,14 +19,14 @@ use bytes::Bytes;
 use http_body_util::Full;
 use hyper::Response;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
+use kinfold_cluster::catalog::TableDefinition;
+use kinfold_cluster::catalog::settings::{SETTINGS, SettingInfo, SettingType};
 use serde_json::{Map, Value, json};
 
-use super::access::RequiredPermission;
-use super::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS, buffered};
-use super::query::Query;
-use super::{ApiRequest, ApiResult};
-use crate::protocol::catalog::TableDefinition;
-use crate::protocol::catalog::settings::{SETTINGS, SettingInfo, SettingType};
+use crate::access::RequiredPermission;
+use crate::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS, buffered};
+use crate::query::Query;
+use crate::{ApiRequest, ApiResult};
 
 impl Endpoint {
     /// Serves the OpenAPI document.

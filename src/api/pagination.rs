@@ -11,19 +11,19 @@ use bytes::Bytes;
 use hyper::Response;
 use hyper::header::{CONTENT_TYPE, HeaderValue, VARY};
 use hyper::http::request::Parts;
+use kinfold_node::Node;
 use serde::Serialize;
 use tokio::sync::mpsc;
 
-use super::accept;
-use super::access::ReadAuthorization;
-use super::access::rate_limits::{RateLimitScope, usage};
-use super::headers::JSON;
-use super::item_json::{self, ItemJson};
-use super::large_items::MemoryReservation;
-use super::limiter::{ConcurrencyLimiter, MAX_ADMISSION_WAIT, RequestPermit};
-use super::problem::{ErrorCode, Problem};
-use super::response_body::ResponseBody;
-use crate::node::Node;
+use crate::accept;
+use crate::access::ReadAuthorization;
+use crate::access::rate_limits::{RateLimitScope, usage};
+use crate::headers::JSON;
+use crate::item_json::{self, ItemJson};
+use crate::large_items::MemoryReservation;
+use crate::limiter::{ConcurrencyLimiter, MAX_ADMISSION_WAIT, RequestPermit};
+use crate::problem::{ErrorCode, Problem};
+use crate::response_body::ResponseBody;
 
 pub const NDJSON: &str = "application/x-ndjson";
 

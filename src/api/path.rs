@@ -8,8 +8,9 @@ use std::ops::Deref;
 
 pub use kinfold_client::path::{item_path, segment};
 
-use super::problem::{ErrorCode, Problem};
-use crate::protocol::id::{MAX_PARTITION_KEY_BYTES, MAX_SORT_KEY_BYTES};
+use kinfold_causality::id::{MAX_PARTITION_KEY_BYTES, MAX_SORT_KEY_BYTES};
+
+use crate::problem::{ErrorCode, Problem};
 
 /// Advice appended to errors that an unescaped slash in a key may have caused.
 pub const SLASH_HINT: &str = "a '/' that belongs to a key is written %2F";

@@ -18,11 +18,11 @@ use hyper::header::{
     ALLOW, CACHE_CONTROL, CONNECTION, CONTENT_TYPE, HeaderName, HeaderValue, RETRY_AFTER,
 };
 use hyper::{Method, Response, StatusCode};
+use kinfold_protocol::effect::StoreError;
+use kinfold_protocol::message::Rejection;
 use serde_json::{Map, Value, json};
 
-use super::Body;
-use crate::protocol::effect::StoreError;
-use crate::protocol::message::Rejection;
+use crate::Body;
 
 /// The default `Retry-After` value. It is the minimum, because conditions such as a full queue or a
 /// starting node clear quickly.
@@ -325,7 +325,7 @@ impl Problem {
 
     /// Creates a 404 `no_such_reconciler` error.
     pub fn no_such_reconciler() -> Self {
-        Self::from(crate::node::AdminError::NoSuchReconciler)
+        Self::from(kinfold_node::AdminError::NoSuchReconciler)
     }
 
     /// Creates a 405 error with an `Allow` header.
@@ -444,7 +444,7 @@ impl Problem {
         response.extensions_mut().insert(code);
         let headers = response.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
-        headers.insert(CACHE_CONTROL, super::NO_STORE);
+        headers.insert(CACHE_CONTROL, crate::NO_STORE);
         if matches!(status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS) {
             headers.insert(RETRY_AFTER, HeaderValue::from_static(RETRY_AFTER_SECONDS));
         }
@@ -486,8 +486,8 @@ impl From<Rejection> for Problem {
             Rejection::ReconcileFailed(reason)
             | Rejection::Quarantined(reason)
             | Rejection::ValueRejected(reason) => problem.with_header(
-                super::headers::RECONCILE_ERROR,
-                super::headers::sanitized_value(reason),
+                crate::headers::RECONCILE_ERROR,
+                crate::headers::sanitized_value(reason),
             ),
             _ => problem,
         }

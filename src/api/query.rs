@@ -2,10 +2,11 @@
 //!
 //! Unknown, repeated and undecodable parameters are rejected with an error that names them.
 
-use super::path;
-use super::problem::{ErrorCode, Problem};
-use crate::protocol::catalog::TableDefinition;
-use crate::table_spec::parse_quorum_size;
+use kinfold_cluster::catalog::TableDefinition;
+use kinfold_cluster::catalog::table_spec::parse_quorum_size;
+
+use crate::path;
+use crate::problem::{ErrorCode, Problem};
 
 /// Default timeout for reaching a quorum. It allows for a hedged request and a retry on a busy
 /// host, and is below typical client timeouts of 10 s or more.
@@ -132,7 +133,7 @@ impl QuorumOptions {
         table: &TableDefinition,
     ) -> Result<Self, Problem> {
         let n = table.n;
-        let resolve_size = |name: &str, default: crate::protocol::catalog::QuorumSize| {
+        let resolve_size = |name: &str, default: kinfold_cluster::catalog::QuorumSize| {
             let Some(text) = get(name) else {
                 // Table definitions are validated on creation. If an invalid quorum appears anyway,
                 // requiring all replicas is safe.

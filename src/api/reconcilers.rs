@@ -10,18 +10,17 @@ use std::collections::BTreeMap;
 use http_body_util::Full;
 use hyper::header::{CONTENT_TYPE, HeaderValue, VARY};
 use hyper::{Method, Response, StatusCode};
+use kinfold_cluster::catalog::{
+    Catalog, CatalogChange, DeployAction, Digest, LawCheckResult, MAX_RECONCILERS, ModuleInfo,
+    ModuleKind, ReconcilerDefinition, table_spec,
+};
+use kinfold_node::{LastFailure, ModuleHealth, Node, UploadOptions};
 use serde_json::{Value, json};
 
-use super::problem::{ErrorCode, Problem};
-use super::query::{DEFAULT_CHANGE_TIMEOUT_MS, Query};
-use super::siblings::rfc3339;
-use super::{ApiRequest, ApiResult, accept, dry_run, headers, json_body, path, tables};
-use crate::node::{LastFailure, ModuleHealth, Node, UploadOptions};
-use crate::protocol::catalog::{
-    Catalog, CatalogChange, DeployAction, Digest, LawCheckResult, MAX_RECONCILERS, ModuleInfo,
-    ModuleKind, ReconcilerDefinition,
-};
-use crate::table_spec;
+use crate::problem::{ErrorCode, Problem};
+use crate::query::{DEFAULT_CHANGE_TIMEOUT_MS, Query};
+use crate::siblings::rfc3339;
+use crate::{ApiRequest, ApiResult, accept, dry_run, headers, json_body, path, tables};
 
 /// Maximum upload size. Every node compiles each module and receives it in one message. The
 /// built-ins are a few hundred kilobytes.
@@ -201,7 +200,7 @@ fn list(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
             describe_reconciler(node, &catalog, &health_by_module, name, definition)
         })
         .collect();
-    Ok(super::json(StatusCode::OK, &json!({ "reconcilers": reconcilers })))
+    Ok(crate::json(StatusCode::OK, &json!({ "reconcilers": reconcilers })))
 }
 
 /// Handles `GET`, `PUT` and `DELETE /v1/reconcilers/{name}`.
@@ -230,7 +229,7 @@ fn get(node: &Node, name: Option<String>, request: &ApiRequest<'_>) -> ApiResult
         }
     };
     let mut response = match accept::best_match(&request.parts.headers, &[JSON, WASM_MEDIA_TYPE]) {
-        Some(JSON) => super::json(
+        Some(JSON) => crate::json(
             StatusCode::OK,
             &describe_reconciler(node, &catalog, &node.module_failures(), &name, definition),
         ),
@@ -312,7 +311,7 @@ async fn put(node: &Node, name: Option<String>, request: &mut ApiRequest<'_>) ->
     }
     let status = if upload.created { StatusCode::CREATED } else { StatusCode::OK };
     let module = &upload.module;
-    Ok(super::json(
+    Ok(crate::json(
         status,
         &json!({
             "name": name,
@@ -364,7 +363,7 @@ async fn roll_back(node: &Node, name: &str, request: &mut ApiRequest<'_>) -> Api
         "to": digest_to_json(applied.current_digest),
         "changed": applied.changed,
     });
-    Ok(super::json(StatusCode::OK, &document))
+    Ok(crate::json(StatusCode::OK, &document))
 }
 
 async fn delete(node: &Node, name: Option<String>, request: &ApiRequest<'_>) -> ApiResult {
@@ -381,7 +380,7 @@ async fn delete(node: &Node, name: Option<String>, request: &ApiRequest<'_>) -> 
     }
     let change = CatalogChange::DeleteReconciler { name: name.as_str().into() };
     tables::publish(node, request, change, timeout_ms).await?;
-    let mut response = Response::new(super::Body::default());
+    let mut response = Response::new(crate::Body::default());
     *response.status_mut() = StatusCode::NO_CONTENT;
     Ok(response)
 }

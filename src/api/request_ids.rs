@@ -6,7 +6,7 @@ use bytes::Bytes;
 use hyper::HeaderMap;
 use hyper::header::HeaderValue;
 
-use super::headers::{self, HeaderFlags};
+use crate::headers::{self, HeaderFlags};
 
 /// Maximum length of a client-supplied request id, which appears in every log line for the request.
 const MAX_REQUEST_ID_BYTES: usize = 128;

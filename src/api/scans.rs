@@ -10,29 +10,29 @@ use std::sync::Arc;
 
 use hyper::Response;
 use hyper::http::request::Parts;
+use kinfold_causality::id::Partition;
+use kinfold_cluster::access::Action;
+use kinfold_cluster::catalog::{Table, TableDefinition};
+use kinfold_node::Node;
+use kinfold_protocol::effect::{ScanPage, ScanPageRequest, ScanPosition};
+use kinfold_protocol::scan::{KeyRange, SortKeyBounds};
+use kinfold_strict::derived::hidden_table_id;
+use kinfold_strict::derived::index::SecondaryIndex;
 use tokio::sync::mpsc;
 
-use super::access::rate_limits::{RateLimitScope, usage};
-use super::access::{Caller, ReadAuthorization, RequiredPermission};
-use super::cursor::CursorScope;
-use super::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS};
-use super::item_json::ItemJson;
-use super::large_items::MemoryReservation;
-use super::limiter::ConcurrencyLimiter;
-use super::lookup_errors::or_not_ready;
-use super::pagination::{NDJSON, PageStream};
-use super::problem::Problem;
-use super::query::{Query, QuorumOptions, parse_u64};
-use super::response_body::ResponseBody;
-use super::{items, pagination, path, strict};
-use crate::node::Node;
-use crate::protocol::access::Action;
-use crate::protocol::catalog::{Table, TableDefinition};
-use crate::protocol::effect::{ScanPage, ScanPageRequest, ScanPosition};
-use crate::protocol::id::Partition;
-use crate::protocol::scan::{KeyRange, SortKeyBounds};
-use crate::protocol::strict::derived::hidden_table_id;
-use crate::protocol::strict::derived::index::SecondaryIndex;
+use crate::access::rate_limits::{RateLimitScope, usage};
+use crate::access::{Caller, ReadAuthorization, RequiredPermission};
+use crate::cursor::CursorScope;
+use crate::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS};
+use crate::item_json::ItemJson;
+use crate::large_items::MemoryReservation;
+use crate::limiter::ConcurrencyLimiter;
+use crate::lookup_errors::or_not_ready;
+use crate::pagination::{self, NDJSON, PageStream};
+use crate::problem::Problem;
+use crate::query::{Query, QuorumOptions, parse_u64};
+use crate::response_body::ResponseBody;
+use crate::{items, path, strict};
 
 /// The default number of items per page.
 pub const DEFAULT_LIMIT: u32 = 100;
@@ -417,7 +417,7 @@ impl Scan {
         let in_range = (first..=self.page_request.last_partition).contains(&position.partition)
             && position.after.as_ref().is_none_or(|key| self.page_request.range.contains(key));
         if !in_range {
-            return Err(super::cursor::invalid_cursor());
+            return Err(crate::cursor::invalid_cursor());
         }
         Ok(position)
     }

@@ -5,11 +5,11 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use base64::display::Base64Display;
 use base64::engine::general_purpose::STANDARD;
 use bytes::{BufMut, Bytes, BytesMut};
+use kinfold_causality::expiry::NEVER_EXPIRES_US;
+use kinfold_causality::siblings::{SiblingSet, Version};
 use serde::{Serialize, Serializer};
 
-use super::headers;
-use crate::protocol::expiry::NEVER_EXPIRES_US;
-use crate::protocol::siblings::{SiblingSet, Version};
+use crate::headers;
 
 /// 9999-12-31T23:59:59.999999Z, the latest time that RFC 3339 can represent. Later times are
 /// clamped to it.
@@ -143,10 +143,11 @@ fn put_part_headers(body: &mut BytesMut, version: &Version) {
 
 #[cfg(test)]
 mod tests {
+    use kinfold_causality::context::Context;
+    use kinfold_causality::dot::{Actor, Dot, Epoch};
+    use kinfold_causality::id::NodeId;
+
     use super::*;
-    use crate::protocol::context::Context;
-    use crate::protocol::dot::{Actor, Dot, Epoch};
-    use crate::protocol::id::NodeId;
 
     #[test]
     fn times_are_rfc3339_with_microseconds() {

@@ -11,20 +11,21 @@ use std::future::ready;
 use std::time::Duration;
 
 use hyper::{Method, StatusCode};
+use kinfold_cluster::access::{Action, Scope};
+use kinfold_cluster::catalog::table_spec::{self, TableSpecError};
+use kinfold_cluster::catalog::{
+    CatalogChange, ChangeOutcome, Table, TableDefinition, consistency, table_changes,
+};
+use kinfold_node::{Node, cluster_events};
 use serde_json::{Map, Value, json};
 use tokio::sync::OwnedMutexGuard;
 
-use super::access::{RequiredPermission, audit};
-use super::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS, buffered};
-use super::lookup_errors::no_such_table;
-use super::problem::{ErrorCode, Problem};
-use super::query::{DEFAULT_CHANGE_TIMEOUT_MS, Query};
-use super::{ApiRequest, ApiResult, dry_run, json_body, path};
-use crate::node::{Node, cluster_events};
-use crate::protocol::access::{Action, Scope};
-use crate::protocol::catalog::{CatalogChange, ChangeOutcome, Table, TableDefinition, consistency};
-use crate::table_changes;
-use crate::table_spec::{self, TableSpecError};
+use crate::access::{RequiredPermission, audit};
+use crate::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS, buffered};
+use crate::lookup_errors::no_such_table;
+use crate::problem::{ErrorCode, Problem};
+use crate::query::{DEFAULT_CHANGE_TIMEOUT_MS, Query};
+use crate::{ApiRequest, ApiResult, dry_run, json_body, path};
 
 /// Maximum size of a table definition, about a hundred times a typical one.
 const MAX_DEFINITION_BYTES: u64 = 64 << 10;
@@ -83,7 +84,7 @@ fn list(node: &Node, request: &ApiRequest<'_>) -> ApiResult {
             }
         })
         .collect();
-    Ok(super::json(StatusCode::OK, &json!({ "tables": tables })))
+    Ok(crate::json(StatusCode::OK, &json!({ "tables": tables })))
 }
 
 impl Endpoint {
@@ -197,7 +198,7 @@ async fn handle(node: &Node, name: &str, request: &mut ApiRequest<'_>) -> ApiRes
             let table = tables.get(name.as_str()).ok_or_else(|| no_such_table(node))?;
             let mut document = table_to_json(&name, &table.definition);
             document.insert("folds_with".into(), active_module_json(table));
-            Ok(super::json(StatusCode::OK, &Value::Object(document)))
+            Ok(crate::json(StatusCode::OK, &Value::Object(document)))
         }
     }
 }
@@ -292,7 +293,7 @@ fn change_response(
     definition: &TableDefinition,
     applied: &ChangeOutcome,
     warnings: &[String],
-) -> hyper::Response<super::Body> {
+) -> hyper::Response<crate::Body> {
     let mut document = table_to_json(name, definition);
     if definition.moved_to.is_some() {
         document.insert("unconfirmed".into(), json!(applied.unconfirmed_nodes));
@@ -301,7 +302,7 @@ fn change_response(
         document.insert("warnings".into(), json!(warnings));
     }
     let status = if applied.created { StatusCode::CREATED } else { StatusCode::OK };
-    super::json(status, &Value::Object(document))
+    crate::json(status, &Value::Object(document))
 }
 
 /// Preserves `restoring` and `moved_to` in a PUT that omits them. Applications often redefine their
@@ -541,7 +542,7 @@ async fn delete(node: &Node, name: Option<String>, request: &ApiRequest<'_>) -> 
     }
     let change = CatalogChange::DeleteTable { name: name.as_str().into() };
     publish(node, request, change, timeout_ms).await?;
-    let mut response = hyper::Response::new(super::Body::default());
+    let mut response = hyper::Response::new(crate::Body::default());
     *response.status_mut() = StatusCode::NO_CONTENT;
     Ok(response)
 }

@@ -1,6 +1,6 @@
 //! `POST /v1/transaction`: executes up to 100 requests on strict tables atomically.
 //!
-//! Requests and responses use the [batch](super::batches) format and validation.
+//! Requests and responses use the [batch](crate::batches) format and validation.
 //!
 //! Guarantees: an error that can be detected from the body and the table definitions rejects the
 //! transaction before anything runs. An aborted transaction reports which requests caused the
@@ -9,27 +9,25 @@
 use bytes::Bytes;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{Method, Response};
+use kinfold_node::Node;
+use kinfold_protocol::strict_tables::StrictItemRequest;
+use kinfold_strict::request::{Rejection, RequestAttempt, RequestKind, Response as NodeResponse};
+use kinfold_strict::transactions::{MAX_TRANSACTION_ITEMS, Transaction, TransactionPart};
 
-use super::access::RequiredPermission;
-use super::batches::request::{BatchBody, BatchMode, EntryKind, NodeRequest, ValidatedEntry};
-use super::batches::response::{EntryResponse, EntryResult};
-use super::batches::{self, BatchUsage};
-use super::dispatch::track_response_bytes;
-use super::endpoint::{Endpoint, EndpointCategory, Handler, buffered};
-use super::headers::{self, JSON};
-use super::large_items::MemoryReservation;
-use super::limiter::RequestPermit;
-use super::problem::{ErrorCode, Problem};
-use super::query::{DEFAULT_TIMEOUT_MS, Query};
-use super::strict::attempt::RetryInfo;
-use super::strict::without_view;
-use super::{ApiRequest, Body, idempotency, items, json_body};
-use crate::node::Node;
-use crate::protocol::strict::request::{
-    Rejection, RequestAttempt, RequestKind, Response as NodeResponse,
-};
-use crate::protocol::strict::transactions::{MAX_TRANSACTION_ITEMS, Transaction, TransactionPart};
-use crate::protocol::strict_tables::StrictItemRequest;
+use crate::access::RequiredPermission;
+use crate::batches::request::{BatchBody, BatchMode, EntryKind, NodeRequest, ValidatedEntry};
+use crate::batches::response::{EntryResponse, EntryResult};
+use crate::batches::{self, BatchUsage};
+use crate::dispatch::track_response_bytes;
+use crate::endpoint::{Endpoint, EndpointCategory, Handler, buffered};
+use crate::headers::{self, JSON};
+use crate::large_items::MemoryReservation;
+use crate::limiter::RequestPermit;
+use crate::problem::{ErrorCode, Problem};
+use crate::query::{DEFAULT_TIMEOUT_MS, Query};
+use crate::strict::attempt::RetryInfo;
+use crate::strict::without_view;
+use crate::{ApiRequest, Body, idempotency, items, json_body};
 
 /// Maximum size of a transaction's request body.
 const MAX_BODY_BYTES: u64 = 4 << 20;
@@ -123,7 +121,7 @@ async fn handle(
     node: &Node,
     request: &mut ApiRequest<'_>,
     permit: &mut RequestPermit<'_>,
-) -> super::ApiResult {
+) -> crate::ApiResult {
     let query = Query::parse(request.parts.uri.query(), &["timeout_ms"])?;
     let timeout_ms = query.timeout_ms(DEFAULT_TIMEOUT_MS)?;
     headers::require_content_type(&request.parts.headers, &[JSON])?;
@@ -219,7 +217,7 @@ fn to_http_response(
     entries: &[ValidatedEntry],
     cost: &BatchUsage,
     result: NodeResponse,
-) -> super::ApiResult {
+) -> crate::ApiResult {
     let (committed, result) = match result {
         NodeResponse::Transaction { is_committed: committed, responses: results } => {
             (committed, results)

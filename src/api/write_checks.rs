@@ -3,11 +3,11 @@
 //! All checks except [`ensure_not_replaced`] run before the request has any effect.
 
 use hyper::header::{ALLOW, HeaderValue};
+use kinfold_cluster::catalog::Table;
+use kinfold_cluster::catalog::settings::COPY_SOURCE_PREFIX;
+use kinfold_node::Node;
 
-use super::problem::{ErrorCode, Problem};
-use crate::node::Node;
-use crate::protocol::catalog::Table;
-use crate::protocol::catalog::settings::COPY_SOURCE_PREFIX;
+use crate::problem::{ErrorCode, Problem};
 
 /// The `Allow` header for items in a table of plain values.
 const VALUE_TABLE_METHODS: &str = "GET, HEAD, PUT, DELETE";

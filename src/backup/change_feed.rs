@@ -8,14 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::future::IntoFuture;
 use std::sync::Arc;
 
+use kinfold_base::clock::{Clock, SystemClock};
+use kinfold_causality::id::{ItemKey, RingPosition, TableId};
+use kinfold_causality::merkle::{MAX_WIDTH, bucket_of};
 use kinfold_client::{Changes, ClientError, Found as ItemContent};
 
 use crate::BackupError;
-use crate::clock::{Clock, SystemClock};
 use crate::cluster_client::{ClusterClient, ClusterInfo, TableInfo};
 use crate::file::BackupFile;
-use crate::protocol::id::{ItemKey, RingPosition, TableId};
-use crate::protocol::merkle::{MAX_WIDTH, bucket_of};
 use crate::scanner::{BucketSelection, TableScanPlan};
 use crate::table_setup::majority;
 

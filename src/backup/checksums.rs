@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, PoisonError};
 
+use kinfold_protocol::format::backup_stream::PartitionHashes;
 use serde_json::json;
 
 use crate::BackupError;
 use crate::cluster_client::{ClusterClient, ClusterInfo, SegmentRequest};
 use crate::file::BackupFile;
-use crate::protocol::format::backup_stream::PartitionHashes;
 use crate::run::SCAN_SEGMENTS;
 use crate::scanner::TableScanPlan;
 use crate::table_setup::majority;

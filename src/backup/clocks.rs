@@ -4,11 +4,10 @@
 //! one wrong clock must not cause data loss, so the median of the local clock and the nodes' clocks
 //! is used.
 
+use kinfold_base::clock::{Clock, SystemClock};
+use kinfold_base::logging;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc2822;
-
-use crate::clock::{Clock, SystemClock};
-use crate::logging;
 
 /// Clock offsets below this many microseconds are ignored. The `Date` header has one-second
 /// resolution, and responses take time to arrive.

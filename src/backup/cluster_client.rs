@@ -10,22 +10,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kinfold_api::history_records::HistoryWatermark;
+use kinfold_base::clock::Stopwatch;
+use kinfold_base::logging;
+use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_causality::siblings::StateHash;
 use kinfold_client::path::segment;
 use kinfold_client::{Call, Client, ClientError, Reply, Request};
+use kinfold_cluster::catalog::{Digest, TableDefinition};
+use kinfold_protocol::format::backup_stream::{self, BackupRecord, MEDIA_TYPE, PartitionHashes};
+use kinfold_strict::request::{ChangeBatch, Version};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 use tokio::runtime::Handle;
 
 use crate::BackupError;
-use crate::clock::Stopwatch;
 use crate::clocks::{ClusterClock, offset_from_date_header};
-use crate::logging;
-use crate::protocol::catalog::{Digest, TableDefinition};
-use crate::protocol::format::backup_stream::{self, BackupRecord, MEDIA_TYPE, PartitionHashes};
-use crate::protocol::id::ItemKey;
-use crate::protocol::id::Partition;
-use crate::protocol::siblings::StateHash;
-use crate::protocol::strict::request::{ChangeBatch, Version};
 use crate::resolver::ReconcilerModule;
 
 /// Maximum attempts per request. With the retry delays, this covers a node restart.

@@ -7,10 +7,11 @@
 use std::fs;
 use std::path::Path;
 
+use kinfold_api::siblings::rfc3339;
+use kinfold_base::shared_file::{self, SharedFile};
+use kinfold_cluster::catalog::Digest;
 use rusqlite::{Connection, OptionalExtension};
 use serde_json::{Map, Value};
-
-use kinfold_api::siblings::rfc3339;
 
 use crate::BackupError;
 use crate::cluster_client::{ClusterInfo, TableInfo};
@@ -18,10 +19,8 @@ use crate::file::{
     BUSY_TIMEOUT, BackupFile, CACHE_KIB, CREATE_INDEX_SQL, ITEM_COLUMNS, set_metadata,
 };
 use crate::item::{BackupItem, Checksum, parse_time_us};
-use crate::protocol::catalog::Digest;
 use crate::resolver::ReconcilerModule;
 use crate::run::{BackupPlan, BackupReport};
-use crate::shared_file::{self, SharedFile};
 
 /// A table's metadata, as recorded by the latest backup run that read the table.
 pub struct TableBackup {

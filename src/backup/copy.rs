@@ -15,14 +15,14 @@ mod target;
 
 use std::time::Duration;
 
+use kinfold_base::clock::{Clock, Stopwatch, SystemClock};
+use kinfold_causality::id::ItemKey;
 use kinfold_client::{Changes, ClientError};
+use kinfold_cluster::catalog::settings::COPY_SOURCE_PREFIX;
 use serde_json::json;
 
 use self::copier::ItemCopier;
-use crate::clock::{Clock, Stopwatch, SystemClock};
 use crate::cluster_client::{ClusterClient, ClusterInfo, TableInfo, check_endpoints};
-use crate::protocol::catalog::settings::COPY_SOURCE_PREFIX;
-use crate::protocol::id::ItemKey;
 use crate::restore::CLUSTER_CHECK_TIMEOUT;
 use crate::table_setup::majority;
 use crate::{BackupError, ProgressCallback};

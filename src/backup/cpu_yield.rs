@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use crate::clock::Stopwatch;
+use kinfold_base::clock::Stopwatch;
 
 /// Maximum time that a thread runs between sleeps.
 const TIME_SLICE_NS: u64 = 200_000;

@@ -26,10 +26,10 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::Duration;
 
+use kinfold_base::shared_file::SharedFile;
 use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension};
 
 use crate::BackupError;
-use crate::shared_file::SharedFile;
 
 /// SQLite application id of a backup file: `KFB1` in ASCII.
 const APPLICATION_ID: i64 = 0x4b46_4231;

@@ -16,18 +16,18 @@
 
 use std::collections::BTreeMap;
 
+use kinfold_causality::id::{ItemKey, Partition, TableId};
+use kinfold_causality::siblings::SiblingSet;
+use kinfold_protocol::format::backup_stream;
+use kinfold_protocol::strict_tables::conversions;
+use kinfold_strict::derived::history::HistoryRecord;
+use kinfold_strict::request::{ChangeBatch, ChangedItem, ItemAfterChange, Version};
 use rusqlite::{OptionalExtension, params};
 
 use crate::BackupError;
 use crate::cluster_client::{ClusterClient, TableInfo};
 use crate::commit::TableBackup;
 use crate::file::BackupFile;
-use crate::protocol::format::backup_stream;
-use crate::protocol::id::{ItemKey, Partition, TableId};
-use crate::protocol::siblings::SiblingSet;
-use crate::protocol::strict::derived::history::HistoryRecord;
-use crate::protocol::strict::request::{ChangeBatch, ChangedItem, ItemAfterChange, Version};
-use crate::protocol::strict_tables::conversions;
 use crate::verify::{self, for_each_row};
 
 const SCHEMA: &str = "

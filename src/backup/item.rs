@@ -7,15 +7,14 @@
 //!   order.
 
 use bytes::Bytes;
+use kinfold_causality::context::Context;
+use kinfold_causality::dot::{Actor, Dot, Epoch};
+use kinfold_causality::expiry::Expiry;
+use kinfold_causality::id::{ItemKey, NodeId, TableId};
+use kinfold_causality::siblings::{SiblingSet, Version};
+use kinfold_cluster::catalog::Digest;
+use kinfold_protocol::format::backup_stream;
 use rusqlite::{Row, Statement};
-
-use crate::protocol::catalog::Digest;
-use crate::protocol::context::Context;
-use crate::protocol::dot::{Actor, Dot, Epoch};
-use crate::protocol::expiry::Expiry;
-use crate::protocol::format::backup_stream;
-use crate::protocol::id::{ItemKey, NodeId, TableId};
-use crate::protocol::siblings::{SiblingSet, Version};
 
 /// Checksum of one item, or the order-independent wrapping sum of many item checksums.
 pub type Checksum = u128;
@@ -142,7 +141,7 @@ impl BackupItem {
     }
 
     /// Inserts the item with a statement that has one parameter for each of
-    /// [`ITEM_COLUMNS`](super::file::ITEM_COLUMNS).
+    /// [`ITEM_COLUMNS`](crate::file::ITEM_COLUMNS).
     pub fn insert(&self, insert: &mut Statement<'_>, backup: i64, id: i64) -> rusqlite::Result<()> {
         let (sort_key, value) = (self.sort_key.as_ref(), self.value.as_ref());
         insert
@@ -165,7 +164,7 @@ impl BackupItem {
             .map(drop)
     }
 
-    /// Reads an item from a row that has [`ITEM_COLUMNS`](super::file::ITEM_COLUMNS) followed by
+    /// Reads an item from a row that has [`ITEM_COLUMNS`](crate::file::ITEM_COLUMNS) followed by
     /// the encoded siblings.
     pub fn from_row(row: &Row<'_>) -> rusqlite::Result<Self> {
         Ok(BackupItem {

@@ -16,17 +16,12 @@
 //! are reported and never restored silently. Memory use is bounded by a few thousand items.
 
 // Short aliases for workspace crates.
-use kinfold_base::{clock, logging, shared_file};
-use kinfold_protocol as protocol;
-use kinfold_reconcile as reconcile;
-
 use std::io;
 use std::path::{Path, PathBuf};
 
 use kinfold_client::{ClientError, Problem};
-
-use crate::protocol::format::backup_stream::BackupStreamError;
-use crate::reconcile::dry_run::DryRunError;
+use kinfold_protocol::format::backup_stream::BackupStreamError;
+use kinfold_reconcile::dry_run::DryRunError;
 
 mod access_keys;
 mod change_feed;

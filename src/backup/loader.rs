@@ -12,14 +12,14 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use kinfold_causality::id::ItemKey;
 use kinfold_client::Problem;
+use kinfold_protocol::format::backup_stream::{self, BackupRecord};
 
 use crate::clocks::ClusterClock;
 use crate::cluster_client::{ClusterClient, ClusterInfo, parse_definition};
 use crate::file::BackupFile;
 use crate::item::item_name;
-use crate::protocol::format::backup_stream::{self, BackupRecord};
-use crate::protocol::id::ItemKey;
 use crate::restore::{RestorePlan, RestoreTarget, TableRestoreReport};
 use crate::table_setup::{key_scan_request, majority};
 use crate::{BackupError, Progress, ProgressCallback, history};
@@ -331,7 +331,7 @@ impl TableLoader<'_> {
 
 /// Returns the first 8 bytes of the key's digest.
 pub fn key_hash(key: &ItemKey) -> u64 {
-    let digest = crate::protocol::catalog::Digest::of(key.as_bytes()).0;
+    let digest = kinfold_cluster::catalog::Digest::of(key.as_bytes()).0;
     let mut prefix = [0; 8];
     prefix.copy_from_slice(&digest[..8]);
     u64::from_le_bytes(prefix)

@@ -114,10 +114,11 @@ impl RestoreStrategy {
 
 #[cfg(test)]
 mod tests {
+    use kinfold_causality::id::{ItemKey, TableId};
+    use kinfold_cluster::catalog::TableDefinition;
+    use kinfold_reconcile::registry::built_ins;
+
     use super::*;
-    use crate::protocol::catalog::TableDefinition;
-    use crate::protocol::id::{ItemKey, TableId};
-    use crate::reconcile::registry::built_ins;
     use crate::resolver::{ModuleCache, ReconcilerModule, ValueResolver};
 
     /// Returns a function that applies operations to an empty item of the built-in data type
@@ -127,7 +128,7 @@ mod tests {
             built_ins().iter().find(|(built_in, _)| *built_in == name).expect("a built-in");
         let module = ReconcilerModule {
             name: "mine".to_owned(),
-            digest: crate::protocol::catalog::Digest::of(bytes).to_string(),
+            digest: kinfold_cluster::catalog::Digest::of(bytes).to_string(),
             bytes: bytes.to_vec(),
             built_in: false,
             is_data_type: true,

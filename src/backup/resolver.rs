@@ -9,19 +9,19 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kinfold_api::item_json;
 use kinfold_api::siblings::{format_expiry, rfc3339};
+use kinfold_causality::id::{ItemKey, TableId};
+use kinfold_causality::siblings::{SiblingSet, StateHash};
+use kinfold_cluster::catalog::{ModuleInfo, Table, TableDefinition};
+use kinfold_protocol::effect::{ModuleRequest, ModuleResponse};
+use kinfold_protocol::format::backup_stream;
+use kinfold_protocol::message::Response;
+use kinfold_protocol::render_with_module;
+use kinfold_reconcile::dry_run::{DryRunError, DryRunSandbox};
+use kinfold_reconcile::wasm::SandboxLimits;
 use serde_json::Value;
 
 use crate::BackupError;
 use crate::item::{BackupItem, TextOrBytes};
-use crate::protocol::catalog::{ModuleInfo, Table, TableDefinition};
-use crate::protocol::effect::{ModuleRequest, ModuleResponse};
-use crate::protocol::format::backup_stream;
-use crate::protocol::id::{ItemKey, TableId};
-use crate::protocol::message::Response;
-use crate::protocol::render_with_module;
-use crate::protocol::siblings::{SiblingSet, StateHash};
-use crate::reconcile::dry_run::{DryRunError, DryRunSandbox};
-use crate::reconcile::wasm::SandboxLimits;
 
 /// A reconciler's WASM module, downloaded from a cluster or loaded from a backup.
 #[derive(Clone, Debug)]

@@ -13,9 +13,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use kinfold_api::siblings::rfc3339;
+use kinfold_base::clock::{Clock, SystemClock};
+use kinfold_causality::id::ItemKey;
+use kinfold_causality::siblings::SiblingSet;
+use kinfold_protocol::format::backup_stream::BackupRecord;
 use serde_json::json;
 
-use crate::clock::{Clock, SystemClock};
 use crate::cluster_client::{
     ClusterClient, ClusterInfo, TableInfo as ExistingTable, check_endpoints,
 };
@@ -23,9 +26,6 @@ use crate::commit::{TableBackup, checksum_after_run, manifest_is_intact, table_b
 use crate::file::BackupFile;
 use crate::item::parse_time_us;
 use crate::loader::TableLoader;
-use crate::protocol::format::backup_stream::BackupRecord;
-use crate::protocol::id::ItemKey;
-use crate::protocol::siblings::SiblingSet;
 use crate::table_setup::{
     self, PENDING_RECREATION, TableSpec, drop_empty_table, is_empty, reduced_replication,
 };

@@ -15,22 +15,22 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
+use kinfold_base::clock::{Clock, SystemClock};
+use kinfold_base::logging;
+use kinfold_causality::id::{ItemKey, TableId};
 use rusqlite::OptionalExtension;
 use serde_json::json;
 
 use crate::checksums::{ChecksumsByPartition, fetch_checksums, load_checksums};
-use crate::clock::{Clock, SystemClock};
 use crate::cluster_client::{
     ClusterClient, ClusterInfo, SegmentRequest, TableInfo, check_endpoints,
 };
 use crate::cpu_yield::CpuYielder;
 use crate::file::{BackupFile, ITEM_COLUMNS, remove_staging_file};
-use crate::history;
-use crate::protocol::id::{ItemKey, TableId};
 use crate::resolver::{ModuleCache, ValueResolver};
 use crate::scanner::{BucketSelection, PageDiff, ScanJob, SegmentScanner, TableScanPlan};
 use crate::table_setup::majority;
-use crate::{BackupError, Progress, ProgressCallback, access_keys, change_feed, commit, logging};
+use crate::{BackupError, Progress, ProgressCallback, access_keys, change_feed, commit, history};
 
 /// Number of segments per table scan. Segments are the unit of parallelism, and a resumed run skips
 /// the finished ones.

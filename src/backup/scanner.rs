@@ -11,6 +11,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::SyncSender;
 
+use kinfold_causality::id::{ItemKey, RingPosition, TableId};
+use kinfold_causality::siblings::{SiblingSet, StateHash};
+use kinfold_protocol::format::backup_stream::BackupRecord;
+use kinfold_protocol::scan::BucketFilter;
 use rusqlite::OptionalExtension;
 
 use crate::BackupError;
@@ -20,10 +24,6 @@ use crate::commit::decode_checksum;
 use crate::cpu_yield::CpuYielder;
 use crate::file::{BackupFile, ITEM_COLUMNS};
 use crate::item::{BackupItem, Checksum};
-use crate::protocol::format::backup_stream::BackupRecord;
-use crate::protocol::id::{ItemKey, RingPosition, TableId};
-use crate::protocol::scan::BucketFilter;
-use crate::protocol::siblings::{SiblingSet, StateHash};
 use crate::resolver::{ReconcilerModule, ValueResolver};
 
 /// A table to back up, and how to scan it.

@@ -1,17 +1,16 @@
 //! Recreates a backed-up table in a cluster. The table stays closed to clients until its items are
 //! loaded.
 
+use kinfold_reconcile::registry::is_built_in;
 use serde_json::{Map, Value, json};
 
-use crate::BackupError;
 use crate::cluster_client::{
     ClusterClient, ClusterInfo, SegmentRequest, TableInfo as ExistingTable, parse_definition,
 };
 use crate::commit::TableBackup;
 use crate::file::BackupFile;
-use crate::reconcile::registry::is_built_in;
 use crate::resolver::ReconcilerModule;
-use crate::verify;
+use crate::{BackupError, verify};
 
 /// Value of the `restoring` setting while an empty table is about to be dropped and recreated. It
 /// matches no run id, so no restore writes to the table.

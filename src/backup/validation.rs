@@ -3,10 +3,11 @@
 
 use std::collections::BTreeMap;
 
+use kinfold_protocol::format::frame::MAX_FRAME_BYTES;
+
 use crate::cluster_client::parse_definition;
 use crate::commit::TableBackup;
 use crate::item::BackupItem;
-use crate::protocol::format::frame::MAX_FRAME_BYTES;
 
 /// Expected and actual item counts of a table to be restored.
 struct TableCounts {

@@ -8,6 +8,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use kinfold_causality::id::ItemKey;
+use kinfold_cluster::catalog::Digest;
+use kinfold_protocol::format::backup_stream;
 use rusqlite::{OptionalExtension, Row};
 
 use crate::cluster_client::parse_definition;
@@ -17,9 +20,6 @@ use crate::commit::{
 };
 use crate::file::{BackupFile, ITEM_COLUMNS};
 use crate::item::{BackupItem, Checksum, TextOrBytes, item_name, parse_time_us};
-use crate::protocol::catalog::Digest;
-use crate::protocol::format::backup_stream;
-use crate::protocol::id::ItemKey;
 use crate::resolver::{ModuleCache, ReconcilerModule, ValueResolver};
 use crate::validation::RestoreValidator;
 use crate::{BackupError, Progress, ProgressCallback};

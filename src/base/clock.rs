@@ -10,7 +10,7 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-pub use kinfold_protocol::time::Now;
+pub use kinfold_causality::time::Now;
 
 /// A source of wall-clock and monotonic time.
 pub trait Clock: Send + Sync {

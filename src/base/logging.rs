@@ -1,6 +1,6 @@
 //! Non-blocking logging to stderr, as text or JSON lines.
 //!
-//! Filters use the `tracing-subscriber` syntax (`info`, `warn,kinfold::node=debug`). Colours are
+//! Filters use the `tracing-subscriber` syntax (`info`, `warn,kinfold_node=debug`). Colours are
 //! used only on a terminal, and stdout is reserved for command output.
 //!
 //! Guarantees: logging never blocks on the process that reads stderr. Lines that it does not
@@ -93,7 +93,7 @@ const CRATE_NAMES: &[&str] = &[
     "transport",
 ];
 
-/// Rewrites filter targets such as `kinfold::node` to the real crate name, `kinfold_node`.
+/// Rewrites filter targets such as `kinfold_node` to the real crate name, `kinfold_node`.
 fn expand_crate_targets(filter: &str) -> String {
     CRATE_NAMES.iter().fold(filter.to_owned(), |filter, crate_name| {
         filter.replace(&format!("kinfold::{crate_name}"), &format!("kinfold_{crate_name}"))
@@ -244,7 +244,7 @@ mod tests {
     fn bare_word_is_parsed_as_log_level() {
         for (filter, expected) in [
             ("info", "info"),
-            ("WARN, kinfold::node=debug", "WARN,kinfold::node=debug"),
+            ("WARN, kinfold_node=debug", "WARN,kinfold_node=debug"),
             ("warning", "warn"),
             ("info,kinfold", "info,kinfold"),
             ("warn,[span{a=1,b}]=debug", "warn,[span{a=1,b}]=debug"),
@@ -262,7 +262,7 @@ mod tests {
 
     #[test]
     fn filter_rewrites_only_crate_targets() {
-        let filter = expand_crate_targets("warn,kinfold::node=debug,kinfold::cli=info");
+        let filter = expand_crate_targets("warn,kinfold_node=debug,kinfold::cli=info");
         assert_eq!(filter, "warn,kinfold_node=debug,kinfold::cli=info");
     }
 

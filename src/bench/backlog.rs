@@ -7,10 +7,10 @@ use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use kinfold_base::clock::Stopwatch;
 use tokio::sync::Semaphore;
 
 use super::pacing::ArrivalSchedule;
-use crate::clock::Stopwatch;
 
 /// Maximum number of queued requests. Beyond this, the count of dropped requests shows overload as
 /// well as queueing delay would.

@@ -10,15 +10,14 @@ use bytes::{Bytes, BytesMut};
 use http_body_util::Full;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue};
 use hyper::{Method, Request, StatusCode, Uri};
-use kinfold_client::DialTarget;
-use kinfold_client::Problem;
+use kinfold_base::clock::SeededRng;
 use kinfold_client::headers::CONTEXT;
+use kinfold_client::{DialTarget, Problem};
 use tokio::time::timeout;
 
 use super::connection::{Connection, ResponseSummary, SendError};
 use super::key_format::KeyFormatter;
 use super::recorder::Outcome;
-use crate::clock::SeededRng;
 
 /// Delay after a failed connection attempt, to avoid hammering a node that is down.
 pub const RECONNECT_DELAY: Duration = Duration::from_millis(50);

@@ -6,7 +6,7 @@
 //! Benchmarking Cloud Serving Systems with YCSB, SoCC 2010), so that results are comparable. The
 //! generators are deterministic, and every key is less than the item count.
 
-use crate::clock::SeededRng;
+use kinfold_base::clock::SeededRng;
 
 /// The Zipf exponent (skew) that YCSB uses.
 pub const ZIPFIAN_CONSTANT: f64 = 0.99;

@@ -8,11 +8,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use kinfold_base::clock::Stopwatch;
+
 use super::client::{BenchClient, CallResult, ValuePool};
 use super::key_format::KeyFormatter;
 use super::recorder::Outcome;
 use super::{BenchError, BenchPlan, workers};
-use crate::clock::Stopwatch;
 
 /// Maximum attempts per key.
 const MAX_ATTEMPTS: u32 = 10;

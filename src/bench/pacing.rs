@@ -5,8 +5,9 @@
 //! their queueing delay is part of the measured latency (Schroeder, Wierman and Harchol-Balter,
 //! Open Versus Closed: A Cautionary Tale, NSDI 2006).
 
+use kinfold_base::clock::SeededRng;
+
 use super::keys::random_fraction;
-use crate::clock::SeededRng;
 
 const NS_PER_SECOND: f64 = 1e9;
 

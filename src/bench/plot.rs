@@ -450,7 +450,7 @@ mod tests {
 
     #[test]
     fn empty_run_renders_valid_svg() {
-        let (plan, results) = super::super::report::tests::example_run();
+        let (plan, results) = crate::bench::report::tests::example_run();
         let results =
             BenchResults { timeline: Vec::new(), recorder: Default::default(), ..results };
         let svg = draw(&plan, &results);

@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use hyper::header::HeaderValue;
+use kinfold_base::clock::{SeededRng, Stopwatch};
 use tokio::sync::{Semaphore, watch};
 
 use super::backlog::{Backlog, ScheduleStats};
@@ -20,7 +21,6 @@ use super::process::{cpu_seconds, own_cpu_seconds};
 use super::recorder::{LatencyRecorder, Outcome};
 use super::workload::{InsertWatermark, Operation, WorkloadGenerator, WorkloadStep};
 use super::{BenchError, BenchPlan, workers};
-use crate::clock::{SeededRng, Stopwatch};
 
 const NS_PER_US: u64 = 1_000;
 const NS_PER_SECOND: u64 = 1_000_000_000;

@@ -6,8 +6,9 @@
 
 use std::collections::BTreeSet;
 
+use kinfold_base::clock::SeededRng;
+
 use super::keys::{Distribution, KeySampler, random_fraction};
-use crate::clock::SeededRng;
 
 /// Operation types, each with its own latency statistics.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

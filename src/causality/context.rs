@@ -14,10 +14,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::dot::{Actor, Dot};
-use super::idempotency::{MAX_IDEMPOTENCY_KEYS, is_idempotency_key};
-use super::planted_bugs::{PlantedBug, is_planted};
-use super::sorted_map::SortedMap;
+use crate::dot::{Actor, Dot};
+use crate::idempotency::{MAX_IDEMPOTENCY_KEYS, is_idempotency_key};
+use crate::planted_bugs::{PlantedBug, is_planted};
+use crate::sorted_map::SortedMap;
 
 /// One actor's entry in a causal context: the write counters that have been seen.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, Hash)]

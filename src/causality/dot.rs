@@ -9,7 +9,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::id::NodeId;
+use crate::id::NodeId;
 
 /// A random number that a node picks whenever it restarts its write counter for an item.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

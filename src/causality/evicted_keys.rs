@@ -1,7 +1,7 @@
 //! Idempotency keys that were evicted from an item's causal context.
 //!
 //! The context is part of every row, message and token, so it holds only the latest
-//! [`MAX_IDEMPOTENCY_KEYS`] [idempotency keys](super::idempotency). The store saves evicted keys in
+//! [`MAX_IDEMPOTENCY_KEYS`] [idempotency keys](crate::idempotency). The store saves evicted keys in
 //! the same commit as the row and retains them for at least [`RETENTION_MS`]. If a mutation
 //! involves an evicted key, the store applies it as if the key were still in the context
 //! ([`keys_to_look_up`], [`apply_with_evicted_keys`]), so the same deduplication rules apply.
@@ -9,12 +9,12 @@
 //! Guarantees: evicted keys are not part of the row, and an item that has never evicted a key has
 //! no overhead.
 
-use super::context::Context;
-use super::dot::Dot;
-use super::idempotency::{IdempotencyRecord, MAX_IDEMPOTENCY_KEYS};
-use super::planted_bugs::{PlantedBug, is_planted};
-use super::replica::{Mutation, MutationOutcome, Row, apply};
-use super::siblings::{SiblingSet, StateHash, Version};
+use crate::context::Context;
+use crate::dot::Dot;
+use crate::idempotency::{IdempotencyRecord, MAX_IDEMPOTENCY_KEYS};
+use crate::planted_bugs::{PlantedBug, is_planted};
+use crate::replica::{Mutation, MutationOutcome, Row, apply};
+use crate::siblings::{SiblingSet, StateHash, Version};
 
 /// Minimum retention of an evicted idempotency key, in milliseconds. Clients retry for about 30
 /// seconds, or for a few minutes if their requests are queued.

@@ -11,9 +11,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::dot::Dot;
-use super::siblings::SiblingSet;
-use super::time::Now;
+use crate::dot::Dot;
+use crate::siblings::SiblingSet;
+use crate::time::Now;
 
 /// Sentinel expiry time of a value that never expires.
 pub const NEVER_EXPIRES_US: u64 = u64::MAX;

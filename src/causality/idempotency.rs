@@ -6,7 +6,7 @@
 //! same write, the one with the lower dot survives, and a context that covers either covers both.
 //!
 //! Guarantees: an item retains its latest [`MAX_IDEMPOTENCY_KEYS`] keys regardless of other writes,
-//! and for a day after its deletion. Stores retain [evicted keys](super::evicted_keys) for a
+//! and for a day after its deletion. Stores retain [evicted keys](crate::evicted_keys) for a
 //! limited time. Reusing a key for a different request is detected.
 //!
 //! # Operations
@@ -32,10 +32,10 @@
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::context::Context;
-use super::dot::{Actor, Dot, Epoch};
-use super::id::{ItemKey, NodeId};
-use super::planted_bugs::{PlantedBug, is_planted};
+use crate::context::Context;
+use crate::dot::{Actor, Dot, Epoch};
+use crate::id::{ItemKey, NodeId};
+use crate::planted_bugs::{PlantedBug, is_planted};
 
 /// Maximum number of idempotency keys in an item's context. Each adds about 40 bytes to every row,
 /// message and token. Clients usually retry only their last write, so this covers as many
@@ -155,10 +155,9 @@ pub fn is_marker_dot(dot: Dot) -> bool {
     is_idempotency_key(dot.actor) && dot.counter == MARKER_COUNTER
 }
 
-
 #[cfg(test)]
 mod tests {
-mod deletions;
+    mod deletions;
 
     use std::collections::BTreeMap;
 

@@ -30,6 +30,6 @@ pub mod time;
 
 #[cfg(test)]
 mod tests {
-mod mutations;
-pub(crate) mod model;
+    pub(crate) mod model;
+    mod mutations;
 }

@@ -15,8 +15,8 @@
 use md5::{Digest, Md5};
 use serde::{Deserialize, Serialize};
 
-use super::id::ItemKey;
-use super::siblings::StateHash;
+use crate::id::ItemKey;
+use crate::siblings::StateHash;
 
 /// Number of children of an inner tree node.
 pub const FANOUT: u32 = 16;

@@ -8,7 +8,7 @@ use std::ops::Bound;
 
 use serde::{Deserialize, Serialize};
 
-use super::id::{ItemKey, MAX_PARTITION_KEY_BYTES, MAX_SORT_KEY_BYTES, TableId};
+use crate::id::{ItemKey, MAX_PARTITION_KEY_BYTES, MAX_SORT_KEY_BYTES, TableId};
 
 /// A half-open range of encoded keys. The bounds need not be valid keys.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]

@@ -12,13 +12,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::context::Context;
-use super::dot::{Actor, Dot, Epoch};
-use super::expiry::{Expiry, NEVER_EXPIRES_US};
-use super::id::NodeId;
-use super::idempotency::{IdempotencyRecord, IdempotencyStatus};
-use super::planted_bugs::{PlantedBug, is_planted};
-use super::siblings::{SiblingSet, StateHash, Version};
+use crate::context::Context;
+use crate::dot::{Actor, Dot, Epoch};
+use crate::expiry::{Expiry, NEVER_EXPIRES_US};
+use crate::id::NodeId;
+use crate::idempotency::{IdempotencyRecord, IdempotencyStatus};
+use crate::planted_bugs::{PlantedBug, is_planted};
+use crate::siblings::{SiblingSet, StateHash, Version};
 
 /// A node's stored record of an item: the replicated sibling set, and the last dot minted locally,
 /// which is not replicated.
@@ -78,7 +78,7 @@ pub struct ClientWrite {
     pub idempotency: Option<IdempotencyRecord>,
     /// Expiry time of the value, in microseconds since the Unix epoch.
     pub expires_at_us: Option<u64>,
-    /// Current time on the [cluster clock](super::expiry::ClusterClock). If the item has expired by
+    /// Current time on the [cluster clock](crate::expiry::ClusterClock). If the item has expired by
     /// then, the write supersedes all its versions.
     pub now_us: u64,
     /// Simulates a field added by the next release, for upgrade tests.

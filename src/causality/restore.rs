@@ -8,10 +8,10 @@
 //! idempotent. Different runs use different dots, so a second restore recovers items deleted after
 //! the first.
 
-use super::context::Context;
-use super::dot::{Actor, Dot, Epoch};
-use super::id::NodeId;
-use super::siblings::{SiblingSet, Version};
+use crate::context::Context;
+use crate::dot::{Actor, Dot, Epoch};
+use crate::id::NodeId;
+use crate::siblings::{SiblingSet, Version};
 
 /// Returns the sibling set that the restore with id `run` stores for the backed-up `set`.
 pub fn restored(set: &SiblingSet, run: &str) -> SiblingSet {

@@ -17,12 +17,12 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::context::Context;
-use super::dot::{Actor, Dot};
-use super::expiry::{Expiry, ItemExpiry, NEVER_EXPIRES_US, VersionExpiry};
-use super::idempotency::{IdempotencyRecord, is_idempotency_key, is_marker_dot};
-use super::planted_bugs::{PlantedBug, is_planted};
-use super::sorted_map::SortedMap;
+use crate::context::Context;
+use crate::dot::{Actor, Dot};
+use crate::expiry::{Expiry, ItemExpiry, NEVER_EXPIRES_US, VersionExpiry};
+use crate::idempotency::{IdempotencyRecord, is_idempotency_key, is_marker_dot};
+use crate::planted_bugs::{PlantedBug, is_planted};
+use crate::sorted_map::SortedMap;
 
 /// One version of an item. The type parameters allow borrowing the value and content type from an
 /// encoded row.

@@ -19,14 +19,15 @@ use serde_json::{Map, Value, json};
 
 use self::certificates::CertificatesArgs;
 pub use self::dev_security::{DevCredentials, DevSecurityFiles};
+use kinfold_base::clock::{Clock, SeededRng, SystemClock};
+use kinfold_base::logging;
+use kinfold_base::secret::{MAX_SECRETS, Secrets};
+use kinfold_base::signing::{Nonce, SignableRequest};
+use kinfold_cluster::access::Grant;
+
 use super::GlobalArgs;
 use super::error::{CliError, expect_success};
 use super::output::{Output, array_field, cell};
-use crate::clock::{Clock, SeededRng, SystemClock};
-use crate::logging;
-use crate::protocol::access::Grant;
-use crate::secret::{MAX_SECRETS, Secrets};
-use crate::signing::{Nonce, SignableRequest};
 
 /// The HTTP path of the access key API.
 const ACCESS_KEYS_PATH: &str = "/v1/access/keys";
@@ -368,7 +369,7 @@ pub fn read_key(source: &Path) -> Result<String, CliError> {
         let file_error =
             |source_error| CliError::File { path: source.to_owned(), source: source_error };
         let bytes = std::fs::read(source).map_err(file_error)?;
-        let text = crate::text::as_utf8(&bytes).map_err(std::io::Error::other);
+        let text = kinfold_base::text::as_utf8(&bytes).map_err(std::io::Error::other);
         String::from_utf8_lossy(&text.map_err(file_error)?).into_owned()
     };
     Ok(text.trim().to_owned())

@@ -5,9 +5,12 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use kinfold_api::siblings::rfc3339;
 use kinfold_backup::cluster_client::ClusterClient;
 use kinfold_backup::run::BackupPlan;
 use kinfold_backup::{Progress, verify};
+use kinfold_base::clock::{Clock, Stopwatch, SystemClock};
+use kinfold_causality::expiry::parse_duration_ms;
 use kinfold_client::Client;
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
@@ -15,9 +18,6 @@ use tokio::runtime::Handle;
 use super::GlobalArgs;
 use super::error::CliError;
 use super::output::Output;
-use crate::api::siblings::rfc3339;
-use crate::clock::{Clock, Stopwatch, SystemClock};
-use crate::protocol::expiry::parse_duration_ms;
 
 const EXAMPLES: &str = "\
 The first run reads everything, the same command later what changed since. The file changes when

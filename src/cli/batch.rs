@@ -3,15 +3,14 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use kinfold_base::text;
 use kinfold_client::{Reply, Request, fitting};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use super::GlobalArgs;
 use super::error::{CliError, expect_success};
 use super::output::{Output, cell};
-use super::{item, item_cells};
-use crate::text;
+use super::{GlobalArgs, item, item_cells};
 
 const EXAMPLES: &str = "\
 The file has requests as the HTTP API takes them: one a line, in a list, or as the body

@@ -12,15 +12,15 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use kinfold_base::clock::SeededRng;
 use kinfold_client::path::segment;
 use kinfold_client::{Access, Client, DEFAULT_TIMEOUT, DialTarget, Request, servers};
 use serde_json::{Value, json};
 
-use super::GlobalArgs;
 use super::error::{CliError, expect_success};
 use super::item::QuorumArgs;
 use super::output::{Output, array_field};
-use super::serve;
+use super::{GlobalArgs, serve};
 use crate::bench::keys::Distribution;
 use crate::bench::load::{self, LoadSummary};
 use crate::bench::pacing::ArrivalProcess;
@@ -28,7 +28,6 @@ use crate::bench::recorder::Outcome;
 use crate::bench::run::{self, BenchProgress, BenchResults};
 use crate::bench::workload::Workload;
 use crate::bench::{BenchError, BenchPlan, OpenLoopRate, plot, report};
-use crate::clock::SeededRng;
 
 /// The default client timeout. It is longer than a node's quorum timeout, so that the node's error
 /// response arrives first.

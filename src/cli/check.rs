@@ -9,19 +9,18 @@ use std::path::PathBuf;
 
 use clap::Args;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
-use serde_json::{Value, json};
-
-use super::GlobalArgs;
-use super::error::CliError;
-use super::item;
-use super::output::Output;
-use crate::api::reconcilers::MAX_MODULE_BYTES;
-use crate::clock::{Clock, SeededRng, SystemClock};
-use crate::protocol::catalog::ModuleKind;
-use crate::reconcile::laws::{
+use kinfold_api::reconcilers::MAX_MODULE_BYTES;
+use kinfold_base::clock::{Clock, SeededRng, SystemClock};
+use kinfold_cluster::catalog::ModuleKind;
+use kinfold_reconcile::laws::{
     self, Counterexample, DEFAULT_CASES, Report, Samples, SamplesError, Settings, Verdict,
 };
-use crate::reconcile::wasm::{InvalidModule, Sandbox, SandboxError, SandboxLimits};
+use kinfold_reconcile::wasm::{InvalidModule, Sandbox, SandboxError, SandboxLimits};
+use serde_json::{Value, json};
+
+use super::error::CliError;
+use super::output::Output;
+use super::{GlobalArgs, item};
 
 const EXAMPLES: &str = "\
 Replicas meet siblings in any order, in any groups and more than once. A module that

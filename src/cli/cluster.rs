@@ -4,15 +4,14 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 
 use clap::Subcommand;
+use kinfold_base::logging;
 use kinfold_client::path::segment;
 use kinfold_client::{Client, Request};
 use serde_json::Value;
 
-use super::GlobalArgs;
 use super::error::{CliError, expect_success};
-use super::local_node;
 use super::output::{Output, array_field, cell};
-use crate::logging;
+use super::{GlobalArgs, local_node};
 
 #[derive(Subcommand, Debug)]
 pub enum ClusterCommand {

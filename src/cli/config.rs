@@ -3,6 +3,8 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use kinfold_base::logging;
+use kinfold_reconcile::registry::is_built_in;
 use serde_json::{Value, json};
 
 use super::GlobalArgs;
@@ -10,8 +12,6 @@ use super::error::CliError;
 use super::output::{Output, cell};
 use super::serve::{NodeArgs, NodeConfigArgs};
 use crate::config::{Config, Setting, SettingSource};
-use crate::logging;
-use crate::reconcile::registry::is_built_in;
 
 const CHECK_HELP: &str = "\
 Flags and KINFOLD_… variables count as they do for `kinfold serve`. The exit code is 0 when a node

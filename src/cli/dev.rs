@@ -106,7 +106,7 @@ pub struct DevArgs {
 }
 
 fn site(text: &str) -> Result<String, String> {
-    let parsed = text.parse::<crate::api::access::cors::WebOrigin>();
+    let parsed = text.parse::<kinfold_api::access::cors::WebOrigin>();
     parsed.map(|_| text.to_owned()).map_err(|error| error.to_string())
 }
 

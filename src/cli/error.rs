@@ -5,16 +5,16 @@ use std::path::PathBuf;
 
 use hyper::StatusCode;
 use kinfold_backup::BackupError;
+use kinfold_base::logging::LoggingError;
+use kinfold_base::secret::SecretError;
 use kinfold_client::{ClientError, Reply};
+use kinfold_node::AdminError;
 
 use super::check::CheckError;
 use super::reconciler::simulate::ModuleSimulationError;
 use super::reconciler::{BuildError, NewCrateError};
 use crate::bench::BenchError;
 use crate::config::ConfigError;
-use crate::logging::LoggingError;
-use crate::node::AdminError;
-use crate::secret::SecretError;
 
 /// Exit code for a temporary failure: a retry may succeed.
 pub const EXIT_UNAVAILABLE: u8 = 5;

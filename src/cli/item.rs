@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
 use hyper::header::{IF_MATCH, IF_NONE_MATCH};
+use kinfold_base::text;
 use kinfold_client::headers::VERSION;
 use kinfold_client::path::item_path;
 use kinfold_client::{Client, Reply, Request};
@@ -15,7 +16,6 @@ use serde_json::value::RawValue;
 
 use super::error::{CliError, expect_success};
 use super::output::{Output, encode_base64};
-use crate::text;
 
 /// Maximum size of a value read from a file or stdin, in bytes. Larger than any table accepts, but
 /// small enough not to exhaust memory.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use hyper::header::ACCEPT;
+use kinfold_base::logging;
 use kinfold_client::path::segment;
 use kinfold_client::{Client, MAX_TRIES, Request};
 use serde::Deserialize;
@@ -16,7 +17,6 @@ use super::error::{CliError, EXIT_UNAVAILABLE, expect_success};
 use super::item::ReadQuorumArgs;
 use super::item_cells::{field_preview, parse_item, value_preview};
 use super::output::{Output, cell};
-use crate::logging;
 
 const EXAMPLES: &str = "\
 With a key, in tables with sort keys: its items, by the bytes of their sort keys. Without: all

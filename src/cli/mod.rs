@@ -10,9 +10,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
+use kinfold_base::logging;
 use kinfold_client::{Access, Client, DEFAULT_TIMEOUT};
 
-use crate::logging;
 use crate::server::scheduling;
 use error::CliError;
 use output::Output;

@@ -3,12 +3,12 @@
 use std::ffi::OsString;
 
 use clap::Args;
+use kinfold_base::text;
 use kinfold_client::Request;
 
 use super::GlobalArgs;
 use super::error::{CliError, expect_success};
 use super::item::{self, ItemName, QuorumArgs};
-use crate::text;
 
 const EXAMPLES: &str = "\
 Prints what the item is now. With --json: the same fields as `get --json`.

@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::Args;
+use kinfold_api::expires;
 use kinfold_backup::live_restore::{self, ItemRestoreResult, RestoreAction};
 use kinfold_backup::restore::{self, RestorePlan, RestoreReport, TableRestoreFailure};
 use serde_json::{Value, json};
@@ -13,7 +14,6 @@ use super::GlobalArgs;
 use super::backup::{pluralize, progress_reporter, run_blocking, sources};
 use super::error::CliError;
 use super::output::{Output, decode_base64};
-use crate::api::expires;
 
 const EXAMPLES: &str = "\
 A table is made anew, and can be used when all of it is there. Interrupted, the same command goes

@@ -8,16 +8,15 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
+use kinfold_base::logging::{self, LogFormat};
 use kinfold_net::Listener;
 use serde_json::json;
 use tokio::sync::watch;
 
-use super::GlobalArgs;
-use super::env_vars;
 use super::error::CliError;
 use super::output::Output;
+use super::{GlobalArgs, env_vars};
 use crate::config::{self, Config, ConfigError, Durability, NodeSettings};
-use crate::logging::{self, LogFormat};
 use crate::server::supervisor;
 
 /// The default log filter of a node.

@@ -13,17 +13,17 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use kinfold_base::clock::{Clock, SeededRng, SystemClock};
+use kinfold_simulation::coverage::format_counts;
+use kinfold_simulation::detection::FailureDetectorStats;
+use kinfold_simulation::explore::{self, RunResult};
+use kinfold_simulation::faults::{FaultSet, UnknownFault};
+use kinfold_simulation::plan::{SimulationPlan, Tempo};
 use serde_json::{Value, json};
 
 use super::GlobalArgs;
 use super::error::CliError;
 use super::output::Output;
-use crate::clock::{Clock, SeededRng, SystemClock};
-use crate::simulation::coverage::format_counts;
-use crate::simulation::detection::FailureDetectorStats;
-use crate::simulation::explore::{self, RunResult};
-use crate::simulation::faults::{FaultSet, UnknownFault};
-use crate::simulation::plan::{SimulationPlan, Tempo};
 
 /// How long to search for failing seeds by default.
 const DEFAULT_SEARCH_DURATION: Duration = Duration::from_secs(60);

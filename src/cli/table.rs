@@ -7,18 +7,17 @@ use clap::builder::{
 };
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches, Subcommand, value_parser};
 use hyper::{Method, StatusCode};
+use kinfold_base::{logging, text};
 use kinfold_client::path::segment;
 use kinfold_client::{Client, Reply, Request};
+use kinfold_cluster::catalog::consistency;
+use kinfold_cluster::catalog::settings::{COPY_SOURCE_PREFIX, SETTINGS, SettingInfo, SettingType};
 use serde_json::{Map, Value};
 
-use super::GlobalArgs;
 use super::error::{CliError, expect_success};
-use super::item;
 use super::output::{self, Output, cell};
 use super::reconciler::{MODULE_CHANGE_TIMEOUT_MS, expect_change_applied};
-use crate::protocol::catalog::consistency;
-use crate::protocol::catalog::settings::{COPY_SOURCE_PREFIX, SETTINGS, SettingInfo, SettingType};
-use crate::{logging, text};
+use super::{GlobalArgs, item};
 
 const SET_EXAMPLES: &str = "\
 A table that exists keeps what no flag names; with --file it becomes what the file says.

@@ -25,11 +25,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use kinfold_causality::id::TableId;
+use kinfold_causality::replica::SiblingLimits;
+use kinfold_causality::siblings::SiblingSet;
 use serde::{Deserialize, Serialize};
 
-use super::id::TableId;
-use super::replica::SiblingLimits;
-use super::siblings::SiblingSet;
 use crate::format;
 
 mod api;

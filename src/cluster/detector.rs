@@ -18,7 +18,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::id::NodeId;
+use kinfold_causality::id::NodeId;
 
 /// The threshold phi = 8 (one false positive in 10^8 normally distributed arrivals), expressed in
 /// standard deviations above the mean: the normal quantile of 1 − 10^−8. Comparing against this

@@ -25,10 +25,9 @@ use std::error::Error;
 use std::fmt;
 use std::sync::Arc;
 
+use kinfold_causality::id::{NodeId, Partition};
 use md5::{Digest, Md5};
 use serde::{Deserialize, Serialize};
-
-use super::id::{NodeId, Partition};
 
 mod first_replicas;
 mod move_reduction;

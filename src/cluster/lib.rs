@@ -19,5 +19,3 @@ pub mod layout;
 pub mod membership;
 pub mod preference;
 pub mod ring;
-
-use kinfold_causality::{expiry, id, planted_bugs, replica, siblings, time};

@@ -30,13 +30,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use kinfold_causality::id::{ClusterId, NodeId};
 use serde::{Deserialize, Serialize};
 
-use super::access::SecurityStatus;
-use super::catalog::{Catalog, CatalogChange, CatalogChangeError};
-use super::detector::FailureDetector;
-use super::id::{ClusterId, NodeId};
-use super::layout::Layout;
+use crate::access::SecurityStatus;
+use crate::catalog::{Catalog, CatalogChange, CatalogChangeError};
+use crate::detector::FailureDetector;
+use crate::layout::Layout;
 
 pub mod admission;
 mod bootstrap;
@@ -436,7 +436,7 @@ impl Membership {
             _ => None,
         };
         let module_requirement = module_requirement
-            .map(|feature| (feature.into(), super::catalog::STRICT_TYPES_FORMAT_VERSION));
+            .map(|feature| (feature.into(), crate::catalog::STRICT_TYPES_FORMAT_VERSION));
         let requirements = module_requirement.into_iter().chain(change.required_format());
         let Some((feature, min_version)) = requirements.max_by_key(|(_, min_version)| *min_version)
         else {

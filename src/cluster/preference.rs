@@ -11,8 +11,9 @@
 //!
 //! Lists ignore liveness and are computed lazily. Requests use the precomputed prefixes in `ring`.
 
-use super::id::{NodeId, Partition};
-use super::layout::Layout;
+use kinfold_causality::id::{NodeId, Partition};
+
+use crate::layout::Layout;
 
 /// Iterates lazily over a partition's full preference list, for callers that need more than the
 /// prefix cached in `Ring`.

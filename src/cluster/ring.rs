@@ -9,9 +9,10 @@
 
 use std::sync::Arc;
 
-use super::id::{NodeId, Partition, RingPosition};
-use super::layout::{Layout, MAX_REPLICAS};
-use super::preference;
+use kinfold_causality::id::{NodeId, Partition, RingPosition};
+
+use crate::layout::{Layout, MAX_REPLICAS};
+use crate::preference;
 
 /// Length of the cached prefix of each preference list. If 16 consecutive nodes are down, a request
 /// continues with `preference::walk`, so this limit never fails a write. Full lists would take 500

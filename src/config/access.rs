@@ -7,11 +7,11 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use kinfold_api::access::cors::WebOrigin;
+use kinfold_cluster::access::AuthMode;
 use serde::{Deserialize, Serialize};
 
 use super::{InvalidSetting, invalid_setting, units};
-use crate::api::access::cors::WebOrigin;
-use crate::protocol::access::AuthMode;
 
 /// Maximum number of entries in `origins` and in `hosts`. Every browser request is matched against
 /// them.

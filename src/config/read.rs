@@ -8,7 +8,7 @@ use std::sync::Arc;
 /// Reads a text file in UTF-8 or UTF-16, handling byte order marks.
 pub fn text(path: &Path) -> io::Result<String> {
     let bytes = std::fs::read(path)?;
-    let text = crate::text::as_utf8(&bytes).map_err(io::Error::other)?;
+    let text = kinfold_base::text::as_utf8(&bytes).map_err(io::Error::other)?;
     String::from_utf8(text.into_owned()).map_err(|error| {
         let before = &error.as_bytes()[..error.utf8_error().valid_up_to()];
         let line = 1 + before.iter().filter(|byte| **byte == b'\n').count();

@@ -4,10 +4,10 @@
 
 use std::time::Duration;
 
+use kinfold_api::IDLE_TIMEOUT;
 use serde::{Deserialize, Serialize};
 
 use super::{InvalidSetting, invalid_setting, units};
-use crate::api::IDLE_TIMEOUT;
 
 /// Maximum value of `serving.threads`.
 pub const MAX_SERVING_THREADS: u32 = 64;

@@ -1,7 +1,8 @@
 //! Tests of config parsing: the documented example, defaults, and error messages.
 
+use kinfold_cluster::catalog::QuorumSize;
+
 use super::*;
-use crate::protocol::catalog::QuorumSize;
 
 fn parse(text: &str) -> Result<Config, ConfigError> {
     Config::parse(text, "node.toml", NodeSettings::default())
@@ -66,7 +67,7 @@ fn documented_example_parses() {
 #[test]
 fn sandbox_config_defaults_match_sandbox_limits() {
     let config = SandboxConfig::default();
-    let limits = crate::reconcile::wasm::SandboxLimits::default();
+    let limits = kinfold_reconcile::wasm::SandboxLimits::default();
     assert_eq!(config.fuel, limits.fuel);
     assert_eq!(config.memory_bytes, limits.memory_bytes as u64);
     assert_eq!(config.deadline.as_millis(), u128::from(limits.deadline_ms));

@@ -5,7 +5,7 @@
 //! request returns an error.
 
 use kinfold_attributes::{json, size_of_item};
-use kinfold_protocol::strict::request::{Rejection, RequestKind, Response};
+use kinfold_strict::request::{Rejection, RequestKind, Response};
 use serde_json::value::RawValue;
 
 use crate::context::RequestContext;

@@ -9,13 +9,13 @@ use std::sync::Arc;
 use kinfold_api::access::rate_limits::RateLimitScope;
 use kinfold_api::{ApiRequest, write_checks};
 use kinfold_attributes::schema::{ItemSchema, Schema};
+use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_cluster::access::limits::Usage;
+use kinfold_cluster::access::{Action, Scope};
+use kinfold_cluster::catalog::Table;
 use kinfold_node::Node;
-use kinfold_protocol::access::limits::Usage;
-use kinfold_protocol::access::{Action, Scope};
-use kinfold_protocol::catalog::Table;
-use kinfold_protocol::id::{ItemKey, Partition};
-use kinfold_protocol::strict::request::{RequestKind, Response};
 use kinfold_protocol::strict_tables::StrictItemRequest;
+use kinfold_strict::request::{RequestKind, Response};
 use sha2::{Digest, Sha256};
 
 use crate::error::{self, Error, Result};

@@ -8,7 +8,7 @@ use std::fmt::Display;
 use hyper::StatusCode;
 use kinfold_api::problem::Problem;
 use kinfold_attributes::AttributeError;
-use kinfold_protocol::strict::request::Rejection;
+use kinfold_strict::request::Rejection;
 
 use crate::reply::JsonObject;
 

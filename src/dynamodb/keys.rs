@@ -4,10 +4,10 @@ use kinfold_attributes::schema::{
     KeyAttribute, MAX_KEY_BYTES, encode_partition_key, encode_sort_key,
 };
 use kinfold_attributes::{Attributes, Value};
+use kinfold_causality::id::{ItemKey, Partition};
 use kinfold_node::Node;
-use kinfold_protocol::id::{ItemKey, Partition};
-use kinfold_protocol::strict::request::RequestKind;
 use kinfold_protocol::strict_tables::StrictItemRequest;
+use kinfold_strict::request::RequestKind;
 
 use crate::context::{DynamoTable, strict_request};
 use crate::error::{self, Result};

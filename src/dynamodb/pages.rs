@@ -11,16 +11,15 @@ use std::time::Duration;
 
 use kinfold_attributes::schema::{Index, KeySchema, encode_partition_key, encode_sort_key};
 use kinfold_attributes::{Attributes, Value, json, size_of_item};
+use kinfold_causality::id::{ItemKey, RingPosition};
+use kinfold_causality::range::{KeyRange, SortKeyBounds};
 use kinfold_node::Node;
-use kinfold_protocol::id::{ItemKey, RingPosition};
-use kinfold_protocol::range::{KeyRange, SortKeyBounds};
-use kinfold_protocol::strict::derived::field::IndexedValue;
-use kinfold_protocol::strict::derived::index::{self as stored_index, IndexEntry, IndexLookup};
-use kinfold_protocol::strict::request::{
+use kinfold_protocol::strict_tables::derivations;
+use kinfold_strict::derived::field::IndexedValue;
+use kinfold_strict::derived::index::{self as stored_index, IndexEntry, IndexLookup};
+use kinfold_strict::request::{
     Item, RangeScan, RangeScanPage, RequestKind, Response, ScanProjection, Version,
 };
-use kinfold_protocol::strict_tables::derivations;
-
 use tokio::time::Instant;
 
 use crate::context::{DynamoTable, response_error, strict_request};

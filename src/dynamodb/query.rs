@@ -9,7 +9,7 @@ use kinfold_api::access::rate_limits::usage;
 use kinfold_attributes::condition::{Comparison, Condition, Operand};
 use kinfold_attributes::schema::{KeySchema, encode_partition_key};
 use kinfold_attributes::{Attributes, Value};
-use kinfold_protocol::access::Action;
+use kinfold_cluster::access::Action;
 
 use crate::context::RequestContext;
 use crate::cost::ConsumedCapacity;

@@ -6,8 +6,8 @@
 use kinfold_api::access::rate_limits::usage;
 use kinfold_attributes::path::{Path, project};
 use kinfold_attributes::{Attributes, json, size_of_item};
-use kinfold_protocol::access::Action;
-use kinfold_protocol::strict::request::{Item, RequestKind, Response};
+use kinfold_cluster::access::Action;
+use kinfold_strict::request::{Item, RequestKind, Response};
 
 use crate::context::{RequestContext, response_error};
 use crate::cost::ConsumedCapacity;

@@ -13,9 +13,9 @@ use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use hmac::{Hmac, KeyInit, Mac};
 use kinfold_api::ApiRequest;
 use kinfold_api::access::Caller;
+use kinfold_cluster::access::KeyId;
+use kinfold_cluster::catalog::Catalog;
 use kinfold_node::Node;
-use kinfold_protocol::access::KeyId;
-use kinfold_protocol::catalog::Catalog;
 use percent_encoding::percent_decode_str;
 use sha2::{Digest, Sha256};
 

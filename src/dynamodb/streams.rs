@@ -12,13 +12,13 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use kinfold_api::access::rate_limits::usage;
 use kinfold_attributes::schema::StreamSettings;
 use kinfold_attributes::size_of_item;
-use kinfold_protocol::access::Action;
-use kinfold_protocol::strict::derived::history::HistoryRecord;
-use kinfold_protocol::strict::request::{
+use kinfold_cluster::access::Action;
+use kinfold_protocol::strict_tables::derivations;
+use kinfold_strict::derived::history::HistoryRecord;
+use kinfold_strict::request::{
     ChangeBatch, ChangeQuery, ChangeQueryStart, ChangedItem, ItemAfterChange, RequestKind,
     Response, Version,
 };
-use kinfold_protocol::strict_tables::derivations;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

@@ -9,11 +9,9 @@
 
 use bytes::Bytes;
 use kinfold_attributes::Attributes;
-use kinfold_protocol::id::{ItemKey, TableId};
-use kinfold_protocol::strict::request::{
-    Condition, ExpiryPolicy, Rejection, RequestKind, Response,
-};
-use kinfold_protocol::strict::transactions::{MAX_TRANSACTION_ITEMS, Transaction, TransactionPart};
+use kinfold_causality::id::{ItemKey, TableId};
+use kinfold_strict::request::{Condition, ExpiryPolicy, Rejection, RequestKind, Response};
+use kinfold_strict::transactions::{MAX_TRANSACTION_ITEMS, Transaction, TransactionPart};
 
 use crate::context::{RequestContext, hash_parts, response_error, strict_request};
 use crate::cost::ConsumedCapacity;

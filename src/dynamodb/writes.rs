@@ -9,12 +9,12 @@ use kinfold_attributes::condition::Condition;
 use kinfold_attributes::item_write::{ItemWrite, ReturnValues, WriteAction, WriteReport};
 use kinfold_attributes::update::Update;
 use kinfold_attributes::{AttributeError, Attributes, MAX_ITEM_BYTES, json, size_of_item};
-use kinfold_protocol::access::Action as Permission;
-use kinfold_protocol::strict::request::{
+use kinfold_cluster::access::Action as Permission;
+use kinfold_protocol::strict_tables::StrictItemRequest;
+use kinfold_strict::request::{
     self as strict, ExpiryPolicy, Item, RequestAttempt, RequestKind, Response, StrictRequestId,
     Version, WriteOutcome,
 };
-use kinfold_protocol::strict_tables::StrictItemRequest;
 
 use crate::context::{RequestContext, SdkInvocation, hash_parts, response_error};
 use crate::cost::ConsumedCapacity;

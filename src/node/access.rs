@@ -4,9 +4,10 @@
 
 use std::time::Duration;
 
-use super::{Node, lock};
-use crate::protocol::access::SecurityStatus;
-use crate::protocol::access::limits::{BucketCharge, LimitExceeded};
+use kinfold_cluster::access::SecurityStatus;
+use kinfold_cluster::access::limits::{BucketCharge, LimitExceeded};
+
+use crate::{Node, lock};
 
 impl Node {
     /// Returns the time since any peer was last heard from, or `None` in a single-node cluster.

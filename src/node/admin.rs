@@ -10,20 +10,20 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::oneshot;
-
-use super::dry_run::DryRunReport;
-use super::table_names::TableNameError;
-use super::{ModuleError, Node, lock};
-use crate::protocol::catalog::{
+use kinfold_causality::time::Now;
+use kinfold_cluster::catalog::{
     Catalog, CatalogChange, CatalogChangeError, ChangeOutcome, Digest, MAX_RECONCILERS, ModuleInfo,
 };
-use crate::protocol::effect::{Effect, Input, RequestId, StoreError, StoreRequest};
-use crate::protocol::machine::{MEMBERSHIP_RECORD, Machine, PublishError, RepairSettings};
-use crate::protocol::membership::{LeaveError, RemoveError};
-use crate::protocol::message::Rejection;
-use crate::protocol::time::Now;
-use crate::reconcile::cancellation::{self, LAW_CHECK_TIMEOUT};
+use kinfold_cluster::membership::{LeaveError, RemoveError};
+use kinfold_protocol::effect::{Effect, Input, RequestId, StoreError, StoreRequest};
+use kinfold_protocol::machine::{MEMBERSHIP_RECORD, Machine, PublishError, RepairSettings};
+use kinfold_protocol::message::Rejection;
+use kinfold_reconcile::cancellation::{self, LAW_CHECK_TIMEOUT};
+use tokio::sync::oneshot;
+
+use crate::dry_run::DryRunReport;
+use crate::table_names::TableNameError;
+use crate::{ModuleError, Node, lock};
 
 /// The result of a module upload.
 #[derive(Clone, Debug)]

@@ -10,25 +10,25 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::sync::Notify;
-
-use super::{Node, lock};
-use crate::protocol::catalog::Table;
-use crate::protocol::changes::{
+use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
+use kinfold_causality::siblings::StateHash;
+use kinfold_cluster::catalog::Table;
+use kinfold_protocol::changes::{
     CatchUpPoint, ChangeFeedCursor, ChangeFeedPage, ChangeFeedRequest, ChangeFeedStart,
     ChangeLogPosition, CursorSource as CursorSegment,
 };
-use crate::protocol::effect::{PageItem, StoreRequest};
-use crate::protocol::id::{ItemKey, NodeId, Partition, TableId};
-use crate::protocol::message::{Rejection, Response};
-use crate::protocol::siblings::StateHash;
-use crate::protocol::strict::entry::Change;
-use crate::protocol::strict::request::{
+use kinfold_protocol::effect::{PageItem, StoreRequest};
+use kinfold_protocol::message::{Rejection, Response};
+use kinfold_protocol::strict_tables::{StrictItemRequest, conversions};
+use kinfold_strict::entry::Change;
+use kinfold_strict::request::{
     ChangeQuery, ChangeQueryStart as FeedPosition, ChangedItem, ItemAfterChange, RequestKind,
     Response as StrictResponse, Version,
 };
-use crate::protocol::strict::storage::StrictStoreRequest;
-use crate::protocol::strict_tables::{StrictItemRequest, conversions};
+use kinfold_strict::storage::StrictStoreRequest;
+use tokio::sync::Notify;
+
+use crate::{Node, lock};
 
 /// Timeout for a Raft group's response, long enough to span a leader election.
 const GROUP_TIMEOUT_MS: u64 = 5_000;

@@ -7,11 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use crate::protocol::access::{AccessKey, KeyId};
-use crate::protocol::catalog::{Catalog, CatalogChange, ModuleKind, TableDefinition};
-use crate::protocol::machine::Machine;
-use crate::protocol::membership::MemberStatus;
-use crate::table_changes;
+use kinfold_cluster::access::{AccessKey, KeyId};
+use kinfold_cluster::catalog::{
+    Catalog, CatalogChange, ModuleKind, TableDefinition, table_changes,
+};
+use kinfold_cluster::membership::MemberStatus;
+use kinfold_protocol::machine::Machine;
 
 /// Maximum number of simultaneous changes logged individually. Larger batches, such as when a node
 /// joins, are logged as a count.
@@ -154,7 +155,7 @@ pub type MemberDescriptions = BTreeMap<Arc<str>, String>;
 /// Describes each member's status, address, zone and weight.
 pub fn describe_members(machine: &Machine) -> MemberDescriptions {
     let members = machine.membership().members();
-    let describe = |member: &crate::protocol::membership::Member| {
+    let describe = |member: &kinfold_cluster::membership::Member| {
         let weight = f64::from(member.weight_milli) / 1000.0;
         format!(
             "{} at {}, zone {}, weight {weight}",
@@ -272,8 +273,9 @@ pub fn makes_unreadable(
 
 #[cfg(test)]
 mod tests {
+    use kinfold_cluster::catalog::{Digest, LawCheckResult, ModuleInfo, QuorumSize};
+
     use super::*;
-    use crate::protocol::catalog::{Digest, LawCheckResult, ModuleInfo, QuorumSize};
 
     fn module(bytes: &[u8], kind: ModuleKind) -> ModuleInfo {
         ModuleInfo {

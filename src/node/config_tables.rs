@@ -16,14 +16,14 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use super::table_names::ReservationOutcome;
-use super::{AdminError, Node, cluster_events, lock};
-use crate::format::record;
-use crate::protocol::catalog::{CatalogChange, CatalogChangeError, TableDefinition};
-use crate::protocol::effect::{StoreError, StoreRequest};
-use crate::protocol::id::TableId;
-use crate::table_changes::{self, SettingsPatch};
-use crate::table_spec;
+use kinfold_causality::id::TableId;
+use kinfold_cluster::catalog::table_changes::{self, SettingsPatch};
+use kinfold_cluster::catalog::{CatalogChange, CatalogChangeError, TableDefinition, table_spec};
+use kinfold_protocol::effect::{StoreError, StoreRequest};
+use kinfold_protocol::format::record;
+
+use crate::table_names::ReservationOutcome;
+use crate::{AdminError, Node, cluster_events, lock};
 
 /// Name of the metadata record that holds the table definitions last applied from the config file.
 const CONFIG_RECORD: &str = "config-tables";

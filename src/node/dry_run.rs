@@ -16,21 +16,21 @@ mod preflight;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kinfold_base::clock::Clock;
+use kinfold_causality::id::{ItemKey, NodeId, Partition};
+use kinfold_causality::siblings::SiblingSet;
+use kinfold_cluster::catalog::{Digest, LawCheckResult, ModuleInfo, Table};
+use kinfold_protocol::effect::{PageItem, ScanPage, ScanPageRequest, ScanPosition};
+use kinfold_protocol::message::{Rejection, Response};
+use kinfold_reconcile::cancellation::{self, LAW_CHECK_TIMEOUT};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use self::comparison::{DryRunResults, ModuleComparator};
-use super::{AdminError, ModuleRegistry, Node};
-use crate::clock::Clock;
-use crate::protocol::catalog::{Digest, LawCheckResult, ModuleInfo, Table};
-use crate::protocol::effect::{PageItem, ScanPage, ScanPageRequest, ScanPosition};
-use crate::protocol::id::{ItemKey, NodeId, Partition};
-use crate::protocol::message::{Rejection, Response};
-use crate::protocol::siblings::SiblingSet;
-use crate::reconcile::cancellation::{self, LAW_CHECK_TIMEOUT};
-use std::sync::atomic::Ordering;
+use crate::{AdminError, ModuleRegistry, Node};
 
 /// Default number of items tested by a dry run.
 pub const DEFAULT_ITEM_LIMIT: u64 = 1_000;
@@ -169,7 +169,7 @@ impl Node {
             prepared.comparator.max_examples = max_examples;
             Ok::<_, AdminError>(prepared)
         });
-        let prepared = super::admin::map_join_error(prepare_task.await)??;
+        let prepared = crate::admin::map_join_error(prepare_task.await)??;
         let (progress, progress_receiver) = watch::channel(DryRunProgress::default());
         let (report, report_receiver) = oneshot::channel();
         let node = self.to_arc();
@@ -214,7 +214,7 @@ fn load_module_bytes(modules: &dyn ModuleRegistry, digest: Digest) -> Result<Byt
     })
 }
 
-fn invalid_module_error(error: crate::reconcile::dry_run::DryRunError) -> AdminError {
+fn invalid_module_error(error: kinfold_reconcile::dry_run::DryRunError) -> AdminError {
     AdminError::InvalidModule(error.to_string())
 }
 
@@ -401,7 +401,7 @@ impl DryRunScanner {
             }
         }
         drop(batch_sender);
-        let (results, lawfulness) = super::admin::map_join_error(merge_task.await)?;
+        let (results, lawfulness) = crate::admin::map_join_error(merge_task.await)?;
         if results.items_tested() < items_selected {
             report.stop_reason = Some(StopReason::Timeout);
         }

@@ -5,10 +5,11 @@
 
 use std::time::Duration;
 
-use super::Node;
-use crate::protocol::effect::{ScanPage, ScanPageRequest, ScanPosition};
-use crate::protocol::id::{Partition, TableId};
-use crate::protocol::scan::KeyRange;
+use kinfold_causality::id::{Partition, TableId};
+use kinfold_protocol::effect::{ScanPage, ScanPageRequest, ScanPosition};
+use kinfold_protocol::scan::KeyRange;
+
+use crate::Node;
 
 /// Timeout of the emptiness check. The scan is normally fast: it stops at the first item, and an
 /// empty table has nothing to read.

@@ -3,17 +3,16 @@
 
 mod backup;
 
-use super::Node;
-use super::change_feed::to_page_item;
-use crate::protocol::catalog::Table;
-use crate::protocol::changes::{ChangeFeedCursor, ChangeFeedRequest};
-use crate::protocol::effect::PageItem;
-use crate::protocol::message::Rejection;
-use crate::protocol::strict::derived::KeyPrefix;
-use crate::protocol::strict::derived::history::HistoryRecord;
-use crate::protocol::strict::request::{
-    ChangedItem, ItemAfterChange, RequestKind, StrictRequestId,
-};
+use kinfold_cluster::catalog::Table;
+use kinfold_protocol::changes::{ChangeFeedCursor, ChangeFeedRequest};
+use kinfold_protocol::effect::PageItem;
+use kinfold_protocol::message::Rejection;
+use kinfold_strict::derived::KeyPrefix;
+use kinfold_strict::derived::history::HistoryRecord;
+use kinfold_strict::request::{ChangedItem, ItemAfterChange, RequestKind, StrictRequestId};
+
+use crate::Node;
+use crate::change_feed::to_page_item;
 
 /// One write in a table's history, with the item before and after it.
 #[derive(Debug)]

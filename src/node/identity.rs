@@ -1,10 +1,11 @@
 //! Node identity for cluster admission checks, and catalog import when a node moves to another
 //! cluster.
 
-use super::Node;
-use crate::protocol::catalog::Catalog;
-use crate::protocol::membership::admission::{PeerReport, StoredIdentity};
-use crate::protocol::membership::{MemberStatus, MembershipFault};
+use kinfold_cluster::catalog::Catalog;
+use kinfold_cluster::membership::admission::{PeerReport, StoredIdentity};
+use kinfold_cluster::membership::{MemberStatus, MembershipFault};
+
+use crate::Node;
 
 impl Node {
     /// Returns this node's knowledge of the member `name`, for a peer that is starting under that

@@ -12,21 +12,22 @@ use std::sync::Mutex;
 
 pub(crate) use self::backfill::run_index_backfill;
 pub(crate) use self::verification::run_index_verification;
-use super::strict_scans::{MAX_PAGE_BYTES, to_page_item};
-use super::{Node, lock};
-use crate::protocol::catalog::{MAX_INDEXES, MAX_TABLES, Table};
-use crate::protocol::effect::{PageItem, ScanPage, ScanPageRequest, ScanPosition};
-use crate::protocol::id::{ItemKey, Partition, TableId};
-use crate::protocol::message::{Rejection, Response};
-use crate::protocol::scan::KeyRange;
-use crate::protocol::siblings::StateHash;
-use crate::protocol::strict::derived::index::{IndexEntry, SecondaryIndex};
-use crate::protocol::strict::derived::{IndexTask, KeyPrefix};
-use crate::protocol::strict::request::{
+use kinfold_causality::id::{ItemKey, Partition, TableId};
+use kinfold_causality::siblings::StateHash;
+use kinfold_cluster::catalog::{MAX_INDEXES, MAX_TABLES, Table};
+use kinfold_protocol::effect::{PageItem, ScanPage, ScanPageRequest, ScanPosition};
+use kinfold_protocol::message::{Rejection, Response};
+use kinfold_protocol::scan::KeyRange;
+use kinfold_protocol::strict_tables::StrictItemRequest;
+use kinfold_strict::derived::index::{IndexEntry, SecondaryIndex};
+use kinfold_strict::derived::{IndexTask, KeyPrefix};
+use kinfold_strict::request::{
     Item, RangeScan, RangeScanPage, RequestKind, Response as StrictResponse, ScanProjection,
     size_bytes,
 };
-use crate::protocol::strict_tables::StrictItemRequest;
+
+use crate::strict_scans::{MAX_PAGE_BYTES, to_page_item};
+use crate::{Node, lock};
 
 /// Memory limit for one batch of item reads, assuming that every item has the table's maximum size.
 const MAX_READ_BYTES: u64 = 128 << 20;

@@ -9,13 +9,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_protocol::effect::StoreRequest;
+use kinfold_strict::entry::Change;
+use kinfold_strict::storage::StrictStoreRequest;
 use tokio::sync::Notify;
 
-use super::{Node, lock};
-use crate::protocol::effect::StoreRequest;
-use crate::protocol::id::{ItemKey, Partition};
-use crate::protocol::strict::entry::Change;
-use crate::protocol::strict::storage::StrictStoreRequest;
+use crate::{Node, lock};
 
 /// Fallback poll interval on a node that has a replica of the item, in case a message was lost.
 const LOCAL_POLL_INTERVAL: Duration = Duration::from_secs(10);

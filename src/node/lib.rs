@@ -1,6 +1,6 @@
 //! The runtime of a kinfold node: drives the protocol state machine and performs its I/O.
 //!
-//! All protocol decisions are made by the I/O-free state machine in [`crate::protocol::machine`].
+//! All protocol decisions are made by the I/O-free state machine in [`kinfold_protocol::machine`].
 //! [`Node`] feeds it inputs (client requests, peer messages, timer ticks, I/O completions) and
 //! executes the resulting effects on the store, the module runner and the transport. The HTTP and
 //! DynamoDB APIs call the async methods of [`Node`], which register a response channel and submit
@@ -15,13 +15,6 @@
 //! - Administration: catalog and membership changes, tables from the config file, table name
 //!   reservation ([`table_names`]) and module [`dry_run`]s.
 //! - Observability: [`metrics`], cluster status views and the log of [`cluster_events`].
-
-use kinfold_base::{clock, logging};
-use kinfold_protocol::catalog::{table_changes, table_spec};
-use kinfold_protocol::{self as protocol, format};
-use kinfold_reconcile as reconcile;
-use kinfold_store as store;
-use kinfold_transport as transport;
 
 mod access;
 mod admin;
@@ -68,27 +61,28 @@ pub use views::{
     ClusterView, KeyPlacementView, MemberView, PartitionMapView, PreferenceListEntry, TransferView,
 };
 
-use crate::clock::Clock;
-use crate::metrics::Metrics;
-use crate::protocol::access::limits::{TokenBuckets, Usage};
-use crate::protocol::catalog::{Catalog, ChangeOutcome, Digest, ModuleInfo};
-use crate::protocol::changes::ChangeFeedPage;
-use crate::protocol::effect::{
+use kinfold_base::clock::Clock;
+use kinfold_causality::id::{ClusterId, Partition, RingPosition, TableId};
+use kinfold_cluster::access::limits::{TokenBuckets, Usage};
+use kinfold_cluster::catalog::{Catalog, ChangeOutcome, Digest, ModuleInfo};
+use kinfold_protocol::changes::ChangeFeedPage;
+use kinfold_protocol::effect::{
     BucketHashes, Effect, Input, ModuleCost, RequestId, ScanPage, StoreError, StoreReply,
     StoreRequest,
 };
-use crate::protocol::id::{ClusterId, Partition, RingPosition, TableId};
-pub use crate::protocol::machine::Tables;
-use crate::protocol::machine::{Machine, PublishError};
-use crate::protocol::message::{Message, Rejection, Response};
-use crate::protocol::pending::PendingMap;
-use crate::protocol::strict::request::Response as StrictResponse;
-use crate::reconcile::ModuleRunner;
-pub use crate::reconcile::ModuleStats;
-use crate::reconcile::dry_run::DryRunSandbox;
-pub use crate::reconcile::quarantine::{LastFailure, ModuleHealth};
-use crate::store::Store;
-use crate::transport::Transport;
+
+use crate::metrics::Metrics;
+use kinfold_causality::pending::PendingMap;
+pub use kinfold_protocol::machine::Tables;
+use kinfold_protocol::machine::{Machine, PublishError};
+use kinfold_protocol::message::{Message, Rejection, Response};
+use kinfold_reconcile::ModuleRunner;
+pub use kinfold_reconcile::ModuleStats;
+use kinfold_reconcile::dry_run::DryRunSandbox;
+pub use kinfold_reconcile::quarantine::{LastFailure, ModuleHealth};
+use kinfold_store::Store;
+use kinfold_strict::request::Response as StrictResponse;
+use kinfold_transport::Transport;
 
 /// Maximum capacity at which a thread's effect and input buffers are reused. Larger buffers left by
 /// a burst are freed.

@@ -5,7 +5,7 @@
 
 use std::sync::atomic::Ordering;
 
-use super::Node;
+use crate::Node;
 
 impl Node {
     /// Succeeds if the node can serve requests. Otherwise returns the reason.

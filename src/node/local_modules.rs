@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use super::Node;
-use crate::protocol::catalog::{Catalog, Digest};
+use kinfold_cluster::catalog::{Catalog, Digest};
+
+use crate::Node;
 
 impl Node {
     /// Loads any catalog modules that are stored locally but not loaded, such as after a restart or

@@ -6,8 +6,8 @@
 use std::ops::{Deref, DerefMut};
 use std::sync::{Mutex, MutexGuard};
 
-use crate::logging;
-use crate::protocol::machine::Machine;
+use kinfold_base::logging;
+use kinfold_protocol::machine::Machine;
 
 /// The exit code after a panic inside a step: `EX_SOFTWARE` of `sysexits.h`.
 const EXIT_INTERNAL_ERROR: i32 = 70;
@@ -30,7 +30,7 @@ impl MachineLock {
     /// Locks the state machine. Poisoning is ignored, because the process survives only panics that
     /// modified nothing.
     pub fn lock(&self) -> MachineGuard<'_> {
-        MachineGuard { machine: super::lock(&self.0), is_stepping: false }
+        MachineGuard { machine: crate::lock(&self.0), is_stepping: false }
     }
 }
 

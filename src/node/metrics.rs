@@ -21,17 +21,16 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::sync::{Arc, OnceLock};
 
+use kinfold_causality::id::TableId;
+use kinfold_cluster::access::limits::Usage;
+use kinfold_cluster::catalog::{Catalog, Digest, Table};
+use kinfold_reconcile::ModuleStats;
+use kinfold_reconcile::quarantine::ModuleHealth;
+use kinfold_store::{COMMIT_LATENCY_BUCKETS_MS, StoreStats};
 use prometheus_client::encoding::text::{encode_eof, encode_registry};
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
-
-use crate::protocol::access::limits::Usage;
-use crate::protocol::catalog::{Catalog, Digest, Table};
-use crate::protocol::id::TableId;
-use crate::reconcile::ModuleStats;
-use crate::reconcile::quarantine::ModuleHealth;
-use crate::store::{COMMIT_LATENCY_BUCKETS_MS, StoreStats};
 
 use self::access::UnauthorizedCounter;
 pub use self::machine::protocol_metrics;
@@ -453,8 +452,9 @@ pub fn reconciler_metrics(
 
 #[cfg(test)]
 mod tests {
+    use kinfold_protocol::machine::Counters;
+
     use super::*;
-    use crate::protocol::machine::Counters;
 
     #[test]
     fn recorded_metrics_are_rendered() {

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use kinfold_cluster::catalog::{Digest, ModuleInfo};
+use kinfold_protocol::effect::{ModuleRequest, ModuleResponse};
+use kinfold_reconcile::ModuleRunner;
+use kinfold_reconcile::dry_run::DryRunSandbox;
 
-use crate::protocol::catalog::{Digest, ModuleInfo};
-use crate::protocol::effect::{ModuleRequest, ModuleResponse};
-use crate::reconcile::dry_run::DryRunSandbox;
-use crate::reconcile::{self, ModuleRunner};
 use crate::{ModuleError, ModuleRegistry, ModuleStats};
 
 /// A module registry and runner that has no modules and rejects uploads.
@@ -55,7 +55,7 @@ impl ModuleRegistry for NoModules {
 }
 
 impl ModuleRunner for NoModules {
-    fn submit(&self, _: ModuleRequest, done: reconcile::ModuleCallback) {
+    fn submit(&self, _: ModuleRequest, done: kinfold_reconcile::ModuleCallback) {
         done(ModuleResponse::Missing, 0);
     }
 }

@@ -6,10 +6,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{AdminError, Node};
-use crate::protocol::id::NodeId;
-use crate::protocol::membership::{MemberStatus, RemoveError};
-use crate::protocol::message::Rejection;
+use kinfold_causality::id::NodeId;
+use kinfold_cluster::membership::{MemberStatus, RemoveError};
+use kinfold_protocol::message::Rejection;
+
+use crate::{AdminError, Node};
 
 /// Time allowed for the surviving nodes to reconfigure: many times the few disk commits needed.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);

@@ -5,16 +5,16 @@
 
 use std::sync::atomic::Ordering;
 
-use tokio::sync::oneshot;
-
-use super::{Node, ResponseChannels, lock, shutting_down_response};
-use crate::format;
-use crate::protocol::changes::{ChangeFeedPage, ChangeFeedRequest};
-use crate::protocol::effect::{
+use kinfold_causality::pending::PendingMap;
+use kinfold_protocol::changes::{ChangeFeedPage, ChangeFeedRequest};
+use kinfold_protocol::effect::{
     BucketHashRequest, BucketHashes, Input, RequestId, ScanPage, ScanPageRequest,
 };
-use crate::protocol::message::{ItemRequest, Rejection, Response};
-use crate::protocol::pending::PendingMap;
+use kinfold_protocol::format;
+use kinfold_protocol::message::{ItemRequest, Rejection, Response};
+use tokio::sync::oneshot;
+
+use crate::{Node, ResponseChannels, lock, shutting_down_response};
 
 /// The wire format version that introduced scans and batches.
 const SCAN_FORMAT_VERSION: u32 = 4;

@@ -8,15 +8,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use kinfold_causality::id::NodeId;
+use kinfold_protocol::effect::{Input, RequestId};
+use kinfold_protocol::strict_tables::{StrictItemRequest, StrictStatusQuery};
+use kinfold_strict::groups::UnderReplicated;
+use kinfold_strict::request::{Rejection, Response};
 use tokio::sync::oneshot;
 
-use super::{Node, lock};
-use crate::protocol::effect::{Input, RequestId};
-use crate::protocol::id::NodeId;
-use crate::protocol::strict::groups::UnderReplicated;
-use crate::protocol::strict::request::{Rejection, Response};
-use crate::protocol::strict_tables::StrictItemRequest;
-use crate::protocol::strict_tables::StrictStatusQuery;
+use crate::{Node, lock};
 
 /// Maximum wait for Raft leadership transfers at shutdown. Far more than they need, but short
 /// compared with the grace period for in-flight requests.

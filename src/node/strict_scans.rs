@@ -6,20 +6,21 @@
 
 use std::sync::{Arc, mpsc};
 
-use super::Node;
-use crate::protocol::catalog::Table;
-use crate::protocol::effect::{
+use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
+use kinfold_causality::siblings::SiblingSet;
+use kinfold_cluster::catalog::Table;
+use kinfold_protocol::effect::{
     ModuleResponse, PageItem, ScanPage, ScanPageRequest, ScanPosition, StoreError,
 };
-use crate::protocol::id::{ItemKey, NodeId, Partition, TableId};
-use crate::protocol::message::{Rejection, Response, ValueResponse};
-use crate::protocol::render_with_module;
-use crate::protocol::siblings::SiblingSet;
-use crate::protocol::strict::request::{
+use kinfold_protocol::message::{Rejection, Response, ValueResponse};
+use kinfold_protocol::render_with_module;
+use kinfold_protocol::strict_tables::{StrictItemRequest, conversions};
+use kinfold_strict::request::{
     Item, RangeScan, RangeScanPage, Rejection as StrictRejection, RequestKind,
     Response as StrictResponse, ScanProjection, size_bytes,
 };
-use crate::protocol::strict_tables::{StrictItemRequest, conversions};
+
+use crate::Node;
 
 /// Approximate size limit of a page, the same as for eventual tables. The last item may exceed it.
 pub(super) const MAX_PAGE_BYTES: u32 = 4 << 20;

@@ -19,19 +19,19 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use serde_json::{Value, json};
-
-use super::{AdminError, Node};
-use crate::protocol::catalog::{CatalogChange, ChangeOutcome, TableDefinition};
-use crate::protocol::id::{ItemKey, Partition, TableId};
-use crate::protocol::message::Rejection as NodeRejection;
-use crate::protocol::range::{KeyRange, SortKeyBounds};
-use crate::protocol::strict::derived::hidden_table_id;
-use crate::protocol::strict::request::{
+use kinfold_causality::id::{ItemKey, Partition, TableId};
+use kinfold_causality::range::{KeyRange, SortKeyBounds};
+use kinfold_cluster::catalog::{CatalogChange, ChangeOutcome, TableDefinition};
+use kinfold_protocol::message::Rejection as NodeRejection;
+use kinfold_protocol::strict_tables::StrictItemRequest;
+use kinfold_strict::derived::hidden_table_id;
+use kinfold_strict::request::{
     Condition, ExpiryPolicy, Item, RangeScan, RangeScanPage, Rejection, RequestKind, Response,
     ScanProjection, Version, WriteOutcome,
 };
-use crate::protocol::strict_tables::StrictItemRequest;
+use serde_json::{Value, json};
+
+use crate::{AdminError, Node};
 
 /// Partition key shared by all name records, so that one Raft group owns them and one scan lists
 /// them.
@@ -213,7 +213,7 @@ impl Node {
             }
             _ => return self.replicate_catalog_change(change, timeout_ms).await,
         };
-        super::admin::map_join_error(task.await)?
+        crate::admin::map_join_error(task.await)?
     }
 
     /// Returns the time left until the deadline, at least 1 ms.
@@ -289,7 +289,7 @@ impl Node {
             }
         });
         if is_strict {
-            super::admin::map_join_error(release_task.await)?;
+            crate::admin::map_join_error(release_task.await)?;
         }
         Ok(applied)
     }

@@ -7,14 +7,14 @@ use std::future::Future;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use kinfold_base::clock::Stopwatch;
+use kinfold_causality::id::{ClusterId, NodeId};
+use kinfold_causality::time::PAUSE_THRESHOLD_MS;
+use kinfold_protocol::effect::Input;
 use tokio::sync::Notify;
 use tokio::time::MissedTickBehavior;
 
-use super::{Node, cluster_events, indexes, lock};
-use crate::clock::Stopwatch;
-use crate::protocol::effect::Input;
-use crate::protocol::id::{ClusterId, NodeId};
-use crate::protocol::time::PAUSE_THRESHOLD_MS;
+use crate::{Node, cluster_events, indexes, lock};
 
 /// Interval between state machine ticks. The shortest timer is the 50 ms delay of hedged requests,
 /// and an idle tick costs about a microsecond.
@@ -175,21 +175,21 @@ mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
 
     use bytes::Bytes;
+    use kinfold_base::clock::{Clock, ManualClock, SeededRng};
+    use kinfold_causality::context::Context;
+    use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
+    use kinfold_cluster::catalog::{QuorumSize, TableDefinition};
+    use kinfold_cluster::membership::{GossipTiming, NodeIdentity};
+    use kinfold_protocol::effect::{Address, RequestId};
+    use kinfold_protocol::machine::Machine;
+    use kinfold_protocol::message::{ItemOperation, ItemRequest, Message, Response};
+    use kinfold_protocol::strict_tables::StrictItemRequest;
+    use kinfold_store::memory::MemoryStore;
+    use kinfold_transport::Transport;
     use tokio::time::timeout;
 
     use super::*;
-    use crate::clock::{Clock, ManualClock, SeededRng};
     use crate::metrics::Metrics;
-    use crate::protocol::catalog::{QuorumSize, TableDefinition};
-    use crate::protocol::context::Context;
-    use crate::protocol::effect::{Address, RequestId};
-    use crate::protocol::id::{ItemKey, NodeId, Partition, TableId};
-    use crate::protocol::machine::Machine;
-    use crate::protocol::membership::{GossipTiming, NodeIdentity};
-    use crate::protocol::message::{ItemOperation, ItemRequest, Message, Response};
-    use crate::protocol::strict_tables::StrictItemRequest;
-    use crate::store::memory::MemoryStore;
-    use crate::transport::Transport;
     use crate::{NoModules, NodeServices};
 
     /// A transport that discards all messages.
@@ -209,7 +209,7 @@ mod tests {
     }
 
     impl Clock for PanickingClock {
-        fn now(&self) -> crate::clock::Now {
+        fn now(&self) -> kinfold_base::clock::Now {
             assert!(!self.should_panic.swap(false, Ordering::SeqCst), "injected clock panic");
             self.clock.advance_ms(10);
             self.clock.now()
@@ -295,7 +295,8 @@ mod tests {
 
     /// Makes a step panic in the given task. Returns only if the process survives that.
     async fn panic_in(task: &str) {
-        crate::logging::init("error", crate::logging::LogFormat::Text).expect("a log");
+        kinfold_base::logging::init("error", kinfold_base::logging::LogFormat::Text)
+            .expect("a log");
         let should_panic = Arc::new(AtomicBool::new(false));
         let node = start_node(Arc::default(), should_panic.clone());
         wait_until(|| node.readiness().is_ok()).await;
@@ -303,7 +304,7 @@ mod tests {
         let item = StrictItemRequest {
             partition: Partition(0),
             key: ItemKey::new(TableId(1), b"ann", None),
-            kind: crate::protocol::strict::request::RequestKind::Get,
+            kind: kinfold_strict::request::RequestKind::Get,
             attempt: None,
             timeout_ms: 1_000,
         };

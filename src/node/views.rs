@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kinfold_base::logging;
+use kinfold_causality::id::{ItemKey, NodeId, Partition, RingPosition, TableId};
+use kinfold_cluster::access::SecurityStatus;
+use kinfold_cluster::catalog::Digest;
+use kinfold_cluster::membership::MemberStatus;
+use kinfold_protocol::format::release_name;
 
-use super::{ModuleHealth, ModuleStats, Node};
-use crate::format::release_name;
-use crate::logging;
 use crate::metrics::{self, MetricFamily, MetricSamples, NodeState};
-use crate::protocol::access::SecurityStatus;
-use crate::protocol::catalog::Digest;
-use crate::protocol::id::{ItemKey, NodeId, Partition, RingPosition, TableId};
-use crate::protocol::membership::MemberStatus;
+use crate::{ModuleHealth, ModuleStats, Node};
 
 /// Cluster status, as returned by `GET /v1/cluster`.
 #[derive(Clone, Debug)]

@@ -21,18 +21,18 @@
 //! remaining differences.
 
 mod session;
+use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
+use kinfold_causality::merkle::MerkleHash;
+use kinfold_causality::siblings::{SiblingSet, StateHash};
 use serde::{Deserialize, Serialize};
 
-use super::changes::LogSyncPoint;
-use super::id::{ItemKey, NodeId, Partition, TableId};
-use super::machine::{Machine, io};
-use super::merkle::MerkleHash;
-use super::message::{MessageId, Rejection};
-use super::repair::anti_entropy_rounds::SessionId;
-use super::rpc::PeerRpc;
-use super::siblings::{SiblingSet, StateHash};
-use super::trees::{MerkleTrees, ReplicationFactor};
+use crate::changes::LogSyncPoint;
 use crate::format;
+use crate::machine::{Machine, io};
+use crate::message::{MessageId, Rejection};
+use crate::repair::anti_entropy_rounds::SessionId;
+use crate::rpc::PeerRpc;
+use crate::trees::{MerkleTrees, ReplicationFactor};
 pub use session::{AntiEntropySession, SessionAction};
 
 /// Maximum Merkle tree nodes per message. 64 nodes with 16 child hashes each take 16 KiB.
@@ -74,7 +74,7 @@ pub struct MerkleRoot {
     pub hash: MerkleHash,
 }
 
-/// A node's change log positions at the time of a root comparison; see [`changes`](super::changes).
+/// A node's change log positions at the time of a root comparison; see [`changes`](crate::changes).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PartitionLogPositions {
     pub log_id: u64,
@@ -148,7 +148,7 @@ pub enum AntiEntropyRequest {
     /// still matches.
     PurgeTombstones { partition: Partition, items: Vec<(ItemKey, StateHash)> },
     /// Sent only by release 0.1 to scan a table for a client; later releases send
-    /// [`scan::ScanRequest`](super::scan::ScanRequest). Returns only rows with siblings unless
+    /// [`scan::ScanRequest`](crate::scan::ScanRequest). Returns only rows with siblings unless
     /// `include_single_version` is set.
     LegacyScan {
         table: TableId,
@@ -364,7 +364,7 @@ pub fn differing_children(
     let mut differing = Vec::new();
     for (index, remote) in nodes.iter().take(MAX_BRANCHES_PER_MESSAGE) {
         let local = trees.children(partition, class, level, *index)?;
-        let first = index * super::merkle::FANOUT;
+        let first = index * kinfold_causality::merkle::FANOUT;
         let pairs = local.iter().zip(remote).zip(first..);
         differing
             .extend(pairs.filter(|((local, remote), _)| local != remote).map(|(_, child)| child));

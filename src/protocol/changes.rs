@@ -18,17 +18,17 @@
 
 use std::collections::BTreeSet;
 
+use kinfold_causality::expiry::ItemExpiry;
+use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
+use kinfold_causality::siblings::{SiblingSet, StateHash};
+use kinfold_cluster::layout::MAX_PARTITIONS;
 use serde::{Deserialize, Serialize};
 
-use super::effect::PageItem;
-use super::expiry::ItemExpiry;
-use super::id::{ItemKey, NodeId, Partition, TableId};
-use super::layout::MAX_PARTITIONS;
-use super::machine::{Machine, io};
-use super::message::{MessageId, Rejection};
-use super::rpc::PeerRpc;
-use super::siblings::{SiblingSet, StateHash};
-use super::trees::ReplicationFactor;
+use crate::effect::PageItem;
+use crate::machine::{Machine, io};
+use crate::message::{MessageId, Rejection};
+use crate::rpc::PeerRpc;
+use crate::trees::ReplicationFactor;
 
 /// Maximum number of items in a change feed page, which is built in memory.
 pub const MAX_PAGE_ITEMS: u32 = 1_000;
@@ -315,7 +315,7 @@ pub struct ChangeFeedRequest {
 /// A page of the change feed, with each changed item in its current state.
 #[derive(Clone, PartialEq, Debug)]
 pub struct ChangeFeedPage {
-    /// The changed items. Deleted items are [`Response::Absent`](super::message::Response::Absent).
+    /// The changed items. Deleted items are [`Response::Absent`](crate::message::Response::Absent).
     pub items: Vec<PageItem>,
     /// The cursor for the next page.
     pub cursor: ChangeFeedCursor,

@@ -10,12 +10,12 @@
 //! changes.
 
 use bytes::Bytes;
+use kinfold_causality::context::{ActorCounters, Context};
+use kinfold_causality::dot::{Actor, Dot};
+use kinfold_causality::idempotency::{IdempotencyRecord, is_idempotency_key};
 use serde::{Deserialize, Serialize};
 
-use super::context::{ActorCounters, Context};
-use super::dot::{Actor, Dot};
-use super::idempotency::{IdempotencyRecord, is_idempotency_key};
-use super::message::Rejection;
+use crate::message::Rejection;
 
 /// A client's edit of a CRDT, based on a version that it has read.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -143,9 +143,10 @@ impl DocumentEdit {
 
 #[cfg(test)]
 mod tests {
+    use kinfold_causality::dot::Epoch;
+    use kinfold_causality::id::NodeId;
+
     use super::*;
-    use crate::dot::Epoch;
-    use crate::id::NodeId;
 
     fn dot(node: u64, counter: u64) -> Dot {
         let (node, epoch) = (NodeId(node), Epoch(1));

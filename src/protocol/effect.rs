@@ -20,25 +20,25 @@ use serde::{Deserialize, Serialize};
 pub use self::module_calls::{
     ModuleCost, ModuleRequest, ModuleResponse, ModuleSibling, Operation, RenderedView,
 };
-use super::access::limits::{BucketId, Usage};
-use super::catalog::{CatalogChange, ChangeOutcome, Digest};
-use super::changes::{
+use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
+use kinfold_causality::idempotency::IdempotencyRecord;
+use kinfold_causality::merkle::MerkleHash;
+use kinfold_causality::siblings::{SiblingSet, StateHash};
+use kinfold_cluster::access::limits::{BucketId, Usage};
+use kinfold_cluster::catalog::{CatalogChange, ChangeOutcome, Digest};
+use kinfold_strict::storage::{StrictStoreReply, StrictStoreRequest};
+
+use crate::changes::{
     self, ChangeFeedPage, ChangeFeedRequest, ChangeLogEntry, ChangeLogPosition, ChangeRetention,
     LogSyncPoint,
 };
-use super::cluster::publisher::PublishError;
-use super::format::row::RowDecodeError;
-use super::id::{ItemKey, NodeId, Partition, TableId};
-use super::idempotency::IdempotencyRecord;
-use super::merkle::MerkleHash;
-use super::message::{ItemRequest, Message, Rejection, Response};
-use super::replica::{Mutation, MutationOutcome, Row};
-use super::scan::{self, BucketFilter, KeyRange, StoreScan};
-use super::siblings::{SiblingSet, StateHash};
-use super::strict;
-use super::strict::storage::{StrictStoreReply, StrictStoreRequest};
-use super::strict_tables::StrictItemRequest;
-use super::trees::ReplicationFactor;
+use crate::cluster::publisher::PublishError;
+use crate::format::row::RowDecodeError;
+use crate::message::{ItemRequest, Message, Rejection, Response};
+use crate::replica::{Mutation, MutationOutcome, Row};
+use crate::scan::{self, BucketFilter, KeyRange, StoreScan};
+use crate::strict_tables::StrictItemRequest;
+use crate::trees::ReplicationFactor;
 
 /// Correlates a store or module effect with its result.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -149,7 +149,7 @@ pub enum Effect {
     /// Responds to a change feed request.
     Changes { request: RequestId, changes: Result<ChangeFeedPage, Rejection> },
     /// Responds to a client request on a strict table.
-    Strict { request: RequestId, response: Box<strict::request::Response> },
+    Strict { request: RequestId, response: Box<kinfold_strict::request::Response> },
 }
 
 /// A request for the Merkle bucket hashes of a partition, used by incremental backups.
@@ -257,7 +257,7 @@ pub struct Hint {
 pub enum StoreRequest {
     /// Reads one row.
     Read { partition: Partition, key: ItemKey },
-    /// Applies a mutation with [`super::replica::apply`]. If it succeeds, the same transaction
+    /// Applies a mutation with [`crate::replica::apply`]. If it succeeds, the same transaction
     /// stores a hint for each node in `hints`.
     Update { partition: Partition, key: ItemKey, mutation: Mutation, hints: Vec<NodeId> },
     /// Stores hints for an existing item.
@@ -323,7 +323,7 @@ pub enum StoreRequest {
         sync_points: Vec<LogSyncPoint>,
     },
     /// Reads a row to detect a retry. If the idempotency key was used before, the returned context
-    /// includes it, even if it was [evicted](super::evicted_keys). Otherwise `hash_only` returns
+    /// includes it, even if it was [evicted](kinfold_causality::evicted_keys). Otherwise `hash_only` returns
     /// only the state hash.
     ReadForDedup {
         partition: Partition,
@@ -331,7 +331,7 @@ pub enum StoreRequest {
         idempotency: IdempotencyRecord,
         hash_only: bool,
     },
-    /// Deletes a batch of expired [evicted idempotency keys](super::evicted_keys), and returns the
+    /// Deletes a batch of expired [evicted idempotency keys](kinfold_causality::evicted_keys), and returns the
     /// number of store files that have more. `starts_period` begins the next retention period.
     ExpireIdempotencyKeys { starts_period: bool },
     /// Reads or writes the Raft state and items of strict tables.
@@ -387,7 +387,7 @@ pub struct MerkleLeaf {
     /// If the item has only tombstones, its deletion time in microseconds since the Unix epoch.
     pub deleted_at_us: Option<u64>,
     /// The item's expiry times.
-    pub expiry: super::expiry::ItemExpiry,
+    pub expiry: kinfold_causality::expiry::ItemExpiry,
 }
 
 /// A change to a row's state hash, for updating the Merkle tree. The changes of an item can be

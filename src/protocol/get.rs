@@ -8,10 +8,11 @@
 //! Guarantees: the result is the join of at least R replicas. A failed read never counts as an
 //! absent item, and neither does an empty fallback. Replicas that agree cause no writes.
 
-use super::id::NodeId;
-use super::message::ReadResponse;
-use super::planted_bugs::{PlantedBug, is_planted};
-use super::siblings::{SiblingSet, StateHash};
+use kinfold_causality::id::NodeId;
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+use kinfold_causality::siblings::{SiblingSet, StateHash};
+
+use crate::message::ReadResponse;
 
 /// The progress of a quorum read on one replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -386,10 +387,11 @@ impl QuorumRead {
 
 #[cfg(test)]
 mod tests {
+    use kinfold_causality::context::Context;
+    use kinfold_causality::dot::{Actor, Dot, Epoch};
+    use kinfold_causality::siblings::Version;
+
     use super::*;
-    use crate::context::Context;
-    use crate::dot::{Actor, Dot, Epoch};
-    use crate::siblings::Version;
 
     fn state(counters: &[u64]) -> SiblingSet {
         let mut set = SiblingSet::new();

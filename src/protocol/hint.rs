@@ -6,9 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::effect::{Hint, HintId};
-use super::id::{ItemKey, NodeId, Partition};
-use super::siblings::StateHash;
+use kinfold_causality::id::{ItemKey, NodeId, Partition};
+use kinfold_causality::siblings::StateHash;
+
+use crate::effect::{Hint, HintId};
 
 /// Maximum hints per batch: up to 64 MiB with 1 MiB values, and typically tens of kilobytes.
 pub const HINT_BATCH_SIZE: usize = 64;
@@ -232,7 +233,7 @@ mod tests {
             let hint = Hint {
                 id: HintId { file: 0, sequence: now_ms as i64 },
                 partition: Partition(0),
-                key: ItemKey::new(super::super::id::TableId(1), b"k", None),
+                key: ItemKey::new(kinfold_causality::id::TableId(1), b"k", None),
                 row: None,
             };
             scheduler.on_loaded(due[0], &[hint]);

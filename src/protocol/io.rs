@@ -2,38 +2,37 @@
 //! allocation, effect output and tracking of pending requests.
 //!
 //! Components never call each other. They queue an [`InternalEvent`], which the [state
-//! machine](super::machine) dispatches before the step ends.
+//! machine](crate::machine) dispatches before the step ends.
 //!
 //! Guarantees: each response reaches the requesting component once, and internal events are
 //! dispatched in FIFO order.
 
-
 use std::collections::VecDeque;
 use std::ops::{Deref, DerefMut};
 
-use super::anti_entropy::{RootComparison, SyncTarget};
-use super::changes::LogSyncPoint;
-use super::cluster::ClusterView;
-use super::counters::Counters;
-use super::dot::Epoch;
-use super::effect::RequestId;
-use super::effect::{Effect, JobId, ModuleRequest, StoreRequest, StoreResult};
-use super::expiry::ClusterClock;
-use super::hint::DeliveredHint;
-use super::id::{ItemKey, NodeId, Partition};
-use super::item::PendingRequestId;
-use super::message::{Message, MessageId, Rejection, Response};
-use super::pending::PendingMap;
-use super::planted_bugs::{PlantedBug, is_planted};
-use super::repair::RepairSettings;
-use super::repair::anti_entropy_rounds::SessionId;
-use super::repair::budget::BackgroundBudget;
-use super::repair::ingest::RowSource;
-use super::replica::MintParams;
-use super::rpc::{RegisteredRpc, RpcCaller};
-use super::siblings::SiblingSet;
-use super::time::Now;
-use super::trees::ReplicationFactor;
+use kinfold_causality::dot::Epoch;
+use kinfold_causality::expiry::ClusterClock;
+use kinfold_causality::id::{ItemKey, NodeId, Partition};
+use kinfold_causality::pending::PendingMap;
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+use kinfold_causality::siblings::SiblingSet;
+use kinfold_causality::time::Now;
+
+use crate::anti_entropy::{RootComparison, SyncTarget};
+use crate::changes::LogSyncPoint;
+use crate::cluster::ClusterView;
+use crate::counters::Counters;
+use crate::effect::{Effect, JobId, ModuleRequest, RequestId, StoreRequest, StoreResult};
+use crate::hint::DeliveredHint;
+use crate::item::PendingRequestId;
+use crate::message::{Message, MessageId, Rejection, Response};
+use crate::repair::RepairSettings;
+use crate::repair::anti_entropy_rounds::SessionId;
+use crate::repair::budget::BackgroundBudget;
+use crate::repair::ingest::RowSource;
+use crate::replica::MintParams;
+use crate::rpc::{RegisteredRpc, RpcCaller};
+use crate::trees::ReplicationFactor;
 
 /// The random number generator that the runtime injects.
 pub type RandomSource = Box<dyn FnMut() -> u64 + Send>;
@@ -51,7 +50,7 @@ pub(super) enum PendingRpc {
     Hint(DeliveredHint),
     /// A read repair write. The response is ignored, but a failure indicates the peer's health.
     ReadRepair,
-    /// A generic peer request; see [`rpc`](super::rpc).
+    /// A generic peer request; see [`rpc`](crate::rpc).
     PeerRequest(RpcCaller),
 }
 
@@ -386,5 +385,5 @@ impl DerefMut for Io<'_> {
 
 #[cfg(test)]
 pub(crate) mod tests {
-pub(crate) mod test_node;
+    pub(crate) mod test_node;
 }

@@ -9,12 +9,12 @@
 //! # Design
 //!
 //! **Partitioning.** The hash of the table name and partition key maps an item to one of a fixed
-//! number of partitions ([`id`], [`ring`]). A [`layout`] assigns partitions to nodes. The first N
-//! nodes of a partition's [`preference`] list are its *primaries*, and the rest are *fallbacks*.
+//! number of partitions ([`kinfold_causality::id`], [`kinfold_cluster::ring`]). A [`kinfold_cluster::layout`] assigns partitions to nodes. The first N
+//! nodes of a partition's [`kinfold_cluster::preference`] list are its *primaries*, and the rest are *fallbacks*.
 //! Tables with the same N form a *replication class*, and share one Merkle tree per partition.
 //!
-//! **Causality.** Every write has a unique id, its [`dot`], and a causal [`context`] is a set of
-//! dots. An item is a set of [`siblings`] with a context of all its known writes. Joining two
+//! **Causality.** Every write has a unique id, its [`kinfold_causality::dot`], and a causal [`kinfold_causality::context`] is a set of
+//! dots. An item is a set of [`kinfold_causality::siblings`] with a context of all its known writes. Joining two
 //! replicas keeps the versions that both have, and those that one has and the other has not seen.
 //! The join is commutative and idempotent, and uses no clock. A client's write supersedes exactly
 //! the versions that its context token covers, so concurrent writes become siblings. A delete
@@ -23,7 +23,7 @@
 //! **Quorums.** A write ([`put`]) succeeds once W nodes have stored it durably. A read ([`get`])
 //! returns the join of R replicas, and then performs read repair. If a primary is down, a fallback
 //! stores the write with a [`hint`] and delivers it later (hinted handoff). Each node runs its own
-//! failure [`detector`].
+//! failure [`kinfold_cluster::detector`].
 //!
 //! **Conflict resolution.** A table's WASM module merges siblings on read, without writing the
 //! result back, so a faulty module can be rolled back safely. A merge is stored only by a write
@@ -35,7 +35,7 @@
 //! tombstone is purged only when all primaries have it and no older write is in flight, never by
 //! age alone.
 //!
-//! **Membership.** [`membership`] gossips the member list, the layout and the [`catalog`] of tables
+//! **Membership.** [`kinfold_cluster::membership`] gossips the member list, the layout and the [`kinfold_cluster::catalog`] of tables
 //! and modules.
 //!
 //! # Invariants
@@ -70,20 +70,20 @@
 //!
 //! | topic | modules |
 //! | --- | --- |
-//! | item model | [`id`], [`dot`], [`context`], [`siblings`], [`replica`], [`idempotency`], [`expiry`], [`restore`], [`range`] |
-//! | placement | [`ring`], [`layout`], [`preference`] |
-//! | cluster metadata | [`membership`], [`detector`], [`catalog`] |
-//! | access control | [`access`] |
+//! | item model | [`kinfold_causality::id`], [`kinfold_causality::dot`], [`kinfold_causality::context`], [`kinfold_causality::siblings`], [`replica`], [`kinfold_causality::idempotency`], [`kinfold_causality::expiry`], [`kinfold_causality::restore`], [`kinfold_causality::range`] |
+//! | placement | [`kinfold_cluster::ring`], [`kinfold_cluster::layout`], [`kinfold_cluster::preference`] |
+//! | cluster metadata | [`kinfold_cluster::membership`], [`kinfold_cluster::detector`], [`kinfold_cluster::catalog`] |
+//! | access control | [`kinfold_cluster::access`] |
 //! | request coordination | [`put`], [`get`], [`hint`], [`scan`] |
-//! | anti-entropy | [`merkle`], [`trees`], [`anti_entropy`] |
+//! | anti-entropy | [`kinfold_causality::merkle`], [`trees`], [`anti_entropy`] |
 //! | change feed | [`changes`] |
 //! | storage and wire formats | [`mod@format`] |
 //! | peer messages | [`message`], [`rpc`] |
-//! | runtime interface | [`effect`], [`time`] |
-//! | strict tables (Raft) | [`strict`] |
-//! | collections | [`sorted_map`], [`pending`] |
+//! | runtime interface | [`effect`], [`kinfold_causality::time`] |
+//! | strict tables (Raft) | [`kinfold_strict`] |
+//! | collections | [`kinfold_causality::sorted_map`], [`kinfold_causality::pending`] |
 //! | the node state machine and its components | [`machine`] |
-//! | planted bugs for testing | [`planted_bugs`] |
+//! | planted bugs for testing | [`kinfold_causality::planted_bugs`] |
 
 pub mod anti_entropy;
 pub mod changes;
@@ -107,11 +107,3 @@ pub mod replica;
 pub mod rpc;
 pub mod scan;
 pub mod trees;
-
-pub use kinfold_causality::samples;
-pub use kinfold_causality::{
-    context, dot, evicted_keys, expiry, id, idempotency, merkle, pending, planted_bugs, range,
-    restore, siblings, sorted_map, time,
-};
-pub use kinfold_cluster::{access, catalog, detector, layout, membership, preference, ring};
-pub use kinfold_strict as strict;

@@ -27,48 +27,49 @@ mod tests;
 
 use std::sync::Arc;
 
-use super::access::limits::{BucketId, Usage};
-use super::cluster::lease::HeartbeatLeaseRenewer;
-use super::cluster::modules::ModuleTracker;
-use super::cluster::publisher::{CatalogPublisher, PublisherContext};
-use super::cluster::{ClusterView, ReplicationChange};
-use super::detector::LivenessEvent;
-use super::effect::{Effect, Input};
-use super::id::NodeId;
-use super::io::{InternalEvent, NodeState};
-use super::item::ItemCoordinator;
-use super::membership::{
+use kinfold_causality::id::NodeId;
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+use kinfold_causality::time::Now;
+use kinfold_cluster::access::limits::{BucketId, Usage};
+use kinfold_cluster::detector::LivenessEvent;
+use kinfold_cluster::membership::{
     GossipTiming, MemberStatus, Membership, MembershipEffect, MembershipRecord, NodeIdentity,
 };
-use super::message::{ItemOperation, Message, MessageId};
-use super::pages::bucket_hashes::BucketHashQueries;
-use super::pages::change_feed::ChangeFeedCoordinator;
-use super::pages::page::ScanCoordinator;
-use super::planted_bugs::{PlantedBug, is_planted};
-use super::repair::anti_entropy_rounds::AntiEntropy;
-use super::repair::change_log::ChangeLog;
-use super::repair::expired_items::ExpiredItems;
-use super::repair::hints::HintedHandoff;
-use super::repair::idempotency_expiry::IdempotencyKeyExpiry;
-use super::repair::ingest::{IngestQueue, RowSource};
-use super::repair::misplaced::{self, MisplacedHandoff};
-use super::repair::rebuild::Rebuild;
-use super::repair::tombstone_gc::TombstoneGc;
-use super::repair::tree_builder::MerkleTreeBuilder;
-use super::replica::peer_requests::PeerRequestHandler;
-use super::strict_tables::StrictTables;
-use super::time::Now;
-use super::trees::UNKNOWN_REPLICATION_FACTOR;
 
-pub use super::cluster::Tables;
-pub use super::cluster::modules::MODULE_IDLE_TIMEOUT_MS;
-pub use super::cluster::publisher::PublishError;
-pub use super::cluster::record::MEMBERSHIP_RECORD;
-pub use super::counters::{Counters, MetricKind};
-pub use super::io::RandomSource;
-pub use super::item::rendering::{merged_content_type, module_siblings};
-pub use super::repair::rebuild::TransferProgress;
-pub use super::repair::{DEFAULT_BACKGROUND_PERCENT, RepairSettings};
+use crate::cluster::lease::HeartbeatLeaseRenewer;
+use crate::cluster::modules::ModuleTracker;
+use crate::cluster::publisher::{CatalogPublisher, PublisherContext};
+use crate::cluster::{ClusterView, ReplicationChange};
+use crate::effect::{Effect, Input};
+use crate::io::{InternalEvent, NodeState};
+use crate::item::ItemCoordinator;
+use crate::message::{ItemOperation, Message, MessageId};
+use crate::pages::bucket_hashes::BucketHashQueries;
+use crate::pages::change_feed::ChangeFeedCoordinator;
+use crate::pages::page::ScanCoordinator;
+use crate::repair::anti_entropy_rounds::AntiEntropy;
+use crate::repair::change_log::ChangeLog;
+use crate::repair::expired_items::ExpiredItems;
+use crate::repair::hints::HintedHandoff;
+use crate::repair::idempotency_expiry::IdempotencyKeyExpiry;
+use crate::repair::ingest::{IngestQueue, RowSource};
+use crate::repair::misplaced::{self, MisplacedHandoff};
+use crate::repair::rebuild::Rebuild;
+use crate::repair::tombstone_gc::TombstoneGc;
+use crate::repair::tree_builder::MerkleTreeBuilder;
+use crate::replica::peer_requests::PeerRequestHandler;
+use crate::strict_tables::StrictTables;
+use crate::trees::UNKNOWN_REPLICATION_FACTOR;
+
+pub use crate::cluster::Tables;
+pub use crate::cluster::modules::MODULE_IDLE_TIMEOUT_MS;
+pub use crate::cluster::publisher::PublishError;
+pub use crate::cluster::record::MEMBERSHIP_RECORD;
+pub use crate::counters::{Counters, MetricKind};
+pub use crate::io::RandomSource;
+pub use crate::item::rendering::{merged_content_type, module_siblings};
+pub use crate::repair::rebuild::TransferProgress;
+pub use crate::repair::{DEFAULT_BACKGROUND_PERCENT, RepairSettings};
 
 /// Builds the context for a component call, borrowing only the node state and the cluster view.
 macro_rules! io {

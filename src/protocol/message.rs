@@ -10,23 +10,23 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kinfold_causality::context::Context;
+use kinfold_causality::dot::Dot;
+use kinfold_causality::id::{ClusterId, ItemKey, NodeId, Partition, TableId};
+use kinfold_causality::idempotency::IdempotencyRecord;
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+use kinfold_causality::siblings::{SiblingSet, StateHash};
+use kinfold_cluster::access::limits::{BucketId, Usage};
+use kinfold_cluster::catalog::{Catalog, Digest};
+use kinfold_cluster::membership::{GossipDelta, GossipDigest, GossipMessage};
+use kinfold_strict::groups;
 use serde::{Deserialize, Serialize};
 
-use super::access::limits::{BucketId, Usage};
-use super::catalog::{Catalog, Digest};
-use super::context::Context;
-use super::dot::Dot;
-use super::editing::DocumentEdit;
-use super::effect::{Address, ModuleCost, StoreError};
-use super::id::{ClusterId, ItemKey, NodeId, Partition, TableId};
-use super::idempotency::IdempotencyRecord;
-use super::membership::{GossipDelta, GossipDigest, GossipMessage};
-use super::planted_bugs::{PlantedBug, is_planted};
-use super::replica::MAX_SIBLING_SET_BYTES;
-use super::rpc::{PeerRequest, PeerResponse};
-use super::siblings::{SiblingSet, StateHash};
-use super::strict::groups;
+use crate::editing::DocumentEdit;
+use crate::effect::{Address, ModuleCost, StoreError};
 use crate::format;
+use crate::replica::MAX_SIBLING_SET_BYTES;
+use crate::rpc::{PeerRequest, PeerResponse};
 
 /// Correlates a peer request with its response. A node never reuses an id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
@@ -60,7 +60,7 @@ pub struct ItemRequest {
     )]
     pub idempotency: Option<IdempotencyRecord>,
     /// Expiry time of the written value in microseconds since the Unix epoch, or
-    /// [`NEVER_EXPIRES_US`](super::expiry::NEVER_EXPIRES_US). `None` uses the table's TTL.
+    /// [`NEVER_EXPIRES_US`](kinfold_causality::expiry::NEVER_EXPIRES_US). `None` uses the table's TTL.
     #[serde(
         skip_serializing_if = "format::needs::<4, _>",
         deserialize_with = "format::since::<4, _, _>"
@@ -83,7 +83,7 @@ pub enum ItemOperation {
     ApplyOperation { operation: Bytes },
     /// Reads the item, and reports each replica's state and the merge outcome.
     Explain,
-    /// Stores an item from a backup; see [`restored`](super::restore). Idempotent.
+    /// Stores an item from a backup; see [`restored`](kinfold_causality::restore). Idempotent.
     Restore {
         #[serde(serialize_with = "format::only_since::<4, _, _>")]
         set: SiblingSet,

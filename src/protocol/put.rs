@@ -12,12 +12,12 @@
 //! acknowledgements. Regardless of the outcome, each primary either acknowledges the write or has a
 //! durable hint on a node that stored it.
 
-use super::id::NodeId;
-use super::planted_bugs::{PlantedBug, is_planted};
+use kinfold_causality::id::NodeId;
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
 /// Maximum number of replica sets: one per active layout.
 pub const MAX_REPLICA_SETS: usize = 8;
-const _: () = assert!(MAX_REPLICA_SETS >= super::membership::MAX_LAYOUTS);
+const _: () = assert!(MAX_REPLICA_SETS >= kinfold_cluster::membership::MAX_LAYOUTS);
 
 /// A bit mask of replica sets, one bit per active layout.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug)]

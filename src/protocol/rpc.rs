@@ -10,17 +10,17 @@
 //! Guarantees: each caller gets exactly one callback, either with the response to its own request
 //! or to report that the request was lost.
 //!
-//! [`Message::PeerRequest`]: super::message::Message::PeerRequest
-//! [`Message::PeerResponse`]: super::message::Message::PeerResponse
+//! [`Message::PeerRequest`]: crate::message::Message::PeerRequest
+//! [`Message::PeerResponse`]: crate::message::Message::PeerResponse
 
 use std::fmt::Debug;
 
+use kinfold_causality::id::NodeId;
 use serde::{Deserialize, Serialize};
 
-use super::id::NodeId;
-use super::machine::Machine;
-use super::message::{MessageId, Rejection};
-use super::{anti_entropy, changes, scan};
+use crate::machine::Machine;
+use crate::message::{MessageId, Rejection};
+use crate::{anti_entropy, changes, scan};
 
 /// The peer request type of one feature, with its validation, handler and response callbacks.
 pub(super) trait PeerRpc: Sized {

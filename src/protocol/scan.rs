@@ -1,17 +1,18 @@
-//! Request and response types for scanning key [ranges](super::range) on replicas and in their
+//! Request and response types for scanning key [ranges](kinfold_causality::range) on replicas and in their
 //! stores.
 
 use std::collections::BTreeSet;
 
+use kinfold_causality::id::{ItemKey, NodeId, Partition};
+use kinfold_causality::merkle;
 use serde::{Deserialize, Serialize};
 
-use super::id::{ItemKey, NodeId, Partition};
-use super::machine::{Machine, io};
-use super::merkle;
-use super::message::{MessageId, Rejection};
-pub use super::range::{KeyRange, SortKeyBounds};
-use super::rpc::PeerRpc;
-use super::siblings::{SiblingSet, StateHash};
+use crate::machine::{Machine, io};
+use crate::message::{MessageId, Rejection};
+pub use kinfold_causality::range::{KeyRange, SortKeyBounds};
+use kinfold_causality::siblings::{SiblingSet, StateHash};
+
+use crate::rpc::PeerRpc;
 
 /// A subset of the buckets of a partition's Merkle tree.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -12,22 +12,23 @@ mod operations;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::effect::{
-    Effect, ModuleResponse, RequestId, StoreError, StoreReply, StoreRequest, StoreResult,
-};
-use super::id::{ItemKey, NodeId, Partition};
-use super::io::{Io, Job};
-use super::membership::MemberStatus;
-use super::message::{Message, MessageId};
-use super::planted_bugs::{PlantedBug, is_planted};
-use super::ring::Ring;
-use super::strict::groups::{
+use kinfold_causality::id::{ItemKey, NodeId, Partition};
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+use kinfold_cluster::membership::MemberStatus;
+use kinfold_cluster::ring::Ring;
+use kinfold_strict::groups::{
     Effect as GroupEffect, Event, Message as GroupMessage, RaftGroups, UnderReplicated,
 };
-use super::strict::request::{
+use kinfold_strict::request::{
     Rejection, Request, RequestAttempt, RequestKind, Response, StrictRequestId,
 };
-use super::strict::storage::{StoredNode, StrictStoreReply};
+use kinfold_strict::storage::{StoredNode, StrictStoreReply};
+
+use crate::effect::{
+    Effect, ModuleResponse, RequestId, StoreError, StoreReply, StoreRequest, StoreResult,
+};
+use crate::io::{Io, Job};
+use crate::message::{Message, MessageId};
 
 /// Tick interval for the Raft groups while they are idle.
 const IDLE_TICK_MS: u64 = 100;

@@ -15,11 +15,12 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::anti_entropy::PartitionLogPositions;
-use super::changes::ChangeLogPosition;
-use super::effect::{LeafChange, MerkleLeaf};
-use super::id::{ItemKey, Partition, TableId};
-use super::merkle::{self, MerkleHash, MerkleTree};
+use kinfold_causality::id::{ItemKey, Partition, TableId};
+use kinfold_causality::merkle::{self, MerkleHash, MerkleTree};
+
+use crate::anti_entropy::PartitionLogPositions;
+use crate::changes::ChangeLogPosition;
+use crate::effect::{LeafChange, MerkleLeaf};
 
 /// The number of replicas (N) of a table, also called its class. Tables with the same N share
 /// Merkle trees.
@@ -383,11 +384,11 @@ fn apply_change(
 mod tests {
     use std::collections::BTreeMap;
 
+    use kinfold_causality::expiry::ItemExpiry;
+    use kinfold_causality::siblings::StateHash;
     use proptest::prelude::*;
 
     use super::*;
-    use crate::expiry::ItemExpiry;
-    use crate::siblings::StateHash;
 
     const PARTITION: Partition = Partition(0);
 

@@ -9,8 +9,9 @@
 
 use std::sync::LazyLock;
 
-use super::registry::{LATEST_BUILT_INS, built_ins};
-use crate::protocol::catalog::Digest;
+use kinfold_cluster::catalog::Digest;
+
+use crate::registry::{LATEST_BUILT_INS, built_ins};
 
 /// The latest build of each changed built-in module, keyed by its released digest.
 static UPDATES_BY_DIGEST: LazyLock<Vec<(Digest, &[u8])>> = LazyLock::new(|| {
@@ -31,12 +32,12 @@ pub fn latest_build(digest: Digest) -> Option<&'static [u8]> {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use kinfold_causality::dot::{Actor, Dot, Epoch};
+    use kinfold_causality::id::{ItemKey, NodeId, TableId};
+    use kinfold_causality::siblings::Version;
+    use kinfold_protocol::effect::{ModuleRequest, ModuleResponse, ModuleSibling, Operation};
 
     use super::*;
-    use crate::protocol::dot::{Actor, Dot, Epoch};
-    use crate::protocol::effect::{ModuleRequest, ModuleResponse, ModuleSibling, Operation};
-    use crate::protocol::id::{ItemKey, NodeId, TableId};
-    use crate::protocol::siblings::Version;
     use crate::wasm::{Sandbox, SandboxLimits, run_blocking};
 
     /// Appending this section changes a module's digest, so that the released binary runs instead

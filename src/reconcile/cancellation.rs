@@ -11,7 +11,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::clock::Stopwatch;
+use kinfold_base::clock::Stopwatch;
 
 /// Timeout for checking one upload: three times as long as an idle host needs to exhaust a check's
 /// fuel budget.

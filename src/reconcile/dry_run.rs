@@ -12,20 +12,20 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kinfold_base::clock::{Clock, SystemClock};
+use kinfold_causality::dot::{Actor, Dot, Epoch};
+use kinfold_causality::id::NodeId;
+use kinfold_cluster::catalog::{Digest, LawCheckResult, ModuleInfo};
+use kinfold_protocol::effect::{
+    ModuleCost, ModuleRequest, ModuleResponse, ModuleSibling, Operation, RenderedView,
+};
 
-use super::laws::{self, Samples, Settings};
-use super::registry::describe;
-use super::wasm::{
+use crate::laws::{self, Samples, Settings};
+use crate::registry::describe;
+use crate::wasm::{
     CallContext, CallError, InvalidModule, LoadedModule, MergeOutcome, Sandbox, SandboxError,
     SandboxLimits, take_debug_output, thread_fuel_consumed,
 };
-use crate::clock::{Clock, SystemClock};
-use crate::protocol::catalog::{Digest, LawCheckResult, ModuleInfo};
-use crate::protocol::dot::{Actor, Dot, Epoch};
-use crate::protocol::effect::{
-    ModuleCost, ModuleRequest, ModuleResponse, ModuleSibling, Operation, RenderedView,
-};
-use crate::protocol::id::NodeId;
 
 /// An error preparing a module for a dry run.
 #[derive(Debug, thiserror::Error)]

@@ -8,10 +8,10 @@
 
 use std::sync::LazyLock;
 
+use kinfold_cluster::catalog::Digest;
 use serde_json::{Map, Value};
 
-use super::registry::built_ins;
-use crate::protocol::catalog::Digest;
+use crate::registry::built_ins;
 
 /// The digest of the built-in `or-cart` module.
 static OR_CART_DIGEST: LazyLock<Option<Digest>> = LazyLock::new(|| {

@@ -15,13 +15,14 @@ pub use kinfold_laws::{
     Settings, Sibling, Verdict,
 };
 
-use super::cancellation;
-use super::wasm::{CallContext, CallError, LoadedModule, MergeOutcome, Sandbox};
-use crate::protocol::catalog::{LawCheckResult, ModuleKind};
-use crate::protocol::dot::{self, Actor};
-use crate::protocol::effect::{ModuleSibling, Operation};
-use crate::protocol::id::{ItemKey, TableId};
-use crate::protocol::siblings::Version;
+use kinfold_causality::dot::{self, Actor};
+use kinfold_causality::id::{ItemKey, TableId};
+use kinfold_causality::siblings::Version;
+use kinfold_cluster::catalog::{LawCheckResult, ModuleKind};
+use kinfold_protocol::effect::{ModuleSibling, Operation};
+
+use crate::cancellation;
+use crate::wasm::{CallContext, CallError, LoadedModule, MergeOutcome, Sandbox};
 
 #[cfg(test)]
 mod tests;

@@ -20,13 +20,11 @@
 //! request to the same module gives the same response on every node unless it hits the wall-clock
 //! timeout, and that a module failure affects only its own request.
 
-use kinfold_base::{clock, shared_file};
-use kinfold_protocol as protocol;
-
 use std::collections::BTreeMap;
 
-use crate::protocol::catalog::Digest;
-use crate::protocol::effect::{ModuleRequest, ModuleResponse};
+use kinfold_cluster::catalog::Digest;
+use kinfold_protocol::effect::{ModuleRequest, ModuleResponse};
+
 use quarantine::ModuleHealth;
 
 pub mod built_in_updates;

@@ -12,10 +12,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use kinfold_cluster::catalog::Digest;
+use kinfold_protocol::effect::{ModuleRequest, ModuleResponse, Operation, RenderedView};
 
-use super::{ModuleCallback, ModuleRunner};
-use crate::protocol::catalog::Digest;
-use crate::protocol::effect::{ModuleRequest, ModuleResponse, Operation, RenderedView};
+use crate::{ModuleCallback, ModuleRunner};
 
 /// The module digest that selects the native counter.
 pub const COUNTER_DIGEST: Digest = Digest([0x63; 32]);
@@ -189,16 +189,16 @@ mod tests {
     use std::ops::ControlFlow;
     use std::sync::Arc;
 
+    use kinfold_causality::dot::{Actor, Dot, Epoch};
+    use kinfold_causality::id::{ItemKey, NodeId, TableId};
+    use kinfold_causality::siblings::Version;
+    use kinfold_cluster::catalog::Digest;
     use kinfold_laws::{
         Answer, Failure, Item, Kind, Outcome, Samples, Settings, Sibling, Subject, Verdict,
     };
+    use kinfold_protocol::effect::ModuleSibling;
 
     use super::*;
-    use crate::protocol::catalog::Digest;
-    use crate::protocol::dot::{Actor, Dot, Epoch};
-    use crate::protocol::effect::ModuleSibling;
-    use crate::protocol::id::{ItemKey, NodeId, TableId};
-    use crate::protocol::siblings::Version;
 
     struct NativeSubject;
 

@@ -24,12 +24,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::{ModuleCallback, ModuleRunner, single_flight};
-use crate::clock::Clock;
-use crate::protocol::catalog::Digest;
-use crate::protocol::effect::{ModuleRequest, ModuleResponse};
-use crate::protocol::id::ItemKey;
-use crate::protocol::time::Now;
+use kinfold_base::clock::Clock;
+use kinfold_causality::id::ItemKey;
+use kinfold_causality::time::Now;
+use kinfold_cluster::catalog::Digest;
+use kinfold_protocol::effect::{ModuleRequest, ModuleResponse};
+
+use crate::{ModuleCallback, ModuleRunner, single_flight};
 
 #[cfg(test)]
 mod tests;

@@ -13,12 +13,12 @@ use std::path::PathBuf;
 use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
+use kinfold_base::shared_file::sync_dir;
+use kinfold_cluster::catalog::{Digest, LawCheckResult, ModuleInfo};
 
-use super::cancellation;
-use super::laws::{self, Counterexample, Samples, Settings, Verdict};
-use super::wasm::{InvalidModule, LoadedModule, MAX_MODULE_BYTES, Sandbox};
-use crate::protocol::catalog::{Digest, LawCheckResult, ModuleInfo};
-use crate::shared_file::sync_dir;
+use crate::cancellation;
+use crate::laws::{self, Counterexample, Samples, Settings, Verdict};
+use crate::wasm::{InvalidModule, LoadedModule, MAX_MODULE_BYTES, Sandbox};
 
 /// Embeds the built-in modules from the given directory as `(name, bytes)` pairs. To add one, list
 /// its name here and put its source in `reconcilers/built-in/`.
@@ -258,9 +258,10 @@ fn verify_digest(expected: Digest, bytes: &[u8]) -> Result<(), RegistryError> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::wasm::SandboxLimits;
+    use kinfold_cluster::catalog::{LawCheckResult, ModuleKind};
+
     use super::*;
-    use crate::protocol::catalog::{LawCheckResult, ModuleKind};
+    use crate::wasm::SandboxLimits;
 
     const MISBEHAVING_MODULE: &[u8] =
         include_bytes!("../../reconcilers/prebuilt/test/misbehave.wasm");

@@ -12,11 +12,12 @@ use std::collections::{HashMap, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::quarantine::ModuleHealth;
-use super::{ModuleCallback, ModuleRunner};
-use crate::clock::Clock;
-use crate::protocol::catalog::Digest;
-use crate::protocol::effect::{ModuleRequest, ModuleResponse};
+use kinfold_base::clock::Clock;
+use kinfold_cluster::catalog::Digest;
+use kinfold_protocol::effect::{ModuleRequest, ModuleResponse};
+
+use crate::quarantine::ModuleHealth;
+use crate::{ModuleCallback, ModuleRunner};
 
 /// Minimum fuel consumption for a merge result to be cached: on the order of 10 ms, a thousand
 /// times a typical merge.
@@ -237,13 +238,13 @@ mod tests {
     use std::sync::mpsc;
 
     use bytes::Bytes;
+    use kinfold_base::clock::SystemClock;
+    use kinfold_causality::dot::{Actor, Dot};
+    use kinfold_causality::id::{ItemKey, TableId};
+    use kinfold_causality::siblings::Version;
+    use kinfold_protocol::effect::ModuleSibling;
 
     use super::*;
-    use crate::clock::SystemClock;
-    use crate::protocol::dot::{Actor, Dot};
-    use crate::protocol::effect::ModuleSibling;
-    use crate::protocol::id::{ItemKey, TableId};
-    use crate::protocol::siblings::Version;
 
     /// A fake runner that holds requests until the test completes them.
     #[derive(Default)]

@@ -13,12 +13,13 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::quarantine::{LastFailure, ModuleHealth};
-use super::{ModuleCallback, ModuleRunner, single_flight};
-use crate::clock::Clock;
-use crate::protocol::catalog::Digest;
-use crate::protocol::effect::{ModuleRequest, ModuleResponse};
-use crate::protocol::time::Now;
+use kinfold_base::clock::Clock;
+use kinfold_causality::time::Now;
+use kinfold_cluster::catalog::Digest;
+use kinfold_protocol::effect::{ModuleRequest, ModuleResponse};
+
+use crate::quarantine::{LastFailure, ModuleHealth};
+use crate::{ModuleCallback, ModuleRunner, single_flight};
 
 /// How long an item is reported as regressed after its last request. This is longer than an alert
 /// takes to fire.

@@ -15,27 +15,27 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use kinfold_base::clock::{Clock, SeededRng};
+use kinfold_causality::id::{ClusterId, NodeId};
+use kinfold_cluster::membership::admission::{
+    AdmissionCheck, AdmissionDecision, ProcessInstance, QueryOutcome, QueryOutcomes, StoredIdentity,
+};
+use kinfold_cluster::membership::lease::{HeartbeatLease, LEASE_RECORD};
+use kinfold_cluster::membership::{MemberStatus, MembershipFault, MembershipRecord, NodeIdentity};
 use kinfold_net::Listener;
+use kinfold_node::Node;
+use kinfold_protocol::effect::Address;
+use kinfold_protocol::format;
+use kinfold_protocol::machine::{MEMBERSHIP_RECORD, Machine};
+use kinfold_store::sqlite;
+use kinfold_transport::http::{self, peer_report};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::placeholder::{AdmissionStatus, PeerConnectionPolicy, PlaceholderNode};
 use super::secrets::NodeSecrets;
-use crate::clock::{Clock, SeededRng};
 use crate::config::Config;
-use crate::format;
-use crate::node::Node;
-use crate::protocol::effect::Address;
-use crate::protocol::id::{ClusterId, NodeId};
-use crate::protocol::machine::{MEMBERSHIP_RECORD, Machine};
-use crate::protocol::membership::admission::{
-    AdmissionCheck, AdmissionDecision, ProcessInstance, QueryOutcome, QueryOutcomes, StoredIdentity,
-};
-use crate::protocol::membership::lease::{HeartbeatLease, LEASE_RECORD};
-use crate::protocol::membership::{MemberStatus, MembershipFault, MembershipRecord, NodeIdentity};
-use crate::store::sqlite;
-use crate::transport::http::{self, peer_report};
 
 /// Store metadata key for the path and inode at which the data directory was created.
 pub const DIR_LOCATION_RECORD: &str = "place";

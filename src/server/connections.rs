@@ -14,29 +14,28 @@ mod pause_detector;
 
 use std::convert::Infallible;
 use std::future::{Future, poll_fn};
-use std::io;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Poll, Waker};
-use std::thread;
 use std::time::Duration;
+use std::{io, thread};
 
 use hyper::body::Incoming;
 use hyper::header::{CONNECTION, HeaderValue};
 use hyper::service::service_fn;
 use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
+use kinfold_api::Api;
 use kinfold_net::{Acceptor, ChannelBinding, IncomingConnection, ReceiveAge, Stream};
+use kinfold_node::metrics::max_open_files;
+use kinfold_transport::http;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::{Semaphore, oneshot, watch};
 
-use crate::api::Api;
 use crate::config::ServingConfig;
-use crate::metrics::max_open_files;
-use crate::transport::http;
 
 pub use self::client_stream::MAX_WRITE_STALL;
 use self::client_stream::{ClientStream, ConnectionState, ReadGate};

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Weak;
 use std::time::Duration;
 
-use crate::node::Node;
+use kinfold_node::Node;
 
 /// Interval between checks of the data directory.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -8,8 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use kinfold_node::{ClusterView, MemberView, Node};
+
 use crate::config::Config;
-use crate::node::{ClusterView, MemberView, Node};
 
 /// Interval between health checks. A problem is only logged after two consecutive checks, so that a
 /// quick restart causes no warning.
@@ -47,7 +48,7 @@ impl HealthProblem {
 }
 
 /// Returns each live member's clock offset from the median, in microseconds. Cluster time follows
-/// the median, see [`crate::protocol::expiry::ClusterClock`].
+/// the median, see [`kinfold_causality::expiry::ClusterClock`].
 fn clock_offsets(view: &ClusterView) -> Vec<(&MemberView, i64)> {
     let reachable = view.members.iter().filter(|member| member.up);
     let reachable = reachable.filter_map(|member| Some((member, member.clock_offset_us?)));

@@ -7,25 +7,24 @@
 use std::sync::Arc;
 
 use anyhow::Context as _;
+use kinfold_api::Api;
+use kinfold_base::clock::{Clock, SeededRng};
+use kinfold_causality::id::ClusterId;
+use kinfold_cluster::membership::admission::ProcessInstance;
+use kinfold_cluster::membership::{GossipTiming, MembershipFault, MembershipRecord, NodeIdentity};
 use kinfold_net::Listener;
+use kinfold_node::metrics::Metrics;
+use kinfold_node::{NoModules, Node, NodeServices};
+use kinfold_protocol::effect::{Effect, Input};
+use kinfold_protocol::machine::Machine;
+use kinfold_store::memory::MemoryStore;
+use kinfold_transport::DeliverFn;
+use kinfold_transport::http::{self, HttpTransport, peer_report};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 
 use super::connections;
 use super::secrets::NodeSecrets;
-use crate::api::{self, Api};
-use crate::clock::{Clock, SeededRng};
-use crate::metrics::Metrics;
-use crate::node::{NoModules, Node, NodeServices};
-use crate::protocol::effect::{Effect, Input};
-use crate::protocol::id::ClusterId;
-use crate::protocol::machine::Machine;
-use crate::protocol::membership::admission::ProcessInstance;
-use crate::protocol::membership::{GossipTiming, MembershipFault, MembershipRecord, NodeIdentity};
-use crate::store::memory::MemoryStore;
-use crate::transport::DeliverFn;
-use crate::transport::http::peer_report;
-use crate::transport::http::{self, HttpTransport};
 
 /// The status that a node reports in response to a peer's admission query.
 #[derive(Clone, Copy, Debug)]
@@ -55,7 +54,7 @@ pub fn peer_handler(
     peer_policy: &watch::Sender<PeerConnectionPolicy>,
     status: AdmissionStatus,
     peer_identity: http::TransportIdentity,
-) -> api::PeerHandler {
+) -> kinfold_api::PeerHandler {
     let node = Arc::downgrade(node);
     let peer_policy = peer_policy.subscribe();
     Box::new(move |request| {

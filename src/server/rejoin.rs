@@ -13,18 +13,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use kinfold_base::clock::SeededRng;
+use kinfold_causality::context::Context;
+use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_causality::idempotency::IdempotencyRecord;
+use kinfold_cluster::catalog::{Catalog, Table};
+use kinfold_node::Node;
+use kinfold_protocol::machine::{MEMBERSHIP_RECORD, Machine};
+use kinfold_protocol::message::{ItemOperation, ItemRequest, Rejection, Response};
+use kinfold_store::Store;
+use kinfold_store::sqlite::{SqliteStore, StoreOptions};
 
 use super::admission::ABANDONED_CLUSTER_DIR_PREFIX;
-use crate::clock::SeededRng;
-use crate::node::Node;
-use crate::protocol::catalog::{Catalog, Table};
-use crate::protocol::context::Context;
-use crate::protocol::id::{ItemKey, Partition};
-use crate::protocol::idempotency::IdempotencyRecord;
-use crate::protocol::machine::{MEMBERSHIP_RECORD, Machine};
-use crate::protocol::message::{ItemOperation, ItemRequest, Rejection, Response};
-use crate::store::Store;
-use crate::store::sqlite::{SqliteStore, StoreOptions};
 
 /// Prefix added to the directory name of an abandoned store once its import has finished.
 const IMPORTED_DIR_PREFIX: &str = "done-";
@@ -58,7 +58,7 @@ struct TableMapping {
     destination: Option<Arc<Table>>,
 }
 
-fn map_tables(old_catalog: &Catalog, current_tables: &crate::node::Tables) -> Vec<TableMapping> {
+fn map_tables(old_catalog: &Catalog, current_tables: &kinfold_node::Tables) -> Vec<TableMapping> {
     let counterpart = |source: &Arc<Table>| {
         let destination = current_tables.get(&source.name).cloned();
         destination.filter(|destination| {

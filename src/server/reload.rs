@@ -5,11 +5,11 @@
 
 use std::sync::Weak;
 
+use kinfold_node::{ConfigTables, Node};
+use kinfold_protocol::machine::RepairSettings;
 use tokio::sync::watch;
 
 use crate::config::Config;
-use crate::node::{ConfigTables, Node};
-use crate::protocol::machine::RepairSettings;
 
 /// Extracts the anti-entropy, tombstone GC and background work settings from the config.
 pub fn repair_settings(config: &Config) -> RepairSettings {

@@ -10,18 +10,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use kinfold_api::access::AccessControl;
+use kinfold_api::access::audit::AuditLog;
+use kinfold_api::access::cors::{AllowedHosts, BrowserPolicy};
+use kinfold_base::clock::Clock;
+use kinfold_base::secret::{Secrets, SharedSecrets};
+use kinfold_cluster::access::{AuthMode, SecurityStatus};
 use kinfold_net::{Certificate, TrustStore};
+use kinfold_node::Node;
+use kinfold_node::metrics::{MetricFamily, MetricSamples};
+use kinfold_transport::http::{self, PeerAuthenticator, PeerTls};
 
-use crate::api::access::AccessControl;
-use crate::api::access::audit::AuditLog;
-use crate::api::access::cors::{AllowedHosts, BrowserPolicy};
-use crate::clock::Clock;
 use crate::config::Config;
-use crate::metrics::{MetricFamily, MetricSamples};
-use crate::node::Node;
-use crate::protocol::access::{AuthMode, SecurityStatus};
-use crate::secret::{Secrets, SharedSecrets};
-use crate::transport::http::{self, PeerAuthenticator, PeerTls};
 
 /// Appended to the log message when a secret or certificate fails to reload.
 const RELOAD_FAILED_SUFFIX: &str = "keeping the previously loaded version";

@@ -12,30 +12,30 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use bytes::Bytes;
+use kinfold_base::clock::{Clock, SeededRng};
+use kinfold_base::logging;
+use kinfold_cluster::catalog::{Catalog, Digest, ModuleInfo};
+use kinfold_cluster::membership::{GossipTiming, MembershipRecord};
+use kinfold_node::metrics::Metrics;
+use kinfold_node::{ModuleError, ModuleRegistry, ModuleStats, Node, NodeServices, table_names};
+use kinfold_protocol::effect::{Effect, Input, StoreError, StoreRequest};
+use kinfold_protocol::format;
+use kinfold_protocol::machine::{MEMBERSHIP_RECORD, Machine};
+use kinfold_reconcile::ModuleRunner;
+use kinfold_reconcile::dry_run::DryRunSandbox;
+use kinfold_reconcile::quarantine::QuarantineRunner;
+use kinfold_reconcile::registry::{LoadError, Registry, UploadError};
+use kinfold_reconcile::single_flight::SingleFlightRunner;
+use kinfold_reconcile::version_fallback::VersionFallbackRunner;
+use kinfold_reconcile::wasm::{Sandbox, SandboxLimits, WorkerPool};
+use kinfold_store::Store;
+use kinfold_store::sqlite::{self, SqliteStore, StoreOptions};
+use kinfold_transport::DeliverFn;
+use kinfold_transport::http::HttpTransport;
 
 use super::admission::{self, AdmissionController, StartupState};
 use super::{EXIT_FAILED_SYNC, directory, health_warnings, rejoin, reload};
-use crate::clock::{Clock, SeededRng};
 use crate::config::{Config, Durability};
-use crate::format;
-use crate::logging;
-use crate::metrics::Metrics;
-use crate::node::{ModuleError, ModuleRegistry, ModuleStats, Node, NodeServices, table_names};
-use crate::protocol::catalog::{Catalog, Digest, ModuleInfo};
-use crate::protocol::effect::{Effect, Input, StoreError, StoreRequest};
-use crate::protocol::machine::{MEMBERSHIP_RECORD, Machine};
-use crate::protocol::membership::{GossipTiming, MembershipRecord};
-use crate::reconcile::ModuleRunner;
-use crate::reconcile::dry_run::DryRunSandbox;
-use crate::reconcile::quarantine::QuarantineRunner;
-use crate::reconcile::registry::{LoadError, Registry, UploadError};
-use crate::reconcile::single_flight::SingleFlightRunner;
-use crate::reconcile::version_fallback::VersionFallbackRunner;
-use crate::reconcile::wasm::{Sandbox, SandboxLimits, WorkerPool};
-use crate::store::Store;
-use crate::store::sqlite::{self, SqliteStore, StoreOptions};
-use crate::transport::DeliverFn;
-use crate::transport::http::HttpTransport;
 
 /// Gives the node access to WASM modules through the on-disk registry and the sandbox.
 struct RegistryModules {

@@ -7,9 +7,8 @@
 use std::sync::Weak;
 use std::time::Duration;
 
+use kinfold_node::Node;
 use sd_notify::NotifyState;
-
-use crate::node::Node;
 
 /// How long a node waits for its peers before it reports readiness to systemd anyway. Long enough
 /// for a single node, or a member of a healthy cluster, to start serving.

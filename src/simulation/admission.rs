@@ -7,18 +7,19 @@
 //! Unlike the server, the simulator does not migrate the data of an accidental single-node cluster
 //! when its node joins the real one.
 
-use super::disk::{SimDisk, execute_sync};
-use super::members::NodeRole;
-use super::{SimEvent, Simulation, address};
-use crate::protocol::effect::{Address, StoreRequest};
-use crate::protocol::id::NodeId;
-use crate::protocol::machine::{MEMBERSHIP_RECORD, Machine};
-use crate::protocol::membership::admission::{
+use kinfold_causality::id::NodeId;
+use kinfold_cluster::membership::admission::{
     AdmissionCheck, AdmissionDecision, ProcessInstance, QueryOutcome, QueryOutcomes, StoredIdentity,
 };
-use crate::protocol::membership::lease::{HeartbeatLease, LEASE_RECORD};
-use crate::protocol::membership::{MemberStatus, MembershipFault, MembershipRecord, NodeIdentity};
-use crate::store::Store;
+use kinfold_cluster::membership::lease::{HeartbeatLease, LEASE_RECORD};
+use kinfold_cluster::membership::{MemberStatus, MembershipFault, MembershipRecord, NodeIdentity};
+use kinfold_protocol::effect::{Address, StoreRequest};
+use kinfold_protocol::machine::{MEMBERSHIP_RECORD, Machine};
+use kinfold_store::Store;
+
+use crate::disk::{SimDisk, execute_sync};
+use crate::members::NodeRole;
+use crate::{SimEvent, Simulation, address};
 
 /// Interval between admission checks, for both running and waiting nodes.
 const ADMISSION_INTERVAL_MS: u64 = 1_000;
@@ -278,10 +279,11 @@ impl Simulation {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{FAST_REPAIR, RAW_TABLE, SimSettings};
+    use kinfold_causality::context::Context;
+    use kinfold_protocol::message::{ItemOperation, ItemRequest, Response};
+
     use super::*;
-    use crate::protocol::context::Context;
-    use crate::protocol::message::{ItemOperation, ItemRequest, Response};
+    use crate::{FAST_REPAIR, RAW_TABLE, SimSettings};
 
     const KEY: &[u8] = b"key";
     /// Longer than both `reap_after` and a heartbeat lease.

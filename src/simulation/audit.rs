@@ -4,9 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-
-use crate::protocol::dot::Dot;
-use crate::protocol::id::ItemKey;
+use kinfold_causality::dot::Dot;
+use kinfold_causality::id::ItemKey;
 
 /// Identifies a change log by store incarnation (the log id in cursors) and database file.
 type LogFile = (u64, u32);
@@ -77,8 +76,9 @@ impl StoreAudit {
 
 #[cfg(test)]
 mod tests {
+    use kinfold_causality::id::TableId;
+
     use super::*;
-    use crate::protocol::id::TableId;
 
     #[test]
     fn reused_sequence_is_attributed_only_to_a_start_with_a_slow_clock() {

@@ -6,18 +6,19 @@
 
 use std::collections::BTreeMap;
 
-use super::history::ItemHistory;
-use super::plan::SimulationPlan;
-use super::scans::check_page;
-use super::{Simulation, Violation};
-use crate::clock::SeededRng;
-use crate::protocol::catalog::{CatalogChange, TableDefinition};
-use crate::protocol::effect::{RequestId, ScanPageRequest, ScanPosition};
-use crate::protocol::id::{ItemKey, Partition};
-use crate::protocol::message::{ItemOperation, ItemRequest, Response};
-use crate::protocol::restore::restored;
-use crate::protocol::scan::KeyRange;
-use crate::protocol::siblings::SiblingSet;
+use kinfold_base::clock::SeededRng;
+use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_causality::restore::restored;
+use kinfold_causality::siblings::SiblingSet;
+use kinfold_cluster::catalog::{CatalogChange, TableDefinition};
+use kinfold_protocol::effect::{RequestId, ScanPageRequest, ScanPosition};
+use kinfold_protocol::message::{ItemOperation, ItemRequest, Response};
+use kinfold_protocol::scan::KeyRange;
+
+use crate::history::ItemHistory;
+use crate::plan::SimulationPlan;
+use crate::scans::check_page;
+use crate::{Simulation, Violation};
 
 /// The table to back up, chosen because it has the most keys.
 const TABLE: &str = "cold";
@@ -201,9 +202,9 @@ fn request_restored_item(
 
 #[cfg(test)]
 mod tests {
-    use super::super::explore::run_seed;
-    use super::super::plan::Tempo;
     use super::*;
+    use crate::explore::run_seed;
+    use crate::plan::Tempo;
 
     /// Enough seeds to cover every fault kind within a few seconds.
     const SEED_COUNT: u64 = 24;

@@ -7,24 +7,24 @@
 //! - If the node being read crashes, the consumer resumes on another node without replaying old
 //!   changes.
 
-
 use std::collections::BTreeMap;
 
-use super::coverage::{Check, Exemption};
-use super::history::ItemHistory;
-use super::plan::SimulationPlan;
-use super::{NO_REPAIR, Simulation, Violation};
-use crate::clock::SeededRng;
-use crate::protocol::changes::{
+use kinfold_base::clock::SeededRng;
+use kinfold_causality::context::Context;
+use kinfold_causality::dot::Dot;
+use kinfold_causality::id::ItemKey;
+use kinfold_causality::idempotency::is_idempotency_key;
+use kinfold_causality::siblings::{SiblingSet, StateHash};
+use kinfold_protocol::changes::{
     ChangeFeedCursor, ChangeFeedPage, ChangeFeedRequest, ChangeFeedStart,
 };
-use crate::protocol::context::Context;
-use crate::protocol::dot::Dot;
-use crate::protocol::effect::{Input, RequestId};
-use crate::protocol::id::ItemKey;
-use crate::protocol::idempotency::is_idempotency_key;
-use crate::protocol::message::{Rejection, Response};
-use crate::protocol::siblings::{SiblingSet, StateHash};
+use kinfold_protocol::effect::{Input, RequestId};
+use kinfold_protocol::message::{Rejection, Response};
+
+use crate::coverage::{Check, Exemption};
+use crate::history::ItemHistory;
+use crate::plan::SimulationPlan;
+use crate::{NO_REPAIR, Simulation, Violation};
 
 /// Tables with a change feed. The consumer reads one of them.
 pub const TABLES: [&str; 2] = ["raw", "cold"];
@@ -247,14 +247,15 @@ impl Simulation {
 
 #[cfg(test)]
 pub(crate) mod tests {
-mod model;
-mod failover;
-pub(crate) mod expiry;
+    pub(crate) mod expiry;
+    mod failover;
+    mod model;
+
+    use kinfold_causality::dot::{Actor, Epoch};
+    use kinfold_causality::id::NodeId;
+    use kinfold_causality::siblings::Version;
 
     use super::*;
-    use crate::protocol::dot::{Actor, Epoch};
-    use crate::protocol::id::NodeId;
-    use crate::protocol::siblings::Version;
 
     /// Returns the state after one write at each of these nodes.
     fn written_at(nodes: &[u64]) -> SiblingSet {

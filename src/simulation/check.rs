@@ -10,20 +10,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::coverage::{Check, Exemption};
-use super::history::{ClientWrite, ItemHistory, LateRetry, WriteSet};
-use super::plan::{HINT_LOSS_FAULTS, SILENT_ROLLBACK_FAULTS, SimulationPlan};
-use super::tables::WorkloadKind;
-use super::workload::WorkloadRun;
-use super::{NO_REPAIR, Simulation, Violation, expiry};
-use crate::protocol::catalog::DEFAULT_MAX_ACTORS;
-use crate::protocol::dot::Dot;
-use crate::protocol::idempotency::{MAX_IDEMPOTENCY_KEYS, is_idempotency_key};
-use crate::protocol::machine::{DEFAULT_BACKGROUND_PERCENT, RepairSettings};
-use crate::protocol::message::{ItemOperation, ItemRequest, Response};
-use crate::protocol::siblings::SiblingSet;
+use kinfold_causality::dot::Dot;
+use kinfold_causality::idempotency::{MAX_IDEMPOTENCY_KEYS, is_idempotency_key};
+use kinfold_causality::siblings::SiblingSet;
+use kinfold_cluster::catalog::DEFAULT_MAX_ACTORS;
+use kinfold_protocol::machine::{DEFAULT_BACKGROUND_PERCENT, RepairSettings};
+use kinfold_protocol::message::{ItemOperation, ItemRequest, Response};
 
-use super::faults::FaultKind;
+use crate::coverage::{Check, Exemption};
+use crate::faults::FaultKind;
+use crate::history::{ClientWrite, ItemHistory, LateRetry, WriteSet};
+use crate::plan::{HINT_LOSS_FAULTS, SILENT_ROLLBACK_FAULTS, SimulationPlan};
+use crate::tables::WorkloadKind;
+use crate::workload::WorkloadRun;
+use crate::{NO_REPAIR, Simulation, Violation, expiry};
 
 /// Time allowed for a healed cluster until every node is ready and sees all others as up.
 const STABILIZE_TIMEOUT_MS: u64 = 120_000;

@@ -7,16 +7,15 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use kinfold_causality::id::{ItemKey, RingPosition};
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+use kinfold_causality::time::PAUSE_THRESHOLD_MS;
+use kinfold_protocol::effect::{Input, RequestId, StoreRequest};
+use kinfold_protocol::message::{ItemOperation, ItemRequest, Rejection, Response};
+use kinfold_protocol::replica::{ClientWrite, Mutation};
 
-use super::coverage::Check;
-use super::{SimEvent, Simulation, trace};
-use crate::protocol::effect::StoreRequest;
-use crate::protocol::effect::{Input, RequestId};
-use crate::protocol::id::{ItemKey, RingPosition};
-use crate::protocol::message::{ItemOperation, ItemRequest, Rejection, Response};
-use crate::protocol::planted_bugs::{PlantedBug, is_planted};
-use crate::protocol::replica::{ClientWrite, Mutation};
-use crate::protocol::time::PAUSE_THRESHOLD_MS;
+use crate::coverage::Check;
+use crate::{SimEvent, Simulation, trace};
 
 /// How long after the client's deadline a write may still start. Covers clock drift and pauses too
 /// short for a node to detect.

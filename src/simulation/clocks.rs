@@ -3,7 +3,7 @@
 //! Guarantees: the monotonic clock is unaffected by wall clock steps and keeps advancing while a
 //! node is paused.
 
-use crate::protocol::time::Now;
+use kinfold_causality::time::Now;
 
 /// Wall clock time at the start of a run, in microseconds since the Unix epoch. Large enough that a
 /// clock can be an hour behind.

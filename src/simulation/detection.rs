@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use super::Simulation;
+use crate::Simulation;
 
 /// The longest process pause that must not trigger the failure detector.
 pub const TOLERATED_PAUSE_MS: u64 = 2_000;

@@ -14,20 +14,20 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use kinfold_causality::dot::Dot;
+use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+use kinfold_causality::siblings::SiblingSet;
+use kinfold_cluster::catalog::Digest;
+use kinfold_cluster::membership::lease::LEASE_RECORD;
+use kinfold_protocol::effect::{JobId, StoreError, StoreReply, StoreRequest};
+use kinfold_protocol::replica::{Mutation, MutationOutcome};
+use kinfold_store::Store;
+use kinfold_store::memory::{FILE_COUNT, MemoryStore, STRICT_FILE, StoreSnapshot, file_of};
+use kinfold_strict::storage::StrictStoreRequest;
 
-use super::coverage::Check;
-use super::{SimEvent, Simulation};
-use crate::protocol::catalog::Digest;
-use crate::protocol::dot::Dot;
-use crate::protocol::effect::{JobId, StoreError, StoreReply, StoreRequest};
-use crate::protocol::id::{ItemKey, Partition};
-use crate::protocol::membership::lease::LEASE_RECORD;
-use crate::protocol::planted_bugs::{PlantedBug, is_planted};
-use crate::protocol::replica::{Mutation, MutationOutcome};
-use crate::protocol::siblings::SiblingSet;
-use crate::protocol::strict::storage::StrictStoreRequest;
-use crate::store::Store;
-use crate::store::memory::{FILE_COUNT, MemoryStore, STRICT_FILE, StoreSnapshot, file_of};
+use crate::coverage::Check;
+use crate::{SimEvent, Simulation};
 
 /// Without fsync, a file is written back after about one in this many commits.
 const WRITEBACK_ONE_IN: u64 = 16;
@@ -361,8 +361,8 @@ impl Simulation {
             }
             Mutation::Sync { set, .. }
             | Mutation::Repair { set, .. }
-            | Mutation::Replace { row: crate::protocol::replica::Row { set, .. }, .. }
-            | Mutation::Join { planned: crate::protocol::replica::Row { set, .. }, .. } => {
+            | Mutation::Replace { row: kinfold_protocol::replica::Row { set, .. }, .. }
+            | Mutation::Join { planned: kinfold_protocol::replica::Row { set, .. }, .. } => {
                 incoming_versions.extend(dotted_values(set))
             }
         }
@@ -407,7 +407,7 @@ impl Simulation {
             }
             let name = self.trace_name(node);
             self.trace_event(Some(&key), || {
-                format!("{name} stores: {}", super::trace::describe_outcome(outcome))
+                format!("{name} stores: {}", crate::trace::describe_outcome(outcome))
             });
             for (dot, value) in incoming_versions {
                 self.coverage.record(Check::UniqueDots);

@@ -1,12 +1,13 @@
 //! Dispatches simulation events to nodes and executes the effects that they return.
 
-use super::network::{Frame, RouteOutcome};
-use super::{SimEvent, Simulation};
-use crate::format::frame::{self, FrameError};
-use crate::protocol::effect::{Address, Effect, Input, JobId, ModuleCost, ModuleResponse};
-use crate::protocol::id::NodeId;
-use crate::protocol::message::Message;
-use crate::store::Store;
+use kinfold_causality::id::NodeId;
+use kinfold_protocol::effect::{Address, Effect, Input, JobId, ModuleCost, ModuleResponse};
+use kinfold_protocol::format::frame::{self, FrameError};
+use kinfold_protocol::message::Message;
+use kinfold_store::Store;
+
+use crate::network::{Frame, RouteOutcome};
+use crate::{SimEvent, Simulation};
 
 /// Upper bound on message delay, including all slowdowns, so that no message outlives the wait at
 /// the end of a run.
@@ -195,7 +196,7 @@ impl Simulation {
                     {
                         let text = format!(
                             "n{node} responds: {}",
-                            super::trace::describe_response(&response)
+                            crate::trace::describe_response(&response)
                         );
                         tracer.record(self.now_ms, Some(&item), text);
                     }

@@ -7,16 +7,17 @@
 //! - Values that expired before an item was recreated do not reappear.
 //! - Eventually, only the causal context of an expired item remains in storage.
 
-use super::audit::StoreAudit;
-use super::clocks::START_TIME_US;
-use super::coverage::Check;
-use super::history::{ClientWrite, ItemHistory, WriteSet};
-use super::{Simulation, Violation};
-use crate::protocol::context::Context;
-use crate::protocol::effect::StoreRequest;
-use crate::protocol::expiry::NEVER_EXPIRES_US;
-use crate::protocol::replica::Mutation;
-use crate::protocol::siblings::SiblingSet;
+use kinfold_causality::context::Context;
+use kinfold_causality::expiry::NEVER_EXPIRES_US;
+use kinfold_causality::siblings::SiblingSet;
+use kinfold_protocol::effect::StoreRequest;
+use kinfold_protocol::replica::Mutation;
+
+use crate::audit::StoreAudit;
+use crate::clocks::START_TIME_US;
+use crate::coverage::Check;
+use crate::history::{ClientWrite, ItemHistory, WriteSet};
+use crate::{Simulation, Violation};
 
 /// Documented maximum difference between the cluster clock and true time.
 const MAX_CLOCK_ERROR_MS: u64 = 1_000;
@@ -198,12 +199,12 @@ pub(super) fn wait_for_expired_removal(
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use kinfold_protocol::machine::RepairSettings;
+    use kinfold_protocol::message::{ItemOperation, ItemRequest, Response};
 
-    use super::super::settings::{NORMAL_REPAIR, SimSettings};
-    use super::super::tables::RAW_TABLE;
     use super::*;
-    use crate::protocol::machine::RepairSettings;
-    use crate::protocol::message::{ItemOperation, ItemRequest, Response};
+    use crate::settings::{NORMAL_REPAIR, SimSettings};
+    use crate::tables::RAW_TABLE;
 
     const MINUTE_MS: u64 = 60_000;
     const SESSION_TTL_MS: u64 = 30 * MINUTE_MS;

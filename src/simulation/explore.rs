@@ -6,13 +6,13 @@
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use super::Violation;
-use super::check::check;
-use super::coverage::Coverage;
-use super::detection::FailureDetectorStats;
-use super::faults::FaultKind;
-use super::plan::{SimulationPlan, Tempo};
-use super::workload::WorkloadRun;
+use crate::Violation;
+use crate::check::check;
+use crate::coverage::Coverage;
+use crate::detection::FailureDetectorStats;
+use crate::faults::FaultKind;
+use crate::plan::{SimulationPlan, Tempo};
+use crate::workload::WorkloadRun;
 
 /// Maximum number of reruns while shrinking a failure.
 const MAX_SHRINK_ATTEMPTS: u32 = 60;

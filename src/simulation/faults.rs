@@ -14,13 +14,14 @@ mod injection;
 
 use std::collections::BTreeMap;
 
-use super::clocks::NodeClock;
-pub use super::fault_kinds::{FaultKind, FaultSet, UnknownFault};
-use super::members::NodeRole;
-use super::module_runner::ModuleBehavior;
-use super::{Simulation, detection};
-use crate::clock::SeededRng;
-use crate::store::memory::{FILE_COUNT, StoreSnapshot};
+use crate::clocks::NodeClock;
+pub use crate::fault_kinds::{FaultKind, FaultSet, UnknownFault};
+use kinfold_base::clock::SeededRng;
+use kinfold_store::memory::{FILE_COUNT, StoreSnapshot};
+
+use crate::members::NodeRole;
+use crate::module_runner::ModuleBehavior;
+use crate::{Simulation, detection};
 
 /// Maximum number of concurrent faults. With more, the cluster makes no progress and the run tests
 /// nothing.

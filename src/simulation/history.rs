@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use kinfold_causality::id::ItemKey;
+use kinfold_causality::siblings::SiblingSet;
 
-use super::Simulation;
-use super::tables::{SimTable, TABLES};
-use crate::protocol::id::ItemKey;
-use crate::protocol::siblings::SiblingSet;
+use crate::Simulation;
+use crate::tables::{SimTable, TABLES};
 
 /// A bit set of indices into an item's write history.
 #[derive(Clone, Debug, Default)]

@@ -17,12 +17,7 @@
 //! - Passive observers: `audit`, `coverage`, `detection` and `trace`.
 //! - `module_simulation` tests a user's merge module in a simulated cluster.
 //!
-//! [`MemoryStore`]: crate::store::memory::MemoryStore
-
-use kinfold_base::clock;
-use kinfold_protocol::{self as protocol, format};
-use kinfold_reconcile as reconcile;
-use kinfold_store as store;
+//! [`MemoryStore`]: kinfold_store::memory::MemoryStore
 
 mod admission;
 mod audit;
@@ -74,22 +69,22 @@ pub use self::settings::{FAST_REPAIR, NO_REPAIR, NORMAL_REPAIR, SimSettings};
 pub use self::tables::{RAW_TABLE, UNION_TABLE};
 use self::trace::Tracer;
 pub use self::violation::Violation;
-use crate::clock::SeededRng;
-use crate::protocol::catalog::{ChangeOutcome, Digest};
-use crate::protocol::changes::ChangeFeedPage;
-use crate::protocol::dot::Dot;
-use crate::protocol::effect::{
+use kinfold_base::clock::SeededRng;
+use kinfold_causality::dot::Dot;
+use kinfold_causality::id::{ItemKey, NodeId, Partition, RingPosition, TableId};
+use kinfold_causality::siblings::SiblingSet;
+use kinfold_causality::time::Now;
+use kinfold_cluster::catalog::{ChangeOutcome, Digest};
+use kinfold_cluster::membership::{GossipTiming, NodeIdentity};
+use kinfold_protocol::changes::ChangeFeedPage;
+use kinfold_protocol::effect::{
     Address, Input, JobId, ModuleResponse, RequestId, ScanPage, StoreError, StoreReply,
     StoreRequest,
 };
-use crate::protocol::id::{ItemKey, NodeId, Partition, RingPosition, TableId};
-use crate::protocol::machine::{Machine, PublishError};
-use crate::protocol::membership::{GossipTiming, NodeIdentity};
-use crate::protocol::message::{ItemRequest, Message, Rejection, Response};
-use crate::protocol::siblings::SiblingSet;
-use crate::protocol::strict::request::Response as StrictResponse;
-use crate::protocol::time::Now;
-use crate::store::Store;
+use kinfold_protocol::machine::{Machine, PublishError};
+use kinfold_protocol::message::{ItemRequest, Message, Rejection, Response};
+use kinfold_store::Store;
+use kinfold_strict::request::Response as StrictResponse;
 
 /// An entry in the simulation's event queue.
 enum SimEvent {
@@ -311,7 +306,7 @@ impl Simulation {
             address: address(node),
             weight_milli: 1000,
             zone: "z".into(),
-            wire_version: format::NEWEST,
+            wire_version: kinfold_protocol::format::NEWEST,
             seeds: (0..self.settings.nodes.min(SEED_NODE_COUNT)).map(address).collect(),
             partitions: self.settings.partitions,
             replicas: 3,
@@ -407,9 +402,9 @@ impl Simulation {
         // downgrades and mixed-version clusters.
         let runs_old_version = (node as u64 + sim_node.incarnation).is_multiple_of(3);
         sim_node.identity.wire_version = if self.settings.mixed_versions && runs_old_version {
-            format::FIRST_VERSION
+            kinfold_protocol::format::FIRST_VERSION
         } else {
-            format::NEWEST
+            kinfold_protocol::format::NEWEST
         };
         let incarnation = sim_node.incarnation;
         let mut rng = SeededRng::from_seed(seed);
@@ -584,8 +579,8 @@ impl Simulation {
 
 #[cfg(test)]
 mod tests {
-mod transcripts;
-mod repair;
-mod planted_bugs;
-pub(crate) mod model;
+    pub(crate) mod model;
+    mod planted_bugs;
+    mod repair;
+    mod transcripts;
 }

@@ -3,14 +3,15 @@
 //! Guarantees: a node that left or was removed is never restarted and is ignored by the checks. A
 //! permanently failed node is removed as soon as one member detects that it is down.
 
-use super::detection::CrashRecord;
-use super::disk::{count_hints, read_sibling_set};
-use super::{NO_REPAIR, Simulation};
-use crate::protocol::id::{ItemKey, Partition, RingPosition};
-use crate::protocol::layout::Layout;
-use crate::protocol::machine::{Machine, RepairSettings};
-use crate::protocol::membership::{MemberStatus, RemoveError};
-use crate::protocol::merkle::MerkleHash;
+use kinfold_causality::id::{ItemKey, Partition, RingPosition};
+use kinfold_causality::merkle::MerkleHash;
+use kinfold_cluster::layout::Layout;
+use kinfold_cluster::membership::{MemberStatus, RemoveError};
+use kinfold_protocol::machine::{Machine, RepairSettings};
+
+use crate::detection::CrashRecord;
+use crate::disk::{count_hints, read_sibling_set};
+use crate::{NO_REPAIR, Simulation};
 
 /// Time after which gossip would have spread a node's departure to all members.
 const GOSSIP_PROPAGATION_MS: u64 = 30_000;
@@ -174,7 +175,7 @@ impl Simulation {
             {
                 let write_layouts: Vec<u64> =
                     machine.write_rings().iter().map(|ring| ring.layout().version()).collect();
-                let summarize = |member: &crate::protocol::membership::Member| {
+                let summarize = |member: &kinfold_cluster::membership::Member| {
                     (
                         member.name.clone(),
                         member.status,

@@ -5,12 +5,13 @@
 
 use std::rc::Rc;
 
-use super::module_simulation::ledger::VersionLedger;
-use super::tables::{propose_tables, propose_tables_with_change_feed};
-use super::{SimEvent, Simulation};
-use crate::protocol::catalog::Catalog;
-use crate::protocol::effect::{JobId, ModuleRequest, ModuleResponse};
-use crate::reconcile::native::NativeModuleRunner;
+use kinfold_cluster::catalog::Catalog;
+use kinfold_protocol::effect::{JobId, ModuleRequest, ModuleResponse};
+use kinfold_reconcile::native::NativeModuleRunner;
+
+use crate::module_simulation::ledger::VersionLedger;
+use crate::tables::{propose_tables, propose_tables_with_change_feed};
+use crate::{SimEvent, Simulation};
 
 /// How a node's module calls behave: normally, or with an injected failure.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

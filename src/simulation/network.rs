@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::protocol::id::NodeId;
+use kinfold_causality::id::NodeId;
 
 /// An encoded message in flight.
 #[derive(Clone, Debug)]

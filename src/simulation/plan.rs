@@ -1,9 +1,10 @@
 //! Parameters of a simulation run: cluster size, workload, duration and faults.
 
-use super::disk::Durability;
-use super::faults::{FaultKind, FaultSet};
-use super::{NO_REPAIR, NORMAL_REPAIR, SimSettings};
-use crate::clock::SeededRng;
+use kinfold_base::clock::SeededRng;
+
+use crate::disk::Durability;
+use crate::faults::{FaultKind, FaultSet};
+use crate::{NO_REPAIR, NORMAL_REPAIR, SimSettings};
 
 /// Number of acknowledgements that a write needs to survive the loss of one disk.
 pub(super) const MIN_DURABLE_ACKS: u32 = 2;

@@ -4,13 +4,13 @@
 //! no code, so a module's digest serves as its contents.
 
 use bytes::Bytes;
+use kinfold_causality::id::NodeId;
+use kinfold_cluster::catalog::{CatalogChange, Digest};
+use kinfold_protocol::effect::{Address, Input, RequestId};
+use kinfold_protocol::message::Message;
+use kinfold_reconcile::native::COUNTER_DIGEST;
 
-use super::{SimEvent, Simulation};
-use crate::protocol::catalog::{CatalogChange, Digest};
-use crate::protocol::effect::{Address, Input, RequestId};
-use crate::protocol::id::NodeId;
-use crate::protocol::message::Message;
-use crate::reconcile::native::COUNTER_DIGEST;
+use crate::{SimEvent, Simulation};
 
 #[cfg(test)]
 mod tests;

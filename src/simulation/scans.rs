@@ -8,17 +8,18 @@
 #[cfg(test)]
 pub(super) mod tests;
 
-use super::Simulation;
-use super::check::check_read;
-use super::coverage::Check;
-use super::history::ItemHistory;
-use super::plan::SimulationPlan;
-use crate::clock::SeededRng;
-use crate::protocol::effect::{Input, RequestId, ScanPage, ScanPageRequest, ScanPosition};
-use crate::protocol::id::{ItemKey, Partition, RingPosition};
-use crate::protocol::message::Response;
-use crate::protocol::scan::KeyRange;
-use crate::protocol::siblings::SiblingSet;
+use kinfold_base::clock::SeededRng;
+use kinfold_causality::id::{ItemKey, Partition, RingPosition};
+use kinfold_causality::siblings::SiblingSet;
+use kinfold_protocol::effect::{Input, RequestId, ScanPage, ScanPageRequest, ScanPosition};
+use kinfold_protocol::message::Response;
+use kinfold_protocol::scan::KeyRange;
+
+use crate::Simulation;
+use crate::check::check_read;
+use crate::coverage::Check;
+use crate::history::ItemHistory;
+use crate::plan::SimulationPlan;
 
 /// The table to scan, chosen because it has the most keys.
 const TABLE: &str = "cold";

@@ -4,8 +4,8 @@
 //! its failure only as long as the simulator consumes random numbers in the same order, so each bug
 //! also has a dedicated test next to its fix.
 
-use super::faults::FaultSet;
-use super::plan::{SimulationPlan, Tempo};
+use crate::faults::FaultSet;
+use crate::plan::{SimulationPlan, Tempo};
 
 /// Arbitrary seeds to run with stress timing (`Tempo::Hectic`).
 pub const HECTIC_SEEDS: std::ops::Range<u64> = 0..24;
@@ -190,10 +190,10 @@ pub fn plans() -> Vec<(u64, SimulationPlan)> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::coverage::format_counts;
-    use super::super::explore::{RunResult, replay_command, run_seed};
-    use super::super::faults::FaultKind;
     use super::*;
+    use crate::coverage::format_counts;
+    use crate::explore::{RunResult, replay_command, run_seed};
+    use crate::faults::FaultKind;
 
     /// A small set of seeds for the default test tier that together exercise every check.
     const QUICK_SEEDS: [u64; 6] = [2, 3, 5, 10, 24, 31];

@@ -1,7 +1,8 @@
 //! Simulation settings: cluster size, timing and baseline network behaviour.
 
-use super::disk::Durability;
-use crate::protocol::machine::{DEFAULT_BACKGROUND_PERCENT, RepairSettings};
+use kinfold_protocol::machine::{DEFAULT_BACKGROUND_PERCENT, RepairSettings};
+
+use crate::disk::Durability;
 
 /// Repair settings that run anti-entropy and tombstone GC within seconds instead of minutes or
 /// hours.

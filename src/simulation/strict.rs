@@ -9,17 +9,18 @@ mod clients;
 use std::collections::BTreeMap;
 
 pub use self::clients::StrictClients;
-use super::disk::execute_sync;
-use super::{SimEvent, Simulation};
-use crate::protocol::catalog::{Consistency, TableDefinition};
-use crate::protocol::effect::{Input, RequestId, StoreReply, StoreRequest};
-use crate::protocol::id::{ItemKey, Partition};
-use crate::protocol::strict::request::Response;
-use crate::protocol::strict::storage::{StoredGroup, StrictStoreReply, StrictStoreRequest};
-use crate::protocol::strict_tables::{StrictItemRequest, StrictStatusQuery};
-use crate::protocol::time::PAUSE_THRESHOLD_MS;
-use crate::store::Store;
-use crate::store::memory::MemoryStore;
+use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_causality::time::PAUSE_THRESHOLD_MS;
+use kinfold_cluster::catalog::{Consistency, TableDefinition};
+use kinfold_protocol::effect::{Input, RequestId, StoreReply, StoreRequest};
+use kinfold_protocol::strict_tables::{StrictItemRequest, StrictStatusQuery};
+use kinfold_store::Store;
+use kinfold_store::memory::MemoryStore;
+use kinfold_strict::request::Response;
+use kinfold_strict::storage::{StoredGroup, StrictStoreReply, StrictStoreRequest};
+
+use crate::disk::execute_sync;
+use crate::{SimEvent, Simulation};
 
 /// Name of the simulated strict table.
 const TABLE: &str = "strict";
@@ -263,11 +264,12 @@ impl Simulation {
 
 #[cfg(test)]
 mod tests {
-    use super::super::explore::run_seed;
-    use super::super::plan::{SimulationPlan, Tempo};
-    use super::super::settings::SimSettings;
+    use kinfold_strict::request::RequestKind;
+
     use super::*;
-    use crate::protocol::strict::request::RequestKind;
+    use crate::explore::run_seed;
+    use crate::plan::{SimulationPlan, Tempo};
+    use crate::settings::SimSettings;
 
     /// In this run, one node is wiped while another is replaced by a witness, which then becomes
     /// leader.

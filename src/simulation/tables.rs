@@ -5,14 +5,15 @@
 
 use std::collections::BTreeSet;
 
-use super::{Simulation, change_feed};
-use crate::protocol::catalog::{
+use kinfold_causality::id::{NodeId, RingPosition, TableId};
+use kinfold_cluster::catalog::{
     Catalog, Digest, LawCheckResult, ModuleInfo, ModuleKind, TableDefinition,
 };
-use crate::protocol::id::{NodeId, RingPosition, TableId};
-use crate::protocol::machine::{Machine, Tables};
-use crate::reconcile::native::COUNTER_DIGEST;
-use crate::store::Store;
+use kinfold_protocol::machine::{Machine, Tables};
+use kinfold_reconcile::native::COUNTER_DIGEST;
+use kinfold_store::Store;
+
+use crate::{Simulation, change_feed};
 
 /// A table without a reconciler: reads return concurrent writes as siblings.
 pub const RAW_TABLE: &str = "raw";

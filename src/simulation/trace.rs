@@ -5,10 +5,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::protocol::effect::RequestId;
-use crate::protocol::id::{ItemKey, NodeId};
-use crate::protocol::message::{ItemOperation, Message, MessageId, ReadResponse, Response};
-use crate::protocol::replica::MutationOutcome;
+use kinfold_causality::id::{ItemKey, NodeId};
+use kinfold_protocol::effect::RequestId;
+use kinfold_protocol::message::{ItemOperation, Message, MessageId, ReadResponse, Response};
+use kinfold_protocol::replica::MutationOutcome;
 
 /// Maximum number of events retained per item, and of cluster-wide events.
 pub const MAX_EVENTS: usize = 60;

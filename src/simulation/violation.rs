@@ -1,6 +1,6 @@
 //! The error that a simulation run reports when an invariant is violated.
 
-use crate::protocol::id::ItemKey;
+use kinfold_causality::id::ItemKey;
 
 /// An invariant violation detected during a simulation run.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -9,23 +9,23 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use kinfold_base::clock::SeededRng;
+use kinfold_causality::context::Context;
+use kinfold_causality::id::NodeId;
+use kinfold_causality::idempotency::IdempotencyRecord;
+use kinfold_protocol::effect::RequestId;
+use kinfold_protocol::message::{ItemOperation, ItemRequest, Rejection, Response};
 
-use super::backup::BackupClient;
-use super::change_feed::FeedConsumer;
-use super::check::{check_absent_read, check_read};
-use super::faults::Nemesis;
-use super::history::{ClientWrite, ItemHistory, LateRetry, WriteSet};
-use super::plan::{MIN_DURABLE_ACKS, SimulationPlan};
-use super::scans::ScanClient;
-use super::strict::StrictClients;
-use super::tables::WorkloadKind;
-use super::{Simulation, expiry};
-use crate::clock::SeededRng;
-use crate::protocol::context::Context;
-use crate::protocol::effect::RequestId;
-use crate::protocol::id::NodeId;
-use crate::protocol::idempotency::IdempotencyRecord;
-use crate::protocol::message::{ItemOperation, ItemRequest, Rejection, Response};
+use crate::backup::BackupClient;
+use crate::change_feed::FeedConsumer;
+use crate::check::{check_absent_read, check_read};
+use crate::faults::Nemesis;
+use crate::history::{ClientWrite, ItemHistory, LateRetry, WriteSet};
+use crate::plan::{MIN_DURABLE_ACKS, SimulationPlan};
+use crate::scans::ScanClient;
+use crate::strict::StrictClients;
+use crate::tables::WorkloadKind;
+use crate::{Simulation, expiry};
 
 const BOOTSTRAP_TIMEOUT_MS: u64 = 60_000;
 /// One in this many operations targets the hot item, in addition to its share of the uniformly
@@ -224,11 +224,11 @@ impl WorkloadRun {
         }
         self.sim.run(2_000);
         self.collect_responses();
-        let may_lose_data = super::check::raft_state_may_be_lost(self);
-        match super::check::wait_for_convergence(&mut self.sim, may_lose_data) {
+        let may_lose_data = crate::check::raft_state_may_be_lost(self);
+        match crate::check::wait_for_convergence(&mut self.sim, may_lose_data) {
             Ok(()) => self.nemesis.mark_rebuilt(),
             Err(violation) => {
-                let violation = super::check::describe_divergence(self, violation);
+                let violation = crate::check::describe_divergence(self, violation);
                 self.sim.violation = self.sim.violation.take().or(Some(violation))
             }
         }

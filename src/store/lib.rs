@@ -20,17 +20,14 @@
 //!   overtake them.
 //! - Every row change is reported exactly once, with the state hashes before and after.
 
-use kinfold_base::{clock, shared_file};
-use kinfold_protocol::{self as protocol, format};
-
 pub mod memory;
 pub mod sqlite;
 mod strict;
 
-pub use crate::format::row;
-use crate::protocol::effect::{StoreError, StoreReply, StoreRequest};
-use crate::protocol::id::{ItemKey, TableId};
-use crate::protocol::strict::storage::StoredNode;
+use kinfold_causality::id::{ItemKey, TableId};
+use kinfold_protocol::effect::{StoreError, StoreReply, StoreRequest};
+pub use kinfold_protocol::format::row;
+use kinfold_strict::storage::StoredNode;
 
 /// Number of periods into which a table's change log retention is divided. Changes are pruned a
 /// period at a time, so they may be kept up to one period longer.
@@ -131,5 +128,5 @@ pub struct StoreStats {
 
 #[cfg(test)]
 mod tests {
-pub(crate) mod suite;
+    pub(crate) mod suite;
 }

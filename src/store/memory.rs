@@ -16,18 +16,19 @@ mod strict;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 
+use kinfold_causality::evicted_keys::{apply_with_evicted_keys, keys_to_look_up};
+use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+use kinfold_causality::siblings::StateHash;
+use kinfold_protocol::changes::ChangeLogPosition;
+use kinfold_protocol::effect::{LeafChange, StoreError, StoreReply, StoreRequest};
+use kinfold_protocol::replica::{Mutation, MutationOutcome, Row};
+use kinfold_strict::storage::StoredNode as StoredStrictState;
+
 use self::changes::MemoryChangeLog;
 use self::evicted_keys::EvictedIdempotencyKeys;
 use self::strict::StrictMemoryStore;
-use super::{ReplyCallback, Store, StoreStats};
-use crate::protocol::changes::ChangeLogPosition;
-use crate::protocol::effect::{LeafChange, StoreError, StoreReply, StoreRequest};
-use crate::protocol::evicted_keys::{apply_with_evicted_keys, keys_to_look_up};
-use crate::protocol::id::{ItemKey, NodeId, Partition, TableId};
-use crate::protocol::planted_bugs::{PlantedBug, is_planted};
-use crate::protocol::replica::{Mutation, MutationOutcome, Row};
-use crate::protocol::siblings::StateHash;
-use crate::protocol::strict::storage::StoredNode as StoredStrictState;
+use crate::{ReplyCallback, Store, StoreStats};
 
 /// Number of simulated database files, each of which can lose data independently. Partitions are
 /// spread over them as in the SQLite store, and the first also holds the metadata.

@@ -3,11 +3,11 @@
 //! Guarantees: an invalid [`Commit`] is rejected before any part of it takes effect. Each log entry
 //! is applied exactly once, in order.
 
-use crate::protocol::effect::StoreError;
-use crate::protocol::id::Partition;
-use crate::protocol::strict::apply::ApplyEffect;
-use crate::protocol::strict::entry::{Entry, Index, Membership};
-use crate::protocol::strict::storage::{
+use kinfold_causality::id::Partition;
+use kinfold_protocol::effect::StoreError;
+use kinfold_strict::apply::ApplyEffect;
+use kinfold_strict::entry::{Entry, Index, Membership};
+use kinfold_strict::storage::{
     Commit, GroupState, HardState, MissingState, SnapshotUpdate, StoredGroup,
 };
 

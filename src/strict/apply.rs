@@ -5,9 +5,9 @@
 
 use std::sync::Arc;
 
-use super::entry::{Command, Entry, TableDrop, Write};
-use super::request::Version;
-use super::storage::{GroupState, MissingState, StoredGroup};
+use crate::entry::{Command, Entry, TableDrop, Write};
+use crate::request::Version;
+use crate::storage::{GroupState, MissingState, StoredGroup};
 
 /// The changes that a store must persist for an applied entry, besides the applied index and the
 /// version offset.

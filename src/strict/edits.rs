@@ -11,9 +11,9 @@ use bytes::Bytes;
 use kinfold_attributes::item_write::{self, ItemChange, ItemWriteOutcome};
 use kinfold_attributes::json::CONTENT_TYPE;
 
-use super::entry::Change;
-use super::evaluate::EvaluationContext;
-use super::request::{Item, MAX_DEDUP_VALUE_BYTES, WriteOutcome};
+use crate::entry::Change;
+use crate::evaluate::EvaluationContext;
+use crate::request::{Item, MAX_DEDUP_VALUE_BYTES, WriteOutcome};
 
 /// Evaluates a DynamoDB write. Returns the outcome, the change, and the item to include in the
 /// first response.

@@ -8,11 +8,11 @@ use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kinfold_causality::id::{ItemKey, NodeId, TableId};
 use serde::{Deserialize, Serialize};
 
-use super::derived::ActiveDerivation;
-use super::id::{ItemKey, NodeId, TableId};
-use super::request::{Item, StrictRequestId, Version, WriteOutcome};
+use crate::derived::ActiveDerivation;
+use crate::request::{Item, StrictRequestId, Version, WriteOutcome};
 
 /// A Raft log index. The first entry has index 1.
 pub type Index = u64;
@@ -204,7 +204,7 @@ pub enum Change {
         content_type: Arc<str>,
         /// The expiry time in microseconds since the Unix epoch, or `None` if the item has no TTL.
         expires_at_us: Option<u64>,
-        /// The data type's internal state, see [`Item::state`](super::request::Item::state).
+        /// The data type's internal state, see [`Item::state`](crate::request::Item::state).
         state: Option<Bytes>,
     },
     /// Deletes the item.

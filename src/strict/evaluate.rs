@@ -7,17 +7,17 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
-use super::derived::rows;
-use super::edits;
-use super::entry::{Change, DedupRecord, Write};
-use super::planted_bugs::{PlantedBug, is_planted};
-use super::request::{
-    Condition, ExpiryPolicy, Item, Rejection, Request, RequestAttempt, RequestKind, Response,
+use crate::derived::rows;
+use crate::edits;
+use crate::entry::{Change, DedupRecord, Write};
+use crate::request::{
+    Condition, ExpiryPolicy, Item, MAX_DEDUP_VALUE_BYTES, Rejection, Request, RequestAttempt,
+    RequestKind, Response, Version, WriteOutcome,
 };
-use super::request::{MAX_DEDUP_VALUE_BYTES, Version, WriteOutcome};
-use super::transactions::intent::WriteIntent;
-use super::transactions::{TransactionRecord, TransactionStep, participant};
+use crate::transactions::intent::WriteIntent;
+use crate::transactions::{TransactionRecord, TransactionStep, participant};
 
 /// The minimum retention of a deduplication record, measured from the request's first attempt.
 /// Longer than clients keep retrying.
@@ -357,7 +357,8 @@ fn failed_condition(condition: &Condition, item: Option<&Item>) -> Option<WriteO
 
 #[cfg(test)]
 mod tests {
-    use super::super::id::{ItemKey, Partition, TableId};
+    use kinfold_causality::id::{ItemKey, Partition, TableId};
+
     use super::*;
 
     const NOW_US: u64 = 2 * DEDUP_RETENTION_US;

@@ -2,14 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::apply::ApplyEffect;
-use super::entry::{Change, DedupRecord, Write};
-use super::id::{ItemKey, TableId};
-use super::request::{
+use kinfold_causality::id::{ItemKey, TableId};
+
+use crate::apply::ApplyEffect;
+use crate::entry::{Change, DedupRecord, Write};
+use crate::request::{
     ChangeBatch, ChangedItem, Item, ItemAfterChange, RangeScan, RangeScanPage, StrictRequestId,
     Version,
 };
-use super::storage::{ChangeKind, ChangeRecord, TrackedTables};
+use crate::storage::{ChangeKind, ChangeRecord, TrackedTables};
 
 /// The rows of one group in an in-memory store.
 #[derive(Debug)]

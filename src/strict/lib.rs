@@ -52,5 +52,3 @@ pub mod storage;
 mod tests;
 pub mod transactions;
 pub mod well_formed;
-
-pub use kinfold_causality::{format, id, pending, planted_bugs, range, time};

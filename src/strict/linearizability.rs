@@ -14,7 +14,7 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use super::request::{Condition, Version, WriteOutcome};
+use crate::request::{Condition, Version, WriteOutcome};
 
 #[cfg(test)]
 mod tests;

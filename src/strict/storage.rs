@@ -16,12 +16,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kinfold_causality::id::{ItemKey, Partition, TableId};
 use serde::{Deserialize, Serialize};
 
-use super::derived::ActiveDerivations;
-use super::entry::{Change, DedupRecord, Entry, Index, Member, Membership, TableDrop, Term, Write};
-use super::id::{ItemKey, Partition, TableId};
-use super::request::{ChangeBatch, Item, RangeScan, RangeScanPage, StrictRequestId, Version};
+use crate::derived::ActiveDerivations;
+use crate::entry::{Change, DedupRecord, Entry, Index, Member, Membership, TableDrop, Term, Write};
+use crate::request::{ChangeBatch, Item, RangeScan, RangeScanPage, StrictRequestId, Version};
 
 /// A member's current term and vote, which must survive restarts (thesis §3.8).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]

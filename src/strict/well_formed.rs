@@ -9,11 +9,11 @@
 
 use serde::{Deserialize, Deserializer};
 
-use super::derived::IndexTask;
-use super::entry::{Command, Entry, Membership};
-use super::request::{RequestKind, Response};
-use super::storage::GroupState;
-use super::transactions::{REQUEST_IDS_PER_ATTEMPT, StatusRequester, TransactionStep};
+use crate::derived::IndexTask;
+use crate::entry::{Command, Entry, Membership};
+use crate::request::{RequestKind, Response};
+use crate::storage::GroupState;
+use crate::transactions::{REQUEST_IDS_PER_ATTEMPT, StatusRequester, TransactionStep};
 
 /// The largest log index, term, ballot, version offset, clock reading or timeout that a peer may send.
 /// It is 36,000 years in microseconds, and the sum of several such numbers still fits into an `i64`.

@@ -37,19 +37,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::{Request, Response};
+use kinfold_base::clock::Stopwatch;
+use kinfold_causality::id::{ClusterId, NodeId};
+use kinfold_protocol::effect::{Address, Input};
+use kinfold_protocol::format::{self, frame};
+use kinfold_protocol::message::{HandshakeIdentity, Message};
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tracing::{debug, warn};
 
-use crate::clock::Stopwatch;
-use crate::protocol::effect::{Address, Input};
-use crate::protocol::id::{ClusterId, NodeId};
-use crate::protocol::message::{HandshakeIdentity, Message};
-
-use log_throttle::LogThrottle;
-
-use super::{DeliverFn, Transport};
-use crate::format::{self, frame};
+use crate::{DeliverFn, Transport};
 use link::{EnqueueResult, Link, QueuedMessage};
+use log_throttle::LogThrottle;
 
 pub use connector::PeerTls;
 pub use handshake::{HandshakeError, PEER_PATH, PEER_PROTOCOL};

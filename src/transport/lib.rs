@@ -10,16 +10,13 @@
 //! returned as [`Input::Undelivered`]. Messages to one peer usually arrive in order, but callers
 //! must not rely on that.
 
-use kinfold_base::{clock, secret};
-use kinfold_protocol::{self as protocol, format};
-
 pub mod http;
 
 use std::sync::Arc;
 
-use crate::protocol::effect::{Address, Input};
-use crate::protocol::id::NodeId;
-use crate::protocol::message::Message;
+use kinfold_causality::id::NodeId;
+use kinfold_protocol::effect::{Address, Input};
+use kinfold_protocol::message::Message;
 
 /// Callback that drains a batch of inputs received from the network, in order. It may be called
 /// from any thread and must not block.
@@ -33,7 +30,7 @@ pub trait Transport: Send + Sync + 'static {
     /// Queues a message for an address whose node id is not known yet, such as a seed.
     fn send_to_address(&self, address: &Address, message: Message);
 
-    /// Sets the minimum [format version](crate::format) that the cluster requires. Peers that do
+    /// Sets the minimum [format version](kinfold_protocol::format) that the cluster requires. Peers that do
     /// not support it are rejected.
     fn set_min_format_version(&self, _version: u32) {}
 
@@ -46,5 +43,5 @@ pub trait Transport: Send + Sync + 'static {
 
 #[cfg(test)]
 mod tests {
-pub(crate) mod suite;
+    pub(crate) mod suite;
 }

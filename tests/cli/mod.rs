@@ -15,13 +15,14 @@ use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use kinfold_reconcile::registry::built_ins;
+use serde_json::{Value, json};
+
 use crate::common::{
     Cluster, ClusterConfig, ClusterHandle, KINFOLD_BIN, SharedCluster, free_port, wait_for_child,
 };
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
-use kinfold::reconcile::registry::built_ins;
-use serde_json::{Value, json};
 
 const TABLE_CONFIG: &str = r#"
 [tables.raw]

@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::Duration;
 
-use kinfold::clock::{Clock, SystemClock};
+use kinfold_base::clock::{Clock, SystemClock};
 
 /// Timeout for every wait in a test. It is far more than a busy machine needs, so it only expires
 /// if the condition never holds.

@@ -10,13 +10,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use kinfold_cluster::catalog::Digest;
+use serde_json::{Value, json};
+
 use crate::common::http::with_header;
 use crate::common::{
     Cluster, ClusterConfig, ClusterHandle, KINFOLD_BIN, Node, Request, ResponseExt, SharedCluster,
     eventually, item_url,
 };
-use kinfold::protocol::catalog::Digest;
-use serde_json::{Value, json};
 
 const TABLE_CONFIG: &str = r#"
 [sandbox]

@@ -1,6 +1,6 @@
 //! Tests DynamoDB Streams, including the records of TTL deletions.
 
-use kinfold::clock::{Clock, SystemClock};
+use kinfold_base::clock::{Clock, SystemClock};
 use serde_json::{Value, json};
 
 use crate::{TestTable, call, key, merge_objects, wait_until};

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use kinfold::clock::{Clock, SystemClock};
+use kinfold_base::clock::{Clock, SystemClock};
 
 use crate::common::{Cluster, Node, Request, eventually};
 

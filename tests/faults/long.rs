@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::thread;
 use std::time::Duration;
 
-use kinfold::clock::{Clock, SeededRng, SystemClock};
+use kinfold_base::clock::{Clock, SeededRng, SystemClock};
 
 use super::checker::{History, check_history};
 use super::heal::{wait_for_convergence, wait_for_recovery};

@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use kinfold::clock::{Clock, SystemClock};
+use kinfold_base::clock::{Clock, SystemClock};
 
 use super::workload::WORKLOAD_TABLES;
 use crate::common::{

@@ -1,8 +1,7 @@
 //! Tests network partitions: an isolated node, an even split, a one-way cut, and a partial
 //! partition in which two nodes can only reach each other's peers.
 
-use kinfold::clock::{Clock, SystemClock};
-
+use kinfold_base::clock::{Clock, SystemClock};
 use serde_json::json;
 
 use super::heal::wait_for_recovery;

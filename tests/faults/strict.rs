@@ -17,8 +17,8 @@ use std::thread;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kinfold::clock::{Clock, SeededRng, SystemClock};
-use kinfold::protocol::planted_bugs;
+use kinfold_base::clock::{Clock, SeededRng, SystemClock};
+use kinfold_causality::planted_bugs;
 use kinfold_strict::linearizability::{Operation, RegisterRequest, RegisterResponse, check};
 use kinfold_strict::request::{Condition, Version, WriteOutcome};
 

@@ -4,7 +4,7 @@
 use std::thread;
 use std::time::Duration;
 
-use kinfold::clock::SeededRng;
+use kinfold_base::clock::SeededRng;
 use serde_json::json;
 
 use super::network::TestNetwork;

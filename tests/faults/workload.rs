@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use kinfold::clock::{Clock, SystemClock};
+use kinfold_base::clock::{Clock, SystemClock};
 use kinfold_client::ClientError;
 use serde_json::{Value, json};
 

@@ -1,9 +1,9 @@
 //! Fuzzes the parsers for unauthenticated input: access keys, permissions, origins and signatures.
 
-use kinfold::api::access::cors::WebOrigin;
-use kinfold::protocol::access::{Grant, KeyId, Secret, Token};
-use kinfold::secret::Secrets;
-use kinfold::signing::SignableRequest;
+use kinfold_api::access::cors::WebOrigin;
+use kinfold_base::secret::Secrets;
+use kinfold_base::signing::SignableRequest;
+use kinfold_cluster::access::{Grant, KeyId, Secret, Token};
 
 use super::{MemoryBound, fuzz};
 

@@ -25,21 +25,21 @@ use std::sync::Arc;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::{Bytes, BytesMut};
-use kinfold::api::{context_token, path};
-use kinfold::clock::SeededRng;
-use kinfold::format::{self, NEWEST, frame as codec, record, samples};
-use kinfold::protocol::context::Context;
-use kinfold::protocol::dot::{Actor, Dot, Epoch};
-use kinfold::protocol::id::{ClusterId, ItemKey, NodeId, TableId};
-use kinfold::protocol::layout::{Layout as RingLayout, PlacementCandidate};
-use kinfold::protocol::machine::Machine;
-use kinfold::protocol::membership::{
+use kinfold_api::{context_token, path};
+use kinfold_base::clock::SeededRng;
+use kinfold_causality::context::Context;
+use kinfold_causality::dot::{Actor, Dot, Epoch};
+use kinfold_causality::id::{ClusterId, ItemKey, NodeId, TableId};
+use kinfold_causality::time::Now;
+use kinfold_cluster::layout::{Layout as RingLayout, PlacementCandidate};
+use kinfold_cluster::membership::{
     GossipTiming, Member, MemberStatus, MembershipRecord, NodeIdentity,
 };
-use kinfold::protocol::message::Message;
-use kinfold::protocol::replica::{ClientWrite, MintParams, Mutation, Row, SiblingLimits, apply};
-use kinfold::protocol::time::Now;
-use kinfold::store::row;
+use kinfold_protocol::format::{self, NEWEST, frame as codec, record, samples};
+use kinfold_protocol::machine::Machine;
+use kinfold_protocol::message::Message;
+use kinfold_protocol::replica::{ClientWrite, MintParams, Mutation, Row, SiblingLimits, apply};
+use kinfold_store::row;
 
 // Tracks allocated bytes per thread, because tests run in parallel.
 

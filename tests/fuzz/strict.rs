@@ -2,10 +2,10 @@
 
 use std::fmt::Debug;
 
-use kinfold::format::{self, NEWEST};
-use kinfold::protocol::message::{Message, MessageId};
 use kinfold_attributes::AttributeError;
 use kinfold_attributes::item_write::{self, ItemWrite, WriteReport};
+use kinfold_protocol::format::{self, NEWEST};
+use kinfold_protocol::message::{Message, MessageId};
 use kinfold_strict::derived::history::HistoryRecord;
 use kinfold_strict::derived::index;
 use kinfold_strict::derived::outbox::OutboxRecord;

@@ -1,6 +1,6 @@
 //! Tests the strict `counter` data type, and that rejected operations have no side effects.
 
-use kinfold::clock::SeededRng;
+use kinfold_base::clock::SeededRng;
 use serde_json::{Value, json};
 
 use super::{etag, version};

@@ -12,8 +12,8 @@ use std::sync::{Mutex, PoisonError};
 
 use serde_json::json;
 
-use super::super::ApiRequest;
-use super::super::siblings::rfc3339;
+use crate::ApiRequest;
+use crate::siblings::rfc3339;
 
 /// An optional audit file, written in addition to the node's log.
 #[derive(Debug, Default)]

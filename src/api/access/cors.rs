@@ -20,10 +20,10 @@ use hyper::header::{
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, Response, StatusCode};
 
-use super::super::headers::HeaderFlags;
-use super::super::log_throttle::LogThrottle;
-use super::super::problem::{ErrorCode, Problem};
-use super::super::{Body, path};
+use crate::headers::HeaderFlags;
+use crate::log_throttle::LogThrottle;
+use crate::problem::{ErrorCode, Problem};
+use crate::{Body, path};
 
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 const SEC_FETCH_MODE: HeaderName = HeaderName::from_static("sec-fetch-mode");

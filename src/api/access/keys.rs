@@ -13,23 +13,23 @@ use std::collections::BTreeSet;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hyper::{Method, StatusCode};
-use serde::Deserialize;
-use serde_json::{Map, Value, json};
-
-use super::super::problem::{ErrorCode, Problem};
-use super::super::query::{DEFAULT_CHANGE_TIMEOUT_MS, Query};
-use super::super::siblings::rfc3339;
-use super::super::{ApiRequest, ApiResult, expires, headers, json_body, path};
-use super::{AuthFailure, Principal, audit, forbidden, signing_secrets};
-use crate::clock::SeededRng;
-use crate::node::Node;
-use crate::protocol::access::{
+use kinfold_base::clock::SeededRng;
+use kinfold_base::signing::SignableRequest;
+use kinfold_causality::expiry::NEVER_EXPIRES_US;
+use kinfold_cluster::access::{
     AccessKey, Action, AuthMode, EncryptedSecret, Grant, KeyCreator, KeyId, MAX_GRANTS,
     MAX_KEY_NAME_BYTES, RateLimits, Scope, Secret, Token, check_delegation,
 };
-use crate::protocol::catalog::{Catalog, CatalogChange, ChangeOutcome};
-use crate::protocol::expiry::NEVER_EXPIRES_US;
-use crate::signing::SignableRequest;
+use kinfold_cluster::catalog::{Catalog, CatalogChange, ChangeOutcome};
+use kinfold_node::Node;
+use serde::Deserialize;
+use serde_json::{Map, Value, json};
+
+use super::{AuthFailure, Principal, audit, forbidden, signing_secrets};
+use crate::problem::{ErrorCode, Problem};
+use crate::query::{DEFAULT_CHANGE_TIMEOUT_MS, Query};
+use crate::siblings::rfc3339;
+use crate::{ApiRequest, ApiResult, expires, headers, json_body, path};
 
 /// Maximum request body size, enough for the maximum number of grants with the longest names.
 const MAX_BODY_BYTES: u64 = 256 << 10;
@@ -270,7 +270,7 @@ async fn handle_keys(node: &Node, request: &mut ApiRequest<'_>) -> ApiResult {
     let keys = catalog.keys().filter(|(_, key)| issuer.can_manage(key));
     let keys: Vec<Value> =
         keys.map(|(id, key)| Value::Object(key_to_json(id, key, now_us))).collect();
-    Ok(super::super::json(StatusCode::OK, &json!({ "keys": keys })))
+    Ok(crate::json(StatusCode::OK, &json!({ "keys": keys })))
 }
 
 /// Lists all access keys with their secret hashes, for a backup. Requires `read` and `observe` on
@@ -286,7 +286,7 @@ fn list_keys_for_backup(request: &ApiRequest<'_>, catalog: &Catalog, now_us: u64
         Value::Object(document)
     });
     let keys: Vec<Value> = keys.collect();
-    Ok(super::super::json(StatusCode::OK, &json!({ "keys": keys })))
+    Ok(crate::json(StatusCode::OK, &json!({ "keys": keys })))
 }
 
 /// Recreates an access key from a backup, so that its existing secret works again.
@@ -322,7 +322,7 @@ async fn restore_key(node: &Node, id: &str, request: &mut ApiRequest<'_>) -> Api
     let document = key_to_json(id, &key, now_us);
     let change = CatalogChange::SetKey { id, key: Box::new(key), base: None };
     publish(node, request, change, timeout_ms).await?;
-    Ok(super::super::json(StatusCode::CREATED, &Value::Object(document)))
+    Ok(crate::json(StatusCode::CREATED, &Value::Object(document)))
 }
 
 /// Handles `GET`, `PUT`, `PATCH` and `DELETE /v1/access/keys/{id}`.
@@ -338,7 +338,7 @@ async fn handle_key(node: &Node, id: &str, request: &mut ApiRequest<'_>) -> ApiR
             let catalog = node.catalog();
             let (id, key) = issuer.find(&catalog, &id)?;
             let document = key_to_json(id, key, node.cluster_time_us());
-            Ok(super::super::json(StatusCode::OK, &Value::Object(document)))
+            Ok(crate::json(StatusCode::OK, &Value::Object(document)))
         }
     }
 }
@@ -403,7 +403,7 @@ async fn create_key(node: &Node, request: &mut ApiRequest<'_>) -> ApiResult {
         document.insert("aws_secret_access_key".into(), secret.to_aws_secret_access_key().into());
     }
     document.insert("unconfirmed".into(), json!(applied.unconfirmed_nodes));
-    Ok(super::super::json(StatusCode::CREATED, &Value::Object(document)))
+    Ok(crate::json(StatusCode::CREATED, &Value::Object(document)))
 }
 
 async fn update_key(node: &Node, id: &str, request: &mut ApiRequest<'_>) -> ApiResult {
@@ -436,7 +436,7 @@ async fn update_key(node: &Node, id: &str, request: &mut ApiRequest<'_>) -> ApiR
         CatalogChange::SetKey { id, key: Box::new(key), base: Some(Box::new(current.clone())) };
     let applied = publish(node, request, change, timeout_ms).await?;
     document.insert("unconfirmed".into(), json!(applied.unconfirmed_nodes));
-    Ok(super::super::json(StatusCode::OK, &Value::Object(document)))
+    Ok(crate::json(StatusCode::OK, &Value::Object(document)))
 }
 
 async fn revoke_key(node: &Node, id: &str, request: &mut ApiRequest<'_>) -> ApiResult {
@@ -451,7 +451,7 @@ async fn revoke_key(node: &Node, id: &str, request: &mut ApiRequest<'_>) -> ApiR
     let change = CatalogChange::RevokeKeys { ids, keeps_children: keep_child_keys };
     let applied = publish(node, request, change, timeout_ms).await?;
     let document = json!({"revoked": revoked, "unconfirmed": applied.unconfirmed_nodes});
-    Ok(super::super::json(StatusCode::OK, &document))
+    Ok(crate::json(StatusCode::OK, &document))
 }
 
 async fn publish(
@@ -461,7 +461,7 @@ async fn publish(
     timeout_ms: u64,
 ) -> Result<ChangeOutcome, Problem> {
     let description =
-        crate::node::cluster_events::describe_catalog_change(&node.catalog(), &change);
+        kinfold_node::cluster_events::describe_catalog_change(&node.catalog(), &change);
     let applied = node.publish_catalog_change(change, timeout_ms).await?;
     audit::record_change(request, node.name(), &description);
     Ok(applied)

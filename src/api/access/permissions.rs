@@ -3,11 +3,11 @@
 use std::borrow::Cow;
 
 use hyper::Method;
+use kinfold_cluster::access::{Action, Scope};
 
-use super::super::path;
-use super::super::problem::Problem;
 use super::Caller;
-use crate::protocol::access::{Action, Scope};
+use crate::path;
+use crate::problem::Problem;
 
 /// The permission required to call an endpoint.
 pub enum RequiredPermission {

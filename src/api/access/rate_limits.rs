@@ -7,15 +7,15 @@
 use std::sync::Arc;
 
 use hyper::header::{HeaderValue, RETRY_AFTER};
+use kinfold_causality::id::TableId;
+use kinfold_cluster::access::limits::{BucketCharge, BucketId, LimitExceeded, Usage};
+use kinfold_cluster::access::{Action, KeyId, RateLimits, Scope};
+use kinfold_cluster::catalog::Table;
+use kinfold_node::Node;
 use serde_json::json;
 
-use super::super::problem::{ErrorCode, Problem};
 use super::Caller;
-use crate::node::Node;
-use crate::protocol::access::limits::{BucketCharge, BucketId, LimitExceeded, Usage};
-use crate::protocol::access::{Action, KeyId, RateLimits, Scope};
-use crate::protocol::catalog::Table;
-use crate::protocol::id::TableId;
+use crate::problem::{ErrorCode, Problem};
 
 /// The rate limits that apply to one client's requests to one table.
 #[derive(Clone, Debug, Default)]

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};
 
-use crate::protocol::access::KeyId;
+use kinfold_cluster::access::KeyId;
 
 /// The interval at which the same client and rejection reason are logged again.
 const LOG_INTERVAL_MS: u64 = 60_000;

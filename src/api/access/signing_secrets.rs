@@ -7,11 +7,12 @@
 use std::sync::Weak;
 use std::time::Duration;
 
+use kinfold_base::secret::{Secrets, SharedSecrets};
+use kinfold_cluster::access::{AccessKey, AuthMode, KeyId, OneTimePad, Secret};
+use kinfold_cluster::catalog::CatalogChange;
+use kinfold_node::Node;
+
 use super::{AuthFailure, Caller, Principal, principal_for_key};
-use crate::node::Node;
-use crate::protocol::access::{AccessKey, AuthMode, KeyId, OneTimePad, Secret};
-use crate::protocol::catalog::CatalogChange;
-use crate::secret::{Secrets, SharedSecrets};
 
 /// How often a node checks whether signing secrets need to be re-encrypted.
 const REENCRYPT_POLL_INTERVAL: Duration = Duration::from_secs(1);

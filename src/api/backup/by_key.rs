@@ -5,25 +5,26 @@
 
 use std::sync::Arc;
 
+use kinfold_causality::id::ItemKey;
+use kinfold_causality::siblings::{SiblingSet, StateHash};
+use kinfold_cluster::access::{Action, Scope};
+use kinfold_cluster::catalog::Table;
+use kinfold_node::Node;
+use kinfold_protocol::format::backup_stream::{self, BackupRecord, strip_table_id};
+use kinfold_protocol::message::{ItemOperation, Response};
+use kinfold_protocol::scan::{KeyRange, SortKeyBounds};
+use kinfold_protocol::strict_tables::{StrictItemRequest, conversions};
+use kinfold_strict::request::{
+    RangeScan, RequestKind as StrictRequestKind, Response as StrictResponse, ScanProjection,
+};
+
 use super::{
     BACKGROUND_PARAM, CHUNK_SIZE, backup_response, is_in_background, item_request, parse_quorum,
     unexpected_response,
 };
 use crate::access::rate_limits::{RateLimitScope, usage};
 use crate::limiter::RequestPermit;
-use crate::node::Node;
 use crate::problem::{ErrorCode, Problem};
-use crate::protocol::access::{Action, Scope};
-use crate::protocol::catalog::Table;
-use crate::protocol::format::backup_stream::{self, BackupRecord, strip_table_id};
-use crate::protocol::id::ItemKey;
-use crate::protocol::message::{ItemOperation, Response};
-use crate::protocol::scan::{KeyRange, SortKeyBounds};
-use crate::protocol::siblings::{SiblingSet, StateHash};
-use crate::protocol::strict::request::{
-    RangeScan, RequestKind as StrictRequestKind, Response as StrictResponse, ScanProjection,
-};
-use crate::protocol::strict_tables::{StrictItemRequest, conversions};
 use crate::query::{Query, QuorumOptions};
 use crate::{ApiRequest, ApiResult};
 

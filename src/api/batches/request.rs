@@ -8,26 +8,26 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_causality::idempotency::IdempotencyRecord;
+use kinfold_cluster::access::{Action, Scope};
+use kinfold_cluster::catalog::Table;
+use kinfold_node::Node;
+use kinfold_protocol::message::{ItemOperation, ItemRequest};
+use kinfold_protocol::strict_tables::StrictItemRequest;
 use serde::de::{SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
-use super::super::access::Caller;
-use super::super::lookup_errors::no_such_table;
-use super::super::problem::{ErrorCode, Problem};
-use super::super::query::QuorumOptions;
-use super::super::strict::attempt::RetryInfo;
-use super::super::strict::condition::Precondition;
-use super::super::{context_token, expires, idempotency, item_json, path, write_checks};
 use super::MAX_BATCH_REQUESTS;
+use crate::access::Caller;
 use crate::items::edits;
-use crate::node::Node;
-use crate::protocol::access::{Action, Scope};
-use crate::protocol::catalog::Table;
-use crate::protocol::id::{ItemKey, Partition};
-use crate::protocol::idempotency::IdempotencyRecord;
-use crate::protocol::message::{ItemOperation, ItemRequest};
-use crate::protocol::strict_tables::StrictItemRequest;
+use crate::lookup_errors::no_such_table;
+use crate::problem::{ErrorCode, Problem};
+use crate::query::QuorumOptions;
+use crate::strict::attempt::RetryInfo;
+use crate::strict::condition::Precondition;
+use crate::{context_token, expires, idempotency, item_json, path, write_checks};
 
 /// A description of the expected request body, appended to error messages.
 const BODY_SYNTAX_HINT: &str = "the body is {\"requests\": [{\"get\": {\"table\": …, \"partition_key\": …}}, …]}, \

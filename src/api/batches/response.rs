@@ -1,17 +1,17 @@
 //! Builds the per-request responses of a batch, with the same content as for single requests.
 
 use hyper::Method;
+use kinfold_causality::context::Context;
+use kinfold_protocol::message::{Rejection, Response};
+use kinfold_strict::request::{Response as StrictResponse, Version, WriteOutcome};
 use serde::Serialize;
 use serde_json::{Map, Value};
 
-use super::super::item_json::{self, ItemJson};
-use super::super::problem::{ErrorCode, Problem};
-use super::super::strict::condition::Precondition;
-use super::super::{context_token, items, strict};
 use super::request::{EntryKind, ValidatedEntry};
-use crate::protocol::context::Context;
-use crate::protocol::message::{Rejection, Response};
-use crate::protocol::strict::request::{Response as StrictResponse, Version, WriteOutcome};
+use crate::item_json::{self, ItemJson};
+use crate::problem::{ErrorCode, Problem};
+use crate::strict::condition::Precondition;
+use crate::{context_token, items, strict};
 
 /// The node's result for one request in a batch.
 pub enum EntryResult {

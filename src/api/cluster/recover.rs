@@ -1,15 +1,15 @@
 //! `POST /v1/cluster/recover`: forces a reconfiguration without permanently lost nodes.
 
 use hyper::StatusCode;
+use kinfold_cluster::access::Action;
+use kinfold_node::Node;
 use serde_json::{Value, json};
 
-use super::super::access::{RequiredPermission, audit};
-use super::super::endpoint::{Endpoint, EndpointCategory, Handler, buffered};
-use super::super::problem::Problem;
-use super::super::query::Query;
-use super::super::{ApiRequest, ApiResult, json as json_response};
-use crate::node::Node;
-use crate::protocol::access::Action;
+use crate::access::{RequiredPermission, audit};
+use crate::endpoint::{Endpoint, EndpointCategory, Handler, buffered};
+use crate::problem::Problem;
+use crate::query::Query;
+use crate::{ApiRequest, ApiResult, json as json_response};
 
 impl Endpoint {
     /// Removes permanently lost nodes, even if they formed a majority.

@@ -6,9 +6,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use kinfold_node::{DegradedPartitions, StrictTablesStatus};
 use serde_json::{Value, json};
-
-use crate::node::{DegradedPartitions, StrictTablesStatus};
 
 /// Maximum number of partition ranges listed in a warning. The remaining partitions are only
 /// counted.

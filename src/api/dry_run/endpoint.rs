@@ -1,9 +1,10 @@
 //! The route and OpenAPI definition for dry runs.
 
+use kinfold_cluster::access::Action;
+
 use super::handle;
 use crate::access::RequiredPermission;
 use crate::endpoint::{Endpoint, EndpointCategory, Handler};
-use crate::protocol::access::Action;
 
 impl Endpoint {
     /// Runs a candidate module on a table's stored items without changing them.

@@ -9,14 +9,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use hyper::header::HeaderValue;
 use hyper::{Response, StatusCode};
+use kinfold_causality::context::Context;
+use kinfold_causality::id::ItemKey;
+use kinfold_cluster::catalog::Table;
+use kinfold_protocol::editing::DocumentEdit;
+use kinfold_protocol::message::{ItemOperation, Response as NodeResponse};
 
 use super::{AccessKind, ItemTarget, set_context_header, to_http_response};
 use crate::problem::{ErrorCode, Problem};
-use crate::protocol::catalog::Table;
-use crate::protocol::context::Context;
-use crate::protocol::editing::DocumentEdit;
-use crate::protocol::id::ItemKey;
-use crate::protocol::message::{ItemOperation, Response as NodeResponse};
 use crate::{ApiRequest, ApiResult, Body, context_token, headers};
 
 /// Builds the item operation for a PUT: an edit for an editable data type, and otherwise a plain

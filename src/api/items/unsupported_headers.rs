@@ -5,8 +5,8 @@ use hyper::header::{
     CONTENT_ENCODING, CONTENT_RANGE, HeaderName, IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE,
 };
 
-use super::super::headers::{self, HeaderFlags};
-use super::super::problem::{ErrorCode, Problem};
+use crate::headers::{self, HeaderFlags};
+use crate::problem::{ErrorCode, Problem};
 
 /// Rejects the given precondition headers, which eventual tables cannot enforce.
 pub fn reject_preconditions(

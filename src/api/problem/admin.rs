@@ -1,12 +1,12 @@
 //! Maps errors from table, module, access key and membership changes to HTTP errors.
 
+use kinfold_cluster::catalog::CatalogChangeError as C;
+use kinfold_cluster::membership::{LeaveError, RemoveError};
+use kinfold_node::AdminError;
+use kinfold_node::table_names::TableNameError;
 use serde_json::json;
 
 use super::{ErrorCode, Problem};
-use crate::node::AdminError;
-use crate::node::table_names::TableNameError;
-use crate::protocol::catalog::CatalogChangeError as C;
-use crate::protocol::membership::{LeaveError, RemoveError};
 
 impl From<AdminError> for Problem {
     fn from(error: AdminError) -> Self {

@@ -2,10 +2,11 @@
 
 use std::future::ready;
 
+use kinfold_cluster::access::Action;
+
 use super::{handle, list, roll_back};
 use crate::access::RequiredPermission;
 use crate::endpoint::{Endpoint, EndpointCategory, Handler, READ_METHODS, buffered};
-use crate::protocol::access::Action;
 
 impl Endpoint {
     /// Lists all reconcilers.

@@ -5,16 +5,16 @@
 //! its deduplication entry may have expired. That time must therefore be the same on every retry.
 
 use hyper::header::HeaderName;
+use kinfold_causality::id::ItemKey;
+use kinfold_node::Node;
+use kinfold_strict::request::{RequestAttempt, StrictRequestId};
 use sha2::{Digest as _, Sha256};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc2822;
 
-use super::super::problem::Problem;
-use super::super::query::parse_u64;
-use super::super::{ApiRequest, expires, headers, path};
-use crate::node::Node;
-use crate::protocol::id::ItemKey;
-use crate::protocol::strict::request::{RequestAttempt, StrictRequestId};
+use crate::problem::Problem;
+use crate::query::parse_u64;
+use crate::{ApiRequest, expires, headers, path};
 
 /// How far `Kinfold-Sent` may be ahead of the cluster's time, to allow for a client that took its
 /// time from a skewed node. Raft groups retain deduplication entries correspondingly longer.

@@ -7,16 +7,16 @@
 
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE};
+use kinfold_causality::context::Context;
+use kinfold_causality::id::ItemKey;
+use kinfold_protocol::strict_tables::conversions;
+use kinfold_strict::request::{Condition, Version};
 
-use super::super::etag::EntityTag;
-use super::super::headers::HeaderFlags;
-use super::super::problem::{ErrorCode, Problem};
-use super::super::{ApiRequest, context_token, path};
-use crate::protocol::context::Context;
-use crate::protocol::id::ItemKey;
-use crate::protocol::strict::request::{Condition, Version};
-use crate::protocol::strict_tables::conversions;
-pub use crate::protocol::strict_tables::conversions::version_to_context;
+use crate::etag::EntityTag;
+use crate::headers::HeaderFlags;
+use crate::problem::{ErrorCode, Problem};
+use crate::{ApiRequest, context_token, path};
+pub use kinfold_protocol::strict_tables::conversions::version_to_context;
 
 /// Converts a read's context to the condition that the item is unchanged since that read.
 fn condition_from_context(read_context: &Context) -> Result<Condition, Problem> {
@@ -264,9 +264,10 @@ impl<'a> EtagToken<'a> {
 
 #[cfg(test)]
 mod tests {
+    use kinfold_causality::dot::{Actor, Dot, Epoch};
+    use kinfold_causality::id::{NodeId, TableId};
+
     use super::*;
-    use crate::protocol::dot::{Actor, Dot, Epoch};
-    use crate::protocol::id::{NodeId, TableId};
 
     #[test]
     fn parses_strong_weak_unquoted_and_wildcard_etags() {

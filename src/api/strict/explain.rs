@@ -1,21 +1,22 @@
 //! `GET …/items/{key}?explain=true` for strict tables: reports the item's replicas, Raft leader and
 //! value.
 //!
-//! The response is always 200, in the same format as for [eventual tables](super::super::explain),
+//! The response is always 200, in the same format as for [eventual tables](crate::explain),
 //! but with a single value that comes from the leader. It describes a real read, executed like a
 //! plain GET.
 
 use hyper::{Response, StatusCode};
+use kinfold_node::Node;
+use kinfold_protocol::strict_tables::conversions::version_to_context;
+use kinfold_strict::request::{Item, Response as NodeResponse};
 use serde_json::{Value, json};
 
-use super::super::explain::{NodeNames, value_as_json};
-use super::super::items::{ItemTarget, not_found};
-use super::super::problem::Problem;
-use super::super::siblings::{format_expiry, rfc3339};
-use super::super::{Body, context_token, etag::EntityTag, json as json_response};
-use crate::node::Node;
-use crate::protocol::strict::request::{Item, Response as NodeResponse};
-use crate::protocol::strict_tables::conversions::version_to_context;
+use crate::etag::EntityTag;
+use crate::explain::{NodeNames, value_as_json};
+use crate::items::{ItemTarget, not_found};
+use crate::problem::Problem;
+use crate::siblings::{format_expiry, rfc3339};
+use crate::{Body, context_token, json as json_response};
 
 /// Builds the JSON response for an explained read.
 pub fn explanation_response(

@@ -4,13 +4,14 @@
 //! they get versions above all earlier ones. Restoring an item is idempotent, and an empty sibling
 //! set deletes it.
 
-use super::super::problem::{ErrorCode, Problem};
-use crate::node::Node;
-use crate::protocol::catalog::Table;
-use crate::protocol::id::ItemKey;
-use crate::protocol::siblings::SiblingSet;
-use crate::protocol::strict::request::{Condition, Item, RequestKind, Response, WriteOutcome};
-use crate::protocol::strict_tables::{StrictItemRequest, conversions};
+use kinfold_causality::id::ItemKey;
+use kinfold_causality::siblings::SiblingSet;
+use kinfold_cluster::catalog::Table;
+use kinfold_node::Node;
+use kinfold_protocol::strict_tables::{StrictItemRequest, conversions};
+use kinfold_strict::request::{Condition, Item, RequestKind, Response, WriteOutcome};
+
+use crate::problem::{ErrorCode, Problem};
 
 /// Restores `items`, whose keys do not include a table id.
 pub async fn restore(

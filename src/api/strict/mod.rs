@@ -24,18 +24,19 @@ use hyper::{Method, StatusCode};
 use self::condition::IfMatch;
 pub use self::import::restore;
 pub use self::response::{to_batch_item, without_view};
+use kinfold_base::clock::Stopwatch;
+use kinfold_cluster::catalog::TableDefinition;
+use kinfold_node::Node;
+use kinfold_protocol::strict_tables::StrictItemRequest;
+use kinfold_strict::request::{RequestAttempt, RequestKind, Response as NodeResponse};
+
 use self::writes::WriteOptions;
-use super::access::rate_limits::{RateLimitScope, usage};
-use super::items::{ItemTarget, prefers_representation, reject_partial_content};
-use super::limiter::RequestPermit;
-use super::problem::{ErrorCode, Problem};
-use super::query::{DEFAULT_TIMEOUT_MS, Query, QuorumOptions};
-use super::{ApiRequest, ApiResult, change_feed, expires, headers, json_body, path, write_checks};
-use crate::clock::Stopwatch;
-use crate::node::Node;
-use crate::protocol::catalog::TableDefinition;
-use crate::protocol::strict::request::{RequestAttempt, RequestKind, Response as NodeResponse};
-use crate::protocol::strict_tables::StrictItemRequest;
+use crate::access::rate_limits::{RateLimitScope, usage};
+use crate::items::{ItemTarget, prefers_representation, reject_partial_content};
+use crate::limiter::RequestPermit;
+use crate::problem::{ErrorCode, Problem};
+use crate::query::{DEFAULT_TIMEOUT_MS, Query, QuorumOptions};
+use crate::{ApiRequest, ApiResult, change_feed, expires, headers, json_body, path, write_checks};
 
 /// The only accepted value of each quorum parameter, because strict tables always use a majority.
 const FIXED_QUORUM_PARAMS: [(&str, &str); 3] =

@@ -10,20 +10,20 @@ use bytes::Bytes;
 use http_body_util::Full;
 use hyper::header::{ETAG, HeaderValue};
 use hyper::{HeaderMap, Response, StatusCode};
-
-use super::super::etag::EntityTag;
-use super::super::headers::HeaderFlags;
-use super::super::item_json::{self, ItemJson as JsonItem};
-use super::super::items::{ItemTarget, not_found};
-use super::super::problem::{ErrorCode, Problem};
-use super::super::siblings::rfc3339;
-use super::super::{ApiRequest, ApiResult, Body, accept, context_token, headers};
-use super::condition::{IfMatch, Precondition, version_to_context};
-use super::should_return_item;
-use crate::protocol::id::ItemKey;
-use crate::protocol::strict::request::{
+use kinfold_causality::id::ItemKey;
+use kinfold_strict::request::{
     Condition, Item, Rejection, Response as NodeResponse, Version, WriteOutcome,
 };
+
+use super::condition::{IfMatch, Precondition, version_to_context};
+use super::should_return_item;
+use crate::etag::EntityTag;
+use crate::headers::{self, HeaderFlags};
+use crate::item_json::{self, ItemJson as JsonItem};
+use crate::items::{ItemTarget, not_found};
+use crate::problem::{ErrorCode, Problem};
+use crate::siblings::rfc3339;
+use crate::{ApiRequest, ApiResult, Body, accept, context_token};
 
 impl From<Rejection> for Problem {
     fn from(rejection: Rejection) -> Self {

@@ -6,17 +6,16 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kinfold_causality::expiry::{NEVER_EXPIRES_US, parse_duration_ms};
+use kinfold_causality::id::ItemKey;
+use kinfold_cluster::catalog::Table;
+use kinfold_node::Node;
+use kinfold_strict::request::{ExpiryPolicy, RequestAttempt, RequestKind};
 
-use super::super::ApiRequest;
-use super::super::idempotency;
-use super::super::problem::Problem;
 use super::attempt::RetryInfo;
 use super::condition::{Precondition, RawPreconditions};
-use crate::node::Node;
-use crate::protocol::catalog::Table;
-use crate::protocol::expiry::{NEVER_EXPIRES_US, parse_duration_ms};
-use crate::protocol::id::ItemKey;
-use crate::protocol::strict::request::{ExpiryPolicy, RequestAttempt, RequestKind};
+use crate::problem::Problem;
+use crate::{ApiRequest, idempotency};
 
 /// The retry information, precondition and expiry of a write.
 pub struct WriteOptions<'a> {

@@ -3,16 +3,16 @@
 mod revocation;
 
 use hyper::Method;
+use kinfold_base::clock::Stopwatch;
+use kinfold_base::secret::{Secrets, SharedSecrets};
+use kinfold_base::signing::SignableRequest;
+use kinfold_cluster::access::AuthMode;
 use serde_json::{Value, json};
 
 use super::{TestResponse, TestServer, serve, serve_with_access_control};
 use crate::THROTTLED_RESPONSE_DELAY;
 use crate::access::AccessControl;
 use crate::access::cors::{AllowedHosts, BrowserPolicy};
-use crate::clock::Stopwatch;
-use crate::protocol::access::AuthMode;
-use crate::secret::{Secrets, SharedSecrets};
-use crate::signing::SignableRequest;
 
 const ACCESS_KEYS_PATH: &str = "/v1/access/keys";
 const ACTIONS: [&str; 6] = ["read", "write", "define", "operate", "observe", "grant"];

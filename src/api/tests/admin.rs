@@ -1,11 +1,11 @@
 //! Tests of the admin endpoints for tables, reconcilers and the cluster.
 
 use hyper::Method;
+use kinfold_cluster::catalog::{Digest, QuorumSize, TableDefinition};
+use kinfold_node::Node;
 use serde_json::json;
 
 use super::*;
-use crate::node::Node;
-use crate::protocol::catalog::{Digest, QuorumSize, TableDefinition};
 
 #[tokio::test]
 async fn tables_are_created_updated_listed_and_dropped() {
@@ -347,7 +347,7 @@ async fn cluster_status_and_ring_are_reported() {
     assert!(nodes.contains(&json!({"node": "b", "address": "b:8101"})));
     // The ring position equals the output of `printf 'raw\0alice' | md5sum`.
     let ring = server.get("/v1/cluster/ring/raw/%61lice").await.json();
-    let position = crate::protocol::id::RingPosition::from_key("raw", b"alice");
+    let position = kinfold_causality::id::RingPosition::from_key("raw", b"alice");
     assert_eq!(ring["position"], position.to_string());
     assert_eq!(ring["partition"], position.partition(256).0);
     let entry = json!({"node": "a", "address": "a:8101", "up": true, "primary": true});

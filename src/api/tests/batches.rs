@@ -5,8 +5,8 @@ use bytes::Bytes;
 use hyper::Method;
 use serde_json::{Value, json};
 
-use super::super::batches::MAX_BATCH_REQUESTS;
 use super::{TestResponse, TestServer, serve};
+use crate::batches::MAX_BATCH_REQUESTS;
 
 async fn send_batch(server: &TestServer, requests: Value) -> TestResponse {
     let body = json!({ "requests": requests }).to_string();

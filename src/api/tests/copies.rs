@@ -4,13 +4,13 @@
 use std::collections::BTreeSet;
 
 use hyper::Method;
+use kinfold_causality::id::{ItemKey, TableId};
+use kinfold_causality::merkle::bucket_of;
+use kinfold_causality::siblings::{SiblingSet, StateHash};
+use kinfold_protocol::format::backup_stream::{self, BackupRecord, MEDIA_TYPE};
 use serde_json::json;
 
 use super::{TestResponse, TestServer, serve};
-use crate::protocol::format::backup_stream::{self, BackupRecord, MEDIA_TYPE};
-use crate::protocol::id::{ItemKey, TableId};
-use crate::protocol::merkle::bucket_of;
-use crate::protocol::siblings::{SiblingSet, StateHash};
 
 const RAW_COPIES_PATH: &str = "/v1/tables/raw/copies";
 

@@ -3,9 +3,9 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hyper::Method;
+use kinfold_cluster::catalog::TableDefinition;
 
 use super::*;
-use crate::protocol::catalog::TableDefinition;
 use crate::query::{Query, QuorumOptions};
 
 const ITEM_PATH: &str = "/v1/tables/raw/items/k";
@@ -116,8 +116,8 @@ async fn concurrent_writes_return_siblings_as_json_or_multipart() {
 /// Returns a token that encodes an empty causal context for `ITEM_PATH`.
 fn empty_context_token(server: &TestServer) -> String {
     let table = server.cluster.nodes[0].tables()["raw"].id;
-    let key = crate::protocol::id::ItemKey::new(table, b"k", None);
-    crate::context_token::encode_for_read(&key, &crate::protocol::context::Context::new())
+    let key = kinfold_causality::id::ItemKey::new(table, b"k", None);
+    crate::context_token::encode_for_read(&key, &kinfold_causality::context::Context::new())
 }
 
 #[tokio::test]

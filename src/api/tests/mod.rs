@@ -24,16 +24,16 @@ use hyper::body::{Body as _, Incoming};
 use hyper::service::service_fn;
 use hyper::{HeaderMap, Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
+use kinfold_base::clock::ManualClock;
+use kinfold_node::metrics::Metrics;
 use serde_json::Value;
 use tokio::net::{TcpListener, TcpStream};
 
 use self::test_cluster::TestCluster;
-use super::access::AccessControl;
-use super::large_items::MemoryReservation;
-use super::limiter::{ConcurrencyLimiter, MAX_IN_FLIGHT_BYTES};
-use super::{Api, PeerHandler, dispatch};
-use crate::clock::ManualClock;
-use crate::metrics::Metrics;
+use crate::access::AccessControl;
+use crate::large_items::MemoryReservation;
+use crate::limiter::{ConcurrencyLimiter, MAX_IN_FLIGHT_BYTES};
+use crate::{Api, PeerHandler, dispatch};
 
 /// An API server on a local port, and the test cluster behind it.
 struct TestServer {

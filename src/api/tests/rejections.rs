@@ -3,13 +3,13 @@
 
 use http_body_util::BodyExt;
 use hyper::Method;
+use kinfold_protocol::effect::StoreError;
+use kinfold_protocol::message::Rejection;
 use serde_json::Value;
 
 use super::serve;
 use crate::headers::RECONCILE_ERROR;
 use crate::problem::Problem;
-use crate::protocol::effect::StoreError;
-use crate::protocol::message::Rejection;
 
 #[tokio::test]
 async fn rejection_reports_whether_write_may_be_stored() {

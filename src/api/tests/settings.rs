@@ -3,10 +3,10 @@
 use std::fs;
 use std::path::Path;
 
+use kinfold_cluster::catalog::settings::{SETTINGS, SettingInfo, SettingType};
 use serde_json::Value;
 
 use crate::openapi::setting_default;
-use crate::protocol::catalog::settings::{SETTINGS, SettingInfo, SettingType};
 
 /// Environment variable that makes the test regenerate the documentation instead of checking it.
 const REGENERATE_ENV_VAR: &str = "KINFOLD_PIN";

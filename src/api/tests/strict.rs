@@ -5,13 +5,13 @@ mod operations;
 mod reads;
 mod transactions;
 
+use kinfold_base::clock::Clock as _;
+use kinfold_node::Node;
+use kinfold_strict::request::Rejection;
 use serde_json::json;
 
 use super::*;
-use crate::clock::Clock as _;
-use crate::node::Node;
 use crate::problem::Problem;
-use crate::protocol::strict::request::Rejection;
 
 const TABLE_PATH: &str = "/v1/tables/locks";
 const ITEM_PATH: &str = "/v1/tables/locks/items/k";

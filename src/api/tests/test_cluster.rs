@@ -9,18 +9,19 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
-use self::modules::FakeModules;
-use crate::clock::{Clock, ManualClock, SeededRng};
-use crate::metrics::Metrics;
-use crate::node::{Node, NodeServices};
-use crate::protocol::catalog::{QuorumSize, TableDefinition};
-use crate::protocol::effect::{Address, Input};
-use crate::protocol::id::NodeId;
-use crate::protocol::machine::Machine;
-use crate::protocol::membership::{GossipTiming, NodeIdentity};
-use crate::protocol::message::Message;
+use kinfold_base::clock::{Clock, ManualClock, SeededRng};
+use kinfold_causality::id::NodeId;
+use kinfold_cluster::catalog::{QuorumSize, TableDefinition};
+use kinfold_cluster::membership::{GossipTiming, NodeIdentity};
+use kinfold_node::metrics::Metrics;
+use kinfold_node::{Node, NodeServices};
+use kinfold_protocol::effect::{Address, Input};
+use kinfold_protocol::machine::Machine;
+use kinfold_protocol::message::Message;
 use kinfold_store::memory::MemoryStore;
 use kinfold_transport::Transport;
+
+use self::modules::FakeModules;
 
 /// The initial time of the test clock, in milliseconds since the Unix epoch.
 pub const START_TIME_MS: u64 = 1_700_000_000_000;
@@ -173,7 +174,7 @@ fn start_node(
         address: address(name),
         weight_milli: 1000,
         zone: format!("zone of {name}").into(),
-        wire_version: crate::format::NEWEST,
+        wire_version: kinfold_protocol::format::NEWEST,
         seeds: names.iter().copied().map(address).collect(),
         partitions: 256,
         replicas: 3,

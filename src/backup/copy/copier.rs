@@ -14,7 +14,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use kinfold_causality::context::Context;
+use kinfold_causality::dot::{Actor, Dot, Epoch};
+use kinfold_causality::expiry::{Expiry, NEVER_EXPIRES_US};
+use kinfold_causality::id::{ItemKey, NodeId, TableId};
+use kinfold_causality::siblings::{SiblingSet, Version};
 use kinfold_client::Key;
+use kinfold_protocol::format::backup_stream::{self, BackupRecord};
+use kinfold_protocol::message::Response;
 use serde_json::json;
 
 use super::target::{CopyTarget, ItemConversion};
@@ -22,13 +29,6 @@ use crate::clocks::ClusterClock;
 use crate::cluster_client::{ClusterClient, ClusterInfo, SegmentRequest, TableInfo};
 use crate::item::item_name;
 use crate::loader::key_hash;
-use crate::protocol::context::Context;
-use crate::protocol::dot::{Actor, Dot, Epoch};
-use crate::protocol::expiry::{Expiry, NEVER_EXPIRES_US};
-use crate::protocol::format::backup_stream::{self, BackupRecord};
-use crate::protocol::id::{ItemKey, NodeId, TableId};
-use crate::protocol::message::Response;
-use crate::protocol::siblings::{SiblingSet, Version};
 use crate::{BackupError, Progress, ProgressCallback};
 
 /// Number of segments that a table scan is split into. Worker threads take one segment at a time.

@@ -8,11 +8,11 @@
 
 use std::time::Duration;
 
+use kinfold_base::clock::Stopwatch;
 use serde_json::json;
 
 use super::copier::ItemCopier;
 use super::{ChangeFeedReader, CopyPlan, unsupported};
-use crate::clock::Stopwatch;
 use crate::cluster_client::ClusterClient;
 use crate::{BackupError, ProgressCallback};
 

@@ -1,13 +1,13 @@
 //! Creates the target table of a copy, or reuses an existing empty table, and closes it to clients.
 
+use kinfold_causality::id::{ItemKey, TableId};
+use kinfold_cluster::catalog::consistency::{self, EVENTUAL_ONLY_SETTINGS};
+use kinfold_cluster::catalog::settings::COPY_SOURCE_PREFIX;
 use serde_json::{Map, Value, json};
 
 use super::unsupported;
 use crate::BackupError;
 use crate::cluster_client::{ClusterClient, ClusterInfo, TableInfo};
-use crate::protocol::catalog::consistency::{self, EVENTUAL_ONLY_SETTINGS};
-use crate::protocol::catalog::settings::COPY_SOURCE_PREFIX;
-use crate::protocol::id::{ItemKey, TableId};
 use crate::resolver::{ModuleCache, ReconcilerModule, ValueResolver};
 use crate::table_setup::is_empty;
 

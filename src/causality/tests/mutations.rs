@@ -5,12 +5,12 @@ use bytes::Bytes;
 use crate::context::Context;
 use crate::dot::{Dot, Epoch};
 use crate::id::NodeId;
-use crate::tests::model::{CausalityModel, NO_LIMITS, Step};
 use crate::replica::{
     ClientWrite, MintParams, Mutation, MutationOutcome, Row, SiblingLimits, apply,
     mint_operation_dot, plan_merge, plan_operation,
 };
 use crate::siblings::SiblingSet;
+use crate::tests::model::{CausalityModel, NO_LIMITS, Step};
 
 #[test]
 fn new_epoch_is_used_when_counter_may_be_stale() {

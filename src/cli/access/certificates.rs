@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use kinfold_base::clock::{Clock, SystemClock};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose,
@@ -12,10 +13,9 @@ use rcgen::{
 use serde_json::json;
 use time::{Duration, OffsetDateTime};
 
-use super::super::error::CliError;
-use super::super::output::Output;
 use super::files;
-use crate::clock::{Clock, SystemClock};
+use crate::cli::error::CliError;
+use crate::cli::output::Output;
 
 /// Validity period of the CA certificate, in days.
 const CA_VALIDITY_DAYS: i64 = 3650;

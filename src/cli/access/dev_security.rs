@@ -7,14 +7,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use hyper::StatusCode;
+use kinfold_base::secret::Secrets;
 use kinfold_client::{Access, Client, ClientError, DEFAULT_TIMEOUT, Reply};
+use kinfold_cluster::access::{AuthMode, Grant};
 
-use super::super::error::CliError;
 use super::certificates::CertificateAuthority;
 use super::{AccessKeyClient, files, new_secret, read_key};
+use crate::cli::error::CliError;
 use crate::config::Config;
-use crate::protocol::access::{AuthMode, Grant};
-use crate::secret::Secrets;
 
 /// Interval between attempts to create the access key while the nodes are starting.
 const READINESS_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -98,7 +98,7 @@ impl DevSecurityFiles {
                     .await
                 {
                     Ok(created) => break created,
-                    Err(error) if error.exit_code() == super::super::error::EXIT_UNAVAILABLE => {
+                    Err(error) if error.exit_code() == crate::cli::error::EXIT_UNAVAILABLE => {
                         tokio::time::sleep(READINESS_POLL_INTERVAL).await;
                     }
                     Err(error) => return Err(error),

@@ -7,8 +7,9 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-use super::super::error::CliError;
-use crate::text;
+use kinfold_base::text;
+
+use crate::cli::error::CliError;
 
 fn write(path: &Path, options: &OpenOptions, text: &str) -> Result<(), CliError> {
     let written = options.open(path).and_then(|mut file| {

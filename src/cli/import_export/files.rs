@@ -10,12 +10,12 @@ use std::path::{Path, PathBuf};
 
 use flate2::bufread::MultiGzDecoder;
 use kinfold_attributes::{Attributes, Value, json};
+use kinfold_base::text;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use super::{FileFormat, file_error, plain_json, usage_error};
 use crate::cli::error::CliError;
-use crate::text;
 
 /// Maximum length of an input line, in bytes. Fits the largest possible value in base64.
 const MAX_LINE_BYTES: u64 = 24 << 20;

@@ -12,6 +12,7 @@ use hyper::StatusCode;
 use kinfold_attributes::schema::{ItemSchema, KeyAttribute, MAX_KEY_BYTES};
 use kinfold_attributes::{MAX_ITEM_BYTES, Value as Attribute, json, size_of_item};
 use kinfold_client::{Client, Request};
+use kinfold_cluster::catalog::Digest;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
@@ -24,7 +25,6 @@ use super::{
 use crate::cli::GlobalArgs;
 use crate::cli::error::{CliError, expect_success};
 use crate::cli::output::{array_field, cell};
-use crate::protocol::catalog::Digest;
 
 /// Maximum number of items in flight between two checkpoints. Enough to fill a node's group
 /// commits, and a quarter of its request limit.
@@ -344,8 +344,9 @@ pub async fn run(common: &GlobalArgs, args: ImportArgs) -> Result<(), CliError> 
     let checkpoint = import_checkpoint(common, &args, &files);
     let saved = checkpoint.read().filter(|_| !is_new).unwrap_or_default();
     let already_imported = saved["items"].as_u64().unwrap_or(0);
-    let run =
-        saved["run"].as_u64().unwrap_or_else(|| crate::clock::SeededRng::from_system().next_u64());
+    let run = saved["run"]
+        .as_u64()
+        .unwrap_or_else(|| kinfold_base::clock::SeededRng::from_system().next_u64());
     let bar = progress_bar(&output, "writing", Some(total)).with_position(already_imported);
     let mut items = target.items(&files, &args).skip(already_imported as usize).peekable();
     while items.peek().is_some() {

@@ -15,13 +15,13 @@ use clap::ValueEnum;
 use hyper::StatusCode;
 use hyper::header::HeaderName;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use kinfold_api::dynamodb::BEARER_AUTH_PATH;
 use kinfold_client::path::segment;
 use kinfold_client::{Client, Reply, Request};
 use serde_json::Value;
 
 use super::error::{CliError, expect_success};
 use super::output::{Output, cell};
-use crate::api::dynamodb::BEARER_AUTH_PATH;
 
 /// Maximum number of attempts for a retryable request. The backoff doubles each time, for a total
 /// of about 30 seconds.

@@ -14,13 +14,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use clap::Args;
+use kinfold_reconcile::wasm::{InvalidModule, Sandbox, SandboxError, SandboxLimits};
 use serde_json::{Value, json};
 
-use super::super::GlobalArgs;
-use super::super::error::CliError;
 use super::SHORT_DIGEST_CHARS;
 use super::toolchain::{self, Toolchain, ToolchainError, WASM_TARGET};
-use crate::reconcile::wasm::{InvalidModule, Sandbox, SandboxError, SandboxLimits};
+use crate::cli::GlobalArgs;
+use crate::cli::error::CliError;
 
 pub const EXAMPLES: &str = "\
 Wants Rust's WebAssembly target, once: rustup target add wasm32-unknown-unknown.

@@ -4,9 +4,9 @@ use clap::Args;
 use kinfold_client::Request;
 use serde_json::json;
 
-use super::super::GlobalArgs;
-use super::super::error::{CliError, expect_success};
 use super::reconciler_path;
+use crate::cli::GlobalArgs;
+use crate::cli::error::{CliError, expect_success};
 
 #[derive(Args, Debug)]
 pub struct DeleteArgs {

@@ -13,11 +13,10 @@ use kinfold_client::path::segment;
 use kinfold_client::{Client, Reply, Request};
 use serde_json::{Value, json};
 
-use super::super::GlobalArgs;
-use super::super::error::{CliError, expect_success};
-use super::super::item;
-use super::super::output::{Output, array_field, cell, decode_base64, preview};
 use super::{format_law_check, short_digest};
+use crate::cli::error::{CliError, expect_success};
+use crate::cli::output::{Output, array_field, cell, decode_base64, preview};
+use crate::cli::{GlobalArgs, item};
 
 pub const EXAMPLES: &str = "\
 Nothing is changed, and a file is kept nowhere. What is stored as siblings is folded with

@@ -9,10 +9,10 @@ use kinfold_client::path::segment;
 use kinfold_client::{Client, Request};
 use serde_json::{Value, json};
 
-use super::super::GlobalArgs;
-use super::super::error::{CliError, expect_success};
-use super::super::output::{self, cell};
 use super::{dry_run, reconciler_path, short_digest};
+use crate::cli::GlobalArgs;
+use crate::cli::error::{CliError, expect_success};
+use crate::cli::output::{self, cell};
 
 pub const EXAMPLES: &str = "\
 Goes through the tables that fold with the module, and tries each item in conflict, and each

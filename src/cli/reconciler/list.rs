@@ -2,10 +2,10 @@
 
 use serde_json::Value;
 
-use super::super::GlobalArgs;
-use super::super::error::{CliError, expect_success};
-use super::super::output::{self, cell};
 use super::{format_kind, format_law_check, short_digest};
+use crate::cli::GlobalArgs;
+use crate::cli::error::{CliError, expect_success};
+use crate::cli::output::{self, cell};
 
 pub async fn run(common: &GlobalArgs) -> Result<(), CliError> {
     let output = common.output();

@@ -3,17 +3,16 @@
 //! Guarantees: the crate compiles with just cargo and its registry, satisfies the merge laws, and
 //! has a test for them. It is created atomically, and no existing file is overwritten.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use clap::Args;
+use kinfold_cluster::catalog::ModuleKind;
 use serde_json::json;
 
-use super::super::GlobalArgs;
-use super::super::error::CliError;
 use super::vendored;
-use crate::protocol::catalog::ModuleKind;
+use crate::cli::GlobalArgs;
+use crate::cli::error::CliError;
 
 pub const EXAMPLES: &str = "\
 The crate has the SDK beside it, as this kinfold has it, and needs nothing else but

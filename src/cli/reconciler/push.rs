@@ -7,11 +7,10 @@ use clap::Args;
 use kinfold_client::{Reply, Request};
 use serde_json::Value;
 
-use super::super::GlobalArgs;
-use super::super::error::CliError;
-use super::super::item;
-use super::super::output::{Output, cell};
 use super::{expect_change_applied, format_law_check, reconciler_path, short_digest};
+use crate::cli::error::CliError;
+use crate::cli::output::{Output, cell};
+use crate::cli::{GlobalArgs, item};
 
 pub const EXAMPLES: &str = "\
 The node checks the module's laws before it takes it, and shows a counterexample if

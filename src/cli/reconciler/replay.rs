@@ -10,17 +10,17 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use kinfold_client::Request;
-use serde_json::{Value, json};
-
-use super::super::GlobalArgs;
-use super::super::check::CheckError;
-use super::super::error::{CliError, expect_success};
-use super::super::item::{self, ItemName};
-use super::super::output::{Output, array_field, cell, decode_base64, preview};
-use crate::reconcile::laws::{self, Dot, Sibling, Verdict};
-use crate::reconcile::wasm::{
+use kinfold_reconcile::laws::{self, Dot, Sibling, Verdict};
+use kinfold_reconcile::wasm::{
     CallError, LoadedModule, Sandbox, SandboxLimits, take_debug_output, thread_fuel_consumed,
 };
+use serde_json::{Value, json};
+
+use crate::cli::GlobalArgs;
+use crate::cli::check::CheckError;
+use crate::cli::error::{CliError, expect_success};
+use crate::cli::item::{self, ItemName};
+use crate::cli::output::{Output, array_field, cell, decode_base64, preview};
 
 pub const EXAMPLES: &str = "\
 Reads the item's versions from the cluster, or from a file that `kinfold get --siblings --json`

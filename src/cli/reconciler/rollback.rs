@@ -4,10 +4,10 @@ use clap::Args;
 use kinfold_client::Request;
 use serde_json::{Value, json};
 
-use super::super::GlobalArgs;
-use super::super::error::{CliError, expect_success};
-use super::super::output::{self, cell};
 use super::{expect_change_applied, reconciler_path, short_digest};
+use crate::cli::GlobalArgs;
+use crate::cli::error::{CliError, expect_success};
+use crate::cli::output::{self, cell};
 
 pub const EXAMPLES: &str = "\
 Tables that name the module fold with the earlier version from then on; those that pin

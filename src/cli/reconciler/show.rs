@@ -4,10 +4,10 @@
 use clap::Args;
 use serde_json::Value;
 
-use super::super::GlobalArgs;
-use super::super::error::{CliError, expect_success};
-use super::super::output::{self, cell};
 use super::{format_kind, format_law_check, reconciler_path, short_digest};
+use crate::cli::GlobalArgs;
+use crate::cli::error::{CliError, expect_success};
+use crate::cli::output::{self, cell};
 
 #[derive(Args, Debug)]
 pub struct ShowArgs {

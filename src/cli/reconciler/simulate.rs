@@ -11,22 +11,21 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::Args;
-use serde_json::json;
-
-use super::super::GlobalArgs;
-use super::super::error::CliError;
-use super::super::item;
-use super::super::output::Output;
-use crate::clock::SeededRng;
-use crate::reconcile::laws::{Samples, SamplesError};
-use crate::reconcile::wasm::{Sandbox, SandboxError, SandboxLimits};
-use crate::simulation::faults::{FaultKind, FaultSet};
-use crate::simulation::module_simulation::ledger::MergeStats;
-use crate::simulation::module_simulation::module::{ModuleSetupError, load_module_under_test};
-use crate::simulation::module_simulation::report::{FailureReport, build_report};
-use crate::simulation::module_simulation::{
+use kinfold_base::clock::SeededRng;
+use kinfold_reconcile::laws::{Samples, SamplesError};
+use kinfold_reconcile::wasm::{Sandbox, SandboxError, SandboxLimits};
+use kinfold_simulation::faults::{FaultKind, FaultSet};
+use kinfold_simulation::module_simulation::ledger::MergeStats;
+use kinfold_simulation::module_simulation::module::{ModuleSetupError, load_module_under_test};
+use kinfold_simulation::module_simulation::report::{FailureReport, build_report};
+use kinfold_simulation::module_simulation::{
     ALLOWED_FAULTS, ClusterPlan, ModuleUnderTest, RoundResult, run_round, shrink,
 };
+use serde_json::json;
+
+use crate::cli::error::CliError;
+use crate::cli::output::Output;
+use crate::cli::{GlobalArgs, item};
 
 /// Exclusive upper bound for random seeds, which keeps them easy to type.
 const MAX_RANDOM_SEED: u64 = 1 << 32;
@@ -73,8 +72,9 @@ pub struct SimulateArgs {
 }
 
 fn faults(text: &str) -> Result<FaultSet, String> {
-    let set: FaultSet =
-        text.parse().map_err(|error: crate::simulation::faults::UnknownFault| error.to_string())?;
+    let set: FaultSet = text
+        .parse()
+        .map_err(|error: kinfold_simulation::faults::UnknownFault| error.to_string())?;
     let supported = FaultSet::of(&ALLOWED_FAULTS);
     match set.kinds().find(|kind| !supported.contains(*kind)) {
         None => Ok(set),

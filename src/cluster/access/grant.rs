@@ -12,10 +12,10 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use kinfold_causality::id::MAX_PARTITION_KEY_BYTES;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 
 use crate::catalog::table_spec::{self, NAME_RULE};
-use crate::id::MAX_PARTITION_KEY_BYTES;
 
 /// A category of operation that an access key can be permitted to perform.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]

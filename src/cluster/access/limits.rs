@@ -14,10 +14,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use bytesize::ByteSize;
+use kinfold_causality::id::TableId;
 use serde::de::{self, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
-
-use crate::id::TableId;
 
 use super::KeyId;
 

@@ -9,11 +9,11 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use bytesize::ByteSize;
+use kinfold_causality::expiry::{self, MAX_TTL_MS, MIN_TTL_MS};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use super::table_spec::{NAME_RULE, NO_RECONCILER, is_valid_name, parse_quorum_size};
 use super::{Digest, QuorumSize};
-use crate::expiry::{self, MAX_TTL_MS, MIN_TTL_MS};
 
 /// Bounds of the change feed retention. Below a minute, changes expire before a reader can
 /// reconnect; beyond a month, scanning the table is faster.

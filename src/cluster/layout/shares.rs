@@ -13,8 +13,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use kinfold_causality::id::NodeId;
+
 use super::{MAX_NODES, PlacementCandidate};
-use crate::id::NodeId;
 
 /// Exact shares are fixed-point numbers in units of 2^-24 partitions, so the rounding errors of
 /// 65,535 nodes total less than one partition.

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 
-use crate::layout::tests::oracle::{count_moves, min_moves};
 use super::*;
+use crate::layout::tests::oracle::{count_moves, min_moves};
 
 fn member(number: usize, weight_milli: u32, zone: usize) -> PlacementCandidate {
     PlacementCandidate {

@@ -21,6 +21,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use kinfold_causality::id::{ClusterId, NodeId};
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use serde::{Deserialize, Serialize};
 
 use super::lease::HeartbeatLease;
@@ -28,9 +30,7 @@ use super::{
     Address, MemberStatus, MembershipFault, MembershipRecord, NodeIdentity, layout_fingerprint,
 };
 use crate::format;
-use crate::id::{ClusterId, NodeId};
 use crate::layout::{Layout, PlacementCandidate};
-use crate::planted_bugs::{PlantedBug, is_planted};
 
 /// Maximum number of addresses queried before startup: all seeds that a config can list, and as
 /// many members. A few responses are enough, and each query costs a connection.

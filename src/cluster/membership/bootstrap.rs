@@ -21,11 +21,12 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use kinfold_causality::id::{ClusterId, NodeId};
+
 use super::{
     Address, GossipMessage, MAX_MEMBERS, MAX_SEEDS, Membership, MembershipEffect, NodeIdentity,
     NotReadyReason,
 };
-use crate::id::{ClusterId, NodeId};
 use crate::layout::Layout;
 
 /// Number of recent requests tracked per seed. Responses to older requests are ignored.

@@ -1,15 +1,16 @@
 //! Estimates the clock offset of each peer, for status output and for the cluster time
-//! ([`ClusterClock`](crate::expiry::ClusterClock)).
+//! ([`ClusterClock`](kinfold_causality::expiry::ClusterClock)).
 //!
 //! Offsets are relative to this node's monotonic clock, so they stay valid when the local wall
 //! clock is stepped.
 
 use std::collections::VecDeque;
 
+use kinfold_causality::expiry::wall_clock_offset_us;
+use kinfold_causality::id::NodeId;
+use kinfold_causality::time::Now;
+
 use super::Membership;
-use crate::expiry::wall_clock_offset_us;
-use crate::id::NodeId;
-use crate::time::Now;
 
 /// Number of round trips kept for estimating a peer's clock offset.
 const CLOCK_SAMPLES: usize = 8;

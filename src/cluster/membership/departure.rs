@@ -8,8 +8,9 @@
 //! The operator is responsible for the removed node really being dead. If it returns, it learns
 //! that it was removed and serves no clients.
 
+use kinfold_causality::id::NodeId;
+
 use super::{LeaveError, Member, MemberStatus, Membership, MembershipEffect, RemoveError};
-use crate::id::NodeId;
 
 impl Membership {
     /// Starts decommissioning this node. Idempotent.

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use kinfold_causality::id::ClusterId;
+
 use super::Address;
-use crate::id::ClusterId;
 
 /// A membership problem that needs an operator's attention.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, thiserror::Error)]

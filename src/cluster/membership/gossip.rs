@@ -19,6 +19,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kinfold_causality::expiry;
+use kinfold_causality::id::{ClusterId, NodeId};
+use kinfold_causality::time::Now;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -26,11 +29,8 @@ use super::{
     MembershipFault,
 };
 use crate::catalog::{Catalog, EntryDigest};
-use crate::expiry;
 use crate::format;
-use crate::id::{ClusterId, NodeId};
 use crate::layout::Layout;
-use crate::time::Now;
 
 /// Number of peers to which a change is pushed immediately. With three, it reaches a thousand nodes
 /// in about seven hops.

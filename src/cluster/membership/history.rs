@@ -23,9 +23,10 @@
 //!
 //! This module moves no data. The protocol state machine reports when a transfer is complete.
 
+use kinfold_causality::id::NodeId;
+
 use super::member::layout_fingerprint;
 use super::{Member, MemberStatus, Membership, MembershipEffect};
-use crate::id::NodeId;
 use crate::layout::Layout;
 
 /// Maximum number of retained layouts. At the limit no new layout is proposed, so joins and

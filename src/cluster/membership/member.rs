@@ -7,12 +7,12 @@
 
 use std::sync::Arc;
 
+use kinfold_causality::id::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::Address;
 use crate::access::SecurityStatus;
 use crate::format;
-use crate::id::NodeId;
 
 /// Maximum size of the member list, including removed members. Every gossip digest lists them all,
 /// at about 40 KB per thousand.

@@ -4,11 +4,12 @@
 //! never changes its name. This node never adopts a gossiped entry about itself, except for its
 //! removal by an operator; it refutes newer entries by raising its incarnation.
 
+use kinfold_causality::id::{ClusterId, NodeId};
+
 use super::{
     Address, GossipDelta, HeartbeatState, MAX_MEMBERS, Member, MemberStatus, Membership,
     MembershipEffect, MembershipFault,
 };
-use crate::id::{ClusterId, NodeId};
 use crate::layout::Layout;
 
 /// Number of conflicting entries from another address that are tolerated before a duplicate name is

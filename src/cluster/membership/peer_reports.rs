@@ -1,9 +1,10 @@
 //! Membership queries for the admission check: the facts that this node reports to starting peers,
 //! and the exclusion of this node itself.
 
+use kinfold_causality::id::NodeId;
+
 use super::admission::MemberReport;
 use super::{Address, Member, Membership, MembershipFault};
-use crate::id::NodeId;
 
 impl Membership {
     /// Returns this node's record of `node`, or `None` if it was never a member.

@@ -12,7 +12,7 @@ use kinfold_attributes::condition::Condition;
 use kinfold_attributes::item_write::ReturnValues;
 use kinfold_attributes::path::Path;
 use kinfold_attributes::{Attributes, json};
-use kinfold_protocol::access::Action;
+use kinfold_cluster::access::Action;
 
 use self::select::{possible_values, project_selection};
 use self::statements::{Statement, StatementKind};

@@ -9,8 +9,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use kinfold_attributes::{Attributes, size_of_item};
+use kinfold_causality::id::TableId;
 use kinfold_node::Node;
-use kinfold_protocol::id::TableId;
 use tokio::time::Instant;
 
 use crate::context::DynamoTable;

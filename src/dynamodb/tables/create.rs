@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use kinfold_attributes::schema::{ItemSchema, KeyAttribute, Schema};
-use kinfold_protocol::access::Action;
-use kinfold_protocol::catalog::{CatalogChange, TableDefinition};
+use kinfold_cluster::access::Action;
+use kinfold_cluster::catalog::{CatalogChange, TableDefinition};
 
 use super::describe::{key_attributes, table_description};
 use super::schema_params::{self, IndexSpec};

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use kinfold_attributes::schema::{Index, ItemSchema, KeyAttribute, KeySchema, Throughput};
-use kinfold_protocol::access::Action;
+use kinfold_cluster::access::Action;
 use kinfold_protocol::strict_tables::derivations;
 use serde_json::{Value, json};
 

@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use kinfold_attributes::item_write::{ItemWrite, ReturnValues, WriteAction as EditAction};
 use kinfold_attributes::schema::Schema;
+use kinfold_causality::id::{ItemKey, TableId};
+use kinfold_cluster::access::Action;
 use kinfold_node::Node;
-use kinfold_protocol::access::Action;
-use kinfold_protocol::id::{ItemKey, TableId};
-use kinfold_protocol::strict::request::{Condition, ExpiryPolicy, RequestKind, Response};
+use kinfold_strict::request::{Condition, ExpiryPolicy, RequestKind, Response};
 use serde_json::json;
 
 use crate::context::{DynamoTable, RequestContext, response_error, strict_request};

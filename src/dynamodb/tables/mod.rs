@@ -16,8 +16,8 @@ use std::sync::Arc;
 
 use kinfold_api::tables::{acquire, publish};
 use kinfold_attributes::schema::Schema;
-use kinfold_protocol::access::Action;
-use kinfold_protocol::catalog::{CatalogChange, STREAM_RETENTION_MS};
+use kinfold_cluster::access::Action;
+use kinfold_cluster::catalog::{CatalogChange, STREAM_RETENTION_MS};
 
 use crate::context::{DynamoTable, RequestContext};
 use crate::error::{self, Result};

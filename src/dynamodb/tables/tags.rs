@@ -1,7 +1,7 @@
 //! Table tags. They are stored and returned, but have no other effect.
 
 use kinfold_attributes::schema::Schema;
-use kinfold_protocol::access::Action;
+use kinfold_cluster::access::Action;
 use serde_json::json;
 
 use super::schema_params::parse_each;

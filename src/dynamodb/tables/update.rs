@@ -3,8 +3,8 @@
 //! A new index is backfilled in the background while the table stays available.
 
 use kinfold_attributes::schema::{KeyAttribute, Schema, Throughput};
-use kinfold_protocol::access::Action;
-use kinfold_protocol::catalog::CatalogChange;
+use kinfold_cluster::access::Action;
+use kinfold_cluster::catalog::CatalogChange;
 
 use super::describe::{key_attributes, table_description};
 use super::schema_params::{self, IndexSpec};

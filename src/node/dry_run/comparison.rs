@@ -7,16 +7,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-
-use crate::protocol::catalog::{Digest, Table};
-use crate::protocol::dot::Dot;
-use crate::protocol::effect::{ModuleCost, ModuleRequest, ModuleResponse, ModuleSibling};
-use crate::protocol::id::{ItemKey, NodeId};
-use crate::protocol::machine::{merged_content_type, module_siblings};
-use crate::protocol::message::Response;
-use crate::protocol::render_with_module;
-use crate::protocol::siblings::SiblingSet;
-use crate::reconcile::dry_run::DryRunSandbox;
+use kinfold_causality::dot::Dot;
+use kinfold_causality::id::{ItemKey, NodeId};
+use kinfold_causality::siblings::SiblingSet;
+use kinfold_cluster::catalog::{Digest, Table};
+use kinfold_protocol::effect::{ModuleCost, ModuleRequest, ModuleResponse, ModuleSibling};
+use kinfold_protocol::machine::{merged_content_type, module_siblings};
+use kinfold_protocol::message::Response;
+use kinfold_protocol::render_with_module;
+use kinfold_reconcile::dry_run::DryRunSandbox;
 
 /// Default number of examples kept per outcome, small enough for a person to read.
 pub const DEFAULT_EXAMPLE_COUNT: usize = 10;

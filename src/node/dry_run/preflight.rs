@@ -9,19 +9,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::super::{AdminError, ModuleRegistry, Node};
+use kinfold_base::clock::Clock;
+use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
+use kinfold_causality::siblings::SiblingSet;
+use kinfold_cluster::catalog::{Catalog, CatalogChange, ChangeOrigin, Digest, Table};
+use kinfold_protocol::effect::{ScanPageRequest, ScanPosition};
+use kinfold_protocol::message::{Rejection, Response};
+use kinfold_reconcile::dry_run::DryRunSandbox;
+
 use super::comparison::{DEFAULT_EXAMPLE_COUNT, DryRunResults, ModuleComparator};
 use super::{
     DryRunReport, DutyCycleThrottle, StopReason, elapsed_since, invalid_module_error,
     load_module_bytes,
 };
-use crate::clock::Clock;
-use crate::protocol::catalog::{Catalog, CatalogChange, ChangeOrigin, Digest, Table};
-use crate::protocol::effect::{ScanPageRequest, ScanPosition};
-use crate::protocol::id::{ItemKey, NodeId, Partition, TableId};
-use crate::protocol::message::{Rejection, Response};
-use crate::protocol::siblings::SiblingSet;
-use crate::reconcile::dry_run::DryRunSandbox;
+use crate::{AdminError, ModuleRegistry, Node};
 
 /// Time budget for sampling items, shared by all tables that a change affects.
 const SAMPLING_TIMEOUT: Duration = Duration::from_secs(3);
@@ -165,7 +166,7 @@ impl Node {
                 let time_budget = (&*clock, MERGE_TIMEOUT / count);
                 test_sample(&*modules, sandbox_state, &change, &sample, time_budget)
             });
-            let (reusable_state, report) = super::super::admin::map_join_error(merge_task.await)??;
+            let (reusable_state, report) = crate::admin::map_join_error(merge_task.await)??;
             sandbox_state = Some(reusable_state);
             reports.extend(report.results.is_breaking().then_some(report));
         }

@@ -6,18 +6,19 @@
 
 use std::time::Duration;
 
-use crate::Node;
-use crate::indexes::{background_scan, table_request};
-use crate::protocol::catalog::Table;
-use crate::protocol::id::{ItemKey, Partition};
-use crate::protocol::message::Rejection;
-use crate::protocol::range::{KeyRange, SortKeyBounds};
-use crate::protocol::strict::derived::KeyPrefix;
-use crate::protocol::strict::request::{
+use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_causality::range::{KeyRange, SortKeyBounds};
+use kinfold_cluster::catalog::Table;
+use kinfold_protocol::message::Rejection;
+use kinfold_strict::derived::KeyPrefix;
+use kinfold_strict::request::{
     ChangeBatch, ChangeQuery, ChangeQueryStart, RangeScanPage, RequestKind, Response,
     ScanProjection, Version,
 };
-use crate::protocol::strict::transactions::{TRANSACTION_RECORD_TABLE, participant};
+use kinfold_strict::transactions::{TRANSACTION_RECORD_TABLE, participant};
+
+use crate::Node;
+use crate::indexes::{background_scan, table_request};
 
 /// Maximum number of transaction records or history records read from a Raft group per request.
 const SCAN_PAGE_SIZE: usize = 4_096;

@@ -11,22 +11,23 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use kinfold_causality::id::{Partition, TableId};
+use kinfold_cluster::catalog::Table;
+use kinfold_protocol::message::Rejection;
+use kinfold_protocol::scan::KeyRange;
+use kinfold_protocol::strict_tables::derivations;
+use kinfold_strict::derived::history::row_version;
+use kinfold_strict::derived::index::SecondaryIndex;
+use kinfold_strict::derived::outbox::OutboxRecord;
+use kinfold_strict::derived::{Derivation, IndexTask};
+use kinfold_strict::request::{
+    RangeScanPage, Response as StrictResponse, ScanProjection, Version, WriteOutcome,
+};
+
 use super::{
     background_request, background_scan, maintenance_request, read_batch_size, table_request,
 };
 use crate::Node;
-use crate::protocol::catalog::Table;
-use crate::protocol::id::{Partition, TableId};
-use crate::protocol::message::Rejection;
-use crate::protocol::scan::KeyRange;
-use crate::protocol::strict::derived::history::row_version;
-use crate::protocol::strict::derived::index::SecondaryIndex;
-use crate::protocol::strict::derived::outbox::OutboxRecord;
-use crate::protocol::strict::derived::{Derivation, IndexTask};
-use crate::protocol::strict::request::{
-    RangeScanPage, Response as StrictResponse, ScanProjection, Version, WriteOutcome,
-};
-use crate::protocol::strict_tables::derivations;
 
 /// Interval between checks for changed table definitions and for delivered index entries.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -9,6 +9,15 @@
 use std::sync::Weak;
 use std::time::Duration;
 
+use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_cluster::catalog::Table;
+use kinfold_cluster::membership::MemberStatus;
+use kinfold_protocol::message::Rejection;
+use kinfold_protocol::scan::KeyRange;
+use kinfold_protocol::strict_tables::{StrictItemRequest, derivations};
+use kinfold_strict::derived::IndexTask;
+use kinfold_strict::derived::index::{IndexEntry, SecondaryIndex, entry_partition};
+use kinfold_strict::request::{Item, RequestKind, ScanProjection};
 use tokio::time::Instant;
 
 use super::backfill::remaining_range;
@@ -16,15 +25,6 @@ use super::{
     background_request, background_scan, maintenance_request, read_batch_size, table_request,
 };
 use crate::Node;
-use crate::protocol::catalog::Table;
-use crate::protocol::id::{ItemKey, Partition};
-use crate::protocol::membership::MemberStatus;
-use crate::protocol::message::Rejection;
-use crate::protocol::scan::KeyRange;
-use crate::protocol::strict::derived::IndexTask;
-use crate::protocol::strict::derived::index::{IndexEntry, SecondaryIndex, entry_partition};
-use crate::protocol::strict::request::{Item, RequestKind, ScanProjection};
-use crate::protocol::strict_tables::{StrictItemRequest, derivations};
 
 /// Interval between full verifications of all secondary indexes.
 const VERIFICATION_INTERVAL: Duration = Duration::from_secs(24 * 3_600);

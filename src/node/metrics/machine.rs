@@ -1,7 +1,8 @@
 //! Exports the protocol state machine's counters to `/metrics`.
 
+use kinfold_protocol::machine::{Counters, MetricKind};
+
 use super::{MetricFamily, MetricSamples, gauge};
-use crate::protocol::machine::{Counters, MetricKind};
 
 /// Converts the state machine's counters to metric families.
 pub fn protocol_metrics(counters: &Counters) -> Vec<MetricFamily> {

@@ -7,11 +7,12 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
+use kinfold_base::clock::Stopwatch;
+use kinfold_causality::id::TableId;
+use kinfold_cluster::access::limits::Usage;
+use kinfold_cluster::catalog::Table;
+
 use super::{MetricFamily, MetricSamples};
-use crate::clock::Stopwatch;
-use crate::protocol::access::limits::Usage;
-use crate::protocol::catalog::Table;
-use crate::protocol::id::TableId;
 
 /// Time after which a change feed lag sample expires, so that a stopped consumer is not reported as
 /// lagging. Active consumers poll far more often.

@@ -5,15 +5,16 @@
 
 use std::collections::VecDeque;
 
+use kinfold_causality::id::ItemKey;
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+use kinfold_causality::siblings::{SiblingSet, StateHash};
+
 use super::{
     AntiEntropyRequest, AntiEntropyResponse, MAX_BATCH_BYTES, MAX_BRANCHES_PER_MESSAGE,
     MAX_BUCKETS_PER_MESSAGE, MAX_LEAVES_PER_MESSAGE, RESPONSE_TIMEOUT_MS, SESSION_BYTES_PER_SECOND,
     SyncTarget, estimate_rows_bytes,
 };
 use crate::effect::{MerkleLeaf, StoreRequest};
-use crate::id::ItemKey;
-use crate::planted_bugs::{PlantedBug, is_planted};
-use crate::siblings::{SiblingSet, StateHash};
 use crate::trees::MerkleTrees;
 
 /// A replica pulls the entire partition if the peer has more than this many times as many items.

@@ -4,18 +4,18 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use kinfold_causality::context::Context;
+use kinfold_causality::dot::{Actor, Dot, Epoch};
+use kinfold_causality::expiry::ItemExpiry;
+use kinfold_causality::id::{NodeId, TableId};
+use kinfold_causality::merkle;
+use kinfold_causality::siblings::Version;
 use proptest::prelude::*;
 
 use super::*;
-use crate::context::Context;
-use crate::dot::{Actor, Dot, Epoch};
 use crate::effect::{LeafChange, MerkleLeaf, StoreRequest};
-use crate::expiry::ItemExpiry;
-use crate::id::{NodeId, TableId};
-use crate::merkle;
 use crate::message::{Message, MessageId};
 use crate::rpc::{self, PeerRequest};
-use crate::siblings::Version;
 
 const PARTITION: Partition = Partition(0);
 const REPLICATION_FACTOR: ReplicationFactor = 3;

@@ -1,9 +1,10 @@
 //! Durably reserves ranges of heartbeat numbers before the node gossips them. See
-//! [`membership::lease`](super::super::membership::lease) for the rationale.
+//! [`membership::lease`](kinfold_cluster::membership::lease) for the rationale.
 
-use super::super::effect::StoreRequest;
-use super::super::io::{Io, Job};
-use super::super::membership::lease::{HeartbeatLease, LEASE_RECORD};
+use kinfold_cluster::membership::lease::{HeartbeatLease, LEASE_RECORD};
+
+use crate::effect::StoreRequest;
+use crate::io::{Io, Job};
 
 /// Renews this node's durable reservation of heartbeat numbers.
 #[derive(Default)]

@@ -1,6 +1,6 @@
 //! The node's view of the cluster: members, partition placement and tables.
 //!
-//! Components read this view. Only the [state machine](super::machine) updates it, in response to
+//! Components read this view. Only the [state machine](crate::machine) updates it, in response to
 //! gossip or operator commands. Invariant: the rings and tables always match the membership's
 //! layouts and catalog.
 
@@ -13,14 +13,15 @@ pub(super) mod record;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::catalog::{DEFAULT_MAX_ACTORS, Digest, Table};
-use super::id::{ItemKey, NodeId, Partition, TableId};
-use super::layout::Layout;
-use super::membership::Membership;
-use super::planted_bugs::{PlantedBug, is_planted};
-use super::ring::Ring;
-use super::siblings::SiblingSet;
-use super::trees::{ReplicationFactor, UNKNOWN_REPLICATION_FACTOR};
+use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+use kinfold_causality::siblings::SiblingSet;
+use kinfold_cluster::catalog::{DEFAULT_MAX_ACTORS, Digest, Table};
+use kinfold_cluster::layout::Layout;
+use kinfold_cluster::membership::Membership;
+use kinfold_cluster::ring::Ring;
+
+use crate::trees::{ReplicationFactor, UNKNOWN_REPLICATION_FACTOR};
 
 /// The cluster's tables, by name.
 pub type Tables = BTreeMap<Arc<str>, Arc<Table>>;

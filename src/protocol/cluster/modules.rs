@@ -7,12 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use kinfold_causality::id::NodeId;
+use kinfold_cluster::catalog::Digest;
 
-use super::super::catalog::Digest;
-use super::super::effect::Effect;
-use super::super::id::NodeId;
-use super::super::io::Io;
-use super::super::message::Message;
+use crate::effect::Effect;
+use crate::io::Io;
+use crate::message::Message;
 
 /// Delay before a module fetch is retried.
 const FETCH_RETRY_MS: u64 = 1_000;

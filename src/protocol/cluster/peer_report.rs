@@ -1,8 +1,9 @@
 //! Builds the report that a node sends to a starting peer: its record of the peer's name, and
 //! whether the cluster could rebuild the data missing from the peer's data directory.
 
-use super::super::id::{NodeId, Partition};
-use super::super::membership::admission::PeerReport;
+use kinfold_causality::id::{NodeId, Partition};
+use kinfold_cluster::membership::admission::PeerReport;
+
 use super::{ClusterView, primaries};
 
 impl ClusterView {

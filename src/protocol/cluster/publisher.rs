@@ -22,17 +22,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::super::catalog::{
+use kinfold_causality::id::NodeId;
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+use kinfold_cluster::catalog::{
     Catalog, CatalogChange, CatalogChangeError, ChangeOrigin, ChangeOutcome, Digest,
 };
-use super::super::effect::{Effect, RequestId};
-use super::super::id::NodeId;
-use super::super::io::{Io, Job, NodeState};
-use super::super::membership::{MemberStatus, MembershipEffect};
-use super::super::message::{Message, MessageId};
-use super::super::planted_bugs::{PlantedBug, is_planted};
+use kinfold_cluster::membership::{MemberStatus, MembershipEffect};
+
 use super::ClusterView;
 use super::modules::ModuleTracker;
+use crate::effect::{Effect, RequestId};
+use crate::io::{Io, Job, NodeState};
+use crate::message::{Message, MessageId};
 
 /// Maximum number of concurrent catalog changes per node. They are rare, and each holds a
 /// definition in memory.

@@ -1,9 +1,9 @@
 //! The membership record: the cluster state that a node persists across restarts.
 
-use super::super::effect::StoreRequest;
-use super::super::io::{Io, Job};
 use super::ClusterView;
+use crate::effect::StoreRequest;
 use crate::format::record;
+use crate::io::{Io, Job};
 
 /// The store's metadata key for the membership record.
 pub const MEMBERSHIP_RECORD: &str = "membership";

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kinfold_causality::dot::Dot;
+use kinfold_causality::id::ItemKey;
+use kinfold_causality::siblings::Version;
+use kinfold_cluster::catalog::Digest;
 use serde::{Deserialize, Serialize};
 
-use crate::catalog::Digest;
-use crate::dot::Dot;
 use crate::editing::EditBase;
-use crate::id::ItemKey;
-use crate::siblings::Version;
 
 /// A sibling as it is passed to a reconciler.
 #[derive(Clone, PartialEq, Eq, Debug)]

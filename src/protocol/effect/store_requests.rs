@@ -1,10 +1,11 @@
 //! Constructors for common store requests.
 
+use kinfold_causality::id::{ItemKey, NodeId, Partition};
+use kinfold_causality::idempotency::IdempotencyRecord;
+use kinfold_causality::siblings::SiblingSet;
+
 use super::StoreRequest;
-use crate::id::{ItemKey, NodeId, Partition};
-use crate::idempotency::IdempotencyRecord;
 use crate::replica::Mutation;
-use crate::siblings::SiblingSet;
 
 impl StoreRequest {
     /// Builds a request to read a row, or only its state hash. If `idempotency` is set, the store

@@ -15,13 +15,13 @@
 
 use std::collections::BTreeSet;
 
+use kinfold_causality::id::{ItemKey, TableId};
+use kinfold_causality::siblings::{SiblingSet, StateHash};
 use serde::{Deserialize, Serialize};
 
 use super::row::{self, RowDecodeError};
 use crate::effect::BucketHashes;
-use crate::id::{ItemKey, TableId};
 use crate::replica::Row;
-use crate::siblings::{SiblingSet, StateHash};
 
 /// The media type of a backup stream.
 pub const MEDIA_TYPE: &str = "application/vnd.kinfold.copies";
@@ -212,11 +212,11 @@ pub fn read(stream: &mut &[u8]) -> Result<Option<BackupRecord>, BackupStreamErro
 
 #[cfg(test)]
 mod tests {
+    use kinfold_causality::merkle::MerkleHash;
+    use kinfold_causality::samples::row_from_writes;
     use proptest::prelude::*;
 
     use super::*;
-    use crate::merkle::MerkleHash;
-    use crate::samples::row_from_writes;
 
     /// Generates rows with up to five writes.
     fn rows() -> impl Strategy<Value = crate::replica::Row> {

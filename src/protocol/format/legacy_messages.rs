@@ -4,12 +4,12 @@
 //! them to and from [`Message::PeerRequest`] and [`Message::PeerResponse`]. Request types added
 //! later cannot be encoded in those versions.
 
+use kinfold_causality::id::TableId;
 use postcard::ser_flavors::Flavor;
 use serde::{Deserialize, Serialize};
 
 use super::{FIRST_VERSION, active_version, require_version};
 use crate::changes::{self, ChangeLogStart, PartitionSet};
-use crate::id::TableId;
 use crate::message::{Message, MessageId};
 use crate::rpc::{PeerRequest, PeerResponse};
 
@@ -139,8 +139,8 @@ fn legacy_poll_request(table: TableId) -> changes::ChangeLogRead {
 
 #[cfg(test)]
 mod tests {
-    use super::super::frame::{decode_one, encode};
     use super::*;
+    use crate::format::frame::{decode_one, encode};
 
     #[test]
     fn poll_uses_release_0_2_encoding() {

@@ -10,5 +10,5 @@ pub use kinfold_cluster::format::*;
 
 #[cfg(test)]
 mod tests {
-mod pins;
+    mod pins;
 }

@@ -9,32 +9,34 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-
-use crate::access::limits::{BucketId, Usage};
-use crate::access::{AccessKey, AuthMode, KeyCreator, KeyId, RateLimits, Secret, SecurityStatus};
-use crate::anti_entropy;
-use crate::catalog::{
+use kinfold_causality::context::Context;
+use kinfold_causality::dot::{Actor, Dot, Epoch};
+use kinfold_causality::id::{ClusterId, ItemKey, NodeId, Partition, TableId};
+use kinfold_causality::idempotency::IdempotencyRecord;
+use kinfold_causality::merkle::MerkleHash;
+use kinfold_causality::siblings::{SiblingSet, StateHash, Version};
+use kinfold_cluster::access::limits::{BucketId, Usage};
+use kinfold_cluster::access::{
+    AccessKey, AuthMode, KeyCreator, KeyId, RateLimits, Secret, SecurityStatus,
+};
+use kinfold_cluster::catalog::{
     Catalog, CatalogChange, ChangeOrigin, Digest, LawCheckResult, ModuleInfo, ModuleKind,
     QuorumSize, TableDefinition,
 };
-use crate::context::Context;
-use crate::dot::{Actor, Dot, Epoch};
-use crate::effect::{ModuleCost, StoreError};
-use crate::id::{ClusterId, ItemKey, NodeId, Partition, TableId};
-use crate::idempotency::IdempotencyRecord;
-use crate::layout::{Layout, PlacementCandidate};
-use crate::membership::{
+use kinfold_cluster::layout::{Layout, PlacementCandidate};
+use kinfold_cluster::membership::{
     DigestAck, GossipDelta, GossipDigest, HeartbeatState, Member, MemberStatus, MembershipRecord,
     RequestedState,
 };
-use crate::merkle::MerkleHash;
+
+use crate::anti_entropy;
+use crate::effect::{ModuleCost, StoreError};
 use crate::message::{
     Explanation, ItemOperation, ItemRequest, MergeOutcome, MergeReport, Message, MessageId,
     ReadResponse, Rejection, ReplicaObservation, ReplicaReport, Response, ValueResponse,
 };
 use crate::rpc::{PeerRequest, PeerResponse};
 use crate::scan::{self, BucketFilter, KeyRange, SortKeyBounds};
-use crate::siblings::{SiblingSet, StateHash, Version};
 
 pub use self::expiries::expiring_set;
 use self::repair_messages::anti_entropy_messages;

@@ -9,15 +9,16 @@
 //! Guarantees: no write is submitted to a store after its deadline, by the coordinator's clock. A
 //! write submitted in time may commit later, but keeps its timestamp.
 //!
-//! [`Message::deduct_elapsed`]: super::super::message::Message::deduct_elapsed
+//! [`Message::deduct_elapsed`]: crate::message::Message::deduct_elapsed
 
 use std::collections::VecDeque;
 
-use super::super::io::Io;
-use super::super::message::{Rejection, Response};
-use super::super::planted_bugs::{PlantedBug, is_planted};
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+
 use super::deferred::DeferredRequest;
 use super::{ItemCoordinator, PendingRequest, PendingRequestId, RequestStage};
+use crate::io::Io;
+use crate::message::{Rejection, Response};
 
 /// Returns the rejection for a request that arrived after its deadline.
 pub(super) fn deadline_exceeded() -> Rejection {

@@ -6,15 +6,16 @@
 //! The response and side effects, including read repair, are those of a normal read. Replicas that
 //! respond after the quorum is met are not included; use `r=all` to wait for them.
 
-use super::super::effect::{ModuleCost, ModuleResponse};
-use super::super::id::NodeId;
-use super::super::io::Io;
-use super::super::message::{
+use kinfold_causality::id::NodeId;
+use kinfold_causality::siblings::SiblingSet;
+
+use super::{ItemCoordinator, PendingRequest, PendingRequestId};
+use crate::effect::{ModuleCost, ModuleResponse};
+use crate::io::Io;
+use crate::message::{
     Explanation, MergeOutcome, MergeReport, ReadResponse, ReplicaObservation, ReplicaReport,
     Response,
 };
-use super::super::siblings::SiblingSet;
-use super::{ItemCoordinator, PendingRequest, PendingRequestId};
 
 /// The replica responses and merge result recorded for an explain request.
 #[derive(Debug, Default)]

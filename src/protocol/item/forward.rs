@@ -6,12 +6,13 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::super::effect::StoreError;
-use super::super::id::NodeId;
-use super::super::io::{Io, PendingRpc};
-use super::super::message::{ItemOperation, ItemRequest, Message, MessageId, Rejection, Response};
-use super::super::planted_bugs::{PlantedBug, is_planted};
+use kinfold_causality::id::NodeId;
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+
 use super::{ItemCoordinator, PendingRequest, PendingRequestId, RequestOrigin, RequestStage};
+use crate::effect::StoreError;
+use crate::io::{Io, PendingRpc};
+use crate::message::{ItemOperation, ItemRequest, Message, MessageId, Rejection, Response};
 
 /// Number of forwarded request ids kept to detect network duplicates. Duplicates arrive within
 /// milliseconds, and this covers at least a second.

@@ -7,13 +7,14 @@
 //! Operations and deletes without a context therefore look up the key in their initial quorum read.
 //! A write that triggers a merge does an extra read if this node may have missed keys.
 
-use super::super::effect::StoreRequest;
-use super::super::evicted_keys::{self, RETENTION_MS};
-use super::super::idempotency::{IdempotencyRecord, IdempotencyStatus};
-use super::super::io::{Io, Job};
-use super::super::replica::Row;
-use super::super::siblings::SiblingSet;
+use kinfold_causality::evicted_keys::{self, RETENTION_MS};
+use kinfold_causality::idempotency::{IdempotencyRecord, IdempotencyStatus};
+use kinfold_causality::siblings::SiblingSet;
+
 use super::{ItemCoordinator, PendingRequest, PendingRequestId, RequestStage};
+use crate::effect::StoreRequest;
+use crate::io::{Io, Job};
+use crate::replica::Row;
 
 /// Interval between checks that all peers are reachable.
 const CHECK_INTERVAL_MS: u64 = 1_000;

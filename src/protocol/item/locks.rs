@@ -1,9 +1,9 @@
 //! Per-item locks. They serialize merges and operations on this node, so that only other
 //! coordinators cause conflicts.
 
-use super::super::io::{InternalEvent, Io};
-use super::super::message::{ItemOperation, Rejection};
 use super::{ItemCoordinator, PendingRequestId, RequestStage};
+use crate::io::{InternalEvent, Io};
+use crate::message::{ItemOperation, Rejection};
 
 /// Maximum number of requests queued for one item's lock.
 pub const MAX_LOCK_WAITERS: usize = 1_024;

@@ -10,18 +10,19 @@
 
 use std::sync::Arc;
 
-use super::super::catalog::ModuleInfo;
-use super::super::effect::{ModuleCost, ModuleRequest, ModuleResponse, RenderedView, StoreRequest};
-use super::super::idempotency::IdempotencyStatus;
-use super::super::io::{Io, Job};
-use super::super::message::{Rejection, Response, ValueResponse};
-use super::super::replica::{Mutation, Row, plan_merge, plan_write};
-use super::super::siblings::{SiblingSet, StateHash};
+use kinfold_causality::idempotency::IdempotencyStatus;
+use kinfold_causality::siblings::{SiblingSet, StateHash};
+use kinfold_cluster::catalog::ModuleInfo;
+
 use super::rendering::{
     RenderStep, merged_content_type, merged_expiry, merged_response, module_request,
     module_siblings, render_item,
 };
 use super::{ItemCoordinator, PendingRequest, PendingRequestId, RequestStage};
+use crate::effect::{ModuleCost, ModuleRequest, ModuleResponse, RenderedView, StoreRequest};
+use crate::io::{Io, Job};
+use crate::message::{Rejection, Response, ValueResponse};
+use crate::replica::{Mutation, Row, plan_merge, plan_write};
 
 /// Maximum compare-and-swap attempts for a merge or an operation that conflicts with other
 /// coordinators. After that, the write or the operation's result is stored as a sibling.

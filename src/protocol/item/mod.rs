@@ -26,22 +26,23 @@ mod write;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use kinfold_causality::dot::Dot;
+use kinfold_causality::expiry::Expiry;
+use kinfold_causality::id::{ItemKey, NodeId, Partition};
+use kinfold_causality::pending::PendingMap;
+use kinfold_causality::siblings::SiblingSet;
+use kinfold_cluster::catalog::Table;
+
 use self::deferred::DeferredRequest;
 use self::forward::ForwardingState;
 use self::idempotency_lookup::OutageTracker;
 use self::timers::{HedgeQueue, RequestTimers};
-use super::catalog::Table;
-use super::dot::Dot;
-use super::effect::{RequestId, StoreError};
-use super::expiry::Expiry;
-use super::get::QuorumRead;
-use super::id::{ItemKey, NodeId, Partition};
-use super::io::{InternalEvent, Io, PendingRpc};
-use super::message::{ItemOperation, ItemRequest, Message, MessageId, Rejection, Response};
-use super::pending::PendingMap;
-use super::put::QuorumWrite;
-use super::replica::{AppliedWrite, MintParams, Row};
-use super::siblings::SiblingSet;
+use crate::effect::{RequestId, StoreError};
+use crate::get::QuorumRead;
+use crate::io::{InternalEvent, Io, PendingRpc};
+use crate::message::{ItemOperation, ItemRequest, Message, MessageId, Rejection, Response};
+use crate::put::QuorumWrite;
+use crate::replica::{AppliedWrite, MintParams, Row};
 
 /// Maximum in-flight requests per node; more are rejected immediately. Each takes a few kilobytes
 /// plus its value, so this bounds memory, not throughput.
@@ -151,7 +152,7 @@ struct PendingRequest {
     /// Whether the table's module deduplicates the operation; see
     /// [`ClusterView::deduplicates_operations`].
     ///
-    /// [`ClusterView::deduplicates_operations`]: super::cluster::ClusterView::deduplicates_operations
+    /// [`ClusterView::deduplicates_operations`]: crate::cluster::ClusterView::deduplicates_operations
     module_deduplicates: bool,
     attempts: u32,
     started_ms: u64,

@@ -2,23 +2,24 @@
 //! and a compare-and-swap.
 //!
 //! A retry of an applied operation returns the item's current state. See
-//! [`idempotency`](super::super::idempotency) for how retries are detected.
+//! [`idempotency`](kinfold_causality::idempotency) for how retries are detected.
 
 use std::sync::Arc;
 
-use super::super::dot::Dot;
-use super::super::editing::DocumentEdit;
-use super::super::effect::{ModuleRequest, ModuleResponse, Operation, StoreError, StoreRequest};
-use super::super::expiry::{Expiry, NEVER_EXPIRES_US};
-use super::super::idempotency::{IdempotencyRecord, IdempotencyStatus};
-use super::super::io::{Io, Job};
-use super::super::message::{ItemOperation, Rejection, Response};
-use super::super::planted_bugs::{PlantedBug, is_planted};
-use super::super::replica::{Row, mint_operation_dot, plan_deduplicated_operation, plan_operation};
-use super::super::siblings::SiblingSet;
+use kinfold_causality::dot::Dot;
+use kinfold_causality::expiry::{Expiry, NEVER_EXPIRES_US};
+use kinfold_causality::idempotency::{IdempotencyRecord, IdempotencyStatus};
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+use kinfold_causality::siblings::SiblingSet;
+
 use super::rendering::{STATE_CONTENT_TYPE, merged_expiry};
 use super::write::sync_local_row;
 use super::{ItemCoordinator, PendingRequest, PendingRequestId, RequestStage};
+use crate::editing::DocumentEdit;
+use crate::effect::{ModuleRequest, ModuleResponse, Operation, StoreError, StoreRequest};
+use crate::io::{Io, Job};
+use crate::message::{ItemOperation, Rejection, Response};
+use crate::replica::{Row, mint_operation_dot, plan_deduplicated_operation, plan_operation};
 
 impl ItemCoordinator {
     /// Locks the item and starts an operation's quorum read. With R = 1, reads only the local row

@@ -2,16 +2,17 @@
 //!
 //! A replica that cannot respond counts as failed, never as empty.
 
-use super::super::context::Context;
-use super::super::effect::{StoreError, StoreReply, StoreRequest, StoreResult};
-use super::super::get::{GetAction, QuorumRead};
-use super::super::id::NodeId;
-use super::super::idempotency::IdempotencyStatus;
-use super::super::io::{InternalEvent, Io, Job, PendingRpc};
-use super::super::message::{ItemOperation, Message, MessageId, ReadResponse, Rejection, Response};
-use super::super::planted_bugs::{PlantedBug, is_planted};
-use super::super::siblings::{SiblingSet, StateHash};
+use kinfold_causality::context::Context;
+use kinfold_causality::id::NodeId;
+use kinfold_causality::idempotency::IdempotencyStatus;
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+use kinfold_causality::siblings::{SiblingSet, StateHash};
+
 use super::{ItemCoordinator, PendingRequestId, RequestStage};
+use crate::effect::{StoreError, StoreReply, StoreRequest, StoreResult};
+use crate::get::{GetAction, QuorumRead};
+use crate::io::{InternalEvent, Io, Job, PendingRpc};
+use crate::message::{ItemOperation, Message, MessageId, ReadResponse, Rejection, Response};
 
 impl ItemCoordinator {
     pub(super) fn start_quorum_read(&mut self, io: &mut Io<'_>, id: PendingRequestId) {

@@ -6,13 +6,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kinfold_causality::expiry::{self, Expiry, NEVER_EXPIRES_US};
+use kinfold_causality::id::ItemKey;
+use kinfold_causality::siblings::{SiblingSet, StateHash, Version};
+use kinfold_cluster::catalog::{ModuleInfo, Table};
 
-use super::super::catalog::{ModuleInfo, Table};
-use super::super::effect::{ModuleRequest, ModuleResponse, ModuleSibling};
-use super::super::expiry::{self, Expiry, NEVER_EXPIRES_US};
-use super::super::id::ItemKey;
-use super::super::message::{Response, ValueResponse};
-use super::super::siblings::{SiblingSet, StateHash, Version};
+use crate::effect::{ModuleRequest, ModuleResponse, ModuleSibling};
+use crate::message::{Response, ValueResponse};
 
 /// The media type of a CRDT's internal state, which clients never see.
 pub(crate) const STATE_CONTENT_TYPE: &str = "application/octet-stream";

@@ -1,10 +1,10 @@
 //! Validates written values through the table's module, for tables with `check_values`.
 
-use super::super::effect::ModuleRequest;
-use super::super::io::{Io, Job};
-use super::super::message::ItemOperation;
-use super::super::replica::{Row, plan_write};
 use super::{ItemCoordinator, PendingRequestId, RequestStage};
+use crate::effect::ModuleRequest;
+use crate::io::{Io, Job};
+use crate::message::ItemOperation;
+use crate::replica::{Row, plan_write};
 
 impl ItemCoordinator {
     /// Submits a PUT's value to the table's module for validation. Returns false if no validation

@@ -7,18 +7,19 @@
 
 use std::sync::Arc;
 
-use super::super::context::Context;
-use super::super::effect::{StoreError, StoreReply, StoreRequest, StoreResult};
-use super::super::id::NodeId;
-use super::super::idempotency::IdempotencyRecord;
-use super::super::io::{InternalEvent, Io, Job, PendingRpc};
-use super::super::message::{ItemOperation, Message, MessageId, Rejection, Response};
-use super::super::planted_bugs::{PlantedBug, is_planted};
-use super::super::put::{PutAction, QuorumWrite};
-use super::super::replica::{AppliedWrite, ClientWrite, Mutation, MutationOutcome};
-use super::super::ring::Ring;
-use super::super::siblings::SiblingSet;
+use kinfold_causality::context::Context;
+use kinfold_causality::id::NodeId;
+use kinfold_causality::idempotency::IdempotencyRecord;
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+use kinfold_causality::siblings::SiblingSet;
+use kinfold_cluster::ring::Ring;
+
 use super::{ItemCoordinator, PendingRequest, PendingRequestId, RequestStage};
+use crate::effect::{StoreError, StoreReply, StoreRequest, StoreResult};
+use crate::io::{InternalEvent, Io, Job, PendingRpc};
+use crate::message::{ItemOperation, Message, MessageId, Rejection, Response};
+use crate::put::{PutAction, QuorumWrite};
+use crate::replica::{AppliedWrite, ClientWrite, Mutation, MutationOutcome};
 
 impl ItemCoordinator {
     /// Selects the write's targets: the primaries in every active layout, so that any read quorum
@@ -361,7 +362,7 @@ impl PendingRequest {
         if is_planted(PlantedBug::TokenCoversUnseen) {
             for counter in 1..written.dot.counter {
                 let actor = written.dot.actor;
-                context.add(crate::dot::Dot { actor, counter }, 0);
+                context.add(kinfold_causality::dot::Dot { actor, counter }, 0);
             }
         }
         context

@@ -3,22 +3,23 @@
 //! Accessors have no side effects. An operator's change is gossiped immediately, and the runtime
 //! persists it before responding.
 
-use super::super::access::SecurityStatus;
-use super::super::catalog::Catalog;
-use super::super::cluster::primaries;
-use super::super::id::{NodeId, Partition};
-use super::super::membership::admission::PeerReport;
-use super::super::membership::{LeaveError, MembershipFault, RemoveError};
-use super::super::ring::Ring;
-use super::super::strict::groups::UnderReplicated;
-use super::super::strict::storage::StoredNode;
-use super::super::strict_tables::StrictStatusQuery;
-use super::super::trees::MerkleTrees;
+use kinfold_causality::id::{NodeId, Partition};
+use kinfold_cluster::access::SecurityStatus;
+use kinfold_cluster::catalog::Catalog;
+use kinfold_cluster::membership::admission::PeerReport;
+use kinfold_cluster::membership::{LeaveError, MembershipFault, RemoveError};
+use kinfold_cluster::ring::Ring;
+use kinfold_strict::groups::UnderReplicated;
+use kinfold_strict::storage::StoredNode;
+
 use super::{
     Arc, Counters, Effect, Machine, Membership, MembershipEffect, MembershipRecord, Now,
     RepairSettings, Tables, TransferProgress, io, misplaced,
 };
+use crate::cluster::primaries;
 use crate::format::record::{RecordError, read_membership};
+use crate::strict_tables::StrictStatusQuery;
+use crate::trees::MerkleTrees;
 
 impl Machine {
     /// Returns all tables, with their modules resolved.
@@ -111,7 +112,7 @@ impl Machine {
     }
 
     /// Returns whether the module is ready to run on this node.
-    pub fn is_module_loaded(&self, digest: super::super::catalog::Digest) -> bool {
+    pub fn is_module_loaded(&self, digest: kinfold_cluster::catalog::Digest) -> bool {
         self.modules.is_loaded(digest)
     }
 

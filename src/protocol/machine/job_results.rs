@@ -2,14 +2,15 @@
 //!
 //! Invariant: the Merkle trees are updated with each row change before any component sees it.
 
-use super::super::effect::{
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+
+use super::{Machine, io};
+use crate::effect::{
     JobId, LeafChange, ModuleCost, ModuleResponse, StoreError, StoreReply, StoreResult,
 };
-use super::super::io::Job;
-use super::super::planted_bugs::{PlantedBug, is_planted};
-use super::super::repair::dropped_tables;
-use super::super::replica::peers;
-use super::{Machine, io};
+use crate::io::Job;
+use crate::repair::dropped_tables;
+use crate::replica::peers;
 
 impl Machine {
     pub(super) fn on_store_result(&mut self, job: JobId, reply: StoreResult) {

@@ -1,12 +1,13 @@
 //! Routes peer messages and delivery failures to the node's components.
 
-use super::super::effect::StoreRequest;
-use super::super::id::NodeId;
-use super::super::io::{Job, PendingRpc};
-use super::super::membership::GossipMessage;
-use super::super::message::{Message, MessageId};
-use super::super::replica::peers;
+use kinfold_causality::id::NodeId;
+use kinfold_cluster::membership::GossipMessage;
+
 use super::{Effect, Machine, io};
+use crate::effect::StoreRequest;
+use crate::io::{Job, PendingRpc};
+use crate::message::{Message, MessageId};
+use crate::replica::peers;
 
 impl Machine {
     pub(super) fn on_message(&mut self, from: NodeId, message: Message) {

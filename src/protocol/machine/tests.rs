@@ -5,24 +5,24 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kinfold_causality::context::Context;
+use kinfold_causality::dot::{Actor, Dot, Epoch};
+use kinfold_causality::id::{ItemKey, NodeId, Partition};
+use kinfold_causality::siblings::{SiblingSet, Version};
+use kinfold_cluster::catalog::{
+    Consistency, Digest, LawCheckResult, ModuleInfo, ModuleKind, QuorumSize, TableDefinition,
+};
+use kinfold_strict::storage::{StrictStoreReply, StrictStoreRequest};
 
 use super::*;
-use crate::catalog::{Consistency, QuorumSize, TableDefinition};
-use crate::catalog::{Digest, LawCheckResult, ModuleInfo, ModuleKind};
 use crate::changes::ChangeLogPosition;
-use crate::context::Context;
-use crate::dot::{Actor, Dot, Epoch};
 use crate::effect::{
     JobId, ModuleCost, ModuleRequest, ModuleResponse, RequestId, StoreError, StoreReply,
     StoreRequest,
 };
-use crate::id::{ItemKey, NodeId, Partition};
 use crate::item::MAX_IN_FLIGHT_BYTES;
 use crate::message::{ItemOperation, ItemRequest, Rejection, Response};
 use crate::replica::Row;
-use crate::siblings::{SiblingSet, Version};
-use crate::strict;
-use crate::strict::storage::{StrictStoreReply, StrictStoreRequest};
 use crate::strict_tables::StrictItemRequest;
 
 /// A node without peers. Its mock store holds writes until the test completes them.
@@ -32,7 +32,7 @@ struct TestNode {
     /// Writes that the mock store has not completed yet.
     pending_writes: VecDeque<(JobId, StoreRequest)>,
     responses: Vec<(RequestId, Response)>,
-    strict_responses: Vec<strict::request::Response>,
+    strict_responses: Vec<kinfold_strict::request::Response>,
     /// Whether the node has sent any strict table request to the store.
     used_strict_store: bool,
     /// The row that every store read returns.
@@ -217,11 +217,11 @@ fn raft_groups_start_with_first_strict_table() {
     let item = StrictItemRequest {
         partition: Partition(3),
         key: ItemKey::new(node.machine.tables()["s"].id, b"k", None),
-        kind: strict::request::RequestKind::Put {
+        kind: kinfold_strict::request::RequestKind::Put {
             value: Bytes::from_static(b"value"),
             content_type: "a/b".into(),
-            expiry: strict::request::ExpiryPolicy::Never,
-            condition: strict::request::Condition::Absent,
+            expiry: kinfold_strict::request::ExpiryPolicy::Never,
+            condition: kinfold_strict::request::Condition::Absent,
         },
         attempt: None,
         timeout_ms: 5_000,
@@ -235,10 +235,10 @@ fn raft_groups_start_with_first_strict_table() {
     }
     assert!(node.used_strict_store);
     let responses = &node.strict_responses[..];
-    let [strict::request::Response::Written { outcome, .. }] = responses else {
+    let [kinfold_strict::request::Response::Written { outcome, .. }] = responses else {
         panic!("expected one write response: {responses:?}")
     };
-    assert!(matches!(outcome, strict::request::WriteOutcome::Done { .. }));
+    assert!(matches!(outcome, kinfold_strict::request::WriteOutcome::Done { .. }));
     assert_eq!(node.machine.pending_request_count(), 0);
 }
 

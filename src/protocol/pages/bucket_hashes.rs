@@ -10,16 +10,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::super::anti_entropy::{
+use kinfold_causality::id::NodeId;
+use kinfold_causality::merkle::{FANOUT, MerkleHash};
+
+use crate::anti_entropy::{
     AntiEntropyCaller, AntiEntropyRequest, AntiEntropyResponse, AntiEntropyResult,
     MAX_BRANCHES_PER_MESSAGE,
 };
-use super::super::effect::{BucketHashRequest, BucketHashes, Effect, RequestId};
-use super::super::id::NodeId;
-use super::super::io::Io;
-use super::super::merkle::{FANOUT, MerkleHash};
-use super::super::message::Rejection;
-use super::super::trees::MerkleTrees;
+use crate::effect::{BucketHashRequest, BucketHashes, Effect, RequestId};
+use crate::io::Io;
+use crate::message::Rejection;
+use crate::trees::MerkleTrees;
 
 /// Maximum concurrent bucket hash queries per node; more are rejected. Each holds at most 64 KiB.
 const MAX_CONCURRENT_QUERIES: usize = 256;
@@ -151,11 +152,12 @@ impl BucketHashQueries {
 
 #[cfg(test)]
 mod tests {
+    use kinfold_causality::id::{ItemKey, Partition, TableId};
+    use kinfold_causality::siblings::StateHash;
+
     use super::*;
     use crate::effect::LeafChange;
-    use crate::id::{ItemKey, Partition, TableId};
     use crate::io::tests::test_node::TestNode;
-    use crate::siblings::StateHash;
 
     /// Returns the response that the query emitted as an effect.
     fn take_response(test_node: &mut TestNode) -> Result<BucketHashes, Rejection> {

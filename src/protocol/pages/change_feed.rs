@@ -15,21 +15,22 @@ mod fetcher;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use super::super::catalog::Table;
-use super::super::changes::{
+use kinfold_causality::id::{NodeId, Partition, TableId};
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+use kinfold_cluster::catalog::Table;
+
+use super::renderer::PageRenderer;
+use crate::changes::{
     CatchUpPoint, ChangeBatch, ChangeFeedCursor, ChangeFeedPage, ChangeFeedRequest,
     ChangeFeedStart, ChangeLogCaller, ChangeLogPosition, ChangeLogRead, ChangeLogRequest,
     ChangeLogStart, ChangedRow, CursorSource, MAX_PAGE_ITEMS, PartitionSet,
 };
-use super::super::cluster::primaries;
-use super::super::effect::{Effect, ModuleResponse, RequestId};
-use super::super::id::{NodeId, Partition, TableId};
-use super::super::io::{Io, Job};
-use super::super::message::Rejection;
-use super::super::planted_bugs::{PlantedBug, is_planted};
-use super::super::repair::change_log::now_us;
-use super::super::trees::ReplicationFactor;
-use super::renderer::PageRenderer;
+use crate::cluster::primaries;
+use crate::effect::{Effect, ModuleResponse, RequestId};
+use crate::io::{Io, Job};
+use crate::message::Rejection;
+use crate::repair::change_log::now_us;
+use crate::trees::ReplicationFactor;
 use fetcher::ChangeFetcher;
 
 /// Maximum concurrent change feed consumers per node; more are rejected. A long-polling consumer

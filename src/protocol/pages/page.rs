@@ -12,18 +12,19 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::super::anti_entropy::estimate_row_bytes;
-use super::super::catalog::Table;
-use super::super::effect::{
-    Effect, ModuleResponse, PageItem, RequestId, ScanPage, ScanPageRequest, ScanPosition,
-};
-use super::super::id::NodeId;
-use super::super::io::{InternalEvent, Io, Job};
-use super::super::message::{MessageId, Rejection, Response};
-use super::super::planted_bugs::{PlantedBug, is_planted};
-use super::super::scan::{KeyRange, ScanRequest, ScanResponse};
+use kinfold_causality::id::NodeId;
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+use kinfold_cluster::catalog::Table;
+
 use super::range_read::{JoinedRow, QuorumRangeRead, QuorumStatus};
 use super::renderer::PageRenderer;
+use crate::anti_entropy::estimate_row_bytes;
+use crate::effect::{
+    Effect, ModuleResponse, PageItem, RequestId, ScanPage, ScanPageRequest, ScanPosition,
+};
+use crate::io::{InternalEvent, Io, Job};
+use crate::message::{MessageId, Rejection, Response};
+use crate::scan::{KeyRange, ScanRequest, ScanResponse};
 
 /// Maximum concurrent scan pages per node; more are rejected. Each reads about 256 KiB per primary
 /// at a time.

@@ -11,10 +11,11 @@
 //! fallbacks are included, but fallbacks do not count towards R because their data is incomplete.
 //! Items stored only on fallbacks can be missed.
 
-use super::super::id::{ItemKey, NodeId};
-use super::super::planted_bugs::{PlantedBug, is_planted};
-use super::super::scan::{KeyRange, ScanResponse, ScanRow};
-use super::super::siblings::{SiblingSet, StateHash};
+use kinfold_causality::id::{ItemKey, NodeId};
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+use kinfold_causality::siblings::{SiblingSet, StateHash};
+
+use crate::scan::{KeyRange, ScanResponse, ScanRow};
 
 /// The progress of a range read on one replica.
 #[derive(Debug)]

@@ -5,13 +5,14 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::super::catalog::Table;
-use super::super::effect::{ModuleRequest, ModuleResponse, PageItem};
-use super::super::id::ItemKey;
-use super::super::io::{Io, Job};
-use super::super::item::rendering::{RenderStep, merged_response, render_item};
-use super::super::message::Response;
-use super::super::siblings::{SiblingSet, StateHash};
+use kinfold_causality::id::ItemKey;
+use kinfold_causality::siblings::{SiblingSet, StateHash};
+use kinfold_cluster::catalog::Table;
+
+use crate::effect::{ModuleRequest, ModuleResponse, PageItem};
+use crate::io::{Io, Job};
+use crate::item::rendering::{RenderStep, merged_response, render_item};
+use crate::message::Response;
 
 /// Maximum concurrent merges per page: enough to use a small host's threads, without filling the
 /// module queue.

@@ -7,18 +7,19 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::super::anti_entropy::{
+use kinfold_causality::id::{NodeId, Partition};
+
+use super::ingest::RowSource;
+use crate::anti_entropy::{
     AntiEntropyCaller, AntiEntropyRequest, AntiEntropyResponse, AntiEntropyResult,
     AntiEntropySession, MerkleRoot, PartitionLogPositions, RootComparison, SessionAction,
     SyncTarget, sync_points,
 };
-use super::super::cluster::primaries;
-use super::super::effect::{StoreReply, StoreRequest, StoreResult};
-use super::super::id::{NodeId, Partition};
-use super::super::io::{InternalEvent, Io, Job};
-use super::super::message::MessageId;
-use super::super::trees::{MerkleTrees, ReplicationFactor};
-use super::ingest::RowSource;
+use crate::cluster::primaries;
+use crate::effect::{StoreReply, StoreRequest, StoreResult};
+use crate::io::{InternalEvent, Io, Job};
+use crate::message::MessageId;
+use crate::trees::{MerkleTrees, ReplicationFactor};
 
 /// Maximum number of concurrent anti-entropy sessions, including those for a rebuild.
 pub const MAX_SESSIONS: usize = 4;

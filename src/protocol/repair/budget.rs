@@ -16,7 +16,7 @@
 
 use std::collections::VecDeque;
 
-use super::super::anti_entropy::MAX_BATCH_BYTES;
+use crate::anti_entropy::MAX_BATCH_BYTES;
 
 /// Default percentage of store time for background work under continuous client load. The goal is
 /// to raise client p99 latency by at most 20%; docs/performance.md has the measurements.

@@ -9,14 +9,15 @@
 
 use std::collections::BTreeMap;
 
-use super::super::changes::{
+use kinfold_causality::id::{NodeId, Partition, TableId};
+
+use crate::changes::{
     ChangeBatch, ChangeLogPosition, ChangeLogRequest, ChangeRetention, LogSyncPoint,
 };
-use super::super::effect::{StoreReply, StoreRequest, StoreResult};
-use super::super::id::{NodeId, Partition, TableId};
-use super::super::io::{Io, Job};
-use super::super::message::MessageId;
-use super::super::trees::ReplicationFactor;
+use crate::effect::{StoreReply, StoreRequest, StoreResult};
+use crate::io::{Io, Job};
+use crate::message::MessageId;
+use crate::trees::ReplicationFactor;
 
 /// Interval at which the store prunes old changes. Frequent small batches avoid blocking writes for
 /// long.

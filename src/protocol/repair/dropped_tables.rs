@@ -7,10 +7,11 @@
 //! Guarantees: rows of unknown tables are kept, because a write may arrive before the catalog
 //! update that creates its table.
 
-use super::super::effect::{MerkleLeaf, StoreRequest};
-use super::super::id::{ItemKey, Partition};
-use super::super::io::{Io, Job};
-use super::super::siblings::StateHash;
+use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_causality::siblings::StateHash;
+
+use crate::effect::{MerkleLeaf, StoreRequest};
+use crate::io::{Io, Job};
 
 /// Deletes the rows behind any of `leaves` that belong to dropped tables.
 pub(crate) fn delete_dropped_rows(io: &mut Io<'_>, partition: Partition, leaves: &[MerkleLeaf]) {
@@ -26,8 +27,9 @@ pub(crate) fn delete_dropped_rows(io: &mut Io<'_>, partition: Partition, leaves:
 
 #[cfg(test)]
 mod tests {
+    use kinfold_causality::id::TableId;
+
     use super::*;
-    use crate::id::TableId;
     use crate::io::tests::test_node::TestNode;
 
     #[test]
@@ -44,7 +46,7 @@ mod tests {
             deleted_at_us: None,
             expiry: Default::default(),
         });
-        let mut purged_tables = |change: fn(&mut crate::catalog::Catalog)| {
+        let mut purged_tables = |change: fn(&mut kinfold_cluster::catalog::Catalog)| {
             let _ = node.cluster.membership.change_catalog(change);
             node.cluster.on_catalog_changed();
             delete_dropped_rows(&mut node.io(), Partition(3), &leaves);
@@ -56,11 +58,13 @@ mod tests {
             items.map(|(key, _)| key.table()).collect::<Vec<_>>()
         };
         assert_eq!(purged_tables(|_| ()), []);
-        let delete = |catalog: &mut crate::catalog::Catalog| assert!(catalog.delete_table("t"));
+        let delete =
+            |catalog: &mut kinfold_cluster::catalog::Catalog| assert!(catalog.delete_table("t"));
         assert_eq!(purged_tables(delete), tables[..1]);
         // A table recreated under the same name gets a new id.
-        let recreate =
-            |catalog: &mut crate::catalog::Catalog| catalog.set_table("t", Default::default());
+        let recreate = |catalog: &mut kinfold_cluster::catalog::Catalog| {
+            catalog.set_table("t", Default::default())
+        };
         assert_eq!(purged_tables(recreate), tables[..1]);
         assert_eq!(purged_tables(delete), tables[..2]);
     }

@@ -1,6 +1,6 @@
 //! Removes items whose TTL has passed.
 //!
-//! Reads already hide expired items; see [`expiry`](crate::expiry). An item is physically removed
+//! Reads already hide expired items; see [`expiry`](kinfold_causality::expiry). An item is physically removed
 //! once a majority of its replicas agree, each by its own clock, that it has expired. The replicas
 //! then drop its versions and keep its causal context, which covers exactly those versions. The
 //! resulting row without versions is an expiry tombstone. It needs no new dot, so two nodes may
@@ -13,20 +13,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::super::anti_entropy::{
+use kinfold_causality::expiry::ItemExpiry;
+use kinfold_causality::id::{ItemKey, NodeId, Partition};
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+use kinfold_causality::siblings::{SiblingSet, StateHash};
+
+use super::budget::{BackgroundTask, StepTiming};
+use crate::anti_entropy::{
     AntiEntropyCaller, AntiEntropyRequest, AntiEntropyResponse, AntiEntropyResult, MAX_BATCH_BYTES,
     RESPONSE_TIMEOUT_MS, estimate_rows_bytes,
 };
-use super::super::changes::ChangeLogEntry;
-use super::super::cluster::primaries;
-use super::super::effect::{LeafChange, MerkleLeaf, StoreReply, StoreRequest, StoreResult};
-use super::super::expiry::ItemExpiry;
-use super::super::id::{ItemKey, NodeId, Partition};
-use super::super::io::{InternalEvent, Io, Job};
-use super::super::planted_bugs::{PlantedBug, is_planted};
-use super::super::siblings::{SiblingSet, StateHash};
-use super::super::trees::{ReplicationFactor, UNKNOWN_REPLICATION_FACTOR};
-use super::budget::{BackgroundTask, StepTiming};
+use crate::changes::ChangeLogEntry;
+use crate::cluster::primaries;
+use crate::effect::{LeafChange, MerkleLeaf, StoreReply, StoreRequest, StoreResult};
+use crate::io::{InternalEvent, Io, Job};
+use crate::trees::{ReplicationFactor, UNKNOWN_REPLICATION_FACTOR};
 
 /// Maximum number of expired items queued for removal, at about 100 bytes each. Partitions that
 /// overflow the queue are rescanned.

@@ -1,18 +1,19 @@
 //! Hinted handoff: delivers the writes that this node stored on behalf of unreachable replicas.
 //!
-//! [`hint`](super::super::hint) chooses the next target. Guarantees: a hint is deleted only after
+//! [`hint`](crate::hint) chooses the next target. Guarantees: a hint is deleted only after
 //! its target has stored the item durably. Under client load, one batch is delivered at a time.
 
 use std::collections::BTreeMap;
 
-use super::super::effect::{Hint, StoreReply, StoreRequest, StoreResult};
-use super::super::hint::{DeliveredHint, HINT_BATCH_SIZE, HINT_INTERVAL_MS, HintScheduler};
-use super::super::id::NodeId;
-use super::super::io::{Io, Job, PendingRpc};
-use super::super::message::{Message, Rejection};
-use super::super::planted_bugs::{PlantedBug, is_planted};
-use super::super::time::Now;
+use kinfold_causality::id::NodeId;
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+use kinfold_causality::time::Now;
+
 use super::budget::{BackgroundTask, StepTiming};
+use crate::effect::{Hint, StoreReply, StoreRequest, StoreResult};
+use crate::hint::{DeliveredHint, HINT_BATCH_SIZE, HINT_INTERVAL_MS, HintScheduler};
+use crate::io::{Io, Job, PendingRpc};
+use crate::message::{Message, Rejection};
 
 /// Delivery state of the hints that this node holds for other nodes.
 #[derive(Default)]

@@ -1,12 +1,13 @@
 //! Periodically makes the store delete old evicted idempotency keys; see
-//! [`evicted_keys`](super::super::evicted_keys).
+//! [`evicted_keys`](kinfold_causality::evicted_keys).
 //!
 //! Guarantees: a key is kept for the retention period defined there, measured in this node's
 //! uptime.
 
-use super::super::effect::{StoreReply, StoreRequest, StoreResult};
-use super::super::evicted_keys::{RETENTION_MS, RETENTION_PERIODS};
-use super::super::io::{Io, Job};
+use kinfold_causality::evicted_keys::{RETENTION_MS, RETENTION_PERIODS};
+
+use crate::effect::{StoreReply, StoreRequest, StoreResult};
+use crate::io::{Io, Job};
 
 /// Duration of one generation of evicted idempotency keys.
 const GENERATION_MS: u64 = RETENTION_MS / RETENTION_PERIODS;

@@ -11,14 +11,15 @@
 
 use std::collections::VecDeque;
 
-use super::super::anti_entropy::estimate_row_bytes;
-use super::super::effect::{StoreRequest, StoreResult};
-use super::super::id::{ItemKey, Partition};
-use super::super::io::{InternalEvent, Io, Job};
-use super::super::replica::Mutation;
-use super::super::siblings::SiblingSet;
+use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_causality::siblings::SiblingSet;
+
 use super::anti_entropy_rounds::SessionId;
 use super::budget::{BackgroundTask, StepTiming};
+use crate::anti_entropy::estimate_row_bytes;
+use crate::effect::{StoreRequest, StoreResult};
+use crate::io::{InternalEvent, Io, Job};
+use crate::replica::Mutation;
 
 /// Rows stored per batch under client load. One such commit delays client commits by 1 to 2 ms.
 const INGEST_BATCH_ROWS: usize = 64;
@@ -170,14 +171,14 @@ fn merge_row(io: &mut Io<'_>, row: QueuedRow) {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use kinfold_causality::context::Context;
+    use kinfold_causality::dot::{Actor, Dot, Epoch};
+    use kinfold_causality::id::NodeId;
+    use kinfold_causality::siblings::Version;
 
     use super::*;
-    use crate::context::Context;
-    use crate::dot::{Actor, Dot, Epoch};
     use crate::effect::StoreError;
-    use crate::id::NodeId;
     use crate::io::tests::test_node::TestNode;
-    use crate::siblings::Version;
 
     const ROW_COUNT: usize = 3 * INGEST_BATCH_ROWS;
     const PEER: RowSource = RowSource::PeerRequest(1);
@@ -195,7 +196,7 @@ mod tests {
                 origin_dot: None,
                 expires: None,
             };
-            let table = crate::id::TableId(1);
+            let table = kinfold_causality::id::TableId(1);
             let set = SiblingSet::delta(&Context::new(), dot, version);
             (ItemKey::new(table, key.as_bytes(), None), set)
         };

@@ -12,18 +12,19 @@
 
 use std::collections::VecDeque;
 
-use super::super::anti_entropy::{
+use kinfold_causality::id::{ItemKey, NodeId, Partition};
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+use kinfold_causality::siblings::{SiblingSet, StateHash};
+
+use super::budget::{BackgroundTask, StepTiming};
+use crate::anti_entropy::{
     AntiEntropyCaller, AntiEntropyRequest, AntiEntropyResponse, AntiEntropyResult,
     RESPONSE_TIMEOUT_MS, SESSION_BYTES_PER_SECOND, estimate_rows_bytes,
 };
-use super::super::cluster::{ClusterView, primaries};
-use super::super::effect::{MerkleLeaf, StoreReply, StoreRequest, StoreResult};
-use super::super::id::{ItemKey, NodeId, Partition};
-use super::super::io::{InternalEvent, Io, Job};
-use super::super::planted_bugs::{PlantedBug, is_planted};
-use super::super::siblings::{SiblingSet, StateHash};
-use super::super::trees::{MerkleTrees, ReplicationFactor};
-use super::budget::{BackgroundTask, StepTiming};
+use crate::cluster::{ClusterView, primaries};
+use crate::effect::{MerkleLeaf, StoreReply, StoreRequest, StoreResult};
+use crate::io::{InternalEvent, Io, Job};
+use crate::trees::{MerkleTrees, ReplicationFactor};
 
 /// Number of misplaced items offered to the primaries per batch.
 pub const HANDOFF_BATCH_SIZE: usize = 128;

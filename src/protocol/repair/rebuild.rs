@@ -13,13 +13,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::super::anti_entropy::SyncTarget;
-use super::super::cluster::primaries;
-use super::super::effect::StoreRequest;
-use super::super::id::{ItemKey, NodeId, Partition};
-use super::super::io::{InternalEvent, Io, Job};
-use super::super::planted_bugs::{PlantedBug, is_planted};
-use super::super::trees::{MerkleTrees, ReplicationFactor, UNKNOWN_REPLICATION_FACTOR};
+use kinfold_causality::id::{ItemKey, NodeId, Partition};
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+
+use crate::anti_entropy::SyncTarget;
+use crate::cluster::primaries;
+use crate::effect::StoreRequest;
+use crate::io::{InternalEvent, Io, Job};
+use crate::trees::{MerkleTrees, ReplicationFactor, UNKNOWN_REPLICATION_FACTOR};
 
 /// Delay before retrying a failed rebuild of a partition from the same peer.
 const RETRY_DELAY_MS: u64 = 500;

@@ -24,21 +24,22 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::super::anti_entropy::{
+use kinfold_causality::id::{ItemKey, NodeId, Partition};
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+use kinfold_causality::siblings::StateHash;
+use kinfold_cluster::membership::MemberStatus;
+
+use super::budget::BackgroundTask;
+use super::tombstone_votes::{TombstoneVotes, VoteHistory};
+use crate::anti_entropy::{
     AntiEntropyCaller, AntiEntropyRequest, AntiEntropyResponse, AntiEntropyResult,
     RESPONSE_TIMEOUT_MS,
 };
-use super::super::changes::TOMBSTONE_EXTRA_RETENTION_MS;
-use super::super::cluster::primaries;
-use super::super::effect::MerkleLeaf;
-use super::super::id::{ItemKey, NodeId, Partition};
-use super::super::io::{InternalEvent, Io};
-use super::super::membership::MemberStatus;
-use super::super::planted_bugs::{PlantedBug, is_planted};
-use super::super::siblings::StateHash;
-use super::super::trees::{ReplicationFactor, UNKNOWN_REPLICATION_FACTOR};
-use super::budget::BackgroundTask;
-use super::tombstone_votes::{TombstoneVotes, VoteHistory};
+use crate::changes::TOMBSTONE_EXTRA_RETENTION_MS;
+use crate::cluster::primaries;
+use crate::effect::MerkleLeaf;
+use crate::io::{InternalEvent, Io};
+use crate::trees::{ReplicationFactor, UNKNOWN_REPLICATION_FACTOR};
 
 /// Number of unanimous votes that a tombstone must pass before it is purged.
 const REQUIRED_VOTES: u32 = 3;

@@ -7,8 +7,8 @@
 
 use std::collections::BTreeMap;
 
-use super::super::id::Partition;
-use super::super::siblings::StateHash;
+use kinfold_causality::id::Partition;
+use kinfold_causality::siblings::StateHash;
 
 /// Maximum number of tracked tombstones (64 MiB): a little more than 1,000 per second for two
 /// hours. Further tombstones wait until space is freed.

@@ -1,16 +1,17 @@
 //! Maintains a node's Merkle trees by scanning its rows in batches and by applying each row change.
 //!
-//! Guarantees: the trees track the rows as [`trees`](super::super::trees) describes. Corrupt rows
+//! Guarantees: the trees track the rows as [`trees`](crate::trees) describes. Corrupt rows
 //! are reported once their entire partition has been scanned.
 
 use std::collections::BTreeSet;
 
-use super::super::changes::ChangeLogPosition;
-use super::super::effect::{LeafChange, StoreReply, StoreRequest, StoreResult};
-use super::super::id::{ItemKey, Partition};
-use super::super::io::{InternalEvent, Io, Job};
-use super::super::trees::{LEAVES_PER_REQUEST, MerkleTrees};
+use kinfold_causality::id::{ItemKey, Partition};
+
 use super::budget::{BackgroundTask, StepTiming};
+use crate::changes::ChangeLogPosition;
+use crate::effect::{LeafChange, StoreReply, StoreRequest, StoreResult};
+use crate::io::{InternalEvent, Io, Job};
+use crate::trees::{LEAVES_PER_REQUEST, MerkleTrees};
 
 /// Number of anti-entropy intervals between full rescans of the rows. With a one-minute interval
 /// and a million rows, this costs a few CPU seconds every ten minutes.

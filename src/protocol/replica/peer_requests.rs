@@ -10,21 +10,22 @@ mod scans;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::super::anti_entropy::{
+use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
+use kinfold_causality::merkle;
+use kinfold_causality::siblings::{SiblingSet, StateHash};
+
+use crate::anti_entropy::{
     self, AntiEntropyRequest, AntiEntropyResponse, AntiEntropyResult, MAX_BATCH_BYTES,
     MAX_BATCH_ROWS, MAX_LEAVES_PER_MESSAGE,
 };
-use super::super::cluster::primaries;
-use super::super::effect::{MerkleLeaf, StoreError, StoreReply, StoreRequest, StoreResult};
-use super::super::id::{ItemKey, NodeId, Partition, TableId};
-use super::super::io::{InternalEvent, Io, Job};
-use super::super::merkle;
-use super::super::message::{MessageId, Rejection};
-use super::super::repair::budget::{BackgroundTask, StepTiming};
-use super::super::repair::ingest::RowSource;
-use super::super::scan::StoreScan;
-use super::super::siblings::{SiblingSet, StateHash};
-use super::super::trees::{MerkleTrees, ReplicationFactor};
+use crate::cluster::primaries;
+use crate::effect::{MerkleLeaf, StoreError, StoreReply, StoreRequest, StoreResult};
+use crate::io::{InternalEvent, Io, Job};
+use crate::message::{MessageId, Rejection};
+use crate::repair::budget::{BackgroundTask, StepTiming};
+use crate::repair::ingest::RowSource;
+use crate::scan::StoreScan;
+use crate::trees::{MerkleTrees, ReplicationFactor};
 
 /// Maximum number of pending peer requests that need the store, including deferred ones. Each holds
 /// up to `MAX_BATCH_BYTES` of values, plus the excess of its last row.

@@ -3,12 +3,13 @@
 //! Guarantees: a replica acknowledges only committed writes. A failed read is reported as an error,
 //! never as an absent item.
 
-use super::super::effect::{StoreError, StoreReply, StoreRequest, StoreResult};
-use super::super::id::{ItemKey, NodeId, Partition};
-use super::super::io::{InternalEvent, Io, Job};
-use super::super::message::{Message, MessageId, ReadResponse, Rejection};
-use super::super::planted_bugs::{PlantedBug, is_planted};
-use super::super::siblings::{SiblingSet, StateHash};
+use kinfold_causality::id::{ItemKey, NodeId, Partition};
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+use kinfold_causality::siblings::{SiblingSet, StateHash};
+
+use crate::effect::{StoreError, StoreReply, StoreRequest, StoreResult};
+use crate::io::{InternalEvent, Io, Job};
+use crate::message::{Message, MessageId, ReadResponse, Rejection};
 
 /// Returns the rejection to send if this node cannot serve `message`, or `None` if it can. A node
 /// that is not an active cluster member rejects all data requests. A rebuilding node accepts writes

@@ -3,14 +3,15 @@
 //! Scans, backups, change feeds and dry runs handle only sibling sets. They see a strict item as a
 //! single sibling whose dot counter is the item version.
 
-use super::super::context::Context;
-use super::super::dot::{Actor, Dot, Epoch};
-use super::super::expiry::{Expiry, NEVER_EXPIRES_US};
-use super::super::id::NodeId;
-use super::super::item::rendering::STATE_CONTENT_TYPE;
-use super::super::message::ValueResponse;
-use super::super::siblings::{self, SiblingSet};
-use super::super::strict::request::{Item, Version};
+use kinfold_causality::context::Context;
+use kinfold_causality::dot::{Actor, Dot, Epoch};
+use kinfold_causality::expiry::{Expiry, NEVER_EXPIRES_US};
+use kinfold_causality::id::NodeId;
+use kinfold_causality::siblings::{self, SiblingSet};
+use kinfold_strict::request::{Item, Version};
+
+use crate::item::rendering::STATE_CONTENT_TYPE;
+use crate::message::ValueResponse;
 
 /// The synthetic actor in the dots of strict items.
 pub const STRICT_ITEM_ACTOR: Actor = Actor { node: NodeId::UNSPECIFIED, epoch: Epoch(0) };

@@ -3,10 +3,10 @@
 
 use std::sync::Arc;
 
-use super::super::catalog::Table;
-use super::super::strict::derived::history::HistoryDefinition;
-use super::super::strict::derived::index::SecondaryIndex;
-use super::super::strict::derived::{Derivation, KeyPrefix};
+use kinfold_cluster::catalog::Table;
+use kinfold_strict::derived::history::HistoryDefinition;
+use kinfold_strict::derived::index::SecondaryIndex;
+use kinfold_strict::derived::{Derivation, KeyPrefix};
 
 /// Returns the table's index and history configuration, or `None` if it has never had either.
 pub fn for_table(table: &Table) -> Option<Derivation> {

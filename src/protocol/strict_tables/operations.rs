@@ -2,15 +2,16 @@
 
 use std::sync::Arc;
 
-use super::super::dot::Dot;
-use super::super::effect::{ModuleRequest, ModuleResponse, ModuleSibling, Operation};
-use super::super::io::{Io, Job};
-use super::super::item::rendering::STATE_CONTENT_TYPE;
-use super::super::siblings::Version;
-use super::super::strict::evaluate::OperationResult;
-use super::super::strict::groups::OperationCall;
-use super::super::strict::request::Rejection;
+use kinfold_causality::dot::Dot;
+use kinfold_causality::siblings::Version;
+use kinfold_strict::evaluate::OperationResult;
+use kinfold_strict::groups::OperationCall;
+use kinfold_strict::request::Rejection;
+
 use super::conversions::STRICT_ITEM_ACTOR;
+use crate::effect::{ModuleRequest, ModuleResponse, ModuleSibling, Operation};
+use crate::io::{Io, Job};
+use crate::item::rendering::STATE_CONTENT_TYPE;
 
 /// Submits an operation to the table's module. Returns an immediate failure, or `None` if the
 /// result will arrive later.

@@ -1,12 +1,12 @@
 //! Tests of per-item backoff, module quarantine and recovery from quarantine.
 
 use bytes::Bytes;
+use kinfold_causality::dot::{Actor, Dot, Epoch};
+use kinfold_causality::id::{NodeId, TableId};
+use kinfold_causality::siblings::Version;
+use kinfold_protocol::effect::{ModuleSibling, Operation};
 
 use super::*;
-use crate::protocol::dot::{Actor, Dot, Epoch};
-use crate::protocol::effect::{ModuleSibling, Operation};
-use crate::protocol::id::{NodeId, TableId};
-use crate::protocol::siblings::Version;
 
 /// A quarantine tracker with a manual clock and a count of admitted requests.
 #[derive(Default)]

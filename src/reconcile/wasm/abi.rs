@@ -3,10 +3,9 @@
 //! Argument records borrow the host's bytes, so each value is copied only once, into the module's
 //! memory.
 
+use kinfold_protocol::editing::EditBase;
+use kinfold_protocol::effect::ModuleSibling;
 use wasmtime::component::{ComponentType, Lift, Lower};
-
-use crate::protocol::editing::EditBase;
-use crate::protocol::effect::ModuleSibling;
 
 /// The WIT interface that every module must export.
 pub const RECONCILE_INTERFACE: &str = "kinfold:reconciler/reconcile@1.0.0";

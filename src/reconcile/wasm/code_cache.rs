@@ -24,11 +24,10 @@ use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+use kinfold_cluster::catalog::Digest;
 use sha2::{Digest as _, Sha256};
 use wasmtime::Engine;
 use wasmtime::component::Component;
-
-use crate::protocol::catalog::Digest;
 
 const MAGIC: &[u8; 8] = b"kfcode\0\x01";
 const HEADER_BYTES: usize = 8 + 32;

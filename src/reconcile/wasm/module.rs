@@ -6,6 +6,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use kinfold_cluster::catalog::{Digest, ModuleKind};
 use wasmtime::component::types::{ComponentFunc, ComponentItem};
 use wasmtime::component::{
     Component, ComponentExportIndex, ComponentNamedList, InstancePre, Lift, Linker, Lower,
@@ -18,7 +19,6 @@ use super::failure::{InvalidModule, to_single_line};
 use super::sandbox::InstanceState;
 use super::wit_metadata;
 use crate::ModuleStats;
-use crate::protocol::catalog::{Digest, ModuleKind};
 
 /// Maximum module size. Each module is sent to every node and held in memory during the transfer.
 /// The built-ins are on the order of 100 kB.

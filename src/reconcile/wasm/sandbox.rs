@@ -8,6 +8,9 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use bytes::Bytes;
+use kinfold_causality::id::ItemKey;
+use kinfold_cluster::catalog::Digest;
+use kinfold_protocol::effect::{ModuleSibling, Operation, RenderedView};
 use wasmtime::component::{ComponentExportIndex, ComponentNamedList, Lift, Lower};
 use wasmtime::{Engine, ResourceLimiter, Store, StoreContextMut, Trap, UpdateDeadline};
 
@@ -22,9 +25,6 @@ use super::failure::{CallError, CallLimits, InvalidModule, classify, to_single_l
 use super::limits::SandboxLimits;
 use super::module::{Counters, LoadedModule, compile, encode, link};
 use super::workers::on_time_slice_expired;
-use crate::protocol::catalog::Digest;
-use crate::protocol::effect::{ModuleSibling, Operation, RenderedView};
-use crate::protocol::id::ItemKey;
 use crate::{ModuleStats, built_in_updates};
 
 /// Maximum number of loaded modules per node, equal to the catalog's limit on reconcilers. Each

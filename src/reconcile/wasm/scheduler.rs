@@ -19,7 +19,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use crate::protocol::catalog::Digest;
+use kinfold_cluster::catalog::Digest;
 
 /// Maximum number of concurrent calls in the slow lane; further slow calls are aborted. They share
 /// the spare CPU time, so allowing more would only delay all of them.

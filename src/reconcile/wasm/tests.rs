@@ -6,16 +6,16 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use bytes::Bytes;
+use kinfold_causality::dot::{Actor, Dot, Epoch};
+use kinfold_causality::id::{ItemKey, NodeId, TableId};
+use kinfold_causality::siblings::Version;
+use kinfold_cluster::catalog::{Digest, ModuleKind};
+use kinfold_protocol::effect::{
+    ModuleRequest, ModuleResponse, ModuleSibling, Operation, RenderedView,
+};
 
 use super::engine::{MemoryStrategy, engine_with_strategy};
 use super::*;
-use crate::protocol::catalog::{Digest, ModuleKind};
-use crate::protocol::dot::{Actor, Dot, Epoch};
-use crate::protocol::effect::{
-    ModuleRequest, ModuleResponse, ModuleSibling, Operation, RenderedView,
-};
-use crate::protocol::id::{ItemKey, NodeId, TableId};
-use crate::protocol::siblings::Version;
 use crate::{ModuleRunner, cancellation};
 
 mod slow_lane;

@@ -82,9 +82,10 @@ fn exported_interfaces(module: &[u8]) -> anyhow::Result<Vec<&'static str>> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{InvalidModule, Sandbox, SandboxLimits};
+    use kinfold_cluster::catalog::ModuleKind;
+
     use super::*;
-    use crate::protocol::catalog::ModuleKind;
+    use crate::wasm::{InvalidModule, Sandbox, SandboxLimits};
 
     const C_BITMAP: &[u8] = include_bytes!("../../../reconcilers/prebuilt/test/c-bitmap.wasm");
     const MISBEHAVE_CORE: &[u8] =

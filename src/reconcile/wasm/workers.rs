@@ -12,14 +12,14 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 
 use bytes::Bytes;
+use kinfold_base::clock::{Clock, SystemClock};
+use kinfold_protocol::effect::{ModuleRequest, ModuleResponse, ModuleSibling};
 
 use super::abi::MergeOutcome;
 use super::failure::CallError;
 use super::module::LoadedModule;
 use super::sandbox::{CallContext, Sandbox, SandboxError, thread_fuel_consumed};
 use super::scheduler::{JobKey, OverrunDecision, Scheduler};
-use crate::clock::{Clock, SystemClock};
-use crate::protocol::effect::{ModuleRequest, ModuleResponse, ModuleSibling};
 use crate::{ModuleCallback, ModuleRunner, cancellation, extra_validation, single_flight};
 
 /// Maximum time that a request may queue in the slow lane. After that, its client has timed out, so

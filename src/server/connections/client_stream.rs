@@ -14,14 +14,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use kinfold_api::limiter::{self, ConcurrencyLimiter};
+use kinfold_net::ReceiveAge;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::futures::OwnedNotified;
 use tokio::time::{Instant, Sleep};
 
-use kinfold_net::ReceiveAge;
-
 use super::pause_detector::{PauseDetector, PauseTracker};
-use crate::api::limiter::{self, ConcurrencyLimiter};
 
 /// How long a write may make no progress before the connection is closed. Data in the socket
 /// buffers counts as written, so clients on slow links are not affected.

@@ -13,11 +13,10 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use kinfold_base::clock::Stopwatch;
+use kinfold_causality::time::PAUSE_THRESHOLD_MS;
 use kinfold_net::ReceiveAge;
 use tokio::time::MissedTickBehavior;
-
-use crate::clock::Stopwatch;
-use crate::protocol::time::PAUSE_THRESHOLD_MS;
 
 /// Maximum interval between the pause detector's heartbeats.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);

@@ -3,11 +3,11 @@
 //! A fault that is not applicable, for example because its node is down, only advances the random
 //! number generator.
 
-use super::super::Simulation;
-use super::super::disk::Durability;
-use super::super::event_loop::ScheduledCrash;
-use super::super::module_runner::ModuleBehavior;
 use super::{FaultKind, HealAction, Nemesis};
+use crate::Simulation;
+use crate::disk::Durability;
+use crate::event_loop::ScheduledCrash;
+use crate::module_runner::ModuleBehavior;
 
 /// Latency multiplier of a slow node or disk.
 const SLOWDOWN_FACTOR: u64 = 20;

@@ -8,10 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-
-use crate::protocol::effect::{ModuleRequest, ModuleResponse, ModuleSibling, Operation};
-use crate::protocol::id::ItemKey;
-use crate::protocol::siblings::Version;
+use kinfold_causality::id::ItemKey;
+use kinfold_causality::siblings::Version;
+use kinfold_protocol::effect::{ModuleRequest, ModuleResponse, ModuleSibling, Operation};
 
 /// Index of a derivation in the ledger.
 pub type DerivationId = usize;

@@ -9,16 +9,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use bytes::Bytes;
+use kinfold_causality::dot::Dot;
+use kinfold_causality::id::ItemKey;
+use kinfold_causality::siblings::{SiblingSet, Version};
+use kinfold_protocol::effect::{JobId, ModuleRequest, ModuleResponse, ModuleSibling, StoreRequest};
+use kinfold_protocol::replica::Mutation;
 
 use super::derivation::{
     Derivation, DerivationId, DerivationKind, RequestTemplate, TestableModule, describe_response,
     merged_sibling,
 };
-use crate::protocol::dot::Dot;
-use crate::protocol::effect::{JobId, ModuleRequest, ModuleResponse, ModuleSibling, StoreRequest};
-use crate::protocol::id::ItemKey;
-use crate::protocol::replica::Mutation;
-use crate::protocol::siblings::{SiblingSet, Version};
 
 /// A merge that covers at most this many writes is cross-checked by merging the original writes in
 /// one call. Beyond that, the check would cost more than the simulation.

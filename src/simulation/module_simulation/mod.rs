@@ -33,20 +33,21 @@ use bytes::Bytes;
 use self::derivation::{DerivationId, DerivationKind, RequestTemplate, TestableModule};
 use self::ledger::{Counterexample, MergeStats, VersionLedger};
 pub use self::shrink::shrink;
-use super::check::wait_for_convergence;
-use super::faults::{FaultKind, FaultSet, Nemesis};
-use super::module_runner::Scenario;
-use super::plan::{SimulationPlan, Tempo};
-use super::{SimSettings, Simulation, Violation};
-use crate::clock::SeededRng;
-use crate::protocol::catalog::{
+use kinfold_base::clock::SeededRng;
+use kinfold_causality::context::Context;
+use kinfold_causality::id::{ItemKey, TableId};
+use kinfold_causality::siblings::SiblingSet;
+use kinfold_cluster::catalog::{
     Catalog, Digest, LawCheckResult, ModuleInfo, ModuleKind, TableDefinition,
 };
-use crate::protocol::context::Context;
-use crate::protocol::effect::{ModuleRequest, RequestId};
-use crate::protocol::id::{ItemKey, TableId};
-use crate::protocol::message::{ItemOperation, ItemRequest, Response};
-use crate::protocol::siblings::SiblingSet;
+use kinfold_protocol::effect::{ModuleRequest, RequestId};
+use kinfold_protocol::message::{ItemOperation, ItemRequest, Response};
+
+use crate::check::wait_for_convergence;
+use crate::faults::{FaultKind, FaultSet, Nemesis};
+use crate::module_runner::Scenario;
+use crate::plan::{SimulationPlan, Tempo};
+use crate::{SimSettings, Simulation, Violation};
 
 /// Maximum simulated duration of one round; longer simulations run several rounds, each on a new
 /// cluster. A round is long enough for every fault kind to occur several times, and short enough

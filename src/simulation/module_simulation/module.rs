@@ -8,17 +8,17 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kinfold_causality::dot::{Actor, Dot, Epoch};
+use kinfold_causality::id::{ItemKey, NodeId, TableId};
+use kinfold_causality::siblings::Version;
+use kinfold_cluster::catalog::ModuleKind;
+use kinfold_protocol::effect::{ModuleRequest, ModuleResponse, ModuleSibling};
+use kinfold_reconcile::wasm::{
+    CallContext, CallError, InvalidModule, LoadedModule, Sandbox, run_blocking,
+};
 
 use super::ModuleUnderTest;
 use super::derivation::TestableModule;
-use crate::protocol::catalog::ModuleKind;
-use crate::protocol::dot::{Actor, Dot, Epoch};
-use crate::protocol::effect::{ModuleRequest, ModuleResponse, ModuleSibling};
-use crate::protocol::id::{ItemKey, NodeId, TableId};
-use crate::protocol::siblings::Version;
-use crate::reconcile::wasm::{
-    CallContext, CallError, InvalidModule, LoadedModule, Sandbox, run_blocking,
-};
 
 /// Number of samples to generate. Kept small so that equal values are often merged.
 const SAMPLE_COUNT: u32 = 48;

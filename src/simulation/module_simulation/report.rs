@@ -8,14 +8,14 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use kinfold_causality::id::NodeId;
+use kinfold_protocol::effect::ModuleSibling;
 use serde_json::{Value as Json, json};
 
 use super::derivation::{DerivationId, DerivationKind};
 use super::ledger::{Counterexample, VersionLedger};
 use super::shrink::{MinimizedWrites, evaluate, minimize_writes};
 use super::{ModuleUnderTest, RoundFailure, RoundResult};
-use crate::protocol::effect::ModuleSibling;
-use crate::protocol::id::NodeId;
 
 /// Values are truncated to this many characters in a report.
 const MAX_DISPLAY_CHARS: usize = 120;

@@ -7,11 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use kinfold_protocol::effect::{ModuleResponse, ModuleSibling};
 
 use super::derivation::{DerivationEvaluator, DerivationId};
 use super::ledger::{Counterexample, VersionLedger};
 use super::{ClusterPlan, ModuleUnderTest, RoundFailure, RoundResult, run_round};
-use crate::protocol::effect::{ModuleResponse, ModuleSibling};
 
 const MAX_SHRINK_RUNS: u32 = 24;
 const MAX_SHRINK_EVALUATIONS: u32 = 4_000;

@@ -5,15 +5,15 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kinfold_cluster::catalog::{Digest, ModuleKind};
+use kinfold_protocol::effect::{ModuleRequest, ModuleResponse, ModuleSibling, RenderedView};
+use kinfold_reconcile::native::{COUNTER_DIGEST, NativeModuleRunner};
+use kinfold_reconcile::wasm::{Sandbox, SandboxLimits};
 
 use super::derivation::TestableModule;
 use super::module::load_module_under_test;
 use super::report::{FailureReport, build_report};
 use super::{ClusterPlan, FaultSet, ModuleUnderTest, RoundFailure, RoundResult, run_round, shrink};
-use crate::protocol::catalog::{Digest, ModuleKind};
-use crate::protocol::effect::{ModuleRequest, ModuleResponse, ModuleSibling, RenderedView};
-use crate::reconcile::native::{COUNTER_DIGEST, NativeModuleRunner};
-use crate::reconcile::wasm::{Sandbox, SandboxLimits};
 
 /// Simulated duration of a round in these tests, long enough to expose an unlawful module.
 const ROUND_DURATION_MS: u64 = 1_500;
@@ -190,7 +190,7 @@ fn double_counting_counter_diverges() {
             if let Some(operation) = &request.operation {
                 sum += parse_numbers(&[ModuleSibling {
                     dot: operation.dot,
-                    version: crate::protocol::siblings::Version {
+                    version: kinfold_causality::siblings::Version {
                         value: Some(operation.body.clone()),
                         content_type: "".into(),
                         written_at_us: 0,

@@ -2,16 +2,17 @@
 
 use std::collections::BTreeSet;
 
-use super::super::{NO_REPAIR, SimSettings, Simulation};
-use super::*;
-use crate::clock::SeededRng;
-use crate::protocol::catalog::{
+use kinfold_base::clock::SeededRng;
+use kinfold_causality::planted_bugs::{self, PlantedBug};
+use kinfold_cluster::catalog::{
     Catalog, CatalogChangeError, ChangeOutcome, LawCheckResult, ModuleInfo, ModuleKind,
     TableDefinition,
 };
-use crate::protocol::machine::{MEMBERSHIP_RECORD, MODULE_IDLE_TIMEOUT_MS, Machine, PublishError};
-use crate::protocol::planted_bugs::{self, PlantedBug};
-use crate::store::Store;
+use kinfold_protocol::machine::{MEMBERSHIP_RECORD, MODULE_IDLE_TIMEOUT_MS, Machine, PublishError};
+use kinfold_store::Store;
+
+use super::*;
+use crate::{NO_REPAIR, SimSettings, Simulation};
 
 mod keys;
 

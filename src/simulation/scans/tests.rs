@@ -1,14 +1,14 @@
 //! Scan scenario in which only one primary has the latest write.
 
 use bytes::Bytes;
+use kinfold_causality::context::Context;
+use kinfold_causality::id::{ItemKey, Partition, RingPosition};
+use kinfold_protocol::effect::{ScanPageRequest, ScanPosition};
+use kinfold_protocol::message::{ItemOperation, ItemRequest, Response};
+use kinfold_protocol::scan::KeyRange;
 
-use super::super::{SimSettings, Simulation};
 use super::TABLE;
-use crate::protocol::context::Context;
-use crate::protocol::effect::{ScanPageRequest, ScanPosition};
-use crate::protocol::id::{ItemKey, Partition, RingPosition};
-use crate::protocol::message::{ItemOperation, ItemRequest, Response};
-use crate::protocol::scan::KeyRange;
+use crate::{SimSettings, Simulation};
 
 /// Returns true if a quorum scan includes a write that only one of the two queried primaries has.
 /// That primary missed the deletion of other items, so the two replicas' pages end at different

@@ -7,21 +7,19 @@
 //! item.
 
 use bytes::Bytes;
-
-use super::super::coverage::Check;
-use super::super::{Simulation, Violation};
-use super::{ACCOUNT_COUNT, REGISTER_COUNT, StrictItemLocation};
-use crate::clock::SeededRng;
-use crate::protocol::effect::RequestId;
-use crate::protocol::strict::linearizability::{
-    self, Operation, RegisterRequest, RegisterResponse,
-};
-use crate::protocol::strict::request::{
+use kinfold_base::clock::SeededRng;
+use kinfold_protocol::effect::RequestId;
+use kinfold_protocol::strict_tables::StrictItemRequest;
+use kinfold_strict::linearizability::{self, Operation, RegisterRequest, RegisterResponse};
+use kinfold_strict::request::{
     Condition, ExpiryPolicy, Item, Rejection, RequestAttempt, RequestKind, Response,
     StrictRequestId, Version, WriteOutcome,
 };
-use crate::protocol::strict::transactions::{Transaction, TransactionPart};
-use crate::protocol::strict_tables::StrictItemRequest;
+use kinfold_strict::transactions::{Transaction, TransactionPart};
+
+use super::{ACCOUNT_COUNT, REGISTER_COUNT, StrictItemLocation};
+use crate::coverage::Check;
+use crate::{Simulation, Violation};
 
 /// Number of clients that read and write single items.
 const REGISTER_CLIENTS: usize = 4;

@@ -49,8 +49,8 @@
 //! tombstone grace period, and no backup from before a tombstone GC is restored. The tests show
 //! that tombstone GC is unsafe without either.
 //!
-//! [`MemoryStore`]: crate::store::memory::MemoryStore
-//! [`QuorumWrite`]: crate::protocol::put::QuorumWrite
+//! [`MemoryStore`]: kinfold_store::memory::MemoryStore
+//! [`QuorumWrite`]: kinfold_protocol::put::QuorumWrite
 
 mod actions;
 mod expiry;
@@ -61,13 +61,13 @@ mod tests;
 mod tombstone_gc;
 mod writes;
 
+use kinfold_causality::context::Context;
+use kinfold_causality::siblings::SiblingSet;
 use stateright::Property;
 
 use self::ghost::WriteMask;
 use self::node::{FALLBACK, ModelNode, NODES, PRIMARIES};
 use self::state::{ModelAction, ModelState};
-use crate::protocol::context::Context;
-use crate::protocol::siblings::SiblingSet;
 
 /// Returns the `target_max_depth` that covers all paths of this many actions. The checker counts the
 /// initial state as depth 1, and skips the states at the target depth.

@@ -1,16 +1,17 @@
 //! Mutation tests for the simulator: some seed must detect each planted bug, and the same seed must
 //! pass without it.
 //!
-//! To add a bug, declare it in the [`protocol crate`](crate::protocol::planted_bugs), check for it
+//! To add a bug, declare it in the [`protocol crate`](kinfold_causality::planted_bugs), check for it
 //! where it takes effect, and add an entry here. An entry gives the faults, the node count, the run
 //! duration in milliseconds and the maximum number of seeds.
+
+use kinfold_causality::planted_bugs::{self, PlantedBug};
+use kinfold_protocol::machine::RepairSettings;
 
 use crate::explore::{RunResult, run_seed};
 use crate::faults::FaultSet;
 use crate::plan::{SimulationPlan, Tempo};
 use crate::{FAST_REPAIR, NO_REPAIR};
-use crate::protocol::machine::RepairSettings;
-use crate::protocol::planted_bugs::{self, PlantedBug};
 
 fn fault_plan(
     faults: &str,

@@ -4,18 +4,18 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use kinfold_causality::context::Context;
+use kinfold_causality::dot::{Actor, Dot, Epoch};
+use kinfold_causality::id::NodeId;
+use kinfold_causality::planted_bugs::{self, PlantedBug};
+use kinfold_causality::siblings::{SiblingSet, Version};
+use kinfold_protocol::effect::StoreRequest;
+use kinfold_protocol::machine::{DEFAULT_BACKGROUND_PERCENT, RepairSettings};
+use kinfold_protocol::message::{ItemOperation, ItemRequest, Response};
+use kinfold_protocol::replica::Mutation;
 
 use crate::disk::execute_sync;
 use crate::{FAST_REPAIR, NO_REPAIR, RAW_TABLE, SimSettings, Simulation};
-use crate::protocol::context::Context;
-use crate::protocol::dot::{Actor, Dot, Epoch};
-use crate::protocol::effect::StoreRequest;
-use crate::protocol::id::NodeId;
-use crate::protocol::machine::{DEFAULT_BACKGROUND_PERCENT, RepairSettings};
-use crate::protocol::message::{ItemOperation, ItemRequest, Response};
-use crate::protocol::planted_bugs::{self, PlantedBug};
-use crate::protocol::replica::Mutation;
-use crate::protocol::siblings::{SiblingSet, Version};
 
 /// Timeout for every wait in these tests, in simulated time.
 const WAIT_TIMEOUT_MS: u64 = 120_000;

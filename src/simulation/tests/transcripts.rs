@@ -11,14 +11,14 @@ use std::fmt::Write as _;
 
 use bytes::Bytes;
 use goldenscript::{Command, Context as ScriptContext, Runner};
+use kinfold_causality::context::Context;
+use kinfold_causality::dot::{Actor, Dot};
+use kinfold_causality::id::NodeId;
+use kinfold_causality::restore::restored;
+use kinfold_causality::siblings::SiblingSet;
+use kinfold_protocol::message::{ItemOperation, ItemRequest, Rejection, Response};
 
 use crate::{RAW_TABLE, SimSettings, Simulation, UNION_TABLE};
-use crate::protocol::context::Context;
-use crate::protocol::dot::{Actor, Dot};
-use crate::protocol::id::NodeId;
-use crate::protocol::message::{ItemOperation, ItemRequest, Rejection, Response};
-use crate::protocol::restore::restored;
-use crate::protocol::siblings::SiblingSet;
 
 #[derive(Default)]
 struct TranscriptRunner {

@@ -4,13 +4,14 @@
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
+use kinfold_causality::id::{ItemKey, Partition, TableId};
+use kinfold_causality::merkle;
+use kinfold_causality::siblings::SiblingSet;
+use kinfold_protocol::effect::{MerkleLeaf, StoreReply, StoreResult};
+use kinfold_protocol::scan::{self, StoreScan};
+
 use super::{StoreSnapshot, StoredRow, corruption_error};
 use crate::LARGE_ROW_BYTES;
-use crate::protocol::effect::{MerkleLeaf, StoreReply, StoreResult};
-use crate::protocol::id::{ItemKey, Partition, TableId};
-use crate::protocol::merkle;
-use crate::protocol::scan::{self, StoreScan};
-use crate::protocol::siblings::SiblingSet;
 use crate::row::deleted_at_us;
 
 fn value_bytes(set: &SiblingSet) -> usize {

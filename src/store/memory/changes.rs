@@ -2,16 +2,17 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::{FILE_COUNT, StoreSnapshot, file_of};
-use crate::protocol::changes::{
+use kinfold_causality::id::{ItemKey, Partition, TableId};
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+use kinfold_causality::siblings::{SiblingSet, StateHash};
+use kinfold_protocol::changes::{
     ChangeBatch, ChangeLogEntry, ChangeLogPosition, ChangeLogRead, ChangeLogStart, ChangeRetention,
     ChangedRow, LogSyncPoint,
 };
-use crate::protocol::effect::StoreReply;
-use crate::protocol::id::{ItemKey, Partition, TableId};
-use crate::protocol::planted_bugs::{PlantedBug, is_planted};
-use crate::protocol::siblings::{SiblingSet, StateHash};
-use crate::protocol::trees::ReplicationFactor;
+use kinfold_protocol::effect::StoreReply;
+use kinfold_protocol::trees::ReplicationFactor;
+
+use super::{FILE_COUNT, StoreSnapshot, file_of};
 use crate::{RETENTION_PERIODS, SYNC_POINTS_PER_PERIOD};
 
 type FileSequences = [u64; FILE_COUNT as usize];

@@ -3,13 +3,14 @@
 
 use std::collections::BTreeMap;
 
-use super::{StoreSnapshot, StoredRow, file_of};
-use crate::protocol::effect::StoreReply;
-use crate::protocol::evicted_keys::{
+use kinfold_causality::evicted_keys::{
     EvictedKey, RETENTION_PERIODS, needs_lookup, with_evicted_keys,
 };
-use crate::protocol::id::Partition;
-use crate::protocol::idempotency::IdempotencyRecord;
+use kinfold_causality::id::Partition;
+use kinfold_causality::idempotency::IdempotencyRecord;
+use kinfold_protocol::effect::StoreReply;
+
+use super::{StoreSnapshot, StoredRow, file_of};
 
 /// Evicted idempotency keys, grouped by the generation in which they were evicted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use kinfold_causality::id::{ItemKey, NodeId, Partition};
+use kinfold_causality::siblings::StateHash;
+use kinfold_protocol::effect::{Hint, HintId, LeafChange};
+
 use super::{StoreSnapshot, check_readable, file_of};
-use crate::protocol::effect::{Hint, HintId, LeafChange};
-use crate::protocol::id::{ItemKey, NodeId, Partition};
-use crate::protocol::siblings::StateHash;
 
 impl StoreSnapshot {
     pub(super) fn drop_hint(

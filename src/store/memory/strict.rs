@@ -5,16 +5,16 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
-
-use crate::protocol::effect::StoreError;
-use crate::protocol::id::{ItemKey, Partition, TableId};
-use crate::protocol::strict::entry::{DedupRecord, Entry, Index};
-use crate::protocol::strict::in_memory::{ChangeRecords, GroupRows, scan_items};
-use crate::protocol::strict::request::{Item, RangeScan, StrictRequestId, Version};
-use crate::protocol::strict::storage::{
+use kinfold_causality::id::{ItemKey, Partition, TableId};
+use kinfold_protocol::effect::StoreError;
+use kinfold_strict::entry::{DedupRecord, Entry, Index};
+use kinfold_strict::in_memory::{ChangeRecords, GroupRows, scan_items};
+use kinfold_strict::request::{Item, RangeScan, StrictRequestId, Version};
+use kinfold_strict::storage::{
     Commit, SnapshotCursor, SnapshotPage, SnapshotUpdate, StoredNode, StrictStoreReply,
     StrictStoreRequest,
 };
+
 use crate::strict::{GroupRecord, entry_size_bytes, unknown_group_error};
 
 /// In-memory storage for all Raft groups of a node.

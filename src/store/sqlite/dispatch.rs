@@ -7,6 +7,9 @@
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use kinfold_protocol::changes::ChangeLogPosition;
+use kinfold_protocol::effect::{StoreError, StoreReply, StoreRequest, StoreResult};
+
 use super::files::disk_full_marker;
 use super::read_path::reader::{BulkRead, ReadQuery, RowProjection};
 use super::strict::writes::StrictWrite;
@@ -14,8 +17,6 @@ use super::write_path::write_op::WriteOp;
 use super::write_path::writer::OrderedRead;
 use super::{Responder, SharedState, SqliteStore, file_for_partition};
 use crate::ReplyCallback;
-use crate::protocol::changes::ChangeLogPosition;
-use crate::protocol::effect::{StoreError, StoreReply, StoreRequest, StoreResult};
 
 /// Collects the per-file results of a write that was sent to every database file.
 struct FanOutState {

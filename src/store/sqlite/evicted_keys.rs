@@ -11,12 +11,12 @@
 //! most [`MAX_KEYS_PER_GENERATION`] keys per generation. Beyond that, the next generation starts
 //! early and a warning is logged, because retention becomes shorter.
 
+use kinfold_causality::evicted_keys::{EvictedKey, RETENTION_PERIODS};
+use kinfold_causality::idempotency::IdempotencyRecord;
 use rusqlite::{Connection, OptionalExtension};
 
 use super::files::file;
 use super::write_path::statements::{LazyStatement, WriterState};
-use crate::protocol::evicted_keys::{EvictedKey, RETENTION_PERIODS};
-use crate::protocol::idempotency::IdempotencyRecord;
 
 /// Maximum number of evicted idempotency keys per generation and file. At about 40 bytes per key,
 /// all generations total at most 250 MB. This sustains 7,000 evictions per second.

@@ -13,9 +13,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{PoisonError, RwLock};
 
 use foldhash::quality::RandomState;
+use kinfold_causality::id::{ItemKey, TableId};
 
 use crate::LARGE_ROW_BYTES;
-use crate::protocol::id::{ItemKey, TableId};
 
 /// Maximum number of large rows tracked, at about 32 bytes each. Covers at least 256 GiB of data;
 /// further rows are treated as small.

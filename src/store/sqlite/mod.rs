@@ -51,6 +51,11 @@ use self::files::open::{
     OpenedFiles, REBUILT_PROPERTY, lock_data_dir, open_files, record_clean_shutdown, record_startup,
 };
 pub use self::files::peek::peek_metadata;
+use kinfold_causality::id::{ItemKey, Partition, TableId};
+use kinfold_protocol::effect::{StoreError, StoreReply, StoreRequest};
+use kinfold_protocol::replica::Row;
+use kinfold_strict::storage::{StoredNode, StrictStoreRequest};
+
 use self::files::prefetch;
 use self::large_rows::LargeRowTracker;
 use self::queue::{PushError, Queue};
@@ -66,11 +71,7 @@ use self::write_path::commit_latency::CommitLatencyHistogram;
 use self::write_path::disk_reserve::DiskSpaceMonitor;
 use self::write_path::write_op::{DeliveredHint, WriteOp};
 use self::write_path::writer::{OrderedRead, Writer, WriterContext, WriterJob, WriterRequest};
-use super::{ReplyCallback, Store, StoreStats};
-use crate::protocol::effect::{StoreError, StoreReply, StoreRequest};
-use crate::protocol::id::{ItemKey, Partition, TableId};
-use crate::protocol::replica::Row;
-use crate::protocol::strict::storage::{StoredNode, StrictStoreRequest};
+use crate::{ReplyCallback, Store, StoreStats};
 
 /// Number of reader threads. With more than one, a read that blocks on disk I/O does not delay
 /// cached reads.

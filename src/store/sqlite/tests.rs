@@ -4,13 +4,13 @@
 use std::path::Path;
 use std::sync::mpsc;
 
+use kinfold_causality::id::NodeId;
+use kinfold_protocol::replica::MutationOutcome;
 use rusqlite::Connection;
 use tempfile::TempDir;
 
 use super::files::{repair, wal};
 use super::*;
-use crate::protocol::id::NodeId;
-use crate::protocol::replica::MutationOutcome;
 use crate::tests::suite::{blind_write, execute, key, list_hints, put, read, update, values};
 
 mod corruption;

@@ -22,12 +22,12 @@ use std::ops::Bound;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
+use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_protocol::scan::KeyRange;
 use rusqlite::Connection;
 
 use super::files::file;
 use super::write_path::bloom_filter::BloomFilter;
-use crate::protocol::id::{ItemKey, Partition};
-use crate::protocol::scan::KeyRange;
 
 /// Name of the store property that holds the indexing watermark: every row with a lower id is in
 /// the key index.
@@ -377,8 +377,9 @@ pub fn load(
 
 #[cfg(test)]
 mod tests {
+    use kinfold_causality::id::TableId;
+
     use super::*;
-    use crate::protocol::id::TableId;
 
     fn entry(partition: u32, key_number: u32, bytes: u32) -> UnindexedRow {
         UnindexedRow {

@@ -24,6 +24,15 @@ mod strict_differential;
 pub mod strict_scans;
 mod strict_snapshots;
 
+use kinfold_causality::context::Context;
+use kinfold_causality::dot::{Actor, Dot};
+use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
+use kinfold_causality::samples::mint_params;
+use kinfold_protocol::effect::{
+    Hint, LeafChange, MerkleLeaf, StoreError, StoreReply, StoreRequest,
+};
+use kinfold_protocol::replica::{ClientWrite, Mutation, MutationOutcome, Row, SiblingLimits};
+
 use self::change_feed::*;
 use self::evicted_keys::*;
 use self::hints::*;
@@ -34,14 +43,8 @@ use self::strict_snapshots::*;
 use crate::Store;
 use crate::memory::MemoryStore;
 use crate::sqlite::{SqliteStore, StoreOptions};
-use crate::protocol::context::Context;
-use crate::protocol::dot::{Actor, Dot};
-use crate::protocol::effect::{Hint, LeafChange, MerkleLeaf, StoreError, StoreReply, StoreRequest};
-use crate::protocol::id::{ItemKey, NodeId, Partition, TableId};
-use crate::protocol::replica::{ClientWrite, Mutation, MutationOutcome, Row, SiblingLimits};
-use crate::protocol::samples::mint_params;
-pub use crate::protocol::samples::peer_delta;
-use crate::protocol::siblings::{SiblingSet, StateHash};
+pub use kinfold_causality::samples::peer_delta;
+use kinfold_causality::siblings::{SiblingSet, StateHash};
 
 /// Returns the configuration of a property test. The seed is fixed unless `KINFOLD_SEED` sets another
 /// one, and `KINFOLD_RUNS` overrides the number of cases.

@@ -3,11 +3,11 @@
 //! Each record is a row that expires after the table's retention period.
 
 use bytes::Bytes;
+use kinfold_causality::id::{ItemKey, TableId};
 use serde::{Deserialize, Serialize};
 
-use super::super::id::{ItemKey, TableId};
-use super::super::request::{Item, ItemAfterChange, StrictRequestId, Version};
 use super::{KeyPrefix, hidden_table_id};
+use crate::request::{Item, ItemAfterChange, StrictRequestId, Version};
 
 /// The key prefix and retention period of a table's change history.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]

@@ -11,14 +11,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kinfold_causality::id::{ItemKey, MAX_SORT_KEY_BYTES, Partition, RingPosition, TableId};
+use kinfold_causality::range::KeyRange;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use super::super::id::{ItemKey, MAX_SORT_KEY_BYTES, Partition, RingPosition, TableId};
-use super::super::range::KeyRange;
-use super::super::request::Item;
 use super::field::{FieldError, IndexedValue};
 use super::{KeyPrefix, hidden_table_id};
+use crate::request::Item;
 
 /// The length of the truncated hash that replaces a lookup value or the tail of a long key.
 const HASH_BYTES: usize = 16;

@@ -31,13 +31,13 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use kinfold_causality::id::{ItemKey, Partition, TableId};
+use kinfold_causality::range::KeyRange;
 use serde::{Deserialize, Serialize};
 
 use self::history::HistoryDefinition;
 use self::index::SecondaryIndex;
 use self::outbox::OutboxRecord;
-use super::id::{ItemKey, Partition, TableId};
-use super::range::KeyRange;
 
 /// The definitions of the history and the secondary indexes that are derived from a table's writes.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]

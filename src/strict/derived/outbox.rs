@@ -12,12 +12,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use kinfold_causality::id::{ItemKey, Partition, TableId};
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+use kinfold_causality::range::KeyRange;
 use serde::{Deserialize, Serialize};
 
-use super::super::id::{ItemKey, Partition, TableId};
-use super::super::planted_bugs::{PlantedBug, is_planted};
-use super::super::range::KeyRange;
-use super::super::request::{Item, Version};
+use crate::request::{Item, Version};
 
 /// The hidden tables that hold a group's outbox records and its delivery watermarks.
 const OUTBOX_TABLE: TableId = TableId(u64::MAX - 0x6f75);

@@ -7,19 +7,19 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kinfold_causality::id::ItemKey;
 
-use super::super::entry::{Change, DedupRecord, Write};
-use super::super::evaluate::{Evaluation, EvaluationContext};
-use super::super::id::ItemKey;
-use super::super::request::{
-    Item, ItemAfterChange, Rejection, Request, StrictRequestId, Version, WriteOutcome,
-};
-use super::super::transactions::intent::{IntentEffect, WriteIntent};
 use super::field::MAX_FIELD_BYTES;
 use super::history::HistoryRecord;
 use super::index::SecondaryIndex;
 use super::outbox::{self, OutboxRecord};
 use super::{Derivation, IndexTask};
+use crate::entry::{Change, DedupRecord, Write};
+use crate::evaluate::{Evaluation, EvaluationContext};
+use crate::request::{
+    Item, ItemAfterChange, Rejection, Request, StrictRequestId, Version, WriteOutcome,
+};
+use crate::transactions::intent::{IntentEffect, WriteIntent};
 
 /// The maximum item size in a table with a history. A log entry contains the item three times and
 /// must fit into a network frame.

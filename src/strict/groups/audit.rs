@@ -15,15 +15,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-use super::super::entry::{Command, Entry, Index};
-use super::super::id::{ItemKey, NodeId, Partition};
-use super::super::planted_bugs::{PlantedBug, is_planted};
-use super::super::storage::{SnapshotCursor, SnapshotPage, StrictStoreReply, StrictStoreRequest};
+use kinfold_causality::id::{ItemKey, NodeId, Partition};
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+
 use super::RaftGroups;
 use super::context::{GroupContext, Job};
 use super::group::RaftGroup;
 use super::messages::SnapshotMessage;
 use super::snapshot::SNAPSHOT_PAGE_BYTES;
+use crate::entry::{Command, Entry, Index};
+use crate::storage::{SnapshotCursor, SnapshotPage, StrictStoreReply, StrictStoreRequest};
 
 /// The interval between audited pages, in milliseconds. Each member reads and sends the page, which
 /// should be negligible next to client traffic.

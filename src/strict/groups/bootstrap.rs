@@ -15,14 +15,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use kinfold_causality::id::{NodeId, Partition};
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use serde::{Deserialize, Serialize};
 
-use super::super::entry::{Member, Membership};
-use super::super::id::{NodeId, Partition};
-use super::super::planted_bugs::{PlantedBug, is_planted};
-use super::super::well_formed::{MAX_MEMBERS, in_range};
 use super::recovery::GroupReset;
 use super::status::ReplicaReport;
+use crate::entry::{Member, Membership};
+use crate::well_formed::{MAX_MEMBERS, in_range};
 
 /// How long a proposer waits before starting a new round, in milliseconds. A round takes a few
 /// fsyncs per node. The node with the lowest id starts first, and the others are staggered by this
@@ -31,7 +31,7 @@ const ROUND_TIMEOUT_MS: u64 = 500;
 
 /// The value that the bootstrap Paxos decides: the initial or forced membership of the Raft groups.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
-pub(in super::super) struct BootstrapDecision {
+pub(crate) struct BootstrapDecision {
     /// The random bootstrap id, which every message between groups carries.
     pub id: u64,
     /// The id of the preceding decision, or 0 for the initial bootstrap.
@@ -57,7 +57,7 @@ pub(in super::super) struct BootstrapDecision {
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize,
 )]
-pub(in super::super) struct Ballot {
+pub(crate) struct Ballot {
     /// The id of the last decision. Only ballots with the same predecessor are compared.
     pub previous_id: u64,
     pub number: u64,
@@ -77,7 +77,7 @@ pub(super) struct BootstrapRecord {
 
 /// A message of the bootstrap Paxos or of a replication status check.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
-pub(in super::super) enum BootstrapMessage {
+pub(crate) enum BootstrapMessage {
     Prepare {
         ballot: Ballot,
     },

@@ -1,16 +1,17 @@
 //! Drives the bootstrap state machine: persists its state, sends its messages, and starts the
 //! resulting groups.
 
-use super::super::entry::Member;
-use super::super::planted_bugs::{PlantedBug, is_planted};
-use super::super::request::Rejection;
-use super::super::storage::{StrictStoreReply, StrictStoreRequest};
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+
 use super::bootstrap::{
     self, Bootstrap, BootstrapDecision, BootstrapEnv, OutgoingMessages, TargetLayout,
 };
 use super::context::Job;
 use super::group::RaftGroup;
 use super::{Message, NodeId, RaftGroups};
+use crate::entry::Member;
+use crate::request::Rejection;
+use crate::storage::{StrictStoreReply, StrictStoreRequest};
 
 /// How many messages are buffered until this node learns the bootstrap decision, which takes
 /// milliseconds. Each may carry a value or two. Excess messages are dropped, and their senders

@@ -8,18 +8,19 @@
 //! newer one, and misses no change after its cursor. ReadIndex is not needed: a deposed leader
 //! knows fewer changes, but only committed ones.
 
-use super::super::entry::{Change, Command};
-use super::super::id::TableId;
-use super::super::request::{
-    ChangeBatch, ChangeQuery, ChangeQueryStart, ChangedItem, ItemAfterChange, Rejection,
-    RequestKind, Response, Version, size_bytes,
-};
-use super::super::storage::{StrictStoreReply, StrictStoreRequest};
-use super::super::transactions::intent::is_intent;
+use kinfold_causality::id::TableId;
+
 use super::context::{GroupContext, Job, PendingRequest};
 use super::group::{RaftGroup, send_responses};
 use super::requests::reject;
 use super::response_queue::PendingResponse;
+use crate::entry::{Change, Command};
+use crate::request::{
+    ChangeBatch, ChangeQuery, ChangeQueryStart, ChangedItem, ItemAfterChange, Rejection,
+    RequestKind, Response, Version, size_bytes,
+};
+use crate::storage::{StrictStoreReply, StrictStoreRequest};
+use crate::transactions::intent::is_intent;
 
 impl RaftGroup {
     /// Handles a change feed request.

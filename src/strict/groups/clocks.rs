@@ -9,8 +9,8 @@
 
 use std::collections::BTreeMap;
 
-use super::super::id::NodeId;
-use super::super::time::Now;
+use kinfold_causality::id::NodeId;
+use kinfold_causality::time::Now;
 
 /// Estimates the cluster time from the clock readings of all nodes.
 #[derive(Debug, Default)]

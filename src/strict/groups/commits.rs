@@ -9,11 +9,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::super::entry::Entry;
-use super::super::id::Partition;
-use super::super::storage::{Commit, StrictStoreReply, StrictStoreRequest};
+use kinfold_causality::id::Partition;
+
 use super::context::{GroupContext, Job, PendingCommit};
 use super::group::RaftGroup;
+use crate::entry::Entry;
+use crate::storage::{Commit, StrictStoreReply, StrictStoreRequest};
 
 /// The delay before failed store commits are retried, in milliseconds. A full disk does not recover
 /// faster, and the other members continue meanwhile.

@@ -6,17 +6,12 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::super::derived::Derivation;
-use super::super::entry::{DedupRecord, Index, Member};
-use super::super::id::{ItemKey, NodeId, Partition, TableId};
-use super::super::pending::PendingMap;
-use super::super::planted_bugs::{PlantedBug, is_planted};
-use super::super::raft;
-use super::super::request::{self, Item, Request, Response, StrictRequestId, Version};
-use super::super::storage::{Commit, StrictStoreReply, StrictStoreRequest};
-use super::super::time::Now;
-use super::super::transactions::{TransactionAttempt, TransactionRecord};
-use super::bootstrap::BootstrapDecision;
+use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
+use kinfold_causality::pending::PendingMap;
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+use kinfold_causality::time::Now;
+
+use super::bootstrap::{self, BootstrapDecision};
 use super::drop_table::PurgeScheduler;
 use super::expiry::ExpirySweep;
 use super::intents::InternalRequest;
@@ -26,7 +21,13 @@ use super::read_index::{ReadIndexBatcher, TermChangeCounter};
 use super::response_queue::ReadRound;
 use super::router::RequestOrigin;
 use super::snapshot::MAX_CONCURRENT_SNAPSHOTS;
-use super::{ControlMessage, Effect, ForwardedRequest, MemberReply, Message, bootstrap};
+use super::{ControlMessage, Effect, ForwardedRequest, MemberReply, Message};
+use crate::derived::Derivation;
+use crate::entry::{DedupRecord, Index, Member};
+use crate::raft;
+use crate::request::{self, Item, Request, Response, StrictRequestId, Version};
+use crate::storage::{Commit, StrictStoreReply, StrictStoreRequest};
+use crate::transactions::{TransactionAttempt, TransactionRecord};
 
 /// How many forwarded requests a node remembers to detect network duplicates. Duplicates arrive
 /// within milliseconds, and this covers at least a second.

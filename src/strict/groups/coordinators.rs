@@ -3,14 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use super::super::request::{Request, RequestKind, Response, StrictRequestId};
-use super::super::transactions::coordinator::{
-    Coordinator, CoordinatorAction, CoordinatorEnv, StepId,
-};
-use super::super::transactions::{TransactionAttempt, TransactionRecord};
 use super::context::{GroupContext, Job};
 use super::router::RequestOrigin;
 use super::{Effect, RaftGroups};
+use crate::request::{Request, RequestKind, Response, StrictRequestId};
+use crate::transactions::coordinator::{Coordinator, CoordinatorAction, CoordinatorEnv, StepId};
+use crate::transactions::{TransactionAttempt, TransactionRecord};
 
 /// The running transaction coordinators of a node, by id.
 #[derive(Debug, Default)]

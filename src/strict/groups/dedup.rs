@@ -9,13 +9,13 @@
 
 use std::collections::BTreeMap;
 
-use super::super::entry::DedupRecord;
-use super::super::evaluate::DEDUP_RETENTION_US;
-use super::super::request::WriteOutcome;
 use super::context::GroupContext;
 use super::group::RaftGroup;
 use super::requests::DEDUP_EXPIRY_INTERVAL_US;
 use super::{ControlMessage, RaftGroups};
+use crate::entry::DedupRecord;
+use crate::evaluate::DEDUP_RETENTION_US;
+use crate::request::WriteOutcome;
 
 /// The size limit of a node's deduplication records. The store deletes expired ones gradually and
 /// may hold twice as much, 1 GiB. Records from before startup are not counted; they expire once

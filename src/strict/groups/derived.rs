@@ -7,24 +7,23 @@
 
 use std::sync::Arc;
 
-use super::super::derived::history::row_version;
-use super::super::derived::outbox::OutboxRecord;
-use super::super::derived::rows::{DerivedRows, SourceWrite, internal_write};
-use super::super::derived::{
-    ActiveDerivation, ActiveDerivations, Derivation, IndexTask, KeyPrefix,
-};
-use super::super::entry::{Change, Command, Index, Write};
-use super::super::id::{ItemKey, TableId};
-use super::super::planted_bugs::{PlantedBug, is_planted};
-use super::super::request::{
-    ChangeBatch, ChangeQueryStart, ChangedItem, Item, ItemAfterChange, RangeScan, RangeScanPage,
-    Rejection, Request, RequestKind, Response, ScanProjection, StrictRequestId, Version,
-};
-use super::super::storage::{StrictStoreReply, StrictStoreRequest};
+use kinfold_causality::id::{ItemKey, TableId};
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+
 use super::context::{GroupContext, Job, PendingRequest};
 use super::group::{RaftGroup, send_responses};
 use super::requests::reject;
 use super::response_queue::PendingResponse;
+use crate::derived::history::row_version;
+use crate::derived::outbox::OutboxRecord;
+use crate::derived::rows::{DerivedRows, SourceWrite, internal_write};
+use crate::derived::{ActiveDerivation, ActiveDerivations, Derivation, IndexTask, KeyPrefix};
+use crate::entry::{Change, Command, Index, Write};
+use crate::request::{
+    ChangeBatch, ChangeQueryStart, ChangedItem, Item, ItemAfterChange, RangeScan, RangeScanPage,
+    Rejection, Request, RequestKind, Response, ScanProjection, StrictRequestId, Version,
+};
+use crate::storage::{StrictStoreReply, StrictStoreRequest};
 
 /// The size limit of the derived rows of a single-group transaction, whose log entry must fit into
 /// a network frame.

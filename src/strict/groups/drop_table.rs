@@ -11,19 +11,20 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::super::entry::{Command, Index, TableDrop};
-use super::super::evaluate::DEDUP_RETENTION_US;
-use super::super::id::{ItemKey, Partition, TableId};
-use super::super::range::KeyRange;
-use super::super::request::{
-    RangeScan, RangeScanPage, Rejection, RequestKind, Response, ScanProjection, WriteOutcome,
-};
-use super::super::storage::{DroppedTables, StoredGroup, StrictStoreReply, StrictStoreRequest};
+use kinfold_causality::id::{ItemKey, Partition, TableId};
+use kinfold_causality::range::KeyRange;
+
 use super::RaftGroups;
 use super::context::{GroupContext, Job, PendingRequest};
 use super::group::{RaftGroup, send_responses};
 use super::requests::{DEDUP_EXPIRY_INTERVAL_US, reject};
 use super::response_queue::PendingResponse;
+use crate::entry::{Command, Index, TableDrop};
+use crate::evaluate::DEDUP_RETENTION_US;
+use crate::request::{
+    RangeScan, RangeScanPage, Rejection, RequestKind, Response, ScanProjection, WriteOutcome,
+};
+use crate::storage::{DroppedTables, StoredGroup, StrictStoreReply, StrictStoreRequest};
 
 /// The item count and approximate key bytes that one log entry deletes: a millisecond or two of
 /// disk time.

@@ -11,12 +11,13 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::super::id::{ItemKey, Partition};
-use super::super::planted_bugs::{PlantedBug, is_planted};
-use super::super::request::{Item, Request, RequestAttempt, RequestKind, Version};
-use super::super::storage::{StrictStoreReply, StrictStoreRequest};
+use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+
 use super::RaftGroups;
 use super::context::{Job, PendingRequest, RequestSender};
+use crate::request::{Item, Request, RequestAttempt, RequestKind, Version};
+use crate::storage::{StrictStoreReply, StrictStoreRequest};
 
 /// A TTL of up to this many microseconds is treated as a lock or lease, and is also measured on the
 /// monotonic clock. A failover extends such an item's lifetime by at most this much.

@@ -3,13 +3,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use super::super::entry::{Command, Entry, Index, Member, Membership, Term};
-use super::super::id::{ItemKey, NodeId, Partition};
-use super::super::raft::{self, Action, Raft};
-use super::super::request::Version;
-use super::super::storage::{
-    DroppedTables, GroupState, MissingState, StoredGroup, StrictStoreRequest, TrackedTables,
-};
+use kinfold_causality::id::{ItemKey, NodeId, Partition};
+
 use super::MemberReply;
 use super::audit::PageComparison;
 use super::commits::CommitPipeline;
@@ -28,6 +23,12 @@ use super::response_queue::{PendingResponse, ResponseQueue};
 use super::row_repair::RowRepair;
 use super::single_group::TransactionReads;
 use super::snapshot::SnapshotTransfer;
+use crate::entry::{Command, Entry, Index, Member, Membership, Term};
+use crate::raft::{self, Action, Raft};
+use crate::request::Version;
+use crate::storage::{
+    DroppedTables, GroupState, MissingState, StoredGroup, StrictStoreRequest, TrackedTables,
+};
 
 /// A group used within this many milliseconds holds an election as soon as its leader seems down.
 /// Other groups wait for a request.

@@ -11,21 +11,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::super::entry::Index;
-use super::super::evaluate::Evaluation;
-use super::super::id::{ItemKey, Partition};
-use super::super::request::{
-    Item, RangeScanPage, Rejection, Request, RequestAttempt, RequestKind, Response,
-    StrictRequestId, Version,
-};
-use super::super::transactions::intent::WriteIntent;
-use super::super::transactions::{
-    StatusRequester, TransactionAttempt, TransactionStep, participant,
-};
+use kinfold_causality::id::{ItemKey, Partition};
+
 use super::context::{GroupContext, Job, PendingRequest};
 use super::group::{RaftGroup, send_responses};
 use super::requests::{generate_request_id, reject};
 use super::response_queue::{PendingResponse, ReadRound};
+use crate::entry::Index;
+use crate::evaluate::Evaluation;
+use crate::request::{
+    Item, RangeScanPage, Rejection, Request, RequestAttempt, RequestKind, Response,
+    StrictRequestId, Version,
+};
+use crate::transactions::intent::WriteIntent;
+use crate::transactions::{StatusRequester, TransactionAttempt, TransactionStep, participant};
 
 /// A transaction may be aborted after this many milliseconds without a coordinator heartbeat.
 const COORDINATOR_TIMEOUT_MS: u64 = 1_000;

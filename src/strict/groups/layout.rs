@@ -14,13 +14,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::super::entry::{Member, Membership};
-use super::super::id::{NodeId, Partition};
-use super::super::raft;
-use super::super::storage::{MissingState, StoredGroup, StrictStoreRequest};
+use kinfold_causality::id::{NodeId, Partition};
+
 use super::context::{GroupContext, Job};
 use super::group::RaftGroup;
 use super::{MemberReply, RaftGroups};
+use crate::entry::{Member, Membership};
+use crate::raft;
+use crate::storage::{MissingState, StoredGroup, StrictStoreRequest};
 
 /// How many membership changes a node drives concurrently. Each new member fetches a snapshot from
 /// this node.

@@ -4,17 +4,17 @@
 
 use std::sync::Arc;
 
+use kinfold_causality::id::{ItemKey, NodeId, Partition};
 use serde::{Deserialize, Serialize};
 
-use super::super::derived::Derivation;
-use super::super::entry::{Index, Term};
-use super::super::id::{ItemKey, NodeId, Partition};
-use super::super::raft;
-use super::super::request::{Request, Response};
-use super::super::storage::{SnapshotCursor, SnapshotPage};
-use super::super::well_formed::in_range;
 use super::row_repair::FetchedRow;
 use super::{bootstrap, read_index};
+use crate::derived::Derivation;
+use crate::entry::{Index, Term};
+use crate::raft;
+use crate::request::{Request, Response};
+use crate::storage::{SnapshotCursor, SnapshotPage};
+use crate::well_formed::in_range;
 
 /// A batch of everything that a node's Raft groups send to one peer in one step.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -58,7 +58,7 @@ pub(super) enum SnapshotMessage {
 
 /// A client request that one node forwards to another.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(in super::super) struct ForwardedRequest {
+pub(crate) struct ForwardedRequest {
     pub(super) rpc_id: u64,
     pub(super) request: Arc<Request>,
     /// The client's remaining time. A duration rather than a deadline, because clocks differ
@@ -73,7 +73,7 @@ pub(in super::super) struct ForwardedRequest {
 
 /// A one-way instruction from any node to a group member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(in super::super) enum ControlMessage {
+pub(crate) enum ControlMessage {
     /// Sent to the preferred leader of a leaderless group: start an election unless a leader is
     /// known.
     Campaign,
@@ -87,7 +87,7 @@ pub(in super::super) enum ControlMessage {
 
 /// A group member's reply to a routed client request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(in super::super) enum MemberReply {
+pub(crate) enum MemberReply {
     Response(Response),
     /// The member is not, or no longer, the leader. If `may_have_applied` is set, the request is in
     /// its log and may still commit.

@@ -6,7 +6,7 @@
 //! The node that receives a request forwards it to the leader of the item's group. After a leader
 //! change it retries with the same request id, until the client's deadline. The leader serializes
 //! the requests for each item. It reads the item and the deduplication record from its in-flight
-//! entries or from the store, calls [`evaluate`](super::evaluate), and proposes the result. It
+//! entries or from the store, calls [`evaluate`](crate::evaluate), and proposes the result. It
 //! responds once the entry is committed.
 //!
 //! | module | contents |
@@ -85,15 +85,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kinfold_causality::id::{NodeId, Partition};
+use kinfold_causality::time::Now;
 
-use super::derived::Derivation;
-use super::entry::Member;
-use super::evaluate::OperationResult;
-use super::id::{NodeId, Partition};
-use super::raft::Raft;
-use super::request::{Rejection, Request, Response};
-use super::storage::{StoredGroup, StoredNode, StrictStoreReply, StrictStoreRequest};
-use super::time::Now;
+use crate::derived::Derivation;
+use crate::entry::Member;
+use crate::evaluate::OperationResult;
+use crate::raft::Raft;
+use crate::request::{Rejection, Request, Response};
+use crate::storage::{StoredGroup, StoredNode, StrictStoreReply, StrictStoreRequest};
 use audit::ReplicaAudit;
 use bootstrap::{Bootstrap, TargetLayout};
 use bootstrap_driver::MismatchedPeer;
@@ -457,7 +457,7 @@ impl RaftGroups {
     fn serve(&mut self, pending: PendingRequest) {
         let partition = pending.request.partition;
         let sender = pending.sender;
-        if matches!(pending.request.kind, super::request::RequestKind::GetStale) {
+        if matches!(pending.request.kind, crate::request::RequestKind::GetStale) {
             let read = StrictStoreRequest::Read {
                 group: partition,
                 key: pending.request.key.clone(),

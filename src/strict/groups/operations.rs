@@ -8,14 +8,14 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use kinfold_causality::id::ItemKey;
 
-use super::super::entry::DedupRecord;
-use super::super::evaluate::{OperationResult, OperationRun};
-use super::super::id::ItemKey;
-use super::super::request::Item;
 use super::context::{GroupContext, Job, PendingRequest};
 use super::group::RaftGroup;
 use super::{Effect, RaftGroups};
+use crate::entry::DedupRecord;
+use crate::evaluate::{OperationResult, OperationRun};
+use crate::request::Item;
 
 /// An operation for the runtime to run in a data type module.
 #[derive(Clone, PartialEq, Eq, Debug)]

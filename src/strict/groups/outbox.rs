@@ -4,16 +4,17 @@
 //! Guarantees: a group with an empty outbox has no delivery timer. A new leader scans the outbox
 //! once, in case its predecessor left records.
 
-use super::super::derived::outbox::{DeliveryPass, OutboxRecord, watermark_key};
-use super::super::derived::{IndexTask, index};
-use super::super::id::{ItemKey, Partition};
-use super::super::request::{
-    RangeScan, RangeScanPage, Request, RequestAttempt, RequestKind, Response, ScanProjection,
-};
-use super::super::storage::{StrictStoreReply, StrictStoreRequest};
+use kinfold_causality::id::{ItemKey, Partition};
+
 use super::context::{GroupContext, Job};
 use super::group::RaftGroup;
 use super::intents::InternalRequest;
+use crate::derived::outbox::{DeliveryPass, OutboxRecord, watermark_key};
+use crate::derived::{IndexTask, index};
+use crate::request::{
+    RangeScan, RangeScanPage, Request, RequestAttempt, RequestKind, Response, ScanProjection,
+};
+use crate::storage::{StrictStoreReply, StrictStoreRequest};
 
 /// The minimum interval between the starts of two delivery passes, in milliseconds. Records written
 /// meanwhile share one read and one delete entry. A global index should lag by less than a second.

@@ -9,11 +9,12 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use super::super::entry::{Change, DedupRecord, Entry, Index, Write};
-use super::super::id::ItemKey;
-use super::super::planted_bugs::{PlantedBug, is_planted};
-use super::super::range::KeyRange;
-use super::super::request::{Item, StrictRequestId, Version};
+use kinfold_causality::id::ItemKey;
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+use kinfold_causality::range::KeyRange;
+
+use crate::entry::{Change, DedupRecord, Entry, Index, Write};
+use crate::request::{Item, StrictRequestId, Version};
 
 /// The size limit of committed entries waiting for the store: a few seconds of disk writes, yet
 /// small enough that several slow groups cannot exhaust memory.

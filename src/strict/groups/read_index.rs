@@ -20,15 +20,15 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use kinfold_causality::id::{NodeId, Partition};
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use serde::{Deserialize, Serialize};
 
-use super::super::entry::{Member, Membership};
-use super::super::id::{NodeId, Partition};
-use super::super::planted_bugs::{PlantedBug, is_planted};
 use super::context::GroupContext;
 use super::group::RaftGroup;
 use super::response_queue::PendingResponse;
 use super::{MemberReply, RaftGroups};
+use crate::entry::{Member, Membership};
 
 /// The timeout of a ReadIndex probe, in milliseconds. Peers respond from memory, so a delay
 /// indicates a problem, and the groups fall back to their own rounds.
@@ -40,11 +40,11 @@ const MAX_IN_FLIGHT_PROBES: usize = 4;
 
 /// The number of term changes across all members of a node, see
 /// [`TermChangeCounter::reported_count`].
-pub(in super::super) type TermChangeCount = u64;
+pub(crate) type TermChangeCount = u64;
 
 /// The batched ReadIndex fields that every message between nodes carries.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
-pub(in super::super) struct ReadIndexHeader {
+pub(crate) struct ReadIndexHeader {
     /// The sender's term change counter, see [`TermChangeCounter::reported_count`].
     pub term_changes: TermChangeCount,
     /// The id of a probe that the receiver should acknowledge, or 0.
@@ -55,7 +55,7 @@ pub(in super::super) struct ReadIndexHeader {
 
 /// Counts how often any of this node's Raft members has entered a new term.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub(in super::super) struct TermChangeCounter {
+pub(crate) struct TermChangeCounter {
     count: TermChangeCount,
     count_at_step_start: TermChangeCount,
 }
@@ -88,7 +88,7 @@ impl TermChangeCounter {
 /// A follower that has acknowledged this leader's term, with its node's term change counter at that
 /// time.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub(in super::super) struct LeadershipAck {
+pub(crate) struct LeadershipAck {
     pub follower: Member,
     pub term_changes: TermChangeCount,
 }
@@ -293,9 +293,9 @@ impl RaftGroups {
 
 #[cfg(test)]
 mod tests {
-    use super::super::super::request::Response;
-    use super::super::context::RequestSender;
     use super::*;
+    use crate::groups::context::RequestSender;
+    use crate::request::Response;
 
     const NODE: NodeId = NodeId(2);
 

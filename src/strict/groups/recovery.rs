@@ -14,24 +14,24 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use kinfold_causality::id::{NodeId, Partition};
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use serde::{Deserialize, Serialize};
 
-use super::super::entry::{Index, Member, Membership, Term};
-use super::super::evaluate::MAX_VERSION_LEAD_US;
-use super::super::id::{NodeId, Partition};
-use super::super::planted_bugs::{PlantedBug, is_planted};
-use super::super::request::Version;
-use super::super::storage::{
-    Commit, GroupState, HardState, MissingState, SnapshotUpdate, StoredGroup, StrictStoreReply,
-    StrictStoreRequest,
-};
-use super::super::well_formed::in_range;
 use super::RaftGroups;
 use super::bootstrap::{BootstrapDecision, BootstrapEnv};
 use super::context::{Job, PendingCommit};
 use super::drop_table::PurgeScheduler;
 use super::group::RaftGroup;
 use super::status::{ReplicaReport, is_group_available, replicas_of};
+use crate::entry::{Index, Member, Membership, Term};
+use crate::evaluate::MAX_VERSION_LEAD_US;
+use crate::request::Version;
+use crate::storage::{
+    Commit, GroupState, HardState, MissingState, SnapshotUpdate, StoredGroup, StrictStoreReply,
+    StrictStoreRequest,
+};
+use crate::well_formed::in_range;
 
 /// How many log indexes a reset group skips. More than can be in flight, so an index shows whether
 /// a replica's state predates the reset.
@@ -45,7 +45,7 @@ const STORE_RETRY_MS: u64 = 1_000;
 
 /// The forced reconfiguration of one Raft group.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
-pub(in super::super) struct GroupReset {
+pub(crate) struct GroupReset {
     pub group: Partition,
     /// The group's only member right after the reset.
     pub sole_voter: Member,

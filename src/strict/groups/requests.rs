@@ -8,22 +8,21 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::super::entry::{Command, DedupRecord, Index, Write};
-use super::super::evaluate::{
-    self, DEDUP_RETENTION_US, Evaluation, EvaluationContext, OperationRun,
-};
-use super::super::id::NodeId;
-use super::super::planted_bugs::{PlantedBug, is_planted};
-use super::super::request::{Item, Rejection, RequestKind, Response, StrictRequestId, Version};
-use super::super::storage::{StrictStoreReply, StrictStoreRequest};
-use super::super::transactions::TransactionStep;
-use super::super::transactions::intent::{WriteIntent, is_intent};
+use kinfold_causality::id::NodeId;
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+
 use super::context::{GroupContext, Job, PendingRequest, RequestSender};
 use super::group::{RaftGroup, send_responses};
 use super::operations::LoadedRequest;
 use super::read_index::BatchedRead;
 use super::response_queue::{PendingResponse, ReadRound};
 use super::{ControlMessage, MemberReply};
+use crate::entry::{Command, DedupRecord, Index, Write};
+use crate::evaluate::{self, DEDUP_RETENTION_US, Evaluation, EvaluationContext, OperationRun};
+use crate::request::{Item, Rejection, RequestKind, Response, StrictRequestId, Version};
+use crate::storage::{StrictStoreReply, StrictStoreRequest};
+use crate::transactions::TransactionStep;
+use crate::transactions::intent::{WriteIntent, is_intent};
 
 /// How often a group with write traffic expires old deduplication records, in microseconds. Rare
 /// enough that the entries are negligible, and frequent enough that each removes few records.

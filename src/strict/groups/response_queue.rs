@@ -10,9 +10,9 @@
 
 use std::collections::VecDeque;
 
-use super::super::entry::Index;
-use super::super::request::Response;
 use super::context::RequestSender;
+use crate::entry::Index;
+use crate::request::Response;
 
 /// The sequence number of a ReadIndex round in a group's response queue. A request waits for the
 /// next round to start.

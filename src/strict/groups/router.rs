@@ -11,12 +11,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::super::id::{NodeId, Partition};
-use super::super::pending::PendingMap;
-use super::super::request::{Rejection, Request, RequestKind, Response};
-use super::super::transactions::coordinator::StepId;
+use kinfold_causality::id::{NodeId, Partition};
+use kinfold_causality::pending::PendingMap;
+
 use super::context::{PendingRequest, RequestSender, size_bytes};
 use super::{ControlMessage, Effect, MemberReply, RaftGroups};
+use crate::request::{Rejection, Request, RequestKind, Response};
+use crate::transactions::coordinator::StepId;
 
 /// How long a node waits for a reply before it wakes the group and tries another member, in
 /// milliseconds. Roughly the time until an election starts. Doubles with each attempt.

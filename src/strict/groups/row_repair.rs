@@ -13,18 +13,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kinfold_causality::id::{ItemKey, NodeId, Partition};
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use serde::{Deserialize, Serialize};
 
-use super::super::entry::{Change, Command, Index};
-use super::super::id::{ItemKey, NodeId, Partition};
-use super::super::planted_bugs::{PlantedBug, is_planted};
-use super::super::request::{Item, Rejection, RequestKind};
-use super::super::storage::{SnapshotUpdate, StrictStoreReply, StrictStoreRequest};
 use super::MemberReply;
 use super::context::{GroupContext, Job, PendingCommit, PendingRequest, RequestSender};
 use super::group::RaftGroup;
 use super::messages::SnapshotMessage;
 use super::requests::reject;
+use crate::entry::{Change, Command, Index};
+use crate::request::{Item, Rejection, RequestKind};
+use crate::storage::{SnapshotUpdate, StrictStoreReply, StrictStoreRequest};
 
 /// How long a member waits for a row before trying another replica, in milliseconds.
 const FETCH_TIMEOUT_MS: u64 = 1_000;

@@ -7,19 +7,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::super::derived::rows::internal_write;
-use super::super::entry::{Change, Index};
-use super::super::id::ItemKey;
-use super::super::planted_bugs::{PlantedBug, is_planted};
-use super::super::request::{
-    Item, RangeScan, RangeScanPage, Rejection, RequestKind, StrictRequestId,
-};
-use super::super::storage::{StrictStoreReply, StrictStoreRequest};
-use super::super::transactions::TRANSACTION_RECORD_TABLE;
+use kinfold_causality::id::ItemKey;
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+
 use super::context::{GroupContext, Job, PendingRequest};
 use super::group::RaftGroup;
 use super::requests::reject;
 use super::response_queue::ReadRound;
+use crate::derived::rows::internal_write;
+use crate::entry::{Change, Index};
+use crate::request::{Item, RangeScan, RangeScanPage, Rejection, RequestKind, StrictRequestId};
+use crate::storage::{StrictStoreReply, StrictStoreRequest};
+use crate::transactions::TRANSACTION_RECORD_TABLE;
 
 impl RaftGroup {
     /// Starts the store read for a range scan. `committed_txns` are the transactions already known

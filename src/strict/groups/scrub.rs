@@ -8,10 +8,11 @@
 
 use std::ops::Bound;
 
-use super::super::id::{ItemKey, Partition};
-use super::super::storage::{StrictStoreReply, StrictStoreRequest};
+use kinfold_causality::id::{ItemKey, Partition};
+
 use super::RaftGroups;
 use super::context::Job;
+use crate::storage::{StrictStoreReply, StrictStoreRequest};
 
 /// The interval between scrub batches, in milliseconds. A batch has up to a thousand rows, so a
 /// million rows take under an hour, with no noticeable effect on clients.

@@ -8,19 +8,19 @@
 
 use std::sync::Arc;
 
-use super::super::entry::{Change, Command, DedupRecord, Index, Write};
-use super::super::evaluate::{self, Evaluation, EvaluationContext, deduplicate};
-use super::super::request::{
-    Item, Rejection, Request, RequestAttempt, RequestKind, Response, StrictRequestId, Version,
-    WriteOutcome,
-};
-use super::super::storage::{StrictStoreReply, StrictStoreRequest};
-use super::super::transactions::intent::is_intent;
-use super::super::transactions::{Transaction, TransactionAttempt, TransactionPart};
 use super::context::{GroupContext, Job, PendingRequest};
 use super::group::{RaftGroup, send_responses};
 use super::requests::reject;
 use super::response_queue::PendingResponse;
+use crate::entry::{Change, Command, DedupRecord, Index, Write};
+use crate::evaluate::{self, Evaluation, EvaluationContext, deduplicate};
+use crate::request::{
+    Item, Rejection, Request, RequestAttempt, RequestKind, Response, StrictRequestId, Version,
+    WriteOutcome,
+};
+use crate::storage::{StrictStoreReply, StrictStoreRequest};
+use crate::transactions::intent::is_intent;
+use crate::transactions::{Transaction, TransactionAttempt, TransactionPart};
 
 /// The size limit of the values in one log entry, which must fit into a network frame. Checked
 /// after evaluation, since a small update can produce a large item.

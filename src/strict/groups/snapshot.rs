@@ -18,20 +18,21 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::super::entry::{Entry, Index};
-use super::super::id::{ItemKey, NodeId};
-use super::super::planted_bugs::{PlantedBug, is_planted};
-use super::super::raft;
-use super::super::storage::{
-    GroupState, MissingState, SnapshotCursor, SnapshotPage, SnapshotUpdate, StrictStoreReply,
-    StrictStoreRequest,
-};
+use kinfold_causality::id::{ItemKey, NodeId};
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+
 use super::context::{GroupContext, Job, PendingCommit};
 use super::derived::PendingDerivations;
 use super::drop_table::GroupPurge;
 use super::group::RaftGroup;
 use super::messages::SnapshotMessage;
 use super::overlay::WriteOverlay;
+use crate::entry::{Entry, Index};
+use crate::raft;
+use crate::storage::{
+    GroupState, MissingState, SnapshotCursor, SnapshotPage, SnapshotUpdate, StrictStoreReply,
+    StrictStoreRequest,
+};
 
 /// How many groups of a node receive snapshots concurrently. Enough to transfer many small groups
 /// within seconds, without filling the disk queues.

@@ -5,15 +5,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kinfold_causality::id::{NodeId, Partition};
 use serde::{Deserialize, Serialize};
 
-use super::super::entry::{Command, Index, Member, Membership, Term};
-use super::super::id::{NodeId, Partition};
-use super::super::storage::StoredGroup;
-use super::super::well_formed::{MAX_MEMBERS, in_range};
 use super::RaftGroups;
 use super::bootstrap::{BootstrapMessage, OutgoingMessages};
 use super::group::RaftGroup;
+use crate::entry::{Command, Index, Member, Membership, Term};
+use crate::storage::StoredGroup;
+use crate::well_formed::{MAX_MEMBERS, in_range};
 
 /// How long a status check waits for live peers, in milliseconds. They respond from memory.
 const STATUS_TIMEOUT_MS: u64 = 1_000;
@@ -24,7 +24,7 @@ const LEADERLESS_WINDOW_MS: u64 = 60_000;
 
 /// The state of one member's replica of a group, as reported to other nodes.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
-pub(in super::super) struct ReplicaReport {
+pub(crate) struct ReplicaReport {
     pub group: Partition,
     /// The term and index of the replica's last log entry.
     pub last_log: (Term, Index),

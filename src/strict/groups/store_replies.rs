@@ -1,13 +1,14 @@
 //! Dispatches store replies to the code that requested them.
 
-use super::super::entry::Index;
-use super::super::id::{ItemKey, NodeId, Partition};
-use super::super::request::{Item, ItemAfterChange, Rejection, Response, Version};
-use super::super::storage::StrictStoreReply;
-use super::super::transactions::intent;
+use kinfold_causality::id::{ItemKey, NodeId, Partition};
+
 use super::context::{GroupContext, Job, PendingRequest};
 use super::messages::SnapshotMessage;
 use super::{MemberReply, RaftGroups, row_repair};
+use crate::entry::Index;
+use crate::request::{Item, ItemAfterChange, Rejection, Response, Version};
+use crate::storage::StrictStoreReply;
+use crate::transactions::intent;
 
 impl Job {
     /// Returns the group if this job reads items for a client, and `None` otherwise.

@@ -10,9 +10,10 @@
 
 use std::collections::BTreeSet;
 
-use super::super::entry::{Member, Membership};
-use super::super::id::{NodeId, Partition};
+use kinfold_causality::id::{NodeId, Partition};
+
 use super::RaftGroups;
+use crate::entry::{Member, Membership};
 
 /// How long a node must be down before witnesses replace it, in milliseconds. Longer than a restart
 /// takes.

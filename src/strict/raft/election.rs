@@ -5,13 +5,14 @@
 //! leader (§4.2.3). Quiescent voters also ignore it unless they suspect the leader's node, and
 //! probe the leader instead.
 
-use super::super::entry::{Index, Member, Term};
-use super::super::id::NodeId;
-use super::super::planted_bugs::{PlantedBug, is_planted};
-use super::super::storage::HardState;
+use kinfold_causality::id::NodeId;
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+
 use super::follower::FollowerState;
 use super::progress::quorum_value;
 use super::{Action, Message, MessageBody, Raft, Role};
+use crate::entry::{Index, Member, Term};
+use crate::storage::HardState;
 
 /// The minimum election timeout, and how long a leader waits for a majority before stepping down.
 /// Followers randomize up to twice this value to avoid split votes (thesis §3.4). Far above the

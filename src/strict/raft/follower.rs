@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use super::super::entry::{Entry, Index, Member, Term};
 use super::{Action, MessageBody, Raft, Role};
+use crate::entry::{Entry, Index, Member, Term};
 
 /// The volatile state of a Raft follower.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]

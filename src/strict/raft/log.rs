@@ -6,8 +6,8 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::super::entry::{Command, Entry, Index, Member, Membership, Term};
-use super::super::storage::StoredGroup;
+use crate::entry::{Command, Entry, Index, Member, Membership, Term};
+use crate::storage::StoredGroup;
 
 /// The size limit of applied entries cached for lagging followers. Small, because a node has
 /// hundreds of groups and the entries are also on disk.

@@ -7,13 +7,14 @@
 
 use std::collections::BTreeSet;
 
-use super::super::entry::{Command, Member, Membership};
-use super::super::planted_bugs::{PlantedBug, is_planted};
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+
 use super::election::ELECTION_TIMEOUT_MS;
 use super::follower::FollowerState;
 use super::leader::LeadershipTransfer;
 use super::progress::FollowerProgress;
 use super::{Action, MessageBody, Raft, Role};
+use crate::entry::{Command, Member, Membership};
 
 impl Raft {
     /// Starts a membership change towards `target`, whose first voter is the preferred leader.

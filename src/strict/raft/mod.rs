@@ -1,7 +1,7 @@
 //! Raft consensus for one group, as a state machine that is independent of items.
 //!
 //! [`Raft`] takes the events of one member and returns [`Action`]s for its runtime, which is
-//! [`groups`](super::groups). Chapters 3 and 4 and sections 6.4 (ReadIndex), 9.6 (pre-vote) and
+//! [`groups`](crate::groups). Chapters 3 and 4 and sections 6.4 (ReadIndex), 9.6 (pre-vote) and
 //! 10.2 of Ongaro's thesis are the specification, with two differences:
 //!
 //! - **Idle groups quiesce.** When all members have all entries and no request is pending, the
@@ -54,11 +54,12 @@ use self::follower::FollowerState;
 use self::leader::LeaderState;
 use self::log::RaftLog;
 pub use self::log::entry_size_bytes as size_bytes;
-use super::entry::{Command, Entry, Index, Member, Membership, Term};
-use super::id::NodeId;
-use super::planted_bugs::{PlantedBug, is_planted};
-use super::storage::{HardState, StoredGroup};
-use super::well_formed::in_range;
+use kinfold_causality::id::NodeId;
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+
+use crate::entry::{Command, Entry, Index, Member, Membership, Term};
+use crate::storage::{HardState, StoredGroup};
+use crate::well_formed::in_range;
 
 /// The maximum number of bytes that the runtime should read for [`Action::FetchEntries`].
 pub const MAX_FETCH_BYTES: usize = 512 * 1024;

@@ -4,7 +4,7 @@ pub(crate) mod pins;
 
 use std::ops::Range;
 
-use crate::planted_bugs::{self, PlantedBug};
+use kinfold_causality::planted_bugs::{self, PlantedBug};
 
 /// Returns these seeds, unless the environment selects others. `KINFOLD_RUNS=1000` sets their number,
 /// `KINFOLD_SEED=27` selects one, and both together select that many from that seed on.

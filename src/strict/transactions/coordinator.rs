@@ -13,15 +13,16 @@ mod two_phase_commit;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::super::evaluate::DEDUP_RETENTION_US;
-use super::super::id::{ItemKey, Partition};
-use super::super::request::{
-    Condition, Rejection, Request, RequestAttempt, RequestKind, Response, StrictRequestId,
-};
+use kinfold_causality::id::{ItemKey, Partition};
+
 use super::read_only::{ReadOnlyTransaction, ReadProgress};
 use super::{
     StatusRequester, Transaction, TransactionAttempt, TransactionPart, TransactionRecord,
     TransactionStep,
+};
+use crate::evaluate::DEDUP_RETENTION_US;
+use crate::request::{
+    Condition, Rejection, Request, RequestAttempt, RequestKind, Response, StrictRequestId,
 };
 use two_phase_commit::timeout_response;
 

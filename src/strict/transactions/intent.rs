@@ -8,9 +8,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::super::entry::Change;
-use super::super::request::{Item, Version};
 use super::TransactionAttempt;
+use crate::entry::Change;
+use crate::request::{Item, Version};
 
 /// The content type that marks a write intent. Client content types contain only printable
 /// characters.

@@ -35,10 +35,10 @@ pub mod read_only;
 #[cfg(test)]
 mod tests;
 
+use kinfold_causality::id::{ItemKey, Partition, TableId};
 use serde::{Deserialize, Serialize};
 
-use super::id::{ItemKey, Partition, TableId};
-use super::request::{Request, RequestKind, Response, StrictRequestId};
+use crate::request::{Request, RequestKind, Response, StrictRequestId};
 
 /// The hidden table that holds transaction records. The ids of client tables are hashes of their
 /// names.

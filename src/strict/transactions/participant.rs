@@ -5,17 +5,17 @@
 //! transaction. The first decision in a transaction record is final.
 
 use bytes::Bytes;
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 
-use super::super::entry::{Change, DedupRecord, Write};
-use super::super::evaluate::{self, Evaluation, EvaluationContext, deduplicate};
-use super::super::planted_bugs::{PlantedBug, is_planted};
-use super::super::request::{
-    Item, Rejection, Request, RequestAttempt, RequestKind, Response, Version, WriteOutcome,
-};
 use super::intent::{IntentEffect, WriteIntent};
 use super::{
     StatusRequester, TRANSACTION_RECORD_TABLE, TransactionAttempt, TransactionRecord,
     TransactionStep,
+};
+use crate::entry::{Change, DedupRecord, Write};
+use crate::evaluate::{self, Evaluation, EvaluationContext, deduplicate};
+use crate::request::{
+    Item, Rejection, Request, RequestAttempt, RequestKind, Response, Version, WriteOutcome,
 };
 
 /// How long a transaction record without unresolved intents is retained, in microseconds. Longer

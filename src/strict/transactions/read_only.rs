@@ -4,8 +4,9 @@
 //! versions, all items had these values between the rounds. An absent item has no version, so the
 //! version of its whole group must be unchanged instead.
 
-use super::super::planted_bugs::{PlantedBug, is_planted};
-use super::super::request::{Item, Response, Version};
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+
+use crate::request::{Item, Response, Version};
 
 /// How many read rounds may find changed items before the transaction falls back to write intents.
 const MAX_FAILED_VALIDATIONS: u32 = 3;

@@ -12,18 +12,17 @@ use http_body_util::Full;
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
+use kinfold_base::clock::Stopwatch;
+use kinfold_causality::id::{ClusterId, NodeId};
+use kinfold_protocol::effect::{Address, Input};
+use kinfold_protocol::format::frame::{Decoder, FrameError};
+use kinfold_protocol::format::{self, release_name};
+use kinfold_protocol::message::{HandshakeIdentity, Message};
 use tokio::io::{AsyncReadExt, ReadHalf, WriteHalf};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::JoinError;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tracing::{debug, info, warn};
-
-use crate::clock::Stopwatch;
-use crate::format::frame::{Decoder, FrameError};
-use crate::format::{self, release_name};
-use crate::protocol::effect::{Address, Input};
-use crate::protocol::id::{ClusterId, NodeId};
-use crate::protocol::message::{HandshakeIdentity, Message};
 
 use super::frame_age::FrameAgeEstimator;
 use super::handshake::{self, HandshakeError, HandshakeRequest};

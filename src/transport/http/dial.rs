@@ -15,14 +15,13 @@ use hyper::StatusCode;
 use hyper::body::Incoming;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
+use kinfold_base::clock::Stopwatch;
+use kinfold_causality::id::{ClusterId, NodeId};
+use kinfold_protocol::effect::{Address, Input};
+use kinfold_protocol::format::frame::{self, FrameError};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tracing::{debug, info, warn};
-
-use crate::clock::Stopwatch;
-use crate::format::frame::{self, FrameError};
-use crate::protocol::effect::{Address, Input};
-use crate::protocol::id::{ClusterId, NodeId};
 
 use super::connector::connect_to_peer;
 use super::frame_age::TIMESTAMP_INTERVAL_MS;

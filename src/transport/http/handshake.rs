@@ -15,9 +15,9 @@
 //! Names and addresses are percent-encoded, because headers cannot hold UTF-8. A node that has not
 //! joined a cluster sends `none` and is accepted by any node, so that it can join. Nodes of
 //! different clusters reject each other. The wire version is the highest [format
-//! version](crate::format) that both sides support; neither offers a version older than its
+//! version](kinfold_protocol::format) that both sides support; neither offers a version older than its
 //! cluster's catalog allows. `Kinfold-Reads: stamps` advertises support for [frame
-//! timestamps](crate::format::frame), which releases before 0.3 lack.
+//! timestamps](kinfold_protocol::format::frame), which releases before 0.3 lack.
 
 use std::sync::Arc;
 
@@ -25,11 +25,10 @@ use bytes::Bytes;
 use http_body_util::Full;
 use hyper::header::{CONNECTION, CONTENT_TYPE, HOST, HeaderMap, HeaderValue, UPGRADE};
 use hyper::{Request, Response, StatusCode};
+use kinfold_causality::id::{ClusterId, NodeId};
+use kinfold_protocol::effect::Address;
+use kinfold_protocol::format::{self, release_name};
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
-
-use crate::format::{self, release_name};
-use crate::protocol::effect::Address;
-use crate::protocol::id::{ClusterId, NodeId};
 
 use super::{ConnectionAuth, TransportIdentity};
 

@@ -6,12 +6,11 @@
 use std::collections::VecDeque;
 use std::sync::Mutex;
 
+use kinfold_base::clock::Stopwatch;
+use kinfold_causality::id::NodeId;
+use kinfold_protocol::effect::Address;
+use kinfold_protocol::message::Message;
 use tokio::sync::Notify;
-
-use crate::clock::Stopwatch;
-use crate::protocol::effect::Address;
-use crate::protocol::id::NodeId;
-use crate::protocol::message::Message;
 
 use super::{MAX_QUEUED_BYTES, MAX_QUEUED_MESSAGES, lock};
 

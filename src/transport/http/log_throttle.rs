@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
-use crate::clock::Stopwatch;
+use kinfold_base::clock::Stopwatch;
 
 /// Minimum interval between identical log messages.
 const THROTTLE_INTERVAL_NS: u64 = 60_000_000_000;

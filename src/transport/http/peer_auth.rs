@@ -26,12 +26,11 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1::SendRequest;
 use hyper::header::{HeaderMap, HeaderName, HeaderValue, WWW_AUTHENTICATE};
 use hyper::{Request, Response, StatusCode};
+use kinfold_base::clock::SeededRng;
+use kinfold_base::secret::{MAX_SECRETS, Secrets, SharedSecrets};
+use kinfold_cluster::access::AuthMode;
 use kinfold_net::ChannelBinding;
 use tracing::warn;
-
-use crate::clock::SeededRng;
-use crate::protocol::access::AuthMode;
-use crate::secret::{MAX_SECRETS, Secrets, SharedSecrets};
 
 use super::handshake::{CLUSTER_HEADER, NODE_HEADER, VERSION_HEADER, problem};
 use super::log_throttle::LogThrottle;

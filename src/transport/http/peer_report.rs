@@ -13,17 +13,16 @@ use http_body_util::{BodyExt, Empty, Full, Limited};
 use hyper::header::{CONTENT_TYPE, HOST, HeaderMap, HeaderValue};
 use hyper::{Request, Response, StatusCode, Uri};
 use hyper_util::rt::TokioIo;
+use kinfold_cluster::membership::MemberStatus;
+use kinfold_cluster::membership::admission::{MemberReport, PeerReport, QueryOutcome};
+use kinfold_protocol::effect::Address;
+use kinfold_protocol::format;
 use serde_json::Value;
 use tokio::time::timeout;
 
 use super::connector::connect_to_peer;
 use super::handshake::{self, HandshakeError};
-use super::peer_auth;
-use super::{DIAL_TIMEOUT_MS, TransportIdentity};
-use crate::format;
-use crate::protocol::effect::Address;
-use crate::protocol::membership::MemberStatus;
-use crate::protocol::membership::admission::{MemberReport, PeerReport, QueryOutcome};
+use super::{DIAL_TIMEOUT_MS, TransportIdentity, peer_auth};
 
 /// Timeout for the entire query, including the connection attempt.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(DIAL_TIMEOUT_MS);

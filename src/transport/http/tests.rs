@@ -13,11 +13,11 @@ use std::time::Duration;
 use bytes::{Buf, BytesMut};
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use kinfold_protocol::format::samples::{module, probe, write};
+use kinfold_protocol::format::{FIRST_VERSION, NEWEST, frame};
 use tokio::runtime::Runtime;
 
 use super::*;
-use crate::format::samples::{module, probe, write};
-use crate::format::{FIRST_VERSION, NEWEST, frame};
 use crate::tests::suite::{TestCluster, run_on};
 
 mod reconnect;
@@ -486,8 +486,8 @@ fn messages_per_second() {
     net.start("b");
     let count = 500_000;
     let message = write(&[7; 1024]);
-    let clock = crate::clock::SystemClock::new();
-    let now = || crate::clock::Clock::now(&clock).monotonic_ms;
+    let clock = kinfold_base::clock::SystemClock::new();
+    let now = || kinfold_base::clock::Clock::now(&clock).monotonic_ms;
     let started = now();
     let address = net.address("b");
     for _ in 0..count {

@@ -1,11 +1,11 @@
 //! Conformance tests that run against every transport implementation.
 
-use crate::protocol::effect::{Address, Input};
-use crate::protocol::id::NodeId;
-use crate::protocol::message::{Message, MessageId};
+use kinfold_causality::id::NodeId;
+use kinfold_protocol::effect::{Address, Input};
+use kinfold_protocol::format::samples::{all_message_kinds, module, probe};
+use kinfold_protocol::message::{Message, MessageId};
 
 use crate::Transport;
-use crate::format::samples::{all_message_kinds, module, probe};
 
 /// A set of test nodes connected by the transport under test.
 pub trait TestCluster {
@@ -99,7 +99,7 @@ pub fn only_oversized_messages_are_undelivered(cluster: &mut dyn TestCluster) {
     cluster.start("a");
     cluster.start("b");
     let large = module(20 << 20);
-    let too_large = module(crate::format::frame::MAX_FRAME_BYTES);
+    let too_large = module(kinfold_protocol::format::frame::MAX_FRAME_BYTES);
     for message in [&probe(1), &large, &too_large, &probe(2)] {
         send(cluster, "a", "b", message.clone());
     }
@@ -117,7 +117,7 @@ pub fn only_oversized_messages_are_undelivered(cluster: &mut dyn TestCluster) {
         panic!("the message that is too large was expected back");
     };
     assert_eq!(*to, NodeId::from_name("b"));
-    assert_eq!(bytes.len(), crate::format::frame::MAX_FRAME_BYTES);
+    assert_eq!(bytes.len(), kinfold_protocol::format::frame::MAX_FRAME_BYTES);
 }
 
 pub fn messages_to_stopped_node_are_undelivered(cluster: &mut dyn TestCluster) {

@@ -1,17 +1,18 @@
 //! Converts batch requests to strict table requests.
 
-use super::super::super::problem::Problem;
-use super::super::super::strict::attempt::RetryInfo;
-use super::super::super::strict::check_quorum;
-use super::super::super::strict::condition::{Precondition, RawPreconditions};
-use super::super::super::strict::writes::{StrictWrite, WriteOptions};
-use super::super::super::{context_token, expires, idempotency};
+use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_cluster::catalog::Table;
+use kinfold_node::Node;
+use kinfold_protocol::strict_tables::StrictItemRequest;
+use kinfold_strict::request::{Condition, RequestKind};
+
 use super::{EntryFields, EntryKind, NodeRequest};
-use crate::node::Node;
-use crate::protocol::catalog::Table;
-use crate::protocol::id::{ItemKey, Partition};
-use crate::protocol::strict::request::{Condition, RequestKind};
-use crate::protocol::strict_tables::StrictItemRequest;
+use crate::problem::Problem;
+use crate::strict::attempt::RetryInfo;
+use crate::strict::check_quorum;
+use crate::strict::condition::{Precondition, RawPreconditions};
+use crate::strict::writes::{StrictWrite, WriteOptions};
+use crate::{context_token, expires, idempotency};
 
 impl EntryFields<'_> {
     /// Builds the node request for an item in a strict table.

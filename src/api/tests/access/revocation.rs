@@ -4,16 +4,16 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use hyper::Method;
+use kinfold_cluster::access::AuthMode;
+use kinfold_cluster::catalog::CatalogChange;
+use kinfold_node::Node;
 use serde_json::Value;
 
-use super::super::limits::{read_until, send_raw};
-use super::super::test_cluster::TestCluster;
-use super::super::{serve_cluster, serve_with_access_control};
 use super::{ACCESS_KEYS_PATH, guard_with_mode};
 use crate::access::AccessControl;
-use crate::node::Node;
-use crate::protocol::access::AuthMode;
-use crate::protocol::catalog::CatalogChange;
+use crate::tests::limits::{read_until, send_raw};
+use crate::tests::test_cluster::TestCluster;
+use crate::tests::{serve_cluster, serve_with_access_control};
 
 #[tokio::test]
 async fn partitioned_node_stops_accepting_access_keys() {

@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
+use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_protocol::scan::KeyRange;
+use kinfold_protocol::strict_tables::{StrictItemRequest, derivations};
+use kinfold_strict::derived::{IndexTask, hidden_table_id};
+use kinfold_strict::request::{RangeScan, RequestKind, Response as StrictResponse, ScanProjection};
+
 use super::*;
-use crate::protocol::id::{ItemKey, Partition};
-use crate::protocol::scan::KeyRange;
-use crate::protocol::strict::derived::{IndexTask, hidden_table_id};
-use crate::protocol::strict::request::{
-    RangeScan, RequestKind, Response as StrictResponse, ScanProjection,
-};
-use crate::protocol::strict_tables::{StrictItemRequest, derivations};
 
 const ORDERS_PATH: &str = "/v1/tables/orders";
 const JSON_HEADERS: [(&str, &str); 1] = [("content-type", "application/json")];

@@ -5,13 +5,12 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 
 use bytes::Bytes;
-
-use crate::node::{ModuleError, ModuleRegistry, ModuleStats};
-use crate::protocol::catalog::{Digest, LawCheckResult, ModuleInfo, ModuleKind};
-use crate::protocol::effect::{ModuleRequest, ModuleResponse};
-use crate::reconcile::dry_run::DryRunSandbox;
-use crate::reconcile::native::{COUNTER_DIGEST, NativeModuleRunner};
-use crate::reconcile::{ModuleCallback, ModuleRunner};
+use kinfold_cluster::catalog::{Digest, LawCheckResult, ModuleInfo, ModuleKind};
+use kinfold_node::{ModuleError, ModuleRegistry, ModuleStats};
+use kinfold_protocol::effect::{ModuleRequest, ModuleResponse};
+use kinfold_reconcile::dry_run::DryRunSandbox;
+use kinfold_reconcile::native::{COUNTER_DIGEST, NativeModuleRunner};
+use kinfold_reconcile::{ModuleCallback, ModuleRunner};
 
 /// The fake WASM bytes of the `lines` reconciler, which every node has.
 const LINES_MODULE_BYTES: &[u8] = b"\0asm lines";

@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use crate::idempotency::*;
 use crate::id::TableId;
+use crate::idempotency::*;
 use crate::replica::{
     ClientWrite, MintParams, Row, mint_operation_dot, plan_deduplicated_operation, plan_write,
 };

@@ -6,8 +6,9 @@ mod events;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
-use super::super::*;
-use crate::time::Now;
+use kinfold_causality::time::Now;
+
+use crate::membership::*;
 
 /// Tick interval of a simulated node, the same as in the server.
 const TICK_MS: u64 = 10;

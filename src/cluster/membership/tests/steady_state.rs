@@ -1,8 +1,9 @@
 //! Tests a running cluster: failure detection, process pauses, clock skew and idle gossip traffic.
 
+use kinfold_causality::expiry::ClusterClock;
+
 use super::network::{NetworkFaults, TestCluster};
 use super::*;
-use crate::expiry::ClusterClock;
 
 #[test]
 fn node_failure_and_recovery_are_detected() {

@@ -1,8 +1,9 @@
 //! Tests that messages round-trip through frames and that invalid frames are rejected.
 
-use super::super::{FIRST_VERSION, NEWEST, samples};
-use super::*;
 use proptest::prelude::*;
+
+use super::*;
+use crate::format::{FIRST_VERSION, NEWEST, samples};
 
 fn encode_frames(messages: &[Message]) -> BytesMut {
     let mut buffer = BytesMut::new();

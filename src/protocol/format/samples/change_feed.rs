@@ -1,11 +1,12 @@
 //! Sample change feed messages for tests.
 
+use kinfold_causality::id::Partition;
+
 use super::{key, sibling_set};
 use crate::anti_entropy::{self, PartitionLogPositions, RootComparison};
 use crate::changes::{
     self, ChangeBatch, ChangeLogPosition, ChangeLogRead, ChangeLogStart, ChangedRow,
 };
-use crate::id::Partition;
 use crate::message::{Message, MessageId, Rejection};
 use crate::rpc::{PeerRequest, PeerResponse};
 

@@ -1,14 +1,14 @@
 //! Sample messages for item expiry and restores.
 
 use bytes::Bytes;
+use kinfold_causality::expiry::Expiry;
+use kinfold_causality::id::Partition;
+use kinfold_causality::siblings::{SiblingSet, Version};
 
 use super::{context, dot, key};
 use crate::anti_entropy::AntiEntropyRequest;
-use crate::expiry::Expiry;
-use crate::id::Partition;
 use crate::message::{Message, MessageId};
 use crate::rpc::PeerRequest;
-use crate::siblings::{SiblingSet, Version};
 
 /// Returns a sibling set whose value has an expiry time.
 pub fn expiring_set() -> SiblingSet {

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-
-use super::{context, forward, forward_response, key, module_info};
-use crate::catalog::{
+use kinfold_cluster::catalog::{
     Catalog, CatalogChange, ChangeOrigin, Consistency, IndexDefinition, Indexes, LawCheckResult,
     ModuleKind, TableDefinition,
 };
+
+use super::{context, forward, forward_response, key, module_info};
 use crate::changes;
 use crate::editing::DocumentEdit;
 use crate::message::{ItemOperation, Message, MessageId, Rejection, Response};

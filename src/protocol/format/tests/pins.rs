@@ -9,14 +9,13 @@ use std::fmt::Write as _;
 use std::path::Path;
 
 use bytes::{Bytes, BytesMut};
+use kinfold_causality::context::Context;
+use kinfold_causality::dot::Epoch;
+use kinfold_causality::id::{ItemKey, NodeId, RingPosition, TableId};
+use kinfold_cluster::catalog::{Catalog, Digest, TableDefinition};
 
 use crate::format::frame::{self, FrameError};
-use crate::format::token;
-use crate::format::{FIRST_VERSION, NEWEST, record, row, samples};
-use crate::catalog::{Catalog, Digest, TableDefinition};
-use crate::context::Context;
-use crate::dot::Epoch;
-use crate::id::{ItemKey, NodeId, RingPosition, TableId};
+use crate::format::{FIRST_VERSION, NEWEST, record, row, samples, token};
 use crate::replica::{ClientWrite, MintParams, Row, plan_merge, plan_write};
 
 /// Environment variable that regenerates the newest golden file. Use it only for an unreleased
@@ -111,7 +110,8 @@ fn encode_samples(version: u32) -> Vec<(String, String)> {
     let persisted = samples::persisted_membership();
     let mut record = vec![u8::try_from(version).expect("the version fits in a byte")];
     record.extend(
-        crate::format::encode(&persisted, version).expect("the sample is representable in this version"),
+        crate::format::encode(&persisted, version)
+            .expect("the sample is representable in this version"),
     );
     lines.push(("record".into(), hex(&record)));
     if version > FIRST_VERSION {
@@ -239,8 +239,8 @@ fn golden_files_of_all_versions_decode() {
                     );
                 }
                 "keys" => {
-                    let decoded: Catalog =
-                        crate::format::decode(&from_hex(&encoded), version).expect("the sample decodes");
+                    let decoded: Catalog = crate::format::decode(&from_hex(&encoded), version)
+                        .expect("the sample decodes");
                     assert_eq!(decoded, samples::access_keys());
                 }
                 "row" => {

@@ -1,13 +1,13 @@
 //! A fixture for testing one component of the node in isolation.
 
-use crate::io::{InternalEvent, Io, NodeState};
-use crate::catalog::TableDefinition;
+use kinfold_causality::id::NodeId;
+use kinfold_causality::time::Now;
+use kinfold_cluster::catalog::TableDefinition;
+use kinfold_cluster::membership::{GossipTiming, Membership, NodeIdentity};
+
 use crate::cluster::ClusterView;
 use crate::effect::{Effect, StoreRequest};
-use crate::id::NodeId;
-use crate::io::Job;
-use crate::membership::{GossipTiming, Membership, NodeIdentity};
-use crate::time::Now;
+use crate::io::{InternalEvent, Io, Job, NodeState};
 
 /// The state and cluster view of a node whose cluster is not bootstrapped yet.
 pub(crate) struct TestNode {
@@ -36,7 +36,7 @@ impl TestNode {
         });
         let membership = Membership::new(identity, GossipTiming::new(100), None, 1);
         let mut cluster = ClusterView::new(membership);
-        let add_table = |catalog: &mut crate::catalog::Catalog| {
+        let add_table = |catalog: &mut kinfold_cluster::catalog::Catalog| {
             catalog.set_table("t", TableDefinition::default());
         };
         let _ = cluster.membership.change_catalog(add_table);

@@ -11,10 +11,11 @@ use std::collections::hash_map::DefaultHasher;
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{Hash, Hasher};
 
-use super::super::super::changes::{self, ChangeLogCaller, ChangeLogRead};
-use super::super::super::id::NodeId;
-use super::super::super::io::{InternalEvent, Io};
-use super::super::super::message::MessageId;
+use kinfold_causality::id::NodeId;
+
+use crate::changes::{self, ChangeLogCaller, ChangeLogRead};
+use crate::io::{InternalEvent, Io};
+use crate::message::MessageId;
 
 /// Soft limit on the expected size of in-flight responses, which use memory on both nodes. One
 /// fetch is always allowed.
@@ -149,9 +150,10 @@ impl ChangeFetcher {
 
 #[cfg(test)]
 mod tests {
+    use kinfold_causality::id::{Partition, TableId};
+
     use super::*;
     use crate::changes::{ChangeLogPosition, ChangeLogStart, PartitionSet};
-    use crate::id::{Partition, TableId};
     use crate::io::PendingRpc;
     use crate::io::tests::test_node::TestNode;
     use crate::message::Message;

@@ -1,8 +1,9 @@
 //! Tests quorum scans of one partition with scripted replica responses: merging, truncation,
 //! failures and invalid responses.
 
-use super::super::super::id::TableId;
-use super::super::super::samples;
+use kinfold_causality::id::TableId;
+use kinfold_causality::samples;
+
 use super::*;
 
 const LOCAL_NODE: NodeId = NodeId(1);

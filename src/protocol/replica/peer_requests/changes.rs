@@ -4,15 +4,15 @@
 //! Guarantees: changes come from one consistent snapshot of the local store. A node that is
 //! rebuilding, or does not log the table's changes yet, rejects the request.
 
-use super::super::super::anti_entropy::{
+use super::{PeerRequestHandler, PendingOperation, RequestSender, rejection_for};
+use crate::anti_entropy::{
     AntiEntropyResponse, MerkleRoot, PartitionLogPositions, RootComparison, sync_points,
 };
-use super::super::super::changes::{self, ChangeBatch};
-use super::super::super::effect::{StoreReply, StoreRequest, StoreResult};
-use super::super::super::io::{InternalEvent, Io};
-use super::super::super::message::Rejection;
-use super::super::super::trees::MerkleTrees;
-use super::{PeerRequestHandler, PendingOperation, RequestSender, rejection_for};
+use crate::changes::{self, ChangeBatch};
+use crate::effect::{StoreReply, StoreRequest, StoreResult};
+use crate::io::{InternalEvent, Io};
+use crate::message::Rejection;
+use crate::trees::MerkleTrees;
 
 /// Maximum number of pending change feed reads and scans combined.
 const MAX_PENDING_SCANS: usize = 512;

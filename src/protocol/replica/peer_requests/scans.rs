@@ -3,13 +3,14 @@
 //! Guarantees: the number of pending scans and the rows read by each are bounded. Background scans
 //! are charged to the background budget.
 
-use super::super::super::effect::{StoreError, StoreReply, StoreRequest, StoreResult};
-use super::super::super::id::Partition;
-use super::super::super::io::{InternalEvent, Io};
-use super::super::super::message::Rejection;
-use super::super::super::repair::budget::BackgroundTask;
-use super::super::super::scan::{self, StoreScan};
+use kinfold_causality::id::Partition;
+
 use super::{PeerRequestHandler, PendingOperation, RequestSender, rejection_for};
+use crate::effect::{StoreError, StoreReply, StoreRequest, StoreResult};
+use crate::io::{InternalEvent, Io};
+use crate::message::Rejection;
+use crate::repair::budget::BackgroundTask;
+use crate::scan::{self, StoreScan};
 
 /// Maximum number of pending scans for other nodes. Each holds at most `MAX_SCAN_BYTES` plus one
 /// row.

@@ -2,8 +2,8 @@
 
 use std::thread;
 
-use super::super::scheduler::MAX_SLOW_CALLS;
 use super::*;
+use crate::wasm::scheduler::MAX_SLOW_CALLS;
 
 /// Starts one worker with effectively unlimited fuel and time, so that an infinite loop runs until
 /// shutdown.

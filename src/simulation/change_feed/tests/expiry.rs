@@ -5,16 +5,16 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use kinfold_causality::context::Context;
+use kinfold_cluster::catalog::{Catalog, Digest, ModuleKind, TableDefinition};
+use kinfold_protocol::machine::RepairSettings;
+use kinfold_protocol::message::{ItemOperation, ItemRequest};
 
+use crate::change_feed::*;
 use crate::expiry::to_expiry_us;
 use crate::module_runner::Scenario;
 use crate::settings::SimSettings;
 use crate::tables::module_info;
-use crate::change_feed::*;
-use crate::protocol::catalog::{Catalog, Digest, ModuleKind, TableDefinition};
-use crate::protocol::context::Context;
-use crate::protocol::machine::RepairSettings;
-use crate::protocol::message::{ItemOperation, ItemRequest};
 
 /// Name and reconciler of each test table.
 const TABLE_RECONCILERS: [(&str, Option<&str>); 3] =

@@ -20,6 +20,13 @@
 mod node;
 
 use bytes::Bytes;
+use kinfold_causality::context::Context;
+use kinfold_causality::dot::{Actor, Dot, Epoch};
+use kinfold_causality::id::NodeId;
+use kinfold_causality::siblings::{SiblingSet, StateHash, Version};
+use kinfold_protocol::changes::{
+    CatchUpPoint, ChangeLogPosition, ChangeLogRead, ChangeLogStart, TOMBSTONE_EXTRA_RETENTION_MS,
+};
 use stateright::{Checker, HasDiscoveries, Model as _, Property};
 
 use self::node::{
@@ -27,13 +34,6 @@ use self::node::{
     read_changes, record_sync_point,
 };
 use crate::tests::model::depth_covering;
-use crate::protocol::changes::{
-    CatchUpPoint, ChangeLogPosition, ChangeLogRead, ChangeLogStart, TOMBSTONE_EXTRA_RETENTION_MS,
-};
-use crate::protocol::context::Context;
-use crate::protocol::dot::{Actor, Dot, Epoch};
-use crate::protocol::id::NodeId;
-use crate::protocol::siblings::{SiblingSet, StateHash, Version};
 
 const NODES: usize = 3;
 /// Length of one time step in microseconds. Two steps exceed the change retention period.

@@ -1,7 +1,8 @@
 //! Tests creating, updating and revoking access keys under crashes and network partitions.
 
+use kinfold_cluster::access::{AccessKey, KeyCreator, KeyId, Secret};
+
 use super::*;
-use crate::protocol::access::{AccessKey, KeyCreator, KeyId, Secret};
 
 /// Builds the given revision of the test access key with this number.
 fn access_key(number: u8, revision: u64) -> Box<AccessKey> {

@@ -6,14 +6,15 @@
 
 use std::sync::OnceLock;
 
+use kinfold_causality::siblings::{SiblingSet, StateHash};
+use kinfold_protocol::effect::{HintId, StoreRequest};
+use kinfold_protocol::put::QuorumWrite;
+use kinfold_protocol::replica::Mutation;
+
 use super::node::{FALLBACK, NODES, PARTITION, PRIMARIES, id, key};
 use super::state::{ModelAction, ModelMessage, ModelState, SendReason};
 use super::tombstone_gc::GcProposal;
 use super::{CrashKind, ModelBug, ReplicationModel};
-use crate::protocol::effect::{HintId, StoreRequest};
-use crate::protocol::put::QuorumWrite;
-use crate::protocol::replica::Mutation;
-use crate::protocol::siblings::{SiblingSet, StateHash};
 
 impl ReplicationModel {
     /// Appends all actions that are enabled in `state`.

@@ -4,7 +4,7 @@
 //! [`GhostHistory::is_preserved`] is transitive: a write counts as safely superseded only if its
 //! successor is itself preserved.
 
-use crate::protocol::dot::Dot;
+use kinfold_causality::dot::Dot;
 
 /// A bit set of indices into [`GhostHistory::writes`].
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, PartialOrd, Ord)]

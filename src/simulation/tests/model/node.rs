@@ -7,13 +7,14 @@ use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
-use crate::disk::execute_sync;
+use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
+use kinfold_causality::siblings::{SiblingSet, StateHash};
+use kinfold_protocol::effect::{Hint, StoreReply, StoreRequest};
+use kinfold_protocol::replica::{MintParams, Mutation, MutationOutcome, Row, SiblingLimits};
+use kinfold_store::memory::{MemoryStore, StoreSnapshot};
+
 use super::ghost::WriteMask;
-use crate::protocol::effect::{Hint, StoreReply, StoreRequest};
-use crate::protocol::id::{ItemKey, NodeId, Partition, TableId};
-use crate::protocol::replica::{MintParams, Mutation, MutationOutcome, Row, SiblingLimits};
-use crate::protocol::siblings::{SiblingSet, StateHash};
-use crate::store::memory::{MemoryStore, StoreSnapshot};
+use crate::disk::execute_sync;
 
 /// Partition of the model's only item.
 pub const PARTITION: Partition = Partition(0);
@@ -210,7 +211,7 @@ impl ModelNode {
             incarnation: self.incarnation,
             // Use a constant time, because correctness must not depend on the clock.
             now_us: 1_000,
-            fresh_epoch: crate::protocol::dot::Epoch(fresh_epoch),
+            fresh_epoch: kinfold_causality::dot::Epoch(fresh_epoch),
         }
     }
 }

@@ -3,17 +3,18 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Arc, OnceLock};
 
+use kinfold_causality::context::Context;
+use kinfold_causality::dot::Dot;
+use kinfold_causality::id::NodeId;
+use kinfold_causality::siblings::StateHash;
+use kinfold_protocol::effect::HintId;
+use kinfold_protocol::put::QuorumWrite;
+use kinfold_protocol::replica::{AppliedWrite, ClientWrite, Row};
+
 use super::ghost::{GhostHistory, WriteMask};
 use super::node::{HashedSiblingSet, ModelNode, NODES};
 use super::tombstone_gc::GcProposal;
 use super::{CrashKind, InvariantResults, ModelBounds};
-use crate::protocol::context::Context;
-use crate::protocol::dot::Dot;
-use crate::protocol::effect::HintId;
-use crate::protocol::id::NodeId;
-use crate::protocol::put::QuorumWrite;
-use crate::protocol::replica::{AppliedWrite, ClientWrite, Row};
-use crate::protocol::siblings::StateHash;
 
 /// A client's causal context and the writes that it has actually observed.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]

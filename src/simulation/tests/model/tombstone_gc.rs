@@ -16,11 +16,12 @@
 //! that has already reported having no hints. Step 4 waits because a primary that has purged the
 //! tombstone would accept an older message as a new write.
 
+use kinfold_causality::siblings::StateHash;
+
 use super::ghost::WriteMask;
 use super::node::{FALLBACK, NODES, PRIMARIES};
 use super::state::{ModelMessage, ModelState};
 use super::{ModelBug, ReplicationModel};
-use crate::protocol::siblings::StateHash;
 
 /// A tombstone GC proposal that is being voted on.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]

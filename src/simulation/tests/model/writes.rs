@@ -2,20 +2,20 @@
 //! stores the result. The real [`QuorumWrite`] state machine then replicates it.
 
 use bytes::Bytes;
+use kinfold_causality::context::Context;
+use kinfold_causality::dot::{Actor, Dot};
+use kinfold_causality::id::NodeId;
+use kinfold_causality::siblings::SiblingSet;
+use kinfold_protocol::effect::StoreRequest;
+use kinfold_protocol::put::{PutAction, QuorumWrite};
+use kinfold_protocol::replica::{
+    AppliedWrite, ClientWrite, Mutation, MutationOutcome, plan_merge, plan_write,
+};
 
 use super::ghost::WriteMask;
 use super::node::{HashedSiblingSet, NODES, PARTITION, PRIMARIES, id, index, key, limits};
 use super::state::{ModelMessage, ModelState, PendingMerge, PendingPut, SendReason};
 use super::{ModelBug, ReplicationModel};
-use crate::protocol::context::Context;
-use crate::protocol::dot::{Actor, Dot};
-use crate::protocol::effect::StoreRequest;
-use crate::protocol::id::NodeId;
-use crate::protocol::put::{PutAction, QuorumWrite};
-use crate::protocol::replica::{
-    AppliedWrite, ClientWrite, Mutation, MutationOutcome, plan_merge, plan_write,
-};
-use crate::protocol::siblings::SiblingSet;
 
 const WRITE_QUORUM: usize = 2;
 

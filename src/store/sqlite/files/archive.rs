@@ -5,15 +5,14 @@
 //! a crash halfway, file 0, which identifies the node, is still in place, and marker files show
 //! that the missing files were moved deliberately.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use kinfold_base::shared_file::sync_dir;
 
 use super::{file, repair};
-use crate::shared_file::sync_dir;
-use crate::sqlite::OpenError;
 use crate::sqlite::files::open::lock_data_dir;
-use crate::sqlite::strict;
+use crate::sqlite::{OpenError, strict};
 
 /// Moves the store's files from `dir` into a new subdirectory named after `name`, and returns its
 /// path.

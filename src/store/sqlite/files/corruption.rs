@@ -12,11 +12,11 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
+use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_protocol::effect::StoreError;
 use rusqlite::ErrorCode;
 
 use super::{file, repair};
-use crate::protocol::effect::StoreError;
-use crate::protocol::id::{ItemKey, Partition};
 use crate::row::RowDecodeError;
 use crate::sqlite::SharedState;
 

@@ -8,9 +8,10 @@
 use std::fs;
 use std::path::Path;
 
+use kinfold_cluster::membership::lease::LEASE_RECORD;
+use kinfold_protocol::effect::{StoreError, StoreResult};
+
 use crate::ReplyCallback;
-use crate::protocol::effect::{StoreError, StoreResult};
-use crate::protocol::membership::lease::LEASE_RECORD;
 
 const MARKER_FILE_NAME: &str = "was-full";
 
@@ -39,8 +40,9 @@ pub fn track_disk_full(dir: &Path, name: &str, done: ReplyCallback) -> ReplyCall
 
 #[cfg(test)]
 mod tests {
+    use kinfold_protocol::effect::StoreReply;
+
     use super::*;
-    use crate::protocol::effect::StoreReply;
 
     #[test]
     fn disk_full_marker_persists_until_lease_is_stored() {

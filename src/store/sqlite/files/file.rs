@@ -22,12 +22,12 @@ use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use kinfold_base::shared_file::SharedFile;
+use kinfold_protocol::effect::StoreError;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension, ffi};
 
 use super::vfs::{checkpoint_pacing, wal_buffer};
-use crate::protocol::effect::StoreError;
-use crate::shared_file::SharedFile;
 use crate::sqlite::{Durability, OpenError};
 
 /// Schema version of newly created files. Older files are migrated when opened.

@@ -10,17 +10,16 @@
 //! - The clean-shutdown flag is durably cleared before the first write and set after the last.
 
 use std::fs::{File, TryLockError};
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::thread;
+use std::{io, thread};
 
+use kinfold_base::shared_file::sync_dir;
+use kinfold_protocol::effect::StoreError;
 use rusqlite::{Connection, ErrorCode};
 
 use super::file::{self, Database, SchemaStatus};
 use super::repair::{self, FileStatus};
-use crate::protocol::effect::StoreError;
-use crate::shared_file::sync_dir;
 use crate::sqlite::unindexed::{self, RecoveredIndexState, UnindexedLimits};
 
 /// Maximum number of database files. Each costs a writer thread and one page cache per reader.

@@ -15,7 +15,7 @@
 use std::io;
 use std::path::Path;
 
-use crate::shared_file::SharedFile;
+use kinfold_base::shared_file::SharedFile;
 
 /// Flushes a file's dirty pages and evicts all of its pages from the OS page cache. Does nothing if
 /// the file does not exist.

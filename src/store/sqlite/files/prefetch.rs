@@ -13,8 +13,9 @@ use std::sync::Weak;
 use std::thread;
 use std::time::Duration;
 
+use kinfold_base::shared_file::SharedFile;
+
 use super::file;
-use crate::shared_file::SharedFile;
 use crate::sqlite::SharedState;
 
 /// Total prefetch limit: about half a million 900-byte rows, which fits in the memory of any

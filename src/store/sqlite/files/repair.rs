@@ -20,13 +20,12 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use kinfold_base::shared_file::sync_dir;
 use rusqlite::Connection;
 
 use super::corruption::is_corruption;
 use super::file::{self, Database, SchemaStatus};
-use super::page_cache;
-use super::wal;
-use crate::shared_file::sync_dir;
+use super::{page_cache, wal};
 use crate::sqlite::unindexed::{
     self, INDEXED_BELOW_PROPERTY, RecoveredIndexState, UnindexedLimits,
 };

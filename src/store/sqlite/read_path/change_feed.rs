@@ -3,20 +3,21 @@
 //! Guarantees: every returned item is a committed state. An item that changed several times is
 //! returned only at its latest change. The returned cursor never skips an unread change.
 
-use rusqlite::{Connection, OptionalExtension};
+use std::sync::atomic::Ordering;
 
-use crate::protocol::changes::{
+use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_causality::siblings::{SiblingSet, StateHash};
+use kinfold_protocol::changes::{
     ChangeBatch, ChangeLogPosition, ChangeLogRead, ChangeLogStart, ChangedRow,
 };
-use crate::protocol::effect::StoreError;
-use crate::protocol::id::{ItemKey, Partition};
-use crate::protocol::siblings::{SiblingSet, StateHash};
-use crate::protocol::trees::ReplicationFactor;
+use kinfold_protocol::effect::StoreError;
+use kinfold_protocol::trees::ReplicationFactor;
+use rusqlite::{Connection, OptionalExtension};
+
 use crate::row;
 use crate::sqlite::files::file::Database;
 use crate::sqlite::write_path::change_log::{hash_prefix, retention_start};
 use crate::sqlite::{SharedState, file_for_partition};
-use std::sync::atomic::Ordering;
 
 /// Maximum number of change records scanned per response, including superseded ones. Takes a reader
 /// thread tens of milliseconds.

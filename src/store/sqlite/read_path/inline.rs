@@ -11,12 +11,13 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, TryLockError};
 
+use kinfold_base::clock::Stopwatch;
+use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_protocol::effect::{StoreError, StoreReply, StoreResult};
+use kinfold_strict::request::StrictRequestId;
+use kinfold_strict::storage::StrictStoreReply;
+
 use super::reader::RowProjection;
-use crate::clock::Stopwatch;
-use crate::protocol::effect::{StoreError, StoreReply, StoreResult};
-use crate::protocol::id::{ItemKey, Partition};
-use crate::protocol::strict::request::StrictRequestId;
-use crate::protocol::strict::storage::StrictStoreReply;
 use crate::sqlite::files::file::{self, Database};
 use crate::sqlite::{OpenError, SharedState, file_for_partition};
 

@@ -9,26 +9,25 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::SyncSender;
 
+use kinfold_causality::evicted_keys;
+use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
+use kinfold_causality::idempotency::IdempotencyRecord;
+use kinfold_causality::siblings::StateHash;
+use kinfold_protocol::changes;
+use kinfold_protocol::effect::{Hint, HintId, StoreError, StoreReply, StoreResult};
+use kinfold_protocol::replica::Row;
+use kinfold_protocol::scan::StoreScan;
+use kinfold_protocol::trees::ReplicationFactor;
+use kinfold_strict::request::{RangeScan, StrictRequestId, Version};
+use kinfold_strict::storage::SnapshotCursor;
 use rusqlite::{CachedStatement, Connection, OptionalExtension};
 
 use super::change_feed::ChangeFeedReader;
 use super::scanner::PartitionScanner;
-use crate::protocol::changes;
-use crate::protocol::effect::{Hint, HintId, StoreError, StoreReply, StoreResult};
-use crate::protocol::evicted_keys;
-use crate::protocol::id::{ItemKey, NodeId, Partition, TableId};
-use crate::protocol::idempotency::IdempotencyRecord;
-use crate::protocol::replica::Row;
-use crate::protocol::scan::StoreScan;
-use crate::protocol::siblings::StateHash;
-use crate::protocol::strict::request::{RangeScan, StrictRequestId, Version};
-use crate::protocol::strict::storage::SnapshotCursor;
-use crate::protocol::trees::ReplicationFactor;
 use crate::row;
-use crate::sqlite::evicted_keys as keys;
 use crate::sqlite::files::file::{Database, to_store_error};
 use crate::sqlite::queue::Queue;
-use crate::sqlite::{Responder, SharedState, file_for_partition};
+use crate::sqlite::{Responder, SharedState, evicted_keys as keys, file_for_partition};
 
 /// Maximum number of point reads that share a snapshot, so that it does not delay WAL checkpoints
 /// for long.

@@ -11,14 +11,14 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
+use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_causality::merkle;
+use kinfold_causality::siblings::SiblingSet;
+use kinfold_protocol::effect::{MerkleLeaf, StoreError, StoreReply, StoreResult};
+use kinfold_protocol::replica::Row;
+use kinfold_protocol::scan::{self, KeyRange, StoreScan};
 use rusqlite::{CachedStatement, Connection, ErrorCode, OptionalExtension};
 
-use crate::protocol::effect::{MerkleLeaf, StoreError, StoreReply, StoreResult};
-use crate::protocol::id::{ItemKey, Partition};
-use crate::protocol::merkle;
-use crate::protocol::replica::Row;
-use crate::protocol::scan::{self, KeyRange, StoreScan};
-use crate::protocol::siblings::SiblingSet;
 use crate::row::{self, RowDecodeError};
 use crate::sqlite::unindexed::UnindexedRows;
 use crate::sqlite::write_path::write_op::sibling_value_bytes;

@@ -5,14 +5,13 @@
 
 use std::ops::ControlFlow;
 
+use kinfold_causality::id::ItemKey;
+use kinfold_protocol::effect::{StoreError, StoreReply, StoreResult};
+use kinfold_protocol::scan::KeyRange;
+use kinfold_strict::request::{RangeScan, RangeScanPage, ScanProjection};
+use kinfold_strict::storage::{GroupState, SnapshotCursor, SnapshotPage, StrictStoreReply};
+
 use super::scanner::{PartitionScanner, RowLookup};
-use crate::protocol::effect::{StoreError, StoreReply, StoreResult};
-use crate::protocol::id::ItemKey;
-use crate::protocol::scan::KeyRange;
-use crate::protocol::strict::request::{RangeScan, RangeScanPage, ScanProjection};
-use crate::protocol::strict::storage::{
-    GroupState, SnapshotCursor, SnapshotPage, StrictStoreReply,
-};
 use crate::sqlite::strict::{change_records, encoding, raft_log};
 use crate::strict::unknown_group_error;
 

@@ -17,9 +17,8 @@ use std::hash::BuildHasher;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use foldhash::quality::RandomState;
-
-use crate::protocol::id::{ItemKey, Partition};
-use crate::protocol::siblings::StateHash;
+use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_causality::siblings::StateHash;
 
 /// Memory budget of the cache: enough for 1.5 million state hashes.
 pub const CACHE_BYTES: usize = 32 << 20;
@@ -168,8 +167,9 @@ impl StateHashCache {
 
 #[cfg(test)]
 mod tests {
+    use kinfold_causality::id::TableId;
+
     use super::*;
-    use crate::protocol::id::TableId;
 
     fn key(number: u64) -> ItemKey {
         ItemKey::new(TableId(1), &number.to_be_bytes(), None)

@@ -7,13 +7,14 @@
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-use super::scanner::{PartitionScanner, RowLookup};
-use crate::protocol::effect::{StoreError, StoreReply, StoreResult};
-use crate::protocol::id::{ItemKey, TableId};
-use crate::protocol::strict::request::{
+use kinfold_causality::id::{ItemKey, TableId};
+use kinfold_protocol::effect::{StoreError, StoreReply, StoreResult};
+use kinfold_strict::request::{
     ChangeBatch, ChangedItem, ItemAfterChange, RangeScan, RangeScanPage, Version, size_bytes,
 };
-use crate::protocol::strict::storage::{ChangeKind, ChangeRecord, StrictStoreReply};
+use kinfold_strict::storage::{ChangeKind, ChangeRecord, StrictStoreReply};
+
+use super::scanner::{PartitionScanner, RowLookup};
 use crate::sqlite::strict::{change_records, encoding, raft_log};
 use crate::strict::unknown_group_error;
 

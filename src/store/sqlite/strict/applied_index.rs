@@ -10,12 +10,12 @@
 
 use std::collections::BTreeMap;
 
+use kinfold_causality::id::Partition;
+use kinfold_strict::entry::{Index, Term};
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
 use super::encoding::{decode, encode};
-use crate::protocol::id::Partition;
-use crate::protocol::strict::entry::{Index, Term};
 use crate::row::RowDecodeError;
 use crate::strict::GroupRecord;
 

@@ -10,13 +10,13 @@
 //! Guarantees: a record is written in the commit that applies its log entry. A superseded record is
 //! kept until its retention period ends.
 
+use kinfold_causality::id::{ItemKey, Partition, TableId};
+use kinfold_protocol::changes::ChangeRetention;
+use kinfold_strict::request::Version;
+use kinfold_strict::storage::{ChangeKind, ChangeRecord, TrackedTables};
 use rusqlite::{Connection, Row};
 
 use super::raft_log::RaftLogStore;
-use crate::protocol::changes::ChangeRetention;
-use crate::protocol::id::{ItemKey, Partition, TableId};
-use crate::protocol::strict::request::Version;
-use crate::protocol::strict::storage::{ChangeKind, ChangeRecord, TrackedTables};
 
 pub const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS notes(

@@ -18,13 +18,13 @@ use std::ops::Bound;
 use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use foldhash::quality::RandomState;
+use kinfold_causality::id::Partition;
+use kinfold_protocol::effect::StoreError;
+use kinfold_strict::entry::DedupRecord;
+use kinfold_strict::request::StrictRequestId;
 use rusqlite::{Connection, OptionalExtension};
 
 use super::encoding::{decode, encode};
-use crate::protocol::effect::StoreError;
-use crate::protocol::id::Partition;
-use crate::protocol::strict::entry::DedupRecord;
-use crate::protocol::strict::request::StrictRequestId;
 use crate::row::RowDecodeError;
 use crate::sqlite::write_path::statements::PreparedStatements;
 

@@ -10,12 +10,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kinfold_causality::id::ItemKey;
+use kinfold_protocol::format;
+use kinfold_strict::request::{Item, Version};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::format;
-use crate::protocol::id::ItemKey;
-use crate::protocol::strict::request::{Item, Version};
 use crate::row::RowDecodeError;
 
 /// The format version that introduced strict tables.

@@ -3,9 +3,8 @@
 //! Invariant: the SQL table `ends` has exactly one entry, keyed by row id, for each item with an
 //! expiry time.
 
+use kinfold_causality::id::{ItemKey, Partition};
 use rusqlite::Connection;
-
-use crate::protocol::id::{ItemKey, Partition};
 
 pub const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS ends(id INTEGER PRIMARY KEY, ends_us INTEGER NOT NULL);

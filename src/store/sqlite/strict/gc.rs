@@ -4,12 +4,12 @@
 //! Guarantees: each step takes the writer a millisecond or two. A pass covers all data, and writes
 //! nothing if there is no garbage.
 
+use kinfold_causality::id::{Partition, TableId};
 use rusqlite::{Connection, OptionalExtension};
 
 use super::dedup::{DedupGcPass, DedupTable};
 use super::raft_log::RaftLogStore;
 use super::writes::StrictWriterState;
-use crate::protocol::id::{Partition, TableId};
 use crate::sqlite::write_path::statements::PreparedStatements;
 
 /// Number of deduplication table rows examined per garbage collection step.

@@ -8,7 +8,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::clock::Stopwatch;
+use kinfold_base::clock::Stopwatch;
+
 use crate::sqlite::queue::Queue;
 use crate::sqlite::write_path::batch::MAX_BATCH_BYTES;
 use crate::sqlite::write_path::writer::{MAX_WRITE_BATCH_SIZE, WriterJob};

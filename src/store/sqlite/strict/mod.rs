@@ -24,6 +24,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, mpsc};
 use std::thread::{self, JoinHandle};
 
+use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_protocol::effect::{StoreError, StoreReply, StoreResult};
+use kinfold_strict::request::StrictRequestId;
+use kinfold_strict::storage::{Commit, StoredNode, StrictStoreReply, StrictStoreRequest};
 use rusqlite::Connection;
 
 use self::dedup::DedupTable;
@@ -38,10 +42,6 @@ use super::{
     Durability, OpenError, Responder, SharedState, SqliteStore, StoreOptions, closed_error,
 };
 use crate::ReplyCallback;
-use crate::protocol::effect::{StoreError, StoreReply, StoreResult};
-use crate::protocol::id::{ItemKey, Partition};
-use crate::protocol::strict::request::StrictRequestId;
-use crate::protocol::strict::storage::{Commit, StoredNode, StrictStoreReply, StrictStoreRequest};
 use crate::strict::unknown_group_error;
 
 /// Maximum number of requests queued while the strict store is being created. Few are expected,

@@ -1,11 +1,12 @@
 //! Reads that run on the strict store's writer thread, which owns the in-memory index of the Raft
 //! logs.
 
+use kinfold_causality::id::Partition;
+use kinfold_protocol::effect::{StoreReply, StoreResult};
+use kinfold_strict::entry::Index;
+use kinfold_strict::storage::StrictStoreReply;
+
 use super::expiry;
-use crate::protocol::effect::{StoreReply, StoreResult};
-use crate::protocol::id::Partition;
-use crate::protocol::strict::entry::Index;
-use crate::protocol::strict::storage::StrictStoreReply;
 use crate::sqlite::SharedState;
 use crate::sqlite::write_path::statements::WriterState;
 

@@ -16,18 +16,18 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kinfold_causality::id::Partition;
+use kinfold_protocol::effect::StoreError;
+use kinfold_strict::derived::ActiveDerivations;
+use kinfold_strict::entry::{Entry, Index, Membership, Term};
+use kinfold_strict::storage::{
+    DroppedTables, GroupState, HardState, MissingState, StoredNode, TrackedTables,
+};
 use rusqlite::{Connection, OptionalExtension};
 use serde::{Deserialize, Serialize};
 
 use super::applied_index::{self, AppliedIndexTable, AppliedPosition};
 use super::encoding::{decode, encode};
-use crate::protocol::effect::StoreError;
-use crate::protocol::id::Partition;
-use crate::protocol::strict::derived::ActiveDerivations;
-use crate::protocol::strict::entry::{Entry, Index, Membership, Term};
-use crate::protocol::strict::storage::{
-    DroppedTables, GroupState, HardState, MissingState, StoredNode, TrackedTables,
-};
 use crate::row::RowDecodeError;
 use crate::sqlite::write_path::statements::PreparedStatements;
 use crate::strict::GroupRecord;

@@ -7,6 +7,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_protocol::changes::ChangeRetention;
+use kinfold_protocol::effect::{StoreError, StoreReply, StoreResult};
+use kinfold_strict::apply;
+use kinfold_strict::entry::{Change, DedupRecord, Entry, Membership, Write};
+use kinfold_strict::request::{Item, Version};
+use kinfold_strict::storage::{ChangeRecord, Commit, SnapshotUpdate, StoredNode, StrictStoreReply};
 use rusqlite::Connection;
 
 use super::applied_index::AppliedPosition;
@@ -16,15 +23,6 @@ use super::encoding::encode_item;
 use super::expiry::ExpiryIndex;
 use super::gc::GcProgress;
 use super::raft_log::{self, RaftLogStore};
-use crate::protocol::changes::ChangeRetention;
-use crate::protocol::effect::{StoreError, StoreReply, StoreResult};
-use crate::protocol::id::{ItemKey, Partition};
-use crate::protocol::strict::apply;
-use crate::protocol::strict::entry::{Change, DedupRecord, Entry, Membership, Write};
-use crate::protocol::strict::request::{Item, Version};
-use crate::protocol::strict::storage::{
-    ChangeRecord, Commit, SnapshotUpdate, StoredNode, StrictStoreReply,
-};
 use crate::sqlite::SharedState;
 use crate::sqlite::unindexed::{UnindexedRow as UnindexedEntry, UnindexedRows};
 use crate::sqlite::write_path::statements::WriterState;

@@ -5,10 +5,10 @@ use std::fs;
 use std::path::PathBuf;
 
 use bytes::Bytes;
+use kinfold_protocol::effect::MerkleLeaf;
+use kinfold_protocol::scan::StoreScan;
 
 use super::*;
-use crate::protocol::effect::MerkleLeaf;
-use crate::protocol::scan::StoreScan;
 
 /// Number of items per partition. Partition 0 is in file 0, and partition 1 in file 1.
 const ITEMS_PER_PARTITION: u32 = 200;

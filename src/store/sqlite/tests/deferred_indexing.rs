@@ -2,15 +2,15 @@
 //! identically under random transactions, corruption and reopening.
 
 use bytes::Bytes;
+use kinfold_causality::context::Context;
+use kinfold_causality::dot::Epoch;
+use kinfold_causality::samples::row_from_writes;
+use kinfold_causality::siblings::StateHash;
+use kinfold_protocol::replica::{ClientWrite, MintParams, Mutation, SiblingLimits};
+use kinfold_protocol::scan::KeyRange;
 use proptest::prelude::*;
 
 use super::*;
-use crate::protocol::context::Context;
-use crate::protocol::dot::Epoch;
-use crate::protocol::replica::{ClientWrite, MintParams, Mutation, SiblingLimits};
-use crate::protocol::samples::row_from_writes;
-use crate::protocol::scan::KeyRange;
-use crate::protocol::siblings::StateHash;
 use crate::row;
 use crate::sqlite::read_path::scanner::PartitionScanner;
 use crate::sqlite::unindexed::{self, UnindexedLimits};
@@ -32,7 +32,7 @@ enum TestOperation {
 }
 
 /// Generates rows with up to five writes.
-fn rows() -> impl Strategy<Value = crate::protocol::replica::Row> {
+fn rows() -> impl Strategy<Value = kinfold_protocol::replica::Row> {
     let write = (any::<bool>(), any::<bool>(), 1u64..4, "[a-z]{0,40}");
     prop::collection::vec(write, 0..6).prop_map(row_from_writes)
 }
@@ -209,7 +209,7 @@ impl TestDatabase {
                 hints: hash_matches,
             },
             TestOperation::DropHint(k, sequence, hash_matches) => {
-                let id = crate::protocol::effect::HintId { file: 0, sequence };
+                let id = kinfold_protocol::effect::HintId { file: 0, sequence };
                 let delivered_hash = Some(expected_hash(&item(k), hash_matches));
                 WriteOp::DropHints(vec![(id, partition, item(k), delivered_hash)])
             }

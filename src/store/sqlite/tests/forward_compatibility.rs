@@ -1,7 +1,8 @@
 //! Tests of rows written by a newer release, which are intact but cannot be decoded.
 
+use kinfold_protocol::replica::Mutation;
+
 use super::*;
-use crate::protocol::replica::Mutation;
 use crate::tests::suite::peer_delta;
 
 /// Rewrites a row with a future format version and a valid checksum.
@@ -70,7 +71,7 @@ fn schema_version_rises_with_rows_that_0_1_cannot_read() {
     };
     assert_eq!(schema(), 2);
     let expiring_write =
-        Mutation::Sync { set: crate::protocol::format::samples::expiring_set(), max_actors: 20 };
+        Mutation::Sync { set: kinfold_protocol::format::samples::expiring_set(), max_actors: 20 };
     execute(&*store, update(0, "b", expiring_write, vec![])).expect("it is stored");
     assert_eq!(schema(), 3);
     store.close();

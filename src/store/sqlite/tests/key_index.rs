@@ -248,7 +248,7 @@ fn dangling_index_entry_is_reported_as_corrupt_and_repaired() {
     let rejected = execute(&*store, update(0, &lost, blind_write("y", 1), vec![]));
     assert!(matches!(rejected, Err(StoreError::Corrupt(_))), "{rejected:?}");
     assert!(is_marked_suspect(&dir));
-    let repair = crate::protocol::replica::Mutation::Repair {
+    let repair = kinfold_protocol::replica::Mutation::Repair {
         set: crate::tests::suite::peer_delta(9, "x"),
         max_actors: 20,
     };

@@ -1,11 +1,12 @@
 //! Tests of the SQLite store for strict tables: lazy creation, durability, log compaction and
 //! corruption.
 
-use super::*;
-use crate::protocol::strict::entry::{Change, Command, Entry};
-use crate::protocol::strict::storage::{
+use kinfold_strict::entry::{Change, Command, Entry};
+use kinfold_strict::storage::{
     MissingState, SnapshotCursor, SnapshotUpdate, StrictStoreReply, StrictStoreRequest,
 };
+
+use super::*;
 use crate::sqlite::files::open::OpenError;
 use crate::sqlite::strict::store_dir;
 use crate::tests::suite::strict::{

@@ -10,24 +10,22 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
+use kinfold_causality::evicted_keys;
+use kinfold_causality::id::{ItemKey, NodeId, Partition};
+use kinfold_causality::siblings::StateHash;
+use kinfold_protocol::changes::ChangeLogEntry;
+use kinfold_protocol::effect::{LeafChange, StoreError, StoreReply};
+use kinfold_protocol::replica::{Mutation, MutationOutcome, Row, apply};
 use rusqlite::Connection;
 
-use super::change_log;
-use super::indexing;
 use super::statements::{PreparedStatements, WriterState};
 use super::write_op::{CommitEffects, WriteOp, is_accepted, malformed_set_error};
-use crate::protocol::changes::ChangeLogEntry;
-use crate::protocol::effect::{LeafChange, StoreError, StoreReply};
-use crate::protocol::evicted_keys;
-use crate::protocol::id::{ItemKey, NodeId, Partition};
-use crate::protocol::replica::{Mutation, MutationOutcome, Row, apply};
-use crate::protocol::siblings::StateHash;
+use super::{change_log, indexing};
 use crate::row::{self, RowDecodeError};
-use crate::sqlite::SharedState;
-use crate::sqlite::evicted_keys as evicted_key_table;
 use crate::sqlite::files::file::{self, PAGE_BYTES};
 use crate::sqlite::strict::writes::StrictBatch;
 use crate::sqlite::unindexed::{UnindexedRow as UnindexedEntry, UnindexedRows};
+use crate::sqlite::{SharedState, evicted_keys as evicted_key_table};
 
 /// Approximate limit on the row bytes read and written per transaction, whose dirty pages stay in
 /// memory until the commit.

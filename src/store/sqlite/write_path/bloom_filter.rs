@@ -20,9 +20,8 @@
 use std::hash::BuildHasher;
 
 use foldhash::quality::RandomState;
+use kinfold_causality::id::Partition;
 use rusqlite::{Connection, ffi};
-
-use crate::protocol::id::Partition;
 
 /// Size of one Bloom filter: ten bits per key for three million keys.
 pub const FILTER_BYTES: usize = 4 << 20;

@@ -16,12 +16,12 @@
 //! Guarantees: a record is written in the same commit as its change. Sequence numbers are never
 //! reused within a store incarnation. Tables without a change feed have no overhead.
 
+use kinfold_causality::id::{ItemKey, Partition, TableId};
+use kinfold_causality::siblings::StateHash;
+use kinfold_protocol::changes::{ChangeRetention, LogSyncPoint};
 use rusqlite::{Connection, OptionalExtension};
 
 use super::statements::{PreparedStatements, WriterState};
-use crate::protocol::changes::{ChangeRetention, LogSyncPoint};
-use crate::protocol::id::{ItemKey, Partition, TableId};
-use crate::protocol::siblings::StateHash;
 use crate::sqlite::files::file;
 use crate::{RETENTION_PERIODS, SYNC_POINTS_PER_PERIOD};
 

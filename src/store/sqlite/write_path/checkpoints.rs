@@ -13,7 +13,8 @@ use std::path::Path;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
-use crate::shared_file::SharedFile;
+use kinfold_base::shared_file::SharedFile;
+
 use crate::sqlite::OpenError;
 use crate::sqlite::files::file::{self, Database};
 use crate::sqlite::files::vfs::checkpoint_pacing;

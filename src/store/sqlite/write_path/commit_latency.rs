@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::super::super::{COMMIT_LATENCY_BUCKETS_MS, StoreStats};
+use crate::{COMMIT_LATENCY_BUCKETS_MS, StoreStats};
 
 /// Histogram of commit latencies.
 #[derive(Default)]

@@ -11,8 +11,9 @@
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use kinfold_protocol::replica::Mutation;
+
 use super::write_op::WriteOp;
-use crate::protocol::replica::Mutation;
 
 /// The reserve for deletions is 1/16 of the disk size, up to `MAX_RESERVE_BYTES`.
 const RESERVE_DIVISOR: u64 = 16;
@@ -86,7 +87,7 @@ fn write_budget(free: u64, size: u64, wal_bytes: u64, free_page_bytes: u64) -> W
 /// Returns whether a write adds values and so needs disk budget. Other writes free space or are
 /// rare.
 pub fn adds_values(change: &WriteOp) -> bool {
-    let has_values = |set: &crate::protocol::siblings::SiblingSet| {
+    let has_values = |set: &kinfold_causality::siblings::SiblingSet| {
         set.siblings().any(|(_, version)| version.value.is_some())
     };
     let mutation = match change {

@@ -4,12 +4,12 @@
 //! The watermark below which all rows are indexed is persisted periodically, which keeps startup
 //! recovery short.
 
-use crate::protocol::id::{ItemKey, Partition};
+use kinfold_causality::id::{ItemKey, Partition};
+
+use super::statements::{INDEX_ROWS_PER_STATEMENT, WriterState};
 use crate::sqlite::files::file;
 use crate::sqlite::unindexed::{INDEXED_BELOW_PROPERTY, UnindexedRow, UnindexedRows};
 use crate::sqlite::{SharedState, file_for_partition};
-
-use super::statements::{INDEX_ROWS_PER_STATEMENT, WriterState};
 
 /// Indexes a batch of rows if too many are unindexed, and returns them. `deleted` lists the rows
 /// that this transaction has deleted.

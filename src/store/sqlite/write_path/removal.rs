@@ -1,9 +1,10 @@
 //! Deletion of rows and hints within a write transaction.
 
+use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_causality::siblings::StateHash;
+use kinfold_protocol::effect::{HintId, LeafChange};
+
 use super::batch::{UnreadableRow, WriteBatch};
-use crate::protocol::effect::{HintId, LeafChange};
-use crate::protocol::id::{ItemKey, Partition};
-use crate::protocol::siblings::StateHash;
 use crate::sqlite::SharedState;
 
 impl WriteBatch<'_, '_> {

@@ -6,11 +6,11 @@
 
 use std::collections::BTreeSet;
 
+use kinfold_causality::id::TableId;
+use kinfold_protocol::effect::StoreError;
 use rusqlite::{Connection, Statement};
 
 use super::batch::MAX_BATCH_BYTES;
-use crate::protocol::effect::StoreError;
-use crate::protocol::id::TableId;
 use crate::sqlite::evicted_keys::{self, EvictedKeysState};
 use crate::sqlite::strict::raft_log;
 use crate::sqlite::strict::writes::StrictWriterState;

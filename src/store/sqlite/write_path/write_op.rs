@@ -2,12 +2,12 @@
 //! readers.
 
 use bytes::Bytes;
+use kinfold_causality::id::{ItemKey, NodeId, Partition};
+use kinfold_causality::siblings::{SiblingSet, StateHash};
+use kinfold_protocol::changes::{ChangeRetention, LogSyncPoint};
+use kinfold_protocol::effect::{HintId, StoreError};
+use kinfold_protocol::replica::{Mutation, MutationOutcome};
 
-use crate::protocol::changes::{ChangeRetention, LogSyncPoint};
-use crate::protocol::effect::{HintId, StoreError};
-use crate::protocol::id::{ItemKey, NodeId, Partition};
-use crate::protocol::replica::{Mutation, MutationOutcome};
-use crate::protocol::siblings::{SiblingSet, StateHash};
 use crate::sqlite::strict::writes::StrictWrite;
 use crate::sqlite::unindexed::{UnindexedRow as UnindexedEntry, UnindexedRows};
 

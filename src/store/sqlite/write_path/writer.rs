@@ -18,6 +18,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use kinfold_base::clock::Stopwatch;
+use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_protocol::effect::{StoreError, StoreReply};
 use rusqlite::Connection;
 
 use super::batch::{MAX_BATCH_BYTES, WriteBatch};
@@ -25,9 +28,6 @@ use super::checkpoints::{CheckpointError, CheckpointHandle, CheckpointProgress};
 use super::disk_reserve::{WriteBudget, adds_values};
 use super::statements::WriterState;
 use super::write_op::{CommitEffects, REQUEST_OVERHEAD_BYTES, WriteOp};
-use crate::clock::Stopwatch;
-use crate::protocol::effect::{StoreError, StoreReply};
-use crate::protocol::id::{ItemKey, Partition};
 use crate::sqlite::files::file;
 use crate::sqlite::queue::Queue;
 use crate::sqlite::read_path::inline::InlineReaders;

@@ -1,9 +1,10 @@
 //! Tests of the store's change feed: returned items, retention and cursor expiry.
 
-use super::*;
-use crate::protocol::changes::{
+use kinfold_protocol::changes::{
     ChangeBatch, ChangeLogPosition, ChangeLogRead, ChangeLogStart, ChangeRetention, LogSyncPoint,
 };
+
+use super::*;
 
 const DAY_US: u64 = 86_400_000_000;
 

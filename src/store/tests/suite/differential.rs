@@ -2,6 +2,14 @@
 //! random requests.
 
 use bytes::Bytes;
+use kinfold_causality::context::Context;
+use kinfold_causality::id::{NodeId, Partition};
+use kinfold_causality::idempotency::{IdempotencyRecord, MAX_IDEMPOTENCY_KEYS};
+use kinfold_causality::siblings::{SiblingSet, StateHash};
+use kinfold_protocol::changes::{ChangeBatch, ChangeLogStart};
+use kinfold_protocol::effect::{HintId, StoreError, StoreReply, StoreRequest};
+use kinfold_protocol::replica::{Mutation, Row};
+use kinfold_protocol::scan::{BucketFilter, KeyRange, StoreScan};
 use proptest::prelude::*;
 
 use super::change_feed::{read_feed, set_retention};
@@ -9,16 +17,7 @@ use super::{
     TestStore, execute, key, memory_store, peer_delta, sqlite_store, update, write_with_context,
 };
 use crate::Store;
-use crate::memory::MemoryStore;
-use crate::memory::file_of;
-use crate::protocol::changes::{ChangeBatch, ChangeLogStart};
-use crate::protocol::context::Context;
-use crate::protocol::effect::{HintId, StoreError, StoreReply, StoreRequest};
-use crate::protocol::id::{NodeId, Partition};
-use crate::protocol::idempotency::{IdempotencyRecord, MAX_IDEMPOTENCY_KEYS};
-use crate::protocol::replica::{Mutation, Row};
-use crate::protocol::scan::{BucketFilter, KeyRange, StoreScan};
-use crate::protocol::siblings::{SiblingSet, StateHash};
+use crate::memory::{MemoryStore, file_of};
 
 /// One randomly generated test operation. The key space is small, so that operations hit the same
 /// items.

@@ -1,10 +1,11 @@
 //! Tests that the store still deduplicates idempotency keys that were evicted from an item's causal
 //! context.
 
+use kinfold_causality::evicted_keys::RETENTION_PERIODS;
+use kinfold_causality::idempotency::{IdempotencyRecord, IdempotencyStatus, MAX_IDEMPOTENCY_KEYS};
+use kinfold_protocol::replica::{AppliedWrite, mint_operation_dot, plan_operation};
+
 use super::*;
-use crate::protocol::evicted_keys::RETENTION_PERIODS;
-use crate::protocol::idempotency::{IdempotencyRecord, IdempotencyStatus, MAX_IDEMPOTENCY_KEYS};
-use crate::protocol::replica::{AppliedWrite, mint_operation_dot, plan_operation};
 
 /// Returns the idempotency record of the test item's write with this number.
 pub fn idempotency_record(number: usize) -> IdempotencyRecord {

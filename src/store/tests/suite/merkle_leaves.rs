@@ -1,8 +1,9 @@
 //! Tests of the Merkle leaves that the store reports, and of multi-row reads.
 
+use kinfold_causality::merkle;
+use kinfold_protocol::scan::StoreScan;
+
 use super::*;
-use crate::protocol::merkle;
-use crate::protocol::scan::StoreScan;
 
 fn leaf_change_of(reply: Result<StoreReply, StoreError>) -> Option<LeafChange> {
     match reply {
@@ -197,7 +198,7 @@ pub fn merkle_leaves_are_scanned_in_batches(store: &impl TestStore) {
                 key: key(&name),
                 hash: row.map(|row| row.set.hash()),
                 deleted_at_us: newest_us.filter(|_| number == 1),
-                expiry: crate::protocol::expiry::ItemExpiry::default(),
+                expiry: kinfold_causality::expiry::ItemExpiry::default(),
             }
         })
         .collect();

@@ -4,8 +4,9 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
+use kinfold_causality::merkle::MerkleTree;
+
 use super::*;
-use crate::protocol::merkle::MerkleTree;
 
 const TREE_WIDTH: u32 = 16;
 const PARTITIONS: u32 = 3;

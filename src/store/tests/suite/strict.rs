@@ -2,14 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use super::*;
-use crate::protocol::strict::entry::{
+use kinfold_strict::entry::{
     Change, Command, DedupRecord, Entry, Index, Member, Membership, Write,
 };
-use crate::protocol::strict::request::{Item, StrictRequestId, Version, WriteOutcome};
-use crate::protocol::strict::storage::{
+use kinfold_strict::request::{Item, StrictRequestId, Version, WriteOutcome};
+use kinfold_strict::storage::{
     Commit, HardState, SnapshotCursor, StoredGroup, StrictStoreReply, StrictStoreRequest,
 };
+
+use super::*;
 
 /// Difference between item versions and Raft log indexes in these tests.
 pub const VERSION_OFFSET: u64 = 1_000;

@@ -1,12 +1,13 @@
 //! Differential test: both stores handle random Raft commits identically, even when the SQLite
 //! store is reopened at arbitrary points.
 
-use super::strict::*;
-use super::*;
-use crate::protocol::strict::entry::{Change, Command, Entry, Index};
-use crate::protocol::strict::storage::{
+use kinfold_strict::entry::{Change, Command, Entry, Index};
+use kinfold_strict::storage::{
     Commit, HardState, StoredNode, StrictStoreReply, StrictStoreRequest,
 };
+
+use super::strict::*;
+use super::*;
 
 const GROUP_COUNT: u32 = 3;
 const ITEM_COUNT: u64 = 4;

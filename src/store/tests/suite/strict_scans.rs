@@ -1,14 +1,15 @@
 //! Tests of range scans, change feeds and table drops in strict-table storage.
 
+use kinfold_protocol::scan::KeyRange;
+use kinfold_strict::entry::{Change, Command, Entry, Membership, TableDrop};
+use kinfold_strict::request::{
+    ChangeBatch, ChangedItem, ItemAfterChange, RangeScan, RangeScanPage, ScanProjection, Version,
+};
+use kinfold_strict::storage::{StrictStoreReply, StrictStoreRequest};
+
 use super::strict::*;
 use super::strict_snapshots::transfer_snapshot;
 use super::*;
-use crate::protocol::scan::KeyRange;
-use crate::protocol::strict::entry::{Change, Command, Entry, Membership, TableDrop};
-use crate::protocol::strict::request::{
-    ChangeBatch, ChangedItem, ItemAfterChange, RangeScan, RangeScanPage, ScanProjection, Version,
-};
-use crate::protocol::strict::storage::{StrictStoreReply, StrictStoreRequest};
 
 pub fn strict_scan_returns_items_in_key_order(store: &impl TestStore) {
     bootstrap_groups(store, 0..2);

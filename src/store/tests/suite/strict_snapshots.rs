@@ -1,12 +1,13 @@
 //! Tests of paged snapshot transfer between Raft groups.
 
-use super::strict::*;
-use super::*;
-use crate::protocol::strict::entry::Membership;
-use crate::protocol::strict::storage::{
+use kinfold_strict::entry::Membership;
+use kinfold_strict::storage::{
     Commit, GroupState, HardState, MissingState, SnapshotCursor, SnapshotUpdate, StrictStoreReply,
     StrictStoreRequest,
 };
+
+use super::strict::*;
+use super::*;
 
 /// Transfers a snapshot of group `from` to group `to` page by page, and returns the number of
 /// pages.

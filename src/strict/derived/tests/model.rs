@@ -7,11 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use kinfold_causality::id::{ItemKey, Partition, TableId};
+use kinfold_causality::planted_bugs::{self, PlantedBug};
 use stateright::{Checker, Model, Property};
 
-use super::super::outbox::{DeliveryPass, OutboxRecord, unapplied_records};
-use crate::id::{ItemKey, Partition, TableId};
-use crate::planted_bugs::{self, PlantedBug};
+use crate::derived::outbox::{DeliveryPass, OutboxRecord, unapplied_records};
 use crate::request::Version;
 
 /// The model's bounds on writes and on faults (leader changes and timeouts).

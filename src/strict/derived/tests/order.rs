@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use kinfold_causality::id::{ItemKey, TableId};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
-use super::super::field::{FieldError, IndexedValue, MAX_FIELD_BYTES};
-use super::super::index::{IndexLookup, SecondaryIndex, entry_partition};
-use super::super::{Derivation, KeyPrefix, hidden_table_id};
-use crate::id::{ItemKey, TableId};
+use crate::derived::field::{FieldError, IndexedValue, MAX_FIELD_BYTES};
+use crate::derived::index::{IndexLookup, SecondaryIndex, entry_partition};
+use crate::derived::{Derivation, KeyPrefix, hidden_table_id};
 use crate::in_memory::scan_items;
 use crate::request::{Item, RangeScan, ScanProjection, Version};
 

@@ -1,8 +1,9 @@
 //! Tests that the audit reports replicas that differ without being corrupt. The other simulations
 //! check that it reports no false positives.
 
-use super::super::super::id::Partition;
-use super::super::super::planted_bugs::PlantedBug;
+use kinfold_causality::id::Partition;
+use kinfold_causality::planted_bugs::PlantedBug;
+
 use super::assert_detected;
 use super::clients::key;
 use super::outages::{call_node, is_success, put, three_node_cluster};

@@ -4,16 +4,16 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use kinfold_causality::id::{NodeId, Partition};
+use kinfold_causality::planted_bugs::PlantedBug;
 
-use super::super::super::entry::Member;
-use super::super::super::id::{NodeId, Partition};
-use super::super::super::planted_bugs::PlantedBug;
-use super::super::bootstrap::{
-    Bootstrap, BootstrapDecision, BootstrapEnv, BootstrapMessage, OutgoingMessages, TargetLayout,
-};
-use super::super::status::ReplicaReport;
 use super::rng::Rng;
 use super::test_cluster::id;
+use crate::entry::Member;
+use crate::groups::bootstrap::{
+    Bootstrap, BootstrapDecision, BootstrapEnv, BootstrapMessage, OutgoingMessages, TargetLayout,
+};
+use crate::groups::status::ReplicaReport;
 use crate::tests::assert_bug_detected;
 
 /// A node's bootstrap state machine and its durable record.

@@ -5,16 +5,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kinfold_causality::id::{ItemKey, Partition, TableId};
 
-use super::super::super::id::{ItemKey, Partition, TableId};
-use super::super::super::linearizability::{Operation, RegisterRequest, RegisterResponse};
-use super::super::super::request::{
-    Condition, ExpiryPolicy, Rejection, Request, RequestAttempt, RequestKind, Response,
-    StrictRequestId,
-};
-use super::super::super::request::{Version, WriteOutcome};
-use super::super::Event;
 use super::test_cluster::{START_TIME_US, SimulationConfig, TestCluster};
+use crate::groups::Event;
+use crate::linearizability::{Operation, RegisterRequest, RegisterResponse};
+use crate::request::{
+    Condition, ExpiryPolicy, Rejection, Request, RequestAttempt, RequestKind, Response,
+    StrictRequestId, Version, WriteOutcome,
+};
 
 /// How long a client waits for a node, in milliseconds.
 const CLIENT_TIMEOUT_MS: u64 = 2_000;

@@ -3,15 +3,15 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_causality::planted_bugs::PlantedBug;
+use kinfold_causality::range::KeyRange;
 
-use super::super::super::id::{ItemKey, Partition};
-use super::super::super::planted_bugs::PlantedBug;
-use super::super::super::range::KeyRange;
-use super::super::super::request::{RangeScan, Rejection, RequestKind, Response, ScanProjection};
 use super::clients::key;
 use super::outages::{call_node, is_leader, is_success, put, three_node_cluster, value};
 use super::test_cluster::{SimulationConfig, TestCluster};
 use super::{assert_detected, run_simulation};
+use crate::request::{RangeScan, Rejection, RequestKind, Response, ScanProjection};
 use crate::tests::seeded_tests;
 
 impl TestCluster {

@@ -1,8 +1,8 @@
 //! Tests of the size limit and expiry of the deduplication tables.
 
-use super::super::super::request::{Rejection, RequestKind, Response, StrictRequestId};
 use super::outages::{call_node, call_with_id, is_success, put, three_node_cluster};
 use super::test_cluster::TestCluster;
+use crate::request::{Rejection, RequestKind, Response, StrictRequestId};
 
 #[test]
 fn oldest_dedup_records_expire_when_node_exceeds_limit() {

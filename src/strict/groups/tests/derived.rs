@@ -5,22 +5,22 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kinfold_causality::id::{ItemKey, Partition, TableId};
+use kinfold_causality::planted_bugs::PlantedBug;
+use kinfold_causality::range::KeyRange;
 
-use super::super::super::derived::history::{HistoryDefinition, HistoryRecord};
-use super::super::super::derived::index::{IndexEntry, SecondaryIndex, entry_partition};
-use super::super::super::derived::outbox::OutboxRecord;
-use super::super::super::derived::{Derivation, KeyPrefix};
-use super::super::super::id::{ItemKey, Partition, TableId};
-use super::super::super::planted_bugs::PlantedBug;
-use super::super::super::range::KeyRange;
-use super::super::super::request::{
+use super::test_cluster::{SimulationConfig, TestCluster};
+use crate::derived::history::{HistoryDefinition, HistoryRecord};
+use crate::derived::index::{IndexEntry, SecondaryIndex, entry_partition};
+use crate::derived::outbox::OutboxRecord;
+use crate::derived::{Derivation, KeyPrefix};
+use crate::groups::Event;
+use crate::request::{
     ChangeQuery, ChangeQueryStart, Condition, ExpiryPolicy, Item, ItemAfterChange, RangeScan,
     Request, RequestAttempt, RequestKind, Response, ScanProjection as Projection, StrictRequestId,
 };
-use super::super::super::transactions::{Transaction, TransactionPart};
-use super::super::Event;
-use super::test_cluster::{SimulationConfig, TestCluster};
 use crate::tests::{assert_bug_detected, seeded_tests};
+use crate::transactions::{Transaction, TransactionPart};
 
 const TABLE: TableId = TableId(44);
 const ITEM_COUNT: u64 = 6;

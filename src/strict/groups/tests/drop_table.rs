@@ -1,13 +1,14 @@
 //! Tests of dropping tables and purging their data.
 
-use super::super::super::id::{ItemKey, TableId};
-use super::super::super::range::KeyRange;
-use super::super::super::request::{
+use kinfold_causality::id::{ItemKey, TableId};
+use kinfold_causality::range::KeyRange;
+
+use super::outages::{call_with_key, is_success, put, three_node_cluster, value};
+use super::test_cluster::TestCluster;
+use crate::request::{
     ChangeQuery, ChangeQueryStart, RangeScan, RangeScanPage, Rejection, RequestKind, Response,
     ScanProjection, StrictRequestId,
 };
-use super::outages::{call_with_key, is_success, put, three_node_cluster, value};
-use super::test_cluster::TestCluster;
 
 /// More items than one purge batch deletes.
 const ITEM_COUNT: u32 = 1_200;
@@ -79,7 +80,7 @@ fn dropped_table_rejects_requests_and_is_purged() {
             &put("late"),
             &RequestKind::Get,
             &scan_request,
-            &RequestKind::Delete { condition: super::super::super::request::Condition::None },
+            &RequestKind::Delete { condition: crate::request::Condition::None },
         ] {
             assert_table_dropped(kind(&mut cluster, node, (1, 7), request));
         }

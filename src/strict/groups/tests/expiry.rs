@@ -1,9 +1,10 @@
 //! Tests that TTL expiry is linearizable, happens without client requests, and is never early.
 
-use super::super::super::planted_bugs::{self, PlantedBug};
-use super::super::super::request::{ExpiryPolicy, RequestKind};
+use kinfold_causality::planted_bugs::{self, PlantedBug};
+
 use super::outages::{call_node, is_leader, is_success, put, three_node_cluster, value};
 use super::test_cluster::{START_TIME_US, TestCluster};
+use crate::request::{ExpiryPolicy, RequestKind};
 
 const HOUR_MS: u64 = 3_600_000;
 

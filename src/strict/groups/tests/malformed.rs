@@ -8,6 +8,8 @@ use bytes::Bytes;
 use kinfold_attributes::item_write::{ItemWrite, ReturnValues, WriteAction};
 use kinfold_attributes::schema::{ItemSchema, KeyAttribute, KeySchema};
 use kinfold_attributes::{Attributes, Value};
+use kinfold_causality::id::{ItemKey, Partition, TableId};
+use kinfold_causality::range::KeyRange;
 use serde::de::DeserializeOwned;
 
 use super::clients::key;
@@ -18,9 +20,7 @@ use super::test_cluster::{SimulationConfig, TestCluster, id};
 use crate::derived::{Derivation, IndexTask, KeyPrefix};
 use crate::entry::{Command, Entry};
 use crate::groups::{Effect, Event, MemberReply, Message};
-use crate::id::{ItemKey, Partition, TableId};
 use crate::raft;
-use crate::range::KeyRange;
 use crate::request::{
     ChangeQuery, ChangeQueryStart, Condition, ExpiryPolicy, Item, RangeScan, RangeScanPage,
     Rejection, Request, RequestAttempt, RequestKind, Response, ScanProjection as Projection,

@@ -2,10 +2,9 @@
 
 use std::ops::Range;
 
-use super::super::super::entry::{Member, Membership};
-use super::super::super::id::Partition;
-use super::super::super::planted_bugs::PlantedBug;
-use super::super::RaftGroups;
+use kinfold_causality::id::Partition;
+use kinfold_causality::planted_bugs::PlantedBug;
+
 use super::clients::ScenarioEvent;
 use super::outages::is_leader;
 use super::status::check_id;
@@ -13,6 +12,8 @@ use super::store::SimulatedStore;
 use super::test_cluster::{SimulationConfig, TestCluster, id};
 use super::witness::{await_writes, start_writes, write_all};
 use super::{assert_detected, run_simulation};
+use crate::entry::{Member, Membership};
+use crate::groups::RaftGroups;
 use crate::tests::seeded_tests;
 
 impl TestCluster {

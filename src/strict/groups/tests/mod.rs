@@ -27,8 +27,9 @@ mod test_cluster;
 mod transactions;
 mod witness;
 
-use super::super::linearizability;
-use super::super::planted_bugs::PlantedBug;
+use kinfold_causality::planted_bugs::PlantedBug;
+
+use crate::linearizability;
 use crate::tests::{assert_bug_detected, seeded_tests};
 use clients::key;
 use test_cluster::{SimulationConfig, TestCluster};

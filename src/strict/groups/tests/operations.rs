@@ -1,22 +1,21 @@
 //! Tests that data type operations are applied exactly once and to the latest state, across leader
 //! changes.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use std::collections::BTreeSet;
-
 use bytes::Bytes;
+use kinfold_causality::id::Partition;
+use kinfold_causality::planted_bugs::PlantedBug;
 
-use super::super::super::id::Partition;
-use super::super::super::planted_bugs::PlantedBug;
-use super::super::super::request::{
-    Condition, ExpiryPolicy, Request, RequestAttempt, RequestKind, Response, StrictRequestId,
-    WriteOutcome,
-};
-use super::super::Event;
 use super::clients::key;
 use super::outages::{call_node, call_with_id, is_success, put, three_node_cluster, value};
 use super::test_cluster::{SimulationConfig, TestCluster};
+use crate::groups::Event;
+use crate::request::{
+    Condition, ExpiryPolicy, Request, RequestAttempt, RequestKind, Response, StrictRequestId,
+    WriteOutcome,
+};
 use crate::tests::assert_bug_detected;
 
 fn add(number: i64) -> RequestKind {

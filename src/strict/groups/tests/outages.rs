@@ -5,17 +5,16 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_causality::planted_bugs::{self, PlantedBug};
 
-use super::super::super::id::{ItemKey, Partition};
-use super::super::super::planted_bugs::{self, PlantedBug};
-use super::super::super::request::{
-    Condition, ExpiryPolicy, Rejection, Request, RequestAttempt, RequestKind, Response,
-    StrictRequestId,
-};
-use super::super::super::request::{Item, WriteOutcome};
-use super::super::{Event, RaftGroups};
 use super::clients::key;
 use super::test_cluster::{NodeEvent, SimulationConfig, TestCluster};
+use crate::groups::{Event, RaftGroups};
+use crate::request::{
+    Condition, ExpiryPolicy, Item, Rejection, Request, RequestAttempt, RequestKind, Response,
+    StrictRequestId, WriteOutcome,
+};
 use crate::tests::seeded_tests;
 
 /// Returns a three-node cluster with one group, led by node 0.

@@ -3,9 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::super::super::derived::history::HistoryRecord;
-use super::super::super::id::ItemKey;
-use super::super::super::request::Item;
+use kinfold_causality::id::ItemKey;
+
+use crate::derived::history::HistoryRecord;
+use crate::request::Item;
 
 /// Returns the items as of `at_us`. `records` are timestamped, and ordered per item.
 ///

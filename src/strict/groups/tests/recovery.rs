@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use bytes::Bytes;
+use kinfold_causality::id::{ItemKey, Partition};
+use kinfold_causality::planted_bugs::PlantedBug;
 
-use super::super::super::id::{ItemKey, Partition};
-use super::super::super::linearizability::RegisterResponse;
-use super::super::super::planted_bugs::PlantedBug;
-use super::super::super::request::{RequestKind, Response, Version, WriteOutcome};
-use super::super::Event;
 use super::outages::{call_node, is_success, put, three_node_cluster, value};
 use super::test_cluster::{START_TIME_US, SimulationConfig, TestCluster, id};
 use super::witness::write_all;
+use crate::groups::Event;
+use crate::linearizability::RegisterResponse;
+use crate::request::{RequestKind, Response, Version, WriteOutcome};
 use crate::tests::{assert_bug_detected, seeded_tests};
 
 /// Runs a forced reconfiguration from `node`. Returns the reset partitions, or `None` if it does

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use kinfold_causality::id::{NodeId, Partition};
+
 use crate::groups::bootstrap::{self, Ballot, BootstrapDecision, BootstrapRecord};
 use crate::groups::messages::{
     ControlMessage, ForwardedRequest, MemberReply, Message, SnapshotMessage,
@@ -10,7 +12,6 @@ use crate::groups::read_index::ReadIndexHeader;
 use crate::groups::recovery::GroupReset;
 use crate::groups::row_repair::FetchedRow;
 use crate::groups::status::ReplicaReport;
-use crate::id::{NodeId, Partition};
 use crate::tests::pins::{
     PinnedSamples, derivation, item, key, member, page, request, responses, snapshot_cursor,
 };

@@ -3,18 +3,19 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::super::super::id::{ItemKey, Partition, TableId};
-use super::super::super::planted_bugs::PlantedBug;
-use super::super::super::range::KeyRange;
-use super::super::super::request::{
+use kinfold_causality::id::{ItemKey, Partition, TableId};
+use kinfold_causality::planted_bugs::PlantedBug;
+use kinfold_causality::range::KeyRange;
+
+use super::clients::key;
+use super::outages::{call_node, is_success, put, three_node_cluster, value};
+use super::test_cluster::{START_TIME_US, SimulationConfig, TestCluster};
+use crate::groups::Event;
+use crate::request::{
     ChangeQuery, ChangeQueryStart, ChangedItem, Condition, ExpiryPolicy, ItemAfterChange,
     RangeScan, RangeScanPage, Request, RequestAttempt, RequestKind, Response, ScanProjection,
     StrictRequestId, Version, WriteOutcome,
 };
-use super::super::Event;
-use super::clients::key;
-use super::outages::{call_node, is_success, put, three_node_cluster, value};
-use super::test_cluster::{START_TIME_US, SimulationConfig, TestCluster};
 use crate::tests::assert_bug_detected;
 
 const TABLE: TableId = TableId(7);
@@ -206,7 +207,7 @@ impl ChangeFeedReader {
                 Some(Response::Changes(batch)) => batch,
                 Some(Response::Rejected(rejection)) => {
                     assert_ne!(rejection.to_string(), "", "{rejection:?}");
-                    let cursor_expired = super::super::super::request::Rejection::CursorExpired;
+                    let cursor_expired = crate::request::Rejection::CursorExpired;
                     assert_ne!(rejection, cursor_expired, "all changes are retained in this test");
                     return false;
                 }
@@ -295,7 +296,7 @@ fn restored_item_keeps_its_version_or_gets_a_newer_one() {
     let delete = RequestKind::Delete { condition: Condition::None };
     assert!(is_success(&call_node(&mut cluster, 1, &delete, 1_000)));
     item.written_us = 7;
-    let restore = |item: &super::super::super::request::Item, keeps_version| RequestKind::Restore {
+    let restore = |item: &crate::request::Item, keeps_version| RequestKind::Restore {
         item: Box::new(item.clone()),
         keeps_version,
     };

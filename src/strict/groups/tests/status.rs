@@ -1,10 +1,11 @@
 //! Tests of the replication status that operators see.
 
-use super::super::super::id::{NodeId, Partition};
-use super::super::super::request::{Rejection, Response};
-use super::super::{Event, UnderReplicated};
+use kinfold_causality::id::{NodeId, Partition};
+
 use super::outages::{call_node, is_success, put, three_node_cluster};
 use super::test_cluster::{SimulationConfig, TestCluster, id};
+use crate::groups::{Event, UnderReplicated};
+use crate::request::{Rejection, Response};
 
 /// Runs a status check on a node, and returns the under-replicated partitions.
 pub fn check_id(cluster: &mut TestCluster, node: usize) -> Vec<UnderReplicated> {

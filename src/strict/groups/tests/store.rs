@@ -6,16 +6,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kinfold_causality::id::{ItemKey, Partition};
 
-use super::super::super::entry::{DedupRecord, Entry, Index, Term};
-use super::super::super::id::{ItemKey, Partition};
-use super::super::super::in_memory::{ChangeRecords, GroupRows, scan_items};
-use super::super::super::request::{Item, StrictRequestId, Version};
-use super::super::super::storage::{
+use super::rng::Rng;
+use crate::entry::{DedupRecord, Entry, Index, Term};
+use crate::in_memory::{ChangeRecords, GroupRows, scan_items};
+use crate::request::{Item, StrictRequestId, Version};
+use crate::storage::{
     Commit, GroupState, HardState, MissingState, SnapshotCursor, SnapshotPage, SnapshotUpdate,
     StoredGroup, StoredNode, StrictStoreReply, StrictStoreRequest,
 };
-use super::rng::Rng;
 
 /// The durable state of one group on a simulated disk.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

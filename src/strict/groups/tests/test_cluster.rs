@@ -4,17 +4,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use kinfold_causality::id::{NodeId, Partition};
+use kinfold_causality::time::Now;
 
-use super::super::super::evaluate::OperationResult;
-use super::super::super::id::{NodeId, Partition};
-use super::super::super::request::Response;
-use super::super::super::storage::{StrictStoreReply, StrictStoreRequest};
-use super::super::super::time::Now;
-use super::super::{Effect, Event, Message, OperationCall, RaftGroups};
 use super::clients::{Clients, ScenarioEvent};
 use super::malformed::Mutator;
 use super::rng::Rng;
 use super::store::SimulatedStore;
+use crate::evaluate::OperationResult;
+use crate::groups::{Effect, Event, Message, OperationCall, RaftGroups};
+use crate::request::Response;
+use crate::storage::{StrictStoreReply, StrictStoreRequest};
 
 /// Wall clock time at which simulations start, in microseconds since the Unix epoch.
 pub const START_TIME_US: u64 = 1_700_000_000_000_000;

@@ -8,25 +8,25 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kinfold_causality::id::{ItemKey, Partition, TableId};
+use kinfold_causality::planted_bugs::PlantedBug;
+use kinfold_causality::range::KeyRange;
 
-use super::super::super::derived::history::{HistoryDefinition, HistoryRecord};
-use super::super::super::derived::{Derivation, KeyPrefix};
-use super::super::super::id::{ItemKey, Partition, TableId};
-use super::super::super::planted_bugs::PlantedBug;
-use super::super::super::range::KeyRange;
-use super::super::super::request::{
+use super::outages::{is_success, put};
+use super::point_in_time::items_as_of;
+use super::test_cluster::{START_TIME_US, SimulationConfig, TestCluster};
+use crate::derived::history::{HistoryDefinition, HistoryRecord};
+use crate::derived::{Derivation, KeyPrefix};
+use crate::groups::Event;
+use crate::request::{
     ChangeQuery, ChangeQueryStart, Condition, ExpiryPolicy, Item, ItemAfterChange, RangeScan,
     Rejection, Request, RequestAttempt, RequestKind, Response, ScanProjection as ScanContents,
     StrictRequestId, Version,
 };
-use super::super::super::transactions::{
+use crate::tests::{assert_bug_detected, seeded_tests};
+use crate::transactions::{
     MAX_TRANSACTION_ITEMS, TRANSACTION_RECORD_TABLE, Transaction, TransactionPart,
 };
-use super::super::Event;
-use super::outages::{is_success, put};
-use super::point_in_time::items_as_of;
-use super::test_cluster::{START_TIME_US, SimulationConfig, TestCluster};
-use crate::tests::{assert_bug_detected, seeded_tests};
 
 const TABLE: TableId = TableId(7);
 const HISTORY_PREFIX: KeyPrefix = KeyPrefix([1; 8]);

@@ -3,17 +3,18 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::super::super::entry::{Member, Membership, Term};
-use super::super::super::id::Partition;
-use super::super::super::request::{Request, RequestAttempt, Response, StrictRequestId};
-use super::super::super::storage::MissingState;
-use super::super::Event;
-use super::super::messages::SnapshotMessage;
+use kinfold_causality::id::Partition;
+
 use super::clients::key;
 use super::outages::{call_node, is_leader, is_success, put};
 use super::run_simulation;
 use super::status::check_id;
 use super::test_cluster::{SimulationConfig, TestCluster, id};
+use crate::entry::{Member, Membership, Term};
+use crate::groups::Event;
+use crate::groups::messages::SnapshotMessage;
+use crate::request::{Request, RequestAttempt, Response, StrictRequestId};
+use crate::storage::MissingState;
 use crate::tests::seeded_tests;
 
 const FIVE_NODE_PLAN: SimulationConfig =

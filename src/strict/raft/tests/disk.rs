@@ -4,8 +4,9 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use kinfold_causality::id::Partition;
+
 use crate::entry::{Command, Entry, Index, Member, Membership, Term};
-use crate::id::Partition;
 use crate::storage::{HardState, MissingState, StoredGroup};
 
 /// One atomic write to the simulated disk.

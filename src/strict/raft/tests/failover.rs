@@ -1,8 +1,9 @@
 //! Measures write unavailability during leader failover, with the latencies of a busy node: a few
 //! milliseconds per message, and up to 30 ms per fsync.
 
+use kinfold_causality::planted_bugs;
+
 use super::simulation::RaftSimulation;
-use crate::planted_bugs;
 
 /// Injects a fault into the leader of an active or quiescent group. Returns the longest time until
 /// another member serves, over 200 seeds.

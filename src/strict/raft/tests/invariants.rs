@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::super::log;
 use crate::entry::{Command, Entry, Index, Member, Term};
+use crate::raft::log;
 
 /// A global view of a group's history, against which the invariants are checked.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]

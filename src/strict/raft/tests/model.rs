@@ -13,16 +13,16 @@ mod scenarios;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
+use kinfold_causality::id::NodeId;
+use kinfold_causality::planted_bugs::{self, PlantedBug};
 use stateright::{Model, Property};
 
-use super::super::{Action, Message, MessageBody, Raft, Role};
 use super::disk::{DiskWrite, SimulatedDisk};
 use super::invariants::InvariantChecker;
 use super::simulation::put;
 use crate::entry::{Entry, Index, Member, Term};
 use crate::groups::read_index::{LeadershipAck, TermChangeCount, TermChangeCounter};
-use crate::id::NodeId;
-use crate::planted_bugs::{self, PlantedBug};
+use crate::raft::{Action, Message, MessageBody, Raft, Role};
 
 /// The fixed clock value, since the model has no time.
 const NOW_MS: u64 = 1_000_000;

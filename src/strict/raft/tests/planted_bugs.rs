@@ -1,7 +1,8 @@
 //! Planted Raft bugs that the randomized tests must detect. The model checker covers the others.
 
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+
 use super::randomized::{Fault, FaultPlan, run};
-use crate::planted_bugs::{PlantedBug, is_planted};
 use crate::tests::assert_bug_detected;
 
 /// The maximum number of runs per bug. Each bug is usually detected within the first 200.

@@ -3,9 +3,10 @@
 
 use std::ops::Range;
 
+use kinfold_causality::planted_bugs;
+
 use super::simulation::RaftSimulation;
 use crate::entry::{Member, Membership};
-use crate::planted_bugs;
 use crate::tests::seeded_tests;
 
 /// The duration of the fault injection period.

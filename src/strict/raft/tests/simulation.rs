@@ -7,12 +7,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kinfold_causality::id::{ItemKey, NodeId, TableId};
 
-use super::super::{Action, Message, Raft, Role};
 use super::disk::{DiskWrite, SimulatedDisk};
 use super::invariants::InvariantChecker;
 use crate::entry::{self, Change, Command, DedupRecord, Entry, Index, Member, Term};
-use crate::id::{ItemKey, NodeId, TableId};
+use crate::raft::{Action, Message, Raft, Role};
 use crate::request::{StrictRequestId, WriteOutcome};
 
 static LARGE_VALUE: [u8; 300 * 1024] = [0; 300 * 1024];

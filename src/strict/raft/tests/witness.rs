@@ -1,9 +1,10 @@
 //! Tests that a witness and one full replica preserve all data after the other two replicas fail in
 //! turn.
 
+use kinfold_causality::planted_bugs;
+
 use super::simulation::RaftSimulation;
 use crate::entry::Membership;
-use crate::planted_bugs;
 
 fn leader(sim: &RaftSimulation) -> Option<usize> {
     let can_serve = |node_index: &usize| {

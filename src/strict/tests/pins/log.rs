@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kinfold_causality::id::NodeId;
 
 use super::PinnedSamples;
 use super::requests::{KEY_PREFIX, TABLE, item, key, outcomes, value};
 use super::rows::derivation;
 use crate::derived::ActiveDerivation;
 use crate::entry::{Change, Command, DedupRecord, Entry, Member, Membership, TableDrop, Write};
-use crate::id::NodeId;
 use crate::request::{StrictRequestId, Version};
 use crate::storage::{
     ChangeKind, ChangeRecord, DroppedTables, GroupState, HardState, MissingState, SnapshotCursor,

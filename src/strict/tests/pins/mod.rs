@@ -22,7 +22,7 @@ use serde::{Deserializer, Serialize, forward_to_deserialize_any};
 pub(crate) use self::log::{entries, member, page, snapshot_cursor};
 pub(crate) use self::requests::{item, key, request, responses};
 pub(crate) use self::rows::derivation;
-use crate::format;
+use kinfold_causality::format;
 
 /// The format version that introduced strict tables.
 const FORMAT_VERSION: u32 = 5;

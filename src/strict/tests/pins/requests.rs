@@ -1,12 +1,12 @@
 //! Samples of the requests and responses that nodes forward to group leaders.
 
 use bytes::Bytes;
+use kinfold_causality::id::{ItemKey, Partition, TableId};
+use kinfold_causality::range::KeyRange;
 
 use super::PinnedSamples;
 use super::rows::{attempt_id, index_tasks, transaction_record};
 use crate::derived::KeyPrefix;
-use crate::id::{ItemKey, Partition, TableId};
-use crate::range::KeyRange;
 use crate::request::{
     ChangeBatch, ChangeQuery, ChangeQueryStart, ChangedItem, Condition, ExpiryPolicy, Item,
     ItemAfterChange, RangeScan, RangeScanPage, Rejection, Request, RequestAttempt, RequestKind,

@@ -2,6 +2,7 @@
 //! outbox records, index entries and history records. Their keys are pinned too.
 
 use bytes::Bytes;
+use kinfold_causality::id::Partition;
 
 use super::PinnedSamples;
 use super::requests::{KEY_PREFIX, TABLE, item, key, value};
@@ -9,7 +10,6 @@ use crate::derived::history::{HistoryDefinition, HistoryRecord};
 use crate::derived::index::{self, SecondaryIndex};
 use crate::derived::outbox::{self, OutboxRecord};
 use crate::derived::{Derivation, IndexTask, KeyPrefix};
-use crate::id::Partition;
 use crate::request::{Item, ItemAfterChange, Response, StrictRequestId, Version};
 use crate::transactions::intent::{IntentEffect, WriteIntent};
 use crate::transactions::{TransactionAttempt, TransactionRecord};

@@ -3,15 +3,16 @@
 
 use std::collections::BTreeSet;
 
-use super::super::super::planted_bugs::{PlantedBug, is_planted};
-use super::super::super::request::{
-    MAX_DEDUP_VALUE_BYTES, Rejection, Response, StrictRequestId, Version, WriteOutcome,
-};
-use super::super::{TransactionRecord, TransactionStep};
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+
 use super::{
     Coordinator, CoordinatorAction, CoordinatorEnv, CoordinatorPhase, IntentStatus,
     ProposedDecision, StepKind,
 };
+use crate::request::{
+    MAX_DEDUP_VALUE_BYTES, Rejection, Response, StrictRequestId, Version, WriteOutcome,
+};
+use crate::transactions::{TransactionRecord, TransactionStep};
 
 /// How long a coordinator tries to clean up after responding to the client, in milliseconds. The
 /// group leaders take over afterwards.

@@ -5,12 +5,12 @@
 //! any point, blocked writers abort transactions, and deduplication records expire. In every state,
 //! the visible values must equal the result of the committed transactions and single writes.
 
+use kinfold_causality::planted_bugs::{self, PlantedBug};
 use stateright::{Checker, Model, Property};
 
-use super::super::coordinator::Coordinator;
-use super::super::intent::WriteIntent;
 use super::state::{DEFAULT_BOUNDS, ITEM_COUNT, ModelAction, ModelBounds, State, TransactionPlan};
-use crate::planted_bugs::{self, PlantedBug};
+use crate::transactions::coordinator::Coordinator;
+use crate::transactions::intent::WriteIntent;
 
 /// The `stateright` model of the transaction protocol, optionally with a planted bug.
 struct TransactionModel {

@@ -6,20 +6,20 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kinfold_causality::id::{ItemKey, Partition, TableId};
+use kinfold_causality::planted_bugs::{self, PlantedBug};
 
-use super::super::coordinator::{Coordinator, CoordinatorAction, CoordinatorEnv, StepId};
-use super::super::intent::WriteIntent;
-use super::super::{
-    StatusRequester, Transaction, TransactionAttempt, TransactionPart, TransactionRecord,
-    TransactionStep, participant,
-};
 use crate::entry::{DedupRecord, Write};
 use crate::evaluate::{self, Evaluation, EvaluationContext};
-use crate::id::{ItemKey, Partition, TableId};
-use crate::planted_bugs::{self, PlantedBug};
 use crate::request::{
     Condition, ExpiryPolicy, Item, Rejection, Request, RequestAttempt, RequestKind, Response,
     StrictRequestId, Version,
+};
+use crate::transactions::coordinator::{Coordinator, CoordinatorAction, CoordinatorEnv, StepId};
+use crate::transactions::intent::WriteIntent;
+use crate::transactions::{
+    StatusRequester, Transaction, TransactionAttempt, TransactionPart, TransactionRecord,
+    TransactionStep, participant,
 };
 
 /// The time at which all transactions start, and a time by which their deduplication records have
@@ -533,8 +533,9 @@ impl State {
             row.dedup_records.clear();
         }
         let keys: Vec<ItemKey> = self.rows.keys().cloned().collect();
-        for record_key in
-            keys.into_iter().filter(|key| key.table() == super::super::TRANSACTION_RECORD_TABLE)
+        for record_key in keys
+            .into_iter()
+            .filter(|key| key.table() == crate::transactions::TRANSACTION_RECORD_TABLE)
         {
             let mut read = request(0, RequestKind::Get);
             read.key = record_key;

@@ -1,8 +1,9 @@
 //! Tests of peer authentication with the cluster secret.
 
+use kinfold_base::secret::{Secrets, SharedSecrets};
+use kinfold_cluster::access::AuthMode;
+
 use super::*;
-use crate::protocol::access::AuthMode;
-use crate::secret::{Secrets, SharedSecrets};
 
 /// Builds an authenticator with one secret for each byte of `secrets`.
 fn authenticator(mode: AuthMode, secrets: &[u8]) -> PeerAuthenticator {

@@ -4,18 +4,19 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
-use crate::disk::execute_sync;
-use super::NODES;
-use crate::protocol::anti_entropy::{PartitionLogPositions, RootComparison, sync_points};
-use crate::protocol::changes::{
+use kinfold_causality::id::{ItemKey, Partition, TableId};
+use kinfold_causality::siblings::{SiblingSet, StateHash};
+use kinfold_protocol::anti_entropy::{PartitionLogPositions, RootComparison, sync_points};
+use kinfold_protocol::changes::{
     ChangeBatch, ChangeLogPosition, ChangeLogRead, ChangeLogStart, ChangeRetention,
 };
-use crate::protocol::effect::{StoreReply, StoreRequest};
-use crate::protocol::id::{ItemKey, Partition, TableId};
-use crate::protocol::replica::Mutation;
-use crate::protocol::siblings::{SiblingSet, StateHash};
-use crate::protocol::trees::ReplicationFactor;
-use crate::store::memory::{MemoryStore, StoreSnapshot};
+use kinfold_protocol::effect::{StoreReply, StoreRequest};
+use kinfold_protocol::replica::Mutation;
+use kinfold_protocol::trees::ReplicationFactor;
+use kinfold_store::memory::{MemoryStore, StoreSnapshot};
+
+use super::NODES;
+use crate::disk::execute_sync;
 
 pub const TABLE: TableId = TableId(1);
 pub const PARTITION: Partition = Partition(0);

@@ -12,10 +12,10 @@ use std::ffi::{c_int, c_void};
 use std::io;
 use std::ops::Range;
 
+use kinfold_base::shared_file::SharedFile;
 use rusqlite::{Connection, ffi};
 
 use super::VfsShim;
-use crate::shared_file::SharedFile;
 
 /// The VFS shim that paces checkpoint writes.
 pub static VFS_SHIM: VfsShim =

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use kinfold_causality::planted_bugs::PlantedBug;
 use stateright::{Checker, Model};
 
-use super::super::super::MessageBody;
 use super::{InFlightMessage, ModelAction, ModelBounds, ModelMessage, NOW_MS, RaftModel, State};
 use crate::entry::Membership;
-use crate::planted_bugs::PlantedBug;
+use crate::raft::MessageBody;
 
 /// Leaves the group in its initial state.
 fn no_setup(_: &mut State) {}

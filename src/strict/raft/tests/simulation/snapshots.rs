@@ -1,10 +1,11 @@
 //! Simulated snapshot transfers and replica removal.
 
-use super::super::super::{Raft, log};
-use super::super::disk::DiskWrite;
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+
 use super::{Event, RaftSimulation};
 use crate::entry::{Index, Member, Term};
-use crate::planted_bugs::{PlantedBug, is_planted};
+use crate::raft::tests::disk::DiskWrite;
+use crate::raft::{Raft, log};
 
 impl RaftSimulation {
     /// Installs a snapshot from node `from`, or schedules a retry if that is not possible yet.
