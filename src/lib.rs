@@ -11,7 +11,7 @@
 //!
 //! No component depends on one to its left, and a test enforces this. Only [`server`] and
 //! [`kinfold_simulation`] refer to concrete implementations of the store, module and transport traits.
-//! [`mod@bench`] is outside this chain and only uses the client API. `docs/architecture.md`
+//! [`kinfold_bench`] is outside this chain and only uses the client API. `docs/architecture.md`
 //! describes the directory layout.
 //!
 //! # Write path
@@ -57,7 +57,6 @@
 //! by the gossip of [`kinfold_cluster::membership`]. Nodes fetch a module's bytes from peers by digest and
 //! store them in [`kinfold_reconcile::registry`].
 
-pub mod bench;
 pub mod cli;
 pub mod config;
 pub mod server;

@@ -80,12 +80,12 @@ const OPENS: &[&str] = &[
 /// The files of the rooms with databases that may do so. To close a database takes SQLite's
 /// locks from the whole process, so databases are opened as `base/held.rs` does it.
 const OPENED_ELSEWHERE: &[(&str, &str)] = &[
-    ("src/store/sqlite/files/peek.rs", "the directory's lock"),
-    ("src/store/sqlite/files/disk_full_marker.rs", "an empty mark"),
-    ("src/store/sqlite/files/wal.rs", "logs, on which SQLite has no locks"),
-    ("src/store/sqlite/files/open.rs", "the directory's lock"),
-    ("src/store/sqlite/files/repair.rs", "marks, and copies of damaged logs"),
-    ("src/store/sqlite/mod.rs", "the directory's lock"),
+    ("src/runtime/store/sqlite/files/peek.rs", "the directory's lock"),
+    ("src/runtime/store/sqlite/files/disk_full_marker.rs", "an empty mark"),
+    ("src/runtime/store/sqlite/files/wal.rs", "logs, on which SQLite has no locks"),
+    ("src/runtime/store/sqlite/files/open.rs", "the directory's lock"),
+    ("src/runtime/store/sqlite/files/repair.rs", "marks, and copies of damaged logs"),
+    ("src/runtime/store/sqlite/mod.rs", "the directory's lock"),
 ];
 
 /// Where sockets are opened, and the tests that play clients and peers which misbehave.
@@ -184,7 +184,8 @@ fn imports_point_one_way() {
 fn databases_are_opened_in_one_place() {
     let mut wrong = Vec::new();
     for (name, text) in all() {
-        let has_databases = name.starts_with("src/store/") || name.starts_with("src/backup/");
+        let has_databases =
+            name.starts_with("src/runtime/store/") || name.starts_with("src/tools/backup/");
         let excused = OPENED_ELSEWHERE.iter().any(|(other, _)| *other == name);
         if !has_databases || excused || is_for_tests(&name) {
             continue;

@@ -21,13 +21,13 @@ use super::error::{CliError, expect_success};
 use super::item::QuorumArgs;
 use super::output::{Output, array_field};
 use super::{GlobalArgs, serve};
-use crate::bench::keys::Distribution;
-use crate::bench::load::{self, LoadSummary};
-use crate::bench::pacing::ArrivalProcess;
-use crate::bench::recorder::Outcome;
-use crate::bench::run::{self, BenchProgress, BenchResults};
-use crate::bench::workload::Workload;
-use crate::bench::{BenchError, BenchPlan, OpenLoopRate, plot, report};
+use kinfold_bench::keys::Distribution;
+use kinfold_bench::load::{self, LoadSummary};
+use kinfold_bench::pacing::ArrivalProcess;
+use kinfold_bench::recorder::Outcome;
+use kinfold_bench::run::{self, BenchProgress, BenchResults};
+use kinfold_bench::workload::Workload;
+use kinfold_bench::{BenchError, BenchPlan, OpenLoopRate, plot, report};
 
 /// The default client timeout. It is longer than a node's quorum timeout, so that the node's error
 /// response arrives first.

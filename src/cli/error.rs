@@ -13,8 +13,8 @@ use kinfold_node::AdminError;
 use super::check::CheckError;
 use super::reconciler::simulate::ModuleSimulationError;
 use super::reconciler::{BuildError, NewCrateError};
-use crate::bench::BenchError;
 use crate::config::ConfigError;
+use kinfold_bench::BenchError;
 
 /// Exit code for a temporary failure: a retry may succeed.
 pub const EXIT_UNAVAILABLE: u8 = 5;

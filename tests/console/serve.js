@@ -9,8 +9,8 @@ import { createServer, request } from 'node:http';
 import { extname } from 'node:path';
 import { fileURLToPath } from 'node:url';
 
-const FOLDER = new URL('../../src/api/console/', import.meta.url);
-const RUST = new URL('../../src/api/console.rs', import.meta.url);
+const FOLDER = new URL('../../src/api/http/console/', import.meta.url);
+const RUST = new URL('../../src/api/http/console.rs', import.meta.url);
 const TYPES = { '.html': 'text/html', '.js': 'text/javascript', '.css': 'text/css' };
 
 /** The policy as the program has it, so that what it forbids fails here, too. */

@@ -19,7 +19,7 @@ use serde::de::DeserializeOwned;
 
 use super::{MemoryBound, fuzz, fuzz_frames};
 
-const PINNED_ENCODINGS: &str = include_str!("../../src/strict/tests/pins/5.txt");
+const PINNED_ENCODINGS: &str = include_str!("../../src/core/strict/tests/pins/5.txt");
 
 /// The bound is high because one input byte can decode to an enum of several hundred bytes, in a
 /// vector whose capacity has just doubled.

@@ -1,0 +1,266 @@
+//! Golden tests that compare all encodings with the bytes that earlier releases produced.
+//!
+//! Release 0.1 wrote `pinned/3.txt`, and each later file comes from the release that introduced its
+//! version. Each line has a sample in hex, or an id or hash that all nodes must compute
+//! identically.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::path::Path;
+
+use bytes::{Bytes, BytesMut};
+use kinfold_causality::context::Context;
+use kinfold_causality::dot::Epoch;
+use kinfold_causality::id::{ItemKey, NodeId, RingPosition, TableId};
+use kinfold_cluster::catalog::{Catalog, Digest, TableDefinition};
+
+use crate::format::frame::{self, FrameError};
+use crate::format::{FIRST_VERSION, NEWEST, record, row, samples, token};
+use crate::replica::{ClientWrite, MintParams, Row, plan_merge, plan_write};
+
+/// Environment variable that regenerates the newest golden file. Use it only for an unreleased
+/// format version.
+const REGENERATE_ENV: &str = "KINFOLD_PIN";
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().fold(String::new(), |mut text, byte| {
+        write!(text, "{byte:02x}").expect("writing to a String cannot fail");
+        text
+    })
+}
+
+fn from_hex(hex: &str) -> Vec<u8> {
+    let pairs = hex.as_bytes().chunks(2);
+    pairs
+        .map(|pair| std::str::from_utf8(pair).expect("ASCII"))
+        .map(|pair| u8::from_str_radix(pair, 16).expect("hex"))
+        .collect()
+}
+
+fn key() -> ItemKey {
+    ItemKey::new(TableId::from_name("carts", 1), b"alice\0", Some(b"\xff"))
+}
+
+fn rows() -> Vec<(&'static str, Row)> {
+    let mint_params = |node: &str, now_us| MintParams {
+        node: NodeId::from_name(node),
+        incarnation: 77,
+        now_us,
+        fresh_epoch: Epoch(0xfeed_beef),
+    };
+    let client_write =
+        |client_context: Context, value: Option<&'static [u8]>, content_type: &str| ClientWrite {
+            client_context,
+            value: value.map(Bytes::from_static),
+            content_type: content_type.into(),
+            idempotency: None,
+            expires_at_us: None,
+            now_us: 0,
+            #[cfg(feature = "next-release")]
+            next_release: None,
+        };
+    let plain = client_write(Context::new(), Some(b"value"), "text/plain");
+    let (single, written) = plan_write(Row::default(), &plain, &mint_params("a", 1_000));
+    let context = written.delta.context().clone();
+    let (deleted, _) =
+        plan_write(single.clone(), &client_write(context, None, ""), &mint_params("a", 2_000));
+    let (other, _) = plan_write(Row::default(), &plain, &mint_params("b", 3_000));
+    let mut siblings = deleted.clone();
+    siblings.set.sync(&other.set);
+    let merged_value = Some(Bytes::from_static(b"made"));
+    let (merged, _) = plan_merge(
+        siblings.clone(),
+        (merged_value, "a/b".into()),
+        None,
+        &mint_params("a", 4_000),
+        20,
+    );
+    vec![
+        ("empty", Row::default()),
+        ("written", single),
+        ("deleted", deleted),
+        ("siblings", siblings),
+        ("folded", merged),
+    ]
+}
+
+fn expiring_row() -> Row {
+    Row { set: samples::expiring_set(), last_minted: None }
+}
+
+/// Returns the name and encoding of every sample in this format version.
+fn encode_samples(version: u32) -> Vec<(String, String)> {
+    let mut lines = Vec::new();
+    let mut messages: Vec<_> = (0..).zip(samples::all_message_kinds()).collect();
+    if version >= 5 {
+        // Numbered separately, so that either list can grow.
+        messages.extend((500..).zip(samples::release_0_3::messages()));
+    }
+    for (index, message) in &messages {
+        let mut frame = BytesMut::new();
+        match frame::encode(message, version, &mut frame) {
+            Ok(()) => {}
+            Err(FrameError::TooNew(_)) => continue,
+            Err(error) => panic!("{error}"),
+        }
+        let text = format!("{message:?}");
+        let name = text.split([' ', '(']).next().unwrap_or_default();
+        lines.push((format!("frame {index} {name}"), hex(&frame)));
+    }
+    let persisted = samples::persisted_membership();
+    let mut record = vec![u8::try_from(version).expect("the version fits in a byte")];
+    record.extend(
+        crate::format::encode(&persisted, version)
+            .expect("the sample is representable in this version"),
+    );
+    lines.push(("record".into(), hex(&record)));
+    if version > FIRST_VERSION {
+        let digests = persisted.catalog.entry_digests();
+        lines.push(("parts".into(), format!("{digests:x?}")));
+        let keys = crate::format::encode(&samples::access_keys(), version)
+            .expect("this version supports access keys");
+        lines.push(("keys".into(), hex(&keys)));
+        let row = expiring_row();
+        let mut bytes = Vec::new();
+        row::encode(&key(), &row, row.set.hash(), &mut bytes);
+        lines.push(("row expiring".into(), hex(&bytes)));
+        return lines;
+    }
+    let key = key();
+    lines.push(("key".into(), hex(key.as_bytes())));
+    for (name, row) in rows() {
+        let mut bytes = Vec::new();
+        row::encode(&key, &row, row.set.hash(), &mut bytes);
+        lines.push((format!("row {name}"), hex(&bytes)));
+        lines.push((format!("state {name}"), row.set.hash().to_string()));
+        let token = token::encode_for_read(&key, row.set.context());
+        lines.push((format!("token {name}"), token));
+    }
+    let tables = persisted.catalog.tables();
+    let tables: BTreeMap<String, TableDefinition> =
+        tables.map(|(name, definition)| (name.to_string(), definition.clone())).collect();
+    let file = record::write_config_tables(&tables);
+    lines.push(("config-tables".into(), hex(&file)));
+    for (name, definition) in &tables {
+        let value = crate::format::encode(
+            &Some(crate::format::definition::TableDefinitionV3::from(definition)),
+            FIRST_VERSION,
+        );
+        let order = Digest::of(&value.expect("the sample is representable in this version"));
+        lines.push((format!("order {name}"), order.to_string()));
+    }
+    let digest = persisted.catalog.legacy_digest();
+    lines.push(("catalog".into(), format!("{digest:016x}")));
+    let digest = persisted.layouts[0].digest();
+    lines.push(("layout".into(), format!("{digest:032x}")));
+    lines.push(("node".into(), NodeId::from_name("a").to_string()));
+    let position = RingPosition::from_key("carts", b"alice");
+    lines.push(("position".into(), position.to_string()));
+    lines
+}
+
+/// Returns the first two words of a sample's name, which identify it. The message name that follows
+/// is informational and may change.
+fn sample_id(name: &str) -> String {
+    let words: Vec<&str> = name.split(' ').take(2).collect();
+    words.join(" ")
+}
+
+fn load_golden_file(version: u32) -> BTreeMap<String, String> {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("format/pinned");
+    let path = dir.join(format!("{version}.txt"));
+    if version == NEWEST && std::env::var_os(REGENERATE_ENV).is_some() {
+        let lines = encode_samples(version).into_iter();
+        let text: String = lines.map(|(name, encoded)| format!("{name}: {encoded}\n")).collect();
+        std::fs::write(&path, text).expect("the file can be written");
+    }
+    let text = std::fs::read_to_string(&path).unwrap_or_else(|error| {
+        panic!(
+            "format version {version} has no pinned bytes ({error}); {REGENERATE_ENV}=1 writes them"
+        )
+    });
+    let line = |line: &str| {
+        let (name, encoded) = line.split_once(": ").expect("a name and its bytes");
+        (sample_id(name), encoded.to_owned())
+    };
+    text.lines().map(line).collect()
+}
+
+/// Returns the format versions that have a golden file. The `next-release` feature adds none.
+fn versions() -> std::ops::RangeInclusive<u32> {
+    FIRST_VERSION..=if cfg!(feature = "next-release") { NEWEST - 1 } else { NEWEST }
+}
+
+#[test]
+fn encodings_match_golden_files() {
+    for version in versions() {
+        let pinned = load_golden_file(version);
+        let lines = encode_samples(version);
+        for (name, encoded) in &lines {
+            assert_eq!(
+                Some(encoded),
+                pinned.get(&sample_id(name)),
+                "{name} differs from its encoding in format version {version}, so no node of \
+                 that release could read it. Give the change a version of its own: raise \
+                 format::NEWEST and mark what is new with `since` (src/core/causality/format/mod.rs says how). Only \
+                 while no release has version {version}: {REGENERATE_ENV}=1 cargo test -p kinfold-protocol format"
+            );
+        }
+        assert_eq!(lines.len(), pinned.len(), "a sample of version {version} is missing");
+    }
+}
+
+#[test]
+fn golden_files_of_all_versions_decode() {
+    for version in versions() {
+        for (name, encoded) in load_golden_file(version) {
+            let (kind, sample_name) = name.split_once(' ').unwrap_or((&name, ""));
+            match kind {
+                "frame" => {
+                    let message = frame::decode_one(&from_hex(&encoded), version);
+                    let message =
+                        message.expect("the sample decodes").expect("the frame is complete");
+                    let mut reencoded = BytesMut::new();
+                    frame::encode(&message, version, &mut reencoded)
+                        .expect("the sample re-encodes");
+                    assert_eq!(hex(&reencoded), encoded, "{name}");
+                }
+                "record" => {
+                    let decoded =
+                        record::read_membership(&from_hex(&encoded)).expect("the sample decodes");
+                    let reencoded =
+                        crate::format::encode(&decoded, version).expect("the sample re-encodes");
+                    assert_eq!(hex(&reencoded), encoded[2..], "{name} of version {version}");
+                    let expected = samples::persisted_membership();
+                    assert!(decoded.catalog.tables().eq(expected.catalog.tables()));
+                    assert_eq!(
+                        (decoded.members, decoded.layouts),
+                        (expected.members, expected.layouts)
+                    );
+                }
+                "keys" => {
+                    let decoded: Catalog = crate::format::decode(&from_hex(&encoded), version)
+                        .expect("the sample decodes");
+                    assert_eq!(decoded, samples::access_keys());
+                }
+                "row" => {
+                    let decoded =
+                        row::decode(&key(), &from_hex(&encoded)).expect("the sample decodes");
+                    let sample_rows = rows().into_iter().chain([("expiring", expiring_row())]);
+                    let expected = sample_rows.into_iter().find(|(name, _)| *name == sample_name);
+                    assert_eq!(Some(decoded), expected.map(|(_, row)| row), "{name}");
+                }
+                "token" => {
+                    let decoded = token::decode(&key(), &encoded).expect("the token decodes");
+                    assert_eq!(token::encode_for_read(&key(), &decoded), encoded, "{name}");
+                }
+                "config-tables" => {
+                    let decoded = record::read_config_tables(&from_hex(&encoded))
+                        .expect("the sample decodes");
+                    assert_eq!(hex(&record::write_config_tables(&decoded)), encoded);
+                }
+                _ => {}
+            }
+        }
+    }
+}

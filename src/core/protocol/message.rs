@@ -1,0 +1,497 @@
+//! Client requests, responses and rejections, and the messages between nodes.
+//!
+//! Messages are one-way and self-contained. Responses are matched to requests only by id, so loss,
+//! duplication and reordering are tolerated.
+//!
+//! Add new variants only at the end of an enum, because the variant index is the wire tag. A new
+//! message must start with its id, so that a peer that cannot decode it can still refer to it. See
+//! [`mod@crate::format`] for how to change a message.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kinfold_causality::context::Context;
+use kinfold_causality::dot::Dot;
+use kinfold_causality::id::{ClusterId, ItemKey, NodeId, Partition, TableId};
+use kinfold_causality::idempotency::IdempotencyRecord;
+use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
+use kinfold_causality::siblings::{SiblingSet, StateHash};
+use kinfold_cluster::access::limits::{BucketId, Usage};
+use kinfold_cluster::catalog::{Catalog, Digest};
+use kinfold_cluster::membership::{GossipDelta, GossipDigest, GossipMessage};
+use kinfold_strict::groups;
+use serde::{Deserialize, Serialize};
+
+use crate::editing::DocumentEdit;
+use crate::effect::{Address, ModuleCost, StoreError};
+use crate::format;
+use crate::replica::MAX_SIBLING_SET_BYTES;
+use crate::rpc::{PeerRequest, PeerResponse};
+
+/// Correlates a peer request with its response. A node never reuses an id.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
+pub struct MessageId(pub u64);
+
+impl From<MessageId> for u64 {
+    fn from(message: MessageId) -> u64 {
+        message.0
+    }
+}
+
+/// A client's request for one item.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ItemRequest {
+    pub table: TableId,
+    pub partition: Partition,
+    pub key: ItemKey,
+    pub operation: ItemOperation,
+    /// Read quorum, in `1..=n`.
+    pub r: u32,
+    /// Write quorum, in `1..=n`.
+    pub w: u32,
+    /// Whether only primaries count towards the quorum, instead of a sloppy quorum with fallbacks.
+    pub strict_quorum: bool,
+    /// Time remaining until the client's deadline; 0 once it has passed.
+    pub timeout_ms: u64,
+    /// The idempotency key that deduplicates retries of a write.
+    #[serde(
+        skip_serializing_if = "format::needs::<4, _>",
+        deserialize_with = "format::since::<4, _, _>"
+    )]
+    pub idempotency: Option<IdempotencyRecord>,
+    /// Expiry time of the written value in microseconds since the Unix epoch, or
+    /// [`NEVER_EXPIRES_US`](kinfold_causality::expiry::NEVER_EXPIRES_US). `None` uses the table's TTL.
+    #[serde(
+        skip_serializing_if = "format::needs::<4, _>",
+        deserialize_with = "format::since::<4, _, _>"
+    )]
+    pub expires_at_us: Option<u64>,
+}
+
+/// The operation that a client requests on an item.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum ItemOperation {
+    /// Reads the item. With `raw`, returns the siblings unmerged even if the table has a
+    /// reconciler.
+    Get { raw: bool },
+    /// Writes a value. With `return_item`, responds with a read of the item after the write.
+    Put { client_context: Context, value: Bytes, content_type: Arc<str>, return_item: bool },
+    /// Deletes the versions that the context covers or, without a context, the versions that a
+    /// quorum read finds.
+    Delete { client_context: Option<Context> },
+    /// Applies a CRDT operation.
+    ApplyOperation { operation: Bytes },
+    /// Reads the item, and reports each replica's state and the merge outcome.
+    Explain,
+    /// Stores an item from a backup; see [`restored`](kinfold_causality::restore). Idempotent.
+    Restore {
+        #[serde(serialize_with = "format::only_since::<4, _, _>")]
+        set: SiblingSet,
+    },
+    /// Edits a CRDT relative to a version that the client has read.
+    Edit(#[serde(serialize_with = "format::only_since::<5, _, _>")] DocumentEdit),
+}
+
+impl ItemOperation {
+    /// Returns the payload size, which stays in memory until the request finishes.
+    pub fn size_bytes(&self) -> usize {
+        match self {
+            ItemOperation::Put { value, .. } => value.len(),
+            ItemOperation::ApplyOperation { operation } => operation.len(),
+            ItemOperation::Edit(edit) => edit.body.len(),
+            ItemOperation::Restore { set } => set.max_encoded_bytes(),
+            ItemOperation::Get { .. } | ItemOperation::Delete { .. } | ItemOperation::Explain => 0,
+        }
+    }
+
+    /// Returns whether the operation is read-only.
+    pub fn is_read(&self) -> bool {
+        matches!(self, ItemOperation::Get { .. } | ItemOperation::Explain)
+    }
+}
+
+/// A node's response to a client.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Response {
+    Value(ValueResponse),
+    /// The unmerged siblings, because no module merged them or the client requested `raw`.
+    Siblings {
+        set: SiblingSet,
+        /// Why the module did not merge the siblings; `None` if no merge was attempted.
+        reason: Option<String>,
+        /// Whether the client requested unmerged siblings.
+        raw: bool,
+    },
+    /// The item does not exist. Has a context if the item was deleted or has expired.
+    Absent {
+        context: Option<Context>,
+    },
+    /// The write reached its quorum. The context covers the client's context and this write.
+    Written {
+        context: Context,
+    },
+    Rejected(Rejection),
+    /// The response to an explain request.
+    Explained(Box<Explanation>),
+}
+
+/// A read's response, with the replica states and the merge that produced it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Explanation {
+    /// The response that a plain read would have given.
+    #[serde(deserialize_with = "kinfold_strict::well_formed::nested")]
+    pub response: Response,
+    /// The join of the replicas' states. Empty if the item does not exist or the quorum was not
+    /// met.
+    pub set: SiblingSet,
+    /// The replicas that the coordinator queried, in request order.
+    pub replicas: Vec<ReplicaReport>,
+    /// The name and module digest of the table's reconciler on the coordinator.
+    pub module: Option<(Arc<str>, Digest)>,
+    /// The result of the module call; `None` if there was none.
+    pub merge: Option<MergeReport>,
+}
+
+/// One replica's contribution to an explained read.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ReplicaReport {
+    pub node: NodeId,
+    /// Whether the node is a primary of the item, not a fallback.
+    pub is_primary: bool,
+    pub observation: ReplicaObservation,
+}
+
+/// The result from one replica at the time the read completed.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum ReplicaObservation {
+    /// The replica had not responded when the quorum was met or the read timed out.
+    NoResponse,
+    /// The replica was unreachable or failed to read its store.
+    Failed,
+    /// The replica has never stored the item.
+    Empty,
+    /// The replica's state hash and the dots of its siblings.
+    State { hash: StateHash, siblings: Vec<Dot> },
+}
+
+/// The outcome and cost of a read's module call.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct MergeReport {
+    pub outcome: MergeOutcome,
+    pub cost: ModuleCost,
+}
+
+/// The outcome of merging siblings through a module.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum MergeOutcome {
+    /// The module returned or rendered a value.
+    Done,
+    /// The module resolved the siblings to a delete.
+    Deleted,
+    /// The module declined to resolve the conflict.
+    Unresolved,
+    /// The module trapped, exceeded a limit or returned an error.
+    Failed,
+    /// This node does not have the module yet.
+    Missing,
+    /// The module was not run, because the merge queue was full.
+    Overloaded,
+    /// The module was not run, because it has failed repeatedly.
+    Quarantined,
+}
+
+/// A read response with a single value, either stored or merged.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ValueResponse {
+    pub value: Bytes,
+    pub content_type: Arc<str>,
+    /// The causal context of all versions that were read.
+    pub context: Context,
+    /// Number of siblings that the value was merged from.
+    pub siblings: u32,
+    /// The item's state hash, used for the ETag.
+    pub hash: StateHash,
+    /// The name and digest of the module that merged the siblings, if any.
+    pub merged_by: Option<(Arc<str>, Digest)>,
+    /// Expiry time in microseconds since the Unix epoch; `None` if the value never expires.
+    #[serde(
+        skip_serializing_if = "format::before::<4, _>",
+        deserialize_with = "format::since::<4, _, _>"
+    )]
+    pub expires_at_us: Option<u64>,
+    /// Timestamp of the item's latest write, in microseconds since the Unix epoch; `None` in
+    /// responses from release 0.1.
+    #[serde(
+        skip_serializing_if = "format::before::<4, _>",
+        deserialize_with = "format::since::<4, _, _>"
+    )]
+    pub written_at_us: Option<u64>,
+}
+
+/// The reason why a request failed.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
+pub enum Rejection {
+    #[error("no table has this name; PUT /v1/tables/{{table}} makes one")]
+    NoSuchTable,
+    #[error(
+        "{got} of the {needed} replicas needed answered in time{}",
+        if *.may_be_stored { "; the write may still be stored, so read before writing it again" } else { "" }
+    )]
+    QuorumUnmet { needed: u32, got: u32, may_be_stored: bool },
+    #[error("this node has more work than it can queue; try again after a moment")]
+    Overloaded,
+    #[error("this node is not ready: {0}")]
+    NotReady(String),
+    #[error(
+        "the item would have {siblings} siblings, more than the table's max_siblings, or than \
+         {} MiB in all; GET it and PUT the merged value with the context that came with it",
+        MAX_SIBLING_SET_BYTES >> 20
+    )]
+    TooManySiblings { siblings: u32 },
+    #[error("the reconciler refuses the operation: {0}")]
+    BadOperation(String),
+    #[error("the reconciler could not fold the item, and nothing was written: {0}")]
+    ReconcileFailed(String),
+    #[error("{0}")]
+    Storage(StoreError),
+    #[error("the reconciler is quarantined on this node, and nothing was written: {0}")]
+    Quarantined(String),
+    /// The module rejected the value. Never sent to release 0.1, which has no value validation.
+    #[error("the table's reconciler refuses the value, and nothing was written: {0}")]
+    ValueRejected(String),
+    /// The idempotency key was used for a different request. Never sent to release 0.1, which has
+    /// no such keys.
+    #[error(
+        "this Idempotency-Key came with another request for the item before, and nothing was \
+         written; take a new key for each write, and the old one only to send it again"
+    )]
+    KeyReused,
+    /// The changes after the cursor are no longer retained. Never sent to release 0.1, which has no
+    /// change feed.
+    #[error(
+        "what follows the cursor is not kept any more; take a fresh cursor by a request without \
+         one, list the table, then follow from that cursor"
+    )]
+    CursorExpired,
+    /// The read met its quorum, but the merge timed out. Returned only to local clients, so release
+    /// 0.2 never has to decode it.
+    #[error(
+        "the replicas answered, but the table's reconciler is still folding the item's siblings; try \
+         again in a moment, or give the request more time with timeout_ms"
+    )]
+    MergeTimedOut,
+}
+
+impl Rejection {
+    /// Returns the rejection for a request to which only `got` of the `needed` replicas responded.
+    pub fn quorum_unmet(needed: u32, got: u32, may_be_stored: bool) -> Self {
+        Rejection::QuorumUnmet { needed, got, may_be_stored }
+    }
+}
+
+/// A message between nodes.
+///
+/// Large, rare payloads are boxed: a message is moved about a dozen times, and each move copies the
+/// size of the largest variant.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub enum Message {
+    /// Sent by a coordinator to read an item's state from a replica, or only its hash.
+    Read {
+        id: MessageId,
+        partition: Partition,
+        key: ItemKey,
+        hash_only: bool,
+        /// An idempotency key to look up. If it was used before, the response's context includes
+        /// it.
+        #[serde(
+            skip_serializing_if = "format::before::<5, _>",
+            deserialize_with = "format::since::<5, _, _>"
+        )]
+        idempotency: Option<IdempotencyRecord>,
+    },
+    /// Sent by a replica in response to `Read`.
+    ReadResponse {
+        id: MessageId,
+        response: Result<ReadResponse, Rejection>,
+    },
+    /// Sent for replication, read repair and hinted handoff. The receiver durably merges `set`, a
+    /// delta or a full state, into its replica.
+    Write {
+        id: MessageId,
+        partition: Partition,
+        key: ItemKey,
+        set: SiblingSet,
+        /// If the receiver is a fallback, the primary for which it must store a hint.
+        hint_for: Option<NodeId>,
+    },
+    /// Sent by a replica once a `Write` is durable or has failed.
+    WriteResponse {
+        id: MessageId,
+        response: Result<(), Rejection>,
+    },
+    /// Sent to a replica of the item by a node that cannot coordinate a client's write.
+    Forward {
+        id: MessageId,
+        item: Box<ItemRequest>,
+    },
+    /// Sent by the coordinator of a `Forward`, with the response for the client.
+    ForwardResponse {
+        id: MessageId,
+        response: Box<Response>,
+    },
+    /// Sent by the failure detector to check liveness. The peer returns a `ProbeResponse` with the
+    /// same id.
+    Probe {
+        id: MessageId,
+    },
+    ProbeResponse {
+        id: MessageId,
+    },
+    /// Sent by a member to start a gossip round, with a digest of its state. A node without a
+    /// cluster sends it to its seeds.
+    GossipSummary(Box<GossipDigest>),
+    /// Sent in the second and third steps of a gossip round, with the state that the other side is
+    /// missing.
+    GossipUpdate(Box<GossipDelta>),
+    /// Sent by a node that is missing a module, to a peer that may have it.
+    FetchModule {
+        digest: Digest,
+    },
+    /// Sent in response to `FetchModule`. `bytes` is `None` if the peer does not have the module.
+    FetchModuleResponse {
+        digest: Digest,
+        bytes: Option<Bytes>,
+    },
+    /// Sent by a component to a peer, or to its own node, with a feature-specific request. Releases
+    /// before 0.3 get a legacy encoding.
+    PeerRequest {
+        #[serde(serialize_with = "format::only_since::<5, _, _>")]
+        id: MessageId,
+        request: Box<PeerRequest>,
+    },
+    /// Sent in response to the `PeerRequest` with this id.
+    PeerResponse {
+        #[serde(serialize_with = "format::only_since::<5, _, _>")]
+        id: MessageId,
+        response: PeerResponse,
+    },
+    /// Sent to all members in phase 1 of a catalog change. The receiver fetches missing modules
+    /// from the sender, and returns `CatalogAck` once they are durable.
+    OfferModules {
+        id: MessageId,
+        digests: Vec<Digest>,
+    },
+    /// Sent to all members in phase 2 of a catalog change. The receiver merges these entries, and
+    /// returns `CatalogAck` once they are durable.
+    CatalogUpdate {
+        id: MessageId,
+        catalog: Box<Catalog>,
+    },
+    /// Sent by a member to acknowledge the `OfferModules` or `CatalogUpdate` with this id.
+    CatalogAck {
+        id: MessageId,
+    },
+    /// Sent by an older release that could not decode the message with this id. That message had no
+    /// effect.
+    UnsupportedMessage {
+        #[serde(serialize_with = "format::only_since::<4, _, _>")]
+        id: MessageId,
+        /// The variant tag of the undecodable message.
+        kind: u32,
+        /// Advice for the operator, which the receiver logs.
+        reason: String,
+    },
+    /// Sent to all live members with the sender's rate limit usage since its last report.
+    RateLimitUsage {
+        #[serde(serialize_with = "format::only_since::<4, _, _>")]
+        id: MessageId,
+        usage: Vec<(BucketId, Usage)>,
+    },
+    /// Sent between the Raft groups of two nodes.
+    Strict {
+        #[serde(serialize_with = "format::only_since::<5, _, _>")]
+        id: MessageId,
+        message: Box<groups::Message>,
+    },
+}
+
+impl Message {
+    /// Returns the id of a request whose loss must be reported to the waiting component. Returns
+    /// `None` for other messages, whose senders handle retries themselves.
+    pub(super) fn pending_request_id(&self) -> Option<MessageId> {
+        match self {
+            Message::Read { id, .. }
+            | Message::Write { id, .. }
+            | Message::Forward { id, .. }
+            | Message::PeerRequest { id, .. } => Some(*id),
+            Message::ReadResponse { .. }
+            | Message::WriteResponse { .. }
+            | Message::ForwardResponse { .. }
+            | Message::Probe { .. }
+            | Message::ProbeResponse { .. }
+            | Message::GossipSummary(_)
+            | Message::GossipUpdate(_)
+            | Message::FetchModule { .. }
+            | Message::FetchModuleResponse { .. }
+            | Message::PeerResponse { .. }
+            | Message::OfferModules { .. }
+            | Message::CatalogUpdate { .. }
+            | Message::CatalogAck { .. }
+            | Message::UnsupportedMessage { .. }
+            | Message::RateLimitUsage { .. }
+            | Message::Strict { .. } => None,
+        }
+    }
+
+    /// Returns the time until the client's deadline, or `None` if the message has no deadline.
+    pub fn remaining_timeout_ms(&self) -> Option<u64> {
+        match self {
+            Message::Forward { item, .. } => Some(item.timeout_ms),
+            // Never expire the entire Raft batch: its other messages stay useful however late they
+            // are.
+            Message::Strict { message, .. } => message.has_client_requests().then_some(u64::MAX),
+            _ => None,
+        }
+    }
+
+    /// Subtracts queueing or transit time from the timeouts of the client requests in the message.
+    pub fn deduct_elapsed(&mut self, elapsed_ms: u64) {
+        if is_planted(PlantedBug::TransitTimeIgnored) {
+            return;
+        }
+        match self {
+            Message::Forward { item, .. } => {
+                item.timeout_ms = item.timeout_ms.saturating_sub(elapsed_ms);
+            }
+            Message::Strict { message, .. } => message.reduce_timeouts(elapsed_ms),
+            _ => {}
+        }
+    }
+}
+
+impl From<GossipMessage> for Message {
+    fn from(message: GossipMessage) -> Self {
+        match message {
+            GossipMessage::Digest(summary) => Message::GossipSummary(summary),
+            GossipMessage::Delta(update) => Message::GossipUpdate(update),
+        }
+    }
+}
+
+/// A replica's response to a `Read`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum ReadResponse {
+    /// The full state; empty if the replica has never stored the item.
+    State(SiblingSet),
+    /// The hash of the state, and whether the state is empty.
+    Hash { hash: StateHash, is_empty: bool },
+}
+
+/// The identity and advertised address that a node sends in a handshake.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct HandshakeIdentity {
+    pub node: NodeId,
+    pub name: Arc<str>,
+    pub address: Address,
+    pub cluster: Option<ClusterId>,
+}

@@ -1,0 +1,144 @@
+//! Pins the serialized form of everything that strict tables store or send.
+//!
+//! `5.txt` holds the bytes that release 0.3 produces for the samples, one per line. Postcard encodes
+//! variants and fields by position, so reordering either fails this test, while renaming does not.
+//! The fuzzer in `tests/fuzz/` starts from the same file.
+//!
+//! A pinned line never changes. A new variant goes at the end of its enum and of its sample list;
+//! the failing test prints the line to add. Fields of the same type hold different values in a
+//! sample, so that swapping them changes the bytes.
+
+mod attributes;
+mod log;
+mod requests;
+mod rows;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Debug;
+
+use serde::de::{self, DeserializeOwned, Visitor};
+use serde::{Deserializer, Serialize, forward_to_deserialize_any};
+
+pub(crate) use self::log::{entries, member, page, snapshot_cursor};
+pub(crate) use self::requests::{item, key, request, responses};
+pub(crate) use self::rows::derivation;
+use kinfold_causality::format;
+
+/// The format version that introduced strict tables.
+const FORMAT_VERSION: u32 = 5;
+const PINNED_ENCODINGS: &str = include_str!("5.txt");
+
+/// The encoded samples, by name.
+#[derive(Default)]
+pub(crate) struct PinnedSamples(Vec<(String, String)>);
+
+impl PinnedSamples {
+    /// Adds a sample that is pinned as text.
+    fn text(&mut self, name: &str, text: String) {
+        self.0.push((name.to_owned(), text));
+    }
+
+    /// Adds a sample that is pinned as hex digits.
+    fn bytes(&mut self, name: &str, bytes: &[u8]) {
+        let hex = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        self.text(name, hex);
+    }
+
+    /// Adds the encoding of a value, and checks that it decodes to the same value.
+    pub(crate) fn value<T>(&mut self, name: &str, value: &T)
+    where
+        T: Serialize + DeserializeOwned + PartialEq + Debug,
+    {
+        let bytes = encode(value);
+        assert_eq!(format::decode(&bytes, FORMAT_VERSION).as_ref(), Ok(value));
+        self.bytes(name, &bytes);
+    }
+
+    /// Adds numbered samples of one type.
+    pub(crate) fn values<T>(&mut self, name: &str, values: &[T])
+    where
+        T: Serialize + DeserializeOwned + PartialEq + Debug,
+    {
+        for (number, value) in values.iter().enumerate() {
+            self.value(&format!("{name} {number}"), value);
+        }
+    }
+
+    /// Adds numbered samples of an enum, and checks that every variant has one.
+    pub(crate) fn variants<T>(&mut self, name: &str, values: &[T])
+    where
+        T: Serialize + DeserializeOwned + PartialEq + Debug,
+    {
+        assert_covers_variants(name, values);
+        self.values(name, values);
+    }
+}
+
+fn encode<T: Serialize>(value: &T) -> Vec<u8> {
+    format::encode(value, FORMAT_VERSION).expect("the sample uses nothing newer")
+}
+
+fn assert_covers_variants<T: Serialize + DeserializeOwned>(name: &str, values: &[T]) {
+    let mut variants: &[&str] = &[];
+    drop(T::deserialize(VariantNames(&mut variants)));
+    assert!(!variants.is_empty(), "{name} is not an enum");
+    // Postcard starts an enum with the index of its variant.
+    let covered: BTreeSet<usize> = values.iter().map(|value| encode(value)[0].into()).collect();
+    for (index, variant) in variants.iter().enumerate() {
+        assert!(covered.contains(&index), "{name}: no sample of {variant}");
+    }
+}
+
+/// A deserializer that records the variant names of an enum, and then fails.
+struct VariantNames<'a>(&'a mut &'static [&'static str]);
+
+impl<'de> Deserializer<'de> for VariantNames<'_> {
+    type Error = de::value::Error;
+
+    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Self::Error> {
+        Err(de::Error::custom("there is no input"))
+    }
+
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        variants: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Self::Error> {
+        *self.0 = variants;
+        self.deserialize_any(visitor)
+    }
+
+    forward_to_deserialize_any! {
+        bool i8 i16 i32 i64 u8 u16 u32 u64 f32 f64 char str string bytes byte_buf option unit
+        unit_struct newtype_struct seq tuple tuple_struct map struct identifier ignored_any
+    }
+}
+
+#[test]
+fn strict_formats_match_release_0_3() {
+    let mut pins = PinnedSamples::default();
+    attributes::pin(&mut pins);
+    requests::pin(&mut pins);
+    log::pin(&mut pins);
+    rows::pin(&mut pins);
+    crate::raft::tests::samples::pin(&mut pins);
+    crate::groups::tests::samples::pin(&mut pins);
+
+    let lines = PINNED_ENCODINGS.lines();
+    let mut pinned: BTreeMap<&str, &str> =
+        lines.map(|line| line.split_once(": ").expect("a name and its encoding")).collect();
+    let mut unpinned = String::new();
+    for (name, encoded) in &pins.0 {
+        match pinned.remove(name.as_str()) {
+            Some(expected) => assert_eq!(
+                encoded, expected,
+                "the encoding of `{name}` changed, so release 0.3 could not read it. Keep the order \
+                 of variants and fields; src/core/causality/format/mod.rs explains how to extend a format"
+            ),
+            None => unpinned += &format!("{name}: {encoded}\n"),
+        }
+    }
+    assert!(unpinned.is_empty(), "add these lines to 5.txt:\n{unpinned}");
+    assert!(pinned.is_empty(), "samples were removed: {pinned:?}");
+}

@@ -1,0 +1,103 @@
+//! Tests that the law check rejects incorrect merge functions and accepts correct ones.
+
+mod mistakes;
+
+use std::cell::Cell;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::*;
+use crate::registry::built_ins;
+use crate::wasm::SandboxLimits;
+
+const MISBEHAVING_MODULE: &[u8] =
+    include_bytes!("../../../../reconcilers/prebuilt/test/misbehave.wasm");
+
+fn run_check(module: &[u8], seed: u64, cases: u64) -> Report {
+    LawCheckFixture::new(module, SandboxLimits::default().fuel).run_check(seed, cases)
+}
+
+/// A compiled module and its sandbox, ready for a law check.
+pub(super) struct LawCheckFixture {
+    sandbox: Sandbox,
+    loaded: Arc<LoadedModule>,
+}
+
+impl LawCheckFixture {
+    /// Compiles `module` with the given fuel limit per call.
+    pub(super) fn new(module: &[u8], fuel: u64) -> Self {
+        let limits = SandboxLimits { fuel, ..SandboxLimits::default() };
+        let sandbox = Sandbox::new(limits, None).expect("a sandbox");
+        let loaded = sandbox.prepare(module).expect("a module");
+        LawCheckFixture { sandbox, loaded }
+    }
+
+    pub(super) fn run_check(&self, seed: u64, cases: u64) -> Report {
+        check(
+            &self.sandbox,
+            &self.loaded,
+            &Samples::Module,
+            Settings::new(seed, cases),
+            &mut |_| ControlFlow::Continue(()),
+        )
+    }
+}
+
+#[test]
+#[ignore = "full tier"]
+fn built_in_modules_satisfy_merge_laws() {
+    for (name, bytes) in built_ins() {
+        for seed in [1, 2] {
+            let report = run_check(bytes, seed, 100);
+            match &report.verdict {
+                Verdict::NoCounterexample { cases } => {
+                    assert!(*cases > 60, "{name}: only {cases} were decided");
+                }
+                Verdict::Unchecked { reason } => panic!("{name}: {reason}"),
+                Verdict::Violated(counterexample) => panic!("{name}: {counterexample}"),
+            }
+            // Sequence CRDTs grow with every insertion, so a note about state growth is expected.
+            let grows = ["list", "text"].contains(name);
+            let is_expected = |note: &String| grows && note.starts_with("a state grows");
+            let notes = &report.notes;
+            assert!(notes.iter().all(is_expected), "{name}: {notes:?}");
+            let usage = report.usage.expect("the sandbox reports resource usage");
+            assert!(usage.fuel_peak > 0 && usage.memory_peak_bytes > 0);
+        }
+    }
+}
+
+#[test]
+fn concatenating_merge_fails_law_check_with_hint() {
+    let Verdict::Violated(counterexample) = run_check(MISBEHAVING_MODULE, 42, 250).verdict else {
+        panic!("not caught");
+    };
+    let json = counterexample.to_json();
+    assert_eq!(json["seed"], 42);
+    assert!(json["hint"].as_str().expect("a hint").contains("one after the other"));
+    // The same seed reproduces the counterexample.
+    let replayed = run_check(MISBEHAVING_MODULE, 42, counterexample.case + 1).verdict;
+    assert_eq!(replayed, Verdict::Violated(counterexample));
+}
+
+/// On a busy host, a law check can time out at any point, including between a merge and the
+/// comparison of its result.
+#[test]
+fn cancelled_law_check_reports_no_false_violation() {
+    let unsorted = include_bytes!("../../../../reconcilers/prebuilt/test/unsorted.wasm");
+    let fixture = LawCheckFixture::new(unsorted, SandboxLimits::default().fuel);
+    for cancel_after in (1..600).step_by(7) {
+        let poll_count = Cell::new(0);
+        let should_continue = move || poll_count.replace(poll_count.get() + 1) < cancel_after;
+        let report = cancellation::run_cancellable(Duration::MAX, should_continue, || {
+            fixture.run_check(1, 100)
+        });
+        match report.verdict {
+            Verdict::Violated(counterexample) => {
+                panic!("after {cancel_after} calls: {counterexample}")
+            }
+            Verdict::Unchecked { reason } => assert!(!reason.contains("calls all"), "{reason}"),
+            Verdict::NoCounterexample { .. } => {}
+        }
+    }
+}

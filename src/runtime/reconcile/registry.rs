@@ -1,0 +1,341 @@
+//! Stores module binaries on this node and validates uploads.
+//!
+//! The registry is a content-addressed directory with one file per module.
+//!
+//! Guarantees: every read is verified against the digest and reports corruption. Stored modules
+//! survive a crash. Built-in modules are always available and need no file. Files are not deleted,
+//! because a rollback may need them.
+
+use std::fs;
+use std::io::{self, Write};
+use std::ops::ControlFlow;
+use std::path::PathBuf;
+use std::sync::{Arc, LazyLock};
+
+use bytes::Bytes;
+use kinfold_base::shared_file::sync_dir;
+use kinfold_cluster::catalog::{Digest, LawCheckResult, ModuleInfo};
+
+use crate::cancellation;
+use crate::laws::{self, Counterexample, Samples, Settings, Verdict};
+use crate::wasm::{InvalidModule, LoadedModule, MAX_MODULE_BYTES, Sandbox};
+
+/// Embeds the built-in modules from the given directory as `(name, bytes)` pairs. To add one, list
+/// its name here and put its source in `reconcilers/built-in/`.
+macro_rules! embedded {
+    ($folder:literal) => {
+        embedded!($folder, "cart-union" "counter" "list" "lww" "lww-map" "or-cart" "or-set" "pn-counter" "text")
+    };
+    ($folder:literal, $($name:literal)*) => {
+        &[$((
+            $name,
+            include_bytes!(concat!("prebuilt/", $folder, $name, ".wasm")),
+        )),*]
+    };
+}
+
+/// The built-in modules as first released. Catalogs refer to the digests of these binaries.
+static BUILT_INS: &[(&str, &[u8])] = embedded!("released/");
+
+/// The latest builds of the built-in modules, which run in place of the released binaries.
+pub(super) static LATEST_BUILT_INS: &[(&str, &[u8])] = embedded!("");
+
+/// The digests of `BUILT_INS`, in the same order.
+static BUILT_IN_DIGESTS: LazyLock<Vec<Digest>> =
+    LazyLock::new(|| BUILT_INS.iter().map(|(_, bytes)| Digest::of(bytes)).collect());
+
+/// Returns the name and released binary of each built-in module.
+pub fn built_ins() -> &'static [(&'static str, &'static [u8])] {
+    BUILT_INS
+}
+
+/// Returns true if `name` is a built-in reconciler.
+pub fn is_built_in(name: &str) -> bool {
+    BUILT_INS.iter().any(|(built_in, _)| *built_in == name)
+}
+
+/// Returns the binary of the built-in module with this digest, or `None` if there is none.
+fn built_in(digest: Digest) -> Option<&'static [u8]> {
+    let index = BUILT_IN_DIGESTS.iter().position(|candidate| *candidate == digest)?;
+    Some(BUILT_INS[index].1)
+}
+
+/// An error reading or storing a module binary.
+#[derive(Debug, thiserror::Error)]
+pub enum RegistryError {
+    #[error("I/O error in the module directory at {path}")]
+    Io { path: PathBuf, source: io::Error },
+    /// The binary was corrupted on disk or in transit.
+    #[error("module digest mismatch: expected {expected}, got {actual}")]
+    DigestMismatch { expected: Digest, actual: Digest },
+    #[error("the module has {size} bytes, more than the {limit} that are taken")]
+    TooLarge { size: u64, limit: u64 },
+}
+
+/// The reason for rejecting an uploaded module.
+#[derive(Debug, thiserror::Error)]
+pub enum UploadError {
+    /// The upload is not a valid module (HTTP 422 `invalid_module`).
+    #[error(transparent)]
+    Invalid(#[from] InvalidModule),
+    /// The module's merge function violates a merge law (HTTP 422 `law_violated`).
+    #[error("the module is not lawful; {0}")]
+    LawViolation(Box<Counterexample>),
+}
+
+/// An error loading a stored module into the sandbox.
+#[derive(Debug, thiserror::Error)]
+pub enum LoadError {
+    #[error(transparent)]
+    Registry(#[from] RegistryError),
+    #[error(transparent)]
+    Invalid(#[from] InvalidModule),
+    #[error("{0} is not on this node")]
+    NotFound(Digest),
+}
+
+/// The metadata and law check result of an accepted upload.
+#[derive(Clone, Debug)]
+pub struct ValidatedUpload {
+    pub info: ModuleInfo,
+    pub verdict: Verdict,
+}
+
+/// This node's content-addressed store of module binaries.
+pub struct Registry {
+    dir: PathBuf,
+    sandbox: Arc<Sandbox>,
+}
+
+impl Registry {
+    /// Opens the registry in `dir`, creating the directory if needed.
+    pub fn open(dir: PathBuf, sandbox: Arc<Sandbox>) -> Result<Self, RegistryError> {
+        fs::create_dir_all(&dir)
+            .map_err(|source| RegistryError::Io { path: dir.clone(), source })?;
+        Ok(Registry { dir, sandbox })
+    }
+
+    /// Returns the sandbox that runs the modules.
+    pub fn sandbox(&self) -> &Arc<Sandbox> {
+        &self.sandbox
+    }
+
+    fn path(&self, digest: Digest) -> PathBuf {
+        let hex = digest.to_string().replace("sha256:", "");
+        self.dir.join(format!("{hex}.wasm"))
+    }
+
+    /// Returns true if the module is built in or has a file. Does not verify the file.
+    pub fn contains(&self, digest: Digest) -> bool {
+        built_in(digest).is_some() || self.path(digest).is_file()
+    }
+
+    /// Reads and verifies a module's binary. Returns `None` if this node does not have it. Blocks
+    /// on disk I/O.
+    pub fn bytes(&self, digest: Digest) -> Result<Option<Bytes>, RegistryError> {
+        if let Some(bytes) = built_in(digest) {
+            return Ok(Some(Bytes::from_static(bytes)));
+        }
+        let path = self.path(digest);
+        let bytes = match fs::read(&path) {
+            Ok(bytes) => bytes,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(source) => return Err(RegistryError::Io { path, source }),
+        };
+        verify_digest(digest, &bytes)?;
+        Ok(Some(bytes.into()))
+    }
+
+    /// Verifies a module's binary and stores it durably. Blocks on disk I/O.
+    pub fn store(&self, digest: Digest, bytes: &[u8]) -> Result<(), RegistryError> {
+        if bytes.len() as u64 > MAX_MODULE_BYTES {
+            return Err(RegistryError::TooLarge {
+                size: bytes.len() as u64,
+                limit: MAX_MODULE_BYTES,
+            });
+        }
+        verify_digest(digest, bytes)?;
+        if matches!(self.bytes(digest), Ok(Some(_))) {
+            return Ok(());
+        }
+        let path = self.path(digest);
+        self.write_atomically(&path, bytes).map_err(|source| RegistryError::Io { path, source })
+    }
+
+    /// Writes a temporary file, fsyncs it, renames it and fsyncs the directory. After a crash, the
+    /// file is either complete or absent.
+    fn write_atomically(&self, path: &PathBuf, bytes: &[u8]) -> io::Result<()> {
+        let mut file = tempfile::NamedTempFile::new_in(&self.dir)?;
+        file.write_all(bytes)?;
+        file.as_file().sync_all()?;
+        file.persist(path).map_err(|error| error.error)?;
+        let synced = sync_dir(&self.dir);
+        if synced.is_err() {
+            // Remove the file, or a retry would assume that it is already durable.
+            fs::remove_file(path)?;
+        }
+        synced
+    }
+
+    /// Loads a module into the sandbox. Blocks during compilation.
+    pub fn load(&self, digest: Digest) -> Result<Arc<LoadedModule>, LoadError> {
+        if let Some(loaded) = self.sandbox.get_module(digest) {
+            return Ok(loaded);
+        }
+        let bytes = self.bytes(digest)?.ok_or(LoadError::NotFound(digest))?;
+        Ok(self.sandbox.load(&bytes)?)
+    }
+
+    /// Compiles an uploaded module, reads its description and runs the law check, without storing
+    /// anything. May block for several seconds.
+    ///
+    /// `seed` determines the test cases and is included in any counterexample.
+    pub fn validate_upload(
+        &self,
+        bytes: &[u8],
+        accept_unlawful: bool,
+        seed: u64,
+    ) -> Result<ValidatedUpload, UploadError> {
+        let loaded = self.sandbox.prepare(bytes)?;
+        let report = laws::check(
+            &self.sandbox,
+            &loaded,
+            &Samples::Module,
+            Settings::new(seed, laws::DEFAULT_CASES),
+            &mut |_| ControlFlow::Continue(()),
+        );
+        if cancellation::is_cancelled() {
+            tracing::warn!(
+                digest = %loaded.digest(), cases = report.tried,
+                "module law check was cut short by a timeout or client disconnect"
+            );
+        }
+        for note in &report.notes {
+            tracing::info!(digest = %loaded.digest(), note, "note from module law check");
+        }
+        let verdict = report.verdict;
+        if let (Verdict::Violated(counterexample), false) = (&verdict, accept_unlawful) {
+            return Err(UploadError::LawViolation(counterexample.clone()));
+        }
+        let info = describe(&loaded, laws::lawfulness(&verdict));
+        Ok(ValidatedUpload { info, verdict })
+    }
+
+    /// Loads the built-in modules and returns their metadata.
+    ///
+    /// Skips the law check, which kinfold's test suite runs on the same binaries.
+    pub fn load_built_ins(&self) -> Result<Vec<(&'static str, ModuleInfo)>, LoadError> {
+        let load = |(name, bytes): &(&'static str, &[u8])| {
+            let loaded = self.load(Digest::of(bytes))?;
+            Ok((*name, describe(&loaded, LawCheckResult::BuiltIn)))
+        };
+        BUILT_INS.iter().map(load).collect()
+    }
+}
+
+/// Builds a module's metadata from its own description and the law check result.
+pub(super) fn describe(loaded: &LoadedModule, lawfulness: LawCheckResult) -> ModuleInfo {
+    let description = loaded.description();
+    ModuleInfo {
+        digest: loaded.digest(),
+        size_bytes: loaded.size_bytes(),
+        kind: loaded.kind(),
+        eager: description.eager,
+        summary: description.summary.as_str().into(),
+        version: description.version.as_str().into(),
+        lawfulness,
+        built_in: built_in(loaded.digest()).is_some(),
+    }
+}
+
+fn verify_digest(expected: Digest, bytes: &[u8]) -> Result<(), RegistryError> {
+    let actual = Digest::of(bytes);
+    if actual != expected {
+        return Err(RegistryError::DigestMismatch { expected, actual });
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use kinfold_cluster::catalog::{LawCheckResult, ModuleKind};
+
+    use super::*;
+    use crate::wasm::SandboxLimits;
+
+    const MISBEHAVING_MODULE: &[u8] =
+        include_bytes!("../../../reconcilers/prebuilt/test/misbehave.wasm");
+
+    fn registry(dir: &tempfile::TempDir) -> Arc<Registry> {
+        let sandbox = Sandbox::new(SandboxLimits::default(), None).expect("a sandbox");
+        let registry = Registry::open(dir.path().join("modules"), Arc::new(sandbox));
+        Arc::new(registry.expect("a registry"))
+    }
+
+    #[test]
+    fn corrupt_module_is_detected_by_digest() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let registry = registry(&dir);
+        let digest = Digest::of(MISBEHAVING_MODULE);
+        assert!(!registry.contains(digest));
+        assert!(matches!(registry.bytes(digest), Ok(None)));
+        assert!(matches!(registry.load(digest), Err(LoadError::NotFound(_))));
+
+        let mismatch = registry.store(digest, b"something else");
+        assert!(matches!(mismatch, Err(RegistryError::DigestMismatch { .. })));
+        assert!(!registry.contains(digest));
+
+        registry.store(digest, MISBEHAVING_MODULE).expect("kept");
+        assert!(registry.contains(digest));
+        assert_eq!(registry.bytes(digest).expect("read").as_deref(), Some(MISBEHAVING_MODULE));
+        registry.load(digest).expect("runs");
+
+        let path = registry.path(digest);
+        let mut corrupt = MISBEHAVING_MODULE.to_vec();
+        corrupt[100] ^= 1;
+        fs::write(&path, corrupt).expect("damaged");
+        assert!(matches!(registry.bytes(digest), Err(RegistryError::DigestMismatch { .. })));
+        // Storing a good copy, such as one from a peer, repairs the file.
+        registry.store(digest, MISBEHAVING_MODULE).expect("kept");
+        assert_eq!(registry.bytes(digest).expect("read").as_deref(), Some(MISBEHAVING_MODULE));
+    }
+
+    #[test]
+    fn built_ins_need_no_file() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let registry = registry(&dir);
+        for (_, bytes) in built_ins() {
+            let digest = Digest::of(bytes);
+            registry.load(digest).expect("it is built in");
+            assert!(registry.sandbox().get_module(digest).is_some());
+        }
+        let unknown = registry.load(Digest::of(b"unknown"));
+        assert!(matches!(unknown, Err(LoadError::NotFound(_))));
+    }
+
+    #[test]
+    #[ignore = "full tier"]
+    fn upload_validation_checks_laws_and_returns_metadata() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let registry = registry(&dir);
+        let (_, or_cart) =
+            built_ins().iter().find(|(name, _)| *name == "or-cart").expect("or-cart");
+        let info = registry.validate_upload(or_cart, false, 1).expect("lawful").info;
+        assert_eq!(info.kind, ModuleKind::DataType);
+        assert!(info.eager && info.built_in && info.merges_eagerly());
+        assert!(matches!(info.lawfulness, LawCheckResult::NoCounterexample { .. }));
+
+        let rejected = registry.validate_upload(MISBEHAVING_MODULE, false, 1).expect_err("refused");
+        assert!(matches!(rejected, UploadError::LawViolation(_)), "{rejected}");
+        let admitted =
+            registry.validate_upload(MISBEHAVING_MODULE, true, 1).expect("admitted").info;
+        assert!(matches!(admitted.lawfulness, LawCheckResult::Unlawful { .. }));
+        assert!(!admitted.built_in);
+        // The C module satisfies the merge laws, and accepts any bytes as a value.
+        let c_module = include_bytes!("../../../reconcilers/prebuilt/test/c-bitmap.wasm");
+        let info = registry.validate_upload(c_module, false, 1).expect("lawful").info;
+        assert!(matches!(info.lawfulness, LawCheckResult::NoCounterexample { .. }));
+        let garbage = registry.validate_upload(b"garbage", true, 1);
+        assert!(matches!(garbage, Err(UploadError::Invalid(_))));
+    }
+}

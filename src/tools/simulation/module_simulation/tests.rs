@@ -1,0 +1,285 @@
+//! Tests of the module simulation: lawful modules converge, and typical merge bugs are detected and
+//! shrunk to a few writes.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kinfold_cluster::catalog::{Digest, ModuleKind};
+use kinfold_protocol::effect::{ModuleRequest, ModuleResponse, ModuleSibling, RenderedView};
+use kinfold_reconcile::native::{COUNTER_DIGEST, NativeModuleRunner};
+use kinfold_reconcile::wasm::{Sandbox, SandboxLimits};
+
+use super::derivation::TestableModule;
+use super::module::load_module_under_test;
+use super::report::{FailureReport, build_report};
+use super::{ClusterPlan, FaultSet, ModuleUnderTest, RoundFailure, RoundResult, run_round, shrink};
+
+/// Simulated duration of a round in these tests, long enough to expose an unlawful module.
+const ROUND_DURATION_MS: u64 = 1_500;
+/// A merge bug must be detected within this many seeds.
+const MAX_SEEDS: u64 = 6;
+
+struct NativeModule<F>(F);
+
+impl<F: Fn(&ModuleRequest) -> ModuleResponse> TestableModule for NativeModule<F> {
+    fn call(&self, request: &ModuleRequest) -> ModuleResponse {
+        (self.0)(request)
+    }
+    fn fuel_used(&self) -> u64 {
+        0
+    }
+}
+
+fn native_module(
+    kind: ModuleKind,
+    digest: Digest,
+    samples: &[&str],
+    handler: impl Fn(&ModuleRequest) -> ModuleResponse + 'static,
+) -> ModuleUnderTest {
+    ModuleUnderTest {
+        module: Rc::new(NativeModule(handler)),
+        digest,
+        kind,
+        eager: false,
+        samples: samples.iter().map(|text| Bytes::copy_from_slice(text.as_bytes())).collect(),
+        may_reject_samples: false,
+    }
+}
+
+/// Builds a reconciler that merges two or more siblings with the given function.
+fn reconciler_from_fn(
+    merge: impl Fn(&[ModuleSibling]) -> Option<Vec<u8>> + 'static,
+) -> ModuleUnderTest {
+    native_module(
+        ModuleKind::Reconciler,
+        Digest::of(b"mistake"),
+        &["1", "2", "3", "10"],
+        move |request| ModuleResponse::Done {
+            value: match &request.siblings[..] {
+                [only] => only.version.value.clone(),
+                siblings => merge(siblings).map(Bytes::from),
+            },
+            view: None,
+        },
+    )
+}
+
+fn parse_numbers(siblings: &[ModuleSibling]) -> Vec<i64> {
+    let values = siblings.iter().filter_map(|sibling| sibling.version.value.as_ref());
+    values.map(|value| String::from_utf8_lossy(value).parse().expect("a number")).collect()
+}
+
+/// Runs rounds until one fails, and returns the shrunk counterexample. Panics if none fails.
+fn find_counterexample(under_test: &ModuleUnderTest) -> (ClusterPlan, RoundResult, FailureReport) {
+    for seed in 0..MAX_SEEDS {
+        let plan = ClusterPlan::from_seed(seed, 3, ROUND_DURATION_MS);
+        let result = run_round(under_test, plan);
+        if result.failure.is_some() {
+            let control = run_round(&line_union_reconciler(), plan);
+            assert!(control.failure.is_none(), "seed {seed} fails with a lawful module too");
+            let (plan, result) = shrink(under_test, plan, result);
+            let report = build_report(under_test, &result, plan.nodes).expect("the round failed");
+            println!("{}\n{}\n", report.headline, report.lines().join("\n"));
+            return (plan, result, report);
+        }
+    }
+    panic!("no counterexample in {MAX_SEEDS} rounds");
+}
+
+fn assert_diverges(under_test: &ModuleUnderTest, laws: &[&str], max_writes: usize) {
+    let (plan, result, report) = find_counterexample(under_test);
+    assert!(matches!(result.failure, Some(RoundFailure::Module(_))));
+    let law = report.law.expect("a law");
+    assert!(laws.contains(&law), "{law} instead of {laws:?}");
+    assert!(report.steps.len() <= max_writes, "{} writes: {report:?}", report.steps.len());
+    let [first, second] = &report.paths[..] else {
+        panic!("two paths: {report:?}");
+    };
+    assert_ne!(first.result, second.result);
+    // Replaying the plan must produce an identical report.
+    let replayed_report =
+        super::report::build_report(under_test, &run_round(under_test, plan), plan.nodes);
+    assert_eq!(replayed_report, Some(report));
+}
+
+fn assert_converges(under_test: &ModuleUnderTest, seeds: std::ops::Range<u64>, duration_ms: u64) {
+    for seed in seeds {
+        let plan = ClusterPlan::from_seed(seed, 3 + (seed % 2) as usize, duration_ms);
+        let result = run_round(under_test, plan);
+        if result.failure.is_some() {
+            let report = build_report(under_test, &result, plan.nodes).expect("the round failed");
+            panic!("seed {seed}: {}\n{}", report.headline, report.lines().join("\n"));
+        }
+        assert!(result.writes_acknowledged > 20, "seed {seed} acknowledged too few writes");
+        assert!(result.stats.merges > 3, "{:?}", result.stats);
+        assert!(result.stats.pairs_compared > 3, "{:?}", result.stats);
+    }
+}
+
+/// Returns a lawful reconciler that merges values into the union of their lines.
+fn line_union_reconciler() -> ModuleUnderTest {
+    native_module(
+        ModuleKind::Reconciler,
+        Digest::of(b"lines"),
+        &["a\n", "b\n", "a\nb\n", "c\n"],
+        NativeModuleRunner::execute,
+    )
+}
+
+#[test]
+fn lawful_reconciler_and_data_type_converge() {
+    assert_converges(&line_union_reconciler(), 0..4, ROUND_DURATION_MS);
+    let counter = native_module(
+        ModuleKind::DataType,
+        COUNTER_DIGEST,
+        &["1", "-2", "10"],
+        NativeModuleRunner::execute,
+    );
+    assert_converges(&counter, 4..8, ROUND_DURATION_MS);
+}
+
+#[test]
+fn concatenating_merge_diverges() {
+    let concatenation = reconciler_from_fn(|siblings| {
+        let values = siblings.iter().filter_map(|s| s.version.value.as_deref());
+        Some(values.collect::<Vec<_>>().concat())
+    });
+    assert_diverges(&concatenation, &["idempotent", "regroupable"], 3);
+}
+
+#[test]
+fn sum_and_mean_merges_diverge() {
+    let sum = reconciler_from_fn(|siblings| {
+        let sum: i64 = parse_numbers(siblings).iter().sum();
+        Some(sum.to_string().into_bytes())
+    });
+    assert_diverges(&sum, &["idempotent", "regroupable"], 3);
+    let mean = reconciler_from_fn(|siblings| {
+        let numbers = parse_numbers(siblings);
+        let sum: i64 = numbers.iter().sum();
+        Some((sum / numbers.len().max(1) as i64).to_string().into_bytes())
+    });
+    assert_diverges(&mean, &["idempotent", "regroupable"], 3);
+}
+
+#[test]
+fn last_write_wins_without_tie_break_diverges() {
+    let no_tie_break = reconciler_from_fn(|siblings| {
+        let newest = siblings.iter().max_by_key(|s| s.version.written_at_us);
+        newest.and_then(|s| s.version.value.as_ref().map(|value| value.to_vec()))
+    });
+    assert_diverges(&no_tie_break, &["order-free", "regroupable"], 3);
+}
+
+#[test]
+fn merge_that_ignores_tombstones_diverges() {
+    let ignores_tombstones = reconciler_from_fn(|siblings| {
+        let alive = siblings.iter().filter(|s| s.version.value.is_some());
+        let newest = alive.max_by_key(|s| (s.version.written_at_us, s.dot));
+        newest.and_then(|s| s.version.value.as_ref().map(|value| value.to_vec()))
+    });
+    assert_diverges(&ignores_tombstones, &["regroupable", "idempotent"], 3);
+}
+
+#[test]
+fn double_counting_counter_diverges() {
+    let double_counter =
+        native_module(ModuleKind::DataType, Digest::of(b"twice"), &["1", "2"], |request| {
+            let mut sum: i64 = parse_numbers(&request.siblings).iter().sum();
+            if let Some(operation) = &request.operation {
+                sum += parse_numbers(&[ModuleSibling {
+                    dot: operation.dot,
+                    version: kinfold_causality::siblings::Version {
+                        value: Some(operation.body.clone()),
+                        content_type: "".into(),
+                        written_at_us: 0,
+                        origin_dot: None,
+                        expires: None,
+                    },
+                }])[0];
+            }
+            let state = Bytes::from(sum.to_string());
+            ModuleResponse::Done {
+                view: Some(RenderedView { body: state.clone(), content_type: "text/plain".into() }),
+                value: Some(state),
+            }
+        });
+    assert_diverges(&double_counter, &["order-free", "data-type"], 3);
+}
+
+#[test]
+fn merge_that_rejects_own_output_is_detected() {
+    let mut under_test = reconciler_from_fn(|_| None);
+    under_test.module = Rc::new(NativeModule(|request: &ModuleRequest| {
+        let values = || {
+            let siblings = request.siblings.iter();
+            siblings.filter_map(|s| s.version.value.as_deref())
+        };
+        if request.siblings.len() > 1 && values().any(|value| value.starts_with(b"max")) {
+            return ModuleResponse::Failed("not a number".to_owned());
+        }
+        let greatest = values().max().map(|value| [b"max ", value].concat());
+        ModuleResponse::Done {
+            value: match &request.siblings[..] {
+                [only] => only.version.value.clone(),
+                _ => greatest.map(Bytes::from),
+            },
+            view: None,
+        }
+    }));
+    let (_, _, report) = find_counterexample(&under_test);
+    assert_eq!(report.law, Some("closed"));
+    assert!(report.paths[0].result.contains("not a number"), "{report:?}");
+    assert!(report.steps.len() <= 3, "{report:?}");
+}
+
+#[test]
+fn built_in_modules_converge_in_sandbox() {
+    let sandbox = Arc::new(Sandbox::new(SandboxLimits::default(), None).unwrap());
+    for (seed, bytes) in [
+        &include_bytes!("../../../../reconcilers/prebuilt/lww.wasm")[..],
+        include_bytes!("../../../../reconcilers/prebuilt/cart-union.wasm"),
+        include_bytes!("../../../../reconcilers/prebuilt/or-cart.wasm"),
+        include_bytes!("../../../../reconcilers/prebuilt/pn-counter.wasm"),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let under_test = load_module_under_test(&sandbox, bytes, None, 0).unwrap();
+        let seed = seed as u64;
+        assert_converges(&under_test, seed..seed + 1, ROUND_DURATION_MS / 2);
+    }
+}
+
+/// The `misbehave` test module concatenates its inputs by default, which is not idempotent.
+#[test]
+fn unlawful_module_diverges_in_sandbox() {
+    let sandbox = Arc::new(Sandbox::new(SandboxLimits::default(), None).unwrap());
+    let misbehave = include_bytes!("../../../../reconcilers/prebuilt/test/misbehave.wasm");
+    let under_test = load_module_under_test(&sandbox, misbehave, None, 0).unwrap();
+    assert_diverges(&under_test, &["idempotent", "regroupable"], 3);
+}
+
+#[test]
+fn same_seed_gives_same_results() {
+    let max_reconciler = reconciler_from_fn(|siblings| {
+        let greatest = parse_numbers(siblings).into_iter().max();
+        greatest.map(|number| number.to_string().into_bytes())
+    });
+    let stats = |seed| {
+        let result = run_round(&max_reconciler, ClusterPlan::from_seed(seed, 3, 800));
+        (result.stats, result.writes_acknowledged, result.faults)
+    };
+    assert_eq!(stats(3), stats(3));
+    assert_ne!(stats(3), stats(4));
+}
+
+#[test]
+fn long_simulation_is_split_into_rounds_with_distinct_seeds() {
+    let plans = ClusterPlan::rounds(7, 3, 2 * super::ROUND_MS + 1);
+    let seeds: Vec<(u64, u64)> = plans.iter().map(|plan| (plan.seed, plan.duration_ms)).collect();
+    assert_eq!(seeds, [(7, super::ROUND_MS), (8, super::ROUND_MS), (9, 1)]);
+    let faults: Vec<FaultSet> = plans.iter().map(|plan| plan.faults).collect();
+    assert_ne!(faults[0], faults[1]);
+}
