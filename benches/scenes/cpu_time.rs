@@ -5,6 +5,7 @@ use std::time::Duration;
 use criterion::measurement::{Measurement, ValueFormatter, WallTime};
 
 /// Returns the user and system CPU time of all threads in this process, in nanoseconds.
+#[allow(unsafe_code)]
 fn process_cpu_ns() -> u64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: `clock_gettime` only writes to `time`, which outlives the call.

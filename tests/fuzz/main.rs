@@ -74,6 +74,7 @@ fn record_deallocation(bytes: usize) {
 
 // SAFETY: every call is forwarded unchanged to the system allocator, and counting never touches the
 // allocated memory.
+#[allow(unsafe_code)]
 unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         record_allocation(layout.size());
