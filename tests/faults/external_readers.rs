@@ -14,7 +14,7 @@ use rusqlite::{Connection, OpenFlags};
 use crate::common::{Cluster, ClusterConfig, ResponseExt, item_url};
 
 /// Environment variable that makes this binary act as the external reader of the named directory.
-const READER_DIR_ENV: &str = "KINFOLD_TEST_LOOKS_INTO";
+const READER_DIR_ENV: &str = "KINFOLD_TEST_READER_DIR";
 /// Number of large values to write: enough to trigger a WAL checkpoint.
 const LARGE_VALUE_COUNT: usize = 48;
 const LARGE_VALUE_BYTES: usize = 1_000_000;
@@ -39,14 +39,16 @@ fn query_databases(dir: &Path, repeat: bool) {
     }
 }
 
-/// Re-executes the named test as an external reader process. With `repeat`, it runs until it is
+/// Re-executes the current test as an external reader process. With `repeat`, it runs until it is
 /// killed or the directory is removed.
-fn spawn_external_reader(test: &str, dir: &Path, repeat: bool) -> Child {
+fn spawn_external_reader(dir: &Path, repeat: bool) -> Child {
+    let thread = std::thread::current();
+    let test = thread.name().expect("the test runner names the thread after the test");
     Command::new(env::current_exe().expect("this binary"))
         .args([test, "--exact"])
         .env(READER_DIR_ENV, dir)
-        .env("KINFOLD_TEST_LOOKS_AGAIN", if repeat { "1" } else { "" })
-        .stdout(Stdio::null())
+        .env("KINFOLD_TEST_READER_REPEATS", if repeat { "1" } else { "" })
+        .stdout(Stdio::piped())
         .spawn()
         .expect("spawn reader")
 }
@@ -56,7 +58,7 @@ fn run_if_reader_process() -> bool {
     let Some(dir) = env::var_os(READER_DIR_ENV) else {
         return false;
     };
-    let repeat = env::var("KINFOLD_TEST_LOOKS_AGAIN").is_ok_and(|repeat| !repeat.is_empty());
+    let repeat = env::var("KINFOLD_TEST_READER_REPEATS").is_ok_and(|repeat| !repeat.is_empty());
     query_databases(Path::new(&dir), repeat);
     true
 }
@@ -100,9 +102,9 @@ fn external_reader_causes_no_write_loss() {
     let node = &cluster.nodes[0];
     let mut acknowledged = AcknowledgedWrites::default();
     acknowledged.put(&cluster, 10, 100);
-    let test = "external_readers::external_reader_causes_no_write_loss";
-    let reader_status = spawn_external_reader(test, &node.data_dir(), false).wait();
-    assert!(reader_status.expect("a child").success());
+    let reader = spawn_external_reader(&node.data_dir(), false).wait_with_output();
+    let report = String::from_utf8(reader.expect("a child").stdout).expect("UTF-8 output");
+    assert!(report.contains("ok. 1 passed"), "the reader did not query the databases: {report}");
     acknowledged.put(&cluster, 50, 100);
     node.kill9();
     cluster.restart(0);
@@ -120,8 +122,7 @@ fn external_reader_during_restarts_causes_no_write_loss() {
     let mut acknowledged = AcknowledgedWrites::default();
     acknowledged.put(&cluster, 10, 100);
     let original_id = cluster_id();
-    let test = "external_readers::external_reader_during_restarts_causes_no_write_loss";
-    let mut reader = spawn_external_reader(test, &node.data_dir(), true);
+    let mut reader = spawn_external_reader(&node.data_dir(), true);
     // These writes trigger a WAL checkpoint.
     acknowledged.put(&cluster, LARGE_VALUE_COUNT, LARGE_VALUE_BYTES);
     for is_killed in [true, false, true] {
@@ -135,6 +136,7 @@ fn external_reader_during_restarts_causes_no_write_loss() {
         acknowledged.check(&cluster);
         assert_eq!(cluster_id(), original_id, "the cluster id must survive the restart");
     }
+    assert_eq!(reader.try_wait().expect("a child"), None, "the reader exited early");
     reader.kill().expect("kill reader");
     reader.wait().expect("a child");
 }
