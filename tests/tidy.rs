@@ -5,27 +5,29 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The rooms of `src/` that are crates, and the other ones that each stands on. Cargo keeps
-/// it so; this keeps the plan from being changed by the way.
-const STANDS_ON: &[(&str, &[&str])] = &[
-    ("api", &["base", "client", "node", "protocol", "reconcile"]),
-    ("attributes", &[]),
-    ("backup", &["api", "base", "client", "protocol", "reconcile"]),
-    ("base", &["protocol"]),
-    ("causality", &[]),
-    ("cluster", &["attributes", "causality"]),
-    ("dynamodb", &["api", "attributes", "node", "protocol"]),
-    ("net", &[]),
-    ("node", &["base", "protocol", "reconcile", "store", "transport"]),
-    ("protocol", &["causality", "cluster", "strict"]),
-    ("reconcile", &["base", "laws", "protocol"]),
-    ("simulation", &["base", "protocol", "reconcile", "store"]),
-    ("store", &["base", "protocol"]),
-    ("strict", &["attributes", "causality"]),
-    ("transport", &["base", "net", "protocol"]),
+/// Each crate in `src/`, and the workspace crates that it depends on. The other layers may use every
+/// crate in `src/core`, so their entries omit those.
+const CRATE_DEPENDENCIES: &[(&str, &[&str])] = &[
+    ("api/dynamodb", &["api", "node"]),
+    ("api/http", &["base", "client", "node", "reconcile"]),
+    ("core/attributes", &[]),
+    ("core/causality", &[]),
+    ("core/cluster", &["attributes", "causality"]),
+    ("core/protocol", &["causality", "cluster", "strict"]),
+    ("core/strict", &["attributes", "causality"]),
+    ("runtime/base", &[]),
+    ("runtime/laws", &[]),
+    ("runtime/net", &[]),
+    ("runtime/node", &["base", "reconcile", "store", "transport"]),
+    ("runtime/reconcile", &["base", "laws"]),
+    ("runtime/store", &["base"]),
+    ("runtime/transport", &["base", "net"]),
+    ("tools/backup", &["api", "base", "client", "reconcile"]),
+    ("tools/bench", &["base", "client", "net"]),
+    ("tools/simulation", &["base", "reconcile", "store"]),
 ];
 
-/// What would make a room of the protocol impure, or its runs differ.
+/// Parts of the standard library that do I/O or are nondeterministic.
 const IMPURE_STD: &[&str] = &[
     "std::time",
     "std::thread",
@@ -39,34 +41,30 @@ const IMPURE_STD: &[&str] = &[
     "async fn",
 ];
 
-/// A folder or file of `src/`, or the clients, and what it must not name.
-const FORBIDDEN: &[(&str, &[&str])] = &[
-    ("attributes", IMPURE_STD),
-    ("causality", IMPURE_STD),
-    ("cluster", IMPURE_STD),
-    ("protocol", IMPURE_STD),
-    ("strict", IMPURE_STD),
-    ("node", &["store::sqlite", "transport::http", "reconcile::wasm"]),
-    ("api", &["store::sqlite", "transport::http"]),
-    ("simulation", &["std::time", "std::thread"]),
+/// Directories, and the names that their product code must not use.
+const FORBIDDEN_NAMES: &[(&str, &[&str])] = &[
+    ("core", IMPURE_STD),
+    ("runtime/node", &["store::sqlite", "transport::http", "reconcile::wasm"]),
+    ("api/http", &["store::sqlite", "transport::http"]),
+    ("tools/simulation", &["std::time", "std::thread"]),
     ("clients", &["kinfold::"]),
 ];
 
-/// Crates that the pure rooms must do without, whatever for.
-const IMPURE: &[&str] = &["hyper", "rand", "rusqlite", "tokio", "tracing", "wasmtime"];
+/// Dependencies that the state machines and the simulator must not have.
+const IMPURE_CRATES: &[&str] = &["hyper", "rand", "rusqlite", "tokio", "tracing", "wasmtime"];
 
-/// The only places that may name these crates and types.
-const HOMES: &[(&str, &[&str])] = &[
-    ("rusqlite::", &["store/sqlite", "backup/"]),
-    ("wasmtime::", &["reconcile/wasm"]),
-    ("rustls::", &["net/"]),
-    ("TcpListener", SOCKETS),
-    ("TcpStream", SOCKETS),
-    ("TcpSocket", SOCKETS),
+/// Crates and types that may be used only under the given paths.
+const RESTRICTED_NAMES: &[(&str, &[&str])] = &[
+    ("rusqlite::", &["runtime/store/sqlite", "tools/backup/"]),
+    ("wasmtime::", &["runtime/reconcile/wasm"]),
+    ("rustls::", &["runtime/net/"]),
+    ("TcpListener", MAY_OPEN_SOCKETS),
+    ("TcpStream", MAY_OPEN_SOCKETS),
+    ("TcpSocket", MAY_OPEN_SOCKETS),
 ];
 
-/// What opens files, or leads to it.
-const OPENS: &[&str] = &[
+/// Source patterns that indicate that a file is opened.
+const FILE_OPEN_PATTERNS: &[&str] = &[
     "OpenOptions",
     "fs::File;",
     "fs::File::",
@@ -77,53 +75,55 @@ const OPENS: &[&str] = &[
     "fs::{self, File",
 ];
 
-/// The files of the rooms with databases that may do so. To close a database takes SQLite's
-/// locks from the whole process, so databases are opened as `base/held.rs` does it.
-const OPENED_ELSEWHERE: &[(&str, &str)] = &[
+/// The source files of the store and the backup tool that may open files directly, and what they open.
+/// Closing any descriptor of a database releases the whole process's SQLite locks, so databases must
+/// be opened through `SharedFile`.
+const MAY_OPEN_FILES: &[(&str, &str)] = &[
     ("src/runtime/store/sqlite/files/peek.rs", "the directory's lock"),
-    ("src/runtime/store/sqlite/files/disk_full_marker.rs", "an empty mark"),
-    ("src/runtime/store/sqlite/files/wal.rs", "logs, on which SQLite has no locks"),
+    ("src/runtime/store/sqlite/files/disk_full_marker.rs", "an empty marker file"),
+    ("src/runtime/store/sqlite/files/wal.rs", "WAL files, on which SQLite has no locks"),
     ("src/runtime/store/sqlite/files/open.rs", "the directory's lock"),
-    ("src/runtime/store/sqlite/files/repair.rs", "marks, and copies of damaged logs"),
+    ("src/runtime/store/sqlite/files/repair.rs", "marker files, and copies of corrupt WAL files"),
     ("src/runtime/store/sqlite/mod.rs", "the directory's lock"),
 ];
 
-/// Where sockets are opened, and the tests that play clients and peers which misbehave.
-const SOCKETS: &[&str] = &["net/", "api/tests/", "cli/tests.rs", "transport/http/tests"];
+/// The paths that may open sockets: the network crate, and tests that act as faulty clients or peers.
+const MAY_OPEN_SOCKETS: &[&str] =
+    &["runtime/net/", "api/http/tests/", "cli/tests.rs", "runtime/transport/http/tests"];
 
-fn sources(folder: &Path, found: &mut Vec<PathBuf>) {
-    let entries = fs::read_dir(folder).unwrap_or_else(|error| panic!("{folder:?}: {error}"));
+fn collect_sources(dir: &Path, paths: &mut Vec<PathBuf>) {
+    let entries = fs::read_dir(dir).unwrap_or_else(|error| panic!("{dir:?}: {error}"));
     for entry in entries {
         let path = entry.expect("a readable entry").path();
         if path.is_symlink() {
-            // What it leads to is looked at where it lies.
+            // The link's target is checked under its own path.
             continue;
         }
         if path.is_dir() {
             if !path.ends_with("target") {
-                sources(&path, found);
+                collect_sources(&path, paths);
             }
         } else if path.extension().is_some_and(|extension| extension == "rs") {
-            found.push(path);
+            paths.push(path);
         }
     }
-    found.sort();
+    paths.sort();
 }
 
-/// The code of a file, without its comments: what is written about may be named.
-fn code(text: &str) -> String {
+/// Returns the source text without its comment lines.
+fn strip_comments(text: &str) -> String {
     text.lines().filter(|line| !line.trim_start().starts_with("//")).collect::<Vec<_>>().join("\n")
 }
 
-fn all() -> Vec<(String, String)> {
+fn rust_sources() -> Vec<(String, String)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let mut found = Vec::new();
-    for folder in ["src", "clients", "tests", "benches", "examples", "reconcilers"] {
-        if root.join(folder).exists() {
-            sources(&root.join(folder), &mut found);
+    let mut paths = Vec::new();
+    for dir in ["src", "clients", "tests", "benches", "examples", "reconcilers"] {
+        if root.join(dir).exists() {
+            collect_sources(&root.join(dir), &mut paths);
         }
     }
-    found
+    paths
         .into_iter()
         .map(|path| {
             let text = fs::read_to_string(&path).expect("a readable file");
@@ -134,17 +134,17 @@ fn all() -> Vec<(String, String)> {
 }
 
 #[test]
-fn every_file_says_what_it_promises() {
-    let silent: Vec<String> = all()
+fn every_file_has_a_module_comment() {
+    let undocumented: Vec<String> = rust_sources()
         .into_iter()
         .filter(|(_, text)| !text.starts_with("//!") && !text.starts_with("#!"))
         .map(|(name, _)| name)
         .collect();
-    assert!(silent.is_empty(), "no `//!` at the top of {silent:?}");
+    assert!(undocumented.is_empty(), "no `//!` at the top of {undocumented:?}");
 }
 
 #[test]
-fn the_map_names_what_there_is() {
+fn paths_in_the_architecture_page_exist() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let map = fs::read_to_string(root.join("docs/architecture.md")).expect("docs/architecture.md");
     let paths =
@@ -154,55 +154,59 @@ fn the_map_names_what_there_is() {
 }
 
 #[test]
-fn imports_point_one_way() {
-    let mut wrong = Vec::new();
-    for (name, text) in all() {
-        let inside = name.strip_prefix("src/").unwrap_or(&name);
-        if inside == name && !name.starts_with("clients/") {
+fn imports_respect_the_layers() {
+    let mut violations = Vec::new();
+    for (name, text) in rust_sources() {
+        let relative_path = name.strip_prefix("src/").unwrap_or(&name);
+        if relative_path == name && !name.starts_with("clients/") {
             continue;
         }
-        let code = code(&text);
-        for (folder, names) in FORBIDDEN {
-            let here =
-                inside.starts_with(&format!("{folder}/")) || inside == format!("{folder}.rs");
-            for forbidden in names.iter().filter(|_| here && !is_for_tests(&name)) {
+        let code = strip_comments(&text);
+        for (dir, names) in FORBIDDEN_NAMES {
+            let applies = relative_path.starts_with(&format!("{dir}/"))
+                || relative_path == format!("{dir}.rs");
+            for forbidden in names.iter().filter(|_| applies && !is_test_code(&name)) {
                 if code.contains(forbidden) {
-                    wrong.push(format!("{name} names {forbidden}"));
+                    violations.push(format!("{name} uses {forbidden}"));
                 }
             }
         }
-        for (krate, homes) in HOMES {
-            if code.contains(krate) && !homes.iter().any(|home| inside.starts_with(home)) {
-                wrong.push(format!("{name} names {krate}, which lives in {homes:?}"));
+        for (krate, allowed_paths) in RESTRICTED_NAMES {
+            if code.contains(krate)
+                && !allowed_paths.iter().any(|path| relative_path.starts_with(path))
+            {
+                violations.push(format!(
+                    "{name} uses {krate}, which is allowed only in {allowed_paths:?}"
+                ));
             }
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
 #[test]
 fn databases_are_opened_in_one_place() {
-    let mut wrong = Vec::new();
-    for (name, text) in all() {
+    let mut violations = Vec::new();
+    for (name, text) in rust_sources() {
         let has_databases =
             name.starts_with("src/runtime/store/") || name.starts_with("src/tools/backup/");
-        let excused = OPENED_ELSEWHERE.iter().any(|(other, _)| *other == name);
-        if !has_databases || excused || is_for_tests(&name) {
+        let is_exempt = MAY_OPEN_FILES.iter().any(|(other, _)| *other == name);
+        if !has_databases || is_exempt || is_test_code(&name) {
             continue;
         }
-        let code = code(&text);
+        let code = strip_comments(&text);
         let code = code.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
-        let used = OPENS.iter().filter(|opens| code.contains(**opens));
-        wrong.extend(used.map(|opens| format!("{name} names {opens}")));
+        let used = FILE_OPEN_PATTERNS.iter().filter(|opens| code.contains(**opens));
+        violations.extend(used.map(|opens| format!("{name} uses {opens}")));
     }
     assert!(
-        wrong.is_empty(),
-        "use `Held`, or say in OPENED_ELSEWHERE what is opened:\n{}",
-        wrong.join("\n")
+        violations.is_empty(),
+        "use `SharedFile`, or list the file in MAY_OPEN_FILES:\n{}",
+        violations.join("\n")
     );
 }
 
-/// The names in a section of a crate's manifest.
+/// Returns the dependency names in one section of a manifest.
 fn dependencies(manifest: &str, section: &str) -> Vec<String> {
     let section = format!("[{section}]");
     let lines = manifest.lines().skip_while(|line| **line != section);
@@ -216,52 +220,38 @@ fn dependencies(manifest: &str, section: &str) -> Vec<String> {
 }
 
 #[test]
-fn rooms_stand_on_what_the_plan_says() {
+fn crates_have_only_the_listed_dependencies() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    let mut wrong = Vec::new();
-    for (room, plan) in STANDS_ON {
-        let manifest = fs::read_to_string(root.join(room).join("Cargo.toml")).expect(room);
-        let named = dependencies(&manifest, "dependencies");
-        let rooms: Vec<&str> =
-            named.iter().filter_map(|name| name.strip_prefix("kinfold-")).collect();
-        if rooms != *plan {
-            wrong.push(format!("{room} stands on {rooms:?}, by the plan on {plan:?}"));
+    for (dir, expected) in CRATE_DEPENDENCIES {
+        let manifest = fs::read_to_string(root.join(dir).join("Cargo.toml")).expect(dir);
+        let names = dependencies(&manifest, "dependencies");
+        let is_core = dir.starts_with("core/");
+        let workspace_crates: Vec<&str> = names
+            .iter()
+            .filter_map(|name| name.strip_prefix("kinfold-"))
+            .filter(|name| is_core || !root.join("core").join(name).exists())
+            .collect();
+        assert_eq!(workspace_crates, *expected, "dependencies of src/{dir}");
+        if is_core || *dir == "tools/simulation" {
+            let impure = names.iter().find(|name| IMPURE_CRATES.contains(&name.as_str()));
+            assert_eq!(impure, None, "src/{dir} must be deterministic");
         }
-        let is_pure = ["causality", "cluster", "protocol", "simulation"].contains(room);
-        let impure = named.iter().filter(|name| IMPURE.contains(&name.as_str()));
-        wrong.extend(impure.filter(|_| is_pure).map(|name| format!("{room} uses {name}")));
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-/// Whether a file is there for tests.
-fn is_for_tests(name: &str) -> bool {
-    const FOR_TESTS: &[&str] = &[
-        "alone",
-        "model",
-        "golden_tests",
-        "mutation_tests",
-        "planted_bugs",
-        "test_node",
-        "oracle",
-        "pins",
-        "rows",
-        "sabotage",
-        "samples",
-        "suite",
-        "tests",
-        "transcripts",
-    ];
-    name.trim_end_matches(".rs").split('/').any(|part| FOR_TESTS.contains(&part))
+/// Returns whether a file contains only tests or test support.
+fn is_test_code(name: &str) -> bool {
+    const TEST_MODULES: &[&str] = &["planted_bugs", "samples", "tests"];
+    name.trim_end_matches(".rs").split('/').any(|part| TEST_MODULES.contains(&part))
 }
 
-/// The words of a text.
+/// Splits source text into identifiers and keywords.
 fn words(text: &str) -> impl Iterator<Item = &str> {
     text.split(|c: char| !c.is_alphanumeric() && c != '_')
 }
 
-/// What a line makes public, by its name.
-fn made_public(line: &str) -> Option<&str> {
+/// Returns the name of the public item that a line declares, if any.
+fn public_item_name(line: &str) -> Option<&str> {
     const KINDS: &[&str] = &["fn", "struct", "enum", "trait", "type", "const", "static"];
     let mut words = words(line).filter(|word| !word.is_empty());
     let visible = line.trim_start().starts_with("pub");
@@ -274,18 +264,18 @@ fn made_public(line: &str) -> Option<&str> {
 /// Items that only the tests of other crates use, which `#[cfg(test)]` would hide from them.
 const FOR_TESTS_OF_OTHER_CRATES: &[&str] = &["is_module_loaded", "revoke_in_legacy_format"];
 
-/// What is public for the sake of tests alone is marked `#[cfg(test)]`, or goes.
+/// An item that only tests use must be marked `#[cfg(test)]` or removed.
 #[test]
-fn nothing_is_public_that_nobody_needs() {
+fn every_public_item_is_used() {
     let product = |name: &str| {
-        let folders = ["src/", "clients/", "benches/", "examples/"];
-        folders.iter().any(|folder| name.starts_with(folder)) && !is_for_tests(name)
+        let dirs = ["src/", "clients/", "benches/", "examples/"];
+        dirs.iter().any(|dir| name.starts_with(dir)) && !is_test_code(name)
     };
-    let files: Vec<(String, String)> = all()
+    let files: Vec<(String, String)> = rust_sources()
         .into_iter()
         .filter(|(name, _)| product(name))
         .map(|(name, text)| {
-            let code = code(&text);
+            let code = strip_comments(&text);
             let tests = code.find("#[cfg(test)]\nmod tests {");
             let end = tests.unwrap_or(code.len());
             (name, code[..end].to_owned())
@@ -295,26 +285,28 @@ fn nothing_is_public_that_nobody_needs() {
     for word in files.iter().flat_map(|(_, code)| words(code)) {
         *uses.entry(word).or_default() += 1;
     }
-    let mut idle = Vec::new();
+    let mut unused = Vec::new();
     for (name, code) in files.iter().filter(|(name, _)| name.starts_with("src/")) {
-        let mut marked = false;
+        let mut is_exempt = false;
         for line in code.lines() {
             let is_unused =
                 |item: &&str| uses[item] == 1 && !FOR_TESTS_OF_OTHER_CRATES.contains(item);
-            if let Some(item) = made_public(line).filter(|item| is_unused(item) && !marked) {
-                idle.push(format!("{name}: {item}"));
+            if let Some(item) = public_item_name(line).filter(|item| is_unused(item) && !is_exempt)
+            {
+                unused.push(format!("{name}: {item}"));
             }
             let attribute = line.trim_start().starts_with("#[");
-            marked = attribute && (marked || line.contains("test") || line.contains("export_name"));
+            is_exempt =
+                attribute && (is_exempt || line.contains("test") || line.contains("export_name"));
         }
     }
-    assert!(idle.is_empty(), "nobody uses these:\n{}", idle.join("\n"));
+    assert!(unused.is_empty(), "unused public items:\n{}", unused.join("\n"));
 }
 
 #[test]
-fn nothing_is_left_unfinished() {
+fn no_unfinished_code_markers() {
     let marks = ["todo!(", "unimplemented!(", concat!("FIX", "ME"), concat!("TO", "DO")];
-    let unfinished: Vec<String> = all()
+    let unfinished: Vec<String> = rust_sources()
         .into_iter()
         .filter(|(name, text)| {
             name != "tests/tidy.rs" && marks.iter().any(|mark| text.contains(mark))

@@ -171,7 +171,7 @@ fn print_report(output: &Output, report: &RestoreReport, is_dry_run: bool) -> Re
         output.line(&format!("left out: {name}: {reason}"))?;
     }
     for TableRestoreFailure { name, reason, is_closed, .. } in &report.failed_tables {
-        let remedy = if is_closed {
+        let remedy = if *is_closed {
             "it stays closed, and the same command goes on with it".to_owned()
         } else {
             format!("--table {name} --as {name} tries it alone")

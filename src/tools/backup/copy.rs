@@ -95,7 +95,7 @@ pub fn copy(
     let copier = ItemCopier::new(sources, &cluster, clock, old, &target, r);
     let mut feed = ChangeFeedReader::start(source, old)?;
     if target.resumed {
-        drop(copier.copy_differences(on_progress)?)
+        copier.copy_differences(on_progress)?;
     } else {
         copier.copy_all(on_progress)?
     }

@@ -476,11 +476,13 @@ impl Simulation {
     }
 
     /// Cuts a link in one direction.
+    #[cfg(test)]
     pub fn cut_link(&mut self, from: usize, to: usize) {
         self.network.cut(from, to);
     }
 
     /// Restores all cut links. Does not restart nodes or stop random message loss.
+    #[cfg(test)]
     pub fn restore_links(&mut self) {
         self.network.restore_all_links();
     }

@@ -300,6 +300,7 @@ impl Simulation {
     }
 
     /// Returns true if a node stores a row for the item, even a corrupt one.
+    #[cfg(test)]
     pub fn has_row(&self, node: usize, table: &str, key: &[u8]) -> bool {
         let Some((partition, key)) = self.locate_item(table, key) else {
             return false;

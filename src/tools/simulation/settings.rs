@@ -75,6 +75,7 @@ impl Default for SimSettings {
 impl SimSettings {
     /// Returns settings with a fast, reliable network and no background repair, for tests that
     /// script their own faults.
+    #[cfg(test)]
     pub fn fault_free(nodes: usize) -> Self {
         SimSettings {
             nodes,

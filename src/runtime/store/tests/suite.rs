@@ -64,7 +64,7 @@ macro_rules! tiered_proptest {
     (quick: $quick:expr, full: $full:expr, $(#[$doc:meta])* fn $name:ident $($rest:tt)*) => {
         $(#[$doc])*
         mod $name {
-            use crate::*;
+            use super::*;
 
             proptest! {
                 #![proptest_config(crate::tests::suite::proptest_config($quick))]
@@ -476,13 +476,13 @@ fn sqlite_store(files: u32) -> StoreFixture<SqliteStore> {
 macro_rules! suite {
     ($($test:ident),* $(,)?) => {
         mod in_memory {
-            $(#[test] fn $test() { crate::$test(&*crate::memory_store().0) })*
+            $(#[test] fn $test() { super::$test(&*super::memory_store().0) })*
         }
         mod in_one_file {
-            $(#[test] fn $test() { let (store, _dir) = crate::sqlite_store(1); crate::$test(&*store) })*
+            $(#[test] fn $test() { let (store, _dir) = super::sqlite_store(1); super::$test(&*store) })*
         }
         mod in_three_files {
-            $(#[test] fn $test() { let (store, _dir) = crate::sqlite_store(3); crate::$test(&*store) })*
+            $(#[test] fn $test() { let (store, _dir) = super::sqlite_store(3); super::$test(&*store) })*
         }
     };
 }

@@ -71,7 +71,7 @@ use self::state::{ModelAction, ModelState};
 
 /// Returns the `target_max_depth` that covers all paths of this many actions. The checker counts the
 /// initial state as depth 1, and skips the states at the target depth.
-pub(super) fn depth_covering(actions: usize) -> usize {
+pub(crate) fn depth_covering(actions: usize) -> usize {
     actions + 2
 }
 

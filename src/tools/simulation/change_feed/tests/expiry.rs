@@ -122,7 +122,7 @@ impl FeedReader {
 /// Writes siblings with every pair of TTLs. Returns the items for which the change feed disagrees
 /// with a GET, before expiry or a minute after.
 #[cfg(test)]
-pub(in crate::change_feed::super) fn unreported_expirations() -> Vec<String> {
+pub(crate) fn unreported_expirations() -> Vec<String> {
     let mut sim = start_cluster();
     let mut readers = TABLE_RECONCILERS.map(|(table, _)| FeedReader::new(&mut sim, table));
     let pairs = TTLS_MS.iter().flat_map(|one| TTLS_MS.iter().map(move |other| (*one, *other)));
