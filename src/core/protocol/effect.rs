@@ -11,6 +11,7 @@
 mod module_calls;
 mod reply_size;
 mod store_requests;
+mod typed_replies;
 
 use std::collections::BTreeSet;
 
@@ -20,6 +21,7 @@ use serde::{Deserialize, Serialize};
 pub use self::module_calls::{
     ModuleCost, ModuleRequest, ModuleResponse, ModuleSibling, Operation, RenderedView,
 };
+pub(crate) use self::typed_replies::{LeafBatch, LeavesOrRows, RowBatch, RowOrHash};
 use kinfold_causality::id::{ItemKey, NodeId, Partition, TableId};
 use kinfold_causality::idempotency::IdempotencyRecord;
 use kinfold_causality::merkle::MerkleHash;
@@ -375,8 +377,8 @@ pub enum StoreReply {
     Strict(StrictStoreReply),
 }
 
-/// The result of a request to the store.
-pub type StoreResult = Result<StoreReply, StoreError>;
+/// The result of a request to the store. `T` is the payload type, if the request is known.
+pub type StoreResult<T = StoreReply> = Result<T, StoreError>;
 
 /// The metadata of one row in a Merkle tree.
 #[derive(Clone, PartialEq, Eq, Debug)]

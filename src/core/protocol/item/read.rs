@@ -9,10 +9,11 @@ use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 
 use super::{ItemCoordinator, PendingRequestId, RequestStage};
-use crate::effect::{StoreError, StoreReply, StoreRequest, StoreResult};
+use crate::effect::{StoreError, StoreRequest, StoreResult};
 use crate::get::{GetAction, QuorumRead};
 use crate::io::{InternalEvent, Io, Job, PendingRpc};
 use crate::message::{ItemOperation, Message, MessageId, ReadResponse, Rejection, Response};
+use crate::replica::Row;
 
 impl ItemCoordinator {
     pub(super) fn start_quorum_read(&mut self, io: &mut Io<'_>, id: PendingRequestId) {
@@ -121,16 +122,19 @@ impl ItemCoordinator {
     }
 
     /// Handles the result of reading the local row.
-    pub fn on_local_read(&mut self, io: &mut Io<'_>, id: PendingRequestId, reply: StoreResult) {
+    pub fn on_local_read(
+        &mut self,
+        io: &mut Io<'_>,
+        id: PendingRequestId,
+        reply: StoreResult<Option<(Row, StateHash)>>,
+    ) {
         self.report_if_corrupt(io, id, &reply);
         match reply {
-            Ok(StoreReply::Row(row))
-                if matches!(self.stage(id), Some(RequestStage::LoadingRow { .. })) =>
-            {
+            Ok(row) if matches!(self.stage(id), Some(RequestStage::LoadingRow { .. })) => {
                 let row = row.map(|(row, _)| row);
                 self.on_operation_row(io, id, row.unwrap_or_default());
             }
-            Ok(StoreReply::Row(row)) => {
+            Ok(row) => {
                 let me = io.me;
                 let (set, hash) = match row {
                     Some((row, state)) => (row.set, state),
@@ -140,7 +144,6 @@ impl ItemCoordinator {
                 self.trace_response(id, me, &response);
                 self.step_quorum_read(io, id, |get| get.on_response_with_hash(me, response, hash));
             }
-            Ok(other) => unreachable!("unexpected reply to a row read: {other:?}"),
             Err(error) if matches!(self.stage(id), Some(RequestStage::LoadingRow { .. })) => {
                 self.fail_write(io, id, error);
             }
@@ -157,11 +160,11 @@ impl ItemCoordinator {
     }
 
     /// Schedules a scrub of the partition if the row is corrupt, so that anti-entropy repairs it.
-    pub(super) fn report_if_corrupt(
+    pub(super) fn report_if_corrupt<T>(
         &self,
         io: &mut Io<'_>,
         id: PendingRequestId,
-        reply: &StoreResult,
+        reply: &StoreResult<T>,
     ) {
         if let (Err(StoreError::Corrupt(_)), Some(pending)) = (reply, self.requests.get(&id)) {
             io.queue_event(InternalEvent::ScrubPartition(pending.item.partition));

@@ -15,7 +15,7 @@ use kinfold_causality::siblings::SiblingSet;
 use kinfold_cluster::ring::Ring;
 
 use super::{ItemCoordinator, PendingRequest, PendingRequestId, RequestStage};
-use crate::effect::{StoreError, StoreReply, StoreRequest, StoreResult};
+use crate::effect::{StoreError, StoreRequest, StoreResult};
 use crate::io::{InternalEvent, Io, Job, PendingRpc};
 use crate::message::{ItemOperation, Message, MessageId, Rejection, Response};
 use crate::put::{PutAction, QuorumWrite};
@@ -104,14 +104,18 @@ impl ItemCoordinator {
     }
 
     /// Continues a request with the outcome of its local row update.
-    pub fn on_local_write(&mut self, io: &mut Io<'_>, id: PendingRequestId, reply: StoreResult) {
+    pub fn on_local_write(
+        &mut self,
+        io: &mut Io<'_>,
+        id: PendingRequestId,
+        reply: StoreResult<MutationOutcome>,
+    ) {
         let Some(pending) = self.requests.get_mut(&id) else {
             return;
         };
         pending.has_pending_job = false;
         let outcome = match reply {
-            Ok(StoreReply::Updated(outcome, _)) => outcome,
-            Ok(other) => unreachable!("unexpected reply to a row update: {other:?}"),
+            Ok(outcome) => outcome,
             Err(error) => return self.fail_write(io, id, error),
         };
         match (outcome, std::mem::replace(&mut pending.stage, RequestStage::AwaitingReplicas)) {

@@ -36,12 +36,16 @@ impl Machine {
             }
         }
         match job {
-            Job::CoordinatorRead(request_id) => {
-                self.coordinator.on_local_read(io!(self), request_id, reply)
-            }
-            Job::CoordinatorWrite(request_id) => {
-                self.coordinator.on_local_write(io!(self), request_id, reply)
-            }
+            Job::CoordinatorRead(request_id) => self.coordinator.on_local_read(
+                io!(self),
+                request_id,
+                reply.map(StoreReply::into_payload),
+            ),
+            Job::CoordinatorWrite(request_id) => self.coordinator.on_local_write(
+                io!(self),
+                request_id,
+                reply.map(StoreReply::into_payload),
+            ),
             Job::CoordinatorModuleCall(_)
             | Job::ScanMerge(..)
             | Job::ChangeFeedMerge(..)
@@ -53,9 +57,12 @@ impl Machine {
                     self.hints.on_hints_stored(io!(self), &[target]);
                 }
             }
-            Job::PeerRead { from, id, partition } => {
-                peers::on_row_read(io!(self), (from, id), partition, reply)
-            }
+            Job::PeerRead { from, id, partition } => peers::on_row_read(
+                io!(self),
+                (from, id),
+                partition,
+                reply.map(StoreReply::into_payload),
+            ),
             Job::PeerWrite { from, id, partition, hint_for } => {
                 peers::on_write_finished(io!(self), (from, id), partition, hint_for, reply)
             }
@@ -67,11 +74,16 @@ impl Machine {
                     self.tombstone_gc.queue_eligible_tombstones(io!(self), partition, leaves);
                     self.expired_items.collect_expired(io!(self), partition, leaves);
                 }
-                self.tree_builder.on_leaves(io!(self), reply);
+                self.tree_builder.on_leaves(io!(self), reply.map(StoreReply::into_payload));
             }
             Job::Session(id) => {
                 let trees = self.tree_builder.trees();
-                self.anti_entropy.on_store_reply(io!(self), trees, id, reply);
+                self.anti_entropy.on_store_reply(
+                    io!(self),
+                    trees,
+                    id,
+                    reply.map(StoreReply::into_payload),
+                );
             }
             Job::IngestRow(source) => self.ingest.on_stored(io!(self), source, reply),
             Job::ServePeerRequest(id) => self.peer_requests.on_store_reply(io!(self), id, reply),
@@ -79,7 +91,9 @@ impl Machine {
             Job::MisplacedHandoff(step) => {
                 self.misplaced_handoff.on_store_reply(io!(self), step, reply)
             }
-            Job::HintBatch(target) => self.hints.on_batch_loaded(io!(self), target, reply),
+            Job::HintBatch(target) => {
+                self.hints.on_batch_loaded(io!(self), target, reply.map(StoreReply::into_payload))
+            }
             Job::HintDrop => self.hints.on_hints_deleted(io!(self)),
             Job::HintCount => self.hints.on_counts_loaded(reply),
             Job::Lease if reply.is_err() => self.heartbeat_lease.on_failed(),
@@ -90,7 +104,9 @@ impl Machine {
                 self.with_publisher(|publisher, ctx| publisher.on_durable(ctx, revision));
             }
             Job::SetChangeRetention => {
-                if let Some(position) = self.change_log.on_retention_applied(reply) {
+                if let Some(position) =
+                    self.change_log.on_retention_applied(reply.map(StoreReply::into_payload))
+                {
                     self.tree_builder.set_log_position(position);
                 }
             }

@@ -16,7 +16,7 @@ use crate::anti_entropy::{
     SyncTarget, sync_points,
 };
 use crate::cluster::primaries;
-use crate::effect::{StoreReply, StoreRequest, StoreResult};
+use crate::effect::{LeafBatch, LeavesOrRows, RowBatch, StoreRequest, StoreResult};
 use crate::io::{InternalEvent, Io, Job};
 use crate::message::MessageId;
 use crate::trees::{MerkleTrees, ReplicationFactor};
@@ -368,19 +368,20 @@ impl AntiEntropy {
         io: &mut Io<'_>,
         trees: &MerkleTrees,
         id: SessionId,
-        reply: StoreResult,
+        reply: StoreResult<LeavesOrRows>,
     ) {
         let now_ms = io.now.monotonic_ms;
         let cluster = io.cluster;
         self.with_session(io, id, |ActiveSession { session, .. }| match reply {
-            Ok(StoreReply::Leaves { mut leaves, done }) => {
+            Ok(LeavesOrRows::Leaves(LeafBatch { mut leaves, done })) => {
                 leaves.retain(|leaf| {
                     cluster.replication_class_of(leaf.key.table()) == session.target.class
                 });
                 session.on_leaves(leaves, done, now_ms)
             }
-            Ok(StoreReply::Rows { rows, done }) => session.on_rows(rows, done, trees, now_ms),
-            Ok(other) => unreachable!("expected leaves or rows, got {other:?}"),
+            Ok(LeavesOrRows::Rows(RowBatch { rows, done })) => {
+                session.on_rows(rows, done, trees, now_ms)
+            }
             Err(_) => Some(session.fail()),
         });
     }

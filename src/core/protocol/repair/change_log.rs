@@ -14,7 +14,7 @@ use kinfold_causality::id::{NodeId, Partition, TableId};
 use crate::changes::{
     ChangeBatch, ChangeLogPosition, ChangeLogRequest, ChangeRetention, LogSyncPoint,
 };
-use crate::effect::{StoreReply, StoreRequest, StoreResult};
+use crate::effect::{StoreRequest, StoreResult};
 use crate::io::{Io, Job};
 use crate::message::MessageId;
 use crate::trees::ReplicationFactor;
@@ -87,17 +87,16 @@ impl ChangeLog {
 
     /// Handles the store's reply to a retention request. Returns the current log position, or
     /// `None` if the request failed.
-    pub fn on_retention_applied(&mut self, reply: StoreResult) -> Option<ChangeLogPosition> {
+    pub fn on_retention_applied(
+        &mut self,
+        reply: StoreResult<ChangeLogPosition>,
+    ) -> Option<ChangeLogPosition> {
         self.request_in_flight = false;
-        match reply {
-            Ok(StoreReply::RetentionApplied(position)) => Some(position),
-            Ok(other) => unreachable!("expected a change log position, got {other:?}"),
-            Err(_) => {
-                // Resend the retention settings on the next tick.
-                self.applied_retention = None;
-                None
-            }
+        if reply.is_err() {
+            // Resend the retention settings on the next tick.
+            self.applied_retention = None;
         }
+        reply.ok()
     }
 
     /// Persists the pairs of log positions at which a peer's Merkle trees matched the local ones,

@@ -129,11 +129,14 @@ impl HintedHandoff {
     }
 
     /// Sends a batch of hints loaded from the store to `target`.
-    pub fn on_batch_loaded(&mut self, io: &mut Io<'_>, target: NodeId, reply: StoreResult) {
-        let mut hints = match reply {
-            Ok(StoreReply::Hints(hints)) => hints,
-            Ok(other) => unreachable!("expected hints, got {other:?}"),
-            Err(_) => return self.deliveries.on_failed(target, None),
+    pub fn on_batch_loaded(
+        &mut self,
+        io: &mut Io<'_>,
+        target: NodeId,
+        reply: StoreResult<Vec<Hint>>,
+    ) {
+        let Ok(mut hints) = reply else {
+            return self.deliveries.on_failed(target, None);
         };
         if io.cluster.membership.is_removed(target) {
             // Discard the hints of a removed node. The new primaries get the items by partition

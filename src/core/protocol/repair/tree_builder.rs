@@ -9,7 +9,7 @@ use kinfold_causality::id::{ItemKey, Partition};
 
 use super::budget::{BackgroundTask, StepTiming};
 use crate::changes::ChangeLogPosition;
-use crate::effect::{LeafChange, StoreReply, StoreRequest, StoreResult};
+use crate::effect::{LeafBatch, LeafChange, StoreRequest, StoreResult};
 use crate::io::{InternalEvent, Io, Job};
 use crate::trees::{LEAVES_PER_REQUEST, MerkleTrees};
 
@@ -91,17 +91,13 @@ impl MerkleTreeBuilder {
 
     /// Adds a batch of leaves from the store to the trees, and reports corrupt rows once the
     /// partition is complete.
-    pub fn on_leaves(&mut self, io: &mut Io<'_>, reply: StoreResult) {
+    pub fn on_leaves(&mut self, io: &mut Io<'_>, reply: StoreResult<LeafBatch>) {
         let timing =
             StepTiming { started_ms: self.request_started_ms, now_ms: io.now.monotonic_ms };
-        let (leaves, done) = match reply {
-            Ok(StoreReply::Leaves { leaves, done }) => (leaves, done),
-            Ok(other) => unreachable!("expected leaves, got {other:?}"),
-            Err(_) => {
-                io.budget.finish_step(BackgroundTask::MerkleBuild, 0, 0, timing);
-                self.corrupt_keys.clear();
-                return self.trees.on_scan_failed();
-            }
+        let Ok(LeafBatch { leaves, done }) = reply else {
+            io.budget.finish_step(BackgroundTask::MerkleBuild, 0, 0, timing);
+            self.corrupt_keys.clear();
+            return self.trees.on_scan_failed();
         };
         io.budget.finish_step(BackgroundTask::MerkleBuild, leaves.len(), 0, timing);
         let corrupt_keys = leaves.iter().filter(|leaf| leaf.hash.is_none());

@@ -19,7 +19,9 @@ use crate::anti_entropy::{
     MAX_BATCH_ROWS, MAX_LEAVES_PER_MESSAGE,
 };
 use crate::cluster::primaries;
-use crate::effect::{MerkleLeaf, StoreError, StoreReply, StoreRequest, StoreResult};
+use crate::effect::{
+    LeafBatch, LeafChange, MerkleLeaf, RowBatch, StoreError, StoreReply, StoreRequest, StoreResult,
+};
 use crate::io::{InternalEvent, Io, Job};
 use crate::message::{MessageId, Rejection};
 use crate::repair::budget::{BackgroundTask, StepTiming};
@@ -444,25 +446,22 @@ impl PeerRequestHandler {
             let timing = StepTiming { started_ms, now_ms };
             io.budget.finish_step(background_task, items, bytes, timing);
         }
-        if let PendingOperation::Scan { partition, .. } = operation {
-            self.pending_scans -= 1;
-            let response = scans::scan_response(io, partition, store_reply);
-            return scans::send_scan_response(io, sender, response);
-        }
-        if let PendingOperation::ReadChanges = operation {
-            self.pending_scans -= 1;
-            return changes::respond_with_changes(io, sender, store_reply);
-        }
         let cluster = io.cluster;
-        let store_reply = match store_reply {
-            Ok(store_reply) => store_reply,
-            Err(error) => return send_response(io, sender, Err(rejection_for(error))),
-        };
         let response = match (operation, store_reply) {
-            (
-                PendingOperation::CompareLeaves { class, partition, peer_leaves },
-                StoreReply::Leaves { leaves, done },
-            ) => {
+            (PendingOperation::Scan { partition, .. }, reply) => {
+                self.pending_scans -= 1;
+                let reply = reply.map(StoreReply::into_payload);
+                let response = scans::scan_response(io, partition, reply);
+                return scans::send_scan_response(io, sender, response);
+            }
+            (PendingOperation::ReadChanges, reply) => {
+                self.pending_scans -= 1;
+                let reply = reply.map(StoreReply::into_payload);
+                return changes::respond_with_changes(io, sender, reply);
+            }
+            (_, Err(error)) => return send_response(io, sender, Err(rejection_for(error))),
+            (PendingOperation::CompareLeaves { class, partition, peer_leaves }, Ok(reply)) => {
+                let LeafBatch { leaves, done } = reply.into_payload();
                 let local_leaves: Vec<(ItemKey, StateHash)> = leaves
                     .into_iter()
                     .filter(|leaf| cluster.replication_class_of(leaf.key.table()) == class)
@@ -490,63 +489,61 @@ impl PeerRequestHandler {
                     has_more,
                 }
             }
-            (
-                PendingOperation::ReadDifferingRows { wanted_indexes, has_more },
-                StoreReply::Rows { rows, done },
-            ) => {
+            (PendingOperation::ReadDifferingRows { wanted_indexes, has_more }, Ok(reply)) => {
+                let RowBatch { rows, done } = reply.into_payload();
                 io.counters.rows_sent += rows.len() as u64;
                 let has_more = has_more || !done;
                 AntiEntropyResponse::LeafDiff { needed_indexes: wanted_indexes, rows, has_more }
             }
-            (PendingOperation::PullRows { class }, StoreReply::Rows { mut rows, done }) => {
+            (PendingOperation::PullRows { class }, Ok(reply)) => {
+                let RowBatch { mut rows, done } = reply.into_payload();
                 let last = rows.last().map(|(key, _)| key.clone());
                 rows.retain(|(key, _)| cluster.replication_class_of(key.table()) == class);
                 io.counters.rows_sent += rows.len() as u64;
                 let next = last.filter(|_| !done);
                 AntiEntropyResponse::PulledRows { rows, next }
             }
-            (PendingOperation::FindMissingItems { items }, StoreReply::Leaves { leaves, .. }) => {
+            (PendingOperation::FindMissingItems { items }, Ok(reply)) => {
+                let LeafBatch { leaves, .. } = reply.into_payload();
                 let matching = matching_leaf_indexes(&items, &leaves);
                 let missing = (0..items.len() as u32)
                     .filter(|index| matching.binary_search(index).is_err())
                     .collect();
                 AntiEntropyResponse::MissingItems(missing)
             }
-            (PendingOperation::GcVoteCountHints { .. }, StoreReply::Count(1..)) => {
-                vote_response(false, Vec::new())
+            (PendingOperation::GcVoteCountHints { partition, items, is_primary }, Ok(reply)) => {
+                let hint_count: u64 = reply.into_payload();
+                if hint_count == 0 && is_primary {
+                    let request = read_rows_request(partition, &items);
+                    return self.submit_to_store(
+                        io,
+                        sender,
+                        PendingOperation::GcVoteReadRows { items },
+                        request,
+                    );
+                }
+                vote_response(hint_count == 0, Vec::new())
             }
-            (
-                PendingOperation::GcVoteCountHints { partition, items, is_primary: true },
-                StoreReply::Count(0),
-            ) => {
-                let request = read_rows_request(partition, &items);
-                return self.submit_to_store(
-                    io,
-                    sender,
-                    PendingOperation::GcVoteReadRows { items },
-                    request,
-                );
-            }
-            (PendingOperation::GcVoteCountHints { .. }, StoreReply::Count(0)) => {
-                vote_response(true, Vec::new())
-            }
-            (PendingOperation::GcVoteReadRows { items }, StoreReply::Rows { rows, .. }) => {
+            (PendingOperation::GcVoteReadRows { items }, Ok(reply)) => {
+                let RowBatch { rows, .. } = reply.into_payload();
                 vote_response(true, matching_row_indexes(&items, &rows, |_, _| true))
             }
-            (PendingOperation::ExpiryVote { items }, StoreReply::Rows { rows, .. }) => {
+            (PendingOperation::ExpiryVote { items }, Ok(reply)) => {
+                let RowBatch { rows, .. } = reply.into_payload();
                 let has_expired = |key: &_, set: &_| cluster.is_expired(key, set, io.now.wall_us);
                 vote_response(true, matching_row_indexes(&items, &rows, has_expired))
             }
-            (PendingOperation::PurgeTombstones, StoreReply::RowsDeleted(changes)) => {
+            (PendingOperation::PurgeTombstones, Ok(reply)) => {
+                let changes: Vec<LeafChange> = reply.into_payload();
                 io.counters.tombstones_purged += changes.len() as u64;
                 AntiEntropyResponse::PurgeAck
             }
-            (
-                PendingOperation::LegacyScan { table, include_single_versions },
-                StoreReply::Rows { rows, done },
-            ) => legacy_scan_response(table, include_single_versions, rows, done),
-            (operation, store_reply) => {
-                unreachable!("unexpected store reply {store_reply:?} for {operation:?}")
+            (PendingOperation::LegacyScan { table, include_single_versions }, Ok(reply)) => {
+                let RowBatch { rows, done } = reply.into_payload();
+                legacy_scan_response(table, include_single_versions, rows, done)
+            }
+            (PendingOperation::StorePushedRows { .. }, Ok(_)) => {
+                unreachable!("pushed rows are stored through the ingest queue")
             }
         };
         send_response(io, sender, Ok(response));

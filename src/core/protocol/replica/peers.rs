@@ -7,7 +7,7 @@ use kinfold_causality::id::{ItemKey, NodeId, Partition};
 use kinfold_causality::planted_bugs::{PlantedBug, is_planted};
 use kinfold_causality::siblings::{SiblingSet, StateHash};
 
-use crate::effect::{StoreError, StoreReply, StoreRequest, StoreResult};
+use crate::effect::{RowOrHash, StoreError, StoreRequest, StoreResult};
 use crate::io::{InternalEvent, Io, Job};
 use crate::message::{Message, MessageId, ReadResponse, Rejection};
 
@@ -45,18 +45,17 @@ pub(crate) fn on_row_read(
     io: &mut Io<'_>,
     (from, id): (NodeId, MessageId),
     partition: Partition,
-    reply: StoreResult,
+    reply: StoreResult<RowOrHash>,
 ) {
     let response = match reply {
-        Ok(StoreReply::Row(row)) => {
+        Ok(RowOrHash::Row(row)) => {
             Ok(ReadResponse::State(row.map(|(row, _)| row.set).unwrap_or_default()))
         }
-        Ok(StoreReply::StateHash(state)) => {
+        Ok(RowOrHash::Hash(state)) => {
             // A row may hold only its dot allocation record and no item state.
             let hash = state.unwrap_or(StateHash::EMPTY);
             Ok(ReadResponse::Hash { hash, is_empty: hash == StateHash::EMPTY })
         }
-        Ok(other) => unreachable!("expected a row, got {other:?}"),
         Err(_) if is_planted(PlantedBug::FailedReadIsAbsent) => {
             Ok(ReadResponse::State(SiblingSet::new()))
         }

@@ -9,7 +9,7 @@ use crate::anti_entropy::{
     AntiEntropyResponse, MerkleRoot, PartitionLogPositions, RootComparison, sync_points,
 };
 use crate::changes::{self, ChangeBatch};
-use crate::effect::{StoreReply, StoreRequest, StoreResult};
+use crate::effect::{StoreRequest, StoreResult};
 use crate::io::{InternalEvent, Io};
 use crate::message::Rejection;
 use crate::trees::MerkleTrees;
@@ -61,11 +61,10 @@ impl PeerRequestHandler {
 pub(super) fn respond_with_changes(
     io: &mut Io<'_>,
     sender: RequestSender,
-    store_reply: StoreResult,
+    store_reply: StoreResult<Option<ChangeBatch>>,
 ) {
     let response = match store_reply {
-        Ok(StoreReply::Changes(batch)) => batch.ok_or(Rejection::CursorExpired),
-        Ok(other) => unreachable!("expected changes, got {other:?}"),
+        Ok(batch) => batch.ok_or(Rejection::CursorExpired),
         Err(error) => Err(rejection_for(error)),
     };
     send_response(io, sender, response);

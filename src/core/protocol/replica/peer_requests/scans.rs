@@ -6,7 +6,7 @@
 use kinfold_causality::id::Partition;
 
 use super::{PeerRequestHandler, PendingOperation, RequestSender, rejection_for};
-use crate::effect::{StoreError, StoreReply, StoreRequest, StoreResult};
+use crate::effect::{StoreError, StoreRequest, StoreResult};
 use crate::io::{InternalEvent, Io};
 use crate::message::Rejection;
 use crate::repair::budget::BackgroundTask;
@@ -77,18 +77,14 @@ impl PeerRequestHandler {
 pub(super) fn scan_response(
     io: &mut Io<'_>,
     partition: Partition,
-    store_reply: StoreResult,
+    store_reply: StoreResult<scan::ScanResponse>,
 ) -> Result<scan::ScanResponse, Rejection> {
-    match store_reply {
-        Ok(StoreReply::ScanBatch(rows)) => Ok(rows),
-        Ok(other) => unreachable!("expected rows, got {other:?}"),
-        Err(error) => {
-            if matches!(error, StoreError::Corrupt(_)) {
-                io.queue_event(InternalEvent::ScrubPartition(partition));
-            }
-            Err(rejection_for(error))
+    store_reply.map_err(|error| {
+        if matches!(error, StoreError::Corrupt(_)) {
+            io.queue_event(InternalEvent::ScrubPartition(partition));
         }
-    }
+        rejection_for(error)
+    })
 }
 
 pub(super) fn send_scan_response(
