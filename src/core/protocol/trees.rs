@@ -149,11 +149,6 @@ impl MerkleTrees {
         self.built_trees.contains_key(&partition)
     }
 
-    /// Returns the number of partitions whose trees are built.
-    pub fn built_count(&self) -> usize {
-        self.built_trees.len()
-    }
-
     /// Returns whether the trees of all partitions are built.
     pub fn all_built(&self) -> bool {
         self.partitions > 0 && self.built_trees.len() == self.partitions as usize

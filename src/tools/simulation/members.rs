@@ -10,7 +10,7 @@ use kinfold_cluster::membership::{MemberStatus, RemoveError};
 use kinfold_protocol::machine::{Machine, RepairSettings};
 
 use crate::detection::CrashRecord;
-use crate::disk::{count_hints, read_sibling_set};
+use crate::disk::count_hints;
 use crate::{NO_REPAIR, Simulation};
 
 /// Time after which gossip would have spread a node's departure to all members.
@@ -305,7 +305,7 @@ impl Simulation {
         let Some((partition, key)) = self.locate_item(table, key) else {
             return false;
         };
-        let set = read_sibling_set(&self.nodes[node].disk.store, partition, &key);
+        let set = crate::disk::read_sibling_set(&self.nodes[node].disk.store, partition, &key);
         set.map_or(true, |set| !set.is_empty())
     }
 }
