@@ -67,7 +67,7 @@ fn run_benchmark(cluster: &Cluster, args: &str, min_operations: u64) -> Value {
     eventually("a run has enough operations", || {
         let output = bench_output(&servers(cluster), &format!("{args} --json"));
         let stderr = String::from_utf8_lossy(&output.stderr);
-        if stderr.contains("nothing was begun") {
+        if stderr.contains("no operation started") {
             return Err(stderr.into_owned());
         }
         assert!(output.status.success(), "{stderr}");
@@ -288,7 +288,7 @@ fn text_report_and_svg_plot_are_well_formed() {
     let text = eventually("both operations were measured", || {
         let output = bench_output(&server, &args);
         let message = String::from_utf8_lossy(&output.stderr);
-        if message.contains("nothing was begun") {
+        if message.contains("no operation started") {
             return Err(message.into_owned());
         }
         assert!(output.status.success(), "{output:?}");
@@ -300,15 +300,15 @@ fn text_report_and_svg_plot_are_well_formed() {
         "workload a: half reads, half updates",
         "10 keys, zipfian",
         "p99.9",
-        "an operation",
+        "per operation",
         "servers",
-        "only 1 of 3 nodes were asked",
+        "only 1 of 3 nodes received requests",
     ] {
         assert!(text.contains(message), "{message:?} is not in\n{text}");
     }
     let svg = std::fs::read_to_string(&file).expect("read plot");
     assert!(svg.starts_with("<svg ") && svg.ends_with("</svg>\n"));
-    for expected in ["prefers-color-scheme: dark", ">update<", "99 %", "Operations a second"] {
+    for expected in ["prefers-color-scheme: dark", ">update<", "p99 latency", "Operations per second"] {
         assert!(svg.contains(expected), "{expected:?} is not in\n{svg}");
     }
     assert!(!svg.contains("NaN") && !svg.contains("inf"), "{svg}");
@@ -322,9 +322,9 @@ fn invalid_options_are_reported_before_measuring() {
     let one_down = format!("{server},{unused_address}");
     for (server, args, code, expected) in [
         (&server, "--table nothing", 3, "kinfold table list"),
-        (&unused_address, "--table empty", 5, "nothing answers"),
-        (&one_down, "--table empty", 5, "nothing answers"),
-        (&server, "--table counters", 2, "takes operations only"),
+        (&unused_address, "--table empty", 5, "cannot connect"),
+        (&one_down, "--table empty", 5, "cannot connect"),
+        (&server, "--table counters", 2, "accepts operations only"),
         (&server, "--table small", 3, "without --no-load first"),
         (&server, "--table small --value-bytes 2000", 2, "--max-value-bytes 2000"),
         (&server, "--table empty --load-only", 2, "--plot"),
@@ -336,7 +336,7 @@ fn invalid_options_are_reported_before_measuring() {
         (&server, "--table small --arrivals even", 2, "--rate"),
         (&server, "--table small --keys 0", 2, "--keys"),
         (&server, "--keys 1", 2, "--table"),
-        (&"ftp://x".to_owned(), "--table small", 2, "no endpoint"),
+        (&"ftp://x".to_owned(), "--table small", 2, "not a valid endpoint"),
     ] {
         // An invalid invocation must fail before the load phase writes anything.
         let extra_args = match expected {

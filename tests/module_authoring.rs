@@ -159,7 +159,7 @@ impl ModuleWorkspace {
     #[track_caller]
     fn build(&self) -> bool {
         let result = self.run_cli(&["reconciler", "build"]);
-        if result.stderr.contains("has no target wasm32") {
+        if result.stderr.contains("the Rust target wasm32") {
             result
                 .assert_exit_code(1)
                 .assert_error_contains("rustup target add wasm32-unknown-unknown");
@@ -216,7 +216,7 @@ fn reconciler_workflow_deploys_lawful_merge_and_rejects_unlawful_one() {
     workspace
         .run("cargo", &["test"])
         .assert_exit_code(0)
-        .assert_output_contains("test tests::the_merge_is_lawful ... ok");
+        .assert_output_contains("test tests::merge_is_lawful ... ok");
     if !workspace.build() {
         return;
     }
@@ -255,8 +255,8 @@ fn reconciler_workflow_deploys_lawful_merge_and_rejects_unlawful_one() {
 
     // Make the merge non-commutative: the last sibling in input order wins.
     workspace.edit_source(
-        "self.0.entry(wish).or_default().extend(names);",
-        "self.0.insert(wish, names);",
+        "self.0.entry(gift).or_default().extend(names);",
+        "self.0.insert(gift, names);",
     );
     workspace
         .run("cargo", &["test", "lawful"])
@@ -285,7 +285,7 @@ fn reconciler_workflow_deploys_lawful_merge_and_rejects_unlawful_one() {
         .run_cli(&["reconciler", "build"])
         .assert_exit_code(1)
         .assert_output_contains("error")
-        .assert_error_contains("wish-list does not build; cargo says why above");
+        .assert_error_contains("wish-list failed to build; see cargo's output above");
     assert_eq!(fs::read(&module).expect("the module"), before);
 }
 
@@ -297,7 +297,7 @@ fn data_type_template_applies_operations() {
     workspace
         .run("cargo", &["test"])
         .assert_exit_code(0)
-        .assert_output_contains("test tests::the_data_type_is_lawful ... ok");
+        .assert_output_contains("test tests::data_type_is_lawful ... ok");
     if !workspace.build() {
         return;
     }
@@ -342,7 +342,7 @@ fn strict_type_template_rejects_invalid_operations() {
     workspace
         .run("cargo", &["test"])
         .assert_exit_code(0)
-        .assert_output_contains("test tests::the_data_type_is_lawful ... ok");
+        .assert_output_contains("test tests::data_type_is_lawful ... ok");
     if !workspace.build() {
         return;
     }
@@ -388,7 +388,7 @@ fn authoring_errors_suggest_a_remedy() {
     workspace
         .run_cli(&["reconciler", "new", "wish-list"])
         .assert_exit_code(1)
-        .assert_error_contains("is there already; nothing was written");
+        .assert_error_contains("already exists; nothing was written");
 
     let mut command = workspace.command(KINFOLD_BIN, &["reconciler", "build", "wish-list"]);
     let empty = workspace.home.path().join("nothing here");
@@ -398,7 +398,7 @@ fn authoring_errors_suggest_a_remedy() {
         report_skipped("the error for a missing WebAssembly target: this Rust has the target");
         return;
     }
-    result.assert_exit_code(1).assert_error_contains("holds no tool chain");
+    result.assert_exit_code(1).assert_error_contains("contains no toolchain");
     let mut command = workspace.command(KINFOLD_BIN, &["reconciler", "build", "wish-list"]);
     let result = command
         .env_remove("KINFOLD_WASM_TOOLCHAIN")
@@ -431,12 +431,12 @@ fn build_honors_crate_rustflags() {
         let mut command = workspace.command(KINFOLD_BIN, &["reconciler", "build"]);
         command.envs(rustflags.map(|flags| ("RUSTFLAGS", flags)));
         let result = CommandOutput::from(command.output().expect("run command"));
-        if result.stderr.contains("has no target wasm32") {
+        if result.stderr.contains("the Rust target wasm32") {
             report_skipped("there is no WebAssembly target");
             return;
         }
         // The crate compiles, so the flag was passed. The build only fails because nothing is
         // exported.
-        result.assert_exit_code(1).assert_error_contains("builds, and is no module");
+        result.assert_exit_code(1).assert_error_contains("was built, but is not a valid module");
     }
 }

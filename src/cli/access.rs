@@ -33,10 +33,10 @@ use super::output::{Output, array_field, cell};
 const ACCESS_KEYS_PATH: &str = "/v1/access/keys";
 
 const GRANT_SYNTAX_HELP: &str = "\
-A grant is ACTIONS:TABLES or ACTIONS:TABLES/PREFIX, like read,write:carts or read:carts/t1%2F.
-Actions: read, write, define (tables and modules), operate (the cluster), observe (status,
-metrics, definitions), grant (keys). Tables: a name, how some begin (carts*), or *. A prefix is
-how partition keys begin, by the byte.";
+A permission is ACTIONS:TABLES or ACTIONS:TABLES/PREFIX, such as read,write:carts or
+read:carts/t1%2F. Actions: read, write, define (tables and modules), operate (the cluster),
+observe (status, metrics, definitions), grant (access keys). TABLES is a name, a name prefix
+(carts*), or *. PREFIX is a byte prefix of the partition key.";
 
 #[derive(Subcommand, Debug)]
 pub enum AccessCommand {
@@ -173,13 +173,13 @@ impl AccessKeyClient {
             [] => Err(CliError::Rejected {
                 status: StatusCode::NOT_FOUND,
                 code: "no_such_key".to_owned(),
-                detail: format!("no key is called {key:?}, or you may not decide about it"),
-                hint: "; `kinfold access list` shows those that you may".to_owned(),
+                detail: format!("access key {key:?} does not exist, or you may not manage it"),
+                hint: "; `kinfold access list` shows the keys that you can manage".to_owned(),
             }),
             _ => {
                 let ids: Vec<String> = found.iter().map(|entry| cell(&entry["id"])).collect();
                 Err(CliError::Usage(format!(
-                    "several keys are called {key:?}; name one by its id: {}",
+                    "several keys are named {key:?}; specify one by its id: {}",
                     ids.join(", ")
                 )))
             }
@@ -213,13 +213,13 @@ pub async fn run(common: &GlobalArgs, command: AccessCommand) -> Result<(), CliE
                 body.insert("expires".into(), json!(expires));
             }
             if body.is_empty() {
-                let text = "say what is to change with --allow or --expires".to_owned();
+                let text = "nothing to change; specify --allow or --expires".to_owned();
                 return Err(CliError::Usage(text));
             }
             let path = key_client.resolve_key_path(&args.key).await?;
             let changed = key_client.send(Method::PATCH, &path, &body.into()).await?;
             let changed: Value = changed.json()?;
-            warn_about_unconfirmed_nodes(&changed, "not every node knows of this yet");
+            warn_about_unconfirmed_nodes(&changed, "the change has not reached every node yet");
             print_keys(&output, &json!({ "keys": [changed] }))
         }
         AccessCommand::Revoke(args) => {
@@ -233,7 +233,7 @@ pub async fn run(common: &GlobalArgs, command: AccessCommand) -> Result<(), CliE
             if output.json {
                 return output.json(&revoked);
             }
-            warn_about_unconfirmed_nodes(&revoked, "some nodes may still take it");
+            warn_about_unconfirmed_nodes(&revoked, "some nodes may still accept the key");
             output.line(&format!("revoked: {}", cell(&revoked["revoked"])))
         }
     }
@@ -244,7 +244,7 @@ fn warn_about_unconfirmed_nodes(response: &Value, consequence: &str) {
     let names: Vec<String> = array_field(response, "unconfirmed").iter().map(cell).collect();
     if !names.is_empty() {
         logging::print_to_stderr(&format!(
-            "kinfold: warning: {consequence}: {} did not answer in time",
+            "kinfold: warning: {consequence}: {} did not respond in time",
             names.join(", ")
         ));
     }
@@ -256,8 +256,8 @@ fn warn_about_broad_prefixes(allow: &[String]) {
     for grant in allow {
         if grant.parse::<Grant>().is_ok_and(|grant| grant.ends_within_word()) {
             logging::print_to_stderr(&format!(
-                "kinfold: warning: {grant} covers longer names, too, as t1 covers t10: end the \
-                 prefix with what separates names in your keys, like t1%2F"
+                "kinfold: warning: {grant} also matches longer names (t1 matches t10); end the \
+                 prefix with your key separator, such as t1%2F"
             ));
         }
     }
@@ -291,17 +291,21 @@ fn init(output: &Output, args: &InitArgs) -> Result<(), CliError> {
     }
     if args.append {
         return output.line(&format!(
-            "{} holds {}: copy it to every node; their configs stay as they are. Once `secrets` in \
-             `kinfold cluster status --json` shows both at each of them, move the new line to the \
-             top and copy the file again; then do the same without the old line",
+            "{} holds {}: copy it to every node; no config change is needed. When `secrets` in \
+             `kinfold cluster status --json` shows both secrets on every node, move the new line \
+             to the top and copy the file again. Then delete the old line and copy the file once \
+             more",
             args.file.display(),
             secrets.fingerprints().join(", "),
         ));
     }
     output.line(&format!(
-        "{} holds {}: copy it to every node, and name it in their configs:\n\n[access]\n\
-         secret_file = {:?}\nmode = \"warn\"\n\n`kinfold access create` with --secret-file makes \
-         the first key; once no node warns any more, mode = \"enforce\" closes the cluster",
+        "{} holds {}: copy it to every node, and add it to their configs:\n\n\
+         [access]\n\
+         secret_file = {:?}\n\
+         mode = \"warn\"\n\n\
+         `kinfold access create` with --secret-file creates the first access key. When no node \
+         logs warnings any more, set mode = \"enforce\" to require authentication",
         args.file.display(),
         secrets.fingerprints().join(", "),
         std::path::absolute(&args.file).unwrap_or_else(|_| args.file.clone()),
@@ -325,7 +329,7 @@ async fn create(
     if output.json {
         return output.json(&created);
     }
-    warn_about_unconfirmed_nodes(&created, "not every node knows the key yet");
+    warn_about_unconfirmed_nodes(&created, "the key has not reached every node yet");
     // Print the key on its own line, so that scripts can capture it.
     output.line(&cell(&created["key"]))?;
     for name in ["aws_access_key_id", "aws_secret_access_key"] {
@@ -334,7 +338,7 @@ async fn create(
         }
     }
     logging::print_to_stderr(&format!(
-        "kinfold: this is shown once; its id is {}. Put it into a file for --key-file, or into \
+        "kinfold: this key is shown once; its id is {}. Save it in a file for --key-file, or in \
          KINFOLD_KEY",
         cell(&created["id"])
     ));

@@ -20,12 +20,12 @@ use super::error::CliError;
 use super::output::Output;
 
 const EXAMPLES: &str = "\
-The first run reads everything, the same command later what changed since. The file changes when
-a run is whole; one that was interrupted goes on where it was. Nodes serve clients first.
+The first run makes a full backup, and later runs are incremental. The file changes only when
+a run completes; an interrupted run resumes. Nodes give client requests priority.
 
 Examples:
   kinfold backup all.backup                 all tables
-  kinfold backup all.backup --keep 30d      keeps earlier states, for restore --at
+  kinfold backup all.backup --keep 30d      retain earlier backups for restore --at
   kinfold backup verify all.backup --max-age 26h
   sqlite3 all.backup \"select value from items where partition_key = 'alice'\"";
 
@@ -87,7 +87,9 @@ pub enum BackupCommand {
 /// Parses the duration given for `flag`, such as `30d`, into milliseconds.
 fn parse_duration_flag(flag: &str, text: &str) -> Result<u64, CliError> {
     parse_duration_ms(text).ok_or_else(|| {
-        CliError::Usage(format!("{flag} is {text:?}; write a span with its unit, like 30d or 26h"))
+        CliError::Usage(format!(
+            "invalid {flag} {text:?}; expected a duration with a unit, such as 30d or 26h"
+        ))
     })
 }
 
@@ -137,7 +139,7 @@ pub async fn run(common: &GlobalArgs, args: BackupArgs) -> Result<(), CliError> 
     let output = common.output();
     let Some(file) = args.file else {
         let Some(BackupCommand::Verify { file, max_age }) = args.command else {
-            return Err(CliError::Usage("name a file".to_owned()));
+            return Err(CliError::Usage("specify a backup file".to_owned()));
         };
         return verify_backup(&output, file, max_age.as_deref()).await;
     };
@@ -176,7 +178,7 @@ pub async fn run(common: &GlobalArgs, args: BackupArgs) -> Result<(), CliError> 
         }));
     }
     let seconds = elapsed_ms as f64 / 1_000.0;
-    let resumed_suffix = if report.resumed { ", going on with an interrupted run" } else { "" };
+    let resumed_suffix = if report.resumed { ", resuming an interrupted run" } else { "" };
     output.line(&format!(
         "{}: {} of {}; {} read, {} new or changed, {} gone, in {seconds:.1} s{resumed_suffix}",
         file.display(),
@@ -188,8 +190,8 @@ pub async fn run(common: &GlobalArgs, args: BackupArgs) -> Result<(), CliError> 
     ))?;
     for table in &report.dropped_tables {
         output.line(&format!(
-            "the cluster has no table {table} any more; its items stay in the file until --forget \
-             {table}"
+            "table {table} no longer exists in the cluster; its items stay in the file until you \
+             use --forget {table}"
         ))?;
     }
     Ok(())
@@ -211,11 +213,11 @@ fn format_metrics(file: &Path, finished_s: u64, items: u64, elapsed_ms: u64) -> 
     let gauges = [
         (
             "finished_seconds",
-            "When the newest backup was finished, since the Unix epoch",
+            "Completion time of the newest backup, since the Unix epoch",
             finished_s.to_string(),
         ),
         ("items", "Items in the newest backup", items.to_string()),
-        ("took_seconds", "How long it took", seconds.to_string()),
+        ("took_seconds", "Duration of the newest backup", seconds.to_string()),
     ];
     let lines = gauges.map(|(metric, help, value)| {
         let metric = format!("kinfold_backup_{metric}");

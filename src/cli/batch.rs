@@ -13,9 +13,9 @@ use super::output::{Output, cell};
 use super::{GlobalArgs, item, item_cells};
 
 const EXAMPLES: &str = "\
-The file has requests as the HTTP API takes them: one a line, in a list, or as the body
-{\"requests\": [...]}. More than a thousand are sent in several batches, one after the other.
-With --json: answers, in the order of the requests, and failed, how many of them failed.
+The file contains requests in the format of the HTTP API: one per line, as a JSON array, or as
+{\"requests\": [...]}. More than 1,000 requests are sent as consecutive batches. --json prints
+`answers` (the responses, in request order) and `failed` (the number of failures).
 
 Examples:
   echo '{\"get\":{\"table\":\"carts\",\"partition_key\":\"alice\"}}' | kinfold batch -
@@ -36,7 +36,8 @@ pub struct BatchArgs {
 pub fn read_request_file(file: &Path) -> Result<String, CliError> {
     let is_stdin = file.as_os_str() == "-";
     let bytes = item::read_input((!is_stdin).then_some(file))?;
-    let usage_error = |error: &dyn std::fmt::Display| CliError::Usage(format!("the file: {error}"));
+    let usage_error =
+        |error: &dyn std::fmt::Display| CliError::Usage(format!("invalid request file: {error}"));
     let bytes = text::as_utf8(&bytes).map_err(|error| usage_error(&error))?;
     let text = std::str::from_utf8(&bytes).map_err(|error| usage_error(&error))?;
     Ok(text.to_owned())

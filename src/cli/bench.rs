@@ -50,22 +50,23 @@ const MAX_KEYS: u64 = 1 << 40;
 const RUN_ID_BITS: u32 = 32;
 
 const EXAMPLES: &str = "\
-Workloads are those of YCSB: a half reads, half updates; b 95 % reads, 5 % updates; c reads;
-d 95 % reads of the newest, 5 % inserts; e 95 % scans of up to 100 items, 5 % inserts; f half
-reads, half read-modify-writes; and put (inserts), get (reads), list (scans of 100 items), rmw
-(read-modify-writes) alone. Scans need a table with sort keys. Keys are zipfian (0.99,
-scrambled) in a, b, c, e and f, latest in d, uniform else. With --batch so many puts or gets go
-into each request; each counts, and took as long as its batch.
+The workloads follow YCSB: a (half reads, half updates), b (95% reads, 5% updates), c (reads),
+d (95% reads of recent items, 5% inserts), e (95% scans of up to 100 items, 5% inserts) and f
+(half reads, half read-modify-writes). The single-operation workloads are put (inserts), get
+(reads), list (scans of 100 items) and rmw (read-modify-writes). Scans need a table with sort
+keys. The key distribution is scrambled zipfian (0.99) for a, b, c, e and f, latest for d, and
+otherwise uniform. --batch sends several puts or gets per request; each counts as an operation
+with the latency of its batch.
 
-First the items are loaded, unless they are there (--load-only, --no-load). They stay:
-`kinfold table delete` removes them. Each connection remembers the context of what it read or
-wrote last and updates with it; an update of an item that it never saw reads it first, which is
-counted apart. --conflicts makes that share of writes blind, so that siblings arise.
+Missing items are loaded first (see --load-only and --no-load), and remain until you run
+`kinfold table delete`. Each connection sends updates with the causal context of its last read
+or write. If it has none, it reads the item first; these reads are counted separately.
+--conflicts sends a fraction of the writes without a context, which creates siblings.
 
-Without --rate every connection asks again as soon as it is answered (closed loop): this finds
-the most that the cluster carries. With --rate requests are due whether or not others have been
-answered (open loop), and latencies count from then: this finds what users will see at that
-rate. What became of requests is counted apart: ok, siblings, overloaded, …
+Without --rate, each connection sends its next request when it gets a response (closed loop),
+which measures maximum throughput. With --rate, requests follow a schedule regardless of
+responses (open loop), and latency is measured from the scheduled time, as users would see it.
+Outcomes are counted separately: ok, siblings, overloaded, …
 
 Examples:
   kinfold table set bench && kinfold bench --table bench
@@ -219,14 +220,14 @@ enum ContextsArg {
 fn share(text: &str) -> Result<f64, String> {
     match text.parse() {
         Ok(share) if (0.0..=1.0).contains(&share) => Ok(share),
-        _ => Err("a share is a number from 0 to 1, such as 0.05".to_owned()),
+        _ => Err("expected a number from 0 to 1, such as 0.05".to_owned()),
     }
 }
 
 fn rate(text: &str) -> Result<f64, String> {
     match text.parse() {
         Ok(rate) if rate > 0.0 && rate <= 1e7 => Ok(rate),
-        _ => Err("a rate is a number above 0, such as 5000".to_owned()),
+        _ => Err("expected a number above 0, such as 5000".to_owned()),
     }
 }
 

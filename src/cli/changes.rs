@@ -16,14 +16,14 @@ use super::item_cells::{self, field_preview, value_preview};
 use super::output::{Output, cell};
 
 const EXAMPLES: &str = "\
-The table keeps its changes for as long as its setting `changes` says. An item that changed twice
-comes once, as it is now. With --json one change a line, and after those that came together a line
-with the cursor to go on from.
+The table's `changes` setting is the retention time of its change feed. An item that changed
+twice appears once, with its current value. --json prints one change per line and, after each
+page, a line with the cursor to resume from.
 
 Examples:
-  kinfold table set carts --changes 7d     keeps them from now on
-  kinfold changes carts --follow           shows what changes, until Ctrl-C
-  kinfold changes carts --start --json     everything that is kept, for a script";
+  kinfold table set carts --changes 7d     enable the change feed
+  kinfold changes carts --follow           print new changes until Ctrl-C
+  kinfold changes carts --start --json     print all retained changes, for a script";
 
 /// How long the node waits for a change before it returns an empty page.
 const LONG_POLL_TIMEOUT: &str = "10s";
@@ -64,9 +64,9 @@ pub async fn run(common: &GlobalArgs, args: ChangesArgs) -> Result<(), CliError>
     let mut cursor = if args.start { Some("start".to_owned()) } else { args.cursor.clone() };
     if cursor.is_none() {
         output.info(if args.follow {
-            "waits for what changes from now on, until Ctrl-C; --start shows earlier changes, too"
+            "waiting for new changes until Ctrl-C; use --start to include earlier changes"
         } else {
-            "nothing has changed since now: --start shows what is kept, --follow waits"
+            "no new changes; use --start to show retained changes, or --follow to wait"
         })?;
     }
     loop {
@@ -81,7 +81,7 @@ pub async fn run(common: &GlobalArgs, args: ChangesArgs) -> Result<(), CliError>
         let page: ChangesPage = match reply.and_then(expect_success) {
             Ok(reply) => reply.json()?,
             Err(error) if args.follow && error.exit_code() == EXIT_UNAVAILABLE => {
-                output.info(&format!("{}; trying again", error.to_one_line()))?;
+                output.info(&format!("{}; retrying", error.to_one_line()))?;
                 tokio::time::sleep(RETRY_INTERVAL).await;
                 continue;
             }
@@ -99,7 +99,7 @@ pub async fn run(common: &GlobalArgs, args: ChangesArgs) -> Result<(), CliError>
             output.json(&json!({ "cursor": page.cursor }))?;
         }
         if is_caught_up {
-            return output.info(&format!("--cursor {} goes on from here", page.cursor));
+            return output.info(&format!("--cursor {} resumes from here", page.cursor));
         }
         cursor = Some(page.cursor);
     }

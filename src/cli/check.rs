@@ -23,17 +23,17 @@ use super::output::Output;
 use super::{GlobalArgs, item};
 
 const EXAMPLES: &str = "\
-Replicas meet siblings in any order, in any groups and more than once. A module that
-keeps the laws gives all of them the same answer. A counterexample names the seed that
-finds it again; that none was found is no proof.
+Replicas merge siblings in any order, in any grouping and more than once. A module that
+satisfies the laws gives the same result on all of them. A counterexample includes the seed
+that reproduces it. Passing the check is not a proof.
 
 Examples:
   kinfold reconciler check my_merge.wasm
   kinfold reconciler check my_merge.wasm --samples carts/ --cases 100000
 
 Exit codes:
-  0 no counterexample   1 a counterexample, or no module   2 wrong usage
-  6 unchecked: the module decided none of the cases, so nothing is known of it";
+  0 no counterexample   1 counterexample or invalid module   2 usage error
+  6 unchecked: the module resolved none of the cases";
 
 /// Test whether a module's merge result depends on the order, grouping or repetition of siblings
 #[derive(Args, Debug)]
@@ -56,7 +56,7 @@ pub struct CheckArgs {
 /// An error that prevented the law check from running.
 #[derive(Debug, thiserror::Error)]
 pub enum CheckError {
-    #[error("{}: {source}; nodes would refuse it too", file.display())]
+    #[error("{}: {source}; nodes would reject it too", file.display())]
     Invalid { file: PathBuf, source: InvalidModule },
     #[error(transparent)]
     Samples(#[from] SamplesError),
@@ -79,8 +79,8 @@ pub fn run(common: &GlobalArgs, args: &CheckArgs) -> Result<(), CliError> {
     let bytes = item::read_input(Some(&args.file))?;
     if bytes.len() as u64 > MAX_MODULE_BYTES {
         return Err(CliError::Usage(format!(
-            "{} has {} bytes, and nodes take modules of {MAX_MODULE_BYTES} at most; leave debug \
-             information out",
+            "{} has {} bytes, but the module size limit is {MAX_MODULE_BYTES}; strip the debug \
+             information",
             args.file.display(),
             bytes.len()
         )));
@@ -122,7 +122,7 @@ pub fn run(common: &GlobalArgs, args: &CheckArgs) -> Result<(), CliError> {
         Verdict::Violated(counterexample) => Err(CliError::LawViolated {
             module,
             law: counterexample.law.name().to_owned(),
-            advice: "mend the module and check it again with the same --seed",
+            advice: "fix the module and check it again with the same --seed",
         }),
     }
 }
@@ -229,7 +229,7 @@ impl LawCheckResult<'_> {
     fn format_stats(&self) -> Vec<String> {
         let report = &self.report;
         let mut lines = vec![format!(
-            "  {} cases tried in {:.1} s ({} a second), {} calls",
+            "  {} cases tried in {:.1} s ({} per second), {} calls",
             with_thousands_separators(report.tried),
             self.elapsed_us as f64 / 1e6,
             with_thousands_separators(self.cases_per_second()),
@@ -237,7 +237,7 @@ impl LawCheckResult<'_> {
         )];
         if let Some(usage) = &report.usage {
             lines.push(format!(
-                "  most of one call: fuel {} of {}, memory {} of {} KiB, output {} of {} bytes",
+                "  maximum per call: fuel {} of {}, memory {} of {} KiB, output {} of {} bytes",
                 with_thousands_separators(usage.fuel_peak),
                 with_thousands_separators(usage.fuel_limit),
                 with_thousands_separators(usage.memory_peak_bytes >> 10),

@@ -52,29 +52,30 @@ pub enum ClusterCommand {
 }
 
 const READY_HELP: &str = "\
-Without --endpoint it asks the node that KINFOLD_CONFIG or KINFOLD_LISTEN tell of, as in a container:
-where that one listens, and with TLS if it has a certificate.";
+Without --endpoint, queries the node configured by KINFOLD_CONFIG or KINFOLD_LISTEN, as in a
+container. Connects to its listen address, with TLS if it has a certificate.";
 
 const LEAVE_HELP: &str = "\
-Only one node leaves: name it alone with --endpoint. It serves until everything is
-handed over. `kinfold cluster status` shows `leaving` until then; afterwards the node
-is gone from the list, says that it may be stopped, and its data directory may be
-emptied.";
+Specify exactly one node with --endpoint. The node serves requests until it has handed off all
+its data, and `kinfold cluster status` shows it as `leaving`. It then disappears from the list
+and logs that it may be stopped. You can then delete its data directory.";
 
 const DRAIN_HELP: &str = "\
-The node serves whoever still comes, and keeps its data. GET /readyz says 503, so that load
-balancers send nobody any more, and kept connections are closed after their next answer.
-It lasts until --end or a restart. SIGTERM does the same first, with `stop_delay`.";
+The node keeps its data and continues to serve requests. GET /readyz returns 503, so that load
+balancers stop sending traffic, and keep-alive connections close after their next response.
+Draining lasts until --end or a restart. With `stop_delay`, SIGTERM also drains the node
+first.";
 
 const REMOVE_HELP: &str = "\
-For a node that is dead and stays dead: what only it had is lost. One that is up is
-asked to leave instead. Do not start a removed node again with its old data directory;
-emptied, it may join anew.";
+Use this for a node that is permanently lost. Data with no other replica is lost. To
+decommission a running node, use `kinfold cluster leave`. Do not restart a removed node with
+its old data directory; it can rejoin with an empty one.";
 
 const RECOVER_HELP: &str = "\
-The lost nodes must be off, and stay so; all others must be up. Partitions of strict tables that cannot
-go on without them begin again with what the others have, and are named: their last writes may be
-lost. All versions of their items rise. The lost nodes are removed from the cluster.";
+The lost nodes must stay shut down, and all other nodes must be up. Partitions of strict
+tables that have lost their quorum restart from the surviving replicas, and are listed. Their
+latest writes may be lost, and all their item versions increase. The lost nodes are removed
+from the cluster.";
 
 pub async fn run(common: &GlobalArgs, command: ClusterCommand) -> Result<(), CliError> {
     let output = common.output();
@@ -119,7 +120,7 @@ pub async fn run(common: &GlobalArgs, command: ClusterCommand) -> Result<(), Cli
 /// one.
 fn require_one_node(common: &GlobalArgs) -> Result<(), CliError> {
     if common.endpoint.contains(',') {
-        Err(CliError::Usage("name the one node that is meant with --endpoint".to_owned()))
+        Err(CliError::Usage("specify exactly one node with --endpoint".to_owned()))
     } else {
         Ok(())
     }
@@ -143,13 +144,13 @@ async fn drain(
     }
     let node = cell(&response["node"]);
     output.line(&if stop_draining {
-format!("{node} has clients come again")
-} else {
-format!(
-            "{node} sends clients to other nodes, and serves whoever still comes; stop it when your \
-             load balancer has noticed"
+        format!("{node} is no longer draining")
+    } else {
+        format!(
+            "{node} is draining and still serves requests; stop it when your load balancer no \
+             longer sends it traffic"
         )
-})
+    })
 }
 
 async fn leave(common: &GlobalArgs, output: &Output, client: &Client) -> Result<(), CliError> {
@@ -160,8 +161,8 @@ async fn leave(common: &GlobalArgs, output: &Output, client: &Client) -> Result<
         return output.json(&response);
     }
     output.line(&format!(
-        "{} is leaving: it serves until the others have its data, and says so when it may be \
-         stopped; `kinfold cluster status` at another node shows it as leaving until then",
+        "{} is leaving: it serves until its data is handed off, and logs when it may be stopped; \
+         `kinfold cluster status` on another node shows it as leaving until then",
         cell(&response["node"])
     ))?;
     for warning in array_field(&response, "warnings") {
@@ -176,7 +177,7 @@ fn print_recovery_result(output: &Output, response: &Value) -> Result<(), CliErr
     }
     let names: Vec<String> = array_field(response, "lost").iter().map(cell).collect();
     output.line(&format!(
-        "given up: {}; do not start them again before their data directories are empty",
+        "removed as lost: {}; empty their data directories before you restart them",
         names.join(", ")
     ))?;
     output.line(&cell(&response["says"]))
@@ -187,8 +188,8 @@ fn print_removal_result(output: &Output, response: &Value) -> Result<(), CliErro
         return output.json(response);
     }
     output.line(&format!(
-        "{} is removed: the others take over its share, `kinfold cluster status` shows how many \
-         partitions still lack copies; do not start it again before its data directory is empty",
+        "{} is removed: the other nodes take over its partitions, and `kinfold cluster status` \
+         shows how many are under-replicated; empty its data directory before you restart it",
         cell(&response["node"])
     ))
 }
@@ -235,10 +236,11 @@ fn print_status(output: &Output, response: &Value) -> Result<(), CliError> {
     let transition_suffix = if newest == read || read.is_null() {
         String::new()
     } else {
-        format!(" (reads still go by {})", cell(read))
+        format!(" (reads still use {})", cell(read))
     };
     output.line(&format!(
-        "seen from {}, layout {}{transition_suffix}, {} under-replicated partitions, {} strays",
+        "seen from {}, layout {}{transition_suffix}, {} under-replicated partitions, {} \
+         misplaced replicas",
         cell(&response["node"]),
         cell(newest),
         cell(&response["under_replicated"]),
@@ -246,7 +248,7 @@ fn print_status(output: &Output, response: &Value) -> Result<(), CliError> {
     ))?;
     for transfer in array_field(response, "transfers") {
         output.line(&format!(
-            "{} is being filled from {}: {} of {} partitions",
+            "{} is rebuilding from {}: {} of {} partitions",
             cell(&transfer["to"]),
             cell(&transfer["from"]),
             cell(&transfer["partitions_done"]),

@@ -14,12 +14,12 @@ use super::serve::{NodeArgs, NodeConfigArgs};
 use crate::config::{Config, Setting, SettingSource};
 
 const CHECK_HELP: &str = "\
-Flags and KINFOLD_… variables count as they do for `kinfold serve`. The exit code is 0 when a node
-would take it, and 2 when not.";
+Flags and KINFOLD_… variables apply as for `kinfold serve`. The exit code is 0 if the config
+is valid, and 2 otherwise.";
 
 const SHOW_HELP: &str = "\
-Takes the same flags and variables as `kinfold serve`. Tables may have been changed since while the
-cluster ran: `kinfold table show` has what counts there.";
+Accepts the same flags and variables as `kinfold serve`. Tables can also be changed at run
+time; `kinfold table show` prints their current definitions.";
 
 #[derive(Subcommand, Debug)]
 pub enum ConfigCommand {
@@ -69,8 +69,8 @@ fn check(output: &Output, config: &Config) -> Result<(), CliError> {
         let reconciler = definition.reconciler.as_deref();
         if let Some(name) = reconciler.filter(|name| !is_built_in(name)) {
             logging::print_to_stderr(&format!(
-                "kinfold: warning: tables.{table} names the reconciler {name:?}, which does not come \
-                 with kinfold: a node starts only where somebody has uploaded it before"
+                "kinfold: warning: tables.{table} uses the reconciler {name:?}, which is not \
+                 built in; the node starts only if that module has already been uploaded"
             ));
         }
     }
@@ -80,7 +80,7 @@ fn check(output: &Output, config: &Config) -> Result<(), CliError> {
         count => format!("{count} tables"),
     };
     let (file, node) = (&config.file, &config.node.name);
-    output.line(&format!("{file}: fine, for node {node} with {tables}"))
+    output.line(&format!("{file}: valid, for node {node} with {tables}"))
 }
 
 fn show(output: &Output, config: &Config) -> Result<(), CliError> {

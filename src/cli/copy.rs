@@ -12,15 +12,16 @@ use super::error::CliError;
 use super::output::Output;
 
 const EXAMPLES: &str = "\
-NEW is closed to clients while it is filled, and gets OLD's settings, unless it is there already and
-empty. Interrupted, the same command goes on. Without --switch OLD stays as it is. --switch then
-takes some time in which no table takes writes: OLD refuses them with NEW's name (503 `moved`), the
-rest is copied, both are compared, and NEW is opened. All nodes have to be up for that.
+NEW is closed to clients during the copy. It inherits OLD's settings, unless it already exists
+and is empty. Rerun the command to resume an interrupted copy. Without --switch, OLD is
+unchanged. --switch performs the cutover, during which neither table accepts writes: OLD
+rejects them with NEW's name (503 `moved`), the remaining changes are copied, the tables are
+compared, and NEW is opened. The cutover requires all nodes to be up.
 
 Examples:
-  kinfold table copy stock stock2 --consistency strict            while clients go on
-  kinfold table copy stock stock2 --consistency strict --switch   then stock2 takes its place
-  kinfold table set stock --moved-to ''                           has stock take writes again";
+  kinfold table copy stock stock2 --consistency strict            copy while stock is in use
+  kinfold table copy stock stock2 --consistency strict --switch   cut over to stock2
+  kinfold table set stock --moved-to ''                           make stock writable again";
 
 /// Copy a live table into a new strict table
 #[derive(Args, Debug)]
@@ -85,18 +86,18 @@ fn print_result(output: &Output, plan: &CopyPlan, result: &CopyReport) -> Result
         }));
     }
     if result.was_already_complete {
-        return output.line(&format!("{to} has taken the place of {from} already"));
+        return output.line(&format!("{to} has already replaced {from}"));
     }
     let items = pluralize(result.items, "item");
     output.line(&if result.switched {
-format!(
-            "{to} has the {items} of {from}, and has taken its place; neither took writes for {:.1} s",
+        format!(
+            "{to} has the {items} of {from}, and has replaced it; writes were blocked for {:.1} s",
             result.write_downtime.as_secs_f64()
         )
-} else {
-format!(
-            "{to} has the {items} of {from}, and stays closed: the same command with --switch copies \
-             what has changed by then, and opens it"
+    } else {
+        format!(
+            "{to} has the {items} of {from}, and stays closed: rerun with --switch to copy the \
+             remaining changes and open it"
         )
-})
+    })
 }

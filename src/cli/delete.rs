@@ -10,9 +10,9 @@ use super::error::CliError;
 use super::item::{ContextArgs, IfMatchArgs, ItemName, QuorumArgs, print_write_result};
 
 const EXAMPLES: &str = "\
-Without a context, what a quorum read sees is deleted. A write that happens at the
-same time survives beside the deletion, as a sibling. In strict tables there are no siblings,
-and --if-match deletes only what you have read: else the exit code is 4.
+Without a causal context, deletes the siblings that a quorum read returns. A concurrent write
+survives as a sibling of the tombstone. Strict tables have no siblings: use --if-match to
+delete only the version that you read. If it does not match, the exit code is 4.
 
 Examples:
   kinfold delete profiles alice

@@ -72,14 +72,14 @@ consistency = "strict"
 
 const EXAMPLES: &str = "\
 Tables: carts (or-cart), profiles (lww), people (lww-map), counters (pn-counter), raw (none),
-events (lww, with sort keys), baskets (cart-union, keeps its changes), sessions (lww, ends after
-half an hour), accounts (strict). With --json one line of JSON says where the nodes are, once they are ready.
+events (lww, sort keys), baskets (cart-union, change feed), sessions (lww, 30-minute TTL),
+accounts (strict). --json prints the endpoints as one line when the nodes are ready.
 
 Examples:
   kinfold dev
-  kinfold dev --nodes 1                the quickest to start, for tests
+  kinfold dev --nodes 1                fastest startup, for tests
   kinfold dev --data-dir ./play
-  kinfold dev --secure                 with keys and TLS
+  kinfold dev --secure                 with authentication and TLS
   kinfold dev --port-base 0 --json     free ports, for scripts";
 
 /// Run a development cluster in one process
@@ -187,7 +187,8 @@ fn check_node_count(data_dir: &Path, nodes: usize) -> Result<(), CliError> {
     match others.rposition(|name| data_dir.join(name).exists()) {
         None => Ok(()),
         Some(last_index) => Err(CliError::Usage(format!(
-            "{} has the data of {count} nodes; start them with --nodes {count}, or choose another folder",
+            "{} has the data of {count} nodes; start them with --nodes {count}, or choose \
+             another directory",
             data_dir.display(),
             count = nodes + last_index + 1
         ))),
@@ -199,14 +200,14 @@ fn flatten_join_result(
     joined: Result<Result<(), CliError>, tokio::task::JoinError>,
 ) -> Result<(), CliError> {
     joined.unwrap_or_else(|panic| {
-        Err(CliError::Node { node: "of several".to_owned(), source: panic.into() })
+        Err(CliError::Node { node: "(unknown)".to_owned(), source: panic.into() })
     })
 }
 
 /// Binds `count` consecutive localhost ports from `port_base`, or free ports if it is 0.
 fn bind_all(port_base: u16, count: u16) -> Result<Vec<Listener>, CliError> {
     if port_base.checked_add(count - 1).is_none() {
-        let text = format!("--port-base {port_base} leaves no room for {count} ports");
+        let text = format!("--port-base {port_base} is too high for {count} ports");
         return Err(CliError::Usage(text));
     }
     (0..count)
@@ -259,7 +260,7 @@ async fn announce_and_wait(
                 .await;
                 let timed_out = |_| CliError::NotReady {
                     seconds: READY_TIMEOUT.as_secs(),
-                    detail: "no node made a key".to_owned(),
+                    detail: "failed to create an access key on any node".to_owned(),
                 };
                 Some(opened.map_err(timed_out)??)
             }
@@ -293,8 +294,8 @@ async fn announce_and_wait(
             // command-line arguments.
             examples = examples.replace("curl ", &format!("curl -K {} ", curl_config.display()));
             examples.push_str(&format!(
-                "\n# The same with this program.\nkinfold get profiles alice --endpoint {} --key-file {} \
-                 --ca {}\n",
+                "\n# The same with the CLI.\nkinfold get profiles alice --endpoint {} --key-file \
+                 {} --ca {}\n",
                 endpoints[0],
                 files[0].display(),
                 files[1].display()
@@ -339,11 +340,11 @@ async fn check_ready(client: &Client, count: usize) -> Result<(), String> {
         .filter(|member| member["status"] == "up" && member["up"] == true)
         .count();
     if up < count {
-        return Err(format!("it sees {up} of {count} nodes up"));
+        return Err(format!("only {up} of {count} nodes are up"));
     }
     match view["under_replicated"].as_u64() {
         Some(0) => Ok(()),
-        _ => Err("not every partition has its replicas yet".to_owned()),
+        _ => Err("some partitions are still under-replicated".to_owned()),
     }
 }
 
@@ -357,34 +358,34 @@ fn example_commands(endpoints: &[String], data_dir: &Path, is_persistent: bool) 
         _ => "three nodes are ready",
     };
     let endpoint_list = endpoints.join(" ");
-    let retention = if is_persistent { "kept" } else { "removed at the end" };
+    let retention = if is_persistent { "kept" } else { "removed on exit" };
     format!(
         r#"kinfold: {nodes}: {endpoint_list}
 data in {dir} ({retention}); Ctrl-C stops them
-look at it in a browser: {a}/console
+web console: {a}/console
 
-# Write at one node. The Kinfold-Context that comes back stands for what this client has seen.
+# Write through one node. The Kinfold-Context response header is the causal context.
 curl -i -X PUT {a}/v1/tables/profiles/items/alice -H content-type:application/json -d '{{"name":"Alice"}}'
 
-# Read it at another.
+# Read it through another node.
 curl -i {b}/v1/tables/profiles/items/alice
 
-# Put two apples into a cart: an operation, so nothing has to be read first. Each time, two more.
+# Add two apples to a cart. A CRDT operation needs no prior read; each call adds two more.
 curl -i {c}/v1/tables/carts/items/alice/operations -H content-type:application/json -d '{{"add":"apple","quantity":2}}'
 
-# Two events of one customer in one request, and all of that customer's.
+# Write two events in one batch, then query all events of that customer.
 curl {b}/v1/batch -H content-type:application/json -d '{{"requests":[{{"put":{{"table":"events","partition_key":"alice","sort_key":"0001","value":{{"bought":"apple"}}}}}},{{"put":{{"table":"events","partition_key":"alice","sort_key":"0002","value":{{"paid":2}}}}}}]}}'; curl {c}/v1/tables/events/items/alice
 
-# Two writers who have not seen each other, in a table without a reconciler: 300, and both siblings.
+# Two concurrent writes to a table without a reconciler: the read returns 300 with both siblings.
 curl -X PUT {a}/v1/tables/raw/items/note -d left; curl -X PUT {b}/v1/tables/raw/items/note -d right; curl -i {c}/v1/tables/raw/items/note
 
-# The same conflict where a module folds it: the two baskets become one (Kinfold-Siblings counts what went in).
+# The same conflict with a reconciler: the baskets are merged (Kinfold-Siblings counts the inputs).
 curl -X PUT {a}/v1/tables/baskets/items/bob -H content-type:application/json -d '{{"apple":1}}'; curl -X PUT {b}/v1/tables/baskets/items/bob -H content-type:application/json -d '{{"pear":2}}'; curl -i {c}/v1/tables/baskets/items/bob
 
-# Two people want one name in a strict table: the first one gets it, and the other a 412.
+# Two conditional writes to a strict table: the first succeeds, and the second gets 412.
 curl -i -X PUT {a}/v1/tables/accounts/items/ada -H 'If-None-Match: *' -d 'user 1'; curl -i -X PUT {b}/v1/tables/accounts/items/ada -H 'If-None-Match: *' -d 'user 2'
 
-# A session that ends after three seconds: first it is there, then a 404.
+# A session with a three-second TTL: the first read finds it, and the second gets 404.
 curl -X PUT '{a}/v1/tables/sessions/items/8f3a?expires=3s' -d alice; curl -i {b}/v1/tables/sessions/items/8f3a; sleep 4; curl -i {c}/v1/tables/sessions/items/8f3a
 "#,
         dir = data_dir.display(),

@@ -27,7 +27,7 @@ const TEMP_DIR_PREFIX: &str = "kinfold-dynamodb-";
 const CLUSTER_CONFIG: &str = "[cluster]\npartitions = 4\n";
 
 const EXAMPLES: &str = "\
-Any credentials and any region will do. With --json one line of JSON says where it listens.
+Accepts any credentials and any region. --json prints the endpoint as one line.
 
 Examples:
   kinfold dynamodb
@@ -111,9 +111,12 @@ pub async fn run(common: &GlobalArgs, args: DynamoDbArgs) -> Result<(), CliError
         (false, data_dir) => output.line(&format!(
             "kinfold: the DynamoDB API is at {endpoint}, with any credentials\n\
              tables are {}; Ctrl-C stops it\n\
-             look at them in a browser: {endpoint}/console\n\n\
-             export AWS_ENDPOINT_URL_DYNAMODB={endpoint} AWS_ENDPOINT_URL_DYNAMODB_STREAMS={endpoint}",
-            data_dir.as_ref().map_or("gone at the end".into(), |dir| format!("kept in {}", dir.display()))
+             web console: {endpoint}/console\n\n\
+             export AWS_ENDPOINT_URL_DYNAMODB={endpoint} \
+             AWS_ENDPOINT_URL_DYNAMODB_STREAMS={endpoint}",
+            data_dir
+                .as_ref()
+                .map_or("removed on exit".into(), |dir| format!("kept in {}", dir.display()))
         ))?,
     }
     let stopped = async {

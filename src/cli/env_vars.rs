@@ -47,7 +47,7 @@ fn unknown_var_warnings(variables: impl Iterator<Item = (String, String)>) -> Ve
     let names: Vec<&str> = recognized.iter().map(String::as_str).collect();
     let unknown = prefixed.filter(|name| !recognized.contains(name));
     let warning = |name| {
-        format!("the variable {name} is not known and does nothing; there are {}", names.join(", "))
+        format!("ignoring unknown variable {name}; supported variables: {}", names.join(", "))
     };
     unknown.map(warning).collect()
 }

@@ -40,7 +40,8 @@ pub enum CliError {
     },
     /// The item has conflicting siblings that no module merged.
     #[error(
-        "{item} has {siblings} siblings that nobody folded{reason}; see them with --siblings and settle it: kinfold put {item_words} VALUE --context {context}"
+        "{item} has {siblings} unresolved siblings{reason}; view them with --siblings and \
+         resolve the conflict: kinfold put {item_words} VALUE --context {context}"
     )]
     UnresolvedSiblings {
         item: String,
@@ -54,36 +55,38 @@ pub enum CliError {
     #[error("{module} is not lawful: {law} does not hold; {advice}")]
     LawViolated { module: String, law: String, advice: &'static str },
     /// The law check could not run any cases for a module. The reason has already been printed.
-    #[error(
-        "nothing is known of {module}: give it samples of its own, or check it with --samples DIR"
-    )]
+    #[error("{module} could not be checked: implement samples in the module, or use --samples DIR")]
     Unchecked { module: String },
     /// A dry run found that the new module changes read results. The differences have already been
     /// printed.
-    #[error("not the same everywhere: of {tried} items tried in {table}, {summary}")]
+    #[error(
+        "the dry run found differences or failures: of {tried} items tried in {table}, \
+             {summary}"
+    )]
     DryRunDiffers { table: String, summary: String, tried: u64 },
     /// A module cannot merge or read some stored items. These have already been listed.
     #[error(
-        "{name} does not take {failed} of the {tried} items that it would have to fold or read; push \
-         a version that does, or go back: kinfold reconciler rollback {name}"
+        "{name} fails on {failed} of the {tried} items that it must merge or read; push a fixed \
+         version, or roll back: kinfold reconciler rollback {name}"
     )]
     DryRunFailed { name: String, failed: u64, tried: u64 },
     /// A module failed to merge an item's siblings. The siblings have already been printed.
-    #[error("{module} does not fold these versions: {reason}")]
+    #[error("{module} failed to merge these siblings: {reason}")]
     MergeFailed { module: String, reason: String },
     /// A streamed response ended before its final line.
     #[error(
-        "the answer broke off before its end; is the node stopping? try again, or ask another one"
+        "the response was truncated, possibly because the node is stopping; retry, or use \
+         another node"
     )]
     TruncatedResponse,
     /// Some requests of a batch failed. Their responses have already been printed.
     #[error(
-        "{failed} of {requests} requests failed; each answer says why, and \"stored\" whether a \
-         write can be sent again (--json shows it)"
+        "{failed} of {requests} requests failed; each response gives the reason, and \"stored\" \
+         (see --json) shows whether a write is safe to retry"
     )]
     BatchIncomplete { failed: usize, requests: usize },
     /// A simulation violated an invariant.
-    #[error("{failed} of {seeds} seeds failed; play the first one again: {first}")]
+    #[error("{failed} of {seeds} seeds failed; reproduce the first failure: {first}")]
     InvariantViolated { failed: usize, seeds: u64, first: String },
     /// Some of the simulator's checks were not exercised by any seed of a large run.
     #[error(
@@ -93,19 +96,19 @@ pub enum CliError {
     #[error(transparent)]
     Backup(#[from] BackupError),
     /// A backup file is corrupt. The details have already been printed.
-    #[error("{file}: {count} damaged; make a new backup while the cluster is well")]
+    #[error("{file}: {count} damaged; create a new backup while the cluster is healthy")]
     CorruptBackup { file: String, count: u64 },
     /// Part of a backup could not be restored. The reasons have already been printed.
     #[error(
-        "{missing} of the backup could not be restored, for the reasons that the answer gives; all \
-         else is there"
+        "{missing} of the backup could not be restored (see the output for the reasons); \
+         everything else was restored"
     )]
     PartlyRestored { missing: String, is_retryable: bool },
     #[error("{file}: the newest backup{table} was finished {age} ago, more than {most}")]
     StaleBackup { file: String, table: String, age: String, most: String },
     #[error(
-        "{file}: the newest backup{table} is of {at}, which is yet to come: a clock was wrong, then or \
-         now; nobody can say how old it is until there is a new one"
+        "{file}: the newest backup{table} is dated {at}, which is in the future, so its age is \
+         unknown; check the clocks and create a new backup"
     )]
     BackupInFuture { file: String, table: String, at: String },
     #[error(transparent)]
@@ -134,7 +137,7 @@ pub enum CliError {
     File { path: PathBuf, source: io::Error },
     #[error("cannot read standard input: {source}")]
     Input { source: io::Error },
-    #[error("cannot write the answer: {source}")]
+    #[error("cannot write the output: {source}")]
     Output { source: io::Error },
     #[error("cannot listen on {address}: {source}; {advice}")]
     Bind { address: String, source: io::Error, advice: &'static str },
@@ -263,8 +266,8 @@ impl CliError {
                 status,
                 code,
                 detail: format!(
-                    "the first {sent} requests were sent before this batch, whose requests count \
-                     from 0 again: {detail}"
+                    "the first {sent} requests were sent before this batch, whose request \
+                     indexes restart at 0: {detail}"
                 ),
                 hint,
             },
@@ -285,7 +288,7 @@ impl CliError {
             .find(|text| !text.is_empty())
             .unwrap_or_else(|| {
                 let reason = reply.status.canonical_reason();
-                reason.unwrap_or("the node refused without a reason").to_owned()
+                reason.unwrap_or("the node rejected the request without a reason").to_owned()
             });
         CliError::Rejected {
             status: reply.status,
@@ -317,32 +320,37 @@ fn is_path_unknown(code: &str) -> bool {
 fn hint(code: &str, retry_after: Option<&str>) -> String {
     let advice = match code {
         _ if is_path_unknown(code) => {
-            "is --endpoint a kinfold node, and does a proxy in between pass paths on as they are?"
+            "check that --endpoint is a kinfold node and that any proxy forwards paths unchanged"
         }
-        "no_such_table" => "`kinfold table list` shows the tables, `kinfold table set` makes one",
+        "no_such_table" => "`kinfold table list` shows the tables, `kinfold table set` creates one",
         "no_such_member" => "`kinfold cluster status` shows the members",
         "no_such_reconciler" => {
             "`kinfold reconciler list` shows the modules, `kinfold reconciler push` adds one"
         }
-        "invalid_context" => "`kinfold get --json` gives the item's present context",
-        "precondition_failed" => "`kinfold get --json` gives its present etag",
+        "invalid_context" => "`kinfold get --json` shows the item's current context",
+        "precondition_failed" => "`kinfold get --json` shows the item's current etag",
         "invalid_quorum" => "`kinfold table show` shows the table's n",
-        "unauthenticated" | "expired" | "revoked" => "show a key with KINFOLD_KEY or --key-file",
+        "unauthenticated" | "expired" | "revoked" => {
+            "provide an access key with KINFOLD_KEY or --key-file"
+        }
         "no_such_key" => "`kinfold access list` shows the keys",
-        "wrong_host" => "or name the node by its address with --endpoint",
+        "wrong_host" => "or set --endpoint to the node's IP address",
         "operations_only" => "use `kinfold op`",
         "too_large" => {
-            "a table takes larger values after `kinfold table set --max-value-bytes`; a module has 8 MiB at most"
+            "raise the table's limit with `kinfold table set --max-value-bytes`; modules are \
+             limited to 8 MiB"
         }
         "quorum_unmet" if retry_after.is_none() => {
-            "`kinfold cluster status` shows who is down, or that there are too few nodes (n = 1 is for one alone); read before you repeat a write"
+            "`kinfold cluster status` shows whether nodes are down or too few (use n = 1 for a \
+             single node); read before you retry a write"
         }
         "quorum_unmet" => {
-            "`kinfold cluster status` shows who is down, or that there are too few nodes (n = 1 is for one alone); try again; items can also be read and written with fewer replicas: --r, --w, and both for an operation"
+            "`kinfold cluster status` shows whether nodes are down or too few (use n = 1 for a \
+             single node); try again, or lower the quorum: --r, --w, or both for an operation"
         }
-        "reconciler_in_use" => "`kinfold table set --reconciler` gives a table another",
-        "quarantined" => "`kinfold reconciler show` says why",
-        "storage_full" => "make room on the node's disk",
+        "reconciler_in_use" => "`kinfold table set --reconciler` changes a table's reconciler",
+        "quarantined" => "`kinfold reconciler show` shows the reason",
+        "storage_full" => "free disk space on the node",
         "throttled" | "overloaded" | "not_ready" => {
             return match retry_after {
                 Some(seconds) => format!("; try again in {seconds} s"),

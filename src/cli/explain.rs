@@ -50,9 +50,9 @@ fn replica_row(replica: &Value) -> Vec<String> {
                 array_field(replica, "siblings").iter().map(short_dot).collect();
             dots.join(" ")
         }
-        Some("nothing") => "never heard of it".to_owned(),
-        Some("failed") => "could not be asked".to_owned(),
-        _ => "no answer yet, and none was needed".to_owned(),
+        Some("nothing") => "item not found".to_owned(),
+        Some("failed") => "request failed".to_owned(),
+        _ => "no response yet (not needed)".to_owned(),
     };
     vec![
         cell(&replica["node"]),
@@ -69,7 +69,7 @@ pub fn print_explanation(output: &Output, explanation: &Value) -> Result<(), Cli
         Some(code) => format!("{} {code}", cell(&explanation["status"])),
         None => cell(&explanation["status"]),
     };
-    output.line(&format!("A plain read answers {read_status}."))?;
+    output.line(&format!("A plain read returns {read_status}."))?;
     let siblings: Vec<Vec<String>> =
         array_field(explanation, "siblings").iter().map(sibling_row).collect();
     if !siblings.is_empty() {

@@ -15,11 +15,11 @@ use super::item::{self, ItemName, QuorumArgs};
 use super::output::{Output, array_field, cell, decode_base64, preview};
 
 const EXAMPLES: &str = "\
-The value's bytes go to standard output as they are. With --json: value (base64),
-json (the value, where it is JSON), content_type, context, etag, siblings, reconciler,
-and the version in strict tables.
---explain says which replicas answered, which siblings went into the answer, and what the
-module did with them; it succeeds whatever a plain read would say.
+Writes the raw value to standard output. --json prints value (base64), json (if the value is
+JSON), content_type, context, etag, siblings, reconciler and, for strict tables, version.
+
+--explain shows which replicas responded, which siblings they returned, and how the module
+merged them. It succeeds even if a plain read would fail.
 
 Examples:
   kinfold get profiles alice > alice.json

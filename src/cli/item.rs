@@ -223,7 +223,7 @@ pub fn read_input(path: Option<&Path>) -> Result<Vec<u8>, CliError> {
         let mut bytes = Vec::new();
         source.take(MAX_INPUT_BYTES + 1).read_to_end(&mut bytes)?;
         if bytes.len() as u64 > MAX_INPUT_BYTES {
-            let text = format!("more than {MAX_INPUT_BYTES} bytes, which no node takes");
+            let text = format!("the input exceeds the limit of {MAX_INPUT_BYTES} bytes");
             return Err(std::io::Error::new(std::io::ErrorKind::FileTooLarge, text));
         }
         Ok(bytes)

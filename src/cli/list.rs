@@ -19,9 +19,9 @@ use super::item_cells::{field_preview, parse_item, value_preview};
 use super::output::{Output, cell};
 
 const EXAMPLES: &str = "\
-With a key, in tables with sort keys: its items, by the bytes of their sort keys. Without: all
-items of the table. With --json a page is printed as the node sends it: items and cursor;
-with --all as well, an item a line.
+With a partition key, in a table with sort keys, lists that key's items in byte order of their
+sort keys. Without a key, scans the whole table. --json prints the page as the node returns it
+(items and cursor); with --all, it prints one item per line.
 
 Examples:
   kinfold list orders alice
@@ -138,7 +138,7 @@ pub async fn run(common: &GlobalArgs, args: ListArgs) -> Result<(), CliError> {
     }
     let page: ListPage = reply.json()?;
     match &page.items[..] {
-        [] => output.info("no items here")?,
+        [] => output.info("no items found")?,
         items => {
             let items: Vec<Value> = items.iter().map(|json| parse_item(json.get())).collect();
             print_items(&output, &items)?;

@@ -59,23 +59,23 @@ const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 const AFTER_HELP: &str = "\
 Examples:
-  kinfold dev                                       three nodes to play with
-  kinfold dynamodb                                  the DynamoDB API, for tests
-  kinfold serve --config node.toml                  one node of a cluster
-  kinfold put profiles alice '{\"name\":\"Alice\"}'     writes a value
-  kinfold get profiles alice                        reads it, from any node
-  kinfold list events alice                         shows several items
-  kinfold op carts alice '{\"add\":\"apple\"}'          changes a data type
-  kinfold table set wishes --reconciler cart-union  makes a table
-  kinfold cluster status                            shows the nodes
-  kinfold backup all.backup                         keeps everything in one file
+  kinfold dev                                       start a local three-node cluster
+  kinfold dynamodb                                  serve the DynamoDB API, for tests
+  kinfold serve --config node.toml                  run one node of a cluster
+  kinfold put profiles alice '{\"name\":\"Alice\"}'     write a value
+  kinfold get profiles alice                        read it from any node
+  kinfold list events alice                         list items
+  kinfold op carts alice '{\"add\":\"apple\"}'          apply an operation
+  kinfold table set wishes --reconciler cart-union  create a table
+  kinfold cluster status                            show the nodes
+  kinfold backup all.backup                         back up all tables to one file
 
 Exit codes:
-  0 done   1 failed   2 wrong usage or config   3 not found
-  4 conflict: siblings that nobody folded   5 not available now: try again
-  6 unchecked: the law check could try nothing on a module
+  0 success   1 failure   2 usage or config error   3 not found
+  4 conflict: unresolved siblings   5 temporarily unavailable: retry
+  6 unchecked: the law check could not test the module
   7 a dry run found a difference or a failure
-  8 the endpoint does not have this path: it is no node, a proxy, or another release
+  8 unknown path: the endpoint is not a node, is a proxy, or runs another release
   70 a node stopped after an internal error   74 a node stopped because an fsync failed";
 
 /// A distributed key-value store that resolves write conflicts with WebAssembly modules
@@ -146,9 +146,9 @@ impl GlobalArgs {
             (Some(file), _) => Some(access::read_key(file)?),
             (None, Some("-")) => Some(access::read_key(Path::new("-"))?),
             (None, Some(_)) => {
-                let text = "--key takes -, and reads the key from standard input: others could see \
-                            it among the arguments, so if this was one, revoke it; put keys into a \
-                            file for --key-file, or into KINFOLD_KEY";
+                let text = "--key accepts only -, which reads the key from standard input. Other \
+                            users can see arguments, so if you passed a real key, revoke it; use \
+                            --key-file or KINFOLD_KEY instead";
                 return Err(CliError::Usage(text.to_owned()));
             }
             (None, None) => std::env::var(ACCESS_KEY_ENV_VAR).ok(),

@@ -11,7 +11,7 @@ use super::error::{CliError, expect_success};
 use super::item::{self, ItemName, QuorumArgs};
 
 const EXAMPLES: &str = "\
-Prints what the item is now. With --json: the same fields as `get --json`.
+Prints the item's new value. --json prints the same fields as `get --json`.
 
 Examples:
   kinfold op carts alice '{\"add\":\"apple\",\"quantity\":2}'
@@ -46,12 +46,12 @@ pub async fn run(common: &GlobalArgs, args: OpArgs) -> Result<(), CliError> {
     let operation = match rest.pop() {
         Some(dash) if dash == "-" => item::read_input(None)?,
         Some(operation) => operation.into_encoded_bytes(),
-        None => return Err(CliError::Usage("there is no operation".to_owned())),
+        None => return Err(CliError::Usage("no operation given".to_owned())),
     };
     // Some editors add a byte-order mark.
     let operation = match text::as_utf8(&operation) {
         Ok(utf8) => utf8.into_owned(),
-        Err(error) => return Err(CliError::Usage(format!("the operation: {error}"))),
+        Err(error) => return Err(CliError::Usage(format!("invalid operation: {error}"))),
     };
     if let Err(error) = serde_json::from_slice::<serde::de::IgnoredAny>(&operation) {
         return Err(CliError::Usage(format!("the operation is not JSON: {error}")));

@@ -11,9 +11,9 @@ use super::error::CliError;
 use super::item::{self, ContextArgs, IfMatchArgs, ItemName, QuorumArgs};
 
 const EXAMPLES: &str = "\
-With --json: context, which covers what the write had seen and the write itself; in strict
-tables also etag and version. Where --if-match or --if-absent does not hold, nothing is written
-and the exit code is 4.
+--json prints the causal context, which includes this write, and for strict tables also etag
+and version. If the --if-match or --if-absent condition fails, nothing is written and the exit
+code is 4.
 
 Examples:
   kinfold put profiles alice '{\"name\":\"Alice\"}'
@@ -67,15 +67,14 @@ impl PutArgs {
         if let Some(path) = &self.file {
             if rest.len() > 1 {
                 return Err(CliError::Usage(
-                    "there is a value both in the arguments and in --file".to_owned(),
+                    "a value was given both as an argument and with --file".to_owned(),
                 ));
             }
             return Ok((rest.pop(), item::read_input(Some(path))?));
         }
         let Some(value) = rest.pop() else {
             return Err(CliError::Usage(
-                "there is no value: give one, or --file FILE, or - to read standard input"
-                    .to_owned(),
+                "no value given: pass a value, --file FILE, or - to read standard input".to_owned(),
             ));
         };
         let value = if value == "-" { item::read_input(None)? } else { value.into_encoded_bytes() };

@@ -16,10 +16,10 @@ use super::error::CliError;
 use super::output::{Output, decode_base64};
 
 const EXAMPLES: &str = "\
-A table is made anew, and can be used when all of it is there. Interrupted, the same command goes
-on. With --into, the items of one partition key are written into a live table instead, where they
-replace what is there now; nothing is deleted. There, --key names the partition key; an access key
-comes from KINFOLD_KEY or --key-file.
+Creates a new table, which becomes available when it is fully restored. Rerun the command to
+resume an interrupted restore. --into instead writes the items of one partition key into a
+live table, overwriting their current values and deleting nothing. Here --key is the partition
+key; provide an access key with KINFOLD_KEY or --key-file.
 
 Examples:
   kinfold restore all.backup --table carts --as carts_restored
@@ -145,12 +145,12 @@ fn check_complete(report: &RestoreReport) -> Result<(), CliError> {
 /// Prints a restore report in human-readable form.
 fn print_report(output: &Output, report: &RestoreReport, is_dry_run: bool) -> Result<(), CliError> {
     for (name, reason) in &report.corrupt_items {
-        output.line(&format!("left out: {name}: {reason}"))?;
+        output.line(&format!("skipped: {name}: {reason}"))?;
     }
     for table in &report.tables {
         let expired = match table.expired_items {
             0 => String::new(),
-            expired => format!("; {expired} had expired since, and stayed away"),
+            expired => format!("; {expired} expired and not restored"),
         };
         output.line(&format!(
             "{}: {}{}, from the backup of {}{expired}",
@@ -161,27 +161,27 @@ fn print_report(output: &Output, report: &RestoreReport, is_dry_run: bool) -> Re
         ))?;
         if let Some((original_n, current_n)) = table.reduced_replication {
             output.line(&format!(
-                "{0}: n is {current_n} here and was {original_n}, since the cluster is too small to serve it \
-                 otherwise; `kinfold table set {0} --n {original_n}` when there are more nodes",
+                "{0}: n is {current_n} here and was {original_n}, because the cluster has too \
+                 few nodes; run `kinfold table set {0} --n {original_n}` after adding nodes",
                 table.target_name
             ))?;
         }
     }
     for (name, reason) in report.tables.iter().flat_map(|table| &table.rejected_items) {
-        output.line(&format!("left out: {name}: {reason}"))?;
+        output.line(&format!("skipped: {name}: {reason}"))?;
     }
     for TableRestoreFailure { name, reason, is_closed, .. } in &report.failed_tables {
         let remedy = if is_closed {
-            "it stays closed, and the same command goes on with it".to_owned()
+            "the table stays closed; rerun the command to resume".to_owned()
         } else {
-            format!("--table {name} --as {name} tries it alone")
+            format!("--table {name} --as {name} retries only this table")
         };
         output.line(&format!("not restored: {name}: {reason}; {remedy}"))?;
     }
     for table in &report.dropped_tables {
         output.line(&format!(
-            "left out: {table}, which was gone when the backup was made; --table {table} --as \
-             {table} brings it back"
+            "skipped: {table}, which was deleted before the backup; --table {table} --as {table} \
+             restores it"
         ))?;
     }
     if report.restored_access_keys > 0 {
@@ -190,8 +190,8 @@ fn print_report(output: &Output, report: &RestoreReport, is_dry_run: bool) -> Re
     }
     if let Some(reason) = &report.access_key_error {
         output.line(&format!(
-            "some access keys were not made again: {reason}; --keys brings them once that is settled, \
-             and `kinfold access create` makes new ones"
+            "some access keys were not restored: {reason}; fix the cause and rerun with --keys, \
+             or create new keys with `kinfold access create`"
         ))?;
     }
     Ok(())
@@ -201,7 +201,9 @@ fn print_report(output: &Output, report: &RestoreReport, is_dry_run: bool) -> Re
 fn parse_restore_time(text: Option<&str>) -> Result<Option<u64>, CliError> {
     let point = text.map(|text| {
         expires::parse_timestamp(text.trim()).ok_or_else(|| {
-            CliError::Usage(format!("--at is {text:?}; write a time like 2026-12-18T03:00:00Z"))
+            CliError::Usage(format!(
+                "invalid --at {text:?}; expected a time like 2026-12-18T03:00:00Z"
+            ))
         })
     });
     point.transpose()
@@ -216,7 +218,8 @@ async fn restore_into_live_table(
     let output = common.output();
     let decoded_key = args.key_base64.as_deref();
     let decoded_key = decoded_key.map(|text| {
-        decode_base64(text).ok_or_else(|| CliError::Usage("--key-base64 is no base64".to_owned()))
+        decode_base64(text)
+            .ok_or_else(|| CliError::Usage("--key-base64 is not valid base64".to_owned()))
     });
     // Here the global `--key` option is the partition key. In all other commands it refers to the
     // access key.
@@ -224,7 +227,7 @@ async fn restore_into_live_table(
         (Some(key), None) => key,
         (None, Some(key)) => key.clone().into_bytes(),
         _ => {
-            let text = "with --into, name one partition key: --key alice, or --key-base64";
+            let text = "--into requires one partition key: --key alice, or --key-base64";
             return Err(CliError::Usage(text.to_owned()));
         }
     };

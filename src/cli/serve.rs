@@ -23,9 +23,10 @@ use crate::server::supervisor;
 const DEFAULT_LOG_FILTER: &str = "info";
 
 const EXAMPLES: &str = "\
-Flags win over KINFOLD_… variables, and both over the file. SIGTERM and Ctrl-C finish what is in
-flight and stop; a second one stops at once. SIGHUP reads the file again, unless the node was
-started in a terminal: then that has closed, and the node stops.
+Flags override KINFOLD_… variables, which override the config file. SIGTERM or Ctrl-C stops
+the node after in-flight requests finish; a second signal stops it immediately. SIGHUP reloads
+the config file. If the node was started in a terminal, SIGHUP means that the terminal has
+closed, and the node stops.
 
 Examples:
   kinfold serve --config node.toml
@@ -232,13 +233,13 @@ pub fn bind(address: SocketAddr) -> Result<Listener, CliError> {
         address: address.to_string(),
         advice: match source.kind() {
             io::ErrorKind::AddrInUse => {
-                "stop what runs there, or choose another port (serve: --listen, dev: --port-base)"
+                "stop the process that uses the port, or choose another port (serve: --listen, \
+                 dev: --port-base)"
             }
-            io::ErrorKind::PermissionDenied => {
-                "ports under 1024 are for the system; choose another"
-            }
+            io::ErrorKind::PermissionDenied => "ports under 1024 are privileged; choose another",
             _ => {
-                "choose an address of this machine with --listen, and tell others with --advertise"
+                "choose an address of this machine with --listen, and set the public address \
+                 with --advertise"
             }
         },
         source,
@@ -367,7 +368,7 @@ pub fn exit_on_second_signal() {
     let second_signal = listen_for_shutdown(false);
     tokio::spawn(async {
         if second_signal.await.is_ok() {
-            logging::print_to_stderr("kinfold: stopped at once, as asked twice");
+            logging::print_to_stderr("kinfold: stopped immediately after a second signal");
             std::process::exit(130);
         }
     });

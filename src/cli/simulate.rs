@@ -39,15 +39,15 @@ const MS_PER_MINUTE: f64 = 60_000.0;
 const MS_PER_HOUR: f64 = 3_600_000.0;
 
 const EXAMPLES: &str = "\
-A cluster, its network, disks and clocks are simulated; the nodes are the real ones. The
-same seed gives the same run. Hectic runs are seconds full of faults; calm ones are ten
-minutes at the pace of production.
+Runs the real node code on a simulated network, disks and clocks. A seed always reproduces the
+same run. Hectic runs inject many faults within seconds; calm runs simulate ten minutes with
+production timing.
 
 The report lists in how many seeds each check ran. With 200 seeds or more, and without
 --faults, --nodes and --minutes, a check that never ran fails the command.
 
 Examples:
-  kinfold simulate --for 10m                              looks for a seed that fails
+  kinfold simulate --for 10m                              search for a failing seed
   kinfold simulate --seeds 0..1000 --tempo hectic --strict
   kinfold simulate --seed 7 --minutes 3 --tempo calm --nodes 5
   kinfold simulate --seed 7 --faults kill,partition --trace";
@@ -105,7 +105,7 @@ fn seeds(text: &str) -> Result<Range<u64>, String> {
         .and_then(|(from, to)| Some(from.trim().parse().ok()?..to.trim().parse().ok()?));
     match parsed {
         Some(range) if range.start < range.end => Ok(range),
-        _ => Err("seeds are two numbers with two dots between them, such as 0..1000".to_owned()),
+        _ => Err("expected a range of seeds, such as 0..1000".to_owned()),
     }
 }
 
@@ -170,7 +170,7 @@ struct SimulationTotals {
 pub fn run(common: &GlobalArgs, args: &SimulateArgs) -> Result<(), CliError> {
     let output = common.output();
     if args.minutes.is_some_and(|minutes| !(0.0..1e9).contains(&minutes)) {
-        return Err(CliError::Usage("--minutes is a time, not below zero".to_owned()));
+        return Err(CliError::Usage("--minutes must be a non-negative number".to_owned()));
     }
     explore::capture_panics();
     let clock = SystemClock::new();
@@ -367,11 +367,11 @@ fn print_report(
         }));
     }
     output.line(&format!(
-        "{} seeds, {simulated_hours:.2} simulated hours ({hours_per_hour:.0} an hour), {} events",
+        "{} seeds, {simulated_hours:.2} simulated hours ({hours_per_hour:.0} per hour), {} events",
         total.seeds, stats.events
     ))?;
     output.line(&format!(
-        "{} operations: {} writes acknowledged, {} refused; {} answers of strict tables",
+        "{} operations: {} writes acknowledged, {} rejected; {} responses from strict tables",
         stats.operations, stats.acknowledged_writes, stats.unavailable, stats.strict_responses
     ))?;
     let counts: Vec<String> =
@@ -382,12 +382,12 @@ fn print_report(
     let exemptions = format_counts(coverage.exemptions());
     output.line(&format!("seeds that hit a documented limit: {exemptions}"))?;
     output.line(&format!(
-        "killed processes noticed {}; silent machines {}",
+        "killed processes detected {}; unresponsive hosts {}",
         format_detection_times(&detection.kill_detection_ms),
         format_detection_times(&detection.silent_detection_ms)
     ))?;
     output.line(&format!(
-        "{} nodes wrongly taken for down, {} because of a fault; {} pauses of up to 2 s",
+        "{} nodes wrongly marked down, {} because of a fault; {} pauses of up to 2 s",
         detection.false_positives, detection.excused_suspicions, detection.short_pauses
     ))?;
     for failure in failures {

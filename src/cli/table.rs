@@ -20,7 +20,8 @@ use super::reconciler::{MODULE_CHANGE_TIMEOUT_MS, expect_change_applied};
 use super::{GlobalArgs, item};
 
 const SET_EXAMPLES: &str = "\
-A table that exists keeps what no flag names; with --file it becomes what the file says.
+An existing table keeps the settings that you do not specify. --file replaces its whole
+definition.
 
 Examples:
   kinfold table set wishes --reconciler cart-union
@@ -153,10 +154,10 @@ fn merge_definition(
 /// Parses `--indexes`, given as JSON or in the short form `name=/field+/field,…`.
 fn parse_indexes(text: &str) -> Result<Value, String> {
     if text.trim_start().starts_with('{') {
-        return serde_json::from_str(text).map_err(|error| format!("that is no JSON: {error}"));
+        return serde_json::from_str(text).map_err(|error| format!("invalid JSON: {error}"));
     }
     let index = |index: &str| {
-        let advice = "write them like by_email=/email,by_day=/customer+/day, as JSON, or none";
+        let advice = "expected a list like by_email=/email,by_day=/customer+/day, JSON, or none";
         let (name, keys) = index.split_once('=').ok_or(advice)?;
         let keys: Value = keys.split('+').map(str::trim).collect();
         Ok((name.trim().to_owned(), keys))
@@ -188,7 +189,7 @@ pub async fn run(common: &GlobalArgs, command: TableCommand) -> Result<(), CliEr
         TableCommand::Set(args) => set(&output, &client, &args).await,
         TableCommand::Copy(args) => super::copy::run(common, args).await,
         TableCommand::Delete { name, yes: false } => Err(CliError::Usage(format!(
-            "deleting {name} deletes every item in it on every node; add --yes to go on"
+            "deleting {name} deletes every item in it on every node; add --yes to confirm"
         ))),
         TableCommand::Delete { name, yes: true } => {
             let request = Request::delete(table_path(&name)).query("confirm", &name);
@@ -213,7 +214,7 @@ async fn list(output: &Output, client: &Client) -> Result<(), CliError> {
     }
     let tables = output::array_field(&response, "tables");
     if tables.is_empty() {
-        return output.info("there are no tables; `kinfold table set NAME` makes one");
+        return output.info("there are no tables; `kinfold table set NAME` creates one");
     }
     let mut columns = vec![
         "name",
@@ -319,7 +320,7 @@ fn read_definition(file: &Path) -> Result<Map<String, Value>, CliError> {
     match serde_json::from_slice(&text) {
         Ok(Value::Object(definition)) => Ok(definition),
         Ok(_) => {
-            let text = format!("{} is no JSON object", file.display());
+            let text = format!("{} is not a JSON object", file.display());
             Err(CliError::Usage(text))
         }
         Err(error) => Err(invalid_json(&error)),

@@ -104,7 +104,7 @@ fn errors_have_exit_code_and_remedy() {
             "300 Multiple Choices\nkinfold-siblings: 2\nkinfold-context: abc\nkinfold-reconcile-error: it trapped\n\n{\"context\":\"abc\",\"siblings\":[]}",
             &["get", "t", "k", "s"],
             4,
-            "t/k/s has 2 siblings that nobody folded (it trapped); see them with --siblings and settle it: kinfold put t k s VALUE --context abc",
+            "t/k/s has 2 unresolved siblings (it trapped); view them with --siblings and resolve the conflict: kinfold put t k s VALUE --context abc",
         ),
         (
             "503 Service Unavailable\nretry-after: 3\n\n{\"code\":\"overloaded\",\"detail\":\"too much\"}",
@@ -122,7 +122,7 @@ fn errors_have_exit_code_and_remedy() {
             "422 Unprocessable Entity\n\n{\"code\":\"law_violated\",\"detail\":\"the long\\nstory\",\"counterexample\":{\"law\":\"idempotent\"}}",
             &["reconciler", "push", "/dev/null", "--name", "mine"],
             1,
-            "mine is not lawful: idempotent does not hold; mend it, or admit it with --accept-unlawful",
+            "mine is not lawful: idempotent does not hold; fix the module, or upload it with --accept-unlawful",
         ),
         ("502 Bad Gateway\n\n<html>", &["cluster", "status"], 1, "Bad Gateway (HTTP 502)"),
     ] {

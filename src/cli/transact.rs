@@ -9,9 +9,10 @@ use super::error::{CliError, expect_success};
 use super::{GlobalArgs, batch};
 
 const EXAMPLES: &str = "\
-The file has requests as the HTTP API takes them: one a line, in a list, or as the body
-{\"requests\": [...]}. Up to 100, for items of strict tables. Gets are not mixed with others.
-If anything stands in the way, nothing is done, and the exit code is 4.
+The file contains requests in the format of the HTTP API: one per line, as a JSON array, or as
+{\"requests\": [...]}. A transaction has up to 100 requests on strict tables, and cannot mix
+gets with other requests. If a condition fails or there is a conflict, nothing is applied and
+the exit code is 4.
 
 Examples:
   kinfold transact order.ndjson

@@ -84,18 +84,20 @@ impl AccessConfig {
         match (&self.secret_file, self.mode) {
             (Some(_), None) => invalid(
                 "mode",
-                "is needed beside secret_file: \"warn\" to serve everyone and count those without \
-                 a key, \"enforce\" to refuse them"
+                "is required with secret_file: \"warn\" serves and counts unauthenticated \
+                 requests, \"enforce\" rejects them"
                     .to_owned(),
             ),
             (Some(_), Some(AuthMode::Off)) => invalid(
                 "mode",
-                "is \"off\" beside a secret: leave secret_file out, or choose \"warn\"".to_owned(),
+                "cannot be \"off\" when a secret is set: remove secret_file, or choose \"warn\""
+                    .to_owned(),
             ),
             (None, Some(mode @ (AuthMode::Warn | AuthMode::Enforce))) => invalid(
                 "secret_file",
                 format!(
-                    "is needed for mode = \"{mode}\"; `kinfold access init` makes one for all nodes"
+                    "is required for mode = \"{mode}\"; `kinfold access init` creates one for \
+                     all nodes"
                 ),
             ),
             _ => Ok(()),
@@ -106,7 +108,7 @@ impl AccessConfig {
         }
         for (key, names) in [("origins", &self.origins), ("hosts", &self.hosts)] {
             if names.len() > MAX_ALLOWLIST_ENTRIES {
-                return invalid(key, format!("names at most {MAX_ALLOWLIST_ENTRIES}"));
+                return invalid(key, format!("must have at most {MAX_ALLOWLIST_ENTRIES} entries"));
             }
         }
         if let Some((origin, error)) = self
@@ -114,7 +116,7 @@ impl AccessConfig {
             .iter()
             .find_map(|origin| Some((origin, origin.parse::<WebOrigin>().err()?)))
         {
-            return invalid("origins", format!("{origin:?} is no site: {error}"));
+            return invalid("origins", format!("{origin:?} is not a valid origin: {error}"));
         }
         let is_host = |host: &&String| {
             let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
@@ -123,7 +125,10 @@ impl AccessConfig {
         match self.hosts.iter().find(|host| !is_host(host)) {
             Some(host) => invalid(
                 "hosts",
-                format!("{host:?} is no host name, like \"kinfold.internal\", without a port"),
+                format!(
+                    "{host:?} is not a valid host name; expected a name without a port, like \
+                         \"kinfold.internal\""
+                ),
             ),
             None => Ok(()),
         }
@@ -134,7 +139,7 @@ impl TlsConfig {
     pub(super) fn check(&self) -> Result<(), InvalidSetting> {
         let missing = |key: &str, required_by: &str| {
             let reason = format!(
-                "is needed beside {required_by}; `kinfold access certificates` makes what a cluster needs"
+                "is required with {required_by}; `kinfold access certificates` creates the files"
             );
             Err(invalid_setting(&["tls", key], reason))
         };

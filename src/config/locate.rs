@@ -81,7 +81,7 @@ pub fn curly_quote_hint(text: &str, span: Option<std::ops::Range<usize>>) -> &'s
         text.get(start..)?.lines().next()
     });
     if line.is_some_and(|line| line.contains(['“', '”', '„', '‘', '’'])) {
-        "; the quotes around it are curly, and TOML wants straight ones (\")"
+        "; the quotes are curly, but TOML requires straight quotes (\")"
     } else {
         ""
     }

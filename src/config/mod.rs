@@ -317,8 +317,7 @@ impl Config {
         let document: toml::Table = toml::from_str(text).unwrap_or_default();
         let mut warnings = units::warnings(&document);
         if config.node.data_dir.starts_with("~") {
-            let warning =
-                "data_dir begins with ~, which only a shell reads as your home: write it out";
+            let warning = "data_dir begins with ~, which only a shell expands; use the full path";
             warnings.push(warning.to_owned());
         }
         warnings.extend(config.node.log.as_deref().and_then(logging::filter_warning));
@@ -360,7 +359,7 @@ fn validate_config(file: RawConfig, overrides: NodeSettings) -> Result<Config, I
     let mut tables = BTreeMap::new();
     for (name, definition) in file.tables {
         if !table_spec::is_valid_name(&name) {
-            let reason = format!("no name for a table; one has {}", table_spec::NAME_RULE);
+            let reason = format!("invalid table name; a name has {}", table_spec::NAME_RULE);
             return Err(invalid_setting(&["tables", &name], reason));
         }
         definition.validate().map_err(|error| {
@@ -395,7 +394,8 @@ fn check_name(name: &str) -> Result<(), String> {
         Ok(())
     } else {
         Err(format!(
-            "{name:?} is no name; one has 1..={MAX_NODE_NAME_BYTES} letters, digits, dots, hyphens and underscores"
+            "{name:?} is not a valid name; use 1..={MAX_NODE_NAME_BYTES} letters, digits, dots, \
+             hyphens and underscores"
         ))
     }
 }
@@ -418,12 +418,14 @@ fn check_reachable(address: &str) -> Result<Address, String> {
     }
     if port == 0 {
         return Err(format!(
-            "nothing can connect to port 0 of {address:?}; name the port that the node listens on"
+            "peers cannot connect to port 0 of {address:?}; specify the port that the node \
+             listens on"
         ));
     }
     if address.parse::<SocketAddr>().is_ok_and(|parsed| parsed.ip().is_unspecified()) {
         return Err(format!(
-            "nothing can connect to the wildcard {address:?}; name an address that the other nodes reach this one by"
+            "peers cannot connect to the wildcard {address:?}; specify an address that they can \
+             reach"
         ));
     }
     Ok(address.into())
@@ -433,7 +435,7 @@ fn check_seeds(configured: &[String]) -> Result<Vec<Address>, InvalidSetting> {
     if configured.len() > MAX_SEEDS {
         return Err(invalid_setting(
             &["node", "seeds"],
-            format!("a few seeds find any cluster; {MAX_SEEDS} is the most"),
+            format!("at most {MAX_SEEDS} seeds are allowed; a few are enough for any cluster"),
         ));
     }
     let mut seeds: Vec<Address> = Vec::new();
@@ -451,12 +453,13 @@ fn check_node(settings: NodeSettings) -> Result<NodeConfig, InvalidSetting> {
     let Some(name) = settings.name else {
         return Err(invalid_setting(
             &["node", "name"],
-            "a node needs a name of its own; give one with --name, KINFOLD_NAME or name = \"a\" under [node]",
+            "a node needs a unique name; set it with --name, KINFOLD_NAME or name = \"a\" under \
+             [node]",
         ));
     };
     check_name(&name).map_err(|reason| invalid_setting(&["node", "name"], reason))?;
     if matches!(&*name, "." | "..") {
-        let reason = format!("{name:?} is the name of a folder that is there already");
+        let reason = format!("{name:?} is the name of an existing directory");
         return Err(invalid_setting(&["node", "name"], reason));
     }
 
@@ -474,7 +477,8 @@ fn check_node(settings: NodeSettings) -> Result<NodeConfig, InvalidSetting> {
         ),
         None if listen.ip().is_unspecified() => {
             let reason = format!(
-                "{listen} listens everywhere, so others must be told where; set advertise to an address that they reach this node by, like \"10.0.0.7:{}\"",
+                "{listen} is a wildcard address; set advertise to an address that other nodes \
+                 can reach, like \"10.0.0.7:{}\"",
                 listen.port()
             );
             return Err(invalid_setting(&["node", "listen"], reason));
@@ -488,7 +492,7 @@ fn check_node(settings: NodeSettings) -> Result<NodeConfig, InvalidSetting> {
     if !(0.001..=MAX_WEIGHT).contains(&weight) {
         return Err(invalid_setting(
             &["node", "weight"],
-            format!("{weight} is not from 0.001 to {MAX_WEIGHT}"),
+            format!("{weight} is outside the range 0.001 to {MAX_WEIGHT}"),
         ));
     }
     let zone = settings.zone.unwrap_or_else(|| "default".to_owned());
@@ -524,7 +528,7 @@ fn check_cluster(cluster: &ClusterConfig) -> Result<(), InvalidSetting> {
         return Err(invalid_setting(&["cluster", "partitions"], reason));
     }
     if !(1..=MAX_REPLICAS).contains(&cluster.replicas) {
-        let reason = format!("{} is not from 1 to {MAX_REPLICAS}", cluster.replicas);
+        let reason = format!("{} is outside the range 1 to {MAX_REPLICAS}", cluster.replicas);
         return Err(invalid_setting(&["cluster", "replicas"], reason));
     }
     for (key, interval) in [
@@ -532,19 +536,19 @@ fn check_cluster(cluster: &ClusterConfig) -> Result<(), InvalidSetting> {
         ("exchange_interval", cluster.exchange_interval),
     ] {
         if interval < Duration::from_millis(1) {
-            return Err(invalid_setting(&["cluster", key], "under 1ms, which is no pause"));
+            return Err(invalid_setting(&["cluster", key], "must be at least 1ms"));
         }
     }
     if cluster.reap_after < MIN_REAP_AFTER {
         let reason = format!(
-            "under {}: what a deletion superseded could still be under way",
+            "must be at least {}, or a delayed write could resurrect a deleted item",
             humantime::format_duration(MIN_REAP_AFTER)
         );
         return Err(invalid_setting(&["cluster", "reap_after"], reason));
     }
     let percent = cluster.background_percent;
     if !(1..=100).contains(&percent) {
-        let reason = format!("{percent} is not a share of time from 1 to 100 percent");
+        let reason = format!("{percent} is outside the range 1 to 100 percent");
         return Err(invalid_setting(&["cluster", "background_percent"], reason));
     }
     Ok(())

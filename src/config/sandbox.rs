@@ -53,10 +53,7 @@ impl SandboxConfig {
         at_least("memory", self.memory_bytes, 1 << 16)?;
         at_least("queue", u64::from(self.queue), 1)?;
         if self.deadline < Duration::from_millis(1) {
-            return Err(invalid_setting(
-                &["sandbox", "deadline"],
-                "under 1ms, in which no module ends",
-            ));
+            return Err(invalid_setting(&["sandbox", "deadline"], "must be at least 1ms"));
         }
         Ok(())
     }

@@ -92,7 +92,8 @@ pub fn size<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error>
         }
 
         fn visit_i64<E: Error>(self, bytes: i64) -> Result<u64, E> {
-            u64::try_from(bytes).map_err(|_| E::custom(format!("{bytes} bytes are less than none")))
+            u64::try_from(bytes)
+                .map_err(|_| E::custom(format!("a size cannot be negative: {bytes} bytes")))
         }
 
         fn visit_str<E: Error>(self, text: &str) -> Result<u64, E> {

@@ -169,8 +169,8 @@ impl DataDirState {
             self.membership.as_mut().is_some_and(|membership| membership.fork_cluster(name));
         anyhow::ensure!(
             forked,
-            "--as-new-cluster {name} is for a copy of a node's directory, and this one has no \
-             cluster in it; leave the option out, or check data_dir"
+            "--as-new-cluster {name} requires a copy of a node's data directory, but this \
+             directory belongs to no cluster; omit the option, or check data_dir"
         );
         let cluster = self.membership.as_ref().and_then(|membership| membership.cluster);
         self.fork = cluster.map(|cluster| ForkedCluster { cluster, name: name.to_owned() });
@@ -556,7 +556,7 @@ impl AdmissionController {
             );
             let seed_is_self = applicant.aliases(&responses).next().is_some();
             if local_history.cluster.is_none() && seed_is_self {
-                tracing::info!("a seed leads back to this node");
+                tracing::info!("a seed address resolves to this node");
                 return;
             }
             if decision != (AdmissionDecision::Start { is_stale: false }) {

@@ -51,10 +51,14 @@ fn transport_metrics(stats: &TransportStats) -> Vec<MetricFamily> {
     vec![
         gauge(
             "kinfold_peer_queue_messages",
-            "Messages that wait to be sent to other nodes",
+            "Messages queued for other nodes",
             stats.queued_messages,
         ),
-        gauge("kinfold_peer_queue_bytes", "How long those messages are", stats.queued_bytes),
+        gauge(
+            "kinfold_peer_queue_bytes",
+            "Size of the messages queued for other nodes",
+            stats.queued_bytes,
+        ),
     ]
 }
 
@@ -66,7 +70,7 @@ pub fn check_config_files(config: &Config) -> anyhow::Result<()> {
     let data_dir = &config.node.data_dir;
     anyhow::ensure!(
         !data_dir.exists() || data_dir.is_dir(),
-        "data_dir is {}, which is a file; name a folder",
+        "data_dir is {}, which is a file; specify a directory",
         data_dir.display()
     );
     NodeSecrets::open(config, config.node.listen).map(drop)

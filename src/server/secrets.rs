@@ -105,7 +105,7 @@ impl NodeSecrets {
         let reason =
             authorities.verification_error(certificate, &host, now_s.max(0).cast_unsigned())?;
         Some(format!(
-            "the other nodes will not trust this node's certificate at {host}: {reason}; look at \
+            "the other nodes will not trust this node's certificate at {host}: {reason}; check \
              certificate and authorities under [tls]"
         ))
     }
@@ -170,7 +170,7 @@ impl NodeSecrets {
             |name, help, samples| metric_families.push(MetricFamily { name, help, samples });
         let counter = |value| MetricSamples::Counter(vec![(Vec::new(), value)]);
         if self.secrets.is_some() {
-            let help = "Connections with peers that did not prove that they hold the secret";
+            let help = "Peer connections that were not authenticated with the cluster secret";
             let unauthenticated = self.peer_auth.unauthenticated_count();
             add("kinfold_unproven_peers", help, counter(unauthenticated));
         }
@@ -179,11 +179,11 @@ impl NodeSecrets {
             let to_peers = self.peer_tls.as_ref().map_or(0, PeerTls::plaintext_count);
             let accepted = self.plaintext_connections.load(Ordering::Relaxed);
             let counts = vec![plain("others", accepted), plain("this_node", to_peers)];
-            let help = "Connections without TLS, by who opened them";
+            let help = "Connections without TLS, by initiator";
             add("kinfold_plain_connections", help, MetricSamples::Counter(counts));
             let now_s = (clock.now().wall_us / 1_000_000) as i64;
             let days = (certificate.expires_at_s() - now_s) as f64 / 86_400.0;
-            let help = "How many days this node's certificate is still good for";
+            let help = "Days until this node's certificate expires";
             let samples = MetricSamples::Gauge(vec![(Vec::new(), days)]);
             add("kinfold_certificate_days_left", help, samples);
         }

@@ -106,8 +106,8 @@ impl ModuleRegistry for RegistryModules {
 /// rest from its peers.
 fn exit_after_failed_commit(node: &str, error: &StoreError) {
     logging::print_to_stderr(&format!(
-        "kinfold: node {node} ends, because its disk did not keep what was written ({error}); \
-         look at the disk, then start the node again"
+        "kinfold: node {node} is exiting because its disk failed to persist a write ({error}); \
+         check the disk, then restart the node"
     ));
     std::process::exit(EXIT_FAILED_SYNC);
 }
@@ -116,8 +116,8 @@ fn exit_after_failed_commit(node: &str, error: &StoreError) {
 async fn exit_if_data_dir_lost(name: String, dir: PathBuf, node: Weak<Node>) {
     if let Some(lost) = directory::watch(dir, node).await {
         logging::print_to_stderr(&format!(
-            "kinfold: node {name} ends, because {} was deleted or replaced while it ran: what it \
-             stored since is lost; start it again, and its peers bring it what they have",
+            "kinfold: node {name} is exiting because {} was deleted or replaced while it ran; \
+             data stored since then is lost; restart the node to rebuild it from its peers",
             lost.display()
         ));
         std::process::exit(EXIT_FAILED_SYNC);
@@ -170,8 +170,8 @@ fn put_record(store: &SqliteStore, name: &'static str, bytes: Vec<u8>) -> anyhow
     let reply = receiver.recv().context("the store was closed")?;
     match reply {
         Err(StoreError::Full) => anyhow::bail!(
-            "it did not start, because there is no room on the disk of its data directory; make \
-             room, then start it again"
+            "failed to start because the disk of the data directory is full; free disk space, \
+             then restart the node"
         ),
         reply => reply.with_context(|| format!("the record {name:?} cannot be stored"))?,
     };

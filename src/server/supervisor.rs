@@ -40,7 +40,7 @@ pub async fn notify_when_ready(node: Weak<Node>) {
 /// Never returns.
 pub async fn notify_waiting() {
     tokio::time::sleep(READY_TIMEOUT).await;
-    let waiting = NotifyState::Status("waiting for other nodes; /readyz says why");
+    let waiting = NotifyState::Status("waiting for other nodes; /readyz reports the reason");
     notify(&[NotifyState::Ready, waiting]);
     std::future::pending().await
 }
@@ -62,6 +62,6 @@ pub fn notify_reloaded() {
 
 /// Notifies systemd that the node is shutting down.
 pub fn notify_stopping() {
-    let status = NotifyState::Status("finishing what is in flight");
+    let status = NotifyState::Status("finishing in-flight requests");
     notify(&[NotifyState::Stopping, status]);
 }

@@ -155,7 +155,7 @@ fn clock_jump_does_not_prune_earlier_backups() {
     let newest = "SELECT max(finished_at) FROM backups";
     assert!(query(&fixture.backup_path(), newest)[0].starts_with("2100-01-01"));
     let verify = ["backup", "verify", "all.backup", "--max-age", "26h"];
-    fixture.assert_fails(&verify, 1, "yet to come");
+    fixture.assert_fails(&verify, 1, "in the future");
     let restore = ["restore", "all.backup", "--table", "raw", "--as", "then"];
     fixture.run(&[&restore[..], &["--at", &first_backup_time]].concat(), 0);
     assert_eq!(cluster.client(0).get(&item_url("then", "k")).text(), "good");
@@ -223,7 +223,7 @@ fn backup_without_quorum_reports_unreadable_table() {
     fixture.run(&["backup", "all.backup"], 0);
     cluster.nodes[2].kill9();
     cluster.wait_for_peer_status(0, 2, false);
-    fixture.assert_fails(&["backup", "all.backup", "--full"], 5, "too few owners of table");
+    fixture.assert_fails(&["backup", "all.backup", "--full"], 5, "too few primaries of table");
     fixture.run(&["backup", "verify", "all.backup"], 0);
     let report = fixture.run(&["backup", "alone.backup", "--r", "1"], 0);
     assert_eq!(report["items"], json!(ITEM_COUNT));
@@ -322,15 +322,15 @@ fn backup_never_overwrites_unrelated_files() {
         [("notes.txt", &b"do not lose me, please, I am no database"[..]), ("short", b"x")]
     {
         fs::write(fixture.dir.path().join(name), bytes).expect("written");
-        fixture.assert_fails(&["backup", name], 1, "no backup");
-        fixture.assert_fails(&["backup", "verify", name], 1, "no backup");
+        fixture.assert_fails(&["backup", name], 1, "not a backup");
+        fixture.assert_fails(&["backup", "verify", name], 1, "not a backup");
         assert_eq!(fs::read(fixture.dir.path().join(name)).expect("a file"), bytes);
     }
     let other = fixture.dir.path().join("other.db");
     rusqlite::Connection::open(&other)
         .and_then(|other| other.execute_batch("CREATE TABLE t (a); INSERT INTO t VALUES (7);"))
         .expect("a database");
-    fixture.assert_fails(&["backup", "other.db"], 1, "no backup");
+    fixture.assert_fails(&["backup", "other.db"], 1, "not a backup");
     assert_eq!(query(&other, "SELECT a FROM t"), ["7"]);
     fixture.assert_fails(&["restore", "nowhere", "--all"], 1, "nowhere");
     fixture.run(&["backup", "all.backup"], 0);

@@ -113,7 +113,7 @@ fn full_restore_into_smaller_cluster() {
     // A backup file cannot be updated from a different cluster.
     target_fixture.assert_fails(&["backup", "all.backup"], 1, "another cluster");
     // A restore does not overwrite tables that contain items.
-    target_fixture.assert_fails(&["restore", "all.backup", "--all"], 1, "with items");
+    target_fixture.assert_fails(&["restore", "all.backup", "--all"], 1, "already has items");
 }
 
 #[test]
@@ -215,7 +215,7 @@ fn check_incremental_backups(tables: &str) {
     target.client(0).get("/v1/tables/profiles").assert_status(404);
     fixture.run(&["restore", "all.backup", "--table", "profiles", "--as", "profiles"], 0);
     assert_eq!(table_contents(&cluster, "profiles").len(), 2 * 198);
-    fixture.assert_fails(&["backup", "all.backup", "--forget", "profiles"], 1, "not forgotten");
+    fixture.assert_fails(&["backup", "all.backup", "--forget", "profiles"], 1, "cannot forget");
     cluster.client(0).delete("/v1/tables/profiles?confirm=profiles").assert_status(204);
     fixture.run(&["backup", "all.backup", "--forget", "profiles"], 0);
     let remaining_tables = query(&fixture.backup_path(), "SELECT DISTINCT table_name FROM items");

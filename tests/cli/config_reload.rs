@@ -113,7 +113,7 @@ fn drained_node_fails_readiness_but_serves_requests() {
     let cluster = Cluster::start(1, ClusterConfig::from_toml("[tables.raw]\nn = 1\n"));
     let node = &cluster.nodes[0];
     let stdout = run_cli(&cluster, 0, &["cluster", "drain"]).assert_exit_code(0).text();
-    assert!(stdout.contains("sends clients to other nodes"), "{stdout}");
+    assert!(stdout.contains("is draining and still serves"), "{stdout}");
     let reason = node.readiness_error().expect("a drained node is not ready");
     assert!(reason.contains("cluster drain --end"), "{reason}");
     let written = node.http().put(&item_url("raw", "late"), "v").assert_status(204);
@@ -136,7 +136,7 @@ fn config_check_and_show_work_offline() {
     let path = file.to_str().expect("text");
     fs::write(&file, "\u{feff}[node]\r\nname = \"a\"\r\n[tables.t]\r\nn = 1\r\n").expect("written");
     let stdout = run_offline(&["config", "check", path, "--zone", "z"]).assert_exit_code(0).text();
-    assert!(stdout.ends_with("fine, for node a with one table\n"), "{stdout}");
+    assert!(stdout.ends_with("valid, for node a with one table\n"), "{stdout}");
     let output = ["--json", "config", "show", "--config", path, "--zone", "z"];
     let output = run_offline(&output).assert_exit_code(0).json();
     let settings = output["settings"].as_array().expect("a list");

@@ -387,7 +387,7 @@ fn errors_print_one_line_and_set_exit_code() {
     assert_eq!(
         misspelt
             .assert_exit_code(0)
-            .assert_stderr_contains("KINFOLD_ENDPOINTS is not known")
+            .assert_stderr_contains("unknown variable KINFOLD_ENDPOINTS")
             .text(),
         "v"
     );

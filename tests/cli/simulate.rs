@@ -17,7 +17,7 @@ fn a_lawful_module_converges() {
         let output = simulate(&[&module, "--seed", "1", "--minutes", "0.02"]).assert_exit_code(0);
         let text = output.text();
         assert!(text.contains("converges"), "{text}");
-        assert!(text.contains("equal byte for byte"), "{text}");
+        assert!(text.contains("byte-identical"), "{text}");
     }
     for module in ["text.wasm", "test/unsorted.wasm"] {
         simulate(&[&prebuilt_module_path(module), "--seed", "1", "--minutes", "0.02"])
@@ -53,7 +53,7 @@ fn divergence_report_includes_replay_command() {
         failure.assert_stderr_contains("does not converge").assert_stderr_contains("--seed");
 
     // The printed replay command must reproduce the same counterexample.
-    let (_, replay) = text.split_once("again: kinfold ").expect("a command");
+    let (_, replay) = text.split_once("reproduce: kinfold ").expect("a command");
     let replay: Vec<&str> = replay.lines().next().expect("a line").split(' ').collect();
     let replay: CommandOutput =
         cli_command("http://127.0.0.1:1", &replay).output().expect("run command").into();
@@ -76,7 +76,7 @@ fn unsupported_faults_and_modules_are_rejected() {
     let module = prebuilt_module_path("lww.wasm");
     simulate(&[&module, "--faults", "wipe"])
         .assert_exit_code(2)
-        .assert_stderr_contains("takes away what was written");
+        .assert_stderr_contains("removes data or replicas");
     simulate(&[&prebuilt_module_path("test/imports.wasm")])
         .assert_exit_code(1)
         .assert_stderr_contains("imports");

@@ -456,7 +456,7 @@ fn dry_run_command_prints_differences_and_sets_exit_code() {
     let output = run_cli(node, &["reconciler", "dry-run", file, "--table", "notes"]);
     assert_eq!(output.code, Some(7), "{}", output.stderr);
     assert!(output.stderr.contains("1 differ"), "{}", output.stderr);
-    for text in ["kept nowhere", "shopping", "≠   apple: 1", "    egg: 6", "fuel p50"] {
+    for text in ["not stored", "shopping", "≠   apple: 1", "    egg: 6", "fuel p50"] {
         assert!(output.stdout.contains(text), "{text} is not in\n{}", output.stdout);
     }
     let digest = Digest::of(&read_module("released/lww.wasm")).to_string();

@@ -122,7 +122,7 @@ fn states_stay_readable_across_module_versions() {
         failures.stdout
     );
     let listing = run_cli(&cluster.nodes[0], &["reconciler", "list"]).stdout;
-    assert!(listing.contains("REFUSES 1 items"), "{listing}");
+    assert!(listing.contains("REJECTS 1 items"), "{listing}");
 
     cluster.client(0).post("/v1/reconcilers/bag/rollback?confirm=bag", "{}").assert_status(200);
     for node in &cluster.nodes {

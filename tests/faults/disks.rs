@@ -266,7 +266,7 @@ fn failed_fsync_terminates_process() {
     let log = node.log_text();
     let last_line = log.lines().last().unwrap_or_default();
     assert!(last_line.starts_with("kinfold: node a ends"), "{last_line}");
-    assert!(last_line.contains("its disk did not keep"), "{last_line}");
+    assert!(last_line.contains("its disk failed to persist"), "{last_line}");
     // The node cannot start while fsync keeps failing.
     node.start();
     assert_ne!(node.wait_for_exit().code(), Some(0));

@@ -111,6 +111,6 @@ fn as_new_cluster_rejects_empty_directory() {
     });
     node.start();
     assert!(!node.wait_for_exit().success());
-    assert!(node.log_text().contains("no cluster in it"), "{}", node.log_text());
+    assert!(node.log_text().contains("belongs to no cluster"), "{}", node.log_text());
     assert!(!node.data_dir().join("items-00.db").exists());
 }

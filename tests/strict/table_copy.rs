@@ -102,7 +102,7 @@ fn conversion_to_strict_loses_no_writes_despite_node_failure() {
         // Switching fails while a node is down, because that node could accept writes to the old
         // table when it restarts.
         let (_, stderr) = copy_table(cluster, 5, "notes", "firm", &["--switch"]);
-        assert!(stderr.contains("c is away"), "{stderr}");
+        assert!(stderr.contains("c is down"), "{stderr}");
         wait_for_writes();
         cluster.restart(2);
         cluster.wait_for_peer_status(0, 2, true);
@@ -172,7 +172,7 @@ fn copy_preserves_items_and_reports_conflicts() {
     let (report, stderr) = copy_table(&cluster, 4, "papers", "files", &["--switch"]);
     let conflict = &report["conflicts"][0];
     assert!(conflict["name"].as_str().expect("a name").ends_with("/both"), "{report}");
-    assert!(stderr.contains("settle them in papers"), "{stderr}");
+    assert!(stderr.contains("fix them in papers"), "{stderr}");
     let context = node.get(&path("papers", b"both")).assert_status(300).context_token();
     node.put_with_context(&path("papers", b"both"), "three", &context).assert_status(204);
     node.delete(&path("papers", b"gone")).assert_status(204);
@@ -209,7 +209,7 @@ fn copy_preserves_items_and_reports_conflicts() {
     assert!(undo_output.status.success(), "{undo_output:?}");
     node.put(&path("papers", b"again"), "x").assert_status(204);
     let (_, stderr) = copy_table(&cluster, 1, "papers", "files", &[]);
-    assert!(stderr.contains("there is a table files with items"), "{stderr}");
+    assert!(stderr.contains("table files already has items"), "{stderr}");
 
     // CRDT states are copied, so operations continue from them.
     let apply =

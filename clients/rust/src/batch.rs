@@ -259,7 +259,9 @@ impl Client {
         }
         let parsed: BatchResponse = reply.json()?;
         if parsed.answers.len() != chunk.len() {
-            let source = serde::de::Error::custom("there are not as many answers as requests");
+            let source = serde::de::Error::custom(
+                "the number of responses does not match the number of requests",
+            );
             return Err(ClientError::NotJson { source });
         }
         let responses = parsed.answers.iter().zip(chunk);

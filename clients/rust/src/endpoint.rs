@@ -58,7 +58,7 @@ pub fn servers(endpoints: &str, access: &Access) -> Result<Vec<DialTarget>, Clie
         } else {
             Err(ClientError::BadEndpoint {
                 endpoint: text.trim().to_owned(),
-                reason: "this speaks to the nodes themselves, which have no path",
+                reason: "a direct connection to a node cannot have a path prefix",
             })
         }
     });
@@ -81,9 +81,9 @@ impl Endpoint {
         };
         let prefix = prefix.trim_end_matches('/');
         if prefix.contains(['?', '#']) || format!("{prefix}/").parse::<hyper::Uri>().is_err() {
-            return Err(invalid("what follows the port is no path"));
+            return Err(invalid("the path after the port is invalid"));
         }
-        let invalid_address = || invalid("it is not a host and a port");
+        let invalid_address = || invalid("expected a host and a port");
         let uri: hyper::http::uri::Authority = authority.parse().map_err(|_| invalid_address())?;
         // Do not treat an invalid port as missing, or the request and its access key would go to
         // the wrong server.
@@ -100,14 +100,14 @@ impl Endpoint {
             "https" => {
                 let server_name = uri.host().trim_start_matches('[').trim_end_matches(']');
                 let target = DialTarget::tls(address, server_name, access.authorities());
-                target.map_err(|_| invalid("no certificate can be for this host"))?
+                target.map_err(|_| invalid("the host is not a valid TLS server name"))?
             }
             _ => DialTarget::plain(address),
         };
         Ok(Endpoint {
             url: format!("{scheme}://{authority}{prefix}"),
             target,
-            host: HeaderValue::from_str(authority).map_err(|_| invalid("it is not ASCII"))?,
+            host: HeaderValue::from_str(authority).map_err(|_| invalid("the URL is not ASCII"))?,
             prefix: prefix.to_owned(),
             idle: Mutex::default(),
         })

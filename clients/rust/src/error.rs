@@ -7,44 +7,54 @@ use crate::{MAX_REPLY_BYTES, Problem};
 /// A configuration error, a transport failure or a request that a node rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    #[error("{endpoint:?} is no endpoint: {reason}; write it like http://127.0.0.1:8101")]
+    #[error("{endpoint:?} is not a valid endpoint: {reason}; use a URL like http://127.0.0.1:8101")]
     BadEndpoint { endpoint: String, reason: &'static str },
-    #[error("that is no key: one is written kf_ID_SECRET")]
+    #[error("invalid access key: expected the format kf_ID_SECRET")]
     BadKey,
-    #[error("the authorities cannot be used: {reason}")]
+    #[error("failed to load the CA certificates: {reason}")]
     BadAuthorities { reason: String },
-    #[error("the value for {name} holds bytes that no HTTP header can; use printable ASCII")]
+    #[error("the value for {name} is not valid in an HTTP header; use printable ASCII")]
     BadHeader { name: String },
-    #[error("{path:?} is no path that HTTP can carry")]
+    #[error("{path:?} is not a valid HTTP path")]
     BadPath { path: String },
     /// No endpoint accepted a connection, so nothing was sent.
     #[error(
-        "nothing answers at {endpoints} ({source}); start a node with `kinfold dev`, or name one that runs"
+        "cannot connect to {endpoints} ({source}); start a node with `kinfold dev`, or specify a \
+         running node"
     )]
     Unreachable { endpoints: String, source: std::io::Error },
     /// The endpoint's TLS certificate could not be verified, so nothing was sent.
     #[error(
-        "no connection that can be trusted to {endpoints} ({source}); name the authority that made the node's certificate (--ca, KINFOLD_CA), or write http:// if the node has none"
+        "cannot establish a trusted TLS connection to {endpoints} ({source}); specify the CA \
+         that issued the node's certificate (--ca, KINFOLD_CA), or use http:// if the node has \
+         no TLS"
     )]
     Untrusted { endpoints: String, source: std::io::Error },
     #[error(
-        "{endpoint} did not answer within {}; if it was to write, that may be stored all the same, so read before you repeat it",
+        "{endpoint} did not respond within {}; a write may still have been stored, so read \
+         before you retry it",
         humantime::format_duration(*after)
     )]
     TimedOut { endpoint: String, after: Duration },
     #[error(
-        "the connection to {endpoint} broke ({source}); if it was to write, that may be stored all the same, so read before you repeat it"
+        "the connection to {endpoint} was lost ({source}); a write may still have been stored, \
+         so read before you retry it"
     )]
     Broken { endpoint: String, source: hyper::Error },
-    #[error("the answer of {endpoint} broke off or is over {MAX_REPLY_BYTES} bytes: {source}")]
+    #[error(
+        "the response from {endpoint} was truncated or exceeds {MAX_REPLY_BYTES} bytes: \
+             {source}"
+    )]
     BadBody { endpoint: String, source: Box<dyn std::error::Error + Send + Sync> },
     #[error(
-        "the answer is not the JSON that was expected ({source}); is the endpoint a kinfold node of this version?"
+        "the response is not the expected JSON ({source}); check that the endpoint is a kinfold \
+         node of this version"
     )]
     NotJson { source: serde_json::Error },
     /// The response came from a server that is not a kinfold node.
     #[error(
-        "{endpoint} answers, but not as a kinfold node does: is another program there, or a proxy that sends requests elsewhere?"
+        "the response from {endpoint} is not from a kinfold node; check for another server at \
+         that address or a misconfigured proxy"
     )]
     NoNode { endpoint: String },
     /// The node rejected the request. Only typed calls return this error. Raw calls return the

@@ -149,8 +149,8 @@ impl Item {
     pub(crate) fn from_get_reply(reply: Reply) -> Result<Self, ClientError> {
         if reply.status == StatusCode::OK && reply.header(SIBLINGS.as_str()).is_none() {
             return Err(ClientError::Refused(Problem::bad_request(
-                "the table has sort keys, so a key is Key::sorted(partition, sort); list() has all \
-                 items of a partition key",
+                "the table has sort keys, so use Key::sorted(partition, sort); list() returns \
+                 all items of a partition key",
             )));
         }
         Item::from_reply(reply)

@@ -78,6 +78,6 @@ impl Client {
 fn line_too_long(endpoint: &Endpoint) -> ClientError {
     ClientError::BadBody {
         endpoint: endpoint.url.clone(),
-        source: "a line of the answer does not end".into(),
+        source: "the response has an unterminated line".into(),
     }
 }

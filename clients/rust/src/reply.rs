@@ -104,7 +104,7 @@ impl Problem {
 impl fmt::Display for Problem {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.code.as_str() {
-            "" => write!(formatter, "refused with HTTP {}", self.status),
+            "" => write!(formatter, "rejected with HTTP {}", self.status),
             code => write!(formatter, "{} ({code})", self.detail),
         }
     }

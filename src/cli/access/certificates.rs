@@ -49,7 +49,7 @@ pub struct CertificateAuthority {
 }
 
 fn certificate_error(error: rcgen::Error) -> CliError {
-    CliError::Usage(format!("no certificate can be made of this: {error}"))
+    CliError::Usage(format!("failed to create a certificate: {error}"))
 }
 
 fn now() -> OffsetDateTime {
@@ -121,23 +121,22 @@ impl CertificateAuthority {
 fn check_host(host: &str) -> Result<(), CliError> {
     let is_address = host.parse::<IpAddr>().is_ok();
     if host.contains(':') && !is_address {
-        let message =
-            format!("{host}: a certificate names the host alone, without https:// and port");
+        let message = format!("{host}: specify only the host name, without https:// or a port");
         return Err(CliError::Usage(message));
     }
     let is_name = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '*');
     if is_address || host.chars().all(is_name) {
         Ok(())
     } else {
-        Err(CliError::Usage(format!("{host:?} is no host")))
+        Err(CliError::Usage(format!("{host:?} is not a valid host name")))
     }
 }
 
 pub fn run(output: &Output, args: &CertificatesArgs) -> Result<(), CliError> {
     if args.renew && !args.dir.join(format!("{CA_FILE_STEM}.pem")).exists() {
         return Err(CliError::Usage(format!(
-            "{} has no {CA_FILE_STEM}.pem: name the folder in which the first certificates were made, \
-             with --dir",
+            "{} has no {CA_FILE_STEM}.pem; set --dir to the directory in which the first \
+             certificates were created",
             args.dir.display()
         )));
     }
@@ -154,14 +153,14 @@ pub fn run(output: &Output, args: &CertificatesArgs) -> Result<(), CliError> {
             .filter(|host| !host.is_empty())
             .collect();
         let Some(first) = hosts.first() else {
-            return Err(CliError::Usage("a node has a host".to_owned()));
+            return Err(CliError::Usage("each node needs at least one host name".to_owned()));
         };
         hosts.iter().try_for_each(|host| check_host(host))?;
         // Replace characters that are unsafe in file names.
         let name = first.replace([':', '*'], "_");
         if !args.renew && args.dir.join(format!("{name}.pem")).exists() {
             return Err(CliError::Usage(format!(
-                "there is a certificate for {first} already; --renew replaces it"
+                "a certificate for {first} already exists; use --renew to replace it"
             )));
         }
         let files = authority.issue(&name, &hosts, args.renew)?;
@@ -183,10 +182,14 @@ pub fn run(output: &Output, args: &CertificatesArgs) -> Result<(), CliError> {
     });
     output.table(&["node", "certificate", "key"], rows.collect())?;
     output.line(&format!(
-        "Copy each node its two files and {}, and name them in its config:\n\n[tls]\n\
-         certificate = \"…\"\nkey = \"…\"\nauthorities = \"…\"\n\nClients take the last one: curl \
-         --cacert, kinfold --ca. Keep {CA_FILE_STEM}.key where you make certificates; they are good \
-         for {NODE_CERT_VALIDITY_DAYS} days.",
+        "Copy each node's two files and {} to that node, and add them to its config:\n\n\
+         [tls]\n\
+         certificate = \"…\"\n\
+         key = \"…\"\n\
+         authorities = \"…\"\n\n\
+         Clients need the CA certificate: curl --cacert, kinfold --ca. Keep {CA_FILE_STEM}.key \
+         to issue more certificates. Node certificates are valid for {NODE_CERT_VALIDITY_DAYS} \
+         days.",
         authorities.display()
     ))
 }

@@ -20,7 +20,7 @@ fn write(path: &Path, options: &OpenOptions, text: &str) -> Result<(), CliError>
         path: path.to_owned(),
         source: match source.kind() {
             io::ErrorKind::AlreadyExists => {
-                io::Error::other("it is there already, and may be in use; name another file")
+                io::Error::other("the file already exists and may be in use; choose another path")
             }
             _ => source,
         },
@@ -50,7 +50,7 @@ pub fn append(path: &Path, line: &str) -> Result<(), CliError> {
     let file_error = |source| CliError::File { path: path.to_owned(), source };
     let bytes = std::fs::read(path).map_err(file_error)?;
     let Ok(Cow::Borrowed(existing)) = text::as_utf8(&bytes) else {
-        let utf16 = "it is UTF-16; save it as UTF-8 first";
+        let utf16 = "the file is UTF-16; save it as UTF-8 first";
         return Err(file_error(io::Error::other(utf16)));
     };
     let ends_with_newline = existing.is_empty() || existing.ends_with(b"\n");

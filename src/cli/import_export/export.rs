@@ -25,10 +25,12 @@ use crate::cli::GlobalArgs;
 use crate::cli::error::{CliError, expect_success};
 
 const EXAMPLES: &str = "\
-A table of the DynamoDB API becomes a folder as DynamoDB exports it to S3, with the output of describe-table. Any
-other becomes a file with a line for each item, as lists show it; or with its value alone, if --partition-key
-names the field for its key. A name that ends with .csv gives CSV, .ndjson ordinary JSON, and .gz has it gzipped.
-After a break the same command goes on. For a table as it was at one moment, see `kinfold backup`.
+A DynamoDB API table is exported as a directory in DynamoDB's S3 export format, with the
+output of describe-table. Any other table is exported as a file with one item per line, in the
+format of a scan. With --partition-key, each line is only the value, with the key in that
+field. The extension selects the format: .csv for CSV, .ndjson for plain JSON, and .gz for
+gzip. Rerun the command to resume an interrupted export. For a point-in-time copy, see
+`kinfold backup`.
 
 Examples:
   kinfold export Orders ./orders
@@ -121,9 +123,7 @@ impl ExportSource<'_> {
         let mut listed: JsonFields<'_> = serde_json::from_str(item).map_err(|x| x.to_string())?;
         let key = listed.get("partition_key").map_or("with a binary key", |key| key.get());
         if !listed.contains_key("value") && !listed.contains_key("value_base64") {
-            return Err(format!(
-                "the item {key} has siblings that nobody folded; settle them first"
-            ));
+            return Err(format!("the item {key} has unresolved siblings; resolve them first"));
         }
         if self.args.partition_key.is_none() {
             let exported_fields = ["partition_key", "sort_key", "value", "content_type", "expires"];
@@ -131,13 +131,13 @@ impl ExportSource<'_> {
         } else {
             let value = listed.get("value").and_then(|x| serde_json::from_str(x.get()).ok());
             let not_an_object =
-                || format!("the item {key} is no JSON object; leave out --partition-key");
+                || format!("the item {key} is not a JSON object; omit --partition-key");
             let mut value: JsonFields<'_> = value.ok_or_else(not_an_object)?;
             let fields = self.args.partition_key.iter().chain(&self.args.sort_key);
             for (field, name) in fields.zip(["partition_key", "sort_key"]) {
                 let key = listed
                     .get(name)
-                    .ok_or_else(|| format!("the item {key} has no {name} that is text"))?;
+                    .ok_or_else(|| format!("the item {key} has no text value for {name}"))?;
                 value.entry(field.clone()).or_insert(key);
             }
             listed = value;
@@ -190,7 +190,10 @@ fn encode_page(
             state.columns.iter().map(|name| item.remove(name).as_ref().map(plain_json::to_text));
         rows.push(cells.map(Option::unwrap_or_default).collect());
         if let Some(name) = item.keys().next() {
-            return Err(format!("an item got {name:?} meanwhile, which has no column; begin anew"));
+            return Err(format!(
+                "the attribute {name:?} was added during the export and has no column; restart \
+                 the export"
+            ));
         }
     }
     let mut writer = csv::Writer::from_writer(Vec::new());
@@ -231,7 +234,7 @@ fn resolve_format(args: &ExportArgs, is_dynamodb: bool) -> Result<FileFormat, Cl
     });
     if !is_dynamodb && format != FileFormat::Ndjson && args.partition_key.is_none() {
         return Err(usage_error(
-            "this format needs --partition-key, the field that gets an item's key",
+            "this format needs --partition-key, the field that stores the item key",
         ));
     }
     Ok(format)
@@ -251,7 +254,7 @@ fn load_checkpoint(
         Some(state) if args.path.exists() => state,
         _ if args.path.exists() => {
             return Err(usage_error(format_args!(
-                "{} exists; remove it, or name another one",
+                "{} exists; remove it, or choose another path",
                 args.path.display()
             )));
         }

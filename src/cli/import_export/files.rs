@@ -78,7 +78,7 @@ impl InputFiles {
             metadata if metadata.is_file() => files.paths.push(path.to_owned()),
             _ => {
                 return Err(usage_error(format_args!(
-                    "{} is read twice, so it has to be a file",
+                    "{} must be a regular file, because it is read twice",
                     path.display()
                 )));
             }
@@ -86,8 +86,8 @@ impl InputFiles {
         files.paths.sort();
         if files.paths.is_empty() {
             Err(usage_error(format_args!(
-                "{} has no files that end with .json, .ndjson, .jsonl, .csv or .tsv, gzipped or not; an \
-                 export in the format ION cannot be read",
+                "{} has no .json, .ndjson, .jsonl, .csv or .tsv files (plain or gzipped); the \
+                 ION export format is not supported",
                 path.display()
             )))
         } else {
@@ -170,7 +170,7 @@ fn parse_json_line(line: &str, format: Option<FileFormat>) -> Result<Record, Str
         #[serde(borrow, rename = "Item")]
         item: &'j RawValue,
     }
-    let advice = "each line has to be one whole JSON object; for CSV say --format csv";
+    let advice = "each line must be a complete JSON object; for CSV, use --format csv";
     match (serde_json::from_str::<DynamoExportLine<'_>>(line), format) {
         _ if !line.starts_with('{') => Err(advice.to_owned()),
         (Ok(DynamoExportLine { item }), None | Some(FileFormat::Dynamodb)) => {
@@ -178,7 +178,7 @@ fn parse_json_line(line: &str, format: Option<FileFormat>) -> Result<Record, Str
             item.map(Record::Attributes).map_err(kinfold_dynamodb::error_message)
         }
         (Err(error), Some(FileFormat::Dynamodb)) => {
-            Err(format!("it is not like {{\"Item\":{{…}}}}: {error}"))
+            Err(format!("expected {{\"Item\":{{…}}}}: {error}"))
         }
         _ => match serde_json::from_str::<&RawValue>(line) {
             Ok(_) => Ok(Record::Json(line.to_owned())),
@@ -214,7 +214,7 @@ fn read_csv_records(mut file: Box<dyn BufRead>) -> Result<Records, String> {
         !names[*candidate].is_empty() && names[..*candidate].contains(&names[*candidate])
     }) {
         return Err(format!(
-            "two columns are called {:?}; give one of them another name",
+            "duplicate column name {:?}; rename one of the columns",
             names[duplicate]
         ));
     }
@@ -226,7 +226,7 @@ fn read_csv_records(mut file: Box<dyn BufRead>) -> Result<Records, String> {
             cells.map(|(index, cell)| match names.get(index).filter(|name| !name.is_empty()) {
                 Some(name) => Ok((name.clone(), Value::String(cell.to_owned()))),
                 None => Err(format!(
-                    "column {} has no name; the first line has to name all columns",
+                    "column {} has no name; the first line must name all columns",
                     index + 1
                 )),
             });

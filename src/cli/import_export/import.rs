@@ -34,10 +34,11 @@ const MAX_BYTES_PER_ROUND: usize = 8 << 20;
 const BATCH_SIZE: usize = 25;
 
 const EXAMPLES: &str = "\
-PATH is a file, or a folder such as DynamoDB exports to S3; files may be gzipped. A table that does not exist is
-made from the output of `aws dynamodb describe-table`, if that lies in the folder. A table of kinfold's own API
-gets each item as JSON, under the key that --partition-key names. Items that are there are replaced; in an
-eventual table they become siblings. After a break the same command goes on.
+PATH is a file, or a directory in DynamoDB's S3 export format; files may be gzipped. A missing
+table is created from the output of `aws dynamodb describe-table`, if the directory contains
+it. A native table stores each item as JSON, keyed by the --partition-key field. Existing
+items are replaced; in an eventual table they become siblings. Rerun the command to resume an
+interrupted import.
 
 Examples:
   kinfold import Orders ./AWSDynamoDB/01712345678901-a1b2c3d4
@@ -90,12 +91,12 @@ fn coerce_key(key: &KeyAttribute, value: &Attribute) -> Result<Attribute, String
         _ => matches!(value, Attribute::String(_) | Attribute::Number(_))
             .then_some(Attribute::String(text.clone())),
     };
-    typed.ok_or_else(|| format!("{} is {text}, but a key of the type {}", key.name, key.type_name))
+    typed.ok_or_else(|| format!("{} is {text}, but the key type is {}", key.name, key.type_name))
 }
 
 fn missing_key_error<'n>(name: &str, present: impl Iterator<Item = &'n String>) -> String {
     let present: Vec<&str> = present.map(String::as_str).take(20).collect();
-    format!("the item lacks the key {name:?}; it has {present:?}")
+    format!("the item is missing the key {name:?}; it has {present:?}")
 }
 
 impl ImportTarget {
@@ -118,7 +119,7 @@ impl ImportTarget {
                     [b'-' | b'0'..=b'9', ..] => plain_json::quoted(key),
                     _ => {
                         return Err(format!(
-                            "{field} is {key}; a key is a number, or a text that is not empty"
+                            "{field} is {key}; a key must be a number or a non-empty string"
                         ));
                     }
                 },
@@ -140,7 +141,7 @@ impl ImportTarget {
         }
         let key = keys.map(|name| request.get(name).map_or("", String::as_str));
         if key[..2] == ["", ""] {
-            return Err("say with --partition-key which field is an item's key".to_owned());
+            return Err("specify the key field with --partition-key".to_owned());
         }
         let members = request.iter().map(|(name, json)| format!("\"{name}\":{json}"));
         Ok((key.join(","), members.collect::<Vec<_>>().join(",")))
@@ -161,7 +162,7 @@ impl ImportTarget {
             let value =
                 item.get(&key.name).ok_or_else(|| missing_key_error(&key.name, item.keys()))?;
             if !(1..=max_bytes).contains(&value.size()) {
-                return Err(format!("the key {} has to have 1 to {max_bytes} bytes", key.name));
+                return Err(format!("the key {} must have 1 to {max_bytes} bytes", key.name));
             }
             keys.push(plain_json::to_text(value));
         }
@@ -171,7 +172,7 @@ impl ImportTarget {
                 Ok((format!("{keys:?}"), json::serialize_item(&item)))
             }
             0..=MAX_ITEM_BYTES => Err("an attribute has no name".to_owned()),
-            bytes => Err(format!("the item has {bytes} bytes, and may have {MAX_ITEM_BYTES}")),
+            bytes => Err(format!("the item has {bytes} bytes, but the limit is {MAX_ITEM_BYTES}")),
         }
     }
 
@@ -233,7 +234,9 @@ async fn resolve_target(
     let mut table: Value = expect_success(reply)?.json()?;
     if let Ok(shape) = serde_json::from_value(table["schema"]["shape"].take()) {
         return if args.partition_key.is_some() || args.operations {
-            Err(usage_error("a table of the DynamoDB API knows its keys, and takes no operations"))
+            Err(usage_error(
+                "a DynamoDB API table defines its own keys and does not accept operations",
+            ))
         } else {
             Ok((ImportTarget::DynamoDb(shape), to_create.is_some()))
         };
@@ -249,9 +252,11 @@ async fn resolve_target(
     }
     match (fields.len(), table["sort_keys"] == true) {
         (1, true) => {
-            Err(usage_error("the table has sort keys: say with --sort-key which field has them"))
+            Err(usage_error("the table has sort keys; specify their field with --sort-key"))
         }
-        (2, false) => Err(usage_error("the items have sort keys: make the table with --sort-keys")),
+        (2, false) => {
+            Err(usage_error("the items have sort keys: create the table with --sort-keys"))
+        }
         _ => Ok((ImportTarget::Native(fields), false)),
     }
 }

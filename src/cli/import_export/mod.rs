@@ -70,7 +70,7 @@ fn retryable_error(code: &str, detail: String) -> CliError {
         status: StatusCode::SERVICE_UNAVAILABLE,
         code: code.to_owned(),
         detail,
-        hint: "; the same command goes on where this one ended".to_owned(),
+        hint: "; rerun the command to resume".to_owned(),
     }
 }
 

@@ -28,7 +28,7 @@ fn parse_value(json: &str, depth: usize) -> Result<Value, String> {
     let to_message = |error: serde_json::Error| error.to_string();
     Ok(match json.as_bytes()[0] {
         _ if depth > MAX_NESTING_DEPTH => {
-            return Err(format!("it has more than {MAX_NESTING_DEPTH} levels"));
+            return Err(format!("the value is nested more than {MAX_NESTING_DEPTH} levels deep"));
         }
         b'{' => Value::Map(parse_object(json, depth + 1)?),
         b'[' => {
@@ -39,7 +39,7 @@ fn parse_value(json: &str, depth: usize) -> Result<Value, String> {
         b'"' => Value::String(serde_json::from_str(json).map_err(to_message)?),
         b't' | b'f' => Value::Boolean(json == "true"),
         b'n' => Value::Null,
-        _ => Value::Number(json.parse().map_err(|_| format!("{json} is beyond 38 digits"))?),
+        _ => Value::Number(json.parse().map_err(|_| format!("{json} exceeds 38 digits"))?),
     })
 }
 

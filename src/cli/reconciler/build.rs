@@ -23,7 +23,7 @@ use crate::cli::GlobalArgs;
 use crate::cli::error::CliError;
 
 pub const EXAMPLES: &str = "\
-Wants Rust's WebAssembly target, once: rustup target add wasm32-unknown-unknown.
+Requires Rust's WebAssembly target: rustup target add wasm32-unknown-unknown.
 Cargo's own variables work, such as RUSTFLAGS, CARGO_BUILD_JOBS, CARGO_TARGET_DIR and
 CARGO_NET_OFFLINE, and so does the crate's .cargo/config.toml.
 
@@ -52,20 +52,22 @@ pub struct BuildArgs {
 pub enum BuildError {
     #[error(transparent)]
     Toolchain(#[from] ToolchainError),
-    #[error("{} has no Cargo.toml; name the crate's folder, or begin one with `kinfold reconciler new`", dir.display())]
+    #[error("{} has no Cargo.toml; specify the crate's directory, or create a crate with \
+             `kinfold reconciler new`", dir.display())]
     NoCrate { dir: PathBuf },
-    #[error("cargo cannot make sense of {}: {reason}", dir.display())]
+    #[error("cargo cannot read {}: {reason}", dir.display())]
     Metadata { dir: PathBuf, reason: String },
     #[error(
-        "{name} makes no module: its Cargo.toml wants [lib] crate-type = [\"cdylib\", \"rlib\"]"
+        "{name} does not produce a module: its Cargo.toml needs [lib] crate-type = [\"cdylib\", \
+         \"rlib\"]"
     )]
     NoCdylib { name: String },
-    #[error("{name} does not build; cargo says why above")]
+    #[error("{name} failed to build; see cargo's output above")]
     Cargo { name: String },
-    #[error("{name} builds, and is no module: {source}")]
+    #[error("{name} was built, but is not a valid module: {source}")]
     Invalid { name: String, source: InvalidModule },
     #[error(
-        "the module would carry the path {path} of this machine; is it in a string, or included with include_str!?"
+        "the module would contain the local path {path}; check string literals and include_str!"
     )]
     Path { path: String },
     #[error(transparent)]
@@ -196,7 +198,7 @@ fn read_package_metadata(toolchain: &Toolchain, dir: &Path) -> Result<Package, B
     let package = list(&metadata["packages"])
         .into_iter()
         .find(|package| package["manifest_path"].as_str().map(Path::new) == Some(&manifest))
-        .ok_or_else(|| metadata_error("it is no package".to_owned()))?;
+        .ok_or_else(|| metadata_error("the manifest defines no package".to_owned()))?;
     let name = package["name"].as_str().unwrap_or_default().to_owned();
     let is_cdylib = |target: &Value| {
         list(&target["crate_types"]).iter().any(|crate_type| crate_type == "cdylib")

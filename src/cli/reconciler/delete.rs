@@ -21,7 +21,7 @@ pub async fn run(common: &GlobalArgs, args: DeleteArgs) -> Result<(), CliError> 
     let name = &args.name;
     if !args.yes {
         return Err(CliError::Usage(format!(
-            "deleting {name} deletes every version of it; add --yes to go on"
+            "deleting {name} deletes every version of it; add --yes to confirm"
         )));
     }
     let output = common.output();

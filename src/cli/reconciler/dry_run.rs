@@ -19,16 +19,16 @@ use crate::cli::output::{Output, array_field, cell, decode_base64, preview};
 use crate::cli::{GlobalArgs, item};
 
 pub const EXAMPLES: &str = "\
-Nothing is changed, and a file is kept nowhere. What is stored as siblings is folded with
-the module and with the table's present one; differences are shown side by side, with a
-mark (≠) where they lie. For a data type, every state that is stored must be readable.
+Changes nothing and does not store the module. Merges stored siblings with both this module
+and the table's current one, and shows differences side by side, marked with ≠. For a data
+type, every stored state must be readable.
 
 Examples:
   kinfold reconciler dry-run my_merge.wasm --table carts
   kinfold reconciler dry-run cart-union --table wishes --limit 100
   kinfold reconciler dry-run sha256:4c5f… --table wishes --json
 
-Exit codes: 0 the same everywhere, 7 something differs, fails, or cannot be read.";
+Exit codes: 0 no differences, 7 an item differs, fails or cannot be read.";
 
 /// How long the response stream may be silent. Once both modules are compiled, the node reports
 /// progress several times per second.
@@ -157,7 +157,7 @@ fn check_report(report: &Value, table: &str) -> Result<(), CliError> {
     let parts: Vec<String> = [
         ("different", "differ"),
         ("failed", "fail"),
-        ("unresolved", "are not decided"),
+        ("unresolved", "are unresolved"),
         ("unreadable", "cannot be read"),
     ]
     .into_iter()
@@ -196,7 +196,7 @@ pub fn expect_change_applied(output: &Output, reply: Reply) -> Result<Reply, Cli
 
 fn print_report(output: &Output, report: &Value, module_label: &str) -> Result<(), CliError> {
     let candidate = &report["candidate"];
-    let stored = if candidate["stored"] == true { "" } else { ", kept nowhere" };
+    let stored = if candidate["stored"] == true { "" } else { ", not stored" };
     output.line(&format!(
         "candidate  {module_label} {} ({}{stored}): {}",
         short_digest(&candidate["digest"]),
@@ -251,7 +251,8 @@ fn print_findings(output: &Output, report: &Value) -> Result<(), CliError> {
     let newly_merged = report["newly_folded"].as_u64().unwrap_or_default();
     if newly_merged > 0 {
         output.line(&format!(
-            "{newly_merged} of the different ones reach clients as siblings now, and would be folded."
+            "{newly_merged} of the differing items are currently returned as siblings and would \
+             be merged."
         ))?;
     }
     print_costs(output, report)?;
@@ -367,7 +368,7 @@ fn format_result(result: &Value, other: &Value) -> String {
             if lines.len() > MAX_VALUE_LINES {
                 let omitted = lines.len() - MAX_VALUE_LINES;
                 lines.truncate(MAX_VALUE_LINES);
-                lines.push(format!("  … {omitted} lines more"));
+                lines.push(format!("  … {omitted} more lines"));
             }
             if is_json && result["content_type"] != other["content_type"] {
                 lines.push(format!("≠ {}", cell(&result["content_type"])));
@@ -376,7 +377,7 @@ fn format_result(result: &Value, other: &Value) -> String {
         }
         Some("failed") => format!("failed: {}", cell(&result["reason"])),
         Some("siblings") => "siblings".to_owned(),
-        Some("unresolved") => "siblings: the module declines".to_owned(),
+        Some("unresolved") => "siblings: left unresolved".to_owned(),
         Some(outcome) => outcome.to_owned(),
         None => "-".to_owned(),
     }

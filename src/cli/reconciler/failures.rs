@@ -15,15 +15,15 @@ use crate::cli::error::{CliError, expect_success};
 use crate::cli::output::{self, cell};
 
 pub const EXAMPLES: &str = "\
-Goes through the tables that fold with the module, and tries each item in conflict, and each
-state of a data type. An item that fails is mended by a version that takes it: push one, or go
-back with `kinfold reconciler rollback`. Its versions are all still there.
+Runs the module on every conflicting item and every data type state in the tables that use it.
+To fix a failing item, push a module version that accepts it, or run `kinfold reconciler
+rollback`. The item's siblings are all retained.
 
 Examples:
   kinfold reconciler failures my-merge
   kinfold reconciler failures my-merge --table carts --json
 
-Exit codes: 0 there are none, 7 there are some.";
+Exit codes: 0 no failures, 7 failures found.";
 
 /// Number of items tested per table. This is the maximum that a node allows in one dry run.
 const MAX_TESTED_ITEMS: u64 = 100_000;
@@ -79,13 +79,11 @@ pub async fn run(common: &GlobalArgs, args: FailuresArgs) -> Result<(), CliError
         }
     }
     if !is_complete {
-        output.info("not all items could be tried: a table has very many, or nodes are away")?;
+        output.info("not all items were tested: a table is too large, or nodes are down")?;
     }
     if failed == 0 {
-        return output.info(&format!(
-            "{} takes all {tried} items that it would have to fold or read",
-            args.name
-        ));
+        return output
+            .info(&format!("{} accepts all {tried} items that it must merge or read", args.name));
     }
     Err(CliError::DryRunFailed { name: args.name, failed, tried })
 }
@@ -115,7 +113,7 @@ fn failure_entry(table: &str, example: &Value) -> Value {
     let item = dry_run::item_name(example);
     let reason = match &example["candidate"]["reason"] {
         Value::String(reason) => reason.clone(),
-        _ => "it declines to decide".to_owned(),
+        _ => "the module left the conflict unresolved".to_owned(),
     };
     json!({"table": table, "item": item, "path": example["path"], "why": reason})
 }
@@ -133,6 +131,6 @@ mod tests {
         let entry = failure_entry("bags", &example);
         assert_eq!((&entry["item"], &entry["why"]), (&json!("ann/1"), &json!("refused: no pair")));
         let declined = failure_entry("bags", &json!({"candidate": {"outcome": "unresolved"}}));
-        assert_eq!(declined["why"], "it declines to decide");
+        assert_eq!(declined["why"], "the module left the conflict unresolved");
     }
 }

@@ -41,7 +41,7 @@ fn format_health(health: &Value) -> String {
     let count = |name: &str| health[name].as_u64().unwrap_or_default();
     let regressed = count("regressed_items");
     if regressed > 0 {
-        return format!("REFUSES {regressed} items");
+        return format!("REJECTS {regressed} items");
     }
     // Rejections are not failures: a module is supposed to reject invalid values.
     match count("failures").saturating_sub(count("refusals")) {

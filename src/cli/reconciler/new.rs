@@ -15,8 +15,8 @@ use crate::cli::GlobalArgs;
 use crate::cli::error::CliError;
 
 pub const EXAMPLES: &str = "\
-The crate has the SDK beside it, as this kinfold has it, and needs nothing else but
-cargo: `cargo test` runs the law check, `kinfold reconciler build` makes the module.
+The crate includes a copy of this release's SDK and needs only cargo. `cargo test` runs the
+law check, and `kinfold reconciler build` compiles the module.
 
 Examples:
   kinfold reconciler new wish-list
@@ -71,9 +71,9 @@ pub struct NewArgs {
 /// An error from creating a module crate.
 #[derive(Debug, thiserror::Error)]
 pub enum NewCrateError {
-    #[error("{name:?} cannot name a crate: {reason}; try {suggestion:?}")]
+    #[error("{name:?} is not a valid crate name: {reason}; try {suggestion:?}")]
     Name { name: String, reason: &'static str, suggestion: String },
-    #[error("{} is there already; nothing was written: name another folder with --path", path.display())]
+    #[error("{} already exists; nothing was written: choose another directory with --path", path.display())]
     Exists { path: PathBuf },
     #[error("{}: {source}; nothing was written", path.display())]
     Io { path: PathBuf, source: io::Error },
@@ -101,22 +101,22 @@ pub fn run(common: &GlobalArgs, args: NewArgs) -> Result<(), CliError> {
     }
     let (name, dir_name) = (&args.name, dir.display().to_string());
     let template_kind = match kind {
-        ModuleKind::Reconciler => "a merge".to_owned(),
+        ModuleKind::Reconciler => "a merge function".to_owned(),
         kind => format!("a {}", kind.display_name()),
     };
     let strict = consistency_flag(kind);
     output.line(&format!(
-        "made {dir_name}: {template_kind} to begin with, its test, and the SDK of kinfold {version}\n\
-         \n  {dir_name}/src/lib.rs    yours: change it\
-         \n  {dir_name}/README.md     what to do with it\
-         \n  {dir_name}/kinfold       the SDK: leave it\n\
-         \nnext:\
-         \n  cd {dir_name}\
-         \n  cargo test                           # your tests, and the law check\
-         \n  kinfold reconciler build             # makes {name}.wasm\
-         \n  kinfold reconciler check {name}.wasm\
-         \n  kinfold reconciler push {name}.wasm\
-         \n  kinfold table set things{strict} --reconciler {name}",
+        "created {dir_name}: {template_kind}, its tests, and the SDK of kinfold {version}\n\n  \
+         {dir_name}/src/lib.rs    your code\n  \
+         {dir_name}/README.md     instructions\n  \
+         {dir_name}/kinfold       the SDK: do not edit\n\n\
+         next:\n  \
+         cd {dir_name}\n  \
+         cargo test                           # your tests, and the law check\n  \
+         kinfold reconciler build             # compiles {name}.wasm\n  \
+         kinfold reconciler check {name}.wasm\n  \
+         kinfold reconciler push {name}.wasm\n  \
+         kinfold table set things{strict} --reconciler {name}",
         version = env!("CARGO_PKG_VERSION"),
     ))
 }
@@ -136,22 +136,22 @@ fn check_name(name: &str) -> Result<(), NewCrateError> {
 /// Returns the reason why `name` is invalid, or `None` if it is valid.
 fn name_problem(name: &str) -> Option<&'static str> {
     Some(if name.is_empty() {
-        "it is empty"
+        "the name is empty"
     } else if name.len() > MAX_NAME_CHARS {
-        "it has more than 64 characters"
+        "the name has more than 64 characters"
     } else if !name.starts_with(|first: char| first.is_ascii_lowercase()) {
-        "it begins with no lower-case letter"
+        "the name must start with a lower-case letter"
     } else if !name
         .bytes()
         .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-')
     {
-        "it has other than lower-case letters, digits and hyphens"
+        "only lower-case letters, digits and hyphens are allowed"
     } else if name.ends_with('-') || name.contains("--") {
-        "its hyphens join nothing"
+        "trailing or consecutive hyphens are not allowed"
     } else if RUST_KEYWORDS.contains(&name) {
-        "it is a word of Rust"
+        "the name is a Rust keyword"
     } else if RESERVED_NAMES.contains(&name) {
-        "it is the name of something else"
+        "the name is reserved"
     } else {
         return None;
     })
@@ -190,7 +190,7 @@ fn render_files(name: &str, kind: ModuleKind) -> Vec<(String, String)> {
     let (source, description, example_commands) = match kind {
         ModuleKind::StrictType => (
             include_str!("template/strict_type.rs"),
-            "a data type for strict tables, which can refuse an operation",
+            "a data type for strict tables, which can reject an operation",
             "kinfold op things one '{\"deposit\":10}'\n\
              kinfold op things one '{\"withdraw\":11}'",
         ),
@@ -201,7 +201,7 @@ fn render_files(name: &str, kind: ModuleKind) -> Vec<(String, String)> {
         ),
         ModuleKind::Reconciler => (
             include_str!("template/merge.rs"),
-            "a merge of JSON values",
+            "a merge function for JSON values",
             "kinfold put things one '{\"fig\":[\"ann\"]}'\n\
              kinfold put things one '{\"fig\":[\"bob\"],\"nut\":[\"bob\"]}'\n\
              kinfold get things one",

@@ -13,10 +13,10 @@ use crate::cli::output::{Output, cell};
 use crate::cli::{GlobalArgs, item};
 
 pub const EXAMPLES: &str = "\
-The node checks the module's laws before it takes it, and shows a counterexample if
-there is one. It also tries the module on items of the tables that name it. Where clients
-would not get what they get now, nothing is changed until you --confirm it. Otherwise the
-tables fold with the module from then on.
+The node runs the law check before it accepts the module, and shows any counterexample. It
+also does a dry run on the tables that use the module. If clients would read different
+results, nothing changes until you pass --confirm. Otherwise the tables switch to the new
+version.
 
 Examples:
   kinfold reconciler push my_merge.wasm --name my-merge
@@ -81,10 +81,9 @@ pub async fn run(common: &GlobalArgs, args: PushArgs) -> Result<(), CliError> {
 
 /// Derives a module name from its file name: `target/my_merge.wasm` becomes `my-merge`.
 fn name_from_file(file: &Path) -> Result<String, CliError> {
-    file.file_stem()
-        .and_then(|stem| stem.to_str())
-        .map(|stem| stem.replace('_', "-"))
-        .ok_or_else(|| CliError::Usage("the file's name is no name: give one with --name".into()))
+    file.file_stem().and_then(|stem| stem.to_str()).map(|stem| stem.replace('_', "-")).ok_or_else(
+        || CliError::Usage("cannot derive a module name from the file name; use --name".into()),
+    )
 }
 
 /// Prints the counterexample, which does not fit in a one-line error, and returns the error to exit
@@ -106,7 +105,8 @@ fn report_law_violation(
     Ok(CliError::LawViolated {
         module: name.to_owned(),
         law: problem["counterexample"]["law"].as_str().unwrap_or("a law").to_owned(),
-        advice: "mend it, or admit it with --accept-unlawful, never to be folded eagerly",
+        advice: "fix the module, or upload it with --accept-unlawful, which disables eager \
+                 merging",
     })
 }
 

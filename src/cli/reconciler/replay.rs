@@ -23,8 +23,9 @@ use crate::cli::item::{self, ItemName};
 use crate::cli::output::{Output, array_field, cell, decode_base64, preview};
 
 pub const EXAMPLES: &str = "\
-Reads the item's versions from the cluster, or from a file that `kinfold get --siblings --json`
-has written, and folds them with the module in this file. Nothing is uploaded or changed.
+Reads the item's siblings from the cluster, or from the saved output of
+`kinfold get --siblings --json`, and merges them locally with the module. Nothing is uploaded
+or changed.
 
 Examples:
   kinfold reconciler replay my_merge.wasm carts alice
@@ -58,7 +59,8 @@ pub async fn run(common: &GlobalArgs, args: ReplayArgs) -> Result<(), CliError> 
         array_field(&document, "siblings").iter().map(parse_sibling).collect();
     let siblings = siblings.filter(|siblings| !siblings.is_empty()).ok_or_else(|| {
         CliError::Usage(
-            "there are no versions in it: give what `kinfold get --siblings --json` says".into(),
+            "the input has no siblings; expected the output of `kinfold get --siblings --json`"
+                .into(),
         )
     })?;
     if let Some(dir) = &args.save {
@@ -195,7 +197,7 @@ impl ReplayResult {
             Ok(None) => "deleted".to_owned(),
             Err(reason) => format!("no value: {reason}"),
         };
-        output.line(&format!("\nfolded, with {} fuel\n{result}", self.fuel))?;
+        output.line(&format!("\nmerged, using {} fuel\n{result}", self.fuel))?;
         match &self.law_check {
             Verdict::Violated(counterexample) => {
                 output.line(&format!("\n{}", counterexample.tell_case()))
@@ -210,7 +212,7 @@ impl ReplayResult {
             (Verdict::Violated(counterexample), _) => Err(CliError::LawViolated {
                 module,
                 law: counterexample.law.name().to_owned(),
-                advice: "mend the module and replay the item again",
+                advice: "fix the module and replay the item again",
             }),
             (_, Err(reason)) => Err(CliError::MergeFailed { module, reason: reason.clone() }),
             _ => Ok(()),

@@ -10,14 +10,14 @@ use crate::cli::error::{CliError, expect_success};
 use crate::cli::output::{self, cell};
 
 pub const EXAMPLES: &str = "\
-Tables that name the module fold with the earlier version from then on; those that pin
-a digest keep it. A rollback without a digest is undone by another one. Where clients would
-not get what they get now, nothing is changed until you --confirm it, as with a push.
+Tables that use the module switch to the earlier version, unless they pin a digest. A second
+rollback without a digest undoes the first. As with a push, if clients would read different
+results, nothing changes until you pass --confirm.
 
 Examples:
-  kinfold reconciler rollback my-merge                back to the version before
-  kinfold reconciler rollback my-merge 7692c3ad3540   back to this one
-  kinfold reconciler show my-merge                    the versions there are";
+  kinfold reconciler rollback my-merge                restore the previous version
+  kinfold reconciler rollback my-merge 7692c3ad3540   restore this version
+  kinfold reconciler show my-merge                    list the versions";
 
 /// Timeout for changing the module version of tables, in milliseconds. The node first dry-runs the
 /// version on stored items, which can take many seconds on a busy machine.
@@ -88,7 +88,7 @@ fn resolve_digest_prefix<'a>(
 fn format_summary(name: &str, response: &Value) -> String {
     let rollback = &response["rolled_back"];
     if rollback["changed"] != true {
-        return format!("{name} has {} current already", short_digest(&rollback["to"]));
+        return format!("{name} is already at version {}", short_digest(&rollback["to"]));
     }
     let tables: Vec<String> = output::array_field(response, "tables").iter().map(cell).collect();
     let pins = output::array_field(response, "versions")
@@ -101,7 +101,7 @@ fn format_summary(name: &str, response: &Value) -> String {
     let mut text =
         format!("{name}: {} → {}", short_digest(&rollback["from"]), short_digest(&rollback["to"]));
     if !unpinned.is_empty() {
-        text = format!("{text}; now folds {}", unpinned.join(", "));
+        text = format!("{text}; now used by {}", unpinned.join(", "));
     }
     if !pinned.is_empty() {
         text = format!("{text}; {} pin their own version", pinned.join(", "));
@@ -133,10 +133,10 @@ mod tests {
         });
         assert_eq!(
             format_summary("m", &response),
-            "m: aa → bb; now folds carts, wishes; old pin their own version"
+            "m: aa → bb; now used by carts, wishes; old pin their own version"
         );
         let unchanged =
             json!({"rolled_back": {"from": "sha256:aa", "to": "sha256:aa", "changed": false}});
-        assert_eq!(format_summary("m", &unchanged), "m has aa current already");
+        assert_eq!(format_summary("m", &unchanged), "m is already at version aa");
     }
 }

@@ -71,7 +71,7 @@ fn summary_lines(response: &Value) -> Vec<String> {
     let usage = if tables.is_empty() {
         "no table uses it".to_owned()
     } else {
-        format!("folds {}", tables.join(", "))
+        format!("used by {}", tables.join(", "))
     };
     let health = &response["health"];
     let count = |name: &str| health[name].as_u64().unwrap_or_default();
@@ -83,7 +83,7 @@ fn summary_lines(response: &Value) -> Vec<String> {
             format_law_check(&response["laws"])
         ),
         format!(
-            "here    {} runs, {} failed, {} refused values, {} spared, {} items fail",
+            "here    {} runs, {} failed, {} rejected values, {} skipped, {} items fail",
             cell(&health["folds"]),
             count("failures").saturating_sub(count("refusals")),
             count("refusals"),
@@ -101,15 +101,15 @@ fn summary_lines(response: &Value) -> Vec<String> {
         ));
     }
     let remedy = if response["previous"].is_string() {
-        "`kinfold reconciler rollback` goes back"
+        "`kinfold reconciler rollback` restores the previous version"
     } else {
         "push a version that works"
     };
     let regression = &health["last_regression"];
     if regression.is_object() {
         lines.push(format!(
-            "REFUSES {} items that another version takes, last {} ({}); `kinfold reconciler failures \
-             {}` lists them, {remedy}",
+            "REJECTS {} items that another version accepts, last {} ({}); `kinfold reconciler \
+             failures {}` lists them, {remedy}",
             count("regressed_items"),
             cell(&regression["item"]),
             cell(&regression["error"]),
@@ -118,7 +118,7 @@ fn summary_lines(response: &Value) -> Vec<String> {
     }
     if health["quarantined_since"].is_string() {
         lines.push(format!(
-            "QUARANTINED on this node since {} UTC: siblings are served unfolded; {remedy}",
+            "QUARANTINED on this node since {} UTC: siblings are served unmerged; {remedy}",
             format_time(&health["quarantined_since"])
         ));
     }
@@ -165,12 +165,12 @@ mod tests {
         assert_eq!(
             summary_lines(&response),
             [
-                "mine (reconciler), folds carts",
+                "mine (reconciler), used by carts",
                 "current 7692c3ad3540, unchecked",
-                "here    9 runs, 6 failed, 2 refused values, 70 spared, 8 items fail",
+                "here    9 runs, 6 failed, 2 rejected values, 70 skipped, 8 items fail",
                 "failed  2026-11-22 03:04:05 UTC: ran out of fuel (/v1/tables/carts/items/alice)",
                 "QUARANTINED on this node since 2026-11-22 03:04:05 UTC: siblings are served \
-                 unfolded; `kinfold reconciler rollback` goes back",
+                 unmerged; `kinfold reconciler rollback` restores the previous version",
             ]
         );
     }

@@ -34,10 +34,10 @@ const MS_PER_MINUTE: f64 = 60_000.0;
 const MAX_MINUTES: f64 = 10_080.0;
 
 pub const EXAMPLES: &str = "\
-Whole clusters are simulated, with the real nodes and the module in the real sandbox.
-Clients write the module's samples at all nodes at once while links fail, nodes stop
-and clocks are off. In the end everything heals, and what the same writes became by
-different paths must be the same. The same seed gives the same run.
+Simulates clusters with the real node code and sandbox. Clients write the module's samples
+concurrently through all nodes, during network faults, crashes and clock skew. After the
+cluster heals, the same writes must have the same result in every merge order. A seed always
+reproduces the same run.
 
 Examples:
   kinfold reconciler simulate my_merge.wasm
@@ -79,8 +79,8 @@ fn faults(text: &str) -> Result<FaultSet, String> {
     match set.kinds().find(|kind| !supported.contains(*kind)) {
         None => Ok(set),
         Some(kind) => Err(format!(
-            "{} takes away what was written, or who holds it, which says nothing of a \
-             module; there are: {supported}",
+            "the fault {} removes data or replicas, so it cannot test a module; supported \
+             faults: {supported}",
             kind.name()
         )),
     }
@@ -96,9 +96,9 @@ pub enum ModuleSimulationError {
     #[error(transparent)]
     Sandbox(#[from] SandboxError),
     /// The replicas diverged. Their values have already been printed.
-    #[error("{module} does not converge; play it again: {command}")]
+    #[error("{module} does not converge; reproduce with: {command}")]
     Diverges { module: String, command: String },
-    #[error("{module} decided none of the conflicts: {advice}")]
+    #[error("{module} resolved none of the conflicts: {advice}")]
     Inconclusive { module: String, advice: &'static str },
 }
 
@@ -133,7 +133,9 @@ impl SimulationTotals {
 pub fn run(common: &GlobalArgs, args: &SimulateArgs) -> Result<(), CliError> {
     let output = common.output();
     if !(0.0..=MAX_MINUTES).contains(&args.minutes) {
-        return Err(CliError::Usage(format!("--minutes is a time, at most {MAX_MINUTES}")));
+        return Err(CliError::Usage(format!(
+            "--minutes must be a duration of at most {MAX_MINUTES}"
+        )));
     }
     let bytes = item::read_input(Some(&args.file))?;
     let samples = match &args.samples {
@@ -170,7 +172,7 @@ pub fn run(common: &GlobalArgs, args: &SimulateArgs) -> Result<(), CliError> {
                 (plan, result)
             } else {
                 if show_progress {
-                    eprint!("\rmaking it smaller\x1b[K\r");
+                    eprint!("\rshrinking the counterexample\x1b[K\r");
                 }
                 shrink(&subject, plan, result)
             };
@@ -191,7 +193,7 @@ pub fn run(common: &GlobalArgs, args: &SimulateArgs) -> Result<(), CliError> {
 /// Updates the progress line on stderr.
 fn print_progress(total: &SimulationTotals, cluster_count: usize) {
     eprint!(
-        "\r{} of {cluster_count} clusters, {} writes, {} conflicts folded\x1b[K\r",
+        "\r{} of {cluster_count} clusters, {} writes, {} conflicts merged\x1b[K\r",
         total.clusters, total.acknowledged, total.stats.merges
     );
     // Ignore errors, because progress output is optional.
@@ -261,22 +263,23 @@ fn report_divergence(
         }
         output.line("")?;
         let required_faults = if plan.faults == FaultSet::NONE {
-            "no fault was needed: clients that write at the same time are enough".to_owned()
+            "no fault was needed: concurrent writes are enough".to_owned()
         } else {
-            format!("it took these faults: {}", plan.faults)
+            format!("required faults: {}", plan.faults)
         };
         let omitted = trace.original_write_count.saturating_sub(trace.steps.len());
         let omitted = match omitted {
             0 => String::new(),
-            count => format!("; {count} more writes were in it that make no difference"),
+            count => format!("; {count} irrelevant writes omitted"),
         };
         output.line(&format!("  {required_faults}{omitted}"))?;
         if let Some(law) = trace.law {
             output.line(&format!(
-                "  the module is not {law}: kinfold reconciler check {module} looks for the law alone"
+                "  the module is not {law}: kinfold reconciler check {module} tests the law \
+                 directly"
             ))?;
         }
-        output.line(&format!("  again: {command}"))?;
+        output.line(&format!("  reproduce: {command}"))?;
         if args.trace {
             let traced_plan = ClusterPlan { trace: true, ..*plan };
             output.line("")?;
@@ -291,12 +294,12 @@ fn report_divergence(
 /// Formats the numbers of merged, unresolved and rejected conflicts.
 fn format_conflicts(merge_stats: &MergeStats) -> String {
     let mut conflicts =
-        format!("{} folded, of up to {} versions", merge_stats.merges, merge_stats.max_siblings);
+        format!("{} merged, with up to {} siblings", merge_stats.merges, merge_stats.max_siblings);
     if merge_stats.unresolved > 0 {
         conflicts.push_str(&format!("; {} left to clients", merge_stats.unresolved));
     }
     if merge_stats.rejected > 0 {
-        conflicts.push_str(&format!("; {} refused by the module", merge_stats.rejected));
+        conflicts.push_str(&format!("; {} rejected by the module", merge_stats.rejected));
     }
     conflicts
 }
@@ -328,9 +331,9 @@ fn report_convergence(
     }
     if is_inconclusive {
         let advice = if subject.may_reject_samples {
-            "give it values that it accepts with --samples DIR"
+            "provide values that the module accepts with --samples DIR"
         } else {
-            "play longer with --minutes, or give it other values with --samples DIR"
+            "increase --minutes, or provide other values with --samples DIR"
         };
         return Err(ModuleSimulationError::Inconclusive { module, advice }.into());
     }
@@ -347,7 +350,7 @@ fn report_convergence(
     line(
         "writes",
         format!(
-            "{} acknowledged, {} not (a node or a quorum was away)",
+            "{} acknowledged, {} not (a node or a quorum was unavailable)",
             total.acknowledged,
             total.attempted.saturating_sub(total.acknowledged)
         ),
@@ -356,11 +359,11 @@ fn report_convergence(
     line(
         "paths",
         format!(
-            "{} values made of the same writes in different ways, all alike",
+            "{} values merged from the same writes in different orders, all equal",
             merge_stats.pairs_compared
         ),
     )?;
-    line("replicas", "equal byte for byte once healed; every node reads the same".to_owned())?;
+    line("replicas", "byte-identical after healing; every node returns the same value".to_owned())?;
     line("faults", format_fault_counts(&total.faults))?;
     line("fuel", format!("at most {} of {fuel} for one call", merge_stats.max_fuel))
 }

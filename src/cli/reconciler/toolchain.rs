@@ -29,15 +29,19 @@ pub struct Toolchain {
 #[derive(Debug, thiserror::Error)]
 pub enum ToolchainError {
     #[error(
-        "there is no {program} here: install Rust from https://rustup.rs, then `rustup target add {WASM_TARGET}`"
+        "{program} was not found: install Rust from https://rustup.rs, then `rustup target add \
+         {WASM_TARGET}`"
     )]
     NoRust { program: &'static str },
     #[error(
-        "this Rust has no target {WASM_TARGET}; install it with `rustup target add {WASM_TARGET}`, or, where rustup cannot fetch, on Debian with scripts/install-wasm-toolchain.sh of kinfold's sources (looked for in {})",
+        "the Rust target {WASM_TARGET} is missing; install it with `rustup target add \
+         {WASM_TARGET}` or, on Debian if rustup cannot download it, with \
+         scripts/install-wasm-toolchain.sh from kinfold's repository (searched in {})",
         searched_dir.display()
     )]
     NoTarget { searched_dir: PathBuf },
-    #[error("{TOOLCHAIN_DIR_ENV_VAR} names {}, which holds no tool chain; unset it, or fill it with scripts/install-wasm-toolchain.sh {}", path.display(), path.display())]
+    #[error("{TOOLCHAIN_DIR_ENV_VAR} is set to {}, which contains no toolchain; unset it, or \
+             install one with scripts/install-wasm-toolchain.sh {}", path.display(), path.display())]
     NotAToolchain { path: PathBuf },
 }
 

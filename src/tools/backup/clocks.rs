@@ -58,7 +58,8 @@ impl ClusterClock {
         let skew = std::time::Duration::from_secs(seconds.unsigned_abs());
         let skew = humantime::format_duration(skew);
         logging::print_to_stderr(&format!(
-            "kinfold: this machine's clock is {skew} {direction} the cluster's, which is gone by; set it"
+            "kinfold: this machine's clock is {skew} {direction} the cluster's; using the \
+             cluster's time. Correct the local clock"
         ));
     }
 

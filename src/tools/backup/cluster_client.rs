@@ -182,9 +182,7 @@ impl ClusterClient {
                 return Err(error);
             }
             if attempts == 1 && matches!(error, BackupError::Client(_)) && self.max_attempts > 1 {
-                logging::print_to_stderr(&format!(
-                    "kinfold: {error}; trying again for half a minute"
-                ));
+                logging::print_to_stderr(&format!("kinfold: {error}; retrying for 30 seconds"));
             }
             // Rate-limited attempts do not count towards the maximum, because the token bucket
             // always refills eventually.
@@ -208,11 +206,12 @@ impl ClusterClient {
     pub fn cluster(&self) -> Result<ClusterInfo, BackupError> {
         let too_old = || {
             BackupError::Unsupported(
-                "the node does not say which cluster it is in: it is of 0.1; upgrade all nodes first"
+                "the node runs release 0.1 and does not report its cluster id; upgrade all nodes \
+                 first"
                     .to_owned(),
             )
         };
-        let reply = match self.send("looking at the cluster", Request::get("/v1/cluster/ring")) {
+        let reply = match self.send("querying the cluster", Request::get("/v1/cluster/ring")) {
             Err(BackupError::Rejected { problem, .. }) if problem.status == 404 => {
                 return Err(too_old());
             }
@@ -324,7 +323,9 @@ impl ClusterClient {
         let path = format!("/v1/tables/{}/records", segment(table.as_bytes()));
         let decoded = postcard::from_bytes(&self.send(&operation, Request::post(path, body))?.body);
         decoded.map_err(|_| {
-            BackupError::Unsupported(format!("{operation}: use the program of the nodes' release"))
+            BackupError::Unsupported(format!(
+                "{operation}: use the same kinfold release as the nodes"
+            ))
         })
     }
 
@@ -354,7 +355,7 @@ impl ClusterClient {
     ) -> Result<Vec<PartitionHashes>, BackupError> {
         let request = scan.request().query("sums", "true");
         let (records, ..) =
-            self.fetch_records(&format!("looking at table {}", scan.table), request)?;
+            self.fetch_records(&format!("inspecting table {}", scan.table), request)?;
         let checksums = records.into_iter().filter_map(|record| match record {
             BackupRecord::BucketHashes(checksums) => Some(checksums),
             _ => None,
@@ -396,13 +397,13 @@ impl ClusterClient {
             .query("run", run_id)
             .query("timeout_ms", PAGE_TIMEOUT_MS);
         let request = self.apply_priority(request.content_type(MEDIA_TYPE)?);
-        self.send(&format!("filling table {table}"), request).map(drop)
+        self.send(&format!("loading table {table}"), request).map(drop)
     }
 
     /// Creates a table, or replaces the definition of an empty table.
     pub fn put_table(&self, name: &str, json: &Map<String, Value>) -> Result<(), BackupError> {
         let request = Request::put(table_path(name), Value::Object(json.clone()).to_string());
-        let operation = format!("making table {name}");
+        let operation = format!("creating table {name}");
         self.send(&operation, request.content_type("application/json")?).map(drop)
     }
 
@@ -423,7 +424,7 @@ impl ClusterClient {
 
     /// Lists the cluster's members as the responding node sees them, excluding removed nodes.
     pub fn members(&self) -> Result<Vec<MemberStatus>, BackupError> {
-        let response = self.send_for_json("looking at the nodes", Request::get("/v1/cluster"))?;
+        let response = self.send_for_json("querying the nodes", Request::get("/v1/cluster"))?;
         let members = response["members"].as_array().into_iter().flatten();
         let members = members.filter(|member| member["status"] != "removed");
         let members = members.map(|member| MemberStatus {
@@ -451,7 +452,7 @@ impl ClusterClient {
         body.extend(key.get("signing").map(|signing| ("signing".into(), signing.clone())));
         let path = format!("/v1/access/keys/{}", segment(id.as_bytes()));
         let request = Request::put(path, Value::Object(body).to_string());
-        let operation = format!("bringing back the access key {}", key["name"]);
+        let operation = format!("restoring the access key {}", key["name"]);
         match self.send(&operation, request.content_type("application/json")?) {
             Err(BackupError::Rejected { problem, .. }) if problem.code == "key_exists" => Ok(()),
             result => result.map(drop),
@@ -462,7 +463,7 @@ impl ClusterClient {
     /// `None` if it does not exist.
     pub fn module_digests(&self, name: &str) -> Result<Option<(String, Vec<String>)>, BackupError> {
         let path = format!("/v1/reconcilers/{}", segment(name.as_bytes()));
-        let response = match self.send_for_json("looking for a reconciler", Request::get(path)) {
+        let response = match self.send_for_json("looking up a reconciler", Request::get(path)) {
             Err(BackupError::Rejected { problem, .. }) if problem.code == "no_such_reconciler" => {
                 return Ok(None);
             }
@@ -511,7 +512,8 @@ pub fn check_endpoints(
         let remaining = timeout.saturating_sub(Duration::from_nanos(stopwatch.elapsed_ns()));
         match responses.recv_timeout(remaining) {
             Ok(Ok(cluster)) if cluster.id != id => {
-                let message = "the endpoints belong to several clusters; name those of one";
+                let message =
+                    "the endpoints belong to several clusters; specify nodes of a single cluster";
                 return Err(BackupError::Unsupported(message.to_owned()));
             }
             Ok(cluster) => skews_us.extend(cluster.ok().and_then(|cluster| cluster.clock_skew_us)),
@@ -528,7 +530,8 @@ pub fn parse_definition(json: &Map<String, Value>) -> Result<TableDefinition, Ba
     }
     TableDefinition::from_json(json).map_err(|error| {
         BackupError::Unsupported(format!(
-            "this kinfold does not know all settings of a table ({error}); use that of the nodes"
+            "a table has settings that this release does not support ({error}); use the same \
+             kinfold release as the nodes"
         ))
     })
 }

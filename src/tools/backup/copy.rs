@@ -128,11 +128,11 @@ fn is_already_switched(
     let is_available = new.is_some_and(|new| new.definition.restoring.is_none());
     match old.definition.moved_to.as_deref() {
         Some(new) if new != plan.to => {
-            unsupported(format!("the table {new} has taken the place of {}", plan.from))
+            unsupported(format!("the table {new} has replaced {}", plan.from))
         }
         Some(_) if !is_available && !plan.switch => unsupported(format!(
-            "{0} takes no writes, since an earlier run was to switch: add --switch to end that, or have \
-             {0} take them again with `kinfold table set {0} --moved-to ''`",
+            "{0} rejects writes because an earlier cutover was interrupted: add --switch to \
+             finish it, or make {0} writable again with `kinfold table set {0} --moved-to ''`",
             plan.from
         )),
         moved => Ok(moved.is_some() && is_available),
@@ -211,7 +211,7 @@ impl ChangeFeedReader {
         while self.copy_next_batch(copier, on_progress)?.1 {
             if stopwatch.elapsed_ns() > MAX_CATCH_UP_DURATION.as_nanos() as u64 {
                 return unsupported(format!(
-                    "{} changes faster than it can be copied: try again when less is written",
+                    "{} changes faster than it can be copied: retry when the write rate is lower",
                     self.table
                 ));
             }

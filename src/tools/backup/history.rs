@@ -174,7 +174,9 @@ fn insert_records(
                 _ => None,
             };
             let unreadable = || {
-                BackupError::Unsupported(format!("the history of {table} is of another release"))
+                BackupError::Unsupported(format!(
+                    "the history of {table} was written by another release"
+                ))
             };
             let HistoryRecord { key, old, transaction, .. } = record.ok_or_else(unreadable)?;
             let (_, partition_key, sort_key) = key.parts();

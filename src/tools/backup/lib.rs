@@ -54,16 +54,16 @@ pub enum BackupError {
     #[error("{operation}: {problem}")]
     Rejected { operation: String, problem: Box<Problem> },
     #[error(
-        "too few owners of table {table} answer for {} of its partitions ({}); nothing of the file \
-         was changed. `kinfold cluster status` shows who is down; the same command goes on from \
-         here, and --r 1 takes what there is",
+        "too few primaries of table {table} responded for {} of its partitions ({}); the file is \
+         unchanged. `kinfold cluster status` shows which nodes are down; rerun the command to \
+         resume, or use --r 1 to back up the available data",
         partitions.len(), format_partitions(partitions)
     )]
     QuorumUnavailable { table: String, partitions: Vec<u32> },
-    #[error("another run is writing {}; wait for it", .0.display())]
+    #[error("another run is writing {}; wait for it to finish", .0.display())]
     Busy(PathBuf),
     #[error(
-        "another program has {} open; the same command goes on from here when it is closed",
+        "another program has {} open; close it, then rerun the command to resume",
         .0.display()
     )]
     InUse(PathBuf),
@@ -71,25 +71,26 @@ pub enum BackupError {
     File { path: PathBuf, source: io::Error },
     #[error("{}: {source}", path.display())]
     Sqlite { path: PathBuf, source: rusqlite::Error },
-    #[error("{} is no backup, and stays as it is; name another file", .0.display())]
+    #[error("{} is not a backup and was left unchanged; specify another file", .0.display())]
     NotABackup(PathBuf),
     #[error(
-        "{} was written by a newer kinfold (format {found}; this one knows {supported}); use that one",
+        "{} was written by a newer kinfold (format {found}; this release supports {supported}); \
+         use the newer release",
         path.display()
     )]
     NewerFormat { path: PathBuf, found: i64, supported: i64 },
     #[error(
-        "{} holds backups of another cluster ({file_cluster}; this one is {current_cluster}), and stays as it is: \
-         name another file for this cluster",
+        "{} holds backups of another cluster ({file_cluster}; this one is {current_cluster}), \
+         and was left unchanged: specify another file for this cluster",
         path.display()
     )]
     ClusterMismatch { path: PathBuf, file_cluster: String, current_cluster: String },
-    #[error("{} holds no backup that is whole", .0.display())]
+    #[error("{} contains no complete backup", .0.display())]
     NoCompleteBackup(PathBuf),
     /// Some items cannot be copied into a strict table, which stores only one value per item.
     #[error(
-        "{} of {table} cannot go over, for the reasons that the answer gives; settle them in {table}, \
-         then the same command goes on",
+        "{} of {table} cannot be copied (see the output for the reasons); fix them in {table}, \
+         then rerun the command to resume",
         match (conflicts.len() as u64 + more, more) {
             (1, _) => "an item".to_owned(),
             (count, _) => format!("{count} items"),
@@ -104,34 +105,32 @@ pub enum BackupError {
     },
     /// Some nodes are down and have not recorded that the source table is read-only.
     #[error(
-        "{nodes} is away, and would take writes to {table} when it is back: start it, or remove it from \
-         the cluster, then try again"
+        "{nodes} is down, and would accept writes to {table} when it returns: start it, or \
+         remove it from the cluster, then try again"
     )]
     NodesDown { table: String, nodes: String },
     /// Nodes that were down have not yet received all hinted writes.
-    #[error(
-        "nodes that were away have not got all that was written meanwhile: try again in a minute"
-    )]
+    #[error("nodes that were down have not caught up yet: try again in a minute")]
     HandoffPending,
     /// The table was copied, but the switchover to the new table failed.
     #[error(
         "{source}; {}",
         match accepts_writes {
-            true => format!("{table} takes writes as before, and the same command goes on"),
+            true => format!("{table} still accepts writes; rerun the command to resume"),
             false => format!(
-                "{table} still refuses writes: the same command goes on, or `kinfold table set {table} \
-                 --moved-to ''` has it take them again"
+                "{table} still rejects writes: rerun the command to resume, or make it writable \
+                 with `kinfold table set {table} --moved-to ''`"
             ),
         }
     )]
     SwitchoverFailed { table: String, accepts_writes: bool, source: Box<BackupError> },
     #[error("there is no table {0:?} {1}")]
     NoSuchTable(String, &'static str),
-    #[error("the file has no item {0} from then")]
+    #[error("the file has no item {0} at that time")]
     NoSuchItem(String),
-    #[error("the answer of the node cannot be read: {0}")]
+    #[error("failed to parse the node's response: {0}")]
     Copy(#[from] BackupStreamError),
-    #[error("the module {digest} does not start: {source}")]
+    #[error("the module {digest} failed to load: {source}")]
     Module { digest: String, source: DryRunError },
     /// Corruption in the backup file prevents the operation.
     #[error("{0}")]

@@ -80,7 +80,7 @@ pub fn restore_items(
         .ok_or_else(|| BackupError::NoSuchTable(plan.target_table.clone(), "in the cluster"))?;
     if items.iter().any(|item| item.sort_key.is_some() != target_table.definition.sort_keys) {
         return Err(BackupError::Unsupported(format!(
-            "the items have sort keys and the table {} has none, or the other way round",
+            "the items and the table {} do not match: only one of them has sort keys",
             plan.target_table
         )));
     }
@@ -136,7 +136,7 @@ fn select_items(
     }
     if let (Some(first), false) = (corrupt.first(), plan.skip_corrupt) {
         return Err(BackupError::Corrupt(format!(
-            "nothing was written, because {} is damaged in the file; --skip-damaged leaves it out",
+            "nothing was written, because {} is damaged in the file; --skip-damaged skips it",
             first.name
         )));
     }
@@ -252,9 +252,9 @@ fn restore_with_operations(
         .and_then(|strategy| strategy.operations(&backup_value, &current_value, force_write));
     let operations = operations.ok_or_else(|| {
         BackupError::Unsupported(format!(
-            "the data type of {} takes none of the operations that would bring {} back: name a \
-             table of its kind; if that is one of your own, only you know what leads back: restore a \
-             new table with --as, and bring over what you need",
+            "the data type of {} accepts none of the operations that would restore {}: specify a \
+             table of the same type; for a custom data type, restore to a new table with --as \
+             and copy the data that you need",
             plan.target_table,
             item.name()
         ))

@@ -236,8 +236,8 @@ impl TableLoader<'_> {
         let expired = expiry_times.iter().take_while(|(expires_at_us, _)| *expires_at_us <= now_us);
         if item_count + (expired.count() as u64) < report.items {
             return Err(BackupError::Unsupported(format!(
-                "the table {} has {item_count} items and should have {}; it stays closed, and the same \
-                 command goes on",
+                "the table {} has {item_count} items and should have {}; it stays closed; rerun \
+                 the command to resume",
                 target.target_name, report.items
             )));
         }
@@ -287,7 +287,7 @@ impl TableLoader<'_> {
             batch_sender.semaphore.acquire(batch.body.len());
             let result = queue.send(batch);
             if result.is_err() || batch_sender.aborted.load(Ordering::Relaxed) {
-                Err(BackupError::Unsupported("the restore was ended".to_owned()))
+                Err(BackupError::Unsupported("the restore was aborted".to_owned()))
             } else {
                 Ok(())
             }

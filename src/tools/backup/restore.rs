@@ -338,8 +338,8 @@ fn check_manifest(file: &BackupFile<'_>, plan: &RestorePlan) -> Result<(), Backu
         Ok(())
     } else {
         Err(BackupError::Corrupt(
-            "nothing was restored, because what the file says of tables, modules or access keys was \
-             changed since it was written; --skip-damaged takes it as it is"
+            "nothing was restored, because the file's metadata (tables, modules or access keys) \
+             was changed after the backup; --skip-damaged uses it anyway"
                 .to_owned(),
         ))
     }
@@ -373,7 +373,7 @@ pub fn backup_at(file: &BackupFile<'_>, at_us: Option<u64>) -> Result<(i64, Stri
     };
     backups.into_iter().find(finished_in_time).ok_or_else(|| {
         BackupError::Unsupported(format!(
-            "the file has no backup from then; its oldest was finished at {}",
+            "the file has no backup at that time; its oldest was finished at {}",
             oldest.1
         ))
     })
@@ -470,7 +470,7 @@ fn corruption_error(corrupt_items: &[(String, String)]) -> BackupError {
         more => format!(" and {more} more"),
     };
     BackupError::Corrupt(format!(
-        "nothing was restored, because these are damaged: {}{more}; --skip-damaged leaves them out",
+        "nothing was restored, because these are damaged: {}{more}; --skip-damaged skips them",
         listed.join(", ")
     ))
 }
@@ -534,8 +534,9 @@ impl RestorePlanner<'_> {
                 }
                 Some(_) => {
                     return Err(BackupError::Unsupported(format!(
-                        "the table {target_name} is being restored from another backup: name that one with \
-                         --at, or end it with `kinfold table delete {target_name} --yes`"
+                        "the table {target_name} is being restored from another backup: select \
+                         that backup with --at, or abort the restore with `kinfold table delete \
+                         {target_name} --yes`"
                     )));
                 }
                 None if restores_all_tables && is_empty(self.source, self.cluster, existing)? => {
@@ -544,8 +545,8 @@ impl RestorePlanner<'_> {
                 None if restores_all_tables && self.is_resuming => return Ok(None),
                 None => {
                     return Err(BackupError::Unsupported(format!(
-                        "there is a table {target_name} with items, and nothing was restored; --table and \
-                         --as make a table of another name"
+                        "table {target_name} already has items, so nothing was restored; use \
+                         --table and --as to restore under another name"
                     )));
                 }
             },

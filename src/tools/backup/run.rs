@@ -97,8 +97,7 @@ pub fn run(
     let first = match run_once(plan, sources, on_progress, &mut resumed) {
         Err(error) if resumed && may_be_caused_by_stale_staging(&error) => {
             logging::print_to_stderr(&format!(
-                "kinfold: what an interrupted run left cannot be gone on with ({error}); the backup \
-                 begins anew"
+                "kinfold: cannot resume the interrupted run ({error}); restarting the backup"
             ));
             remove_staging_file(&staging_path(&plan.file))?;
             run_once(plan, sources, on_progress, &mut resumed)?
@@ -230,8 +229,8 @@ fn plan_table_scans(
     let exists = |name: &&String| cluster_tables.iter().any(|info| info.name == **name);
     if let Some(name) = plan.tables_to_remove.iter().find(exists) {
         return Err(BackupError::Unsupported(format!(
-            "the cluster has a table {name}, so it is not forgotten; delete it first, or name the \
-             tables that you want with --table"
+            "cannot forget table {name}, which still exists in the cluster; delete it first, or \
+             select the tables to back up with --table"
         )));
     }
     let is_wanted = |info: &&TableInfo| plan.tables.is_empty() || plan.tables.contains(&info.name);

@@ -59,7 +59,7 @@ pub fn drop_empty_table(
     if !is_empty(source, cluster, existing)? {
         source.patch_table(&existing.name, &json!({"restoring": null}))?;
         return Err(BackupError::Unsupported(format!(
-            "somebody writes to the table {}, and it was not restored",
+            "the table {} was not restored, because a client is writing to it",
             existing.name
         )));
     }

@@ -50,13 +50,13 @@ impl RestoreValidator {
         table.found_items += 1;
         let has_sort_key = item.sort_key.is_some();
         if table.sort_keys.is_some_and(|expects_sort_key| expects_sort_key != has_sort_key) {
-            return Some("it has a sort key and its table has none, or the other way round");
+            return Some("the item's key does not match the table's sort key setting");
         }
         let stored_bytes = item.encoded_siblings.as_ref().map_or(0, Vec::len);
         if stored_bytes > MAX_FRAME_BYTES {
-            return Some("its siblings are more than nodes can tell each other");
+            return Some("the siblings exceed the size limit for replication");
         }
-        item.sibling_set().is_none().then_some("its siblings cannot be read")
+        item.sibling_set().is_none().then_some("the siblings cannot be decoded")
     }
 
     /// Returns the tables whose item count differs from the recorded count, each with a message.

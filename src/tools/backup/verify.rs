@@ -155,7 +155,8 @@ pub fn verify(path: &Path, on_progress: ProgressCallback<'_>) -> Result<VerifyRe
     let totals_match = report.items == count.cast_unsigned() && total_checksum == expected_checksum;
     let rows = query_i64(&file, "SELECT count(*) FROM items")?.cast_unsigned();
     if report.corrupt_count == 0 && (!totals_match || rows != report.items) {
-        let reason = format!("holds {rows} items, and the newest backup had {count}, or others");
+        let reason =
+            format!("its {rows} items do not match the {count} items of the newest backup");
         report.record_corruption("the file".to_owned(), reason);
     }
     Ok(report)
@@ -202,7 +203,8 @@ fn check_orphans(file: &BackupFile<'_>, report: &mut VerifyReport) -> Result<(),
     let unindexed = "SELECT count(*) FROM items WHERE id NOT IN (SELECT id FROM places)";
     let unindexed = query_i64(file, unindexed)?;
     if unindexed > 0 {
-        let reason = format!("the next run would not find {unindexed} of its items");
+        let reason =
+            format!("{unindexed} of its items are missing from the index that the next run uses");
         report.record_corruption("the file".to_owned(), reason);
     }
     let orphaned = "SELECT count(*) FROM earlier_items WHERE id NOT IN (SELECT id FROM stored)";
@@ -238,7 +240,7 @@ fn check_manifest(
     report: &mut VerifyReport,
 ) -> Result<BTreeSet<String>, BackupError> {
     if !manifest_is_intact(file)? {
-        let reason = "what it says of runs, tables, modules or access keys was changed";
+        let reason = "the metadata (runs, tables, modules or access keys) was changed";
         report.record_corruption("the file".to_owned(), reason.to_owned());
     }
     let mut corrupt_modules = BTreeSet::new();
@@ -303,7 +305,7 @@ fn check_resolved_value(
         resolvers.by_table.insert(item.table.clone(), resolver);
     }
     let recomputed = resolvers.by_table.get(&item.table)?.as_ref()?.backup_item(&key, state, set);
-    (recomputed.value != item.value).then(|| "its module reads it otherwise now".to_owned())
+    (recomputed.value != item.value).then(|| "the module now returns a different value".to_owned())
 }
 
 /// Creates a resolver from a table's latest definition and module. Returns `None` if the table is
@@ -387,7 +389,7 @@ pub fn for_each_row(
             for id in ids {
                 visit(match read_by_id(file, id) {
                     Ok(Some(result)) => result,
-                    Ok(None) => unreadable_row(file, id, "its row is gone"),
+                    Ok(None) => unreadable_row(file, id, "the stored row is missing"),
                     Err(error) => unreadable_row(file, id, &error.to_string()),
                 })?;
             }
@@ -404,7 +406,7 @@ pub fn for_each_row(
         missing_ids.query_map([MAX_LISTED_CORRUPT_ITEMS as i64], |row| row.get(0))?.collect()
     };
     for id in file.with_path(missing_ids())? {
-        visit(unreadable_row(file, id, "it is gone from the file"))?;
+        visit(unreadable_row(file, id, "the item is missing from the file"))?;
     }
     Ok(())
 }
@@ -481,7 +483,7 @@ fn parse_row(row: &Row<'_>) -> rusqlite::Result<CheckedRow> {
     } else {
         CheckedRow::Corrupt {
             name: item.name(),
-            reason: "its checksum is wrong".to_owned(),
+            reason: "checksum mismatch".to_owned(),
             superseded_by_run: row.get(16)?,
         }
     })

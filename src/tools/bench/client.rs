@@ -68,13 +68,13 @@ fn format_error_chain(error: &dyn std::error::Error) -> String {
 /// Reason why a request got no response.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
-    #[error("no connection to {authority}: {source}")]
+    #[error("cannot connect to {authority}: {source}")]
     Connect { authority: String, source: std::io::Error },
-    #[error("the connection to {authority} broke: {}", format_error_chain(source))]
+    #[error("the connection to {authority} was lost: {}", format_error_chain(source))]
     ConnectionLost { authority: String, source: std::io::Error },
-    #[error("{authority} did not answer within {} s", after.as_secs_f64())]
+    #[error("{authority} did not respond within {} s", after.as_secs_f64())]
     TimedOut { authority: String, after: Duration },
-    #[error("the name of the table makes a path that HTTP cannot carry")]
+    #[error("the table name is not valid in an HTTP path")]
     Path,
 }
 

@@ -111,42 +111,51 @@ impl BenchPlan {
 /// An error that prevents a benchmark from producing results.
 #[derive(Debug, thiserror::Error)]
 pub enum BenchError {
-    #[error("{0}; `kinfold dev` starts three nodes to play with, --server names those that run")]
+    #[error(
+        "{0}; start a local cluster with `kinfold dev`, or specify running nodes with \
+             --server"
+    )]
     Unreachable(String),
     #[error(
-        "the items cannot be looked at: {0}; `kinfold cluster status` shows the nodes, and a moment later it may go"
+        "failed to read the items: {0}; check the nodes with `kinfold cluster status`, then retry"
     )]
     ProbeFailed(String),
-    #[error("loading stopped at {loaded} of {keys} keys: {reason}; a later run goes on from there")]
+    #[error("loading stopped at {loaded} of {keys} keys: {reason}; rerun the command to resume")]
     Load { loaded: u64, keys: u64, reason: String },
     #[error(
-        "table {table} takes operations only ({reconciler} is a data type); name a table of values with --table, or make one: kinfold table set bench"
+        "table {table} accepts operations only ({reconciler} is a data type); specify a table of \
+         values with --table, or create one: kinfold table set bench"
     )]
     OperationsOnly { table: String, reconciler: String },
     #[error(
-        "table {table} does not hold all of the {keys} items to work on; run without --no-load first, or with the --keys that were loaded"
+        "table {table} does not hold all of the {keys} required items; run without --no-load \
+         first, or with the --keys that were loaded"
     )]
     NothingLoaded { table: String, keys: u64 },
     #[error(
-        "values of {value_bytes} bytes are over the limit of table {table}, {max_value_bytes} bytes; give less with --value-bytes, or raise it: kinfold table set {table} --max-value-bytes {value_bytes}"
+        "values of {value_bytes} bytes exceed the limit of table {table}, {max_value_bytes} \
+         bytes; lower --value-bytes, or raise the limit: kinfold table set {table} \
+         --max-value-bytes {value_bytes}"
     )]
     TooLarge { table: String, value_bytes: usize, max_value_bytes: u64 },
     #[error(
-        "table {table} has no sort keys, and workload {workload} lists items by them; make another table: kinfold table set {table}-sorted --sort-keys"
+        "table {table} has no sort keys, and workload {workload} lists items by them; create \
+         another table: kinfold table set {table}-sorted --sort-keys"
     )]
     NoSortKeys { table: String, workload: &'static str },
-    #[error("--batch goes with --workload put and get")]
+    #[error("--batch requires --workload put or get")]
     BatchUnsupported,
-    #[error("none of {operations} operations was carried out; the first said: {first}")]
+    #[error("none of {operations} operations succeeded; first error: {first}")]
     AllOperationsFailed { operations: u64, first: String },
-    #[error("nothing was begun within the time; give more with --seconds, or a higher --rate")]
+    #[error("no operation started during the run; increase --seconds or --rate")]
     NoOperationsStarted,
     #[error(
-        "the processor time of process {pid} cannot be read: {source}; --pids are of processes on this machine, as `pgrep kinfold` shows them, and only Linux tells"
+        "failed to read the CPU time of process {pid}: {source}; --pids requires Linux and local \
+         process ids, as shown by `pgrep kinfold`"
     )]
     Pid { pid: u32, source: std::io::Error },
     #[error("cannot start a thread for connections: {0}")]
     Thread(std::io::Error),
-    #[error("a part of the load generator panicked: {0}")]
+    #[error("a load generator task panicked: {0}")]
     Panicked(#[from] tokio::task::JoinError),
 }

@@ -229,7 +229,7 @@ pub async fn load(
         return Err(BenchError::Load {
             loaded: progress.completed(),
             keys: plan.key_count,
-            reason: "told to stop".to_owned(),
+            reason: "interrupted".to_owned(),
         });
     }
     Ok(LoadSummary {

@@ -135,7 +135,7 @@ impl Svg {
         let loop_mode = match plan.rate {
             None => "closed loop".to_owned(),
             Some(rate) => format!(
-                "open loop, {} due a second ({})",
+                "open loop, {} per second ({})",
                 format_thousands(rate.per_second as u64),
                 rate.arrivals.name()
             ),
@@ -149,7 +149,8 @@ impl Svg {
             unsent => format!(", {} never sent", format_thousands(unsent)),
         };
         let text = format!(
-            "{loop_mode}, {} connections, {} bytes, {} keys ({}) · {} answered a second, {} failed{unsent}",
+            "{loop_mode}, {} connections, {} bytes, {} keys ({}) · {} completed per second, {} \
+             failed{unsent}",
             plan.connections,
             format_thousands(plan.value_bytes as u64),
             format_thousands(plan.key_count),
@@ -234,7 +235,7 @@ impl Svg {
             panel.bottom,
             panel.top,
         );
-        self.draw_y_axis(panel, "Latency of what was carried out", &y, format_latency);
+        self.draw_y_axis(panel, "Latency of successful operations", &y, format_latency);
         let percentiles = [
             (1.0, "0 %"),
             (2.0, "50 %"),
@@ -250,7 +251,7 @@ impl Svg {
             .filter(|(tail_ratio, _)| *tail_ratio <= max_ratio)
             .map(|(tail_ratio, label)| (x.position(*tail_ratio), (*label).to_owned()))
             .collect();
-        self.draw_x_axis(panel, &ticks, "share of operations that took no longer");
+        self.draw_x_axis(panel, &ticks, "percentile");
         let lines: Vec<Series> = successful
             .iter()
             .map(|(operation, latencies)| {
@@ -297,7 +298,7 @@ impl Svg {
         // Keep the axis non-empty even if the run has no samples.
         let y = Axis::linear(max_value.max(1.0), panel.bottom, panel.top);
         let label = |rate: f64| format_thousands(rate as u64);
-        self.draw_y_axis(panel, "Operations a second", &y, label);
+        self.draw_y_axis(panel, "Operations per second", &y, label);
         let x = self.draw_time_axis(panel, &timeline);
         if plan.rate.is_some() {
             let position = y.position(target_rate);
@@ -347,7 +348,7 @@ impl Svg {
             panel.bottom,
             panel.top,
         );
-        self.draw_y_axis(panel, "99 % of each second took no longer than", &y, format_latency);
+        self.draw_y_axis(panel, "p99 latency per second", &y, format_latency);
         let x = self.draw_time_axis(panel, &timeline);
         let lines: Vec<Series> = Operation::ALL
             .into_iter()

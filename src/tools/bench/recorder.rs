@@ -61,7 +61,7 @@ impl Outcome {
             Outcome::Throttled => "throttled (429)",
             Outcome::TooManySiblings => "too many siblings (409)",
             Outcome::Rejected => "refused",
-            Outcome::NoResponse => "no answer",
+            Outcome::NoResponse => "no response",
         }
     }
 

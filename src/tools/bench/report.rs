@@ -79,7 +79,7 @@ fn heading(plan: &BenchPlan, results: &BenchResults) -> String {
     let loop_mode = match plan.rate {
         None => "closed loop".to_owned(),
         Some(target_rate) => format!(
-            "open loop, {} a second ({})",
+            "open loop, {} per second ({})",
             format_rate(target_rate.per_second),
             target_rate.arrivals.name()
         ),
@@ -151,7 +151,7 @@ fn summary_lines(plan: &BenchPlan, results: &BenchResults, cluster_size: usize) 
     let succeeded = recorder.operation_count(Outcome::is_success);
     let failed = recorder.operation_count(|outcome| !outcome.is_success());
     let mut lines = vec![format!(
-        "in all   {} operations a second answered, {} failed",
+        "total    {} operations per second completed, {} failed",
         format_rate(succeeded as f64 / results.duration_s),
         format_thousands(failed),
     )];
@@ -165,7 +165,8 @@ fn summary_lines(plan: &BenchPlan, results: &BenchResults, cluster_size: usize) 
             let delay_at =
                 |quantile| format_duration(send_delays.value_at_quantile(quantile) as f64);
             lines.push(format!(
-                "waited   {} (p50), {} (p99) from when they were due until they were sent; latencies include it",
+                "waited   {} (p50), {} (p99) between scheduled and actual send time; latencies \
+                 include it",
                 delay_at(0.5),
                 delay_at(0.99)
             ));
@@ -174,7 +175,7 @@ fn summary_lines(plan: &BenchPlan, results: &BenchResults, cluster_size: usize) 
     let cpu_per_operation = |cpu_s: f64| match succeeded + failed {
         0 => "no operation".to_owned(),
         operations => {
-            format!("{} CPU an operation", format_duration(cpu_s * 1e6 / operations as f64))
+            format!("{} CPU per operation", format_duration(cpu_s * 1e6 / operations as f64))
         }
     };
     if let Some(client_cpu_s) = results.client_cpu_s {
@@ -192,11 +193,11 @@ fn summary_lines(plan: &BenchPlan, results: &BenchResults, cluster_size: usize) 
             .iter()
             .map(|(pid, cpu_s)| match cpu_s {
                 Some(cpu_s) => format!("{pid}: {:.2} cores", cores(*cpu_s, results)),
-                None => format!("{pid}: ended"),
+                None => format!("{pid}: exited"),
             })
             .collect();
         let total = servers_cpu_s(results).map_or_else(
-            || "not all are there any more".to_owned(),
+            || "some processes have exited".to_owned(),
             |total_s| {
                 format!("{:.2} cores; {}", cores(total_s, results), cpu_per_operation(total_s))
             },
@@ -204,7 +205,7 @@ fn summary_lines(plan: &BenchPlan, results: &BenchResults, cluster_size: usize) 
         lines.push(format!("servers  {total} ({})", parts.join(", ")));
     }
     if let Some(failure) = &recorder.first_failure {
-        lines.push(format!("failure  the first said: {failure}"));
+        lines.push(format!("failure  first error: {failure}"));
     }
     lines.extend(
         warnings(plan, results, cluster_size).iter().map(|warning| format!("note     {warning}")),
@@ -229,47 +230,50 @@ fn warnings(plan: &BenchPlan, results: &BenchResults, cluster_size: usize) -> Ve
         results.client_cpu_s.map_or(0.0, |client_cpu_s| cores(client_cpu_s, results));
     if client_cores > CLIENT_CPU_WARNING_RATIO * plan.threads as f64 {
         warnings.push(format!(
-            "the client itself was busy all the time: give it --threads {}, or run it on a machine of its own",
+            "the client was CPU-bound: use --threads {}, or run it on a dedicated machine",
             plan.threads * 2
         ));
     }
     if plan.servers.len() < cluster_size {
         warnings.push(format!(
-            "only {} of {cluster_size} nodes were asked: name the others too with --server A,B,C",
+            "only {} of {cluster_size} nodes received requests: add the others with --server \
+             A,B,C",
             plan.servers.len()
         ));
     }
     let siblings = recorder.operation_count(|outcome| outcome == Outcome::Siblings);
     if siblings > 0 {
         let cause = if plan.blind_write_ratio > 0.0 {
-            "as --conflicts asks for"
+            "as requested by --conflicts"
         } else if !plan.workload.caches_contexts() {
-            "earlier runs left them, or two writes met; loading again resolves them"
+            "earlier runs left them, or two writes were concurrent; loading again resolves them"
         } else {
-            "connections that write one item without having seen each other's writes make them; --contexts shared has all of them know what any knows"
+            "concurrent writes from different connections create them; --contexts shared shares \
+             causal contexts between connections"
         };
         warnings.push(format!(
-            "{} operations met siblings that nobody folded: {cause}",
+            "{} operations returned unresolved siblings: {cause}",
             format_thousands(siblings)
         ));
     }
     if recorder.retry_after_s > 0 {
         warnings.push(format!(
-            "refusals said to wait {} s; the load does not heed it, as careless clients do not",
+            "rejections had a Retry-After of {} s, which the load generator deliberately ignores",
             recorder.retry_after_s
         ));
     }
     let absent = recorder.operation_count(|outcome| outcome == Outcome::Absent);
     if absent > 0 {
         warnings.push(format!(
-            "{} reads found nothing: were as many keys loaded as --keys says?",
+            "{} reads found nothing: check that --keys matches the number of loaded keys",
             format_thousands(absent)
         ));
     }
     if let Some(schedule) = &results.schedule_stats {
         if schedule.dropped > 0 {
             warnings.push(format!(
-                "{} requests found {} waiting already and were not sent: the rate is more than the cluster and {} connections carry",
+                "{} requests were not sent because {} were already queued: the rate exceeds the \
+                 capacity of the cluster with {} connections",
                 format_thousands(schedule.dropped),
                 format_thousands(MAX_BACKLOG as u64),
                 plan.connections
@@ -311,7 +315,7 @@ pub fn format_load_summary(load_summary: &LoadSummary) -> String {
     let per_second =
         (load_summary.written + load_summary.reused) as f64 / load_summary.elapsed_s.max(1e-9);
     format!(
-        "loaded {} items in {:.1} s ({} a second); {} were there already",
+        "loaded {} items in {:.1} s ({} per second); {} already existed",
         format_thousands(load_summary.written),
         load_summary.elapsed_s,
         format_rate(per_second),

@@ -476,7 +476,7 @@ pub(super) fn check_read(
                 sim.report_violation(1, Some(&history.item), || {
                     let w = quorum_write.w;
                     format!(
-                        "a strict read (r={r}) asked at {sent_at_ms} ms did not see the strict \
+                        "a strict read (r={r}) sent at {sent_at_ms} ms did not see the strict \
                          write of {dot:?} (w={w}), acknowledged at {} ms: {set:?}",
                         quorum_write.acked_at_ms
                     )

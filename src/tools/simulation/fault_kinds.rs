@@ -177,7 +177,7 @@ impl fmt::Display for FaultSet {
 
 /// Error for an unrecognized fault name.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("no fault is called {name:?}; there are: {}", FaultSet::of(&FaultKind::ALL))]
+#[error("unknown fault {name:?}; supported faults: {}", FaultSet::of(&FaultKind::ALL))]
 pub struct UnknownFault {
     name: String,
 }

@@ -186,8 +186,8 @@ impl Simulation {
                 };
                 let member_states: Vec<_> = machine.membership().members().map(summarize).collect();
                 return Some(format!(
-                    "n{node} writes to {write_layouts:?}, is filled: {}, wants to be synced to {:?}, \
-                     transfers {:?}, and knows {member_states:?}",
+                    "n{node} writes to {write_layouts:?}, is synced: {}, has sync target \
+                     {:?}, transfers {:?}, and knows {member_states:?}",
                     machine.membership().is_synced_for_reads(),
                     machine.membership().version_to_sync(),
                     machine.transfers(),

@@ -162,22 +162,22 @@ pub(super) fn check_page(
                     if let Some(resurrected) = find_superseded_sibling(history, required, set) {
                         sim.report_violation(3, Some(&history.item), || {
                             format!(
-                                "a list shows write {resurrected}, which write {required} had replaced"
+                                "a scan returned write {resurrected}, which write {required} had \
+                                 replaced"
                             )
                         });
                     }
                 }
             }
-            Some(other) => {
-                sim.report_violation(4, Some(&history.item), || format!("a list has {other:?}"))
-            }
+            Some(other) => sim
+                .report_violation(4, Some(&history.item), || format!("a scan returned {other:?}")),
             None if is_covered => {
                 let required = quorum_write(plan, history, scan.r, sent_at_ms);
                 if let Some(lost) = first_live_write(history, required) {
                     sim.report_violation(1, Some(&history.item), || {
                         format!(
-                            "a list (r={}) asked at {sent_at_ms} ms from {:?} to {:?} lacks it, \
-                             although write {lost} was acknowledged before",
+                            "a scan (r={}) sent at {sent_at_ms} ms from {:?} to {:?} missed the \
+                             item, although write {lost} was acknowledged before",
                             scan.r, scan.position, page.next
                         )
                     });

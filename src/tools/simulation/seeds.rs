@@ -149,14 +149,16 @@ pub const REGRESSION_SEEDS: &[RegressionSeed] = &[
         tempo: Tempo::Hectic,
         faults: "clock-drift,founding",
         duration_ms: 657,
-        description: "a reader that keeps a refused write whose only copy is lost: docs/changes.md says so",
+        description: "a reader keeps a rejected write whose only replica is lost: see \
+                      docs/change-feed.md",
     },
     RegressionSeed {
         seed: 35_129,
         tempo: Tempo::Hectic,
         faults: "clock-drift,lying-disk",
         duration_ms: 750,
-        description: "sequence numbers reused after a rollback with a slow clock: see docs/changes.md",
+        description: "sequence numbers reused after a rollback with a slow clock: see \
+                      docs/change-feed.md",
     },
     RegressionSeed {
         seed: 2_738,

@@ -184,7 +184,7 @@ impl Simulation {
         let (status_query, effects) = machine.start_strict_status_query(now);
         self.execute_effects(node, effects);
         let StrictStatusQuery::Pending(status_query) = status_query else {
-            return Some(format!("n{node} says {status_query:?}"));
+            return Some(format!("n{node} reports {status_query:?}"));
         };
         let status = |sim: &Simulation| {
             Some(sim.machine(node)?.strict_status_result(status_query)?.to_vec())
@@ -239,7 +239,7 @@ impl Simulation {
         for node in self.members() {
             let counters = self.machine(node).map(|value| value.counters());
             if counters.is_some_and(|value| value.strict_rows_differing > 0) {
-                return Err(format!("the audit of n{node} found copies that differ"));
+                return Err(format!("the audit of n{node} found replicas that differ"));
             }
         }
         for location in &self.strict_items {

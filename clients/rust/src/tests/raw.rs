@@ -93,7 +93,7 @@ async fn unreachable_error_suggests_starting_a_node() {
     let url = unused_url();
     let error = Client::new(&url).unwrap().get("/x").await.unwrap_err();
     let text = error.to_string();
-    assert!(text.starts_with(&format!("nothing answers at {url} (")), "{text}");
+    assert!(text.starts_with(&format!("cannot connect to {url} (")), "{text}");
     assert!(text.contains("kinfold dev"), "{text}");
     assert!(error.is_unavailable());
 }

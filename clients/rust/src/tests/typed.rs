@@ -92,7 +92,7 @@ async fn missing_table_is_an_error_not_an_absent_item() {
     // Simulate an error page from a proxy.
     let (client, _server) = client_with_response(413, &[], "<html>");
     let error = client.table("t").put("k", "v").await.expect_err("refused");
-    assert_eq!(error.to_string(), "refused with HTTP 413");
+    assert_eq!(error.to_string(), "rejected with HTTP 413");
     let ClientError::Refused(problem) = error else {
         panic!("{error}");
     };

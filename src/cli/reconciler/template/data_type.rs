@@ -42,7 +42,7 @@ impl JsonDataType for Tally {
     type Operation = Vote;
     type View = BTreeMap<String, u64>;
 
-    const SUMMARY: &str = "A tally: every vote counts, once";
+    const SUMMARY: &str = "A vote counter that counts each vote once";
     /// Prefix of the error message that a client gets for an invalid operation.
     const EXPECTED: &str = r#"an operation is {"vote":"fig"}"#;
 
@@ -79,9 +79,9 @@ impl JsonDataType for Tally {
 
     /// Generates a random operation for the law check. Uses few choices, so that operations
     /// conflict often.
-    fn sample(dice: &mut Dice) -> Vote {
+    fn sample(rng: &mut Dice) -> Vote {
         Vote {
-            vote: dice.pick(&["fig", "nut", "pear"]).to_owned(),
+            vote: rng.pick(&["fig", "nut", "pear"]).to_owned(),
         }
     }
 }
@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn votes_at_two_nodes_count_once_each() {
+    fn concurrent_votes_are_counted_once() {
         let (mut left, mut right) = (Replica::<Tally>::new(1), Replica::<Tally>::new(2));
         left.apply(r#"{"vote":"fig"}"#).unwrap();
         right.apply(r#"{"vote":"fig"}"#).unwrap();
@@ -108,7 +108,7 @@ mod tests {
     /// Checks the CRDT laws on random operations, and fails with a counterexample if one is
     /// violated.
     #[test]
-    fn the_data_type_is_lawful() {
+    fn data_type_is_lawful() {
         testing::check_data_type::<Tally>();
     }
 }

@@ -29,35 +29,35 @@ use serde::{Deserialize, Serialize};
 /// Maps each gift to the people who want it. If you use named fields, add
 /// `#[serde(deny_unknown_fields)]` so that unknown fields are rejected instead of dropped.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Wishes(BTreeMap<String, BTreeSet<String>>);
+pub struct GiftList(BTreeMap<String, BTreeSet<String>>);
 
-impl JsonMerge for Wishes {
-    const SUMMARY: &str = "Wishes: everyone who wished, and everything they wished for";
+impl JsonMerge for GiftList {
+    const SUMMARY: &str = "A gift list, merged by set union";
     /// Prefix of the error message that a client gets for an invalid value.
-    const EXPECTED: &str = r#"wishes are a JSON object of names, like {"fig":["ann"]}"#;
+    const EXPECTED: &str = r#"a gift list is a JSON object of names, like {"fig":["ann"]}"#;
 
     /// Returns the union of both values, so that no entry is lost or duplicated.
     fn merge(mut self, other: Self) -> Self {
-        for (wish, names) in other.0 {
-            self.0.entry(wish).or_default().extend(names);
+        for (gift, names) in other.0 {
+            self.0.entry(gift).or_default().extend(names);
         }
         self
     }
 
     /// Generates a random value for the law check. Uses few names, so that values overlap often.
-    fn sample(dice: &mut Dice) -> Self {
-        let mut wishes = BTreeMap::new();
-        for _ in 0..dice.below(4) {
-            let names: &mut BTreeSet<String> = wishes
-                .entry(dice.pick(&["fig", "nut", "pear"]).to_owned())
+    fn sample(rng: &mut Dice) -> Self {
+        let mut gifts = BTreeMap::new();
+        for _ in 0..rng.below(4) {
+            let names: &mut BTreeSet<String> = gifts
+                .entry(rng.pick(&["fig", "nut", "pear"]).to_owned())
                 .or_default();
-            names.insert(dice.pick(&["ann", "bob", "eve"]).to_owned());
+            names.insert(rng.pick(&["ann", "bob", "eve"]).to_owned());
         }
-        Wishes(wishes)
+        GiftList(gifts)
     }
 }
 
-kinfold_reconciler::export!(Wishes);
+kinfold_reconciler::export!(GiftList);
 
 #[cfg(test)]
 mod tests {
@@ -66,11 +66,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_lost() {
+    fn merge_keeps_all_entries() {
         let left = r#"{"fig":["ann"]}"#;
         let right = r#"{"fig":["bob"],"nut":["bob"]}"#;
         assert_eq!(
-            testing::fold::<Wishes>(&[left, right]),
+            testing::fold::<GiftList>(&[left, right]),
             r#"{"fig":["ann","bob"],"nut":["bob"]}"#
         );
     }
@@ -78,7 +78,7 @@ mod tests {
     /// Checks the merge laws on random siblings, and fails with a counterexample if one is
     /// violated.
     #[test]
-    fn the_merge_is_lawful() {
-        testing::check::<Wishes>();
+    fn merge_is_lawful() {
+        testing::check::<GiftList>();
     }
 }

@@ -35,7 +35,7 @@ impl JsonStrictType for Purse {
     type Operation = Operation;
     type View = u64;
 
-    const SUMMARY: &str = "A purse that holds no less than nothing";
+    const SUMMARY: &str = "A purse whose balance cannot go negative";
     /// Prefix of the error message that a client gets for a malformed operation.
     const EXPECTED: &str = r#"an operation is {"deposit":10} or {"withdraw":10}"#;
 
@@ -44,7 +44,7 @@ impl JsonStrictType for Purse {
     fn apply(&mut self, operation: Operation, _: &Event) -> Result<(), String> {
         let left = match operation {
             Operation::Deposit(coins) => self.coins.checked_add(coins.into()),
-            // Not below zero.
+            // Fails if the balance would become negative.
             Operation::Withdraw(coins) => self.coins.checked_sub(coins.into()),
         };
         self.coins = left.ok_or_else(|| format!("the purse holds {} coins", self.coins))?;
@@ -58,9 +58,9 @@ impl JsonStrictType for Purse {
 
     /// Generates a random operation for the law check. Some samples should be rejected, to cover
     /// that path.
-    fn sample(dice: &mut Dice) -> Operation {
-        let coins = dice.below(5) as u32;
-        match dice.below(2) {
+    fn sample(rng: &mut Dice) -> Operation {
+        let coins = rng.below(5) as u32;
+        match rng.below(2) {
             0 => Operation::Deposit(coins),
             _ => Operation::Withdraw(coins),
         }
@@ -89,7 +89,7 @@ mod tests {
 
     /// Applies random operations, and fails if any panics or is nondeterministic.
     #[test]
-    fn the_data_type_is_lawful() {
+    fn data_type_is_lawful() {
         testing::check_strict_type::<Purse>();
     }
 }

@@ -291,20 +291,19 @@ impl<'a> ItemCopier<'a> {
         let value = match response {
             Response::Value(value) => value,
             Response::Siblings { set, reason, .. } => {
-                return Err(reason.unwrap_or_else(|| {
-                    format!("it has {} versions, and nobody folded them", set.len())
-                }));
+                return Err(reason
+                    .unwrap_or_else(|| format!("the item has {} unresolved siblings", set.len())));
             }
             _ => return Ok(SiblingSet::new()),
         };
         let bytes = match &self.target.conversion {
             ItemConversion::Value => value.value,
-            ItemConversion::State => state.ok_or("its data type has no state of it")?,
+            ItemConversion::State => state.ok_or("the data type has no state for the item")?,
             ItemConversion::Number(view) => {
                 let number = serde_json::from_slice::<i64>(&value.value);
-                let number = number.map_err(|_| "it is no whole number")?;
+                let number = number.map_err(|_| "the value is not an integer")?;
                 let set = view.apply_operations(key, &[json!({ "set": number })]);
-                set.ok_or("the new table's data type does not take it")?.0
+                set.ok_or("the new table's data type rejects the value")?.0
             }
         };
         let written_us = value.written_at_us.unwrap_or(now_us);

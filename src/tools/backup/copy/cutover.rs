@@ -129,7 +129,7 @@ fn check_writes_blocked(source: &ClusterClient, plan: &CopyPlan) -> Result<(), B
     if moved_to == Some(&*plan.to) {
         Ok(())
     } else {
-        unsupported(format!("somebody had {} take writes again", plan.from))
+        unsupported(format!("{} was made writable again during the cutover", plan.from))
     }
 }
 
@@ -147,7 +147,7 @@ fn sync_until_equal(
         }
     }
     unsupported(format!(
-        "{} and {} differ again and again, though nobody writes to them",
+        "{} and {} still differ after several attempts, although writes are blocked",
         plan.from, plan.to
     ))
 }

@@ -57,12 +57,13 @@ pub fn prepare_target(
     run_id: &str,
 ) -> Result<CopyTarget, BackupError> {
     if source_table.name == name {
-        return unsupported(
-            "a table cannot be copied to itself: give the new one another name".to_owned(),
-        );
+        return unsupported("a table cannot be copied to itself: choose another name".to_owned());
     }
     if source_table.definition.restoring.is_some() {
-        return unsupported(format!("{} is still being filled itself", source_table.name));
+        return unsupported(format!(
+            "{} is itself still being restored or copied into",
+            source_table.name
+        ));
     }
     let module = source.module_of(source_table)?;
     let resumed = match existing {
@@ -130,10 +131,10 @@ fn reuse_existing_table(
         || existing.definition.sort_keys != source_table.definition.sort_keys
     {
         return unsupported(format!(
-            "there is a table {name}, which is {}; give the new one another name",
+            "table {name} already exists and is {}; choose another name",
             match existing.definition.is_strict() {
-                true => "another kind of table: only one of them has sort keys",
-                false => "no strict one",
+                true => "incompatible: only one of the two tables has sort keys",
+                false => "not a strict table",
             }
         ));
     }
@@ -148,7 +149,7 @@ fn reuse_existing_table(
         }
         Some(_) => {
             return unsupported(format!(
-                "the table {name} is being filled from somewhere else; give the new one another name"
+                "the table {name} is being loaded from another source; choose another name"
             ));
         }
         None => {}
@@ -165,7 +166,7 @@ fn reuse_existing_table(
     }
     if is_in_use {
         unsupported(format!(
-            "there is a table {name} with items, and nothing was copied; give the new one another name"
+            "table {name} already has items, so nothing was copied; choose another name"
         ))
     } else {
         Ok(false)
@@ -200,8 +201,8 @@ fn choose_conversion(
         Ok(ItemConversion::Number(Box::new(view)))
     } else {
         unsupported(format!(
-            "the items of {} cannot become those of {}, whose data type is {}: name a table of the same \
-             data type, or one without a reconciler",
+            "the items of {} cannot be copied to {}, whose data type is {}: specify a table of \
+             the same data type, or one without a reconciler",
             source_table.name, target_table.name, target_module.name
         ))
     }

@@ -75,17 +75,17 @@ fn text_report_has_all_rows_and_warnings() {
     let text = [&report.heading, &report.lines.join("\n")].map(String::as_str).join("\n");
     for expected in [
         "ended early",
-        "open loop, 50.0 a second (even)",
-        "20.1 operations a second answered, 1 failed",
+        "open loop, 50.0 per second (even)",
+        "20.1 operations per second completed, 1 failed",
         "500 requests, of which 298 were never sent",
         "waited   5.00 ms (p50)",
         "0.95 cores, in 1 thread",
-        "1: 0.20 cores, 2: ended",
-        "the first said: too much",
+        "1: 0.20 cores, 2: exited",
+        "first error: too much",
         "--threads 2",
         "only 2 of 3 nodes",
-        "said to wait 3 s",
-        "290 requests found 65,536 waiting",
+        "Retry-After of 3 s",
+        "290 requests were not sent because 65,536 were already queued",
         "no connection was free",
     ] {
         assert!(text.contains(expected), "{expected:?} is not in\n{text}");

@@ -224,12 +224,12 @@ impl<'a> DerivationEvaluator<'a> {
 pub fn describe_response(response: &ModuleResponse) -> String {
     match response {
         ModuleResponse::Done { .. } => "a value".to_owned(),
-        ModuleResponse::Unresolved => "it declines to decide".to_owned(),
+        ModuleResponse::Unresolved => "the module left the conflict unresolved".to_owned(),
         ModuleResponse::BadOperation { reason, .. }
         | ModuleResponse::Failed(reason)
         | ModuleResponse::Rejected(reason)
         | ModuleResponse::Quarantined(reason) => reason.clone(),
-        ModuleResponse::Missing => "it is missing".to_owned(),
-        ModuleResponse::Overloaded => "too many folds wait".to_owned(),
+        ModuleResponse::Missing => "the module is missing".to_owned(),
+        ModuleResponse::Overloaded => "the merge queue is full".to_owned(),
     }
 }

@@ -428,7 +428,8 @@ impl SimulationRound<'_> {
         self.sim.run_until(READ_TIMEOUT_MS, |sim| sim.responses.contains_key(&id));
         match self.sim.responses.remove(&id) {
             None | Some(Response::Rejected(_)) => {
-                Err(self.violation(Some(item), "a read of a healed cluster was refused".to_owned()))
+                Err(self
+                    .violation(Some(item), "a read of a healed cluster was rejected".to_owned()))
             }
             Some(response) => Ok(response),
         }
@@ -458,7 +459,8 @@ impl SimulationRound<'_> {
             };
             let first = first.get_or_insert_with(|| response.clone());
             if *first != response {
-                let message = format!("n{node} gives another answer than n0, of the same siblings");
+                let message =
+                    format!("n{node} and n0 return different results for the same siblings");
                 return Err(self.violation(Some(item), message));
             }
         }

@@ -64,13 +64,11 @@ pub enum ModuleSetupError {
     Invalid(#[from] InvalidModule),
     #[error("the module's own samples fail: {0}")]
     SampleGeneration(CallError),
-    #[error(
-        "the module accepts none of the samples; give it values that it accepts with --samples DIR"
-    )]
+    #[error("the module accepts none of the samples; provide valid values with --samples DIR")]
     NoSampleAccepted,
     #[error(
-        "the module is for strict tables, where nothing is merged, so there is nothing to play; \
-         `kinfold reconciler check` tries its operations"
+        "the module is for strict tables, where nothing is merged, so there is nothing to \
+         simulate; `kinfold reconciler check` tests its operations"
     )]
     StrictModule,
 }

@@ -144,17 +144,19 @@ impl ReportBuilder<'_> {
         let writes = if count == 1 { "write" } else { "writes" };
         let (headline, law, paths) = match counterexample {
             Counterexample::Divergence { first, second, .. } => (
-                format!("the same {count} {writes} became two different values"),
+                format!("the same {count} {writes} produced two different values"),
                 Some(self.violated_law(*first, *second)),
                 vec![self.merge_path(*first), self.merge_path(*second)],
             ),
-            Counterexample::MergeFailed { merge, .. } => {
-                ("a fold gave no value".to_owned(), Some("closed"), vec![self.merge_path(*merge)])
-            }
+            Counterexample::MergeFailed { merge, .. } => (
+                "a merge returned no value".to_owned(),
+                Some("closed"),
+                vec![self.merge_path(*merge)],
+            ),
             Counterexample::RenderFailed { state, reason } => {
                 let mut path = self.merge_path(*state);
                 path.result = format!("{}, which cannot be shown: {reason}", path.result);
-                let headline = "a state that the module made cannot be shown".to_owned();
+                let headline = "the module cannot compute the view of its own state".to_owned();
                 (headline, Some("data-type"), vec![path])
             }
         };
@@ -252,7 +254,7 @@ impl ReportBuilder<'_> {
             (Some(node), _) => format!("n{node}, at {time}"),
             (None, DerivationKind::ReorderedMerge) => "in another order".to_owned(),
             (None, DerivationKind::Merge) if self.is_flat_merge(id) => "all at once".to_owned(),
-            (None, DerivationKind::Merge) => "had they met this way".to_owned(),
+            (None, DerivationKind::Merge) => "if merged in this grouping".to_owned(),
             (None, _) => format!("{}, at {time}", self.node_name(id)),
         };
         MergePath {

@@ -337,7 +337,7 @@ impl StrictClients {
         let deadline_ms = sim.now_ms + RECOVERY_TIMEOUT_MS;
         while let Some(pending) = self.clients.iter().find_map(|client| client.pending.as_ref()) {
             if sim.now_ms >= deadline_ms {
-                return Err(format!("a healed cluster does not answer {:?}", pending.kind));
+                return Err(format!("a healed cluster does not respond to {:?}", pending.kind));
             }
             sim.run(POLL_INTERVAL_MS);
             self.step(sim, false);
@@ -356,7 +356,7 @@ impl StrictClients {
             (self.completed_requests, sim.now_ms + RECOVERY_TIMEOUT_MS);
         while self.completed_requests == completed_requests {
             if sim.now_ms >= deadline_ms {
-                return Err(format!("a healed cluster refuses {kind:?}"));
+                return Err(format!("a healed cluster rejects {kind:?}"));
             }
             self.start_request(sim, 0, item, kind.clone());
             self.drain_pending_requests(sim)?;
