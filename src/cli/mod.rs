@@ -88,6 +88,9 @@ pub struct Cli {
     command: Command,
 }
 
+/// Heading of the `--help` section that lists [`GlobalArgs`].
+const GLOBAL_OPTIONS_HEADING: &str = "Global options";
+
 /// Options shared by all commands.
 #[derive(Args, Debug, Clone)]
 struct GlobalArgs {
@@ -95,16 +98,17 @@ struct GlobalArgs {
     #[arg(
         long,
         global = true,
+        help_heading = GLOBAL_OPTIONS_HEADING,
         env = "KINFOLD_ENDPOINT",
         value_name = "URL",
         default_value = DEFAULT_ENDPOINT
     )]
     endpoint: String,
     /// Print results as JSON
-    #[arg(long, global = true)]
+    #[arg(long, global = true, help_heading = GLOBAL_OPTIONS_HEADING)]
     json: bool,
     /// Authenticate with the access key in this file (or set KINFOLD_KEY)
-    #[arg(long, global = true, value_name = "FILE")]
+    #[arg(long, global = true, help_heading = GLOBAL_OPTIONS_HEADING, value_name = "FILE")]
     key_file: Option<PathBuf>,
     /// Read the access key from standard input. The key cannot be passed as an argument, because
     /// other local users can see arguments
@@ -112,12 +116,19 @@ struct GlobalArgs {
         id = "key_on_stdin",
         long = "key",
         global = true,
+        help_heading = GLOBAL_OPTIONS_HEADING,
         value_name = "-",
         conflicts_with = "key_file"
     )]
     key: Option<String>,
     /// Verify node certificates against the CA certificates in this PEM file
-    #[arg(long, global = true, env = "KINFOLD_CA", value_name = "FILE")]
+    #[arg(
+        long,
+        global = true,
+        help_heading = GLOBAL_OPTIONS_HEADING,
+        env = "KINFOLD_CA",
+        value_name = "FILE"
+    )]
     ca: Option<PathBuf>,
 }
 

@@ -68,6 +68,23 @@ fn clap_definition_is_valid() {
 }
 
 #[test]
+fn help_lists_global_options_in_their_own_section() {
+    for command in ["kinfold", "kinfold get", "kinfold table set"] {
+        let args = command.split(' ').chain(["--help"]);
+        let help = Cli::try_parse_from(args).unwrap_err().to_string();
+        let (_, section) = help.split_once("\nGlobal options:\n").expect(&help);
+        let mut flags: Vec<&str> = section
+            .lines()
+            .take_while(|line| line.is_empty() || line.starts_with(' '))
+            .filter_map(|line| line.split_whitespace().next())
+            .filter(|word| word.starts_with('-'))
+            .collect();
+        flags.sort_unstable();
+        assert_eq!(flags, ["--ca", "--endpoint", "--json", "--key", "--key-file"], "{help}");
+    }
+}
+
+#[test]
 fn errors_have_exit_code_and_remedy() {
     for (response, args, code, expected_text) in [
         (
