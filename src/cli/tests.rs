@@ -68,6 +68,23 @@ fn clap_definition_is_valid() {
 }
 
 #[test]
+fn help_lists_global_options_in_their_own_section() {
+    for command in ["kinfold", "kinfold get", "kinfold table set"] {
+        let args = command.split(' ').chain(["--help"]);
+        let help = Cli::try_parse_from(args).unwrap_err().to_string();
+        let (_, section) = help.split_once("\nGlobal options:\n").expect(&help);
+        let mut flags: Vec<&str> = section
+            .lines()
+            .take_while(|line| line.is_empty() || line.starts_with(' '))
+            .filter_map(|line| line.split_whitespace().next())
+            .filter(|word| word.starts_with('-'))
+            .collect();
+        flags.sort_unstable();
+        assert_eq!(flags, ["--ca", "--endpoint", "--json", "--key", "--key-file"], "{help}");
+    }
+}
+
+#[test]
 fn errors_have_exit_code_and_remedy() {
     for (response, args, code, expected_text) in [
         (
@@ -104,7 +121,7 @@ fn errors_have_exit_code_and_remedy() {
             "300 Multiple Choices\nkinfold-siblings: 2\nkinfold-context: abc\nkinfold-reconcile-error: it trapped\n\n{\"context\":\"abc\",\"siblings\":[]}",
             &["get", "t", "k", "s"],
             4,
-            "t/k/s has 2 siblings that nobody folded (it trapped); see them with --siblings and settle it: kinfold put t k s VALUE --context abc",
+            "t/k/s has 2 unresolved siblings (it trapped); view them with --siblings and resolve the conflict: kinfold put t k s VALUE --context abc",
         ),
         (
             "503 Service Unavailable\nretry-after: 3\n\n{\"code\":\"overloaded\",\"detail\":\"too much\"}",
@@ -122,7 +139,7 @@ fn errors_have_exit_code_and_remedy() {
             "422 Unprocessable Entity\n\n{\"code\":\"law_violated\",\"detail\":\"the long\\nstory\",\"counterexample\":{\"law\":\"idempotent\"}}",
             &["reconciler", "push", "/dev/null", "--name", "mine"],
             1,
-            "mine is not lawful: idempotent does not hold; mend it, or admit it with --accept-unlawful",
+            "mine is not lawful: idempotent does not hold; fix the module, or upload it with --accept-unlawful",
         ),
         ("502 Bad Gateway\n\n<html>", &["cluster", "status"], 1, "Bad Gateway (HTTP 502)"),
     ] {
