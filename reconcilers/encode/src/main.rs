@@ -23,9 +23,7 @@ use wit_component::ComponentEncoder;
 
 fn main() -> ExitCode {
     let mut arguments: Vec<String> = env::args().skip(1).collect();
-    let allow_imports = arguments
-        .first()
-        .is_some_and(|first| first == "--allow-imports");
+    let allow_imports = arguments.first().is_some_and(|first| first == "--allow-imports");
     if allow_imports {
         arguments.remove(0);
     }
@@ -43,17 +41,10 @@ fn main() -> ExitCode {
 }
 
 fn encode(core: &str, component: &str, allow_imports: bool) -> Result<(), Box<dyn Error>> {
-    let bytes = ComponentEncoder::default()
-        .module(&fs::read(core)?)?
-        .validate(true)
-        .encode()?;
+    let bytes = ComponentEncoder::default().module(&fs::read(core)?)?.validate(true).encode()?;
     let imports = imports(&bytes)?;
     if !imports.is_empty() && !allow_imports {
-        return Err(format!(
-            "a guest imports nothing, and this one: {}",
-            imports.join(", ")
-        )
-        .into());
+        return Err(format!("a guest imports nothing, and this one: {}", imports.join(", ")).into());
     }
     fs::write(component, bytes)?;
     Ok(())

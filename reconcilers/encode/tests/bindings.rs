@@ -25,9 +25,7 @@ fn generate(world: &str, export_macro: &str) -> String {
     let uses_types = !["strict-exporter", "meaning-exporter"].contains(&world);
     let mut resolve = Resolve::default();
     let (package, _) = resolve.push_path(root().join("wit")).expect("a WIT");
-    let world = resolve
-        .select_world(&[package], Some(world))
-        .expect("the world is there");
+    let world = resolve.select_world(&[package], Some(world)).expect("the world is there");
     let types = TYPES.iter().filter(|_| uses_types);
     let with = types.map(|name| {
         let mut letters = name.chars();

@@ -108,9 +108,8 @@ pub struct Played<D, M> {
 
 /// Plays a history, on the data type and on the model.
 pub fn play<D: DataType, M: Model<D>>(history: &[Happening<M::Step>]) -> Played<D, M> {
-    let mut ends: Vec<(Replica<D>, M)> = (0..REPLICAS)
-        .map(|actor| (Replica::new(actor as u8), M::default()))
-        .collect();
+    let mut ends: Vec<(Replica<D>, M)> =
+        (0..REPLICAS).map(|actor| (Replica::new(actor as u8), M::default())).collect();
     let mut states = Vec::new();
     for happening in history {
         let at = match happening {
@@ -147,10 +146,7 @@ where
 impl<D: DataType, M: Model<D>> Histories<D, M> {
     /// Of these steps.
     pub fn new(steps: impl Strategy<Value = M::Step> + 'static) -> Self {
-        Histories {
-            steps: steps.boxed(),
-            types: PhantomData,
-        }
+        Histories { steps: steps.boxed(), types: PhantomData }
     }
 
     fn histories(
@@ -221,9 +217,8 @@ impl<D: DataType, M: Model<D>> Histories<D, M> {
                 let one_way = join::<D>(&ends);
                 prop_assert_eq!(join::<D>(&[first, first]), *first);
                 ends.reverse();
-                let other_way = ends[1..]
-                    .iter()
-                    .fold(ends[0].to_vec(), |all, one| join::<D>(&[one, &all]));
+                let other_way =
+                    ends[1..].iter().fold(ends[0].to_vec(), |all, one| join::<D>(&[one, &all]));
                 prop_assert_eq!(one_way, other_way);
             }
             for state in &states {
@@ -279,10 +274,7 @@ impl<D: DataType, M: Model<D>> Histories<D, M> {
 /// What a test of one history is run with: nothing is written beside the sources,
 /// the failure shows the history.
 fn run<S: Strategy>(inputs: &S, test: impl Fn(S::Value) -> Result<(), TestCaseError>) {
-    let config = Config {
-        failure_persistence: None,
-        ..Config::default()
-    };
+    let config = Config { failure_persistence: None, ..Config::default() };
     if let Err(failure) = TestRunner::new(config).run(inputs, test) {
         panic!("{failure}");
     }
@@ -308,10 +300,7 @@ pub fn tombstones_contribute_nothing<D: DataType>(operation: &str) {
         D::fold(&item(), &[gone.clone(), state.clone()]),
         Ok(Outcome::Merged(state.value.expect("it was written")))
     );
-    assert_eq!(
-        D::fold(&item(), &[gone.clone(), gone]),
-        Ok(Outcome::Deleted)
-    );
+    assert_eq!(D::fold(&item(), &[gone.clone(), gone]), Ok(Outcome::Deleted));
 }
 
 /// An operation needs a fresh dot; gaps mean nothing, for the store spends counters
@@ -352,9 +341,7 @@ pub fn crowd<D: DataType>(
         let at = dice.below(5) as usize;
         let operation = draw(&mut dice, round);
         // Times as long as real ones.
-        replicas[at]
-            .at(1_700_000_000_000_000 + round)
-            .does(&operation);
+        replicas[at].at(1_700_000_000_000_000 + round).does(&operation);
         if dice.below(4) == 0 {
             let other = replicas[dice.below(5) as usize].clone();
             replicas[at].receive(&other);

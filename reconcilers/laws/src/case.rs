@@ -78,10 +78,7 @@ pub(crate) enum Deed {
 pub(crate) fn dot(actor: usize, counter: u64) -> Dot {
     let mut bytes = vec![0; 16];
     bytes[7] = actor as u8 + 1;
-    Dot {
-        actor: bytes,
-        counter,
-    }
+    Dot { actor: bytes, counter }
 }
 
 /// The media type that a value has when nothing is unusual about it.
@@ -96,11 +93,7 @@ pub(crate) fn usual_type(value: Option<&[u8]>) -> String {
 
 /// An item with nothing unusual about it.
 pub(crate) fn plain_item() -> Item {
-    Item {
-        table: "t".to_owned(),
-        partition_key: b"k".to_vec(),
-        sort_key: None,
-    }
+    Item { table: "t".to_owned(), partition_key: b"k".to_vec(), sort_key: None }
 }
 
 fn item(dice: &mut Dice) -> Item {
@@ -198,11 +191,7 @@ impl Source {
             10 => vec![(x, 1), (y, 1), (z, 1)],
             _ => vec![(x, 3), (y, 1), (z, 2)],
         };
-        Values {
-            item: plain_item(),
-            siblings: Self::written(values),
-            is_large: false,
-        }
+        Values { item: plain_item(), siblings: Self::written(values), is_large: false }
     }
 
     fn value(&self, dice: &mut Dice, so_far: &[Sibling]) -> Option<Vec<u8>> {
@@ -260,11 +249,7 @@ impl Source {
             }
         }
         siblings.sort_by(|one, other| one.dot.cmp(&other.dot));
-        Values {
-            item: item(dice),
-            siblings,
-            is_large: false,
-        }
+        Values { item: item(dice), siblings, is_large: false }
     }
 
     fn large(&self, dice: &mut Dice) -> Values {
@@ -276,11 +261,7 @@ impl Source {
                 (Some(grow(dice, &value, bytes)), 1 + dice.below(2) as u64)
             })
             .collect();
-        Values {
-            item: item(dice),
-            siblings: Self::written(values),
-            is_large: true,
-        }
+        Values { item: item(dice), siblings: Self::written(values), is_large: true }
     }
 
     fn history(&self, dice: &mut Dice) -> History {
@@ -313,11 +294,7 @@ impl Source {
                     Deed::Apply(operation)
                 }
             };
-            Step {
-                replica,
-                deed,
-                later_us: dice.below(2) as u64,
-            }
+            Step { replica, deed, later_us: dice.below(2) as u64 }
         };
         let steps = (0..count).map(|_| step(dice)).collect();
         let mut ahead_us = [0; REPLICAS];

@@ -49,11 +49,7 @@ pub struct Settings {
 impl Settings {
     /// This many cases of up to five siblings.
     pub fn new(seed: u64, cases: u64) -> Self {
-        Settings {
-            seed,
-            cases,
-            max_siblings: MAX_SIBLINGS,
-        }
+        Settings { seed, cases, max_siblings: MAX_SIBLINGS }
     }
 }
 
@@ -171,11 +167,7 @@ pub fn check(
     settings: Settings,
     progress: Progress<'_>,
 ) -> Report {
-    let counted = Counted {
-        subject,
-        calls: Cell::new(0),
-        largest: Cell::new(0),
-    };
+    let counted = Counted { subject, calls: Cell::new(0), largest: Cell::new(0) };
     let mut search = Search {
         subject: &counted,
         dice: Dice::new(settings.seed),
@@ -205,11 +197,7 @@ pub fn check_siblings(
     subject: &dyn Subject,
     siblings: Vec<Sibling>,
 ) -> Result<(), Box<Counterexample>> {
-    let values = Values {
-        item: plain_item(),
-        siblings,
-        is_large: false,
-    };
+    let values = Values { item: plain_item(), siblings, is_large: false };
     match probe(subject, &values) {
         Ok(_) => Ok(()),
         Err(finding) => {
@@ -405,9 +393,8 @@ impl Search<'_> {
         }
         let refused = count - source.pool.len();
         if let (Some(reason), false) = (reason, are_general) {
-            self.notes.push(format!(
-                "the module refuses {refused} of its {count} samples: {reason}"
-            ));
+            self.notes
+                .push(format!("the module refuses {refused} of its {count} samples: {reason}"));
         }
         if source.pool.is_empty() {
             return Ok(());
@@ -441,12 +428,7 @@ impl Search<'_> {
 
     /// Says so when hardly anything was tried but the samples.
     fn tell_refused(&mut self) {
-        let Mutants {
-            made,
-            refused,
-            reason: Some(reason),
-        } = &self.mutants
-        else {
+        let Mutants { made, refused, reason: Some(reason) } = &self.mutants else {
             return;
         };
         if refused * 100 >= made * MOST_REFUSED_PERCENT {
@@ -488,21 +470,13 @@ impl Search<'_> {
             law: Law::Closed,
             left: side(
                 "a",
-                if is_own {
-                    "one of its own samples"
-                } else {
-                    "a small value"
-                },
+                if is_own { "one of its own samples" } else { "a small value" },
                 Ok(Outcome::Merged(value.to_vec())),
             ),
             right: side("fold(a)", "folded by itself", answer),
             siblings: vec![sibling.clone()],
         };
-        let values = Values {
-            item: plain_item(),
-            siblings: vec![sibling],
-            is_large: false,
-        };
+        let values = Values { item: plain_item(), siblings: vec![sibling], is_large: false };
         Err(NoSource::Found(values, Box::new(finding)))
     }
 
@@ -512,14 +486,9 @@ impl Search<'_> {
         let mut state: Option<Vec<u8>> = None;
         let mut sizes = Vec::new();
         for counter in 1..=GROWTH_OPERATIONS {
-            let event = Event {
-                dot: dot(self.dice.below(3), counter),
-                written_at_us: counter,
-            };
+            let event = Event { dot: dot(self.dice.below(3), counter), written_at_us: counter };
             let operation = self.dice.pick(&source.pool);
-            let applied = self
-                .subject
-                .apply(&item, state.as_deref(), operation, &event);
+            let applied = self.subject.apply(&item, state.as_deref(), operation, &event);
             if let Ok(next) = applied {
                 state = Some(next);
             }

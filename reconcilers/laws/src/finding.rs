@@ -107,20 +107,14 @@ impl Finding {
             Err(Failure::Limit(limit, _)) => Some(FailureKind::Limit(*limit)),
             _ => None,
         };
-        Signature {
-            law: self.law,
-            failure: kind(&self.right).or_else(|| kind(&self.left)),
-        }
+        Signature { law: self.law, failure: kind(&self.right).or_else(|| kind(&self.left)) }
     }
 
     /// Whether running it again is expensive: the fuel limit takes seconds.
     pub fn is_slow(&self) -> bool {
-        [&self.left, &self.right].into_iter().any(|side| {
-            matches!(
-                side.answer,
-                Err(Failure::Limit(Limit::Fuel | Limit::Memory, _))
-            )
-        })
+        [&self.left, &self.right]
+            .into_iter()
+            .any(|side| matches!(side.answer, Err(Failure::Limit(Limit::Fuel | Limit::Memory, _))))
     }
 }
 

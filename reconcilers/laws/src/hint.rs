@@ -109,11 +109,8 @@ pub(crate) fn hint(subject: &dyn Subject, item: &Item, finding: &Finding) -> Opt
         return failed(&tried, finding, failure);
     }
     let (left, right) = (merged(&finding.left.answer), merged(&finding.right.answer));
-    let values: Vec<&[u8]> = finding
-        .siblings
-        .iter()
-        .filter_map(|sibling| sibling.value.as_deref())
-        .collect();
+    let values: Vec<&[u8]> =
+        finding.siblings.iter().filter_map(|sibling| sibling.value.as_deref()).collect();
     let both = left.zip(right);
     let json = both.and_then(|(left, right)| {
         let parse = |value| serde_json::from_slice::<Json>(value).ok();
@@ -208,18 +205,14 @@ fn averages(tried: &Tried<'_>, values: &[&[u8]]) -> Option<&'static str> {
         Some(before.len() == after.len() && is_middle)
     };
     let mut values = values.iter();
-    values
-        .any(|value| is_mean(value) == Some(true))
-        .then_some(MEAN)
+    values.any(|value| is_mean(value) == Some(true)).then_some(MEAN)
 }
 
 /// Makes every number in a document larger, whole ones by a whole number.
 fn raise(json: &mut Json, by: f64) {
     match json {
         Json::Number(number) => {
-            let whole = number
-                .as_i64()
-                .and_then(|whole| whole.checked_add(by as i64));
+            let whole = number.as_i64().and_then(|whole| whole.checked_add(by as i64));
             let raised = whole.map(Json::from);
             *json = raised.unwrap_or_else(|| Json::from(number.as_f64().unwrap_or(0.0) + by));
         }
@@ -232,17 +225,11 @@ fn raise(json: &mut Json, by: f64) {
 /// Both are JSON with one number that differs in its last digits only, which a
 /// reader of floats may not even see.
 fn last_digits(left: &[u8], right: &[u8]) -> Option<&'static str> {
-    let start = left
-        .iter()
-        .zip(right)
-        .take_while(|(one, other)| one == other);
+    let start = left.iter().zip(right).take_while(|(one, other)| one == other);
     let start = start.count();
     let token = |value: &[u8]| -> Option<(f64, bool)> {
         let is_digit = |byte: &u8| matches!(byte, b'0'..=b'9' | b'.' | b'e' | b'-' | b'+');
-        let before = value[..start]
-            .iter()
-            .rev()
-            .take_while(|byte| is_digit(byte));
+        let before = value[..start].iter().rev().take_while(|byte| is_digit(byte));
         let after = value[start..].iter().take_while(|byte| is_digit(byte));
         let (from, to) = (start - before.count(), start + after.count());
         let text = std::str::from_utf8(&value[from..to]).ok()?;
@@ -272,10 +259,8 @@ fn lists_that_differ(left: &Json, right: &Json) -> Option<(Vec<String>, Vec<Stri
 /// Both are the same lines or words in another order.
 fn reordered(left: &[u8], right: &[u8]) -> Option<&'static str> {
     let parts = |value: &[u8], between: u8| {
-        let mut parts: Vec<Vec<u8>> = value
-            .split(|byte| *byte == between)
-            .map(Into::into)
-            .collect();
+        let mut parts: Vec<Vec<u8>> =
+            value.split(|byte| *byte == between).map(Into::into).collect();
         parts.sort();
         parts
     };
@@ -345,11 +330,7 @@ fn ignores_deletes(tried: &Tried<'_>, finding: &Finding) -> Option<&'static str>
     if live.is_empty() || live.len() == finding.siblings.len() {
         return None;
     }
-    let values = Values {
-        item: tried.item.clone(),
-        siblings: live,
-        is_large: false,
-    };
+    let values = Values { item: tried.item.clone(), siblings: live, is_large: false };
     probe(tried.subject, &values).is_ok().then_some(TOMBSTONE)
 }
 

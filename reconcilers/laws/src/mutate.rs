@@ -41,9 +41,7 @@ pub(crate) fn mutate(dice: &mut Dice, value: &[u8], pool: &[Vec<u8>]) -> Vec<u8>
 /// The whole numbers in a document, in the order of its places.
 fn whole_numbers<'j>(json: &'j mut Json, found: &mut Vec<&'j mut Json>) {
     match json {
-        Json::Object(fields) => fields
-            .values_mut()
-            .for_each(|field| whole_numbers(field, found)),
+        Json::Object(fields) => fields.values_mut().for_each(|field| whole_numbers(field, found)),
         Json::Array(items) => items.iter_mut().for_each(|item| whole_numbers(item, found)),
         Json::Number(number) if number.is_i64() => found.push(json),
         _ => {}
@@ -76,11 +74,7 @@ fn exchange(dice: &mut Dice, json: &mut Json, pool: &[Vec<u8>]) -> bool {
     let (Json::Object(fields), Ok(Json::Object(other))) = (json, other) else {
         return false;
     };
-    let differ = |name: &&String| {
-        other
-            .get(*name)
-            .is_some_and(|theirs| *theirs != fields[*name])
-    };
+    let differ = |name: &&String| other.get(*name).is_some_and(|theirs| *theirs != fields[*name]);
     let names: Vec<String> = fields.keys().filter(differ).cloned().collect();
     if names.is_empty() {
         return false;

@@ -88,21 +88,11 @@ fn merged(state: &[u8]) -> Answer {
 }
 
 fn side(formula: &str, words: &str, answer: Answer) -> Side {
-    Side {
-        formula: formula.to_owned(),
-        words: words.to_owned(),
-        answer,
-        within: vec![],
-    }
+    Side { formula: formula.to_owned(), words: words.to_owned(), answer, within: vec![] }
 }
 
 fn finding(law: Law, left: Side, right: Side, siblings: Vec<Sibling>) -> Found {
-    Box::new(Finding {
-        law,
-        left,
-        right,
-        siblings,
-    })
+    Box::new(Finding { law, left, right, siblings })
 }
 
 /// A view as an answer, to be shown.
@@ -123,11 +113,7 @@ impl Player<'_> {
         siblings.sort_by(|one, other| one.dot.cmp(&other.dot));
         // Folds of the same states stand for the same dot.
         siblings.dedup();
-        Values {
-            item: history.item.clone(),
-            siblings,
-            is_large: false,
-        }
+        Values { item: history.item.clone(), siblings, is_large: false }
     }
 
     fn is_strict(&self) -> bool {
@@ -157,12 +143,9 @@ impl Player<'_> {
         let one = |view| side("render(a)", "what a client would see", viewed(view));
         match &view {
             Err(Failure::Unavailable(_)) => Ok(()),
-            Err(_) => Err(finding(
-                self.law(Law::DataType),
-                left(),
-                one(view),
-                vec![sibling.clone()],
-            )),
+            Err(_) => {
+                Err(finding(self.law(Law::DataType), left(), one(view), vec![sibling.clone()]))
+            }
             Ok(_) if !self.seen.is_empty() => Ok(()),
             Ok(_) => match self.subject.render(state) {
                 again if again == view => Ok(()),
@@ -227,10 +210,7 @@ impl Player<'_> {
         event: &Event,
     ) -> Result<Option<Sibling>, Found> {
         let before = mine.as_ref().and_then(|mine| mine.value.clone());
-        let once = |item: &Item| {
-            self.subject
-                .apply(item, before.as_deref(), operation, event)
-        };
+        let once = |item: &Item| self.subject.apply(item, before.as_deref(), operation, event);
         let applied = once(self.item);
         // An operation on another item in between must leave no trace.
         if !self.applied {
@@ -298,10 +278,7 @@ impl Player<'_> {
         let Some(before) = before.filter(|before| before.value.is_some()) else {
             return Ok(());
         };
-        let whole = Ok(after
-            .value
-            .clone()
-            .map_or(Outcome::Deleted, Outcome::Merged));
+        let whole = Ok(after.value.clone().map_or(Outcome::Deleted, Outcome::Merged));
         let mut inputs = [before, after];
         inputs.sort_by(|one, other| one.dot.cmp(&other.dot));
         let both = self.fold(&inputs);
@@ -310,16 +287,9 @@ impl Player<'_> {
         {
             return Ok(());
         }
-        let left = side(
-            &format!("b = apply(a, {operation})"),
-            "the state after the operation",
-            whole,
-        );
-        let formula = if inputs[0] == before {
-            "fold(a, b)"
-        } else {
-            "fold(b, a)"
-        };
+        let left =
+            side(&format!("b = apply(a, {operation})"), "the state after the operation", whole);
+        let formula = if inputs[0] == before { "fold(a, b)" } else { "fold(b, a)" };
         let right = side(formula, "folded with the state before", both);
         let siblings = vec![before.clone(), after.clone()];
         Err(finding(Law::DataType, left, right, siblings))
@@ -353,11 +323,7 @@ impl Player<'_> {
             if !is_same(self.subject, state.value.as_deref(), first.value.as_deref()) {
                 let end = |who: &str, state: &Sibling| {
                     let value = state.value.clone();
-                    side(
-                        "all states",
-                        who,
-                        Ok(value.map_or(Outcome::Deleted, Outcome::Merged)),
-                    )
+                    side("all states", who, Ok(value.map_or(Outcome::Deleted, Outcome::Merged)))
                 };
                 let (left, right) = (end(who, first), end(other, state));
                 return Err(finding(Law::DataType, left, right, start));

@@ -73,12 +73,7 @@ fn formula(parts: &[&Part]) -> String {
 }
 
 fn names(parts: &[&Part]) -> String {
-    listed(
-        &parts
-            .iter()
-            .map(|part| part.formula.clone())
-            .collect::<Vec<_>>(),
-    )
+    listed(&parts.iter().map(|part| part.formula.clone()).collect::<Vec<_>>())
 }
 
 /// Parts as the store hands them over: by dot.
@@ -110,13 +105,7 @@ pub(crate) fn probe(subject: &dyn Subject, values: &Values) -> Result<Came, Foun
             within: vec![],
         })
         .collect();
-    Probe {
-        subject,
-        item: &values.item,
-        parts,
-        is_large: values.is_large,
-    }
-    .laws()
+    Probe { subject, item: &values.item, parts, is_large: values.is_large }.laws()
 }
 
 impl Probe<'_> {
@@ -145,11 +134,7 @@ impl Probe<'_> {
     }
 
     fn decided(&self, value: Option<Vec<u8>>) -> Came {
-        if self.parts.len() > 1 {
-            Came::Decided(value)
-        } else {
-            Came::Single
-        }
+        if self.parts.len() > 1 { Came::Decided(value) } else { Came::Single }
     }
 
     fn fold(&self, parts: &[&Part]) -> Answer {
@@ -193,11 +178,7 @@ impl Probe<'_> {
             let made = Side {
                 formula: only.formula.clone(),
                 words: "what was written".to_owned(),
-                answer: Ok(only
-                    .sibling
-                    .value
-                    .clone()
-                    .map_or(Outcome::Deleted, Outcome::Merged)),
+                answer: Ok(only.sibling.value.clone().map_or(Outcome::Deleted, Outcome::Merged)),
                 within: vec![],
             };
             return Err(self.finding(Law::Closed, made, right));
@@ -240,12 +221,7 @@ impl Probe<'_> {
             self.same(Law::Idempotent, &whole, &twice, "everything twice")?;
         }
         let folded = self.stand_in(all, value);
-        self.same(
-            Law::Closed,
-            &whole,
-            &[&folded],
-            "the result, folded by itself",
-        )?;
+        self.same(Law::Closed, &whole, &[&folded], "the result, folded by itself")?;
         let twice = [&folded, &folded];
         self.same(Law::Idempotent, &whole, &twice, "the result, twice")?;
         let mut with_all = all.to_vec();
@@ -272,10 +248,7 @@ impl Probe<'_> {
         }
         let full = (1usize << count) - 1;
         let members = |mask: usize| -> Vec<&Part> {
-            (0..count)
-                .filter(|place| mask & (1 << place) != 0)
-                .map(|place| all[place])
-                .collect()
+            (0..count).filter(|place| mask & (1 << place) != 0).map(|place| all[place]).collect()
         };
         // Each group is folded once, however often it is part of another.
         let groups: Vec<Option<Part>> = (0..=full)
@@ -384,16 +357,8 @@ impl Probe<'_> {
         let siblings: Vec<&Sibling> = parts.iter().map(|part| &part.sibling).collect();
         let formula = formula(parts);
         let mut within: Vec<Within> = parts.iter().flat_map(|part| part.within.clone()).collect();
-        within.push(Within {
-            formula: formula.clone(),
-            value: value.clone(),
-        });
-        Part {
-            sibling: stand_in(&siblings, value),
-            formula,
-            is_fold: true,
-            within,
-        }
+        within.push(Within { formula: formula.clone(), value: value.clone() });
+        Part { sibling: stand_in(&siblings, value), formula, is_fold: true, within }
     }
 
     /// Whether these fold to the same as the whole did.
@@ -423,22 +388,12 @@ impl Probe<'_> {
                 within.push(inner.clone());
             }
         }
-        Side {
-            formula: formula(parts),
-            words: words.to_owned(),
-            answer,
-            within,
-        }
+        Side { formula: formula(parts), words: words.to_owned(), answer, within }
     }
 
     fn finding(&self, law: Law, left: Side, right: Side) -> Found {
         let siblings = self.parts.iter().map(|part| part.sibling.clone());
-        Box::new(Finding {
-            law,
-            left,
-            right,
-            siblings: siblings.collect(),
-        })
+        Box::new(Finding { law, left, right, siblings: siblings.collect() })
     }
 }
 

@@ -33,11 +33,7 @@ pub(crate) fn shrink(
     mut finding: Finding,
 ) -> (Case, Finding) {
     let signature = finding.signature();
-    let mut left = if finding.is_slow() {
-        MAX_SLOW_PROBES
-    } else {
-        MAX_PROBES
-    };
+    let mut left = if finding.is_slow() { MAX_SLOW_PROBES } else { MAX_PROBES };
     'smaller: loop {
         for candidate in candidates(&case) {
             if left == 0 || subject.is_spent() {
@@ -112,9 +108,7 @@ fn simpler_siblings(values: &Values) -> Vec<Values> {
     }
     // Times by turn, 1, 2, 3, so that nobody takes equal ones for the cause;
     // where they are the cause, as many as can be are 1.
-    let by_turn = (1..)
-        .zip(siblings)
-        .all(|(time, one)| one.written_at_us == time);
+    let by_turn = (1..).zip(siblings).all(|(time, one)| one.written_at_us == time);
     if !by_turn {
         push(&|other| {
             for (time, sibling) in (1..).zip(&mut other.siblings) {
@@ -164,10 +158,8 @@ fn kind(value: &[u8]) -> Option<usize> {
 fn name_values(siblings: &mut [Sibling], letters: &[&str]) {
     let values = siblings.iter().filter_map(|one| one.value.clone());
     let distinct: BTreeSet<Vec<u8>> = values.collect();
-    let named: BTreeMap<Vec<u8>, &[u8]> = distinct
-        .into_iter()
-        .zip(letters.iter().map(|letter| letter.as_bytes()))
-        .collect();
+    let named: BTreeMap<Vec<u8>, &[u8]> =
+        distinct.into_iter().zip(letters.iter().map(|letter| letter.as_bytes())).collect();
     let is_plainer = |value: &Vec<u8>| {
         let letter = named.get(value);
         letter.is_some_and(|letter| weight(letter) <= weight(value))
@@ -339,12 +331,7 @@ fn simpler_json(json: &Json) -> Vec<Json> {
         Json::String(text) if text.chars().count() > 1 => {
             let half: String = text.chars().take(text.chars().count() / 2).collect();
             let first: String = text.chars().take(1).collect();
-            vec![
-                Json::from("a"),
-                Json::from("b"),
-                Json::from(first),
-                Json::from(half),
-            ]
+            vec![Json::from("a"), Json::from("b"), Json::from(first), Json::from(half)]
         }
         _ => vec![],
     }

@@ -223,18 +223,9 @@ fn folded_type(inputs: &[&Sibling], value: &[u8]) -> String {
 /// greatest dot of another, last-write-wins would not be regroupable, for the
 /// dot would break a tie that its own write was not part of.
 pub fn stand_in(inputs: &[&Sibling], value: Option<Vec<u8>>) -> Sibling {
-    let newest = inputs
-        .iter()
-        .map(|input| (input.written_at_us, &input.dot))
-        .max();
+    let newest = inputs.iter().map(|input| (input.written_at_us, &input.dot)).max();
     let (written_at_us, dot) = newest.expect("a fold has at least one input");
-    let content_type = value
-        .as_deref()
-        .map_or_else(String::new, |value| folded_type(inputs, value));
-    Sibling {
-        value,
-        content_type,
-        written_at_us,
-        dot: dot.clone(),
-    }
+    let content_type =
+        value.as_deref().map_or_else(String::new, |value| folded_type(inputs, value));
+    Sibling { value, content_type, written_at_us, dot: dot.clone() }
 }

@@ -99,16 +99,10 @@ fn dot(sibling: &Sibling) -> String {
     let is_set = |byte: &u8| *byte != 0;
     let first = actor.iter().position(is_set).unwrap_or(0);
     let last = actor.iter().rposition(is_set).map_or(0, |last| last + 1);
-    let hex: String = actor[first.min(last)..last]
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect();
+    let hex: String =
+        actor[first.min(last)..last].iter().map(|byte| format!("{byte:02x}")).collect();
     let hex = hex.trim_start_matches('0');
-    format!(
-        "{}:{}",
-        if hex.is_empty() { "0" } else { hex },
-        sibling.dot.counter
-    )
+    format!("{}:{}", if hex.is_empty() { "0" } else { hex }, sibling.dot.counter)
 }
 
 impl Side {
@@ -190,10 +184,8 @@ impl Counterexample {
 
     /// The same of siblings that were given, which no seed finds again.
     pub fn tell_case(&self) -> String {
-        let mut lines = vec![
-            format!("not {}: {}", self.law.name(), self.law.statement()),
-            String::new(),
-        ];
+        let mut lines =
+            vec![format!("not {}: {}", self.law.name(), self.law.statement()), String::new()];
         lines.extend(self.history.iter().map(|step| format!("  {step}")));
         if !self.history.is_empty() && !self.siblings.is_empty() {
             lines.push(String::new());
@@ -245,16 +237,10 @@ impl Counterexample {
         };
         let mut line = |side: &Side, gave: &str| {
             for inner in &side.within {
-                let value = inner
-                    .value
-                    .as_deref()
-                    .map_or_else(|| "deleted".to_owned(), shown);
+                let value = inner.value.as_deref().map_or_else(|| "deleted".to_owned(), shown);
                 lines.push(format!("  where {} = {value}", inner.formula));
             }
-            lines.push(format!(
-                "  {:words$}   {:formulas$} = {gave}",
-                side.words, side.formula
-            ));
+            lines.push(format!("  {:words$}   {:formulas$} = {gave}", side.words, side.formula));
         };
         line(left, &one);
         line(right, &other);

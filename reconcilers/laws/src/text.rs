@@ -20,11 +20,7 @@ fn hex(value: &[u8]) -> String {
 pub(crate) fn whole(value: &[u8]) -> String {
     match std::str::from_utf8(value) {
         Ok(text) if is_json(value) && !text.contains(['\n', '\r', '\t']) => text.to_owned(),
-        Ok(text)
-            if !text
-                .chars()
-                .any(|c| c.is_control() && c != '\n' && c != '\t') =>
-        {
+        Ok(text) if !text.chars().any(|c| c.is_control() && c != '\n' && c != '\t') => {
             format!("text {text:?}")
         }
         _ => format!("bytes {}", hex(value)),
@@ -73,11 +69,7 @@ pub(crate) fn marked(left: &str, right: &str) -> Option<[String; 3]> {
     let room = left.len().min(right.len()) - start;
     let tail = same(&mut left.iter().rev().zip(right.iter().rev())).min(room);
     // Far from the beginning, the beginning says little.
-    let cut = if start > MAX_SHOWN_CHARS / 2 {
-        start - MAX_SHOWN_CHARS / 4
-    } else {
-        0
-    };
+    let cut = if start > MAX_SHOWN_CHARS / 2 { start - MAX_SHOWN_CHARS / 4 } else { 0 };
     let window = |text: &[char]| {
         let end = text.len().min(cut + MAX_SHOWN_CHARS);
         let mut line = String::from(if cut > 0 { "…" } else { "" });
@@ -90,11 +82,7 @@ pub(crate) fn marked(left: &str, right: &str) -> Option<[String; 3]> {
     let differs = (left.len().max(right.len()) - tail - start).max(1);
     let indent = start - cut + usize::from(cut > 0);
     let marks = differs.min((cut + MAX_SHOWN_CHARS + 1).saturating_sub(start).max(1));
-    Some([
-        window(&left),
-        window(&right),
-        format!("{}{}", " ".repeat(indent), "^".repeat(marks)),
-    ])
+    Some([window(&left), window(&right), format!("{}{}", " ".repeat(indent), "^".repeat(marks))])
 }
 
 #[cfg(test)]

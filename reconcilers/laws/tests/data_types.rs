@@ -43,19 +43,11 @@ fn state<T: DeserializeOwned + Default>(state: Option<&[u8]>) -> Result<T, Failu
 }
 
 fn as_it_is(state: &[u8]) -> Result<View, Failure> {
-    Ok(View {
-        body: state.to_vec(),
-        content_type: "application/json".to_owned(),
-    })
+    Ok(View { body: state.to_vec(), content_type: "application/json".to_owned() })
 }
 
 fn actor(event: &Event) -> String {
-    event
-        .dot
-        .actor
-        .iter()
-        .map(|byte| format!("{byte:x}"))
-        .collect()
+    event.dot.actor.iter().map(|byte| format!("{byte:x}")).collect()
 }
 
 /// By actor: counter, sum.
@@ -91,29 +83,25 @@ fn change(sets: &mut TwoSets, operation: &[u8]) -> Result<(), Failure> {
 #[test]
 fn right_ones_are_left_alone() {
     let right = [
-        Native::fold("a counter by actor", STEPS, |siblings| {
-            joining(siblings, join_sums)
-        })
-        .data_type(
-            |before, step, event| {
-                let mut sums: Sums = state(before)?;
-                let pair = sums.entry(actor(event)).or_default();
-                *pair = (event.dot.counter, pair.1 + read::<i64>(step)? % 1_000);
-                Ok(written(sums))
-            },
-            as_it_is,
-        ),
-        Native::fold("a set with tombstones", CHANGES, |siblings| {
-            joining(siblings, join_sets)
-        })
-        .data_type(
-            |before, operation, _| {
-                let mut sets: TwoSets = state(before)?;
-                change(&mut sets, operation)?;
-                Ok(written(sets))
-            },
-            as_it_is,
-        ),
+        Native::fold("a counter by actor", STEPS, |siblings| joining(siblings, join_sums))
+            .data_type(
+                |before, step, event| {
+                    let mut sums: Sums = state(before)?;
+                    let pair = sums.entry(actor(event)).or_default();
+                    *pair = (event.dot.counter, pair.1 + read::<i64>(step)? % 1_000);
+                    Ok(written(sums))
+                },
+                as_it_is,
+            ),
+        Native::fold("a set with tombstones", CHANGES, |siblings| joining(siblings, join_sets))
+            .data_type(
+                |before, operation, _| {
+                    let mut sets: TwoSets = state(before)?;
+                    change(&mut sets, operation)?;
+                    Ok(written(sets))
+                },
+                as_it_is,
+            ),
     ];
     for native in &right {
         for (seed, verdict) in verdicts(native, 300) {
@@ -138,11 +126,7 @@ fn right_ones_are_left_alone() {
     );
     let report = report(&log, 1, 100);
     assert!(matches!(report.verdict, Verdict::NoCounterexample { .. }));
-    assert!(
-        report.notes[0].starts_with("a state grows by about "),
-        "{:?}",
-        report.notes
-    );
+    assert!(report.notes[0].starts_with("a state grows by about "), "{:?}", report.notes);
 }
 
 fn wrong() -> Vec<(Native, &'static [Law])> {
@@ -291,16 +275,14 @@ fn wrong() -> Vec<(Native, &'static [Law])> {
             &[Closed],
         ),
         (
-            Native::fold(
-                "refuses states of three actors",
-                STEPS,
-                |siblings| match joining(siblings, join_sums)? {
+            Native::fold("refuses states of three actors", STEPS, |siblings| {
+                match joining(siblings, join_sums)? {
                     Outcome::Merged(state) if read::<Sums>(&state)?.len() > 2 => {
                         Err(Failure::Refused("too many".to_owned()))
                     }
                     outcome => Ok(outcome),
-                },
-            )
+                }
+            })
             .data_type(
                 |before, step, event| {
                     let mut sums: Sums = state(before)?;
@@ -324,10 +306,8 @@ fn nearly_right_ones_are_found_on_every_seed() {
 
 #[test]
 fn an_operation_that_is_refused_everywhere_leaves_nothing_to_check() {
-    let native = Native::fold("refuses all", &["x"], |_| Ok(Outcome::Deleted)).data_type(
-        |_, _, _| Err(Failure::Refused("no such operation".to_owned())),
-        as_it_is,
-    );
+    let native = Native::fold("refuses all", &["x"], |_| Ok(Outcome::Deleted))
+        .data_type(|_, _, _| Err(Failure::Refused("no such operation".to_owned())), as_it_is);
     let report = report(&native, 1, 50);
     let Verdict::Unchecked { reason } = &report.verdict else {
         panic!("{report:?}");

@@ -10,9 +10,7 @@ use native::{Native, found, report, values};
 #[test]
 fn a_counterexample_is_told_at_a_glance() {
     let joined = Native::fold("one after the other", &["x", "y"], |siblings| {
-        Ok(Outcome::Merged(
-            values(siblings).flatten().copied().collect(),
-        ))
+        Ok(Outcome::Merged(values(siblings).flatten().copied().collect()))
     });
     let Verdict::Violated(told) = report(&joined, 42, 100).verdict else {
         panic!("not found");
@@ -34,10 +32,7 @@ not idempotent: repeats change nothing, and folding a fold changes nothing
     assert_eq!(json["siblings"][0]["value"]["text"], "a");
     assert_eq!(json["right"]["expression"], "fold(a, a)");
     assert_eq!(json["right"]["value"]["text"], "aa");
-    assert_eq!(
-        json["replay"],
-        "kinfold reconciler check FILE --seed 42 --cases 1"
-    );
+    assert_eq!(json["replay"], "kinfold reconciler check FILE --seed 42 --cases 1");
 }
 
 #[test]
@@ -70,33 +65,25 @@ fn limits_and_traps_on_its_own_samples_are_findings() {
         (Limit::Output, "gave more than 1 MiB"),
     ];
     for (limit, text) in limits {
-        let native = Native::fold(
-            "meets a limit",
-            &["a", "b"],
-            move |siblings| match siblings.len() {
+        let native =
+            Native::fold("meets a limit", &["a", "b"], move |siblings| match siblings.len() {
                 1 => Ok(Outcome::Merged(b"a".to_vec())),
                 _ => Err(Failure::Limit(limit, text.to_owned())),
-            },
-        );
+            });
         found(&native, &[Law::Closed], 50);
     }
-    let traps = Native::fold(
-        "traps on its own sample",
-        &["a", "b"],
-        |siblings| match siblings[0].value.as_deref() {
+    let traps = Native::fold("traps on its own sample", &["a", "b"], |siblings| {
+        match siblings[0].value.as_deref() {
             Some(b"b") => Err(Failure::Trapped("unwrap".into())),
             _ => Ok(Outcome::Merged(b"a".to_vec())),
-        },
-    );
+        }
+    });
     found(&traps, &[Law::Closed], 50);
     // The host's own trouble is no evidence.
     let busy = Native::fold("has a busy host", &["a"], |_| {
         Err(Failure::Unavailable("too many instances".into()))
     });
-    assert!(matches!(
-        report(&busy, 1, 50).verdict,
-        Verdict::Unchecked { .. }
-    ));
+    assert!(matches!(report(&busy, 1, 50).verdict, Verdict::Unchecked { .. }));
 }
 
 #[test]

@@ -9,8 +9,7 @@ use native::{Native, found, values, verdicts};
 
 fn number(bytes: &[u8]) -> Result<i64, Failure> {
     let text = String::from_utf8_lossy(bytes);
-    text.parse()
-        .map_err(|_| Failure::Refused(format!("{text:?} is no number")))
+    text.parse().map_err(|_| Failure::Refused(format!("{text:?} is no number")))
 }
 
 /// A number that does not go below zero. `changed` says what becomes of it.
@@ -28,15 +27,9 @@ fn stock(name: &'static str, changed: impl Fn(i64) -> Result<i64, Failure> + 'st
         }
         Ok(changed(sum)?.to_string().into_bytes())
     };
-    let render = |state: &[u8]| {
-        Ok(View {
-            body: state.to_vec(),
-            content_type: "text/plain".to_owned(),
-        })
-    };
-    Native::fold(name, &["1", "2", "-3"], one_state)
-        .data_type(apply, render)
-        .for_strict_tables()
+    let render =
+        |state: &[u8]| Ok(View { body: state.to_vec(), content_type: "text/plain".to_owned() });
+    Native::fold(name, &["1", "2", "-3"], one_state).data_type(apply, render).for_strict_tables()
 }
 
 #[test]

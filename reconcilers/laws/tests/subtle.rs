@@ -56,13 +56,7 @@ fn json(value: impl Into<Json>) -> Answer {
 
 const COLOURS: &[&str] = &["red", "green", "blue", "teal"];
 const WORDS: &[&str] = &["a", "b c", "c", "a d", "e f", ""];
-const OBJECTS: &[&str] = &[
-    r#"{"a":1}"#,
-    r#"{"a":2,"b":1}"#,
-    r#"{"b":2}"#,
-    r#"{"c":1}"#,
-    "{}",
-];
+const OBJECTS: &[&str] = &[r#"{"a":1}"#, r#"{"a":2,"b":1}"#, r#"{"b":2}"#, r#"{"c":1}"#, "{}"];
 const NUMBERS: &[&str] = &["1", "2", "3", "7", "10"];
 
 #[test]
@@ -74,20 +68,14 @@ fn right_ones_are_left_alone() {
                 .map_or(Outcome::Deleted, |value| Outcome::Merged(value.to_vec())))
         }),
         Native::fold("newest, then the greatest value", COLOURS, |siblings| {
-            kept(
-                siblings
-                    .iter()
-                    .max_by_key(|one| (one.written_at_us, &one.value)),
-            )
+            kept(siblings.iter().max_by_key(|one| (one.written_at_us, &one.value)))
         }),
-        Native::fold(
-            "a deletion wins over all",
-            COLOURS,
-            |siblings| match siblings.iter().any(|one| one.value.is_none()) {
+        Native::fold("a deletion wins over all", COLOURS, |siblings| {
+            match siblings.iter().any(|one| one.value.is_none()) {
                 true => Ok(Outcome::Deleted),
                 false => kept(siblings.iter().max_by_key(|one| &one.value)),
-            },
-        ),
+            }
+        }),
         Native::fold("the three least words", WORDS, |siblings| {
             joined(words(siblings).iter().take(3))
         }),
@@ -116,17 +104,12 @@ fn right_ones_are_left_alone() {
             }
             kept(siblings.iter().max_by_key(|one| &one.value))
         }),
-        Native::fold(
-            "panics on what is no JSON, alone too",
-            OBJECTS,
-            |siblings| {
-                let objects = objects(siblings).map_err(|_| Failure::Trapped("unwrap".into()))?;
-                let names = objects.into_iter().flat_map(|(_, object)| object);
-                let union: Map<String, Json> =
-                    names.map(|(name, _)| (name, Json::from(1))).collect();
-                json(union)
-            },
-        ),
+        Native::fold("panics on what is no JSON, alone too", OBJECTS, |siblings| {
+            let objects = objects(siblings).map_err(|_| Failure::Trapped("unwrap".into()))?;
+            let names = objects.into_iter().flat_map(|(_, object)| object);
+            let union: Map<String, Json> = names.map(|(name, _)| (name, Json::from(1))).collect();
+            json(union)
+        }),
     ];
     for native in right {
         for (seed, verdict) in verdicts(&native, 400) {
@@ -143,11 +126,7 @@ fn wrong() -> Vec<(Native, &'static [Law])> {
         (
             Native::fold("newest by the second, then the dot", COLOURS, |siblings| {
                 let second = |one: &Sibling| one.written_at_us / 1_000_000;
-                kept(
-                    siblings
-                        .iter()
-                        .max_by_key(|one| (second(one), one.dot.clone())),
-                )
+                kept(siblings.iter().max_by_key(|one| (second(one), one.dot.clone())))
             }),
             &[Regroupable, Idempotent],
         ),
@@ -166,37 +145,23 @@ fn wrong() -> Vec<(Native, &'static [Law])> {
         ),
         (
             Native::fold("the longest, then whichever", COLOURS, |siblings| {
-                kept(
-                    siblings
-                        .iter()
-                        .max_by_key(|one| one.value.as_ref().map(Vec::len)),
-                )
+                kept(siblings.iter().max_by_key(|one| one.value.as_ref().map(Vec::len)))
             }),
             &[OrderFree],
         ),
         (
-            Native::fold(
-                "newest, or the longer if they are near",
-                COLOURS,
-                |siblings| {
-                    let newest = siblings.iter().map(|one| one.written_at_us).max().unwrap();
-                    let near = siblings
-                        .iter()
-                        .filter(|one| one.written_at_us + 1_000 > newest);
-                    kept(
-                        near.max_by_key(|one| {
-                            (one.value.as_ref().map(Vec::len), &one.value, &one.dot)
-                        }),
-                    )
-                },
-            ),
+            Native::fold("newest, or the longer if they are near", COLOURS, |siblings| {
+                let newest = siblings.iter().map(|one| one.written_at_us).max().unwrap();
+                let near = siblings.iter().filter(|one| one.written_at_us + 1_000 > newest);
+                kept(
+                    near.max_by_key(|one| (one.value.as_ref().map(Vec::len), &one.value, &one.dot)),
+                )
+            }),
             &[Regroupable, Idempotent],
         ),
         (
             Native::fold("a deletion wins if it is the newest", WORDS, |siblings| {
-                let newest = siblings
-                    .iter()
-                    .max_by_key(|one| (one.written_at_us, &one.dot));
+                let newest = siblings.iter().max_by_key(|one| (one.written_at_us, &one.dot));
                 match newest.and_then(|newest| newest.value.as_ref()) {
                     Some(_) => joined(&words(siblings)),
                     None => Ok(Outcome::Deleted),
@@ -205,24 +170,15 @@ fn wrong() -> Vec<(Native, &'static [Law])> {
             &[Regroupable, Idempotent],
         ),
         (
-            Native::fold(
-                "field by field, the newest document's",
-                OBJECTS,
-                |siblings| {
-                    let mut objects = objects(siblings)?;
-                    objects.sort_by_key(|(time, object)| {
-                        (*time, Json::from(object.clone()).to_string())
-                    });
-                    json(
-                        objects
-                            .into_iter()
-                            .fold(Map::new(), |mut all, (_, object)| {
-                                all.extend(object);
-                                all
-                            }),
-                    )
-                },
-            ),
+            Native::fold("field by field, the newest document's", OBJECTS, |siblings| {
+                let mut objects = objects(siblings)?;
+                objects
+                    .sort_by_key(|(time, object)| (*time, Json::from(object.clone()).to_string()));
+                json(objects.into_iter().fold(Map::new(), |mut all, (_, object)| {
+                    all.extend(object);
+                    all
+                }))
+            }),
             &[Regroupable, Idempotent],
         ),
         (
@@ -231,9 +187,7 @@ fn wrong() -> Vec<(Native, &'static [Law])> {
                 for one in siblings {
                     votes.entry(&one.value).or_default().insert(&one.dot);
                 }
-                let most = votes
-                    .into_iter()
-                    .max_by_key(|(value, dots)| (dots.len(), *value));
+                let most = votes.into_iter().max_by_key(|(value, dots)| (dots.len(), *value));
                 Ok(match most.and_then(|(value, _)| value.clone()) {
                     Some(value) => Outcome::Merged(value),
                     None => Outcome::Deleted,
@@ -272,28 +226,22 @@ fn wrong() -> Vec<(Native, &'static [Law])> {
             &[OrderFree, Idempotent, Regroupable],
         ),
         (
-            Native::fold(
-                "pairs of siblings, an odd one left out",
-                WORDS,
-                |siblings| {
-                    let even = siblings.len() / 2 * 2;
-                    joined(&words(&siblings[..even.max(1)]))
-                },
-            ),
+            Native::fold("pairs of siblings, an odd one left out", WORDS, |siblings| {
+                let even = siblings.len() / 2 * 2;
+                joined(&words(&siblings[..even.max(1)]))
+            }),
             &[OrderFree, Idempotent],
         ),
         (
-            Native::fold(
-                "a union cut at 1,000 bytes",
-                WORDS,
-                |siblings| match joined(&words(siblings)) {
+            Native::fold("a union cut at 1,000 bytes", WORDS, |siblings| {
+                match joined(&words(siblings)) {
                     Ok(Outcome::Merged(mut value)) => {
                         value.truncate(1000);
                         Ok(Outcome::Merged(value))
                     }
                     other => other,
-                },
-            ),
+                }
+            }),
             &[Regroupable, Idempotent, Closed],
         ),
         (
@@ -307,28 +255,24 @@ fn wrong() -> Vec<(Native, &'static [Law])> {
             &[Regroupable, Idempotent],
         ),
         (
-            Native::fold(
-                "unites JSON, keeps the newest of the rest",
-                OBJECTS,
-                |siblings| {
-                    let is_json = |one: &&&Sibling| one.content_type == "application/json";
-                    let live = siblings.iter().filter(|one| one.value.is_some());
-                    if live.clone().all(|one| is_json(&one)) {
-                        let text = |value: &Json| value.to_string();
-                        let mut union = Map::new();
-                        for (_, object) in objects(siblings)? {
-                            for (name, field) in object {
-                                let known = union.entry(name).or_insert(field.clone());
-                                if text(known) < text(&field) {
-                                    *known = field;
-                                }
+            Native::fold("unites JSON, keeps the newest of the rest", OBJECTS, |siblings| {
+                let is_json = |one: &&&Sibling| one.content_type == "application/json";
+                let live = siblings.iter().filter(|one| one.value.is_some());
+                if live.clone().all(|one| is_json(&one)) {
+                    let text = |value: &Json| value.to_string();
+                    let mut union = Map::new();
+                    for (_, object) in objects(siblings)? {
+                        for (name, field) in object {
+                            let known = union.entry(name).or_insert(field.clone());
+                            if text(known) < text(&field) {
+                                *known = field;
                             }
                         }
-                        return json(union);
                     }
-                    kept(live.max_by_key(|one| (one.written_at_us, &one.dot)))
-                },
-            ),
+                    return json(union);
+                }
+                kept(live.max_by_key(|one| (one.written_at_us, &one.dot)))
+            }),
             &[Regroupable, Idempotent, Closed],
         ),
         (
@@ -346,34 +290,26 @@ fn wrong() -> Vec<(Native, &'static [Law])> {
             &[OrderFree],
         ),
         (
-            Native::fold(
-                "remembers the last answer when asked of one",
-                COLOURS,
-                move |siblings| {
-                    remembered.set(remembered.get() + 1);
-                    if siblings.len() == 1 && remembered.get() > 40 {
-                        return Ok(Outcome::Merged(vec![remembered.get() as u8]));
-                    }
-                    kept(siblings.iter().max_by_key(|one| &one.value))
-                },
-            ),
+            Native::fold("remembers the last answer when asked of one", COLOURS, move |siblings| {
+                remembered.set(remembered.get() + 1);
+                if siblings.len() == 1 && remembered.get() > 40 {
+                    return Ok(Outcome::Merged(vec![remembered.get() as u8]));
+                }
+                kept(siblings.iter().max_by_key(|one| &one.value))
+            }),
             &[Deterministic, Idempotent, Closed],
         ),
         (
-            Native::fold("counts its siblings", COLOURS, |siblings| {
-                json(siblings.len())
-            }),
+            Native::fold("counts its siblings", COLOURS, |siblings| json(siblings.len())),
             &[Idempotent],
         ),
         (
-            Native::fold(
-                "refuses five siblings, as if they were four",
-                WORDS,
-                |siblings| match siblings.len() {
+            Native::fold("refuses five siblings, as if they were four", WORDS, |siblings| {
+                match siblings.len() {
                     5 => Err(Failure::Trapped("index out of bounds".into())),
                     _ => joined(&words(siblings)),
-                },
-            ),
+                }
+            }),
             &[Closed],
         ),
         (

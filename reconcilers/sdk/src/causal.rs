@@ -83,10 +83,7 @@ pub struct Write<'a, C> {
 
 impl<C> Default for Causal<'_, C> {
     fn default() -> Self {
-        Causal {
-            seen: BTreeMap::new(),
-            keys: BTreeMap::new(),
-        }
+        Causal { seen: BTreeMap::new(), keys: BTreeMap::new() }
     }
 }
 
@@ -107,11 +104,7 @@ impl<'a, C: Content<'a>> Causal<'a, C> {
 
     /// Replaces all that is seen of `key`, under a dot that [`Causal::see`] took.
     pub fn write(&mut self, key: &'a str, content: C, actor: &'a [u8], counter: u64) {
-        let writes = vec![Write {
-            actor,
-            counter,
-            content,
-        }];
+        let writes = vec![Write { actor, counter, content }];
         self.keys.insert(key, writes);
     }
 
@@ -171,10 +164,9 @@ impl<'a, C: Content<'a>> Causal<'a, C> {
             match their {
                 // No store makes two contents under one dot; the greater is kept,
                 // so that these too are joined the same way everywhere.
-                Some(their) if their.counter == our.counter => joined.push(Write {
-                    content: our.content.max(their.content),
-                    ..our
-                }),
+                Some(their) if their.counter == our.counter => {
+                    joined.push(Write { content: our.content.max(their.content), ..our })
+                }
                 // Of two dots of one actor at most one is unseen on the other
                 // side: each side has seen its own.
                 their => {
@@ -258,11 +250,7 @@ impl<'a, C: Content<'a>> Causal<'a, C> {
                     // Room for one, not for the usual four.
                     writes.reserve_exact(1);
                 }
-                writes.push(Write {
-                    actor,
-                    counter,
-                    content,
-                });
+                writes.push(Write { actor, counter, content });
             }
             if writes.is_empty() || !ascends(&state.keys, &key) {
                 return Err("keys are not in order");

@@ -234,10 +234,7 @@ mod data_type {
         ) -> Result<Vec<u8>, String> {
             #[cfg(feature = "words")]
             crate::words::listen_to_panics();
-            let event = Event {
-                dot: event.dot,
-                written_at: event.written_at,
-            };
+            let event = Event { dot: event.dot, written_at: event.written_at };
             P::Merge::apply(&item, state.as_deref(), &operation, &event)
         }
 
@@ -245,10 +242,7 @@ mod data_type {
             #[cfg(feature = "words")]
             crate::words::listen_to_panics();
             let view = P::Merge::render(&state)?;
-            Ok(data_type::View {
-                body: view.body,
-                content_type: view.content_type.to_owned(),
-            })
+            Ok(data_type::View { body: view.body, content_type: view.content_type.to_owned() })
         }
 
         fn operations(seed: u64, count: u32) -> Vec<Vec<u8>> {
@@ -272,10 +266,7 @@ mod once {
             operation: Vec<u8>,
             attempt: once::Attempt,
         ) -> Result<Vec<u8>, String> {
-            let event = Event {
-                dot: attempt.dot,
-                written_at: attempt.written_at,
-            };
+            let event = Event { dot: attempt.dot, written_at: attempt.written_at };
             P::Merge::apply_once(&item, state.as_deref(), &operation, &event, attempt.name)
         }
     }

@@ -114,10 +114,7 @@ impl<D: JsonDataType> DataType for D {
     }
 
     fn render(bytes: &[u8]) -> Result<View, String> {
-        Ok(View {
-            body: canonical(&state::<D>(bytes)?.view())?,
-            content_type: "application/json",
-        })
+        Ok(View { body: canonical(&state::<D>(bytes)?.view())?, content_type: "application/json" })
     }
 
     fn operations(seed: u64, count: u32) -> Vec<Vec<u8>> {
@@ -182,30 +179,18 @@ mod tests {
         fn sample(dice: &mut Dice) -> Self {
             let names = (0..dice.below(4)).map(|_| dice.pick(&["ann", "bob", "eve"]));
             let names: Vec<_> = names.collect();
-            Highest(
-                names
-                    .into_iter()
-                    .map(|name| (name.to_owned(), dice.below(3) as u32))
-                    .collect(),
-            )
+            Highest(names.into_iter().map(|name| (name.to_owned(), dice.below(3) as u32)).collect())
         }
     }
 
     crate::export!(Highest);
 
     fn item() -> Item {
-        Item {
-            table: "scores".to_owned(),
-            partition_key: b"game".to_vec(),
-            sort_key: None,
-        }
+        Item { table: "scores".to_owned(), partition_key: b"game".to_vec(), sort_key: None }
     }
 
     fn dot(counter: u64) -> Dot {
-        Dot {
-            actor: vec![0xab, counter as u8],
-            counter,
-        }
+        Dot { actor: vec![0xab, counter as u8], counter }
     }
 
     fn siblings(values: &[Option<&str>]) -> Vec<Sibling> {
@@ -231,23 +216,13 @@ mod tests {
         let value = serde_json::to_string(&scores).unwrap();
         let sorted: Vec<String> = names.iter().map(|name| format!("\"{name}\":1")).collect();
         let wanted = format!("{{{}}}", sorted.join(","));
-        assert_eq!(
-            fold(&[Some(&value)]),
-            Ok(Outcome::Merged(wanted.into_bytes()))
-        );
+        assert_eq!(fold(&[Some(&value)]), Ok(Outcome::Merged(wanted.into_bytes())));
     }
 
     #[test]
     fn tombstones_contribute_nothing() {
         let merged = Ok(Outcome::Merged(br#"{"ann":2,"bob":1}"#.to_vec()));
-        assert_eq!(
-            fold(&[
-                Some(r#"{"ann":2}"#),
-                None,
-                Some(r#"{ "bob": 1, "ann": 1 }"#)
-            ]),
-            merged
-        );
+        assert_eq!(fold(&[Some(r#"{"ann":2}"#), None, Some(r#"{ "bob": 1, "ann": 1 }"#)]), merged);
         assert_eq!(fold(&[None, None]), Ok(Outcome::Deleted));
     }
 
@@ -308,17 +283,12 @@ mod tests {
         }
 
         fn sample(dice: &mut Dice) -> Note {
-            Note {
-                note: dice.pick(&["milk", "eggs"]).to_owned(),
-            }
+            Note { note: dice.pick(&["milk", "eggs"]).to_owned() }
         }
     }
 
     fn note(state: Option<&[u8]>, operation: &str, counter: u64) -> Result<Vec<u8>, String> {
-        let event = Event {
-            dot: dot(counter),
-            written_at: 0,
-        };
+        let event = Event { dot: dot(counter), written_at: 0 };
         <Notes as DataType>::apply(&item(), state, operation.as_bytes(), &event)
     }
 
@@ -337,19 +307,14 @@ mod tests {
 
     #[test]
     fn a_refused_operation_says_why() {
-        assert_eq!(
-            note(None, r#"{"note":""}"#, 1).unwrap_err(),
-            "there is nothing to note"
-        );
+        assert_eq!(note(None, r#"{"note":""}"#, 1).unwrap_err(), "there is nothing to note");
         let error = note(None, r#"{"nite":"a"}"#, 1).unwrap_err();
         assert!(
             error.starts_with(r#"an operation is {"note":"a text"}: unknown field `nite`"#),
             "{error}"
         );
         assert!(
-            note(Some(b"[]"), r#"{"note":"a"}"#, 1)
-                .unwrap_err()
-                .starts_with("this is not a state")
+            note(Some(b"[]"), r#"{"note":"a"}"#, 1).unwrap_err().starts_with("this is not a state")
         );
     }
 }

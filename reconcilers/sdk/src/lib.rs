@@ -87,10 +87,7 @@ pub struct Dot {
 impl Dot {
     /// The actor as text, for maps and JSON.
     pub fn actor_hex(&self) -> String {
-        self.actor
-            .iter()
-            .map(|byte| format!("{byte:02x}"))
-            .collect()
+        self.actor.iter().map(|byte| format!("{byte:02x}")).collect()
     }
 }
 
@@ -246,15 +243,8 @@ pub trait Strict: DataType {
     /// What an item that does not exist yet refuses is none, unless this is written otherwise: right
     /// where no state forbids anything.
     fn check(operation: &[u8]) -> Result<(), String> {
-        let item = Item {
-            table: String::new(),
-            partition_key: Vec::new(),
-            sort_key: None,
-        };
-        let dot = Dot {
-            actor: vec![0; 16],
-            counter: 1,
-        };
+        let item = Item { table: String::new(), partition_key: Vec::new(), sort_key: None };
+        let dot = Dot { actor: vec![0; 16], counter: 1 };
         let event = Event { dot, written_at: 0 };
         Self::apply(&item, None, operation, &event).map(drop)
     }
@@ -311,10 +301,7 @@ pub fn fold_values<'a, T>(
 ) -> Result<Option<T>, String> {
     let mut folded: Option<T> = None;
     let mut refusal: Option<String> = None;
-    for value in siblings
-        .iter()
-        .filter_map(|sibling| sibling.value.as_deref())
-    {
+    for value in siblings.iter().filter_map(|sibling| sibling.value.as_deref()) {
         match read(value) {
             Ok(next) => {
                 folded = Some(match folded {

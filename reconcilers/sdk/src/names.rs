@@ -120,9 +120,7 @@ impl<'a> Names<'a> {
         list.retain(|named| {
             later -= 1;
             let is_due = written_at.is_none_or(|now| later + 1 >= MAX_NAMES || named.is_old(now));
-            let group = twins
-                .get(&named.name)
-                .filter(|_| is_due && named.amount != 0);
+            let group = twins.get(&named.name).filter(|_| is_due && named.amount != 0);
             let first = group.and_then(|group| group.first());
             let stays = first.is_none_or(|(lowest, _)| *lowest >= actor);
             if !stays {
@@ -158,16 +156,8 @@ impl<'a> Names<'a> {
             excess -= usize::from(goes && excess > 0);
             !goes
         });
-        let at = list
-            .last()
-            .map_or(0, |last| last.at)
-            .max(written_at / TICK_US);
-        list.push(Named {
-            name,
-            counter,
-            amount,
-            at,
-        });
+        let at = list.last().map_or(0, |last| last.at).max(written_at / TICK_US);
+        list.push(Named { name, counter, amount, at });
     }
 
     /// What an actor wrote under one dot lives under another one now.
@@ -299,12 +289,7 @@ fn read(bytes: &[u8]) -> Result<Vec<Named>, Fault> {
         let (counter, amount) = (reader.number()?, reader.signed()?);
         let before = list.last().map_or(0, |last| last.at);
         let at = before.checked_add(reader.number()?);
-        list.push(Named {
-            name,
-            counter,
-            amount,
-            at: at.ok_or("a time is beyond all times")?,
-        });
+        list.push(Named { name, counter, amount, at: at.ok_or("a time is beyond all times")? });
     }
     Ok(list)
 }

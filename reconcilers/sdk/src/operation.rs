@@ -25,10 +25,9 @@ impl Operation {
         }
         let mut members = text::members(&object);
         match (members.next(), members.next()) {
-            (Some((name, value)), None) => Ok(Operation {
-                name: text::unquoted(name),
-                value: value.to_owned(),
-            }),
+            (Some((name, value)), None) => {
+                Ok(Operation { name: text::unquoted(name), value: value.to_owned() })
+            }
             (None, _) => refused("this object is empty"),
             (Some((one, _)), Some((other, _))) => refused(&format!(
                 "an operation has one key, and this has {} and {}",

@@ -104,11 +104,9 @@ impl<S: JsonStrictType> DataType for Only<S> {
     fn fold(_: &Item, siblings: &[Sibling]) -> Result<Outcome, String> {
         match siblings {
             [Sibling { value: None, .. }] => Ok(Outcome::Deleted),
-            [
-                Sibling {
-                    value: Some(value), ..
-                },
-            ] => canonical(&state::<S>(value)?).map(Outcome::Merged),
+            [Sibling { value: Some(value), .. }] => {
+                canonical(&state::<S>(value)?).map(Outcome::Merged)
+            }
             _ => Err("this data type is for strict tables, where nothing is merged".to_owned()),
         }
     }
@@ -126,10 +124,7 @@ impl<S: JsonStrictType> DataType for Only<S> {
     }
 
     fn render(bytes: &[u8]) -> Result<View, String> {
-        Ok(View {
-            body: canonical(&state::<S>(bytes)?.view())?,
-            content_type: "application/json",
-        })
+        Ok(View { body: canonical(&state::<S>(bytes)?.view())?, content_type: "application/json" })
     }
 
     fn operations(seed: u64, count: u32) -> Vec<Vec<u8>> {

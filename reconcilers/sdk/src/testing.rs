@@ -87,11 +87,7 @@ pub fn report_data_type<D: DataType>(seed: u64, cases: u64) -> Report {
 
 /// As [`report`], of a data type for strict tables.
 pub fn report_strict_type<S: JsonStrictType>(seed: u64, cases: u64) -> Report {
-    search(
-        &Type::<Only<S>>(Kind::Strict, None, PhantomData),
-        seed,
-        cases,
-    )
+    search(&Type::<Only<S>>(Kind::Strict, None, PhantomData), seed, cases)
 }
 
 /// Laws 1 to 5 on these very siblings (at least one): what is broken, or nothing.
@@ -121,9 +117,8 @@ pub fn check_siblings(fold: Fold, siblings: &[Sibling]) -> Result<(), String> {
 #[track_caller]
 pub fn fold<M: Reconciler>(values: &[&str]) -> String {
     let numbered = values.iter().zip(1..);
-    let siblings: Vec<Sibling> = numbered
-        .map(|(value, n)| sibling(Some(value.as_bytes()), n, n as u8, 1))
-        .collect();
+    let siblings: Vec<Sibling> =
+        numbered.map(|(value, n)| sibling(Some(value.as_bytes()), n, n as u8, 1)).collect();
     match M::fold(&item(), &siblings) {
         Ok(Outcome::Merged(value)) => String::from_utf8(value).expect("the fold is text"),
         Ok(outcome) => panic!("the fold of {values:?} is {outcome:?} and no value"),
@@ -137,31 +132,18 @@ pub fn sibling(value: Option<&[u8]>, written_at: u64, actor: u8, counter: u64) -
         value: value.map(<[u8]>::to_vec),
         content_type: value.map_or(String::new(), |_| "application/json".to_owned()),
         written_at,
-        dot: Dot {
-            actor: vec![actor],
-            counter,
-        },
+        dot: Dot { actor: vec![actor], counter },
     }
 }
 
 /// An item for tests.
 pub fn item() -> Item {
-    Item {
-        table: "things".to_owned(),
-        partition_key: b"one".to_vec(),
-        sort_key: None,
-    }
+    Item { table: "things".to_owned(), partition_key: b"one".to_vec(), sort_key: None }
 }
 
 /// Where a test's operation happens: the clock stands at zero.
 pub fn event(actor: u8, counter: u64) -> Event {
-    Event {
-        dot: Dot {
-            actor: vec![actor; ACTOR_BYTES],
-            counter,
-        },
-        written_at: 0,
-    }
+    Event { dot: Dot { actor: vec![actor; ACTOR_BYTES], counter }, written_at: 0 }
 }
 
 /// The sibling that a fold of `inputs` (at least one) is when it is folded again:
@@ -190,9 +172,7 @@ fn cases() -> u64 {
 
 fn search(subject: &dyn Subject, seed: u64, cases: u64) -> Report {
     let settings = Settings::new(seed, cases);
-    laws::check(subject, &Samples::Module, settings, &mut |_| {
-        ControlFlow::Continue(())
-    })
+    laws::check(subject, &Samples::Module, settings, &mut |_| ControlFlow::Continue(()))
 }
 
 /// Fails the test if the report has a counterexample, or decided nothing. How many

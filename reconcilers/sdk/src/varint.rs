@@ -88,11 +88,7 @@ impl<'a> Reader<'a> {
 
     /// Done: nothing may be left.
     pub fn end(self) -> Result<(), Fault> {
-        if self.0.is_empty() {
-            Ok(())
-        } else {
-            Err("bytes are left over")
-        }
+        if self.0.is_empty() { Ok(()) } else { Err("bytes are left over") }
     }
 }
 
@@ -120,11 +116,7 @@ mod tests {
         assert!(unsigned(&[0x80, 0]).is_err(), "not the shortest form");
         assert!(unsigned(&[0x80]).is_err(), "cut short");
         assert!(unsigned(&[]).is_err());
-        assert!(
-            Reader::new(&[0xff, 0xff, 0xff, 0xff, 0xff, 1, b'a'])
-                .bytes()
-                .is_err()
-        );
+        assert!(Reader::new(&[0xff, 0xff, 0xff, 0xff, 0xff, 1, b'a']).bytes().is_err());
     }
 
     proptest! {

@@ -34,17 +34,11 @@ fn equal_values_have_one_text() {
         ("100000000000000000000e-20", "1"),
         (r#""\u0041\/\u00e9""#, "\"A/é\""),
         (r#""\ud83d\ude00""#, "\"😀\""),
-        (
-            r#""\u0000\u0008\u000a\u001f\"\\""#,
-            r#""\u0000\b\n\u001f\"\\""#,
-        ),
+        (r#""\u0000\u0008\u000a\u001f\"\\""#, r#""\u0000\b\n\u001f\"\\""#),
         ("[ ]", "[]"),
         ("[ 1 , [2.0] ]", "[1,[2]]"),
         ("{ }", "{}"),
-        (
-            r#"{"b":1,"a":{"d":[],"c":0}}"#,
-            r#"{"a":{"c":0,"d":[]},"b":1}"#,
-        ),
+        (r#"{"b":1,"a":{"d":[],"c":0}}"#, r#"{"a":{"c":0,"d":[]},"b":1}"#),
         (r#"{"\u0061":1,"":2}"#, r#"{"":2,"a":1}"#),
     ] {
         assert_eq!(text(json), expected, "{json}");
@@ -78,11 +72,7 @@ fn refuses_what_readers_differ_on_and_says_where() {
         (r#"{"a" 1}"#, 5, "a colon would follow"),
         (r#"{"a":1"#, 6, "with a comma or ends with }"),
         (r#"{"a":1,"\u0061":2}"#, 7, r#"the key "a" is there twice"#),
-        (
-            r#"[{"b":0,"a":1,"b":2}]"#,
-            14,
-            r#"the key "b" is there twice"#,
-        ),
+        (r#"[{"b":0,"a":1,"b":2}]"#, 14, r#"the key "b" is there twice"#),
         (r#""a"#, 2, "a string has no end"),
         ("\"\t\"", 1, "a control character"),
         (r#""\x""#, 1, "after a backslash"),
@@ -93,10 +83,7 @@ fn refuses_what_readers_differ_on_and_says_where() {
         (r#""\ud83d\ud83d""#, 1, "half of a surrogate pair"),
     ] {
         let error = canonical(json.as_bytes()).expect_err(json);
-        assert!(
-            error.starts_with(&format!("at byte {at}: ")),
-            "{json}: {error}"
-        );
+        assert!(error.starts_with(&format!("at byte {at}: ")), "{json}: {error}");
         assert!(error.contains(what), "{json}: {error}");
     }
     let error = canonical(b"[\"\xff\"]").unwrap_err();
@@ -175,16 +162,11 @@ fn takes_arrays_and_objects_apart() {
     assert_eq!(parts, ["\"a,]\"", "[1,[2]]", "{\"x\":[3]}", "4"]);
     assert_eq!(items("[]").count(), 0);
     let object = r#"{"":0,"a:,\"":{"b":1},"c":[2,3]}"#;
-    let parts: Vec<(String, &str)> = members(object)
-        .map(|(key, value)| (unquoted(key), value))
-        .collect();
+    let parts: Vec<(String, &str)> =
+        members(object).map(|(key, value)| (unquoted(key), value)).collect();
     assert_eq!(
         parts,
-        [
-            (String::new(), "0"),
-            ("a:,\"".to_owned(), "{\"b\":1}"),
-            ("c".to_owned(), "[2,3]")
-        ]
+        [(String::new(), "0"), ("a:,\"".to_owned(), "{\"b\":1}"), ("c".to_owned(), "[2,3]")]
     );
     assert_eq!(members("{}").count(), 0);
 }

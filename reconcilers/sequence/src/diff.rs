@@ -42,10 +42,8 @@ fn between<'a, Parts: Iterator<Item = &'a str>>(
         });
         start..end
     };
-    let in_bytes = |hunk: imara_diff::Hunk| Hunk {
-        old: bytes(0, hunk.before),
-        new: bytes(1, hunk.after),
-    };
+    let in_bytes =
+        |hunk: imara_diff::Hunk| Hunk { old: bytes(0, hunk.before), new: bytes(1, hunk.after) };
     diff.hunks().map(in_bytes).collect()
 }
 
@@ -73,14 +71,8 @@ fn is_sign(letter: char) -> bool {
 pub fn of_text(old: &str, new: &str) -> Vec<Hunk> {
     let (mut hunks, mut allowance) = (Vec::new(), LETTERS_OF_A_COPY);
     for place in between([old, new], words, Algorithm::Myers) {
-        let within = of_place(
-            &old[place.old.clone()],
-            &new[place.new.clone()],
-            &mut allowance,
-        );
-        let outside = within
-            .into_iter()
-            .map(|it| it.moved(place.old.start, place.new.start));
+        let within = of_place(&old[place.old.clone()], &new[place.new.clone()], &mut allowance);
+        let outside = within.into_iter().map(|it| it.moved(place.old.start, place.new.start));
         hunks.extend(outside);
     }
     hunks
@@ -109,24 +101,14 @@ fn of_place(old: &str, new: &str, allowance: &mut usize) -> Vec<Hunk> {
         new: start..new.len() - end,
     };
     let start = common(old.chars(), new.chars());
-    let middle = around(
-        start,
-        common(old[start..].chars().rev(), new[start..].chars().rev()),
-    );
+    let middle = around(start, common(old[start..].chars().rev(), new[start..].chars().rev()));
     let size = middle.old.len() + middle.new.len();
     let mut hunks = vec![middle.clone()];
     if size <= LETTERS_OF_A_PLACE.min(*allowance) {
         *allowance -= size;
         let sides = [&old[middle.old], &new[middle.new]];
-        let letters = between(
-            sides,
-            |it| it.split_inclusive(|_| true),
-            Algorithm::MyersMinimal,
-        );
-        hunks = letters
-            .into_iter()
-            .map(|it| it.moved(start, start))
-            .collect();
+        let letters = between(sides, |it| it.split_inclusive(|_| true), Algorithm::MyersMinimal);
+        hunks = letters.into_iter().map(|it| it.moved(start, start)).collect();
     }
     let kept = old.len() - hunks.iter().map(|hunk| hunk.old.len()).sum::<usize>();
     if 3 * kept >= 2 * old.len().min(new.len()) {

@@ -39,9 +39,7 @@ impl Unseen {
     fn sees(&self, stamp: Stamp) -> bool {
         let spans = &self.0[stamp.actor as usize];
         let next = spans.partition_point(|span| *span.end() < stamp.counter);
-        !spans
-            .get(next)
-            .is_some_and(|it| it.contains(&stamp.counter))
+        !spans.get(next).is_some_and(|it| it.contains(&stamp.counter))
     }
 
     /// Whether the client saw the unit at this place of a run.
@@ -107,14 +105,7 @@ impl<'a> Draft<'a> {
                 time = time.max(deleted_at(&run));
                 let (count, is_shown) = unseen.alike(&run);
                 let (run, rest) = run.split(count, unit);
-                runs.push_back((
-                    run,
-                    if is_shown {
-                        Sight::Shown
-                    } else {
-                        Sight::Hidden
-                    },
-                ));
+                runs.push_back((run, if is_shown { Sight::Shown } else { Sight::Hidden }));
                 left = if rest.is_some() { rest } else { state.run()? };
             }
         }
@@ -190,11 +181,7 @@ impl<'a> Draft<'a> {
         let (first, is_typed) = (self.next, false);
         self.next.offset += run.len;
         self.len += run.len;
-        let run = Run {
-            first,
-            is_typed,
-            ..run
-        };
+        let run = Run { first, is_typed, ..run };
         self.pass(run, Sight::Shown);
     }
 

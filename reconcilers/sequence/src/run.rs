@@ -135,14 +135,8 @@ impl<'a> Run<'a> {
     fn id_if(&self, is_typed: bool, place: u32) -> Id {
         let Id { stamp, offset } = self.first;
         match is_typed {
-            true => Id {
-                stamp: stamp.plus(place.into()),
-                offset,
-            },
-            false => Id {
-                stamp,
-                offset: offset.wrapping_add(place),
-            },
+            true => Id { stamp: stamp.plus(place.into()), offset },
+            false => Id { stamp, offset: offset.wrapping_add(place) },
         }
     }
 

@@ -96,11 +96,7 @@ impl<'a> State<'a> {
         };
         let (_, lag) = (self.places.get_mut(actor as usize)).ok_or("an actor is unknown")?;
         *lag = lag.wrapping_add_signed(change);
-        Ok(Stamp {
-            time,
-            actor,
-            counter: u64::from(time).wrapping_sub(*lag),
-        })
+        Ok(Stamp { time, actor, counter: u64::from(time).wrapping_sub(*lag) })
     }
 
     fn placed(&self, stamp: Stamp) -> Stamp {
@@ -166,14 +162,7 @@ impl<'a> State<'a> {
             let parts = self.unit.split(self.content, len);
             (content, self.content) = parts.ok_or("its content ends too early")?;
         }
-        Ok(Some(Run {
-            first,
-            len,
-            is_typed: flags & TYPED != 0,
-            gone,
-            origin,
-            content,
-        }))
+        Ok(Some(Run { first, len, is_typed: flags & TYPED != 0, gone, origin, content }))
     }
 
     /// The content that is not deleted. A value that was moved to several places is at the newest.
@@ -346,20 +335,12 @@ pub fn join(one: &[u8], other: &[u8], unit: Unit) -> Result<Vec<u8>, Fault> {
             Ordering::Equal => left.take().zip(right.take()).map(|(mine, theirs)| {
                 let is_alike =
                     mine.is_typed == theirs.is_typed && mine.gone.goes_with(&theirs.gone);
-                let count = if is_alike {
-                    mine.len.min(theirs.len)
-                } else {
-                    1
-                };
+                let count = if is_alike { mine.len.min(theirs.len) } else { 1 };
                 let (mine, theirs) = (mine.split(count, unit), theirs.split(count, unit));
                 (left, right) = (mine.1, theirs.1);
                 Run {
                     gone: mine.0.gone.and(theirs.0.gone),
-                    content: if theirs.0.content.is_empty() {
-                        ""
-                    } else {
-                        mine.0.content
-                    },
+                    content: if theirs.0.content.is_empty() { "" } else { mine.0.content },
                     ..mine.0
                 }
             }),

@@ -51,11 +51,7 @@ impl<const OF_VALUES: bool> DataType for Sequence<OF_VALUES> {
         operation: &[u8],
         event: &Event,
     ) -> Result<Vec<u8>, String> {
-        let change = Change {
-            body: operation.to_vec(),
-            is_whole: false,
-            unseen: Vec::new(),
-        };
+        let change = Change { body: operation.to_vec(), is_whole: false, unseen: Vec::new() };
         Self::edit(item, state, &change, event)
     }
 
@@ -67,10 +63,7 @@ impl<const OF_VALUES: bool> DataType for Sequence<OF_VALUES> {
                 body: format!("[{}]", content.trim_end_matches('\n').replace('\n', ",")).into(),
                 content_type: "application/json",
             },
-            false => View {
-                body: content.into(),
-                content_type: "text/plain; charset=utf-8",
-            },
+            false => View { body: content.into(), content_type: "text/plain; charset=utf-8" },
         })
     }
 

@@ -39,12 +39,7 @@ impl Crdt for Kinfold {
                 last: u64::MAX,
             });
             let change = Change {
-                body: edit
-                    .patches()
-                    .map(step)
-                    .collect::<Value>()
-                    .to_string()
-                    .into(),
+                body: edit.patches().map(step).collect::<Value>().to_string().into(),
                 is_whole: false,
                 unseen: unseen.collect(),
             };
@@ -61,13 +56,7 @@ impl Crdt for Kinfold {
 
     fn typed(state: &[u8], person: u8, position: usize) -> Vec<u8> {
         let operation = json!({"at": position, "insert": "x"}).to_string();
-        Text::apply(
-            &item(),
-            Some(state),
-            operation.as_bytes(),
-            &event(person, 1),
-        )
-        .expect("it fits")
+        Text::apply(&item(), Some(state), operation.as_bytes(), &event(person, 1)).expect("it fits")
     }
 
     fn fold(one: &[u8], other: &[u8]) -> Vec<u8> {
@@ -93,8 +82,7 @@ impl Yrs {
     }
 
     pub fn save(doc: &Doc) -> Vec<u8> {
-        doc.transact()
-            .encode_state_as_update_v2(&StateVector::default())
+        doc.transact().encode_state_as_update_v2(&StateVector::default())
     }
 }
 
@@ -126,9 +114,7 @@ impl Crdt for Yrs {
             }
         }
         let states = docs.iter().map(Yrs::save);
-        states
-            .reduce(|one, other| Yrs::fold(&one, &other))
-            .unwrap_or_default()
+        states.reduce(|one, other| Yrs::fold(&one, &other)).unwrap_or_default()
     }
 
     fn text(state: &[u8]) -> String {
@@ -138,8 +124,7 @@ impl Crdt for Yrs {
 
     fn typed(state: &[u8], person: u8, position: usize) -> Vec<u8> {
         let doc = Yrs::load(person.into(), &[state]);
-        doc.get_or_insert_text("text")
-            .insert(&mut doc.transact_mut(), position as u32, "x");
+        doc.get_or_insert_text("text").insert(&mut doc.transact_mut(), position as u32, "x");
         Yrs::save(&doc)
     }
 

@@ -87,18 +87,12 @@ fn measured<T>(job: impl FnOnce() -> T) -> (T, f64, usize) {
 
 fn quickest(job: impl Fn() -> Vec<u8>) -> (f64, usize) {
     let runs = (0..REPEATS).map(|_| measured(&job));
-    runs.fold((f64::MAX, 0), |(least, _), (_, ms, bytes)| {
-        (least.min(ms), bytes)
-    })
+    runs.fold((f64::MAX, 0), |(least, _), (_, ms, bytes)| (least.min(ms), bytes))
 }
 
 fn row<C: Crdt>(session: &Session) -> anyhow::Result<()> {
     let (state, replay_ms, _) = measured(|| C::replay(&session.txns));
-    ensure!(
-        C::text(&state) == session.end,
-        "{} ends with another text",
-        C::NAME
-    );
+    ensure!(C::text(&state) == session.end, "{} ends with another text", C::NAME);
     let (edit_ms, _) = quickest(|| C::typed(&state, 7, 100));
     let (one, other) = (C::typed(&state, 7, 100), C::typed(&state, 8, 200));
     let (fold_ms, fold_bytes) = quickest(|| C::fold(&one, &other));
@@ -110,28 +104,17 @@ fn row<C: Crdt>(session: &Session) -> anyhow::Result<()> {
         state.len() / 1_000,
         state.len() as f64 / session.end.len() as f64,
         fold_bytes / 1_000,
-        if C::fold(&one, &other) == C::fold(&other, &one) {
-            "yes"
-        } else {
-            "no"
-        },
+        if C::fold(&one, &other) == C::fold(&other, &one) { "yes" } else { "no" },
     );
     Ok(())
 }
 
 fn main() -> anyhow::Result<()> {
     let paths: Vec<String> = std::env::args().skip(1).collect();
-    ensure!(
-        !paths.is_empty(),
-        "name the sessions: gzipped JSON, as in josephg/editing-traces"
-    );
+    ensure!(!paths.is_empty(), "name the sessions: gzipped JSON, as in josephg/editing-traces");
     for path in paths {
         let session = read(&path).with_context(|| format!("{path} is no session"))?;
-        println!(
-            "\n{path}: {} edits, {} bytes\n",
-            session.txns.len(),
-            session.end.len()
-        );
+        println!("\n{path}: {} edits, {} bytes\n", session.txns.len(), session.end.len());
         println!(
             "| | replay | state | times the text | one edit | a fold | its memory | same bytes both ways |"
         );

@@ -12,15 +12,12 @@ impl DataType for Note {
     const SUMMARY: &str = "A text of Yjs";
 
     fn fold(_: &Item, siblings: &[Sibling]) -> Result<Outcome, String> {
-        let states: Vec<&[u8]> = siblings
-            .iter()
-            .filter_map(|it| it.value.as_deref())
-            .collect();
+        let states: Vec<&[u8]> = siblings.iter().filter_map(|it| it.value.as_deref()).collect();
         match states.is_empty() {
             true => Ok(Outcome::Deleted),
-            false => yrs::merge_updates_v2(states)
-                .map(Outcome::Merged)
-                .map_err(|why| why.to_string()),
+            false => {
+                yrs::merge_updates_v2(states).map(Outcome::Merged).map_err(|why| why.to_string())
+            }
         }
     }
 
@@ -31,9 +28,8 @@ impl DataType for Note {
         event: &Event,
     ) -> Result<Vec<u8>, String> {
         let bytes = event.dot.actor.iter().map(|byte| u64::from(*byte));
-        let person = bytes.fold(event.dot.counter, |so_far, byte| {
-            (so_far * 257 + byte) % 4_294_967_291
-        });
+        let person =
+            bytes.fold(event.dot.counter, |so_far, byte| (so_far * 257 + byte) % 4_294_967_291);
         let doc = Yrs::load(person, state.as_slice());
         let text = doc.get_or_insert_text("text");
         let is_empty = text.get_string(&doc.transact()).is_empty();
@@ -45,17 +41,12 @@ impl DataType for Note {
     }
 
     fn render(state: &[u8]) -> Result<View, String> {
-        Ok(View {
-            body: Yrs::text(state).into(),
-            content_type: "text/plain",
-        })
+        Ok(View { body: Yrs::text(state).into(), content_type: "text/plain" })
     }
 
     fn operations(seed: u64, count: u32) -> Vec<Vec<u8>> {
         let mut dice = Dice::new(seed);
-        (0..count)
-            .map(|_| dice.pick(&["", "a", "bc"]).into())
-            .collect()
+        (0..count).map(|_| dice.pick(&["", "a", "bc"]).into()).collect()
     }
 }
 

@@ -31,9 +31,7 @@ mod glue {
         }
 
         fn fold(_: Item, _: Vec<Sibling>) -> Result<Outcome, String> {
-            Ok(Outcome::Merged(
-                bad::clock::wall::now().to_string().into_bytes(),
-            ))
+            Ok(Outcome::Merged(bad::clock::wall::now().to_string().into_bytes()))
         }
     }
 

@@ -39,9 +39,7 @@ mod glue {
 
         fn fold(_: Item, siblings: Vec<Sibling>) -> Result<Outcome, String> {
             let asked_before = ASKED.fetch_add(1, Ordering::Relaxed);
-            let request = siblings
-                .first()
-                .and_then(|sibling| sibling.value.as_deref());
+            let request = siblings.first().and_then(|sibling| sibling.value.as_deref());
             match request.unwrap_or_default() {
                 b"trap" => panic!("asked to trap"),
                 b"spin" => loop {

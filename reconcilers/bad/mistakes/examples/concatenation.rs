@@ -8,17 +8,11 @@ pub mod merge {
     use kinfold_mistakes::{Outcome, Sibling, drawn, values};
 
     pub fn fold(siblings: &[Sibling]) -> Result<Outcome, String> {
-        Ok(Outcome::Merged(
-            values(siblings).flatten().copied().collect(),
-        ))
+        Ok(Outcome::Merged(values(siblings).flatten().copied().collect()))
     }
 
     pub fn samples(seed: u64, count: u32) -> Vec<Vec<u8>> {
-        drawn(
-            seed,
-            count,
-            &["login\n", "logout\n", "login\nbuy\n", "buy\n"],
-        )
+        drawn(seed, count, &["login\n", "logout\n", "login\nbuy\n", "buy\n"])
     }
 }
 

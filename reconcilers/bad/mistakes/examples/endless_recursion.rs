@@ -25,11 +25,7 @@ pub mod merge {
             (left, right) if left == right => left.clone(),
             (left, right) => {
                 let other_way = merge(right, left);
-                if &other_way == left {
-                    left.clone()
-                } else {
-                    other_way
-                }
+                if &other_way == left { left.clone() } else { other_way }
             }
         }
     }
@@ -47,11 +43,7 @@ pub mod merge {
     }
 
     pub fn samples(seed: u64, count: u32) -> Vec<Vec<u8>> {
-        drawn(
-            seed,
-            count,
-            &[r#"{"a":1}"#, r#"{"a":2}"#, r#"{"b":{"c":1}}"#, "{}"],
-        )
+        drawn(seed, count, &[r#"{"a":1}"#, r#"{"a":2}"#, r#"{"b":{"c":1}}"#, "{}"])
     }
 }
 

@@ -17,9 +17,7 @@ pub mod merge {
         }
         // In one order, so that at least the rounding is the same.
         ratings.sort_by(f64::total_cmp);
-        Ok(written(
-            &(ratings.iter().sum::<f64>() / ratings.len() as f64),
-        ))
+        Ok(written(&(ratings.iter().sum::<f64>() / ratings.len() as f64)))
     }
 
     pub fn samples(seed: u64, count: u32) -> Vec<Vec<u8>> {

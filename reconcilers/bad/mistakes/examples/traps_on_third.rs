@@ -24,11 +24,7 @@ pub mod merge {
     }
 
     pub fn samples(seed: u64, count: u32) -> Vec<Vec<u8>> {
-        drawn(
-            seed,
-            count,
-            &[r#"["ann"]"#, r#"["bob"]"#, r#"["ann","cem"]"#, "[]"],
-        )
+        drawn(seed, count, &[r#"["ann"]"#, r#"["bob"]"#, r#"["ann","cem"]"#, "[]"])
     }
 }
 

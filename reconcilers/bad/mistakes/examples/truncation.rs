@@ -23,11 +23,7 @@ pub mod merge {
     }
 
     pub fn samples(seed: u64, count: u32) -> Vec<Vec<u8>> {
-        drawn(
-            seed,
-            count,
-            &["apricot\nbanana", "cherry", "banana\ndate", "elderberry"],
-        )
+        drawn(seed, count, &["apricot\nbanana", "cherry", "banana\ndate", "elderberry"])
     }
 }
 

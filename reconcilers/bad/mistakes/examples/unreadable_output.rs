@@ -21,9 +21,7 @@ pub mod merge {
                 *known = count.max(*known);
             }
         }
-        let lines = counts
-            .iter()
-            .map(|(item, count)| format!("{item}: {count}\n"));
+        let lines = counts.iter().map(|(item, count)| format!("{item}: {count}\n"));
         Ok(Outcome::Merged(lines.collect::<String>().into_bytes()))
     }
 

@@ -36,17 +36,13 @@ macro_rules! mistake {
 
 /// The values that are there, in the order of the siblings.
 pub fn values(siblings: &[Sibling]) -> impl Iterator<Item = &[u8]> {
-    siblings
-        .iter()
-        .filter_map(|sibling| sibling.value.as_deref())
+    siblings.iter().filter_map(|sibling| sibling.value.as_deref())
 }
 
 /// Samples drawn from these.
 pub fn drawn(seed: u64, count: u32, from: &[&str]) -> Vec<Vec<u8>> {
     let mut dice = Dice::new(seed);
-    (0..count)
-        .map(|_| dice.pick(from).as_bytes().to_vec())
-        .collect()
+    (0..count).map(|_| dice.pick(from).as_bytes().to_vec()).collect()
 }
 
 /// JSON, or why it is none.

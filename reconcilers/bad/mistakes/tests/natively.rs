@@ -37,10 +37,7 @@ type Search = fn(u64, u64) -> Report;
 
 macro_rules! native {
     ($name:ident) => {
-        (
-            stringify!($name),
-            testing::report::<$name::Mistake> as Search,
-        )
+        (stringify!($name), testing::report::<$name::Mistake> as Search)
     };
 }
 
@@ -50,32 +47,16 @@ fn every_mistake_that_ends_is_found_on_every_seed() {
     // A hash map of the host has dice of its own, so it is not even
     // deterministic here.
     let mistakes: [(_, &[Law], &str); 12] = [
-        (
-            native!(concatenation),
-            &[Idempotent, OrderFree],
-            "one after the other",
-        ),
+        (native!(concatenation), &[Idempotent, OrderFree], "one after the other"),
         (native!(sum), &[Idempotent, Regroupable], "counted twice"),
         (native!(mean), &[Idempotent, Regroupable], "a mean"),
         (native!(first_wins), &[OrderFree], "comes first"),
         (native!(no_tie_break), &[OrderFree], "tie-break"),
         (native!(keeps_duplicates), &[Idempotent], "duplicates"),
-        (
-            native!(float_total),
-            &[OrderFree, Regroupable, Idempotent],
-            "floats",
-        ),
-        (
-            native!(hash_order),
-            &[Deterministic, OrderFree, Idempotent, Regroupable, Closed],
-            "",
-        ),
+        (native!(float_total), &[OrderFree, Regroupable, Idempotent], "floats"),
+        (native!(hash_order), &[Deterministic, OrderFree, Idempotent, Regroupable, Closed], ""),
         (native!(truncation), &[Idempotent, Regroupable], ""),
-        (
-            native!(ignores_deletes),
-            &[Regroupable, Idempotent],
-            "deletions",
-        ),
+        (native!(ignores_deletes), &[Regroupable, Idempotent], "deletions"),
         (native!(unreadable_output), &[Closed], "write what you read"),
         (native!(traps_on_third), &[Closed], "a panic"),
     ];

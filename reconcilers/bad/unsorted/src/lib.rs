@@ -9,9 +9,7 @@ use kinfold_reconciler::{Dice, Item, Meaning, Outcome, Reconciler, Sibling};
 pub struct Words;
 
 fn words(value: &[u8]) -> impl Iterator<Item = &[u8]> {
-    value
-        .split(|byte| *byte == b' ')
-        .filter(|it| !it.is_empty())
+    value.split(|byte| *byte == b' ').filter(|it| !it.is_empty())
 }
 
 impl Reconciler for Words {
@@ -19,28 +17,19 @@ impl Reconciler for Words {
     const EAGER: bool = true;
 
     fn fold(_: &Item, siblings: &[Sibling]) -> Result<Outcome, String> {
-        let values: Vec<&[u8]> = siblings
-            .iter()
-            .filter_map(|it| it.value.as_deref())
-            .collect();
+        let values: Vec<&[u8]> = siblings.iter().filter_map(|it| it.value.as_deref()).collect();
         if values.is_empty() {
             return Ok(Outcome::Deleted);
         }
         let mut seen = BTreeSet::new();
-        let new = values
-            .into_iter()
-            .flat_map(words)
-            .filter(|it| seen.insert(*it));
+        let new = values.into_iter().flat_map(words).filter(|it| seen.insert(*it));
         Ok(Outcome::Merged(new.collect::<Vec<_>>().join(&b' ')))
     }
 
     fn samples(seed: u64, count: u32) -> Vec<Vec<u8>> {
         let mut dice = Dice::new(seed);
-        let mut sample = || {
-            [(); 2]
-                .map(|()| dice.pick(&["red", "green", "blue", "grey"]))
-                .join(" ")
-        };
+        let mut sample =
+            || [(); 2].map(|()| dice.pick(&["red", "green", "blue", "grey"])).join(" ");
         (0..count).map(|_| sample().into_bytes()).collect()
     }
 }

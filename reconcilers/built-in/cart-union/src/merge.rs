@@ -179,25 +179,13 @@ mod tests {
 
     #[test]
     fn one_sibling_becomes_canonical() {
-        assert_eq!(
-            union(&[" { \"b\" : 2 ,\n\"a\":1 } "]),
-            ok(r#"{"a":1,"b":2}"#)
-        );
-        assert_eq!(
-            union(&[r#"{"\u0061":1,"\u00e9":0,"\/":2}"#]),
-            ok(r#"{"/":2,"a":1,"é":0}"#)
-        );
+        assert_eq!(union(&[" { \"b\" : 2 ,\n\"a\":1 } "]), ok(r#"{"a":1,"b":2}"#));
+        assert_eq!(union(&[r#"{"\u0061":1,"\u00e9":0,"\/":2}"#]), ok(r#"{"/":2,"a":1,"é":0}"#));
         assert_eq!(union(&[r#"{"a":1,"a":7,"\u0061":3}"#]), ok(r#"{"a":7}"#));
-        assert_eq!(
-            union(&[r#"{"\u0000\n\"\\\u007f":1}"#]),
-            ok("{\"\\u0000\\n\\\"\\\\\u{7f}\":1}")
-        );
+        assert_eq!(union(&[r#"{"\u0000\n\"\\\u007f":1}"#]), ok("{\"\\u0000\\n\\\"\\\\\u{7f}\":1}"));
         assert_eq!(union(&[r#"{"😀":1,"�":2}"#]), ok(r#"{"�":2,"😀":1}"#));
         assert_eq!(union(&["{}"]), ok("{}"));
-        assert_eq!(
-            union(&[r#"{"a":18446744073709551615}"#]),
-            ok(r#"{"a":18446744073709551615}"#)
-        );
+        assert_eq!(union(&[r#"{"a":18446744073709551615}"#]), ok(r#"{"a":18446744073709551615}"#));
     }
 
     #[test]
@@ -233,10 +221,7 @@ mod tests {
             "{a:1}",
         ] {
             let error = union(&[wrong]).expect_err(wrong);
-            assert!(
-                error.starts_with("a cart is a JSON object of item to quantity"),
-                "{error}"
-            );
+            assert!(error.starts_with("a cart is a JSON object of item to quantity"), "{error}");
             assert_eq!(union(&["{\"a\":1}", wrong]), Err(error.clone()));
             assert_eq!(union(&[wrong, "{\"a\":1}"]), Err(error));
         }

@@ -54,21 +54,9 @@ impl JsonStrictType for Counter {
 
     fn check(operation: &Operation) -> Result<(), String> {
         let fault = match *operation {
-            Operation {
-                add: None,
-                set: None,
-                ..
-            } => "this has neither add nor set".to_owned(),
-            Operation {
-                add: Some(_),
-                set: Some(_),
-                ..
-            } => "this has both add and set".to_owned(),
-            Operation {
-                set: Some(set),
-                min: Some(Some(min)),
-                ..
-            } if set < min => {
+            Operation { add: None, set: None, .. } => "this has neither add nor set".to_owned(),
+            Operation { add: Some(_), set: Some(_), .. } => "this has both add and set".to_owned(),
+            Operation { set: Some(set), min: Some(Some(min)), .. } if set < min => {
                 format!("this sets {set}, which is below its own min")
             }
             _ => return Ok(()),
@@ -156,16 +144,9 @@ mod tests {
         );
         // The bound stays until another one comes, or none.
         assert!(apply(Some(&stock), r#"{"set":-1}"#).is_err());
-        let low = [
-            r#"{"set":2,"min":0}"#,
-            r#"{"add":-3,"min":-5}"#,
-            r#"{"add":-4}"#,
-        ];
+        let low = [r#"{"set":2,"min":0}"#, r#"{"add":-3,"min":-5}"#, r#"{"add":-4}"#];
         assert_eq!(shown(&low), "-5");
-        assert_eq!(
-            shown(&[r#"{"set":2,"min":0}"#, r#" {"add":-3, "min":null}"#]),
-            "-1"
-        );
+        assert_eq!(shown(&[r#"{"set":2,"min":0}"#, r#" {"add":-3, "min":null}"#]), "-1");
         assert!(apply(Some(&stock), r#"{"add":0,"min":3}"#).is_err());
     }
 
@@ -195,23 +176,13 @@ mod tests {
             assert_eq!(apply(None, wrong), Err(error));
         }
         let full = apply(None, r#"{"set":9223372036854775807}"#).unwrap();
-        assert!(
-            apply(Some(&full), r#"{"add":1}"#)
-                .unwrap_err()
-                .contains("64 bits")
-        );
+        assert!(apply(Some(&full), r#"{"add":1}"#).unwrap_err().contains("64 bits"));
         assert_eq!(It::check(br#"{"add":1}"#), Ok(()));
     }
 
     #[test]
     fn refuses_states_that_it_did_not_make() {
-        for wrong in [
-            &b""[..],
-            b"17",
-            b"{}",
-            br#"{"value":1,"max":2}"#,
-            br#"{"value":"1"}"#,
-        ] {
+        for wrong in [&b""[..], b"17", b"{}", br#"{"value":1,"max":2}"#, br#"{"value":"1"}"#] {
             assert!(It::render(wrong).is_err());
             assert!(apply(Some(wrong), r#"{"add":1}"#).is_err());
         }

@@ -139,10 +139,7 @@ impl DataType for LwwMap {
             body.extend_from_slice(written.value.as_bytes());
         }
         body.push(b'}');
-        Ok(View {
-            body,
-            content_type: "application/json",
-        })
+        Ok(View { body, content_type: "application/json" })
     }
 
     /// Operations for the law check: few fields and values, so that they meet.
@@ -192,9 +189,7 @@ fn parse(operation: &[u8]) -> Result<Vec<(String, Option<String>)>, String> {
                     text::clipped(other)
                 ));
             }
-            text::items(&value)
-                .map(|field| (text::unquoted(field), None))
-                .collect()
+            text::items(&value).map(|field| (text::unquoted(field), None)).collect()
         }
         _ => return refused(&format!("there is no {:?}", text::clipped(&name))),
     };

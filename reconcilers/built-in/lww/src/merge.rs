@@ -41,16 +41,8 @@ impl Reconciler for Lww {
 
     /// Values for the law check: few and short, so that they collide.
     fn samples(seed: u64, count: u32) -> Vec<Vec<u8>> {
-        const VALUES: &[&[u8]] = &[
-            b"",
-            b"a",
-            b"b",
-            b"apple",
-            b"pear",
-            b"\x00\xff",
-            b"{}",
-            b"{\"a\":1}",
-        ];
+        const VALUES: &[&[u8]] =
+            &[b"", b"a", b"b", b"apple", b"pear", b"\x00\xff", b"{}", b"{\"a\":1}"];
         let mut dice = Dice::new(seed);
         (0..count).map(|_| dice.pick(VALUES).to_vec()).collect()
     }
@@ -80,10 +72,7 @@ mod tests {
         let one = sibling(Some(b"one"), 5, 1, 9);
         let two = sibling(Some(b"two"), 5, 2, 1);
         let three = sibling(Some(b"three"), 5, 2, 3);
-        assert_eq!(
-            Lww::fold(&item(), &[two.clone(), one.clone()]),
-            merged(b"two")
-        );
+        assert_eq!(Lww::fold(&item(), &[two.clone(), one.clone()]), merged(b"two"));
         assert_eq!(Lww::fold(&item(), &[three, two, one]), merged(b"three"));
     }
 
@@ -94,22 +83,13 @@ mod tests {
             Lww::fold(&item(), &[put.clone(), sibling(None, 6, 1, 2)]),
             Ok(Outcome::Deleted)
         );
-        assert_eq!(
-            Lww::fold(&item(), &[put.clone(), sibling(None, 4, 1, 2)]),
-            merged(b"put")
-        );
-        assert_eq!(
-            Lww::fold(&item(), &[put, sibling(None, 5, 1, 2)]),
-            Ok(Outcome::Deleted)
-        );
+        assert_eq!(Lww::fold(&item(), &[put.clone(), sibling(None, 4, 1, 2)]), merged(b"put"));
+        assert_eq!(Lww::fold(&item(), &[put, sibling(None, 5, 1, 2)]), Ok(Outcome::Deleted));
     }
 
     #[test]
     fn one_sibling_is_itself_and_none_is_an_error() {
-        assert_eq!(
-            Lww::fold(&item(), &[sibling(Some(b"\x00"), 5, 1, 1)]),
-            merged(b"\x00")
-        );
+        assert_eq!(Lww::fold(&item(), &[sibling(Some(b"\x00"), 5, 1, 1)]), merged(b"\x00"));
         assert!(Lww::fold(&item(), &[]).is_err());
     }
 
@@ -121,14 +101,9 @@ mod tests {
         let x = sibling(Some(b"x"), 5, 1, 1);
         let y = sibling(Some(b"y"), 1, 1, 9);
         let z = sibling(Some(b"z"), 5, 1, 7);
-        let mut xy = stand_in(
-            &[x.clone(), y.clone()],
-            Lww::fold(&item(), &[x.clone(), y.clone()]).unwrap(),
-        );
-        assert_eq!(
-            Lww::fold(&item(), &[x.clone(), y.clone(), z.clone()]),
-            merged(b"z")
-        );
+        let mut xy =
+            stand_in(&[x.clone(), y.clone()], Lww::fold(&item(), &[x.clone(), y.clone()]).unwrap());
+        assert_eq!(Lww::fold(&item(), &[x.clone(), y.clone(), z.clone()]), merged(b"z"));
         assert_eq!(Lww::fold(&item(), &[xy.clone(), z.clone()]), merged(b"z"));
         xy.dot = y.dot;
         assert_eq!(
@@ -147,11 +122,7 @@ mod tests {
 
     /// Siblings with distinct dots, few times and few values.
     fn siblings() -> impl Strategy<Value = Vec<Sibling>> {
-        vec(
-            (proptest::option::of(vec(0..3u8, 0..3)), 0..3u64, 0..3u8),
-            1..7,
-        )
-        .prop_map(|rows| {
+        vec((proptest::option::of(vec(0..3u8, 0..3)), 0..3u64, 0..3u8), 1..7).prop_map(|rows| {
             let numbered = rows.into_iter().zip(1..);
             numbered
                 .map(|((value, written_at, actor), counter)| {

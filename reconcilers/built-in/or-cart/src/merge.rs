@@ -65,21 +65,12 @@ impl DataType for OrCart {
     fn render(state: &[u8]) -> Result<View, String> {
         let quantities = State::decode(state)?.quantities();
         let body = serde_json::to_vec(&quantities).expect("a map of strings to integers is JSON");
-        Ok(View {
-            body,
-            content_type: "application/json",
-        })
+        Ok(View { body, content_type: "application/json" })
     }
 
     /// Operations for the law check: few items, so that they meet.
     fn operations(seed: u64, count: u32) -> Vec<Vec<u8>> {
-        const ITEMS: &[&str] = &[
-            r#""apple""#,
-            r#""pear""#,
-            r#""fig""#,
-            r#""""#,
-            r#""\u00e9\n""#,
-        ];
+        const ITEMS: &[&str] = &[r#""apple""#, r#""pear""#, r#""fig""#, r#""""#, r#""\u00e9\n""#];
         let mut dice = Dice::new(seed);
         let mut operation = || {
             let item = dice.pick(ITEMS);

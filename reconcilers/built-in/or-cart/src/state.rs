@@ -178,13 +178,7 @@ impl<'a> State<'a> {
         actor: &'a [u8],
         counter: u64,
     ) -> Result<(), String> {
-        let added = &mut self
-            .items
-            .entry(item)
-            .or_default()
-            .entry(actor)
-            .or_default()
-            .added;
+        let added = &mut self.items.entry(item).or_default().entry(actor).or_default().added;
         added.push(Step { counter, quantity });
         if added.len() > MAX_ADDITIONS {
             let oldest = added.remove(0);
@@ -199,10 +193,7 @@ impl<'a> State<'a> {
 
     /// Replaces all that is seen of `item` by `quantity` (not zero).
     pub fn set(&mut self, item: &'a str, quantity: u64, actor: &'a [u8], counter: u64) {
-        let entry = Entry {
-            set: Some(Step { counter, quantity }),
-            added: Vec::new(),
-        };
+        let entry = Entry { set: Some(Step { counter, quantity }), added: Vec::new() };
         let entries = self.items.entry(item).or_default();
         entries.clear();
         entries.insert(actor, entry);
@@ -218,10 +209,7 @@ impl<'a> State<'a> {
     pub fn quantities(&self) -> BTreeMap<&'a str, u128> {
         let again = self.counted_again();
         let quantity = |entries: &Entries| {
-            let set = entries
-                .values()
-                .filter_map(|entry| entry.set)
-                .map(|step| step.quantity);
+            let set = entries.values().filter_map(|entry| entry.set).map(|step| step.quantity);
             let mut quantity = u128::from(set.max().unwrap_or(0));
             for (actor, entry) in entries {
                 for step in &entry.added {
@@ -232,11 +220,7 @@ impl<'a> State<'a> {
             quantity
         };
         let mut quantities = BTreeMap::new();
-        quantities.extend(
-            self.items
-                .iter()
-                .map(|(&item, entries)| (item, quantity(entries))),
-        );
+        quantities.extend(self.items.iter().map(|(&item, entries)| (item, quantity(entries))));
         quantities
     }
 
@@ -249,9 +233,7 @@ impl<'a> State<'a> {
         }
         let living = self.living();
         for group in twins.values() {
-            let dots = group
-                .iter()
-                .map(|(actor, named)| ((*actor, named.counter), named.amount));
+            let dots = group.iter().map(|(actor, named)| ((*actor, named.counter), named.amount));
             for (dot, amount) in dots.filter(|(dot, _)| living.contains(dot)).skip(1) {
                 *again.entry(dot).or_default() += amount.unsigned_abs();
             }
@@ -289,9 +271,7 @@ impl<'a> State<'a> {
             entries.retain(|actor, entry| {
                 let goes = |step: &Step| gone.get(&(*actor, step.counter));
                 entry.set = entry.set.filter(|step| goes(step).is_none());
-                entry
-                    .added
-                    .retain(|step| goes(step) != Some(&step.quantity));
+                entry.added.retain(|step| goes(step) != Some(&step.quantity));
                 !entry.is_empty()
             });
             !entries.is_empty()
@@ -311,9 +291,7 @@ impl<'a> State<'a> {
         let names = mem::take(&mut other.names);
         let newest =
             |seen: &BTreeMap<&[u8], u64>, actor: &[u8]| seen.get(actor).copied().unwrap_or(0);
-        self.names.join(names, |actor| {
-            (newest(&self.seen, actor), newest(&other.seen, actor))
-        });
+        self.names.join(names, |actor| (newest(&self.seen, actor), newest(&other.seen, actor)));
         for (actor, counter) in other.seen {
             let newest = self.seen.entry(actor).or_default();
             *newest = counter.max(*newest);
@@ -386,10 +364,9 @@ impl Entry {
                         // Additions were summed under this dot here, or taken back, not there.
                         Some(_) if newest > seen => Some(*step),
                         // No store makes two quantities under one dot.
-                        Some(their) => Some(Step {
-                            quantity: step.quantity.max(their.quantity),
-                            ..*step
-                        }),
+                        Some(their) => {
+                            Some(Step { quantity: step.quantity.max(their.quantity), ..*step })
+                        }
                         None => (step.counter > seen).then_some(*step),
                     }
                 })
@@ -402,10 +379,7 @@ impl Entry {
     }
 
     fn encode(&self, out: &mut Vec<u8>) {
-        varint::put(
-            out,
-            (self.added.len() as u64) << 1 | u64::from(self.set.is_some()),
-        );
+        varint::put(out, (self.added.len() as u64) << 1 | u64::from(self.set.is_some()));
         let mut before = 0;
         for step in self.set.iter().chain(&self.added) {
             varint::put(out, step.counter - before);
@@ -438,14 +412,8 @@ impl Entry {
             before = counter;
             Ok(Step { counter, quantity })
         };
-        let set = if shape & 1 == 1 {
-            Some(step(reader)?)
-        } else {
-            None
-        };
-        let added = (0..shape >> 1)
-            .map(|_| step(reader))
-            .collect::<Result<_, _>>()?;
+        let set = if shape & 1 == 1 { Some(step(reader)?) } else { None };
+        let added = (0..shape >> 1).map(|_| step(reader)).collect::<Result<_, _>>()?;
         Ok(Entry { set, added })
     }
 }
@@ -471,9 +439,7 @@ fn read(bytes: &[u8]) -> Result<State<'_>, Fault> {
     let mut state = State::default();
     let actors = state.names.read_actors(&mut reader)?;
     // Not `collect`, which sorts first: a sort is kilobytes of module.
-    state
-        .seen
-        .extend(actors.iter().copied().filter(|(_, newest)| *newest > 0));
+    state.seen.extend(actors.iter().copied().filter(|(_, newest)| *newest > 0));
     for _ in 0..reader.number()? {
         let item = str::from_utf8(reader.bytes()?).map_err(|_| "a name is not UTF-8")?;
         let mut entries = BTreeMap::new();

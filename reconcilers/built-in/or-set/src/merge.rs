@@ -108,10 +108,7 @@ impl DataType for OrSet {
             body.extend_from_slice(text.as_bytes());
         }
         body.push(b']');
-        Ok(View {
-            body,
-            content_type: "application/json",
-        })
+        Ok(View { body, content_type: "application/json" })
     }
 
     /// Operations for the law check: few values, some in several spellings, so that
@@ -149,9 +146,7 @@ impl CountsOnce for OrSet {}
 /// The values that an operation on several names: one or more.
 fn elements<'a>(name: &str, value: &'a str) -> Result<impl Iterator<Item = &'a str>, String> {
     if !value.starts_with('[') || value == "[]" {
-        return Err(format!(
-            "{EXPECTED}: {name} takes an array of one value or more"
-        ));
+        return Err(format!("{EXPECTED}: {name} takes an array of one value or more"));
     }
     Ok(text::items(value))
 }

@@ -195,19 +195,15 @@ impl<'a> State<'a> {
         let sums = self.pairs.values().map(|pair| i128::from(pair.sum));
         let twins = self.names.twins();
         let again = twins.values().flat_map(|group| &group[1..]);
-        sums.sum::<i128>()
-            - again
-                .map(|(_, named)| i128::from(named.amount))
-                .sum::<i128>()
+        sums.sum::<i128>() - again.map(|(_, named)| i128::from(named.amount)).sum::<i128>()
     }
 
     fn join(mut self, other: State<'a>) -> State<'a> {
         let newest = |pairs: &BTreeMap<&[u8], Pair>, actor: &[u8]| {
             pairs.get(actor).map_or(0, |pair| pair.counter)
         };
-        self.names.join(other.names, |actor| {
-            (newest(&self.pairs, actor), newest(&other.pairs, actor))
-        });
+        self.names
+            .join(other.names, |actor| (newest(&self.pairs, actor), newest(&other.pairs, actor)));
         for (actor, theirs) in other.pairs {
             let ours = self.pairs.entry(actor).or_default();
             *ours = theirs.max(*ours);
@@ -244,10 +240,7 @@ fn read(bytes: &[u8]) -> Result<State<'_>, Fault> {
     let (mut before, mut last) = (None, None);
     for _ in 0..reader.number()? {
         let entry = reader.bytes()?;
-        let pair = Pair {
-            counter: reader.number()?,
-            sum: reader.signed()?,
-        };
+        let pair = Pair { counter: reader.number()?, sum: reader.signed()? };
         if pair.counter == 0 || before.is_some_and(|before| before >= entry) {
             return Err("actors are not in order");
         }
@@ -286,10 +279,7 @@ mod tests {
     fn counts_up_and_down() {
         let one = add(None, 5, 1, 1).unwrap();
         let two = add(Some(&one), -8, 1, 7).unwrap();
-        assert_eq!(
-            (view::<PnCounter>(&one), view::<PnCounter>(&two)),
-            ("5".into(), "-3".into())
-        );
+        assert_eq!((view::<PnCounter>(&one), view::<PnCounter>(&two)), ("5".into(), "-3".into()));
     }
 
     #[test]
@@ -298,10 +288,7 @@ mod tests {
         let left = add(Some(&base), -4, 1, 2).unwrap();
         let right = add(Some(&base), 3, 2, 2).unwrap();
         assert_eq!(view::<PnCounter>(&join::<PnCounter>(&[&left, &right])), "9");
-        assert_eq!(
-            view::<PnCounter>(&join::<PnCounter>(&[&right, &left, &base, &right])),
-            "9"
-        );
+        assert_eq!(view::<PnCounter>(&join::<PnCounter>(&[&right, &left, &base, &right])), "9");
     }
 
     /// A sum that fell is still the later one: its counter says so.
@@ -318,10 +305,7 @@ mod tests {
         assert!(add(Some(&full), 1, 1, 2).unwrap_err().contains("64 bits"));
         assert!(add(Some(&full), -1, 1, 2).is_ok());
         let fuller = add(Some(&full), i64::MAX, 2, 2).unwrap();
-        assert_eq!(
-            view::<PnCounter>(&fuller),
-            (2 * i128::from(i64::MAX)).to_string()
-        );
+        assert_eq!(view::<PnCounter>(&fuller), (2 * i128::from(i64::MAX)).to_string());
         let empty = add(None, i64::MIN, 1, 1).unwrap();
         assert_eq!(view::<PnCounter>(&empty), i64::MIN.to_string());
         assert!(add(Some(&empty), -1, 1, 2).is_err());
@@ -345,10 +329,7 @@ mod tests {
         ] {
             let error =
                 PnCounter::apply(&item(), None, wrong.as_bytes(), &event(1, 1)).expect_err(wrong);
-            assert!(
-                error.starts_with("an operation on a counter is {\"add\":-3}"),
-                "{error}"
-            );
+            assert!(error.starts_with("an operation on a counter is {\"add\":-3}"), "{error}");
         }
     }
 
@@ -358,15 +339,9 @@ mod tests {
         for cut in 0..good.len() {
             assert!(PnCounter::render(&good[..cut]).is_err(), "cut at {cut}");
         }
-        assert!(
-            PnCounter::render(&[&good[..], &[0]].concat()).is_err(),
-            "bytes left over"
-        );
+        assert!(PnCounter::render(&[&good[..], &[0]].concat()).is_err(), "bytes left over");
         let error = PnCounter::render(b"17").unwrap_err();
-        assert!(
-            error.starts_with("this is not the state of a pn-counter: "),
-            "{error}"
-        );
+        assert!(error.starts_with("this is not the state of a pn-counter: "), "{error}");
         assert!(
             PnCounter::render(&[1, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1])
                 .is_err()

@@ -102,16 +102,12 @@ impl Subject for Native {
 
 /// The values that are there.
 pub fn values<'a>(siblings: &'a [&'a Sibling]) -> impl Iterator<Item = &'a [u8]> {
-    siblings
-        .iter()
-        .filter_map(|sibling| sibling.value.as_deref())
+    siblings.iter().filter_map(|sibling| sibling.value.as_deref())
 }
 
 pub fn report(native: &Native, seed: u64, cases: u64) -> Report {
     let settings = Settings::new(seed, cases);
-    check(native, &Samples::Module, settings, &mut |_| {
-        ControlFlow::Continue(())
-    })
+    check(native, &Samples::Module, settings, &mut |_| ControlFlow::Continue(()))
 }
 
 /// What each seed comes to: the text of a counterexample, or none.
@@ -133,10 +129,7 @@ pub fn found(native: &Native, laws: &[Law], cases: u64) {
         let Verdict::Violated(found) = report.verdict else {
             panic!("{}, seed {seed}: {:?}", native.name, report.verdict);
         };
-        println!(
-            "{}: case {}, {} calls\n{found}\n",
-            native.name, found.case, report.calls
-        );
+        println!("{}: case {}, {} calls\n{found}\n", native.name, found.case, report.calls);
         assert!(laws.contains(&found.law), "{}: {found}", native.name);
         assert!(found.siblings.len() <= 5, "{}: {found}", native.name);
     }

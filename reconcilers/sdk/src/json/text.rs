@@ -51,18 +51,13 @@ pub const MAX_BYTES: usize = 1 << 20;
 pub fn canonical(json: &[u8]) -> Result<String, String> {
     if json.len() > MAX_BYTES {
         let length = json.len();
-        return Err(format!(
-            "it has {length} bytes, and at most {MAX_BYTES} are taken"
-        ));
+        return Err(format!("it has {length} bytes, and at most {MAX_BYTES} are taken"));
     }
     let text = str::from_utf8(json).map_err(|error| {
         let at = error.valid_up_to();
         format!("at byte {at}: JSON is UTF-8, and this is not")
     })?;
-    let mut reader = Reader {
-        text: text.as_bytes(),
-        at: 0,
-    };
+    let mut reader = Reader { text: text.as_bytes(), at: 0 };
     let mut out = Vec::with_capacity(text.len());
     reader.space();
     reader.value(&mut out, 0)?;

@@ -21,23 +21,14 @@ pub struct Replica<D> {
 /// there is no value.
 impl<D> Clone for Replica<D> {
     fn clone(&self) -> Self {
-        Replica {
-            state: self.state.clone(),
-            ..*self
-        }
+        Replica { state: self.state.clone(), ..*self }
     }
 }
 
 impl<D: DataType> Replica<D> {
     /// A replica that has seen nothing; each needs an actor of its own.
     pub fn new(actor: u8) -> Self {
-        Replica {
-            actor,
-            counter: 0,
-            now: None,
-            state: None,
-            data_type: PhantomData,
-        }
+        Replica { actor, counter: 0, now: None, state: None, data_type: PhantomData }
     }
 
     /// Sets the clock, which otherwise ticks once for each operation.
@@ -48,10 +39,7 @@ impl<D: DataType> Replica<D> {
 
     fn next_event(&mut self) -> Event {
         self.skip();
-        Event {
-            dot: self.dot(),
-            written_at: self.now.unwrap_or(self.counter),
-        }
+        Event { dot: self.dot(), written_at: self.now.unwrap_or(self.counter) }
     }
 
     /// One operation; the error is what its client would see.
@@ -97,10 +85,7 @@ impl<D: DataType> Replica<D> {
 
     /// The dot that was spent last.
     pub fn dot(&self) -> Dot {
-        Dot {
-            actor: vec![self.actor; ACTOR_BYTES],
-            counter: self.counter,
-        }
+        Dot { actor: vec![self.actor; ACTOR_BYTES], counter: self.counter }
     }
 
     /// What it holds; nothing where there is no item.
@@ -143,9 +128,7 @@ pub fn meet<D: DataType>(one: &mut Replica<D>, other: &mut Replica<D>) -> String
 #[track_caller]
 pub fn join<D: DataType>(states: &[&[u8]]) -> Vec<u8> {
     let numbered = states.iter().zip(1..);
-    let siblings: Vec<Sibling> = numbered
-        .map(|(state, n)| sibling(Some(state), n, 1, n))
-        .collect();
+    let siblings: Vec<Sibling> = numbered.map(|(state, n)| sibling(Some(state), n, 1, n)).collect();
     let folded = D::fold(&item(), &siblings).expect("states join");
     folded.into_value().expect("states join to a state")
 }

@@ -38,10 +38,7 @@ fn guarded<T>(call: impl FnOnce() -> Result<T, String>) -> Result<T, Failure> {
         Err(message) => {
             let text = message.downcast_ref::<String>().map(String::as_str);
             let text = text.or_else(|| message.downcast_ref::<&str>().copied());
-            Err(Failure::Trapped(format!(
-                "panicked: {}",
-                text.unwrap_or("without a message")
-            )))
+            Err(Failure::Trapped(format!("panicked: {}", text.unwrap_or("without a message"))))
         }
     }
 }
@@ -51,10 +48,7 @@ pub fn to_laws(sibling: &Sibling) -> laws::Sibling {
         value: sibling.value.clone(),
         content_type: sibling.content_type.clone(),
         written_at_us: sibling.written_at,
-        dot: laws::Dot {
-            actor: sibling.dot.actor.clone(),
-            counter: sibling.dot.counter,
-        },
+        dot: laws::Dot { actor: sibling.dot.actor.clone(), counter: sibling.dot.counter },
     }
 }
 
@@ -68,10 +62,7 @@ pub fn from_laws(sibling: &laws::Sibling) -> Sibling {
 }
 
 fn from_laws_dot(dot: &laws::Dot) -> Dot {
-    Dot {
-        actor: dot.actor.clone(),
-        counter: dot.counter,
-    }
+    Dot { actor: dot.actor.clone(), counter: dot.counter }
 }
 
 fn from_laws_item(item: &laws::Item) -> Item {
@@ -173,17 +164,12 @@ impl<D: DataType> Subject for Type<D> {
         event: &laws::Event,
     ) -> Result<Vec<u8>, Failure> {
         let item = from_laws_item(item);
-        let event = Event {
-            dot: from_laws_dot(&event.dot),
-            written_at: event.written_at_us,
-        };
+        let event = Event { dot: from_laws_dot(&event.dot), written_at: event.written_at_us };
         guarded(|| D::apply(&item, state, operation, &event))
     }
 
     fn render(&self, state: &[u8]) -> Result<laws::View, Failure> {
-        guarded(|| D::render(state)).map(|view| laws::View {
-            body: view.body,
-            content_type: view.content_type.to_owned(),
-        })
+        guarded(|| D::render(state))
+            .map(|view| laws::View { body: view.body, content_type: view.content_type.to_owned() })
     }
 }

@@ -33,11 +33,7 @@ impl Editor {
     fn step(&mut self, dice: &mut Dice) -> Step {
         let mut below = |end: usize| dice.below(end as u64) as usize;
         let len = self.copy.len();
-        let caret = if below(4) == 0 {
-            below(len + 1)
-        } else {
-            self.caret.min(len)
-        };
+        let caret = if below(4) == 0 { below(len + 1) } else { self.caret.min(len) };
         let some = below((len - caret).min(6) + 1);
         let (at, count, new, to) = match below(10) {
             0..4 => (caret, 0, 1, None),
@@ -52,22 +48,12 @@ impl Editor {
             self.copy.splice(to..to, taken);
         }
         self.caret = at + new;
-        Step {
-            at,
-            count,
-            insert,
-            to,
-        }
+        Step { at, count, insert, to }
     }
 }
 
 fn operation(steps: &[Step], is_list: bool) -> String {
-    let one = |Step {
-                   at,
-                   count,
-                   insert,
-                   to,
-               }: &Step| match (to, is_list) {
+    let one = |Step { at, count, insert, to }: &Step| match (to, is_list) {
         (Some(to), _) => json!({"at": at, "move": count, "to": to}),
         (None, true) => json!({"at": at, "delete": count, "insert_all": insert}),
         (None, false) => json!({"at": at, "delete": count, "insert": insert.concat()}),
@@ -117,9 +103,8 @@ fn play<const IS_LIST: bool>(seed: u64, saves: bool) {
     }
     let last = nodes.iter().filter_map(|(node, _)| node.state.as_deref());
     let all = join::<Sequence<IS_LIST>>(&last.collect::<Vec<_>>());
-    let one_by_one = (states.iter().rev()).fold(states[0].clone(), |so_far, state| {
-        join::<Sequence<IS_LIST>>(&[&so_far, state])
-    });
+    let one_by_one = (states.iter().rev())
+        .fold(states[0].clone(), |so_far, state| join::<Sequence<IS_LIST>>(&[&so_far, state]));
     assert_eq!(all, one_by_one, "equal states are equal bytes");
     let some = (1..=4).map(|n| sibling(Some(&states[dice.below(120) as usize]), 1, n, 1));
     let some: Vec<_> = some.collect();

@@ -24,10 +24,7 @@ struct Node<const IS_LIST: bool> {
 
 impl<const IS_LIST: bool> Node<IS_LIST> {
     fn new(actor: u8) -> Self {
-        Node {
-            actor,
-            ..Node::default()
-        }
+        Node { actor, ..Node::default() }
     }
 
     fn unseen(&self, seen: &BTreeSet<Write>) -> Vec<Span> {
@@ -45,16 +42,9 @@ impl<const IS_LIST: bool> Node<IS_LIST> {
         body: &str,
         is_whole: bool,
     ) -> Result<Write, String> {
-        let last = self
-            .writes
-            .range((self.actor, 0)..(self.actor + 1, 0))
-            .next_back();
+        let last = self.writes.range((self.actor, 0)..(self.actor + 1, 0)).next_back();
         let write = (self.actor, last.map_or(1, |(_, counter)| counter + 1));
-        let change = Change {
-            body: body.into(),
-            is_whole,
-            unseen: self.unseen(seen),
-        };
+        let change = Change { body: body.into(), is_whole, unseen: self.unseen(seen) };
         let (state, event) = (self.state.as_deref(), event(write.0, write.1));
         self.state = Some(Sequence::<IS_LIST>::edit(&item(), state, &change, &event)?);
         self.writes.insert(write);
@@ -63,24 +53,18 @@ impl<const IS_LIST: bool> Node<IS_LIST> {
 
     /// Edits what the node has now.
     fn does(&mut self, body: &str, is_whole: bool) {
-        self.edit(&self.writes.clone(), body, is_whole)
-            .expect("it is taken");
+        self.edit(&self.writes.clone(), body, is_whole).expect("it is taken");
     }
 
     fn hear(&mut self, other: &Self) {
-        let states: Vec<&[u8]> = [&self.state, &other.state]
-            .into_iter()
-            .flatten()
-            .map(|it| &it[..])
-            .collect();
+        let states: Vec<&[u8]> =
+            [&self.state, &other.state].into_iter().flatten().map(|it| &it[..]).collect();
         self.state = (!states.is_empty()).then(|| join::<Sequence<IS_LIST>>(&states));
         self.writes.extend(&other.writes);
     }
 
     fn view(&self) -> String {
-        self.state
-            .as_deref()
-            .map_or_else(String::new, view::<Sequence<IS_LIST>>)
+        self.state.as_deref().map_or_else(String::new, view::<Sequence<IS_LIST>>)
     }
 
     fn units(&self) -> Vec<String> {
@@ -92,17 +76,11 @@ impl<const IS_LIST: bool> Node<IS_LIST> {
 
     /// The version with these writes.
     fn as_seen(&self, seen: &BTreeSet<Write>) -> Vec<String> {
-        let (unit, dot) = (
-            if IS_LIST { Unit::Value } else { Unit::Letter },
-            event(9, 1).dot,
-        );
+        let (unit, dot) = (if IS_LIST { Unit::Value } else { Unit::Letter }, event(9, 1).dot);
         let draft = Draft::open(self.state.as_deref(), unit, &dot, &self.unseen(seen));
         let shown = draft.expect("it is a state").shown();
         match IS_LIST {
-            true => shown
-                .lines()
-                .map(|it| serde_json::from_str(it).expect("a text"))
-                .collect(),
+            true => shown.lines().map(|it| serde_json::from_str(it).expect("a text")).collect(),
             false => shown.chars().map(String::from).collect(),
         }
     }
@@ -112,13 +90,7 @@ impl<const IS_LIST: bool> Node<IS_LIST> {
 fn both<const IS_LIST: bool>(start: &str, changes: [&str; 2], are_whole: bool) -> String {
     let mut one = Node::<IS_LIST>::new(1);
     one.does(start, true);
-    let (seen, mut other) = (
-        one.writes.clone(),
-        Node {
-            actor: 2,
-            ..one.clone()
-        },
-    );
+    let (seen, mut other) = (one.writes.clone(), Node { actor: 2, ..one.clone() });
     one.does(changes[0], are_whole);
     other.does(changes[1], are_whole);
     other.hear(&one);
@@ -130,38 +102,14 @@ fn both<const IS_LIST: bool>(start: &str, changes: [&str; 2], are_whole: bool) -
 #[test]
 fn two_people_who_save_a_text_keep_both_changes() {
     for (start, saved, merged) in [
-        (
-            "a brown fox",
-            ["a big brown fox", "a red fox"],
-            "a big red fox",
-        ),
+        ("a brown fox", ["a big brown fox", "a red fox"], "a big red fox"),
         ("helo wrld", ["hello wrld", "helo world"], "hello world"),
-        (
-            "abcdefghij",
-            ["aXbcdefghiYj", "abcdeZfghij"],
-            "aXbcdeZfghiYj",
-        ),
-        (
-            "one\ntwo\n",
-            ["one\r\ntwo\r\n", "one\ntoo\n"],
-            "one\r\ntoo\r\n",
-        ),
-        (
-            "one two three",
-            ["one three", "one two three four"],
-            "one three four",
-        ),
-        (
-            "今日は晴れです",
-            ["今日は雨です", "明日は晴れです"],
-            "明日は雨です",
-        ),
+        ("abcdefghij", ["aXbcdefghiYj", "abcdeZfghij"], "aXbcdeZfghiYj"),
+        ("one\ntwo\n", ["one\r\ntwo\r\n", "one\ntoo\n"], "one\r\ntoo\r\n"),
+        ("one two three", ["one three", "one two three four"], "one three four"),
+        ("今日は晴れです", ["今日は雨です", "明日は晴れです"], "明日は雨です"),
         ("tea", ["\u{feff}tea", "green tea"], "green tea"),
-        (
-            "a brown fox",
-            ["a blue fox", "a black fox"],
-            "a blackblue fox",
-        ),
+        ("a brown fox", ["a blue fox", "a black fox"], "a blackblue fox"),
     ] {
         assert_eq!(both::<false>(start, saved, true), merged, "{saved:?}");
     }
@@ -171,16 +119,9 @@ fn two_people_who_save_a_text_keep_both_changes() {
 fn a_value_that_two_people_move_is_there_once() {
     let moves = [r#"{"at":0,"move":1,"to":1}"#, r#"{"at":0,"move":1,"to":2}"#];
     assert_eq!(both::<true>("[1,2,3]", moves, false), "[2,3,1]");
-    assert_eq!(
-        both::<true>("[1,2,3,4]", ["[2,3,1,4]", "[2,3,4,1]"], true),
-        "[2,3,4,1]"
-    );
+    assert_eq!(both::<true>("[1,2,3,4]", ["[2,3,1,4]", "[2,3,4,1]"], true), "[2,3,4,1]");
     let gone = [r#"{"at":0,"delete":1}"#, moves[1]];
-    assert_eq!(
-        both::<true>("[1,2,3]", gone, false),
-        "[2,3,1]",
-        "it was still wanted"
-    );
+    assert_eq!(both::<true>("[1,2,3]", gone, false), "[2,3,1]", "it was still wanted");
 }
 
 #[test]
@@ -214,24 +155,12 @@ fn a_deleted_chapter_comes_back_with_an_old_copy_only_after_it_is_forgotten() {
         node.does(r#"[{"insert":"."},{"at":9,"delete":1}]"#, false);
     }
     assert_eq!(late(&node, &copy, true), "Start end");
-    assert!(
-        node.state
-            .as_ref()
-            .is_some_and(|it| it.len() > chapter.len())
-    );
+    assert!(node.state.as_ref().is_some_and(|it| it.len() > chapter.len()));
     (0..2).for_each(|_| node.does(r#"{"insert":"."}"#, false));
-    assert!(
-        node.state
-            .as_ref()
-            .is_some_and(|it| it.len() < chapter.len() / 2)
-    );
+    assert!(node.state.as_ref().is_some_and(|it| it.len() < chapter.len() / 2));
     assert_eq!(late(&node, &copy, true), format!("{copy}.."));
     let behind = format!(r#"{{"at":{},"insert":"the "}}"#, 6 + chapter.len());
-    assert_eq!(
-        late(&node, &behind, false),
-        "start the end..",
-        "positions never go stale"
-    );
+    assert_eq!(late(&node, &behind, false), "start the end..", "positions never go stale");
 }
 
 /// A writer like that of a long article: mostly at the caret, with bursts of backspace, and now and then
@@ -250,28 +179,15 @@ fn many_keys_take_three_times_the_text_at_most() {
                 true => format!(r#"{{"at":{caret},"insert":"x"}}"#),
                 false => format!(r#"{{"at":{},"delete":1}}"#, caret - 1),
             };
-            (caret, len) = if key < typed {
-                (caret + 1, len + 1)
-            } else {
-                (caret - 1, len - 1)
-            };
+            (caret, len) = if key < typed { (caret + 1, len + 1) } else { (caret - 1, len - 1) };
             keys += 1;
-            state = Text::apply(
-                &item(),
-                state.as_deref(),
-                operation.as_bytes(),
-                &event(1, keys),
-            )
-            .ok();
+            state =
+                Text::apply(&item(), state.as_deref(), operation.as_bytes(), &event(1, keys)).ok();
         }
     }
     let state = state.expect("all were taken");
     assert_eq!(view::<Text>(&state).len() as u64, len);
-    assert!(
-        state.len() as u64 <= 3 * len,
-        "{} bytes for {len} letters",
-        state.len()
-    );
+    assert!(state.len() as u64 <= 3 * len, "{} bytes for {len} letters", state.len());
 }
 
 #[test]
@@ -283,31 +199,20 @@ fn a_refusal_says_what_would_have_been_right() {
         (r#"{"at":4,"insert":"x"}"#, "there are 3 code points"),
         (r#"{"at":2,"delete":2}"#, "reaches to position 4"),
         (r#"{"at":0,"move":2,"to":2}"#, "reaches to position 4"),
-        (
-            r#"{"at":-1,"insert":"x"}"#,
-            r#""at" takes a whole number from 0, not -1"#,
-        ),
+        (r#"{"at":-1,"insert":"x"}"#, r#""at" takes a whole number from 0, not -1"#),
         (r#"{"at":0,"insert":1}"#, "takes a text"),
         (r#"{"delete":1}"#, r#"{"at":0,"delete":3}"#),
         (r#"{"pos":1}"#, r#"there is no "pos""#),
         ("tea", "an operation on a text is"),
         (&many, "more than 1000 steps"),
     ] {
-        let refusal = text
-            .edit(&text.writes.clone(), operation, false)
-            .expect_err("refused");
+        let refusal = text.edit(&text.writes.clone(), operation, false).expect_err("refused");
         assert!(refusal.contains(words), "{refusal}");
     }
-    let utf16 = Change {
-        body: vec![0xff, 0xfe, b't', 0],
-        is_whole: true,
-        unseen: Vec::new(),
-    };
+    let utf16 = Change { body: vec![0xff, 0xfe, b't', 0], is_whole: true, unseen: Vec::new() };
     let refusal = Text::edit(&item(), None, &utf16, &event(1, 1)).expect_err("refused");
     assert!(refusal.contains("save it as UTF-8"), "{refusal}");
-    let refusal = Node::<true>::new(1)
-        .edit(&BTreeSet::new(), "{}", true)
-        .expect_err("refused");
+    let refusal = Node::<true>::new(1).edit(&BTreeSet::new(), "{}", true).expect_err("refused");
     assert!(refusal.contains("a list is a JSON array"), "{refusal}");
     assert!(List::render(text.state.as_ref().expect("a state")).is_err());
 }

@@ -98,10 +98,7 @@ impl Tree {
                 true => (leaf.content, Some(leaf.origin), BTreeSet::new()),
                 false => (leaf.content, None, leaf.deleted_by),
             });
-            let new = step
-                .insert
-                .iter()
-                .map(|it| (it.clone(), None, BTreeSet::new()));
+            let new = step.insert.iter().map(|it| (it.clone(), None, BTreeSet::new()));
             for (content, origin, deleted_by) in moved.chain(new) {
                 let name = (time, write, number);
                 let leaf = Leaf {

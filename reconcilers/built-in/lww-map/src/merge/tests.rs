@@ -17,23 +17,13 @@ fn two() -> (Replica<LwwMap>, Replica<LwwMap>) {
 #[test]
 fn one_replica_is_a_plain_object_in_order() {
     let (mut a, _) = two();
+    assert_eq!(a.does(r#"{"set":{"name":"Ada","age":36}}"#).view(), r#"{"age":36,"name":"Ada"}"#);
     assert_eq!(
-        a.does(r#"{"set":{"name":"Ada","age":36}}"#).view(),
-        r#"{"age":36,"name":"Ada"}"#
-    );
-    assert_eq!(
-        a.does(r#"{"set":{"age":37.0,"":{"b":[],"a":null}}}"#)
-            .view(),
+        a.does(r#"{"set":{"age":37.0,"":{"b":[],"a":null}}}"#).view(),
         r#"{"":{"a":null,"b":[]},"age":37,"name":"Ada"}"#
     );
-    assert_eq!(
-        a.does(r#"{"unset":["","fig"]}"#).view(),
-        r#"{"age":37,"name":"Ada"}"#
-    );
-    assert_eq!(
-        a.does(r#"{"set":{"age":null}}"#).view(),
-        r#"{"age":null,"name":"Ada"}"#
-    );
+    assert_eq!(a.does(r#"{"unset":["","fig"]}"#).view(), r#"{"age":37,"name":"Ada"}"#);
+    assert_eq!(a.does(r#"{"set":{"age":null}}"#).view(), r#"{"age":null,"name":"Ada"}"#);
     assert_eq!(
         a.does(r#"{"set":{"\u00e9\n":1}}"#).view(),
         "{\"age\":null,\"name\":\"Ada\",\"é\\n\":1}"
@@ -62,11 +52,7 @@ fn of_writes_that_did_not_see_each_other_the_newest_wins_then_the_greatest_dot()
     let (mut a, mut b) = two();
     a.at(9).does(r#"{"set":{"x":"zzz"}}"#);
     b.at(9).does(r#"{"set":{"x":"aaa"}}"#);
-    assert_eq!(
-        meet(&mut a, &mut b),
-        r#"{"x":"aaa"}"#,
-        "the second actor's dot is greater"
-    );
+    assert_eq!(meet(&mut a, &mut b), r#"{"x":"aaa"}"#, "the second actor's dot is greater");
 }
 
 /// A clock that is behind does not lose what its user wrote.
@@ -127,26 +113,14 @@ fn refuses_what_is_no_operation_and_says_what_is() {
         ("{\"set\":{\"a\":1}", "with a comma or ends with }"),
         ("{\"put\":{\"a\":1}}", "there is no \"put\""),
         ("{\"a\":1}", "there is no \"a\""),
-        (
-            "{\"set\":{\"a\":1},\"unset\":[\"b\"]}",
-            "one key, and this has \"set\" and \"unset\"",
-        ),
+        ("{\"set\":{\"a\":1},\"unset\":[\"b\"]}", "one key, and this has \"set\" and \"unset\""),
         ("{\"set\":{}}", "set takes one field or more"),
         ("{\"set\":1}", "set takes an object of fields"),
         ("{\"set\":[\"a\",1]}", "set takes an object of fields"),
         ("{\"set\":\"a\"}", "set takes an object of fields"),
-        (
-            "{\"set\":{\"a\":1,\"a\":2}}",
-            "the key \"a\" is there twice",
-        ),
-        (
-            "{\"set\":{\"a\":{\"b\":1,\"b\":1}}}",
-            "the key \"b\" is there twice",
-        ),
-        (
-            "{\"set\":{\"a\":12345678901234567890}}",
-            "send a larger one as a string",
-        ),
+        ("{\"set\":{\"a\":1,\"a\":2}}", "the key \"a\" is there twice"),
+        ("{\"set\":{\"a\":{\"b\":1,\"b\":1}}}", "the key \"b\" is there twice"),
+        ("{\"set\":{\"a\":12345678901234567890}}", "send a larger one as a string"),
         ("{\"set\":{\"a\":0.1000000000000000055}}", "round it"),
         ("{\"set\":{1:1}}", "an object's key would begin here"),
         ("{\"unset\":[]}", "unset takes one field or more"),
@@ -193,10 +167,7 @@ fn refuses_forged_states_and_says_why() {
         forged[at] = byte;
         let error = LwwMap::render(&forged).expect_err(why);
         assert!(error.contains(why), "byte {at} as {byte}: {error}");
-        assert!(
-            error.starts_with("this is not the state of an lww-map: "),
-            "{error}"
-        );
+        assert!(error.starts_with("this is not the state of an lww-map: "), "{error}");
     }
 }
 
@@ -269,10 +240,8 @@ impl Model<LwwMap> for Writes {
     fn step(&mut self, replica: &mut Replica<LwwMap>, step: &Step) {
         match step {
             Step::Set(now, fields, value) => {
-                let pairs: Vec<String> = fields
-                    .iter()
-                    .map(|field| format!("\"f{field}\":{value}"))
-                    .collect();
+                let pairs: Vec<String> =
+                    fields.iter().map(|field| format!("\"f{field}\":{value}")).collect();
                 let operation = format!(r#"{{"set":{{{}}}}}"#, pairs.join(","));
                 let dot = replica.at(*now).does(&operation).dot();
                 self.replace(|field| fields.contains(field));

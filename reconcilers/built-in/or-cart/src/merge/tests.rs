@@ -20,22 +20,10 @@ fn two() -> (Replica<OrCart>, Replica<OrCart>) {
 fn one_replica_is_a_plain_cart() {
     let (mut a, _) = two();
     assert_eq!(a.does(r#"{"add":"pear"}"#).view(), r#"{"pear":1}"#);
-    assert_eq!(
-        a.does(r#"{"quantity":2,"add":"apple"}"#).view(),
-        r#"{"apple":2,"pear":1}"#
-    );
-    assert_eq!(
-        a.does(r#"{"add":"apple","quantity":3}"#).view(),
-        r#"{"apple":5,"pear":1}"#
-    );
-    assert_eq!(
-        a.does(r#"{"set":"apple","quantity":4}"#).view(),
-        r#"{"apple":4,"pear":1}"#
-    );
-    assert_eq!(
-        a.does(r#"{"add":"apple"}"#).view(),
-        r#"{"apple":5,"pear":1}"#
-    );
+    assert_eq!(a.does(r#"{"quantity":2,"add":"apple"}"#).view(), r#"{"apple":2,"pear":1}"#);
+    assert_eq!(a.does(r#"{"add":"apple","quantity":3}"#).view(), r#"{"apple":5,"pear":1}"#);
+    assert_eq!(a.does(r#"{"set":"apple","quantity":4}"#).view(), r#"{"apple":4,"pear":1}"#);
+    assert_eq!(a.does(r#"{"add":"apple"}"#).view(), r#"{"apple":5,"pear":1}"#);
     assert_eq!(a.does(r#"{"remove":"apple"}"#).view(), r#"{"pear":1}"#);
     assert_eq!(a.does(r#"{"set":"pear","quantity":0}"#).view(), "{}");
     assert_eq!(a.does(r#"{"remove":"pear"}"#).view(), "{}");
@@ -79,11 +67,7 @@ fn concurrent_additions_add_up_and_a_setting_replaces_what_it_saw() {
     assert_eq!(meet(&mut a, &mut b), r#"{"apple":8}"#);
     a.does(r#"{"set":"apple","quantity":4}"#);
     b.does(r#"{"set":"apple","quantity":6}"#);
-    assert_eq!(
-        meet(&mut a, &mut b),
-        r#"{"apple":6}"#,
-        "settings do not add up"
-    );
+    assert_eq!(meet(&mut a, &mut b), r#"{"apple":6}"#, "settings do not add up");
 }
 
 /// The item was deleted at `a`, whose next operation starts from nothing, while
@@ -110,10 +94,7 @@ fn sums_are_exact_and_bounded_work_never_fails_a_view() {
     for replica in &replicas {
         first.receive(replica);
     }
-    assert_eq!(
-        first.view(),
-        format!("{{\"a\":{}}}", 80 * 9_007_199_254_740_991_u128)
-    );
+    assert_eq!(first.view(), format!("{{\"a\":{}}}", 80 * 9_007_199_254_740_991_u128));
 }
 
 /// The older of two summed additions follows the newer: what the top of
@@ -180,13 +161,8 @@ enum Step {
 }
 
 /// Their places are their names.
-const AGAIN: [Step; 5] = [
-    Step::Add(0, 10),
-    Step::Add(1, 20),
-    Step::Add(0, 40),
-    Step::Set(1, 80),
-    Step::Remove(0),
-];
+const AGAIN: [Step; 5] =
+    [Step::Add(0, 10), Step::Add(1, 20), Step::Add(0, 40), Step::Set(1, 80), Step::Remove(0)];
 
 impl Quantities {
     fn remove(&mut self, item: u8) {
@@ -279,10 +255,8 @@ impl Model<OrCart> for Quantities {
                 *added += it.quantity;
             }
         }
-        let sums: BTreeMap<_, _> = carts
-            .into_iter()
-            .map(|(item, (set, added))| (item, set + added))
-            .collect();
+        let sums: BTreeMap<_, _> =
+            carts.into_iter().map(|(item, (set, added))| (item, set + added)).collect();
         serde_json::to_string(&sums).ok()
     }
 }

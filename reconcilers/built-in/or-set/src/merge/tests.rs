@@ -20,39 +20,24 @@ fn one_replica_is_a_plain_set_in_order() {
     assert_eq!(a.does(r#"{"add":"pear"}"#).view(), r#"["pear"]"#);
     assert_eq!(a.does(r#"{"add":"pear"}"#).view(), r#"["pear"]"#);
     assert_eq!(
-        a.does(r#"{"add_all":["apple",10,9,null,{"b":1,"a":[]},[2]]}"#)
-            .view(),
+        a.does(r#"{"add_all":["apple",10,9,null,{"b":1,"a":[]},[2]]}"#).view(),
         r#"[null,9,10,"apple","pear",[2],{"a":[],"b":1}]"#
     );
     assert_eq!(
         a.does(r#"{"remove_all":["apple","fig",9,[2]]}"#).view(),
         r#"[null,10,"pear",{"a":[],"b":1}]"#
     );
-    assert_eq!(
-        a.does(r#"{"remove":{"a":[],"b":1.0}}"#).view(),
-        r#"[null,10,"pear"]"#
-    );
-    assert_eq!(
-        a.does(r#"{"add":["x","y"]}"#).view(),
-        r#"[null,10,"pear",["x","y"]]"#
-    );
-    assert_eq!(
-        a.does(r#"{"remove_all":[null,10,"pear",["x","y"]]}"#)
-            .view(),
-        "[]"
-    );
+    assert_eq!(a.does(r#"{"remove":{"a":[],"b":1.0}}"#).view(), r#"[null,10,"pear"]"#);
+    assert_eq!(a.does(r#"{"add":["x","y"]}"#).view(), r#"[null,10,"pear",["x","y"]]"#);
+    assert_eq!(a.does(r#"{"remove_all":[null,10,"pear",["x","y"]]}"#).view(), "[]");
     assert_eq!(a.does(r#"{"remove":"pear"}"#).view(), "[]");
 }
 
 #[test]
 fn equal_values_are_one_element() {
     let (mut a, mut b) = two();
-    a.does(r#"{"add":1}"#)
-        .does(r#"{"add":"\u0061"}"#)
-        .does(r#"{"add":{"x":1,"y":2}}"#);
-    b.does(r#"{"add":1.0}"#)
-        .does(r#"{"add":"a"}"#)
-        .does(r#"{"add":{"y":2,"x":1e0}}"#);
+    a.does(r#"{"add":1}"#).does(r#"{"add":"\u0061"}"#).does(r#"{"add":{"x":1,"y":2}}"#);
+    b.does(r#"{"add":1.0}"#).does(r#"{"add":"a"}"#).does(r#"{"add":{"y":2,"x":1e0}}"#);
     assert_eq!(meet(&mut a, &mut b), r#"[1,"a",{"x":1,"y":2}]"#);
     a.does(r#"{"remove":10e-1}"#).does(r#"{"remove":"1"}"#);
     assert_eq!(meet(&mut a, &mut b), r#"["a",{"x":1,"y":2}]"#);
@@ -74,11 +59,7 @@ fn a_removal_removes_what_it_saw_and_nothing_else() {
     a.does(r#"{"add":"apple"}"#);
     b.receive(&a).does(r#"{"remove":"apple"}"#);
     a.does(r#"{"add":"apple"}"#);
-    assert_eq!(
-        meet(&mut a, &mut b),
-        r#"["apple"]"#,
-        "added again meanwhile"
-    );
+    assert_eq!(meet(&mut a, &mut b), r#"["apple"]"#, "added again meanwhile");
     b.does(r#"{"remove":"apple"}"#);
     assert_eq!(meet(&mut a, &mut b), "[]");
 
@@ -124,38 +105,20 @@ fn refuses_what_is_no_operation_and_says_what_is() {
         ("{\"insert\":1}", "there is no \"insert\""),
         ("{\"Add\":1}", "there is no \"Add\""),
         (&long, "xx…"),
-        (
-            "{\"add\":1,\"remove\":2}",
-            "one key, and this has \"add\" and \"remove\"",
-        ),
+        ("{\"add\":1,\"remove\":2}", "one key, and this has \"add\" and \"remove\""),
         ("{\"add\":1,\"add\":1}", "the key \"add\" is there twice"),
-        (
-            "{\"add\":{\"a\":1,\"a\":2}}",
-            "the key \"a\" is there twice",
-        ),
-        (
-            "{\"add\":9007199254740993}",
-            "send a larger one as a string",
-        ),
+        ("{\"add\":{\"a\":1,\"a\":2}}", "the key \"a\" is there twice"),
+        ("{\"add\":9007199254740993}", "send a larger one as a string"),
         ("{\"add\":0.1000000000000000055}", "round it"),
         ("{\"add\":\"\\ud800\"}", "half of a surrogate pair"),
-        (
-            "{\"add_all\":1}",
-            "add_all takes an array of one value or more",
-        ),
-        (
-            "{\"add_all\":[]}",
-            "add_all takes an array of one value or more",
-        ),
+        ("{\"add_all\":1}", "add_all takes an array of one value or more"),
+        ("{\"add_all\":[]}", "add_all takes an array of one value or more"),
         ("{\"remove_all\":{\"a\":1}}", "remove_all takes an array"),
         (&deep, "nests more than 64 deep"),
         (&large, "at most 1048576"),
     ] {
         let error = OrSet::apply(&item(), None, wrong.as_bytes(), &event(1, 1)).expect_err(wrong);
-        assert!(
-            error.starts_with("an operation on a set is {\"add\":\"apple\"}, "),
-            "{error}"
-        );
+        assert!(error.starts_with("an operation on a set is {\"add\":\"apple\"}, "), "{error}");
         assert!(error.contains(why), "{error}");
         assert!(error.len() < 400, "{error}");
     }
@@ -166,9 +129,7 @@ fn refuses_what_is_no_operation_and_says_what_is() {
 fn refuses_forged_states_and_says_why() {
     // Two actors, `a` seen up to 5 and `b` up to 7; `1` was added under (a, 5)
     // and (b, 3), and `2` under (b, 7).
-    let good = [
-        1, 2, 1, b'a', 5, 1, b'b', 7, 2, 1, b'1', 2, 0, 0, 1, 4, 1, b'2', 1, 1, 0,
-    ];
+    let good = [1, 2, 1, b'a', 5, 1, b'b', 7, 2, 1, b'1', 2, 0, 0, 1, 4, 1, b'2', 1, 1, 0];
     assert_eq!(view::<OrSet>(&good), "[1,2]");
     for cut in 0..good.len() {
         assert!(OrSet::render(&good[..cut]).is_err(), "cut at {cut}");
@@ -194,10 +155,7 @@ fn refuses_forged_states_and_says_why() {
         forged[at] = byte;
         let error = OrSet::render(&forged).expect_err(why);
         assert!(error.contains(why), "byte {at} as {byte}: {error}");
-        assert!(
-            error.starts_with("this is not the state of an or-set: "),
-            "{error}"
-        );
+        assert!(error.starts_with("this is not the state of an or-set: "), "{error}");
     }
 }
 
@@ -208,11 +166,7 @@ fn states_stay_small() {
     for (mix, adds_in_8) in [("as many adds as removes", 4), ("adds alone", 8)] {
         let (mut replicas, largest) = crowd::<OrSet>(|dice, _| {
             let element = dice.below(10);
-            let name = if dice.below(8) < adds_in_8 {
-                "add"
-            } else {
-                "remove"
-            };
+            let name = if dice.below(8) < adds_in_8 { "add" } else { "remove" };
             format!(r#"{{"{name}":"element {element}"}}"#)
         });
         println!("{mix}: at most {largest} bytes");
@@ -264,9 +218,8 @@ impl Model<OrSet> for Additions {
         match step {
             Step::Add(_) => {
                 let dot = replica.dot();
-                let added = elements
-                    .iter()
-                    .map(|element| (*element, dot.actor.clone(), dot.counter));
+                let added =
+                    elements.iter().map(|element| (*element, dot.actor.clone(), dot.counter));
                 self.heard.extend(added);
             }
             Step::Remove(_) => self.removed.extend(self.heard.iter().filter(seen).cloned()),

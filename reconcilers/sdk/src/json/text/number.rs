@@ -70,15 +70,9 @@ impl Decimal {
             digits.pop();
         }
         if digits.is_empty() {
-            return Decimal {
-                digits,
-                exponent: 0,
-            };
+            return Decimal { digits, exponent: 0 };
         }
-        Decimal {
-            digits,
-            exponent: exponent + whole.len() as i64 - zeros as i64,
-        }
+        Decimal { digits, exponent: exponent + whole.len() as i64 - zeros as i64 }
     }
 
     fn put(&self, out: &mut Vec<u8>) {

@@ -65,9 +65,7 @@ fn compare(one: &str, other: &str) -> Ordering {
         Some(b'"') => unescaped(one).cmp(unescaped(other)),
         Some(b'[') => compare_all(items(one), items(other), compare),
         Some(b'{') => compare_all(members(one), members(other), |(key, value), (k, v)| {
-            unescaped(key)
-                .cmp(unescaped(k))
-                .then_with(|| compare(value, v))
+            unescaped(key).cmp(unescaped(k)).then_with(|| compare(value, v))
         }),
         _ => Ordering::Equal,
     }

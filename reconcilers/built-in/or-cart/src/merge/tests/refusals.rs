@@ -23,37 +23,24 @@ fn refuses_what_is_no_operation_and_says_what_is() {
         "[\"a\",null,null,2]",
     ] {
         let error = OrCart::apply(&item(), None, wrong.as_bytes(), &event(1, 1)).expect_err(wrong);
-        assert!(
-            error.starts_with("an operation on a cart is {\"add\":"),
-            "{error}"
-        );
+        assert!(error.starts_with("an operation on a cart is {\"add\":"), "{error}");
     }
 }
 
 #[test]
 fn refuses_states_that_it_did_not_make() {
     let (mut a, _) = two();
-    a.does(r#"{"set":"apple","quantity":2}"#)
-        .does(r#"{"add":"apple"}"#);
+    a.does(r#"{"set":"apple","quantity":2}"#).does(r#"{"add":"apple"}"#);
     let good = a.state().unwrap();
     for cut in 0..good.len() {
         assert!(OrCart::render(&good[..cut]).is_err(), "cut at {cut}");
     }
     let error = OrCart::render(b"{\"apple\":1}").unwrap_err();
-    assert!(
-        error.starts_with("this is not the state of an or-cart: "),
-        "{error}"
-    );
-    assert!(
-        OrCart::render(&[good, &[0]].concat()).is_err(),
-        "bytes left over"
-    );
+    assert!(error.starts_with("this is not the state of an or-cart: "), "{error}");
+    assert!(OrCart::render(&[good, &[0]].concat()).is_err(), "bytes left over");
     // Version 1, no actors, and a count that the bytes do not bear out.
     assert!(
-        OrCart::render(&[
-            1, 0, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1
-        ])
-        .is_err()
+        OrCart::render(&[1, 0, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1]).is_err()
     );
 }
 
@@ -88,20 +75,8 @@ fn refuses_forged_states_and_says_why() {
         assert!(error.contains(why), "byte {at} as {byte}: {error}");
     }
     let twice = [1, 2, 1, b'a', 5, 1, b'a', 5, 0];
-    assert!(
-        OrCart::render(&twice)
-            .unwrap_err()
-            .contains("actors are not in order")
-    );
+    assert!(OrCart::render(&twice).unwrap_err().contains("actors are not in order"));
     let huge = [1, 1, 1, b'a', 1, 1, 1, b'x', 1, 0, 3, 1, 1];
-    let huge = [
-        &huge[..],
-        &[0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1, 1],
-    ]
-    .concat();
-    assert!(
-        OrCart::render(&huge)
-            .unwrap_err()
-            .contains("above its actor's newest")
-    );
+    let huge = [&huge[..], &[0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1, 1]].concat();
+    assert!(OrCart::render(&huge).unwrap_err().contains("above its actor's newest"));
 }
