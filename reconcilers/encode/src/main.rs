@@ -54,7 +54,7 @@ fn encode(core: &str, component: &str, allow_imports: bool) -> Result<(), Box<dy
 fn imports(component: &[u8]) -> Result<Vec<String>, Box<dyn Error>> {
     let types = Validator::new_with_features(WasmFeatures::default()).validate_all(component)?;
     let types = types.as_ref();
-    let mut wanted = Vec::new();
+    let mut required = Vec::new();
     let mut depth = 0;
     for payload in wasmparser::Parser::new(0).parse_all(component) {
         match payload? {
@@ -67,20 +67,20 @@ fn imports(component: &[u8]) -> Result<Vec<String>, Box<dyn Error>> {
                     let item = types
                         .component_item_for_import(name)
                         .ok_or_else(|| format!("the import {name} has no type"))?;
-                    if !is_types_alone(types, item.ty) {
-                        wanted.push(name.to_owned());
+                    if !is_type_only(types, item.ty) {
+                        required.push(name.to_owned());
                     }
                 }
             }
             _ => {}
         }
     }
-    Ok(wanted)
+    Ok(required)
 }
 
 /// Whether an import is nothing but definitions of types.
-fn is_types_alone(types: TypesRef<'_>, entity: ComponentEntityType) -> bool {
-    let of_instance = |id: ComponentInstanceTypeId| {
+fn is_type_only(types: TypesRef<'_>, entity: ComponentEntityType) -> bool {
+    let exports_only_types = |id: ComponentInstanceTypeId| {
         types[id].exports.values().all(|export| match export.ty {
             ComponentEntityType::Type { created, .. } => {
                 !matches!(created, ComponentAnyTypeId::Resource(_))
@@ -88,5 +88,5 @@ fn is_types_alone(types: TypesRef<'_>, entity: ComponentEntityType) -> bool {
             _ => false,
         })
     };
-    matches!(entity, ComponentEntityType::Instance(id) if of_instance(id))
+    matches!(entity, ComponentEntityType::Instance(id) if exports_only_types(id))
 }

@@ -28,11 +28,11 @@ fn generate(world: &str, export_macro: &str) -> String {
     let world = resolve.select_world(&[package], Some(world)).expect("the world is there");
     let types = TYPES.iter().filter(|_| uses_types);
     let with = types.map(|name| {
-        let mut letters = name.chars();
-        let first = letters.next().expect("a name").to_ascii_uppercase();
+        let mut chars = name.chars();
+        let first = chars.next().expect("a name").to_ascii_uppercase();
         (
             format!("kinfold:reconciler/types@1.0.0/{name}"),
-            WithOption::Path(format!("crate::{first}{}", letters.as_str())),
+            WithOption::Path(format!("crate::{first}{}", chars.as_str())),
         )
     });
     let mut files = Files::default();
@@ -60,7 +60,7 @@ fn generate(world: &str, export_macro: &str) -> String {
 }
 
 #[test]
-fn the_bindings_are_those_of_the_contract() {
+fn committed_bindings_match_wit() {
     for (world, file, export_macro) in [
         ("checked-reconciler", "reconciler.rs", "export_reconciler"),
         ("data-type-reconciler", "data_type.rs", "export_data_type"),
@@ -70,13 +70,13 @@ fn the_bindings_are_those_of_the_contract() {
         ("meaning-exporter", "meaning.rs", "export_meaning"),
     ] {
         let path = root().join("reconcilers/sdk/src/bindings").join(file);
-        let wanted = generate(world, export_macro);
+        let expected = generate(world, export_macro);
         if env::var_os("KINFOLD_BLESS").is_some() {
-            fs::write(&path, &wanted).expect("it is written");
+            fs::write(&path, &expected).expect("it is written");
         }
         let committed = fs::read_to_string(&path).unwrap_or_default();
         assert!(
-            committed == wanted,
+            committed == expected,
             "{} is not what wit/reconciler.wit gives: run this test with KINFOLD_BLESS=1",
             path.display()
         );

@@ -27,7 +27,7 @@ use proptest::test_runner::{Config, TestRunner};
 pub const REPLICAS: usize = 3;
 
 /// How long a history is at the most, unless a test says otherwise.
-pub const LONGEST: usize = 40;
+pub const MAX_HISTORY_LEN: usize = 40;
 
 /// Every operation that a replica has heard of: what a data type would do if
 /// nothing cost anything.
@@ -39,7 +39,7 @@ pub trait Model<D: DataType>: Clone + Default {
     fn step(&mut self, replica: &mut Replica<D>, step: &Self::Step);
 
     /// Takes over all that another one knows.
-    fn hear(&mut self, other: &Self);
+    fn merge_from(&mut self, other: &Self);
 
     /// What a client sees, or nothing where the data type does not promise it.
     fn view(&self) -> Option<String>;
@@ -51,87 +51,89 @@ pub trait Model<D: DataType>: Clone + Default {
 macro_rules! tests {
     ($data_type:ty, $histories:expr, $operation:literal) => {
         #[test]
-        fn does_as_the_model() {
-            $histories.do_as_the_model();
+        fn matches_reference_model() {
+            $histories.check_against_model();
         }
 
         #[test]
-        fn lawful() {
-            $histories.are_lawful();
+        fn satisfies_merge_laws() {
+            $histories.check_merge_laws();
         }
 
         #[test]
-        fn lawful_as_a_data_type() {
-            $histories.are_lawful_as_a_data_type();
+        fn satisfies_data_type_law() {
+            $histories.check_data_type_law();
         }
 
         #[test]
-        fn one_state_has_one_encoding() {
-            $histories.have_one_encoding();
+        fn encoding_is_canonical() {
+            $histories.check_canonical_encoding();
         }
 
         #[test]
-        fn the_law_check_finds_nothing() {
-            $crate::the_law_check_finds_nothing::<$data_type>();
+        fn passes_law_check() {
+            $crate::passes_law_check::<$data_type>();
         }
 
         #[test]
-        fn tombstones_contribute_nothing() {
-            $crate::tombstones_contribute_nothing::<$data_type>($operation);
+        fn merge_ignores_tombstones() {
+            $crate::merge_ignores_tombstones::<$data_type>($operation);
         }
 
         #[test]
-        fn refuses_a_dot_that_is_not_fresh() {
-            $crate::refuses_a_dot_that_is_not_fresh::<$data_type>($operation);
+        fn rejects_reused_dot() {
+            $crate::rejects_reused_dot::<$data_type>($operation);
         }
     };
 }
 
 /// What happens in a history: at a replica, or between two.
 #[derive(Clone, Debug)]
-pub enum Happening<S> {
+pub enum HistoryEvent<S> {
     /// An operation at this replica.
     Step(usize, S),
     /// This replica hears of what that one has.
-    Hear(usize, usize),
+    Merge(usize, usize),
     /// A dot of this replica is spent on something else.
-    Skip(usize),
+    SkipDot(usize),
 }
 
 /// Where a history ended, and how it got there.
-pub struct Played<D, M> {
+pub struct HistoryResult<D, M> {
     /// Each replica, and what a model in its place knows.
-    pub ends: Vec<(Replica<D>, M)>,
+    pub replicas: Vec<(Replica<D>, M)>,
     /// Every state that there ever was, oldest first.
     pub states: Vec<Vec<u8>>,
 }
 
 /// Plays a history, on the data type and on the model.
-pub fn play<D: DataType, M: Model<D>>(history: &[Happening<M::Step>]) -> Played<D, M> {
-    let mut ends: Vec<(Replica<D>, M)> =
+pub fn run_history<D: DataType, M: Model<D>>(
+    history: &[HistoryEvent<M::Step>],
+) -> HistoryResult<D, M> {
+    let mut replicas: Vec<(Replica<D>, M)> =
         (0..REPLICAS).map(|actor| (Replica::new(actor as u8), M::default())).collect();
     let mut states = Vec::new();
-    for happening in history {
-        let at = match happening {
-            Happening::Step(at, step) => {
-                let (replica, model) = &mut ends[*at];
+    for event in history {
+        let at = match event {
+            HistoryEvent::Step(at, step) => {
+                let (replica, model) = &mut replicas[*at];
                 model.step(replica, step);
                 *at
             }
-            Happening::Hear(at, from) => {
-                let (replica, model) = ends[*from].clone();
-                ends[*at].0.receive(&replica);
-                ends[*at].1.hear(&model);
+            HistoryEvent::Merge(at, from) => {
+                let (replica, model) = replicas[*from].clone();
+                replicas[*at].0.receive(&replica);
+                replicas[*at].1.merge_from(&model);
                 *at
             }
-            Happening::Skip(at) => {
-                ends[*at].0.skip();
+            HistoryEvent::SkipDot(at) => {
+                replicas[*at].0.skip();
                 *at
             }
         };
-        states.extend(ends[at].0.state().map(<[u8]>::to_vec));
+        states.extend(replicas[at].0.state().map(<[u8]>::to_vec));
     }
-    Played { ends, states }
+    HistoryResult { replicas, states }
 }
 
 /// The tests of a data type `D` against a model `M`.
@@ -151,55 +153,55 @@ impl<D: DataType, M: Model<D>> Histories<D, M> {
 
     fn histories(
         &self,
-        longest: usize,
-    ) -> impl Strategy<Value = Vec<Happening<M::Step>>> + use<D, M> {
+        max_len: usize,
+    ) -> impl Strategy<Value = Vec<HistoryEvent<M::Step>>> + use<D, M> {
         let at = 0..REPLICAS;
-        let happening = prop_oneof![
-            6 => (at.clone(), self.steps.clone()).prop_map(|(at, step)| Happening::Step(at, step)),
-            3 => (at.clone(), at.clone()).prop_map(|(at, from)| Happening::Hear(at, from)),
-            1 => at.prop_map(Happening::Skip),
+        let event = prop_oneof![
+            6 => (at.clone(), self.steps.clone()).prop_map(|(at, step)| HistoryEvent::Step(at, step)),
+            3 => (at.clone(), at.clone()).prop_map(|(at, from)| HistoryEvent::Merge(at, from)),
+            1 => at.prop_map(HistoryEvent::SkipDot),
         ];
-        vec(happening, 0..longest)
+        vec(event, 0..max_len)
     }
 
     /// What the data type shows is what the model shows, at every replica, and
     /// again when all have heard of all.
-    pub fn do_as_the_model(&self) {
-        run(&self.histories(LONGEST), |history| {
-            let Played { ends, .. } = play::<D, M>(&history);
-            let mut whole = ends[0].clone();
-            for (replica, model) in &ends {
-                agree(replica, model)?;
-                whole.0.receive(replica);
-                whole.1.hear(model);
+    pub fn check_against_model(&self) {
+        run(&self.histories(MAX_HISTORY_LEN), |history| {
+            let HistoryResult { replicas, .. } = run_history::<D, M>(&history);
+            let mut merged = replicas[0].clone();
+            for (replica, model) in &replicas {
+                check_view(replica, model)?;
+                merged.0.receive(replica);
+                merged.1.merge_from(model);
             }
-            agree(&whole.0, &whole.1)
+            check_view(&merged.0, &merged.1)
         });
     }
 
     /// Laws 1 to 5, on states that operations made, old ones and new ones, and on
     /// states that none made: edited bytes that are still read.
-    pub fn are_lawful(&self) {
+    pub fn check_merge_laws(&self) {
         let index = any::<Index>;
         let edits = vec((index(), index(), 0..6u8), 0..12);
         let picks = vec((index(), prop::bool::weighted(0.9)), 1..5);
-        let inputs = (self.histories(LONGEST), edits, picks);
+        let inputs = (self.histories(MAX_HISTORY_LEN), edits, picks);
         run(&inputs, |(history, edits, picks)| {
-            let mut states = play::<D, M>(&history).states;
+            let mut states = run_history::<D, M>(&history).states;
             prop_assume!(!states.is_empty());
-            for (which, index, byte) in edits {
-                let mut forged = which.get(&states).clone();
-                let at = index.index(forged.len());
-                forged[at] = byte;
-                if D::render(&forged).is_ok() {
-                    states.push(forged);
+            for (state_index, index, byte) in edits {
+                let mut mutated = state_index.get(&states).clone();
+                let at = index.index(mutated.len());
+                mutated[at] = byte;
+                if D::render(&mutated).is_ok() {
+                    states.push(mutated);
                 }
             }
             let siblings: Vec<Sibling> = picks
                 .iter()
                 .zip(1..)
-                .map(|((index, there), n)| {
-                    let state = there.then(|| index.get(&states));
+                .map(|((index, is_live), n)| {
+                    let state = is_live.then(|| index.get(&states));
                     sibling(state.map(|state| &state[..]), n % 3, 1, n)
                 })
                 .collect();
@@ -209,17 +211,19 @@ impl<D: DataType, M: Model<D>> Histories<D, M> {
 
     /// Law 6: an operation moves a state up; replicas end up equal whatever the
     /// order in which they exchange states; every state has a view.
-    pub fn are_lawful_as_a_data_type(&self) {
-        run(&self.histories(LONGEST), |history| {
-            let Played { ends, states } = play::<D, M>(&history);
-            let mut ends: Vec<&[u8]> = ends.iter().filter_map(|(end, _)| end.state()).collect();
-            if let Some(first) = ends.first() {
-                let one_way = join::<D>(&ends);
+    pub fn check_data_type_law(&self) {
+        run(&self.histories(MAX_HISTORY_LEN), |history| {
+            let HistoryResult { replicas, states } = run_history::<D, M>(&history);
+            let mut replicas: Vec<&[u8]> =
+                replicas.iter().filter_map(|(end, _)| end.state()).collect();
+            if let Some(first) = replicas.first() {
+                let forward = join::<D>(&replicas);
                 prop_assert_eq!(join::<D>(&[first, first]), *first);
-                ends.reverse();
-                let other_way =
-                    ends[1..].iter().fold(ends[0].to_vec(), |all, one| join::<D>(&[one, &all]));
-                prop_assert_eq!(one_way, other_way);
+                replicas.reverse();
+                let backward = replicas[1..]
+                    .iter()
+                    .fold(replicas[0].to_vec(), |all, one| join::<D>(&[one, &all]));
+                prop_assert_eq!(forward, backward);
             }
             for state in &states {
                 prop_assert!(D::render(state).is_ok());
@@ -235,17 +239,17 @@ impl<D: DataType, M: Model<D>> Histories<D, M> {
 
     /// One state, one encoding: any bytes at all are refused, or are what the fold
     /// of them alone gives back, and have a view.
-    pub fn have_one_encoding(&self) {
+    pub fn check_canonical_encoding(&self) {
         let edits = vec((any::<Index>(), any::<u8>()), 0..3);
         let noise = vec(any::<u8>(), 0..60);
         run(
-            &(self.histories(LONGEST), edits, noise, any::<Index>()),
-            |(history, edits, noise, stretched)| {
-                let mut candidates = play::<D, M>(&history).states;
+            &(self.histories(MAX_HISTORY_LEN), edits, noise, any::<Index>()),
+            |(history, edits, noise, overlong_at)| {
+                let mut candidates = run_history::<D, M>(&history).states;
                 if let Some(state) = candidates.last() {
                     // A number in a longer form than it needs.
                     let mut state = state.clone();
-                    let at = stretched.index(state.len());
+                    let at = overlong_at.index(state.len());
                     state[at] |= 0x80;
                     state.insert(at + 1, 0);
                     candidates.push(state);
@@ -258,8 +262,8 @@ impl<D: DataType, M: Model<D>> Histories<D, M> {
                             bytes[at] = *byte;
                         }
                     }
-                    let alone = sibling(Some(&bytes), 1, 1, 1);
-                    let folded = D::fold(&item(), &[alone]);
+                    let single = sibling(Some(&bytes), 1, 1, 1);
+                    let folded = D::fold(&item(), &[single]);
                     prop_assert_eq!(folded.is_ok(), D::render(&bytes).is_ok());
                     if let Ok(folded) = folded {
                         prop_assert_eq!(folded, Outcome::Merged(bytes));
@@ -280,10 +284,13 @@ fn run<S: Strategy>(inputs: &S, test: impl Fn(S::Value) -> Result<(), TestCaseEr
     }
 }
 
-fn agree<D: DataType, M: Model<D>>(replica: &Replica<D>, model: &M) -> Result<(), TestCaseError> {
+fn check_view<D: DataType, M: Model<D>>(
+    replica: &Replica<D>,
+    model: &M,
+) -> Result<(), TestCaseError> {
     // An item that is not there has no view.
-    if let (Some(_), Some(wanted)) = (replica.state(), model.view()) {
-        prop_assert_eq!(replica.view(), wanted);
+    if let (Some(_), Some(expected)) = (replica.state(), model.view()) {
+        prop_assert_eq!(replica.view(), expected);
     }
     Ok(())
 }
@@ -291,22 +298,22 @@ fn agree<D: DataType, M: Model<D>>(replica: &Replica<D>, model: &M) -> Result<()
 /// A tombstone contributes nothing to a state that this operation makes, and only
 /// tombstones leave the item deleted.
 #[track_caller]
-pub fn tombstones_contribute_nothing<D: DataType>(operation: &str) {
+pub fn merge_ignores_tombstones<D: DataType>(operation: &str) {
     let mut replica = Replica::<D>::new(1);
     replica.does(operation);
     let state = sibling(replica.state(), 1, 1, 1);
-    let gone = sibling(None, 9, 9, 9);
+    let tombstone = sibling(None, 9, 9, 9);
     assert_eq!(
-        D::fold(&item(), &[gone.clone(), state.clone()]),
+        D::fold(&item(), &[tombstone.clone(), state.clone()]),
         Ok(Outcome::Merged(state.value.expect("it was written")))
     );
-    assert_eq!(D::fold(&item(), &[gone.clone(), gone]), Ok(Outcome::Deleted));
+    assert_eq!(D::fold(&item(), &[tombstone.clone(), tombstone]), Ok(Outcome::Deleted));
 }
 
 /// An operation needs a fresh dot; gaps mean nothing, for the store spends counters
 /// elsewhere too.
 #[track_caller]
-pub fn refuses_a_dot_that_is_not_fresh<D: DataType>(operation: &str) {
+pub fn rejects_reused_dot<D: DataType>(operation: &str) {
     let apply = |state: Option<&[u8]>, actor, counter| {
         D::apply(&item(), state, operation.as_bytes(), &event(actor, counter))
     };
@@ -322,7 +329,7 @@ pub fn refuses_a_dot_that_is_not_fresh<D: DataType>(operation: &str) {
 /// The law check on the data type's own operations finds nothing, and decides most
 /// cases, on each of a few seeds.
 #[track_caller]
-pub fn the_law_check_finds_nothing<D: DataType>() {
+pub fn passes_law_check<D: DataType>() {
     for seed in 0..4 {
         let decided = conclude(&report_data_type::<D>(seed, 200));
         assert!(decided > 120, "seed {seed} decided {decided}");
@@ -331,19 +338,19 @@ pub fn the_law_check_finds_nothing<D: DataType>() {
 
 /// 10,000 operations that `draw` makes at five replicas, which hear of each other
 /// now and then: where they end, and the length of the largest state on the way.
-pub fn crowd<D: DataType>(
-    mut draw: impl FnMut(&mut Dice, u64) -> String,
+pub fn run_workload<D: DataType>(
+    mut generate: impl FnMut(&mut Dice, u64) -> String,
 ) -> (Vec<Replica<D>>, usize) {
-    let mut dice = Dice::new(8);
+    let mut rng = Dice::new(8);
     let mut replicas: Vec<Replica<D>> = (1..=5).map(Replica::new).collect();
     let mut largest = 0;
     for round in 0..10_000 {
-        let at = dice.below(5) as usize;
-        let operation = draw(&mut dice, round);
+        let at = rng.below(5) as usize;
+        let operation = generate(&mut rng, round);
         // Times as long as real ones.
         replicas[at].at(1_700_000_000_000_000 + round).does(&operation);
-        if dice.below(4) == 0 {
-            let other = replicas[dice.below(5) as usize].clone();
+        if rng.below(4) == 0 {
+            let other = replicas[rng.below(5) as usize].clone();
             replicas[at].receive(&other);
         }
         largest = largest.max(replicas[at].state().map_or(0, <[u8]>::len));

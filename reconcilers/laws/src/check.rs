@@ -4,13 +4,15 @@
 use std::cell::Cell;
 use std::ops::ControlFlow;
 
-use crate::case::{Case, POOL, Source, Values, dot, plain_item, usual_type};
+use crate::case::{
+    Case, CaseGenerator, SAMPLE_COUNT, SiblingSet, default_item, dot, infer_content_type,
+};
 use crate::dice::Dice;
-use crate::finding::{Finding, Law, Side};
+use crate::finding::{Law, Side, Violation};
 use crate::mutate::mutate;
-use crate::play::play;
-use crate::probe::{Came, Found, probe};
-use crate::samples::{GENERAL, Samples};
+use crate::play::run_history;
+use crate::probe::{BoxedViolation, CaseOutcome, check_merge_laws};
+use crate::samples::{GENERIC_SAMPLES, Samples};
 use crate::shrink::shrink;
 use crate::subject::{
     Answer, Event, Failure, Item, Kind, Limit, Outcome, Sibling, Subject, Usage, View,
@@ -20,18 +22,18 @@ use crate::tell::{Counterexample, counterexample};
 /// The most siblings of a case: five have 120 orders.
 pub(crate) const MAX_SIBLINGS: usize = 5;
 /// How often progress is reported.
-const PROGRESS_EVERY: u64 = 20;
+const PROGRESS_INTERVAL: u64 = 20;
 /// How many values are made of the samples by changing them a little: at first, and again after so
 /// many cases, so that a longer search sees more of them.
-const MUTANTS: usize = 32;
-const MORE_AFTER: u64 = 200;
+const MUTATIONS_PER_ROUND: usize = 32;
+const MUTATION_INTERVAL: u64 = 200;
 /// How many values that the module takes are held, and how many that it refuses.
-const MAX_POOL: usize = 512;
-const MAX_REFUSED: usize = 8;
+const MAX_POOL_SIZE: usize = 512;
+const MAX_REJECTED_SAMPLES: usize = 8;
 /// It is worth telling when the module refuses so many of them: in percent.
-const MOST_REFUSED_PERCENT: u64 = 75;
+const REJECTION_WARNING_PERCENT: u64 = 75;
 /// The largest value that is kept to be folded again.
-const MAX_KEPT_BYTES: usize = 4096;
+const MAX_REUSED_RESULT_BYTES: usize = 4096;
 /// How many operations the growth of a state is watched over.
 const GROWTH_OPERATIONS: u64 = 384;
 
@@ -88,21 +90,21 @@ pub struct Report {
 pub type Progress<'a> = &'a mut dyn FnMut(u64) -> ControlFlow<()>;
 
 /// A subject whose calls are counted.
-struct Counted<'a> {
+struct CountingSubject<'a> {
     subject: &'a dyn Subject,
     calls: Cell<u64>,
-    largest: Cell<u64>,
+    max_output_bytes: Cell<u64>,
 }
 
-impl Counted<'_> {
+impl CountingSubject<'_> {
     fn count(&self, bytes: Option<usize>) {
         self.calls.set(self.calls.get() + 1);
         let bytes = bytes.unwrap_or(0) as u64;
-        self.largest.set(self.largest.get().max(bytes));
+        self.max_output_bytes.set(self.max_output_bytes.get().max(bytes));
     }
 }
 
-impl Subject for Counted<'_> {
+impl Subject for CountingSubject<'_> {
     fn kind(&self) -> Kind {
         self.subject.kind()
     }
@@ -113,12 +115,12 @@ impl Subject for Counted<'_> {
     }
 
     fn fold(&self, item: &Item, siblings: &[&Sibling]) -> Answer {
-        let answer = self.subject.fold(item, siblings);
-        self.count(match &answer {
+        let result = self.subject.fold(item, siblings);
+        self.count(match &result {
             Ok(Outcome::Merged(value)) => Some(value.len()),
             _ => None,
         });
-        answer
+        result
     }
 
     fn apply(
@@ -153,10 +155,10 @@ impl Subject for Counted<'_> {
 }
 
 /// Tries one case.
-pub(crate) fn try_case(subject: &dyn Subject, case: &Case) -> Result<Came, Found> {
+pub(crate) fn try_case(subject: &dyn Subject, case: &Case) -> Result<CaseOutcome, BoxedViolation> {
     match case {
-        Case::Values(values) => probe(subject, values),
-        Case::History(history) => play(subject, history),
+        Case::SiblingSet(values) => check_merge_laws(subject, values),
+        Case::History(history) => run_history(subject, history),
     }
 }
 
@@ -167,15 +169,15 @@ pub fn check(
     settings: Settings,
     progress: Progress<'_>,
 ) -> Report {
-    let counted = Counted { subject, calls: Cell::new(0), largest: Cell::new(0) };
-    let mut search = Search {
+    let counted = CountingSubject { subject, calls: Cell::new(0), max_output_bytes: Cell::new(0) };
+    let mut search = LawCheck {
         subject: &counted,
-        dice: Dice::new(settings.seed),
+        rng: Dice::new(settings.seed),
         notes: Vec::new(),
         tried: 0,
         unresolved: 0,
-        refused: 0,
-        mutants: Mutants::default(),
+        rejected: 0,
+        mutation_stats: MutationStats::default(),
     };
     let verdict = search.run(samples, settings, progress);
     Report {
@@ -183,11 +185,11 @@ pub fn check(
         seed: settings.seed,
         tried: search.tried,
         unresolved: search.unresolved,
-        refused: search.refused,
+        refused: search.rejected,
         notes: search.notes,
         calls: counted.calls.get(),
         usage: subject.usage(),
-        largest_output_bytes: counted.largest.get(),
+        largest_output_bytes: counted.max_output_bytes.get(),
     }
 }
 
@@ -197,51 +199,51 @@ pub fn check_siblings(
     subject: &dyn Subject,
     siblings: Vec<Sibling>,
 ) -> Result<(), Box<Counterexample>> {
-    let values = Values { item: plain_item(), siblings, is_large: false };
-    match probe(subject, &values) {
+    let values = SiblingSet { item: default_item(), siblings, is_large: false };
+    match check_merge_laws(subject, &values) {
         Ok(_) => Ok(()),
         Err(finding) => {
-            let told = counterexample(subject, &Case::Values(values), *finding, 0, 0);
-            Err(Box::new(told))
+            let violation = counterexample(subject, &Case::SiblingSet(values), *finding, 0, 0);
+            Err(Box::new(violation))
         }
     }
 }
 
-struct Search<'a> {
+struct LawCheck<'a> {
     subject: &'a dyn Subject,
-    dice: Dice,
+    rng: Dice,
     notes: Vec<String>,
     tried: u64,
     unresolved: u64,
-    refused: u64,
-    mutants: Mutants,
+    rejected: u64,
+    mutation_stats: MutationStats,
 }
 
 /// What became of the values that were made of samples.
 #[derive(Default)]
-struct Mutants {
-    made: u64,
-    refused: u64,
+struct MutationStats {
+    generated: u64,
+    rejected: u64,
     /// Why, the first time.
     reason: Option<String>,
 }
 
 /// Why there is nothing to draw cases from.
-enum NoSource {
+enum SamplingError {
     Unchecked(String),
-    Found(Values, Found),
+    Violation(SiblingSet, BoxedViolation),
 }
 
-impl Search<'_> {
+impl LawCheck<'_> {
     fn run(&mut self, samples: &Samples, settings: Settings, progress: Progress<'_>) -> Verdict {
-        let mut source = match self.source(samples, settings.max_siblings) {
-            Ok(source) => source,
-            Err(NoSource::Unchecked(reason)) => return Verdict::Unchecked { reason },
-            Err(NoSource::Found(values, finding)) => {
-                return self.violated(Case::Values(values), *finding, settings.seed);
+        let mut generator = match self.build_generator(samples, settings.max_siblings) {
+            Ok(generator) => generator,
+            Err(SamplingError::Unchecked(reason)) => return Verdict::Unchecked { reason },
+            Err(SamplingError::Violation(values, finding)) => {
+                return self.shrink_to_verdict(Case::SiblingSet(values), *finding, settings.seed);
             }
         };
-        let (mut decided, mut reason) = (0, None);
+        let (mut resolved, mut reason) = (0, None);
         for number in 0..settings.cases {
             if self.subject.is_spent() {
                 self.notes.push(format!(
@@ -250,175 +252,187 @@ impl Search<'_> {
                 ));
                 break;
             }
-            if number > 0 && number.is_multiple_of(MORE_AFTER) && !source.kind.takes_operations() {
-                match self.vary(&mut source) {
-                    Err(NoSource::Found(values, finding)) => {
-                        return self.violated(Case::Values(values), *finding, settings.seed);
+            if number > 0
+                && number.is_multiple_of(MUTATION_INTERVAL)
+                && !generator.kind.takes_operations()
+            {
+                match self.add_mutations(&mut generator) {
+                    Err(SamplingError::Violation(values, finding)) => {
+                        return self.shrink_to_verdict(
+                            Case::SiblingSet(values),
+                            *finding,
+                            settings.seed,
+                        );
                     }
-                    Err(NoSource::Unchecked(_)) | Ok(()) => {}
+                    Err(SamplingError::Unchecked(_)) | Ok(()) => {}
                 }
             }
-            let case = source.case(&mut self.dice, number);
-            let came = try_case(self.subject, &case);
-            match came {
-                Err(finding) => return self.violated(case, *finding, settings.seed),
-                Ok(Came::Decided(value)) => {
-                    decided += 1;
-                    let value = value.filter(|value| value.len() <= MAX_KEPT_BYTES);
+            let case = generator.case(&mut self.rng, number);
+            let outcome = try_case(self.subject, &case);
+            match outcome {
+                Err(finding) => return self.shrink_to_verdict(case, *finding, settings.seed),
+                Ok(CaseOutcome::Resolved(value)) => {
+                    resolved += 1;
+                    let value = value.filter(|value| value.len() <= MAX_REUSED_RESULT_BYTES);
                     if let Some(value) = value {
-                        source.keep(&mut self.dice, value);
+                        generator.add_merge_result(&mut self.rng, value);
                     }
                 }
-                Ok(Came::Unresolved) => self.unresolved += 1,
-                Ok(Came::Refused(text)) => {
-                    self.refused += 1;
+                Ok(CaseOutcome::Unresolved) => self.unresolved += 1,
+                Ok(CaseOutcome::Rejected(text)) => {
+                    self.rejected += 1;
                     reason.get_or_insert(text);
                 }
-                Ok(Came::Single | Came::CutShort) => {}
+                Ok(CaseOutcome::SingleSibling | CaseOutcome::Aborted) => {}
             }
             self.tried += 1;
-            if self.tried.is_multiple_of(PROGRESS_EVERY) && progress(self.tried).is_break() {
+            if self.tried.is_multiple_of(PROGRESS_INTERVAL) && progress(self.tried).is_break() {
                 break;
             }
         }
-        if decided == 0 {
-            let what = match (self.unresolved, reason) {
+        if resolved == 0 {
+            let detail = match (self.unresolved, reason) {
                 (_, Some(reason)) => format!("it refused them: {reason}"),
                 (1.., None) => "it left them unresolved".to_owned(),
                 (0, None) => "there were none".to_owned(),
             };
             return Verdict::Unchecked {
                 reason: format!(
-                    "the module decided none of the {} cases that were tried; {what}",
+                    "the module decided none of the {} cases that were tried; {detail}",
                     self.tried
                 ),
             };
         }
-        if source.kind.takes_operations() {
-            self.watch_growth(&source);
-        } else if self.calls_all_equal(&source.pool) {
+        if generator.kind.takes_operations() {
+            self.check_state_growth(&generator);
+        } else if self.treats_all_as_equal(&generator.pool) {
             let reason = "the module calls all its samples equal, so any fold would pass";
             let reason = reason.to_owned();
             return Verdict::Unchecked { reason };
         }
-        self.tell_refused();
-        Verdict::NoCounterexample { cases: decided }
+        self.warn_if_mostly_rejected();
+        Verdict::NoCounterexample { cases: resolved }
     }
 
     /// Whether the subject sees no difference in meaning between values that differ in their bytes.
-    fn calls_all_equal(&self, values: &[Vec<u8>]) -> bool {
-        let mut others = values.iter().filter(|it| **it != values[0]).peekable();
+    fn treats_all_as_equal(&self, values: &[Vec<u8>]) -> bool {
+        let mut others = values.iter().filter(|value| **value != values[0]).peekable();
         let is_equal = |other: &Vec<u8>| self.subject.calls_equal(&values[0], other) == Ok(true);
         others.peek().is_some() && others.all(is_equal)
     }
 
-    fn violated(&self, case: Case, finding: Finding, seed: u64) -> Verdict {
+    fn shrink_to_verdict(&self, case: Case, finding: Violation, seed: u64) -> Verdict {
         let (case, finding) = shrink(self.subject, case, finding);
         let counterexample = counterexample(self.subject, &case, finding, seed, self.tried);
         Verdict::Violated(Box::new(counterexample))
     }
 
     /// The samples, and what the module takes of them and of values near them.
-    fn source(&mut self, samples: &Samples, max_siblings: usize) -> Result<Source, NoSource> {
-        let seed = self.dice.roll();
-        let (drawn, are_general) = match samples {
+    fn build_generator(
+        &mut self,
+        samples: &Samples,
+        max_siblings: usize,
+    ) -> Result<CaseGenerator, SamplingError> {
+        let seed = self.rng.roll();
+        let (candidates, are_generic) = match samples {
             Samples::Given(samples) => (samples.clone(), false),
-            Samples::Module => match self.subject.samples(seed, POOL) {
+            Samples::Module => match self.subject.samples(seed, SAMPLE_COUNT) {
                 Ok(Some(samples)) if !samples.is_empty() => (samples, false),
-                Ok(_) => (self.general(), true),
+                Ok(_) => (self.generic_samples(), true),
                 Err(failure) => {
                     let text = failure.text();
                     self.notes.push(format!(
                         "the module's own samples fail ({text}), so general ones were tried"
                     ));
-                    (self.general(), true)
+                    (self.generic_samples(), true)
                 }
             },
         };
         let kind = self.subject.kind();
-        let mut source = Source {
+        let mut generator = CaseGenerator {
             pool: Vec::new(),
-            refused: Vec::new(),
-            grown: Vec::new(),
+            rejected: Vec::new(),
+            merge_results: Vec::new(),
             kind,
             max_siblings: max_siblings.clamp(1, MAX_SIBLINGS),
         };
         if kind.takes_operations() {
             // An operation may need a state that has come further.
-            source.pool = drawn;
+            generator.pool = candidates;
         } else {
-            self.sieve(&mut source, drawn, are_general)?;
+            self.filter_samples(&mut generator, candidates, are_generic)?;
         }
-        if source.pool.is_empty() {
-            return Err(NoSource::Unchecked(
+        if generator.pool.is_empty() {
+            return Err(SamplingError::Unchecked(
                 "the module accepts none of the samples; give it its own".to_owned(),
             ));
         }
-        Ok(source)
+        Ok(generator)
     }
 
-    fn general(&mut self) -> Vec<Vec<u8>> {
-        let mut samples: Vec<Vec<u8>> = GENERAL.iter().map(|sample| sample.to_vec()).collect();
-        while samples.len() < POOL as usize {
-            let sample = self.dice.pick(&samples).clone();
-            samples.push(mutate(&mut self.dice, &sample, &samples));
+    fn generic_samples(&mut self) -> Vec<Vec<u8>> {
+        let mut samples: Vec<Vec<u8>> =
+            GENERIC_SAMPLES.iter().map(|sample| sample.to_vec()).collect();
+        while samples.len() < SAMPLE_COUNT as usize {
+            let sample = self.rng.pick(&samples).clone();
+            samples.push(mutate(&mut self.rng, &sample, &samples));
         }
         samples
     }
 
     /// Keeps what the module takes by itself, and some of what it refuses.
-    fn sieve(
+    fn filter_samples(
         &mut self,
-        source: &mut Source,
-        drawn: Vec<Vec<u8>>,
-        are_general: bool,
-    ) -> Result<(), NoSource> {
-        let count = drawn.len();
+        generator: &mut CaseGenerator,
+        candidates: Vec<Vec<u8>>,
+        are_generic: bool,
+    ) -> Result<(), SamplingError> {
+        let count = candidates.len();
         let mut reason = None;
-        for sample in drawn {
-            match self.alone(&sample, !are_general)? {
-                Ok(_) => source.pool.push(sample),
+        for sample in candidates {
+            match self.fold_single(&sample, !are_generic)? {
+                Ok(_) => generator.pool.push(sample),
                 Err(failure) => {
                     reason.get_or_insert_with(|| failure.text().to_owned());
-                    if source.refused.len() < MAX_REFUSED {
-                        source.refused.push(sample);
+                    if generator.rejected.len() < MAX_REJECTED_SAMPLES {
+                        generator.rejected.push(sample);
                     }
                 }
             }
         }
-        if let (Some(reason), true) = (&reason, source.pool.is_empty()) {
-            return Err(NoSource::Unchecked(format!(
+        if let (Some(reason), true) = (&reason, generator.pool.is_empty()) {
+            return Err(SamplingError::Unchecked(format!(
                 "the module accepts none of the samples ({reason}); give it its own"
             )));
         }
-        let refused = count - source.pool.len();
-        if let (Some(reason), false) = (reason, are_general) {
+        let rejected = count - generator.pool.len();
+        if let (Some(reason), false) = (reason, are_generic) {
             self.notes
-                .push(format!("the module refuses {refused} of its {count} samples: {reason}"));
+                .push(format!("the module refuses {rejected} of its {count} samples: {reason}"));
         }
-        if source.pool.is_empty() {
+        if generator.pool.is_empty() {
             return Ok(());
         }
-        self.vary(source)
+        self.add_mutations(generator)
     }
 
     /// Makes more values of those that the module takes, by changing them a little.
-    fn vary(&mut self, source: &mut Source) -> Result<(), NoSource> {
-        for _ in 0..MUTANTS {
-            let sample = self.dice.pick(&source.pool).clone();
-            let mutant = mutate(&mut self.dice, &sample, &source.pool);
-            if source.pool.contains(&mutant) || source.pool.len() >= MAX_POOL {
+    fn add_mutations(&mut self, generator: &mut CaseGenerator) -> Result<(), SamplingError> {
+        for _ in 0..MUTATIONS_PER_ROUND {
+            let sample = self.rng.pick(&generator.pool).clone();
+            let mutated = mutate(&mut self.rng, &sample, &generator.pool);
+            if generator.pool.contains(&mutated) || generator.pool.len() >= MAX_POOL_SIZE {
                 continue;
             }
-            self.mutants.made += 1;
-            match self.alone(&mutant, false)? {
-                Ok(_) => source.pool.push(mutant),
+            self.mutation_stats.generated += 1;
+            match self.fold_single(&mutated, false)? {
+                Ok(_) => generator.pool.push(mutated),
                 Err(failure) => {
-                    self.mutants.refused += 1;
-                    let reason = &mut self.mutants.reason;
+                    self.mutation_stats.rejected += 1;
+                    let reason = &mut self.mutation_stats.reason;
                     reason.get_or_insert_with(|| failure.text().to_owned());
-                    if source.refused.len() < MAX_REFUSED {
-                        source.refused.push(mutant);
+                    if generator.rejected.len() < MAX_REJECTED_SAMPLES {
+                        generator.rejected.push(mutated);
                     }
                 }
             }
@@ -427,13 +441,14 @@ impl Search<'_> {
     }
 
     /// Says so when hardly anything was tried but the samples.
-    fn tell_refused(&mut self) {
-        let Mutants { made, refused, reason: Some(reason) } = &self.mutants else {
+    fn warn_if_mostly_rejected(&mut self) {
+        let MutationStats { generated, rejected, reason: Some(reason) } = &self.mutation_stats
+        else {
             return;
         };
-        if refused * 100 >= made * MOST_REFUSED_PERCENT {
+        if rejected * 100 >= generated * REJECTION_WARNING_PERCENT {
             self.notes.push(format!(
-                "the module refused {refused} of {made} values that were made up by changing its \
+                "the module refused {rejected} of {generated} values that were made up by changing its \
                  samples, so little else was tried; give the check some of yours with --samples \
                  ({reason})"
             ));
@@ -443,51 +458,51 @@ impl Search<'_> {
     /// Folds one value by itself. A limit is a finding: the values are small. So
     /// is a trap on a sample that is the module's own; any other may be refused
     /// in whatever way.
-    fn alone(&self, value: &[u8], is_own: bool) -> Result<Answer, NoSource> {
+    fn fold_single(&self, value: &[u8], is_own: bool) -> Result<Answer, SamplingError> {
         let sibling = Sibling {
             value: Some(value.to_vec()),
-            content_type: usual_type(Some(value)),
+            content_type: infer_content_type(Some(value)),
             written_at_us: 1,
             dot: dot(0, 1),
         };
-        let answer = self.subject.fold(&plain_item(), &[&sibling]);
-        let counts = match &answer {
+        let result = self.subject.fold(&default_item(), &[&sibling]);
+        let is_violation = match &result {
             // A host that cannot meter the stack says so by a trap.
             Err(Failure::Limit(limit, _)) => is_own || *limit != Limit::Output,
             Err(Failure::Trapped(_)) => is_own,
             _ => false,
         };
-        if !counts {
-            return Ok(answer);
+        if !is_violation {
+            return Ok(result);
         }
-        let side = |formula: &str, words: &str, answer| Side {
+        let side = |formula: &str, description: &str, result| Side {
             formula: formula.to_owned(),
-            words: words.to_owned(),
-            answer,
+            words: description.to_owned(),
+            answer: result,
             within: vec![],
         };
-        let finding = Finding {
+        let finding = Violation {
             law: Law::Closed,
             left: side(
                 "a",
                 if is_own { "one of its own samples" } else { "a small value" },
                 Ok(Outcome::Merged(value.to_vec())),
             ),
-            right: side("fold(a)", "folded by itself", answer),
+            right: side("fold(a)", "folded by itself", result),
             siblings: vec![sibling.clone()],
         };
-        let values = Values { item: plain_item(), siblings: vec![sibling], is_large: false };
-        Err(NoSource::Found(values, Box::new(finding)))
+        let values = SiblingSet { item: default_item(), siblings: vec![sibling], is_large: false };
+        Err(SamplingError::Violation(values, Box::new(finding)))
     }
 
     /// Says so when a state grows with every operation and never stops.
-    fn watch_growth(&mut self, source: &Source) {
-        let item = plain_item();
+    fn check_state_growth(&mut self, generator: &CaseGenerator) {
+        let item = default_item();
         let mut state: Option<Vec<u8>> = None;
         let mut sizes = Vec::new();
         for counter in 1..=GROWTH_OPERATIONS {
-            let event = Event { dot: dot(self.dice.below(3), counter), written_at_us: counter };
-            let operation = self.dice.pick(&source.pool);
+            let event = Event { dot: dot(self.rng.below(3), counter), written_at_us: counter };
+            let operation = self.rng.pick(&generator.pool);
             let applied = self.subject.apply(&item, state.as_deref(), operation, &event);
             if let Ok(next) = applied {
                 state = Some(next);
@@ -502,9 +517,9 @@ impl Search<'_> {
             && third - first >= (second - first) * 3 / 2
             && third > 2 * first.max(64)
         {
-            let each = (third - first) * 3 / (2 * GROWTH_OPERATIONS);
+            let bytes_per_operation = (third - first) * 3 / (2 * GROWTH_OPERATIONS);
             self.notes.push(format!(
-                "a state grows by about {each} bytes with each of its own operations: {first}, \
+                "a state grows by about {bytes_per_operation} bytes with each of its own operations: {first}, \
                  {second}, {third} bytes after {}, {} and {GROWTH_OPERATIONS} of them",
                 GROWTH_OPERATIONS / 3,
                 GROWTH_OPERATIONS * 2 / 3,

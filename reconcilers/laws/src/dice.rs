@@ -35,8 +35,8 @@ impl Dice {
     }
 
     /// One of these; there is at least one.
-    pub fn pick<'a, T>(&mut self, of: &'a [T]) -> &'a T {
-        &of[self.below(of.len())]
+    pub fn pick<'a, T>(&mut self, choices: &'a [T]) -> &'a T {
+        &choices[self.below(choices.len())]
     }
 }
 
@@ -47,9 +47,9 @@ mod tests {
     /// The published test vector of SplitMix64 for seed 1234567.
     #[test]
     fn is_splitmix64() {
-        let mut dice = Dice::new(1_234_567);
+        let mut rng = Dice::new(1_234_567);
         assert_eq!(
-            [dice.roll(), dice.roll(), dice.roll()],
+            [rng.roll(), rng.roll(), rng.roll()],
             [6457827717110365317, 3203168211198807973, 9817491932198370423]
         );
     }

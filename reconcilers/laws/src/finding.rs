@@ -76,7 +76,7 @@ pub struct Within {
 
 /// A law broken: two expressions that should agree, and what each gave.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Finding {
+pub(crate) struct Violation {
     pub law: Law,
     pub left: Side,
     pub right: Side,
@@ -87,27 +87,30 @@ pub(crate) struct Finding {
 /// What makes two findings the same mistake: shrinking keeps to it, or a loop
 /// without end would shrink to some refusal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Signature {
+pub(crate) struct ViolationSignature {
     law: Law,
     failure: Option<FailureKind>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum FailureKind {
-    Refused,
+    Rejected,
     Trapped,
     Limit(Limit),
 }
 
-impl Finding {
-    pub fn signature(&self) -> Signature {
+impl Violation {
+    pub fn signature(&self) -> ViolationSignature {
         let kind = |side: &Side| match &side.answer {
-            Err(Failure::Refused(_)) => Some(FailureKind::Refused),
+            Err(Failure::Refused(_)) => Some(FailureKind::Rejected),
             Err(Failure::Trapped(_)) => Some(FailureKind::Trapped),
             Err(Failure::Limit(limit, _)) => Some(FailureKind::Limit(*limit)),
             _ => None,
         };
-        Signature { law: self.law, failure: kind(&self.right).or_else(|| kind(&self.left)) }
+        ViolationSignature {
+            law: self.law,
+            failure: kind(&self.right).or_else(|| kind(&self.left)),
+        }
     }
 
     /// Whether running it again is expensive: the fuel limit takes seconds.
@@ -119,12 +122,12 @@ impl Finding {
 }
 
 /// `a`, `b`, `c`: how the siblings of a case are called.
-pub(crate) fn name(index: usize) -> String {
+pub(crate) fn sibling_label(index: usize) -> String {
     char::from(b'a' + (index % 26) as u8).to_string()
 }
 
 /// "a", "a and b", "a, b and c".
-pub(crate) fn listed(names: &[String]) -> String {
+pub(crate) fn join_names(names: &[String]) -> String {
     match names {
         [] => String::new(),
         [only] => only.clone(),

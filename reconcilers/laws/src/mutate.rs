@@ -8,69 +8,71 @@ use serde_json::{Map, Value as Json};
 use crate::dice::Dice;
 
 /// A value a little different from this one: JSON stays JSON, mostly.
-pub(crate) fn mutate(dice: &mut Dice, value: &[u8], pool: &[Vec<u8>]) -> Vec<u8> {
+pub(crate) fn mutate(rng: &mut Dice, value: &[u8], pool: &[Vec<u8>]) -> Vec<u8> {
     if let Ok(mut json) = serde_json::from_slice::<Json>(value)
-        && !dice.once_in(8)
+        && !rng.once_in(8)
     {
         // What a module expects of its values, such as a total beside its parts, or one word of
         // a few, seldom survives a change of one place alone.
-        let is_changed = match dice.below(4) {
-            0 => shift_two(dice, &mut json),
-            1 => exchange(dice, &mut json, pool),
+        let is_changed = match rng.below(4) {
+            0 => shift_two_integers(rng, &mut json),
+            1 => crossover_field(rng, &mut json, pool),
             _ => false,
         };
         if !is_changed {
-            mutate_json(dice, &mut json, pool);
+            mutate_json(rng, &mut json, pool);
         }
         return json.to_string().into_bytes();
     }
     let mut bytes = value.to_vec();
-    let at = dice.below(bytes.len() + 1);
-    match dice.below(5) {
-        0 => bytes.insert(at, dice.below(256) as u8),
+    let at = rng.below(bytes.len() + 1);
+    match rng.below(5) {
+        0 => bytes.insert(at, rng.below(256) as u8),
         1 if at < bytes.len() => bytes[at] = bytes[at].wrapping_add(1),
         2 if at < bytes.len() => {
             bytes.remove(at);
         }
         3 => bytes.truncate(at),
-        _ => bytes.extend_from_slice(dice.pick::<Vec<u8>>(pool)),
+        _ => bytes.extend_from_slice(rng.pick::<Vec<u8>>(pool)),
     }
     bytes
 }
 
 /// The whole numbers in a document, in the order of its places.
-fn whole_numbers<'j>(json: &'j mut Json, found: &mut Vec<&'j mut Json>) {
+fn collect_integers<'j>(json: &'j mut Json, integers: &mut Vec<&'j mut Json>) {
     match json {
-        Json::Object(fields) => fields.values_mut().for_each(|field| whole_numbers(field, found)),
-        Json::Array(items) => items.iter_mut().for_each(|item| whole_numbers(item, found)),
-        Json::Number(number) if number.is_i64() => found.push(json),
+        Json::Object(fields) => {
+            fields.values_mut().for_each(|field| collect_integers(field, integers))
+        }
+        Json::Array(items) => items.iter_mut().for_each(|item| collect_integers(item, integers)),
+        Json::Number(number) if number.is_i64() => integers.push(json),
         _ => {}
     }
 }
 
 /// Changes two numbers by as much, or takes from one what it gives the other: a sum of parts, and
 /// a sum beside its parts, stay right. Whether there are two.
-fn shift_two(dice: &mut Dice, json: &mut Json) -> bool {
+fn shift_two_integers(rng: &mut Dice, json: &mut Json) -> bool {
     let mut numbers = Vec::new();
-    whole_numbers(json, &mut numbers);
+    collect_integers(json, &mut numbers);
     if numbers.len() < 2 {
         return false;
     }
-    let by = 1 + dice.below(3) as i64;
-    let first = dice.below(numbers.len());
-    let second = (first + 1 + dice.below(numbers.len() - 1)) % numbers.len();
-    let other = if dice.once_in(3) { -by } else { by };
-    for (place, by) in [(first, by), (second, other)] {
-        let number = numbers[place].as_i64().unwrap_or_default();
-        *numbers[place] = Json::from(number.saturating_add(by));
+    let delta = 1 + rng.below(3) as i64;
+    let first = rng.below(numbers.len());
+    let second = (first + 1 + rng.below(numbers.len() - 1)) % numbers.len();
+    let other = if rng.once_in(3) { -delta } else { delta };
+    for (index, delta) in [(first, delta), (second, other)] {
+        let number = numbers[index].as_i64().unwrap_or_default();
+        *numbers[index] = Json::from(number.saturating_add(delta));
     }
     true
 }
 
 /// Puts what another value has under a name in the place of what this one has there. Whether there
 /// is such a name.
-fn exchange(dice: &mut Dice, json: &mut Json, pool: &[Vec<u8>]) -> bool {
-    let other = serde_json::from_slice(dice.pick::<Vec<u8>>(pool));
+fn crossover_field(rng: &mut Dice, json: &mut Json, pool: &[Vec<u8>]) -> bool {
+    let other = serde_json::from_slice(rng.pick::<Vec<u8>>(pool));
     let (Json::Object(fields), Ok(Json::Object(other))) = (json, other) else {
         return false;
     };
@@ -79,51 +81,51 @@ fn exchange(dice: &mut Dice, json: &mut Json, pool: &[Vec<u8>]) -> bool {
     if names.is_empty() {
         return false;
     }
-    let name = dice.pick(&names);
+    let name = rng.pick(&names);
     let theirs = &other[name];
     match fields.get_mut(name) {
         // Of two objects, perhaps one field only.
-        Some(mine @ Json::Object(_)) if theirs.is_object() && !dice.once_in(2) => {
+        Some(ours @ Json::Object(_)) if theirs.is_object() && !rng.once_in(2) => {
             let theirs = vec![theirs.to_string().into_bytes()];
-            exchange(dice, mine, &theirs);
+            crossover_field(rng, ours, &theirs);
         }
-        Some(mine) => *mine = theirs.clone(),
+        Some(ours) => *ours = theirs.clone(),
         None => {}
     }
     true
 }
 
 /// The same keys with other values, keys that come and go, values of other types.
-fn mutate_json(dice: &mut Dice, json: &mut Json, pool: &[Vec<u8>]) {
+fn mutate_json(rng: &mut Dice, json: &mut Json, pool: &[Vec<u8>]) {
     match json {
-        Json::Object(fields) if !fields.is_empty() && !dice.once_in(8) => {
+        Json::Object(fields) if !fields.is_empty() && !rng.once_in(8) => {
             let names: Vec<String> = fields.keys().cloned().collect();
-            let name = dice.pick(&names).clone();
-            match dice.below(6) {
+            let name = rng.pick(&names).clone();
+            match rng.below(6) {
                 0 => {
                     fields.remove(&name);
                 }
                 1 => {
                     let copy = fields[&name].clone();
-                    fields.insert(format!("{name}{}", dice.below(3)), copy);
+                    fields.insert(format!("{name}{}", rng.below(3)), copy);
                 }
                 2 => {
                     // Keys of another value, beside or over its own.
-                    let other = serde_json::from_slice(dice.pick::<Vec<u8>>(pool));
+                    let other = serde_json::from_slice(rng.pick::<Vec<u8>>(pool));
                     if let Ok(Json::Object(other)) = other {
                         fields.extend(other);
                     }
                 }
                 _ => {
                     if let Some(field) = fields.get_mut(&name) {
-                        mutate_json(dice, field, pool);
+                        mutate_json(rng, field, pool);
                     }
                 }
             }
         }
-        Json::Array(items) if !items.is_empty() && !dice.once_in(8) => {
-            let at = dice.below(items.len());
-            match dice.below(5) {
+        Json::Array(items) if !items.is_empty() && !rng.once_in(8) => {
+            let at = rng.below(items.len());
+            match rng.below(5) {
                 0 => {
                     items.remove(at);
                 }
@@ -132,50 +134,50 @@ fn mutate_json(dice: &mut Dice, json: &mut Json, pool: &[Vec<u8>]) {
                     items.push(copy);
                 }
                 2 => items.reverse(),
-                _ => mutate_json(dice, &mut items[at], pool),
+                _ => mutate_json(rng, &mut items[at], pool),
             }
         }
         Json::Number(number) => {
-            *json = match (number.as_i64(), dice.below(4)) {
-                (Some(whole), 0) => Json::from(whole.saturating_add(1)),
-                (Some(whole), 1) => Json::from(whole.saturating_sub(1)),
-                (Some(whole), 2) if !dice.once_in(4) => Json::from(whole),
-                (_, 3) => Json::from(0.1 + dice.below(30) as f64 / 10.0),
-                _ => Json::from(dice.below(4)),
+            *json = match (number.as_i64(), rng.below(4)) {
+                (Some(integer), 0) => Json::from(integer.saturating_add(1)),
+                (Some(integer), 1) => Json::from(integer.saturating_sub(1)),
+                (Some(integer), 2) if !rng.once_in(4) => Json::from(integer),
+                (_, 3) => Json::from(0.1 + rng.below(30) as f64 / 10.0),
+                _ => Json::from(rng.below(4)),
             };
         }
-        Json::String(text) => match dice.below(3) {
-            0 => text.push(char::from(b'a' + dice.below(3) as u8)),
+        Json::String(text) => match rng.below(3) {
+            0 => text.push(char::from(b'a' + rng.below(3) as u8)),
             1 => {
                 text.pop();
             }
-            _ => *text = char::from(b'a' + dice.below(3) as u8).to_string(),
+            _ => *text = char::from(b'a' + rng.below(3) as u8).to_string(),
         },
         other => {
             let kinds = [
                 Json::Null,
                 Json::from(true),
-                Json::from(dice.below(4)),
+                Json::from(rng.below(4)),
                 Json::from("a"),
                 Json::Array(vec![Json::from(1)]),
                 Json::Object(Map::new()),
             ];
-            *other = dice.pick(&kinds).clone();
+            *other = rng.pick(&kinds).clone();
         }
     }
 }
 
 /// A value of about this many bytes, of the same kind as this one: more keys,
 /// more items, more lines.
-pub(crate) fn grow(dice: &mut Dice, value: &[u8], bytes: usize) -> Vec<u8> {
+pub(crate) fn grow(rng: &mut Dice, value: &[u8], bytes: usize) -> Vec<u8> {
     match serde_json::from_slice::<Json>(value) {
         Ok(Json::Object(fields)) if !fields.is_empty() => {
             let first: Vec<(String, Json)> = fields.clone().into_iter().collect();
             let mut grown = fields;
             let mut size = value.len();
             while size < bytes {
-                let (name, field) = dice.pick(&first).clone();
-                let name = format!("{name}-{}", dice.below(bytes));
+                let (name, field) = rng.pick(&first).clone();
+                let name = format!("{name}-{}", rng.below(bytes));
                 size += name.len() + field.to_string().len() + 4;
                 grown.insert(name, field);
             }
@@ -185,9 +187,9 @@ pub(crate) fn grow(dice: &mut Dice, value: &[u8], bytes: usize) -> Vec<u8> {
             let mut grown = items.clone();
             let mut size = value.len();
             while size < bytes {
-                let item = match dice.pick(&items) {
-                    Json::String(text) => Json::from(format!("{text}-{}", dice.below(bytes))),
-                    Json::Number(_) => Json::from(dice.below(bytes)),
+                let item = match rng.pick(&items) {
+                    Json::String(text) => Json::from(format!("{text}-{}", rng.below(bytes))),
+                    Json::Number(_) => Json::from(rng.below(bytes)),
                     other => other.clone(),
                 };
                 size += item.to_string().len() + 1;
@@ -198,7 +200,7 @@ pub(crate) fn grow(dice: &mut Dice, value: &[u8], bytes: usize) -> Vec<u8> {
         Ok(Json::String(text)) => {
             let mut grown = text;
             while grown.len() < bytes {
-                grown.push_str(&format!("-{}", dice.below(bytes)));
+                grown.push_str(&format!("-{}", rng.below(bytes)));
             }
             Json::from(grown).to_string().into_bytes()
         }
@@ -207,7 +209,7 @@ pub(crate) fn grow(dice: &mut Dice, value: &[u8], bytes: usize) -> Vec<u8> {
         Err(_) => {
             let mut grown = value.to_vec();
             while grown.len() < bytes {
-                grown.extend_from_slice(format!("{}\n", dice.below(bytes)).as_bytes());
+                grown.extend_from_slice(format!("{}\n", rng.below(bytes)).as_bytes());
                 grown.extend_from_slice(value);
             }
             grown

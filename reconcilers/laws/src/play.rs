@@ -6,80 +6,87 @@
 //! old ones among them, are siblings for laws 1 to 5, and the replicas exchange
 //! what they have, in two orders, until all have heard of all.
 
-use crate::case::{Deed, History, REPLICAS, Values, dot, plain_item, usual_type};
-use crate::finding::{Finding, Law, Side};
-use crate::probe::{Came, Found, probe};
+use crate::case::{
+    Action, History, MAX_REPLICAS, SiblingSet, default_item, dot, infer_content_type,
+};
+use crate::finding::{Law, Side, Violation};
+use crate::probe::{BoxedViolation, CaseOutcome, check_merge_laws};
 use crate::subject::{
-    Answer, Event, Failure, Item, Kind, Outcome, Sibling, Subject, View, is_same, is_same_answer,
-    stand_in,
+    Answer, Event, Failure, Item, Kind, Outcome, Sibling, Subject, View, results_equivalent,
+    stand_in, values_equivalent,
 };
 
-struct Player<'a> {
+struct HistoryRunner<'a> {
     subject: &'a dyn Subject,
     item: &'a Item,
     /// What each replica has.
     replicas: Vec<Option<Sibling>>,
     /// Every state so far.
-    seen: Vec<Sibling>,
+    past_states: Vec<Sibling>,
     /// Why operations were refused, if any was.
-    refusal: Option<String>,
+    rejection: Option<String>,
     applied: bool,
 }
 
 /// Plays a history, and tries the laws on what it leaves.
-pub(crate) fn play(subject: &dyn Subject, history: &History) -> Result<Came, Found> {
-    let mut player = Player {
+pub(crate) fn run_history(
+    subject: &dyn Subject,
+    history: &History,
+) -> Result<CaseOutcome, BoxedViolation> {
+    let mut runner = HistoryRunner {
         subject,
         item: &history.item,
-        replicas: vec![None; REPLICAS],
-        seen: Vec::new(),
-        refusal: None,
+        replicas: vec![None; MAX_REPLICAS],
+        past_states: Vec::new(),
+        rejection: None,
         applied: false,
     };
     let mut now_us = 1;
     for (index, step) in history.steps.iter().enumerate() {
-        now_us += step.later_us;
-        let mine = player.replicas[step.replica].clone();
+        now_us += step.delay_us;
+        let ours = runner.replicas[step.replica].clone();
         // No write is earlier than what it saw, whatever the replica's clock.
-        let seen_us = mine.as_ref().map_or(0, |mine| mine.written_at_us);
+        let seen_us = ours.as_ref().map_or(0, |ours| ours.written_at_us);
         let event = Event {
             // One counter for the whole history: unique, rising for each actor.
             dot: dot(step.replica, index as u64 + 1),
-            written_at_us: seen_us.max(now_us + history.ahead_us[step.replica]),
+            written_at_us: seen_us.max(now_us + history.clock_skew_us[step.replica]),
         };
-        let next = match &step.deed {
-            Deed::Delete => mine.map(|_| Sibling {
+        let next = match &step.action {
+            Action::Delete => ours.map(|_| Sibling {
                 value: None,
                 content_type: String::new(),
                 written_at_us: event.written_at_us,
                 dot: event.dot,
             }),
-            Deed::Merge(other) => {
-                let theirs = player.replicas[*other].clone();
-                player.merge_and_render(mine, theirs)?
+            Action::Merge(other) => {
+                let theirs = runner.replicas[*other].clone();
+                runner.merge_and_render(ours, theirs)?
             }
-            Deed::Apply(operation) => player.apply(mine, operation, &event)?,
+            Action::Apply(operation) => runner.apply(ours, operation, &event)?,
         };
         if let Some(next) = &next
-            && !player.seen.contains(next)
+            && !runner.past_states.contains(next)
         {
-            player.seen.push(next.clone());
+            runner.past_states.push(next.clone());
         }
-        player.replicas[step.replica] = next;
+        runner.replicas[step.replica] = next;
     }
-    if player.is_strict() {
-        return Ok(match player.refusal {
-            _ if player.applied => Came::Decided(None),
-            Some(reason) => Came::Refused(reason),
-            None => Came::Single,
+    if runner.is_strict() {
+        return Ok(match runner.rejection {
+            _ if runner.applied => CaseOutcome::Resolved(None),
+            Some(reason) => CaseOutcome::Rejected(reason),
+            None => CaseOutcome::SingleSibling,
         });
     }
-    let came = probe(subject, &player.end(history))?;
-    player.converge()?;
-    Ok(match (came, player.refusal) {
-        (Came::Single | Came::Decided(_), _) if player.applied => Came::Decided(None),
-        (Came::Single, Some(reason)) => Came::Refused(reason),
-        (came, _) => came,
+    let outcome = check_merge_laws(subject, &runner.final_siblings(history))?;
+    runner.check_convergence()?;
+    Ok(match (outcome, runner.rejection) {
+        (CaseOutcome::SingleSibling | CaseOutcome::Resolved(_), _) if runner.applied => {
+            CaseOutcome::Resolved(None)
+        }
+        (CaseOutcome::SingleSibling, Some(reason)) => CaseOutcome::Rejected(reason),
+        (outcome, _) => outcome,
     })
 }
 
@@ -87,33 +94,40 @@ fn merged(state: &[u8]) -> Answer {
     Ok(Outcome::Merged(state.to_vec()))
 }
 
-fn side(formula: &str, words: &str, answer: Answer) -> Side {
-    Side { formula: formula.to_owned(), words: words.to_owned(), answer, within: vec![] }
+fn side(formula: &str, description: &str, result: Answer) -> Side {
+    Side {
+        formula: formula.to_owned(),
+        words: description.to_owned(),
+        answer: result,
+        within: vec![],
+    }
 }
 
-fn finding(law: Law, left: Side, right: Side, siblings: Vec<Sibling>) -> Found {
-    Box::new(Finding { law, left, right, siblings })
+fn violation(law: Law, left: Side, right: Side, siblings: Vec<Sibling>) -> BoxedViolation {
+    Box::new(Violation { law, left, right, siblings })
 }
 
 /// A view as an answer, to be shown.
-fn viewed(view: Result<View, Failure>) -> Answer {
+fn view_as_result(view: Result<View, Failure>) -> Answer {
     view.map(|view| Outcome::Merged(view.body))
 }
 
-impl Player<'_> {
-    fn end(&self, history: &History) -> Values {
+impl HistoryRunner<'_> {
+    fn final_siblings(&self, history: &History) -> SiblingSet {
         let mut siblings: Vec<Sibling> = self.replicas.iter().flatten().cloned().collect();
-        if !self.seen.is_empty() {
-            let recalled = history.recalled.iter();
-            siblings.extend(recalled.map(|place| self.seen[place % self.seen.len()].clone()));
+        if !self.past_states.is_empty() {
+            let stale = history.stale_states.iter();
+            siblings.extend(
+                stale.map(|index| self.past_states[index % self.past_states.len()].clone()),
+            );
         }
         // Old ones may push out an end: both kinds must meet.
         siblings.reverse();
-        siblings.truncate(history.max_end);
+        siblings.truncate(history.max_final_siblings);
         siblings.sort_by(|one, other| one.dot.cmp(&other.dot));
         // Folds of the same states stand for the same dot.
         siblings.dedup();
-        Values { item: history.item.clone(), siblings, is_large: false }
+        SiblingSet { item: history.item.clone(), siblings, is_large: false }
     }
 
     fn is_strict(&self) -> bool {
@@ -121,10 +135,10 @@ impl Player<'_> {
     }
 
     /// The law that a state breaks which is of no use: the one that the module has to keep.
-    fn law(&self, merging: Law) -> Law {
+    fn law(&self, merge_law: Law) -> Law {
         match self.is_strict() {
             true => Law::Operable,
-            false => merging,
+            false => merge_law,
         }
     }
 
@@ -134,26 +148,26 @@ impl Player<'_> {
 
     /// Every state renders; the first one to the same twice, since what is
     /// remembered shows early.
-    fn renders(&self, sibling: &Sibling, made_by: &str) -> Result<(), Found> {
+    fn check_render(&self, sibling: &Sibling, origin: &str) -> Result<(), BoxedViolation> {
         let Some(state) = &sibling.value else {
             return Ok(());
         };
         let view = self.subject.render(state);
-        let left = || side("a", made_by, merged(state));
-        let one = |view| side("render(a)", "what a client would see", viewed(view));
+        let left = || side("a", origin, merged(state));
+        let one = |view| side("render(a)", "what a client would see", view_as_result(view));
         match &view {
             Err(Failure::Unavailable(_)) => Ok(()),
             Err(_) => {
-                Err(finding(self.law(Law::DataType), left(), one(view), vec![sibling.clone()]))
+                Err(violation(self.law(Law::DataType), left(), one(view), vec![sibling.clone()]))
             }
-            Ok(_) if !self.seen.is_empty() => Ok(()),
+            Ok(_) if !self.past_states.is_empty() => Ok(()),
             Ok(_) => match self.subject.render(state) {
-                again if again == view => Ok(()),
+                repeated if repeated == view => Ok(()),
                 Err(Failure::Unavailable(_)) => Ok(()),
-                again => Err(finding(
+                repeated => Err(violation(
                     Law::Deterministic,
                     one(view),
-                    side("render(a)", "again", viewed(again)),
+                    side("render(a)", "again", view_as_result(repeated)),
                     vec![sibling.clone()],
                 )),
             },
@@ -163,31 +177,31 @@ impl Player<'_> {
     /// One replica takes in what another has, and its state renders.
     fn merge_and_render(
         &self,
-        mine: Option<Sibling>,
+        ours: Option<Sibling>,
         theirs: Option<Sibling>,
-    ) -> Result<Option<Sibling>, Found> {
-        let merged = self.merge(mine, theirs)?;
+    ) -> Result<Option<Sibling>, BoxedViolation> {
+        let merged = self.merge(ours, theirs)?;
         if let Some(merged) = &merged {
-            self.renders(merged, "the fold of two states")?;
+            self.check_render(merged, "the fold of two states")?;
         }
         Ok(merged)
     }
 
     fn merge(
         &self,
-        mine: Option<Sibling>,
+        ours: Option<Sibling>,
         theirs: Option<Sibling>,
-    ) -> Result<Option<Sibling>, Found> {
-        let (mine, theirs) = match (mine, theirs) {
-            (Some(mine), Some(theirs)) if mine != theirs => (mine, theirs),
-            (mine, theirs) => return Ok(mine.or(theirs)),
+    ) -> Result<Option<Sibling>, BoxedViolation> {
+        let (ours, theirs) = match (ours, theirs) {
+            (Some(ours), Some(theirs)) if ours != theirs => (ours, theirs),
+            (ours, theirs) => return Ok(ours.or(theirs)),
         };
-        let mut inputs = [&mine, &theirs];
+        let mut inputs = [&ours, &theirs];
         inputs.sort_by(|one, other| one.dot.cmp(&other.dot));
         let value = match self.fold(&inputs) {
             Ok(Outcome::Merged(value)) => Some(value),
             Ok(Outcome::Deleted) => None,
-            Ok(Outcome::Unresolved) | Err(Failure::Unavailable(_)) => return Ok(Some(mine)),
+            Ok(Outcome::Unresolved) | Err(Failure::Unavailable(_)) => return Ok(Some(ours)),
             Err(failure) => {
                 let siblings: Vec<Sibling> = inputs.into_iter().cloned().collect();
                 let state = siblings[0].value.clone();
@@ -197,7 +211,7 @@ impl Player<'_> {
                     Ok(state.map_or(Outcome::Deleted, Outcome::Merged)),
                 );
                 let right = side("fold(a, b)", "with another one", Err(failure));
-                return Err(finding(Law::Closed, left, right, siblings));
+                return Err(violation(Law::Closed, left, right, siblings));
             }
         };
         Ok(Some(stand_in(&inputs, value)))
@@ -205,45 +219,45 @@ impl Player<'_> {
 
     fn apply(
         &mut self,
-        mine: Option<Sibling>,
+        ours: Option<Sibling>,
         operation: &[u8],
         event: &Event,
-    ) -> Result<Option<Sibling>, Found> {
-        let before = mine.as_ref().and_then(|mine| mine.value.clone());
-        let once = |item: &Item| self.subject.apply(item, before.as_deref(), operation, event);
-        let applied = once(self.item);
+    ) -> Result<Option<Sibling>, BoxedViolation> {
+        let before = ours.as_ref().and_then(|ours| ours.value.clone());
+        let apply_to = |item: &Item| self.subject.apply(item, before.as_deref(), operation, event);
+        let applied = apply_to(self.item);
         // An operation on another item in between must leave no trace.
         if !self.applied {
-            let mut elsewhere = plain_item();
-            elsewhere.table = "another-table".to_owned();
-            drop(once(&elsewhere));
+            let mut other_item = default_item();
+            other_item.table = "another-table".to_owned();
+            drop(apply_to(&other_item));
         }
-        let again = once(self.item);
+        let repeated = apply_to(self.item);
         let unavailable =
             |result: &Result<Vec<u8>, Failure>| matches!(result, Err(Failure::Unavailable(_)));
-        if unavailable(&applied) || unavailable(&again) {
-            return Ok(mine);
+        if unavailable(&applied) || unavailable(&repeated) {
+            return Ok(ours);
         }
-        let shown = crate::text::shown(operation);
+        let operation_text = crate::text::display_value(operation);
         let formula = match &before {
-            Some(_) => format!("apply(a, {shown})"),
-            None => format!("apply(nothing, {shown})"),
+            Some(_) => format!("apply(a, {operation_text})"),
+            None => format!("apply(nothing, {operation_text})"),
         };
-        let siblings = || mine.clone().into_iter().collect::<Vec<_>>();
-        let answer = |result: Result<Vec<u8>, Failure>| result.map(Outcome::Merged);
-        if applied != again {
-            return Err(finding(
+        let siblings = || ours.clone().into_iter().collect::<Vec<_>>();
+        let result = |result: Result<Vec<u8>, Failure>| result.map(Outcome::Merged);
+        if applied != repeated {
+            return Err(violation(
                 Law::Deterministic,
-                side(&formula, "once", answer(applied)),
-                side(&formula, "again", answer(again)),
+                side(&formula, "once", result(applied)),
+                side(&formula, "again", result(repeated)),
                 siblings(),
             ));
         }
         let value = match applied {
             Ok(value) => value,
             Err(Failure::Refused(reason)) => {
-                self.refusal.get_or_insert(reason);
-                return Ok(mine);
+                self.rejection.get_or_insert(reason);
+                return Ok(ours);
             }
             Err(failure) => {
                 let state = match &before {
@@ -251,82 +265,82 @@ impl Player<'_> {
                     None => side("nothing", "no item yet", Ok(Outcome::Deleted)),
                 };
                 let right = side(&formula, "one operation on it", Err(failure));
-                return Err(finding(self.law(Law::Closed), state, right, siblings()));
+                return Err(violation(self.law(Law::Closed), state, right, siblings()));
             }
         };
         self.applied = true;
         let after = Sibling {
-            content_type: usual_type(Some(&value)),
+            content_type: infer_content_type(Some(&value)),
             value: Some(value),
             written_at_us: event.written_at_us,
             dot: event.dot.clone(),
         };
-        self.renders(&after, &format!("the state after {shown}"))?;
+        self.check_render(&after, &format!("the state after {operation_text}"))?;
         if !self.is_strict() {
-            self.includes(mine.as_ref(), &after, &shown)?;
+            self.check_inflationary(ours.as_ref(), &after, &operation_text)?;
         }
         Ok(Some(after))
     }
 
     /// What an operation makes includes the state that it was made from.
-    fn includes(
+    fn check_inflationary(
         &self,
         before: Option<&Sibling>,
         after: &Sibling,
         operation: &str,
-    ) -> Result<(), Found> {
+    ) -> Result<(), BoxedViolation> {
         let Some(before) = before.filter(|before| before.value.is_some()) else {
             return Ok(());
         };
-        let whole = Ok(after.value.clone().map_or(Outcome::Deleted, Outcome::Merged));
+        let expected = Ok(after.value.clone().map_or(Outcome::Deleted, Outcome::Merged));
         let mut inputs = [before, after];
         inputs.sort_by(|one, other| one.dot.cmp(&other.dot));
-        let both = self.fold(&inputs);
-        if is_same_answer(self.subject, &both, &whole)
-            || matches!(both, Err(Failure::Unavailable(_)))
+        let joined = self.fold(&inputs);
+        if results_equivalent(self.subject, &joined, &expected)
+            || matches!(joined, Err(Failure::Unavailable(_)))
         {
             return Ok(());
         }
         let left =
-            side(&format!("b = apply(a, {operation})"), "the state after the operation", whole);
+            side(&format!("b = apply(a, {operation})"), "the state after the operation", expected);
         let formula = if inputs[0] == before { "fold(a, b)" } else { "fold(b, a)" };
-        let right = side(formula, "folded with the state before", both);
+        let right = side(formula, "folded with the state before", joined);
         let siblings = vec![before.clone(), after.clone()];
-        Err(finding(Law::DataType, left, right, siblings))
+        Err(violation(Law::DataType, left, right, siblings))
     }
 
     /// The replicas tell each other what they have, each its neighbour, round
     /// after round: forwards, and from the same start backwards.
-    fn converge(&self) -> Result<(), Found> {
+    fn check_convergence(&self) -> Result<(), BoxedViolation> {
         let start: Vec<Sibling> = self.replicas.iter().flatten().cloned().collect();
         let count = start.len();
         if count < 2 {
             return Ok(());
         }
-        let mut ends: Vec<(String, Sibling)> = Vec::new();
-        for (step, way) in [(1, "forwards"), (count - 1, "backwards")] {
+        let mut final_states: Vec<(String, Sibling)> = Vec::new();
+        for (step, direction) in [(1, "forwards"), (count - 1, "backwards")] {
             let mut states: Vec<Option<Sibling>> = start.iter().cloned().map(Some).collect();
             for round in 0..2 * count {
-                let at = (round * step) % count;
-                let to = (at + step) % count;
-                states[to] = self.merge(states[to].clone(), states[at].clone())?;
+                let from = (round * step) % count;
+                let to = (from + step) % count;
+                states[to] = self.merge(states[to].clone(), states[from].clone())?;
             }
-            for (place, state) in states.into_iter().enumerate() {
-                let who = format!("replica {} in the end, news going {way}", place + 1);
-                ends.extend(state.map(|state| (who, state)));
+            for (index, state) in states.into_iter().enumerate() {
+                let label = format!("replica {} in the end, news going {direction}", index + 1);
+                final_states.extend(state.map(|state| (label, state)));
             }
         }
-        let Some(((who, first), others)) = ends.split_first() else {
+        let Some(((label, first), others)) = final_states.split_first() else {
             return Ok(());
         };
         for (other, state) in others {
-            if !is_same(self.subject, state.value.as_deref(), first.value.as_deref()) {
-                let end = |who: &str, state: &Sibling| {
+            if !values_equivalent(self.subject, state.value.as_deref(), first.value.as_deref()) {
+                let to_side = |label: &str, state: &Sibling| {
                     let value = state.value.clone();
-                    side("all states", who, Ok(value.map_or(Outcome::Deleted, Outcome::Merged)))
+                    side("all states", label, Ok(value.map_or(Outcome::Deleted, Outcome::Merged)))
                 };
-                let (left, right) = (end(who, first), end(other, state));
-                return Err(finding(Law::DataType, left, right, start));
+                let (left, right) = (to_side(label, first), to_side(other, state));
+                return Err(violation(Law::DataType, left, right, start));
             }
         }
         Ok(())

@@ -4,38 +4,40 @@
 //! what a limit or the host cut short is held against the module only where the
 //! inputs are small.
 
-use crate::case::{Values, plain_item};
-use crate::finding::{Finding, Law, Side, Within, listed, name};
-use crate::subject::{Answer, Failure, Item, Outcome, Sibling, Subject, is_same_answer, stand_in};
+use crate::case::{SiblingSet, default_item};
+use crate::finding::{Law, Side, Violation, Within, join_names, sibling_label};
+use crate::subject::{
+    Answer, Failure, Item, Outcome, Sibling, Subject, results_equivalent, stand_in,
+};
 
-pub(crate) type Found = Box<Finding>;
+pub(crate) type BoxedViolation = Box<Violation>;
 
 /// What came of a case that broke nothing.
 #[derive(Clone, Debug)]
-pub(crate) enum Came {
+pub(crate) enum CaseOutcome {
     /// The module said what two siblings or more become.
-    Decided(Option<Vec<u8>>),
+    Resolved(Option<Vec<u8>>),
     /// One sibling only, which decides little.
-    Single,
+    SingleSibling,
     Unresolved,
     /// The module's reason.
-    Refused(String),
+    Rejected(String),
     /// A limit, or the host, cut it short.
-    CutShort,
+    Aborted,
 }
 
 /// Whether two answers are the same, as far as can be said: refusals are in the
 /// module's own words, and a limit proves nothing of large values.
-fn agree(subject: &dyn Subject, left: &Answer, right: &Answer, is_large: bool) -> bool {
-    let proves_nothing = |answer: &Answer| match answer {
+fn results_match(subject: &dyn Subject, left: &Answer, right: &Answer, is_large: bool) -> bool {
+    let is_inconclusive = |result: &Answer| match result {
         Err(Failure::Unavailable(_)) => true,
         Err(Failure::Limit(..)) => is_large,
         _ => false,
     };
     match (left, right) {
-        _ if proves_nothing(left) || proves_nothing(right) => true,
+        _ if is_inconclusive(left) || is_inconclusive(right) => true,
         (Err(_), Err(_)) => true,
-        _ => is_same_answer(subject, left, right),
+        _ => results_equivalent(subject, left, right),
     }
 }
 
@@ -59,180 +61,198 @@ fn permutations(count: usize) -> Vec<Vec<usize>> {
 
 /// A sibling in a formula: one of the case's, or a fold that stands for some.
 #[derive(Clone)]
-struct Part {
+struct Operand {
     sibling: Sibling,
     formula: String,
     is_fold: bool,
     /// The folds that made it, its own last.
-    within: Vec<Within>,
+    subexpressions: Vec<Within>,
 }
 
-fn formula(parts: &[&Part]) -> String {
-    let parts: Vec<&str> = parts.iter().map(|part| part.formula.as_str()).collect();
-    format!("fold({})", parts.join(", "))
+fn formula(operands: &[&Operand]) -> String {
+    let operands: Vec<&str> = operands.iter().map(|operand| operand.formula.as_str()).collect();
+    format!("fold({})", operands.join(", "))
 }
 
-fn names(parts: &[&Part]) -> String {
-    listed(&parts.iter().map(|part| part.formula.clone()).collect::<Vec<_>>())
+fn names(operands: &[&Operand]) -> String {
+    join_names(&operands.iter().map(|operand| operand.formula.clone()).collect::<Vec<_>>())
 }
 
 /// Parts as the store hands them over: by dot.
-fn sorted(mut parts: Vec<&Part>) -> Vec<&Part> {
-    parts.sort_by(|one, other| one.sibling.dot.cmp(&other.sibling.dot));
-    parts
+fn sorted_by_dot(mut operands: Vec<&Operand>) -> Vec<&Operand> {
+    operands.sort_by(|one, other| one.sibling.dot.cmp(&other.sibling.dot));
+    operands
 }
 
-struct Probe<'a> {
+struct MergeChecker<'a> {
     subject: &'a dyn Subject,
     item: &'a Item,
-    parts: Vec<Part>,
+    operands: Vec<Operand>,
     is_large: bool,
 }
 
 /// Tries laws 1 to 5 on these siblings.
-pub(crate) fn probe(subject: &dyn Subject, values: &Values) -> Result<Came, Found> {
+pub(crate) fn check_merge_laws(
+    subject: &dyn Subject,
+    values: &SiblingSet,
+) -> Result<CaseOutcome, BoxedViolation> {
     if values.siblings.is_empty() {
-        return Ok(Came::Single);
+        return Ok(CaseOutcome::SingleSibling);
     }
-    let parts = values
+    let operands = values
         .siblings
         .iter()
         .enumerate()
-        .map(|(place, sibling)| Part {
+        .map(|(index, sibling)| Operand {
             sibling: sibling.clone(),
-            formula: name(place),
+            formula: sibling_label(index),
             is_fold: false,
-            within: vec![],
+            subexpressions: vec![],
         })
         .collect();
-    Probe { subject, item: &values.item, parts, is_large: values.is_large }.laws()
+    MergeChecker { subject, item: &values.item, operands, is_large: values.is_large }.check_all()
 }
 
-impl Probe<'_> {
-    fn laws(&self) -> Result<Came, Found> {
-        let all: Vec<&Part> = self.parts.iter().collect();
-        let whole = self.fold(&all);
-        self.deterministic(&whole, &all)?;
-        if let Err(failure) = &whole {
-            self.not_by_itself(failure, &all)?;
+impl MergeChecker<'_> {
+    fn check_all(&self) -> Result<CaseOutcome, BoxedViolation> {
+        let all: Vec<&Operand> = self.operands.iter().collect();
+        let expected = self.fold(&all);
+        self.check_deterministic(&expected, &all)?;
+        if let Err(failure) = &expected {
+            self.check_failure(failure, &all)?;
         }
-        self.order_free(&whole)?;
-        self.regroupable(&whole, &all)?;
-        match whole {
+        self.check_commutative(&expected)?;
+        self.check_associative(&expected, &all)?;
+        match expected {
             Ok(Outcome::Merged(value)) => {
-                self.idempotent(Some(value.clone()), &all)?;
-                Ok(self.decided(Some(value)))
+                self.check_idempotent(Some(value.clone()), &all)?;
+                Ok(self.resolved_outcome(Some(value)))
             }
             Ok(Outcome::Deleted) => {
-                self.idempotent(None, &all)?;
-                Ok(self.decided(None))
+                self.check_idempotent(None, &all)?;
+                Ok(self.resolved_outcome(None))
             }
-            Ok(Outcome::Unresolved) => Ok(Came::Unresolved),
-            Err(Failure::Refused(text) | Failure::Trapped(text)) => Ok(Came::Refused(text)),
-            Err(Failure::Limit(..) | Failure::Unavailable(_)) => Ok(Came::CutShort),
+            Ok(Outcome::Unresolved) => Ok(CaseOutcome::Unresolved),
+            Err(Failure::Refused(text) | Failure::Trapped(text)) => Ok(CaseOutcome::Rejected(text)),
+            Err(Failure::Limit(..) | Failure::Unavailable(_)) => Ok(CaseOutcome::Aborted),
         }
     }
 
-    fn decided(&self, value: Option<Vec<u8>>) -> Came {
-        if self.parts.len() > 1 { Came::Decided(value) } else { Came::Single }
+    fn resolved_outcome(&self, value: Option<Vec<u8>>) -> CaseOutcome {
+        if self.operands.len() > 1 {
+            CaseOutcome::Resolved(value)
+        } else {
+            CaseOutcome::SingleSibling
+        }
     }
 
-    fn fold(&self, parts: &[&Part]) -> Answer {
-        let siblings: Vec<&Sibling> = parts.iter().map(|part| &part.sibling).collect();
+    fn fold(&self, operands: &[&Operand]) -> Answer {
+        let siblings: Vec<&Sibling> = operands.iter().map(|operand| &operand.sibling).collect();
         self.subject.fold(self.item, &siblings)
     }
 
     /// The same again, after a fold of another item that it must not remember.
-    fn deterministic(&self, whole: &Answer, all: &[&Part]) -> Result<(), Found> {
-        let mut elsewhere = plain_item();
-        elsewhere.table = "another-table".to_owned();
-        elsewhere.partition_key = b"another item".to_vec();
-        elsewhere.sort_key = Some(b"s".to_vec());
+    fn check_deterministic(
+        &self,
+        expected: &Answer,
+        all: &[&Operand],
+    ) -> Result<(), BoxedViolation> {
+        let mut other_item = default_item();
+        other_item.table = "another-table".to_owned();
+        other_item.partition_key = b"another item".to_vec();
+        other_item.sort_key = Some(b"s".to_vec());
         // What that gives is of no interest.
         let last = &all[all.len() - 1].sibling;
-        drop(self.subject.fold(&elsewhere, &[last]));
-        let again = self.fold(all);
-        let cut_short = |answer: &Answer| matches!(answer, Err(Failure::Unavailable(_)));
-        if *whole == again || cut_short(whole) || cut_short(&again) {
+        drop(self.subject.fold(&other_item, &[last]));
+        let repeated = self.fold(all);
+        let is_unavailable = |result: &Answer| matches!(result, Err(Failure::Unavailable(_)));
+        if *expected == repeated || is_unavailable(expected) || is_unavailable(&repeated) {
             return Ok(());
         }
-        Err(self.finding(
+        Err(self.violation(
             Law::Deterministic,
-            self.side(all, "once", whole.clone()),
-            self.side(all, "again, after another item", again),
+            self.side(all, "once", expected.clone()),
+            self.side(all, "again, after another item", repeated),
         ))
     }
 
     /// A trap or a limit is a finding when each sibling by itself is taken.
-    fn not_by_itself(&self, failure: &Failure, all: &[&Part]) -> Result<(), Found> {
-        let counts = match failure {
+    fn check_failure(&self, failure: &Failure, all: &[&Operand]) -> Result<(), BoxedViolation> {
+        let is_violation = match failure {
             Failure::Trapped(_) => true,
             Failure::Limit(..) => !self.is_large,
             Failure::Refused(_) | Failure::Unavailable(_) => false,
         };
-        if !counts {
+        if !is_violation {
             return Ok(());
         }
         let right = self.side(all, "all at once", Err(failure.clone()));
         if let ([only], Failure::Limit(..)) = (all, failure) {
-            let made = Side {
+            let input = Side {
                 formula: only.formula.clone(),
                 words: "what was written".to_owned(),
                 answer: Ok(only.sibling.value.clone().map_or(Outcome::Deleted, Outcome::Merged)),
                 within: vec![],
             };
-            return Err(self.finding(Law::Closed, made, right));
+            return Err(self.violation(Law::Closed, input, right));
         }
         if all.len() < 2 {
             return Ok(());
         }
         let mut first = None;
-        for part in all {
-            let alone = self.fold(&[part]);
-            if alone.is_err() {
+        for operand in all {
+            let single_result = self.fold(&[operand]);
+            if single_result.is_err() {
                 return Ok(());
             }
-            first.get_or_insert_with(|| self.side(&[part], "each by itself is taken", alone));
+            first.get_or_insert_with(|| {
+                self.side(&[operand], "each by itself is taken", single_result)
+            });
         }
         match first {
-            Some(left) => Err(self.finding(Law::Closed, left, right)),
+            Some(left) => Err(self.violation(Law::Closed, left, right)),
             None => Ok(()),
         }
     }
 
-    fn order_free(&self, whole: &Answer) -> Result<(), Found> {
-        for order in permutations(self.parts.len()).iter().skip(1) {
-            let parts: Vec<&Part> = order.iter().map(|place| &self.parts[*place]).collect();
-            self.same(Law::OrderFree, whole, &parts, "in another order")?;
+    fn check_commutative(&self, expected: &Answer) -> Result<(), BoxedViolation> {
+        for order in permutations(self.operands.len()).iter().skip(1) {
+            let operands: Vec<&Operand> =
+                order.iter().map(|index| &self.operands[*index]).collect();
+            self.check_equal(Law::OrderFree, expected, &operands, "in another order")?;
         }
         Ok(())
     }
 
-    fn idempotent(&self, value: Option<Vec<u8>>, all: &[&Part]) -> Result<(), Found> {
-        let whole = Ok(value.clone().map_or(Outcome::Deleted, Outcome::Merged));
-        for (place, part) in all.iter().enumerate() {
+    fn check_idempotent(
+        &self,
+        value: Option<Vec<u8>>,
+        all: &[&Operand],
+    ) -> Result<(), BoxedViolation> {
+        let expected = Ok(value.clone().map_or(Outcome::Deleted, Outcome::Merged));
+        for (index, operand) in all.iter().enumerate() {
             let mut repeated = all.to_vec();
-            repeated.insert(place, part);
-            let words = format!("with {} twice", part.formula);
-            self.same(Law::Idempotent, &whole, &repeated, &words)?;
+            repeated.insert(index, operand);
+            let description = format!("with {} twice", operand.formula);
+            self.check_equal(Law::Idempotent, &expected, &repeated, &description)?;
         }
         if all.len() > 1 {
             let twice = [all, all].concat();
-            self.same(Law::Idempotent, &whole, &twice, "everything twice")?;
+            self.check_equal(Law::Idempotent, &expected, &twice, "everything twice")?;
         }
-        let folded = self.stand_in(all, value);
-        self.same(Law::Closed, &whole, &[&folded], "the result, folded by itself")?;
+        let folded = self.merged_operand(all, value);
+        self.check_equal(Law::Closed, &expected, &[&folded], "the result, folded by itself")?;
         let twice = [&folded, &folded];
-        self.same(Law::Idempotent, &whole, &twice, "the result, twice")?;
+        self.check_equal(Law::Idempotent, &expected, &twice, "the result, twice")?;
         let mut with_all = all.to_vec();
         with_all.push(&folded);
-        let words = "the result, folded with what it was made of";
-        self.same(Law::Idempotent, &whole, &sorted(with_all), words)?;
+        let description = "the result, folded with what it was made of";
+        self.check_equal(Law::Idempotent, &expected, &sorted_by_dot(with_all), description)?;
         if all.len() > 1 {
-            for part in all {
-                let words = format!("the result, folded with {} again", part.formula);
-                let pair = sorted(vec![&folded, part]);
-                self.same(Law::Idempotent, &whole, &pair, &words)?;
+            for operand in all {
+                let description = format!("the result, folded with {} again", operand.formula);
+                let pair = sorted_by_dot(vec![&folded, operand]);
+                self.check_equal(Law::Idempotent, &expected, &pair, &description)?;
             }
         }
         Ok(())
@@ -241,20 +261,20 @@ impl Probe<'_> {
     /// Folds every group of two or more first (the store never folds one
     /// sibling by itself), then the others with it, folded too where they are
     /// two or more; then groups that overlap, and groups within groups.
-    fn regroupable(&self, whole: &Answer, all: &[&Part]) -> Result<(), Found> {
+    fn check_associative(&self, expected: &Answer, all: &[&Operand]) -> Result<(), BoxedViolation> {
         let count = all.len();
         if count < 3 {
             return Ok(());
         }
         let full = (1usize << count) - 1;
-        let members = |mask: usize| -> Vec<&Part> {
-            (0..count).filter(|place| mask & (1 << place) != 0).map(|place| all[place]).collect()
+        let members = |mask: usize| -> Vec<&Operand> {
+            (0..count).filter(|index| mask & (1 << index) != 0).map(|index| all[index]).collect()
         };
         // Each group is folded once, however often it is part of another.
-        let groups: Vec<Option<Part>> = (0..=full)
+        let groups: Vec<Option<Operand>> = (0..=full)
             .map(|mask| {
                 (mask != full && mask.count_ones() >= 2)
-                    .then(|| self.group(&members(mask)))
+                    .then(|| self.merge_operands(&members(mask)))
                     .flatten()
             })
             .collect();
@@ -263,35 +283,35 @@ impl Probe<'_> {
                 continue;
             };
             let outside = members(full & !mask);
-            let words = format!("{} first, then {}", names(&members(mask)), names(&outside));
-            let mut parts = vec![group];
-            parts.extend(&outside);
-            self.same(Law::Regroupable, whole, &sorted(parts), &words)?;
+            let description = format!("{} first, then {}", names(&members(mask)), names(&outside));
+            let mut operands = vec![group];
+            operands.extend(&outside);
+            self.check_equal(Law::Regroupable, expected, &sorted_by_dot(operands), &description)?;
             if let Some(others) = &groups[full & !mask]
                 && mask < full & !mask
             {
-                let words = format!(
+                let description = format!(
                     "{} first, {} first, then both",
                     names(&members(mask)),
                     names(&outside)
                 );
-                let parts = sorted(vec![group, others]);
-                self.same(Law::Regroupable, whole, &parts, &words)?;
+                let operands = sorted_by_dot(vec![group, others]);
+                self.check_equal(Law::Regroupable, expected, &operands, &description)?;
             }
         }
-        self.overlapping(whole, &groups, full, &members)?;
-        self.nested(whole, all)
+        self.check_overlapping(expected, &groups, full, &members)?;
+        self.check_nested(expected, all)
     }
 
     /// Groups that overlap, as those of replicas do, in both orders: folds of
     /// overlapping groups may carry the same dot.
-    fn overlapping<'a>(
+    fn check_overlapping<'a>(
         &self,
-        whole: &Answer,
-        groups: &[Option<Part>],
+        expected: &Answer,
+        groups: &[Option<Operand>],
         full: usize,
-        members: &dyn Fn(usize) -> Vec<&'a Part>,
-    ) -> Result<(), Found> {
+        members: &dyn Fn(usize) -> Vec<&'a Operand>,
+    ) -> Result<(), BoxedViolation> {
         for left in 1..full {
             for right in left + 1..full {
                 let overlap = left & right;
@@ -303,97 +323,109 @@ impl Probe<'_> {
                 let (Some(one), Some(other)) = (&groups[left], &groups[right]) else {
                     continue;
                 };
-                let words = format!(
+                let description = format!(
                     "{} first, {} first, then both",
                     names(&members(left)),
                     names(&members(right))
                 );
-                self.same(Law::Regroupable, whole, &[one, other], &words)?;
-                self.same(Law::Regroupable, whole, &[other, one], &words)?;
+                self.check_equal(Law::Regroupable, expected, &[one, other], &description)?;
+                self.check_equal(Law::Regroupable, expected, &[other, one], &description)?;
             }
         }
         Ok(())
     }
 
     /// One after the other, from either end.
-    fn nested(&self, whole: &Answer, all: &[&Part]) -> Result<(), Found> {
+    fn check_nested(&self, expected: &Answer, all: &[&Operand]) -> Result<(), BoxedViolation> {
         if all.len() < 4 {
             return Ok(());
         }
         let mut backwards = all.to_vec();
         backwards.reverse();
         for order in [all.to_vec(), backwards] {
-            let mut so_far = order[0].clone();
+            let mut merged = order[0].clone();
             let (last, middle) = order[1..].split_last().expect("four or more");
-            let mut whole_way = true;
-            for part in middle {
-                match self.group(&sorted(vec![&so_far, part])) {
-                    Some(next) => so_far = next,
+            let mut all_resolved = true;
+            for operand in middle {
+                match self.merge_operands(&sorted_by_dot(vec![&merged, operand])) {
+                    Some(next) => merged = next,
                     None => {
-                        whole_way = false;
+                        all_resolved = false;
                         break;
                     }
                 }
             }
-            if whole_way {
-                let words = format!("one after the other, {} last", last.formula);
-                let parts = sorted(vec![&so_far, last]);
-                self.same(Law::Regroupable, whole, &parts, &words)?;
+            if all_resolved {
+                let description = format!("one after the other, {} last", last.formula);
+                let operands = sorted_by_dot(vec![&merged, last]);
+                self.check_equal(Law::Regroupable, expected, &operands, &description)?;
             }
         }
         Ok(())
     }
 
     /// What a fold of these gave, as a part; none when nothing would be stored.
-    fn group(&self, parts: &[&Part]) -> Option<Part> {
-        match self.fold(parts) {
-            Ok(Outcome::Merged(value)) => Some(self.stand_in(parts, Some(value))),
-            Ok(Outcome::Deleted) => Some(self.stand_in(parts, None)),
+    fn merge_operands(&self, operands: &[&Operand]) -> Option<Operand> {
+        match self.fold(operands) {
+            Ok(Outcome::Merged(value)) => Some(self.merged_operand(operands, Some(value))),
+            Ok(Outcome::Deleted) => Some(self.merged_operand(operands, None)),
             Ok(Outcome::Unresolved) | Err(_) => None,
         }
     }
 
-    fn stand_in(&self, parts: &[&Part], value: Option<Vec<u8>>) -> Part {
-        let siblings: Vec<&Sibling> = parts.iter().map(|part| &part.sibling).collect();
-        let formula = formula(parts);
-        let mut within: Vec<Within> = parts.iter().flat_map(|part| part.within.clone()).collect();
-        within.push(Within { formula: formula.clone(), value: value.clone() });
-        Part { sibling: stand_in(&siblings, value), formula, is_fold: true, within }
+    fn merged_operand(&self, operands: &[&Operand], value: Option<Vec<u8>>) -> Operand {
+        let siblings: Vec<&Sibling> = operands.iter().map(|operand| &operand.sibling).collect();
+        let formula = formula(operands);
+        let mut subexpressions: Vec<Within> =
+            operands.iter().flat_map(|operand| operand.subexpressions.clone()).collect();
+        subexpressions.push(Within { formula: formula.clone(), value: value.clone() });
+        Operand { sibling: stand_in(&siblings, value), formula, is_fold: true, subexpressions }
     }
 
     /// Whether these fold to the same as the whole did.
-    fn same(&self, law: Law, whole: &Answer, parts: &[&Part], words: &str) -> Result<(), Found> {
-        let answer = self.fold(parts);
-        if agree(self.subject, whole, &answer, self.is_large) {
+    fn check_equal(
+        &self,
+        law: Law,
+        expected: &Answer,
+        operands: &[&Operand],
+        description: &str,
+    ) -> Result<(), BoxedViolation> {
+        let result = self.fold(operands);
+        if results_match(self.subject, expected, &result, self.is_large) {
             return Ok(());
         }
-        let hard =
-            |answer: &Answer| matches!(answer, Err(Failure::Trapped(_) | Failure::Limit(..)));
-        let takes_folds = parts.iter().any(|part| part.is_fold);
-        let law = match &answer {
-            _ if hard(&answer) || hard(whole) => Law::Closed,
-            Err(_) if takes_folds => Law::Closed,
+        let is_crash =
+            |result: &Answer| matches!(result, Err(Failure::Trapped(_) | Failure::Limit(..)));
+        let has_merged_input = operands.iter().any(|operand| operand.is_fold);
+        let law = match &result {
+            _ if is_crash(&result) || is_crash(expected) => Law::Closed,
+            Err(_) if has_merged_input => Law::Closed,
             _ if law == Law::Closed => Law::Idempotent,
             _ => law,
         };
-        let all: Vec<&Part> = self.parts.iter().collect();
-        let left = self.side(&all, "all at once", whole.clone());
-        Err(self.finding(law, left, self.side(parts, words, answer)))
+        let all: Vec<&Operand> = self.operands.iter().collect();
+        let left = self.side(&all, "all at once", expected.clone());
+        Err(self.violation(law, left, self.side(operands, description, result)))
     }
 
-    fn side(&self, parts: &[&Part], words: &str, answer: Answer) -> Side {
-        let mut within: Vec<Within> = Vec::new();
-        for inner in parts.iter().flat_map(|part| &part.within) {
-            if !within.contains(inner) {
-                within.push(inner.clone());
+    fn side(&self, operands: &[&Operand], description: &str, result: Answer) -> Side {
+        let mut subexpressions: Vec<Within> = Vec::new();
+        for inner in operands.iter().flat_map(|operand| &operand.subexpressions) {
+            if !subexpressions.contains(inner) {
+                subexpressions.push(inner.clone());
             }
         }
-        Side { formula: formula(parts), words: words.to_owned(), answer, within }
+        Side {
+            formula: formula(operands),
+            words: description.to_owned(),
+            answer: result,
+            within: subexpressions,
+        }
     }
 
-    fn finding(&self, law: Law, left: Side, right: Side) -> Found {
-        let siblings = self.parts.iter().map(|part| part.sibling.clone());
-        Box::new(Finding { law, left, right, siblings: siblings.collect() })
+    fn violation(&self, law: Law, left: Side, right: Side) -> BoxedViolation {
+        let siblings = self.operands.iter().map(|operand| operand.sibling.clone());
+        Box::new(Violation { law, left, right, siblings: siblings.collect() })
     }
 }
 
@@ -402,7 +434,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn permutations_are_all_there_and_begin_with_the_order_given() {
+    fn permutations_are_complete_and_start_with_identity() {
         let mut orders = permutations(5);
         assert_eq!(orders[0], [0, 1, 2, 3, 4]);
         orders.sort();

@@ -63,19 +63,19 @@ impl std::error::Error for SamplesError {
 
 impl Samples {
     /// One sample for each file of the folder, in the order of their names.
-    pub fn from_dir(folder: &Path) -> Result<Self, SamplesError> {
-        let at = |path: &Path| {
+    pub fn from_dir(dir: &Path) -> Result<Self, SamplesError> {
+        let io_error = |path: &Path| {
             let path = path.to_owned();
             move |source| SamplesError::Io { path, source }
         };
         let mut paths = Vec::new();
-        for entry in fs::read_dir(folder).map_err(at(folder))? {
-            let path = entry.map_err(at(folder))?.path();
+        for entry in fs::read_dir(dir).map_err(io_error(dir))? {
+            let path = entry.map_err(io_error(dir))?.path();
             if path.is_file() {
                 paths.push(path);
             }
         }
-        let path = folder.to_owned();
+        let path = dir.to_owned();
         if paths.is_empty() {
             return Err(SamplesError::Empty { path });
         }
@@ -85,10 +85,10 @@ impl Samples {
         paths.sort();
         let mut samples = Vec::with_capacity(paths.len());
         for path in paths {
-            if fs::metadata(&path).map_err(at(&path))?.len() > MAX_SAMPLE_BYTES {
+            if fs::metadata(&path).map_err(io_error(&path))?.len() > MAX_SAMPLE_BYTES {
                 return Err(SamplesError::TooLarge { path });
             }
-            samples.push(fs::read(&path).map_err(at(&path))?);
+            samples.push(fs::read(&path).map_err(io_error(&path))?);
         }
         Ok(Samples::Given(samples))
     }
@@ -96,7 +96,7 @@ impl Samples {
 
 /// Values for a module that gives none of its own: texts, numbers, bytes, and
 /// JSON whose keys collide.
-pub(crate) const GENERAL: &[&[u8]] = &[
+pub(crate) const GENERIC_SAMPLES: &[&[u8]] = &[
     b"",
     b"0",
     b"1",

@@ -8,56 +8,59 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value as Json;
 
-use crate::case::{Case, Deed, History, REPLICAS, Values, dot, plain_item, usual_type};
+use crate::case::{
+    Action, Case, History, MAX_REPLICAS, SiblingSet, default_item, dot, infer_content_type,
+};
 use crate::check::try_case;
-use crate::finding::Finding;
+use crate::finding::Violation;
 use crate::subject::{Sibling, Subject};
 
 /// How many smaller cases are tried: each is some tens of folds.
-const MAX_PROBES: usize = 600;
+const MAX_SHRINK_ATTEMPTS: usize = 600;
 /// The same where each takes until a limit, which is seconds.
-const MAX_SLOW_PROBES: usize = 4;
+const MAX_SLOW_SHRINK_ATTEMPTS: usize = 4;
 /// The plainest values there are, each kind of them: in the order of their bytes.
-const PLAINEST: [&[&str]; 3] = [
+const SIMPLEST_VALUES: [&[&str]; 3] = [
     &["a", "b", "c", "d", "e"],
     &["1", "2", "3", "4", "5"],
     &["\"a\"", "\"b\"", "\"c\"", "\"d\"", "\"e\""],
 ];
 /// Bytes beyond this are taken away in halves only.
-const MAX_SINGLE_BYTES: usize = 48;
+const MAX_BYTEWISE_REMOVALS: usize = 48;
 
 /// Shrinks a case that broke a law.
 pub(crate) fn shrink(
     subject: &dyn Subject,
     mut case: Case,
-    mut finding: Finding,
-) -> (Case, Finding) {
-    let signature = finding.signature();
-    let mut left = if finding.is_slow() { MAX_SLOW_PROBES } else { MAX_PROBES };
+    mut violation: Violation,
+) -> (Case, Violation) {
+    let signature = violation.signature();
+    let mut attempts_left =
+        if violation.is_slow() { MAX_SLOW_SHRINK_ATTEMPTS } else { MAX_SHRINK_ATTEMPTS };
     'smaller: loop {
         for candidate in candidates(&case) {
-            if left == 0 || subject.is_spent() {
-                return (case, finding);
+            if attempts_left == 0 || subject.is_spent() {
+                return (case, violation);
             }
-            left -= 1;
-            if let Err(found) = try_case(subject, &candidate)
-                && found.signature() == signature
+            attempts_left -= 1;
+            if let Err(reproduced) = try_case(subject, &candidate)
+                && reproduced.signature() == signature
             {
                 case = candidate;
-                finding = *found;
+                violation = *reproduced;
                 continue 'smaller;
             }
         }
-        return (case, finding);
+        return (case, violation);
     }
 }
 
 /// Cases a little simpler than this one, the boldest first.
 fn candidates(case: &Case) -> Vec<Case> {
     match case {
-        Case::Values(values) => {
+        Case::SiblingSet(values) => {
             let simpler = simpler_siblings(values);
-            simpler.into_iter().map(Case::Values).collect()
+            simpler.into_iter().map(Case::SiblingSet).collect()
         }
         Case::History(history) => {
             let simpler = simpler_histories(history);
@@ -66,10 +69,10 @@ fn candidates(case: &Case) -> Vec<Case> {
     }
 }
 
-fn simpler_siblings(values: &Values) -> Vec<Values> {
+fn simpler_siblings(values: &SiblingSet) -> Vec<SiblingSet> {
     let siblings = &values.siblings;
     let mut simpler = Vec::new();
-    let mut push = |change: &dyn Fn(&mut Values)| {
+    let mut push = |change: &dyn Fn(&mut SiblingSet)| {
         let mut other = values.clone();
         change(&mut other);
         if other != *values {
@@ -77,46 +80,47 @@ fn simpler_siblings(values: &Values) -> Vec<Values> {
         }
     };
     if siblings.len() > 1 {
-        for out in 0..siblings.len() {
+        for removed in 0..siblings.len() {
             push(&|other| {
-                other.siblings.remove(out);
+                other.siblings.remove(removed);
             });
         }
     }
-    for letters in PLAINEST {
-        push(&|other| name_values(&mut other.siblings, letters));
+    for replacements in SIMPLEST_VALUES {
+        push(&|other| replace_values(&mut other.siblings, replacements));
     }
-    for (place, sibling) in siblings.iter().enumerate() {
+    for (index, sibling) in siblings.iter().enumerate() {
         let Some(value) = &sibling.value else {
             continue;
         };
         // Another sibling's value, where that is plainer.
         for other in siblings.iter().filter_map(|other| other.value.as_ref()) {
             if weight(other) < weight(value) {
-                push(&|changed| changed.siblings[place].value = Some(other.clone()));
+                push(&|changed| changed.siblings[index].value = Some(other.clone()));
             }
         }
-        for plainer in simpler_values(value) {
+        for simplified in simpler_values(value) {
             push(&|changed| {
-                let usual = usual_type(Some(value)) == sibling.content_type;
-                if usual {
-                    changed.siblings[place].content_type = usual_type(Some(&plainer));
+                let has_inferred_type = infer_content_type(Some(value)) == sibling.content_type;
+                if has_inferred_type {
+                    changed.siblings[index].content_type = infer_content_type(Some(&simplified));
                 }
-                changed.siblings[place].value = Some(plainer.clone());
+                changed.siblings[index].value = Some(simplified.clone());
             });
         }
     }
     // Times by turn, 1, 2, 3, so that nobody takes equal ones for the cause;
     // where they are the cause, as many as can be are 1.
-    let by_turn = (1..).zip(siblings).all(|(time, one)| one.written_at_us == time);
-    if !by_turn {
+    let is_sequential = (1..).zip(siblings).all(|(time, sibling)| sibling.written_at_us == time);
+    if !is_sequential {
         push(&|other| {
             for (time, sibling) in (1..).zip(&mut other.siblings) {
                 sibling.written_at_us = time;
             }
         });
         push(&|other| {
-            let mut times: Vec<u64> = siblings.iter().map(|one| one.written_at_us).collect();
+            let mut times: Vec<u64> =
+                siblings.iter().map(|sibling| sibling.written_at_us).collect();
             times.sort_unstable();
             times.dedup();
             for sibling in &mut other.siblings {
@@ -125,12 +129,12 @@ fn simpler_siblings(values: &Values) -> Vec<Values> {
             }
         });
     }
-    for (place, sibling) in siblings.iter().enumerate() {
-        if sibling.written_at_us > 1 && !by_turn {
-            push(&|other| other.siblings[place].written_at_us = 1);
+    for (index, sibling) in siblings.iter().enumerate() {
+        if sibling.written_at_us > 1 && !is_sequential {
+            push(&|other| other.siblings[index].written_at_us = 1);
         }
         push(&|other| {
-            other.siblings[place].content_type = usual_type(sibling.value.as_deref());
+            other.siblings[index].content_type = infer_content_type(sibling.value.as_deref());
         });
     }
     // An actor each, in the same order, and a plain item.
@@ -139,7 +143,7 @@ fn simpler_siblings(values: &Values) -> Vec<Values> {
             sibling.dot = dot(actor, 1);
         }
     });
-    push(&|other| other.item = plain_item());
+    push(&|other| other.item = default_item());
     simpler
 }
 
@@ -155,26 +159,28 @@ fn kind(value: &[u8]) -> Option<usize> {
 
 /// Puts one of these in the place of each value, the same for equal ones, where
 /// that makes all of them plainer.
-fn name_values(siblings: &mut [Sibling], letters: &[&str]) {
-    let values = siblings.iter().filter_map(|one| one.value.clone());
+fn replace_values(siblings: &mut [Sibling], replacements: &[&str]) {
+    let values = siblings.iter().filter_map(|sibling| sibling.value.clone());
     let distinct: BTreeSet<Vec<u8>> = values.collect();
-    let named: BTreeMap<Vec<u8>, &[u8]> =
-        distinct.into_iter().zip(letters.iter().map(|letter| letter.as_bytes())).collect();
-    let is_plainer = |value: &Vec<u8>| {
-        let letter = named.get(value);
-        letter.is_some_and(|letter| weight(letter) <= weight(value))
+    let mapping: BTreeMap<Vec<u8>, &[u8]> = distinct
+        .into_iter()
+        .zip(replacements.iter().map(|replacement| replacement.as_bytes()))
+        .collect();
+    let is_simpler = |value: &Vec<u8>| {
+        let replacement = mapping.get(value);
+        replacement.is_some_and(|replacement| weight(replacement) <= weight(value))
     };
-    let mut values = siblings.iter().filter_map(|one| one.value.as_ref());
+    let mut values = siblings.iter().filter_map(|sibling| sibling.value.as_ref());
     // Texts stay texts, and numbers numbers.
-    let of_kind = |value: &Vec<u8>| kind(value) == kind(letters[0].as_bytes());
-    if !values.all(|value| is_plainer(value) && of_kind(value)) {
+    let is_same_kind = |value: &Vec<u8>| kind(value) == kind(replacements[0].as_bytes());
+    if !values.all(|value| is_simpler(value) && is_same_kind(value)) {
         return;
     }
     for sibling in siblings {
         if let Some(value) = &sibling.value {
-            let plain = named[value].to_vec();
-            sibling.content_type = usual_type(Some(&plain));
-            sibling.value = Some(plain);
+            let replacement = mapping[value].to_vec();
+            sibling.content_type = infer_content_type(Some(&replacement));
+            sibling.value = Some(replacement);
         }
     }
 }
@@ -188,10 +194,10 @@ fn simpler_histories(history: &History) -> Vec<History> {
             simpler.push(other);
         }
     };
-    push(&|other| other.recalled.clear());
-    for out in 0..history.recalled.len() {
+    push(&|other| other.stale_states.clear());
+    for removed in 0..history.stale_states.len() {
         push(&|other| {
-            other.recalled.remove(out);
+            other.stale_states.remove(removed);
         });
     }
     let count = history.steps.len();
@@ -201,32 +207,32 @@ fn simpler_histories(history: &History) -> Vec<History> {
         });
         push(&|other| other.steps.truncate(count / 2));
     }
-    for out in 0..count {
+    for removed in 0..count {
         push(&|other| {
-            other.steps.remove(out);
+            other.steps.remove(removed);
         });
     }
-    push(&|other| other.ahead_us = [0; REPLICAS]);
-    for (place, step) in history.steps.iter().enumerate() {
+    push(&|other| other.clock_skew_us = [0; MAX_REPLICAS]);
+    for (index, step) in history.steps.iter().enumerate() {
         if step.replica > 0 {
-            push(&|other| other.steps[place].replica = step.replica - 1);
+            push(&|other| other.steps[index].replica = step.replica - 1);
         }
-        if let Deed::Apply(operation) = &step.deed {
+        if let Action::Apply(operation) = &step.action {
             for operation in simpler_values(operation) {
-                push(&|other| other.steps[place].deed = Deed::Apply(operation.clone()));
+                push(&|other| other.steps[index].action = Action::Apply(operation.clone()));
             }
         }
-        if step.later_us > 0 {
-            push(&|other| other.steps[place].later_us = 0);
+        if step.delay_us > 0 {
+            push(&|other| other.steps[index].delay_us = 0);
         }
     }
-    push(&|other| other.item = plain_item());
+    push(&|other| other.item = default_item());
     // A replica that takes in its own state does nothing: such steps go first
     // among those that are left out.
     simpler.retain(|history| {
-        let to_itself =
-            |step: &crate::case::Step| matches!(step.deed, Deed::Merge(of) if of == step.replica);
-        !history.steps.iter().any(to_itself)
+        let is_self_merge =
+            |step: &crate::case::Step| matches!(step.action, Action::Merge(source) if source == step.replica);
+        !history.steps.iter().any(is_self_merge)
     });
     simpler
 }
@@ -247,16 +253,16 @@ fn simpler_values(value: &[u8]) -> Vec<Vec<u8>> {
             simpler.push(value[half..].to_vec());
             let lines: Vec<&[u8]> = value.split_inclusive(|byte| *byte == b'\n').collect();
             if lines.len() > 1 {
-                for out in 0..lines.len().min(MAX_SINGLE_BYTES) {
+                for removed in 0..lines.len().min(MAX_BYTEWISE_REMOVALS) {
                     let mut fewer = lines.clone();
-                    fewer.remove(out);
+                    fewer.remove(removed);
                     simpler.push(fewer.concat());
                 }
             }
             // Byte by byte only what a person could look at anyway.
-            for out in 0..value.len().min(MAX_SINGLE_BYTES) {
+            for removed in 0..value.len().min(MAX_BYTEWISE_REMOVALS) {
                 let mut shorter = value.to_vec();
-                shorter.remove(out);
+                shorter.remove(removed);
                 simpler.push(shorter);
             }
         }
@@ -278,7 +284,7 @@ fn simpler_json(json: &Json) -> Vec<Json> {
                 // Half of many fields at a time.
                 for keep in 0..2 {
                     let half = fields.iter().enumerate();
-                    let half = half.filter(|(place, _)| place * 2 / fields.len() == keep);
+                    let half = half.filter(|(index, _)| index * 2 / fields.len() == keep);
                     let half = half.map(|(_, (name, field))| (name.clone(), field.clone()));
                     simpler.push(Json::Object(half.collect()));
                 }
@@ -313,15 +319,15 @@ fn simpler_json(json: &Json) -> Vec<Json> {
                 simpler.push(Json::from(items[..items.len() / 2].to_vec()));
                 simpler.push(Json::from(items[items.len() / 2..].to_vec()));
             }
-            for out in 0..items.len() {
+            for removed in 0..items.len() {
                 let mut fewer = items.clone();
-                fewer.remove(out);
+                fewer.remove(removed);
                 simpler.push(Json::Array(fewer));
             }
-            for (place, item) in items.iter().enumerate() {
+            for (index, item) in items.iter().enumerate() {
                 for item in simpler_json(item) {
                     let mut other = items.clone();
-                    other[place] = item;
+                    other[index] = item;
                     simpler.push(Json::Array(other));
                 }
             }

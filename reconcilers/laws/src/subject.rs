@@ -174,28 +174,32 @@ pub trait Subject {
 /// Whether two values are the same for the laws: in their bytes, or in their meaning. The subject has to
 /// say that both ways, and to show clients the same of two such states. A call that the host could not make
 /// shows no difference.
-pub(crate) fn is_same(subject: &dyn Subject, one: Option<&[u8]>, other: Option<&[u8]>) -> bool {
+pub(crate) fn values_equivalent(
+    subject: &dyn Subject,
+    one: Option<&[u8]>,
+    other: Option<&[u8]>,
+) -> bool {
     let may_be_equal = |one, other| {
-        let said = subject.calls_equal(one, other);
-        matches!(said, Ok(true) | Err(Failure::Unavailable(_)))
+        let result = subject.calls_equal(one, other);
+        matches!(result, Ok(true) | Err(Failure::Unavailable(_)))
     };
-    let means_the_same = |(one, other)| {
-        let looks_alike = || match (subject.render(one), subject.render(other)) {
+    let is_equivalent = |(one, other)| {
+        let views_match = || match (subject.render(one), subject.render(other)) {
             (Err(Failure::Unavailable(_)), _) | (_, Err(Failure::Unavailable(_))) => true,
             (one, other) => one == other,
         };
         may_be_equal(one, other)
             && may_be_equal(other, one)
-            && (!subject.kind().takes_operations() || looks_alike())
+            && (!subject.kind().takes_operations() || views_match())
     };
-    one == other || one.zip(other).is_some_and(means_the_same)
+    one == other || one.zip(other).is_some_and(is_equivalent)
 }
 
 /// The same of what two folds gave.
-pub(crate) fn is_same_answer(subject: &dyn Subject, one: &Answer, other: &Answer) -> bool {
+pub(crate) fn results_equivalent(subject: &dyn Subject, one: &Answer, other: &Answer) -> bool {
     match (one, other) {
         (Ok(Outcome::Merged(one)), Ok(Outcome::Merged(other))) => {
-            is_same(subject, Some(one), Some(other))
+            values_equivalent(subject, Some(one), Some(other))
         }
         _ => one == other,
     }
@@ -203,11 +207,11 @@ pub(crate) fn is_same_answer(subject: &dyn Subject, one: &Answer, other: &Answer
 
 /// The media type that the store gives a folded value: that of the newest input
 /// with these very bytes, else that of the newest with a value.
-fn folded_type(inputs: &[&Sibling], value: &[u8]) -> String {
-    let newest = |wanted: &dyn Fn(&Sibling) -> bool| {
+fn merged_content_type(inputs: &[&Sibling], value: &[u8]) -> String {
+    let newest = |predicate: &dyn Fn(&Sibling) -> bool| {
         inputs
             .iter()
-            .filter(|input| wanted(input))
+            .filter(|input| predicate(input))
             .max_by_key(|input| (input.written_at_us, &input.dot))
             .map(|input| input.content_type.clone())
     };
@@ -226,6 +230,6 @@ pub fn stand_in(inputs: &[&Sibling], value: Option<Vec<u8>>) -> Sibling {
     let newest = inputs.iter().map(|input| (input.written_at_us, &input.dot)).max();
     let (written_at_us, dot) = newest.expect("a fold has at least one input");
     let content_type =
-        value.as_deref().map_or_else(String::new, |value| folded_type(inputs, value));
+        value.as_deref().map_or_else(String::new, |value| merged_content_type(inputs, value));
     Sibling { value, content_type, written_at_us, dot: dot.clone() }
 }

@@ -6,14 +6,14 @@ use std::fmt;
 
 use serde_json::{Value as Json, json};
 
-use crate::case::{Case, Deed, usual_type};
-use crate::finding::{Finding, Law, Side, name};
+use crate::case::{Action, Case, infer_content_type};
+use crate::finding::{Law, Side, Violation, sibling_label};
 use crate::hint::hint;
 use crate::subject::{Answer, Kind, Outcome, Sibling, Subject};
-use crate::text::{as_json, cut, marked, shown, whole};
+use crate::text::{as_json, display_value, format_truncated, format_value, mark_difference};
 
 /// How much of a value is shown beside a failure, in characters.
-const MAX_BEGUN_CHARS: usize = 48;
+const MAX_PREVIEW_CHARS: usize = 48;
 
 /// Siblings, or the doings of replicas, that a law does not hold for.
 #[derive(Clone, PartialEq, Debug)]
@@ -36,48 +36,52 @@ pub struct Counterexample {
 pub(crate) fn counterexample(
     subject: &dyn Subject,
     case: &Case,
-    finding: Finding,
+    violation: Violation,
     seed: u64,
     number: u64,
 ) -> Counterexample {
     let item = match case {
-        Case::Values(values) => &values.item,
+        Case::SiblingSet(values) => &values.item,
         Case::History(history) => &history.item,
     };
     let history = match case {
-        Case::Values(_) => vec![],
+        Case::SiblingSet(_) => vec![],
         Case::History(history) => history
             .steps
             .iter()
             .map(|step| {
-                let who = match subject.kind() {
+                let actor = match subject.kind() {
                     Kind::Strict => "the leader".to_owned(),
                     _ => format!("replica {}", step.replica + 1),
                 };
-                match &step.deed {
-                    Deed::Apply(operation) => format!("{who} applies {}", shown(operation)),
-                    Deed::Merge(other) => format!("{who} takes in what replica {} has", other + 1),
-                    Deed::Delete => format!("{who} deletes the item"),
+                match &step.action {
+                    Action::Apply(operation) => {
+                        format!("{actor} applies {}", display_value(operation))
+                    }
+                    Action::Merge(other) => {
+                        format!("{actor} takes in what replica {} has", other + 1)
+                    }
+                    Action::Delete => format!("{actor} deletes the item"),
                 }
             })
             .collect(),
     };
     Counterexample {
-        law: finding.law,
+        law: violation.law,
         seed,
         case: number,
         history,
-        hint: hint(subject, item, &finding),
-        siblings: finding.siblings,
-        left: finding.left,
-        right: finding.right,
+        hint: hint(subject, item, &violation),
+        siblings: violation.siblings,
+        left: violation.left,
+        right: violation.right,
     }
 }
 
 /// An answer in full.
-fn gave(answer: &Answer) -> String {
-    match answer {
-        Ok(Outcome::Merged(value)) => whole(value),
+fn format_result(result: &Answer) -> String {
+    match result {
+        Ok(Outcome::Merged(value)) => format_value(value),
         Ok(Outcome::Deleted) => "deleted".to_owned(),
         Ok(Outcome::Unresolved) => "unresolved".to_owned(),
         Err(failure) => format!("no value: {}", failure.text()),
@@ -85,16 +89,16 @@ fn gave(answer: &Answer) -> String {
 }
 
 /// An answer: a failure in full, the beginning of a value.
-fn begun(answer: &Answer) -> String {
-    match answer {
-        Ok(Outcome::Merged(value)) => cut(value, MAX_BEGUN_CHARS),
-        other => gave(other),
+fn preview_result(result: &Answer) -> String {
+    match result {
+        Ok(Outcome::Merged(value)) => format_truncated(value, MAX_PREVIEW_CHARS),
+        other => format_result(other),
     }
 }
 
 /// A case's dots, short: the actor without leading and trailing zeros, and the
 /// counter.
-fn dot(sibling: &Sibling) -> String {
+fn format_dot(sibling: &Sibling) -> String {
     let actor = &sibling.dot.actor;
     let is_set = |byte: &u8| *byte != 0;
     let first = actor.iter().position(is_set).unwrap_or(0);
@@ -110,7 +114,7 @@ impl Side {
         let mut document = json!({
             "expression": self.formula,
             "words": self.words,
-            "gave": shown_answer(&self.answer),
+            "gave": display_result(&self.answer),
         });
         match &self.answer {
             Ok(Outcome::Merged(value)) => document["value"] = as_json(Some(value)),
@@ -133,10 +137,10 @@ impl Side {
     }
 }
 
-fn shown_answer(answer: &Answer) -> String {
-    match answer {
-        Ok(Outcome::Merged(value)) => shown(value),
-        other => gave(other),
+fn display_result(result: &Answer) -> String {
+    match result {
+        Ok(Outcome::Merged(value)) => display_value(value),
+        other => format_result(other),
     }
 }
 
@@ -152,13 +156,13 @@ impl Counterexample {
             .siblings
             .iter()
             .enumerate()
-            .map(|(place, sibling)| {
+            .map(|(index, sibling)| {
                 json!({
-                    "name": name(place),
+                    "name": sibling_label(index),
                     "value": as_json(sibling.value.as_deref()),
                     "content_type": sibling.content_type,
                     "written_at_us": sibling.written_at_us,
-                    "dot": dot(sibling),
+                    "dot": format_dot(sibling),
                 })
             })
             .collect();
@@ -190,31 +194,33 @@ impl Counterexample {
         if !self.history.is_empty() && !self.siblings.is_empty() {
             lines.push(String::new());
         }
-        self.tell_siblings(&mut lines);
+        self.write_siblings(&mut lines);
         lines.push(String::new());
-        self.tell_sides(&mut lines);
+        self.write_sides(&mut lines);
         lines.push(String::new());
         lines.extend(self.hint.map(|hint| format!("  looks like: {hint}")));
         lines.join("\n")
     }
 
-    fn tell_siblings(&self, lines: &mut Vec<String>) {
+    fn write_siblings(&self, lines: &mut Vec<String>) {
         let value = |sibling: &Sibling| match &sibling.value {
-            Some(value) => shown(value),
+            Some(value) => display_value(value),
             None => "deleted".to_owned(),
         };
-        let width = self.siblings.iter().map(|one| value(one).chars().count());
+        let width = self.siblings.iter().map(|sibling| value(sibling).chars().count());
         let width = width.max().unwrap_or(0);
         // A type is worth its place where it is not the one that the bytes say.
-        let unusual = |one: &Sibling| one.content_type != usual_type(one.value.as_deref());
+        let unusual = |sibling: &Sibling| {
+            sibling.content_type != infer_content_type(sibling.value.as_deref())
+        };
         let shows_types = self.siblings.iter().any(unusual) && self.history.is_empty();
-        for (place, sibling) in self.siblings.iter().enumerate() {
+        for (index, sibling) in self.siblings.iter().enumerate() {
             let mut line = format!(
                 "  {} = {:width$}   written at {}, dot {}",
-                name(place),
+                sibling_label(index),
                 value(sibling),
                 sibling.written_at_us,
-                dot(sibling)
+                format_dot(sibling)
             );
             if shows_types && sibling.value.is_some() {
                 line.push_str(&format!(", {:?}", sibling.content_type));
@@ -223,29 +229,35 @@ impl Counterexample {
         }
     }
 
-    fn tell_sides(&self, lines: &mut Vec<String>) {
+    fn write_sides(&self, lines: &mut Vec<String>) {
         let (left, right) = (&self.left, &self.right);
         let width = |texts: [&String; 2]| texts.map(|text| text.chars().count()).into_iter().max();
-        let words = width([&left.words, &right.words]).unwrap_or(0);
-        let formulas = width([&left.formula, &right.formula]).unwrap_or(0);
+        let description_width = width([&left.words, &right.words]).unwrap_or(0);
+        let formula_width = width([&left.formula, &right.formula]).unwrap_or(0);
         // Beside a failure a value says little, and is only begun.
         let [one, other, marks] = if left.answer.is_ok() && right.answer.is_ok() {
-            marked(&gave(&left.answer), &gave(&right.answer))
-                .unwrap_or_else(|| [gave(&left.answer), gave(&right.answer), String::new()])
+            mark_difference(&format_result(&left.answer), &format_result(&right.answer))
+                .unwrap_or_else(|| {
+                    [format_result(&left.answer), format_result(&right.answer), String::new()]
+                })
         } else {
-            [begun(&left.answer), begun(&right.answer), String::new()]
+            [preview_result(&left.answer), preview_result(&right.answer), String::new()]
         };
-        let mut line = |side: &Side, gave: &str| {
+        let mut line = |side: &Side, result: &str| {
             for inner in &side.within {
-                let value = inner.value.as_deref().map_or_else(|| "deleted".to_owned(), shown);
+                let value =
+                    inner.value.as_deref().map_or_else(|| "deleted".to_owned(), display_value);
                 lines.push(format!("  where {} = {value}", inner.formula));
             }
-            lines.push(format!("  {:words$}   {:formulas$} = {gave}", side.words, side.formula));
+            lines.push(format!(
+                "  {:description_width$}   {:formula_width$} = {result}",
+                side.words, side.formula
+            ));
         };
         line(left, &one);
         line(right, &other);
         if !marks.is_empty() {
-            lines.push(format!("{}{marks}", " ".repeat(words + formulas + 8)));
+            lines.push(format!("{}{marks}", " ".repeat(description_width + formula_width + 8)));
         }
     }
 }

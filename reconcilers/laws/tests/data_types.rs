@@ -6,43 +6,43 @@ mod native;
 use std::collections::{BTreeMap, BTreeSet};
 
 use kinfold_laws::{Event, Failure, Law, Outcome, Sibling, Verdict, View};
-use native::{Native, found, report, values, verdicts};
+use native::{NativeSubject, assert_violates, counterexamples_by_seed, report, values};
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
-const STEPS: &[&str] = &["1", "2", "5", "-3"];
+const COUNTER_OPERATIONS: &[&str] = &["1", "2", "5", "-3"];
 /// `+a` adds, `-a` removes.
-const CHANGES: &[&str] = &["+a", "+b", "+c", "+d", "+e", "-a", "-b", "-c", "-d"];
+const SET_OPERATIONS: &[&str] = &["+a", "+b", "+c", "+d", "+e", "-a", "-b", "-c", "-d"];
 
 fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> {
     serde_json::from_slice(bytes).map_err(|error| Failure::Refused(error.to_string()))
 }
 
-fn written(value: impl serde::Serialize) -> Vec<u8> {
+fn to_json(value: impl serde::Serialize) -> Vec<u8> {
     serde_json::to_vec(&value).expect("JSON")
 }
 
 /// A fold that joins states two by two; only tombstones leave nothing.
-fn joining<T: DeserializeOwned + serde::Serialize>(
+fn join_all<T: DeserializeOwned + serde::Serialize>(
     siblings: &[&Sibling],
     join: impl Fn(T, T) -> T,
 ) -> Result<Outcome, Failure> {
-    let mut all: Option<T> = None;
+    let mut joined: Option<T> = None;
     for value in values(siblings) {
         let next = read(value)?;
-        all = Some(match all {
-            Some(all) => join(all, next),
+        joined = Some(match joined {
+            Some(joined) => join(joined, next),
             None => next,
         });
     }
-    Ok(all.map_or(Outcome::Deleted, |all| Outcome::Merged(written(all))))
+    Ok(joined.map_or(Outcome::Deleted, |joined| Outcome::Merged(to_json(joined))))
 }
 
 fn state<T: DeserializeOwned + Default>(state: Option<&[u8]>) -> Result<T, Failure> {
     state.map_or(Ok(T::default()), read)
 }
 
-fn as_it_is(state: &[u8]) -> Result<View, Failure> {
+fn render_raw(state: &[u8]) -> Result<View, Failure> {
     Ok(View { body: state.to_vec(), content_type: "application/json".to_owned() })
 }
 
@@ -62,15 +62,15 @@ fn join_sums(mut one: Sums, other: Sums) -> Sums {
 }
 
 /// What is there, and what was removed.
-type TwoSets = (BTreeSet<String>, BTreeSet<String>);
+type TwoPhaseSet = (BTreeSet<String>, BTreeSet<String>);
 
-fn join_sets(mut one: TwoSets, other: TwoSets) -> TwoSets {
+fn join_sets(mut one: TwoPhaseSet, other: TwoPhaseSet) -> TwoPhaseSet {
     one.0.extend(other.0);
     one.1.extend(other.1);
     one
 }
 
-fn change(sets: &mut TwoSets, operation: &[u8]) -> Result<(), Failure> {
+fn apply_set_operation(sets: &mut TwoPhaseSet, operation: &[u8]) -> Result<(), Failure> {
     let text = std::str::from_utf8(operation).unwrap_or_default();
     match text.split_at_checked(1) {
         Some(("+", name)) => sets.0.insert(name.to_owned()),
@@ -81,36 +81,40 @@ fn change(sets: &mut TwoSets, operation: &[u8]) -> Result<(), Failure> {
 }
 
 #[test]
-fn right_ones_are_left_alone() {
-    let right = [
-        Native::fold("a counter by actor", STEPS, |siblings| joining(siblings, join_sums))
-            .data_type(
-                |before, step, event| {
-                    let mut sums: Sums = state(before)?;
-                    let pair = sums.entry(actor(event)).or_default();
-                    *pair = (event.dot.counter, pair.1 + read::<i64>(step)? % 1_000);
-                    Ok(written(sums))
-                },
-                as_it_is,
-            ),
-        Native::fold("a set with tombstones", CHANGES, |siblings| joining(siblings, join_sets))
-            .data_type(
-                |before, operation, _| {
-                    let mut sets: TwoSets = state(before)?;
-                    change(&mut sets, operation)?;
-                    Ok(written(sets))
-                },
-                as_it_is,
-            ),
+fn correct_data_types_pass() {
+    let correct = [
+        NativeSubject::fold("a counter by actor", COUNTER_OPERATIONS, |siblings| {
+            join_all(siblings, join_sums)
+        })
+        .data_type(
+            |before, step, event| {
+                let mut sums: Sums = state(before)?;
+                let pair = sums.entry(actor(event)).or_default();
+                *pair = (event.dot.counter, pair.1 + read::<i64>(step)? % 1_000);
+                Ok(to_json(sums))
+            },
+            render_raw,
+        ),
+        NativeSubject::fold("a set with tombstones", SET_OPERATIONS, |siblings| {
+            join_all(siblings, join_sets)
+        })
+        .data_type(
+            |before, operation, _| {
+                let mut sets: TwoPhaseSet = state(before)?;
+                apply_set_operation(&mut sets, operation)?;
+                Ok(to_json(sets))
+            },
+            render_raw,
+        ),
     ];
-    for native in &right {
-        for (seed, verdict) in verdicts(native, 300) {
-            assert_eq!(verdict, None, "{}, seed {seed}", native.name);
+    for subject in &correct {
+        for (seed, verdict) in counterexamples_by_seed(subject, 300) {
+            assert_eq!(verdict, None, "{}, seed {seed}", subject.name);
         }
     }
     // A state that keeps all it ever saw is lawful, and worth a note.
-    let log = Native::fold("a log", CHANGES, |siblings| {
-        joining::<BTreeSet<String>>(siblings, |mut one, other| {
+    let log = NativeSubject::fold("a log", SET_OPERATIONS, |siblings| {
+        join_all::<BTreeSet<String>>(siblings, |mut one, other| {
             one.extend(other);
             one
         })
@@ -120,145 +124,153 @@ fn right_ones_are_left_alone() {
             let mut log: BTreeSet<String> = state(before)?;
             let text = String::from_utf8_lossy(operation);
             log.insert(format!("{} {} {text}", event.dot.counter, actor(event)));
-            Ok(written(log))
+            Ok(to_json(log))
         },
-        as_it_is,
+        render_raw,
     );
     let report = report(&log, 1, 100);
     assert!(matches!(report.verdict, Verdict::NoCounterexample { .. }));
     assert!(report.notes[0].starts_with("a state grows by about "), "{:?}", report.notes);
 }
 
-fn wrong() -> Vec<(Native, &'static [Law])> {
+fn broken_data_types() -> Vec<(NativeSubject, &'static [Law])> {
     use Law::*;
     vec![
         (
-            Native::fold("a number: the greater wins", STEPS, |siblings| {
-                joining(siblings, |one: i64, other: i64| one.max(other))
+            NativeSubject::fold("a number: the greater wins", COUNTER_OPERATIONS, |siblings| {
+                join_all(siblings, |one: i64, other: i64| one.max(other))
             })
             .data_type(
                 |before, step, _| {
                     let sum = state::<i64>(before)?.wrapping_add(read::<i64>(step)?);
-                    Ok(written(sum))
+                    Ok(to_json(sum))
                 },
-                as_it_is,
+                render_raw,
             ),
             &[DataType],
         ),
         (
-            Native::fold("a sum by actor without its counter", STEPS, |siblings| {
-                joining(siblings, |mut one: BTreeMap<String, i64>, other| {
-                    for (actor, theirs) in other {
-                        let ours = one.entry(actor).or_insert(theirs);
-                        *ours = theirs.max(*ours);
-                    }
-                    one
-                })
-            })
+            NativeSubject::fold(
+                "a sum by actor without its counter",
+                COUNTER_OPERATIONS,
+                |siblings| {
+                    join_all(siblings, |mut one: BTreeMap<String, i64>, other| {
+                        for (actor, theirs) in other {
+                            let ours = one.entry(actor).or_insert(theirs);
+                            *ours = theirs.max(*ours);
+                        }
+                        one
+                    })
+                },
+            )
             .data_type(
                 |before, step, event| {
                     let mut sums: BTreeMap<String, i64> = state(before)?;
                     *sums.entry(actor(event)).or_default() += read::<i64>(step)? % 1_000;
-                    Ok(written(sums))
+                    Ok(to_json(sums))
                 },
-                as_it_is,
+                render_raw,
             ),
             &[DataType],
         ),
         (
-            Native::fold("sums versioned by the clock", STEPS, |siblings| {
-                joining(siblings, join_sums)
+            NativeSubject::fold("sums versioned by the clock", COUNTER_OPERATIONS, |siblings| {
+                join_all(siblings, join_sums)
             })
             .data_type(
                 |before, step, event| {
                     let mut sums: Sums = state(before)?;
                     let pair = sums.entry(actor(event)).or_default();
                     *pair = (event.written_at_us, pair.1 + read::<i64>(step)? % 1_000);
-                    Ok(written(sums))
+                    Ok(to_json(sums))
                 },
-                as_it_is,
+                render_raw,
             ),
             &[DataType],
         ),
         (
-            Native::fold("a set that forgets removals", CHANGES, |siblings| {
-                joining(siblings, join_sets)
+            NativeSubject::fold("a set that forgets removals", SET_OPERATIONS, |siblings| {
+                join_all(siblings, join_sets)
             })
             .data_type(
                 |before, operation, _| {
-                    let mut sets: TwoSets = state(before)?;
-                    change(&mut sets, operation)?;
-                    let (there, removed) = sets;
-                    let there: BTreeSet<String> = there.difference(&removed).cloned().collect();
-                    Ok(written((there, BTreeSet::<String>::new())))
+                    let mut sets: TwoPhaseSet = state(before)?;
+                    apply_set_operation(&mut sets, operation)?;
+                    let (added, removed) = sets;
+                    let added: BTreeSet<String> = added.difference(&removed).cloned().collect();
+                    Ok(to_json((added, BTreeSet::<String>::new())))
                 },
-                as_it_is,
+                render_raw,
             ),
             &[DataType],
         ),
         (
-            Native::fold("three tombstones at most", CHANGES, |siblings| {
-                joining(siblings, |one, other| {
-                    let (mut there, removed) = join_sets(one, other);
-                    there.retain(|name| !removed.contains(name));
+            NativeSubject::fold("three tombstones at most", SET_OPERATIONS, |siblings| {
+                join_all(siblings, |one, other| {
+                    let (mut added, removed) = join_sets(one, other);
+                    added.retain(|name| !removed.contains(name));
                     let last = removed.into_iter().rev().take(3).collect();
-                    (there, last)
+                    (added, last)
                 })
             })
             .data_type(
                 |before, operation, _| {
-                    let mut sets: TwoSets = state(before)?;
-                    change(&mut sets, operation)?;
-                    let (mut there, removed) = sets;
-                    there.retain(|name| !removed.contains(name));
+                    let mut sets: TwoPhaseSet = state(before)?;
+                    apply_set_operation(&mut sets, operation)?;
+                    let (mut added, removed) = sets;
+                    added.retain(|name| !removed.contains(name));
                     let last: BTreeSet<String> = removed.into_iter().rev().take(3).collect();
-                    Ok(written((there, last)))
+                    Ok(to_json((added, last)))
                 },
-                as_it_is,
+                render_raw,
             ),
             &[DataType, Regroupable, Idempotent, OrderFree],
         ),
         (
-            Native::fold("does not render an empty set", CHANGES, |siblings| {
-                joining(siblings, join_sets)
+            NativeSubject::fold("does not render an empty set", SET_OPERATIONS, |siblings| {
+                join_all(siblings, join_sets)
             })
             .data_type(
                 |before, operation, _| {
-                    let mut sets: TwoSets = state(before)?;
-                    change(&mut sets, operation)?;
-                    Ok(written(sets))
+                    let mut sets: TwoPhaseSet = state(before)?;
+                    apply_set_operation(&mut sets, operation)?;
+                    Ok(to_json(sets))
                 },
                 |state| {
-                    let (there, removed): TwoSets = read(state)?;
-                    match there.is_subset(&removed) && removed.len() > 1 {
+                    let (added, removed): TwoPhaseSet = read(state)?;
+                    match added.is_subset(&removed) && removed.len() > 1 {
                         true => Err(Failure::Refused("nothing to show".to_owned())),
-                        false => as_it_is(state),
+                        false => render_raw(state),
                     }
                 },
             ),
             &[DataType],
         ),
         (
-            Native::fold("the newest value, ties to the first", CHANGES, |siblings| {
-                joining(
-                    siblings,
-                    |one: (u64, String), other| {
-                        if other.0 > one.0 { other } else { one }
-                    },
-                )
-            })
+            NativeSubject::fold(
+                "the newest value, ties to the first",
+                SET_OPERATIONS,
+                |siblings| {
+                    join_all(
+                        siblings,
+                        |one: (u64, String), other| {
+                            if other.0 > one.0 { other } else { one }
+                        },
+                    )
+                },
+            )
             .data_type(
                 |_, operation, event| {
                     let text = String::from_utf8_lossy(operation);
-                    Ok(written((event.written_at_us, text)))
+                    Ok(to_json((event.written_at_us, text)))
                 },
-                as_it_is,
+                render_raw,
             ),
             &[DataType, OrderFree, Regroupable],
         ),
         (
-            Native::fold("traps on a state of two actors", STEPS, |siblings| {
-                joining(siblings, join_sums)
+            NativeSubject::fold("traps on a state of two actors", COUNTER_OPERATIONS, |siblings| {
+                join_all(siblings, join_sums)
             })
             .data_type(
                 |before, step, event| {
@@ -268,15 +280,15 @@ fn wrong() -> Vec<(Native, &'static [Law])> {
                     }
                     let pair = sums.entry(actor(event)).or_default();
                     *pair = (event.dot.counter, pair.1 + read::<i64>(step)? % 1_000);
-                    Ok(written(sums))
+                    Ok(to_json(sums))
                 },
-                as_it_is,
+                render_raw,
             ),
             &[Closed],
         ),
         (
-            Native::fold("refuses states of three actors", STEPS, |siblings| {
-                match joining(siblings, join_sums)? {
+            NativeSubject::fold("refuses states of three actors", COUNTER_OPERATIONS, |siblings| {
+                match join_all(siblings, join_sums)? {
                     Outcome::Merged(state) if read::<Sums>(&state)?.len() > 2 => {
                         Err(Failure::Refused("too many".to_owned()))
                     }
@@ -288,9 +300,9 @@ fn wrong() -> Vec<(Native, &'static [Law])> {
                     let mut sums: Sums = state(before)?;
                     let pair = sums.entry(actor(event)).or_default();
                     *pair = (event.dot.counter, pair.1 + read::<i64>(step)? % 1_000);
-                    Ok(written(sums))
+                    Ok(to_json(sums))
                 },
-                as_it_is,
+                render_raw,
             ),
             &[Closed, DataType],
         ),
@@ -298,17 +310,17 @@ fn wrong() -> Vec<(Native, &'static [Law])> {
 }
 
 #[test]
-fn nearly_right_ones_are_found_on_every_seed() {
-    for (native, laws) in wrong() {
-        found(&native, laws, 2_000);
+fn broken_data_types_fail_on_every_seed() {
+    for (subject, laws) in broken_data_types() {
+        assert_violates(&subject, laws, 2_000);
     }
 }
 
 #[test]
-fn an_operation_that_is_refused_everywhere_leaves_nothing_to_check() {
-    let native = Native::fold("refuses all", &["x"], |_| Ok(Outcome::Deleted))
-        .data_type(|_, _, _| Err(Failure::Refused("no such operation".to_owned())), as_it_is);
-    let report = report(&native, 1, 50);
+fn rejecting_every_operation_is_reported_as_unchecked() {
+    let subject = NativeSubject::fold("refuses all", &["x"], |_| Ok(Outcome::Deleted))
+        .data_type(|_, _, _| Err(Failure::Refused("no such operation".to_owned())), render_raw);
+    let report = report(&subject, 1, 50);
     let Verdict::Unchecked { reason } = &report.verdict else {
         panic!("{report:?}");
     };

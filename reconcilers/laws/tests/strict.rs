@@ -5,7 +5,7 @@ mod native;
 use std::cell::Cell;
 
 use kinfold_laws::{Failure, Law, Outcome, View};
-use native::{Native, found, values, verdicts};
+use native::{NativeSubject, assert_violates, counterexamples_by_seed, values};
 
 fn number(bytes: &[u8]) -> Result<i64, Failure> {
     let text = String::from_utf8_lossy(bytes);
@@ -13,7 +13,10 @@ fn number(bytes: &[u8]) -> Result<i64, Failure> {
 }
 
 /// A number that does not go below zero. `changed` says what becomes of it.
-fn stock(name: &'static str, changed: impl Fn(i64) -> Result<i64, Failure> + 'static) -> Native {
+fn bounded_counter(
+    name: &'static str,
+    transform: impl Fn(i64) -> Result<i64, Failure> + 'static,
+) -> NativeSubject {
     let one_state = |siblings: &[&_]| {
         Ok(match values(siblings).next() {
             Some(state) => Outcome::Merged(state.to_vec()),
@@ -25,35 +28,37 @@ fn stock(name: &'static str, changed: impl Fn(i64) -> Result<i64, Failure> + 'st
         if sum < 0 {
             return Err(Failure::Refused("that is more than there is".to_owned()));
         }
-        Ok(changed(sum)?.to_string().into_bytes())
+        Ok(transform(sum)?.to_string().into_bytes())
     };
     let render =
         |state: &[u8]| Ok(View { body: state.to_vec(), content_type: "text/plain".to_owned() });
-    Native::fold(name, &["1", "2", "-3"], one_state).data_type(apply, render).for_strict_tables()
+    NativeSubject::fold(name, &["1", "2", "-3"], one_state)
+        .data_type(apply, render)
+        .for_strict_tables()
 }
 
 #[test]
-fn refusals_are_no_mistake() {
-    for (seed, wrong) in verdicts(&stock("a stock", Ok), 300) {
-        assert_eq!(wrong, None, "seed {seed}");
+fn rejected_operations_are_not_violations() {
+    for (seed, counterexample) in counterexamples_by_seed(&bounded_counter("a stock", Ok), 300) {
+        assert_eq!(counterexample, None, "seed {seed}");
     }
 }
 
 #[test]
-fn a_panic_on_a_state_of_its_own_is_found() {
-    let fragile = stock("it breaks at four", |sum| match sum {
+fn detects_panic_in_reachable_state() {
+    let panicking = bounded_counter("it breaks at four", |sum| match sum {
         4 => Err(Failure::Trapped("it panicked".to_owned())),
         sum => Ok(sum),
     });
-    found(&fragile, &[Law::Operable], 300);
+    assert_violates(&panicking, &[Law::Operable], 300);
 }
 
 #[test]
-fn another_result_the_next_time_is_found() {
+fn detects_nondeterministic_operation() {
     let calls = Cell::new(0);
-    let moody = stock("it counts its calls", move |sum| {
+    let nondeterministic = bounded_counter("it counts its calls", move |sum| {
         calls.set(calls.get() + 1);
         Ok(sum + calls.get() % 2)
     });
-    found(&moody, &[Law::Deterministic], 300);
+    assert_violates(&nondeterministic, &[Law::Deterministic], 300);
 }

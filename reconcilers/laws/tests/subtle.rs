@@ -7,19 +7,19 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use kinfold_laws::{Failure, Law, Outcome, Sibling};
-use native::{Native, found, values, verdicts};
+use native::{NativeSubject, assert_violates, counterexamples_by_seed, values};
 use serde_json::{Map, Value as Json};
 
-type Answer = Result<Outcome, Failure>;
+type FoldResult = Result<Outcome, Failure>;
 
-fn kept(sibling: Option<&&Sibling>) -> Answer {
+fn outcome_of(sibling: Option<&&Sibling>) -> FoldResult {
     Ok(match sibling.and_then(|sibling| sibling.value.clone()) {
         Some(value) => Outcome::Merged(value),
         None => Outcome::Deleted,
     })
 }
 
-fn refused(text: &str) -> Failure {
+fn rejected(text: &str) -> Failure {
     Failure::Refused(text.to_owned())
 }
 
@@ -31,26 +31,26 @@ fn words(siblings: &[&Sibling]) -> BTreeSet<Vec<u8>> {
         .collect()
 }
 
-fn joined<'a>(words: impl IntoIterator<Item = &'a Vec<u8>>) -> Answer {
+fn join_words<'a>(words: impl IntoIterator<Item = &'a Vec<u8>>) -> FoldResult {
     let words: Vec<&[u8]> = words.into_iter().map(Vec::as_slice).collect();
     Ok(Outcome::Merged(words.join(&b' ')))
 }
 
 /// When an object was written, and what it has.
-type Written = (u64, Map<String, Json>);
+type TimestampedObject = (u64, Map<String, Json>);
 
-fn objects(siblings: &[&Sibling]) -> Result<Vec<Written>, Failure> {
+fn objects(siblings: &[&Sibling]) -> Result<Vec<TimestampedObject>, Failure> {
     let mut objects = Vec::new();
     for sibling in siblings {
         if let Some(value) = &sibling.value {
-            let object = serde_json::from_slice(value).map_err(|_| refused("no object"))?;
+            let object = serde_json::from_slice(value).map_err(|_| rejected("no object"))?;
             objects.push((sibling.written_at_us, object));
         }
     }
     Ok(objects)
 }
 
-fn json(value: impl Into<Json>) -> Answer {
+fn json(value: impl Into<Json>) -> FoldResult {
     Ok(Outcome::Merged(value.into().to_string().into_bytes()))
 }
 
@@ -60,37 +60,39 @@ const OBJECTS: &[&str] = &[r#"{"a":1}"#, r#"{"a":2,"b":1}"#, r#"{"b":2}"#, r#"{"
 const NUMBERS: &[&str] = &["1", "2", "3", "7", "10"];
 
 #[test]
-fn right_ones_are_left_alone() {
-    let right: Vec<Native> = vec![
-        Native::fold("the greatest value", COLOURS, |siblings| {
+fn correct_merges_pass() {
+    let correct: Vec<NativeSubject> = vec![
+        NativeSubject::fold("the greatest value", COLOURS, |siblings| {
             Ok(values(siblings)
                 .max()
                 .map_or(Outcome::Deleted, |value| Outcome::Merged(value.to_vec())))
         }),
-        Native::fold("newest, then the greatest value", COLOURS, |siblings| {
-            kept(siblings.iter().max_by_key(|one| (one.written_at_us, &one.value)))
+        NativeSubject::fold("newest, then the greatest value", COLOURS, |siblings| {
+            outcome_of(
+                siblings.iter().max_by_key(|sibling| (sibling.written_at_us, &sibling.value)),
+            )
         }),
-        Native::fold("a deletion wins over all", COLOURS, |siblings| {
-            match siblings.iter().any(|one| one.value.is_none()) {
+        NativeSubject::fold("a deletion wins over all", COLOURS, |siblings| {
+            match siblings.iter().any(|sibling| sibling.value.is_none()) {
                 true => Ok(Outcome::Deleted),
-                false => kept(siblings.iter().max_by_key(|one| &one.value)),
+                false => outcome_of(siblings.iter().max_by_key(|sibling| &sibling.value)),
             }
         }),
-        Native::fold("the three least words", WORDS, |siblings| {
-            joined(words(siblings).iter().take(3))
+        NativeSubject::fold("the three least words", WORDS, |siblings| {
+            join_words(words(siblings).iter().take(3))
         }),
-        Native::fold("a union that refuses more than three", WORDS, |siblings| {
+        NativeSubject::fold("a union that refuses more than three", WORDS, |siblings| {
             let words = words(siblings);
             match words.len() {
-                0..=3 => joined(&words),
-                _ => Err(refused("more than three words")),
+                0..=3 => join_words(&words),
+                _ => Err(rejected("more than three words")),
             }
         }),
-        Native::fold("unresolved where fields differ", OBJECTS, |siblings| {
+        NativeSubject::fold("unresolved where fields differ", OBJECTS, |siblings| {
             let mut union = Map::new();
             for (_, object) in objects(siblings)? {
                 for (name, field) in object {
-                    if union.get(&name).is_some_and(|known| *known != field) {
+                    if union.get(&name).is_some_and(|existing| *existing != field) {
                         return Ok(Outcome::Unresolved);
                     }
                     union.insert(name, field);
@@ -98,79 +100,84 @@ fn right_ones_are_left_alone() {
             }
             json(union)
         }),
-        Native::fold("one type of value only", COLOURS, |siblings| {
+        NativeSubject::fold("one type of value only", COLOURS, |siblings| {
             if values(siblings).any(|value| !value.is_ascii()) {
-                return Err(refused("no ASCII"));
+                return Err(rejected("no ASCII"));
             }
-            kept(siblings.iter().max_by_key(|one| &one.value))
+            outcome_of(siblings.iter().max_by_key(|sibling| &sibling.value))
         }),
-        Native::fold("panics on what is no JSON, alone too", OBJECTS, |siblings| {
+        NativeSubject::fold("panics on what is no JSON, alone too", OBJECTS, |siblings| {
             let objects = objects(siblings).map_err(|_| Failure::Trapped("unwrap".into()))?;
             let names = objects.into_iter().flat_map(|(_, object)| object);
             let union: Map<String, Json> = names.map(|(name, _)| (name, Json::from(1))).collect();
             json(union)
         }),
     ];
-    for native in right {
-        for (seed, verdict) in verdicts(&native, 400) {
-            assert_eq!(verdict, None, "{}, seed {seed}", native.name);
+    for subject in correct {
+        for (seed, verdict) in counterexamples_by_seed(&subject, 400) {
+            assert_eq!(verdict, None, "{}, seed {seed}", subject.name);
         }
     }
 }
 
 /// Each with the laws that it may be found to break.
-fn wrong() -> Vec<(Native, &'static [Law])> {
+fn broken_merges() -> Vec<(NativeSubject, &'static [Law])> {
     use Law::*;
-    let remembered = Cell::new(0u32);
+    let call_count = Cell::new(0u32);
     vec![
         (
-            Native::fold("newest by the second, then the dot", COLOURS, |siblings| {
-                let second = |one: &Sibling| one.written_at_us / 1_000_000;
-                kept(siblings.iter().max_by_key(|one| (second(one), one.dot.clone())))
-            }),
-            &[Regroupable, Idempotent],
-        ),
-        (
-            Native::fold("newest by 32 bits of the time", COLOURS, |siblings| {
-                let low = |one: &Sibling| (one.written_at_us as u32, one.dot.clone());
-                kept(siblings.iter().max_by_key(|one| low(one)))
-            }),
-            &[Regroupable, Idempotent],
-        ),
-        (
-            Native::fold("the greatest dot, whatever the time", COLOURS, |siblings| {
-                kept(siblings.iter().max_by_key(|one| &one.dot))
-            }),
-            &[Regroupable, Idempotent, OrderFree],
-        ),
-        (
-            Native::fold("the longest, then whichever", COLOURS, |siblings| {
-                kept(siblings.iter().max_by_key(|one| one.value.as_ref().map(Vec::len)))
-            }),
-            &[OrderFree],
-        ),
-        (
-            Native::fold("newest, or the longer if they are near", COLOURS, |siblings| {
-                let newest = siblings.iter().map(|one| one.written_at_us).max().unwrap();
-                let near = siblings.iter().filter(|one| one.written_at_us + 1_000 > newest);
-                kept(
-                    near.max_by_key(|one| (one.value.as_ref().map(Vec::len), &one.value, &one.dot)),
+            NativeSubject::fold("newest by the second, then the dot", COLOURS, |siblings| {
+                let second = |sibling: &Sibling| sibling.written_at_us / 1_000_000;
+                outcome_of(
+                    siblings.iter().max_by_key(|sibling| (second(sibling), sibling.dot.clone())),
                 )
             }),
             &[Regroupable, Idempotent],
         ),
         (
-            Native::fold("a deletion wins if it is the newest", WORDS, |siblings| {
-                let newest = siblings.iter().max_by_key(|one| (one.written_at_us, &one.dot));
+            NativeSubject::fold("newest by 32 bits of the time", COLOURS, |siblings| {
+                let low = |sibling: &Sibling| (sibling.written_at_us as u32, sibling.dot.clone());
+                outcome_of(siblings.iter().max_by_key(|sibling| low(sibling)))
+            }),
+            &[Regroupable, Idempotent],
+        ),
+        (
+            NativeSubject::fold("the greatest dot, whatever the time", COLOURS, |siblings| {
+                outcome_of(siblings.iter().max_by_key(|sibling| &sibling.dot))
+            }),
+            &[Regroupable, Idempotent, OrderFree],
+        ),
+        (
+            NativeSubject::fold("the longest, then whichever", COLOURS, |siblings| {
+                outcome_of(
+                    siblings.iter().max_by_key(|sibling| sibling.value.as_ref().map(Vec::len)),
+                )
+            }),
+            &[OrderFree],
+        ),
+        (
+            NativeSubject::fold("newest, or the longer if they are near", COLOURS, |siblings| {
+                let newest = siblings.iter().map(|sibling| sibling.written_at_us).max().unwrap();
+                let near = siblings.iter().filter(|sibling| sibling.written_at_us + 1_000 > newest);
+                outcome_of(near.max_by_key(|sibling| {
+                    (sibling.value.as_ref().map(Vec::len), &sibling.value, &sibling.dot)
+                }))
+            }),
+            &[Regroupable, Idempotent],
+        ),
+        (
+            NativeSubject::fold("a deletion wins if it is the newest", WORDS, |siblings| {
+                let newest =
+                    siblings.iter().max_by_key(|sibling| (sibling.written_at_us, &sibling.dot));
                 match newest.and_then(|newest| newest.value.as_ref()) {
-                    Some(_) => joined(&words(siblings)),
+                    Some(_) => join_words(&words(siblings)),
                     None => Ok(Outcome::Deleted),
                 }
             }),
             &[Regroupable, Idempotent],
         ),
         (
-            Native::fold("field by field, the newest document's", OBJECTS, |siblings| {
+            NativeSubject::fold("field by field, the newest document's", OBJECTS, |siblings| {
                 let mut objects = objects(siblings)?;
                 objects
                     .sort_by_key(|(time, object)| (*time, Json::from(object.clone()).to_string()));
@@ -182,13 +189,13 @@ fn wrong() -> Vec<(Native, &'static [Law])> {
             &[Regroupable, Idempotent],
         ),
         (
-            Native::fold("the value of most votes", COLOURS, |siblings| {
+            NativeSubject::fold("the value of most votes", COLOURS, |siblings| {
                 let mut votes: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
-                for one in siblings {
-                    votes.entry(&one.value).or_default().insert(&one.dot);
+                for sibling in siblings {
+                    votes.entry(&sibling.value).or_default().insert(&sibling.dot);
                 }
-                let most = votes.into_iter().max_by_key(|(value, dots)| (dots.len(), *value));
-                Ok(match most.and_then(|(value, _)| value.clone()) {
+                let winner = votes.into_iter().max_by_key(|(value, dots)| (dots.len(), *value));
+                Ok(match winner.and_then(|(value, _)| value.clone()) {
                     Some(value) => Outcome::Merged(value),
                     None => Outcome::Deleted,
                 })
@@ -196,7 +203,7 @@ fn wrong() -> Vec<(Native, &'static [Law])> {
             &[Regroupable, Idempotent],
         ),
         (
-            Native::fold("the median", NUMBERS, |siblings| {
+            NativeSubject::fold("the median", NUMBERS, |siblings| {
                 let mut numbers: Vec<&[u8]> = values(siblings).collect();
                 numbers.sort();
                 numbers.dedup();
@@ -208,11 +215,13 @@ fn wrong() -> Vec<(Native, &'static [Law])> {
             &[Regroupable, Idempotent],
         ),
         (
-            Native::fold("exclusive or, each write once", NUMBERS, |siblings| {
-                let once: BTreeMap<_, _> = siblings.iter().map(|one| (&one.dot, one)).collect();
+            NativeSubject::fold("exclusive or, each write once", NUMBERS, |siblings| {
+                let by_dot: BTreeMap<_, _> =
+                    siblings.iter().map(|sibling| (&sibling.dot, sibling)).collect();
                 let mut xor = 0;
-                for one in once.values().filter_map(|one| one.value.as_ref()) {
-                    let number: u64 = serde_json::from_slice(one).map_err(|_| refused("no"))?;
+                for sibling in by_dot.values().filter_map(|sibling| sibling.value.as_ref()) {
+                    let number: u64 =
+                        serde_json::from_slice(sibling).map_err(|_| rejected("no"))?;
                     xor ^= number;
                 }
                 json(xor)
@@ -220,21 +229,21 @@ fn wrong() -> Vec<(Native, &'static [Law])> {
             &[Regroupable, Idempotent, OrderFree],
         ),
         (
-            Native::fold("the first four siblings, sorted", WORDS, |siblings| {
-                joined(&words(&siblings[..siblings.len().min(4)]))
+            NativeSubject::fold("the first four siblings, sorted", WORDS, |siblings| {
+                join_words(&words(&siblings[..siblings.len().min(4)]))
             }),
             &[OrderFree, Idempotent, Regroupable],
         ),
         (
-            Native::fold("pairs of siblings, an odd one left out", WORDS, |siblings| {
+            NativeSubject::fold("pairs of siblings, an odd one left out", WORDS, |siblings| {
                 let even = siblings.len() / 2 * 2;
-                joined(&words(&siblings[..even.max(1)]))
+                join_words(&words(&siblings[..even.max(1)]))
             }),
             &[OrderFree, Idempotent],
         ),
         (
-            Native::fold("a union cut at 1,000 bytes", WORDS, |siblings| {
-                match joined(&words(siblings)) {
+            NativeSubject::fold("a union cut at 1,000 bytes", WORDS, |siblings| {
+                match join_words(&words(siblings)) {
                     Ok(Outcome::Merged(mut value)) => {
                         value.truncate(1000);
                         Ok(Outcome::Merged(value))
@@ -245,38 +254,38 @@ fn wrong() -> Vec<(Native, &'static [Law])> {
             &[Regroupable, Idempotent, Closed],
         ),
         (
-            Native::fold("undecided above two values", COLOURS, |siblings| {
-                let distinct: BTreeSet<_> = siblings.iter().map(|one| &one.value).collect();
+            NativeSubject::fold("undecided above two values", COLOURS, |siblings| {
+                let distinct: BTreeSet<_> = siblings.iter().map(|sibling| &sibling.value).collect();
                 match distinct.len() {
-                    0..=2 => kept(siblings.iter().max_by_key(|one| &one.value)),
+                    0..=2 => outcome_of(siblings.iter().max_by_key(|sibling| &sibling.value)),
                     _ => Ok(Outcome::Unresolved),
                 }
             }),
             &[Regroupable, Idempotent],
         ),
         (
-            Native::fold("unites JSON, keeps the newest of the rest", OBJECTS, |siblings| {
-                let is_json = |one: &&&Sibling| one.content_type == "application/json";
-                let live = siblings.iter().filter(|one| one.value.is_some());
-                if live.clone().all(|one| is_json(&one)) {
+            NativeSubject::fold("unites JSON, keeps the newest of the rest", OBJECTS, |siblings| {
+                let is_json = |sibling: &&&Sibling| sibling.content_type == "application/json";
+                let live = siblings.iter().filter(|sibling| sibling.value.is_some());
+                if live.clone().all(|sibling| is_json(&sibling)) {
                     let text = |value: &Json| value.to_string();
                     let mut union = Map::new();
                     for (_, object) in objects(siblings)? {
                         for (name, field) in object {
-                            let known = union.entry(name).or_insert(field.clone());
-                            if text(known) < text(&field) {
-                                *known = field;
+                            let existing = union.entry(name).or_insert(field.clone());
+                            if text(existing) < text(&field) {
+                                *existing = field;
                             }
                         }
                     }
                     return json(union);
                 }
-                kept(live.max_by_key(|one| (one.written_at_us, &one.dot)))
+                outcome_of(live.max_by_key(|sibling| (sibling.written_at_us, &sibling.dot)))
             }),
             &[Regroupable, Idempotent, Closed],
         ),
         (
-            Native::fold("names in the spelling that came first", WORDS, |siblings| {
+            NativeSubject::fold("names in the spelling that came first", WORDS, |siblings| {
                 let mut spelled: BTreeMap<Vec<u8>, Vec<u8>> = BTreeMap::new();
                 for value in values(siblings) {
                     for word in value.split(|byte| *byte == b' ') {
@@ -284,36 +293,40 @@ fn wrong() -> Vec<(Native, &'static [Law])> {
                         spelled.entry(folded).or_insert(word.to_vec());
                     }
                 }
-                joined(spelled.values().filter(|word| !word.is_empty()))
+                join_words(spelled.values().filter(|word| !word.is_empty()))
             })
-            .with(&["Ann", "ann", "bob Ann", "BOB"]),
+            .with_samples(&["Ann", "ann", "bob Ann", "BOB"]),
             &[OrderFree],
         ),
         (
-            Native::fold("remembers the last answer when asked of one", COLOURS, move |siblings| {
-                remembered.set(remembered.get() + 1);
-                if siblings.len() == 1 && remembered.get() > 40 {
-                    return Ok(Outcome::Merged(vec![remembered.get() as u8]));
-                }
-                kept(siblings.iter().max_by_key(|one| &one.value))
-            }),
+            NativeSubject::fold(
+                "remembers the last answer when asked of one",
+                COLOURS,
+                move |siblings| {
+                    call_count.set(call_count.get() + 1);
+                    if siblings.len() == 1 && call_count.get() > 40 {
+                        return Ok(Outcome::Merged(vec![call_count.get() as u8]));
+                    }
+                    outcome_of(siblings.iter().max_by_key(|sibling| &sibling.value))
+                },
+            ),
             &[Deterministic, Idempotent, Closed],
         ),
         (
-            Native::fold("counts its siblings", COLOURS, |siblings| json(siblings.len())),
+            NativeSubject::fold("counts its siblings", COLOURS, |siblings| json(siblings.len())),
             &[Idempotent],
         ),
         (
-            Native::fold("refuses five siblings, as if they were four", WORDS, |siblings| {
+            NativeSubject::fold("refuses five siblings, as if they were four", WORDS, |siblings| {
                 match siblings.len() {
                     5 => Err(Failure::Trapped("index out of bounds".into())),
-                    _ => joined(&words(siblings)),
+                    _ => join_words(&words(siblings)),
                 }
             }),
             &[Closed],
         ),
         (
-            Native::fold("adds a version to the document", OBJECTS, |siblings| {
+            NativeSubject::fold("adds a version to the document", OBJECTS, |siblings| {
                 let mut union = Map::new();
                 let mut version = 0;
                 for (_, object) in objects(siblings)? {
@@ -334,8 +347,8 @@ fn wrong() -> Vec<(Native, &'static [Law])> {
 }
 
 #[test]
-fn nearly_right_ones_are_found_on_every_seed() {
-    for (native, laws) in wrong() {
-        found(&native, laws, 4_000);
+fn broken_merges_fail_on_every_seed() {
+    for (subject, laws) in broken_merges() {
+        assert_violates(&subject, laws, 4_000);
     }
 }

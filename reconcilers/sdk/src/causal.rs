@@ -154,24 +154,23 @@ impl<'a, C: Content<'a>> Causal<'a, C> {
         theirs: Writes<'a, C>,
     ) -> Writes<'a, C> {
         let mut joined = Vec::with_capacity(ours.len().max(theirs.len()));
-        let unseen_here = |their: &Write<'a, C>| their.counter > self.seen(their.actor);
+        let unseen_here = |their: &Write<'a, C>| their.counter > self.seen_counter(their.actor);
         let mut theirs = theirs.into_iter().peekable();
-        for our in ours {
-            while let Some(their) = theirs.next_if(|their| their.actor < our.actor) {
+        for our_write in ours {
+            while let Some(their) = theirs.next_if(|their| their.actor < our_write.actor) {
                 joined.extend(Some(their).filter(unseen_here));
             }
-            let their = theirs.next_if(|their| their.actor == our.actor);
+            let their = theirs.next_if(|their| their.actor == our_write.actor);
             match their {
                 // No store makes two contents under one dot; the greater is kept,
                 // so that these too are joined the same way everywhere.
-                Some(their) if their.counter == our.counter => {
-                    joined.push(Write { content: our.content.max(their.content), ..our })
-                }
+                Some(their) if their.counter == our_write.counter => joined
+                    .push(Write { content: our_write.content.max(their.content), ..our_write }),
                 // Of two dots of one actor at most one is unseen on the other
                 // side: each side has seen its own.
                 their => {
-                    if our.counter > other.seen(our.actor) {
-                        joined.push(our);
+                    if our_write.counter > other.seen_counter(our_write.actor) {
+                        joined.push(our_write);
                     }
                     joined.extend(their.filter(unseen_here));
                 }
@@ -181,7 +180,7 @@ impl<'a, C: Content<'a>> Causal<'a, C> {
         joined
     }
 
-    fn seen(&self, actor: &[u8]) -> u64 {
+    fn seen_counter(&self, actor: &[u8]) -> u64 {
         self.seen.get(actor).copied().unwrap_or(0)
     }
 
@@ -189,19 +188,19 @@ impl<'a, C: Content<'a>> Causal<'a, C> {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![VERSION];
         varint::put(&mut out, self.seen.len() as u64);
-        let mut places = BTreeMap::new();
-        for ((actor, counter), place) in self.seen.iter().zip(0..) {
+        let mut actor_indexes = BTreeMap::new();
+        for ((actor, counter), index) in self.seen.iter().zip(0..) {
             varint::put_bytes(&mut out, actor);
             varint::put(&mut out, *counter);
-            places.insert(*actor, place);
+            actor_indexes.insert(*actor, index);
         }
         varint::put(&mut out, self.keys.len() as u64);
         for (key, writes) in &self.keys {
             varint::put_bytes(&mut out, key.as_bytes());
             varint::put(&mut out, writes.len() as u64);
             for write in writes {
-                varint::put(&mut out, places[write.actor]);
-                varint::put(&mut out, self.seen(write.actor) - write.counter);
+                varint::put(&mut out, actor_indexes[write.actor]);
+                varint::put(&mut out, self.seen_counter(write.actor) - write.counter);
                 write.content.encode(&mut out);
             }
         }
@@ -222,7 +221,7 @@ impl<'a, C: Content<'a>> Causal<'a, C> {
         for _ in 0..reader.number()? {
             let actor = reader.bytes()?;
             let newest = reader.number()?;
-            if newest == 0 || !ascends(&state.seen, &actor) {
+            if newest == 0 || !sorts_last(&state.seen, &actor) {
                 return Err("actors are not in order");
             }
             state.seen.insert(actor, newest);
@@ -233,10 +232,10 @@ impl<'a, C: Content<'a>> Causal<'a, C> {
             check(key)?;
             let mut writes: Writes<C> = Vec::new();
             for _ in 0..reader.number()? {
-                let place = reader.number()?;
-                let (actor, newest) = *usize::try_from(place)
+                let index = reader.number()?;
+                let (actor, newest) = *usize::try_from(index)
                     .ok()
-                    .and_then(|place| actors.get(place))
+                    .and_then(|index| actors.get(index))
                     .ok_or("a write names no actor")?;
                 if writes.last().is_some_and(|last| last.actor >= actor) {
                     return Err("writes are not in order");
@@ -252,7 +251,7 @@ impl<'a, C: Content<'a>> Causal<'a, C> {
                 }
                 writes.push(Write { actor, counter, content });
             }
-            if writes.is_empty() || !ascends(&state.keys, &key) {
+            if writes.is_empty() || !sorts_last(&state.keys, &key) {
                 return Err("keys are not in order");
             }
             state.keys.insert(key, writes);
@@ -263,6 +262,6 @@ impl<'a, C: Content<'a>> Causal<'a, C> {
 }
 
 /// Whether a key lies after all that are there.
-fn ascends<K: Ord, V>(map: &BTreeMap<K, V>, key: &K) -> bool {
+fn sorts_last<K: Ord, V>(map: &BTreeMap<K, V>, key: &K) -> bool {
     map.last_key_value().is_none_or(|(last, _)| last < key)
 }

@@ -29,8 +29,8 @@ impl Dice {
     }
 
     /// One of these; there is at least one.
-    pub fn pick<T: Copy>(&mut self, of: &[T]) -> T {
-        of[self.below(of.len() as u64) as usize]
+    pub fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
+        choices[self.below(choices.len() as u64) as usize]
     }
 }
 
@@ -41,9 +41,9 @@ mod tests {
     /// The published test vector of SplitMix64 for seed 1234567.
     #[test]
     fn is_splitmix64() {
-        let mut dice = Dice::new(1_234_567);
+        let mut rng = Dice::new(1_234_567);
         assert_eq!(
-            [dice.roll(), dice.roll(), dice.roll()],
+            [rng.roll(), rng.roll(), rng.roll()],
             [6457827717110365317, 3203168211198807973, 9817491932198370423]
         );
     }

@@ -19,8 +19,8 @@ macro_rules! export {
                 const VERSION: &'static str = env!("CARGO_PKG_VERSION");
             }
 
-            const fn is_a_reconciler<M: $crate::Reconciler>() {}
-            is_a_reconciler::<$merge>();
+            const fn assert_reconciler<M: $crate::Reconciler>() {}
+            assert_reconciler::<$merge>();
 
             #[cfg(target_arch = "wasm32")]
             $crate::bindings::reconciler::export_reconciler!(
@@ -44,8 +44,8 @@ macro_rules! export_data_type {
                 const VERSION: &'static str = env!("CARGO_PKG_VERSION");
             }
 
-            const fn is_a_data_type<M: $crate::DataType>() {}
-            is_a_data_type::<$merge>();
+            const fn assert_data_type<M: $crate::DataType>() {}
+            assert_data_type::<$merge>();
 
             #[cfg(target_arch = "wasm32")]
             $crate::bindings::data_type::export_data_type!(
@@ -143,8 +143,8 @@ macro_rules! export_meaning {
                 const VERSION: &'static str = env!("CARGO_PKG_VERSION");
             }
 
-            const fn has_a_meaning<M: $crate::Meaning>() {}
-            has_a_meaning::<$merge>();
+            const fn assert_meaning<M: $crate::Meaning>() {}
+            assert_meaning::<$merge>();
 
             #[cfg(target_arch = "wasm32")]
             $crate::bindings::meaning::export_meaning!(
@@ -189,7 +189,7 @@ mod reconciler {
 
         fn fold(item: Item, siblings: Vec<Sibling>) -> Result<Outcome, String> {
             #[cfg(feature = "words")]
-            crate::words::listen_to_panics();
+            crate::words::install_panic_hook();
             P::Merge::fold(&item, &siblings)
         }
     }
@@ -197,7 +197,7 @@ mod reconciler {
     impl<P: Package<Merge: Reconciler>> samples::Guest for P {
         fn generate(seed: u64, count: u32) -> Vec<Vec<u8>> {
             #[cfg(feature = "words")]
-            crate::words::listen_to_panics();
+            crate::words::install_panic_hook();
             P::Merge::samples(seed, count)
         }
     }
@@ -220,7 +220,7 @@ mod data_type {
 
         fn fold(item: Item, siblings: Vec<Sibling>) -> Result<Outcome, String> {
             #[cfg(feature = "words")]
-            crate::words::listen_to_panics();
+            crate::words::install_panic_hook();
             P::Merge::fold(&item, &siblings)
         }
     }
@@ -233,21 +233,21 @@ mod data_type {
             event: data_type::Event,
         ) -> Result<Vec<u8>, String> {
             #[cfg(feature = "words")]
-            crate::words::listen_to_panics();
+            crate::words::install_panic_hook();
             let event = Event { dot: event.dot, written_at: event.written_at };
             P::Merge::apply(&item, state.as_deref(), &operation, &event)
         }
 
         fn render(state: Vec<u8>) -> Result<data_type::View, String> {
             #[cfg(feature = "words")]
-            crate::words::listen_to_panics();
+            crate::words::install_panic_hook();
             let view = P::Merge::render(&state)?;
             Ok(data_type::View { body: view.body, content_type: view.content_type.to_owned() })
         }
 
         fn operations(seed: u64, count: u32) -> Vec<Vec<u8>> {
             #[cfg(feature = "words")]
-            crate::words::listen_to_panics();
+            crate::words::install_panic_hook();
             P::Merge::operations(seed, count)
         }
     }
@@ -285,7 +285,7 @@ mod strict {
 
         fn check(operation: Vec<u8>) -> Result<(), String> {
             #[cfg(feature = "words")]
-            crate::words::listen_to_panics();
+            crate::words::install_panic_hook();
             P::Merge::check(&operation)
         }
     }
@@ -306,7 +306,7 @@ mod editing {
             written_at: u64,
         ) -> Result<Vec<u8>, String> {
             #[cfg(feature = "words")]
-            crate::words::listen_to_panics();
+            crate::words::install_panic_hook();
             let span = |editing::Span { actor, first, last }| Span { actor, first, last };
             let change = Change {
                 body: change.body,

@@ -42,7 +42,7 @@ pub trait JsonMerge: Serialize + DeserializeOwned {
 
     /// A value for the law check. A good one collides with others: few names,
     /// small numbers, now and then nothing.
-    fn sample(dice: &mut Dice) -> Self;
+    fn sample(rng: &mut Dice) -> Self;
 }
 
 /// A state that is JSON, with operations that are JSON. Every such type is a
@@ -71,7 +71,7 @@ pub trait JsonDataType: Serialize + DeserializeOwned + Default {
     fn view(&self) -> Self::View;
 
     /// An operation for the law check; good ones collide.
-    fn sample(dice: &mut Dice) -> Self::Operation;
+    fn sample(rng: &mut Dice) -> Self::Operation;
 }
 
 impl<M: JsonMerge> Reconciler for M {
@@ -96,7 +96,7 @@ impl<D: JsonDataType> DataType for D {
     const EAGER: bool = D::EAGER;
 
     fn fold(_: &Item, siblings: &[Sibling]) -> Result<Outcome, String> {
-        match fold_values(siblings, state::<D>, D::join)? {
+        match fold_values(siblings, parse_state::<D>, D::join)? {
             Some(state) => canonical(&state).map(Outcome::Merged),
             None => Ok(Outcome::Deleted),
         }
@@ -108,13 +108,16 @@ impl<D: JsonDataType> DataType for D {
         operation: &[u8],
         event: &Event,
     ) -> Result<Vec<u8>, String> {
-        let mut state = before.map_or_else(|| Ok(D::default()), state::<D>)?;
+        let mut state = before.map_or_else(|| Ok(D::default()), parse_state::<D>)?;
         D::apply(&mut state, parse(operation, D::EXPECTED)?, event)?;
         canonical(&state)
     }
 
     fn render(bytes: &[u8]) -> Result<View, String> {
-        Ok(View { body: canonical(&state::<D>(bytes)?.view())?, content_type: "application/json" })
+        Ok(View {
+            body: canonical(&parse_state::<D>(bytes)?.view())?,
+            content_type: "application/json",
+        })
     }
 
     fn operations(seed: u64, count: u32) -> Vec<Vec<u8>> {
@@ -129,15 +132,15 @@ pub fn parse<T: DeserializeOwned>(json: &[u8], expected: &str) -> Result<T, Stri
 
 /// The one way in which this value is written: no spaces, names sorted.
 pub fn canonical<T: Serialize>(value: &T) -> Result<Vec<u8>, String> {
-    let written = serde_json::to_value(value).and_then(|mut value| {
+    let serialized = serde_json::to_value(value).and_then(|mut value| {
         // A no-op, unless some crate of the build has serde_json keep orders.
         value.sort_all_objects();
         serde_json::to_vec(&value)
     });
-    written.map_err(|error| format!("what came of the merge is no JSON: {error}"))
+    serialized.map_err(|error| format!("what came of the merge is no JSON: {error}"))
 }
 
-pub(crate) fn state<D: DeserializeOwned>(bytes: &[u8]) -> Result<D, String> {
+pub(crate) fn parse_state<D: DeserializeOwned>(bytes: &[u8]) -> Result<D, String> {
     parse(bytes, "this is not a state of this data type")
 }
 
@@ -146,10 +149,10 @@ pub(crate) fn samples<T: Serialize>(
     count: u32,
     mut sample: impl FnMut(&mut Dice) -> T,
 ) -> Vec<Vec<u8>> {
-    let mut dice = Dice::new(seed);
-    let rolled = (0..count).map(|_| sample(&mut dice));
+    let mut rng = Dice::new(seed);
+    let generated = (0..count).map(|_| sample(&mut rng));
     // A sample that is no JSON is none: the check then says that it has none.
-    rolled.filter_map(|value| canonical(&value).ok()).collect()
+    generated.filter_map(|value| canonical(&value).ok()).collect()
 }
 
 #[cfg(test)]
@@ -162,9 +165,9 @@ mod tests {
     use crate::Dot;
 
     #[derive(Serialize, Deserialize)]
-    struct Highest(HashMap<String, u32>);
+    struct HighScores(HashMap<String, u32>);
 
-    impl JsonMerge for Highest {
+    impl JsonMerge for HighScores {
         const SUMMARY: &str = "The highest of each name";
         const EXPECTED: &str = r#"scores are an object of numbers, like {"ann":3}"#;
 
@@ -176,14 +179,16 @@ mod tests {
             self
         }
 
-        fn sample(dice: &mut Dice) -> Self {
-            let names = (0..dice.below(4)).map(|_| dice.pick(&["ann", "bob", "eve"]));
+        fn sample(rng: &mut Dice) -> Self {
+            let names = (0..rng.below(4)).map(|_| rng.pick(&["ann", "bob", "eve"]));
             let names: Vec<_> = names.collect();
-            Highest(names.into_iter().map(|name| (name.to_owned(), dice.below(3) as u32)).collect())
+            HighScores(
+                names.into_iter().map(|name| (name.to_owned(), rng.below(3) as u32)).collect(),
+            )
         }
     }
 
-    crate::export!(Highest);
+    crate::export!(HighScores);
 
     fn item() -> Item {
         Item { table: "scores".to_owned(), partition_key: b"game".to_vec(), sort_key: None }
@@ -206,28 +211,28 @@ mod tests {
     }
 
     fn fold(values: &[Option<&str>]) -> Result<Outcome, String> {
-        <Highest as Reconciler>::fold(&item(), &siblings(values))
+        <HighScores as Reconciler>::fold(&item(), &siblings(values))
     }
 
     #[test]
-    fn writes_names_in_order_whatever_map_they_come_from() {
+    fn hash_map_keys_are_serialized_in_order() {
         let names: Vec<String> = (0..50).map(|n| format!("{n:02}")).collect();
         let scores: HashMap<&String, u32> = names.iter().map(|name| (name, 1)).collect();
         let value = serde_json::to_string(&scores).unwrap();
         let sorted: Vec<String> = names.iter().map(|name| format!("\"{name}\":1")).collect();
-        let wanted = format!("{{{}}}", sorted.join(","));
-        assert_eq!(fold(&[Some(&value)]), Ok(Outcome::Merged(wanted.into_bytes())));
+        let expected = format!("{{{}}}", sorted.join(","));
+        assert_eq!(fold(&[Some(&value)]), Ok(Outcome::Merged(expected.into_bytes())));
     }
 
     #[test]
-    fn tombstones_contribute_nothing() {
+    fn merge_ignores_tombstones() {
         let merged = Ok(Outcome::Merged(br#"{"ann":2,"bob":1}"#.to_vec()));
         assert_eq!(fold(&[Some(r#"{"ann":2}"#), None, Some(r#"{ "bob": 1, "ann": 1 }"#)]), merged);
         assert_eq!(fold(&[None, None]), Ok(Outcome::Deleted));
     }
 
     #[test]
-    fn refuses_in_the_same_words_in_any_order() {
+    fn parse_error_is_independent_of_sibling_order() {
         let one = fold(&[Some("[]"), Some("{}"), Some(r#"{"ann":-1}"#)]);
         let other = fold(&[Some(r#"{"ann":-1}"#), Some("[]"), Some("{}")]);
         assert_eq!(one, other);
@@ -239,13 +244,13 @@ mod tests {
     }
 
     #[test]
-    fn samples_are_values_and_follow_the_seed() {
-        let samples = <Highest as Reconciler>::samples(7, 30);
-        assert_eq!(samples, <Highest as Reconciler>::samples(7, 30));
-        assert_ne!(samples, <Highest as Reconciler>::samples(8, 30));
+    fn samples_are_valid_and_deterministic() {
+        let samples = <HighScores as Reconciler>::samples(7, 30);
+        assert_eq!(samples, <HighScores as Reconciler>::samples(7, 30));
+        assert_ne!(samples, <HighScores as Reconciler>::samples(8, 30));
         assert_eq!(samples.len(), 30);
         for sample in &samples {
-            assert!(parse::<Highest>(sample, "").is_ok());
+            assert!(parse::<HighScores>(sample, "").is_ok());
         }
     }
 
@@ -282,8 +287,8 @@ mod tests {
             self.0.values().cloned().collect()
         }
 
-        fn sample(dice: &mut Dice) -> Note {
-            Note { note: dice.pick(&["milk", "eggs"]).to_owned() }
+        fn sample(rng: &mut Dice) -> Note {
+            Note { note: rng.pick(&["milk", "eggs"]).to_owned() }
         }
     }
 
@@ -293,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn operations_make_states_that_join_and_render() {
+    fn concurrent_operations_join_and_render() {
         let left = note(None, r#"{"note":"milk"}"#, 1).unwrap();
         assert_eq!(left, br#"{"ab01:1":"milk"}"#);
         let right = note(Some(&left), r#"{"note":"eggs"}"#, 2).unwrap();
@@ -306,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_operation_says_why() {
+    fn rejected_operation_reports_reason() {
         assert_eq!(note(None, r#"{"note":""}"#, 1).unwrap_err(), "there is nothing to note");
         let error = note(None, r#"{"nite":"a"}"#, 1).unwrap_err();
         assert!(

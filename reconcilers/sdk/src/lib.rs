@@ -300,20 +300,22 @@ pub fn fold_values<'a, T>(
     join: impl Fn(T, T) -> T,
 ) -> Result<Option<T>, String> {
     let mut folded: Option<T> = None;
-    let mut refusal: Option<String> = None;
+    let mut min_error: Option<String> = None;
     for value in siblings.iter().filter_map(|sibling| sibling.value.as_deref()) {
         match read(value) {
             Ok(next) => {
                 folded = Some(match folded {
-                    Some(so_far) => join(so_far, next),
+                    Some(merged) => join(merged, next),
                     None => next,
                 });
             }
-            Err(error) => refusal = Some(refusal.map_or(error.clone(), |least| least.min(error))),
+            Err(error) => {
+                min_error = Some(min_error.map_or(error.clone(), |previous| previous.min(error)))
+            }
         }
     }
-    match refusal {
-        Some(refusal) => Err(refusal),
+    match min_error {
+        Some(min_error) => Err(min_error),
         None => Ok(folded),
     }
 }

@@ -47,12 +47,12 @@ pub struct Named {
     /// What it added, for data types that add up.
     pub amount: i64,
     /// When, in [`TICK_US`].
-    at: u64,
+    applied_at: u64,
 }
 
 impl Named {
-    fn is_old(&self, now: u64) -> bool {
-        self.at.saturating_add(KEPT_US / TICK_US) < now / TICK_US
+    fn is_expired(&self, now: u64) -> bool {
+        self.applied_at.saturating_add(KEPT_US / TICK_US) < now / TICK_US
     }
 }
 
@@ -66,8 +66,8 @@ pub struct Names<'a>(BTreeMap<&'a [u8], Vec<Named>>);
 impl<'a> Names<'a> {
     /// Whether any actor has carried this out.
     pub fn contains(&self, name: u64) -> bool {
-        let mut all = self.0.values().flatten();
-        all.any(|named| named.name == name)
+        let mut records = self.0.values().flatten();
+        records.any(|record| record.name == name)
     }
 
     /// How many actors have a list.
@@ -86,17 +86,17 @@ impl<'a> Names<'a> {
         if self.0.len() < 2 {
             return twins;
         }
-        let mut known = BTreeSet::new();
-        for named in self.0.values().flatten() {
-            if !known.insert(named.name) {
-                twins.insert(named.name, Vec::new());
+        let mut seen_ids = BTreeSet::new();
+        for record in self.0.values().flatten() {
+            if !seen_ids.insert(record.name) {
+                twins.insert(record.name, Vec::new());
             }
         }
         if !twins.is_empty() {
             for (actor, list) in &self.0 {
-                for named in list {
-                    if let Some(group) = twins.get_mut(&named.name) {
-                        group.push((*actor, *named));
+                for record in list {
+                    if let Some(group) = twins.get_mut(&record.name) {
+                        group.push((*actor, *record));
                     }
                 }
             }
@@ -109,24 +109,25 @@ impl<'a> Names<'a> {
     pub fn yielded(
         &mut self,
         actor: &'a [u8],
-        twins: &Twins<'a>,
+        duplicates: &Twins<'a>,
         written_at: Option<u64>,
     ) -> Vec<Named> {
         let mut yielded = Vec::new();
-        let Some(list) = self.0.get_mut(actor).filter(|_| !twins.is_empty()) else {
+        let Some(list) = self.0.get_mut(actor).filter(|_| !duplicates.is_empty()) else {
             return yielded;
         };
-        let mut later = list.len();
-        list.retain(|named| {
-            later -= 1;
-            let is_due = written_at.is_none_or(|now| later + 1 >= MAX_NAMES || named.is_old(now));
-            let group = twins.get(&named.name).filter(|_| is_due && named.amount != 0);
+        let mut newer_count = list.len();
+        list.retain(|record| {
+            newer_count -= 1;
+            let is_due =
+                written_at.is_none_or(|now| newer_count + 1 >= MAX_NAMES || record.is_expired(now));
+            let group = duplicates.get(&record.name).filter(|_| is_due && record.amount != 0);
             let first = group.and_then(|group| group.first());
-            let stays = first.is_none_or(|(lowest, _)| *lowest >= actor);
-            if !stays {
-                yielded.push(*named);
+            let retain = first.is_none_or(|(lowest, _)| *lowest >= actor);
+            if !retain {
+                yielded.push(*record);
             }
-            stays
+            retain
         });
         if list.is_empty() {
             self.0.remove(actor);
@@ -140,31 +141,34 @@ impl<'a> Names<'a> {
         actor: &'a [u8],
         (name, counter, amount): (u64, u64, i64),
         written_at: u64,
-        twins: &Twins<'a>,
+        duplicates: &Twins<'a>,
     ) {
-        let is_old = |named: &Named| named.is_old(written_at);
+        let is_expired = |record: &Named| record.is_expired(written_at);
         // What others have counted, too, has to be known until one of them has taken it back.
-        let is_single = |named: &Named| named.amount == 0 || !twins.contains_key(&named.name);
+        let is_evictable =
+            |record: &Named| record.amount == 0 || !duplicates.contains_key(&record.name);
         // Only its actor shortens a list. One whose actor is gone goes whole.
-        self.0.retain(|owner, list| {
-            *owner == actor || !list.last().is_some_and(is_old) || !list.iter().all(is_single)
+        self.0.retain(|list_actor, list| {
+            *list_actor == actor
+                || !list.last().is_some_and(is_expired)
+                || !list.iter().all(is_evictable)
         });
         let list = self.0.entry(actor).or_default();
         let mut excess = (list.len() + 1).saturating_sub(MAX_NAMES);
-        list.retain(|named| {
-            let goes = is_single(named) && (excess > 0 || is_old(named));
-            excess -= usize::from(goes && excess > 0);
-            !goes
+        list.retain(|record| {
+            let evict = is_evictable(record) && (excess > 0 || is_expired(record));
+            excess -= usize::from(evict && excess > 0);
+            !evict
         });
-        let at = list.last().map_or(0, |last| last.at).max(written_at / TICK_US);
-        list.push(Named { name, counter, amount, at });
+        let applied_at = list.last().map_or(0, |last| last.applied_at).max(written_at / TICK_US);
+        list.push(Named { name, counter, amount, applied_at });
     }
 
     /// What an actor wrote under one dot lives under another one now.
     pub fn moved(&mut self, actor: &[u8], from: u64, to: u64) {
-        for named in self.0.get_mut(actor).into_iter().flatten() {
-            if named.counter == from {
-                named.counter = to;
+        for record in self.0.get_mut(actor).into_iter().flatten() {
+            if record.counter == from {
+                record.counter = to;
             }
         }
     }
@@ -174,14 +178,20 @@ impl<'a> Names<'a> {
     pub fn join(&mut self, mut other: Names<'a>, newest: impl Fn(&[u8]) -> (u64, u64)) {
         for (actor, list) in mem::take(&mut self.0) {
             let theirs = other.0.remove(actor).unwrap_or_default();
-            self.keep(actor, list, theirs, newest(actor));
+            self.insert_newer(actor, list, theirs, newest(actor));
         }
         for (actor, list) in other.0 {
-            self.keep(actor, Vec::new(), list, newest(actor));
+            self.insert_newer(actor, Vec::new(), list, newest(actor));
         }
     }
 
-    fn keep(&mut self, actor: &'a [u8], ours: Vec<Named>, theirs: Vec<Named>, seen: (u64, u64)) {
+    fn insert_newer(
+        &mut self,
+        actor: &'a [u8],
+        ours: Vec<Named>,
+        theirs: Vec<Named>,
+        seen: (u64, u64),
+    ) {
         // Of lists that are equally new the shorter one has been forgotten by somebody.
         let rank = |list: &Vec<Named>| (list.len(), list.clone());
         let list = match seen.0.cmp(&seen.1) {
@@ -203,31 +213,31 @@ impl<'a> Names<'a> {
         out: &mut Vec<u8>,
     ) -> BTreeMap<&'a [u8], u64> {
         varint::put(out, (seen.len() + self.len()) as u64);
-        let (mut places, mut place) = (BTreeMap::new(), 0);
+        let (mut actor_indexes, mut index) = (BTreeMap::new(), 0);
         for (actor, newest) in seen {
             varint::put_bytes(out, actor);
             varint::put(out, *newest);
-            places.insert(*actor, place);
-            place += 1;
+            actor_indexes.insert(*actor, index);
+            index += 1;
             if self.encode(actor, out) {
                 varint::put(out, *newest);
-                place += 1;
+                index += 1;
             }
         }
-        places
+        actor_indexes
     }
 
     /// Reads such a list. What is no actor stands in its place with the counter 0.
     pub fn read_actors(&mut self, reader: &mut Reader<'a>) -> Result<Vec<(&'a [u8], u64)>, Fault> {
         let mut actors = Vec::new();
-        let (mut before, mut last) = (None, None);
+        let (mut previous, mut last) = (None, None);
         for _ in 0..reader.number()? {
             let entry = reader.bytes()?;
             let newest = reader.number()?;
-            if newest == 0 || before.is_some_and(|before| before >= entry) {
+            if newest == 0 || previous.is_some_and(|previous| previous >= entry) {
                 return Err("actors are not in order");
             }
-            before = Some(entry);
+            previous = Some(entry);
             if self.decode(last, entry, newest)? {
                 actors.push((entry, 0));
             } else {
@@ -244,13 +254,13 @@ impl<'a> Names<'a> {
             return false;
         };
         let mut name = actor.to_vec();
-        let mut before = 0;
-        for named in list {
-            name.extend_from_slice(&named.name.to_le_bytes());
-            varint::put(&mut name, named.counter);
-            varint::put_signed(&mut name, named.amount);
-            varint::put(&mut name, named.at - before);
-            before = named.at;
+        let mut previous = 0;
+        for record in list {
+            name.extend_from_slice(&record.name.to_le_bytes());
+            varint::put(&mut name, record.counter);
+            varint::put_signed(&mut name, record.amount);
+            varint::put(&mut name, record.applied_at - previous);
+            previous = record.applied_at;
         }
         varint::put_bytes(out, &name);
         true
@@ -272,24 +282,29 @@ impl<'a> Names<'a> {
             Some(bytes) if !actor.is_empty() && !bytes.is_empty() => bytes,
             _ => return Ok(false),
         };
-        let list = read(bytes)?;
+        let list = decode_records(bytes)?;
         if counter == newest {
-            let known = self.0.remove(actor).unwrap_or_else(|| list.clone());
-            self.keep(actor, known, list, (0, 0));
+            let existing = self.0.remove(actor).unwrap_or_else(|| list.clone());
+            self.insert_newer(actor, existing, list, (0, 0));
         }
         Ok(true)
     }
 }
 
-fn read(bytes: &[u8]) -> Result<Vec<Named>, Fault> {
+fn decode_records(bytes: &[u8]) -> Result<Vec<Named>, Fault> {
     let mut reader = Reader::new(bytes);
     let mut list: Vec<Named> = Vec::new();
     while !reader.is_done() {
         let name = u64::from_le_bytes(reader.array()?);
         let (counter, amount) = (reader.number()?, reader.signed()?);
-        let before = list.last().map_or(0, |last| last.at);
-        let at = before.checked_add(reader.number()?);
-        list.push(Named { name, counter, amount, at: at.ok_or("a time is beyond all times")? });
+        let previous = list.last().map_or(0, |last| last.applied_at);
+        let applied_at = previous.checked_add(reader.number()?);
+        list.push(Named {
+            name,
+            counter,
+            amount,
+            applied_at: applied_at.ok_or("a time is beyond all times")?,
+        });
     }
     Ok(list)
 }

@@ -15,21 +15,21 @@ pub struct Operation {
 impl Operation {
     /// Reads an operation; `expected` says what one is, for whoever sent another.
     pub fn parse(json: &[u8], expected: &str) -> Result<Operation, String> {
-        let refused = |what: &str| Err(format!("{expected}: {what}"));
+        let reject = |reason: &str| Err(format!("{expected}: {reason}"));
         let object = match text::canonical(json) {
             Ok(object) => object,
-            Err(fault) => return refused(&fault),
+            Err(error) => return reject(&error),
         };
         if !object.starts_with('{') {
-            return refused("this is no JSON object");
+            return reject("this is no JSON object");
         }
         let mut members = text::members(&object);
         match (members.next(), members.next()) {
             (Some((name, value)), None) => {
                 Ok(Operation { name: text::unquoted(name), value: value.to_owned() })
             }
-            (None, _) => refused("this object is empty"),
-            (Some((one, _)), Some((other, _))) => refused(&format!(
+            (None, _) => reject("this object is empty"),
+            (Some((one, _)), Some((other, _))) => reject(&format!(
                 "an operation has one key, and this has {} and {}",
                 text::clipped(one),
                 text::clipped(other)

@@ -50,7 +50,7 @@ use std::marker::PhantomData;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::json::{canonical, parse, samples, state};
+use crate::json::{canonical, parse, parse_state, samples};
 use crate::{DataType, Dice, Event, Item, Outcome, Sibling, Strict, View};
 
 /// A state that is JSON, with operations that are JSON, for strict tables only.
@@ -80,13 +80,13 @@ pub trait JsonStrictType: Serialize + DeserializeOwned + Default {
     fn view(&self) -> Self::View;
 
     /// An operation for the law check. Good ones now and then meet a state that refuses them.
-    fn sample(dice: &mut Dice) -> Self::Operation;
+    fn sample(rng: &mut Dice) -> Self::Operation;
 }
 
 /// A [`JsonStrictType`] as the [`DataType`] that it is.
 pub struct Only<S>(PhantomData<S>);
 
-fn operation<S: JsonStrictType>(json: &[u8]) -> Result<S::Operation, String> {
+fn parse_operation<S: JsonStrictType>(json: &[u8]) -> Result<S::Operation, String> {
     // serde would take an array for the fields of a struct, in their order.
     if json.trim_ascii_start().first() == Some(&b'[') {
         return Err(format!("{}: this is an array", S::EXPECTED));
@@ -105,7 +105,7 @@ impl<S: JsonStrictType> DataType for Only<S> {
         match siblings {
             [Sibling { value: None, .. }] => Ok(Outcome::Deleted),
             [Sibling { value: Some(value), .. }] => {
-                canonical(&state::<S>(value)?).map(Outcome::Merged)
+                canonical(&parse_state::<S>(value)?).map(Outcome::Merged)
             }
             _ => Err("this data type is for strict tables, where nothing is merged".to_owned()),
         }
@@ -117,14 +117,17 @@ impl<S: JsonStrictType> DataType for Only<S> {
         json: &[u8],
         event: &Event,
     ) -> Result<Vec<u8>, String> {
-        let operation = operation::<S>(json)?;
-        let mut after = before.map_or_else(|| Ok(S::default()), state::<S>)?;
+        let operation = parse_operation::<S>(json)?;
+        let mut after = before.map_or_else(|| Ok(S::default()), parse_state::<S>)?;
         after.apply(operation, event)?;
         canonical(&after)
     }
 
     fn render(bytes: &[u8]) -> Result<View, String> {
-        Ok(View { body: canonical(&state::<S>(bytes)?.view())?, content_type: "application/json" })
+        Ok(View {
+            body: canonical(&parse_state::<S>(bytes)?.view())?,
+            content_type: "application/json",
+        })
     }
 
     fn operations(seed: u64, count: u32) -> Vec<Vec<u8>> {
@@ -136,6 +139,6 @@ impl<S: JsonStrictType> Strict for Only<S> {
     const IS_ONLY: bool = true;
 
     fn check(json: &[u8]) -> Result<(), String> {
-        operation::<S>(json).map(drop)
+        parse_operation::<S>(json).map(drop)
     }
 }

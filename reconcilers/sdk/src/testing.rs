@@ -31,7 +31,7 @@ use crate::{DataType, Dot, Event, Item, JsonStrictType, Meaning, Outcome, Reconc
 
 pub use replica::{Replica, join, meet, view};
 pub use subject::Fold;
-use subject::{Alone, Merge, Type, from_laws, to_laws};
+use subject::{DataTypeSubject, FoldSubject, ReconcilerSubject, from_laws, to_laws};
 
 /// How many cases a test tries, some forty folds each: a moment, and twice what an
 /// upload is checked with.
@@ -64,30 +64,30 @@ pub fn check_strict_type<S: JsonStrictType>() {
 /// As [`check`], where folds have to be equal in their [`Meaning`].
 #[track_caller]
 pub fn check_by_meaning<M: Reconciler + Meaning>() {
-    let subject = Merge::<M>(Some(M::equal), PhantomData);
-    conclude(&search(&subject, seed(), cases()));
+    let subject = ReconcilerSubject::<M>(Some(M::equal), PhantomData);
+    conclude(&run_law_check(&subject, seed(), cases()));
 }
 
 /// The same of a data type. States that are equal have to have the same view.
 #[track_caller]
 pub fn check_data_type_by_meaning<D: DataType + Meaning>() {
-    let subject = Type::<D>(Kind::DataType, Some(D::equal), PhantomData);
-    conclude(&search(&subject, seed(), cases()));
+    let subject = DataTypeSubject::<D>(Kind::DataType, Some(D::equal), PhantomData);
+    conclude(&run_law_check(&subject, seed(), cases()));
 }
 
 /// The law check itself, for tests that look at what it says.
 pub fn report<M: Reconciler>(seed: u64, cases: u64) -> Report {
-    search(&Merge::<M>(None, PhantomData), seed, cases)
+    run_law_check(&ReconcilerSubject::<M>(None, PhantomData), seed, cases)
 }
 
 /// As [`report`], of a data type.
 pub fn report_data_type<D: DataType>(seed: u64, cases: u64) -> Report {
-    search(&Type::<D>(Kind::DataType, None, PhantomData), seed, cases)
+    run_law_check(&DataTypeSubject::<D>(Kind::DataType, None, PhantomData), seed, cases)
 }
 
 /// As [`report`], of a data type for strict tables.
 pub fn report_strict_type<S: JsonStrictType>(seed: u64, cases: u64) -> Report {
-    search(&Type::<Only<S>>(Kind::Strict, None, PhantomData), seed, cases)
+    run_law_check(&DataTypeSubject::<Only<S>>(Kind::Strict, None, PhantomData), seed, cases)
 }
 
 /// Laws 1 to 5 on these very siblings (at least one): what is broken, or nothing.
@@ -108,7 +108,7 @@ pub fn report_strict_type<S: JsonStrictType>(seed: u64, cases: u64) -> Report {
 /// ```
 pub fn check_siblings(fold: Fold, siblings: &[Sibling]) -> Result<(), String> {
     let siblings = siblings.iter().map(to_laws).collect();
-    laws::check_siblings(&Alone(fold), siblings)
+    laws::check_siblings(&FoldSubject(fold), siblings)
         .map_err(|counterexample| counterexample.to_string())
 }
 
@@ -154,7 +154,7 @@ pub fn stand_in(inputs: &[Sibling], outcome: Outcome) -> Sibling {
     from_laws(&laws::stand_in(&inputs, outcome.into_value()))
 }
 
-fn variable(name: &str) -> Option<u64> {
+fn env_u64(name: &str) -> Option<u64> {
     let value = env::var(name).ok()?;
     let number = value.parse();
     Some(
@@ -163,14 +163,14 @@ fn variable(name: &str) -> Option<u64> {
 }
 
 fn seed() -> u64 {
-    variable("KINFOLD_SEED").unwrap_or_else(|| RandomState::new().hash_one("seed"))
+    env_u64("KINFOLD_SEED").unwrap_or_else(|| RandomState::new().hash_one("seed"))
 }
 
 fn cases() -> u64 {
-    variable("KINFOLD_CASES").unwrap_or(DEFAULT_CASES)
+    env_u64("KINFOLD_CASES").unwrap_or(DEFAULT_CASES)
 }
 
-fn search(subject: &dyn Subject, seed: u64, cases: u64) -> Report {
+fn run_law_check(subject: &dyn Subject, seed: u64, cases: u64) -> Report {
     let settings = Settings::new(seed, cases);
     laws::check(subject, &Samples::Module, settings, &mut |_| ControlFlow::Continue(()))
 }
@@ -190,11 +190,11 @@ pub fn conclude(report: &Report) -> u64 {
         Verdict::Unchecked { reason } => panic!(
             "nothing was checked: {reason}; see to it that the samples are values that it takes"
         ),
-        Verdict::Violated(found) => panic!(
+        Verdict::Violated(counterexample) => panic!(
             "{}\n  or natively:  KINFOLD_SEED={} KINFOLD_CASES={} cargo test\n",
-            found.tell("kinfold reconciler check FILE"),
-            found.seed,
-            found.case + 1,
+            counterexample.tell("kinfold reconciler check FILE"),
+            counterexample.seed,
+            counterexample.case + 1,
         ),
     }
 }

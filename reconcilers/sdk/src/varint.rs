@@ -98,24 +98,26 @@ mod tests {
 
     use super::*;
 
-    fn unsigned(bytes: &[u8]) -> Result<u64, Fault> {
+    fn decode_unsigned(bytes: &[u8]) -> Result<u64, Fault> {
         let mut reader = Reader::new(bytes);
         let number = reader.number()?;
         reader.end().map(|()| number)
     }
 
     #[test]
-    fn edges() {
-        assert_eq!(unsigned(&[0]), Ok(0));
-        assert_eq!(unsigned(&[0x80, 1]), Ok(128));
+    fn decodes_boundary_values() {
+        assert_eq!(decode_unsigned(&[0]), Ok(0));
+        assert_eq!(decode_unsigned(&[0x80, 1]), Ok(128));
         assert_eq!(
-            unsigned(&[0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1]),
+            decode_unsigned(&[0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1]),
             Ok(u64::MAX)
         );
-        assert!(unsigned(&[0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 2]).is_err());
-        assert!(unsigned(&[0x80, 0]).is_err(), "not the shortest form");
-        assert!(unsigned(&[0x80]).is_err(), "cut short");
-        assert!(unsigned(&[]).is_err());
+        assert!(
+            decode_unsigned(&[0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 2]).is_err()
+        );
+        assert!(decode_unsigned(&[0x80, 0]).is_err(), "not the shortest form");
+        assert!(decode_unsigned(&[0x80]).is_err(), "cut short");
+        assert!(decode_unsigned(&[]).is_err());
         assert!(Reader::new(&[0xff, 0xff, 0xff, 0xff, 0xff, 1, b'a']).bytes().is_err());
     }
 
@@ -124,7 +126,7 @@ mod tests {
         fn unsigned_round_trip(number: u64) {
             let mut bytes = Vec::new();
             put(&mut bytes, number);
-            prop_assert_eq!(unsigned(&bytes), Ok(number));
+            prop_assert_eq!(decode_unsigned(&bytes), Ok(number));
         }
 
         #[test]
@@ -137,10 +139,10 @@ mod tests {
         /// One number, one encoding: whatever is read is written back the same.
         #[test]
         fn canonical(bytes in proptest::collection::vec(any::<u8>(), 0..12)) {
-            if let Ok(number) = unsigned(&bytes) {
-                let mut again = Vec::new();
-                put(&mut again, number);
-                prop_assert_eq!(again, bytes);
+            if let Ok(number) = decode_unsigned(&bytes) {
+                let mut encoded = Vec::new();
+                put(&mut encoded, number);
+                prop_assert_eq!(encoded, bytes);
             }
         }
     }

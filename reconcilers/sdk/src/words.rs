@@ -23,21 +23,21 @@ pub fn print(words: fmt::Arguments<'_>) {
     #[cfg(not(target_arch = "wasm32"))]
     std::println!("{words}");
     #[cfg(all(target_arch = "wasm32", feature = "words"))]
-    say(&std::format!("{words}\n"));
+    send_to_host(&std::format!("{words}\n"));
     #[cfg(all(target_arch = "wasm32", not(feature = "words")))]
     let _ = words;
 }
 
 /// Has a panic say why, before it traps. Each call of a module is the first of its instance.
 #[cfg(all(target_arch = "wasm32", feature = "words"))]
-pub(crate) fn listen_to_panics() {
-    std::panic::set_hook(Box::new(|panic| say(&std::format!("{panic}\n"))));
+pub(crate) fn install_panic_hook() {
+    std::panic::set_hook(Box::new(|panic| send_to_host(&std::format!("{panic}\n"))));
 }
 
 #[cfg(all(target_arch = "wasm32", feature = "words"))]
-fn say(text: &str) {
+fn send_to_host(text: &str) {
     for bytes in text.as_bytes().chunks(3) {
-        let byte = |place: usize| usize::from(bytes.get(place).copied().unwrap_or(0));
+        let byte = |index: usize| usize::from(bytes.get(index).copied().unwrap_or(0));
         let pages = usize::from(b'K') << 24 | byte(0) << 16 | byte(1) << 8 | byte(2);
         core::arch::wasm32::memory_grow::<0>(pages);
     }

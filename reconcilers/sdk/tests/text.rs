@@ -12,7 +12,7 @@ fn text(json: &str) -> String {
 }
 
 #[test]
-fn equal_values_have_one_text() {
+fn equal_values_have_same_canonical_form() {
     for (json, expected) in [
         (" null\n", "null"),
         ("true", "true"),
@@ -49,8 +49,8 @@ fn equal_values_have_one_text() {
 
 /// Every refusal says where, and what would be right.
 #[test]
-fn refuses_what_readers_differ_on_and_says_where() {
-    for (json, at, what) in [
+fn rejects_invalid_json_with_offset() {
+    for (json, at, message) in [
         ("", 0, "it ends where a JSON value would begin"),
         ("nul", 0, "only null begins like this"),
         ("wrong", 0, "a JSON value would begin here"),
@@ -84,7 +84,7 @@ fn refuses_what_readers_differ_on_and_says_where() {
     ] {
         let error = canonical(json.as_bytes()).expect_err(json);
         assert!(error.starts_with(&format!("at byte {at}: ")), "{json}: {error}");
-        assert!(error.contains(what), "{json}: {error}");
+        assert!(error.contains(message), "{json}: {error}");
     }
     let error = canonical(b"[\"\xff\"]").unwrap_err();
     assert!(error.starts_with("at byte 2: JSON is UTF-8"), "{error}");
@@ -105,7 +105,7 @@ fn depth_and_length_are_bounded() {
 
 /// The order, spelt out: each lies before the next.
 #[test]
-fn values_have_an_order() {
+fn values_sort_in_documented_order() {
     let ascending = [
         "null",
         "false",
@@ -146,17 +146,17 @@ fn values_have_an_order() {
         r#"{"a":2}"#,
         r#"{"b":0}"#,
     ];
-    for (place, one) in ascending.iter().enumerate() {
+    for (index, one) in ascending.iter().enumerate() {
         assert!(is_canonical(one), "{one}");
-        for (other_place, other) in ascending.iter().enumerate() {
+        for (other_index, other) in ascending.iter().enumerate() {
             let order = Ordered(one).cmp(&Ordered(other));
-            assert_eq!(order, place.cmp(&other_place), "{one} and {other}");
+            assert_eq!(order, index.cmp(&other_index), "{one} and {other}");
         }
     }
 }
 
 #[test]
-fn takes_arrays_and_objects_apart() {
+fn iterates_over_arrays_and_objects() {
     let array = r#"["a,]",[1,[2]],{"x":[3]},4]"#;
     let parts: Vec<&str> = items(array).collect();
     assert_eq!(parts, ["\"a,]\"", "[1,[2]]", "{\"x\":[3]}", "4"]);
@@ -198,7 +198,7 @@ fn value() -> impl Strategy<Value = Value> {
 }
 
 /// The order of values, said once more over serde's tree.
-fn plainly(one: &Value, other: &Value) -> Ordering {
+fn reference_cmp(one: &Value, other: &Value) -> Ordering {
     let kind = |value: &Value| match value {
         Value::Null => 0,
         Value::Bool(false) => 1,
@@ -214,7 +214,7 @@ fn plainly(one: &Value, other: &Value) -> Ordering {
         }
         (Value::String(one), Value::String(other)) => one.cmp(other),
         (Value::Array(one), Value::Array(other)) => {
-            let pairs = one.iter().zip(other).map(|(a, b)| plainly(a, b));
+            let pairs = one.iter().zip(other).map(|(a, b)| reference_cmp(a, b));
             let first = pairs.into_iter().find(|order| order.is_ne());
             first.unwrap_or(one.len().cmp(&other.len()))
         }
@@ -222,7 +222,7 @@ fn plainly(one: &Value, other: &Value) -> Ordering {
             let pairs = one
                 .iter()
                 .zip(other)
-                .map(|((k, v), (key, value))| k.cmp(key).then_with(|| plainly(v, value)));
+                .map(|((k, v), (key, value))| k.cmp(key).then_with(|| reference_cmp(v, value)));
             let first = pairs.into_iter().find(|order| order.is_ne());
             first.unwrap_or(one.len().cmp(&other.len()))
         }
@@ -232,7 +232,7 @@ fn plainly(one: &Value, other: &Value) -> Ordering {
 
 /// 594794310044490.25 is the double, and two texts of 16 digits are as near.
 #[test]
-fn a_double_between_two_texts_has_one() {
+fn equidistant_decimals_have_same_canonical_form() {
     assert_eq!(text("594794310044490.2"), text("594794310044490.3"));
     assert!(canonical(b"594794310044490.25").is_err());
 }
@@ -240,30 +240,30 @@ fn a_double_between_two_texts_has_one() {
 proptest! {
     /// What serde writes is read, loses nothing, and is then canonical.
     #[test]
-    fn keeps_every_value(value in value()) {
-        let written = serde_json::to_string(&value).unwrap();
-        let canonical = text(&written);
+    fn canonicalization_preserves_value(value in value()) {
+        let serialized = serde_json::to_string(&value).unwrap();
+        let canonical = text(&serialized);
         prop_assert!(is_canonical(&canonical), "{canonical}");
         let pretty = serde_json::to_string_pretty(&value);
         if let Ok(pretty) = pretty {
             prop_assert_eq!(&text(&pretty), &canonical);
         }
-        let again: Value = serde_json::from_str(&canonical).unwrap();
-        prop_assert_eq!(plainly(&again, &value), Ordering::Equal, "{} {}", written, canonical);
+        let reparsed: Value = serde_json::from_str(&canonical).unwrap();
+        prop_assert_eq!(reference_cmp(&reparsed, &value), Ordering::Equal, "{} {}", serialized, canonical);
     }
 
     #[test]
-    fn orders_as_the_plain_order_does(one in value(), other in value()) {
+    fn order_matches_reference(one in value(), other in value()) {
         let (ours, theirs) = (text(&one.to_string()), text(&other.to_string()));
         let order = Ordered(&ours).cmp(&Ordered(&theirs));
-        prop_assert_eq!(order, plainly(&one, &other), "{} {}", ours, theirs);
+        prop_assert_eq!(order, reference_cmp(&one, &other), "{} {}", ours, theirs);
         prop_assert_eq!(order.is_eq(), ours == theirs);
     }
 
     /// Any bytes at all are refused, or are what another reader takes too and
     /// have a canonical text.
     #[test]
-    fn reads_any_bytes(
+    fn accepts_only_valid_json(
         value in value(),
         edits in vec((any::<prop::sample::Index>(), prop::sample::select(&b"\"\\{}[]:,0-1.eEu\x00x\xff "[..])), 0..4),
     ) {

@@ -8,7 +8,7 @@ use kinfold_reconciler::json::text;
 
 use crate::diff::{self, Hunk};
 use crate::draft::Draft;
-use crate::run::Unit;
+use crate::run::ElementKind;
 
 /// The most steps of one operation. Each may have to go through the whole state.
 const MAX_STEPS: usize = 1_000;
@@ -21,9 +21,9 @@ const EXPECTED: [&str; 2] = [
 
 /// One step of an operation: it takes units away, or puts some in, or both.
 #[derive(Debug, Default)]
-pub struct Step {
+pub struct EditStep {
     /// None is the end.
-    at: Option<u32>,
+    position: Option<u32>,
     count: u32,
     content: String,
     /// Where the units that were taken away begin afterwards, if they are moved.
@@ -31,46 +31,47 @@ pub struct Step {
 }
 
 /// Reads an operation.
-pub fn steps(operation: &[u8], unit: Unit) -> Result<Vec<Step>, String> {
+pub fn parse_steps(operation: &[u8], kind: ElementKind) -> Result<Vec<EditStep>, String> {
     let read = || {
         let json = text::canonical(operation)?;
         match json.starts_with('[') {
             true if text::items(&json).nth(MAX_STEPS).is_some() => Err(format!(
                 "this has more than {MAX_STEPS} steps; send several operations, or PUT the whole"
             )),
-            true => text::items(&json).map(|one| step(one, unit)).collect(),
-            false => Ok(vec![step(&json, unit)?]),
+            true => text::items(&json).map(|item| parse_step(item, kind)).collect(),
+            false => Ok(vec![parse_step(&json, kind)?]),
         }
     };
-    read().map_err(|fault: String| format!("{fault}: {}", EXPECTED[unit as usize]))
+    read().map_err(|error: String| format!("{error}: {}", EXPECTED[kind as usize]))
 }
 
-fn step(json: &str, unit: Unit) -> Result<Step, String> {
+fn parse_step(json: &str, kind: ElementKind) -> Result<EditStep, String> {
     if !json.starts_with('{') {
         return Err(format!("{} is no JSON object", text::clipped(json)));
     }
-    let (mut step, mut names) = (Step::default(), Vec::new());
+    let (mut step, mut keys) = (EditStep::default(), Vec::new());
     for (name, value) in text::members(json) {
-        let wrong = |wanted| format!("{name} takes {wanted}, not {}", text::clipped(value));
-        let number = || value.parse().map_err(|_| wrong("a whole number from 0"));
-        match (name.trim_matches('"'), unit) {
-            ("at", _) => step.at = Some(number()?),
+        let type_error =
+            |expected| format!("{name} takes {expected}, not {}", text::clipped(value));
+        let number = || value.parse().map_err(|_| type_error("a whole number from 0"));
+        match (name.trim_matches('"'), kind) {
+            ("at", _) => step.position = Some(number()?),
             ("to", _) => step.to = Some(number()?),
             ("delete" | "move", _) => step.count = number()?,
-            ("insert", Unit::Letter) if value.starts_with('"') => {
+            ("insert", ElementKind::Char) if value.starts_with('"') => {
                 step.content = text::unquoted(value)
             }
-            ("insert", Unit::Letter) => return Err(wrong("a text")),
-            ("insert", Unit::Value) => step.content = format!("{value}\n"),
-            ("insert_all", Unit::Value) => {
-                step.content = values(value).ok_or_else(|| wrong("an array"))?
+            ("insert", ElementKind::Char) => return Err(type_error("a text")),
+            ("insert", ElementKind::Value) => step.content = format!("{value}\n"),
+            ("insert_all", ElementKind::Value) => {
+                step.content = array_to_lines(value).ok_or_else(|| type_error("an array"))?
             }
             _ => return Err(format!("there is no {}", text::clipped(name))),
         }
-        names.push(name.trim_matches('"'));
+        keys.push(name.trim_matches('"'));
     }
     // Canonical JSON has them sorted.
-    match names[..] {
+    match keys[..] {
         ["insert" | "insert_all"]
         | ["at", "insert" | "insert_all" | "delete"]
         | ["at", "delete", "insert" | "insert_all"]
@@ -80,18 +81,22 @@ fn step(json: &str, unit: Unit) -> Result<Step, String> {
 }
 
 /// The content of a list with the values of this canonical JSON; none if that is no array.
-fn values(json: &str) -> Option<String> {
+fn array_to_lines(json: &str) -> Option<String> {
     let lines = || text::items(json).flat_map(|value| [value, "\n"]).collect();
     json.starts_with('[').then(lines)
 }
 
 /// Carries out steps, one after the other.
-pub fn operate<'a>(draft: &mut Draft<'a>, steps: &'a [Step], unit: Unit) -> Result<(), String> {
+pub fn apply_steps<'a>(
+    draft: &mut Draft<'a>,
+    steps: &'a [EditStep],
+    kind: ElementKind,
+) -> Result<(), String> {
     for step in steps {
-        let at = step.at.unwrap_or(draft.len);
-        let end = u64::from(at.max(step.to.unwrap_or(0))) + u64::from(step.count);
+        let position = step.position.unwrap_or(draft.len);
+        let end = u64::from(position.max(step.to.unwrap_or(0))) + u64::from(step.count);
         if end > u64::from(draft.len) {
-            let units = ["code points", "values"][unit as usize];
+            let units = ["code points", "values"][kind as usize];
             return Err(format!(
                 "this reaches to position {end}, and there are {} {units} in the version that its \
                  context names: send the Kinfold-Context that came with what you changed",
@@ -100,35 +105,35 @@ pub fn operate<'a>(draft: &mut Draft<'a>, steps: &'a [Step], unit: Unit) -> Resu
         }
         match step.to {
             Some(to) => {
-                let taken = draft.delete(at, step.count);
-                draft.put_back(to, taken);
+                let deleted = draft.delete(position, step.count);
+                draft.reinsert(to, deleted);
             }
-            None => draft.replace(at, step.count, &step.content),
+            None => draft.replace(position, step.count, &step.content),
         }
     }
     Ok(())
 }
 
 /// Reads a whole copy as the content of a sequence.
-pub fn copy(body: &[u8], unit: Unit) -> Result<String, String> {
+pub fn parse_document(body: &[u8], kind: ElementKind) -> Result<String, String> {
     let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
-    match (unit, str::from_utf8(body)) {
-        (Unit::Letter, Ok(text)) => Ok(text.to_owned()),
-        (Unit::Letter, Err(error)) => Err(format!(
+    match (kind, str::from_utf8(body)) {
+        (ElementKind::Char, Ok(text)) => Ok(text.to_owned()),
+        (ElementKind::Char, Err(error)) => Err(format!(
             "a text is UTF-8, and this is not at byte {}: save it as UTF-8",
             error.valid_up_to()
         )),
-        (Unit::Value, _) => text::canonical(body)
-            .and_then(|json| values(&json).ok_or_else(|| "this is none".to_owned()))
-            .map_err(|fault| format!(r#"a list is a JSON array, like ["milk"]: {fault}"#)),
+        (ElementKind::Value, _) => text::canonical(body)
+            .and_then(|json| array_to_lines(&json).ok_or_else(|| "this is none".to_owned()))
+            .map_err(|error| format!(r#"a list is a JSON array, like ["milk"]: {error}"#)),
     }
 }
 
 /// Makes the changes that lead from the text that the client saw to its copy.
-pub fn save_text<'a>(draft: &mut Draft<'a>, new: &'a str) {
-    let (old, count) = (draft.shown(), |text| Unit::Letter.count(text));
+pub fn apply_text_diff<'a>(draft: &mut Draft<'a>, new: &'a str) {
+    let (old, count) = (draft.visible_content(), |text| ElementKind::Char.count(text));
     let (mut position, mut byte) = (0, 0);
-    for hunk in diff::of_text(&old, new) {
+    for hunk in diff::diff_texts(&old, new) {
         position += count(&new[byte..hunk.new.start]);
         byte = hunk.new.start;
         draft.replace(position, count(&old[hunk.old]), &new[hunk.new]);
@@ -136,17 +141,17 @@ pub fn save_text<'a>(draft: &mut Draft<'a>, new: &'a str) {
 }
 
 /// The same for a list. A value that is missing at one place and new at another has been moved.
-pub fn save_list<'a>(draft: &mut Draft<'a>, new: &'a str) {
-    let (old, count) = (draft.shown(), |values| Unit::Value.count(values));
-    let hunks = diff::of_values(&old, new);
-    let mut taken = BTreeMap::<&str, VecDeque<_>>::new();
+pub fn apply_list_diff<'a>(draft: &mut Draft<'a>, new: &'a str) {
+    let (old, count) = (draft.visible_content(), |values| ElementKind::Value.count(values));
+    let hunks = diff::diff_lists(&old, new);
+    let mut deleted = BTreeMap::<&str, VecDeque<_>>::new();
     let (mut position, mut byte) = (0, 0);
-    for Hunk { old: gone, .. } in &hunks {
-        position += count(&old[byte..gone.start]);
-        byte = gone.end;
-        for value in old[gone.clone()].split_inclusive('\n') {
+    for Hunk { old: removed, .. } in &hunks {
+        position += count(&old[byte..removed.start]);
+        byte = removed.end;
+        for value in old[removed.clone()].split_inclusive('\n') {
             let runs = draft.delete(position, 1);
-            taken.entry(value).or_default().push_back(runs);
+            deleted.entry(value).or_default().push_back(runs);
         }
     }
     (position, byte) = (0, 0);
@@ -154,8 +159,8 @@ pub fn save_list<'a>(draft: &mut Draft<'a>, new: &'a str) {
         position += count(&new[byte..added.start]);
         byte = added.end;
         for value in new[added.clone()].split_inclusive('\n') {
-            match taken.get_mut(value).and_then(VecDeque::pop_front) {
-                Some(runs) => draft.put_back(position, runs),
+            match deleted.get_mut(value).and_then(VecDeque::pop_front) {
+                Some(runs) => draft.reinsert(position, runs),
                 None => draft.insert(position, value),
             }
             position += 1;

@@ -9,9 +9,9 @@ use std::ops::Range;
 use imara_diff::{Algorithm, Diff, InternedInput};
 
 /// The most letters of one place that are compared one by one; that costs their square.
-const LETTERS_OF_A_PLACE: usize = 1 << 10;
+const MAX_CHAR_DIFF_HUNK_BYTES: usize = 1 << 10;
 /// The same for all places of a copy: some 500 million instructions at most.
-const LETTERS_OF_A_COPY: usize = 128 << 10;
+const CHAR_DIFF_BUDGET_BYTES: usize = 128 << 10;
 
 /// These bytes of the old copy give way to those of the new one.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -21,23 +21,23 @@ pub struct Hunk {
 }
 
 /// The hunks between two copies, in their order, where `cut` cuts a copy into the parts that are compared.
-fn between<'a, Parts: Iterator<Item = &'a str>>(
+fn diff_tokens<'a, Parts: Iterator<Item = &'a str>>(
     [old, new]: [&'a str; 2],
-    cut: impl Fn(&'a str) -> Parts,
+    tokenize: impl Fn(&'a str) -> Parts,
     algorithm: Algorithm,
 ) -> Vec<Hunk> {
     let mut input = InternedInput::default();
-    input.update_before(cut(old));
-    input.update_after(cut(new));
+    input.update_before(tokenize(old));
+    input.update_after(tokenize(new));
     let mut diff = Diff::compute(algorithm, &input);
     // Joins hunks that an equal part between them separates by chance.
     diff.postprocess_no_heuristic(&input);
-    let mut ends = [(cut(old), 0, 0), (cut(new), 0, 0)];
+    let mut cursors = [(tokenize(old), 0, 0), (tokenize(new), 0, 0)];
     let mut bytes = |side: usize, parts: Range<u32>| {
-        let (rest, passed, byte) = &mut ends[side];
+        let (rest, consumed, byte) = &mut cursors[side];
         let [start, end] = [parts.start, parts.end].map(|part| {
-            let between = rest.take((part - *passed) as usize);
-            (*passed, *byte) = (part, *byte + between.map(str::len).sum::<usize>());
+            let skipped = rest.take((part - *consumed) as usize);
+            (*consumed, *byte) = (part, *byte + skipped.map(str::len).sum::<usize>());
             *byte
         });
         start..end
@@ -48,38 +48,40 @@ fn between<'a, Parts: Iterator<Item = &'a str>>(
 }
 
 /// The hunks between two lists.
-pub fn of_values(old: &str, new: &str) -> Vec<Hunk> {
-    between([old, new], |it| it.split_inclusive('\n'), Algorithm::Myers)
+pub fn diff_lists(old: &str, new: &str) -> Vec<Hunk> {
+    diff_tokens([old, new], |part| part.split_inclusive('\n'), Algorithm::Myers)
 }
 
 /// Words, each with the spaces and signs behind it.
 fn words(mut text: &str) -> impl Iterator<Item = &str> {
     std::iter::from_fn(move || {
         let rest = text.trim_start_matches(char::is_alphanumeric);
-        let rest = rest.trim_start_matches(is_sign);
+        let rest = rest.trim_start_matches(is_separator);
         let word;
         (word, text) = text.split_at(text.len() - rest.len());
         Some(word).filter(|word| !word.is_empty())
     })
 }
 
-fn is_sign(letter: char) -> bool {
-    !letter.is_alphanumeric()
+fn is_separator(character: char) -> bool {
+    !character.is_alphanumeric()
 }
 
 /// The hunks between two texts.
-pub fn of_text(old: &str, new: &str) -> Vec<Hunk> {
-    let (mut hunks, mut allowance) = (Vec::new(), LETTERS_OF_A_COPY);
-    for place in between([old, new], words, Algorithm::Myers) {
-        let within = of_place(&old[place.old.clone()], &new[place.new.clone()], &mut allowance);
-        let outside = within.into_iter().map(|it| it.moved(place.old.start, place.new.start));
-        hunks.extend(outside);
+pub fn diff_texts(old: &str, new: &str) -> Vec<Hunk> {
+    let (mut hunks, mut budget) = (Vec::new(), CHAR_DIFF_BUDGET_BYTES);
+    for word_hunk in diff_tokens([old, new], words, Algorithm::Myers) {
+        let refined =
+            refine_hunk(&old[word_hunk.old.clone()], &new[word_hunk.new.clone()], &mut budget);
+        let absolute =
+            refined.into_iter().map(|hunk| hunk.shifted(word_hunk.old.start, word_hunk.new.start));
+        hunks.extend(absolute);
     }
     hunks
 }
 
 impl Hunk {
-    fn moved(self, old: usize, new: usize) -> Hunk {
+    fn shifted(self, old: usize, new: usize) -> Hunk {
         Hunk {
             old: old + self.old.start..old + self.old.end,
             new: new + self.new.start..new + self.new.end,
@@ -88,32 +90,34 @@ impl Hunk {
 }
 
 /// How many bytes the letters have in which two texts begin alike.
-fn common(one: impl Iterator<Item = char>, other: impl Iterator<Item = char>) -> usize {
+fn common_prefix_len(one: impl Iterator<Item = char>, other: impl Iterator<Item = char>) -> usize {
     let same = one.zip(other).take_while(|(one, other)| one == other);
-    same.map(|(letter, _)| letter.len_utf8()).sum()
+    same.map(|(character, _)| character.len_utf8()).sum()
 }
 
 /// The hunks within words that differ: single letters if two thirds of the shorter side stay. Otherwise
 /// the words are replaced, but for the signs behind them.
-fn of_place(old: &str, new: &str, allowance: &mut usize) -> Vec<Hunk> {
-    let around = |start: usize, end: usize| Hunk {
+fn refine_hunk(old: &str, new: &str, budget: &mut usize) -> Vec<Hunk> {
+    let trimmed = |start: usize, end: usize| Hunk {
         old: start..old.len() - end,
         new: start..new.len() - end,
     };
-    let start = common(old.chars(), new.chars());
-    let middle = around(start, common(old[start..].chars().rev(), new[start..].chars().rev()));
+    let start = common_prefix_len(old.chars(), new.chars());
+    let middle =
+        trimmed(start, common_prefix_len(old[start..].chars().rev(), new[start..].chars().rev()));
     let size = middle.old.len() + middle.new.len();
     let mut hunks = vec![middle.clone()];
-    if size <= LETTERS_OF_A_PLACE.min(*allowance) {
-        *allowance -= size;
+    if size <= MAX_CHAR_DIFF_HUNK_BYTES.min(*budget) {
+        *budget -= size;
         let sides = [&old[middle.old], &new[middle.new]];
-        let letters = between(sides, |it| it.split_inclusive(|_| true), Algorithm::MyersMinimal);
-        hunks = letters.into_iter().map(|it| it.moved(start, start)).collect();
+        let char_hunks =
+            diff_tokens(sides, |part| part.split_inclusive(|_| true), Algorithm::MyersMinimal);
+        hunks = char_hunks.into_iter().map(|part| part.shifted(start, start)).collect();
     }
-    let kept = old.len() - hunks.iter().map(|hunk| hunk.old.len()).sum::<usize>();
-    if 3 * kept >= 2 * old.len().min(new.len()) {
+    let unchanged = old.len() - hunks.iter().map(|hunk| hunk.old.len()).sum::<usize>();
+    if 3 * unchanged >= 2 * old.len().min(new.len()) {
         return hunks;
     }
-    let signs = old.chars().rev().take_while(|letter| is_sign(*letter));
-    vec![around(0, common(signs, new.chars().rev()))]
+    let separators = old.chars().rev().take_while(|character| is_separator(*character));
+    vec![trimmed(0, common_prefix_len(separators, new.chars().rev()))]
 }

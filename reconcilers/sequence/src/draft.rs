@@ -7,182 +7,188 @@ use std::ops::RangeInclusive;
 use kinfold_reconciler::varint::Fault;
 use kinfold_reconciler::{Dot, Span};
 
-use crate::run::{Gone, Id, Run, Stamp, Unit};
-use crate::state::{State, Writer, united};
+use crate::run::{Deletion, EditStamp, ElementId, ElementKind, Run};
+use crate::state::{StateReader, StateWriter, union_of_actors};
 
 /// How many bytes of deleted content a state keeps at least. A copy that still has a deleted passage is
 /// compared with it, so that the passage does not count as new. A larger state keeps an eighth of its view.
-const KEPT_BYTES: usize = 8 << 10;
+const MIN_RETAINED_BYTES: usize = 8 << 10;
 /// The deletions of so many edits are kept beyond that, so that a deleted chapter is not forgotten with
 /// the next letter.
 const RECENT_EDITS: u32 = 1_000;
 /// But no more than a quarter of what a table usually takes.
-const RECENT_BYTES: usize = 256 << 10;
+const MAX_RECENTLY_DELETED_BYTES: usize = 256 << 10;
 
 /// What stands for a forgotten letter, and for a forgotten value. No text should have it, and no list can.
-const FORGOTTEN: [&str; 2] = ["\u{ffff}", "\u{ffff}\n"];
+const PURGED_PLACEHOLDERS: [&str; 2] = ["\u{ffff}", "\u{ffff}\n"];
 
 /// What the client knows of a run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Sight {
-    Shown,
+enum Visibility {
+    Visible,
     /// It is not there yet, or not any more.
     Hidden,
     /// It is a value that is shown at the place of a newer move.
-    Elsewhere,
+    Superseded,
 }
 
 /// The counters that the client has not seen, ascending, for each actor.
-struct Unseen(Vec<Vec<RangeInclusive<u64>>>);
+struct UnseenWrites(Vec<Vec<RangeInclusive<u64>>>);
 
-impl Unseen {
-    fn sees(&self, stamp: Stamp) -> bool {
+impl UnseenWrites {
+    fn has_seen(&self, stamp: EditStamp) -> bool {
         let spans = &self.0[stamp.actor as usize];
         let next = spans.partition_point(|span| *span.end() < stamp.counter);
-        !spans.get(next).is_some_and(|it| it.contains(&stamp.counter))
+        !spans.get(next).is_some_and(|span| span.contains(&stamp.counter))
     }
 
     /// Whether the client saw the unit at this place of a run.
-    fn shows(&self, run: &Run<'_>, place: u32) -> bool {
-        let edits = i64::from(run.gone.step()) * i64::from(place);
-        let mut deletions = run.gone.stamps().iter();
-        self.sees(run.id_at(place).stamp) && !deletions.any(|stamp| self.sees(stamp.plus(edits)))
+    fn is_visible(&self, run: &Run<'_>, index: u32) -> bool {
+        let edits = i64::from(run.deletion.step()) * i64::from(index);
+        let mut deletions = run.deletion.stamps().iter();
+        self.has_seen(run.id_at(index).stamp)
+            && !deletions.any(|stamp| self.has_seen(stamp.plus(edits)))
     }
 
     /// How many of a run's first units the client saw, or did not see.
-    fn alike(&self, run: &Run<'_>) -> (u32, bool) {
-        let is_old = |stamp: &Stamp| {
+    fn uniform_prefix(&self, run: &Run<'_>) -> (u32, bool) {
+        let is_seen = |stamp: &EditStamp| {
             let first = self.0[stamp.actor as usize].first();
             first.is_none_or(|span| stamp.counter.saturating_add(run.len.into()) <= *span.start())
         };
-        if is_old(&run.first.stamp) && run.gone.stamps().iter().all(is_old) {
-            return (run.len, run.gone == Gone::No);
+        if is_seen(&run.first.stamp) && run.deletion.stamps().iter().all(is_seen) {
+            return (run.len, run.deletion == Deletion::Live);
         }
-        let is_shown = self.shows(run, 0);
-        let other = (1..run.len).find(|place| self.shows(run, *place) != is_shown);
-        (other.unwrap_or(run.len), is_shown)
+        let is_visible = self.is_visible(run, 0);
+        let other = (1..run.len).find(|index| self.is_visible(run, *index) != is_visible);
+        (other.unwrap_or(run.len), is_visible)
     }
 }
 
 /// A state with a cursor.
 pub struct Draft<'a> {
-    unit: Unit,
+    kind: ElementKind,
     actors: Vec<&'a [u8]>,
     /// The runs behind the cursor, then the `passed` ones before it. So a change costs as much as the
     /// way to it.
-    runs: VecDeque<(Run<'a>, Sight)>,
-    passed: usize,
+    runs: VecDeque<(Run<'a>, Visibility)>,
+    runs_before_cursor: usize,
     position: u32,
     /// How many units the client sees.
     pub len: u32,
     /// The id of the next unit that this edit makes.
-    next: Id,
+    next_id: ElementId,
 }
 
 impl<'a> Draft<'a> {
     /// Begins the edit with this dot, whose client had not seen these writes.
     pub fn open(
         state: Option<&'a [u8]>,
-        unit: Unit,
+        kind: ElementKind,
         dot: &'a Dot,
         unseen: &[Span],
     ) -> Result<Self, Fault> {
-        let mut state = state.map(|bytes| State::open(bytes, unit)).transpose()?;
-        let known = state.as_ref().map_or(&[][..], |state| &state.actors);
-        let actors = united(known, &[&dot.actor]);
+        let mut state = state.map(|bytes| StateReader::open(bytes, kind)).transpose()?;
+        let state_actors = state.as_ref().map_or(&[][..], |state| &state.actors);
+        let actors = union_of_actors(state_actors, &[&dot.actor]);
         let spans = |actor: &&[u8]| {
-            let own = unseen.iter().filter(|span| span.actor == *actor);
-            own.map(|span| span.first..=span.last).collect()
+            let actor_spans = unseen.iter().filter(|span| span.actor == *actor);
+            actor_spans.map(|span| span.first..=span.last).collect()
         };
-        let unseen = Unseen(actors.iter().map(spans).collect());
+        let unseen = UnseenWrites(actors.iter().map(spans).collect());
         let (mut runs, mut time) = (VecDeque::new(), 0);
         if let Some(state) = &mut state {
-            state.among(&actors);
+            state.remap_actors(&actors);
             runs.reserve_exact(state.count + state.count / 8 + 8);
-            let mut left = state.run()?;
-            while let Some(run) = left {
+            let mut remaining = state.next_run()?;
+            while let Some(run) = remaining {
                 time = time.max(run.id_at(run.len - 1).stamp.time);
                 time = time.max(deleted_at(&run));
-                let (count, is_shown) = unseen.alike(&run);
-                let (run, rest) = run.split(count, unit);
-                runs.push_back((run, if is_shown { Sight::Shown } else { Sight::Hidden }));
-                left = if rest.is_some() { rest } else { state.run()? };
+                let (count, is_visible) = unseen.uniform_prefix(&run);
+                let (run, rest) = run.split(count, kind);
+                runs.push_back((
+                    run,
+                    if is_visible { Visibility::Visible } else { Visibility::Hidden },
+                ));
+                remaining = if rest.is_some() { rest } else { state.next_run()? };
             }
         }
         keep_newest_moves(&mut runs);
-        let mut shown = runs.iter().filter(|(_, sight)| *sight == Sight::Shown);
-        let len = shown.try_fold(0_u32, |len, (run, _)| len.checked_add(run.len));
-        let stamp = Stamp {
+        let mut visible = runs.iter().filter(|(_, visibility)| *visibility == Visibility::Visible);
+        let len = visible.try_fold(0_u32, |len, (run, _)| len.checked_add(run.len));
+        let stamp = EditStamp {
             time: time.checked_add(1).ok_or("it has had all its edits")?,
             actor: actors.partition_point(|actor| *actor < &dot.actor[..]) as u32,
             counter: dot.counter,
         };
         Ok(Draft {
-            unit,
+            kind,
             actors,
             runs,
-            passed: 0,
+            runs_before_cursor: 0,
             position: 0,
             len: len.ok_or("it is too long")?,
-            next: Id { stamp, offset: 0 },
+            next_id: ElementId { stamp, offset: 0 },
         })
     }
 
     /// What the client sees.
-    pub fn shown(&mut self) -> String {
+    pub fn visible_content(&mut self) -> String {
         self.seek(0);
         let mut content = String::new();
-        for (run, _) in self.runs.iter().filter(|(_, it)| *it == Sight::Shown) {
+        for (run, _) in
+            self.runs.iter().filter(|(_, visibility)| *visibility == Visibility::Visible)
+        {
             match run.content {
-                "" => content.extend((0..run.len).map(|_| FORGOTTEN[self.unit as usize])),
-                known => content.push_str(known),
+                "" => content.extend((0..run.len).map(|_| PURGED_PLACEHOLDERS[self.kind as usize])),
+                text => content.push_str(text),
             }
         }
         content
     }
 
     /// Puts a run before the cursor.
-    fn pass(&mut self, run: Run<'a>, sight: Sight) {
-        self.position += if sight == Sight::Shown { run.len } else { 0 };
-        self.passed += 1;
-        self.runs.push_back((run, sight));
+    fn push_before_cursor(&mut self, run: Run<'a>, visibility: Visibility) {
+        self.position += if visibility == Visibility::Visible { run.len } else { 0 };
+        self.runs_before_cursor += 1;
+        self.runs.push_back((run, visibility));
     }
 
     /// Takes the run behind the cursor; of one that is shown, `most` units at most.
-    fn take(&mut self, most: u32) -> (Run<'a>, Sight) {
-        let (run, sight) = self.runs.pop_front().expect("positions are checked");
-        if sight != Sight::Shown {
-            return (run, sight);
+    fn pop_after_cursor(&mut self, max_len: u32) -> (Run<'a>, Visibility) {
+        let (run, visibility) = self.runs.pop_front().expect("positions are checked");
+        if visibility != Visibility::Visible {
+            return (run, visibility);
         }
-        let (run, rest) = run.split(most, self.unit);
+        let (run, rest) = run.split(max_len, self.kind);
         if let Some(rest) = rest {
-            self.runs.push_front((rest, sight));
+            self.runs.push_front((rest, visibility));
         }
-        (run, sight)
+        (run, visibility)
     }
 
     /// Moves the cursor right behind the unit before this position, which is `len` at most.
     fn seek(&mut self, position: u32) {
-        while self.passed > 0 && self.position >= position {
+        while self.runs_before_cursor > 0 && self.position >= position {
             self.runs.rotate_right(1);
-            self.passed -= 1;
-            if let Some((run, Sight::Shown)) = self.runs.front() {
+            self.runs_before_cursor -= 1;
+            if let Some((run, Visibility::Visible)) = self.runs.front() {
                 self.position -= run.len;
             }
         }
         while self.position < position {
-            let (run, sight) = self.take(position - self.position);
-            self.pass(run, sight);
+            let (run, visibility) = self.pop_after_cursor(position - self.position);
+            self.push_before_cursor(run, visibility);
         }
     }
 
     /// Puts units at the cursor, under new ids.
-    fn put(&mut self, run: Run<'a>) {
-        let (first, is_typed) = (self.next, false);
-        self.next.offset += run.len;
+    fn insert_run(&mut self, run: Run<'a>) {
+        let (first, is_keystrokes) = (self.next_id, false);
+        self.next_id.offset += run.len;
         self.len += run.len;
-        let run = Run { first, is_typed, ..run };
-        self.pass(run, Sight::Shown);
+        let run = Run { first, is_keystrokes, ..run };
+        self.push_before_cursor(run, Visibility::Visible);
     }
 
     pub fn insert(&mut self, position: u32, content: &'a str) {
@@ -190,11 +196,11 @@ impl<'a> Draft<'a> {
             return;
         }
         self.seek(position);
-        self.put(Run {
-            first: self.next,
-            len: self.unit.count(content),
-            is_typed: false,
-            gone: Gone::No,
+        self.insert_run(Run {
+            first: self.next_id,
+            len: self.kind.count(content),
+            is_keystrokes: false,
+            deletion: Deletion::Live,
             origin: None,
             content,
         });
@@ -205,7 +211,7 @@ impl<'a> Draft<'a> {
     pub fn replace(&mut self, position: u32, count: u32, content: &'a str) {
         let first = count.min(1);
         self.insert(position + first, content);
-        self.delete(position + first + self.unit.count(content), count - first);
+        self.delete(position + first + self.kind.count(content), count - first);
         self.delete(position, first);
     }
 
@@ -215,24 +221,30 @@ impl<'a> Draft<'a> {
             return Vec::new();
         }
         self.seek(position);
-        let (by_this, mut deleted, mut left) = (Gone::By(self.next.stamp, 0), Vec::new(), count);
-        while left > 0 {
-            let is_even = self.runs[0].0.gone.goes_with(&by_this);
-            let (mut run, mut sight) = self.take(if is_even { left } else { 1 });
-            if sight == Sight::Shown {
-                left -= run.len;
+        let (deletion, mut deleted, mut remaining) =
+            (Deletion::Single(self.next_id.stamp, 0), Vec::new(), count);
+        while remaining > 0 {
+            let is_uniform = self.runs[0].0.deletion.is_compatible(&deletion);
+            let (mut run, mut visibility) =
+                self.pop_after_cursor(if is_uniform { remaining } else { 1 });
+            if visibility == Visibility::Visible {
+                remaining -= run.len;
                 deleted.push(run.clone());
-                (run.gone, sight) = (run.gone.and(by_this.clone()), Sight::Hidden);
+                (run.deletion, visibility) =
+                    (run.deletion.union(deletion.clone()), Visibility::Hidden);
             }
-            self.pass(run, sight);
+            self.push_before_cursor(run, visibility);
         }
         self.len -= count;
-        let origins: Vec<_> = deleted.iter().filter_map(|it| it.origin.as_ref()).collect();
+        let origins: Vec<_> = deleted.iter().filter_map(|run| run.origin.as_ref()).collect();
         if !origins.is_empty() {
-            for (run, sight) in &mut self.runs {
-                let is_meant = |origin| origins.contains(&origin);
-                if *sight == Sight::Elsewhere && run.origin.as_ref().is_some_and(is_meant) {
-                    (run.gone, *sight) = (run.gone.clone().and(by_this.clone()), Sight::Hidden);
+            for (run, visibility) in &mut self.runs {
+                let is_deleted = |origin| origins.contains(&origin);
+                if *visibility == Visibility::Superseded
+                    && run.origin.as_ref().is_some_and(is_deleted)
+                {
+                    (run.deletion, *visibility) =
+                        (run.deletion.clone().union(deletion.clone()), Visibility::Hidden);
                 }
             }
         }
@@ -241,33 +253,33 @@ impl<'a> Draft<'a> {
 
     /// Puts units back that [`Draft::delete`] returned. Letters that another edit has deleted stay so. A
     /// value comes back unless it is forgotten, and names its origin, so that it is shown once.
-    pub fn put_back(&mut self, position: u32, runs: Vec<Run<'a>>) {
+    pub fn reinsert(&mut self, position: u32, runs: Vec<Run<'a>>) {
         self.seek(position);
         for run in runs {
-            if self.unit == Unit::Letter {
-                self.put(run);
+            if self.kind == ElementKind::Char {
+                self.insert_run(run);
                 continue;
             }
-            let mut left = Some(run);
-            while let Some(run) = left {
-                let (mut value, rest) = run.split(1, self.unit);
+            let mut remaining = Some(run);
+            while let Some(run) = remaining {
+                let (mut value, rest) = run.split(1, self.kind);
                 value.origin.get_or_insert(Box::new(value.first));
                 if !value.content.is_empty() {
-                    value.gone = Gone::No;
+                    value.deletion = Deletion::Live;
                 }
-                self.put(value);
-                left = rest;
+                self.insert_run(value);
+                remaining = rest;
             }
         }
     }
 
     /// The new state.
     pub fn finish(mut self) -> Vec<u8> {
-        self.runs.rotate_right(self.passed);
-        let horizon = self.horizon();
-        let mut state = Writer::new(&self.actors, self.unit);
+        self.runs.rotate_right(self.runs_before_cursor);
+        let purge_horizon = self.purge_horizon();
+        let mut state = StateWriter::new(&self.actors, self.kind);
         for (mut run, _) in self.runs {
-            if run.gone != Gone::No && deleted_at(&run) <= horizon {
+            if run.deletion != Deletion::Live && deleted_at(&run) <= purge_horizon {
                 run.content = "";
             }
             state.push(run);
@@ -276,46 +288,47 @@ impl<'a> Draft<'a> {
     }
 
     /// The time up to which deleted content is forgotten.
-    fn horizon(&self) -> u32 {
+    fn purge_horizon(&self) -> u32 {
         let (mut live_bytes, mut deleted) = (0, Vec::new());
         for (run, _) in &self.runs {
-            match run.gone {
-                Gone::No => live_bytes += run.content.len(),
+            match run.deletion {
+                Deletion::Live => live_bytes += run.content.len(),
                 _ if run.content.is_empty() => {}
                 _ => deleted.push((deleted_at(run), run.content.len())),
             }
         }
         deleted.sort_unstable();
-        let (now, mut kept) = (self.next.stamp.time, 0);
-        let too_much = deleted.into_iter().rev().find(|(time, bytes)| {
-            kept += bytes;
-            let is_recent = now.saturating_sub(*time) < RECENT_EDITS && kept <= RECENT_BYTES;
-            !is_recent && kept > KEPT_BYTES.max(live_bytes / 8)
+        let (now, mut retained_bytes) = (self.next_id.stamp.time, 0);
+        let first_over_budget = deleted.into_iter().rev().find(|(time, bytes)| {
+            retained_bytes += bytes;
+            let is_recent = now.saturating_sub(*time) < RECENT_EDITS
+                && retained_bytes <= MAX_RECENTLY_DELETED_BYTES;
+            !is_recent && retained_bytes > MIN_RETAINED_BYTES.max(live_bytes / 8)
         });
-        too_much.map_or(0, |(time, _)| time)
+        first_over_budget.map_or(0, |(time, _)| time)
     }
 }
 
 /// The time of the last deletion in a run; 0 if there is none.
 fn deleted_at(run: &Run<'_>) -> u32 {
-    let later = i64::from(run.gone.step().max(0)) * i64::from(run.len - 1);
-    let last = run.gone.stamps().last();
+    let later = i64::from(run.deletion.step().max(0)) * i64::from(run.len - 1);
+    let last = run.deletion.stamps().last();
     last.map_or(0, |stamp| stamp.plus(later).time)
 }
 
 /// Of the places to which one value was moved, leaves the newest one shown.
-fn keep_newest_moves(runs: &mut VecDeque<(Run<'_>, Sight)>) {
-    let mut newest = BTreeMap::<Id, (Id, usize)>::new();
-    for place in 0..runs.len() {
-        let (run, sight) = &runs[place];
-        let (Some(origin), Sight::Shown) = (&run.origin, sight) else {
+fn keep_newest_moves(runs: &mut VecDeque<(Run<'_>, Visibility)>) {
+    let mut newest = BTreeMap::<ElementId, (ElementId, usize)>::new();
+    for index in 0..runs.len() {
+        let (run, visibility) = &runs[index];
+        let (Some(origin), Visibility::Visible) = (&run.origin, visibility) else {
             continue;
         };
-        let here = (run.first, place);
-        let other = newest.entry(**origin).or_insert(here);
-        if *other != here {
-            let older = std::mem::replace(other, here.max(*other)).min(here);
-            runs[older.1].1 = Sight::Elsewhere;
+        let candidate = (run.first, index);
+        let other = newest.entry(**origin).or_insert(candidate);
+        if *other != candidate {
+            let older = std::mem::replace(other, candidate.max(*other)).min(candidate);
+            runs[older.1].1 = Visibility::Superseded;
         }
     }
 }

@@ -18,47 +18,47 @@ use std::collections::BTreeMap;
 
 use kinfold_reconciler::varint::{self, Fault, Reader};
 
-use crate::run::{Gone, Id, Run, Stamp, Unit};
+use crate::run::{Deletion, EditStamp, ElementId, ElementKind, Run};
 
-const FORMAT: u8 = 1;
+const FORMAT_VERSION: u8 = 1;
 
 /// The flags of a run. The lowest three bits say how it is deleted: not at all (0), by one edit with a
 /// step (2 + the step), or as follows.
-const GONE: u8 = 0b111;
-const BY_SEVERAL: u8 = 4;
+const DELETION_MASK: u8 = 0b111;
+const DELETED_BY_MULTIPLE: u8 = 4;
 /// By an edit that is told from the last deletion, with a step of 0, or one less for -1.
-const BY_NEAR: u8 = 6;
+const DELETED_NEAR_PREVIOUS: u8 = 6;
 /// By the edit of the last deletion.
-const BY_SAME: u8 = 7;
-const FORGOTTEN: u8 = 1 << 3;
-const TYPED: u8 = 1 << 4;
-const HAS_OFFSET: u8 = 1 << 5;
-const HAS_ORIGIN: u8 = 1 << 6;
-const SINGLE: u8 = 1 << 7;
+const DELETED_BY_PREVIOUS: u8 = 7;
+const FLAG_PURGED: u8 = 1 << 3;
+const FLAG_KEYSTROKES: u8 = 1 << 4;
+const FLAG_HAS_OFFSET: u8 = 1 << 5;
+const FLAG_HAS_ORIGIN: u8 = 1 << 6;
+const FLAG_SINGLE_ELEMENT: u8 = 1 << 7;
 
 /// A state whose runs have not been read yet.
-pub struct State<'a> {
+pub struct StateReader<'a> {
     /// Sorted.
     pub actors: Vec<&'a [u8]>,
     /// How many runs are left.
     pub count: usize,
-    unit: Unit,
+    kind: ElementKind,
     content: &'a str,
     runs: Reader<'a>,
     /// For each actor: its place in the list that stamps go by, and its last lag.
-    places: Vec<(u32, u64)>,
-    last: Stamp,
-    last_deletion: Stamp,
+    actor_map: Vec<(u32, u64)>,
+    last: EditStamp,
+    last_deletion: EditStamp,
 }
 
-fn small(number: u64) -> Result<u32, Fault> {
+fn to_u32(number: u64) -> Result<u32, Fault> {
     u32::try_from(number).map_err(|_| "a number is too large")
 }
 
-impl<'a> State<'a> {
-    pub fn open(bytes: &'a [u8], unit: Unit) -> Result<Self, Fault> {
+impl<'a> StateReader<'a> {
+    pub fn open(bytes: &'a [u8], kind: ElementKind) -> Result<Self, Fault> {
         let mut reader = Reader::new(bytes);
-        if reader.array()? != [FORMAT, unit as u8] {
+        if reader.array()? != [FORMAT_VERSION, kind as u8] {
             return Err("it has another format");
         }
         let actors = (0..reader.number()?).map(|_| reader.bytes());
@@ -66,119 +66,127 @@ impl<'a> State<'a> {
         if !actors.is_sorted_by(|one, next| one < next) {
             return Err("its actors are out of order");
         }
-        Ok(State {
+        Ok(StateReader {
             content: str::from_utf8(reader.bytes()?).map_err(|_| "its content is no UTF-8")?,
-            count: (small(reader.number()?)? as usize).min(bytes.len()),
+            count: (to_u32(reader.number()?)? as usize).min(bytes.len()),
             runs: reader,
-            places: (0..actors.len() as u32).map(|place| (place, 0)).collect(),
-            last: Stamp::default(),
-            last_deletion: Stamp::default(),
+            actor_map: (0..actors.len() as u32).map(|index| (index, 0)).collect(),
+            last: EditStamp::default(),
+            last_deletion: EditStamp::default(),
             actors,
-            unit,
+            kind,
         })
     }
 
     /// Has stamps go by a sorted list that has this state's actors and more.
-    pub fn among(&mut self, actors: &[&[u8]]) {
-        for (own, (place, _)) in self.actors.iter().zip(&mut self.places) {
-            *place = actors.partition_point(|actor| actor < own) as u32;
+    pub fn remap_actors(&mut self, actors: &[&[u8]]) {
+        for (own_actor, (index, _)) in self.actors.iter().zip(&mut self.actor_map) {
+            *index = actors.partition_point(|actor| actor < own_actor) as u32;
         }
     }
 
     /// Reads a stamp that is told from `base`. Both have the state's own places of actors.
-    fn stamp(&mut self, base: Stamp) -> Result<Stamp, Fault> {
+    fn read_stamp(&mut self, base: EditStamp) -> Result<EditStamp, Fault> {
         let number = self.runs.number()?;
-        let (zigzag, is_told) = (small(number >> 1)?, number & 1 == 1);
+        let (zigzag, has_actor) = (to_u32(number >> 1)?, number & 1 == 1);
         let time = (base.time).wrapping_add((zigzag >> 1) ^ (zigzag & 1).wrapping_neg());
-        let (actor, change) = match is_told {
-            true => (small(self.runs.number()?)?, self.runs.signed()?),
+        let (actor, lag_delta) = match has_actor {
+            true => (to_u32(self.runs.number()?)?, self.runs.signed()?),
             false => (base.actor, 0),
         };
-        let (_, lag) = (self.places.get_mut(actor as usize)).ok_or("an actor is unknown")?;
-        *lag = lag.wrapping_add_signed(change);
-        Ok(Stamp { time, actor, counter: u64::from(time).wrapping_sub(*lag) })
+        let (_, lag) = (self.actor_map.get_mut(actor as usize)).ok_or("an actor is unknown")?;
+        *lag = lag.wrapping_add_signed(lag_delta);
+        Ok(EditStamp { time, actor, counter: u64::from(time).wrapping_sub(*lag) })
     }
 
-    fn placed(&self, stamp: Stamp) -> Stamp {
-        let (actor, _) = self.places[stamp.actor as usize];
-        Stamp { actor, ..stamp }
+    fn remap_stamp(&self, stamp: EditStamp) -> EditStamp {
+        let (actor, _) = self.actor_map[stamp.actor as usize];
+        EditStamp { actor, ..stamp }
     }
 
     /// Reads a stamp that is told from that of the present run.
-    fn other_stamp(&mut self) -> Result<Stamp, Fault> {
-        self.stamp(self.last).map(|stamp| self.placed(stamp))
+    fn read_relative_stamp(&mut self) -> Result<EditStamp, Fault> {
+        self.read_stamp(self.last).map(|stamp| self.remap_stamp(stamp))
     }
 
-    fn small_if(&mut self, is_there: bool, otherwise: u32) -> Result<u32, Fault> {
-        match is_there {
-            true => small(self.runs.number()?),
-            false => Ok(otherwise),
+    fn read_u32_if(&mut self, is_present: bool, default: u32) -> Result<u32, Fault> {
+        match is_present {
+            true => to_u32(self.runs.number()?),
+            false => Ok(default),
         }
     }
 
-    fn gone(&mut self, how: u8) -> Result<Gone, Fault> {
-        let (stamp, step) = match how {
-            0 => return Ok(Gone::No),
-            BY_SEVERAL => {
-                let stamps = (0..self.runs.number()?).map(|_| self.other_stamp());
-                return stamps.collect::<Result<_, _>>().map(Gone::BySeveral);
+    fn read_deletion(&mut self, code: u8) -> Result<Deletion, Fault> {
+        let (stamp, step) = match code {
+            0 => return Ok(Deletion::Live),
+            DELETED_BY_MULTIPLE => {
+                let stamps = (0..self.runs.number()?).map(|_| self.read_relative_stamp());
+                return stamps.collect::<Result<_, _>>().map(Deletion::Multiple);
             }
-            BY_SAME => (self.last_deletion, 0),
-            1..BY_SEVERAL => (self.stamp(self.last)?, how as i8 - 2),
-            _ => (self.stamp(self.last_deletion)?, how as i8 - BY_NEAR as i8),
+            DELETED_BY_PREVIOUS => (self.last_deletion, 0),
+            1..DELETED_BY_MULTIPLE => (self.read_stamp(self.last)?, code as i8 - 2),
+            _ => (self.read_stamp(self.last_deletion)?, code as i8 - DELETED_NEAR_PREVIOUS as i8),
         };
         self.last_deletion = stamp;
-        Ok(Gone::By(self.placed(stamp), step))
+        Ok(Deletion::Single(self.remap_stamp(stamp), step))
     }
 
     /// The next run.
-    pub fn run(&mut self) -> Result<Option<Run<'a>>, Fault> {
+    pub fn next_run(&mut self) -> Result<Option<Run<'a>>, Fault> {
         if self.count == 0 {
             let is_done = self.runs.is_done() && self.content.is_empty();
             return is_done.then_some(None).ok_or("bytes are left over");
         }
         self.count -= 1;
         let flags = self.runs.byte()?;
-        let len = self.small_if(flags & SINGLE == 0, 1)?;
-        if len == 0 || (len > 1 && flags & HAS_ORIGIN != 0) {
+        let len = self.read_u32_if(flags & FLAG_SINGLE_ELEMENT == 0, 1)?;
+        if len == 0 || (len > 1 && flags & FLAG_HAS_ORIGIN != 0) {
             return Err("a run has a wrong length");
         }
-        self.last = self.stamp(self.last)?;
-        let first = Id {
-            stamp: self.placed(self.last),
-            offset: self.small_if(flags & HAS_OFFSET != 0, 0)?,
+        self.last = self.read_stamp(self.last)?;
+        let first = ElementId {
+            stamp: self.remap_stamp(self.last),
+            offset: self.read_u32_if(flags & FLAG_HAS_OFFSET != 0, 0)?,
         };
-        let gone = self.gone(flags & GONE)?;
-        if flags & FORGOTTEN != 0 && gone == Gone::No {
+        let deletion = self.read_deletion(flags & DELETION_MASK)?;
+        if flags & FLAG_PURGED != 0 && deletion == Deletion::Live {
             return Err("a run is forgotten and not deleted");
         }
         let mut origin = None;
-        if flags & HAS_ORIGIN != 0 {
-            let (stamp, offset) = (self.other_stamp()?, small(self.runs.number()?)?);
-            origin = Some(Box::new(Id { stamp, offset }));
+        if flags & FLAG_HAS_ORIGIN != 0 {
+            let (stamp, offset) = (self.read_relative_stamp()?, to_u32(self.runs.number()?)?);
+            origin = Some(Box::new(ElementId { stamp, offset }));
         }
         let mut content = "";
-        if flags & FORGOTTEN == 0 {
-            let parts = self.unit.split(self.content, len);
+        if flags & FLAG_PURGED == 0 {
+            let parts = self.kind.split(self.content, len);
             (content, self.content) = parts.ok_or("its content ends too early")?;
         }
-        Ok(Some(Run { first, len, is_typed: flags & TYPED != 0, gone, origin, content }))
+        Ok(Some(Run {
+            first,
+            len,
+            is_keystrokes: flags & FLAG_KEYSTROKES != 0,
+            deletion,
+            origin,
+            content,
+        }))
     }
 
     /// The content that is not deleted. A value that was moved to several places is at the newest.
     pub fn view(mut self) -> Result<String, Fault> {
-        let (mut parts, mut newest) = (Vec::new(), BTreeMap::<Id, (Id, usize)>::new());
-        while let Some(run) = self.run()? {
-            if run.gone != Gone::No {
+        let (mut parts, mut newest) =
+            (Vec::new(), BTreeMap::<ElementId, (ElementId, usize)>::new());
+        while let Some(run) = self.next_run()? {
+            if run.deletion != Deletion::Live {
                 continue;
             }
-            let here = (run.first, parts.len());
+            let candidate = (run.first, parts.len());
             parts.push(run.content);
             if let Some(origin) = run.origin
-                && let Some(other) = newest.insert(*origin, here)
+                && let Some(other) = newest.insert(*origin, candidate)
             {
-                newest.insert(*origin, here.max(other));
-                parts[here.min(other).1] = "";
+                newest.insert(*origin, candidate.max(other));
+                parts[candidate.min(other).1] = "";
             }
         }
         Ok(parts.concat())
@@ -186,114 +194,119 @@ impl<'a> State<'a> {
 }
 
 /// Makes a state of runs, which may be cut anywhere.
-pub struct Writer<'a> {
-    head: Vec<u8>,
+pub struct StateWriter<'a> {
+    header: Vec<u8>,
     content: String,
     runs: Vec<u8>,
     count: u64,
-    unit: Unit,
+    kind: ElementKind,
     /// The run that the next one may continue.
-    open: Option<Run<'a>>,
+    pending: Option<Run<'a>>,
     lags: Vec<u64>,
-    last: Stamp,
-    last_deletion: Stamp,
+    last: EditStamp,
+    last_deletion: EditStamp,
 }
 
-impl<'a> Writer<'a> {
-    pub fn new(actors: &[&[u8]], unit: Unit) -> Self {
-        let mut head = vec![FORMAT, unit as u8];
-        varint::put(&mut head, actors.len() as u64);
+impl<'a> StateWriter<'a> {
+    pub fn new(actors: &[&[u8]], kind: ElementKind) -> Self {
+        let mut header = vec![FORMAT_VERSION, kind as u8];
+        varint::put(&mut header, actors.len() as u64);
         for actor in actors {
-            varint::put_bytes(&mut head, actor);
+            varint::put_bytes(&mut header, actor);
         }
-        Writer {
-            head,
+        StateWriter {
+            header,
             content: String::new(),
             runs: Vec::new(),
             count: 0,
-            unit,
-            open: None,
+            kind,
+            pending: None,
             lags: vec![0; actors.len()],
-            last: Stamp::default(),
-            last_deletion: Stamp::default(),
+            last: EditStamp::default(),
+            last_deletion: EditStamp::default(),
         }
     }
 
     pub fn push(&mut self, run: Run<'a>) {
         self.content.push_str(run.content);
-        let rest = match &mut self.open {
-            Some(open) => open.absorb(run, self.unit),
+        let rest = match &mut self.pending {
+            Some(pending) => pending.coalesce(run, self.kind),
             None => Some(run),
         };
-        if let Some(closed) = rest.and_then(|rest| self.open.replace(rest)) {
+        if let Some(closed) = rest.and_then(|rest| self.pending.replace(rest)) {
             self.write(&closed);
         }
     }
 
-    fn stamp(&mut self, stamp: Stamp, base: Stamp) {
+    fn write_stamp(&mut self, stamp: EditStamp, base: EditStamp) {
         let lag = u64::from(stamp.time).wrapping_sub(stamp.counter);
-        let before = std::mem::replace(&mut self.lags[stamp.actor as usize], lag);
-        let is_told = stamp.actor != base.actor || lag != before;
-        let later = stamp.time.wrapping_sub(base.time) as i32;
-        let zigzag = ((later << 1) ^ (later >> 31)) as u32;
-        varint::put(&mut self.runs, u64::from(zigzag) << 1 | u64::from(is_told));
-        if is_told {
+        let previous = std::mem::replace(&mut self.lags[stamp.actor as usize], lag);
+        let has_actor = stamp.actor != base.actor || lag != previous;
+        let time_delta = stamp.time.wrapping_sub(base.time) as i32;
+        let zigzag = ((time_delta << 1) ^ (time_delta >> 31)) as u32;
+        varint::put(&mut self.runs, u64::from(zigzag) << 1 | u64::from(has_actor));
+        if has_actor {
             varint::put(&mut self.runs, stamp.actor.into());
-            varint::put_signed(&mut self.runs, lag.wrapping_sub(before) as i64);
+            varint::put_signed(&mut self.runs, lag.wrapping_sub(previous) as i64);
         }
     }
 
     fn write(&mut self, run: &Run<'_>) {
         let is_single = run.len == 1;
         let flag = |flag: u8, is_set: bool| if is_set { flag } else { 0 };
-        let (own, before) = (run.first.stamp, self.last_deletion);
+        let (run_stamp, previous) = (run.first.stamp, self.last_deletion);
         // A single unit has no steps.
-        let step = if is_single { 0 } else { run.gone.step() };
-        let is_near = |it: Stamp| it.time.abs_diff(before.time) < it.time.abs_diff(own.time);
-        let (gone, base) = match run.gone {
-            Gone::No => (0, None),
-            Gone::By(stamp, _) if stamp == before && step == 0 => (BY_SAME, None),
-            Gone::By(stamp, _) if is_near(stamp) && step <= 0 => {
-                (BY_NEAR.wrapping_add_signed(step), Some(before))
+        let step = if is_single { 0 } else { run.deletion.step() };
+        let is_near = |stamp: EditStamp| {
+            stamp.time.abs_diff(previous.time) < stamp.time.abs_diff(run_stamp.time)
+        };
+        let (deletion, base) = match run.deletion {
+            Deletion::Live => (0, None),
+            Deletion::Single(stamp, _) if stamp == previous && step == 0 => {
+                (DELETED_BY_PREVIOUS, None)
             }
-            Gone::By(..) => ((step + 2) as u8, Some(own)),
-            Gone::BySeveral(_) => (BY_SEVERAL, Some(own)),
+            Deletion::Single(stamp, _) if is_near(stamp) && step <= 0 => {
+                (DELETED_NEAR_PREVIOUS.wrapping_add_signed(step), Some(previous))
+            }
+            Deletion::Single(..) => ((step + 2) as u8, Some(run_stamp)),
+            Deletion::Multiple(_) => (DELETED_BY_MULTIPLE, Some(run_stamp)),
         };
         self.count += 1;
         self.runs.push(
-            gone | flag(FORGOTTEN, run.content.is_empty())
-                | flag(TYPED, run.is_typed && !is_single)
-                | flag(HAS_OFFSET, run.first.offset > 0)
-                | flag(HAS_ORIGIN, run.origin.is_some())
-                | flag(SINGLE, is_single),
+            deletion
+                | flag(FLAG_PURGED, run.content.is_empty())
+                | flag(FLAG_KEYSTROKES, run.is_keystrokes && !is_single)
+                | flag(FLAG_HAS_OFFSET, run.first.offset > 0)
+                | flag(FLAG_HAS_ORIGIN, run.origin.is_some())
+                | flag(FLAG_SINGLE_ELEMENT, is_single),
         );
         if !is_single {
             varint::put(&mut self.runs, run.len.into());
         }
-        self.stamp(own, self.last);
-        self.last = own;
+        self.write_stamp(run_stamp, self.last);
+        self.last = run_stamp;
         if run.first.offset > 0 {
             varint::put(&mut self.runs, run.first.offset.into());
         }
-        match &run.gone {
-            Gone::No => {}
-            Gone::By(stamp, _) => self.last_deletion = *stamp,
-            Gone::BySeveral(stamps) => varint::put(&mut self.runs, stamps.len() as u64),
+        match &run.deletion {
+            Deletion::Live => {}
+            Deletion::Single(stamp, _) => self.last_deletion = *stamp,
+            Deletion::Multiple(stamps) => varint::put(&mut self.runs, stamps.len() as u64),
         }
         if let Some(base) = base {
-            (run.gone.stamps().iter()).for_each(|stamp| self.stamp(*stamp, base));
+            (run.deletion.stamps().iter()).for_each(|stamp| self.write_stamp(*stamp, base));
         }
         if let Some(origin) = &run.origin {
-            self.stamp(origin.stamp, own);
+            self.write_stamp(origin.stamp, run_stamp);
             varint::put(&mut self.runs, origin.offset.into());
         }
     }
 
     pub fn finish(mut self) -> Vec<u8> {
-        if let Some(last) = self.open.take() {
+        if let Some(last) = self.pending.take() {
             self.write(&last);
         }
-        let mut bytes = self.head;
+        let mut bytes = self.header;
         bytes.reserve_exact(self.content.len() + self.runs.len() + 20);
         varint::put_bytes(&mut bytes, self.content.as_bytes());
         varint::put(&mut bytes, self.count);
@@ -303,7 +316,7 @@ impl<'a> Writer<'a> {
 }
 
 /// The actors of both lists, sorted.
-pub fn united<'a>(one: &[&'a [u8]], other: &[&'a [u8]]) -> Vec<&'a [u8]> {
+pub fn union_of_actors<'a>(one: &[&'a [u8]], other: &[&'a [u8]]) -> Vec<&'a [u8]> {
     let mut actors = [one, other].concat();
     actors.sort_unstable();
     actors.dedup();
@@ -314,34 +327,34 @@ pub fn united<'a>(one: &[&'a [u8]], other: &[&'a [u8]]) -> Vec<&'a [u8]> {
 ///
 /// Where they differ, the unit with the greater id comes first: it was typed behind the same unit as the
 /// other one and is newer, or it belongs to what follows such a newer one.
-pub fn join(one: &[u8], other: &[u8], unit: Unit) -> Result<Vec<u8>, Fault> {
-    let (mut one, mut other) = (State::open(one, unit)?, State::open(other, unit)?);
-    let actors = united(&one.actors, &other.actors);
-    one.among(&actors);
-    other.among(&actors);
-    let mut joined = Writer::new(&actors, unit);
+pub fn join(one: &[u8], other: &[u8], kind: ElementKind) -> Result<Vec<u8>, Fault> {
+    let (mut one, mut other) = (StateReader::open(one, kind)?, StateReader::open(other, kind)?);
+    let actors = union_of_actors(&one.actors, &other.actors);
+    one.remap_actors(&actors);
+    other.remap_actors(&actors);
+    let mut joined = StateWriter::new(&actors, kind);
     let (mut left, mut right) = (None, None);
     loop {
         if left.is_none() {
-            left = one.run()?;
+            left = one.next_run()?;
         }
         if right.is_none() {
-            right = other.run()?;
+            right = other.next_run()?;
         }
         let first = |run: &Option<Run<'_>>| run.as_ref().map(|run| run.first);
         let next = match first(&left).cmp(&first(&right)) {
             Ordering::Greater => left.take(),
             Ordering::Less => right.take(),
-            Ordering::Equal => left.take().zip(right.take()).map(|(mine, theirs)| {
-                let is_alike =
-                    mine.is_typed == theirs.is_typed && mine.gone.goes_with(&theirs.gone);
-                let count = if is_alike { mine.len.min(theirs.len) } else { 1 };
-                let (mine, theirs) = (mine.split(count, unit), theirs.split(count, unit));
-                (left, right) = (mine.1, theirs.1);
+            Ordering::Equal => left.take().zip(right.take()).map(|(ours, theirs)| {
+                let is_compatible = ours.is_keystrokes == theirs.is_keystrokes
+                    && ours.deletion.is_compatible(&theirs.deletion);
+                let count = if is_compatible { ours.len.min(theirs.len) } else { 1 };
+                let (ours, theirs) = (ours.split(count, kind), theirs.split(count, kind));
+                (left, right) = (ours.1, theirs.1);
                 Run {
-                    gone: mine.0.gone.and(theirs.0.gone),
-                    content: if theirs.0.content.is_empty() { "" } else { mine.0.content },
-                    ..mine.0
+                    deletion: ours.0.deletion.union(theirs.0.deletion),
+                    content: if theirs.0.content.is_empty() { "" } else { ours.0.content },
+                    ..ours.0
                 }
             }),
         };

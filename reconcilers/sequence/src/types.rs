@@ -8,23 +8,23 @@ use kinfold_reconciler::{
 
 use crate::change;
 use crate::draft::Draft;
-use crate::run::Unit;
-use crate::state::{State, join};
+use crate::run::ElementKind;
+use crate::state::{StateReader, join};
 
 /// A sequence of values, or of letters.
-pub struct Sequence<const OF_VALUES: bool>;
+pub struct Sequence<const IS_LIST: bool>;
 
 /// What a table calls `text`.
 pub type Text = Sequence<false>;
 /// What a table calls `list`.
 pub type List = Sequence<true>;
 
-impl<const OF_VALUES: bool> Sequence<OF_VALUES> {
-    const UNIT: Unit = if OF_VALUES { Unit::Value } else { Unit::Letter };
+impl<const IS_LIST: bool> Sequence<IS_LIST> {
+    const ELEMENT_KIND: ElementKind = if IS_LIST { ElementKind::Value } else { ElementKind::Char };
 
-    fn unreadable(fault: &str) -> String {
-        let name = if OF_VALUES { "list" } else { "text" };
-        format!("this is not the state of a {name}: {fault}")
+    fn decode_error(error: &str) -> String {
+        let name = if IS_LIST { "list" } else { "text" };
+        format!("this is not the state of a {name}: {error}")
     }
 }
 
@@ -35,14 +35,15 @@ impl<const OF_VALUES: bool> DataType for Sequence<OF_VALUES> {
     };
 
     fn fold(_: &Item, siblings: &[Sibling]) -> Result<Outcome, String> {
-        let mut states = siblings.iter().filter_map(|it| it.value.as_deref());
+        let mut states = siblings.iter().filter_map(|sibling| sibling.value.as_deref());
         let Some(first) = states.next() else {
             return Ok(Outcome::Deleted);
         };
-        let join = |one: &[u8], other| join(one, other, Self::UNIT).map_err(Self::unreadable);
-        let two = join(first, states.next().unwrap_or(first))?;
-        let all = states.try_fold(two, |so_far, next| join(&so_far, next));
-        all.map(Outcome::Merged)
+        let join =
+            |one: &[u8], other| join(one, other, Self::ELEMENT_KIND).map_err(Self::decode_error);
+        let first_join = join(first, states.next().unwrap_or(first))?;
+        let result = states.try_fold(first_join, |joined, next| join(&joined, next));
+        result.map(Outcome::Merged)
     }
 
     fn apply(
@@ -56,8 +57,8 @@ impl<const OF_VALUES: bool> DataType for Sequence<OF_VALUES> {
     }
 
     fn render(state: &[u8]) -> Result<View, String> {
-        let content = State::open(state, Self::UNIT).and_then(State::view);
-        let content = content.map_err(Self::unreadable)?;
+        let content = StateReader::open(state, Self::ELEMENT_KIND).and_then(StateReader::view);
+        let content = content.map_err(Self::decode_error)?;
         Ok(match OF_VALUES {
             true => View {
                 body: format!("[{}]", content.trim_end_matches('\n').replace('\n', ",")).into(),
@@ -69,10 +70,10 @@ impl<const OF_VALUES: bool> DataType for Sequence<OF_VALUES> {
 
     /// Operations near the start, so that they meet.
     fn operations(seed: u64, count: u32) -> Vec<Vec<u8>> {
-        let mut dice = Dice::new(seed);
+        let mut rng = Dice::new(seed);
         let mut operation = || {
-            let (at, to, word) = (dice.below(3), dice.below(3), dice.pick(&["a", "bc", "ñ"]));
-            match dice.below(6) {
+            let (at, to, word) = (rng.below(3), rng.below(3), rng.pick(&["a", "bc", "ñ"]));
+            match rng.below(6) {
                 0 | 1 => format!(r#"{{"insert":"{word}"}}"#),
                 2 | 3 => format!(r#"{{"at":{at},"insert":"{word}"}}"#),
                 4 => format!(r#"{{"at":{at},"delete":{to}}}"#),
@@ -90,19 +91,19 @@ impl<const OF_VALUES: bool> Editable for Sequence<OF_VALUES> {
         change: &Change,
         event: &Event,
     ) -> Result<Vec<u8>, String> {
-        let unit = Self::UNIT;
-        let (copy, steps);
-        let draft = Draft::open(state, unit, &event.dot, &change.unseen);
-        let mut draft = draft.map_err(Self::unreadable)?;
+        let kind = Self::ELEMENT_KIND;
+        let (document, steps);
+        let draft = Draft::open(state, kind, &event.dot, &change.unseen);
+        let mut draft = draft.map_err(Self::decode_error)?;
         if change.is_whole {
-            copy = change::copy(&change.body, unit)?;
-            match unit {
-                Unit::Letter => change::save_text(&mut draft, &copy),
-                Unit::Value => change::save_list(&mut draft, &copy),
+            document = change::parse_document(&change.body, kind)?;
+            match kind {
+                ElementKind::Char => change::apply_text_diff(&mut draft, &document),
+                ElementKind::Value => change::apply_list_diff(&mut draft, &document),
             }
         } else {
-            steps = change::steps(&change.body, unit)?;
-            change::operate(&mut draft, &steps, unit)?;
+            steps = change::parse_steps(&change.body, kind)?;
+            change::apply_steps(&mut draft, &steps, kind)?;
         }
         Ok(draft.finish())
     }
@@ -110,6 +111,6 @@ impl<const OF_VALUES: bool> Editable for Sequence<OF_VALUES> {
 
 impl<const OF_VALUES: bool> Strict for Sequence<OF_VALUES> {
     fn check(operation: &[u8]) -> Result<(), String> {
-        change::steps(operation, Self::UNIT).map(drop)
+        change::parse_steps(operation, Self::ELEMENT_KIND).map(drop)
     }
 }

@@ -17,7 +17,7 @@ pub trait Crdt {
     fn replay(edits: &[Edit]) -> Vec<u8>;
     fn text(state: &[u8]) -> String;
     /// The state after a new person has typed one letter.
-    fn typed(state: &[u8], person: u8, position: usize) -> Vec<u8>;
+    fn insert_char(state: &[u8], author: u8, position: usize) -> Vec<u8>;
     fn fold(one: &[u8], other: &[u8]) -> Vec<u8>;
 }
 
@@ -28,13 +28,13 @@ impl Crdt for Kinfold {
 
     fn replay(edits: &[Edit]) -> Vec<u8> {
         let mut state: Option<Vec<u8>> = None;
-        for (place, edit) in edits.iter().enumerate() {
-            if place % 20_000 == 0 {
-                eprintln!("edit {place} of {}", edits.len());
+        for (index, edit) in edits.iter().enumerate() {
+            if index % 20_000 == 0 {
+                eprintln!("edit {index} of {}", edits.len());
             }
             let step = |(at, count, text)| json!({"at": at, "delete": count, "insert": text});
-            let unseen = edit.seen.iter().zip(0..).map(|(count, person)| Span {
-                actor: event(person, 1).dot.actor,
+            let unseen = edit.seen.iter().zip(0..).map(|(count, author)| Span {
+                actor: event(author, 1).dot.actor,
                 first: *count as u64 + 1,
                 last: u64::MAX,
             });
@@ -54,9 +54,9 @@ impl Crdt for Kinfold {
         view::<Text>(state)
     }
 
-    fn typed(state: &[u8], person: u8, position: usize) -> Vec<u8> {
+    fn insert_char(state: &[u8], author: u8, position: usize) -> Vec<u8> {
         let operation = json!({"at": position, "insert": "x"}).to_string();
-        Text::apply(&item(), Some(state), operation.as_bytes(), &event(person, 1)).expect("it fits")
+        Text::apply(&item(), Some(state), operation.as_bytes(), &event(author, 1)).expect("it fits")
     }
 
     fn fold(one: &[u8], other: &[u8]) -> Vec<u8> {
@@ -67,10 +67,10 @@ impl Crdt for Kinfold {
 pub struct Yrs;
 
 impl Yrs {
-    pub fn load(person: u64, states: &[&[u8]]) -> Doc {
+    pub fn load(author: u64, states: &[&[u8]]) -> Doc {
         let doc = Doc::with_options(Options {
             offset_kind: OffsetKind::Utf16,
-            ..Options::with_client_id(person)
+            ..Options::with_client_id(author)
         });
         states.iter().for_each(|state| Yrs::apply(&doc, state));
         doc
@@ -91,14 +91,14 @@ impl Crdt for Yrs {
 
     /// Each person has a document, which gets the others' updates when an edit has seen them.
     fn replay(edits: &[Edit]) -> Vec<u8> {
-        let people = edits.first().map_or(0, |edit| edit.seen.len());
-        let docs: Vec<Doc> = (0..people).map(|it| Yrs::load(it as u64, &[])).collect();
-        let mut updates = vec![Vec::<Vec<u8>>::new(); people];
-        let mut known = vec![vec![0; people]; people];
+        let author_count = edits.first().map_or(0, |edit| edit.seen.len());
+        let docs: Vec<Doc> = (0..author_count).map(|index| Yrs::load(index as u64, &[])).collect();
+        let mut updates = vec![Vec::<Vec<u8>>::new(); author_count];
+        let mut delivered = vec![vec![0; author_count]; author_count];
         for edit in edits {
             let doc = &docs[edit.agent];
-            for other in (0..people).filter(|other| *other != edit.agent) {
-                let from = std::mem::replace(&mut known[edit.agent][other], edit.seen[other]);
+            for other in (0..author_count).filter(|other| *other != edit.agent) {
+                let from = std::mem::replace(&mut delivered[edit.agent][other], edit.seen[other]);
                 for update in &updates[other][from..edit.seen[other]] {
                     Yrs::apply(doc, update);
                 }
@@ -109,7 +109,7 @@ impl Crdt for Yrs {
                 text.remove_range(&mut transaction, at as u32, count as u32);
                 text.insert(&mut transaction, at as u32, inserted);
             }
-            if people > 1 {
+            if author_count > 1 {
                 updates[edit.agent].push(transaction.encode_update_v2());
             }
         }
@@ -122,8 +122,8 @@ impl Crdt for Yrs {
         doc.get_or_insert_text("text").get_string(&doc.transact())
     }
 
-    fn typed(state: &[u8], person: u8, position: usize) -> Vec<u8> {
-        let doc = Yrs::load(person.into(), &[state]);
+    fn insert_char(state: &[u8], author: u8, position: usize) -> Vec<u8> {
+        let doc = Yrs::load(author.into(), &[state]);
         doc.get_or_insert_text("text").insert(&mut doc.transact_mut(), position as u32, "x");
         Yrs::save(&doc)
     }
@@ -139,11 +139,12 @@ impl Crdt for DiamondTypes {
     const NAME: &str = "diamond-types";
 
     fn replay(edits: &[Edit]) -> Vec<u8> {
-        let (mut log, mut ends) = (OpLog::new(), Vec::<Vec<usize>>::new());
+        let (mut log, mut versions) = (OpLog::new(), Vec::<Vec<usize>>::new());
         for edit in edits {
             let agent = log.get_or_create_agent_id(&edit.agent.to_string());
             let parents = edit.parents.iter().flatten();
-            let mut version: Vec<usize> = parents.flat_map(|it| ends[*it].clone()).collect();
+            let mut version: Vec<usize> =
+                parents.flat_map(|index| versions[*index].clone()).collect();
             version.sort_unstable();
             for (at, count, inserted) in edit.patches() {
                 if count > 0 {
@@ -153,7 +154,7 @@ impl Crdt for DiamondTypes {
                     version = vec![log.add_insert_at(agent, &version, at, inserted)];
                 }
             }
-            ends.push(version);
+            versions.push(version);
         }
         log.encode(ENCODE_FULL)
     }
@@ -163,9 +164,9 @@ impl Crdt for DiamondTypes {
         Branch::new_at_tip(&log).content().to_string()
     }
 
-    fn typed(state: &[u8], person: u8, position: usize) -> Vec<u8> {
+    fn insert_char(state: &[u8], author: u8, position: usize) -> Vec<u8> {
         let mut log = OpLog::load_from(state).expect("a log");
-        let agent = log.get_or_create_agent_id(&person.to_string());
+        let agent = log.get_or_create_agent_id(&author.to_string());
         log.add_insert(agent, position, "x");
         log.encode(ENCODE_FULL)
     }

@@ -31,7 +31,7 @@ const REPEATS: usize = 10;
 struct Session {
     txns: Vec<Edit>,
     #[serde(rename = "endContent")]
-    end: String,
+    final_text: String,
 }
 
 #[derive(Deserialize)]
@@ -50,7 +50,7 @@ struct Edit {
 impl Edit {
     fn patches(&self) -> impl Iterator<Item = (usize, usize, &str)> {
         self.patches.iter().map(|patch| {
-            let number = |place: usize| patch[place].as_u64().unwrap_or(0) as usize;
+            let number = |index: usize| patch[index].as_u64().unwrap_or(0) as usize;
             (number(0), number(1), patch[2].as_str().unwrap_or(""))
         })
     }
@@ -60,49 +60,49 @@ fn read(path: &str) -> anyhow::Result<Session> {
     let file = BufReader::new(GzDecoder::new(File::open(path)?));
     let mut session: Session = serde_json::from_reader(file)?;
     let edits = &mut session.txns;
-    let people = edits.iter().map(|edit| edit.agent + 1).max().unwrap_or(0);
-    for place in 0..edits.len() {
-        let before = || place.checked_sub(1).into_iter().collect();
-        let mut seen = vec![0; people];
-        for parent in edits[place].parents.get_or_insert_with(before).clone() {
+    let author_count = edits.iter().map(|edit| edit.agent + 1).max().unwrap_or(0);
+    for index in 0..edits.len() {
+        let before = || index.checked_sub(1).into_iter().collect();
+        let mut seen = vec![0; author_count];
+        for parent in edits[index].parents.get_or_insert_with(before).clone() {
             let parent = &edits[parent];
-            for (person, count) in seen.iter_mut().enumerate() {
-                *count = (parent.seen[person] + usize::from(person == parent.agent)).max(*count);
+            for (author, count) in seen.iter_mut().enumerate() {
+                *count = (parent.seen[author] + usize::from(author == parent.agent)).max(*count);
             }
         }
-        edits[place].seen = seen;
+        edits[index].seen = seen;
     }
     Ok(session)
 }
 
 /// What a job gives, its milliseconds, and the most bytes of memory that it held.
 #[expect(clippy::disallowed_methods, reason = "this is no guest")]
-fn measured<T>(job: impl FnOnce() -> T) -> (T, f64, usize) {
+fn measure<T>(job: impl FnOnce() -> T) -> (T, f64, usize) {
     MEMORY.reset_peak_usage();
-    let (before, begun) = (MEMORY.current_usage(), std::time::Instant::now());
+    let (before, start) = (MEMORY.current_usage(), std::time::Instant::now());
     let result = job();
-    let ms = begun.elapsed().as_secs_f64() * 1e3;
+    let ms = start.elapsed().as_secs_f64() * 1e3;
     (result, ms, MEMORY.peak_usage() - before)
 }
 
-fn quickest(job: impl Fn() -> Vec<u8>) -> (f64, usize) {
-    let runs = (0..REPEATS).map(|_| measured(&job));
-    runs.fold((f64::MAX, 0), |(least, _), (_, ms, bytes)| (least.min(ms), bytes))
+fn measure_fastest(job: impl Fn() -> Vec<u8>) -> (f64, usize) {
+    let runs = (0..REPEATS).map(|_| measure(&job));
+    runs.fold((f64::MAX, 0), |(fastest, _), (_, ms, bytes)| (fastest.min(ms), bytes))
 }
 
-fn row<C: Crdt>(session: &Session) -> anyhow::Result<()> {
-    let (state, replay_ms, _) = measured(|| C::replay(&session.txns));
-    ensure!(C::text(&state) == session.end, "{} ends with another text", C::NAME);
-    let (edit_ms, _) = quickest(|| C::typed(&state, 7, 100));
-    let (one, other) = (C::typed(&state, 7, 100), C::typed(&state, 8, 200));
-    let (fold_ms, fold_bytes) = quickest(|| C::fold(&one, &other));
-    ensure!(C::text(&C::fold(&one, &other)).len() == session.end.len() + 2);
+fn print_benchmark_row<C: Crdt>(session: &Session) -> anyhow::Result<()> {
+    let (state, replay_ms, _) = measure(|| C::replay(&session.txns));
+    ensure!(C::text(&state) == session.final_text, "{} ends with another text", C::NAME);
+    let (edit_ms, _) = measure_fastest(|| C::insert_char(&state, 7, 100));
+    let (one, other) = (C::insert_char(&state, 7, 100), C::insert_char(&state, 8, 200));
+    let (fold_ms, fold_bytes) = measure_fastest(|| C::fold(&one, &other));
+    ensure!(C::text(&C::fold(&one, &other)).len() == session.final_text.len() + 2);
     println!(
         "| {} | {:.2} s | {} kB | {:.2} | {edit_ms:.1} ms | {fold_ms:.1} ms | {} kB | {} |",
         C::NAME,
         replay_ms / 1e3,
         state.len() / 1_000,
-        state.len() as f64 / session.end.len() as f64,
+        state.len() as f64 / session.final_text.len() as f64,
         fold_bytes / 1_000,
         if C::fold(&one, &other) == C::fold(&other, &one) { "yes" } else { "no" },
     );
@@ -114,14 +114,14 @@ fn main() -> anyhow::Result<()> {
     ensure!(!paths.is_empty(), "name the sessions: gzipped JSON, as in josephg/editing-traces");
     for path in paths {
         let session = read(&path).with_context(|| format!("{path} is no session"))?;
-        println!("\n{path}: {} edits, {} bytes\n", session.txns.len(), session.end.len());
+        println!("\n{path}: {} edits, {} bytes\n", session.txns.len(), session.final_text.len());
         println!(
             "| | replay | state | times the text | one edit | a fold | its memory | same bytes both ways |"
         );
         println!("| --- | ---: | ---: | ---: | ---: | ---: | ---: | --- |");
-        row::<Kinfold>(&session)?;
-        row::<Yrs>(&session)?;
-        row::<DiamondTypes>(&session)?;
+        print_benchmark_row::<Kinfold>(&session)?;
+        print_benchmark_row::<Yrs>(&session)?;
+        print_benchmark_row::<DiamondTypes>(&session)?;
     }
     Ok(())
 }

@@ -6,18 +6,19 @@ use yrs::{GetString, ReadTxn, Text, Transact};
 use crate::crdts::{Crdt, Yrs};
 
 /// A text to whose start each operation adds its bytes; an empty one deletes the first letter.
-struct Note;
+struct YjsText;
 
-impl DataType for Note {
+impl DataType for YjsText {
     const SUMMARY: &str = "A text of Yjs";
 
     fn fold(_: &Item, siblings: &[Sibling]) -> Result<Outcome, String> {
-        let states: Vec<&[u8]> = siblings.iter().filter_map(|it| it.value.as_deref()).collect();
+        let states: Vec<&[u8]> =
+            siblings.iter().filter_map(|sibling| sibling.value.as_deref()).collect();
         match states.is_empty() {
             true => Ok(Outcome::Deleted),
-            false => {
-                yrs::merge_updates_v2(states).map(Outcome::Merged).map_err(|why| why.to_string())
-            }
+            false => yrs::merge_updates_v2(states)
+                .map(Outcome::Merged)
+                .map_err(|error| error.to_string()),
         }
     }
 
@@ -28,14 +29,14 @@ impl DataType for Note {
         event: &Event,
     ) -> Result<Vec<u8>, String> {
         let bytes = event.dot.actor.iter().map(|byte| u64::from(*byte));
-        let person =
-            bytes.fold(event.dot.counter, |so_far, byte| (so_far * 257 + byte) % 4_294_967_291);
-        let doc = Yrs::load(person, state.as_slice());
+        let author =
+            bytes.fold(event.dot.counter, |hash, byte| (hash * 257 + byte) % 4_294_967_291);
+        let doc = Yrs::load(author, state.as_slice());
         let text = doc.get_or_insert_text("text");
         let is_empty = text.get_string(&doc.transact()).is_empty();
-        match str::from_utf8(operation).map_err(|why| why.to_string())? {
+        match str::from_utf8(operation).map_err(|error| error.to_string())? {
             "" if !is_empty => text.remove_range(&mut doc.transact_mut(), 0, 1),
-            letters => text.insert(&mut doc.transact_mut(), 0, letters),
+            inserted => text.insert(&mut doc.transact_mut(), 0, inserted),
         }
         Ok(Yrs::save(&doc))
     }
@@ -45,12 +46,12 @@ impl DataType for Note {
     }
 
     fn operations(seed: u64, count: u32) -> Vec<Vec<u8>> {
-        let mut dice = Dice::new(seed);
-        (0..count).map(|_| dice.pick(&["", "a", "bc"]).into()).collect()
+        let mut rng = Dice::new(seed);
+        (0..count).map(|_| rng.pick(&["", "a", "bc"]).into()).collect()
     }
 }
 
-impl Meaning for Note {
+impl Meaning for YjsText {
     /// Both have the same insertions and deletions.
     fn equal(one: &[u8], other: &[u8]) -> bool {
         let snapshot = |state| Yrs::load(0, &[state]).transact().snapshot();
@@ -60,11 +61,11 @@ impl Meaning for Note {
 
 #[test]
 #[should_panic(expected = "KINFOLD_SEED")]
-fn it_is_not_lawful_by_its_bytes() {
-    testing::check_data_type::<Note>();
+fn fails_law_check_with_byte_equality() {
+    testing::check_data_type::<YjsText>();
 }
 
 #[test]
-fn it_is_lawful_by_its_meaning() {
-    testing::check_data_type_by_meaning::<Note>();
+fn passes_law_check_with_semantic_equality() {
+    testing::check_data_type_by_meaning::<YjsText>();
 }

@@ -2,7 +2,7 @@
 //! refused all the same, by name of the import: `bad:clock/wall@0.1.0`.
 
 #[cfg(target_arch = "wasm32")]
-mod glue {
+mod component {
     wit_bindgen::generate!({
         inline: "
             package bad:clock@0.1.0;

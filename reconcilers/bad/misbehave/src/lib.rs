@@ -17,14 +17,14 @@
 //! minds the order, so the law check has something to find.
 
 #[cfg(target_arch = "wasm32")]
-mod glue {
+mod component {
     use std::sync::atomic::{AtomicU32, Ordering};
 
     wit_bindgen::generate!({ path: "../../../wit", world: "reconciler" });
 
     use exports::kinfold::reconciler::reconcile::{Description, Guest, Item, Outcome, Sibling};
 
-    static ASKED: AtomicU32 = AtomicU32::new(0);
+    static CALL_COUNT: AtomicU32 = AtomicU32::new(0);
 
     struct Misbehave;
 
@@ -38,7 +38,7 @@ mod glue {
         }
 
         fn fold(_: Item, siblings: Vec<Sibling>) -> Result<Outcome, String> {
-            let asked_before = ASKED.fetch_add(1, Ordering::Relaxed);
+            let previous_calls = CALL_COUNT.fetch_add(1, Ordering::Relaxed);
             let request = siblings.first().and_then(|sibling| sibling.value.as_deref());
             match request.unwrap_or_default() {
                 b"trap" => panic!("asked to trap"),
@@ -46,17 +46,17 @@ mod glue {
                     std::hint::spin_loop();
                 },
                 b"hog" => {
-                    let mut hoard: Vec<Vec<u8>> = Vec::new();
+                    let mut buffers: Vec<Vec<u8>> = Vec::new();
                     loop {
-                        hoard.push(vec![1; 1 << 16]);
-                        std::hint::black_box(&hoard);
+                        buffers.push(vec![1; 1 << 16]);
+                        std::hint::black_box(&buffers);
                     }
                 }
                 b"huge" => Ok(Outcome::Merged(vec![b'x'; 8 << 20])),
                 b"error" => Err("asked to fail".to_owned()),
                 b"unresolved" => Ok(Outcome::Unresolved),
                 b"delete" => Ok(Outcome::Deleted),
-                b"remember" => Ok(Outcome::Merged(asked_before.to_string().into_bytes())),
+                b"remember" => Ok(Outcome::Merged(previous_calls.to_string().into_bytes())),
                 _ => {
                     let values = siblings.into_iter().filter_map(|sibling| sibling.value);
                     Ok(Outcome::Merged(values.flatten().collect()))

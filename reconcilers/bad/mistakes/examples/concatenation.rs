@@ -5,14 +5,14 @@
 
 #[forbid(unsafe_code)]
 pub mod merge {
-    use kinfold_mistakes::{Outcome, Sibling, drawn, values};
+    use kinfold_mistakes::{Outcome, Sibling, pick_samples, values};
 
     pub fn fold(siblings: &[Sibling]) -> Result<Outcome, String> {
         Ok(Outcome::Merged(values(siblings).flatten().copied().collect()))
     }
 
     pub fn samples(seed: u64, count: u32) -> Vec<Vec<u8>> {
-        drawn(seed, count, &["login\n", "logout\n", "login\nbuy\n", "buy\n"])
+        pick_samples(seed, count, &["login\n", "logout\n", "login\nbuy\n", "buy\n"])
     }
 }
 

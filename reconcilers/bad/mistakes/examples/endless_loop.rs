@@ -5,22 +5,22 @@
 
 #[forbid(unsafe_code)]
 pub mod merge {
-    use kinfold_mistakes::{Outcome, Sibling, drawn, parse, values, written};
+    use kinfold_mistakes::{Outcome, Sibling, merged_json, parse, pick_samples, values};
 
     fn merge(left: &[u64], right: &[u64]) -> Vec<u64> {
-        let (mut one, mut other) = (0, 0);
+        let (mut left_index, mut right_index) = (0, 0);
         let mut merged = Vec::new();
-        while one < left.len() && other < right.len() {
-            if left[one] < right[other] {
-                merged.push(left[one]);
-                one += 1;
-            } else if right[other] < left[one] {
-                merged.push(right[other]);
-                other += 1;
+        while left_index < left.len() && right_index < right.len() {
+            if left[left_index] < right[right_index] {
+                merged.push(left[left_index]);
+                left_index += 1;
+            } else if right[right_index] < left[left_index] {
+                merged.push(right[right_index]);
+                right_index += 1;
             }
         }
-        merged.extend(&left[one..]);
-        merged.extend(&right[other..]);
+        merged.extend(&left[left_index..]);
+        merged.extend(&right[right_index..]);
         merged
     }
 
@@ -32,11 +32,11 @@ pub mod merge {
             next.dedup();
             merged = merge(&merged, &next);
         }
-        Ok(written(&merged))
+        Ok(merged_json(&merged))
     }
 
     pub fn samples(seed: u64, count: u32) -> Vec<Vec<u8>> {
-        drawn(seed, count, &["[1]", "[2,3]", "[3]", "[1,4]"])
+        pick_samples(seed, count, &["[1]", "[2,3]", "[3]", "[1,4]"])
     }
 }
 

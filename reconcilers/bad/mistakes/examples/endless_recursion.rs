@@ -5,7 +5,7 @@
 
 #[forbid(unsafe_code)]
 pub mod merge {
-    use kinfold_mistakes::{Outcome, Sibling, drawn, parse, values, written};
+    use kinfold_mistakes::{Outcome, Sibling, merged_json, parse, pick_samples, values};
     use serde_json::Value as Json;
 
     #[inline(never)]
@@ -24,8 +24,8 @@ pub mod merge {
             }
             (left, right) if left == right => left.clone(),
             (left, right) => {
-                let other_way = merge(right, left);
-                if &other_way == left { left.clone() } else { other_way }
+                let swapped = merge(right, left);
+                if &swapped == left { left.clone() } else { swapped }
             }
         }
     }
@@ -35,15 +35,15 @@ pub mod merge {
         for value in values(siblings) {
             let next = parse(value, "JSON")?;
             merged = Some(match merged {
-                Some(so_far) => merge(&so_far, &next),
+                Some(previous) => merge(&previous, &next),
                 None => next,
             });
         }
-        Ok(merged.map_or(Outcome::Deleted, |merged| written(&merged)))
+        Ok(merged.map_or(Outcome::Deleted, |merged| merged_json(&merged)))
     }
 
     pub fn samples(seed: u64, count: u32) -> Vec<Vec<u8>> {
-        drawn(seed, count, &[r#"{"a":1}"#, r#"{"a":2}"#, r#"{"b":{"c":1}}"#, "{}"])
+        pick_samples(seed, count, &[r#"{"a":1}"#, r#"{"a":2}"#, r#"{"b":{"c":1}}"#, "{}"])
     }
 }
 

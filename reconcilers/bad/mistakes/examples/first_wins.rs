@@ -6,7 +6,7 @@
 
 #[forbid(unsafe_code)]
 pub mod merge {
-    use kinfold_mistakes::{Outcome, Sibling, drawn};
+    use kinfold_mistakes::{Outcome, Sibling, pick_samples};
 
     pub fn fold(siblings: &[Sibling]) -> Result<Outcome, String> {
         let first = siblings.first().ok_or("nothing to fold")?;
@@ -17,7 +17,7 @@ pub mod merge {
     }
 
     pub fn samples(seed: u64, count: u32) -> Vec<Vec<u8>> {
-        drawn(seed, count, &["red", "green", "blue"])
+        pick_samples(seed, count, &["red", "green", "blue"])
     }
 }
 

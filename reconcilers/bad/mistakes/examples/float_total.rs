@@ -8,7 +8,7 @@
 pub mod merge {
     use std::collections::BTreeMap;
 
-    use kinfold_mistakes::{Outcome, Sibling, drawn, parse, values, written};
+    use kinfold_mistakes::{Outcome, Sibling, merged_json, parse, pick_samples, values};
     use serde::{Deserialize, Serialize};
 
     #[derive(Default, Serialize, Deserialize)]
@@ -24,15 +24,15 @@ pub mod merge {
         for value in values(siblings) {
             let other: Meter = parse(value, "readings by sensor")?;
             for (sensor, reading) in other.readings {
-                let known = meter.readings.entry(sensor.clone()).or_insert(reading);
-                *known = known.max(reading);
+                let existing = meter.readings.entry(sensor.clone()).or_insert(reading);
+                *existing = existing.max(reading);
                 if !arrived.contains(&sensor) {
                     arrived.push(sensor);
                 }
             }
         }
         meter.total = arrived.iter().map(|sensor| meter.readings[sensor]).sum();
-        Ok(written(&meter))
+        Ok(merged_json(&meter))
     }
 
     pub fn samples(seed: u64, count: u32) -> Vec<Vec<u8>> {
@@ -42,7 +42,7 @@ pub mod merge {
             r#"{"readings":{"c":0.3},"total":0.3}"#,
             r#"{"readings":{"d":0.7},"total":0.7}"#,
         ];
-        drawn(seed, count, &meters)
+        pick_samples(seed, count, &meters)
     }
 }
 

@@ -8,7 +8,7 @@
 pub mod merge {
     use std::collections::BTreeSet;
 
-    use kinfold_mistakes::{Outcome, Sibling, drawn, values};
+    use kinfold_mistakes::{Outcome, Sibling, pick_samples, values};
 
     const WIDTH: usize = 400_000;
 
@@ -26,7 +26,7 @@ pub mod merge {
     }
 
     pub fn samples(seed: u64, count: u32) -> Vec<Vec<u8>> {
-        drawn(seed, count, &["apple", "pear fig", "nut", "fig"])
+        pick_samples(seed, count, &["apple", "pear fig", "nut", "fig"])
     }
 }
 

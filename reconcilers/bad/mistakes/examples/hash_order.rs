@@ -8,17 +8,17 @@
 pub mod merge {
     use std::collections::HashMap;
 
-    use kinfold_mistakes::{Outcome, Sibling, drawn, parse, values, written};
+    use kinfold_mistakes::{Outcome, Sibling, merged_json, parse, pick_samples, values};
 
     pub fn fold(siblings: &[Sibling]) -> Result<Outcome, String> {
         let mut union: HashMap<String, u64> = HashMap::new();
         for value in values(siblings) {
             for (item, count) in parse::<HashMap<String, u64>>(value, "counts by item")? {
-                let known = union.entry(item).or_insert(count);
-                *known = count.max(*known);
+                let existing = union.entry(item).or_insert(count);
+                *existing = count.max(*existing);
             }
         }
-        Ok(written(&union))
+        Ok(merged_json(&union))
     }
 
     pub fn samples(seed: u64, count: u32) -> Vec<Vec<u8>> {
@@ -28,7 +28,7 @@ pub mod merge {
             r#"{"plum":1,"kiwi":1,"nut":4}"#,
             r#"{"apple":2}"#,
         ];
-        drawn(seed, count, &stocks)
+        pick_samples(seed, count, &stocks)
     }
 }
 

@@ -5,7 +5,7 @@
 
 #[forbid(unsafe_code)]
 pub mod merge {
-    use kinfold_mistakes::{Outcome, Sibling, drawn, parse, values, written};
+    use kinfold_mistakes::{Outcome, Sibling, merged_json, parse, pick_samples, values};
 
     pub fn fold(siblings: &[Sibling]) -> Result<Outcome, String> {
         let mut tags: Vec<String> = Vec::new();
@@ -13,12 +13,12 @@ pub mod merge {
             tags.extend(parse::<Vec<String>>(value, "a list of tags")?);
         }
         tags.sort();
-        Ok(written(&tags))
+        Ok(merged_json(&tags))
     }
 
     pub fn samples(seed: u64, count: u32) -> Vec<Vec<u8>> {
         let tags = ["[]", r#"["new"]"#, r#"["new","sale"]"#, r#"["old"]"#];
-        drawn(seed, count, &tags)
+        pick_samples(seed, count, &tags)
     }
 }
 

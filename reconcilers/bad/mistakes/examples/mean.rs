@@ -5,7 +5,7 @@
 
 #[forbid(unsafe_code)]
 pub mod merge {
-    use kinfold_mistakes::{Outcome, Sibling, drawn, parse, values, written};
+    use kinfold_mistakes::{Outcome, Sibling, merged_json, parse, pick_samples, values};
 
     pub fn fold(siblings: &[Sibling]) -> Result<Outcome, String> {
         let mut ratings: Vec<f64> = Vec::new();
@@ -17,11 +17,11 @@ pub mod merge {
         }
         // In one order, so that at least the rounding is the same.
         ratings.sort_by(f64::total_cmp);
-        Ok(written(&(ratings.iter().sum::<f64>() / ratings.len() as f64)))
+        Ok(merged_json(&(ratings.iter().sum::<f64>() / ratings.len() as f64)))
     }
 
     pub fn samples(seed: u64, count: u32) -> Vec<Vec<u8>> {
-        drawn(seed, count, &["1.0", "2.0", "3.0", "4.0", "5.0"])
+        pick_samples(seed, count, &["1.0", "2.0", "3.0", "4.0", "5.0"])
     }
 }
 

@@ -6,7 +6,7 @@
 
 #[forbid(unsafe_code)]
 pub mod merge {
-    use kinfold_mistakes::{Outcome, Sibling, drawn, parse, values, written};
+    use kinfold_mistakes::{Outcome, Sibling, merged_json, parse, pick_samples, values};
 
     pub fn fold(siblings: &[Sibling]) -> Result<Outcome, String> {
         let mut waiting: Vec<String> = Vec::new();
@@ -23,11 +23,11 @@ pub mod merge {
             }
         }
         links.sort();
-        Ok(written(&links))
+        Ok(merged_json(&links))
     }
 
     pub fn samples(seed: u64, count: u32) -> Vec<Vec<u8>> {
-        drawn(seed, count, &[r#"["a"]"#, r#"["b"]"#, r#"["a","c"]"#, "[]"])
+        pick_samples(seed, count, &[r#"["a"]"#, r#"["b"]"#, r#"["a","c"]"#, "[]"])
     }
 }
 

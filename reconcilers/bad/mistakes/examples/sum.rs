@@ -5,18 +5,18 @@
 
 #[forbid(unsafe_code)]
 pub mod merge {
-    use kinfold_mistakes::{Outcome, Sibling, drawn, parse, values, written};
+    use kinfold_mistakes::{Outcome, Sibling, merged_json, parse, pick_samples, values};
 
     pub fn fold(siblings: &[Sibling]) -> Result<Outcome, String> {
         let mut sum = 0i64;
         for value in values(siblings) {
             sum = sum.saturating_add(parse(value, "a whole number")?);
         }
-        Ok(written(&sum))
+        Ok(merged_json(&sum))
     }
 
     pub fn samples(seed: u64, count: u32) -> Vec<Vec<u8>> {
-        drawn(seed, count, &["1", "2", "5", "10", "-3"])
+        pick_samples(seed, count, &["1", "2", "5", "10", "-3"])
     }
 }
 

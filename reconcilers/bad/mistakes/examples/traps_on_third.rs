@@ -8,7 +8,7 @@
 pub mod merge {
     use std::collections::BTreeSet;
 
-    use kinfold_mistakes::{Outcome, Sibling, drawn, parse, values, written};
+    use kinfold_mistakes::{Outcome, Sibling, merged_json, parse, pick_samples, values};
 
     pub fn fold(siblings: &[Sibling]) -> Result<Outcome, String> {
         let mut sets: Vec<BTreeSet<String>> = Vec::new();
@@ -17,14 +17,14 @@ pub mod merge {
         }
         Ok(match &sets[..] {
             [] => Outcome::Deleted,
-            [only] => written(only),
-            [left, right] => written(&left.union(right).collect::<BTreeSet<_>>()),
+            [only] => merged_json(only),
+            [left, right] => merged_json(&left.union(right).collect::<BTreeSet<_>>()),
             _ => unreachable!("two sides of a conflict"),
         })
     }
 
     pub fn samples(seed: u64, count: u32) -> Vec<Vec<u8>> {
-        drawn(seed, count, &[r#"["ann"]"#, r#"["bob"]"#, r#"["ann","cem"]"#, "[]"])
+        pick_samples(seed, count, &[r#"["ann"]"#, r#"["bob"]"#, r#"["ann","cem"]"#, "[]"])
     }
 }
 

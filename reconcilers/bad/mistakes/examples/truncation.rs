@@ -8,7 +8,7 @@
 pub mod merge {
     use std::collections::BTreeSet;
 
-    use kinfold_mistakes::{Outcome, Sibling, drawn, values};
+    use kinfold_mistakes::{Outcome, Sibling, pick_samples, values};
 
     const WIDTH: usize = 16;
 
@@ -23,7 +23,7 @@ pub mod merge {
     }
 
     pub fn samples(seed: u64, count: u32) -> Vec<Vec<u8>> {
-        drawn(seed, count, &["apricot\nbanana", "cherry", "banana\ndate", "elderberry"])
+        pick_samples(seed, count, &["apricot\nbanana", "cherry", "banana\ndate", "elderberry"])
     }
 }
 

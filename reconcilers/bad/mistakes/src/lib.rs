@@ -40,17 +40,17 @@ pub fn values(siblings: &[Sibling]) -> impl Iterator<Item = &[u8]> {
 }
 
 /// Samples drawn from these.
-pub fn drawn(seed: u64, count: u32, from: &[&str]) -> Vec<Vec<u8>> {
-    let mut dice = Dice::new(seed);
-    (0..count).map(|_| dice.pick(from).as_bytes().to_vec()).collect()
+pub fn pick_samples(seed: u64, count: u32, choices: &[&str]) -> Vec<Vec<u8>> {
+    let mut rng = Dice::new(seed);
+    (0..count).map(|_| rng.pick(choices).as_bytes().to_vec()).collect()
 }
 
 /// JSON, or why it is none.
-pub fn parse<T: serde::de::DeserializeOwned>(value: &[u8], what: &str) -> Result<T, String> {
-    serde_json::from_slice(value).map_err(|error| format!("expected {what}: {error}"))
+pub fn parse<T: serde::de::DeserializeOwned>(value: &[u8], expected: &str) -> Result<T, String> {
+    serde_json::from_slice(value).map_err(|error| format!("expected {expected}: {error}"))
 }
 
 /// As JSON.
-pub fn written<T: serde::Serialize>(value: &T) -> Outcome {
+pub fn merged_json<T: serde::Serialize>(value: &T) -> Outcome {
     Outcome::Merged(serde_json::to_vec(value).expect("JSON"))
 }

@@ -33,16 +33,16 @@ mod truncation;
 mod unreadable_output;
 
 /// The search of one seed, for so many cases.
-type Search = fn(u64, u64) -> Report;
+type LawCheck = fn(u64, u64) -> Report;
 
 macro_rules! native {
     ($name:ident) => {
-        (stringify!($name), testing::report::<$name::Mistake> as Search)
+        (stringify!($name), testing::report::<$name::Mistake> as LawCheck)
     };
 }
 
 #[test]
-fn every_mistake_that_ends_is_found_on_every_seed() {
+fn detects_every_terminating_mistake_on_every_seed() {
     use Law::*;
     // A hash map of the host has dice of its own, so it is not even
     // deterministic here.
@@ -60,25 +60,26 @@ fn every_mistake_that_ends_is_found_on_every_seed() {
         (native!(unreadable_output), &[Closed], "write what you read"),
         (native!(traps_on_third), &[Closed], "a panic"),
     ];
-    let mut wrong = BTreeSet::new();
-    for ((name, search), laws, says) in mistakes {
+    let mut failures = BTreeSet::new();
+    for ((name, law_check), laws, expected_hint) in mistakes {
         for seed in [1, 2, 42] {
-            let report = search(seed, 400);
-            let Verdict::Violated(found) = report.verdict else {
-                wrong.insert(format!("{name}, seed {seed}: {:?}", report.verdict));
+            let report = law_check(seed, 400);
+            let Verdict::Violated(counterexample) = report.verdict else {
+                failures.insert(format!("{name}, seed {seed}: {:?}", report.verdict));
                 continue;
             };
-            let text = found.to_string();
-            let sizes = found.siblings.iter().filter_map(|one| one.value.as_ref());
-            let is_small = found.siblings.len() <= 3 && sizes.map(Vec::len).max() <= Some(48);
-            if !laws.contains(&found.law) || !text.contains(says) || !is_small {
-                wrong.insert(format!("{name}, seed {seed}: {text}"));
+            let text = counterexample.to_string();
+            let sizes = counterexample.siblings.iter().filter_map(|sibling| sibling.value.as_ref());
+            let is_small =
+                counterexample.siblings.len() <= 3 && sizes.map(Vec::len).max() <= Some(48);
+            if !laws.contains(&counterexample.law) || !text.contains(expected_hint) || !is_small {
+                failures.insert(format!("{name}, seed {seed}: {text}"));
             }
             if seed == 1 {
-                println!("{name}, case {}: {text}\n", found.case);
+                println!("{name}, case {}: {text}\n", counterexample.case);
             }
         }
     }
-    let wrong: Vec<String> = wrong.into_iter().collect();
-    assert!(wrong.is_empty(), "{}", wrong.join("\n\n"));
+    let failures: Vec<String> = failures.into_iter().collect();
+    assert!(failures.is_empty(), "{}", failures.join("\n\n"));
 }

@@ -6,42 +6,42 @@ use std::collections::BTreeSet;
 use kinfold_reconciler::{Dice, Item, Meaning, Outcome, Reconciler, Sibling};
 
 /// Words with spaces between them.
-pub struct Words;
+pub struct WordSet;
 
 fn words(value: &[u8]) -> impl Iterator<Item = &[u8]> {
-    value.split(|byte| *byte == b' ').filter(|it| !it.is_empty())
+    value.split(|byte| *byte == b' ').filter(|word| !word.is_empty())
 }
 
-impl Reconciler for Words {
+impl Reconciler for WordSet {
     const SUMMARY: &str = "Words in any order";
     const EAGER: bool = true;
 
     fn fold(_: &Item, siblings: &[Sibling]) -> Result<Outcome, String> {
-        let values: Vec<&[u8]> = siblings.iter().filter_map(|it| it.value.as_deref()).collect();
+        let values: Vec<&[u8]> =
+            siblings.iter().filter_map(|entry| entry.value.as_deref()).collect();
         if values.is_empty() {
             return Ok(Outcome::Deleted);
         }
         let mut seen = BTreeSet::new();
-        let new = values.into_iter().flat_map(words).filter(|it| seen.insert(*it));
-        Ok(Outcome::Merged(new.collect::<Vec<_>>().join(&b' ')))
+        let unique = values.into_iter().flat_map(words).filter(|entry| seen.insert(*entry));
+        Ok(Outcome::Merged(unique.collect::<Vec<_>>().join(&b' ')))
     }
 
     fn samples(seed: u64, count: u32) -> Vec<Vec<u8>> {
-        let mut dice = Dice::new(seed);
-        let mut sample =
-            || [(); 2].map(|()| dice.pick(&["red", "green", "blue", "grey"])).join(" ");
+        let mut rng = Dice::new(seed);
+        let mut sample = || [(); 2].map(|()| rng.pick(&["red", "green", "blue", "grey"])).join(" ");
         (0..count).map(|_| sample().into_bytes()).collect()
     }
 }
 
-impl Meaning for Words {
+impl Meaning for WordSet {
     fn equal(one: &[u8], other: &[u8]) -> bool {
         words(one).collect::<BTreeSet<_>>() == words(other).collect()
     }
 }
 
-kinfold_reconciler::export!(Words);
-kinfold_reconciler::export_meaning!(Words);
+kinfold_reconciler::export!(WordSet);
+kinfold_reconciler::export_meaning!(WordSet);
 
 #[cfg(test)]
 mod tests {
@@ -50,46 +50,46 @@ mod tests {
     use super::*;
 
     /// The same fold, with another idea of what is equal.
-    struct Saying<const ALL: bool>;
+    struct BadEquality<const ALWAYS_EQUAL: bool>;
 
-    impl<const ALL: bool> Reconciler for Saying<ALL> {
+    impl<const ALL: bool> Reconciler for BadEquality<ALL> {
         const SUMMARY: &str = "";
 
         fn fold(item: &Item, siblings: &[Sibling]) -> Result<Outcome, String> {
-            Words::fold(item, siblings)
+            WordSet::fold(item, siblings)
         }
 
         fn samples(seed: u64, count: u32) -> Vec<Vec<u8>> {
-            Words::samples(seed, count)
+            WordSet::samples(seed, count)
         }
     }
 
-    impl<const ALL: bool> Meaning for Saying<ALL> {
+    impl<const ALL: bool> Meaning for BadEquality<ALL> {
         fn equal(one: &[u8], other: &[u8]) -> bool {
             ALL || words(one).next() == words(other).next()
         }
     }
 
     #[test]
-    fn it_is_lawful_by_its_meaning() {
-        testing::check_by_meaning::<Words>();
+    fn passes_law_check_with_semantic_equality() {
+        testing::check_by_meaning::<WordSet>();
     }
 
     #[test]
     #[should_panic(expected = "order")]
-    fn it_is_not_lawful_by_its_bytes() {
-        testing::check::<Words>();
+    fn fails_law_check_with_byte_equality() {
+        testing::check::<WordSet>();
     }
 
     #[test]
     #[should_panic(expected = "order")]
-    fn a_meaning_that_minds_the_order_does_not_help() {
-        testing::check_by_meaning::<Saying<false>>();
+    fn order_dependent_equality_fails_law_check() {
+        testing::check_by_meaning::<BadEquality<false>>();
     }
 
     #[test]
     #[should_panic(expected = "calls all")]
-    fn a_meaning_by_which_all_is_equal_shows_nothing() {
-        testing::check_by_meaning::<Saying<true>>();
+    fn always_true_equality_is_reported_as_unchecked() {
+        testing::check_by_meaning::<BadEquality<true>>();
     }
 }

@@ -38,7 +38,7 @@ struct Cart(BTreeMap<String, u64>);
 
 impl Cart {
     /// Takes note of `quantity` of `item`, if that is more than there is.
-    fn raise(&mut self, item: String, quantity: u64) {
+    fn insert_max(&mut self, item: String, quantity: u64) {
         match self.0.entry(item) {
             Entry::Vacant(entry) => {
                 entry.insert(quantity);
@@ -52,7 +52,7 @@ impl Cart {
 
     fn join(mut self, other: Cart) -> Cart {
         for (item, quantity) in other.0 {
-            self.raise(item, quantity);
+            self.insert_max(item, quantity);
         }
         self
     }
@@ -75,9 +75,9 @@ impl Cart {
 /// which one is last is not for a lawful merge to mind.
 impl<'de> Deserialize<'de> for Cart {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Items;
+        struct CartVisitor;
 
-        impl<'de> Visitor<'de> for Items {
+        impl<'de> Visitor<'de> for CartVisitor {
             type Value = Cart;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -87,13 +87,13 @@ impl<'de> Deserialize<'de> for Cart {
             fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Cart, A::Error> {
                 let mut cart = Cart::default();
                 while let Some((item, quantity)) = entries.next_entry()? {
-                    cart.raise(item, quantity);
+                    cart.insert_max(item, quantity);
                 }
                 Ok(cart)
             }
         }
 
-        deserializer.deserialize_map(Items)
+        deserializer.deserialize_map(CartVisitor)
     }
 }
 
@@ -114,21 +114,21 @@ impl Reconciler for CartUnion {
     /// some that are spelled in no canonical way.
     fn samples(seed: u64, count: u32) -> Vec<Vec<u8>> {
         const ITEMS: &[&str] = &["apple", "pear", "fig", "", "\u{e9}", "\u{1f350}", "\"\\\n"];
-        const ODD: &[&str] = &[
+        const EDGE_CASES: &[&str] = &[
             " { \"pear\" : 2 , \"apple\" : 1 } ",
             r#"{"\u0061pple":3}"#,
             r#"{"fig":1,"fig":4,"fig":2}"#,
             r#"{"apple":18446744073709551615}"#,
             "{}",
         ];
-        let mut dice = Dice::new(seed);
+        let mut rng = Dice::new(seed);
         let mut sample = || {
-            if dice.below(8) == 0 {
-                return dice.pick(ODD).as_bytes().to_vec();
+            if rng.below(8) == 0 {
+                return rng.pick(EDGE_CASES).as_bytes().to_vec();
             }
             let mut cart = Cart::default();
-            for _ in 0..dice.below(5) {
-                cart.raise(dice.pick(ITEMS).to_owned(), dice.below(4));
+            for _ in 0..rng.below(5) {
+                cart.insert_max(rng.pick(ITEMS).to_owned(), rng.below(4));
             }
             cart.to_json()
         };
@@ -170,7 +170,7 @@ mod tests {
     /// The paper's anomaly: one side removed the pear and the other bought a fig
     /// without having seen that.
     #[test]
-    fn a_removed_item_comes_back() {
+    fn removed_item_reappears() {
         assert_eq!(
             union(&[r#"{"apple":1}"#, r#"{"apple":1,"fig":1,"pear":1}"#]),
             ok(r#"{"apple":1,"fig":1,"pear":1}"#)
@@ -189,19 +189,19 @@ mod tests {
     }
 
     #[test]
-    fn tombstones_contribute_nothing() {
+    fn merge_ignores_tombstones() {
         let cart = sibling(Some(b"{\"a\":1}"), 1, 1, 1);
-        let gone = sibling(None, 9, 9, 9);
+        let tombstone = sibling(None, 9, 9, 9);
         assert_eq!(
-            CartUnion::fold(&item(), &[cart, gone.clone()]),
+            CartUnion::fold(&item(), &[cart, tombstone.clone()]),
             Ok(Outcome::Merged(b"{\"a\":1}".to_vec()))
         );
-        assert_eq!(CartUnion::fold(&item(), &[gone]), Ok(Outcome::Deleted));
+        assert_eq!(CartUnion::fold(&item(), &[tombstone]), Ok(Outcome::Deleted));
     }
 
     #[test]
-    fn refuses_what_is_no_cart_and_says_what_is() {
-        for wrong in [
+    fn rejects_invalid_cart_with_expected_format() {
+        for invalid in [
             "",
             "null",
             "[]",
@@ -220,10 +220,10 @@ mod tests {
             "{\"\\ud800\":1}",
             "{a:1}",
         ] {
-            let error = union(&[wrong]).expect_err(wrong);
+            let error = union(&[invalid]).expect_err(invalid);
             assert!(error.starts_with("a cart is a JSON object of item to quantity"), "{error}");
-            assert_eq!(union(&["{\"a\":1}", wrong]), Err(error.clone()));
-            assert_eq!(union(&[wrong, "{\"a\":1}"]), Err(error));
+            assert_eq!(union(&["{\"a\":1}", invalid]), Err(error.clone()));
+            assert_eq!(union(&[invalid, "{\"a\":1}"]), Err(error));
         }
         assert!(
             CartUnion::fold(&item(), &[sibling(Some(b"{\"\xff\":1}"), 1, 1, 1)]).is_err(),
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn the_law_check_finds_nothing() {
+    fn passes_law_check() {
         for seed in 0..4 {
             let decided = conclude(&report::<CartUnion>(seed, 200));
             assert!(decided > 120, "seed {seed} decided {decided}");
@@ -250,7 +250,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn lawful(
+        fn satisfies_merge_laws(
             seed: u64,
             rows in vec((any::<bool>(), 0..3u64, 0..3u8), 1..6),
         ) {
@@ -258,8 +258,8 @@ mod tests {
                 .iter()
                 .zip(CartUnion::samples(seed, 6))
                 .zip(1..)
-                .map(|((&(there, written_at, actor), cart), counter)| {
-                    sibling(there.then_some(&cart[..]), written_at, actor, counter)
+                .map(|((&(is_live, written_at, actor), cart), counter)| {
+                    sibling(is_live.then_some(&cart[..]), written_at, actor, counter)
                 })
                 .collect();
             check_siblings(CartUnion::fold, &siblings).map_err(TestCaseError::fail)?;
@@ -267,7 +267,7 @@ mod tests {
 
         /// Any names at all survive the way through JSON.
         #[test]
-        fn any_names(items in proptest::collection::btree_map(".*", any::<u64>(), 0..5)) {
+        fn arbitrary_item_names_round_trip(items in proptest::collection::btree_map(".*", any::<u64>(), 0..5)) {
             let cart = Cart(items);
             prop_assert_eq!(Cart::parse(&cart.to_json()), Ok(cart));
         }

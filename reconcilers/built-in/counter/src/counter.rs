@@ -28,18 +28,20 @@ pub struct Counter {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Operation {
-    #[serde(deserialize_with = "there", skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "deserialize_present", skip_serializing_if = "Option::is_none")]
     pub add: Option<i64>,
-    #[serde(deserialize_with = "there", skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "deserialize_present", skip_serializing_if = "Option::is_none")]
     pub set: Option<i64>,
     /// `Some(None)` is `null`: the lowest value goes.
-    #[serde(deserialize_with = "there", skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "deserialize_present", skip_serializing_if = "Option::is_none")]
     pub min: Option<Option<i64>>,
 }
 
 /// Reads a field that is there, so that `null` is not taken for one that is missing: JavaScript
 /// writes it for a number that is none.
-fn there<'de, T: Deserialize<'de>, D: Deserializer<'de>>(field: D) -> Result<Option<T>, D::Error> {
+fn deserialize_present<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
+    field: D,
+) -> Result<Option<T>, D::Error> {
     T::deserialize(field).map(Some)
 }
 
@@ -53,7 +55,7 @@ impl JsonStrictType for Counter {
         r#"an operation on a counter is {"add":-1} or {"set":10,"min":0}, in whole numbers"#;
 
     fn check(operation: &Operation) -> Result<(), String> {
-        let fault = match *operation {
+        let reason = match *operation {
             Operation { add: None, set: None, .. } => "this has neither add nor set".to_owned(),
             Operation { add: Some(_), set: Some(_), .. } => "this has both add and set".to_owned(),
             Operation { set: Some(set), min: Some(Some(min)), .. } if set < min => {
@@ -61,7 +63,7 @@ impl JsonStrictType for Counter {
             }
             _ => return Ok(()),
         };
-        Err(format!("{}: {fault}", Self::EXPECTED))
+        Err(format!("{}: {reason}", Self::EXPECTED))
     }
 
     fn apply(&mut self, operation: Operation, _: &Event) -> Result<(), String> {
@@ -69,9 +71,9 @@ impl JsonStrictType for Counter {
         let after = match operation {
             Operation { set: Some(set), .. } => set,
             Operation { add, .. } => {
-                let step = add.unwrap_or(0);
-                before.checked_add(step).ok_or_else(|| {
-                    format!("the counter is {before}, and adding {step} is more than 64 bits hold")
+                let delta = add.unwrap_or(0);
+                before.checked_add(delta).ok_or_else(|| {
+                    format!("the counter is {before}, and adding {delta} is more than 64 bits hold")
                 })?
             }
         };
@@ -90,16 +92,16 @@ impl JsonStrictType for Counter {
     }
 
     /// Small steps and bounds, so that they meet, and now and then a step to the edge.
-    fn sample(dice: &mut Dice) -> Operation {
-        let small = |dice: &mut Dice| dice.below(7) as i64 - 3;
-        let edge = [i64::MAX, i64::MIN];
+    fn sample(rng: &mut Dice) -> Operation {
+        let small = |rng: &mut Dice| rng.below(7) as i64 - 3;
+        let extremes = [i64::MAX, i64::MIN];
         let mut operation = Operation::default();
-        match dice.below(16) {
-            0 => operation.add = Some(dice.pick(&edge)),
-            1..=4 => operation.set = Some(small(dice)),
-            _ => operation.add = Some(small(dice)),
+        match rng.below(16) {
+            0 => operation.add = Some(rng.pick(&extremes)),
+            1..=4 => operation.set = Some(small(rng)),
+            _ => operation.add = Some(small(rng)),
         }
-        match dice.below(8) {
+        match rng.below(8) {
             0 => operation.min = Some(None),
             1 => operation.min = Some(Some(-3)),
             _ => {}
@@ -118,25 +120,25 @@ mod tests {
 
     use super::*;
 
-    type It = Only<Counter>;
+    type StrictCounter = Only<Counter>;
 
     fn apply(state: Option<&[u8]>, operation: &str) -> Result<Vec<u8>, String> {
-        It::apply(&item(), state, operation.as_bytes(), &event(1, 1))
+        StrictCounter::apply(&item(), state, operation.as_bytes(), &event(1, 1))
     }
 
     /// What a client sees after these operations, each on what the one before left.
-    fn shown(operations: &[&str]) -> String {
+    fn view_after(operations: &[&str]) -> String {
         let mut state = None;
         for operation in operations {
             state = Some(apply(state.as_deref(), operation).expect(operation));
         }
-        view::<It>(&state.expect("an operation"))
+        view::<StrictCounter>(&state.expect("an operation"))
     }
 
     #[test]
-    fn counts_and_keeps_its_bound() {
-        assert_eq!(shown(&[r#"{"add":1}"#, r#"{"add":1}"#]), "2");
-        assert_eq!(shown(&[r#"{"add":-1}"#]), "-1");
+    fn enforces_lower_bound() {
+        assert_eq!(view_after(&[r#"{"add":1}"#, r#"{"add":1}"#]), "2");
+        assert_eq!(view_after(&[r#"{"add":-1}"#]), "-1");
         let stock = apply(None, r#"{"set":2,"min":0}"#).unwrap();
         assert_eq!(
             apply(Some(&stock), r#"{"add":-3}"#).unwrap_err(),
@@ -145,14 +147,14 @@ mod tests {
         // The bound stays until another one comes, or none.
         assert!(apply(Some(&stock), r#"{"set":-1}"#).is_err());
         let low = [r#"{"set":2,"min":0}"#, r#"{"add":-3,"min":-5}"#, r#"{"add":-4}"#];
-        assert_eq!(shown(&low), "-5");
-        assert_eq!(shown(&[r#"{"set":2,"min":0}"#, r#" {"add":-3, "min":null}"#]), "-1");
+        assert_eq!(view_after(&low), "-5");
+        assert_eq!(view_after(&[r#"{"set":2,"min":0}"#, r#" {"add":-3, "min":null}"#]), "-1");
         assert!(apply(Some(&stock), r#"{"add":0,"min":3}"#).is_err());
     }
 
     #[test]
-    fn what_no_state_allows_is_told_from_what_this_one_forbids() {
-        for wrong in [
+    fn check_distinguishes_invalid_operation_from_state_conflict() {
+        for invalid in [
             "",
             "{}",
             "3",
@@ -171,25 +173,25 @@ mod tests {
             r#"{"set":1,"min":5}"#,
             r#"{"add":1,"min":"0"}"#,
         ] {
-            let error = It::check(wrong.as_bytes()).expect_err(wrong);
+            let error = StrictCounter::check(invalid.as_bytes()).expect_err(invalid);
             assert!(error.starts_with(Counter::EXPECTED), "{error}");
-            assert_eq!(apply(None, wrong), Err(error));
+            assert_eq!(apply(None, invalid), Err(error));
         }
         let full = apply(None, r#"{"set":9223372036854775807}"#).unwrap();
         assert!(apply(Some(&full), r#"{"add":1}"#).unwrap_err().contains("64 bits"));
-        assert_eq!(It::check(br#"{"add":1}"#), Ok(()));
+        assert_eq!(StrictCounter::check(br#"{"add":1}"#), Ok(()));
     }
 
     #[test]
-    fn refuses_states_that_it_did_not_make() {
-        for wrong in [&b""[..], b"17", b"{}", br#"{"value":1,"max":2}"#, br#"{"value":"1"}"#] {
-            assert!(It::render(wrong).is_err());
-            assert!(apply(Some(wrong), r#"{"add":1}"#).is_err());
+    fn rejects_malformed_states() {
+        for invalid in [&b""[..], b"17", b"{}", br#"{"value":1,"max":2}"#, br#"{"value":"1"}"#] {
+            assert!(StrictCounter::render(invalid).is_err());
+            assert!(apply(Some(invalid), r#"{"add":1}"#).is_err());
         }
     }
 
     #[test]
-    fn it_is_lawful() {
+    fn passes_law_check() {
         testing::check_strict_type::<Counter>();
     }
 
@@ -209,24 +211,24 @@ mod tests {
 
     /// The same drawn operations at every run, against numbers that cannot overflow.
     #[test]
-    fn it_counts_as_the_model_does() {
-        let dice = TestRng::from_seed(RngAlgorithm::ChaCha, &[7; 32]);
-        let mut runner = TestRunner::new_with_rng(ProptestConfig::with_cases(512), dice);
+    fn matches_reference_model() {
+        let rng = TestRng::from_seed(RngAlgorithm::ChaCha, &[7; 32]);
+        let mut runner = TestRunner::new_with_rng(ProptestConfig::with_cases(512), rng);
         let histories = prop::collection::vec(operations(), 1..24);
         runner
             .run(&histories, |history| {
                 let (mut state, mut number, mut bound) = (None::<Vec<u8>>, 0i128, None::<i64>);
                 for operation in history {
                     let json = serde_json::to_string(&operation).unwrap();
-                    let step = operation.add.unwrap_or(0);
-                    let after = operation.set.map_or(number + i128::from(step), i128::from);
+                    let delta = operation.add.unwrap_or(0);
+                    let after = operation.set.map_or(number + i128::from(delta), i128::from);
                     let min = operation.min.unwrap_or(bound);
                     let is_allowed = min.is_none_or(|min| after >= i128::from(min));
                     match apply(state.as_deref(), &json) {
                         Ok(next) => {
                             prop_assert!(is_allowed && i64::try_from(after).is_ok(), "{json}");
                             (number, bound) = (after, min);
-                            prop_assert_eq!(view::<It>(&next), number.to_string());
+                            prop_assert_eq!(view::<StrictCounter>(&next), number.to_string());
                             state = Some(next);
                         }
                         // Nothing comes of it: the state before is what the next one meets.

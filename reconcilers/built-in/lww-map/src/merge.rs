@@ -61,17 +61,17 @@ use kinfold_reconciler::{
 const EXPECTED: &str = "an operation on a map is {\"set\":{\"name\":\"Ada\",\"age\":36}} \
                         or {\"unset\":[\"name\"]}";
 
-type State<'a> = Causal<'a, Written<'a>>;
+type State<'a> = Causal<'a, TimestampedValue<'a>>;
 
 /// What was written to a field, and when. Greater is later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Written<'a> {
+struct TimestampedValue<'a> {
     written_at: u64,
     /// Canonical JSON.
     value: &'a str,
 }
 
-impl<'a> Content<'a> for Written<'a> {
+impl<'a> Content<'a> for TimestampedValue<'a> {
     fn encode(&self, out: &mut Vec<u8>) {
         varint::put(out, self.written_at);
         varint::put_bytes(out, self.value.as_bytes());
@@ -83,7 +83,7 @@ impl<'a> Content<'a> for Written<'a> {
         if !text::is_canonical(value) {
             return Err("a value is not canonical JSON");
         }
-        Ok(Written { written_at, value })
+        Ok(TimestampedValue { written_at, value })
     }
 }
 
@@ -115,7 +115,7 @@ impl DataType for LwwMap {
             match value {
                 Some(value) => {
                     let written_at = event.written_at;
-                    state.write(field, Written { written_at, value }, actor, counter);
+                    state.write(field, TimestampedValue { written_at, value }, actor, counter);
                 }
                 None => state.remove(field),
             }
@@ -130,13 +130,13 @@ impl DataType for LwwMap {
             let winner = writes
                 .iter()
                 .max_by_key(|write| (write.content.written_at, write.actor, write.counter));
-            let written = winner.expect("no field is without a write").content;
+            let latest = winner.expect("no field is without a write").content;
             if body.len() > 1 {
                 body.push(b',');
             }
             text::put_string(&mut body, field);
             body.push(b':');
-            body.extend_from_slice(written.value.as_bytes());
+            body.extend_from_slice(latest.value.as_bytes());
         }
         body.push(b'}');
         Ok(View { body, content_type: "application/json" })
@@ -146,17 +146,18 @@ impl DataType for LwwMap {
     fn operations(seed: u64, count: u32) -> Vec<Vec<u8>> {
         const FIELDS: &[&str] = &[r#""name""#, r#""age""#, r#""""#, r#""\u00e9\n""#];
         const VALUES: &[&str] = &["1", "1.0", r#""Ada""#, "null", r#"{"b":[],"a":0.5}"#];
-        let mut dice = Dice::new(seed);
+        let mut rng = Dice::new(seed);
         let mut operation = || {
-            let one = dice.below(FIELDS.len() as u64) as usize;
-            let other = (one + 1 + dice.below(FIELDS.len() as u64 - 1) as usize) % FIELDS.len();
-            let (one, other) = (FIELDS[one], FIELDS[other]);
-            let (this, that) = (dice.pick(VALUES), dice.pick(VALUES));
-            match dice.below(8) {
-                0..3 => format!(r#"{{"set":{{{one}:{this}}}}}"#),
-                3 => format!(r#"{{"set":{{{one}:{this},{other}:{that}}}}}"#),
-                4..7 => format!(r#"{{"unset":[{one}]}}"#),
-                _ => format!(r#"{{"unset":[{one},{other}]}}"#),
+            let first_field = rng.below(FIELDS.len() as u64) as usize;
+            let other =
+                (first_field + 1 + rng.below(FIELDS.len() as u64 - 1) as usize) % FIELDS.len();
+            let (first_field, other) = (FIELDS[first_field], FIELDS[other]);
+            let (first_value, second_value) = (rng.pick(VALUES), rng.pick(VALUES));
+            match rng.below(8) {
+                0..3 => format!(r#"{{"set":{{{first_field}:{first_value}}}}}"#),
+                3 => format!(r#"{{"set":{{{first_field}:{first_value},{other}:{second_value}}}}}"#),
+                4..7 => format!(r#"{{"unset":[{first_field}]}}"#),
+                _ => format!(r#"{{"unset":[{first_field},{other}]}}"#),
             }
         };
         (0..count).map(|_| operation().into_bytes()).collect()
@@ -170,38 +171,38 @@ impl CountsOnce for LwwMap {}
 
 /// What to write to which field; `None` to unset it.
 fn parse(operation: &[u8]) -> Result<Vec<(String, Option<String>)>, String> {
-    let refused = |what: &str| Err(format!("{EXPECTED}: {what}"));
+    let reject = |reason: &str| Err(format!("{EXPECTED}: {reason}"));
     let Operation { name, value } = Operation::parse(operation, EXPECTED)?;
     let fields: Vec<_> = match &name[..] {
         "set" if !value.starts_with('{') => {
-            return refused("set takes an object of fields and their values");
+            return reject("set takes an object of fields and their values");
         }
         "set" => text::members(&value)
             .map(|(field, value)| (text::unquoted(field), Some(value.to_owned())))
             .collect(),
         "unset" if !value.starts_with('[') => {
-            return refused("unset takes an array of names of fields");
+            return reject("unset takes an array of names of fields");
         }
         "unset" => {
             if let Some(other) = text::items(&value).find(|item| !item.starts_with('"')) {
-                return refused(&format!(
+                return reject(&format!(
                     "unset takes names of fields, which are strings, and this is {}",
                     text::clipped(other)
                 ));
             }
             text::items(&value).map(|field| (text::unquoted(field), None)).collect()
         }
-        _ => return refused(&format!("there is no {:?}", text::clipped(&name))),
+        _ => return reject(&format!("there is no {:?}", text::clipped(&name))),
     };
     if fields.is_empty() {
-        return refused(&format!("{name} takes one field or more"));
+        return reject(&format!("{name} takes one field or more"));
     }
     Ok(fields)
 }
 
 fn decode(bytes: &[u8]) -> Result<State<'_>, String> {
     State::decode(bytes, |_| Ok(()))
-        .map_err(|fault| format!("this is not the state of an lww-map: {fault}"))
+        .map_err(|error| format!("this is not the state of an lww-map: {error}"))
 }
 
 #[cfg(test)]

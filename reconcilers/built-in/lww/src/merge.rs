@@ -43,8 +43,8 @@ impl Reconciler for Lww {
     fn samples(seed: u64, count: u32) -> Vec<Vec<u8>> {
         const VALUES: &[&[u8]] =
             &[b"", b"a", b"b", b"apple", b"pear", b"\x00\xff", b"{}", b"{\"a\":1}"];
-        let mut dice = Dice::new(seed);
-        (0..count).map(|_| dice.pick(VALUES).to_vec()).collect()
+        let mut rng = Dice::new(seed);
+        (0..count).map(|_| rng.pick(VALUES).to_vec()).collect()
     }
 }
 
@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_time_wins_over_every_dot() {
+    fn newest_timestamp_wins_regardless_of_dot() {
         let old = sibling(Some(b"old"), 1, 9, 9);
         let new = sibling(Some(b"new"), 2, 1, 1);
         assert_eq!(Lww::fold(&item(), &[new, old]), merged(b"new"));
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn one_sibling_is_itself_and_none_is_an_error() {
+    fn single_sibling_is_unchanged_and_empty_input_fails() {
         assert_eq!(Lww::fold(&item(), &[sibling(Some(b"\x00"), 5, 1, 1)]), merged(b"\x00"));
         assert!(Lww::fold(&item(), &[]).is_err());
     }
@@ -97,7 +97,7 @@ mod tests {
     /// the greatest dot of `y`, `x` would beat `z` in one grouping and lose to
     /// it in another.
     #[test]
-    fn a_borrowed_dot_would_not_regroup() {
+    fn separate_maxima_break_associativity() {
         let x = sibling(Some(b"x"), 5, 1, 1);
         let y = sibling(Some(b"y"), 1, 1, 9);
         let z = sibling(Some(b"z"), 5, 1, 7);
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn samples_follow_the_seed() {
+    fn samples_are_deterministic() {
         assert_eq!(Lww::samples(7, 20), Lww::samples(7, 20));
         assert_ne!(Lww::samples(7, 20), Lww::samples(8, 20));
         assert_eq!(Lww::samples(7, 20).len(), 20);
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn the_law_check_finds_nothing() {
+    fn passes_law_check() {
         for seed in 0..4 {
             let decided = conclude(&report::<Lww>(seed, 200));
             assert!(decided > 120, "seed {seed} decided {decided}");
@@ -142,16 +142,16 @@ mod tests {
 
     proptest! {
         #[test]
-        fn lawful(siblings in siblings()) {
+        fn satisfies_merge_laws(siblings in siblings()) {
             check_siblings(Lww::fold, &siblings).map_err(TestCaseError::fail)?;
         }
 
         /// The winner is an input, and none of the others is later.
         #[test]
-        fn keeps_the_last(siblings in siblings()) {
-            let kept = Lww::fold(&item(), &siblings).unwrap().into_value();
+        fn latest_write_wins(siblings in siblings()) {
+            let winner = Lww::fold(&item(), &siblings).unwrap().into_value();
             let last = siblings.iter().max_by_key(|s| (s.written_at, s.dot.clone())).unwrap();
-            prop_assert_eq!(&kept, &last.value);
+            prop_assert_eq!(&winner, &last.value);
         }
     }
 }

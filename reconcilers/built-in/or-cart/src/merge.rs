@@ -59,7 +59,7 @@ impl DataType for OrCart {
         operation: &[u8],
         event: &Event,
     ) -> Result<Vec<u8>, String> {
-        change(state, operation, event, None)
+        apply_operation(state, operation, event, None)
     }
 
     fn render(state: &[u8]) -> Result<View, String> {
@@ -71,13 +71,13 @@ impl DataType for OrCart {
     /// Operations for the law check: few items, so that they meet.
     fn operations(seed: u64, count: u32) -> Vec<Vec<u8>> {
         const ITEMS: &[&str] = &[r#""apple""#, r#""pear""#, r#""fig""#, r#""""#, r#""\u00e9\n""#];
-        let mut dice = Dice::new(seed);
+        let mut rng = Dice::new(seed);
         let mut operation = || {
-            let item = dice.pick(ITEMS);
-            match dice.below(8) {
+            let item = rng.pick(ITEMS);
+            match rng.below(8) {
                 0 | 1 => format!(r#"{{"add":{item}}}"#),
-                2 | 3 => format!(r#"{{"add":{item},"quantity":{}}}"#, 1 + dice.below(3)),
-                4 => format!(r#"{{"set":{item},"quantity":{}}}"#, dice.below(3)),
+                2 | 3 => format!(r#"{{"add":{item},"quantity":{}}}"#, 1 + rng.below(3)),
+                4 => format!(r#"{{"set":{item},"quantity":{}}}"#, rng.below(3)),
                 _ => format!(r#"{{"remove":{item}}}"#),
             }
         };
@@ -93,18 +93,18 @@ impl CountsOnce for OrCart {
         state: Option<&[u8]>,
         operation: &[u8],
         event: &Event,
-        name: u64,
+        operation_id: u64,
     ) -> Result<Vec<u8>, String> {
-        change(state, operation, event, Some(name))
+        apply_operation(state, operation, event, Some(operation_id))
     }
 }
 
 /// The state after an operation, which has a name if it may be sent again.
-fn change(
+fn apply_operation(
     state: Option<&[u8]>,
     operation: &[u8],
     event: &Event,
-    once: Option<u64>,
+    operation_id: Option<u64>,
 ) -> Result<Vec<u8>, String> {
     let operation = Operation::parse(operation)?;
     let mut state = state.map_or_else(|| Ok(State::default()), State::decode)?;
@@ -113,7 +113,7 @@ fn change(
         Operation::Add(_, quantity) => quantity,
         _ => 0,
     };
-    if !state.see_once(event, once, amount)? {
+    if !state.record_operation(event, operation_id, amount)? {
         return Ok(state.encode());
     }
     match &operation {
@@ -135,24 +135,24 @@ impl Operation {
     fn parse(json: &[u8]) -> Result<Operation, String> {
         #[derive(Deserialize)]
         #[serde(deny_unknown_fields)]
-        struct Fields {
+        struct RawOperation {
             add: Option<String>,
             set: Option<String>,
             remove: Option<String>,
             quantity: Option<u64>,
         }
 
-        let expected = |what: &str| {
+        let expected = |reason: &str| {
             format!(
                 "an operation on a cart is {{\"add\":\"apple\",\"quantity\":2}}, \
-                 {{\"set\":\"apple\",\"quantity\":5}} or {{\"remove\":\"apple\"}}: {what}"
+                 {{\"set\":\"apple\",\"quantity\":5}} or {{\"remove\":\"apple\"}}: {reason}"
             )
         };
         // serde would take an array for the fields in their order.
         if json.trim_ascii_start().first() != Some(&b'{') {
             return Err(expected("this is no JSON object"));
         }
-        let fields: Fields =
+        let fields: RawOperation =
             serde_json::from_slice(json).map_err(|error| expected(&error.to_string()))?;
         let quantity = fields.quantity;
         if quantity.is_some_and(|quantity| quantity > MAX_EXACT_JSON_INTEGER) {

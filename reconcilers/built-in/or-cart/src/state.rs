@@ -90,7 +90,7 @@ pub struct State<'a> {
     seen: BTreeMap<&'a [u8], u64>,
     /// What lives, by item and actor. No item is without an entry.
     items: BTreeMap<&'a str, Entries<'a>>,
-    names: Names<'a>,
+    dedup_log: Names<'a>,
 }
 
 type Entries<'a> = BTreeMap<&'a [u8], Entry>;
@@ -100,14 +100,14 @@ type Entries<'a> = BTreeMap<&'a [u8], Entry>;
 struct Entry {
     /// A quantity that was set; older than all the additions, because setting
     /// replaces what it saw, and an actor sees all its own.
-    set: Option<Step>,
+    set: Option<Contribution>,
     /// Quantities that were added since, oldest first.
-    added: Vec<Step>,
+    added: Vec<Contribution>,
 }
 
 /// A quantity under the counter of the operation that brought it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Step {
+struct Contribution {
     counter: u64,
     quantity: u64,
 }
@@ -115,7 +115,7 @@ struct Step {
 impl<'a> State<'a> {
     /// Takes note of an operation's dot. An error if it is not a fresh one: the
     /// rest of the cluster would take what happens under it for removed.
-    pub fn see(&mut self, actor: &'a [u8], counter: u64) -> Result<(), String> {
+    pub fn record_dot(&mut self, actor: &'a [u8], counter: u64) -> Result<(), String> {
         let newest = self.seen.entry(actor).or_default();
         if counter <= *newest {
             return Err(format!(
@@ -129,38 +129,38 @@ impl<'a> State<'a> {
 
     /// As [`State::see`], of an operation that may have a name and adds `amount`. False if the
     /// state knows it already: then nothing is to be done.
-    pub fn see_once(
+    pub fn record_operation(
         &mut self,
         event: &'a Event,
-        name: Option<u64>,
+        operation_id: Option<u64>,
         amount: u64,
     ) -> Result<bool, String> {
-        if name.is_some_and(|name| self.names.contains(name)) {
+        if operation_id.is_some_and(|operation_id| self.dedup_log.contains(operation_id)) {
             return Ok(false);
         }
         let (actor, counter) = (&event.dot.actor[..], event.dot.counter);
-        self.see(actor, counter)?;
-        let twins = self.names.twins();
+        self.record_dot(actor, counter)?;
+        let duplicates = self.dedup_log.twins();
         // Not before: whoever has removed the one has to be known to have removed the other.
-        for named in self.names.yielded(actor, &twins, Some(event.written_at)) {
-            self.take_back(actor, named.counter, named.amount.unsigned_abs());
+        for record in self.dedup_log.yielded(actor, &duplicates, Some(event.written_at)) {
+            self.revert_addition(actor, record.counter, record.amount.unsigned_abs());
         }
-        if let Some(name) = name {
-            let operation = (name, counter, amount.cast_signed());
-            self.names.note(actor, operation, event.written_at, &twins);
+        if let Some(operation_id) = operation_id {
+            let operation = (operation_id, counter, amount.cast_signed());
+            self.dedup_log.note(actor, operation, event.written_at, &duplicates);
         }
         Ok(true)
     }
 
     /// Takes an amount out of what an actor added under this dot.
-    fn take_back(&mut self, actor: &[u8], counter: u64, amount: u64) {
+    fn revert_addition(&mut self, actor: &[u8], counter: u64, amount: u64) {
         self.items.retain(|_, entries| {
             if let Some(entry) = entries.get_mut(actor) {
-                entry.added.retain_mut(|step| {
-                    if step.counter == counter {
-                        step.quantity = step.quantity.saturating_sub(amount);
+                entry.added.retain_mut(|contribution| {
+                    if contribution.counter == counter {
+                        contribution.quantity = contribution.quantity.saturating_sub(amount);
                     }
-                    step.quantity > 0
+                    contribution.quantity > 0
                 });
                 if entry.is_empty() {
                     entries.remove(actor);
@@ -179,21 +179,21 @@ impl<'a> State<'a> {
         counter: u64,
     ) -> Result<(), String> {
         let added = &mut self.items.entry(item).or_default().entry(actor).or_default().added;
-        added.push(Step { counter, quantity });
+        added.push(Contribution { counter, quantity });
         if added.len() > MAX_ADDITIONS {
             let oldest = added.remove(0);
             added[0].quantity = added[0]
                 .quantity
                 .checked_add(oldest.quantity)
                 .ok_or_else(|| format!("there is too much of {item} to add any more"))?;
-            self.names.moved(actor, oldest.counter, added[0].counter);
+            self.dedup_log.moved(actor, oldest.counter, added[0].counter);
         }
         Ok(())
     }
 
     /// Replaces all that is seen of `item` by `quantity` (not zero).
     pub fn set(&mut self, item: &'a str, quantity: u64, actor: &'a [u8], counter: u64) {
-        let entry = Entry { set: Some(Step { counter, quantity }), added: Vec::new() };
+        let entry = Entry { set: Some(Contribution { counter, quantity }), added: Vec::new() };
         let entries = self.items.entry(item).or_default();
         entries.clear();
         entries.insert(actor, entry);
@@ -207,14 +207,18 @@ impl<'a> State<'a> {
     /// Item → quantity: of several settings, which nobody saw together, the
     /// largest; and all the additions on top, each once.
     pub fn quantities(&self) -> BTreeMap<&'a str, u128> {
-        let again = self.counted_again();
+        let duplicated = self.duplicated_amounts();
         let quantity = |entries: &Entries| {
-            let set = entries.values().filter_map(|entry| entry.set).map(|step| step.quantity);
+            let set = entries
+                .values()
+                .filter_map(|entry| entry.set)
+                .map(|contribution| contribution.quantity);
             let mut quantity = u128::from(set.max().unwrap_or(0));
             for (actor, entry) in entries {
-                for step in &entry.added {
-                    let again = again.get(&(*actor, step.counter)).copied().unwrap_or(0);
-                    quantity += u128::from(step.quantity.saturating_sub(again));
+                for contribution in &entry.added {
+                    let duplicated =
+                        duplicated.get(&(*actor, contribution.counter)).copied().unwrap_or(0);
+                    quantity += u128::from(contribution.quantity.saturating_sub(duplicated));
                 }
             }
             quantity
@@ -225,53 +229,57 @@ impl<'a> State<'a> {
     }
 
     /// How much under each dot others have counted, too.
-    fn counted_again(&self) -> BTreeMap<(&'a [u8], u64), u64> {
-        let mut again = BTreeMap::new();
-        let twins = self.names.twins();
-        if twins.is_empty() {
-            return again;
+    fn duplicated_amounts(&self) -> BTreeMap<(&'a [u8], u64), u64> {
+        let mut duplicated = BTreeMap::new();
+        let duplicates = self.dedup_log.twins();
+        if duplicates.is_empty() {
+            return duplicated;
         }
-        let living = self.living();
-        for group in twins.values() {
-            let dots = group.iter().map(|(actor, named)| ((*actor, named.counter), named.amount));
-            for (dot, amount) in dots.filter(|(dot, _)| living.contains(dot)).skip(1) {
-                *again.entry(dot).or_default() += amount.unsigned_abs();
+        let live_dots = self.live_dots();
+        for group in duplicates.values() {
+            let dots =
+                group.iter().map(|(actor, record)| ((*actor, record.counter), record.amount));
+            for (dot, amount) in dots.filter(|(dot, _)| live_dots.contains(dot)).skip(1) {
+                *duplicated.entry(dot).or_default() += amount.unsigned_abs();
             }
         }
-        again
+        duplicated
     }
 
     /// The dots that something lives under.
-    fn living(&self) -> BTreeSet<(&'a [u8], u64)> {
+    fn live_dots(&self) -> BTreeSet<(&'a [u8], u64)> {
         let mut dots = BTreeSet::new();
         for (actor, entry) in self.items.values().flatten() {
-            let steps = entry.set.iter().chain(&entry.added);
-            dots.extend(steps.map(|step| (*actor, step.counter)));
+            let contributions = entry.set.iter().chain(&entry.added);
+            dots.extend(contributions.map(|contribution| (*actor, contribution.counter)));
         }
         dots
     }
 
     /// Removes what an operation did at one node if what it did at another one was removed or
     /// replaced. What was summed with others stays.
-    fn drop_twins(&mut self) {
-        let twins = self.names.twins();
-        if twins.is_empty() {
+    fn drop_removed_duplicates(&mut self) {
+        let duplicates = self.dedup_log.twins();
+        if duplicates.is_empty() {
             return;
         }
-        let living = self.living();
-        let mut gone = BTreeMap::new();
-        for group in twins.values() {
-            let dots = || group.iter().map(|(actor, named)| (*actor, named.counter));
-            if dots().any(|dot| !living.contains(&dot)) {
-                let amounts = group.iter().map(|(_, named)| named.amount.unsigned_abs());
-                gone.extend(dots().zip(amounts));
+        let live_dots = self.live_dots();
+        let mut removed = BTreeMap::new();
+        for group in duplicates.values() {
+            let dots = || group.iter().map(|(actor, record)| (*actor, record.counter));
+            if dots().any(|dot| !live_dots.contains(&dot)) {
+                let amounts = group.iter().map(|(_, record)| record.amount.unsigned_abs());
+                removed.extend(dots().zip(amounts));
             }
         }
         self.items.retain(|_, entries| {
             entries.retain(|actor, entry| {
-                let goes = |step: &Step| gone.get(&(*actor, step.counter));
-                entry.set = entry.set.filter(|step| goes(step).is_none());
-                entry.added.retain(|step| goes(step) != Some(&step.quantity));
+                let removed_amount =
+                    |contribution: &Contribution| removed.get(&(*actor, contribution.counter));
+                entry.set = entry.set.filter(|contribution| removed_amount(contribution).is_none());
+                entry.added.retain(|contribution| {
+                    removed_amount(contribution) != Some(&contribution.quantity)
+                });
                 !entry.is_empty()
             });
             !entries.is_empty()
@@ -280,7 +288,7 @@ impl<'a> State<'a> {
 
     /// The least state that has seen what either has.
     pub fn join(mut self, mut other: State<'a>) -> State<'a> {
-        for item in either(&self.items, &other.items) {
+        for item in union_of_keys(&self.items, &other.items) {
             let ours = self.items.remove(item).unwrap_or_default();
             let theirs = other.items.remove(item).unwrap_or_default();
             let joined = self.join_entries(ours, &other, theirs);
@@ -288,15 +296,16 @@ impl<'a> State<'a> {
                 self.items.insert(item, joined);
             }
         }
-        let names = mem::take(&mut other.names);
+        let dedup_log = mem::take(&mut other.dedup_log);
         let newest =
             |seen: &BTreeMap<&[u8], u64>, actor: &[u8]| seen.get(actor).copied().unwrap_or(0);
-        self.names.join(names, |actor| (newest(&self.seen, actor), newest(&other.seen, actor)));
+        self.dedup_log
+            .join(dedup_log, |actor| (newest(&self.seen, actor), newest(&other.seen, actor)));
         for (actor, counter) in other.seen {
             let newest = self.seen.entry(actor).or_default();
             *newest = counter.max(*newest);
         }
-        self.drop_twins();
+        self.drop_removed_duplicates();
         self
     }
 
@@ -307,9 +316,9 @@ impl<'a> State<'a> {
         mut theirs: Entries<'a>,
     ) -> Entries<'a> {
         let mut joined = BTreeMap::new();
-        for actor in either(&ours, &theirs) {
-            let our_side = (ours.remove(actor).unwrap_or_default(), self.seen(actor));
-            let their_side = (theirs.remove(actor).unwrap_or_default(), other.seen(actor));
+        for actor in union_of_keys(&ours, &theirs) {
+            let our_side = (ours.remove(actor).unwrap_or_default(), self.seen_counter(actor));
+            let their_side = (theirs.remove(actor).unwrap_or_default(), other.seen_counter(actor));
             let (ahead, behind) = if our_side.1 >= their_side.1 {
                 (our_side, their_side)
             } else {
@@ -323,19 +332,19 @@ impl<'a> State<'a> {
         joined
     }
 
-    fn seen(&self, actor: &[u8]) -> u64 {
+    fn seen_counter(&self, actor: &[u8]) -> u64 {
         self.seen.get(actor).copied().unwrap_or(0)
     }
 
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![VERSION];
-        let places = self.names.put_actors(&self.seen, &mut out);
+        let actor_indexes = self.dedup_log.put_actors(&self.seen, &mut out);
         varint::put(&mut out, self.items.len() as u64);
         for (item, entries) in &self.items {
             varint::put_bytes(&mut out, item.as_bytes());
             varint::put(&mut out, entries.len() as u64);
             for (actor, entry) in entries {
-                varint::put(&mut out, places[actor]);
+                varint::put(&mut out, actor_indexes[actor]);
                 entry.encode(&mut out);
             }
         }
@@ -343,7 +352,7 @@ impl<'a> State<'a> {
     }
 
     pub fn decode(bytes: &'a [u8]) -> Result<State<'a>, String> {
-        read(bytes).map_err(|fault| format!("this is not the state of an or-cart: {fault}"))
+        decode_state(bytes).map_err(|error| format!("this is not the state of an or-cart: {error}"))
     }
 }
 
@@ -356,18 +365,19 @@ impl Entry {
     /// up to `seen`, where `self` has seen up to `newest`. All that this other holds,
     /// `self` has seen too, so the join keeps a part of `self`, and is as well formed.
     fn join_older(&self, older: &Entry, seen: u64, newest: u64) -> Entry {
-        let join = |ours: &[Step], theirs: &[Step]| -> Vec<Step> {
+        let join = |ours: &[Contribution], theirs: &[Contribution]| -> Vec<Contribution> {
             ours.iter()
-                .filter_map(|step| {
-                    let theirs = theirs.iter().find(|their| their.counter == step.counter);
+                .filter_map(|contribution| {
+                    let theirs = theirs.iter().find(|their| their.counter == contribution.counter);
                     match theirs {
                         // Additions were summed under this dot here, or taken back, not there.
-                        Some(_) if newest > seen => Some(*step),
+                        Some(_) if newest > seen => Some(*contribution),
                         // No store makes two quantities under one dot.
-                        Some(their) => {
-                            Some(Step { quantity: step.quantity.max(their.quantity), ..*step })
-                        }
-                        None => (step.counter > seen).then_some(*step),
+                        Some(their) => Some(Contribution {
+                            quantity: contribution.quantity.max(their.quantity),
+                            ..*contribution
+                        }),
+                        None => (contribution.counter > seen).then_some(*contribution),
                     }
                 })
                 .collect()
@@ -380,27 +390,27 @@ impl Entry {
 
     fn encode(&self, out: &mut Vec<u8>) {
         varint::put(out, (self.added.len() as u64) << 1 | u64::from(self.set.is_some()));
-        let mut before = 0;
-        for step in self.set.iter().chain(&self.added) {
-            varint::put(out, step.counter - before);
-            varint::put(out, step.quantity);
-            before = step.counter;
+        let mut previous = 0;
+        for contribution in self.set.iter().chain(&self.added) {
+            varint::put(out, contribution.counter - previous);
+            varint::put(out, contribution.quantity);
+            previous = contribution.counter;
         }
     }
 
     /// Reads an entry of an actor whose newest dot is `newest`.
     fn decode(reader: &mut Reader, newest: u64) -> Result<Entry, Fault> {
-        let shape = reader.number()?;
-        if shape == 0 {
+        let header = reader.number()?;
+        if header == 0 {
             return Err("an entry is empty");
         }
-        if shape >> 1 > MAX_ADDITIONS as u64 {
+        if header >> 1 > MAX_ADDITIONS as u64 {
             return Err("an entry has too many additions");
         }
-        let mut before = 0;
-        let mut step = |reader: &mut Reader| {
+        let mut previous = 0;
+        let mut contribution = |reader: &mut Reader| {
             let gap = reader.number()?;
-            let counter = u64::checked_add(before, gap).filter(|counter| *counter <= newest);
+            let counter = u64::checked_add(previous, gap).filter(|counter| *counter <= newest);
             let counter = counter.ok_or("a dot is above its actor's newest")?;
             let quantity = reader.number()?;
             if gap == 0 {
@@ -409,17 +419,17 @@ impl Entry {
             if quantity == 0 {
                 return Err("a quantity is zero");
             }
-            before = counter;
-            Ok(Step { counter, quantity })
+            previous = counter;
+            Ok(Contribution { counter, quantity })
         };
-        let set = if shape & 1 == 1 { Some(step(reader)?) } else { None };
-        let added = (0..shape >> 1).map(|_| step(reader)).collect::<Result<_, _>>()?;
+        let set = if header & 1 == 1 { Some(contribution(reader)?) } else { None };
+        let added = (0..header >> 1).map(|_| contribution(reader)).collect::<Result<_, _>>()?;
         Ok(Entry { set, added })
     }
 }
 
 /// The keys of both maps, each once.
-fn either<K: Ord + Copy, V>(one: &BTreeMap<K, V>, other: &BTreeMap<K, V>) -> BTreeSet<K> {
+fn union_of_keys<K: Ord + Copy, V>(one: &BTreeMap<K, V>, other: &BTreeMap<K, V>) -> BTreeSet<K> {
     // Not `collect`, which sorts first: a sort is kilobytes of module.
     let mut keys = BTreeSet::new();
     keys.extend(one.keys().chain(other.keys()));
@@ -427,39 +437,39 @@ fn either<K: Ord + Copy, V>(one: &BTreeMap<K, V>, other: &BTreeMap<K, V>) -> BTr
 }
 
 /// Whether `next` comes after all the keys that are there.
-fn ascends<K: Ord, V>(map: &BTreeMap<K, V>, next: &K) -> bool {
+fn sorts_last<K: Ord, V>(map: &BTreeMap<K, V>, next: &K) -> bool {
     map.last_key_value().is_none_or(|(last, _)| last < next)
 }
 
-fn read(bytes: &[u8]) -> Result<State<'_>, Fault> {
+fn decode_state(bytes: &[u8]) -> Result<State<'_>, Fault> {
     let mut reader = Reader::new(bytes);
     if reader.byte()? != VERSION {
         return Err("its first byte names no version that this module knows");
     }
     let mut state = State::default();
-    let actors = state.names.read_actors(&mut reader)?;
+    let actors = state.dedup_log.read_actors(&mut reader)?;
     // Not `collect`, which sorts first: a sort is kilobytes of module.
     state.seen.extend(actors.iter().copied().filter(|(_, newest)| *newest > 0));
     for _ in 0..reader.number()? {
         let item = str::from_utf8(reader.bytes()?).map_err(|_| "a name is not UTF-8")?;
         let mut entries = BTreeMap::new();
         for _ in 0..reader.number()? {
-            let place = reader.number()?;
-            let (actor, newest) = *usize::try_from(place)
+            let index = reader.number()?;
+            let (actor, newest) = *usize::try_from(index)
                 .ok()
-                .and_then(|place| actors.get(place))
+                .and_then(|index| actors.get(index))
                 .ok_or("an entry names no actor")?;
-            if !ascends(&entries, &actor) {
+            if !sorts_last(&entries, &actor) {
                 return Err("entries are not in order");
             }
             entries.insert(actor, Entry::decode(&mut reader, newest)?);
         }
-        if entries.is_empty() || !ascends(&state.items, &item) {
+        if entries.is_empty() || !sorts_last(&state.items, &item) {
             return Err("items are not in order");
         }
         state.items.insert(item, entries);
     }
     reader.end()?;
-    state.drop_twins();
+    state.drop_removed_duplicates();
     Ok(state)
 }

@@ -124,10 +124,10 @@ impl DataType for OrSet {
             r#"{"b":[],"a":1e0}"#,
             r#"["pear"]"#,
         ];
-        let mut dice = Dice::new(seed);
+        let mut rng = Dice::new(seed);
         let mut operation = || {
-            let (one, other) = (dice.pick(VALUES), dice.pick(VALUES));
-            match dice.below(8) {
+            let (one, other) = (rng.pick(VALUES), rng.pick(VALUES));
+            match rng.below(8) {
                 0..3 => format!(r#"{{"add":{one}}}"#),
                 3..6 => format!(r#"{{"remove":{one}}}"#),
                 6 => format!(r#"{{"add_all":[{one},{other}]}}"#),
@@ -157,7 +157,7 @@ fn decode(bytes: &[u8]) -> Result<State<'_>, String> {
         false => Err("an element is not canonical JSON"),
     };
     State::decode(bytes, check)
-        .map_err(|fault| format!("this is not the state of an or-set: {fault}"))
+        .map_err(|error| format!("this is not the state of an or-set: {error}"))
 }
 
 #[cfg(test)]

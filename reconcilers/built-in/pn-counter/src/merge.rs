@@ -93,14 +93,14 @@ impl DataType for PnCounter {
     /// Operations for the law check: small, so that sums collide, and now and then
     /// large, so that they come near the edge.
     fn operations(seed: u64, count: u32) -> Vec<Vec<u8>> {
-        let mut dice = Dice::new(seed);
+        let mut rng = Dice::new(seed);
         let mut operation = || {
-            let step = match dice.below(16) {
+            let delta = match rng.below(16) {
                 0 => i64::from(i32::MAX),
                 1 => i64::from(i32::MIN),
-                _ => dice.below(7) as i64 - 3,
+                _ => rng.below(7) as i64 - 3,
             };
-            format!("{{\"add\":{step}}}").into_bytes()
+            format!("{{\"add\":{delta}}}").into_bytes()
         };
         (0..count).map(|_| operation()).collect()
     }
@@ -114,9 +114,9 @@ impl CountsOnce for PnCounter {
         state: Option<&[u8]>,
         operation: &[u8],
         event: &Event,
-        name: u64,
+        operation_id: u64,
     ) -> Result<Vec<u8>, String> {
-        add(state, operation, event, Some(name))
+        add(state, operation, event, Some(operation_id))
     }
 }
 
@@ -125,31 +125,32 @@ fn add(
     state: Option<&[u8]>,
     operation: &[u8],
     event: &Event,
-    name: Option<u64>,
+    operation_id: Option<u64>,
 ) -> Result<Vec<u8>, String> {
-    let step = parse(operation)?;
+    let delta = parse(operation)?;
     let mut state = state.map_or_else(|| Ok(State::default()), State::decode)?;
-    if name.is_some_and(|name| state.names.contains(name)) {
+    if operation_id.is_some_and(|operation_id| state.dedup_log.contains(operation_id)) {
         return Ok(state.encode());
     }
     let (actor, counter) = (&event.dot.actor[..], event.dot.counter);
-    let twins = state.names.twins();
-    let yielded = state.names.yielded(actor, &twins, None);
-    let yielded: i128 = yielded.iter().map(|named| i128::from(named.amount)).sum();
-    let pair = state.pairs.entry(actor).or_default();
-    if counter <= pair.counter {
+    let duplicates = state.dedup_log.twins();
+    let reverted = state.dedup_log.yielded(actor, &duplicates, None);
+    let reverted: i128 = reverted.iter().map(|record| i128::from(record.amount)).sum();
+    let actor_sum = state.sums.entry(actor).or_default();
+    if counter <= actor_sum.counter {
         return Err(format!(
             "an operation needs a fresh dot: {counter} is not above {}, which its actor has used",
-            pair.counter
+            actor_sum.counter
         ));
     }
-    let sum = i128::from(pair.sum) - yielded + i128::from(step);
-    let sum = i64::try_from(sum)
-        .map_err(|_| format!("adding {step} would take the counter out of 64 bits on this node"))?;
-    *pair = Pair { counter, sum };
-    if let Some(name) = name {
-        let operation = (name, 0, step);
-        state.names.note(actor, operation, event.written_at, &twins);
+    let sum = i128::from(actor_sum.sum) - reverted + i128::from(delta);
+    let sum = i64::try_from(sum).map_err(|_| {
+        format!("adding {delta} would take the counter out of 64 bits on this node")
+    })?;
+    *actor_sum = ActorSum { counter, sum };
+    if let Some(operation_id) = operation_id {
+        let operation = (operation_id, 0, delta);
+        state.dedup_log.note(actor, operation, event.written_at, &duplicates);
     }
     Ok(state.encode())
 }
@@ -157,18 +158,18 @@ fn add(
 fn parse(json: &[u8]) -> Result<i64, String> {
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]
-    struct Fields {
+    struct RawOperation {
         add: i64,
     }
 
-    let expected = |what: &str| {
-        format!("an operation on a counter is {{\"add\":-3}}, an integer of 64 bits: {what}")
+    let expected = |reason: &str| {
+        format!("an operation on a counter is {{\"add\":-3}}, an integer of 64 bits: {reason}")
     };
     // serde would take an array for the fields in their order.
     if json.trim_ascii_start().first() != Some(&b'{') {
         return Err(expected("this is no JSON object"));
     }
-    let fields: Fields =
+    let fields: RawOperation =
         serde_json::from_slice(json).map_err(|error| expected(&error.to_string()))?;
     Ok(fields.add)
 }
@@ -176,15 +177,15 @@ fn parse(json: &[u8]) -> Result<i64, String> {
 /// A pair for each actor. Actors are borrowed from the bytes that were decoded.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct State<'a> {
-    pairs: BTreeMap<&'a [u8], Pair>,
-    names: Names<'a>,
+    sums: BTreeMap<&'a [u8], ActorSum>,
+    dedup_log: Names<'a>,
 }
 
 /// Greater is later: the counter decides. (The sum is in the order for states
 /// that no store makes, two sums under one dot, so that these too are joined the
 /// same way everywhere.)
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct Pair {
+struct ActorSum {
     counter: u64,
     sum: i64,
 }
@@ -192,20 +193,20 @@ struct Pair {
 impl<'a> State<'a> {
     /// The sum over all actors, in which each operation counts once.
     fn total(&self) -> i128 {
-        let sums = self.pairs.values().map(|pair| i128::from(pair.sum));
-        let twins = self.names.twins();
-        let again = twins.values().flat_map(|group| &group[1..]);
-        sums.sum::<i128>() - again.map(|(_, named)| i128::from(named.amount)).sum::<i128>()
+        let sums = self.sums.values().map(|actor_sum| i128::from(actor_sum.sum));
+        let duplicates = self.dedup_log.twins();
+        let duplicated = duplicates.values().flat_map(|group| &group[1..]);
+        sums.sum::<i128>() - duplicated.map(|(_, record)| i128::from(record.amount)).sum::<i128>()
     }
 
     fn join(mut self, other: State<'a>) -> State<'a> {
-        let newest = |pairs: &BTreeMap<&[u8], Pair>, actor: &[u8]| {
-            pairs.get(actor).map_or(0, |pair| pair.counter)
+        let newest = |sums: &BTreeMap<&[u8], ActorSum>, actor: &[u8]| {
+            sums.get(actor).map_or(0, |actor_sum| actor_sum.counter)
         };
-        self.names
-            .join(other.names, |actor| (newest(&self.pairs, actor), newest(&other.pairs, actor)));
-        for (actor, theirs) in other.pairs {
-            let ours = self.pairs.entry(actor).or_default();
+        self.dedup_log
+            .join(other.dedup_log, |actor| (newest(&self.sums, actor), newest(&other.sums, actor)));
+        for (actor, theirs) in other.sums {
+            let ours = self.sums.entry(actor).or_default();
             *ours = theirs.max(*ours);
         }
         self
@@ -213,13 +214,13 @@ impl<'a> State<'a> {
 
     fn encode(&self) -> Vec<u8> {
         let mut out = vec![VERSION];
-        varint::put(&mut out, (self.pairs.len() + self.names.len()) as u64);
-        for (actor, pair) in &self.pairs {
+        varint::put(&mut out, (self.sums.len() + self.dedup_log.len()) as u64);
+        for (actor, actor_sum) in &self.sums {
             varint::put_bytes(&mut out, actor);
-            varint::put(&mut out, pair.counter);
-            varint::put_signed(&mut out, pair.sum);
-            if self.names.encode(actor, &mut out) {
-                varint::put(&mut out, pair.counter);
+            varint::put(&mut out, actor_sum.counter);
+            varint::put_signed(&mut out, actor_sum.sum);
+            if self.dedup_log.encode(actor, &mut out) {
+                varint::put(&mut out, actor_sum.counter);
                 varint::put_signed(&mut out, 0);
             }
         }
@@ -227,28 +228,29 @@ impl<'a> State<'a> {
     }
 
     fn decode(bytes: &'a [u8]) -> Result<State<'a>, String> {
-        read(bytes).map_err(|fault| format!("this is not the state of a pn-counter: {fault}"))
+        decode_state(bytes)
+            .map_err(|error| format!("this is not the state of a pn-counter: {error}"))
     }
 }
 
-fn read(bytes: &[u8]) -> Result<State<'_>, Fault> {
+fn decode_state(bytes: &[u8]) -> Result<State<'_>, Fault> {
     let mut reader = Reader::new(bytes);
     if reader.byte()? != VERSION {
         return Err("its first byte names no version that this module knows");
     }
     let mut state = State::default();
-    let (mut before, mut last) = (None, None);
+    let (mut previous, mut last) = (None, None);
     for _ in 0..reader.number()? {
         let entry = reader.bytes()?;
-        let pair = Pair { counter: reader.number()?, sum: reader.signed()? };
-        if pair.counter == 0 || before.is_some_and(|before| before >= entry) {
+        let actor_sum = ActorSum { counter: reader.number()?, sum: reader.signed()? };
+        if actor_sum.counter == 0 || previous.is_some_and(|previous| previous >= entry) {
             return Err("actors are not in order");
         }
-        before = Some(entry);
-        if !state.names.decode(last, entry, pair.counter)? {
-            last = Some((entry, pair.counter));
-            state.pairs.insert(entry, pair);
-        } else if pair.sum != 0 {
+        previous = Some(entry);
+        if !state.dedup_log.decode(last, entry, actor_sum.counter)? {
+            last = Some((entry, actor_sum.counter));
+            state.sums.insert(entry, actor_sum);
+        } else if actor_sum.sum != 0 {
             return Err("names have a sum");
         }
     }
@@ -258,7 +260,7 @@ fn read(bytes: &[u8]) -> Result<State<'_>, Fault> {
 
 #[cfg(test)]
 mod tests {
-    use kinfold_histories::{Histories, Model, crowd};
+    use kinfold_histories::{Histories, Model, run_workload};
     use kinfold_reconciler::Dot;
     use kinfold_reconciler::names::{KEPT_US, MAX_NAMES};
     use kinfold_reconciler::testing::{Replica, event, item, join, view};
@@ -266,11 +268,11 @@ mod tests {
 
     use super::*;
 
-    fn add(state: Option<&[u8]>, step: i64, actor: u8, counter: u64) -> Result<Vec<u8>, String> {
+    fn add(state: Option<&[u8]>, delta: i64, actor: u8, counter: u64) -> Result<Vec<u8>, String> {
         PnCounter::apply(
             &item(),
             state,
-            format!("{{\"add\":{step}}}").as_bytes(),
+            format!("{{\"add\":{delta}}}").as_bytes(),
             &event(actor, counter),
         )
     }
@@ -283,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn concurrent_steps_count_once_each() {
+    fn concurrent_additions_count_once_each() {
         let base = add(None, 10, 1, 1).unwrap();
         let left = add(Some(&base), -4, 1, 2).unwrap();
         let right = add(Some(&base), 3, 2, 2).unwrap();
@@ -293,14 +295,14 @@ mod tests {
 
     /// A sum that fell is still the later one: its counter says so.
     #[test]
-    fn the_later_pair_wins_not_the_larger_sum() {
+    fn newer_counter_wins_over_larger_sum() {
         let high = add(None, 10, 1, 1).unwrap();
         let low = add(Some(&high), -9, 1, 2).unwrap();
         assert_eq!(view::<PnCounter>(&join::<PnCounter>(&[&high, &low])), "1");
     }
 
     #[test]
-    fn an_overflow_refuses_the_operation_and_the_total_is_exact() {
+    fn an_overflow_rejects_the_operation_and_the_total_is_exact() {
         let full = add(None, i64::MAX, 1, 1).unwrap();
         assert!(add(Some(&full), 1, 1, 2).unwrap_err().contains("64 bits"));
         assert!(add(Some(&full), -1, 1, 2).is_ok());
@@ -312,8 +314,8 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_is_no_operation_and_says_what_is() {
-        for wrong in [
+    fn rejects_invalid_operation_with_expected_format() {
+        for invalid in [
             "",
             "{}",
             "3",
@@ -327,14 +329,14 @@ mod tests {
             "{\"add\":1,\"sub\":2}",
             "{\"add\":1}}",
         ] {
-            let error =
-                PnCounter::apply(&item(), None, wrong.as_bytes(), &event(1, 1)).expect_err(wrong);
+            let error = PnCounter::apply(&item(), None, invalid.as_bytes(), &event(1, 1))
+                .expect_err(invalid);
             assert!(error.starts_with("an operation on a counter is {\"add\":-3}"), "{error}");
         }
     }
 
     #[test]
-    fn refuses_states_that_it_did_not_make() {
+    fn rejects_malformed_states() {
         let good = add(None, 1, 1, 1).unwrap();
         for cut in 0..good.len() {
             assert!(PnCounter::render(&good[..cut]).is_err(), "cut at {cut}");
@@ -351,7 +353,7 @@ mod tests {
     /// One pair for each actor, whatever the number of operations.
     #[test]
     fn states_stay_small() {
-        let (mut replicas, largest) = crowd::<PnCounter>(|_, _| r#"{"add":7}"#.to_owned());
+        let (mut replicas, largest) = run_workload::<PnCounter>(|_, _| r#"{"add":7}"#.to_owned());
         let mut last = replicas.remove(0);
         for replica in &replicas {
             last.receive(replica);
@@ -362,67 +364,67 @@ mod tests {
 
     /// Every operation that a replica has heard of, by its name or else by its dot.
     #[derive(Clone, Default)]
-    struct Steps {
-        single: BTreeMap<Dot, i64>,
-        named: BTreeMap<u64, i64>,
+    struct CounterModel {
+        by_dot: BTreeMap<Dot, i64>,
+        by_operation_id: BTreeMap<u64, i64>,
     }
 
     #[derive(Clone, Debug)]
     enum Step {
         Add(i64),
         /// One that clients send again: the same name is the same operation.
-        Again(u64),
+        Retryable(u64),
     }
 
-    impl Model<PnCounter> for Steps {
+    impl Model<PnCounter> for CounterModel {
         type Step = Step;
 
         fn step(&mut self, replica: &mut Replica<PnCounter>, step: &Step) {
             match *step {
                 Step::Add(step) => {
                     replica.does(&format!("{{\"add\":{step}}}"));
-                    self.single.insert(replica.dot(), step);
+                    self.by_dot.insert(replica.dot(), step);
                 }
-                Step::Again(name) => {
+                Step::Retryable(operation_id) => {
                     // No two sums of these are equal.
-                    let step = 100 << name;
-                    replica.does_once(&format!("{{\"add\":{step}}}"), name);
-                    self.named.insert(name, step);
+                    let step = 100 << operation_id;
+                    replica.does_once(&format!("{{\"add\":{step}}}"), operation_id);
+                    self.by_operation_id.insert(operation_id, step);
                 }
             }
         }
 
-        fn hear(&mut self, other: &Steps) {
-            self.single.extend(other.single.clone());
-            self.named.extend(other.named.clone());
+        fn merge_from(&mut self, other: &CounterModel) {
+            self.by_dot.extend(other.by_dot.clone());
+            self.by_operation_id.extend(other.by_operation_id.clone());
         }
 
         fn view(&self) -> Option<String> {
-            let all = self.single.values().chain(self.named.values());
+            let all = self.by_dot.values().chain(self.by_operation_id.values());
             Some(all.sum::<i64>().to_string())
         }
     }
 
-    fn histories() -> Histories<PnCounter, Steps> {
+    fn histories() -> Histories<PnCounter, CounterModel> {
         Histories::new((-3..4i64).prop_map(Step::Add))
     }
 
     kinfold_histories::tests!(PnCounter, histories(), r#"{"add":1}"#);
 
     #[test]
-    fn what_is_sent_again_counts_once_wherever_it_is_carried_out() {
+    fn retries_are_deduplicated_across_replicas() {
         let steps = prop_oneof![
             1 => (-3..4i64).prop_map(Step::Add),
-            2 => (0..6u64).prop_map(Step::Again),
+            2 => (0..6u64).prop_map(Step::Retryable),
         ];
-        let histories = Histories::<PnCounter, Steps>::new(steps);
-        histories.do_as_the_model();
-        histories.are_lawful_as_a_data_type();
+        let histories = Histories::<PnCounter, CounterModel>::new(steps);
+        histories.check_against_model();
+        histories.check_data_type_law();
     }
 
     /// Whatever else each node counts while they do not hear each other, up to the bound.
     #[test]
-    fn three_that_were_apart_agree_on_the_sum_of_distinct_additions() {
+    fn retry_on_three_partitioned_replicas_counts_once() {
         for (others, expected) in [(MAX_NAMES - 1, true), (MAX_NAMES, false)] {
             let mut replicas: Vec<Replica<PnCounter>> = (1..=3).map(Replica::new).collect();
             for (at, replica) in (1..).zip(&mut replicas) {
@@ -431,27 +433,27 @@ mod tests {
                     replica.does_once(r#"{"add":1}"#, at << 32 | other);
                 }
             }
-            let mut whole = replicas.remove(0);
+            let mut merged = replicas.remove(0);
             for replica in &replicas {
-                whole.receive(replica);
+                merged.receive(replica);
             }
             let sum = (1 + 3 * others).to_string();
-            assert_eq!(whole.view() == sum, expected, "{others} others");
+            assert_eq!(merged.view() == sum, expected, "{others} others");
             // It stays so when one of them has long forgotten what was sent again.
             for other in 0..2 * MAX_NAMES as u64 {
-                whole.does_once(r#"{"add":0}"#, 9 << 32 | other);
+                merged.does_once(r#"{"add":0}"#, 9 << 32 | other);
             }
-            assert_eq!(whole.view() == sum, expected, "{others} others, and later");
+            assert_eq!(merged.view() == sum, expected, "{others} others, and later");
         }
     }
 
     /// A busy counter carries the newest names of its nodes, and one that is seldom written
     /// those of a day.
     #[test]
-    fn names_are_bounded_by_number_and_time() {
+    fn dedup_log_is_bounded_by_count_and_age() {
         let (mut replica, day) = (Replica::<PnCounter>::new(1), KEPT_US);
-        for name in 0..10_000 {
-            replica.at(day + name).does_once(r#"{"add":1}"#, name);
+        for operation_id in 0..10_000 {
+            replica.at(day + operation_id).does_once(r#"{"add":1}"#, operation_id);
         }
         let size = replica.state().unwrap().len();
         assert!(size < 11 * MAX_NAMES + 64, "{size} bytes");

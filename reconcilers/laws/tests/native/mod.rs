@@ -17,12 +17,12 @@ type Apply = Box<dyn Fn(Option<&[u8]>, &[u8], &Event) -> Result<Vec<u8>, Failure
 type Render = Box<dyn Fn(&[u8]) -> Result<View, Failure>>;
 
 /// A merge in plain Rust.
-pub struct Native {
+pub struct NativeSubject {
     pub name: &'static str,
     samples: Vec<Vec<u8>>,
     fold: Fold,
     data_type: Option<(Apply, Render)>,
-    is_for_strict: bool,
+    is_strict: bool,
 }
 
 fn bytes(samples: &[&str]) -> Vec<Vec<u8>> {
@@ -30,24 +30,24 @@ fn bytes(samples: &[&str]) -> Vec<Vec<u8>> {
     samples.map(|sample| sample.as_bytes().to_vec()).collect()
 }
 
-impl Native {
+impl NativeSubject {
     pub fn fold(
         name: &'static str,
         samples: &[&str],
         fold: impl Fn(&[&Sibling]) -> Answer + 'static,
     ) -> Self {
-        Native {
+        NativeSubject {
             name,
             samples: bytes(samples),
             fold: Box::new(fold),
             data_type: None,
-            is_for_strict: false,
+            is_strict: false,
         }
     }
 
     /// The data type is for strict tables only.
     pub fn for_strict_tables(mut self) -> Self {
-        self.is_for_strict = true;
+        self.is_strict = true;
         self
     }
 
@@ -60,16 +60,16 @@ impl Native {
         self
     }
 
-    pub fn with(mut self, samples: &[&str]) -> Self {
+    pub fn with_samples(mut self, samples: &[&str]) -> Self {
         self.samples = bytes(samples);
         self
     }
 }
 
-impl Subject for Native {
+impl Subject for NativeSubject {
     fn kind(&self) -> Kind {
         match self.data_type {
-            Some(_) if self.is_for_strict => Kind::Strict,
+            Some(_) if self.is_strict => Kind::Strict,
             Some(_) => Kind::DataType,
             None => Kind::Reconciler,
         }
@@ -105,32 +105,35 @@ pub fn values<'a>(siblings: &'a [&'a Sibling]) -> impl Iterator<Item = &'a [u8]>
     siblings.iter().filter_map(|sibling| sibling.value.as_deref())
 }
 
-pub fn report(native: &Native, seed: u64, cases: u64) -> Report {
+pub fn report(subject: &NativeSubject, seed: u64, cases: u64) -> Report {
     let settings = Settings::new(seed, cases);
-    check(native, &Samples::Module, settings, &mut |_| ControlFlow::Continue(()))
+    check(subject, &Samples::Module, settings, &mut |_| ControlFlow::Continue(()))
 }
 
 /// What each seed comes to: the text of a counterexample, or none.
-pub fn verdicts(native: &Native, cases: u64) -> Vec<(u64, Option<String>)> {
+pub fn counterexamples_by_seed(subject: &NativeSubject, cases: u64) -> Vec<(u64, Option<String>)> {
     SEEDS
         .into_iter()
-        .map(|seed| match report(native, seed, cases).verdict {
+        .map(|seed| match report(subject, seed, cases).verdict {
             Verdict::NoCounterexample { .. } => (seed, None),
-            Verdict::Unchecked { reason } => panic!("{}: {reason}", native.name),
-            Verdict::Violated(found) => (seed, Some(found.to_string())),
+            Verdict::Unchecked { reason } => panic!("{}: {reason}", subject.name),
+            Verdict::Violated(counterexample) => (seed, Some(counterexample.to_string())),
         })
         .collect()
 }
 
 /// Every seed finds one of these laws broken, and replays it.
-pub fn found(native: &Native, laws: &[Law], cases: u64) {
+pub fn assert_violates(subject: &NativeSubject, laws: &[Law], cases: u64) {
     for seed in SEEDS {
-        let report = report(native, seed, cases);
-        let Verdict::Violated(found) = report.verdict else {
-            panic!("{}, seed {seed}: {:?}", native.name, report.verdict);
+        let report = report(subject, seed, cases);
+        let Verdict::Violated(counterexample) = report.verdict else {
+            panic!("{}, seed {seed}: {:?}", subject.name, report.verdict);
         };
-        println!("{}: case {}, {} calls\n{found}\n", native.name, found.case, report.calls);
-        assert!(laws.contains(&found.law), "{}: {found}", native.name);
-        assert!(found.siblings.len() <= 5, "{}: {found}", native.name);
+        println!(
+            "{}: case {}, {} calls\n{counterexample}\n",
+            subject.name, counterexample.case, report.calls
+        );
+        assert!(laws.contains(&counterexample.law), "{}: {counterexample}", subject.name);
+        assert!(counterexample.siblings.len() <= 5, "{}: {counterexample}", subject.name);
     }
 }

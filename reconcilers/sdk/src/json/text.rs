@@ -54,16 +54,16 @@ pub fn canonical(json: &[u8]) -> Result<String, String> {
         return Err(format!("it has {length} bytes, and at most {MAX_BYTES} are taken"));
     }
     let text = str::from_utf8(json).map_err(|error| {
-        let at = error.valid_up_to();
-        format!("at byte {at}: JSON is UTF-8, and this is not")
+        let offset = error.valid_up_to();
+        format!("at byte {offset}: JSON is UTF-8, and this is not")
     })?;
-    let mut reader = Reader { text: text.as_bytes(), at: 0 };
+    let mut reader = Parser { text: text.as_bytes(), offset: 0 };
     let mut out = Vec::with_capacity(text.len());
-    reader.space();
+    reader.skip_whitespace();
     reader.value(&mut out, 0)?;
-    reader.space();
-    if reader.at < reader.text.len() {
-        return Err(reader.fault("the value has ended, and something follows"));
+    reader.skip_whitespace();
+    if reader.offset < reader.text.len() {
+        return Err(reader.error("the value has ended, and something follows"));
     }
     Ok(String::from_utf8(out).expect("text in UTF-8, cut between characters"))
 }
@@ -102,36 +102,36 @@ fn put_escaped(out: &mut Vec<u8>, byte: u8) {
     out.extend_from_slice(&[b'\\', short]);
 }
 
-struct Reader<'a> {
+struct Parser<'a> {
     text: &'a [u8],
-    at: usize,
+    offset: usize,
 }
 
-impl<'a> Reader<'a> {
-    fn fault(&self, what: &str) -> String {
-        format!("at byte {}: {what}", self.at)
+impl<'a> Parser<'a> {
+    fn error(&self, message: &str) -> String {
+        format!("at byte {}: {message}", self.offset)
     }
 
     fn peek(&self) -> Option<u8> {
-        self.text.get(self.at).copied()
+        self.text.get(self.offset).copied()
     }
 
-    fn space(&mut self) {
+    fn skip_whitespace(&mut self) {
         while let Some(b' ' | b'\t' | b'\n' | b'\r') = self.peek() {
-            self.at += 1;
+            self.offset += 1;
         }
     }
 
     /// Takes this byte if it is next.
-    fn takes(&mut self, byte: u8) -> bool {
-        let there = self.peek() == Some(byte);
-        self.at += usize::from(there);
-        there
+    fn consume(&mut self, byte: u8) -> bool {
+        let matches = self.peek() == Some(byte);
+        self.offset += usize::from(matches);
+        matches
     }
 
     fn value(&mut self, out: &mut Vec<u8>, depth: usize) -> Result<(), String> {
         if depth > MAX_DEPTH {
-            return Err(self.fault(&format!("it nests more than {MAX_DEPTH} deep")));
+            return Err(self.error(&format!("it nests more than {MAX_DEPTH} deep")));
         }
         match self.peek() {
             Some(b'{') => self.object(out, depth),
@@ -142,39 +142,39 @@ impl<'a> Reader<'a> {
                 Ok(())
             }
             Some(b'-' | b'0'..=b'9') => self.number(out),
-            Some(b'n') => self.word("null", out),
-            Some(b'f') => self.word("false", out),
-            Some(b't') => self.word("true", out),
-            Some(_) => Err(self.fault("a JSON value would begin here")),
-            None => Err(self.fault("it ends where a JSON value would begin")),
+            Some(b'n') => self.literal("null", out),
+            Some(b'f') => self.literal("false", out),
+            Some(b't') => self.literal("true", out),
+            Some(_) => Err(self.error("a JSON value would begin here")),
+            None => Err(self.error("it ends where a JSON value would begin")),
         }
     }
 
-    fn word(&mut self, word: &str, out: &mut Vec<u8>) -> Result<(), String> {
-        if !self.text[self.at..].starts_with(word.as_bytes()) {
-            return Err(self.fault(&format!("only {word} begins like this")));
+    fn literal(&mut self, literal: &str, out: &mut Vec<u8>) -> Result<(), String> {
+        if !self.text[self.offset..].starts_with(literal.as_bytes()) {
+            return Err(self.error(&format!("only {literal} begins like this")));
         }
-        self.at += word.len();
-        out.extend_from_slice(word.as_bytes());
+        self.offset += literal.len();
+        out.extend_from_slice(literal.as_bytes());
         Ok(())
     }
 
     fn array(&mut self, out: &mut Vec<u8>, depth: usize) -> Result<(), String> {
-        self.at += 1;
+        self.offset += 1;
         out.push(b'[');
-        self.space();
-        if !self.takes(b']') {
+        self.skip_whitespace();
+        if !self.consume(b']') {
             loop {
                 self.value(out, depth + 1)?;
-                self.space();
-                if self.takes(b']') {
+                self.skip_whitespace();
+                if self.consume(b']') {
                     break;
                 }
-                if !self.takes(b',') {
-                    return Err(self.fault("an array goes on with a comma or ends with ]"));
+                if !self.consume(b',') {
+                    return Err(self.error("an array goes on with a comma or ends with ]"));
                 }
                 out.push(b',');
-                self.space();
+                self.skip_whitespace();
             }
         }
         out.push(b']');
@@ -182,29 +182,29 @@ impl<'a> Reader<'a> {
     }
 
     fn object(&mut self, out: &mut Vec<u8>, depth: usize) -> Result<(), String> {
-        self.at += 1;
+        self.offset += 1;
         out.push(b'{');
         let start = out.len();
         // Where each member lies in `out`, by its key.
-        let mut found: BTreeMap<String, Range<usize>> = BTreeMap::new();
+        let mut member_ranges: BTreeMap<String, Range<usize>> = BTreeMap::new();
         let mut ascending = true;
-        self.space();
-        if !self.takes(b'}') {
+        self.skip_whitespace();
+        if !self.consume(b'}') {
             loop {
-                self.member(out, depth, start, &mut found, &mut ascending)?;
-                self.space();
-                if self.takes(b'}') {
+                self.member(out, depth, start, &mut member_ranges, &mut ascending)?;
+                self.skip_whitespace();
+                if self.consume(b'}') {
                     break;
                 }
-                if !self.takes(b',') {
-                    return Err(self.fault("an object goes on with a comma or ends with }"));
+                if !self.consume(b',') {
+                    return Err(self.error("an object goes on with a comma or ends with }"));
                 }
-                self.space();
+                self.skip_whitespace();
             }
         }
         if !ascending {
             let unsorted = out.split_off(start);
-            for range in found.into_values() {
+            for range in member_ranges.into_values() {
                 if out.len() > start {
                     out.push(b',');
                 }
@@ -220,22 +220,22 @@ impl<'a> Reader<'a> {
         out: &mut Vec<u8>,
         depth: usize,
         start: usize,
-        found: &mut BTreeMap<String, Range<usize>>,
+        member_ranges: &mut BTreeMap<String, Range<usize>>,
         ascending: &mut bool,
     ) -> Result<(), String> {
         if self.peek() != Some(b'"') {
-            return Err(self.fault("an object's key would begin here, with a quote"));
+            return Err(self.error("an object's key would begin here, with a quote"));
         }
-        let key_at = self.at;
+        let key_at = self.offset;
         let key = self.string()?;
-        if found.contains_key(&key) {
-            self.at = key_at;
-            return Err(self.fault(&format!(
+        if member_ranges.contains_key(&key) {
+            self.offset = key_at;
+            return Err(self.error(&format!(
                 "the key {} is there twice in one object",
                 clipped(&quoted(&key))
             )));
         }
-        if let Some((last, _)) = found.last_key_value() {
+        if let Some((last, _)) = member_ranges.last_key_value() {
             *ascending &= *last < key;
         }
         if out.len() > start {
@@ -243,27 +243,27 @@ impl<'a> Reader<'a> {
         }
         let from = out.len();
         put_string(out, &key);
-        self.space();
-        if !self.takes(b':') {
-            return Err(self.fault("a colon would follow the key"));
+        self.skip_whitespace();
+        if !self.consume(b':') {
+            return Err(self.error("a colon would follow the key"));
         }
-        self.space();
+        self.skip_whitespace();
         out.push(b':');
         self.value(out, depth + 1)?;
-        found.insert(key, from..out.len());
+        member_ranges.insert(key, from..out.len());
         Ok(())
     }
 
     fn string(&mut self) -> Result<String, String> {
-        self.at += 1;
+        self.offset += 1;
         let mut string = Vec::new();
         loop {
             let Some(byte) = self.peek() else {
-                return Err(self.fault("a string has no end"));
+                return Err(self.error("a string has no end"));
             };
             match byte {
                 b'"' => {
-                    self.at += 1;
+                    self.offset += 1;
                     return Ok(String::from_utf8(string).expect("pieces of UTF-8"));
                 }
                 b'\\' => {
@@ -272,22 +272,22 @@ impl<'a> Reader<'a> {
                     string.extend_from_slice(character.encode_utf8(&mut bytes).as_bytes());
                 }
                 0..0x20 => {
-                    return Err(self.fault("a control character in a string is written \\u00.."));
+                    return Err(self.error("a control character in a string is written \\u00.."));
                 }
                 _ => {
                     string.push(byte);
-                    self.at += 1;
+                    self.offset += 1;
                 }
             }
         }
     }
 
     fn escape(&mut self) -> Result<char, String> {
-        let at = self.at;
-        self.at += 1;
-        let letter = self.peek();
-        self.at += 1;
-        Ok(match letter {
+        let offset = self.offset;
+        self.offset += 1;
+        let escape_char = self.peek();
+        self.offset += 1;
+        Ok(match escape_char {
             Some(b'"') => '"',
             Some(b'\\') => '\\',
             Some(b'/') => '/',
@@ -297,10 +297,10 @@ impl<'a> Reader<'a> {
             Some(b'r') => '\r',
             Some(b't') => '\t',
             Some(b'u') => {
-                let first = self.hex(at)?;
+                let first = self.hex(offset)?;
                 let code = match first {
-                    0xd800..0xdc00 if self.takes(b'\\') && self.takes(b'u') => {
-                        let second = self.hex(at)?;
+                    0xd800..0xdc00 if self.consume(b'\\') && self.consume(b'u') => {
+                        let second = self.hex(offset)?;
                         match second {
                             0xdc00..0xe000 => {
                                 0x10000 + ((first - 0xd800) << 10) + (second - 0xdc00)
@@ -313,14 +313,14 @@ impl<'a> Reader<'a> {
                 match char::from_u32(code) {
                     Some(character) => character,
                     None => {
-                        self.at = at;
-                        return Err(self.fault("half of a surrogate pair is no character"));
+                        self.offset = offset;
+                        return Err(self.error("half of a surrogate pair is no character"));
                     }
                 }
             }
             _ => {
-                self.at = at;
-                return Err(self.fault("after a backslash comes one of \"\\/bfnrtu"));
+                self.offset = offset;
+                return Err(self.error("after a backslash comes one of \"\\/bfnrtu"));
             }
         })
     }
@@ -331,49 +331,49 @@ impl<'a> Reader<'a> {
         for _ in 0..4 {
             let digit = self.peek().and_then(|byte| char::from(byte).to_digit(16));
             let Some(digit) = digit else {
-                self.at = escape_at;
-                return Err(self.fault("\\u takes four hexadecimal digits"));
+                self.offset = escape_at;
+                return Err(self.error("\\u takes four hexadecimal digits"));
             };
             code = code << 4 | digit;
-            self.at += 1;
+            self.offset += 1;
         }
         Ok(code)
     }
 
     fn number(&mut self, out: &mut Vec<u8>) -> Result<(), String> {
-        let start = self.at;
-        self.takes(b'-');
-        let whole = self.digits()?;
-        if self.text[whole.clone()].len() > 1 && self.text[whole.start] == b'0' {
-            self.at = whole.start;
-            return Err(self.fault("a number has no leading zeros"));
+        let start = self.offset;
+        self.consume(b'-');
+        let integer = self.digits()?;
+        if self.text[integer.clone()].len() > 1 && self.text[integer.start] == b'0' {
+            self.offset = integer.start;
+            return Err(self.error("a number has no leading zeros"));
         }
-        if self.takes(b'.') {
+        if self.consume(b'.') {
             self.digits()?;
         }
-        if self.takes(b'e') || self.takes(b'E') {
-            if !self.takes(b'-') {
-                self.takes(b'+');
+        if self.consume(b'e') || self.consume(b'E') {
+            if !self.consume(b'-') {
+                self.consume(b'+');
             }
             self.digits()?;
         }
-        let text = str::from_utf8(&self.text[start..self.at]).expect("digits and signs");
-        number::put(out, text).map_err(|what| {
-            self.at = start;
-            self.fault(&what)
+        let text = str::from_utf8(&self.text[start..self.offset]).expect("digits and signs");
+        number::put(out, text).map_err(|message| {
+            self.offset = start;
+            self.error(&message)
         })
     }
 
     /// One digit or more.
     fn digits(&mut self) -> Result<Range<usize>, String> {
-        let start = self.at;
+        let start = self.offset;
         while let Some(b'0'..=b'9') = self.peek() {
-            self.at += 1;
+            self.offset += 1;
         }
-        if self.at == start {
-            return Err(self.fault("a number would have a digit here"));
+        if self.offset == start {
+            return Err(self.error("a number would have a digit here"));
         }
-        Ok(start..self.at)
+        Ok(start..self.offset)
     }
 }
 
@@ -385,9 +385,9 @@ fn quoted(string: &str) -> String {
 
 /// The beginning of a text, for a message that people read.
 pub fn clipped(text: &str) -> String {
-    const LONGEST_CHARS: usize = 40;
-    if text.chars().count() <= LONGEST_CHARS {
+    const MAX_CHARS: usize = 40;
+    if text.chars().count() <= MAX_CHARS {
         return text.to_owned();
     }
-    text.chars().take(LONGEST_CHARS).chain(['…']).collect()
+    text.chars().take(MAX_CHARS).chain(['…']).collect()
 }

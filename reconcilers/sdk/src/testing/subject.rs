@@ -14,25 +14,25 @@ use crate::{DataType, Dot, Event, Item, Outcome, Reconciler, Sibling};
 
 thread_local! {
     /// Whether this thread calls a merge, whose panics are findings.
-    static CALLS: Cell<bool> = const { Cell::new(false) };
+    static IN_SUBJECT: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Calls a merge; its panic becomes a finding, with its message.
-fn guarded<T>(call: impl FnOnce() -> Result<T, String>) -> Result<T, Failure> {
+fn catch_panic<T>(call: impl FnOnce() -> Result<T, String>) -> Result<T, Failure> {
     static HOOK: Once = Once::new();
     // A search panics a hundred times where one is of interest: the one that is
     // left when the case is shrunk. Other threads' panics are told as ever.
     HOOK.call_once(|| {
-        let usual = panic::take_hook();
-        panic::set_hook(Box::new(move |about| {
-            if !CALLS.get() {
-                usual(about);
+        let default_hook = panic::take_hook();
+        panic::set_hook(Box::new(move |info| {
+            if !IN_SUBJECT.get() {
+                default_hook(info);
             }
         }));
     });
-    CALLS.set(true);
+    IN_SUBJECT.set(true);
     let result = panic::catch_unwind(AssertUnwindSafe(call));
-    CALLS.set(false);
+    IN_SUBJECT.set(false);
     match result {
         Ok(result) => result.map_err(Failure::Refused),
         Err(message) => {
@@ -76,10 +76,10 @@ fn from_laws_item(item: &laws::Item) -> Item {
 /// Any fold.
 pub type Fold = fn(&Item, &[Sibling]) -> Result<Outcome, String>;
 
-fn folded(fold: Fold, item: &laws::Item, siblings: &[&laws::Sibling]) -> laws::Answer {
-    let siblings: Vec<Sibling> = siblings.iter().map(|one| from_laws(one)).collect();
+fn call_fold(fold: Fold, item: &laws::Item, siblings: &[&laws::Sibling]) -> laws::Answer {
+    let siblings: Vec<Sibling> = siblings.iter().map(|sibling| from_laws(sibling)).collect();
     let item = from_laws_item(item);
-    guarded(|| fold(&item, &siblings)).map(|outcome| match outcome {
+    catch_panic(|| fold(&item, &siblings)).map(|outcome| match outcome {
         Outcome::Merged(value) => laws::Outcome::Merged(value),
         Outcome::Deleted => laws::Outcome::Deleted,
         Outcome::Unresolved => laws::Outcome::Unresolved,
@@ -89,19 +89,19 @@ fn folded(fold: Fold, item: &laws::Item, siblings: &[&laws::Sibling]) -> laws::A
 /// Any [`Meaning`](crate::Meaning).
 pub type Equal = fn(&[u8], &[u8]) -> bool;
 
-fn asked(equal: Option<Equal>, one: &[u8], other: &[u8]) -> bool {
-    equal.is_some_and(|equal| guarded(|| Ok(equal(one, other))) == Ok(true))
+fn call_equal(equal: Option<Equal>, one: &[u8], other: &[u8]) -> bool {
+    equal.is_some_and(|equal| catch_panic(|| Ok(equal(one, other))) == Ok(true))
 }
 
 /// None when there are none: the engine then makes up its own.
-fn own(samples: Vec<Vec<u8>>) -> Option<Vec<Vec<u8>>> {
+fn non_empty(samples: Vec<Vec<u8>>) -> Option<Vec<Vec<u8>>> {
     (!samples.is_empty()).then_some(samples)
 }
 
 /// A fold alone: siblings are given, so it has none of its own.
-pub struct Alone(pub Fold);
+pub struct FoldSubject(pub Fold);
 
-impl Subject for Alone {
+impl Subject for FoldSubject {
     fn kind(&self) -> Kind {
         Kind::Reconciler
     }
@@ -111,49 +111,49 @@ impl Subject for Alone {
     }
 
     fn fold(&self, item: &laws::Item, siblings: &[&laws::Sibling]) -> laws::Answer {
-        folded(self.0, item, siblings)
+        call_fold(self.0, item, siblings)
     }
 }
 
 /// A reconciler.
-pub struct Merge<M>(pub Option<Equal>, pub PhantomData<M>);
+pub struct ReconcilerSubject<M>(pub Option<Equal>, pub PhantomData<M>);
 
-impl<M: Reconciler> Subject for Merge<M> {
+impl<M: Reconciler> Subject for ReconcilerSubject<M> {
     fn kind(&self) -> Kind {
         Kind::Reconciler
     }
 
     fn samples(&self, seed: u64, count: u32) -> Result<Option<Vec<Vec<u8>>>, Failure> {
-        guarded(|| Ok(own(M::samples(seed, count))))
+        catch_panic(|| Ok(non_empty(M::samples(seed, count))))
     }
 
     fn fold(&self, item: &laws::Item, siblings: &[&laws::Sibling]) -> laws::Answer {
-        folded(M::fold, item, siblings)
+        call_fold(M::fold, item, siblings)
     }
 
     fn calls_equal(&self, one: &[u8], other: &[u8]) -> Result<bool, Failure> {
-        Ok(asked(self.0, one, other))
+        Ok(call_equal(self.0, one, other))
     }
 }
 
 /// A data type: of the usual kind, or for strict tables.
-pub struct Type<D>(pub Kind, pub Option<Equal>, pub PhantomData<D>);
+pub struct DataTypeSubject<D>(pub Kind, pub Option<Equal>, pub PhantomData<D>);
 
-impl<D: DataType> Subject for Type<D> {
+impl<D: DataType> Subject for DataTypeSubject<D> {
     fn kind(&self) -> Kind {
         self.0
     }
 
     fn samples(&self, seed: u64, count: u32) -> Result<Option<Vec<Vec<u8>>>, Failure> {
-        guarded(|| Ok(own(D::operations(seed, count))))
+        catch_panic(|| Ok(non_empty(D::operations(seed, count))))
     }
 
     fn fold(&self, item: &laws::Item, siblings: &[&laws::Sibling]) -> laws::Answer {
-        folded(D::fold, item, siblings)
+        call_fold(D::fold, item, siblings)
     }
 
     fn calls_equal(&self, one: &[u8], other: &[u8]) -> Result<bool, Failure> {
-        Ok(asked(self.1, one, other))
+        Ok(call_equal(self.1, one, other))
     }
 
     fn apply(
@@ -165,11 +165,11 @@ impl<D: DataType> Subject for Type<D> {
     ) -> Result<Vec<u8>, Failure> {
         let item = from_laws_item(item);
         let event = Event { dot: from_laws_dot(&event.dot), written_at: event.written_at_us };
-        guarded(|| D::apply(&item, state, operation, &event))
+        catch_panic(|| D::apply(&item, state, operation, &event))
     }
 
     fn render(&self, state: &[u8]) -> Result<laws::View, Failure> {
-        guarded(|| D::render(state))
+        catch_panic(|| D::render(state))
             .map(|view| laws::View { body: view.body, content_type: view.content_type.to_owned() })
     }
 }

@@ -8,127 +8,128 @@ use kinfold_reconciler::{DataType, Dice};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
-use super::model::{Step, Tree, Write};
+use super::model::{RgaModel, Step, WriteId};
 use super::{Node, Sequence};
 
-const UNITS: [&str; 6] = ["a", "b", " ", "ñ", "🍎", "\n"];
+const ELEMENTS: [&str; 6] = ["a", "b", " ", "ñ", "🍎", "\n"];
 
 /// An editor's copy, and what it has seen.
 #[derive(Clone, Default)]
 struct Editor {
-    seen: BTreeSet<Write>,
-    copy: Vec<String>,
+    seen: BTreeSet<WriteId>,
+    document: Vec<String>,
     caret: usize,
 }
 
-fn body(units: &[String], is_list: bool) -> String {
+fn body(elements: &[String], is_list: bool) -> String {
     match is_list {
-        true => json!(units).to_string(),
-        false => units.concat(),
+        true => json!(elements).to_string(),
+        false => elements.concat(),
     }
 }
 
 impl Editor {
     /// Changes the copy: mostly by one key at the caret, so that runs come about.
-    fn step(&mut self, dice: &mut Dice) -> Step {
-        let mut below = |end: usize| dice.below(end as u64) as usize;
-        let len = self.copy.len();
+    fn step(&mut self, rng: &mut Dice) -> Step {
+        let mut below = |end: usize| rng.below(end as u64) as usize;
+        let len = self.document.len();
         let caret = if below(4) == 0 { below(len + 1) } else { self.caret.min(len) };
-        let some = below((len - caret).min(6) + 1);
-        let (at, count, new, to) = match below(10) {
+        let selection_len = below((len - caret).min(6) + 1);
+        let (at, count, insert_count, to) = match below(10) {
             0..4 => (caret, 0, 1, None),
             4 | 5 if caret > 0 => (caret - 1, 1, 0, None),
-            6 => (caret, some.min(1), 0, None),
-            7 => (caret, some, 0, Some(below(len - some + 1))),
-            _ => (caret, some, below(5), None),
+            6 => (caret, selection_len.min(1), 0, None),
+            7 => (caret, selection_len, 0, Some(below(len - selection_len + 1))),
+            _ => (caret, selection_len, below(5), None),
         };
-        let insert: Vec<String> = (0..new).map(|_| UNITS[below(UNITS.len())].into()).collect();
-        let taken: Vec<String> = self.copy.splice(at..at + count, insert.clone()).collect();
+        let insert: Vec<String> =
+            (0..insert_count).map(|_| ELEMENTS[below(ELEMENTS.len())].into()).collect();
+        let removed: Vec<String> = self.document.splice(at..at + count, insert.clone()).collect();
         if let Some(to) = to {
-            self.copy.splice(to..to, taken);
+            self.document.splice(to..to, removed);
         }
-        self.caret = at + new;
+        self.caret = at + insert_count;
         Step { at, count, insert, to }
     }
 }
 
 fn operation(steps: &[Step], is_list: bool) -> String {
-    let one = |Step { at, count, insert, to }: &Step| match (to, is_list) {
+    let to_json = |Step { at, count, insert, to }: &Step| match (to, is_list) {
         (Some(to), _) => json!({"at": at, "move": count, "to": to}),
         (None, true) => json!({"at": at, "delete": count, "insert_all": insert}),
         (None, false) => json!({"at": at, "delete": count, "insert": insert.concat()}),
     };
-    steps.iter().map(one).collect::<Value>().to_string()
+    steps.iter().map(to_json).collect::<Value>().to_string()
 }
 
 /// Plays one history. With `saves`, editors send whole copies, whose changes the model does not know: then
 /// each has to find its own copy again, and nodes have to agree.
-fn play<const IS_LIST: bool>(seed: u64, saves: bool) {
-    let mut dice = Dice::new(seed);
-    let mut nodes = [1, 2, 3].map(|actor| (Node::<IS_LIST>::new(actor), Tree::default()));
+fn run_history<const IS_LIST: bool>(seed: u64, send_documents: bool) {
+    let mut rng = Dice::new(seed);
+    let mut nodes = [1, 2, 3].map(|actor| (Node::<IS_LIST>::new(actor), RgaModel::default()));
     let mut editors = vec![Editor::default(); 4];
     let mut states = Vec::new();
-    let (mut at, mut who) = (0, 0);
+    let (mut node_index, mut editor_index) = (0, 0);
     for _ in 0..120 {
-        if dice.below(4) == 0 {
-            (at, who) = (dice.below(3) as usize, dice.below(4) as usize);
+        if rng.below(4) == 0 {
+            (node_index, editor_index) = (rng.below(3) as usize, rng.below(4) as usize);
         }
-        let editor = &mut editors[who];
+        let editor = &mut editors[editor_index];
         for other in nodes.clone() {
             // A node is only asked if it has what the editor saw.
-            if !editor.seen.is_subset(&nodes[at].0.writes) || dice.below(25) == 0 {
-                nodes[at].0.hear(&other.0);
-                nodes[at].1.hear(&other.1);
+            if !editor.seen.is_subset(&nodes[node_index].0.writes) || rng.below(25) == 0 {
+                nodes[node_index].0.merge_from(&other.0);
+                nodes[node_index].1.merge_from(&other.1);
             }
         }
-        let (node, tree) = &mut nodes[at];
+        let (node, tree) = &mut nodes[node_index];
         // The last editor reads hardly ever.
-        if dice.below([3, 8, 20, 100][who]) == 0 {
-            (editor.seen, editor.copy) = (node.writes.clone(), node.units());
+        if rng.below([3, 8, 20, 100][editor_index]) == 0 {
+            (editor.seen, editor.document) = (node.writes.clone(), node.elements());
         }
-        let count = if dice.below(5) == 0 { 3 } else { 1 };
-        let steps: Vec<Step> = (0..count).map(|_| editor.step(&mut dice)).collect();
-        let sent = match saves {
-            true => body(&editor.copy, IS_LIST),
+        let count = if rng.below(5) == 0 { 3 } else { 1 };
+        let steps: Vec<Step> = (0..count).map(|_| editor.step(&mut rng)).collect();
+        let request = match send_documents {
+            true => body(&editor.document, IS_LIST),
             false => operation(&steps, IS_LIST),
         };
-        let write = node.edit(&editor.seen, &sent, saves).expect("it is taken");
-        if !saves {
+        let write = node.edit(&editor.seen, &request, send_documents).expect("it is taken");
+        if !send_documents {
             tree.edit(write, &editor.seen, &steps, IS_LIST);
-            assert_eq!(node.units(), tree.view(&tree.writes), "after {sent}");
+            assert_eq!(node.elements(), tree.view(&tree.writes), "after {request}");
         }
         editor.seen.insert(write);
-        assert_eq!(node.as_seen(&editor.seen), editor.copy, "after {sent}");
+        assert_eq!(node.elements_at(&editor.seen), editor.document, "after {request}");
         states.extend(node.state.clone());
     }
     let last = nodes.iter().filter_map(|(node, _)| node.state.as_deref());
     let all = join::<Sequence<IS_LIST>>(&last.collect::<Vec<_>>());
     let one_by_one = (states.iter().rev())
-        .fold(states[0].clone(), |so_far, state| join::<Sequence<IS_LIST>>(&[&so_far, state]));
+        .fold(states[0].clone(), |joined, state| join::<Sequence<IS_LIST>>(&[&joined, state]));
     assert_eq!(all, one_by_one, "equal states are equal bytes");
-    let some = (1..=4).map(|n| sibling(Some(&states[dice.below(120) as usize]), 1, n, 1));
-    let some: Vec<_> = some.collect();
-    assert_eq!(check_siblings(Sequence::<IS_LIST>::fold, &some), Ok(()));
+    let siblings = (1..=4).map(|n| sibling(Some(&states[rng.below(120) as usize]), 1, n, 1));
+    let siblings: Vec<_> = siblings.collect();
+    assert_eq!(check_siblings(Sequence::<IS_LIST>::fold, &siblings), Ok(()));
 }
 
 proptest! {
     #[test]
-    fn a_text_does_as_the_model(seed: u64) {
-        play::<false>(seed, false);
+    fn text_matches_reference_model(seed: u64) {
+        run_history::<false>(seed, false);
     }
 
     #[test]
-    fn a_list_does_as_the_model(seed: u64) {
-        play::<true>(seed, false);
+    fn list_matches_reference_model(seed: u64) {
+        run_history::<true>(seed, false);
     }
 
     #[test]
-    fn whole_texts_are_found_again(seed: u64) {
-        play::<false>(seed, true);
+    fn saved_texts_round_trip(seed: u64) {
+        run_history::<false>(seed, true);
     }
 
     #[test]
-    fn whole_lists_are_found_again(seed: u64) {
-        play::<true>(seed, true);
+    fn saved_lists_round_trip(seed: u64) {
+        run_history::<true>(seed, true);
     }
 }

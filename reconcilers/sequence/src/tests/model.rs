@@ -4,23 +4,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A write: its node, and its number there.
-pub type Write = (u8, u64);
+pub type WriteId = (u8, u64);
 /// Time, write, and the number of the unit in that write.
-type Name = (u32, Write, u32);
+type ElementId = (u32, WriteId, u32);
 
 #[derive(Clone, Debug)]
-struct Leaf {
-    behind: Option<Name>,
+struct Element {
+    predecessor: Option<ElementId>,
     /// The name that it had before it was first moved.
-    origin: Name,
+    origin: ElementId,
     content: String,
-    deleted_by: BTreeSet<(u32, Write)>,
+    deleted_by: BTreeSet<(u32, WriteId)>,
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct Tree {
-    leaves: BTreeMap<Name, Leaf>,
-    pub writes: BTreeSet<Write>,
+pub struct RgaModel {
+    elements: BTreeMap<ElementId, Element>,
+    pub writes: BTreeSet<WriteId>,
 }
 
 /// One step: at a position it takes so many units, and puts in these, or puts those back elsewhere.
@@ -32,82 +32,91 @@ pub struct Step {
     pub to: Option<usize>,
 }
 
-impl Tree {
-    pub fn hear(&mut self, other: &Tree) {
+impl RgaModel {
+    pub fn merge_from(&mut self, other: &RgaModel) {
         self.writes.extend(&other.writes);
-        for (name, leaf) in &other.leaves {
-            let own = self.leaves.entry(*name).or_insert_with(|| leaf.clone());
-            own.deleted_by.extend(&leaf.deleted_by);
+        for (id, element) in &other.elements {
+            let ours = self.elements.entry(*id).or_insert_with(|| element.clone());
+            ours.deleted_by.extend(&element.deleted_by);
         }
     }
 
     /// All units that are there for somebody who has seen these writes, also at places that they have left.
-    fn alive(&self, seen: &BTreeSet<Write>) -> Vec<Name> {
-        let mut children = BTreeMap::<_, Vec<Name>>::new();
-        for (name, leaf) in &self.leaves {
-            children.entry(leaf.behind).or_default().push(*name);
+    fn live_ids(&self, seen: &BTreeSet<WriteId>) -> Vec<ElementId> {
+        let mut children = BTreeMap::<_, Vec<ElementId>>::new();
+        for (id, element) in &self.elements {
+            children.entry(element.predecessor).or_default().push(*id);
         }
-        let (mut order, mut left) = (Vec::new(), children.remove(&None).unwrap_or_default());
-        while let Some(name) = left.pop() {
-            let deleted_by = &self.leaves[&name].deleted_by;
-            if seen.contains(&name.1) && !deleted_by.iter().any(|(_, by)| seen.contains(by)) {
-                order.push(name);
+        let (mut order, mut stack) = (Vec::new(), children.remove(&None).unwrap_or_default());
+        while let Some(id) = stack.pop() {
+            let deleted_by = &self.elements[&id].deleted_by;
+            if seen.contains(&id.1) && !deleted_by.iter().any(|(_, by)| seen.contains(by)) {
+                order.push(id);
             }
-            left.extend(children.remove(&Some(name)).unwrap_or_default());
+            stack.extend(children.remove(&Some(id)).unwrap_or_default());
         }
         order
     }
 
-    fn shown(&self, seen: &BTreeSet<Write>) -> Vec<Name> {
-        let alive = self.alive(seen);
-        let newest: BTreeMap<Name, Name> = (alive.iter().collect::<BTreeSet<_>>().into_iter())
-            .map(|name| (self.leaves[name].origin, *name))
-            .collect();
-        let is_newest = |name: &Name| newest[&self.leaves[name].origin] == *name;
-        alive.iter().copied().filter(is_newest).collect()
+    fn visible_ids(&self, seen: &BTreeSet<WriteId>) -> Vec<ElementId> {
+        let live_ids = self.live_ids(seen);
+        let newest: BTreeMap<ElementId, ElementId> =
+            (live_ids.iter().collect::<BTreeSet<_>>().into_iter())
+                .map(|id| (self.elements[id].origin, *id))
+                .collect();
+        let is_newest = |id: &ElementId| newest[&self.elements[id].origin] == *id;
+        live_ids.iter().copied().filter(is_newest).collect()
     }
 
-    pub fn view(&self, seen: &BTreeSet<Write>) -> Vec<String> {
-        let content = |name| self.leaves[&name].content.clone();
-        self.shown(seen).into_iter().map(content).collect()
+    pub fn view(&self, seen: &BTreeSet<WriteId>) -> Vec<String> {
+        let content = |id| self.elements[&id].content.clone();
+        self.visible_ids(seen).into_iter().map(content).collect()
     }
 
     /// Carries out steps as this write, for a client that had seen these.
-    pub fn edit(&mut self, write: Write, seen: &BTreeSet<Write>, steps: &[Step], is_list: bool) {
-        let times = self.leaves.iter().flat_map(|(name, leaf)| {
-            let deletions = leaf.deleted_by.iter().map(|(time, _)| *time);
-            deletions.chain([name.0])
+    pub fn edit(
+        &mut self,
+        write: WriteId,
+        seen: &BTreeSet<WriteId>,
+        steps: &[Step],
+        is_list: bool,
+    ) {
+        let times = self.elements.iter().flat_map(|(id, element)| {
+            let deletions = element.deleted_by.iter().map(|(time, _)| *time);
+            deletions.chain([id.0])
         });
         let (time, mut number) = (times.max().unwrap_or(0) + 1, 0);
         let seen = &seen.iter().copied().chain([write]).collect();
         self.writes.insert(write);
         for step in steps {
-            let taken = &self.shown(seen)[step.at..step.at + step.count];
-            let replaced = taken.first().copied().filter(|_| step.to.is_none());
-            let taken: Vec<Leaf> = taken.iter().map(|it| self.leaves[it].clone()).collect();
-            for name in self.alive(seen) {
-                let leaf = self.leaves.get_mut(&name).expect("it is there");
-                if taken.iter().any(|it| it.origin == leaf.origin) {
-                    leaf.deleted_by.insert((time, write));
+            let removed = &self.visible_ids(seen)[step.at..step.at + step.count];
+            let replaced = removed.first().copied().filter(|_| step.to.is_none());
+            let removed: Vec<Element> =
+                removed.iter().map(|entry| self.elements[entry].clone()).collect();
+            for id in self.live_ids(seen) {
+                let element = self.elements.get_mut(&id).expect("it is there");
+                if removed.iter().any(|entry| entry.origin == element.origin) {
+                    element.deleted_by.insert((time, write));
                 }
             }
             let at = step.to.unwrap_or(step.at);
-            let mut behind = replaced.or(at.checked_sub(1).map(|it| self.shown(seen)[it]));
-            let moved = taken.into_iter().filter(|_| step.to.is_some());
-            let moved = moved.map(|leaf| match is_list {
-                true => (leaf.content, Some(leaf.origin), BTreeSet::new()),
-                false => (leaf.content, None, leaf.deleted_by),
+            let mut predecessor =
+                replaced.or(at.checked_sub(1).map(|entry| self.visible_ids(seen)[entry]));
+            let moved = removed.into_iter().filter(|_| step.to.is_some());
+            let moved = moved.map(|element| match is_list {
+                true => (element.content, Some(element.origin), BTreeSet::new()),
+                false => (element.content, None, element.deleted_by),
             });
-            let new = step.insert.iter().map(|it| (it.clone(), None, BTreeSet::new()));
+            let new = step.insert.iter().map(|entry| (entry.clone(), None, BTreeSet::new()));
             for (content, origin, deleted_by) in moved.chain(new) {
-                let name = (time, write, number);
-                let leaf = Leaf {
-                    behind: behind.replace(name),
-                    origin: origin.unwrap_or(name),
+                let id = (time, write, number);
+                let element = Element {
+                    predecessor: predecessor.replace(id),
+                    origin: origin.unwrap_or(id),
                     content,
                     deleted_by,
                 };
-                self.leaves.insert(name, leaf);
+                self.elements.insert(id, element);
                 number += 1;
             }
         }

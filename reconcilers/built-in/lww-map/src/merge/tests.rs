@@ -3,20 +3,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kinfold_histories::{Histories, Model, crowd};
+use kinfold_histories::{Histories, Model, run_workload};
 use kinfold_reconciler::testing::{Replica, event, item, meet, view};
 use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
 
-fn two() -> (Replica<LwwMap>, Replica<LwwMap>) {
+fn two_replicas() -> (Replica<LwwMap>, Replica<LwwMap>) {
     (Replica::new(1), Replica::new(2))
 }
 
 #[test]
-fn one_replica_is_a_plain_object_in_order() {
-    let (mut a, _) = two();
+fn single_replica_behaves_as_sorted_map() {
+    let (mut a, _) = two_replicas();
     assert_eq!(a.does(r#"{"set":{"name":"Ada","age":36}}"#).view(), r#"{"age":36,"name":"Ada"}"#);
     assert_eq!(
         a.does(r#"{"set":{"age":37.0,"":{"b":[],"a":null}}}"#).view(),
@@ -33,8 +33,8 @@ fn one_replica_is_a_plain_object_in_order() {
 }
 
 #[test]
-fn two_fields_are_written_apart() {
-    let (mut a, mut b) = two();
+fn concurrent_writes_to_different_fields_both_survive() {
+    let (mut a, mut b) = two_replicas();
     a.at(5).does(r#"{"set":{"name":"Ada","age":36}}"#);
     b.receive(&a);
     a.at(6).does(r#"{"set":{"name":"Ada Lovelace"}}"#);
@@ -43,13 +43,13 @@ fn two_fields_are_written_apart() {
 }
 
 #[test]
-fn of_writes_that_did_not_see_each_other_the_newest_wins_then_the_greatest_dot() {
-    let (mut a, mut b) = two();
+fn concurrent_writes_resolve_by_timestamp_then_dot() {
+    let (mut a, mut b) = two_replicas();
     a.at(9).does(r#"{"set":{"x":"nine"}}"#);
     b.at(8).does(r#"{"set":{"x":"eight"}}"#);
     assert_eq!(meet(&mut a, &mut b), r#"{"x":"nine"}"#);
 
-    let (mut a, mut b) = two();
+    let (mut a, mut b) = two_replicas();
     a.at(9).does(r#"{"set":{"x":"zzz"}}"#);
     b.at(9).does(r#"{"set":{"x":"aaa"}}"#);
     assert_eq!(meet(&mut a, &mut b), r#"{"x":"aaa"}"#, "the second actor's dot is greater");
@@ -57,8 +57,8 @@ fn of_writes_that_did_not_see_each_other_the_newest_wins_then_the_greatest_dot()
 
 /// A clock that is behind does not lose what its user wrote.
 #[test]
-fn a_write_replaces_what_it_saw_whatever_the_clocks_say() {
-    let (mut a, mut b) = two();
+fn write_replaces_observed_writes_despite_clock_skew() {
+    let (mut a, mut b) = two_replicas();
     a.at(1000).does(r#"{"set":{"x":1}}"#);
     b.receive(&a).at(10).does(r#"{"set":{"x":2}}"#);
     assert_eq!(meet(&mut a, &mut b), r#"{"x":2}"#);
@@ -67,8 +67,8 @@ fn a_write_replaces_what_it_saw_whatever_the_clocks_say() {
 }
 
 #[test]
-fn an_unset_removes_what_it_saw_and_nothing_else() {
-    let (mut a, mut b) = two();
+fn unset_removes_only_observed_writes() {
+    let (mut a, mut b) = two_replicas();
     a.at(5).does(r#"{"set":{"x":1,"y":1}}"#);
     b.receive(&a).at(9).does(r#"{"unset":["x"]}"#);
     a.at(6).does(r#"{"set":{"y":2}}"#);
@@ -78,7 +78,7 @@ fn an_unset_removes_what_it_saw_and_nothing_else() {
     assert_eq!(meet(&mut a, &mut b), r#"{"x":3,"y":2}"#, "it saw no x");
 
     // The winner is unset by someone who saw none of the others.
-    let (mut a, mut b) = two();
+    let (mut a, mut b) = two_replicas();
     let mut c = Replica::new(3);
     a.at(9).does(r#"{"set":{"x":"winner"}}"#);
     b.at(5).does(r#"{"set":{"x":"other"}}"#);
@@ -91,8 +91,8 @@ fn an_unset_removes_what_it_saw_and_nothing_else() {
 /// The item was deleted at `a`, whose next operation starts from nothing, while
 /// `b` went on with what it had heard of `a` before.
 #[test]
-fn an_operation_after_a_deletion_removes_what_the_deletion_saw() {
-    let (mut a, mut b) = two();
+fn operation_after_delete_does_not_restore_deleted_writes() {
+    let (mut a, mut b) = two_replicas();
     a.does(r#"{"set":{"x":1}}"#);
     b.receive(&a).does(r#"{"set":{"y":1}}"#);
     a.forget();
@@ -101,11 +101,11 @@ fn an_operation_after_a_deletion_removes_what_the_deletion_saw() {
 }
 
 #[test]
-fn refuses_what_is_no_operation_and_says_what_is() {
+fn rejects_invalid_operation_with_expected_format() {
     let deep = format!("{{\"set\":{{\"a\":{}{}}}}}", "[".repeat(80), "]".repeat(80));
     let large = format!("{{\"set\":{{\"a\":\"{}\"}}}}", "x".repeat(1 << 20));
     let long = format!("{{\"unset\":[[\"{}\"]]}}", "x".repeat(1000));
-    for (wrong, why) in [
+    for (invalid, message) in [
         ("", "it ends where a JSON value would begin"),
         ("null", "this is no JSON object"),
         ("[\"set\",{}]", "this is no JSON object"),
@@ -132,12 +132,13 @@ fn refuses_what_is_no_operation_and_says_what_is() {
         (&deep, "nests more than 64 deep"),
         (&large, "at most 1048576"),
     ] {
-        let error = LwwMap::apply(&item(), None, wrong.as_bytes(), &event(1, 1)).expect_err(wrong);
+        let error =
+            LwwMap::apply(&item(), None, invalid.as_bytes(), &event(1, 1)).expect_err(invalid);
         assert!(
             error.starts_with("an operation on a map is {\"set\":{\"name\":\"Ada\""),
             "{error}"
         );
-        assert!(error.contains(why), "{error}");
+        assert!(error.contains(message), "{error}");
         assert!(error.len() < 400, "{error}");
     }
 }
@@ -145,15 +146,15 @@ fn refuses_what_is_no_operation_and_says_what_is() {
 /// Every rule of the layout, broken one at a time; what keys and actors keep is
 /// told by the set's test of the same name.
 #[test]
-fn refuses_forged_states_and_says_why() {
+fn rejects_corrupt_states_with_reason() {
     // One actor `a`, seen up to 5; it wrote 1 to `x` at 9 under dot 3.
-    let good = [1, 1, 1, b'a', 5, 1, 1, b'x', 1, 0, 2, 9, 1, b'1'];
-    assert_eq!(view::<LwwMap>(&good), r#"{"x":1}"#);
-    for cut in 0..good.len() {
-        assert!(LwwMap::render(&good[..cut]).is_err(), "cut at {cut}");
+    let valid = [1, 1, 1, b'a', 5, 1, 1, b'x', 1, 0, 2, 9, 1, b'1'];
+    assert_eq!(view::<LwwMap>(&valid), r#"{"x":1}"#);
+    for cut in 0..valid.len() {
+        assert!(LwwMap::render(&valid[..cut]).is_err(), "cut at {cut}");
     }
-    assert!(LwwMap::render(&[&good[..], &[0]].concat()).is_err());
-    for (at, byte, why) in [
+    assert!(LwwMap::render(&[&valid[..], &[0]].concat()).is_err());
+    for (at, byte, message) in [
         (0, 2, "its first byte names no version"),
         (7, 0xff, "a key is not UTF-8"),
         (8, 0, "keys are not in order"),
@@ -163,10 +164,10 @@ fn refuses_forged_states_and_says_why() {
         (13, b'x', "a value is not canonical JSON"),
         (13, 0xff, "a value is not UTF-8"),
     ] {
-        let mut forged = good;
-        forged[at] = byte;
-        let error = LwwMap::render(&forged).expect_err(why);
-        assert!(error.contains(why), "byte {at} as {byte}: {error}");
+        let mut corrupt = valid;
+        corrupt[at] = byte;
+        let error = LwwMap::render(&corrupt).expect_err(message);
+        assert!(error.contains(message), "byte {at} as {byte}: {error}");
         assert!(error.starts_with("this is not the state of an lww-map: "), "{error}");
     }
 }
@@ -176,9 +177,9 @@ fn refuses_forged_states_and_says_why() {
 #[test]
 fn states_stay_small() {
     for (mix, sets_in_8) in [("as many sets as unsets", 4), ("sets alone", 8)] {
-        let (mut replicas, largest) = crowd::<LwwMap>(|dice, round| {
-            let field = dice.below(10);
-            if dice.below(8) < sets_in_8 {
+        let (mut replicas, largest) = run_workload::<LwwMap>(|rng, round| {
+            let field = rng.below(10);
+            if rng.below(8) < sets_in_8 {
                 format!(r#"{{"set":{{"field {field}":{round}}}}}"#)
             } else {
                 format!(r#"{{"unset":["field {field}"]}}"#)
@@ -194,8 +195,8 @@ fn states_stay_small() {
         for field in 0..10 {
             last.does(&format!(r#"{{"unset":["field {field}"]}}"#));
         }
-        let left = last.state().unwrap().len();
-        assert!(left < 128, "{mix}: {left} bytes left of an empty map");
+        let size = last.state().unwrap().len();
+        assert!(size < 128, "{mix}: {size} bytes left of an empty map");
         for replica in &replicas {
             last.receive(replica);
         }
@@ -205,7 +206,7 @@ fn states_stay_small() {
 
 /// One write of a field: greater is later, among those of one field.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Heard {
+struct FieldWrite {
     field: u8,
     written_at: u64,
     actor: Vec<u8>,
@@ -215,9 +216,9 @@ struct Heard {
 
 /// Every write that a replica has heard of.
 #[derive(Clone, Default)]
-struct Writes {
-    heard: BTreeSet<Heard>,
-    gone: BTreeSet<Heard>,
+struct MapModel {
+    observed: BTreeSet<FieldWrite>,
+    superseded: BTreeSet<FieldWrite>,
 }
 
 /// What happens to some fields at once; a write has a time and a value.
@@ -227,14 +228,14 @@ enum Step {
     Unset(Vec<u8>),
 }
 
-impl Writes {
+impl MapModel {
     fn replace(&mut self, is_written: impl Fn(&u8) -> bool) {
-        let seen = self.heard.iter().filter(|it| is_written(&it.field));
-        self.gone.extend(seen.cloned());
+        let seen = self.observed.iter().filter(|write| is_written(&write.field));
+        self.superseded.extend(seen.cloned());
     }
 }
 
-impl Model<LwwMap> for Writes {
+impl Model<LwwMap> for MapModel {
     type Step = Step;
 
     fn step(&mut self, replica: &mut Replica<LwwMap>, step: &Step) {
@@ -245,7 +246,7 @@ impl Model<LwwMap> for Writes {
                 let operation = format!(r#"{{"set":{{{}}}}}"#, pairs.join(","));
                 let dot = replica.at(*now).does(&operation).dot();
                 self.replace(|field| fields.contains(field));
-                self.heard.extend(fields.iter().map(|field| Heard {
+                self.observed.extend(fields.iter().map(|field| FieldWrite {
                     field: *field,
                     written_at: *now,
                     actor: dot.actor.clone(),
@@ -262,15 +263,15 @@ impl Model<LwwMap> for Writes {
         }
     }
 
-    fn hear(&mut self, other: &Writes) {
-        self.heard.extend(other.heard.iter().cloned());
-        self.gone.extend(other.gone.iter().cloned());
+    fn merge_from(&mut self, other: &MapModel) {
+        self.observed.extend(other.observed.iter().cloned());
+        self.superseded.extend(other.superseded.iter().cloned());
     }
 
     fn view(&self) -> Option<String> {
         let mut winners = BTreeMap::new();
         // Ascending, so the last of each field is the one that wins.
-        for write in self.heard.difference(&self.gone) {
+        for write in self.observed.difference(&self.superseded) {
             winners.insert(format!("f{}", write.field), write.value);
         }
         serde_json::to_string(&winners).ok()
@@ -278,11 +279,11 @@ impl Model<LwwMap> for Writes {
 }
 
 /// Times are few, and go back and forth, as those of several nodes do.
-fn histories() -> Histories<LwwMap, Writes> {
-    let few = vec(0..3u8, 1..3);
-    let set = (0..3u64, few.clone(), 0..9u8)
+fn histories() -> Histories<LwwMap, MapModel> {
+    let field_lists = vec(0..3u8, 1..3);
+    let set = (0..3u64, field_lists.clone(), 0..9u8)
         .prop_map(|(now, fields, value)| Step::Set(now, fields.into_iter().collect(), value));
-    Histories::new(prop_oneof![4 => set, 2 => few.prop_map(Step::Unset)])
+    Histories::new(prop_oneof![4 => set, 2 => field_lists.prop_map(Step::Unset)])
 }
 
 kinfold_histories::tests!(LwwMap, histories(), r#"{"set":{"a":1}}"#);

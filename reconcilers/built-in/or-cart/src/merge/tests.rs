@@ -3,22 +3,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kinfold_histories::{Histories, Model, crowd};
+use kinfold_histories::{Histories, Model, run_workload};
 use kinfold_reconciler::testing::{Replica, event, item, meet, view};
 use proptest::prelude::*;
 
 use super::*;
 use crate::state::MAX_ADDITIONS;
 
-mod refusals;
+mod validation;
 
-fn two() -> (Replica<OrCart>, Replica<OrCart>) {
+fn two_replicas() -> (Replica<OrCart>, Replica<OrCart>) {
     (Replica::new(1), Replica::new(2))
 }
 
 #[test]
-fn one_replica_is_a_plain_cart() {
-    let (mut a, _) = two();
+fn single_replica_behaves_as_ordinary_cart() {
+    let (mut a, _) = two_replicas();
     assert_eq!(a.does(r#"{"add":"pear"}"#).view(), r#"{"pear":1}"#);
     assert_eq!(a.does(r#"{"quantity":2,"add":"apple"}"#).view(), r#"{"apple":2,"pear":1}"#);
     assert_eq!(a.does(r#"{"add":"apple","quantity":3}"#).view(), r#"{"apple":5,"pear":1}"#);
@@ -31,8 +31,8 @@ fn one_replica_is_a_plain_cart() {
 
 /// What `cart-union` gets wrong.
 #[test]
-fn a_removed_item_stays_removed() {
-    let (mut a, mut b) = two();
+fn removed_item_stays_removed() {
+    let (mut a, mut b) = two_replicas();
     a.does(r#"{"add":"apple"}"#).does(r#"{"add":"pear"}"#);
     b.receive(&a);
     a.does(r#"{"remove":"pear"}"#);
@@ -41,8 +41,8 @@ fn a_removed_item_stays_removed() {
 }
 
 #[test]
-fn a_removal_removes_what_it_saw_and_nothing_else() {
-    let (mut a, mut b) = two();
+fn remove_affects_only_observed_additions() {
+    let (mut a, mut b) = two_replicas();
     a.does(r#"{"add":"apple","quantity":3}"#);
     b.receive(&a).does(r#"{"remove":"apple"}"#);
     // The same actor's next addition, which the removal did not see: one apple
@@ -50,15 +50,15 @@ fn a_removal_removes_what_it_saw_and_nothing_else() {
     a.does(r#"{"add":"apple"}"#);
     assert_eq!(meet(&mut a, &mut b), r#"{"apple":1}"#);
 
-    let (mut a, mut b) = two();
+    let (mut a, mut b) = two_replicas();
     a.does(r#"{"add":"apple","quantity":3}"#);
     b.does(r#"{"remove":"apple"}"#);
     assert_eq!(meet(&mut a, &mut b), r#"{"apple":3}"#, "it saw no apple");
 }
 
 #[test]
-fn concurrent_additions_add_up_and_a_setting_replaces_what_it_saw() {
-    let (mut a, mut b) = two();
+fn concurrent_adds_are_summed_and_set_replaces_observed_adds() {
+    let (mut a, mut b) = two_replicas();
     a.does(r#"{"add":"apple","quantity":2}"#);
     b.does(r#"{"add":"apple","quantity":3}"#);
     assert_eq!(meet(&mut a, &mut b), r#"{"apple":5}"#);
@@ -73,8 +73,8 @@ fn concurrent_additions_add_up_and_a_setting_replaces_what_it_saw() {
 /// The item was deleted at `a`, whose next operation starts from nothing, while
 /// `b` went on with what it had heard of `a` before.
 #[test]
-fn an_operation_after_a_deletion_removes_what_the_deletion_saw() {
-    let (mut a, mut b) = two();
+fn operation_after_delete_does_not_restore_deleted_writes() {
+    let (mut a, mut b) = two_replicas();
     a.does(r#"{"add":"apple"}"#);
     b.receive(&a).does(r#"{"add":"pear"}"#);
     a.forget();
@@ -83,7 +83,7 @@ fn an_operation_after_a_deletion_removes_what_the_deletion_saw() {
 }
 
 #[test]
-fn sums_are_exact_and_bounded_work_never_fails_a_view() {
+fn large_sums_render_exactly() {
     let mut replicas: Vec<Replica<OrCart>> = (1..=4).map(Replica::new).collect();
     for replica in &mut replicas {
         for _ in 0..20 {
@@ -100,15 +100,15 @@ fn sums_are_exact_and_bounded_work_never_fails_a_view() {
 /// The older of two summed additions follows the newer: what the top of
 /// `state.rs` tells. Up to the bound a late removal is exact.
 #[test]
-fn a_removal_is_exact_up_to_the_bound_and_then_errs_towards_keeping() {
-    for (later, stays) in [(MAX_ADDITIONS - 1, MAX_ADDITIONS - 1), (MAX_ADDITIONS, 9)] {
-        let (mut a, mut b) = two();
+fn delayed_removal_is_exact_until_compaction() {
+    for (later, expected) in [(MAX_ADDITIONS - 1, MAX_ADDITIONS - 1), (MAX_ADDITIONS, 9)] {
+        let (mut a, mut b) = two_replicas();
         a.does(r#"{"add":"apple"}"#);
         b.receive(&a).does(r#"{"remove":"apple"}"#);
         for _ in 0..later {
             a.does(r#"{"add":"apple"}"#);
         }
-        assert_eq!(meet(&mut a, &mut b), format!("{{\"apple\":{stays}}}"));
+        assert_eq!(meet(&mut a, &mut b), format!("{{\"apple\":{expected}}}"));
     }
 }
 
@@ -117,9 +117,9 @@ fn a_removal_is_exact_up_to_the_bound_and_then_errs_towards_keeping() {
 #[test]
 fn states_stay_small() {
     for (mix, adds_in_8) in [("as many adds as removes", 4), ("adds alone", 8)] {
-        let (_, largest) = crowd::<OrCart>(|dice, _| {
-            let item = dice.below(10);
-            if dice.below(8) < adds_in_8 {
+        let (_, largest) = run_workload::<OrCart>(|rng, _| {
+            let item = rng.below(10);
+            if rng.below(8) < adds_in_8 {
                 format!(r#"{{"add":"item {item}","quantity":2}}"#)
             } else {
                 format!(r#"{{"remove":"item {item}"}}"#)
@@ -132,17 +132,17 @@ fn states_stay_small() {
 
 /// Everything that a replica has heard of.
 #[derive(Clone, Default)]
-struct Quantities {
-    heard: BTreeSet<Happened>,
-    removed: BTreeSet<Happened>,
+struct CartModel {
+    observed: BTreeSet<QuantityWrite>,
+    removed: BTreeSet<QuantityWrite>,
     /// The names of what was carried out under one.
-    names: BTreeSet<u64>,
+    operation_ids: BTreeSet<u64>,
     /// How often each actor has added.
     additions: BTreeMap<Vec<u8>, BTreeSet<u64>>,
 }
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Happened {
+struct QuantityWrite {
     item: u8,
     is_set: bool,
     quantity: u64,
@@ -157,35 +157,35 @@ enum Step {
     Set(u8, u64),
     Remove(u8),
     /// One of [`AGAIN`], which clients send again.
-    Again(u64),
+    Retryable(u64),
 }
 
 /// Their places are their names.
-const AGAIN: [Step; 5] =
+const RETRYABLE_STEPS: [Step; 5] =
     [Step::Add(0, 10), Step::Add(1, 20), Step::Add(0, 40), Step::Set(1, 80), Step::Remove(0)];
 
-impl Quantities {
+impl CartModel {
     fn remove(&mut self, item: u8) {
-        let seen = self.heard.iter().filter(|it| it.item == item);
+        let seen = self.observed.iter().filter(|write| write.item == item);
         self.removed.extend(seen.cloned());
     }
 
     /// Something was written, by the replica's newest dot; it is known by its name if it has one.
-    fn quantity(
+    fn record_write(
         &mut self,
         (item, is_set, quantity): (u8, bool, u64),
         replica: &Replica<OrCart>,
-        name: Option<u64>,
+        operation_id: Option<u64>,
     ) {
         let mut dot = replica.dot();
         if !is_set {
             let additions = self.additions.entry(dot.actor.clone()).or_default();
             additions.insert(dot.counter);
         }
-        if let Some(name) = name {
-            (dot.actor, dot.counter) = (Vec::new(), name);
+        if let Some(operation_id) = operation_id {
+            (dot.actor, dot.counter) = (Vec::new(), operation_id);
         }
-        self.heard.insert(Happened {
+        self.observed.insert(QuantityWrite {
             item,
             is_set,
             quantity,
@@ -195,44 +195,48 @@ impl Quantities {
     }
 }
 
-impl Model<OrCart> for Quantities {
+impl Model<OrCart> for CartModel {
     type Step = Step;
 
     fn step(&mut self, replica: &mut Replica<OrCart>, step: &Step) {
-        let (step, name) = match step {
-            Step::Again(name) => (&AGAIN[*name as usize], Some(*name)),
+        let (step, operation_id) = match step {
+            Step::Retryable(operation_id) => {
+                (&RETRYABLE_STEPS[*operation_id as usize], Some(*operation_id))
+            }
             step => (step, None),
         };
         let operation = match step {
             Step::Add(item, quantity) => format!(r#"{{"add":"i{item}","quantity":{quantity}}}"#),
             Step::Set(item, quantity) => format!(r#"{{"set":"i{item}","quantity":{quantity}}}"#),
             Step::Remove(item) => format!(r#"{{"remove":"i{item}"}}"#),
-            Step::Again(_) => unreachable!("it stands for one of the others"),
+            Step::Retryable(_) => unreachable!("it stands for one of the others"),
         };
-        match name {
-            Some(name) => replica.does_once(&operation, name),
+        match operation_id {
+            Some(operation_id) => replica.does_once(&operation, operation_id),
             None => replica.does(&operation),
         };
-        if name.is_some_and(|name| !self.names.insert(name)) {
+        if operation_id.is_some_and(|operation_id| !self.operation_ids.insert(operation_id)) {
             return;
         }
         match *step {
-            Step::Add(item, quantity) => self.quantity((item, false, quantity), replica, name),
+            Step::Add(item, quantity) => {
+                self.record_write((item, false, quantity), replica, operation_id)
+            }
             Step::Set(item, quantity) => {
                 self.remove(item);
                 if quantity > 0 {
-                    self.quantity((item, true, quantity), replica, name);
+                    self.record_write((item, true, quantity), replica, operation_id);
                 }
             }
             Step::Remove(item) => self.remove(item),
-            Step::Again(_) => {}
+            Step::Retryable(_) => {}
         }
     }
 
-    fn hear(&mut self, other: &Quantities) {
-        self.heard.extend(other.heard.iter().cloned());
+    fn merge_from(&mut self, other: &CartModel) {
+        self.observed.extend(other.observed.iter().cloned());
         self.removed.extend(other.removed.iter().cloned());
-        self.names.extend(&other.names);
+        self.operation_ids.extend(&other.operation_ids);
         for (actor, counters) in &other.additions {
             let additions = self.additions.entry(actor.clone()).or_default();
             additions.extend(counters);
@@ -247,12 +251,12 @@ impl Model<OrCart> for Quantities {
             return None;
         }
         let mut carts: BTreeMap<String, (u64, u64)> = BTreeMap::new();
-        for it in self.heard.difference(&self.removed) {
-            let (set, added) = carts.entry(format!("i{}", it.item)).or_default();
-            if it.is_set {
-                *set = it.quantity.max(*set);
+        for write in self.observed.difference(&self.removed) {
+            let (set, added) = carts.entry(format!("i{}", write.item)).or_default();
+            if write.is_set {
+                *set = write.quantity.max(*set);
             } else {
-                *added += it.quantity;
+                *added += write.quantity;
             }
         }
         let sums: BTreeMap<_, _> =
@@ -261,7 +265,7 @@ impl Model<OrCart> for Quantities {
     }
 }
 
-fn histories() -> Histories<OrCart, Quantities> {
+fn histories() -> Histories<OrCart, CartModel> {
     let item = 0..2u8;
     Histories::new(prop_oneof![
         3 => (item.clone(), 1..4u64).prop_map(|(item, quantity)| Step::Add(item, quantity)),
@@ -273,20 +277,20 @@ fn histories() -> Histories<OrCart, Quantities> {
 kinfold_histories::tests!(OrCart, histories(), r#"{"add":"a"}"#);
 
 #[test]
-fn what_is_sent_again_happens_once_wherever_it_is_carried_out() {
+fn retries_are_deduplicated_across_replicas() {
     let item = 0..2u8;
-    let histories = Histories::<OrCart, Quantities>::new(prop_oneof![
+    let histories = Histories::<OrCart, CartModel>::new(prop_oneof![
         2 => (item.clone(), 1..4u64).prop_map(|(item, quantity)| Step::Add(item, quantity)),
         1 => item.prop_map(Step::Remove),
-        3 => (0..AGAIN.len() as u64).prop_map(Step::Again),
+        3 => (0..RETRYABLE_STEPS.len() as u64).prop_map(Step::Retryable),
     ]);
-    histories.do_as_the_model();
-    histories.are_lawful_as_a_data_type();
+    histories.check_against_model();
+    histories.check_data_type_law();
 }
 
 /// However much else each node adds of the same thing, up to what is remembered.
 #[test]
-fn three_that_were_apart_agree_on_the_sum_of_distinct_additions() {
+fn retry_on_three_partitioned_replicas_counts_once() {
     let mut replicas: Vec<Replica<OrCart>> = (1..=3).map(Replica::new).collect();
     for (at, replica) in (1..).zip(&mut replicas) {
         replica.does_once(r#"{"add":"fig"}"#, 7);
@@ -294,19 +298,19 @@ fn three_that_were_apart_agree_on_the_sum_of_distinct_additions() {
             replica.does_once(r#"{"add":"fig"}"#, at << 32 | other);
         }
     }
-    let mut whole = replicas.remove(0);
+    let mut merged = replicas.remove(0);
     for replica in &replicas {
-        whole.receive(replica);
+        merged.receive(replica);
     }
-    assert_eq!(whole.view(), r#"{"fig":301}"#);
+    assert_eq!(merged.view(), r#"{"fig":301}"#);
     // All three go on, until what was sent again is long forgotten.
     for round in 0..300 {
         for (at, replica) in (4..).zip(&mut replicas) {
-            replica.receive(&whole);
+            replica.receive(&merged);
             replica.does_once(r#"{"add":"fig"}"#, at << 32 | round);
-            whole.receive(replica);
+            merged.receive(replica);
         }
-        whole.does_once(r#"{"add":"fig"}"#, 9 << 32 | round);
+        merged.does_once(r#"{"add":"fig"}"#, 9 << 32 | round);
     }
-    assert_eq!(whole.view(), r#"{"fig":1201}"#);
+    assert_eq!(merged.view(), r#"{"fig":1201}"#);
 }

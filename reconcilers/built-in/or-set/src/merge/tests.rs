@@ -3,20 +3,20 @@
 
 use std::collections::BTreeSet;
 
-use kinfold_histories::{Histories, Model, crowd};
+use kinfold_histories::{Histories, Model, run_workload};
 use kinfold_reconciler::testing::{Replica, event, item, meet, view};
 use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
 
-fn two() -> (Replica<OrSet>, Replica<OrSet>) {
+fn two_replicas() -> (Replica<OrSet>, Replica<OrSet>) {
     (Replica::new(1), Replica::new(2))
 }
 
 #[test]
-fn one_replica_is_a_plain_set_in_order() {
-    let (mut a, _) = two();
+fn single_replica_behaves_as_sorted_set() {
+    let (mut a, _) = two_replicas();
     assert_eq!(a.does(r#"{"add":"pear"}"#).view(), r#"["pear"]"#);
     assert_eq!(a.does(r#"{"add":"pear"}"#).view(), r#"["pear"]"#);
     assert_eq!(
@@ -35,7 +35,7 @@ fn one_replica_is_a_plain_set_in_order() {
 
 #[test]
 fn equal_values_are_one_element() {
-    let (mut a, mut b) = two();
+    let (mut a, mut b) = two_replicas();
     a.does(r#"{"add":1}"#).does(r#"{"add":"\u0061"}"#).does(r#"{"add":{"x":1,"y":2}}"#);
     b.does(r#"{"add":1.0}"#).does(r#"{"add":"a"}"#).does(r#"{"add":{"y":2,"x":1e0}}"#);
     assert_eq!(meet(&mut a, &mut b), r#"[1,"a",{"x":1,"y":2}]"#);
@@ -45,7 +45,7 @@ fn equal_values_are_one_element() {
 
 #[test]
 fn a_removed_element_stays_removed() {
-    let (mut a, mut b) = two();
+    let (mut a, mut b) = two_replicas();
     a.does(r#"{"add_all":["apple","pear"]}"#);
     b.receive(&a);
     a.does(r#"{"remove":"pear"}"#);
@@ -54,8 +54,8 @@ fn a_removed_element_stays_removed() {
 }
 
 #[test]
-fn a_removal_removes_what_it_saw_and_nothing_else() {
-    let (mut a, mut b) = two();
+fn remove_affects_only_observed_additions() {
+    let (mut a, mut b) = two_replicas();
     a.does(r#"{"add":"apple"}"#);
     b.receive(&a).does(r#"{"remove":"apple"}"#);
     a.does(r#"{"add":"apple"}"#);
@@ -63,13 +63,13 @@ fn a_removal_removes_what_it_saw_and_nothing_else() {
     b.does(r#"{"remove":"apple"}"#);
     assert_eq!(meet(&mut a, &mut b), "[]");
 
-    let (mut a, mut b) = two();
+    let (mut a, mut b) = two_replicas();
     a.does(r#"{"add":"apple"}"#);
     b.does(r#"{"remove":"apple"}"#);
     assert_eq!(meet(&mut a, &mut b), r#"["apple"]"#, "it saw no apple");
 
     // Two additions of one element; a removal that saw one of them.
-    let (mut a, mut b) = two();
+    let (mut a, mut b) = two_replicas();
     let mut c = Replica::new(3);
     a.does(r#"{"add":"apple"}"#);
     b.does(r#"{"add":"apple"}"#);
@@ -81,8 +81,8 @@ fn a_removal_removes_what_it_saw_and_nothing_else() {
 /// The item was deleted at `a`, whose next operation starts from nothing, while
 /// `b` went on with what it had heard of `a` before.
 #[test]
-fn an_operation_after_a_deletion_removes_what_the_deletion_saw() {
-    let (mut a, mut b) = two();
+fn operation_after_delete_does_not_restore_deleted_writes() {
+    let (mut a, mut b) = two_replicas();
     a.does(r#"{"add":"apple"}"#);
     b.receive(&a).does(r#"{"add":"pear"}"#);
     a.forget();
@@ -91,11 +91,11 @@ fn an_operation_after_a_deletion_removes_what_the_deletion_saw() {
 }
 
 #[test]
-fn refuses_what_is_no_operation_and_says_what_is() {
+fn rejects_invalid_operation_with_expected_format() {
     let deep = format!("{{\"add\":{}{}}}", "[".repeat(80), "]".repeat(80));
     let large = format!("{{\"add\":\"{}\"}}", "x".repeat(1 << 20));
     let long = format!("{{\"{}\":1}}", "x".repeat(1000));
-    for (wrong, why) in [
+    for (invalid, message) in [
         ("", "it ends where a JSON value would begin"),
         ("null", "this is no JSON object"),
         ("[\"add\",1]", "this is no JSON object"),
@@ -117,25 +117,26 @@ fn refuses_what_is_no_operation_and_says_what_is() {
         (&deep, "nests more than 64 deep"),
         (&large, "at most 1048576"),
     ] {
-        let error = OrSet::apply(&item(), None, wrong.as_bytes(), &event(1, 1)).expect_err(wrong);
+        let error =
+            OrSet::apply(&item(), None, invalid.as_bytes(), &event(1, 1)).expect_err(invalid);
         assert!(error.starts_with("an operation on a set is {\"add\":\"apple\"}, "), "{error}");
-        assert!(error.contains(why), "{error}");
+        assert!(error.contains(message), "{error}");
         assert!(error.len() < 400, "{error}");
     }
 }
 
 /// Every rule of the layout, broken one at a time.
 #[test]
-fn refuses_forged_states_and_says_why() {
+fn rejects_corrupt_states_with_reason() {
     // Two actors, `a` seen up to 5 and `b` up to 7; `1` was added under (a, 5)
     // and (b, 3), and `2` under (b, 7).
-    let good = [1, 2, 1, b'a', 5, 1, b'b', 7, 2, 1, b'1', 2, 0, 0, 1, 4, 1, b'2', 1, 1, 0];
-    assert_eq!(view::<OrSet>(&good), "[1,2]");
-    for cut in 0..good.len() {
-        assert!(OrSet::render(&good[..cut]).is_err(), "cut at {cut}");
+    let valid = [1, 2, 1, b'a', 5, 1, b'b', 7, 2, 1, b'1', 2, 0, 0, 1, 4, 1, b'2', 1, 1, 0];
+    assert_eq!(view::<OrSet>(&valid), "[1,2]");
+    for cut in 0..valid.len() {
+        assert!(OrSet::render(&valid[..cut]).is_err(), "cut at {cut}");
     }
-    assert!(OrSet::render(&[&good[..], &[0]].concat()).is_err());
-    for (at, byte, why) in [
+    assert!(OrSet::render(&[&valid[..], &[0]].concat()).is_err());
+    for (at, byte, message) in [
         (0, 2, "its first byte names no version"),
         (4, 0, "actors are not in order"),
         (6, b'a', "actors are not in order"),
@@ -151,10 +152,10 @@ fn refuses_forged_states_and_says_why() {
         (20, 0x80, "it ends too early"),
         (8, 1, "bytes are left over"),
     ] {
-        let mut forged = good;
-        forged[at] = byte;
-        let error = OrSet::render(&forged).expect_err(why);
-        assert!(error.contains(why), "byte {at} as {byte}: {error}");
+        let mut corrupt = valid;
+        corrupt[at] = byte;
+        let error = OrSet::render(&corrupt).expect_err(message);
+        assert!(error.contains(message), "byte {at} as {byte}: {error}");
         assert!(error.starts_with("this is not the state of an or-set: "), "{error}");
     }
 }
@@ -164,9 +165,9 @@ fn refuses_forged_states_and_says_why() {
 #[test]
 fn states_stay_small() {
     for (mix, adds_in_8) in [("as many adds as removes", 4), ("adds alone", 8)] {
-        let (mut replicas, largest) = crowd::<OrSet>(|dice, _| {
-            let element = dice.below(10);
-            let name = if dice.below(8) < adds_in_8 { "add" } else { "remove" };
+        let (mut replicas, largest) = run_workload::<OrSet>(|rng, _| {
+            let element = rng.below(10);
+            let name = if rng.below(8) < adds_in_8 { "add" } else { "remove" };
             format!(r#"{{"{name}":"element {element}"}}"#)
         });
         println!("{mix}: at most {largest} bytes");
@@ -179,8 +180,8 @@ fn states_stay_small() {
         for element in 0..10 {
             last.does(&format!(r#"{{"remove":"element {element}"}}"#));
         }
-        let left = last.state().unwrap().len();
-        assert!(left < 128, "{mix}: {left} bytes left of an empty set");
+        let size = last.state().unwrap().len();
+        assert!(size < 128, "{mix}: {size} bytes left of an empty set");
         for replica in &replicas {
             last.receive(replica);
         }
@@ -190,8 +191,8 @@ fn states_stay_small() {
 
 /// Every addition that a replica has heard of, by element, actor and counter.
 #[derive(Clone, Default)]
-struct Additions {
-    heard: BTreeSet<(u8, Vec<u8>, u64)>,
+struct SetModel {
+    observed: BTreeSet<(u8, Vec<u8>, u64)>,
     removed: BTreeSet<(u8, Vec<u8>, u64)>,
 }
 
@@ -202,7 +203,7 @@ enum Step {
     Remove(Vec<u8>),
 }
 
-impl Model<OrSet> for Additions {
+impl Model<OrSet> for SetModel {
     type Step = Step;
 
     fn step(&mut self, replica: &mut Replica<OrSet>, step: &Step) {
@@ -214,35 +215,35 @@ impl Model<OrSet> for Additions {
             [element] => format!(r#"{{"{name}":{element}}}"#),
             _ => format!(r#"{{"{name}_all":{elements:?}}}"#),
         });
-        let seen = |it: &&(u8, Vec<u8>, u64)| elements.contains(&it.0);
+        let seen = |addition: &&(u8, Vec<u8>, u64)| elements.contains(&addition.0);
         match step {
             Step::Add(_) => {
                 let dot = replica.dot();
                 let added =
                     elements.iter().map(|element| (*element, dot.actor.clone(), dot.counter));
-                self.heard.extend(added);
+                self.observed.extend(added);
             }
-            Step::Remove(_) => self.removed.extend(self.heard.iter().filter(seen).cloned()),
+            Step::Remove(_) => self.removed.extend(self.observed.iter().filter(seen).cloned()),
         }
     }
 
-    fn hear(&mut self, other: &Additions) {
-        self.heard.extend(other.heard.iter().cloned());
+    fn merge_from(&mut self, other: &SetModel) {
+        self.observed.extend(other.observed.iter().cloned());
         self.removed.extend(other.removed.iter().cloned());
     }
 
     fn view(&self) -> Option<String> {
-        let live = self.heard.difference(&self.removed);
+        let live = self.observed.difference(&self.removed);
         let elements: BTreeSet<u8> = live.map(|(element, ..)| *element).collect();
         serde_json::to_string(&elements).ok()
     }
 }
 
-fn histories() -> Histories<OrSet, Additions> {
-    let few = vec(0..3u8, 1..3);
+fn histories() -> Histories<OrSet, SetModel> {
+    let element_lists = vec(0..3u8, 1..3);
     Histories::new(prop_oneof![
-        3 => few.clone().prop_map(Step::Add),
-        2 => few.prop_map(Step::Remove),
+        3 => element_lists.clone().prop_map(Step::Add),
+        2 => element_lists.prop_map(Step::Remove),
     ])
 }
 

@@ -7,16 +7,17 @@
 use crate::MAX_EXACT_JSON_INTEGER;
 
 /// Whole numbers of up to this many digits need no look at all.
-const PLAIN_DIGITS: usize = 15;
+const MAX_EXACT_DIGITS: usize = 15;
 
 /// Appends the canonical text of `text`, which has the form of a JSON number.
 pub fn put(out: &mut Vec<u8>, text: &str) -> Result<(), String> {
     let magnitude = text.strip_prefix('-').unwrap_or(text);
-    let plain = magnitude.len() <= PLAIN_DIGITS && magnitude.bytes().all(|b| b.is_ascii_digit());
-    if plain {
+    let is_small_integer =
+        magnitude.len() <= MAX_EXACT_DIGITS && magnitude.bytes().all(|b| b.is_ascii_digit());
+    if is_small_integer {
         // `-0` is no other number than `0`.
-        let shown = if magnitude == "0" { magnitude } else { text };
-        out.extend_from_slice(shown.as_bytes());
+        let normalized = if magnitude == "0" { magnitude } else { text };
+        out.extend_from_slice(normalized.as_bytes());
         return Ok(());
     }
     let decimal = Decimal::read(magnitude);
@@ -31,10 +32,10 @@ pub fn put(out: &mut Vec<u8>, text: &str) -> Result<(), String> {
              differ: send a larger one as a string"
         ));
     }
-    let kept = Decimal::read(&format!("{double:e}"));
+    let round_tripped = Decimal::read(&format!("{double:e}"));
     // As short a text of the same double is as good: of two that are equally near,
     // others print the one, Rust the other.
-    if decimal.digits.len() > kept.digits.len() {
+    if decimal.digits.len() > round_tripped.digits.len() {
         return Err(
             "this number has more digits than readers of JSON keep (a double's, some 16): \
              round it, or send it as a string"
@@ -44,7 +45,7 @@ pub fn put(out: &mut Vec<u8>, text: &str) -> Result<(), String> {
     if text.len() > magnitude.len() {
         out.push(b'-');
     }
-    kept.put(out);
+    round_tripped.put(out);
     Ok(())
 }
 
@@ -59,11 +60,11 @@ impl Decimal {
     /// Reads a magnitude of the form of a JSON number.
     fn read(text: &str) -> Decimal {
         let (mantissa, exponent) = match text.split_once(['e', 'E']) {
-            Some((mantissa, exponent)) => (mantissa, small(exponent)),
+            Some((mantissa, exponent)) => (mantissa, parse_exponent(exponent)),
             None => (text, 0),
         };
-        let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
-        let mut digits: Vec<u8> = whole.bytes().chain(fraction.bytes()).collect();
+        let (integer, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+        let mut digits: Vec<u8> = integer.bytes().chain(fraction.bytes()).collect();
         let zeros = digits.iter().take_while(|digit| **digit == b'0').count();
         digits.drain(..zeros);
         while digits.last() == Some(&b'0') {
@@ -72,7 +73,7 @@ impl Decimal {
         if digits.is_empty() {
             return Decimal { digits, exponent: 0 };
         }
-        Decimal { digits, exponent: exponent + whole.len() as i64 - zeros as i64 }
+        Decimal { digits, exponent: exponent + integer.len() as i64 - zeros as i64 }
     }
 
     fn put(&self, out: &mut Vec<u8>) {
@@ -87,8 +88,8 @@ impl Decimal {
             out.extend_from_slice(digits);
             zeros(out, point - digits.len() as i64);
         } else if point > 0 {
-            let (whole, fraction) = digits.split_at(point as usize);
-            out.extend_from_slice(whole);
+            let (integer, fraction) = digits.split_at(point as usize);
+            out.extend_from_slice(integer);
             out.push(b'.');
             out.extend_from_slice(fraction);
         } else if point > -6 {
@@ -107,12 +108,12 @@ impl Decimal {
 }
 
 /// An exponent, cut off far beyond what any double has.
-fn small(exponent: &str) -> i64 {
-    const FAR: i64 = 1 << 40;
+fn parse_exponent(exponent: &str) -> i64 {
+    const MAX_EXPONENT: i64 = 1 << 40;
     let negative = exponent.starts_with('-');
     let mut size = 0;
     for digit in exponent.bytes().filter(u8::is_ascii_digit) {
-        size = FAR.min(size * 10 + i64::from(digit - b'0'));
+        size = MAX_EXPONENT.min(size * 10 + i64::from(digit - b'0'));
     }
     if negative { -size } else { size }
 }

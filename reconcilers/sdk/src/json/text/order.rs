@@ -26,22 +26,22 @@ impl PartialOrd for Ordered<'_> {
 
 /// The items of an array.
 pub fn items(array: &str) -> impl Iterator<Item = &str> {
-    let mut rest = inside(array);
+    let mut rest = strip_delimiters(array);
     std::iter::from_fn(move || {
-        let item = rest.get(..value_length(rest)).filter(|it| !it.is_empty())?;
-        rest = after(rest, item.len());
+        let item = rest.get(..value_length(rest)).filter(|text| !text.is_empty())?;
+        rest = skip_value(rest, item.len());
         Some(item)
     })
 }
 
 /// The members of an object: key, still quoted, and value.
 pub fn members(object: &str) -> impl Iterator<Item = (&str, &str)> {
-    let mut rest = inside(object);
+    let mut rest = strip_delimiters(object);
     std::iter::from_fn(move || {
-        let key = rest.get(..value_length(rest)).filter(|it| !it.is_empty())?;
-        rest = after(rest, key.len());
+        let key = rest.get(..value_length(rest)).filter(|text| !text.is_empty())?;
+        rest = skip_value(rest, key.len());
         let value = &rest[..value_length(rest)];
-        rest = after(rest, value.len());
+        rest = skip_value(rest, value.len());
         Some((key, value))
     })
 }
@@ -53,9 +53,9 @@ pub fn unquoted(text: &str) -> String {
 }
 
 fn compare(one: &str, other: &str) -> Ordering {
-    let kinds = kind(one).cmp(&kind(other));
-    if kinds.is_ne() {
-        return kinds;
+    let type_order = type_rank(one).cmp(&type_rank(other));
+    if type_order.is_ne() {
+        return type_order;
     }
     match one.bytes().next() {
         Some(b'-' | b'0'..=b'9') => {
@@ -63,8 +63,8 @@ fn compare(one: &str, other: &str) -> Ordering {
             number(one).total_cmp(&number(other))
         }
         Some(b'"') => unescaped(one).cmp(unescaped(other)),
-        Some(b'[') => compare_all(items(one), items(other), compare),
-        Some(b'{') => compare_all(members(one), members(other), |(key, value), (k, v)| {
+        Some(b'[') => compare_sequences(items(one), items(other), compare),
+        Some(b'{') => compare_sequences(members(one), members(other), |(key, value), (k, v)| {
             unescaped(key).cmp(unescaped(k)).then_with(|| compare(value, v))
         }),
         _ => Ordering::Equal,
@@ -72,7 +72,7 @@ fn compare(one: &str, other: &str) -> Ordering {
 }
 
 /// Item by item; of two that agree as far as the shorter goes, the shorter.
-fn compare_all<T>(
+fn compare_sequences<T>(
     mut one: impl Iterator<Item = T>,
     mut other: impl Iterator<Item = T>,
     compare: impl Fn(T, T) -> Ordering,
@@ -90,7 +90,7 @@ fn compare_all<T>(
     }
 }
 
-fn kind(text: &str) -> u8 {
+fn type_rank(text: &str) -> u8 {
     match text.bytes().next() {
         Some(b'n') | None => 0,
         Some(b'f') => 1,
@@ -103,12 +103,12 @@ fn kind(text: &str) -> u8 {
 }
 
 /// What an array or object has between its brackets.
-fn inside(text: &str) -> &str {
+fn strip_delimiters(text: &str) -> &str {
     text.get(1..text.len().saturating_sub(1)).unwrap_or("")
 }
 
 /// What follows a value and the comma or colon after it.
-fn after(text: &str, length: usize) -> &str {
+fn skip_value(text: &str, length: usize) -> &str {
     text.get(length + 1..).unwrap_or("")
 }
 
@@ -132,7 +132,7 @@ fn value_length(text: &str) -> usize {
 
 /// The bytes of the string that a quoted text names.
 fn unescaped(text: &str) -> impl Iterator<Item = u8> {
-    let mut bytes = inside(text).bytes();
+    let mut bytes = strip_delimiters(text).bytes();
     std::iter::from_fn(move || {
         let byte = bytes.next()?;
         if byte != b'\\' {

@@ -3,8 +3,8 @@
 use super::*;
 
 #[test]
-fn refuses_what_is_no_operation_and_says_what_is() {
-    for wrong in [
+fn rejects_invalid_operation_with_expected_format() {
+    for invalid in [
         "",
         "{}",
         "null",
@@ -22,22 +22,23 @@ fn refuses_what_is_no_operation_and_says_what_is() {
         "{\"add\":\"a\"} x",
         "[\"a\",null,null,2]",
     ] {
-        let error = OrCart::apply(&item(), None, wrong.as_bytes(), &event(1, 1)).expect_err(wrong);
+        let error =
+            OrCart::apply(&item(), None, invalid.as_bytes(), &event(1, 1)).expect_err(invalid);
         assert!(error.starts_with("an operation on a cart is {\"add\":"), "{error}");
     }
 }
 
 #[test]
-fn refuses_states_that_it_did_not_make() {
-    let (mut a, _) = two();
+fn rejects_malformed_states() {
+    let (mut a, _) = two_replicas();
     a.does(r#"{"set":"apple","quantity":2}"#).does(r#"{"add":"apple"}"#);
-    let good = a.state().unwrap();
-    for cut in 0..good.len() {
-        assert!(OrCart::render(&good[..cut]).is_err(), "cut at {cut}");
+    let valid = a.state().unwrap();
+    for cut in 0..valid.len() {
+        assert!(OrCart::render(&valid[..cut]).is_err(), "cut at {cut}");
     }
     let error = OrCart::render(b"{\"apple\":1}").unwrap_err();
     assert!(error.starts_with("this is not the state of an or-cart: "), "{error}");
-    assert!(OrCart::render(&[good, &[0]].concat()).is_err(), "bytes left over");
+    assert!(OrCart::render(&[valid, &[0]].concat()).is_err(), "bytes left over");
     // Version 1, no actors, and a count that the bytes do not bear out.
     assert!(
         OrCart::render(&[1, 0, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1]).is_err()
@@ -46,12 +47,12 @@ fn refuses_states_that_it_did_not_make() {
 
 /// Every rule of the layout, broken one at a time.
 #[test]
-fn refuses_forged_states_and_says_why() {
+fn rejects_corrupt_states_with_reason() {
     // One actor, `a`, seen up to 5; it set 2 of `x` under dot 1 and added 1
     // under dot 3 and 1 under dot 5.
-    let good = [1, 1, 1, b'a', 5, 1, 1, b'x', 1, 0, 5, 1, 2, 2, 1, 2, 1];
-    assert_eq!(view::<OrCart>(&good), r#"{"x":4}"#);
-    for (at, byte, why) in [
+    let valid = [1, 1, 1, b'a', 5, 1, 1, b'x', 1, 0, 5, 1, 2, 2, 1, 2, 1];
+    assert_eq!(view::<OrCart>(&valid), r#"{"x":4}"#);
+    for (at, byte, message) in [
         (0, 2, "its first byte names no version"),
         (4, 0, "actors are not in order"),
         (4, 4, "a dot is above its actor's newest"),
@@ -69,10 +70,10 @@ fn refuses_forged_states_and_says_why() {
         (16, 0, "a quantity is zero"),
         (16, 0x80, "it ends too early"),
     ] {
-        let mut forged = good;
-        forged[at] = byte;
-        let error = OrCart::render(&forged).expect_err(why);
-        assert!(error.contains(why), "byte {at} as {byte}: {error}");
+        let mut corrupt = valid;
+        corrupt[at] = byte;
+        let error = OrCart::render(&corrupt).expect_err(message);
+        assert!(error.contains(message), "byte {at} as {byte}: {error}");
     }
     let twice = [1, 2, 1, b'a', 5, 1, b'a', 5, 0];
     assert!(OrCart::render(&twice).unwrap_err().contains("actors are not in order"));
