@@ -1,13 +1,10 @@
-//! `kinfold-encode [--allow-imports] CORE.wasm COMPONENT.wasm`: turns the core
-//! module that cargo made of a guest into a component.
+//! `kinfold-encode [--allow-imports] CORE.wasm COMPONENT.wasm`: converts a core WebAssembly module
+//! to a component.
 //!
-//! Promises: what it writes is a valid component with nothing to import: no
-//! function, no resource, nothing that a host could be asked for. (An instance
-//! of type definitions is no such thing: `wit/reconciler.wit` keeps its records
-//! in an interface of their own, and a component that exports functions over
-//! them names that interface among its imports, with types and nothing else in
-//! it.) An import is an error that names it, and nothing is written.
-//! `--allow-imports` is for the guest that tests refuse.
+//! The output is a valid component that imports no functions or resources. Type-only imports are
+//! allowed, because a component imports the WIT `types` interface for the records that its exports
+//! use. Any other import is reported as an error, and no file is written. `--allow-imports` builds
+//! the test module that uploads must reject.
 
 use std::env;
 use std::error::Error;
@@ -50,7 +47,7 @@ fn encode(core: &str, component: &str, allow_imports: bool) -> Result<(), Box<dy
     Ok(())
 }
 
-/// The names of what a host would have to give the component.
+/// Returns the names of the imports that a host would have to provide.
 fn imports(component: &[u8]) -> Result<Vec<String>, Box<dyn Error>> {
     let types = Validator::new_with_features(WasmFeatures::default()).validate_all(component)?;
     let types = types.as_ref();
@@ -58,7 +55,7 @@ fn imports(component: &[u8]) -> Result<Vec<String>, Box<dyn Error>> {
     let mut depth = 0;
     for payload in wasmparser::Parser::new(0).parse_all(component) {
         match payload? {
-            // What nested modules and components import, this one gives them.
+            // Skip nested modules and components, whose imports are satisfied internally.
             Payload::ModuleSection { .. } | Payload::ComponentSection { .. } => depth += 1,
             Payload::End(_) if depth > 0 => depth -= 1,
             Payload::ComponentImportSection(section) if depth == 0 => {
@@ -78,7 +75,7 @@ fn imports(component: &[u8]) -> Result<Vec<String>, Box<dyn Error>> {
     Ok(required)
 }
 
-/// Whether an import is nothing but definitions of types.
+/// Returns whether an import contains only type definitions.
 fn is_type_only(types: TypesRef<'_>, entity: ComponentEntityType) -> bool {
     let exports_only_types = |id: ComponentInstanceTypeId| {
         types[id].exports.values().all(|export| match export.ty {

@@ -1,9 +1,7 @@
-//! The SDK's bindings are what wit-bindgen makes of `wit/reconciler.wit`.
+//! Checks that the SDK's bindings match wit-bindgen's output for `wit/reconciler.wit`.
 //!
-//! Promises: a guest on the SDK compiles neither a generator nor a parser of
-//! WIT, because the bindings are committed; and they cannot fall behind the
-//! contract, because this test fails when they do. `KINFOLD_BLESS=1` writes them
-//! anew.
+//! The bindings are committed so that SDK users need not compile a generator or WIT parser. Set
+//! `KINFOLD_BLESS=1` to regenerate them.
 
 use std::path::{Path, PathBuf};
 use std::{env, fs};
@@ -12,16 +10,16 @@ use wit_bindgen_core::wit_parser::Resolve;
 use wit_bindgen_core::{Files, WorldGenerator};
 use wit_bindgen_rust::{Opts, WithOption};
 
-/// The SDK's own types stand for the contract's: nothing is converted.
+/// The WIT types that map directly to SDK types, without conversion.
 const TYPES: &[&str] = &["dot", "item", "sibling", "outcome"];
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
-/// The bindings of one world, as Rust.
+/// Generates the Rust bindings for one WIT world.
 fn generate(world: &str, export_macro: &str) -> String {
-    // What a world does not use may not be named.
+    // wit-bindgen rejects mappings for types that a world does not use.
     let uses_types = !["strict-exporter", "meaning-exporter"].contains(&world);
     let mut resolve = Resolve::default();
     let (package, _) = resolve.push_path(root().join("wit")).expect("a WIT");
@@ -49,7 +47,7 @@ fn generate(world: &str, export_macro: &str) -> String {
     .generate(&mut resolve, world, &mut files)
     .expect("bindings");
     let (_, text) = files.iter().next().expect("one file");
-    // Both worlds export `reconcile`; macros of one crate have one name each.
+    // Two worlds export `reconcile`, and exported macro names must be unique within a crate.
     let text = std::str::from_utf8(text)
         .expect("text")
         .replace("_1_0_0_cabi", &format!("_1_0_0_for_{export_macro}"));

@@ -1,65 +1,63 @@
-//! What the laws are tried on: siblings of sample values, and for data types the
-//! histories of a few replicas.
+//! Generates test cases: sets of siblings for reconcilers, and replica histories for data types.
 //!
-//! Promises: cases depend on the dice and on what the module answers, on nothing
-//! else; no two writes of a case share a dot, as no two writes of a cluster do;
-//! tombstones, equal times, equal values and equal keys with other values are
-//! always among them.
+//! Cases depend only on the seed and the module's results. Dots are unique within a case, as in a
+//! cluster. The cases always include tombstones, equal timestamps, equal values, and equal keys
+//! with different values.
 
 use crate::dice::Dice;
 use crate::mutate::{grow, mutate};
 use crate::subject::{Dot, Item, Kind, Sibling};
 
-/// How many samples are drawn: few enough that they meet in many pairs.
+/// The number of samples to generate, small enough that many pairs get tested.
 pub(crate) const SAMPLE_COUNT: u32 = 64;
-/// How many values that came out of folds are kept to go in again.
+/// The maximum number of merge results retained as inputs for later cases.
 const MAX_MERGE_RESULTS: usize = 64;
-/// How many replicas a history has at most.
+/// The maximum number of replicas in a history.
 pub(crate) const MAX_REPLICAS: usize = 4;
-/// The first cases are the plain ones that most mistakes already fail at.
+/// The number of fixed, simple cases that run first. They catch most bugs.
 const BASIC_CASES: u64 = 12;
 /// One case in this many has large values.
 const LARGE_CASE_ONE_IN: usize = 48;
 /// One history in this many is long.
 const LONG_HISTORY_ONE_IN: usize = 8;
-/// How large the values of such a case are.
+/// The value sizes used in cases with large values.
 const LARGE_VALUE_SIZES: &[usize] = &[128, 256, 512, 1024, 2048, 4096, 8192, 24 << 10];
 
-/// One thing to try.
+/// A test case for the law check.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Case {
     SiblingSet(SiblingSet),
     History(History),
 }
 
-/// Siblings as clients wrote them, sorted by dot.
+/// A test case of client-written siblings, sorted by dot.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct SiblingSet {
     pub item: Item,
     pub siblings: Vec<Sibling>,
-    /// Whether the values are large on purpose, so that a limit proves nothing.
+    /// Whether the values are deliberately large, so that exceeding a limit is not a violation.
     pub is_large: bool,
 }
 
-/// What some replicas did, in order.
+/// A sequence of actions on the replicas of one item.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct History {
     pub item: Item,
     pub steps: Vec<Step>,
     /// How far each replica's clock is ahead.
     pub clock_skew_us: [u64; MAX_REPLICAS],
-    /// Which of the states on the way meet those at the end, by place.
+    /// Indexes of intermediate states to merge with the final states.
     pub stale_states: Vec<usize>,
-    /// How many of them are siblings for the other laws at most.
+    /// The maximum number of states on which the merge laws are checked at the end.
     pub max_final_siblings: usize,
 }
 
-/// One deed of one replica.
+/// One action on one replica.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Step {
     pub replica: usize,
     pub action: Action,
-    /// How much later than the step before; often not at all.
+    /// The time since the previous step, often zero.
     pub delay_us: u64,
 }
 
@@ -67,21 +65,20 @@ pub(crate) struct Step {
 pub(crate) enum Action {
     /// Applies an operation.
     Apply(Vec<u8>),
-    /// Takes in what that replica has.
+    /// Merges in the state of the replica with this index.
     Merge(usize),
     /// Deletes the item.
     Delete,
 }
 
-/// The dot of the `counter`th write of one of the case's actors: sixteen bytes,
-/// as the store's are.
+/// Returns the dot of an actor's `counter`th write. The actor id has 16 bytes, as in a cluster.
 pub(crate) fn dot(actor: usize, counter: u64) -> Dot {
     let mut bytes = vec![0; 16];
     bytes[7] = actor as u8 + 1;
     Dot { actor: bytes, counter }
 }
 
-/// The media type that a value has when nothing is unusual about it.
+/// Infers the content type from a value's bytes.
 pub(crate) fn infer_content_type(value: Option<&[u8]>) -> String {
     let text = match value {
         None => "",
@@ -91,7 +88,6 @@ pub(crate) fn infer_content_type(value: Option<&[u8]>) -> String {
     text.to_owned()
 }
 
-/// An item with nothing unusual about it.
 pub(crate) fn default_item() -> Item {
     Item { table: "t".to_owned(), partition_key: b"k".to_vec(), sort_key: None }
 }
@@ -105,16 +101,16 @@ fn random_item(rng: &mut Dice) -> Item {
     }
 }
 
-/// Times as they come: equal, near, and in real microseconds, so that a module
-/// that counts in seconds or in 32 bits meets ties.
+/// Generates three timestamps that are equal, close or realistically large, to expose modules that
+/// truncate them to seconds or 32 bits.
 fn random_timestamps(rng: &mut Dice) -> [u64; 3] {
     const NOW_US: u64 = 1_790_000_000_000_000;
     match rng.below(6) {
         0 => [1, 1, 1],
         1 | 2 => [1, 2, 3],
         3 => [NOW_US, NOW_US, NOW_US + 1],
-        // Whatever span a module calls near, two such steps are beyond it and
-        // one is not, for some power of two.
+        // If a module treats timestamps within some window as equal, there is a power of two for
+        // which one step is inside the window and two steps are outside.
         _ => {
             let step = 64 << rng.below(24);
             [NOW_US, NOW_US + step, NOW_US + 2 * step]
@@ -122,20 +118,20 @@ fn random_timestamps(rng: &mut Dice) -> [u64; 3] {
     }
 }
 
-/// Draws cases.
+/// Generates test cases from a pool of samples.
 pub(crate) struct CaseGenerator {
-    /// What the module takes: its own samples first, then mutated ones.
+    /// Values that the module accepts: its own samples, followed by mutations.
     pub pool: Vec<Vec<u8>>,
-    /// What it refuses: a few, so that it refuses them in every order.
+    /// A few values that the module rejects, to check that it does so in every order.
     pub rejected: Vec<Vec<u8>>,
-    /// What came out of folds.
+    /// Results of earlier merges.
     pub merge_results: Vec<Vec<u8>>,
     pub kind: Kind,
     pub max_siblings: usize,
 }
 
 impl CaseGenerator {
-    /// Keeps what a fold gave, to be folded with other things later.
+    /// Retains a merge result as an input for later cases.
     pub fn add_merge_result(&mut self, rng: &mut Dice, value: Vec<u8>) {
         if self.merge_results.len() < MAX_MERGE_RESULTS {
             self.merge_results.push(value);
@@ -145,7 +141,7 @@ impl CaseGenerator {
         }
     }
 
-    /// The next case.
+    /// Generates test case `number`.
     pub fn case(&self, rng: &mut Dice, number: u64) -> Case {
         if self.kind.takes_operations() {
             return Case::History(self.history(rng));
@@ -159,7 +155,7 @@ impl CaseGenerator {
         Case::SiblingSet(self.siblings(rng))
     }
 
-    /// Siblings of these values, at these times, each by another actor.
+    /// Creates one sibling per value and timestamp, each from a different actor.
     fn to_siblings(values: Vec<(Option<Vec<u8>>, u64)>) -> Vec<Sibling> {
         values
             .into_iter()
@@ -173,8 +169,8 @@ impl CaseGenerator {
             .collect()
     }
 
-    /// The plain cases: a pair, a pair at one time, the same twice, a deletion
-    /// before, between and after, and three of them.
+    /// Returns a fixed, simple case: pairs, timestamp ties, duplicates, tombstones in each
+    /// position, or triples.
     fn basic_case(&self, rng: &mut Dice, number: u64) -> SiblingSet {
         let [x, y, z] = [(), (), ()].map(|()| Some(rng.pick(&self.pool).clone()));
         let values = match number {
@@ -198,7 +194,7 @@ impl CaseGenerator {
         match rng.below(16) {
             0 | 1 => None,
             2 | 3 if !siblings.is_empty() => rng.pick(siblings).value.clone(),
-            // Equal keys, other values.
+            // Mutate another sibling's value to get equal keys with different values.
             4 | 5 if !siblings.is_empty() => {
                 let base = rng.pick(siblings).value.clone();
                 base.map(|base| mutate(rng, &base, &self.pool))
@@ -220,12 +216,12 @@ impl CaseGenerator {
             "application/octet-stream",
             "application/vnd.example+json",
         ];
-        // Mostly two or three: small cases find most of what there is to find,
-        // and five siblings have 120 orders.
+        // Prefer two or three siblings: small cases find most bugs, and five siblings have 120
+        // permutations.
         let counts = [1, 2, 2, 2, 2, 2, 3, 3, 3, 3, 3, 3, 3, 4, 4, 5];
         let count = (*rng.pick(&counts)).min(self.max_siblings);
         let times = random_timestamps(rng);
-        // Times by turns: three siblings then have three.
+        // Assign timestamps round-robin, so that three siblings use all three.
         let time_offset = rng.below(3);
         let mixes_types = rng.once_in(4);
         let mut siblings: Vec<Sibling> = Vec::new();
@@ -265,13 +261,13 @@ impl CaseGenerator {
     }
 
     fn history(&self, rng: &mut Dice) -> History {
-        // An item of a strict table has one state, on which operations follow each other.
+        // A strict table applies operations serially to a single state.
         let is_strict = self.kind == Kind::Strict;
         let replicas = match is_strict {
             true => 1,
             false => 2 + rng.below(MAX_REPLICAS - 1),
         };
-        // What is bounded, and forgets, shows only after a while.
+        // Bugs in states that evict old entries show only in long histories.
         let steps_per_replica = if rng.once_in(LONG_HISTORY_ONE_IN) { 12 } else { 3 };
         let count = 2 + rng.below(steps_per_replica * replicas);
         // Some histories use few operations, so that they collide.

@@ -1,5 +1,5 @@
-//! The search itself: samples, cases, one after the other, until something is
-//! found or the cases are through.
+//! The main loop of the law check: collects samples, then runs cases until one fails or all have
+//! passed.
 
 use std::cell::Cell;
 use std::ops::ControlFlow;
@@ -19,77 +19,76 @@ use crate::subject::{
 };
 use crate::tell::{Counterexample, counterexample};
 
-/// The most siblings of a case: five have 120 orders.
+/// The maximum number of siblings per case. Five have 120 permutations.
 pub(crate) const MAX_SIBLINGS: usize = 5;
-/// How often progress is reported.
+/// The number of cases between progress reports.
 const PROGRESS_INTERVAL: u64 = 20;
-/// How many values are made of the samples by changing them a little: at first, and again after so
-/// many cases, so that a longer search sees more of them.
+/// The number of mutated samples generated at the start and after every `MUTATION_INTERVAL` cases.
 const MUTATIONS_PER_ROUND: usize = 32;
 const MUTATION_INTERVAL: u64 = 200;
-/// How many values that the module takes are held, and how many that it refuses.
+/// The maximum number of accepted samples to retain.
 const MAX_POOL_SIZE: usize = 512;
 const MAX_REJECTED_SAMPLES: usize = 8;
-/// It is worth telling when the module refuses so many of them: in percent.
+/// The report warns if the module rejects at least this percentage of mutated samples.
 const REJECTION_WARNING_PERCENT: u64 = 75;
-/// The largest value that is kept to be folded again.
+/// The maximum size of a merge result that is reused as an input.
 const MAX_REUSED_RESULT_BYTES: usize = 4096;
-/// How many operations the growth of a state is watched over.
+/// The number of operations over which state growth is measured.
 const GROWTH_OPERATIONS: u64 = 384;
 
-/// How long to search, and where to begin.
+/// The seed and size of a law check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// Draws the cases.
+    /// The seed for generating cases.
     pub seed: u64,
     /// How many cases to try.
     pub cases: u64,
-    /// The most siblings of a case, up to five.
+    /// The maximum number of siblings per case, up to five.
     pub max_siblings: usize,
 }
 
 impl Settings {
-    /// This many cases of up to five siblings.
+    /// Creates settings that allow up to five siblings per case.
     pub fn new(seed: u64, cases: u64) -> Self {
         Settings { seed, cases, max_siblings: MAX_SIBLINGS }
     }
 }
 
-/// What the search came to.
+/// The outcome of a law check.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Verdict {
-    /// No counterexample in this many cases: those that the module decided.
+    /// No counterexample was found. `cases` counts the cases that the module resolved.
     NoCounterexample { cases: u64 },
-    /// Nothing could be tried; the reason is for people.
+    /// No case could be checked, for the given human-readable reason.
     Unchecked { reason: String },
-    /// A counterexample, shrunk.
+    /// A law was violated. The counterexample has been shrunk.
     Violated(Box<Counterexample>),
 }
 
-/// The verdict, and the figures of the search.
+/// The outcome and stats of a law check.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Report {
     pub verdict: Verdict,
     pub seed: u64,
-    /// How many cases were tried, decided or not.
+    /// The number of cases run, resolved or not.
     pub tried: u64,
-    /// How many calls that took.
+    /// The number of calls to the module.
     pub calls: u64,
-    /// How many cases the module left unresolved, or refused.
+    /// The number of cases that the module left unresolved.
     pub unresolved: u64,
     pub refused: u64,
-    /// What the calls used; none when nothing is metered.
+    /// Peak resource usage, or `None` if calls are not metered.
     pub usage: Option<Usage>,
-    /// The largest value that a call gave.
+    /// The size of the largest value that a call returned.
     pub largest_output_bytes: u64,
-    /// What is no violation and still worth a look, one sentence each.
+    /// Warnings that are not violations, one sentence each.
     pub notes: Vec<String>,
 }
 
-/// Told now and then how many cases are done; may end the search there.
+/// A callback that periodically receives the number of completed cases and can stop the check.
 pub type Progress<'a> = &'a mut dyn FnMut(u64) -> ControlFlow<()>;
 
-/// A subject whose calls are counted.
+/// Wraps a subject to count its calls and track its largest output.
 struct CountingSubject<'a> {
     subject: &'a dyn Subject,
     calls: Cell<u64>,
@@ -154,7 +153,7 @@ impl Subject for CountingSubject<'_> {
     }
 }
 
-/// Tries one case.
+/// Checks the laws on one test case.
 pub(crate) fn try_case(subject: &dyn Subject, case: &Case) -> Result<CaseOutcome, BoxedViolation> {
     match case {
         Case::SiblingSet(values) => check_merge_laws(subject, values),
@@ -193,8 +192,8 @@ pub fn check(
     }
 }
 
-/// Tries laws 1 to 5 on these siblings alone, of the item `k` of a table `t`;
-/// for property tests that draw their own. What is found is not shrunk.
+/// Checks the merge laws on the given siblings, as item `k` of table `t`. For property tests that
+/// generate their own input. Does not shrink the counterexample.
 pub fn check_siblings(
     subject: &dyn Subject,
     siblings: Vec<Sibling>,
@@ -219,16 +218,16 @@ struct LawCheck<'a> {
     mutation_stats: MutationStats,
 }
 
-/// What became of the values that were made of samples.
+/// Counts the mutated samples generated and rejected.
 #[derive(Default)]
 struct MutationStats {
     generated: u64,
     rejected: u64,
-    /// Why, the first time.
+    /// The error of the first rejection.
     reason: Option<String>,
 }
 
-/// Why there is nothing to draw cases from.
+/// The reason why the sample pool could not be built.
 enum SamplingError {
     Unchecked(String),
     Violation(SiblingSet, BoxedViolation),
@@ -314,7 +313,7 @@ impl LawCheck<'_> {
         Verdict::NoCounterexample { cases: resolved }
     }
 
-    /// Whether the subject sees no difference in meaning between values that differ in their bytes.
+    /// Returns whether the module's equality function treats all of these distinct values as equal.
     fn treats_all_as_equal(&self, values: &[Vec<u8>]) -> bool {
         let mut others = values.iter().filter(|value| **value != values[0]).peekable();
         let is_equal = |other: &Vec<u8>| self.subject.calls_equal(&values[0], other) == Ok(true);
@@ -327,7 +326,7 @@ impl LawCheck<'_> {
         Verdict::Violated(Box::new(counterexample))
     }
 
-    /// The samples, and what the module takes of them and of values near them.
+    /// Builds a case generator from the samples and mutations that the module accepts.
     fn build_generator(
         &mut self,
         samples: &Samples,
@@ -357,7 +356,7 @@ impl LawCheck<'_> {
             max_siblings: max_siblings.clamp(1, MAX_SIBLINGS),
         };
         if kind.takes_operations() {
-            // An operation may need a state that has come further.
+            // Do not filter operations, because some are valid only in later states.
             generator.pool = candidates;
         } else {
             self.filter_samples(&mut generator, candidates, are_generic)?;
@@ -380,7 +379,7 @@ impl LawCheck<'_> {
         samples
     }
 
-    /// Keeps what the module takes by itself, and some of what it refuses.
+    /// Adds the samples that the module accepts to the pool, and retains a few that it rejects.
     fn filter_samples(
         &mut self,
         generator: &mut CaseGenerator,
@@ -416,7 +415,7 @@ impl LawCheck<'_> {
         self.add_mutations(generator)
     }
 
-    /// Makes more values of those that the module takes, by changing them a little.
+    /// Extends the pool with mutations of accepted samples.
     fn add_mutations(&mut self, generator: &mut CaseGenerator) -> Result<(), SamplingError> {
         for _ in 0..MUTATIONS_PER_ROUND {
             let sample = self.rng.pick(&generator.pool).clone();
@@ -440,7 +439,7 @@ impl LawCheck<'_> {
         Ok(())
     }
 
-    /// Says so when hardly anything was tried but the samples.
+    /// Warns about low coverage if the module rejected most mutated samples.
     fn warn_if_mostly_rejected(&mut self) {
         let MutationStats { generated, rejected, reason: Some(reason) } = &self.mutation_stats
         else {
@@ -455,9 +454,8 @@ impl LawCheck<'_> {
         }
     }
 
-    /// Folds one value by itself. A limit is a finding: the values are small. So
-    /// is a trap on a sample that is the module's own; any other may be refused
-    /// in whatever way.
+    /// Merges a single value. Exceeding a limit is a violation, because the value is small. A trap
+    /// is a violation only on the module's own samples.
     fn fold_single(&self, value: &[u8], is_own: bool) -> Result<Answer, SamplingError> {
         let sibling = Sibling {
             value: Some(value.to_vec()),
@@ -467,7 +465,7 @@ impl LawCheck<'_> {
         };
         let result = self.subject.fold(&default_item(), &[&sibling]);
         let is_violation = match &result {
-            // A host that cannot meter the stack says so by a trap.
+            // A host that cannot meter the stack reports an overflow as a trap.
             Err(Failure::Limit(limit, _)) => is_own || *limit != Limit::Output,
             Err(Failure::Trapped(_)) => is_own,
             _ => false,
@@ -495,7 +493,7 @@ impl LawCheck<'_> {
         Err(SamplingError::Violation(values, Box::new(finding)))
     }
 
-    /// Says so when a state grows with every operation and never stops.
+    /// Warns if the state appears to grow without bound as operations are applied.
     fn check_state_growth(&mut self, generator: &CaseGenerator) {
         let item = default_item();
         let mut state: Option<Vec<u8>> = None;

@@ -1,20 +1,19 @@
-//! Dice for cases: SplitMix64 (Steele, Lea, Flood, OOPSLA 2014).
+//! A seeded random number generator for test cases: SplitMix64 (Steele, Lea, Flood, OOPSLA 2014).
 //!
-//! Promises: what is rolled depends on the seed alone, on every machine, for
-//! ever: a counterexample is replayed by its seed. Good enough for cases, and
-//! for nothing that must not be guessed.
+//! The output depends only on the seed, across platforms and releases, so that a counterexample can
+//! be replayed. It is not cryptographically secure.
 
-/// A stream of numbers made from a seed.
+/// A deterministic pseudorandom number generator.
 #[derive(Clone, Debug)]
 pub struct Dice(u64);
 
 impl Dice {
-    /// The dice of this seed.
+    /// Creates a generator from a seed.
     pub fn new(seed: u64) -> Self {
         Dice(seed)
     }
 
-    /// The next 64 bits.
+    /// Returns the next 64 random bits.
     pub fn roll(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut bits = self.0;
@@ -23,18 +22,18 @@ impl Dice {
         bits ^ (bits >> 31)
     }
 
-    /// A number in `0..end`; `end` is not zero. (Slightly uneven for ends that
-    /// are no power of two, which cases do not mind.)
+    /// Returns a number in `0..end`, which must not be empty. The slight modulo bias is harmless
+    /// for test cases.
     pub fn below(&mut self, end: usize) -> usize {
         (self.roll() % end as u64) as usize
     }
 
-    /// True once in `times`.
+    /// Returns true with probability `1 / times`.
     pub fn once_in(&mut self, times: usize) -> bool {
         self.below(times) == 0
     }
 
-    /// One of these; there is at least one.
+    /// Returns a random element of a non-empty slice.
     pub fn pick<'a, T>(&mut self, choices: &'a [T]) -> &'a T {
         &choices[self.below(choices.len())]
     }

@@ -1,12 +1,10 @@
-//! What is found: a law, and two ways to fold the same siblings that should have
-//! given the same.
-//!
-//! Promises: a finding holds everything that telling it needs, and nothing that
-//! was not run.
+//! Law violations: two executed merge expressions over the same siblings whose results should have
+//! been equal.
 
 use crate::subject::{Answer, Failure, Limit, Sibling};
 
-/// What a fold must keep.
+/// A property that a module must satisfy. `OrderFree` is commutativity, and `Regroupable` is
+/// associativity.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Law {
     Deterministic,
@@ -19,7 +17,7 @@ pub enum Law {
 }
 
 impl Law {
-    /// Its name, as the documentation and the API have it.
+    /// Returns the law's name in the API.
     pub fn name(self) -> &'static str {
         match self {
             Law::Deterministic => "deterministic",
@@ -32,7 +30,7 @@ impl Law {
         }
     }
 
-    /// What it asks, in one line.
+    /// Returns a one-line statement of the law.
     pub fn statement(self) -> &'static str {
         match self {
             Law::Deterministic => {
@@ -54,38 +52,38 @@ impl Law {
     }
 }
 
-/// One way to fold the siblings, and what it gave.
+/// One side of a violated equation: a merge expression and its result.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Side {
-    /// Such as `fold(fold(a, b), c)`.
+    /// The expression, such as `fold(fold(a, b), c)`.
     pub formula: String,
-    /// Such as "a and b first, then c".
+    /// A description of the expression, such as "a and b first, then c".
     pub words: String,
     pub answer: Answer,
-    /// What the folds inside the formula gave, in the order in which they ran.
+    /// The results of nested merges, in execution order.
     pub within: Vec<Within>,
 }
 
-/// A fold inside a formula.
+/// A nested merge expression and its result.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Within {
     pub formula: String,
-    /// None: deleted.
+    /// The merged value, or `None` if the item was deleted.
     pub value: Option<Vec<u8>>,
 }
 
-/// A law broken: two expressions that should agree, and what each gave.
+/// A law violation: two expressions whose results should be equal but differ.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Violation {
     pub law: Law,
     pub left: Side,
     pub right: Side,
-    /// The siblings that the formulas speak of: `a`, `b`, …
+    /// The siblings that the expressions refer to as `a`, `b`, …
     pub siblings: Vec<Sibling>,
 }
 
-/// What makes two findings the same mistake: shrinking keeps to it, or a loop
-/// without end would shrink to some refusal.
+/// Identifies the kind of a violation. Shrinking preserves it, so that an infinite loop does not
+/// shrink to an unrelated error.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct ViolationSignature {
     law: Law,
@@ -113,7 +111,7 @@ impl Violation {
         }
     }
 
-    /// Whether running it again is expensive: the fuel limit takes seconds.
+    /// Returns whether reproducing the violation is expensive. Exhausting fuel takes seconds.
     pub fn is_slow(&self) -> bool {
         [&self.left, &self.right]
             .into_iter()
@@ -121,12 +119,12 @@ impl Violation {
     }
 }
 
-/// `a`, `b`, `c`: how the siblings of a case are called.
+/// Returns a sibling's label in reports: `a`, `b`, `c`, …
 pub(crate) fn sibling_label(index: usize) -> String {
     char::from(b'a' + (index % 26) as u8).to_string()
 }
 
-/// "a", "a and b", "a, b and c".
+/// Joins names as "a", "a and b" or "a, b and c".
 pub(crate) fn join_names(names: &[String]) -> String {
     match names {
         [] => String::new(),

@@ -1,8 +1,7 @@
-//! Which classic mistake a counterexample looks like.
+//! Diagnoses which common mistake caused a counterexample.
 //!
-//! Promises: a hint that is worth giving can be tried, so each is: the module is asked a few more
-//! folds that come out in one way only if it makes this mistake. There is no hint where nothing is
-//! recognised, or where the module behaves otherwise.
+//! A diagnosis is confirmed with additional merges whose results are specific to that mistake. If
+//! none matches, the report has no hint.
 
 use serde_json::Value as Json;
 
@@ -13,7 +12,7 @@ use crate::mutate::grow;
 use crate::probe::check_merge_laws;
 use crate::subject::{Answer, Failure, Item, Limit, Outcome, Sibling, Subject};
 
-/// Results of this length and more may have been cut; shorter ones are short.
+/// The minimum length at which a result is suspected of being truncated.
 const MIN_TRUNCATED_BYTES: usize = 4;
 
 const INFINITE_LOOP_HINT: &str = "a loop without end, or work that grows much faster than its input; \
@@ -55,13 +54,13 @@ const TOMBSTONE_HINT: &str = "deletions that are ignored, though their time is n
 const NON_INFLATIONARY_HINT: &str = "an operation that forgets part of the state that it was made from; \
     every operation must leave a state that includes the one before";
 
-/// What a module makes of other siblings than those of the finding.
+/// Runs additional merges to confirm a diagnosis.
 struct MergeRunner<'a> {
     subject: &'a dyn Subject,
     item: &'a Item,
 }
 
-/// A value, or none for a deletion, and when it was written.
+/// A value (`None` for a tombstone) and its timestamp.
 type Version<'a> = (Option<&'a [u8]>, u64);
 
 impl MergeRunner<'_> {
@@ -83,7 +82,7 @@ impl MergeRunner<'_> {
         self.subject.fold(self.item, &siblings)
     }
 
-    /// What becomes of these values, written at one time.
+    /// Merges values with equal timestamps. Returns `None` unless the result is a value.
     fn merge_values(&self, values: &[&[u8]]) -> Option<Vec<u8>> {
         let versions: Vec<Version<'_>> = values.iter().map(|value| (Some(*value), 1)).collect();
         match self.fold(&versions) {
@@ -100,7 +99,7 @@ fn merged_value(result: &Answer) -> Option<&[u8]> {
     }
 }
 
-/// The mistake that the finding looks like, and that the module makes.
+/// Returns advice on the mistake behind a violation, or `None` if it is not recognized.
 pub(crate) fn hint(
     subject: &dyn Subject,
     item: &Item,
@@ -134,7 +133,7 @@ pub(crate) fn hint(
         .or_else(|| diagnose_winner(&runner, violation))
 }
 
-/// The same of calls that gave nothing.
+/// Diagnoses a violation in which a call failed.
 fn diagnose_failure(
     runner: &MergeRunner<'_>,
     violation: &Violation,
@@ -145,7 +144,7 @@ fn diagnose_failure(
         Failure::Limit(Limit::Memory, _) => Some(MEMORY_HINT),
         Failure::Limit(Limit::Stack, _) => Some(RECURSION_HINT),
         Failure::Limit(Limit::Output, _) => Some(OUTPUT_SIZE_HINT),
-        // What came out was not what the contract says.
+        // The module's output violated the WIT interface.
         Failure::Trapped(text) if text.starts_with("broke") => None,
         Failure::Trapped(_) if violation.siblings.len() < 2 => Some(SINGLE_VALUE_PANIC_HINT),
         Failure::Trapped(_) => Some(PANIC_HINT),
@@ -158,7 +157,7 @@ fn diagnose_failure(
     }
 }
 
-/// Twice the same value gives it twice, one after the other.
+/// Detects concatenation: merging a value with itself repeats it.
 fn detect_concatenation(runner: &MergeRunner<'_>, values: &[&[u8]]) -> Option<&'static str> {
     let value = values.iter().find(|value| !value.is_empty())?;
     let twice = runner.merge_values(&[value, value])?;
@@ -169,7 +168,7 @@ fn detect_concatenation(runner: &MergeRunner<'_>, values: &[&[u8]]) -> Option<&'
     is_concatenated.then_some(CONCATENATION_HINT)
 }
 
-/// Every number in a document.
+/// Collects all numbers in a JSON document.
 fn collect_numbers(json: &Json, numbers: &mut Vec<f64>) {
     match json {
         Json::Number(number) => numbers.extend(number.as_f64()),
@@ -187,7 +186,7 @@ fn numbers_of(value: &[u8]) -> Vec<f64> {
     numbers
 }
 
-/// A value that is there once, twice and three times gives a number that grows by as much each time.
+/// Detects summing: a number in the result grows linearly with the number of copies of a value.
 fn detect_sum(runner: &MergeRunner<'_>, values: &[&[u8]]) -> Option<&'static str> {
     values.iter().find_map(|value| {
         let times = |count| Some(numbers_of(&runner.merge_values(&vec![*value; count])?));
@@ -200,7 +199,7 @@ fn detect_sum(runner: &MergeRunner<'_>, values: &[&[u8]]) -> Option<&'static str
     })
 }
 
-/// A value, and the same with larger numbers, give the numbers in the middle between them.
+/// Detects averaging: merging a value with a copy that has larger numbers yields the midpoint.
 fn detect_mean(runner: &MergeRunner<'_>, values: &[&[u8]]) -> Option<&'static str> {
     const OFFSET: f64 = 100.0;
     let is_mean = |value: &&[u8]| {
@@ -209,7 +208,7 @@ fn detect_mean(runner: &MergeRunner<'_>, values: &[&[u8]]) -> Option<&'static st
         let folded = runner.merge_values(&[value, json.to_string().as_bytes()])?;
         let (before, after) = (numbers_of(value), numbers_of(&folded));
         let mut pairs = before.iter().zip(&after);
-        // A whole number is rounded.
+        // Allow for integer rounding.
         let is_middle = pairs.any(|(one, folded)| (one + OFFSET / 2.0 - folded).abs() < 1.0);
         Some(before.len() == after.len() && is_middle)
     };
@@ -217,7 +216,7 @@ fn detect_mean(runner: &MergeRunner<'_>, values: &[&[u8]]) -> Option<&'static st
     values.any(|value| is_mean(value) == Some(true)).then_some(MEAN_HINT)
 }
 
-/// Makes every number in a document larger, whole ones by a whole number.
+/// Adds `delta` to every number in a JSON document. Integers stay integers.
 fn add_to_numbers(json: &mut Json, delta: f64) {
     match json {
         Json::Number(number) => {
@@ -231,8 +230,8 @@ fn add_to_numbers(json: &mut Json, delta: f64) {
     }
 }
 
-/// Both are JSON with one number that differs in its last digits only, which a
-/// reader of floats may not even see.
+/// Detects floating-point rounding: the results differ only in a number's last digits. Works on the
+/// text, because a JSON parser may lose the difference.
 fn detect_float_rounding(left: &[u8], right: &[u8]) -> Option<&'static str> {
     let start = left.iter().zip(right).take_while(|(one, other)| one == other);
     let start = start.count();
@@ -246,11 +245,11 @@ fn detect_float_rounding(left: &[u8], right: &[u8]) -> Option<&'static str> {
     };
     let ((one, is_float), (other, is_other_float)) = (token(left)?, token(right)?);
     let is_near = (one - other).abs() <= one.abs().max(other.abs()) * 1e-9;
-    // Two large whole numbers are near, too: times, for one.
+    // Require a float, because large integers such as timestamps can also be this close.
     (one != other && is_near && (is_float || is_other_float)).then_some(FLOAT_ROUNDING_HINT)
 }
 
-/// Elements of the first two lists that differ, as texts.
+/// Returns the serialized elements of the first pair of arrays that differ, if any.
 fn lists_that_differ(left: &Json, right: &Json) -> Option<(Vec<String>, Vec<String>)> {
     let texts = |items: &[Json]| items.iter().map(Json::to_string).collect();
     match (left, right) {
@@ -265,7 +264,7 @@ fn lists_that_differ(left: &Json, right: &Json) -> Option<(Vec<String>, Vec<Stri
     }
 }
 
-/// Both are the same lines or words in another order.
+/// Detects results that contain the same lines or words in a different order.
 fn detect_reordering(left: &[u8], right: &[u8]) -> Option<&'static str> {
     let parts = |value: &[u8], separator: u8| {
         let mut parts: Vec<Vec<u8>> =
@@ -280,7 +279,7 @@ fn detect_reordering(left: &[u8], right: &[u8]) -> Option<&'static str> {
 
 fn diagnose_json_difference(left: &Json, right: &Json) -> Option<&'static str> {
     if left == right {
-        // The same document in other bytes.
+        // The documents are equal but serialized differently.
         return Some(NON_CANONICAL_HINT);
     }
     let (mut left, mut right) = lists_that_differ(left, right)?;
@@ -294,7 +293,7 @@ fn diagnose_json_difference(left: &Json, right: &Json) -> Option<&'static str> {
     (left == right).then_some(DUPLICATES_HINT)
 }
 
-/// Both results are inputs, so the module chooses, and chooses wrongly.
+/// Diagnoses a module that picks one input as the winner, but does so inconsistently.
 fn diagnose_winner(runner: &MergeRunner<'_>, violation: &Violation) -> Option<&'static str> {
     let choice = |result: &Answer| match result {
         Ok(Outcome::Merged(value)) => Some(Some(value.clone())),
@@ -309,7 +308,8 @@ fn diagnose_winner(runner: &MergeRunner<'_>, violation: &Violation) -> Option<&'
         return detect_ignored_tombstones(runner, violation);
     }
     let (one, other) = (left.as_deref(), right.as_deref());
-    // Who wins of the two, by place and by time: of each pair of times, in both orders.
+    // Try each pair of timestamps in both orders to see whether time or position determines the
+    // winner.
     let wins = |first: Version<'_>, second: Version<'_>| choice(&runner.fold(&[first, second]));
     let is_winner = |winner: Option<Option<Vec<u8>>>, version: Option<&[u8]>| {
         winner.is_some_and(|winner| winner.as_deref() == version)
@@ -333,7 +333,7 @@ fn diagnose_winner(runner: &MergeRunner<'_>, violation: &Violation) -> Option<&'
     }
 }
 
-/// Without the deletions all is well.
+/// Detects mishandled tombstones: the laws hold once the tombstones are removed.
 fn detect_ignored_tombstones(
     runner: &MergeRunner<'_>,
     violation: &Violation,
@@ -347,8 +347,8 @@ fn detect_ignored_tombstones(
     check_merge_laws(runner.subject, &values).is_ok().then_some(TOMBSTONE_HINT)
 }
 
-/// Both have one length, and so has what comes of values that are much longer. A document that is
-/// whole has not been cut.
+/// Detects truncation: both results have the same length, as does the merge of much longer values.
+/// Valid JSON is assumed not to be truncated.
 fn detect_truncation(
     runner: &MergeRunner<'_>,
     left: &[u8],

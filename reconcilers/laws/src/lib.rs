@@ -1,40 +1,37 @@
-//! The law check: a search for siblings that a fold gets wrong.
+//! The law check: property-based testing of merge functions.
 //!
-//! Replicas meet siblings in any order, in any groups and more than once. They
-//! end up equal only if the fold does not mind, which is what the laws say:
+//! Replicas receive siblings in any order, in any grouping and more than once. They converge only
+//! if the merge obeys these laws:
 //!
-//! 1. *deterministic*: the same inputs, the same answer, whatever was folded
-//!    before;
-//! 2. *order-free*: every permutation, of up to five siblings;
-//! 3. *idempotent*: repeats change nothing, folding a fold changes nothing;
-//! 4. *regroupable*: folds of some in the place of these, nested and
-//!    overlapping, the same answer;
-//! 5. *closed*: what a fold gives, a fold takes, within the limits;
-//! 6. *data type*: what an operation makes includes what it was made from, every
-//!    state renders, and replicas that exchange states end up equal.
+//! 1. *deterministic*: the same inputs give the same result, regardless of earlier calls;
+//! 2. *order-free* (commutative): every permutation of up to five siblings gives the same result;
+//! 3. *idempotent*: repeating a sibling or merging the result again changes nothing;
+//! 4. *regroupable* (associative): merging subsets first, nested or overlapping, gives the same
+//!    result;
+//! 5. *closed*: the merge accepts its own output, within the resource limits;
+//! 6. *data type*: operations are inflationary, every state renders, and replicas that exchange
+//!    states converge.
 //!
-//! In strict tables an item has one state, and nothing is folded. A data type for these alone has
-//! to be *deterministic*, and *operable*: every state that operations made renders, and takes or
-//! refuses each operation, without a panic and within the limits.
+//! Strict tables never merge. A data type for strict tables only must be *deterministic* and
+//! *operable*: every reachable state renders, and applies or rejects each operation without
+//! panicking or exceeding a limit.
 //!
-//! "The same" means the same bytes, unless a module says which values are
-//! [equal in meaning](Subject::calls_equal). Law 1 always means bytes.
+//! Results are compared bytewise unless the module defines [semantic
+//! equality](Subject::calls_equal). Determinism is always bytewise. In later merges, a merge result
+//! replaces its inputs; see [`stand_in`].
 //!
-//! A fold **stands for its inputs**, see [`stand_in`].
+//! - [`Subject`] is the code under test: a sandboxed module or native Rust.
+//! - [`check`] runs the search, configured by [`Settings`] and [`Samples`].
+//! - [`Report`] holds the [`Verdict`] and stats. A [`Counterexample`] is shrunk and can be
+//!   formatted as text or JSON.
 //!
-//! - [`Subject`]: what is checked: a module in a sandbox, or plain Rust;
-//! - [`check`]: the search; [`Settings`] say how long, [`Samples`] from what;
-//! - [`Report`]: the [`Verdict`] and the figures; [`Counterexample`]: what was
-//!   found, shrunk, for people and for programs.
+//! The same seed, subject and samples find the same counterexample, and every counterexample was
+//! actually executed. The subject is called only on the current thread. Passing is not a proof, so
+//! the report gives the number of cases.
 //!
-//! Promises: the same seed, subject and samples find the same counterexample. A
-//! counterexample is a real one: it was run. A subject is called on this thread
-//! only, and holds no state here. Not promised: that there is no counterexample
-//! when none was found; success counts the cases and never says "proved".
-//!
-//! A refusal is the module's good right, if it refuses in every order: clients
-//! write anything. A trap, or a limit met, on siblings that the module takes one
-//! by one is a finding; so is one on the module's own samples.
+//! Clients can write anything, so a module may reject input, provided that it does so in every
+//! order. A trap or exceeded limit is a violation if it occurs on the module's own samples, or on
+//! siblings that it accepts individually.
 
 mod case;
 mod check;

@@ -1,19 +1,19 @@
-//! Values made from other values: a little different, or much larger.
+//! Derives test values from samples by mutating or enlarging them.
 //!
-//! Promises: the dice decide alone. Not promised: that a module takes what comes
-//! out; cases are built from what it does take, and some that it does not.
+//! Results depend only on the random number generator. The module may reject them; cases use mostly
+//! accepted values and a few rejected ones.
 
 use serde_json::{Map, Value as Json};
 
 use crate::dice::Dice;
 
-/// A value a little different from this one: JSON stays JSON, mostly.
+/// Returns a small mutation of `value`. JSON usually remains valid.
 pub(crate) fn mutate(rng: &mut Dice, value: &[u8], pool: &[Vec<u8>]) -> Vec<u8> {
     if let Ok(mut json) = serde_json::from_slice::<Json>(value)
         && !rng.once_in(8)
     {
-        // What a module expects of its values, such as a total beside its parts, or one word of
-        // a few, seldom survives a change of one place alone.
+        // Changing a single field tends to break a value's invariants, such as a stored total or an
+        // enum, so try mutations that preserve them.
         let is_changed = match rng.below(4) {
             0 => shift_two_integers(rng, &mut json),
             1 => crossover_field(rng, &mut json, pool),
@@ -38,7 +38,7 @@ pub(crate) fn mutate(rng: &mut Dice, value: &[u8], pool: &[Vec<u8>]) -> Vec<u8> 
     bytes
 }
 
-/// The whole numbers in a document, in the order of its places.
+/// Collects the integers of a JSON document in traversal order.
 fn collect_integers<'j>(json: &'j mut Json, integers: &mut Vec<&'j mut Json>) {
     match json {
         Json::Object(fields) => {
@@ -50,8 +50,8 @@ fn collect_integers<'j>(json: &'j mut Json, integers: &mut Vec<&'j mut Json>) {
     }
 }
 
-/// Changes two numbers by as much, or takes from one what it gives the other: a sum of parts, and
-/// a sum beside its parts, stay right. Whether there are two.
+/// Changes two integers by equal or opposite amounts, which preserves totals. Returns false if
+/// there are fewer than two.
 fn shift_two_integers(rng: &mut Dice, json: &mut Json) -> bool {
     let mut numbers = Vec::new();
     collect_integers(json, &mut numbers);
@@ -69,8 +69,8 @@ fn shift_two_integers(rng: &mut Dice, json: &mut Json) -> bool {
     true
 }
 
-/// Puts what another value has under a name in the place of what this one has there. Whether there
-/// is such a name.
+/// Replaces a field with the same field of another sample. Returns false if no shared field
+/// differs.
 fn crossover_field(rng: &mut Dice, json: &mut Json, pool: &[Vec<u8>]) -> bool {
     let other = serde_json::from_slice(rng.pick::<Vec<u8>>(pool));
     let (Json::Object(fields), Ok(Json::Object(other))) = (json, other) else {
@@ -84,7 +84,7 @@ fn crossover_field(rng: &mut Dice, json: &mut Json, pool: &[Vec<u8>]) -> bool {
     let name = rng.pick(&names);
     let theirs = &other[name];
     match fields.get_mut(name) {
-        // Of two objects, perhaps one field only.
+        // If both are objects, sometimes replace only a nested field.
         Some(ours @ Json::Object(_)) if theirs.is_object() && !rng.once_in(2) => {
             let theirs = vec![theirs.to_string().into_bytes()];
             crossover_field(rng, ours, &theirs);
@@ -95,7 +95,7 @@ fn crossover_field(rng: &mut Dice, json: &mut Json, pool: &[Vec<u8>]) -> bool {
     true
 }
 
-/// The same keys with other values, keys that come and go, values of other types.
+/// Mutates a JSON document by changing a value, adding or removing a key, or changing a type.
 fn mutate_json(rng: &mut Dice, json: &mut Json, pool: &[Vec<u8>]) {
     match json {
         Json::Object(fields) if !fields.is_empty() && !rng.once_in(8) => {
@@ -110,7 +110,7 @@ fn mutate_json(rng: &mut Dice, json: &mut Json, pool: &[Vec<u8>]) {
                     fields.insert(format!("{name}{}", rng.below(3)), copy);
                 }
                 2 => {
-                    // Keys of another value, beside or over its own.
+                    // Add or overwrite fields from another sample.
                     let other = serde_json::from_slice(rng.pick::<Vec<u8>>(pool));
                     if let Ok(Json::Object(other)) = other {
                         fields.extend(other);
@@ -167,8 +167,7 @@ fn mutate_json(rng: &mut Dice, json: &mut Json, pool: &[Vec<u8>]) {
     }
 }
 
-/// A value of about this many bytes, of the same kind as this one: more keys,
-/// more items, more lines.
+/// Enlarges `value` to about `bytes` by adding keys, elements or lines.
 pub(crate) fn grow(rng: &mut Dice, value: &[u8], bytes: usize) -> Vec<u8> {
     match serde_json::from_slice::<Json>(value) {
         Ok(Json::Object(fields)) if !fields.is_empty() => {
@@ -204,7 +203,7 @@ pub(crate) fn grow(rng: &mut Dice, value: &[u8], bytes: usize) -> Vec<u8> {
             }
             Json::from(grown).to_string().into_bytes()
         }
-        // Numbers have one size.
+        // Numbers cannot be enlarged.
         Ok(_) => value.to_vec(),
         Err(_) => {
             let mut grown = value.to_vec();

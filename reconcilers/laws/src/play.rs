@@ -1,10 +1,8 @@
-//! Law 6, tried on one history: replicas of a data type that apply operations,
-//! take in each other's states, and delete. Of a data type for strict tables: the operations
-//! on one state, which meets no other.
+//! Checks the data type law on a history in which replicas apply operations, merge each other's
+//! states and delete the item. A strict data type has a single replica.
 //!
-//! Promises: each step is checked as it is played; at the end the states, some
-//! old ones among them, are siblings for laws 1 to 5, and the replicas exchange
-//! what they have, in two orders, until all have heard of all.
+//! Each step is checked as it runs. At the end, the merge laws are checked on the final states and
+//! some stale ones, and the replicas sync in two different orders to check convergence.
 
 use crate::case::{
     Action, History, MAX_REPLICAS, SiblingSet, default_item, dot, infer_content_type,
@@ -19,16 +17,16 @@ use crate::subject::{
 struct HistoryRunner<'a> {
     subject: &'a dyn Subject,
     item: &'a Item,
-    /// What each replica has.
+    /// The current state of each replica.
     replicas: Vec<Option<Sibling>>,
-    /// Every state so far.
+    /// All distinct states reached so far.
     past_states: Vec<Sibling>,
-    /// Why operations were refused, if any was.
+    /// The error of the first rejected operation, if any.
     rejection: Option<String>,
     applied: bool,
 }
 
-/// Plays a history, and tries the laws on what it leaves.
+/// Runs a history and checks the laws on the resulting states.
 pub(crate) fn run_history(
     subject: &dyn Subject,
     history: &History,
@@ -45,7 +43,7 @@ pub(crate) fn run_history(
     for (index, step) in history.steps.iter().enumerate() {
         now_us += step.delay_us;
         let ours = runner.replicas[step.replica].clone();
-        // No write is earlier than what it saw, whatever the replica's clock.
+        // A write's timestamp never precedes the state it was applied to, regardless of clock skew.
         let seen_us = ours.as_ref().map_or(0, |ours| ours.written_at_us);
         let event = Event {
             // One counter for the whole history: unique, rising for each actor.
@@ -107,7 +105,7 @@ fn violation(law: Law, left: Side, right: Side, siblings: Vec<Sibling>) -> Boxed
     Box::new(Violation { law, left, right, siblings })
 }
 
-/// A view as an answer, to be shown.
+/// Converts a render result to a merge result for reporting.
 fn view_as_result(view: Result<View, Failure>) -> Answer {
     view.map(|view| Outcome::Merged(view.body))
 }
@@ -121,11 +119,11 @@ impl HistoryRunner<'_> {
                 stale.map(|index| self.past_states[index % self.past_states.len()].clone()),
             );
         }
-        // Old ones may push out an end: both kinds must meet.
+        // Give stale states priority over final ones, so that both kinds are merged together.
         siblings.reverse();
         siblings.truncate(history.max_final_siblings);
         siblings.sort_by(|one, other| one.dot.cmp(&other.dot));
-        // Folds of the same states stand for the same dot.
+        // Replicas that merged the same states hold identical siblings.
         siblings.dedup();
         SiblingSet { item: history.item.clone(), siblings, is_large: false }
     }
@@ -134,7 +132,8 @@ impl HistoryRunner<'_> {
         self.subject.kind() == Kind::Strict
     }
 
-    /// The law that a state breaks which is of no use: the one that the module has to keep.
+    /// Returns the law that an unusable state violates: `Operable` for a strict data type,
+    /// otherwise `merge_law`.
     fn law(&self, merge_law: Law) -> Law {
         match self.is_strict() {
             true => Law::Operable,
@@ -146,8 +145,8 @@ impl HistoryRunner<'_> {
         self.subject.fold(self.item, siblings)
     }
 
-    /// Every state renders; the first one to the same twice, since what is
-    /// remembered shows early.
+    /// Checks that a state renders. The first state is rendered twice to check determinism, because
+    /// state leaked between calls shows early.
     fn check_render(&self, sibling: &Sibling, origin: &str) -> Result<(), BoxedViolation> {
         let Some(state) = &sibling.value else {
             return Ok(());
@@ -174,7 +173,7 @@ impl HistoryRunner<'_> {
         }
     }
 
-    /// One replica takes in what another has, and its state renders.
+    /// Merges two replicas' states and checks that the result renders.
     fn merge_and_render(
         &self,
         ours: Option<Sibling>,
@@ -226,7 +225,7 @@ impl HistoryRunner<'_> {
         let before = ours.as_ref().and_then(|ours| ours.value.clone());
         let apply_to = |item: &Item| self.subject.apply(item, before.as_deref(), operation, event);
         let applied = apply_to(self.item);
-        // An operation on another item in between must leave no trace.
+        // An intervening operation on another item must not affect the result.
         if !self.applied {
             let mut other_item = default_item();
             other_item.table = "another-table".to_owned();
@@ -282,7 +281,8 @@ impl HistoryRunner<'_> {
         Ok(Some(after))
     }
 
-    /// What an operation makes includes the state that it was made from.
+    /// Checks that an operation is inflationary: merging the old and new states yields the new
+    /// state.
     fn check_inflationary(
         &self,
         before: Option<&Sibling>,
@@ -309,8 +309,7 @@ impl HistoryRunner<'_> {
         Err(violation(Law::DataType, left, right, siblings))
     }
 
-    /// The replicas tell each other what they have, each its neighbour, round
-    /// after round: forwards, and from the same start backwards.
+    /// Checks that replicas converge when states propagate around a ring, in either direction.
     fn check_convergence(&self) -> Result<(), BoxedViolation> {
         let start: Vec<Sibling> = self.replicas.iter().flatten().cloned().collect();
         let count = start.len();

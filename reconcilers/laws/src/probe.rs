@@ -1,8 +1,7 @@
-//! Laws 1 to 5, tried on the siblings of one case.
+//! Checks the merge laws on one set of siblings.
 //!
-//! Promises: the first law that is broken is found, plain ones before others;
-//! what a limit or the host cut short is held against the module only where the
-//! inputs are small.
+//! Reports the first violation, checking simple laws first. Exceeding a limit counts as a violation
+//! only if the inputs are small.
 
 use crate::case::{SiblingSet, default_item};
 use crate::finding::{Law, Side, Violation, Within, join_names, sibling_label};
@@ -12,22 +11,22 @@ use crate::subject::{
 
 pub(crate) type BoxedViolation = Box<Violation>;
 
-/// What came of a case that broke nothing.
+/// The outcome of a test case that violated no law.
 #[derive(Clone, Debug)]
 pub(crate) enum CaseOutcome {
-    /// The module said what two siblings or more become.
+    /// The module resolved two or more siblings.
     Resolved(Option<Vec<u8>>),
-    /// One sibling only, which decides little.
+    /// The case had at most one sibling, so it tested little.
     SingleSibling,
     Unresolved,
-    /// The module's reason.
+    /// The module rejected the input with this error.
     Rejected(String),
-    /// A limit, or the host, cut it short.
+    /// A resource limit or host failure aborted the case.
     Aborted,
 }
 
-/// Whether two answers are the same, as far as can be said: refusals are in the
-/// module's own words, and a limit proves nothing of large values.
+/// Returns whether two results are consistent. Any two errors match. Host failures, and limits
+/// exceeded on large values, are inconclusive and match anything.
 fn results_match(subject: &dyn Subject, left: &Answer, right: &Answer, is_large: bool) -> bool {
     let is_inconclusive = |result: &Answer| match result {
         Err(Failure::Unavailable(_)) => true,
@@ -41,7 +40,7 @@ fn results_match(subject: &dyn Subject, left: &Answer, right: &Answer, is_large:
     }
 }
 
-/// All orders of `0..count`, the given one first.
+/// Returns all permutations of `0..count`, starting with the identity.
 fn permutations(count: usize) -> Vec<Vec<usize>> {
     let mut orders = vec![vec![]];
     for next in 0..count {
@@ -59,13 +58,13 @@ fn permutations(count: usize) -> Vec<Vec<usize>> {
     orders
 }
 
-/// A sibling in a formula: one of the case's, or a fold that stands for some.
+/// An operand of a merge expression: an original sibling or the result of a nested merge.
 #[derive(Clone)]
 struct Operand {
     sibling: Sibling,
     formula: String,
     is_fold: bool,
-    /// The folds that made it, its own last.
+    /// The merges that produced this operand, outermost last.
     subexpressions: Vec<Within>,
 }
 
@@ -78,7 +77,7 @@ fn names(operands: &[&Operand]) -> String {
     join_names(&operands.iter().map(|operand| operand.formula.clone()).collect::<Vec<_>>())
 }
 
-/// Parts as the store hands them over: by dot.
+/// Sorts operands by dot, as a node does before it calls the module.
 fn sorted_by_dot(mut operands: Vec<&Operand>) -> Vec<&Operand> {
     operands.sort_by(|one, other| one.sibling.dot.cmp(&other.sibling.dot));
     operands
@@ -91,7 +90,8 @@ struct MergeChecker<'a> {
     is_large: bool,
 }
 
-/// Tries laws 1 to 5 on these siblings.
+/// Checks that merging these siblings is deterministic, commutative, associative, idempotent and
+/// closed.
 pub(crate) fn check_merge_laws(
     subject: &dyn Subject,
     values: &SiblingSet,
@@ -151,7 +151,8 @@ impl MergeChecker<'_> {
         self.subject.fold(self.item, &siblings)
     }
 
-    /// The same again, after a fold of another item that it must not remember.
+    /// Checks that repeating the merge gives the same result after an intervening merge of another
+    /// item.
     fn check_deterministic(
         &self,
         expected: &Answer,
@@ -161,7 +162,7 @@ impl MergeChecker<'_> {
         other_item.table = "another-table".to_owned();
         other_item.partition_key = b"another item".to_vec();
         other_item.sort_key = Some(b"s".to_vec());
-        // What that gives is of no interest.
+        // Only the side effects of this call matter.
         let last = &all[all.len() - 1].sibling;
         drop(self.subject.fold(&other_item, &[last]));
         let repeated = self.fold(all);
@@ -176,7 +177,8 @@ impl MergeChecker<'_> {
         ))
     }
 
-    /// A trap or a limit is a finding when each sibling by itself is taken.
+    /// Reports a trap or exceeded limit as a violation if the module accepts each sibling
+    /// individually.
     fn check_failure(&self, failure: &Failure, all: &[&Operand]) -> Result<(), BoxedViolation> {
         let is_violation = match failure {
             Failure::Trapped(_) => true,
@@ -258,9 +260,9 @@ impl MergeChecker<'_> {
         Ok(())
     }
 
-    /// Folds every group of two or more first (the store never folds one
-    /// sibling by itself), then the others with it, folded too where they are
-    /// two or more; then groups that overlap, and groups within groups.
+    /// Checks associativity: merges each subset of two or more siblings first (a node never merges
+    /// a single one), then adds the rest, individually and merged. Also checks overlapping and
+    /// nested subsets.
     fn check_associative(&self, expected: &Answer, all: &[&Operand]) -> Result<(), BoxedViolation> {
         let count = all.len();
         if count < 3 {
@@ -270,7 +272,7 @@ impl MergeChecker<'_> {
         let members = |mask: usize| -> Vec<&Operand> {
             (0..count).filter(|index| mask & (1 << index) != 0).map(|index| all[index]).collect()
         };
-        // Each group is folded once, however often it is part of another.
+        // Merge each subset once and cache the result.
         let groups: Vec<Option<Operand>> = (0..=full)
             .map(|mask| {
                 (mask != full && mask.count_ones() >= 2)
@@ -303,8 +305,8 @@ impl MergeChecker<'_> {
         self.check_nested(expected, all)
     }
 
-    /// Groups that overlap, as those of replicas do, in both orders: folds of
-    /// overlapping groups may carry the same dot.
+    /// Checks overlapping subsets, as replicas produce them. Tries both orders, because their
+    /// results may have the same dot.
     fn check_overlapping<'a>(
         &self,
         expected: &Answer,
@@ -315,8 +317,8 @@ impl MergeChecker<'_> {
         for left in 1..full {
             for right in left + 1..full {
                 let overlap = left & right;
-                // Five siblings have 180 such pairs; those that share one
-                // sibling are as good as all.
+                // Five siblings have 180 overlapping pairs. Those that share exactly one sibling
+                // suffice.
                 if left | right != full || overlap.count_ones() != 1 {
                     continue;
                 }
@@ -335,7 +337,7 @@ impl MergeChecker<'_> {
         Ok(())
     }
 
-    /// One after the other, from either end.
+    /// Checks merging the siblings one at a time, from either end.
     fn check_nested(&self, expected: &Answer, all: &[&Operand]) -> Result<(), BoxedViolation> {
         if all.len() < 4 {
             return Ok(());
@@ -364,7 +366,7 @@ impl MergeChecker<'_> {
         Ok(())
     }
 
-    /// What a fold of these gave, as a part; none when nothing would be stored.
+    /// Merges operands into a new operand. Returns `None` if the merge fails or is unresolved.
     fn merge_operands(&self, operands: &[&Operand]) -> Option<Operand> {
         match self.fold(operands) {
             Ok(Outcome::Merged(value)) => Some(self.merged_operand(operands, Some(value))),
@@ -382,7 +384,7 @@ impl MergeChecker<'_> {
         Operand { sibling: stand_in(&siblings, value), formula, is_fold: true, subexpressions }
     }
 
-    /// Whether these fold to the same as the whole did.
+    /// Checks that merging `operands` gives the `expected` result.
     fn check_equal(
         &self,
         law: Law,

@@ -1,28 +1,28 @@
-//! Where the values of cases come from.
+//! Sources of sample values for the law check.
 //!
-//! Promises: a folder's samples are in the order of their names, and bounded.
+//! Sample files are read in name order, and their number and size are limited.
 
 use std::fmt;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// How many files a folder of samples may have.
+/// The maximum number of files in a sample directory.
 pub const MAX_SAMPLE_FILES: usize = 4096;
-/// How large each may be, in bytes.
+/// The maximum size of a sample file, in bytes.
 pub const MAX_SAMPLE_BYTES: u64 = 1 << 20;
 
-/// Where the samples come from.
+/// The source of the law check's samples.
 #[derive(Clone, Debug, Default)]
 pub enum Samples {
-    /// The module's own; failing these, general ones.
+    /// The module's own samples, or generic ones if it has none.
     #[default]
     Module,
-    /// These: values, or operations for a data type.
+    /// Caller-supplied values, or operations for a data type.
     Given(Vec<Vec<u8>>),
 }
 
-/// Why a folder gives no samples.
+/// An error while loading samples from a directory.
 #[derive(Debug)]
 pub enum SamplesError {
     Io { path: PathBuf, source: io::Error },
@@ -62,7 +62,7 @@ impl std::error::Error for SamplesError {
 }
 
 impl Samples {
-    /// One sample for each file of the folder, in the order of their names.
+    /// Loads one sample per file in the directory, in name order.
     pub fn from_dir(dir: &Path) -> Result<Self, SamplesError> {
         let io_error = |path: &Path| {
             let path = path.to_owned();
@@ -94,8 +94,8 @@ impl Samples {
     }
 }
 
-/// Values for a module that gives none of its own: texts, numbers, bytes, and
-/// JSON whose keys collide.
+/// Fallback samples for modules that provide none: text, numbers, bytes, and JSON with colliding
+/// keys.
 pub(crate) const GENERIC_SAMPLES: &[&[u8]] = &[
     b"",
     b"0",

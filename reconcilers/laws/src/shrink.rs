@@ -1,8 +1,8 @@
-//! Making a counterexample small: fewer siblings or steps, then simpler values,
-//! then plain times, types and names.
+//! Shrinks counterexamples: removes siblings or steps, then simplifies values, timestamps, content
+//! types and keys.
 //!
-//! Promises: what comes out breaks the same law in the same way as what went in,
-//! by running it. Not promised: that nothing smaller would.
+//! Each candidate is run to verify that it violates the same law in the same way. The result is not
+//! necessarily minimal.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,17 +15,17 @@ use crate::check::try_case;
 use crate::finding::Violation;
 use crate::subject::{Sibling, Subject};
 
-/// How many smaller cases are tried: each is some tens of folds.
+/// The maximum number of shrink candidates to run. Each takes tens of merges.
 const MAX_SHRINK_ATTEMPTS: usize = 600;
-/// The same where each takes until a limit, which is seconds.
+/// The maximum number of candidates when each runs into a resource limit, which takes seconds.
 const MAX_SLOW_SHRINK_ATTEMPTS: usize = 4;
-/// The plainest values there are, each kind of them: in the order of their bytes.
+/// The simplest text, number and JSON string values, each in byte order.
 const SIMPLEST_VALUES: [&[&str]; 3] = [
     &["a", "b", "c", "d", "e"],
     &["1", "2", "3", "4", "5"],
     &["\"a\"", "\"b\"", "\"c\"", "\"d\"", "\"e\""],
 ];
-/// Bytes beyond this are taken away in halves only.
+/// Only this many leading bytes are removed individually. Longer values shrink by halving.
 const MAX_BYTEWISE_REMOVALS: usize = 48;
 
 /// Shrinks a case that broke a law.
@@ -55,7 +55,7 @@ pub(crate) fn shrink(
     }
 }
 
-/// Cases a little simpler than this one, the boldest first.
+/// Returns simplifications of `case`, most aggressive first.
 fn candidates(case: &Case) -> Vec<Case> {
     match case {
         Case::SiblingSet(values) => {
@@ -93,7 +93,7 @@ fn simpler_siblings(values: &SiblingSet) -> Vec<SiblingSet> {
         let Some(value) = &sibling.value else {
             continue;
         };
-        // Another sibling's value, where that is plainer.
+        // Try another sibling's value if it is simpler.
         for other in siblings.iter().filter_map(|other| other.value.as_ref()) {
             if weight(other) < weight(value) {
                 push(&|changed| changed.siblings[index].value = Some(other.clone()));
@@ -109,8 +109,8 @@ fn simpler_siblings(values: &SiblingSet) -> Vec<SiblingSet> {
             });
         }
     }
-    // Times by turn, 1, 2, 3, so that nobody takes equal ones for the cause;
-    // where they are the cause, as many as can be are 1.
+    // Prefer the timestamps 1, 2, 3, so that a tie is not mistaken for the cause. If a tie is the
+    // cause, set as many as possible to 1.
     let is_sequential = (1..).zip(siblings).all(|(time, sibling)| sibling.written_at_us == time);
     if !is_sequential {
         push(&|other| {
@@ -137,7 +137,7 @@ fn simpler_siblings(values: &SiblingSet) -> Vec<SiblingSet> {
             other.siblings[index].content_type = infer_content_type(sibling.value.as_deref());
         });
     }
-    // An actor each, in the same order, and a plain item.
+    // Give each sibling its own actor, preserving the order, and use the default item.
     push(&|other| {
         for (actor, sibling) in other.siblings.iter_mut().enumerate() {
             sibling.dot = dot(actor, 1);
@@ -147,7 +147,7 @@ fn simpler_siblings(values: &SiblingSet) -> Vec<SiblingSet> {
     simpler
 }
 
-/// Which of [`PLAINEST`] a value is like: no JSON, a number, or a string.
+/// Returns the index in [`SIMPLEST_VALUES`] for a value's type, or `None` if it has no entry.
 fn kind(value: &[u8]) -> Option<usize> {
     match serde_json::from_slice(value) {
         Err(_) => Some(0),
@@ -157,8 +157,8 @@ fn kind(value: &[u8]) -> Option<usize> {
     }
 }
 
-/// Puts one of these in the place of each value, the same for equal ones, where
-/// that makes all of them plainer.
+/// Replaces each distinct value with one of `replacements`, provided that this simplifies all of
+/// them.
 fn replace_values(siblings: &mut [Sibling], replacements: &[&str]) {
     let values = siblings.iter().filter_map(|sibling| sibling.value.clone());
     let distinct: BTreeSet<Vec<u8>> = values.collect();
@@ -171,7 +171,7 @@ fn replace_values(siblings: &mut [Sibling], replacements: &[&str]) {
         replacement.is_some_and(|replacement| weight(replacement) <= weight(value))
     };
     let mut values = siblings.iter().filter_map(|sibling| sibling.value.as_ref());
-    // Texts stay texts, and numbers numbers.
+    // Preserve the type of each value.
     let is_same_kind = |value: &Vec<u8>| kind(value) == kind(replacements[0].as_bytes());
     if !values.all(|value| is_simpler(value) && is_same_kind(value)) {
         return;
@@ -227,8 +227,8 @@ fn simpler_histories(history: &History) -> Vec<History> {
         }
     }
     push(&|other| other.item = default_item());
-    // A replica that takes in its own state does nothing: such steps go first
-    // among those that are left out.
+    // Discard candidates in which a replica merges its own state. Such a step is a no-op, and
+    // removing it is tried earlier.
     simpler.retain(|history| {
         let is_self_merge =
             |step: &crate::case::Step| matches!(step.action, Action::Merge(source) if source == step.replica);
@@ -237,8 +237,7 @@ fn simpler_histories(history: &History) -> Vec<History> {
     simpler
 }
 
-/// Values shorter than this one, or of the same length and plainer, so that
-/// shrinking ends.
+/// Returns values of strictly lower weight, which guarantees that shrinking terminates.
 fn simpler_values(value: &[u8]) -> Vec<Vec<u8>> {
     let mut simpler: Vec<Vec<u8>> = Vec::new();
     match serde_json::from_slice::<Json>(value) {
@@ -259,7 +258,7 @@ fn simpler_values(value: &[u8]) -> Vec<Vec<u8>> {
                     simpler.push(fewer.concat());
                 }
             }
-            // Byte by byte only what a person could look at anyway.
+            // Remove single bytes only from a prefix that is short enough to read.
             for removed in 0..value.len().min(MAX_BYTEWISE_REMOVALS) {
                 let mut shorter = value.to_vec();
                 shorter.remove(removed);
@@ -271,7 +270,7 @@ fn simpler_values(value: &[u8]) -> Vec<Vec<u8>> {
     simpler
 }
 
-/// How plain a value is: its length, then its bytes.
+/// Returns the sort key for simplicity: length, then bytes.
 fn weight(value: &[u8]) -> (usize, &[u8]) {
     (value.len(), value)
 }
@@ -281,7 +280,7 @@ fn simpler_json(json: &Json) -> Vec<Json> {
         Json::Object(fields) => {
             let mut simpler = vec![Json::Object(serde_json::Map::new())];
             if fields.len() > 3 {
-                // Half of many fields at a time.
+                // Halve large objects first.
                 for keep in 0..2 {
                     let half = fields.iter().enumerate();
                     let half = half.filter(|(index, _)| index * 2 / fields.len() == keep);

@@ -1,17 +1,17 @@
-//! What the laws are asked of: the contract's records in plain Rust, and the
-//! trait that a module in a sandbox and an author's own merge both have.
+//! The interface to the code under test: the WIT records as Rust types, and a trait for both
+//! sandboxed modules and native merges.
 //!
-//! Promises: shapes only, and the one rule of the store that the laws rest on,
-//! [`stand_in`]. Nothing here knows WebAssembly or the server.
+//! Independent of WebAssembly and the server. [`stand_in`] models the only node behaviour on which
+//! the laws depend.
 
-/// The name of one write: unique in the cluster, ordered by actor, then counter.
+/// The cluster-wide unique id of a write, ordered by actor, then by counter.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Dot {
     pub actor: Vec<u8>,
     pub counter: u64,
 }
 
-/// The item whose siblings are folded.
+/// The table and key of the item being merged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Item {
     pub table: String,
@@ -22,24 +22,23 @@ pub struct Item {
 /// One of several concurrent versions of an item.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sibling {
-    /// The stored bytes; none when this version deletes the item.
+    /// The stored bytes, or `None` for a tombstone.
     pub value: Option<Vec<u8>>,
     /// The media type that came with the bytes.
     pub content_type: String,
-    /// Microseconds since the Unix epoch, by the clock of the node that took
-    /// the write.
+    /// Microseconds since the Unix epoch on the node that accepted the write.
     pub written_at_us: u64,
     pub dot: Dot,
 }
 
-/// Where an operation of a data type happens.
+/// The dot and timestamp assigned to an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
     pub dot: Dot,
     pub written_at_us: u64,
 }
 
-/// What siblings become.
+/// The result of merging siblings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     Merged(Vec<u8>),
@@ -47,39 +46,39 @@ pub enum Outcome {
     Unresolved,
 }
 
-/// What a client sees of a data type's state.
+/// The client-visible representation of a data type's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct View {
     pub body: Vec<u8>,
     pub content_type: String,
 }
 
-/// Which limit of the sandbox a call met.
+/// The sandbox limit that a call exceeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Limit {
-    /// Instructions: mostly a loop without end.
+    /// The instruction limit, usually exceeded by an infinite loop.
     Fuel,
     Memory,
-    /// The call stack: mostly a recursion without end.
+    /// The call stack limit, usually exceeded by infinite recursion.
     Stack,
     Output,
 }
 
-/// Why a call gave nothing.
+/// The reason why a module call failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// The module's own error, in its own words.
+    /// The module returned this error.
     Refused(String),
-    /// It panicked, or broke the contract. The text says how.
+    /// The module panicked or violated the WIT interface.
     Trapped(String),
-    /// A limit cut it short. The text names the limit.
+    /// The call exceeded a sandbox limit.
     Limit(Limit, String),
-    /// The host could not run it just now, which says nothing of the module.
+    /// The host was temporarily unable to run the call, through no fault of the module.
     Unavailable(String),
 }
 
 impl Failure {
-    /// The reason, for people.
+    /// Returns the error message.
     pub fn text(&self) -> &str {
         match self {
             Failure::Refused(text)
@@ -90,28 +89,28 @@ impl Failure {
     }
 }
 
-/// What a fold gave.
+/// The result of a `fold` call.
 pub type Answer = Result<Outcome, Failure>;
 
-/// What a module is.
+/// The kind of module under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Folds values that clients write.
+    /// Merges values that clients write.
     Reconciler,
-    /// Also takes operations; clients never write values.
+    /// A CRDT: clients send operations instead of values.
     DataType,
-    /// Takes operations on the one state that an item of a strict table has. Nothing is folded.
+    /// Applies operations to the single state of an item in a strict table, and never merges.
     Strict,
 }
 
 impl Kind {
-    /// Whether clients send operations, and no values.
+    /// Returns whether clients send operations rather than values.
     pub fn takes_operations(self) -> bool {
         self != Kind::Reconciler
     }
 }
 
-/// What the calls have used: the most of any one call, and of how much.
+/// The peak resource usage of any single call, and the corresponding limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
     pub fuel_peak: u64,
@@ -121,22 +120,22 @@ pub struct Usage {
     pub output_limit_bytes: u64,
 }
 
-/// A module, or plain Rust in a test.
+/// The code under test: a sandboxed module or native Rust.
 ///
-/// A subject may be asked anything in any order. Plain Rust that may panic
-/// should turn its panics into [`Failure::Trapped`], as a sandbox does.
+/// Methods may be called in any order. Native implementations should convert panics to
+/// [`Failure::Trapped`], as the sandbox does.
 pub trait Subject {
-    /// Whether it takes operations.
+    /// Returns the kind of module, which determines the laws to check.
     fn kind(&self) -> Kind;
 
-    /// Its own samples: values, or operations for a data type; none when it
-    /// makes none.
+    /// Generates sample values, or operations for a data type. Returns `None` if the module
+    /// provides none.
     fn samples(&self, seed: u64, count: u32) -> Result<Option<Vec<Vec<u8>>>, Failure>;
 
-    /// Folds siblings (at least one) in the order given.
+    /// Merges one or more siblings in the given order.
     fn fold(&self, item: &Item, siblings: &[&Sibling]) -> Answer;
 
-    /// Applies an operation to a state; none: there is no item yet.
+    /// Applies an operation. `state` is `None` if the item does not exist.
     fn apply(
         &self,
         item: &Item,
@@ -148,32 +147,31 @@ pub trait Subject {
         Err(Failure::Refused("this takes no operations".to_owned()))
     }
 
-    /// What a client sees of a state.
+    /// Converts a state to its client-visible representation.
     fn render(&self, state: &[u8]) -> Result<View, Failure> {
         let _unused = state;
         Err(Failure::Refused("this takes no operations".to_owned()))
     }
 
-    /// Whether it says that two values, whose bytes differ, mean the same.
+    /// Returns whether the module considers two values with different bytes equivalent.
     fn calls_equal(&self, one: &[u8], other: &[u8]) -> Result<bool, Failure> {
         let _unused = (one, other);
         Ok(false)
     }
 
-    /// What the calls have used so far; none when nothing is metered.
+    /// Returns the peak resource usage so far, or `None` if calls are not metered.
     fn usage(&self) -> Option<Usage> {
         None
     }
 
-    /// Whether the check has used all that it may.
+    /// Returns whether the check has exhausted its fuel budget.
     fn is_spent(&self) -> bool {
         false
     }
 }
 
-/// Whether two values are the same for the laws: in their bytes, or in their meaning. The subject has to
-/// say that both ways, and to show clients the same of two such states. A call that the host could not make
-/// shows no difference.
+/// Returns whether two values are identical or semantically equal. Semantic equality must hold in
+/// both directions, and equal states must render the same view. Host failures count as equal.
 pub(crate) fn values_equivalent(
     subject: &dyn Subject,
     one: Option<&[u8]>,
@@ -195,7 +193,7 @@ pub(crate) fn values_equivalent(
     one == other || one.zip(other).is_some_and(is_equivalent)
 }
 
-/// The same of what two folds gave.
+/// Returns whether two merge results are identical or semantically equal.
 pub(crate) fn results_equivalent(subject: &dyn Subject, one: &Answer, other: &Answer) -> bool {
     match (one, other) {
         (Ok(Outcome::Merged(one)), Ok(Outcome::Merged(other))) => {
@@ -205,8 +203,8 @@ pub(crate) fn results_equivalent(subject: &dyn Subject, one: &Answer, other: &An
     }
 }
 
-/// The media type that the store gives a folded value: that of the newest input
-/// with these very bytes, else that of the newest with a value.
+/// Returns the content type that a node assigns to a merged value. It comes from the newest input
+/// with the same bytes, or else from the newest live input.
 fn merged_content_type(inputs: &[&Sibling], value: &[u8]) -> String {
     let newest = |predicate: &dyn Fn(&Sibling) -> bool| {
         inputs
@@ -220,12 +218,11 @@ fn merged_content_type(inputs: &[&Sibling], value: &[u8]) -> String {
         .unwrap_or_else(|| "application/octet-stream".to_owned())
 }
 
-/// The sibling that a fold of `inputs` (at least one) is when it is folded
-/// again: it carries the greatest (written-at, dot) of them.
+/// Converts the result of merging `inputs` (at least one) to a sibling for later merges. It gets
+/// the greatest `(written_at_us, dot)` pair of the inputs.
 ///
-/// The pair, not the two apart: with the newest time of one input and the
-/// greatest dot of another, last-write-wins would not be regroupable, for the
-/// dot would break a tie that its own write was not part of.
+/// Taking the two maxima separately would make last-write-wins non-associative, because one write's
+/// dot could break a tie between others.
 pub fn stand_in(inputs: &[&Sibling], value: Option<Vec<u8>>) -> Sibling {
     let newest = inputs.iter().map(|input| (input.written_at_us, &input.dot)).max();
     let (written_at_us, dot) = newest.expect("a fold has at least one input");

@@ -1,6 +1,4 @@
-//! Telling a counterexample: to people as a few lines, to programs as JSON.
-//!
-//! Promises: what is shown is what was run; where two results differ is marked.
+//! Formats counterexamples as text, with the difference between the results marked, or as JSON.
 
 use std::fmt;
 
@@ -12,24 +10,24 @@ use crate::hint::hint;
 use crate::subject::{Answer, Kind, Outcome, Sibling, Subject};
 use crate::text::{as_json, display_value, format_truncated, format_value, mark_difference};
 
-/// How much of a value is shown beside a failure, in characters.
+/// The maximum number of characters of a value shown next to an error.
 const MAX_PREVIEW_CHARS: usize = 48;
 
-/// Siblings, or the doings of replicas, that a law does not hold for.
+/// A set of siblings or a replica history that violates a law.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Counterexample {
     pub law: Law,
-    /// What finds it again, with the same module and samples.
+    /// The seed that reproduces the violation with the same module and samples.
     pub seed: u64,
-    /// Which case it was, from 0, before it was shrunk.
+    /// The zero-based number of the failing case, before shrinking.
     pub case: u64,
-    /// What the replicas did, for a data type; else empty.
+    /// The steps of the replica history. Empty unless the module is a data type.
     pub history: Vec<String>,
     /// The siblings `a`, `b`, …
     pub siblings: Vec<Sibling>,
     pub left: Side,
     pub right: Side,
-    /// The mistake that it looks like, if it looks like one.
+    /// The likely mistake and its fix, if one was recognized.
     pub hint: Option<&'static str>,
 }
 
@@ -78,7 +76,7 @@ pub(crate) fn counterexample(
     }
 }
 
-/// An answer in full.
+/// Formats a result without truncation.
 fn format_result(result: &Answer) -> String {
     match result {
         Ok(Outcome::Merged(value)) => format_value(value),
@@ -88,7 +86,7 @@ fn format_result(result: &Answer) -> String {
     }
 }
 
-/// An answer: a failure in full, the beginning of a value.
+/// Formats a result, truncating values but not errors.
 fn preview_result(result: &Answer) -> String {
     match result {
         Ok(Outcome::Merged(value)) => format_truncated(value, MAX_PREVIEW_CHARS),
@@ -96,8 +94,7 @@ fn preview_result(result: &Answer) -> String {
     }
 }
 
-/// A case's dots, short: the actor without leading and trailing zeros, and the
-/// counter.
+/// Formats a dot as `actor:counter`, without the actor's leading and trailing zeros.
 fn format_dot(sibling: &Sibling) -> String {
     let actor = &sibling.dot.actor;
     let is_set = |byte: &u8| *byte != 0;
@@ -145,12 +142,12 @@ fn display_result(result: &Answer) -> String {
 }
 
 impl Counterexample {
-    /// The options that make `kinfold reconciler check` find it again.
+    /// Returns the `kinfold reconciler check` options that reproduce this counterexample.
     pub fn replay_options(&self) -> String {
         format!("--seed {} --cases {}", self.seed, self.case + 1)
     }
 
-    /// The whole of it, for `422 law_violated`.
+    /// Returns the counterexample as JSON for a `422 law_violated` response.
     pub fn to_json(&self) -> Json {
         let siblings: Vec<Json> = self
             .siblings
@@ -180,13 +177,14 @@ impl Counterexample {
         })
     }
 
-    /// The whole of it for people; `command` is what checks the module.
+    /// Formats the counterexample as text, ending with the `command` and options that reproduce it.
     pub fn tell(&self, command: &str) -> String {
         let options = self.replay_options();
         format!("{}\n  see it again: {command} {options}", self.tell_case())
     }
 
-    /// The same of siblings that were given, which no seed finds again.
+    /// Formats the counterexample without a replay command, for siblings that were not generated
+    /// from a seed.
     pub fn tell_case(&self) -> String {
         let mut lines =
             vec![format!("not {}: {}", self.law.name(), self.law.statement()), String::new()];
@@ -209,7 +207,7 @@ impl Counterexample {
         };
         let width = self.siblings.iter().map(|sibling| value(sibling).chars().count());
         let width = width.max().unwrap_or(0);
-        // A type is worth its place where it is not the one that the bytes say.
+        // Show content types only if one differs from the type inferred from the bytes.
         let unusual = |sibling: &Sibling| {
             sibling.content_type != infer_content_type(sibling.value.as_deref())
         };
@@ -234,7 +232,7 @@ impl Counterexample {
         let width = |texts: [&String; 2]| texts.map(|text| text.chars().count()).into_iter().max();
         let description_width = width([&left.words, &right.words]).unwrap_or(0);
         let formula_width = width([&left.formula, &right.formula]).unwrap_or(0);
-        // Beside a failure a value says little, and is only begun.
+        // If either side failed, a diff is pointless, so show only a preview of the value.
         let [one, other, marks] = if left.answer.is_ok() && right.answer.is_ok() {
             mark_difference(&format_result(&left.answer), &format_result(&right.answer))
                 .unwrap_or_else(|| {

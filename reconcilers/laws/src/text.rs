@@ -1,11 +1,8 @@
-//! Values as people read them.
-//!
-//! Promises: JSON is shown as JSON, text as text, anything else in hex; nothing
-//! is shown at full length that a person would not read.
+//! Formats values for reports as JSON, text or hex, truncating long ones.
 
 use serde_json::{Value as Json, json};
 
-/// Values longer than this are cut when they are shown, in characters.
+/// The number of characters at which displayed values are truncated.
 pub(crate) const MAX_DISPLAY_CHARS: usize = 160;
 
 pub(crate) fn is_json(value: &[u8]) -> bool {
@@ -16,7 +13,7 @@ fn hex(value: &[u8]) -> String {
     value.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Bytes in full: JSON as it is, else text in quotes, else hex.
+/// Formats a value without truncation, as JSON, quoted text or hex.
 pub(crate) fn format_value(value: &[u8]) -> String {
     match std::str::from_utf8(value) {
         Ok(text) if is_json(value) && !text.contains(['\n', '\r', '\t']) => text.to_owned(),
@@ -27,12 +24,12 @@ pub(crate) fn format_value(value: &[u8]) -> String {
     }
 }
 
-/// Bytes as people read them, cut.
+/// Formats a value, truncated to the default length.
 pub(crate) fn display_value(value: &[u8]) -> String {
     format_truncated(value, MAX_DISPLAY_CHARS)
 }
 
-/// Bytes as people read them, cut at this many characters.
+/// Formats a value, truncated to `chars` characters.
 pub(crate) fn format_truncated(value: &[u8], chars: usize) -> String {
     let text = format_value(value);
     match text.char_indices().nth(chars) {
@@ -41,7 +38,7 @@ pub(crate) fn format_truncated(value: &[u8], chars: usize) -> String {
     }
 }
 
-/// Bytes for programs: the kind is the key.
+/// Wraps a value in a JSON object whose key gives its encoding.
 pub(crate) fn as_json(value: Option<&[u8]>) -> Json {
     let Some(value) = value else {
         return json!({ "deleted": true });
@@ -55,8 +52,8 @@ pub(crate) fn as_json(value: Option<&[u8]>) -> Json {
     }
 }
 
-/// Two lines cut to the part that differs, and a third that marks it. None when
-/// they do not differ.
+/// Returns excerpts of both lines around their difference and a line of carets under it, or `None`
+/// if the lines are equal.
 pub(crate) fn mark_difference(left: &str, right: &str) -> Option<[String; 3]> {
     let (left, right): (Vec<char>, Vec<char>) = (left.chars().collect(), right.chars().collect());
     let common_len = |pairs: &mut dyn Iterator<Item = (&char, &char)>| {
@@ -68,7 +65,7 @@ pub(crate) fn mark_difference(left: &str, right: &str) -> Option<[String; 3]> {
     }
     let max_suffix = left.len().min(right.len()) - start;
     let tail = common_len(&mut left.iter().rev().zip(right.iter().rev())).min(max_suffix);
-    // Far from the beginning, the beginning says little.
+    // Elide a long common prefix.
     let cutoff = if start > MAX_DISPLAY_CHARS / 2 { start - MAX_DISPLAY_CHARS / 4 } else { 0 };
     let window = |text: &[char]| {
         let end = text.len().min(cutoff + MAX_DISPLAY_CHARS);

@@ -1,5 +1,5 @@
-//! Data types that are nearly right: what the check finds, on every one of
-//! several seeds; and plain ones that it must not find.
+//! Tests that the law check detects subtly broken data types on every seed, and passes correct
+//! ones.
 
 mod native;
 
@@ -22,7 +22,7 @@ fn to_json(value: impl serde::Serialize) -> Vec<u8> {
     serde_json::to_vec(&value).expect("JSON")
 }
 
-/// A fold that joins states two by two; only tombstones leave nothing.
+/// Joins states pairwise. The item is deleted only if all siblings are tombstones.
 fn join_all<T: DeserializeOwned + serde::Serialize>(
     siblings: &[&Sibling],
     join: impl Fn(T, T) -> T,
@@ -50,7 +50,7 @@ fn actor(event: &Event) -> String {
     event.dot.actor.iter().map(|byte| format!("{byte:x}")).collect()
 }
 
-/// By actor: counter, sum.
+/// Maps each actor to its counter and sum.
 type Sums = BTreeMap<String, (u64, i64)>;
 
 fn join_sums(mut one: Sums, other: Sums) -> Sums {
@@ -61,7 +61,7 @@ fn join_sums(mut one: Sums, other: Sums) -> Sums {
     one
 }
 
-/// What is there, and what was removed.
+/// A two-phase set: the added and the removed elements.
 type TwoPhaseSet = (BTreeSet<String>, BTreeSet<String>);
 
 fn join_sets(mut one: TwoPhaseSet, other: TwoPhaseSet) -> TwoPhaseSet {
@@ -112,7 +112,7 @@ fn correct_data_types_pass() {
             assert_eq!(verdict, None, "{}, seed {seed}", subject.name);
         }
     }
-    // A state that keeps all it ever saw is lawful, and worth a note.
+    // A state that grows without bound obeys the laws but gets a warning.
     let log = NativeSubject::fold("a log", SET_OPERATIONS, |siblings| {
         join_all::<BTreeSet<String>>(siblings, |mut one, other| {
             one.extend(other);

@@ -1,4 +1,4 @@
-//! What a search says: verdicts, limits and refusals, and how it is told.
+//! Tests the law check's outcomes, its handling of limits and errors, and its report format.
 
 mod native;
 
@@ -47,12 +47,12 @@ fn module_that_resolves_nothing_is_unchecked() {
     let rejecting = NativeSubject::fold("refuses all", &[], |_| Err(Failure::Refused("no".into())));
     let message = reason(&rejecting);
     assert!(message.contains("accepts none of the samples (no)"), "{message}");
-    // One sibling is itself, and two are never folded.
+    // This merge returns a single sibling unchanged and never resolves two.
     let single = NativeSubject::fold("one only", &["a", "b"], |siblings| match siblings {
         [one] => Ok(Outcome::Merged(one.value.clone().unwrap_or_default())),
         _ => Ok(Outcome::Unresolved),
     });
-    // A repeat of one sibling is two siblings: so much can be seen.
+    // The check still finds a violation, because repeating one sibling makes two.
     assert_violates(&single, &[Law::Idempotent, Law::Closed], 100);
 }
 
@@ -80,7 +80,7 @@ fn limits_and_traps_on_own_samples_are_violations() {
         }
     });
     assert_violates(&traps, &[Law::Closed], 50);
-    // The host's own trouble is no evidence.
+    // A host failure is not a violation.
     let busy = NativeSubject::fold("has a busy host", &["a"], |_| {
         Err(Failure::Unavailable("too many instances".into()))
     });

@@ -1,4 +1,4 @@
-//! Data types for strict tables: what nobody has to merge, and what goes wrong all the same.
+//! Tests the law check on strict data types, which never merge.
 
 mod native;
 
@@ -12,7 +12,7 @@ fn number(bytes: &[u8]) -> Result<i64, Failure> {
     text.parse().map_err(|_| Failure::Refused(format!("{text:?} is no number")))
 }
 
-/// A number that does not go below zero. `changed` says what becomes of it.
+/// Creates a non-negative counter. `transform` can alter each new value or fail.
 fn bounded_counter(
     name: &'static str,
     transform: impl Fn(i64) -> Result<i64, Failure> + 'static,

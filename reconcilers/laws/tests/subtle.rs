@@ -1,5 +1,5 @@
-//! Merges that are nearly right, and some that look wrong and are right: what
-//! the check finds, on every one of several seeds, and what it must not find.
+//! Tests that the law check detects subtly broken merges on every seed, and passes unusual but
+//! correct ones.
 
 mod native;
 
@@ -36,7 +36,7 @@ fn join_words<'a>(words: impl IntoIterator<Item = &'a Vec<u8>>) -> FoldResult {
     Ok(Outcome::Merged(words.join(&b' ')))
 }
 
-/// When an object was written, and what it has.
+/// A JSON object and its write timestamp.
 type TimestampedObject = (u64, Map<String, Json>);
 
 fn objects(siblings: &[&Sibling]) -> Result<Vec<TimestampedObject>, Failure> {
@@ -120,7 +120,7 @@ fn correct_merges_pass() {
     }
 }
 
-/// Each with the laws that it may be found to break.
+/// Returns broken merges, each with the laws that it may be reported to violate.
 fn broken_merges() -> Vec<(NativeSubject, &'static [Law])> {
     use Law::*;
     let call_count = Cell::new(0u32);

@@ -1,5 +1,4 @@
-//! The contract's worlds as Rust, each generated. The unsafe code of every guest
-//! is here, and none of it is written by hand.
+//! Generated Rust bindings for the WIT worlds. They contain all of a module's unsafe code.
 
 #[rustfmt::skip]
 pub mod data_type;

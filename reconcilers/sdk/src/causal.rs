@@ -1,28 +1,23 @@
-//! What lives under each key, and what has been seen: the state of data types
-//! whose removals hold, such as `or-set` and `lww-map`.
+//! A map with a causal context: the state of observed-remove CRDTs such as `or-set` and `lww-map`.
 //!
-//! Promises: one state has one encoding, and [`Causal::decode`] takes any bytes
-//! at all, to refuse them with a text unless they are exactly what
-//! [`Causal::encode`] makes of some state. [`Causal::join`] is commutative,
-//! associative and idempotent on all of these, and its result is one of them.
+//! Invariants: each state has exactly one encoding, and [`Causal::decode`] returns an error for any
+//! input that [`Causal::encode`] cannot produce. [`Causal::join`] is commutative, associative,
+//! idempotent and closed over valid states.
 //!
 //! # No tombstones
 //!
-//! The optimised OR-set (Bieniusa et al., 2012). Every write of a key is named by
-//! the dot of its operation. The state holds the writes that live, and which dots
-//! it has seen, as the newest counter of each actor. One number is enough because
-//! an actor's states grow one out of the other: it is one node's, for one item,
-//! and the node stores an operation's result only in place of what it was made
-//! from. So who has seen a dot has seen all that its actor did before. A write
-//! that is seen and not held was removed or replaced, so nothing else need say
-//! so. Of two states, the join keeps what both hold, and what one holds and the
-//! other has not seen.
+//! This is the optimized OR-set (Bieniusa et al., 2012). Each write to a key is identified by its
+//! operation's dot. The state holds the live writes and a version vector of the dots seen. One
+//! counter per actor suffices because an actor's states form a chain: an actor belongs to one node
+//! and one item, and the node stores an operation's result only if the input state is still
+//! current. Seeing a dot therefore implies seeing all earlier dots of its actor. A write that is
+//! covered by the version vector but absent was removed or overwritten, so no tombstone is needed.
+//! A join keeps the writes present in both states, and those present in one and unseen by the
+//! other.
 //!
-//! A write replaces all writes of its key that it saw, and a removal only takes
-//! them away. What lives under one key therefore did not see one another; it is
-//! at most one write of each actor, because an actor sees all its own. So a
-//! state has at most keys × actors writes, however many operations made it, and
-//! a key that was removed leaves nothing.
+//! A write replaces all observed writes to its key, and a removal deletes them. The live writes of
+//! a key are thus concurrent, with at most one per actor. A state has at most keys × actors writes
+//! regardless of its history, and a removed key takes no space.
 //!
 //! # Layout
 //!
@@ -32,7 +27,7 @@
 //! │ 01      │ varint │ varint │ bytes │ varint   │ varint │ varint │ key   │        │
 //! └─────────┴────────┴───────────────────────────┴────────┴────────────────────────┘
 //! writes: │ count │, then for each actor that has one, ascending:
-//!         │ place of the actor │ its newest counter less the write's │ content │
+//!         │ actor index │ actor's newest counter minus the write's │ content │
 //! ```
 
 use std::collections::BTreeMap;
@@ -42,16 +37,16 @@ use crate::varint::{self, Fault, Reader};
 
 const VERSION: u8 = 1;
 
-/// What a write says besides its key.
+/// The payload that a write stores under its key.
 pub trait Content<'a>: Ord + Copy {
-    /// Appends what [`Content::decode`] reads.
+    /// Appends the encoded payload to `out`.
     fn encode(&self, out: &mut Vec<u8>);
 
-    /// Reads what [`Content::encode`] wrote, and nothing else.
+    /// Decodes a payload, rejecting any bytes that [`Content::encode`] cannot produce.
     fn decode(reader: &mut Reader<'a>) -> Result<Self, Fault>;
 }
 
-/// A key that is there says all there is.
+/// The empty payload, for sets.
 impl Content<'_> for () {
     fn encode(&self, _: &mut Vec<u8>) {}
 
@@ -60,20 +55,20 @@ impl Content<'_> for () {
     }
 }
 
-/// A state. Keys and actors are borrowed from the bytes that were decoded.
+/// An observed-remove map. Keys and actors borrow from the encoded state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Causal<'a, C> {
-    /// The newest counter seen of each actor.
+    /// The version vector: the highest counter seen per actor.
     seen: BTreeMap<&'a [u8], u64>,
-    /// What lives, by key and actor. No key is without a write.
+    /// The live writes by key. Every key has at least one.
     keys: BTreeMap<&'a str, Writes<'a, C>>,
 }
 
-/// The writes of one key, actors ascending. Nearly always there is one: a list of
-/// just that length, because a large set in small memory is mostly these.
+/// The concurrent writes to one key, sorted by actor. There is almost always one, and the vector
+/// has no spare capacity because these dominate the memory of a large set.
 pub type Writes<'a, C> = Vec<Write<'a, C>>;
 
-/// What one actor wrote to a key and nobody replaced or removed.
+/// One actor's write to a key that has not been overwritten or removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Write<'a, C> {
     pub actor: &'a [u8],
@@ -88,8 +83,8 @@ impl<C> Default for Causal<'_, C> {
 }
 
 impl<'a, C: Content<'a>> Causal<'a, C> {
-    /// Takes note of an operation's dot. An error if it is not a fresh one: the
-    /// rest of the cluster would take what happens under it for removed.
+    /// Adds an operation's dot to the version vector. Fails if the dot is already covered, because
+    /// other replicas would treat its writes as removed.
     pub fn see(&mut self, actor: &'a [u8], counter: u64) -> Result<(), String> {
         let newest = self.seen.entry(actor).or_default();
         if counter <= *newest {
@@ -102,23 +97,23 @@ impl<'a, C: Content<'a>> Causal<'a, C> {
         Ok(())
     }
 
-    /// Replaces all that is seen of `key`, under a dot that [`Causal::see`] took.
+    /// Replaces all observed writes to `key`. The dot must have been passed to [`Causal::see`].
     pub fn write(&mut self, key: &'a str, content: C, actor: &'a [u8], counter: u64) {
         let writes = vec![Write { actor, counter, content }];
         self.keys.insert(key, writes);
     }
 
-    /// Removes all that is seen of `key`.
+    /// Removes all observed writes to `key`.
     pub fn remove(&mut self, key: &str) {
         self.keys.remove(key);
     }
 
-    /// What lives, keys ascending by their bytes.
+    /// Returns the live writes, in bytewise key order.
     pub fn keys(&self) -> &BTreeMap<&'a str, Writes<'a, C>> {
         &self.keys
     }
 
-    /// The least state that has seen what either has.
+    /// Returns the least upper bound of two states.
     pub fn join(mut self, mut other: Causal<'a, C>) -> Causal<'a, C> {
         let mut keys = BTreeMap::new();
         let mut keep = |key, writes: Writes<'a, C>| {
@@ -146,7 +141,7 @@ impl<'a, C: Content<'a>> Causal<'a, C> {
         self
     }
 
-    /// What lives under a key that has `ours` here and `theirs` in `other`.
+    /// Joins the writes to one key: `ours` from this state and `theirs` from `other`.
     fn join_writes(
         &self,
         ours: Writes<'a, C>,
@@ -162,12 +157,12 @@ impl<'a, C: Content<'a>> Causal<'a, C> {
             }
             let their = theirs.next_if(|their| their.actor == our_write.actor);
             match their {
-                // No store makes two contents under one dot; the greater is kept,
-                // so that these too are joined the same way everywhere.
+                // Nodes never write two payloads with the same dot. Keep the greater one so that
+                // the join is commutative even then.
                 Some(their) if their.counter == our_write.counter => joined
                     .push(Write { content: our_write.content.max(their.content), ..our_write }),
-                // Of two dots of one actor at most one is unseen on the other
-                // side: each side has seen its own.
+                // Each side has seen its own dot, so at most one of the actor's two dots is unseen
+                // by the other side.
                 their => {
                     if our_write.counter > other.seen_counter(our_write.actor) {
                         joined.push(our_write);
@@ -184,7 +179,7 @@ impl<'a, C: Content<'a>> Causal<'a, C> {
         self.seen.get(actor).copied().unwrap_or(0)
     }
 
-    /// The bytes of the state.
+    /// Serializes the state.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![VERSION];
         varint::put(&mut out, self.seen.len() as u64);
@@ -207,7 +202,7 @@ impl<'a, C: Content<'a>> Causal<'a, C> {
         out
     }
 
-    /// Reads a state whose keys all are what `check` takes.
+    /// Deserializes a state, validating each key with `check`.
     pub fn decode(
         bytes: &'a [u8],
         check: impl Fn(&str) -> Result<(), Fault>,
@@ -246,7 +241,7 @@ impl<'a, C: Content<'a>> Causal<'a, C> {
                 }
                 let content = C::decode(&mut reader)?;
                 if writes.is_empty() {
-                    // Room for one, not for the usual four.
+                    // Allocate one element instead of `Vec`'s default of four.
                     writes.reserve_exact(1);
                 }
                 writes.push(Write { actor, counter, content });
@@ -261,7 +256,7 @@ impl<'a, C: Content<'a>> Causal<'a, C> {
     }
 }
 
-/// Whether a key lies after all that are there.
+/// Returns whether `key` is greater than every key in `map`.
 fn sorts_last<K: Ord, V>(map: &BTreeMap<K, V>, key: &K) -> bool {
     map.last_key_value().is_none_or(|(last, _)| last < key)
 }

@@ -1,10 +1,9 @@
-//! Dice for samples: SplitMix64 (Steele, Lea, Flood, OOPSLA 2014).
+//! A seeded random number generator for samples: SplitMix64 (Steele, Lea, Flood, OOPSLA 2014).
 //!
-//! Promises: what is rolled depends on the seed alone, on every machine, for
-//! ever: a counterexample of the law check is replayed by its seed. Good enough
-//! for samples, and for nothing that must not be guessed.
+//! The output depends only on the seed, across platforms and releases, so that a counterexample can
+//! be replayed. It is not cryptographically secure.
 
-/// A stream of numbers made from a seed.
+/// A deterministic pseudorandom number generator.
 #[derive(Clone, Debug)]
 pub struct Dice(u64);
 
@@ -13,7 +12,7 @@ impl Dice {
         Dice(seed)
     }
 
-    /// The next 64 bits.
+    /// Returns the next 64 random bits.
     pub fn roll(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut bits = self.0;
@@ -22,13 +21,13 @@ impl Dice {
         bits ^ (bits >> 31)
     }
 
-    /// A number in `0..end`; `end` is not zero. (Slightly uneven for ends that
-    /// are no power of two, which samples do not mind.)
+    /// Returns a number in `0..end`, which must not be empty. The slight modulo bias is harmless
+    /// for samples.
     pub fn below(&mut self, end: u64) -> u64 {
         self.roll() % end
     }
 
-    /// One of these; there is at least one.
+    /// Returns a random element of a non-empty slice.
     pub fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
         choices[self.below(choices.len() as u64) as usize]
     }

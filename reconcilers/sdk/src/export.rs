@@ -1,12 +1,11 @@
-//! The macros that make a module of a merge.
+//! Macros that export a Rust type as a WebAssembly module.
 //!
-//! Promises: they convert and do not decide; they need nothing of the crate that
-//! calls them but a type. In a native build they export nothing, and only check
-//! that the type has what the module needs. One call to a crate: a module has
-//! one `fold`.
+//! The generated code only converts arguments and results. In a native build the macros export
+//! nothing and only check trait bounds. A module has one `fold`, so a crate can export only one
+//! type.
 
-/// Makes this crate a module that folds with a [`Reconciler`](crate::Reconciler)
-/// (or a [`JsonMerge`](crate::JsonMerge), which is one).
+/// Exports a [`Reconciler`](crate::Reconciler) or [`JsonMerge`](crate::JsonMerge) as this crate's
+/// module.
 #[macro_export]
 macro_rules! export {
     ($merge:ty) => {
@@ -30,8 +29,8 @@ macro_rules! export {
     };
 }
 
-/// Makes this crate a module of a [`DataType`](crate::DataType) (or a
-/// [`JsonDataType`](crate::JsonDataType), which is one).
+/// Exports a [`DataType`](crate::DataType) or [`JsonDataType`](crate::JsonDataType) as this crate's
+/// module.
 #[macro_export]
 macro_rules! export_data_type {
     ($merge:ty) => {
@@ -55,8 +54,8 @@ macro_rules! export_data_type {
     };
 }
 
-/// Adds to a module of [`export_data_type!`](crate::export_data_type) that its type
-/// [counts operations once](crate::CountsOnce).
+/// Exports [deduplication of retries](crate::CountsOnce). Use together with
+/// [`export_data_type!`](crate::export_data_type).
 #[macro_export]
 macro_rules! export_once {
     ($merge:ty) => {
@@ -80,8 +79,8 @@ macro_rules! export_once {
     };
 }
 
-/// Adds to a module of [`export_data_type!`](crate::export_data_type) what its type says to
-/// [strict tables](crate::Strict).
+/// Exports support for [strict tables](crate::Strict). Use together with
+/// [`export_data_type!`](crate::export_data_type).
 #[macro_export]
 macro_rules! export_strict {
     ($merge:ty) => {
@@ -105,8 +104,8 @@ macro_rules! export_strict {
     };
 }
 
-/// Adds to a module of [`export_data_type!`](crate::export_data_type) that clients
-/// [edit](crate::Editable) its type.
+/// Exports support for [collaborative editing](crate::Editable). Use together with
+/// [`export_data_type!`](crate::export_data_type).
 #[macro_export]
 macro_rules! export_editing {
     ($merge:ty) => {
@@ -130,7 +129,7 @@ macro_rules! export_editing {
     };
 }
 
-/// Adds to a module which of its values are [equal in meaning](crate::Meaning).
+/// Adds a [semantic equality](crate::Meaning) function to the module's exports.
 #[macro_export]
 macro_rules! export_meaning {
     ($merge:ty) => {
@@ -154,8 +153,7 @@ macro_rules! export_meaning {
     };
 }
 
-/// Makes this crate a module of a [`JsonStrictType`](crate::JsonStrictType): one for strict tables
-/// only.
+/// Exports a [`JsonStrictType`](crate::JsonStrictType) as a module for strict tables only.
 #[macro_export]
 macro_rules! export_strict_type {
     ($state:ty) => {
@@ -164,11 +162,11 @@ macro_rules! export_strict_type {
     };
 }
 
-/// What a macro says of the crate that it is called in. Not for authors.
+/// Passes the calling crate's type and version from the export macros to the bindings. Internal.
 #[doc(hidden)]
 pub trait Package {
     type Merge;
-    /// The crate's, which this crate cannot see.
+    /// The version of the calling crate, which the SDK cannot read itself.
     const VERSION: &'static str;
 }
 

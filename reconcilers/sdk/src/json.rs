@@ -1,22 +1,17 @@
-//! Merges of typed JSON.
+//! Adapters for merging typed JSON values.
 //!
-//! Promises: the author writes the merge of two values and nothing else. What
-//! folds it over siblings keeps the rules that are easily got wrong:
+//! You implement the merge of two values, and the adapter handles the error-prone parts:
 //!
-//! - a tombstone contributes nothing, and only tombstones leave the item
-//!   deleted;
-//! - a value that is not of the type is refused with
-//!   [`JsonMerge::EXPECTED`] and what is wrong with it, the same text in any
-//!   order of the siblings;
-//! - what is written is canonical: no spaces, the names of every object sorted,
-//!   so that equal values are equal bytes, even from a `HashMap`.
+//! - tombstones are skipped, and the item is deleted only if all siblings are tombstones;
+//! - a value that fails to parse is rejected with [`JsonMerge::EXPECTED`] and the parse error,
+//!   independent of sibling order;
+//! - output is canonical (no whitespace, sorted object keys), so equal values have equal bytes,
+//!   even from a `HashMap`.
 //!
-//! Not promised: that equal lists are equal when their order is by chance (use a
-//! `BTreeSet`, not a `HashSet` or `Vec`), that fields which the type does not
-//! name survive (`#[serde(deny_unknown_fields)]` refuses them instead), or that
-//! the merge is lawful, which the law check searches. Nor that numbers equal in
-//! value are equal bytes when the type keeps them as written (`1` and `1.0` in a
-//! `serde_json::Value`): [`text`] is for such.
+//! The adapter does not sort arrays (use a `BTreeSet`, not a `HashSet` or `Vec`), preserve unknown
+//! fields (`#[serde(deny_unknown_fields)]` rejects them instead), or enforce the merge laws, which
+//! the law check tests. It also does not normalize numbers such as `1` and `1.0` in a
+//! `serde_json::Value`; use [`text`] for that.
 
 pub mod text;
 
@@ -25,52 +20,49 @@ use serde::de::DeserializeOwned;
 
 use crate::{DataType, Dice, Event, Item, Outcome, Reconciler, Sibling, View, fold_values};
 
-/// Values that are JSON, and merge two by two. Every such type is a
-/// [`Reconciler`].
+/// A JSON value with a pairwise merge. Every implementor is a [`Reconciler`].
 pub trait JsonMerge: Serialize + DeserializeOwned {
-    /// One line for people: what a fold does.
+    /// A one-line description of the merge.
     const SUMMARY: &'static str;
-    /// What a value is, with an example: the beginning of every refusal.
+    /// Describes a valid value, with an example. Used as the prefix of parse errors.
     const EXPECTED: &'static str;
-    /// As [`Reconciler::EAGER`].
+    /// Whether siblings may be merged before a client reads them. See [`Reconciler::EAGER`].
     const EAGER: bool = false;
 
-    /// One value of two. Lawful when `a.merge(b)` equals `b.merge(a)`,
-    /// `a.merge(a)` equals `a`, and of three it does not matter which two are
-    /// merged first: a union, a maximum, or those of each field.
+    /// Merges two values. Must be commutative, associative and idempotent, like a union, a maximum,
+    /// or one of those per field.
     fn merge(self, other: Self) -> Self;
 
-    /// A value for the law check. A good one collides with others: few names,
-    /// small numbers, now and then nothing.
+    /// Generates a value for the law check. Good samples collide: use few keys, small numbers and
+    /// some empty values.
     fn sample(rng: &mut Dice) -> Self;
 }
 
-/// A state that is JSON, with operations that are JSON. Every such type is a
-/// [`DataType`].
+/// A CRDT whose state and operations are JSON. Every implementor is a [`DataType`].
 pub trait JsonDataType: Serialize + DeserializeOwned + Default {
-    /// What clients send. It is serialised for samples alone.
+    /// The operation that clients send. `Serialize` is needed only for samples.
     type Operation: Serialize + DeserializeOwned;
-    /// What clients see.
+    /// The representation returned to clients.
     type View: Serialize;
 
-    /// One line for people: what operations do.
+    /// A one-line description of the data type.
     const SUMMARY: &'static str;
-    /// What an operation is, with an example: the beginning of every refusal.
+    /// Describes a valid operation, with an example. Used as the prefix of parse errors.
     const EXPECTED: &'static str;
-    /// As [`DataType::EAGER`].
+    /// Whether siblings may be merged before a client reads them. See [`DataType::EAGER`].
     const EAGER: bool = true;
 
-    /// The join of two states, lawful as in [`JsonMerge::merge`].
+    /// Joins two states. Must be commutative, associative and idempotent.
     fn join(self, other: Self) -> Self;
 
-    /// One operation, which only ever moves a state forward:
-    /// `before.join(after)` equals `after`. An error refuses it.
+    /// Applies an operation, or rejects it with an error. Must be inflationary:
+    /// `before.join(after)` equals `after`.
     fn apply(&mut self, operation: Self::Operation, event: &Event) -> Result<(), String>;
 
-    /// What a client sees.
+    /// Returns the client-visible representation of the state.
     fn view(&self) -> Self::View;
 
-    /// An operation for the law check; good ones collide.
+    /// Generates an operation for the law check. Good samples conflict with each other.
     fn sample(rng: &mut Dice) -> Self::Operation;
 }
 
@@ -125,15 +117,15 @@ impl<D: JsonDataType> DataType for D {
     }
 }
 
-/// A value of the type; the error begins with what is `expected`.
+/// Deserializes JSON, prefixing any error with `expected`.
 pub fn parse<T: DeserializeOwned>(json: &[u8], expected: &str) -> Result<T, String> {
     serde_json::from_slice(json).map_err(|error| format!("{expected}: {error}"))
 }
 
-/// The one way in which this value is written: no spaces, names sorted.
+/// Serializes a value as canonical JSON, without whitespace and with sorted keys.
 pub fn canonical<T: Serialize>(value: &T) -> Result<Vec<u8>, String> {
     let serialized = serde_json::to_value(value).and_then(|mut value| {
-        // A no-op, unless some crate of the build has serde_json keep orders.
+        // A no-op unless another crate enables serde_json's `preserve_order` feature.
         value.sort_all_objects();
         serde_json::to_vec(&value)
     });
@@ -151,7 +143,7 @@ pub(crate) fn samples<T: Serialize>(
 ) -> Vec<Vec<u8>> {
     let mut rng = Dice::new(seed);
     let generated = (0..count).map(|_| sample(&mut rng));
-    // A sample that is no JSON is none: the check then says that it has none.
+    // Skip samples that fail to serialize. The law check reports if it has no usable samples.
     generated.filter_map(|value| canonical(&value).ok()).collect()
 }
 
@@ -254,7 +246,7 @@ mod tests {
         }
     }
 
-    /// Notes under the dot that wrote each.
+    /// Notes keyed by the dot of the write that created them.
     #[derive(Serialize, Deserialize, Default)]
     struct Notes(BTreeMap<String, String>);
 

@@ -1,22 +1,23 @@
-//! What a reconciler for kinfold is written with.
+//! The SDK for writing kinfold reconcilers in Rust.
 //!
-//! A *reconciler* folds the siblings of an item, its concurrent versions, into
-//! one. Implement one of these for a type, name the type in [`export!`]
-//! ([`export_data_type!`], [`export_strict_type!`]), and test it with [`testing::check`]
-//! ([`testing::check_data_type`], [`testing::check_strict_type`]):
+//! A *reconciler* merges the siblings (concurrent versions) of an item into one value. Implement
+//! one of the traits below, export the type with [`export!`] ([`export_data_type!`],
+//! [`export_strict_type!`]), and test it with [`testing::check`] ([`testing::check_data_type`],
+//! [`testing::check_strict_type`]):
 //!
-//! | implement | when |
+//! | trait | use when |
 //! | --- | --- |
-//! | [`JsonMerge`] | values are JSON, and two of them merge into a third |
-//! | [`JsonDataType`] | clients send operations, and the state is JSON |
-//! | [`JsonStrictType`] | the same for strict tables, where an operation can be refused: "not below zero" |
-//! | [`Reconciler`] | values are bytes, or the merge wants times and dots |
-//! | [`DataType`] | as above, with a state of bytes ([`varint`] is a codec for it) |
+//! | [`JsonMerge`] | values are JSON and merge pairwise |
+//! | [`JsonDataType`] | clients send operations to a CRDT whose state is JSON |
+//! | [`JsonStrictType`] | operations on a strict table must preserve an invariant, such as "not below zero" |
+//! | [`Reconciler`] | values are bytes, or the merge needs timestamps and dots |
+//! | [`DataType`] | clients send operations to a CRDT with a binary state (see [`varint`]) |
 //!
-//! Besides, a module may be [`Editable`], and say what its values' [`Meaning`] is.
+//! A module can also implement [`Editable`] for collaborative editing and [`Meaning`] for semantic
+//! equality.
 //!
-//! For a [`DataType`] whose removals hold, [`causal`] is the state, [`operation`]
-//! reads what clients send, and [`json::text`] makes equal JSON values equal texts.
+//! For an observed-remove [`DataType`], [`causal`] provides the state, [`operation`] parses
+//! operations, and [`json::text`] canonicalizes JSON.
 //!
 //! ```
 //! use kinfold_reconciler::{Dice, JsonMerge};
@@ -34,8 +35,8 @@
 //!         Tags(self.0.union(&other.0).cloned().collect())
 //!     }
 //!
-//!     fn sample(dice: &mut Dice) -> Self {
-//!         let tags = (0..dice.below(4)).map(|_| dice.pick(&["red", "green", "blue"]));
+//!     fn sample(rng: &mut Dice) -> Self {
+//!         let tags = (0..rng.below(4)).map(|_| rng.pick(&["red", "green", "blue"]));
 //!         Tags(tags.map(str::to_owned).collect())
 //!     }
 //! }
@@ -43,13 +44,12 @@
 //! kinfold_reconciler::export!(Tags);
 //! ```
 //!
-//! Promises: a merge is plain Rust. It sees no WIT, needs no unsafe code and no
-//! wasm target to be tested, and has nothing to be random or timely with: dice
-//! are seeded by an argument, and there is no clock. The same crate, compiled
-//! for `wasm32-unknown-unknown`, is a module that imports nothing.
+//! A merge is ordinary Rust: it needs no WIT, no unsafe code, and no wasm target for its tests. It
+//! has no clock, and its only randomness is a generator seeded by an argument. Compiled for
+//! `wasm32-unknown-unknown`, the same crate is a module without imports.
 //!
-//! Not promised: that a merge is lawful. [`testing`] searches for a case where
-//! it is not, and so does every node before it takes the module.
+//! The SDK cannot guarantee that a merge is commutative, associative and idempotent. [`testing`]
+//! searches for a counterexample, and a node does the same before it accepts a module.
 
 #[cfg(target_arch = "wasm32")]
 #[doc(hidden)]
@@ -73,11 +73,11 @@ pub use export::Package;
 pub use json::{JsonDataType, JsonMerge};
 pub use strict::JsonStrictType;
 
-/// The largest integer that every JSON reader keeps exactly (2^53 − 1, RFC 7493).
+/// The largest integer that every JSON parser represents exactly (2^53 − 1, RFC 7493).
 pub const MAX_EXACT_JSON_INTEGER: u64 = (1 << 53) - 1;
 
-/// The name of one write: unique in the cluster, ordered by actor, then counter,
-/// the same on every node. The actor's bytes mean nothing here.
+/// The cluster-wide unique id of a write. Dots are ordered by actor, then by counter, identically
+/// on every node. The actor's bytes are opaque.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Dot {
     pub actor: Vec<u8>,
@@ -85,20 +85,20 @@ pub struct Dot {
 }
 
 impl Dot {
-    /// The actor as text, for maps and JSON.
+    /// Returns the actor in hex, for use as a map or JSON key.
     pub fn actor_hex(&self) -> String {
         self.actor.iter().map(|byte| format!("{byte:02x}")).collect()
     }
 }
 
-/// A name for maps and JSON: the actor in hex, a colon, the counter.
+/// Formats the dot as `<actor in hex>:<counter>`, for use as a map or JSON key.
 impl fmt::Display for Dot {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.actor_hex(), self.counter)
     }
 }
 
-/// The item whose siblings are folded.
+/// The table and key of the item being merged.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Item {
     pub table: String,
@@ -111,29 +111,28 @@ pub struct Item {
 pub struct Sibling {
     /// The stored bytes; `None` when this version deletes the item.
     pub value: Option<Vec<u8>>,
-    /// As the client that wrote it said.
+    /// The content type that the client sent with the write.
     pub content_type: String,
-    /// Microseconds since the Unix epoch, by the clock of the node that took
-    /// the write. Clocks differ: use it for last-write-wins only.
+    /// Microseconds since the Unix epoch on the node that accepted the write. Subject to clock
+    /// skew, so use it only for last-write-wins.
     pub written_at: u64,
     pub dot: Dot,
 }
 
-/// What siblings become.
+/// The result of merging siblings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// The folded bytes. They may be folded again later, as a sibling that
-    /// carries the newest `written_at` of its inputs and the dot that goes with
-    /// it.
+    /// The merged value. It may be an input to a later merge, as a sibling with the greatest
+    /// `(written_at, dot)` pair of its inputs.
     Merged(Vec<u8>),
     /// The item is deleted.
     Deleted,
-    /// This module cannot decide: the client gets the siblings.
+    /// The module cannot resolve the conflict, so the client receives all siblings.
     Unresolved,
 }
 
 impl Outcome {
-    /// The bytes, if siblings became a value.
+    /// Returns the merged value, or `None` if the item is deleted or unresolved.
     pub fn into_value(self) -> Option<Vec<u8>> {
         match self {
             Outcome::Merged(value) => Some(value),
@@ -142,60 +141,59 @@ impl Outcome {
     }
 }
 
-/// Where an operation of a data type happens: a fresh dot, and the clock as in
-/// [`Sibling::written_at`].
+/// The new dot and the timestamp (see [`Sibling::written_at`]) assigned to an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
     pub dot: Dot,
     pub written_at: u64,
 }
 
-/// What a client sees of a data type's state.
+/// The client-visible representation of a data type's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct View {
     pub body: Vec<u8>,
     pub content_type: &'static str,
 }
 
-/// Folds siblings: the contract of a table's module.
+/// A merge function that resolves the write conflicts of a table.
 ///
-/// Replicas meet siblings in any order, in any groups and more than once, and
-/// must end up with the same bytes. So a fold minds neither order nor repeats,
-/// and takes its own results as siblings.
+/// Replicas receive siblings in any order, in any grouping and more than once, and must converge to
+/// the same bytes. The merge must therefore be commutative, associative and idempotent, and accept
+/// its own output as a sibling.
 pub trait Reconciler {
-    /// One line for people.
+    /// A one-line description of the module.
     const SUMMARY: &'static str;
-    /// Whether siblings may be folded as soon as they meet, before a client has
-    /// seen them. Only where folding never undoes a later write: true for
-    /// last-write-wins, false where clients remove things by leaving them out.
+    /// Whether replicas may merge siblings immediately, before a client has read them. Safe only if
+    /// merging never undoes a later write: true for last-write-wins, false if clients remove
+    /// elements by omitting them.
     const EAGER: bool = false;
 
-    /// One answer for the `siblings`: one or more, sorted by dot. An error costs
-    /// the request that asked for the fold, and its client gets the siblings.
+    /// Merges one or more `siblings`, sorted by dot. An error affects only the request that
+    /// triggered the merge, whose client receives the siblings.
     fn fold(item: &Item, siblings: &[Sibling]) -> Result<Outcome, String>;
 
-    /// Values for the law check, the same for the same seed. Good ones collide:
-    /// few names, equal numbers, things removed. With none, the check makes up
-    /// bytes and JSON, which a fold that expects more than that refuses.
+    /// Generates sample values for the law check, deterministically from `seed`. Good samples
+    /// collide: few keys, equal numbers, removed elements. Without samples, the check uses generic
+    /// bytes and JSON, which a merge that expects a specific format will reject.
     fn samples(seed: u64, count: u32) -> Vec<Vec<u8>> {
         let (_, _) = (seed, count);
         Vec::new()
     }
 }
 
-/// A table's module when clients send operations instead of values: a state
-/// that replicas join, and that operations only ever move forward.
+/// A state-based CRDT. Clients send operations instead of values, operations advance the state
+/// monotonically, and replicas join their states.
 pub trait DataType {
-    /// One line for people.
+    /// A one-line description of the module.
     const SUMMARY: &'static str;
-    /// As [`Reconciler::EAGER`]; joins of states never undo anything.
+    /// See [`Reconciler::EAGER`]. True by default, because joining states never undoes a write.
     const EAGER: bool = true;
 
-    /// As [`Reconciler::fold`], of states.
+    /// Joins the states in `siblings`. See [`Reconciler::fold`].
     fn fold(item: &Item, siblings: &[Sibling]) -> Result<Outcome, String>;
 
-    /// The state after one operation; `state` is `None` when there is no item
-    /// yet. An error refuses the operation and changes nothing.
+    /// Applies an operation and returns the new state. `state` is `None` if the item does not
+    /// exist. An error rejects the operation and leaves the item unchanged.
     fn apply(
         item: &Item,
         state: Option<&[u8]>,
@@ -203,21 +201,21 @@ pub trait DataType {
         event: &Event,
     ) -> Result<Vec<u8>, String>;
 
-    /// What a client sees of a state.
+    /// Converts a state to its client-visible representation.
     fn render(state: &[u8]) -> Result<View, String>;
 
-    /// Operations for the law check, the same for the same seed.
+    /// Generates sample operations for the law check, deterministically from `seed`.
     fn operations(seed: u64, count: u32) -> Vec<Vec<u8>>;
 }
 
-/// A [`DataType`] where an operation that a client sends again counts once, whichever nodes
-/// carried it out, and however states meet. Name the type in [`export_once!`], too.
+/// A [`DataType`] that deduplicates retried operations, even if different nodes applied the
+/// attempts and regardless of merge order. Also export the type with [`export_once!`].
 ///
-/// Where two attempts make what one makes, as with an addition to a set, the method that is
-/// there will do. Where they add up, the state has to know them again: [`names`] remembers them.
+/// The default method suffices for idempotent operations, such as adding to a set. For operations
+/// that accumulate, the state must record their ids; see [`names`].
 pub trait CountsOnce: DataType {
-    /// As [`DataType::apply`]. `name` is the operation's, the same wherever and whenever it
-    /// is carried out, and no other operation's: a state that knows it does not change.
+    /// Like [`DataType::apply`], with deduplication. `name` is the operation's unique id, shared by
+    /// all its retries. A state that has already recorded the id must not change.
     fn apply_once(
         item: &Item,
         state: Option<&[u8]>,
@@ -230,18 +228,18 @@ pub trait CountsOnce: DataType {
     }
 }
 
-/// What strict tables ask of a [`DataType`] besides: there an item has one state, and operations
-/// are carried out on it one after the other. Name the type in [`export_strict!`], too.
+/// Support for using a [`DataType`] in strict tables, where an item has a single state and
+/// operations are applied serially. Also export the type with [`export_strict!`].
 pub trait Strict: DataType {
     /// Whether the type is for strict tables only, because its states do not merge.
     const IS_ONLY: bool = false;
 
-    /// Whether this is an operation, whatever the state is. It is asked about one that
-    /// [`apply`](DataType::apply) has refused: clients get 400 with this error, and 409 if the
-    /// present state forbids the operation.
+    /// Checks whether an operation is well-formed, independent of state. Called after
+    /// [`apply`](DataType::apply) rejects an operation: an error here becomes a 400 response, and
+    /// success means that the current state forbids the operation (409).
     ///
-    /// What an item that does not exist yet refuses is none, unless this is written otherwise: right
-    /// where no state forbids anything.
+    /// The default applies the operation to a nonexistent item, which is correct if rejections
+    /// never depend on the state.
     fn check(operation: &[u8]) -> Result<(), String> {
         let item = Item { table: String::new(), partition_key: Vec::new(), sort_key: None };
         let dot = Dot { actor: vec![0; 16], counter: 1 };
@@ -250,7 +248,7 @@ pub trait Strict: DataType {
     }
 }
 
-/// Writes of one actor, from the first counter to the last.
+/// An inclusive range of one actor's write counters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Span {
     pub actor: Vec<u8>,
@@ -258,21 +256,22 @@ pub struct Span {
     pub last: u64,
 }
 
-/// What a client did to a version that it had read.
+/// A client's edit to a version that it read earlier.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
     pub body: Vec<u8>,
-    /// Whether `body` is a changed copy of the view. Otherwise it is an operation.
+    /// Whether `body` is the full edited document rather than an operation.
     pub is_whole: bool,
     /// The writes of the item that the client had not seen, ascending.
     pub unseen: Vec<Span>,
 }
 
-/// A [`DataType`] that clients edit: it takes a PUT of a changed view, and operations that are about
-/// the version which their context names. Name the type in [`export_editing!`], too.
+/// A [`DataType`] for collaborative editing. It accepts a PUT of an edited view, and operations
+/// relative to the version identified by their causal context. Also export the type with
+/// [`export_editing!`].
 pub trait Editable: DataType {
-    /// As [`DataType::apply`], which gets the operations that come without a context. The state has all
-    /// that the client had seen.
+    /// Applies an edit and returns the new state. `state` includes every write that the client had
+    /// seen. Operations without a causal context go to [`DataType::apply`] instead.
     fn edit(
         item: &Item,
         state: Option<&[u8]>,
@@ -281,19 +280,18 @@ pub trait Editable: DataType {
     ) -> Result<Vec<u8>, String>;
 }
 
-/// For a [`Reconciler`] or [`DataType`] whose folds are equal in meaning and not in bytes. Name the type
-/// in [`export_meaning!`], too, and test it with [`testing::check_by_meaning`]
-/// ([`testing::check_data_type_by_meaning`]).
+/// Semantic equality for a [`Reconciler`] or [`DataType`] whose equivalent merge results can differ
+/// in their bytes. Also export the type with [`export_meaning!`], and test it with
+/// [`testing::check_by_meaning`] ([`testing::check_data_type_by_meaning`]).
 pub trait Meaning {
-    /// Whether two values, or two states, mean the same. Bytes that cannot be read equal nothing.
+    /// Returns whether two values or states are equivalent, and false if either cannot be parsed.
     fn equal(one: &[u8], other: &[u8]) -> bool;
 }
 
-/// Folds the values that are there with `join`, after reading each with `read`.
+/// Parses each sibling's value with `read` and merges the values with `join`.
 ///
-/// A tombstone contributes nothing, and only tombstones leave nothing (`None`:
-/// the item is deleted). Whichever of several unreadable values is met first,
-/// the error is the same one, so that not even a refusal depends on the order.
+/// Tombstones are skipped. Returns `None` (item deleted) if all siblings are tombstones. If several
+/// values are invalid, the error does not depend on their order.
 pub fn fold_values<'a, T>(
     siblings: &'a [Sibling],
     read: impl Fn(&'a [u8]) -> Result<T, String>,

@@ -1,24 +1,21 @@
-//! The names of operations that clients may send again: what a state remembers, so
-//! that one which two nodes carried out counts once when their states meet.
+//! A deduplication log for CRDT states, so that a retried operation counts once even if two nodes
+//! applied it.
 //!
-//! Each actor has a list of its own: the operations that it carried out lately, each
-//! with its name (the same wherever and whenever it is carried out), the dot that its
-//! write lives under, and what it added. Promises: an operation stays in its actor's
-//! list until the actor has carried out [`MAX_NAMES`] later ones, and for a day at least
-//! if there are fewer; one that others have, too, stays for as long as that matters. Of
-//! two lists of one actor a join takes the later one whole.
+//! Each actor has a list of the operations that it applied recently. A record holds the operation
+//! id (its *name*, shared by all retries), the dot of its write and the amount added. A record is
+//! retained until the actor has applied [`MAX_NAMES`] later operations or a day has passed.
+//! Duplicates are retained until they are resolved. A join keeps the newer of an actor's two lists.
 //!
-//! # How lists are stored
+//! # Encoding
 //!
-//! The states of data types begin with a list of actors, in order, each with its newest
-//! counter. An actor's names follow the actor, as one more entry of the same shape: its
-//! name is the actor's with the list behind it, its counter is the actor's. Modules of
-//! kinfold 0.2, which know no names, take that for an actor that does nothing, and carry
-//! it along. An entry whose counter is not its actor's has been left behind by such a
-//! module, and is passed over.
+//! A state starts with a sorted list of actors and their newest counters. An actor's log follows it
+//! as a pseudo-actor with the same counter, whose id is the actor's id followed by the records.
+//! Modules of kinfold 0.2, which have no deduplication, preserve this entry as an idle actor. An
+//! entry whose counter differs from its actor's is a stale leftover from such a module and is
+//! ignored.
 //!
 //! ```text
-//! │ actor │ then for each operation: name (8 bytes) │ counter │ amount │ time since the one before │
+//! │ actor │ then for each operation: id (8 bytes) │ counter │ amount │ time delta │
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,27 +23,27 @@ use std::mem;
 
 use crate::varint::{self, Fault, Reader};
 
-/// How many operations of each actor are remembered at most. A counter that takes a
-/// hundred additions a second at three nodes gets them back within some eight seconds,
-/// and each costs eleven bytes in every write of the item.
+/// The maximum number of operation ids retained per actor. This covers about eight seconds at 100
+/// operations per second across three nodes. Each id adds eleven bytes to every write of the item.
 pub const MAX_NAMES: usize = 256;
 
-/// How long they are remembered where there are fewer, in microseconds: a day. An item
-/// that is seldom written would otherwise carry its last few for ever.
+/// How long operation ids are retained, in microseconds (one day). Without a limit, a rarely
+/// written item would keep them indefinitely.
 pub const KEPT_US: u64 = 24 * 3600 * 1_000_000;
 
-/// What times are counted in: a minute or so, so that most take one byte.
+/// The timestamp resolution: about a minute, so that most deltas fit in one byte.
 const TICK_US: u64 = 1 << 26;
 
-/// An operation that an actor carried out.
+/// The deduplication record of an applied operation. `name` is the operation id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Named {
     pub name: u64,
-    /// The dot that its write lives under, with the actor; 0 where that does not matter.
+    /// The counter of the dot that holds the operation's write, or 0 if the data type does not need
+    /// it.
     pub counter: u64,
-    /// What it added, for data types that add up.
+    /// The amount added, for data types that accumulate.
     pub amount: i64,
-    /// When, in [`TICK_US`].
+    /// When the operation was applied, in units of [`TICK_US`].
     applied_at: u64,
 }
 
@@ -56,31 +53,31 @@ impl Named {
     }
 }
 
-/// Operations that several actors carried out, by name; the actors ascend.
+/// Operations applied by more than one actor, keyed by operation id and sorted by actor.
 pub type Twins<'a> = BTreeMap<u64, Vec<(&'a [u8], Named)>>;
 
-/// The lists of all actors. None is empty.
+/// The deduplication records of all actors. No actor has an empty list.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Names<'a>(BTreeMap<&'a [u8], Vec<Named>>);
 
 impl<'a> Names<'a> {
-    /// Whether any actor has carried this out.
+    /// Returns whether any actor has applied the operation with this id.
     pub fn contains(&self, name: u64) -> bool {
         let mut records = self.0.values().flatten();
         records.any(|record| record.name == name)
     }
 
-    /// How many actors have a list.
+    /// Returns the number of actors with records.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether no actor has one.
+    /// Returns whether there are no records.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Those that several actors carried out.
+    /// Returns the operations that more than one actor applied.
     pub fn twins(&self) -> Twins<'a> {
         let mut twins = Twins::new();
         if self.0.len() < 2 {
@@ -104,8 +101,9 @@ impl<'a> Names<'a> {
         twins
     }
 
-    /// Takes out of the actor's list what a lower actor has counted, too: of all who have, the
-    /// lowest keeps it. With a time, only what is forgotten by then.
+    /// Removes and returns `actor`'s records of operations that a lower actor also applied; the
+    /// lowest actor keeps its record. If `written_at` is given, removes only records that are due
+    /// for eviction at that time.
     pub fn yielded(
         &mut self,
         actor: &'a [u8],
@@ -135,7 +133,7 @@ impl<'a> Names<'a> {
         yielded
     }
 
-    /// Notes what an actor carries out now, and forgets what is old.
+    /// Records an operation applied by `actor`, and evicts expired and excess records.
     pub fn note(
         &mut self,
         actor: &'a [u8],
@@ -144,10 +142,10 @@ impl<'a> Names<'a> {
         duplicates: &Twins<'a>,
     ) {
         let is_expired = |record: &Named| record.is_expired(written_at);
-        // What others have counted, too, has to be known until one of them has taken it back.
+        // A duplicate must stay recorded until one of its actors has reverted it.
         let is_evictable =
             |record: &Named| record.amount == 0 || !duplicates.contains_key(&record.name);
-        // Only its actor shortens a list. One whose actor is gone goes whole.
+        // Only its own actor may shorten a list. An inactive actor's list is dropped entirely.
         self.0.retain(|list_actor, list| {
             *list_actor == actor
                 || !list.last().is_some_and(is_expired)
@@ -164,7 +162,7 @@ impl<'a> Names<'a> {
         list.push(Named { name, counter, amount, applied_at });
     }
 
-    /// What an actor wrote under one dot lives under another one now.
+    /// Updates `actor`'s records after a write has moved from counter `from` to counter `to`.
     pub fn moved(&mut self, actor: &[u8], from: u64, to: u64) {
         for record in self.0.get_mut(actor).into_iter().flatten() {
             if record.counter == from {
@@ -173,8 +171,8 @@ impl<'a> Names<'a> {
         }
     }
 
-    /// Joins with the lists of another state; `newest` says what each of the two has seen of
-    /// an actor.
+    /// Joins with another state's records. `newest` returns an actor's newest counter in this state
+    /// and in the other.
     pub fn join(&mut self, mut other: Names<'a>, newest: impl Fn(&[u8]) -> (u64, u64)) {
         for (actor, list) in mem::take(&mut self.0) {
             let theirs = other.0.remove(actor).unwrap_or_default();
@@ -192,7 +190,7 @@ impl<'a> Names<'a> {
         theirs: Vec<Named>,
         seen: (u64, u64),
     ) {
-        // Of lists that are equally new the shorter one has been forgotten by somebody.
+        // With equal counters the shorter list wins, because it results from an eviction.
         let rank = |list: &Vec<Named>| (list.len(), list.clone());
         let list = match seen.0.cmp(&seen.1) {
             std::cmp::Ordering::Greater => ours,
@@ -205,8 +203,8 @@ impl<'a> Names<'a> {
         }
     }
 
-    /// Appends the list of actors that a state begins with: each with its newest counter, and
-    /// its names behind it. Returns the place of each actor in the list.
+    /// Encodes the version vector that starts a state, with each actor's records after it. Returns
+    /// each actor's index in the encoded list.
     pub fn put_actors(
         &self,
         seen: &BTreeMap<&'a [u8], u64>,
@@ -227,7 +225,8 @@ impl<'a> Names<'a> {
         actor_indexes
     }
 
-    /// Reads such a list. What is no actor stands in its place with the counter 0.
+    /// Decodes the list written by [`Names::put_actors`]. Pseudo-actors keep their index and get
+    /// the counter 0.
     pub fn read_actors(&mut self, reader: &mut Reader<'a>) -> Result<Vec<(&'a [u8], u64)>, Fault> {
         let mut actors = Vec::new();
         let (mut previous, mut last) = (None, None);
@@ -248,7 +247,8 @@ impl<'a> Names<'a> {
         Ok(actors)
     }
 
-    /// Appends the entry that follows an actor, up to its name; false if there is none.
+    /// Appends the pseudo-actor id that holds `actor`'s records. Returns false if the actor has
+    /// none.
     pub fn encode(&self, actor: &[u8], out: &mut Vec<u8>) -> bool {
         let Some(list) = self.0.get(actor) else {
             return false;
@@ -266,8 +266,8 @@ impl<'a> Names<'a> {
         true
     }
 
-    /// Whether an entry of the list of actors is the names of the `last` actor before it. It
-    /// takes them over then, if they are that actor's newest.
+    /// Returns whether `entry` is the pseudo-actor of the preceding actor `last`. If so, loads its
+    /// records unless they are stale.
     pub fn decode(
         &mut self,
         last: Option<(&'a [u8], u64)>,
@@ -278,7 +278,7 @@ impl<'a> Names<'a> {
             return Ok(false);
         };
         let bytes = match entry.strip_prefix(actor) {
-            // All actors are equally long: this is none.
+            // All actor ids have the same length, so a longer entry is a pseudo-actor.
             Some(bytes) if !actor.is_empty() && !bytes.is_empty() => bytes,
             _ => return Ok(false),
         };

@@ -1,11 +1,10 @@
-//! Operations that are a JSON object of one key: `{"add": …}`.
+//! Parses operations of the form `{"add": …}`: a JSON object with exactly one key.
 //!
-//! Promises: what is taken is canonical JSON with exactly one key; what is not is
-//! refused with a text that begins with what would have been right.
+//! The value is canonicalized. Errors start with a description of the expected format.
 
 use crate::json::text;
 
-/// One operation: its key and its value, a canonical text.
+/// An operation's key and its value as canonical JSON.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation {
     pub name: String,
@@ -13,7 +12,7 @@ pub struct Operation {
 }
 
 impl Operation {
-    /// Reads an operation; `expected` says what one is, for whoever sent another.
+    /// Parses an operation. `expected` describes the valid operations and prefixes every error.
     pub fn parse(json: &[u8], expected: &str) -> Result<Operation, String> {
         let reject = |reason: &str| Err(format!("{expected}: {reason}"));
         let object = match text::canonical(json) {

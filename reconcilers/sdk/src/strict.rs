@@ -1,8 +1,8 @@
-//! Data types for strict tables, whose states and operations are JSON.
+//! Data types for strict tables, with JSON states and operations.
 //!
-//! In a strict table an item has one state. Operations are carried out on it one after the other,
-//! each once, and what is refused changes nothing. So a rule holds by being written down, and there
-//! is nothing to merge.
+//! An item in a strict table has a single state. Operations are applied serially and exactly once,
+//! and a rejected operation has no effect. A check in `apply` therefore enforces an invariant, and
+//! no merge is needed.
 //!
 //! ```
 //! use kinfold_reconciler::{Dice, Event, JsonStrictType};
@@ -34,10 +34,10 @@
 //!         self.0
 //!     }
 //!
-//!     fn sample(dice: &mut Dice) -> Change {
-//!         match dice.below(2) {
-//!             0 => Change::Free(dice.below(3) as u32),
-//!             _ => Change::Book(dice.below(3) as u32),
+//!     fn sample(rng: &mut Dice) -> Change {
+//!         match rng.below(2) {
+//!             0 => Change::Free(rng.below(3) as u32),
+//!             _ => Change::Book(rng.below(3) as u32),
 //!         }
 //!     }
 //! }
@@ -53,41 +53,39 @@ use serde::de::DeserializeOwned;
 use crate::json::{canonical, parse, parse_state, samples};
 use crate::{DataType, Dice, Event, Item, Outcome, Sibling, Strict, View};
 
-/// A state that is JSON, with operations that are JSON, for strict tables only.
+/// A data type for strict tables only, whose state and operations are JSON.
 pub trait JsonStrictType: Serialize + DeserializeOwned + Default {
-    /// What clients send. It is serialised for samples alone.
+    /// The operation that clients send. `Serialize` is needed only for samples.
     type Operation: Serialize + DeserializeOwned;
-    /// What clients see.
+    /// The representation returned to clients.
     type View: Serialize;
 
-    /// One line for people: what operations do.
+    /// A one-line description of the data type.
     const SUMMARY: &'static str;
-    /// What an operation is, with an example: the beginning of what clients are told of anything
-    /// else.
+    /// Describes a valid operation, with an example. Used as the prefix of parse errors.
     const EXPECTED: &'static str;
 
-    /// Whether an operation could ever be carried out. An error is for one that no state allows.
+    /// Validates an operation. Returns an error if no state would allow it.
     fn check(operation: &Self::Operation) -> Result<(), String> {
         let _ = operation;
         Ok(())
     }
 
-    /// Carries out one operation. An error refuses it, with this text for the client, and nothing
-    /// is changed.
+    /// Applies an operation. An error is returned to the client and leaves the item unchanged.
     fn apply(&mut self, operation: Self::Operation, event: &Event) -> Result<(), String>;
 
-    /// What a client sees.
+    /// Returns the client-visible representation of the state.
     fn view(&self) -> Self::View;
 
-    /// An operation for the law check. Good ones now and then meet a state that refuses them.
+    /// Generates an operation for the law check. Good samples are rejected in some states.
     fn sample(rng: &mut Dice) -> Self::Operation;
 }
 
-/// A [`JsonStrictType`] as the [`DataType`] that it is.
+/// Adapts a [`JsonStrictType`] to [`DataType`].
 pub struct Only<S>(PhantomData<S>);
 
 fn parse_operation<S: JsonStrictType>(json: &[u8]) -> Result<S::Operation, String> {
-    // serde would take an array for the fields of a struct, in their order.
+    // Reject arrays, which serde would accept as a struct's fields in order.
     if json.trim_ascii_start().first() == Some(&b'[') {
         return Err(format!("{}: this is an array", S::EXPECTED));
     }
@@ -100,7 +98,7 @@ impl<S: JsonStrictType> DataType for Only<S> {
     const SUMMARY: &'static str = S::SUMMARY;
     const EAGER: bool = false;
 
-    /// The one state, in the form in which it is written.
+    /// Returns the single state in canonical form.
     fn fold(_: &Item, siblings: &[Sibling]) -> Result<Outcome, String> {
         match siblings {
             [Sibling { value: None, .. }] => Ok(Outcome::Deleted),

@@ -1,18 +1,16 @@
-//! The law check as a test, and what tests of a merge are written with.
+//! Runs the law check as a unit test, and provides helpers for testing a merge.
 //!
-//! Promises: [`check`] and its like search for a counterexample with
-//! the very engine that nodes use on every upload, on plain Rust, where a case is
-//! quick; what they find they show as the failure of the test, shrunk, with what
-//! finds it again. A panic of the merge is a finding, not the end of the search.
+//! [`check`] and its variants run the engine that nodes use on every upload, but natively, which is
+//! faster. A counterexample is shrunk and reported as a test failure with the seed that reproduces
+//! it. A panic in the merge is reported as a violation.
 //!
-//! Not promised: what only a sandbox shows, the limits on instructions, memory
-//! and output; `kinfold reconciler check` runs the module itself. And no
-//! counterexample is no proof.
+//! The fuel, memory and output limits apply only in the sandbox; test them with `kinfold reconciler
+//! check`. Finding no counterexample is not a proof.
 //!
-//! | variable | is |
+//! | variable | meaning |
 //! | --- | --- |
-//! | `KINFOLD_SEED` | which cases are drawn; by chance if unset, as failures depend on the merge alone in the end |
-//! | `KINFOLD_CASES` | how many, [`DEFAULT_CASES`] if unset |
+//! | `KINFOLD_SEED` | the seed for test cases; random by default, since a correct merge passes with any seed |
+//! | `KINFOLD_CASES` | the number of cases; [`DEFAULT_CASES`] by default |
 
 mod replica;
 mod subject;
@@ -33,65 +31,64 @@ pub use replica::{Replica, join, meet, view};
 pub use subject::Fold;
 use subject::{DataTypeSubject, FoldSubject, ReconcilerSubject, from_laws, to_laws};
 
-/// How many cases a test tries, some forty folds each: a moment, and twice what an
-/// upload is checked with.
+/// The default number of cases per test, twice as many as for an upload. Each takes about forty
+/// merges.
 pub const DEFAULT_CASES: u64 = 2_000;
 
-/// How long a node's actors are, and those of [`event`] and [`Replica`]: states
-/// that name actors are then as large as real ones.
+/// The length of a real actor id. [`event`] and [`Replica`] use it so that test states have
+/// realistic sizes.
 pub const ACTOR_BYTES: usize = 16;
 
-/// Fails the test with a counterexample if there is one, and when nothing could
-/// be checked at all.
+/// Runs the law check. Panics if it finds a counterexample or cannot check any case.
 #[track_caller]
 pub fn check<M: Reconciler>() {
     conclude(&report::<M>(seed(), cases()));
 }
 
-/// As [`check`], of a data type.
+/// Like [`check`], for a data type.
 #[track_caller]
 pub fn check_data_type<D: DataType>() {
     conclude(&report_data_type::<D>(seed(), cases()));
 }
 
-/// As [`check`], of a data type for strict tables. Nothing merges there: each operation gives the
-/// same result every time, and leaves a state that the next one can work on.
+/// Like [`check`], for a strict data type. Checks that operations are deterministic and leave a
+/// usable state.
 #[track_caller]
 pub fn check_strict_type<S: JsonStrictType>() {
     conclude(&report_strict_type::<S>(seed(), cases()));
 }
 
-/// As [`check`], where folds have to be equal in their [`Meaning`].
+/// Like [`check`], but compares merge results with [`Meaning`].
 #[track_caller]
 pub fn check_by_meaning<M: Reconciler + Meaning>() {
     let subject = ReconcilerSubject::<M>(Some(M::equal), PhantomData);
     conclude(&run_law_check(&subject, seed(), cases()));
 }
 
-/// The same of a data type. States that are equal have to have the same view.
+/// Like [`check_by_meaning`], for a data type. Equivalent states must render the same view.
 #[track_caller]
 pub fn check_data_type_by_meaning<D: DataType + Meaning>() {
     let subject = DataTypeSubject::<D>(Kind::DataType, Some(D::equal), PhantomData);
     conclude(&run_law_check(&subject, seed(), cases()));
 }
 
-/// The law check itself, for tests that look at what it says.
+/// Runs the law check and returns its report instead of panicking.
 pub fn report<M: Reconciler>(seed: u64, cases: u64) -> Report {
     run_law_check(&ReconcilerSubject::<M>(None, PhantomData), seed, cases)
 }
 
-/// As [`report`], of a data type.
+/// Like [`report`], for a data type.
 pub fn report_data_type<D: DataType>(seed: u64, cases: u64) -> Report {
     run_law_check(&DataTypeSubject::<D>(Kind::DataType, None, PhantomData), seed, cases)
 }
 
-/// As [`report`], of a data type for strict tables.
+/// Like [`report`], for a strict data type.
 pub fn report_strict_type<S: JsonStrictType>(seed: u64, cases: u64) -> Report {
     run_law_check(&DataTypeSubject::<Only<S>>(Kind::Strict, None, PhantomData), seed, cases)
 }
 
-/// Laws 1 to 5 on these very siblings (at least one): what is broken, or nothing.
-/// Siblings that the fold refuses must be refused in every order.
+/// Checks the merge laws on the given siblings (at least one), and returns any violation as an
+/// error. If the merge rejects the siblings, it must do so in every order.
 ///
 /// ```
 /// # use kinfold_reconciler::{Item, Outcome, Reconciler, Sibling, testing};
@@ -112,8 +109,8 @@ pub fn check_siblings(fold: Fold, siblings: &[Sibling]) -> Result<(), String> {
         .map_err(|counterexample| counterexample.to_string())
 }
 
-/// The fold of these values, written in this order by as many actors, as text.
-/// Fails the test when they are refused, or become no text.
+/// Merges `values`, written in this order by distinct actors. Panics unless the result is a UTF-8
+/// value.
 #[track_caller]
 pub fn fold<M: Reconciler>(values: &[&str]) -> String {
     let numbered = values.iter().zip(1..);
@@ -126,7 +123,7 @@ pub fn fold<M: Reconciler>(values: &[&str]) -> String {
     }
 }
 
-/// A sibling: what was written (`None`: deleted), when, and by whom.
+/// Creates a sibling. A `value` of `None` is a tombstone.
 pub fn sibling(value: Option<&[u8]>, written_at: u64, actor: u8, counter: u64) -> Sibling {
     Sibling {
         value: value.map(<[u8]>::to_vec),
@@ -136,18 +133,18 @@ pub fn sibling(value: Option<&[u8]>, written_at: u64, actor: u8, counter: u64) -
     }
 }
 
-/// An item for tests.
+/// Returns a fixed item for tests.
 pub fn item() -> Item {
     Item { table: "things".to_owned(), partition_key: b"one".to_vec(), sort_key: None }
 }
 
-/// Where a test's operation happens: the clock stands at zero.
+/// Creates an event with the given dot and a timestamp of zero.
 pub fn event(actor: u8, counter: u64) -> Event {
     Event { dot: Dot { actor: vec![actor; ACTOR_BYTES], counter }, written_at: 0 }
 }
 
-/// The sibling that a fold of `inputs` (at least one) is when it is folded again:
-/// it carries the greatest (written-at, dot) of them, the pair.
+/// Converts the result of merging `inputs` (at least one) to a sibling for later merges. It gets
+/// the greatest `(written_at, dot)` pair of the inputs.
 pub fn stand_in(inputs: &[Sibling], outcome: Outcome) -> Sibling {
     let inputs: Vec<laws::Sibling> = inputs.iter().map(to_laws).collect();
     let inputs: Vec<&laws::Sibling> = inputs.iter().collect();
@@ -175,8 +172,8 @@ fn run_law_check(subject: &dyn Subject, seed: u64, cases: u64) -> Report {
     laws::check(subject, &Samples::Module, settings, &mut |_| ControlFlow::Continue(()))
 }
 
-/// Fails the test if the report has a counterexample, or decided nothing. How many
-/// cases it decided, otherwise.
+/// Returns the number of resolved cases. Panics if the report has a counterexample or no case was
+/// checked.
 #[track_caller]
 pub fn conclude(report: &Report) -> u64 {
     match &report.verdict {

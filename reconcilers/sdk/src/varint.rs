@@ -1,11 +1,10 @@
-//! Varints: the codec of the data types' states.
+//! The varint codec for data type states.
 //!
-//! Promises: one number has one encoding (LEB128, shortest form, at most 64
-//! bits), so equal states are equal bytes. Reading takes any bytes at all: it
-//! never panics, never reads past the end, and reserves no memory on the word
-//! of a length that the bytes at hand do not bear out.
+//! Each number has exactly one encoding (shortest-form LEB128, at most 64 bits), so equal states
+//! have equal bytes. Decoding is safe on arbitrary input: it never panics, reads out of bounds or
+//! allocates based on an unchecked length.
 
-/// Appends `number`, seven bits to a byte, lowest first.
+/// Appends `number` as LEB128.
 pub fn put(out: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         out.push(number as u8 | 0x80);
@@ -14,7 +13,7 @@ pub fn put(out: &mut Vec<u8>, mut number: u64) {
     out.push(number as u8);
 }
 
-/// Appends `number` so that small ones are short whatever their sign.
+/// Appends `number` in zigzag encoding.
 pub fn put_signed(out: &mut Vec<u8>, number: i64) {
     put(out, ((number << 1) ^ (number >> 63)) as u64);
 }
@@ -25,10 +24,10 @@ pub fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-/// What is wrong with the bytes.
+/// A decoding error message.
 pub type Fault = &'static str;
 
-/// Reads what the functions above wrote.
+/// A cursor that decodes varints and length-prefixed byte strings.
 pub struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
@@ -42,7 +41,7 @@ impl<'a> Reader<'a> {
         Ok(first)
     }
 
-    /// As many bytes as the array has.
+    /// Reads exactly `N` bytes.
     pub fn array<const N: usize>(&mut self) -> Result<[u8; N], Fault> {
         let (bytes, rest) = self.0.split_first_chunk().ok_or("it ends too early")?;
         self.0 = rest;
@@ -81,12 +80,12 @@ impl<'a> Reader<'a> {
         Ok(bytes)
     }
 
-    /// Whether nothing is left.
+    /// Returns whether all input has been consumed.
     pub fn is_done(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Done: nothing may be left.
+    /// Finishes decoding. Fails if there are trailing bytes.
     pub fn end(self) -> Result<(), Fault> {
         if self.0.is_empty() { Ok(()) } else { Err("bytes are left over") }
     }
@@ -136,7 +135,7 @@ mod tests {
             prop_assert_eq!(Reader::new(&bytes).signed(), Ok(number));
         }
 
-        /// One number, one encoding: whatever is read is written back the same.
+        /// Any input that decodes must re-encode to the same bytes.
         #[test]
         fn canonical(bytes in proptest::collection::vec(any::<u8>(), 0..12)) {
             if let Ok(number) = decode_unsigned(&bytes) {

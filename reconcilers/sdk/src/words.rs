@@ -1,15 +1,15 @@
-//! What a module says to people: why it panicked, and what it prints.
+//! Debug output from a module: panic messages and `println!`.
 //!
-//! A module imports nothing, so there is nothing that it could call to be heard. But it may ask for
-//! memory, and whoever runs it sees for how much. A request for more pages than there can be is
-//! refused at once, and carries three bytes of text in the number of its pages, below the letter `K`.
+//! A module has no imports to print with, but the host can observe its `memory.grow` calls. Text is
+//! sent as requests for an impossible number of pages: the top byte of the count is `K`, and the
+//! other three bytes are text.
 //!
-//! Promises: nothing that is said changes a result; a node that does not listen refuses the memory,
-//! as any would. In a native build the words are printed as usual.
+//! These requests always fail, also on a host that does not decode them, so output never affects a
+//! result. Native builds print to stdout.
 
 use std::fmt;
 
-/// Prints a line, as `std::println!` does: in a module, `kinfold reconciler dry-run` shows it.
+/// Prints a line, like `std::println!`. `kinfold reconciler dry-run` shows a module's output.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __println {
@@ -28,7 +28,8 @@ pub fn print(words: fmt::Arguments<'_>) {
     let _ = words;
 }
 
-/// Has a panic say why, before it traps. Each call of a module is the first of its instance.
+/// Installs a hook that sends the panic message to the host before the trap. Needed on every call,
+/// because each call gets a new instance.
 #[cfg(all(target_arch = "wasm32", feature = "words"))]
 pub(crate) fn install_panic_hook() {
     std::panic::set_hook(Box::new(|panic| send_to_host(&std::format!("{panic}\n"))));

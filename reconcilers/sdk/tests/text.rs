@@ -1,4 +1,4 @@
-//! Canonical texts against a reader of JSON that others wrote, and by hand.
+//! Tests canonical JSON with fixed examples and against serde_json.
 
 use std::cmp::Ordering;
 
@@ -47,7 +47,7 @@ fn equal_values_have_same_canonical_form() {
     }
 }
 
-/// Every refusal says where, and what would be right.
+/// Every error gives the byte offset and the expected input.
 #[test]
 fn rejects_invalid_json_with_offset() {
     for (json, at, message) in [
@@ -103,7 +103,6 @@ fn depth_and_length_are_bounded() {
     assert!(error.contains("at most 1048576"), "{error}");
 }
 
-/// The order, spelt out: each lies before the next.
 #[test]
 fn values_sort_in_documented_order() {
     let ascending = [
@@ -171,7 +170,7 @@ fn iterates_over_arrays_and_objects() {
     assert_eq!(members("{}").count(), 0);
 }
 
-/// Any value of which every reader keeps everything.
+/// Generates JSON values that every parser represents without loss.
 fn value() -> impl Strategy<Value = Value> {
     let number = prop_oneof![
         (-(1_i64 << 53) + 1..1 << 53).prop_map(Value::from),
@@ -197,7 +196,7 @@ fn value() -> impl Strategy<Value = Value> {
     })
 }
 
-/// The order of values, said once more over serde's tree.
+/// Compares two values with a reference implementation of the order.
 fn reference_cmp(one: &Value, other: &Value) -> Ordering {
     let kind = |value: &Value| match value {
         Value::Null => 0,
@@ -230,7 +229,7 @@ fn reference_cmp(one: &Value, other: &Value) -> Ordering {
     }
 }
 
-/// 594794310044490.25 is the double, and two texts of 16 digits are as near.
+/// Two 16-digit decimals are equally close to the double 594794310044490.25.
 #[test]
 fn equidistant_decimals_have_same_canonical_form() {
     assert_eq!(text("594794310044490.2"), text("594794310044490.3"));
@@ -238,7 +237,7 @@ fn equidistant_decimals_have_same_canonical_form() {
 }
 
 proptest! {
-    /// What serde writes is read, loses nothing, and is then canonical.
+    /// Canonicalizing serde_json's output preserves the value.
     #[test]
     fn canonicalization_preserves_value(value in value()) {
         let serialized = serde_json::to_string(&value).unwrap();
@@ -260,8 +259,7 @@ proptest! {
         prop_assert_eq!(order.is_eq(), ours == theirs);
     }
 
-    /// Any bytes at all are refused, or are what another reader takes too and
-    /// have a canonical text.
+    /// Mutated input is either rejected, or canonicalized and also accepted by serde_json.
     #[test]
     fn accepts_only_valid_json(
         value in value(),

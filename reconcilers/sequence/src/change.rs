@@ -1,6 +1,6 @@
-//! What clients send: operations by position, and whole copies.
+//! Parses and applies client edits: positional operations and full documents.
 //!
-//! Promises: a change is carried out whole or refused; a refusal says what would have been right.
+//! An edit is applied atomically, or rejected with an error that describes the expected input.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,27 +10,27 @@ use crate::diff::{self, Hunk};
 use crate::draft::Draft;
 use crate::run::ElementKind;
 
-/// The most steps of one operation. Each may have to go through the whole state.
+/// The maximum number of steps per operation. Each step may scan the entire state.
 const MAX_STEPS: usize = 1_000;
 
-/// What an operation is, for a client that sent something else.
+/// Descriptions of valid operations for error messages, indexed by element kind.
 const EXPECTED: [&str; 2] = [
     r#"an operation on a text is {"at":0,"insert":"new"}, {"at":0,"delete":3}, {"at":0,"move":3,"to":9}, or a list of these"#,
     r#"an operation on a list is {"at":0,"insert":"milk"}, {"at":0,"insert_all":[1,2]}, {"at":0,"delete":1}, {"at":0,"move":1,"to":2}, or a list of these"#,
 ];
 
-/// One step of an operation: it takes units away, or puts some in, or both.
+/// One step of an operation: an insertion, deletion, replacement or move.
 #[derive(Debug, Default)]
 pub struct EditStep {
-    /// None is the end.
+    /// The position, or `None` for the end of the sequence.
     position: Option<u32>,
     count: u32,
     content: String,
-    /// Where the units that were taken away begin afterwards, if they are moved.
+    /// For a move, the position of the first element after the move.
     to: Option<u32>,
 }
 
-/// Reads an operation.
+/// Parses an operation into its steps.
 pub fn parse_steps(operation: &[u8], kind: ElementKind) -> Result<Vec<EditStep>, String> {
     let read = || {
         let json = text::canonical(operation)?;
@@ -70,7 +70,7 @@ fn parse_step(json: &str, kind: ElementKind) -> Result<EditStep, String> {
         }
         keys.push(name.trim_matches('"'));
     }
-    // Canonical JSON has them sorted.
+    // Canonical JSON has sorted keys.
     match keys[..] {
         ["insert" | "insert_all"]
         | ["at", "insert" | "insert_all" | "delete"]
@@ -80,13 +80,13 @@ fn parse_step(json: &str, kind: ElementKind) -> Result<EditStep, String> {
     }
 }
 
-/// The content of a list with the values of this canonical JSON; none if that is no array.
+/// Converts a canonical JSON array to one value per line. Returns `None` if `json` is not an array.
 fn array_to_lines(json: &str) -> Option<String> {
     let lines = || text::items(json).flat_map(|value| [value, "\n"]).collect();
     json.starts_with('[').then(lines)
 }
 
-/// Carries out steps, one after the other.
+/// Applies the steps in order.
 pub fn apply_steps<'a>(
     draft: &mut Draft<'a>,
     steps: &'a [EditStep],
@@ -114,7 +114,7 @@ pub fn apply_steps<'a>(
     Ok(())
 }
 
-/// Reads a whole copy as the content of a sequence.
+/// Parses a full document into sequence content.
 pub fn parse_document(body: &[u8], kind: ElementKind) -> Result<String, String> {
     let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
     match (kind, str::from_utf8(body)) {
@@ -129,7 +129,7 @@ pub fn parse_document(body: &[u8], kind: ElementKind) -> Result<String, String> 
     }
 }
 
-/// Makes the changes that lead from the text that the client saw to its copy.
+/// Diffs `new` against the text that the client read, and applies the changes.
 pub fn apply_text_diff<'a>(draft: &mut Draft<'a>, new: &'a str) {
     let (old, count) = (draft.visible_content(), |text| ElementKind::Char.count(text));
     let (mut position, mut byte) = (0, 0);
@@ -140,7 +140,8 @@ pub fn apply_text_diff<'a>(draft: &mut Draft<'a>, new: &'a str) {
     }
 }
 
-/// The same for a list. A value that is missing at one place and new at another has been moved.
+/// Diffs `new` against the list that the client read, and applies the changes. A value deleted at
+/// one position and inserted at another is a move.
 pub fn apply_list_diff<'a>(draft: &mut Draft<'a>, new: &'a str) {
     let (old, count) = (draft.visible_content(), |values| ElementKind::Value.count(values));
     let hunks = diff::diff_lists(&old, new);

@@ -1,26 +1,26 @@
-//! The changes that lead from one copy to another, by Myers' algorithm.
+//! Diffs two versions of a document with Myers' algorithm.
 //!
-//! Texts are compared word by word, and letter by letter only where words resemble each other. The fewest
-//! letters would be worse: "brown" to "big brown" would insert "ig b" behind the "b", and be ruined if
-//! somebody else replaces "brown".
+//! Text is diffed by word, and by character only within similar words. A minimal character diff
+//! merges badly: changing "brown" to "big brown" would insert "ig b" after the "b", which is
+//! garbled if another client replaces "brown".
 
 use std::ops::Range;
 
 use imara_diff::{Algorithm, Diff, InternedInput};
 
-/// The most letters of one place that are compared one by one; that costs their square.
+/// The maximum size of a hunk that is diffed by character, which takes quadratic time.
 const MAX_CHAR_DIFF_HUNK_BYTES: usize = 1 << 10;
-/// The same for all places of a copy: some 500 million instructions at most.
+/// The character diff budget per document, which limits the cost to about 500 million instructions.
 const CHAR_DIFF_BUDGET_BYTES: usize = 128 << 10;
 
-/// These bytes of the old copy give way to those of the new one.
+/// A byte range of the old document and the range of the new document that replaces it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Hunk {
     pub old: Range<usize>,
     pub new: Range<usize>,
 }
 
-/// The hunks between two copies, in their order, where `cut` cuts a copy into the parts that are compared.
+/// Splits two documents with `tokenize` and returns the hunks between them in order.
 fn diff_tokens<'a, Parts: Iterator<Item = &'a str>>(
     [old, new]: [&'a str; 2],
     tokenize: impl Fn(&'a str) -> Parts,
@@ -30,7 +30,7 @@ fn diff_tokens<'a, Parts: Iterator<Item = &'a str>>(
     input.update_before(tokenize(old));
     input.update_after(tokenize(new));
     let mut diff = Diff::compute(algorithm, &input);
-    // Joins hunks that an equal part between them separates by chance.
+    // Merge hunks that are separated only by a coincidental match.
     diff.postprocess_no_heuristic(&input);
     let mut cursors = [(tokenize(old), 0, 0), (tokenize(new), 0, 0)];
     let mut bytes = |side: usize, parts: Range<u32>| {
@@ -47,12 +47,12 @@ fn diff_tokens<'a, Parts: Iterator<Item = &'a str>>(
     diff.hunks().map(in_bytes).collect()
 }
 
-/// The hunks between two lists.
+/// Diffs two lists by value.
 pub fn diff_lists(old: &str, new: &str) -> Vec<Hunk> {
     diff_tokens([old, new], |part| part.split_inclusive('\n'), Algorithm::Myers)
 }
 
-/// Words, each with the spaces and signs behind it.
+/// Splits text into words, each including its trailing whitespace and punctuation.
 fn words(mut text: &str) -> impl Iterator<Item = &str> {
     std::iter::from_fn(move || {
         let rest = text.trim_start_matches(char::is_alphanumeric);
@@ -67,7 +67,7 @@ fn is_separator(character: char) -> bool {
     !character.is_alphanumeric()
 }
 
-/// The hunks between two texts.
+/// Diffs two texts by word, then refines each hunk by character.
 pub fn diff_texts(old: &str, new: &str) -> Vec<Hunk> {
     let (mut hunks, mut budget) = (Vec::new(), CHAR_DIFF_BUDGET_BYTES);
     for word_hunk in diff_tokens([old, new], words, Algorithm::Myers) {
@@ -89,14 +89,14 @@ impl Hunk {
     }
 }
 
-/// How many bytes the letters have in which two texts begin alike.
+/// Returns the length in bytes of the common prefix.
 fn common_prefix_len(one: impl Iterator<Item = char>, other: impl Iterator<Item = char>) -> usize {
     let same = one.zip(other).take_while(|(one, other)| one == other);
     same.map(|(character, _)| character.len_utf8()).sum()
 }
 
-/// The hunks within words that differ: single letters if two thirds of the shorter side stay. Otherwise
-/// the words are replaced, but for the signs behind them.
+/// Refines a word-level hunk. Uses a character diff if two thirds of the shorter side are
+/// unchanged; otherwise replaces the words, keeping common trailing separators.
 fn refine_hunk(old: &str, new: &str, budget: &mut usize) -> Vec<Hunk> {
     let trimmed = |start: usize, end: usize| Hunk {
         old: start..old.len() - end,

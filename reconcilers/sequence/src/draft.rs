@@ -1,5 +1,5 @@
-//! A state while one edit changes it. Positions count the units that the edit's client saw, and those
-//! that the edit has made so far; what others did meanwhile stays where it is.
+//! A decoded state to which one edit is being applied. Positions count the elements that the client
+//! saw and those inserted by this edit, so concurrent edits are unaffected.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
@@ -10,29 +10,30 @@ use kinfold_reconciler::{Dot, Span};
 use crate::run::{Deletion, EditStamp, ElementId, ElementKind, Run};
 use crate::state::{StateReader, StateWriter, union_of_actors};
 
-/// How many bytes of deleted content a state keeps at least. A copy that still has a deleted passage is
-/// compared with it, so that the passage does not count as new. A larger state keeps an eighth of its view.
+/// The minimum amount of deleted content that a state retains. Diffing a stale document needs it to
+/// avoid reinserting deleted text. Larger states retain an eighth of their live size.
 const MIN_RETAINED_BYTES: usize = 8 << 10;
-/// The deletions of so many edits are kept beyond that, so that a deleted chapter is not forgotten with
-/// the next letter.
+/// Content deleted within this many edits is retained beyond the normal budget, so that a large
+/// deletion is not purged by the next keystroke.
 const RECENT_EDITS: u32 = 1_000;
-/// But no more than a quarter of what a table usually takes.
+/// The limit on recently deleted content: a quarter of the default maximum value size.
 const MAX_RECENTLY_DELETED_BYTES: usize = 256 << 10;
 
-/// What stands for a forgotten letter, and for a forgotten value. No text should have it, and no list can.
+/// Placeholders for a purged character and a purged value. U+FFFF is a noncharacter in text and is
+/// not a JSON value.
 const PURGED_PLACEHOLDERS: [&str; 2] = ["\u{ffff}", "\u{ffff}\n"];
 
-/// What the client knows of a run.
+/// Whether a run is visible in the version that the client read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Visibility {
     Visible,
-    /// It is not there yet, or not any more.
+    /// The run was not yet inserted, or already deleted.
     Hidden,
-    /// It is a value that is shown at the place of a newer move.
+    /// A newer move placed this value at another position.
     Superseded,
 }
 
-/// The counters that the client has not seen, ascending, for each actor.
+/// The counter ranges that the client has not seen, per actor and in ascending order.
 struct UnseenWrites(Vec<Vec<RangeInclusive<u64>>>);
 
 impl UnseenWrites {
@@ -42,7 +43,7 @@ impl UnseenWrites {
         !spans.get(next).is_some_and(|span| span.contains(&stamp.counter))
     }
 
-    /// Whether the client saw the unit at this place of a run.
+    /// Returns whether the element at `index` in `run` was visible to the client.
     fn is_visible(&self, run: &Run<'_>, index: u32) -> bool {
         let edits = i64::from(run.deletion.step()) * i64::from(index);
         let mut deletions = run.deletion.stamps().iter();
@@ -50,7 +51,8 @@ impl UnseenWrites {
             && !deletions.any(|stamp| self.has_seen(stamp.plus(edits)))
     }
 
-    /// How many of a run's first units the client saw, or did not see.
+    /// Returns the length of the longest prefix of `run` with uniform visibility, and whether that
+    /// prefix is visible.
     fn uniform_prefix(&self, run: &Run<'_>) -> (u32, bool) {
         let is_seen = |stamp: &EditStamp| {
             let first = self.0[stamp.actor as usize].first();
@@ -65,23 +67,23 @@ impl UnseenWrites {
     }
 }
 
-/// A state with a cursor.
+/// An editable sequence with a cursor.
 pub struct Draft<'a> {
     kind: ElementKind,
     actors: Vec<&'a [u8]>,
-    /// The runs behind the cursor, then the `passed` ones before it. So a change costs as much as the
-    /// way to it.
+    /// The runs after the cursor, followed by those before it. As in a gap buffer, an edit costs
+    /// time proportional to its distance from the cursor.
     runs: VecDeque<(Run<'a>, Visibility)>,
     runs_before_cursor: usize,
     position: u32,
-    /// How many units the client sees.
+    /// The number of elements visible to the client.
     pub len: u32,
-    /// The id of the next unit that this edit makes.
+    /// The id of the next element that this edit inserts.
     next_id: ElementId,
 }
 
 impl<'a> Draft<'a> {
-    /// Begins the edit with this dot, whose client had not seen these writes.
+    /// Starts an edit with the given dot, for a client that had not seen the writes in `unseen`.
     pub fn open(
         state: Option<&'a [u8]>,
         kind: ElementKind,
@@ -132,7 +134,7 @@ impl<'a> Draft<'a> {
         })
     }
 
-    /// What the client sees.
+    /// Returns the content visible to the client.
     pub fn visible_content(&mut self) -> String {
         self.seek(0);
         let mut content = String::new();
@@ -154,7 +156,7 @@ impl<'a> Draft<'a> {
         self.runs.push_back((run, visibility));
     }
 
-    /// Takes the run behind the cursor; of one that is shown, `most` units at most.
+    /// Removes the run after the cursor. A visible run is split after `max_len` elements.
     fn pop_after_cursor(&mut self, max_len: u32) -> (Run<'a>, Visibility) {
         let (run, visibility) = self.runs.pop_front().expect("positions are checked");
         if visibility != Visibility::Visible {
@@ -167,7 +169,8 @@ impl<'a> Draft<'a> {
         (run, visibility)
     }
 
-    /// Moves the cursor right behind the unit before this position, which is `len` at most.
+    /// Moves the cursor directly after the element that precedes `position`, which must be at most
+    /// `len`.
     fn seek(&mut self, position: u32) {
         while self.runs_before_cursor > 0 && self.position >= position {
             self.runs.rotate_right(1);
@@ -182,7 +185,7 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// Puts units at the cursor, under new ids.
+    /// Inserts a run at the cursor and assigns it new ids.
     fn insert_run(&mut self, run: Run<'a>) {
         let (first, is_keystrokes) = (self.next_id, false);
         self.next_id.offset += run.len;
@@ -206,8 +209,8 @@ impl<'a> Draft<'a> {
         });
     }
 
-    /// Deletes units and puts others in their midst, so that what others put before and behind the old ones
-    /// is before and behind the new ones.
+    /// Replaces `count` elements. The new content goes inside the deleted range, so that concurrent
+    /// insertions on either side stay on that side.
     pub fn replace(&mut self, position: u32, count: u32, content: &'a str) {
         let first = count.min(1);
         self.insert(position + first, content);
@@ -215,7 +218,7 @@ impl<'a> Draft<'a> {
         self.delete(position, first);
     }
 
-    /// Deletes units, and returns them as they were.
+    /// Deletes elements and returns their runs as they were before the deletion.
     pub fn delete(&mut self, position: u32, count: u32) -> Vec<Run<'a>> {
         if count == 0 {
             return Vec::new();
@@ -251,8 +254,9 @@ impl<'a> Draft<'a> {
         deleted
     }
 
-    /// Puts units back that [`Draft::delete`] returned. Letters that another edit has deleted stay so. A
-    /// value comes back unless it is forgotten, and names its origin, so that it is shown once.
+    /// Completes a move by reinserting runs returned by [`Draft::delete`]. Concurrently deleted
+    /// characters stay deleted. A list value is restored unless it was purged, and records its
+    /// original id so that it appears only once.
     pub fn reinsert(&mut self, position: u32, runs: Vec<Run<'a>>) {
         self.seek(position);
         for run in runs {
@@ -273,7 +277,7 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// The new state.
+    /// Purges old deleted content and encodes the new state.
     pub fn finish(mut self) -> Vec<u8> {
         self.runs.rotate_right(self.runs_before_cursor);
         let purge_horizon = self.purge_horizon();
@@ -287,7 +291,7 @@ impl<'a> Draft<'a> {
         state.finish()
     }
 
-    /// The time up to which deleted content is forgotten.
+    /// Returns the Lamport time up to which deleted content is purged.
     fn purge_horizon(&self) -> u32 {
         let (mut live_bytes, mut deleted) = (0, Vec::new());
         for (run, _) in &self.runs {
@@ -309,14 +313,14 @@ impl<'a> Draft<'a> {
     }
 }
 
-/// The time of the last deletion in a run; 0 if there is none.
+/// Returns the Lamport time of the latest deletion in `run`, or 0 if there is none.
 fn deleted_at(run: &Run<'_>) -> u32 {
     let later = i64::from(run.deletion.step().max(0)) * i64::from(run.len - 1);
     let last = run.deletion.stamps().last();
     last.map_or(0, |stamp| stamp.plus(later).time)
 }
 
-/// Of the places to which one value was moved, leaves the newest one shown.
+/// Hides all but the newest destination of each concurrently moved value.
 fn keep_newest_moves(runs: &mut VecDeque<(Run<'_>, Visibility)>) {
     let mut newest = BTreeMap::<ElementId, (ElementId, usize)>::new();
     for index in 0..runs.len() {

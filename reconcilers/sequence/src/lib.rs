@@ -1,22 +1,24 @@
-//! A sequence that several people edit: the letters of a [`Text`], the values of a [`List`].
+//! A sequence CRDT for collaborative editing. Its elements are the characters of a [`Text`] or the
+//! JSON values of a [`List`].
 //!
-//! It is the replicated growable array of Roh, Jeon, Kim and Lee (*Replicated abstract data types*,
-//! 2011). Each unit has an id that is greater than all that its node had, and stands right behind the
-//! unit after which it was typed, before older ones that were typed there. So the order of two states
-//! follows from their ids alone, and a state names no neighbours. A deleted unit keeps its place.
+//! The algorithm is the replicated growable array (RGA) of Roh, Jeon, Kim and Lee (*Replicated
+//! abstract data types*, 2011). A new element gets an id greater than all ids known to its node,
+//! and goes directly after its predecessor, before older elements inserted there. Two states can
+//! therefore be merged by id alone, without storing references to neighbours. Deleted elements
+//! remain as tombstones.
 //!
-//! | file | what is in it |
+//! | module | contents |
 //! | --- | --- |
-//! | `run.rs` | units that follow each other, with the edits that made and deleted them |
-//! | `state.rs` | the bytes of a state; how two are joined, and what a client sees of one |
-//! | `draft.rs` | a state as one client saw it, and that client's changes by position |
-//! | `diff.rs` | the changes that lead from one copy to another |
-//! | `change.rs` | operations and whole copies, as clients send them |
-//! | `types.rs` | the two data types |
+//! | `run` | runs of adjacent elements, with the edits that inserted and deleted them |
+//! | `state` | encoding, joining and rendering of states |
+//! | `draft` | positional edits relative to the version that a client read |
+//! | `diff` | diffs between two versions of a document |
+//! | `change` | parsing and applying operations and full documents |
+//! | `types` | the two data types |
 //!
-//! Why it is lawful: a state is a set of units. Each has a set of edits that deleted it, and a content
-//! that may have been forgotten. The fold unites the sets and keeps forgotten what either side has
-//! forgotten, an edit only adds to them, and equal sets are written as equal bytes.
+//! The merge laws hold because a state is a grow-only set of elements, each with a grow-only set of
+//! deletions and content that may have been purged. A merge takes the union, content purged on
+//! either side stays purged, and the encoding is canonical.
 
 #![forbid(unsafe_code)]
 

@@ -1,17 +1,19 @@
-//! Runs: units that stand side by side, and were made and deleted in a regular way. A typed word or a
-//! pasted page is one run, so work and bytes go by the places that were edited, not by the letters.
+//! Run-length encoding of adjacent elements whose insertions and deletions follow a regular
+//! pattern. A typed word or pasted page is one run, so cost grows with the number of edit locations
+//! rather than characters.
 
-/// What a sequence is made of.
+/// The element type of a sequence.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ElementKind {
     /// Unicode code points.
     Char,
-    /// JSON values in their canonical text, which has no line break, each followed by one.
+    /// Canonical JSON values, each terminated by a newline. Canonical JSON contains no newlines
+    /// itself.
     Value,
 }
 
 impl ElementKind {
-    /// How many units a content has.
+    /// Returns the number of elements in `content`.
     pub fn count(self, content: &str) -> u32 {
         match self {
             ElementKind::Char => content.chars().count() as u32,
@@ -19,7 +21,7 @@ impl ElementKind {
         }
     }
 
-    /// The first units of a content, one or more, and the rest; none if it has fewer.
+    /// Splits `content` after `count` (at least one) elements. Returns `None` if it has fewer.
     pub fn split(self, content: &str, count: u32) -> Option<(&str, &str)> {
         let count = count as usize;
         let end = match self {
@@ -34,7 +36,7 @@ impl ElementKind {
     }
 }
 
-/// One edit: its time by Lamport's clock, and its dot. `actor` is a place in the state's sorted list.
+/// The Lamport time and dot of an edit. `actor` is an index into the state's sorted actor list.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct EditStamp {
     pub time: u32,
@@ -43,7 +45,7 @@ pub struct EditStamp {
 }
 
 impl EditStamp {
-    /// The edit that the same node made so many edits later, if no other node came between.
+    /// Returns the stamp of the same actor `edits` edits later, assuming no other actor intervened.
     pub fn plus(self, edits: i64) -> EditStamp {
         EditStamp {
             time: self.time.wrapping_add(edits as u32),
@@ -53,26 +55,26 @@ impl EditStamp {
     }
 }
 
-/// The name of a unit: the edit that made it, and how many units that had made before.
+/// An element's id: the edit that inserted it and its offset within that edit.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct ElementId {
     pub stamp: EditStamp,
     pub offset: u32,
 }
 
-/// Which edits have deleted the units of a run.
+/// The edits that deleted the elements of a run.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Deletion {
     Live,
-    /// This edit deleted the first unit. The step leads to that of the next: 0 for a selection, 1 for
-    /// the delete key, -1 for backspace.
+    /// The edit that deleted the first element, and the stamp increment per element: 0 for a
+    /// selection, 1 for the delete key, -1 for backspace.
     Single(EditStamp, i8),
-    /// Each of these deleted all units. They are sorted.
+    /// Several edits, sorted, each of which deleted the entire run.
     Multiple(Vec<EditStamp>),
 }
 
 impl Deletion {
-    /// The edits that deleted the first unit.
+    /// Returns the edits that deleted the first element.
     pub fn stamps(&self) -> &[EditStamp] {
         match self {
             Deletion::Live => &[],
@@ -88,13 +90,14 @@ impl Deletion {
         }
     }
 
-    /// Whether [`Gone::and`] is right for all units of two runs, and not only for the first.
+    /// Returns whether [`Deletion::union`] is valid for all elements of two runs rather than only
+    /// the first.
     pub fn is_compatible(&self, other: &Deletion) -> bool {
         let is_uniform = self.step() == 0 && other.step() == 0;
         is_uniform || self == other || *self == Deletion::Live || *other == Deletion::Live
     }
 
-    /// What both say together.
+    /// Returns the union of two sets of deletions.
     pub fn union(self, other: Deletion) -> Deletion {
         match (self, other) {
             (Deletion::Live, only) | (only, Deletion::Live) => only,
@@ -112,22 +115,22 @@ impl Deletion {
     }
 }
 
-/// One unit or more.
+/// One or more adjacent elements with consecutive ids.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Run<'a> {
     pub first: ElementId,
     pub len: u32,
-    /// Whether each unit came with an edit of its own. Otherwise one edit made all.
+    /// Whether each element was inserted by a separate edit, rather than all by one.
     pub is_keystrokes: bool,
     pub deletion: Deletion,
-    /// For a value that was moved here: the id that it had at first. It is alone in its run.
+    /// The original id of a moved value. A moved value always has its own run.
     pub origin: Option<Box<ElementId>>,
-    /// Empty if the units were deleted long ago, and are forgotten.
+    /// The elements' content. Empty if they were deleted and then purged.
     pub content: &'a str,
 }
 
 impl<'a> Run<'a> {
-    /// The id of the unit at this place.
+    /// Returns the id of the element at `index`.
     pub fn id_at(&self, index: u32) -> ElementId {
         self.id_for_pattern(self.is_keystrokes, index)
     }
@@ -140,7 +143,8 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// The first units, one or more, and the rest if there is one.
+    /// Splits the run after `count` (at least one) elements. The second part is `None` if nothing
+    /// remains.
     pub fn split(mut self, count: u32, kind: ElementKind) -> (Run<'a>, Option<Run<'a>>) {
         if count >= self.len {
             return (self, None);
@@ -163,9 +167,9 @@ impl<'a> Run<'a> {
         (self, Some(rest))
     }
 
-    /// Takes as many units of the next run as continue this one, and returns the rest. The result is the
-    /// same as if they came one by one, so it does not depend on where a sequence was cut into runs.
-    /// The content is not touched.
+    /// Extends this run with the elements of `next` that continue it, and returns the remainder.
+    /// Equivalent to appending elements one at a time, so the result does not depend on run
+    /// boundaries. Does not update `content`.
     pub fn coalesce(&mut self, next: Run<'a>, kind: ElementKind) -> Option<Run<'a>> {
         let Some((is_keystrokes, step)) = self.continuation(&next) else {
             return Some(next);
@@ -180,7 +184,8 @@ impl<'a> Run<'a> {
         next.split(count, kind).1
     }
 
-    /// The steps of ids and of deletions by which the first unit of `next` continues this run.
+    /// Returns the id pattern and deletion step with which `next` continues this run, or `None` if
+    /// it does not.
     fn continuation(&self, next: &Run<'_>) -> Option<(bool, i8)> {
         let is_single = self.len == 1;
         let fits = |is_keystrokes: &bool| {

@@ -1,17 +1,16 @@
-//! The bytes of a state, the join of two, and the view of one. Each goes through the runs once, and holds
-//! none of them.
+//! Encodes, joins and renders states. Each function streams over the runs in a single pass.
 //!
 //! ```text
-//! state = 1, the unit, count of actors, actors (sorted), content of all runs, count of runs, runs
+//! state = 1, element kind, actor count, actors (sorted), content of all runs, run count, runs
 //! run   = flags, [length], stamp, [offset], [deletions], [origin]
-//! stamp = difference of times and a bit, [actor, difference of its lag]
+//! stamp = time delta and a flag bit, [actor, lag delta]
 //! ```
 //!
-//! Numbers are varints. A run's stamp is told from that of the run before it, and a deletion's from its
-//! run's or from the last deletion's, whichever is nearer. The actor, and the lag of its counter behind the
-//! time, are only told if they have changed.
+//! Numbers are varints. A run's stamp is delta-encoded against the previous run, and a deletion's
+//! against its own run or the previous deletion, whichever is closer. The actor and its lag (time
+//! minus counter) are written only when they change.
 //!
-//! Promises: equal sets of units are equal bytes; no bytes make these functions panic.
+//! Equal states have equal encodings, and malformed input never causes a panic.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -22,13 +21,14 @@ use crate::run::{Deletion, EditStamp, ElementId, ElementKind, Run};
 
 const FORMAT_VERSION: u8 = 1;
 
-/// The flags of a run. The lowest three bits say how it is deleted: not at all (0), by one edit with a
-/// step (2 + the step), or as follows.
+/// The low three bits of a run's flags: 0 if it is live, 2 + step if one edit deleted it, or a
+/// `DELETED_*` code.
 const DELETION_MASK: u8 = 0b111;
 const DELETED_BY_MULTIPLE: u8 = 4;
-/// By an edit that is told from the last deletion, with a step of 0, or one less for -1.
+/// The deletion is delta-encoded against the previous one and has step 0. The code is one less for
+/// step -1.
 const DELETED_NEAR_PREVIOUS: u8 = 6;
-/// By the edit of the last deletion.
+/// The run was deleted by the same edit as the previous deleted run.
 const DELETED_BY_PREVIOUS: u8 = 7;
 const FLAG_PURGED: u8 = 1 << 3;
 const FLAG_KEYSTROKES: u8 = 1 << 4;
@@ -36,16 +36,16 @@ const FLAG_HAS_OFFSET: u8 = 1 << 5;
 const FLAG_HAS_ORIGIN: u8 = 1 << 6;
 const FLAG_SINGLE_ELEMENT: u8 = 1 << 7;
 
-/// A state whose runs have not been read yet.
+/// A streaming decoder for the runs of a state.
 pub struct StateReader<'a> {
-    /// Sorted.
+    /// The state's actors, sorted.
     pub actors: Vec<&'a [u8]>,
-    /// How many runs are left.
+    /// The number of runs left to read.
     pub count: usize,
     kind: ElementKind,
     content: &'a str,
     runs: Reader<'a>,
-    /// For each actor: its place in the list that stamps go by, and its last lag.
+    /// For each actor, its index in returned stamps and its most recent lag.
     actor_map: Vec<(u32, u64)>,
     last: EditStamp,
     last_deletion: EditStamp,
@@ -78,14 +78,14 @@ impl<'a> StateReader<'a> {
         })
     }
 
-    /// Has stamps go by a sorted list that has this state's actors and more.
+    /// Makes returned stamps index into `actors`, a sorted superset of this state's actors.
     pub fn remap_actors(&mut self, actors: &[&[u8]]) {
         for (own_actor, (index, _)) in self.actors.iter().zip(&mut self.actor_map) {
             *index = actors.partition_point(|actor| actor < own_actor) as u32;
         }
     }
 
-    /// Reads a stamp that is told from `base`. Both have the state's own places of actors.
+    /// Reads a stamp that is delta-encoded against `base`. Both use this state's own actor indexes.
     fn read_stamp(&mut self, base: EditStamp) -> Result<EditStamp, Fault> {
         let number = self.runs.number()?;
         let (zigzag, has_actor) = (to_u32(number >> 1)?, number & 1 == 1);
@@ -104,7 +104,7 @@ impl<'a> StateReader<'a> {
         EditStamp { actor, ..stamp }
     }
 
-    /// Reads a stamp that is told from that of the present run.
+    /// Reads a stamp that is delta-encoded against the current run.
     fn read_relative_stamp(&mut self) -> Result<EditStamp, Fault> {
         self.read_stamp(self.last).map(|stamp| self.remap_stamp(stamp))
     }
@@ -131,7 +131,7 @@ impl<'a> StateReader<'a> {
         Ok(Deletion::Single(self.remap_stamp(stamp), step))
     }
 
-    /// The next run.
+    /// Decodes the next run, or returns `None` at the end of the state.
     pub fn next_run(&mut self) -> Result<Option<Run<'a>>, Fault> {
         if self.count == 0 {
             let is_done = self.runs.is_done() && self.content.is_empty();
@@ -172,7 +172,7 @@ impl<'a> StateReader<'a> {
         }))
     }
 
-    /// The content that is not deleted. A value that was moved to several places is at the newest.
+    /// Returns the live content. A concurrently moved value appears at its newest destination.
     pub fn view(mut self) -> Result<String, Fault> {
         let (mut parts, mut newest) =
             (Vec::new(), BTreeMap::<ElementId, (ElementId, usize)>::new());
@@ -193,14 +193,14 @@ impl<'a> StateReader<'a> {
     }
 }
 
-/// Makes a state of runs, which may be cut anywhere.
+/// Encodes runs into a canonical state, regardless of where they were split.
 pub struct StateWriter<'a> {
     header: Vec<u8>,
     content: String,
     runs: Vec<u8>,
     count: u64,
     kind: ElementKind,
-    /// The run that the next one may continue.
+    /// The last run, not yet written because the next one may extend it.
     pending: Option<Run<'a>>,
     lags: Vec<u64>,
     last: EditStamp,
@@ -255,7 +255,7 @@ impl<'a> StateWriter<'a> {
         let is_single = run.len == 1;
         let flag = |flag: u8, is_set: bool| if is_set { flag } else { 0 };
         let (run_stamp, previous) = (run.first.stamp, self.last_deletion);
-        // A single unit has no steps.
+        // The step is irrelevant for a single element, so normalize it.
         let step = if is_single { 0 } else { run.deletion.step() };
         let is_near = |stamp: EditStamp| {
             stamp.time.abs_diff(previous.time) < stamp.time.abs_diff(run_stamp.time)
@@ -315,7 +315,7 @@ impl<'a> StateWriter<'a> {
     }
 }
 
-/// The actors of both lists, sorted.
+/// Returns the sorted union of two actor lists.
 pub fn union_of_actors<'a>(one: &[&'a [u8]], other: &[&'a [u8]]) -> Vec<&'a [u8]> {
     let mut actors = [one, other].concat();
     actors.sort_unstable();
@@ -323,10 +323,10 @@ pub fn union_of_actors<'a>(one: &[&'a [u8]], other: &[&'a [u8]]) -> Vec<&'a [u8]
     actors
 }
 
-/// The state that has all of two states.
+/// Joins two encoded states.
 ///
-/// Where they differ, the unit with the greater id comes first: it was typed behind the same unit as the
-/// other one and is newer, or it belongs to what follows such a newer one.
+/// Where they differ, the element with the greater id comes first: it is either the newer insertion
+/// after the same predecessor, or a descendant of that insertion.
 pub fn join(one: &[u8], other: &[u8], kind: ElementKind) -> Result<Vec<u8>, Fault> {
     let (mut one, mut other) = (StateReader::open(one, kind)?, StateReader::open(other, kind)?);
     let actors = union_of_actors(&one.actors, &other.actors);

@@ -1,6 +1,6 @@
-//! The data types `text` and `list`. They differ in their units and in their views.
+//! The `text` and `list` data types, which differ only in their element kind and rendering.
 //!
-//! A tombstone of the whole item contributes nothing, and only tombstones leave the item deleted.
+//! Item tombstones are ignored unless all siblings are tombstones.
 
 use kinfold_reconciler::{
     Change, DataType, Dice, Editable, Event, Item, Outcome, Sibling, Strict, View,
@@ -11,12 +11,12 @@ use crate::draft::Draft;
 use crate::run::ElementKind;
 use crate::state::{StateReader, join};
 
-/// A sequence of values, or of letters.
+/// A sequence CRDT of JSON values or characters.
 pub struct Sequence<const IS_LIST: bool>;
 
-/// What a table calls `text`.
+/// The built-in `text` data type.
 pub type Text = Sequence<false>;
-/// What a table calls `list`.
+/// The built-in `list` data type.
 pub type List = Sequence<true>;
 
 impl<const IS_LIST: bool> Sequence<IS_LIST> {
@@ -68,7 +68,7 @@ impl<const OF_VALUES: bool> DataType for Sequence<OF_VALUES> {
         })
     }
 
-    /// Operations near the start, so that they meet.
+    /// Generates operations near the start of the sequence, so that they conflict.
     fn operations(seed: u64, count: u32) -> Vec<Vec<u8>> {
         let mut rng = Dice::new(seed);
         let mut operation = || {

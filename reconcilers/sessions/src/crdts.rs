@@ -1,4 +1,4 @@
-//! The CRDTs that are compared, each from bytes to bytes.
+//! Adapters for the benchmarked CRDTs. All operate on serialized states.
 
 use diamond_types::list::encoding::ENCODE_FULL;
 use diamond_types::list::{Branch, OpLog};
@@ -13,10 +13,10 @@ use crate::Edit;
 
 pub trait Crdt {
     const NAME: &str;
-    /// The state after all edits.
+    /// Applies all edits and returns the serialized state.
     fn replay(edits: &[Edit]) -> Vec<u8>;
     fn text(state: &[u8]) -> String;
-    /// The state after a new person has typed one letter.
+    /// Inserts one character as a new author and returns the serialized state.
     fn insert_char(state: &[u8], author: u8, position: usize) -> Vec<u8>;
     fn fold(one: &[u8], other: &[u8]) -> Vec<u8>;
 }
@@ -89,7 +89,8 @@ impl Yrs {
 impl Crdt for Yrs {
     const NAME: &str = "yrs";
 
-    /// Each person has a document, which gets the others' updates when an edit has seen them.
+    /// Keeps one document per author, and delivers other authors' updates when an edit depends on
+    /// them.
     fn replay(edits: &[Edit]) -> Vec<u8> {
         let author_count = edits.first().map_or(0, |edit| edit.seen.len());
         let docs: Vec<Doc> = (0..author_count).map(|index| Yrs::load(index as u64, &[])).collect();

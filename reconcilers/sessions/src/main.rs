@@ -1,12 +1,12 @@
-//! Replays editing sessions in the form of <https://github.com/josephg/editing-traces>, checks that they end
-//! with their known text, and prints what that takes.
+//! Benchmarks CRDTs on editing traces from <https://github.com/josephg/editing-traces>, and
+//! verifies the final text.
 //!
 //! ```sh
 //! cargo run --profile quick --package kinfold-sessions -- seph-blog1.json.gz friendsforever.json.gz
 //! ```
 //!
-//! A module keeps nothing between two calls, so kinfold reads and writes the whole state for each edit. The
-//! libraries replay in memory; "one edit" is what they would need in a module's place.
+//! Modules are stateless, so kinfold decodes and encodes the full state for each edit. The other
+//! libraries replay in memory; the "one edit" column shows what they would cost as a module.
 
 mod crdts;
 #[cfg(test)]
@@ -24,7 +24,7 @@ use self::crdts::{Crdt, DiamondTypes, Kinfold, Yrs};
 #[global_allocator]
 static MEMORY: peak_alloc::PeakAlloc = peak_alloc::PeakAlloc;
 
-/// How often a short job is timed; the quickest counts.
+/// The number of runs per microbenchmark. The fastest run is reported.
 const REPEATS: usize = 10;
 
 #[derive(Deserialize)]
@@ -36,13 +36,14 @@ struct Session {
 
 #[derive(Deserialize)]
 struct Edit {
-    /// Each has a position, a count of deleted letters, an inserted text, and perhaps a time.
+    /// Each patch is a position, a number of deleted characters, the inserted text and an optional
+    /// timestamp.
     patches: Vec<Vec<serde_json::Value>>,
     #[serde(default)]
     agent: usize,
-    /// Missing where one person writes.
+    /// The indexes of the parent edits. Absent in single-author traces.
     parents: Option<Vec<usize>>,
-    /// For each person: how many of their edits this one had seen.
+    /// The version vector of this edit: the number of edits seen per author.
     #[serde(skip)]
     seen: Vec<usize>,
 }
@@ -75,7 +76,7 @@ fn read(path: &str) -> anyhow::Result<Session> {
     Ok(session)
 }
 
-/// What a job gives, its milliseconds, and the most bytes of memory that it held.
+/// Runs `job` and returns its result, duration in milliseconds and peak memory in bytes.
 #[expect(clippy::disallowed_methods, reason = "this is no guest")]
 fn measure<T>(job: impl FnOnce() -> T) -> (T, f64, usize) {
     MEMORY.reset_peak_usage();

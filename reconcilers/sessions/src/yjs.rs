@@ -1,11 +1,12 @@
-//! A data type on Yjs's Rust port, whose merged updates are equal in meaning and not in bytes.
+//! Tests semantic equality with Yrs, the Rust port of Yjs, whose equivalent merge results differ in
+//! their bytes.
 
 use kinfold_reconciler::{DataType, Dice, Event, Item, Meaning, Outcome, Sibling, View, testing};
 use yrs::{GetString, ReadTxn, Text, Transact};
 
 use crate::crdts::{Crdt, Yrs};
 
-/// A text to whose start each operation adds its bytes; an empty one deletes the first letter.
+/// A Yjs text. An operation prepends its bytes, and an empty operation deletes the first character.
 struct YjsText;
 
 impl DataType for YjsText {
@@ -52,7 +53,7 @@ impl DataType for YjsText {
 }
 
 impl Meaning for YjsText {
-    /// Both have the same insertions and deletions.
+    /// Returns whether both states contain the same insertions and deletions.
     fn equal(one: &[u8], other: &[u8]) -> bool {
         let snapshot = |state| Yrs::load(0, &[state]).transact().snapshot();
         snapshot(one) == snapshot(other)

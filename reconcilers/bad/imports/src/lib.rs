@@ -1,5 +1,5 @@
-//! `imports`: a guest that asks for a clock. It folds like any other and must be
-//! refused all the same, by name of the import: `bad:clock/wall@0.1.0`.
+//! `imports`: a test module that imports a clock. Uploading it must fail with an error that names
+//! the import, `bad:clock/wall@0.1.0`.
 
 #[cfg(target_arch = "wasm32")]
 mod component {

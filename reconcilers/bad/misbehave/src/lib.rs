@@ -1,20 +1,19 @@
-//! `misbehave`: a guest that does on request what a sandbox is for.
+//! `misbehave`: a module for sandbox tests that misbehaves on request.
 //!
-//! The value of the first sibling is the request:
+//! The value of the first sibling selects the behaviour:
 //!
-//! | value | what happens |
+//! | value | behaviour |
 //! | --- | --- |
-//! | `trap` | a panic, that is `unreachable` |
-//! | `spin` | no end |
-//! | `hog` | memory without end |
-//! | `huge` | 8 MiB of output |
-//! | `error` | the error `asked to fail` |
-//! | `unresolved` | `unresolved` |
-//! | `delete` | `deleted` |
-//! | `remember` | how often this instance was asked before, in decimal: always `0` where instances are fresh |
+//! | `trap` | panics, which traps with `unreachable` |
+//! | `spin` | loops forever |
+//! | `hog` | allocates memory without bound |
+//! | `huge` | returns 8 MiB |
+//! | `error` | returns the error `asked to fail` |
+//! | `unresolved` | returns `unresolved` |
+//! | `delete` | returns `deleted` |
+//! | `remember` | returns the number of earlier calls to this instance, which is `0` for a new instance |
 //!
-//! Any other value: all the values, one after the other, as they come. That
-//! minds the order, so the law check has something to find.
+//! Any other value concatenates all values. That is not commutative, so the law check fails.
 
 #[cfg(target_arch = "wasm32")]
 mod component {

@@ -1,7 +1,6 @@
-//! A log whose siblings are put one after the other.
+//! Concatenates log lines.
 //!
-//! It looks right because nothing is lost: every line that was written is there.
-//! But replicas meet the same lines in other orders, and more than once.
+//! No line is lost, but replicas receive the same lines in different orders and more than once.
 
 #[forbid(unsafe_code)]
 pub mod merge {

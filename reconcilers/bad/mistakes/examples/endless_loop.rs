@@ -1,7 +1,6 @@
-//! Merges sorted lists, hand over hand, and stands still at an equal pair.
+//! Merges sorted lists, but loops forever on equal elements.
 //!
-//! It looks right because of two different heads the smaller goes first. But when
-//! both are the same, neither list moves on.
+//! The loop advances past the smaller head. When the heads are equal, it advances neither list.
 
 #[forbid(unsafe_code)]
 pub mod merge {

@@ -1,7 +1,7 @@
-//! Merges trees, and when two leaves differ asks the other way round.
+//! Merges trees, and swaps the arguments when two leaves differ.
 //!
-//! It looks right because a merge minds no order, so `merge(a, b)` may as well be
-//! `merge(b, a)`. But that asks the first again, for ever.
+//! A merge is commutative, so `merge(a, b)` seems free to call `merge(b, a)`. That call swaps them
+//! again, and the recursion never terminates.
 
 #[forbid(unsafe_code)]
 pub mod merge {

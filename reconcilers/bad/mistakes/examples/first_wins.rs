@@ -1,8 +1,7 @@
-//! The first sibling wins.
+//! Keeps the first sibling.
 //!
-//! It looks right because the contract says that siblings come sorted by dot, so
-//! the first is the same everywhere. But the laws are asked of any order, and a
-//! fold of the last two carries another dot than either group.
+//! Siblings arrive sorted by dot, so the first seems to be the same on every replica. But the laws
+//! must hold in any order, and a partial merge can give the winning value a different dot.
 
 #[forbid(unsafe_code)]
 pub mod merge {

@@ -1,8 +1,7 @@
-//! Readings by sensor, with their total kept beside them.
+//! Stores sensor readings with a floating-point total.
 //!
-//! It looks right because each sensor counts once, the larger reading of two, and
-//! adding is commutative. But adding floats is not associative: the total is
-//! summed in the order of arrival, and its last digit tells.
+//! Each sensor counts once, and addition is commutative. But floating-point addition is not
+//! associative, so the last digit of the total depends on arrival order.
 
 #[forbid(unsafe_code)]
 pub mod merge {

@@ -1,8 +1,7 @@
-//! A union of words, each written as a record of fixed width.
+//! Stores a set of words as fixed-width records.
 //!
-//! It looks right because records of one width are quick to search. But the width
-//! is that of the longest word anybody could think of, and three words are more
-//! than a table takes.
+//! Fixed-width records are fast to search, but the width is so generous that three words exceed the
+//! table's value size limit.
 
 #[forbid(unsafe_code)]
 pub mod merge {

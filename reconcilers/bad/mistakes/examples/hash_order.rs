@@ -1,8 +1,7 @@
-//! A union of objects, kept in a hash map and written as the map has it.
+//! Serializes a hash map in iteration order.
 //!
-//! It looks right because a map has no order, and two equal maps are equal. But
-//! the bytes have one, which comes from the capacity and the order of insertion:
-//! replicas hold other bytes for the same object.
+//! The merged maps are equal, but their iteration order depends on capacity and insertion order, so
+//! replicas store different bytes for the same object.
 
 #[forbid(unsafe_code)]
 pub mod merge {

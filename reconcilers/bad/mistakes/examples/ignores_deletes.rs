@@ -1,8 +1,7 @@
-//! The newest version wins, and deleted ones are left out first.
+//! Applies last-write-wins after filtering out tombstones.
 //!
-//! It looks right because a deleted version has no value to keep. But a fold
-//! carries the newest time of all its inputs, the deletion's too: an old value
-//! comes out of a group as new as the deletion, and beats a newer one.
+//! A tombstone has no value to keep, but a merge result inherits the newest timestamp of all its
+//! inputs. An old value can take on a tombstone's timestamp and then beat a newer value.
 
 #[forbid(unsafe_code)]
 pub mod merge {

@@ -1,7 +1,7 @@
-//! Lists of tags are joined and sorted.
+//! Concatenates and sorts lists of tags.
 //!
-//! It looks right because the order no longer matters. But a tag that both
-//! siblings have is there twice, and once more with every fold.
+//! Sorting makes the merge commutative, but a tag in both siblings is duplicated, and every further
+//! merge adds another copy.
 
 #[forbid(unsafe_code)]
 pub mod merge {

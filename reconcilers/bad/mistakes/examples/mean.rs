@@ -1,7 +1,7 @@
-//! A rating whose siblings become their mean.
+//! Averages ratings.
 //!
-//! It looks right because the mean minds no order. But the mean of a mean and a
-//! third is not the mean of three, and a vote that arrives twice weighs twice.
+//! The mean is commutative but not associative, and a rating that arrives twice has double the
+//! weight.
 
 #[forbid(unsafe_code)]
 pub mod merge {
@@ -15,7 +15,7 @@ pub mod merge {
         if ratings.is_empty() {
             return Ok(Outcome::Deleted);
         }
-        // In one order, so that at least the rounding is the same.
+        // Sort first, so that rounding does not depend on sibling order.
         ratings.sort_by(f64::total_cmp);
         Ok(merged_json(&(ratings.iter().sum::<f64>() / ratings.len() as f64)))
     }

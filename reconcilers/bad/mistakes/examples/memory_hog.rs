@@ -1,8 +1,7 @@
-//! Works through a list of links, and puts a link that it knows back, twice.
+//! Processes a work list of links, and requeues duplicates.
 //!
-//! It looks right because each link comes from the list and goes to the result.
-//! But one that is there already is put back to be looked at again, and the list
-//! only grows.
+//! Each link should move from the work list to the result. A duplicate is requeued along with a
+//! longer copy, so the list grows without bound.
 
 #[forbid(unsafe_code)]
 pub mod merge {

@@ -1,8 +1,7 @@
-//! The newest version wins, and nobody thought of two of one microsecond.
+//! Applies last-write-wins without a tie-break.
 //!
-//! It looks right because clocks count microseconds. But clocks are read in
-//! bursts, set back and shared by threads: ties come, and then the place in the
-//! list decides.
+//! Microsecond timestamps seem unique, but bursts of writes, clock adjustments and concurrent
+//! threads cause ties. The order of the siblings then picks the winner.
 
 #[forbid(unsafe_code)]
 pub mod merge {

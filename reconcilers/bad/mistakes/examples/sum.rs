@@ -1,7 +1,7 @@
-//! A counter whose siblings are added up.
+//! Sums counters.
 //!
-//! It looks right because two people who each counted 5 have counted 10. But the
-//! store hands over the same 5 twice, and the sum of two has the third added later.
+//! Two clients that each counted 5 have counted 10. But the same sibling can be merged more than
+//! once, and is then counted again.
 
 #[forbid(unsafe_code)]
 pub mod merge {

@@ -1,8 +1,7 @@
-//! Merges a version with another one, and never with two.
+//! Handles at most two siblings.
 //!
-//! It looks right because two replicas make two siblings, and every test has two.
-//! But five replicas make five, and one replica makes as many as there are blind
-//! writes.
+//! A typical test has two conflicting replicas. But five replicas can produce five siblings, and a
+//! single replica produces one per blind write.
 
 #[forbid(unsafe_code)]
 pub mod merge {

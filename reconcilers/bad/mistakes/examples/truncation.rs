@@ -1,8 +1,7 @@
-//! A set of lines that is cut at 16 bytes, because a column is that wide.
+//! Truncates a set of lines to 16 bytes.
 //!
-//! It looks right because the set is sorted, without duplicates, and cut the same
-//! way everywhere. But half a line that was left over is a line of its own at the
-//! next fold.
+//! The set is sorted, deduplicated and truncated deterministically, but a partial line becomes a
+//! new element in the next merge.
 
 #[forbid(unsafe_code)]
 pub mod merge {

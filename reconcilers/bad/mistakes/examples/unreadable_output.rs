@@ -1,7 +1,6 @@
-//! Reads `item=count` lines and writes `item: count`, which is nicer to read.
+//! Parses `item=count` lines but writes `item: count`.
 //!
-//! It looks right because clients like the result. But what a fold gives is a
-//! sibling of the next fold, and that one reads only `item=count`.
+//! The output is easier to read, but it becomes an input of the next merge, which cannot parse it.
 
 #[forbid(unsafe_code)]
 pub mod merge {

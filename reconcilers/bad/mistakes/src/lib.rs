@@ -1,18 +1,16 @@
-//! What the guests with mistakes share: the tie to the SDK, and draws of short
-//! samples that collide.
+//! Shared helpers for the deliberately incorrect modules that test the law check.
 //!
-//! Each file of `examples/` is one guest, and opens by saying what mistake a
-//! person made there and why it looks right. Promises: nothing but the mistake
-//! is wrong; natively each is an ordinary module of Rust.
+//! Each file in `examples/` is a module with exactly one mistake, described in its header. The
+//! files also compile as native Rust.
 
 use kinfold_reconciler::Dice;
 pub use kinfold_reconciler::{Item, Outcome, Reconciler, Sibling};
 
-/// Makes a module of the `merge` module beside it.
+/// Exports the calling file's `merge` module as a reconciler.
 #[macro_export]
 macro_rules! mistake {
     ($summary:literal) => {
-        /// What the module is made of.
+        /// The reconciler that this example exports.
         pub struct Mistake;
 
         impl $crate::Reconciler for Mistake {
@@ -34,23 +32,23 @@ macro_rules! mistake {
     };
 }
 
-/// The values that are there, in the order of the siblings.
+/// Iterates over the siblings' values, skipping tombstones.
 pub fn values(siblings: &[Sibling]) -> impl Iterator<Item = &[u8]> {
     siblings.iter().filter_map(|sibling| sibling.value.as_deref())
 }
 
-/// Samples drawn from these.
+/// Picks `count` random samples from `choices`.
 pub fn pick_samples(seed: u64, count: u32, choices: &[&str]) -> Vec<Vec<u8>> {
     let mut rng = Dice::new(seed);
     (0..count).map(|_| rng.pick(choices).as_bytes().to_vec()).collect()
 }
 
-/// JSON, or why it is none.
+/// Parses JSON. `expected` describes the format in the error message.
 pub fn parse<T: serde::de::DeserializeOwned>(value: &[u8], expected: &str) -> Result<T, String> {
     serde_json::from_slice(value).map_err(|error| format!("expected {expected}: {error}"))
 }
 
-/// As JSON.
+/// Serializes `value` as a JSON merge result.
 pub fn merged_json<T: serde::Serialize>(value: &T) -> Outcome {
     Outcome::Merged(serde_json::to_vec(value).expect("JSON"))
 }

@@ -1,6 +1,5 @@
-//! The mistakes as plain Rust, those that end by themselves: the law check must
-//! find each on every seed. The server's tests ask the same of the modules in
-//! the sandbox, where those without an end, or with a giant output, meet one.
+//! Checks natively that the law check finds each mistake on every seed. Mistakes that need a
+//! resource limit to stop them are covered only by the server's sandbox tests.
 
 use std::collections::BTreeSet;
 
@@ -32,7 +31,7 @@ mod truncation;
 #[path = "../examples/unreadable_output.rs"]
 mod unreadable_output;
 
-/// The search of one seed, for so many cases.
+/// Runs the law check with a seed and a number of cases.
 type LawCheck = fn(u64, u64) -> Report;
 
 macro_rules! native {
@@ -44,8 +43,7 @@ macro_rules! native {
 #[test]
 fn detects_every_terminating_mistake_on_every_seed() {
     use Law::*;
-    // A hash map of the host has dice of its own, so it is not even
-    // deterministic here.
+    // A native `HashMap` is randomly seeded, so `hash_order` can also violate determinism here.
     let mistakes: [(_, &[Law], &str); 12] = [
         (native!(concatenation), &[Idempotent, OrderFree], "one after the other"),
         (native!(sum), &[Idempotent, Regroupable], "counted twice"),

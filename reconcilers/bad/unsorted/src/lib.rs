@@ -1,11 +1,11 @@
-//! A set of words that keeps them in the order in which they came. Its folds are equal in meaning and not
-//! in bytes, like the updates of Yjs, and it says so.
+//! A set of words stored in arrival order. As with Yjs updates, equivalent merge results differ in
+//! their bytes, so the module exports an equality function.
 
 use std::collections::BTreeSet;
 
 use kinfold_reconciler::{Dice, Item, Meaning, Outcome, Reconciler, Sibling};
 
-/// Words with spaces between them.
+/// A reconciler for space-separated sets of words.
 pub struct WordSet;
 
 fn words(value: &[u8]) -> impl Iterator<Item = &[u8]> {
@@ -49,7 +49,7 @@ mod tests {
 
     use super::*;
 
-    /// The same fold, with another idea of what is equal.
+    /// The same merge with an incorrect equality function.
     struct BadEquality<const ALWAYS_EQUAL: bool>;
 
     impl<const ALL: bool> Reconciler for BadEquality<ALL> {

@@ -1,4 +1,4 @@
-//! `cart-union`: the cart of the Dynamo paper. See [`merge`] for what it promises.
+//! `cart-union`: the shopping cart of the Dynamo paper. See [`merge`] for its semantics.
 
 #[forbid(unsafe_code)]
 pub mod merge;

@@ -1,29 +1,21 @@
-//! The cart of the Dynamo paper (DeCandia et al., SOSP 2007, sections 4.4 and
-//! 6): no addition is ever lost, and a removed item can come back.
+//! The shopping cart of the Dynamo paper (DeCandia et al., SOSP 2007, sections 4.4 and 6):
+//! additions are never lost, but removed items can reappear.
 //!
-//! A value is a JSON object of item → quantity, a non-negative integer of at
-//! most 64 bits: `{"apple":2,"pear":1}`.
+//! A value is a JSON object that maps items to unsigned 64-bit quantities: `{"apple":2,"pear":1}`.
 //!
-//! Promises: the fold holds every item that some sibling holds, at the largest
-//! quantity that some sibling gives it. A tombstone contributes nothing, and
-//! only tombstones leave the item deleted. Of an item that one object names
-//! twice, the larger quantity counts. Whatever else a value is, it is refused
-//! with a text that says what is expected, the same text in any order.
+//! The merge is the union of the items with the maximum quantity of each, also for duplicate keys
+//! within one object. Tombstones are ignored unless all siblings are tombstones. Invalid values are
+//! rejected with an error that describes the format and does not depend on sibling order.
 //!
-//! The result is canonical: items sorted by the bytes of their UTF-8, each once,
-//! no spaces, escapes only where JSON demands them. So the fold of one sibling
-//! is its canonical form, which is itself once it has been folded. Names are
-//! compared code point by code point: no Unicode normalisation, `"é"` written in
-//! two ways is two items.
+//! The output is canonical, even for a single sibling: unique keys sorted by UTF-8 bytes, no
+//! whitespace and minimal escaping. Keys are not Unicode-normalized, so the two encodings of `"é"`
+//! are different items.
 //!
-//! Not promised: that a removal holds. Leaving an item out says nothing to a
-//! union, so a sibling that still has the item brings it back (and a quantity
-//! that was lowered goes back up). That is why the module is not eager, and why
-//! `or-cart` exists.
+//! A sibling that still contains a removed item restores it, and likewise a lowered quantity. For
+//! this reason the module is not eager. `or-cart` does not have this anomaly.
 //!
-//! Why it is lawful: objects ordered by "has each item of the other at the same
-//! quantity or more" are a lattice and the fold is its join. Neither times nor
-//! dots are looked at, so it does not matter which of them a fold carries.
+//! The merge laws hold because carts form a lattice under pointwise comparison, and the merge is
+//! its join. Timestamps and dots are not used.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -32,12 +24,12 @@ use std::fmt;
 use kinfold_reconciler::{Dice, Item, Outcome, Reconciler, Sibling, fold_values};
 use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 
-/// Item → quantity.
+/// Maps each item to its quantity.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Cart(BTreeMap<String, u64>);
 
 impl Cart {
-    /// Takes note of `quantity` of `item`, if that is more than there is.
+    /// Raises the quantity of `item` to at least `quantity`.
     fn insert_max(&mut self, item: String, quantity: u64) {
         match self.0.entry(item) {
             Entry::Vacant(entry) => {
@@ -71,8 +63,8 @@ impl Cart {
     }
 }
 
-/// By hand, because a derived map keeps the last of two entries of one name, and
-/// which one is last is not for a lawful merge to mind.
+/// Implemented manually because the derived version keeps the last of two duplicate keys, which
+/// depends on their order.
 impl<'de> Deserialize<'de> for Cart {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct CartVisitor;
@@ -97,7 +89,7 @@ impl<'de> Deserialize<'de> for Cart {
     }
 }
 
-/// What a table calls `cart-union`.
+/// The built-in `cart-union` reconciler.
 pub struct CartUnion;
 
 impl Reconciler for CartUnion {
@@ -110,8 +102,8 @@ impl Reconciler for CartUnion {
         })
     }
 
-    /// Carts for the law check: few items and quantities, so that they collide, and
-    /// some that are spelled in no canonical way.
+    /// Generates carts with few distinct items and quantities, so that they collide. Some are
+    /// non-canonical.
     fn samples(seed: u64, count: u32) -> Vec<Vec<u8>> {
         const ITEMS: &[&str] = &["apple", "pear", "fig", "", "\u{e9}", "\u{1f350}", "\"\\\n"];
         const EDGE_CASES: &[&str] = &[
@@ -144,7 +136,7 @@ mod tests {
 
     use super::*;
 
-    /// The fold of these carts, each under a dot of its own, as text.
+    /// Merges the given carts, each with a distinct dot.
     fn union(carts: &[&str]) -> Result<String, String> {
         let siblings: Vec<Sibling> = carts
             .iter()
@@ -167,8 +159,8 @@ mod tests {
         );
     }
 
-    /// The paper's anomaly: one side removed the pear and the other bought a fig
-    /// without having seen that.
+    /// The anomaly from the Dynamo paper: one client removes the pear while another concurrently
+    /// adds a fig.
     #[test]
     fn removed_item_reappears() {
         assert_eq!(
@@ -265,7 +257,6 @@ mod tests {
             check_siblings(CartUnion::fold, &siblings).map_err(TestCaseError::fail)?;
         }
 
-        /// Any names at all survive the way through JSON.
         #[test]
         fn arbitrary_item_names_round_trip(items in proptest::collection::btree_map(".*", any::<u64>(), 0..5)) {
             let cart = Cart(items);

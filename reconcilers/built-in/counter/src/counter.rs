@@ -1,21 +1,20 @@
-//! A whole number that everybody changes one after the other, and that may have a lowest value: stock,
-//! seats, balances, order numbers.
+//! A linearizable counter with an optional lower bound, for stock, seats, balances or order
+//! numbers.
 //!
 //! | operation | effect |
 //! | --- | --- |
 //! | `{"add":1}`, `{"add":-1}` | adds; an item that does not exist yet counts as 0 |
 //! | `{"set":10}` | sets the number |
-//! | `{"set":10,"min":0}`, `{"add":-1,"min":0}` | the same, and from now on it never goes below 0 |
-//! | `{"set":10,"min":null}` | the same, and it has no lowest value any more |
+//! | `{"set":10,"min":0}`, `{"add":-1,"min":0}` | also sets a persistent lower bound of 0 |
+//! | `{"set":10,"min":null}` | also removes the lower bound |
 //!
-//! Promises: the view is the number after the operation; no operation leaves a number below the
-//! lowest value, or one that 64 bits do not hold; such an operation is refused, and its text says what
-//! the number is.
+//! The view is the value after the operation. An operation that would violate the bound or overflow
+//! 64 bits is rejected with an error that includes the current value.
 
 use kinfold_reconciler::{Dice, Event, JsonStrictType};
 use serde::{Deserialize, Deserializer, Serialize};
 
-/// What a table calls `counter`: a number, and its lowest value.
+/// The state of the built-in `counter`: a value and an optional lower bound.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Counter {
@@ -24,7 +23,7 @@ pub struct Counter {
     min: Option<i64>,
 }
 
-/// What clients send: one of `add` and `set`, and perhaps a lowest value that stays with the item.
+/// A counter operation: exactly one of `add` and `set`, and optionally a new lower bound.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Operation {
@@ -32,13 +31,13 @@ pub struct Operation {
     pub add: Option<i64>,
     #[serde(deserialize_with = "deserialize_present", skip_serializing_if = "Option::is_none")]
     pub set: Option<i64>,
-    /// `Some(None)` is `null`: the lowest value goes.
+    /// The new lower bound. `Some(None)`, sent as `null`, removes the bound.
     #[serde(deserialize_with = "deserialize_present", skip_serializing_if = "Option::is_none")]
     pub min: Option<Option<i64>>,
 }
 
-/// Reads a field that is there, so that `null` is not taken for one that is missing: JavaScript
-/// writes it for a number that is none.
+/// Deserializes a field without treating `null` as absent, because JavaScript serializes `NaN` as
+/// `null`.
 fn deserialize_present<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
     field: D,
 ) -> Result<Option<T>, D::Error> {
@@ -91,7 +90,8 @@ impl JsonStrictType for Counter {
         self.value
     }
 
-    /// Small steps and bounds, so that they meet, and now and then a step to the edge.
+    /// Generates small deltas and bounds, so that bounds are hit, and occasionally an extreme
+    /// delta.
     fn sample(rng: &mut Dice) -> Operation {
         let small = |rng: &mut Dice| rng.below(7) as i64 - 3;
         let extremes = [i64::MAX, i64::MIN];
@@ -126,7 +126,7 @@ mod tests {
         StrictCounter::apply(&item(), state, operation.as_bytes(), &event(1, 1))
     }
 
-    /// What a client sees after these operations, each on what the one before left.
+    /// Applies the operations in order and returns the rendered state.
     fn view_after(operations: &[&str]) -> String {
         let mut state = None;
         for operation in operations {
@@ -144,7 +144,7 @@ mod tests {
             apply(Some(&stock), r#"{"add":-3}"#).unwrap_err(),
             "the counter is 2 and would become -1, but it may not go below 0"
         );
-        // The bound stays until another one comes, or none.
+        // The bound persists until it is replaced or removed.
         assert!(apply(Some(&stock), r#"{"set":-1}"#).is_err());
         let low = [r#"{"set":2,"min":0}"#, r#"{"add":-3,"min":-5}"#, r#"{"add":-4}"#];
         assert_eq!(view_after(&low), "-5");
@@ -209,7 +209,7 @@ mod tests {
         (change, min).prop_map(|((add, set), min)| Operation { add, set, min })
     }
 
-    /// The same drawn operations at every run, against numbers that cannot overflow.
+    /// Compares the counter with a 128-bit model, using a fixed seed.
     #[test]
     fn matches_reference_model() {
         let rng = TestRng::from_seed(RngAlgorithm::ChaCha, &[7; 32]);
@@ -231,7 +231,7 @@ mod tests {
                             prop_assert_eq!(view::<StrictCounter>(&next), number.to_string());
                             state = Some(next);
                         }
-                        // Nothing comes of it: the state before is what the next one meets.
+                        // A rejected operation leaves the state unchanged.
                         Err(_) => {
                             prop_assert!(!is_allowed || i64::try_from(after).is_err(), "{json}");
                         }

@@ -1,5 +1,5 @@
-//! `counter`: a number in a strict table, which may have a lowest value. See [`counter`] for what it
-//! promises.
+//! `counter`: an integer with an optional lower bound, for strict tables. See [`counter`] for its
+//! semantics.
 
 #[forbid(unsafe_code)]
 pub mod counter;

@@ -1,5 +1,4 @@
-//! `lww-map`: an object of fields, each written on its own. See [`merge`] for
-//! what it promises.
+//! `lww-map`: a JSON object with last-write-wins per field. See [`merge`] for its semantics.
 
 #[forbid(unsafe_code)]
 pub mod merge;

@@ -1,53 +1,44 @@
-//! An object of fields, each written on its own: two people who edit two fields
-//! of one profile both find their edits.
+//! A map CRDT with last-write-wins per field. Concurrent writes to different fields are all
+//! preserved.
 //!
-//! Operations are JSON objects of one key:
+//! An operation is a JSON object with one key:
 //!
 //! | operation | effect |
 //! | --- | --- |
-//! | `{"set":{"name":"Ada","age":36}}` | these fields, any JSON, all at once |
-//! | `{"unset":["name"]}` | these fields are gone, as far as the operation saw |
+//! | `{"set":{"name":"Ada","age":36}}` | atomically sets the fields to any JSON values |
+//! | `{"unset":["name"]}` | removes the observed writes to the fields |
 //!
-//! `{"set":{"name":null}}` sets the field to `null`, which is a value. A field is
-//! replaced whole: objects in it are not merged. Unsetting what is not there is
-//! no error: somebody else may have been quicker.
+//! `null` is an ordinary value. A field is replaced entirely; nested objects are not merged.
+//! Unsetting a missing field is not an error, since another client may have unset it first.
 //!
-//! The view is the JSON object of the fields, ascending by the bytes of their
-//! names' UTF-8: `{"age":36,"name":"Ada"}`. Which values are equal, and which are
-//! refused, [`kinfold_reconciler::json::text`] says.
+//! The view is a JSON object with keys sorted by UTF-8 bytes: `{"age":36,"name":"Ada"}`.
+//! [`kinfold_reconciler::json::text`] defines which values are valid and equal.
 //!
-//! # Which write wins
+//! # Conflict resolution
 //!
-//! - A write that saw another replaces it, whatever the clocks say: whoever reads
-//!   a field and then writes it is never overruled by what they read. (Plain
-//!   last-write-wins loses such a write when its clock is behind.)
-//! - Of writes that did not see each other the one with the newest `written-at`
-//!   wins, then the one with the greatest dot.
-//! - An unset takes away the writes that it saw. One that it did not see stays,
-//!   whatever its time: an unset is never lost to a write that it saw, and never
-//!   undoes one that it could not know of.
+//! - A write replaces the writes that it observed, regardless of timestamps. Plain last-write-wins
+//!   would lose such a write if its node's clock were behind.
+//! - Among concurrent writes, the newest `written-at` wins, then the greatest dot.
+//! - An unset removes exactly the writes that it observed. Concurrent writes survive regardless of
+//!   timestamps.
 //!
-//! # What that costs
+//! # State
 //!
-//! No tombstones, for fields as for elements of a set: a field that was unset
-//! leaves nothing behind. In exchange a field holds every write that nobody has
-//! replaced yet, at most one of each actor, and not just the winner: the winner
-//! may be unset by somebody who saw none of the others, and they must then be
-//! there on every replica. Most fields hold one; after writes on `k` nodes that
-//! were cut off from each other a field holds `k`, until it is written again. So
-//! a state is bounded by fields × actors, not by its history.
+//! Unset fields leave no tombstones. In exchange, a field stores all concurrent writes (at most one
+//! per actor), because an unset may observe only the winner, and every replica must then fall back
+//! to the others. Most fields have one write. After writes on `k` partitioned nodes, a field has
+//! `k` until its next write. The state is thus bounded by fields × actors.
 //!
-//! A tombstone of the whole item contributes nothing, and only tombstones leave
-//! the item deleted: versions that a deletion did not see survive it, whole.
+//! Item tombstones are ignored unless all siblings are tombstones, so a version concurrent with a
+//! delete survives in full.
 //!
-//! The fold of one sibling is that sibling: a state is canonical or refused.
-//! [`LwwMap::apply`] refuses an operation with a text that says what is expected, and
-//! [`LwwMap::render`] fails only on bytes that no operation and no fold made.
+//! Non-canonical states are rejected, so merging a single sibling returns it unchanged.
+//! [`LwwMap::apply`] describes the expected format in its errors, and [`LwwMap::render`] fails only
+//! on malformed states.
 //!
-//! Why it is lawful: states are a join semilattice ([`kinfold_reconciler::causal`],
-//! keyed by a field's name), the fold is the join, and an operation only ever
-//! moves a state up. The winner is found by the view, among what the state holds.
-//! Neither times nor dots of siblings are looked at.
+//! The merge laws hold because states form a join semilattice ([`kinfold_reconciler::causal`],
+//! keyed by field name) and operations are inflationary. The winner is chosen at render time. The
+//! siblings' own timestamps and dots are not used.
 
 use kinfold_reconciler::causal::{Causal, Content};
 use kinfold_reconciler::json::text;
@@ -57,13 +48,13 @@ use kinfold_reconciler::{
     CountsOnce, DataType, Dice, Event, Item, Outcome, Sibling, Strict, View, fold_values,
 };
 
-/// What an operation is, for whoever sent another.
+/// The prefix of error messages for invalid operations.
 const EXPECTED: &str = "an operation on a map is {\"set\":{\"name\":\"Ada\",\"age\":36}} \
                         or {\"unset\":[\"name\"]}";
 
 type State<'a> = Causal<'a, TimestampedValue<'a>>;
 
-/// What was written to a field, and when. Greater is later.
+/// A field's value and write timestamp, ordered by timestamp first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct TimestampedValue<'a> {
     written_at: u64,
@@ -87,7 +78,7 @@ impl<'a> Content<'a> for TimestampedValue<'a> {
     }
 }
 
-/// What a table calls `lww-map`.
+/// The built-in `lww-map` data type.
 pub struct LwwMap;
 
 impl DataType for LwwMap {
@@ -142,7 +133,7 @@ impl DataType for LwwMap {
         Ok(View { body, content_type: "application/json" })
     }
 
-    /// Operations for the law check: few fields and values, so that they meet.
+    /// Generates operations on few distinct fields and values, so that they conflict.
     fn operations(seed: u64, count: u32) -> Vec<Vec<u8>> {
         const FIELDS: &[&str] = &[r#""name""#, r#""age""#, r#""""#, r#""\u00e9\n""#];
         const VALUES: &[&str] = &["1", "1.0", r#""Ada""#, "null", r#"{"b":[],"a":0.5}"#];
@@ -164,12 +155,12 @@ impl DataType for LwwMap {
     }
 }
 
-/// Two writes of one value make the same map.
 impl Strict for LwwMap {}
 
+/// Operations are idempotent, so retries need no deduplication records.
 impl CountsOnce for LwwMap {}
 
-/// What to write to which field; `None` to unset it.
+/// Parses an operation into fields and their new values. `None` unsets the field.
 fn parse(operation: &[u8]) -> Result<Vec<(String, Option<String>)>, String> {
     let reject = |reason: &str| Err(format!("{EXPECTED}: {reason}"));
     let Operation { name, value } = Operation::parse(operation, EXPECTED)?;

@@ -1,4 +1,4 @@
-//! `lww`: last write wins. See [`merge`] for what it promises.
+//! `lww`: last-write-wins. See [`merge`] for its semantics.
 
 #[forbid(unsafe_code)]
 pub mod merge;

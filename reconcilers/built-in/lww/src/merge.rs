@@ -1,25 +1,18 @@
-//! Last write wins.
+//! Last-write-wins conflict resolution.
 //!
-//! Promises: of any siblings, the one with the newest `written-at` is kept, of
-//! several such the one with the greatest dot, whole and byte for byte. A
-//! tombstone is a version like any other: when it is the last write, the item
-//! is deleted. Every value is accepted, and the fold of one sibling is that
-//! sibling.
+//! The sibling with the newest `written-at` wins unchanged, and the greatest dot breaks ties. If
+//! the winner is a tombstone, the item is deleted. All values are accepted.
 //!
-//! Not promised: that the last write is the one a person made last. `written-at`
-//! is some node's clock; concurrent writes lose here, which is the price that a
-//! table agrees to by naming this module.
+//! `written-at` comes from a node's clock, so with clock skew the winner may not be the latest
+//! write in real time. The other concurrent writes are lost.
 //!
-//! Why it is lawful: siblings are totally ordered by (written-at, dot) and the
-//! fold is the maximum, which minds neither order nor repeats nor groups, given
-//! that a fold stands for its inputs with the greatest *pair*: that is the
-//! winner's own. (Were it to carry the newest time of one and the greatest dot
-//! of another, no module could break ties by dot and regroup; see the test
-//! `a_borrowed_dot_would_not_regroup`.)
+//! The merge laws hold because the merge is the maximum under the total order `(written-at, dot)`,
+//! and a merge result inherits the winner's pair. Taking the two maxima separately would break
+//! associativity; see the test `separate_maxima_break_associativity`.
 
 use kinfold_reconciler::{Dice, Item, Outcome, Reconciler, Sibling};
 
-/// What a table calls `lww`.
+/// The built-in `lww` reconciler.
 pub struct Lww;
 
 impl Reconciler for Lww {
@@ -27,8 +20,8 @@ impl Reconciler for Lww {
     const EAGER: bool = true;
 
     fn fold(_: &Item, siblings: &[Sibling]) -> Result<Outcome, String> {
-        // A dot names one write, so two siblings never tie on it. The value comes
-        // last so that even siblings that break this are folded in any order.
+        // Dots are unique, so they break all ties. Comparing the value last keeps the merge
+        // commutative even if they are not.
         let last = siblings
             .iter()
             .max_by_key(|sibling| (sibling.written_at, &sibling.dot, &sibling.value))
@@ -39,7 +32,7 @@ impl Reconciler for Lww {
         })
     }
 
-    /// Values for the law check: few and short, so that they collide.
+    /// Generates values from a small set, so that they collide.
     fn samples(seed: u64, count: u32) -> Vec<Vec<u8>> {
         const VALUES: &[&[u8]] =
             &[b"", b"a", b"b", b"apple", b"pear", b"\x00\xff", b"{}", b"{\"a\":1}"];
@@ -93,9 +86,8 @@ mod tests {
         assert!(Lww::fold(&item(), &[]).is_err());
     }
 
-    /// Why a fold must carry the winner's dot: with the newest time of `x` and
-    /// the greatest dot of `y`, `x` would beat `z` in one grouping and lose to
-    /// it in another.
+    /// A merge result must inherit the winner's dot. With the timestamp of `x` and the dot of `y`,
+    /// `x` would beat `z` in one grouping and lose in another.
     #[test]
     fn separate_maxima_break_associativity() {
         let x = sibling(Some(b"x"), 5, 1, 1);
@@ -120,7 +112,7 @@ mod tests {
         assert_eq!(Lww::samples(7, 20).len(), 20);
     }
 
-    /// Siblings with distinct dots, few times and few values.
+    /// Generates siblings with distinct dots and colliding timestamps and values.
     fn siblings() -> impl Strategy<Value = Vec<Sibling>> {
         vec((proptest::option::of(vec(0..3u8, 0..3)), 0..3u64, 0..3u8), 1..7).prop_map(|rows| {
             let numbered = rows.into_iter().zip(1..);

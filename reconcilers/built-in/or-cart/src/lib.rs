@@ -1,4 +1,4 @@
-//! `or-cart`: a cart whose removals hold. See [`merge`] for what it promises.
+//! `or-cart`: an observed-remove shopping cart. See [`merge`] for its semantics.
 
 #[forbid(unsafe_code)]
 pub mod merge;

@@ -1,35 +1,32 @@
-//! The cart done right: no addition is lost, and a removal holds.
+//! An observed-remove shopping cart: additions are never lost, and removed items do not reappear.
 //!
 //! Operations are JSON objects:
 //!
 //! | operation | effect |
 //! | --- | --- |
-//! | `{"add":"apple","quantity":2}` | two more; without a quantity, one more |
-//! | `{"set":"apple","quantity":5}` | five, in place of what the operation saw; zero removes |
-//! | `{"remove":"apple"}` | none, of what the operation saw |
+//! | `{"add":"apple","quantity":2}` | adds two; the quantity defaults to one |
+//! | `{"set":"apple","quantity":5}` | replaces the observed quantity with five; zero removes the item |
+//! | `{"remove":"apple"}` | removes the observed quantity |
 //!
-//! The view is the JSON object of item → quantity, items sorted by the bytes of
-//! their UTF-8: `{"apple":5,"pear":1}`.
+//! The view maps items to quantities, with keys sorted by UTF-8 bytes: `{"apple":5,"pear":1}`.
 //!
-//! Promises, of operations that did not see each other:
+//! For concurrent operations:
 //!
-//! - additions add up;
-//! - a removal, and a setting, takes away what it saw and nothing else: an
-//!   addition made meanwhile stays, at its own quantity (the one exception, after
-//!   a long time apart, is told in `state.rs`);
-//! - of two settings the larger counts, so one that was sent twice counts once.
+//! - additions are summed;
+//! - `remove` and `set` affect only the additions that they observed, so a concurrent addition
+//!   survives with its own quantity (the `state` module describes one exception after long
+//!   partitions);
+//! - the larger of two `set` quantities wins, so a retried `set` counts once.
 //!
-//! A tombstone of the whole item contributes nothing, and only tombstones leave
-//! the item deleted: a deletion takes away the versions that it saw (the store
-//! sees to that), and a version that it did not see survives it, whole.
+//! Tombstones are ignored unless all siblings are tombstones. The store discards the versions that
+//! a delete observed, and a concurrent version survives in full.
 //!
-//! The fold of one sibling is that sibling: a state is canonical or refused.
-//! [`OrCart::apply`] refuses an operation with a text that says what is expected, and
-//! [`OrCart::render`] fails only on bytes that no operation and no fold made.
+//! Non-canonical states are rejected, so merging a single sibling returns it unchanged.
+//! [`OrCart::apply`] describes the expected format in its errors, and [`OrCart::render`] fails only
+//! on malformed states.
 //!
-//! Why it is lawful: states are a join semilattice (`state.rs`), the fold is the
-//! join, and an operation only ever moves a state up. Neither times nor dots of
-//! siblings are looked at.
+//! The merge laws hold because states form a join semilattice and operations are inflationary. The
+//! siblings' own timestamps and dots are not used.
 
 use kinfold_reconciler::{
     CountsOnce, DataType, Dice, Event, Item, MAX_EXACT_JSON_INTEGER, Outcome, Sibling, Strict,
@@ -39,7 +36,7 @@ use serde::Deserialize;
 
 use crate::state::State;
 
-/// What a table calls `or-cart`.
+/// The built-in `or-cart` data type.
 pub struct OrCart;
 
 impl DataType for OrCart {
@@ -68,7 +65,7 @@ impl DataType for OrCart {
         Ok(View { body, content_type: "application/json" })
     }
 
-    /// Operations for the law check: few items, so that they meet.
+    /// Generates operations on few distinct items, so that they conflict.
     fn operations(seed: u64, count: u32) -> Vec<Vec<u8>> {
         const ITEMS: &[&str] = &[r#""apple""#, r#""pear""#, r#""fig""#, r#""""#, r#""\u00e9\n""#];
         let mut rng = Dice::new(seed);
@@ -99,7 +96,8 @@ impl CountsOnce for OrCart {
     }
 }
 
-/// The state after an operation, which has a name if it may be sent again.
+/// Applies an operation and returns the new state. Retries are deduplicated if `operation_id` is
+/// given.
 fn apply_operation(
     state: Option<&[u8]>,
     operation: &[u8],
@@ -148,7 +146,7 @@ impl Operation {
                  {{\"set\":\"apple\",\"quantity\":5}} or {{\"remove\":\"apple\"}}: {reason}"
             )
         };
-        // serde would take an array for the fields in their order.
+        // Reject arrays, which serde would accept as a struct's fields in order.
         if json.trim_ascii_start().first() != Some(&b'{') {
             return Err(expected("this is no JSON object"));
         }

@@ -1,58 +1,46 @@
-//! The state of a cart: what is in it, and what has been seen.
+//! The state of an `or-cart`: its contents and causal context.
 //!
-//! Promises: one state has one encoding, and [`State::decode`] takes any bytes
-//! at all, to refuse them with a text unless they are exactly what
-//! [`State::encode`] makes of some state. [`State::join`] is commutative,
-//! associative and idempotent on all of these, and its result is one of them.
+//! Invariants: each state has exactly one encoding, and [`State::decode`] returns an error for any
+//! input that [`State::encode`] cannot produce. [`State::join`] is commutative, associative,
+//! idempotent and closed over valid states.
 //!
-//! # The set without tombstones
+//! # No tombstones
 //!
-//! This is the optimised OR-set (Bieniusa et al., 2012). Every addition is named
-//! by the dot of its operation. The state holds the additions that live, and the
-//! causal context: which dots it has seen. An addition that is seen and not held
-//! was removed, so nothing else need say so. Of two states, the join keeps what
-//! both hold, and what one holds and the other has not seen.
+//! This is the optimized OR-set (Bieniusa et al., 2012). Each addition is identified by its
+//! operation's dot. The state holds the live additions and the causal context. An addition that is
+//! covered by the context but absent was removed, so no tombstone is needed. A join keeps the
+//! additions present in both states, and those present in one and unseen by the other.
 //!
 //! # Why the context is a version vector
 //!
-//! In general a context is a set of dots, with gaps. Here it is one number for
-//! each actor: its newest dot. This is enough because an actor's states grow one
-//! out of the other:
+//! In general, a causal context is a set of dots with gaps. Here one counter per actor suffices,
+//! because an actor's states form a chain:
 //!
-//! - an actor is one node's, for one item, in one epoch, and its counters only
-//!   rise;
-//! - that node applies an operation to its own copy of the item, and stores the
-//!   result only if the copy is still the one that it read. So the state made
-//!   under dot (a, 7) contains everything of the state made under (a, 5): what
-//!   it lacks of that, somebody removed who had seen it;
-//! - a node that has lost its copy, or may have, mints under a fresh epoch, which
-//!   is another actor.
+//! - an actor belongs to one node, item and epoch, and its counter only increases;
+//! - the node applies an operation to its local replica and stores the result only if the replica
+//!   has not changed. The state at dot (a, 7) therefore includes the state at (a, 5), except for
+//!   observed removals;
+//! - a node that may have lost its replica starts a new epoch, which is a new actor.
 //!
-//! So "I have seen (a, 7)" implies "I have seen all there is of a up to 7", the
-//! sets are always prefixes, and gaps stand for nothing: counters that the store
-//! spent elsewhere (on a fold, on a plain put) name no addition. A deletion of
-//! the whole item leaves no state, and the actor's next operation starts from an
-//! empty one, under a higher counter. What that does not hold is just what the
-//! deletion saw at this node, so the implication survives.
+//! Seeing (a, 7) thus implies seeing all earlier dots of a. Counters that the store used for merges
+//! or plain puts identify no addition, so gaps are harmless. After the cart is deleted, the actor's
+//! next operation starts from an empty state with a higher counter. That state omits exactly the
+//! additions that the delete observed on this node, so the implication still holds.
 //!
-//! # Why an actor's additions to an item are a short list
+//! # Compaction of additions
 //!
-//! A removal elsewhere may have seen some of an actor's additions and not the
-//! later ones, and must remove just these, so they are kept apart: the newest
-//! [`MAX_ADDITIONS`] of each actor to each item. Older ones are summed under the
-//! newer dot of the two. That errs on one side only: a removal that saw the older
-//! and not the newer of two that were summed no longer removes the older. It
-//! takes a removal made more than `MAX_ADDITIONS - 1` additions of one actor ago
-//! that arrives only now; it never removes what it did not see. In exchange a
-//! state is bounded by items × actors, however many operations made it.
+//! A removal may observe only some of an actor's additions, so the newest [`MAX_ADDITIONS`] per
+//! actor and item are stored separately. Beyond that, the oldest two are summed under the newer
+//! dot. A removal that observed only the older of them then fails to remove it. This requires the
+//! removal to be delayed by more than `MAX_ADDITIONS - 1` additions of one actor, and it never
+//! removes an unobserved addition. In exchange, the state is bounded by items × actors.
 //!
-//! # Additions that are sent again
+//! # Retried additions
 //!
-//! Two nodes may have carried out one addition that had not heard of each other. Both know its
-//! name ([`kinfold_reconciler::names`]), the dot that it lives under and how much it added, so
-//! the view counts it once, and all but the lowest actor take theirs out of their own steps before
-//! they forget it. Where somebody removed one of the two, the other one goes, too, unless
-//! it was summed with others: then it stays, as above.
+//! Two nodes may apply the same addition concurrently. Both record its operation id, dot and amount
+//! ([`kinfold_reconciler::names`]), so the view counts it once. Every actor but the lowest reverts
+//! its duplicate before it evicts the record. Removing one duplicate also removes the other, unless
+//! that one has been compacted.
 //!
 //! # Layout
 //!
@@ -62,12 +50,13 @@
 //! │ 01      │ varint │ varint │ bytes │ varint   │ varint │ varint │ name  │         │
 //! └─────────┴────────┴───────────────────────────┴────────┴─────────────────────────┘
 //! entries: │ count │, then for each actor that has one, ascending:
-//!          │ place of the actor │ 2 × additions + (1 if there is a setting) │
-//!          │ setting: dot, quantity │ additions: dot (less the one before), quantity │
+//!          │ actor index │ 2 × additions + (1 if there is a set) │
+//!          │ set: dot, quantity │ additions: dot (delta), quantity │
 //! ```
 //!
-//! An actor's names stand behind it, as if they were one more actor. All numbers are varints, all lists strictly ascending, no quantity is zero,
-//! no entry and no item empty, and no dot above its actor's newest.
+//! An actor's deduplication records follow it as a pseudo-actor. Numbers are varints, lists are
+//! strictly ascending, quantities are nonzero, entries and items are non-empty, and the causal
+//! context covers every dot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -76,36 +65,35 @@ use kinfold_reconciler::Event;
 use kinfold_reconciler::names::Names;
 use kinfold_reconciler::varint::{self, Fault, Reader};
 
-/// The additions of one actor to one item that are kept apart. Eight is more
-/// than one node takes for one item of a cart while another is cut off from it,
-/// but for machines gone wild; each costs three bytes or so.
+/// The number of additions per actor and item that are stored separately, at about three bytes
+/// each. Only a runaway client is likely to add one item more than eight times during a partition.
 pub const MAX_ADDITIONS: usize = 8;
 
 const VERSION: u8 = 1;
 
-/// A cart. Names and actors are borrowed from the bytes that were decoded.
+/// A decoded cart. Item names and actors borrow from the encoded state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct State<'a> {
     /// The causal context: the newest counter seen of each actor.
     seen: BTreeMap<&'a [u8], u64>,
-    /// What lives, by item and actor. No item is without an entry.
+    /// The live quantities by item and actor. Every item has at least one entry.
     items: BTreeMap<&'a str, Entries<'a>>,
     dedup_log: Names<'a>,
 }
 
 type Entries<'a> = BTreeMap<&'a [u8], Entry>;
 
-/// What one actor did to one item and nobody removed. Never empty.
+/// One actor's live contributions to one item. Never empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Entry {
-    /// A quantity that was set; older than all the additions, because setting
-    /// replaces what it saw, and an actor sees all its own.
+    /// The quantity of a `set` operation. It precedes all of `added`, because `set` replaces the
+    /// actor's earlier additions.
     set: Option<Contribution>,
     /// Quantities that were added since, oldest first.
     added: Vec<Contribution>,
 }
 
-/// A quantity under the counter of the operation that brought it.
+/// A quantity and the dot counter of the operation that wrote it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Contribution {
     counter: u64,
@@ -113,8 +101,8 @@ struct Contribution {
 }
 
 impl<'a> State<'a> {
-    /// Takes note of an operation's dot. An error if it is not a fresh one: the
-    /// rest of the cluster would take what happens under it for removed.
+    /// Adds an operation's dot to the causal context. Fails if the dot is already covered, because
+    /// other replicas would treat its writes as removed.
     pub fn record_dot(&mut self, actor: &'a [u8], counter: u64) -> Result<(), String> {
         let newest = self.seen.entry(actor).or_default();
         if counter <= *newest {
@@ -127,8 +115,8 @@ impl<'a> State<'a> {
         Ok(())
     }
 
-    /// As [`State::see`], of an operation that may have a name and adds `amount`. False if the
-    /// state knows it already: then nothing is to be done.
+    /// Records the dot and, if given, the id of an operation that adds `amount`. Returns false if
+    /// the operation is a duplicate and must be skipped.
     pub fn record_operation(
         &mut self,
         event: &'a Event,
@@ -141,7 +129,8 @@ impl<'a> State<'a> {
         let (actor, counter) = (&event.dot.actor[..], event.dot.counter);
         self.record_dot(actor, counter)?;
         let duplicates = self.dedup_log.twins();
-        // Not before: whoever has removed the one has to be known to have removed the other.
+        // Revert a duplicate only when its record is evicted. Until then, the record is needed so
+        // that removing one duplicate also removes the other.
         for record in self.dedup_log.yielded(actor, &duplicates, Some(event.written_at)) {
             self.revert_addition(actor, record.counter, record.amount.unsigned_abs());
         }
@@ -152,7 +141,7 @@ impl<'a> State<'a> {
         Ok(true)
     }
 
-    /// Takes an amount out of what an actor added under this dot.
+    /// Subtracts `amount` from the addition with the given dot.
     fn revert_addition(&mut self, actor: &[u8], counter: u64, amount: u64) {
         self.items.retain(|_, entries| {
             if let Some(entry) = entries.get_mut(actor) {
@@ -170,7 +159,7 @@ impl<'a> State<'a> {
         });
     }
 
-    /// Adds `quantity` (not zero) of `item` under a dot that [`State::see`] took.
+    /// Adds a nonzero `quantity` of `item`. The dot must already be in the causal context.
     pub fn add(
         &mut self,
         item: &'a str,
@@ -191,7 +180,7 @@ impl<'a> State<'a> {
         Ok(())
     }
 
-    /// Replaces all that is seen of `item` by `quantity` (not zero).
+    /// Replaces all observed contributions to `item` with a nonzero `quantity`.
     pub fn set(&mut self, item: &'a str, quantity: u64, actor: &'a [u8], counter: u64) {
         let entry = Entry { set: Some(Contribution { counter, quantity }), added: Vec::new() };
         let entries = self.items.entry(item).or_default();
@@ -199,13 +188,12 @@ impl<'a> State<'a> {
         entries.insert(actor, entry);
     }
 
-    /// Removes all that is seen of `item`.
+    /// Removes all observed contributions to `item`.
     pub fn remove(&mut self, item: &str) {
         self.items.remove(item);
     }
 
-    /// Item → quantity: of several settings, which nobody saw together, the
-    /// largest; and all the additions on top, each once.
+    /// Returns each item's quantity: the largest concurrent `set` plus all deduplicated additions.
     pub fn quantities(&self) -> BTreeMap<&'a str, u128> {
         let duplicated = self.duplicated_amounts();
         let quantity = |entries: &Entries| {
@@ -228,7 +216,7 @@ impl<'a> State<'a> {
         quantities
     }
 
-    /// How much under each dot others have counted, too.
+    /// Returns, per dot, the amount that another actor has also counted.
     fn duplicated_amounts(&self) -> BTreeMap<(&'a [u8], u64), u64> {
         let mut duplicated = BTreeMap::new();
         let duplicates = self.dedup_log.twins();
@@ -246,7 +234,7 @@ impl<'a> State<'a> {
         duplicated
     }
 
-    /// The dots that something lives under.
+    /// Returns the dots of all live contributions.
     fn live_dots(&self) -> BTreeSet<(&'a [u8], u64)> {
         let mut dots = BTreeSet::new();
         for (actor, entry) in self.items.values().flatten() {
@@ -256,8 +244,8 @@ impl<'a> State<'a> {
         dots
     }
 
-    /// Removes what an operation did at one node if what it did at another one was removed or
-    /// replaced. What was summed with others stays.
+    /// Removes the remaining duplicates of an operation if one of them was removed or replaced.
+    /// Compacted additions are kept.
     fn drop_removed_duplicates(&mut self) {
         let duplicates = self.dedup_log.twins();
         if duplicates.is_empty() {
@@ -286,7 +274,7 @@ impl<'a> State<'a> {
         });
     }
 
-    /// The least state that has seen what either has.
+    /// Returns the least upper bound of two states.
     pub fn join(mut self, mut other: State<'a>) -> State<'a> {
         for item in union_of_keys(&self.items, &other.items) {
             let ours = self.items.remove(item).unwrap_or_default();
@@ -361,18 +349,18 @@ impl Entry {
         self.set.is_none() && self.added.is_empty()
     }
 
-    /// Joins with what a state that has seen no more of the actor holds, namely
-    /// up to `seen`, where `self` has seen up to `newest`. All that this other holds,
-    /// `self` has seen too, so the join keeps a part of `self`, and is as well formed.
+    /// Joins with an `older` entry of the same actor. Its state has seen counters up to `seen`, and
+    /// this one up to `newest >= seen`. The result is a subset of `self`, so it is well-formed.
     fn join_older(&self, older: &Entry, seen: u64, newest: u64) -> Entry {
         let join = |ours: &[Contribution], theirs: &[Contribution]| -> Vec<Contribution> {
             ours.iter()
                 .filter_map(|contribution| {
                     let theirs = theirs.iter().find(|their| their.counter == contribution.counter);
                     match theirs {
-                        // Additions were summed under this dot here, or taken back, not there.
+                        // The newer side may have compacted or reverted additions under this dot.
                         Some(_) if newest > seen => Some(*contribution),
-                        // No store makes two quantities under one dot.
+                        // Nodes never write two quantities with the same dot; the maximum keeps the
+                        // join commutative even then.
                         Some(their) => Some(Contribution {
                             quantity: contribution.quantity.max(their.quantity),
                             ..*contribution
@@ -428,15 +416,15 @@ impl Entry {
     }
 }
 
-/// The keys of both maps, each once.
+/// Returns the union of the keys of two maps.
 fn union_of_keys<K: Ord + Copy, V>(one: &BTreeMap<K, V>, other: &BTreeMap<K, V>) -> BTreeSet<K> {
-    // Not `collect`, which sorts first: a sort is kilobytes of module.
+    // Avoid `collect`: it sorts first, which adds kilobytes of code to the module.
     let mut keys = BTreeSet::new();
     keys.extend(one.keys().chain(other.keys()));
     keys
 }
 
-/// Whether `next` comes after all the keys that are there.
+/// Returns whether `next` is greater than every key in `map`.
 fn sorts_last<K: Ord, V>(map: &BTreeMap<K, V>, next: &K) -> bool {
     map.last_key_value().is_none_or(|(last, _)| last < next)
 }
@@ -448,7 +436,7 @@ fn decode_state(bytes: &[u8]) -> Result<State<'_>, Fault> {
     }
     let mut state = State::default();
     let actors = state.dedup_log.read_actors(&mut reader)?;
-    // Not `collect`, which sorts first: a sort is kilobytes of module.
+    // Avoid `collect`: it sorts first, which adds kilobytes of code to the module.
     state.seen.extend(actors.iter().copied().filter(|(_, newest)| *newest > 0));
     for _ in 0..reader.number()? {
         let item = str::from_utf8(reader.bytes()?).map_err(|_| "a name is not UTF-8")?;

@@ -1,4 +1,4 @@
-//! `or-set`: a set whose removals hold. See [`merge`] for what it promises.
+//! `or-set`: an observed-remove set. See [`merge`] for its semantics.
 
 #[forbid(unsafe_code)]
 pub mod merge;

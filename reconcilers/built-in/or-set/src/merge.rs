@@ -1,39 +1,34 @@
-//! A set of JSON values: no addition is lost, and a removal holds.
+//! An observed-remove (add-wins) set of JSON values.
 //!
-//! Operations are JSON objects of one key:
+//! An operation is a JSON object with one key:
 //!
 //! | operation | effect |
 //! | --- | --- |
-//! | `{"add":"apple"}` | the value, any JSON, is in the set |
-//! | `{"remove":"apple"}` | it is not, as far as the operation saw |
-//! | `{"add_all":["apple","pear"]}` | each of these is in the set, all at once |
-//! | `{"remove_all":["apple","pear"]}` | none of these is, as far as the operation saw |
+//! | `{"add":"apple"}` | adds any JSON value |
+//! | `{"remove":"apple"}` | removes the observed additions of the value |
+//! | `{"add_all":["apple","pear"]}` | adds several values atomically |
+//! | `{"remove_all":["apple","pear"]}` | removes the observed additions of several values |
 //!
-//! `{"add":["apple","pear"]}` adds one value, which is an array. Removing what is
-//! not there is no error: somebody else may have been quicker.
+//! `{"add":["apple","pear"]}` adds a single value, the array. Removing a missing value is not an
+//! error, since another client may have removed it first.
 //!
-//! The view is the JSON array of the values, in the order of
-//! [`kinfold_reconciler::json::text`]: `null`, `false`, `true`, numbers, strings,
-//! arrays, objects. That page also says which values are equal: `1` and `1.0` are
-//! one element, `1` and `"1"` are two, the order of an object's keys says nothing.
+//! The view is a sorted JSON array: `null`, `false`, `true`, numbers, strings, arrays, objects.
+//! [`kinfold_reconciler::json::text`] defines order and equality: `1` equals `1.0` but not `"1"`,
+//! and the order of object keys is irrelevant.
 //!
-//! Promises, of operations that did not see each other: a removal takes away the
-//! additions that it saw and nothing else, so of a concurrent addition and
-//! removal of one value the addition stays. A value that was removed leaves
-//! nothing behind: a state is bounded by what is in the set (and one number for
-//! each actor), not by its history.
+//! An addition wins over a concurrent removal. Removed values leave no tombstones, so the state
+//! size depends on the current elements and one counter per actor, not on the history.
 //!
-//! A tombstone of the whole item contributes nothing, and only tombstones leave
-//! the item deleted: versions that a deletion did not see survive it, whole.
+//! Item tombstones are ignored unless all siblings are tombstones, so a version concurrent with a
+//! delete survives in full.
 //!
-//! The fold of one sibling is that sibling: a state is canonical or refused.
-//! [`OrSet::apply`] refuses an operation with a text that says what is expected, and
-//! [`OrSet::render`] fails only on bytes that no operation and no fold made.
+//! Non-canonical states are rejected, so merging a single sibling returns it unchanged.
+//! [`OrSet::apply`] describes the expected format in its errors, and [`OrSet::render`] fails only
+//! on malformed states.
 //!
-//! Why it is lawful: states are a join semilattice ([`kinfold_reconciler::causal`],
-//! keyed by the canonical text of a value), the fold is the join, and an
-//! operation only ever moves a state up. Neither times nor dots of siblings are
-//! looked at.
+//! The merge laws hold because states form a join semilattice ([`kinfold_reconciler::causal`],
+//! keyed by canonical JSON) and operations are inflationary. The siblings' own timestamps and dots
+//! are not used.
 
 use std::collections::BTreeSet;
 
@@ -44,14 +39,14 @@ use kinfold_reconciler::{
     CountsOnce, DataType, Dice, Event, Item, Outcome, Sibling, Strict, View, fold_values,
 };
 
-/// What an operation is, for whoever sent another.
+/// The prefix of error messages for invalid operations.
 const EXPECTED: &str = "an operation on a set is {\"add\":\"apple\"}, {\"remove\":\"apple\"}, \
                         {\"add_all\":[\"apple\",\"pear\"]} or {\"remove_all\":[…]}, \
                         of any JSON values";
 
 type State<'a> = Causal<'a, ()>;
 
-/// What a table calls `or-set`.
+/// The built-in `or-set` data type.
 pub struct OrSet;
 
 impl DataType for OrSet {
@@ -111,8 +106,8 @@ impl DataType for OrSet {
         Ok(View { body, content_type: "application/json" })
     }
 
-    /// Operations for the law check: few values, some in several spellings, so that
-    /// they meet.
+    /// Generates operations on few distinct values, some in several representations, so that they
+    /// conflict.
     fn operations(seed: u64, count: u32) -> Vec<Vec<u8>> {
         const VALUES: &[&str] = &[
             r#""apple""#,
@@ -138,12 +133,12 @@ impl DataType for OrSet {
     }
 }
 
-/// Adding twice what one client adds once makes the same set.
 impl Strict for OrSet {}
 
+/// Operations are idempotent, so retries need no deduplication records.
 impl CountsOnce for OrSet {}
 
-/// The values that an operation on several names: one or more.
+/// Parses the non-empty array argument of `add_all` or `remove_all`.
 fn elements<'a>(name: &str, value: &'a str) -> Result<impl Iterator<Item = &'a str>, String> {
     if !value.starts_with('[') || value == "[]" {
         return Err(format!("{EXPECTED}: {name} takes an array of one value or more"));

@@ -1,5 +1,4 @@
-//! `pn-counter`: a counter that goes up and down on every replica. See [`merge`]
-//! for what it promises.
+//! `pn-counter`: a counter CRDT with increments and decrements. See [`merge`] for its semantics.
 
 #[forbid(unsafe_code)]
 pub mod merge;

@@ -1,54 +1,46 @@
-//! A counter that goes up and down on every replica, and loses no step.
+//! A PN-counter: any replica can increment or decrement it without losing updates.
 //!
-//! The operation is `{"add":3}` or `{"add":-3}`, an integer of 64 bits; the view
-//! is the number, as JSON: `-3`.
+//! An operation is `{"add":3}` or `{"add":-3}`, with a 64-bit integer. The view is the total as
+//! JSON: `-3`.
 //!
-//! Promises: the view is the sum of the operations that were applied, each once,
-//! in whatever order replicas hear of each other, also where a client sent one again and
-//! several nodes carried it out. A sum that an actor's 64 bits
-//! cannot hold refuses the operation; the sum of all actors cannot overflow. A
-//! tombstone of the whole item contributes nothing, and only tombstones leave
-//! the item deleted: versions that a deletion did not see survive it, whole.
+//! The total counts each operation once, in any merge order, even if several nodes applied a
+//! retried operation. An operation that overflows its actor's 64-bit sum is rejected; the total
+//! cannot overflow. Tombstones are ignored unless all siblings are tombstones, so a version
+//! concurrent with a delete survives in full.
 //!
-//! The fold of one sibling is that sibling: a state is canonical or refused.
-//! [`PnCounter::render`] fails only on bytes that no operation and no fold made.
+//! Non-canonical states are rejected, so merging a single sibling returns it unchanged.
+//! [`PnCounter::render`] fails only on malformed states.
 //!
 //! # State
 //!
-//! One pair for each actor: the dot counter of its last operation, and the sum
-//! of its operations, in place of the two growing sums of the textbook's
-//! PN-counter (Shapiro et al., 2011): a sum that may fall too is safe because its
-//! counter rises. Of two pairs the join takes the one with the greater counter.
+//! The textbook PN-counter (Shapiro et al., 2011) keeps two grow-only sums per actor. This one
+//! keeps a signed sum, versioned by the dot counter of the actor's last operation. A join takes the
+//! sum with the greater counter.
 //!
-//! That is right because an actor's states grow one out of the other. An actor
-//! is one node's, for one item, in one epoch; the node applies an operation to
-//! its own copy, and stores the result only if the copy is still what it read;
-//! a node that may have lost its copy mints under a fresh epoch. So the pair with
-//! the greater counter has counted all that the other has. Gaps between
-//! counters mean nothing: the store spends dots on other things too.
+//! This is correct because an actor's states form a chain. An actor belongs to one node, item and
+//! epoch. The node stores an operation's result only if its local replica has not changed, and
+//! starts a new epoch if it may have lost the replica. The sum with the greater counter therefore
+//! includes the other. Counters can have gaps, because the store also uses dots for other writes.
 //!
-//! A deletion of the whole item starts the sums again from zero, under higher
-//! counters, wherever it was seen.
+//! On nodes that have seen the item deleted, sums restart from zero with higher counters.
 //!
-//! # Operations that are sent again
+//! # Retried operations
 //!
-//! Beside its sum each actor has the names of the operations that it counted lately, with
-//! their amounts ([`kinfold_reconciler::names`]). One that several actors have counted is in the
-//! sum of each, so the view takes it off again, but for one. The lowest of them keeps it: any
-//! other that sees it there takes it out of its own sum with its next operation. So whoever took
-//! it back had seen it counted, and so has every state that has heard of that; in the end exactly
-//! one is left, in whatever order states met.
+//! Each actor also records the ids and amounts of its recent operations
+//! ([`kinfold_reconciler::names`]). If several actors applied an operation, the view subtracts all
+//! but one of the duplicates. The lowest actor keeps the amount; each other actor that sees the
+//! duplicate reverts it with its next operation. Any state that includes a revert also includes the
+//! lower actor's amount, so exactly one remains in any merge order.
 //!
 //! ```text
-//! ┌─────────┬─────────┬─ each actor, ascending ─────────────┬─ its names, if any ──────────┐
-//! │ version │ entries │ length │ actor │ counter │ sum      │ length │ actor, names │ counter │ 0 │
-//! │ 01      │ varint  │ varint │ bytes │ varint  │ zigzag   │ as if this were an actor         │
-//! └─────────┴─────────┴─────────────────────────────────────┴──────────────────────────────┘
+//! ┌─────────┬─────────┬─ each actor, ascending ───────────┬─ its deduplication records, if any ───┐
+//! │ version │ entries │ length │ actor │ counter │ sum    │ length │ actor, records │ counter │ 0 │
+//! │ 01      │ varint  │ varint │ bytes │ varint  │ zigzag │ encoded as a pseudo-actor             │
+//! └─────────┴─────────┴───────────────────────────────────┴───────────────────────────────────────┘
 //! ```
 //!
-//! Why it is lawful: of one actor, pairs are totally ordered by (counter, sum),
-//! the join is the maximum of each actor, and an operation only raises a pair. An actor's names
-//! go with its pair.
+//! The merge laws hold because the join is the per-actor maximum of `(counter, sum)`, which
+//! operations only increase. An actor's deduplication records follow the winning pair.
 
 use std::collections::BTreeMap;
 
@@ -61,7 +53,7 @@ use serde::Deserialize;
 
 const VERSION: u8 = 1;
 
-/// What a table calls `pn-counter`.
+/// The built-in `pn-counter` data type.
 pub struct PnCounter;
 
 impl DataType for PnCounter {
@@ -90,8 +82,7 @@ impl DataType for PnCounter {
         })
     }
 
-    /// Operations for the law check: small, so that sums collide, and now and then
-    /// large, so that they come near the edge.
+    /// Generates mostly small deltas, so that sums collide, and occasionally very large ones.
     fn operations(seed: u64, count: u32) -> Vec<Vec<u8>> {
         let mut rng = Dice::new(seed);
         let mut operation = || {
@@ -120,7 +111,8 @@ impl CountsOnce for PnCounter {
     }
 }
 
-/// The state after an operation, which has a name if it may be sent again.
+/// Applies an operation and returns the new state. Retries are deduplicated if `operation_id` is
+/// given.
 fn add(
     state: Option<&[u8]>,
     operation: &[u8],
@@ -165,7 +157,7 @@ fn parse(json: &[u8]) -> Result<i64, String> {
     let expected = |reason: &str| {
         format!("an operation on a counter is {{\"add\":-3}}, an integer of 64 bits: {reason}")
     };
-    // serde would take an array for the fields in their order.
+    // Reject arrays, which serde would accept as a struct's fields in order.
     if json.trim_ascii_start().first() != Some(&b'{') {
         return Err(expected("this is no JSON object"));
     }
@@ -174,16 +166,15 @@ fn parse(json: &[u8]) -> Result<i64, String> {
     Ok(fields.add)
 }
 
-/// A pair for each actor. Actors are borrowed from the bytes that were decoded.
+/// A decoded counter with one sum per actor. Actors borrow from the encoded state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct State<'a> {
     sums: BTreeMap<&'a [u8], ActorSum>,
     dedup_log: Names<'a>,
 }
 
-/// Greater is later: the counter decides. (The sum is in the order for states
-/// that no store makes, two sums under one dot, so that these too are joined the
-/// same way everywhere.)
+/// One actor's sum, versioned by its dot counter. Nodes never write two sums with the same counter,
+/// but comparing the sum second keeps the join commutative even then.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct ActorSum {
     counter: u64,
@@ -191,7 +182,7 @@ struct ActorSum {
 }
 
 impl<'a> State<'a> {
-    /// The sum over all actors, in which each operation counts once.
+    /// Returns the sum over all actors, minus duplicated operations.
     fn total(&self) -> i128 {
         let sums = self.sums.values().map(|actor_sum| i128::from(actor_sum.sum));
         let duplicates = self.dedup_log.twins();
@@ -293,7 +284,6 @@ mod tests {
         assert_eq!(view::<PnCounter>(&join::<PnCounter>(&[&right, &left, &base, &right])), "9");
     }
 
-    /// A sum that fell is still the later one: its counter says so.
     #[test]
     fn newer_counter_wins_over_larger_sum() {
         let high = add(None, 10, 1, 1).unwrap();
@@ -350,7 +340,7 @@ mod tests {
         );
     }
 
-    /// One pair for each actor, whatever the number of operations.
+    /// The state has one sum per actor, regardless of the number of operations.
     #[test]
     fn states_stay_small() {
         let (mut replicas, largest) = run_workload::<PnCounter>(|_, _| r#"{"add":7}"#.to_owned());
@@ -362,7 +352,8 @@ mod tests {
         assert!(largest < 128, "{largest} bytes");
     }
 
-    /// Every operation that a replica has heard of, by its name or else by its dot.
+    /// A reference model that stores every operation, by operation id if it has one and otherwise
+    /// by dot.
     #[derive(Clone, Default)]
     struct CounterModel {
         by_dot: BTreeMap<Dot, i64>,
@@ -372,7 +363,7 @@ mod tests {
     #[derive(Clone, Debug)]
     enum Step {
         Add(i64),
-        /// One that clients send again: the same name is the same operation.
+        /// A retryable operation with this id.
         Retryable(u64),
     }
 
@@ -386,7 +377,7 @@ mod tests {
                     self.by_dot.insert(replica.dot(), step);
                 }
                 Step::Retryable(operation_id) => {
-                    // No two sums of these are equal.
+                    // Powers of two give every subset of operations a distinct sum.
                     let step = 100 << operation_id;
                     replica.does_once(&format!("{{\"add\":{step}}}"), operation_id);
                     self.by_operation_id.insert(operation_id, step);
@@ -422,7 +413,8 @@ mod tests {
         histories.check_data_type_law();
     }
 
-    /// Whatever else each node counts while they do not hear each other, up to the bound.
+    /// A retry across a partition is deduplicated as long as each node applies fewer than
+    /// `MAX_NAMES` other operations.
     #[test]
     fn retry_on_three_partitioned_replicas_counts_once() {
         for (others, expected) in [(MAX_NAMES - 1, true), (MAX_NAMES, false)] {
@@ -439,7 +431,7 @@ mod tests {
             }
             let sum = (1 + 3 * others).to_string();
             assert_eq!(merged.view() == sum, expected, "{others} others");
-            // It stays so when one of them has long forgotten what was sent again.
+            // The total must not change after a replica has evicted the retried operation's id.
             for other in 0..2 * MAX_NAMES as u64 {
                 merged.does_once(r#"{"add":0}"#, 9 << 32 | other);
             }
@@ -447,8 +439,8 @@ mod tests {
         }
     }
 
-    /// A busy counter carries the newest names of its nodes, and one that is seldom written
-    /// those of a day.
+    /// A busy counter retains only the newest operation ids, and an idle one only those of the last
+    /// day.
     #[test]
     fn dedup_log_is_bounded_by_count_and_age() {
         let (mut replica, day) = (Replica::<PnCounter>::new(1), KEPT_US);

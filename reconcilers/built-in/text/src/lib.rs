@@ -1,4 +1,4 @@
-//! `text`: a text that several people edit. See [`kinfold_sequence`] for what it promises.
+//! `text`: a text CRDT for collaborative editing. See [`kinfold_sequence`] for its semantics.
 
 kinfold_reconciler::export_data_type!(kinfold_sequence::Text);
 kinfold_reconciler::export_editing!(kinfold_sequence::Text);

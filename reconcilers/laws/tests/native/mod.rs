@@ -1,4 +1,4 @@
-//! Plain Rust as a subject of the law check, for the tests.
+//! A law check subject built from Rust closures, for tests.
 
 #![allow(dead_code)]
 
@@ -9,14 +9,14 @@ use kinfold_laws::{
     View, check,
 };
 
-/// The seeds that everything is tried with.
+/// The seeds that every test runs with.
 pub const SEEDS: [u64; 5] = [1, 2, 3, 42, u64::MAX];
 
 type Fold = Box<dyn Fn(&[&Sibling]) -> Answer>;
 type Apply = Box<dyn Fn(Option<&[u8]>, &[u8], &Event) -> Result<Vec<u8>, Failure>>;
 type Render = Box<dyn Fn(&[u8]) -> Result<View, Failure>>;
 
-/// A merge in plain Rust.
+/// A merge or data type implemented by closures.
 pub struct NativeSubject {
     pub name: &'static str,
     samples: Vec<Vec<u8>>,
@@ -45,7 +45,7 @@ impl NativeSubject {
         }
     }
 
-    /// The data type is for strict tables only.
+    /// Marks the data type as being for strict tables only.
     pub fn for_strict_tables(mut self) -> Self {
         self.is_strict = true;
         self
@@ -100,7 +100,7 @@ impl Subject for NativeSubject {
     }
 }
 
-/// The values that are there.
+/// Iterates over the siblings' values, skipping tombstones.
 pub fn values<'a>(siblings: &'a [&'a Sibling]) -> impl Iterator<Item = &'a [u8]> {
     siblings.iter().filter_map(|sibling| sibling.value.as_deref())
 }
@@ -110,7 +110,7 @@ pub fn report(subject: &NativeSubject, seed: u64, cases: u64) -> Report {
     check(subject, &Samples::Module, settings, &mut |_| ControlFlow::Continue(()))
 }
 
-/// What each seed comes to: the text of a counterexample, or none.
+/// Runs the law check with each seed and returns the counterexample for each, if any.
 pub fn counterexamples_by_seed(subject: &NativeSubject, cases: u64) -> Vec<(u64, Option<String>)> {
     SEEDS
         .into_iter()
@@ -122,7 +122,7 @@ pub fn counterexamples_by_seed(subject: &NativeSubject, cases: u64) -> Vec<(u64,
         .collect()
 }
 
-/// Every seed finds one of these laws broken, and replays it.
+/// Asserts that every seed finds a violation of one of `laws`.
 pub fn assert_violates(subject: &NativeSubject, laws: &[Law], cases: u64) {
     for seed in SEEDS {
         let report = report(subject, seed, cases);

@@ -1,35 +1,27 @@
-//! JSON values as text that is the same wherever values are equal.
+//! Canonical JSON: equal values have identical text.
 //!
-//! Promises: [`canonical`] takes any bytes at all and refuses, with a text that
-//! says where and what would be right, whatever is not one JSON value (RFC 8259)
-//! that every reader keeps as it is (RFC 7493): no key twice in one object, no
-//! half of a surrogate pair, no number that a double does not keep. Equal values
-//! give equal texts, and a canonical text is its own canonical text.
+//! [`canonical`] accepts exactly one JSON value (RFC 8259) that is interoperable (RFC 7493): no
+//! duplicate keys, unpaired surrogates, or numbers that lose precision as a double. Errors give the
+//! byte offset and the expected input. Canonicalization is idempotent.
 //!
-//! # Equality and text
+//! # Equality and format
 //!
-//! - Numbers are equal when their decimal values are: `1`, `1.0` and `10e-1` are
-//!   one number, and so are `0` and `-0`. A number is taken when a double keeps
-//!   it, that is, the shortest decimal that names the double is that very
-//!   number, and when it lies within ±(2^53 − 1), where whole numbers have no
-//!   gaps. `0.1` is taken; `0.1000000000000000055` is not, every reader would
-//!   make `0.1` of it; 64-bit identifiers belong into strings. The text is
-//!   ECMAScript's, and so RFC 8785's: `0.5`, `1e-7`, `100`.
-//! - Strings are equal when their code points are; nothing is normalised. The
-//!   text escapes `"`, `\` and control characters, the short way where there is
-//!   one.
-//! - Objects are equal when they hold equal values under equal keys. The text
-//!   has the keys ascending by the bytes of their UTF-8.
-//! - No white space.
+//! - Numbers compare by decimal value: `1`, `1.0` and `10e-1` are equal, as are `0` and `-0`. A
+//!   number must round-trip through a double and lie within ±(2^53 − 1), where all integers are
+//!   exact. `0.1` is accepted, but `0.1000000000000000055` is not, because parsers would round it
+//!   to `0.1`. Send 64-bit identifiers as strings. Numbers are formatted as in ECMAScript and RFC
+//!   8785: `0.5`, `1e-7`, `100`.
+//! - Strings compare by code point, without Unicode normalization. `"`, `\` and control characters
+//!   are escaped, in the short form if there is one.
+//! - Objects are equal if they have the same keys and values. Keys are sorted by their UTF-8 bytes.
+//! - Whitespace is removed.
 //!
 //! # Order
 //!
-//! `null`, `false`, `true`, numbers by value, strings by the bytes of their UTF-8
-//! (that is by code points), arrays item by item, objects key by key, each key
-//! before its value; of two that agree as far as the shorter goes, the shorter.
-//! [`Ordered`] is a text in that order.
+//! [`Ordered`] sorts `null`, `false`, `true`, numbers (by value), strings (by code point), arrays,
+//! then objects. Arrays compare lexicographically by element, and objects by key-value pair.
 //!
-//! Not promised: room for just any value; see [`MAX_DEPTH`] and [`MAX_BYTES`].
+//! Input is limited by [`MAX_DEPTH`] and [`MAX_BYTES`].
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -39,15 +31,15 @@ mod order;
 
 pub use order::{Ordered, items, members, unquoted};
 
-/// How deep arrays and objects nest at most. The reader calls itself for each
-/// level, and a guest's stack is small.
+/// The maximum nesting depth of arrays and objects. The parser is recursive, and a module's stack
+/// is small.
 pub const MAX_DEPTH: usize = 64;
 
-/// The longest text that is taken: what a value has at most in a table of the
-/// usual settings. It bounds the work and the memory that one operation takes.
+/// The maximum input size, equal to a table's default value size limit. Bounds the CPU time and
+/// memory of one operation.
 pub const MAX_BYTES: usize = 1 << 20;
 
-/// The canonical text of a JSON text; or what is wrong with it, and where.
+/// Canonicalizes JSON. Syntax errors include the byte offset.
 pub fn canonical(json: &[u8]) -> Result<String, String> {
     if json.len() > MAX_BYTES {
         let length = json.len();
@@ -68,12 +60,12 @@ pub fn canonical(json: &[u8]) -> Result<String, String> {
     Ok(String::from_utf8(out).expect("text in UTF-8, cut between characters"))
 }
 
-/// Whether this is a canonical text.
+/// Returns whether `text` is canonical JSON.
 pub fn is_canonical(text: &str) -> bool {
     canonical(text.as_bytes()).is_ok_and(|canonical| canonical == text)
 }
 
-/// Appends a string with its quotes.
+/// Appends `string` as a quoted and escaped JSON string.
 pub fn put_string(out: &mut Vec<u8>, string: &str) {
     out.push(b'"');
     for byte in string.bytes() {
@@ -122,7 +114,7 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// Takes this byte if it is next.
+    /// Consumes the next byte if it equals `byte`, and returns whether it did.
     fn consume(&mut self, byte: u8) -> bool {
         let matches = self.peek() == Some(byte);
         self.offset += usize::from(matches);
@@ -185,7 +177,7 @@ impl<'a> Parser<'a> {
         self.offset += 1;
         out.push(b'{');
         let start = out.len();
-        // Where each member lies in `out`, by its key.
+        // The byte range of each member in `out`, by key.
         let mut member_ranges: BTreeMap<String, Range<usize>> = BTreeMap::new();
         let mut ascending = true;
         self.skip_whitespace();
@@ -325,7 +317,7 @@ impl<'a> Parser<'a> {
         })
     }
 
-    /// Four hexadecimal digits of the escape that began at `escape_at`.
+    /// Parses the four hex digits of the escape that starts at `escape_at`.
     fn hex(&mut self, escape_at: usize) -> Result<u32, String> {
         let mut code = 0;
         for _ in 0..4 {
@@ -364,7 +356,7 @@ impl<'a> Parser<'a> {
         })
     }
 
-    /// One digit or more.
+    /// Consumes one or more digits and returns their byte range.
     fn digits(&mut self) -> Result<Range<usize>, String> {
         let start = self.offset;
         while let Some(b'0'..=b'9') = self.peek() {
@@ -383,7 +375,7 @@ fn quoted(string: &str) -> String {
     String::from_utf8(out).expect("text in UTF-8, escaped between characters")
 }
 
-/// The beginning of a text, for a message that people read.
+/// Truncates `text` for use in an error message.
 pub fn clipped(text: &str) -> String {
     const MAX_CHARS: usize = 40;
     if text.chars().count() <= MAX_CHARS {

@@ -1,14 +1,13 @@
-//! A data type at one replica.
+//! A simulated replica for testing data types.
 //!
-//! Promises: it does what a node does with a data type, and nothing else: every
-//! operation under a fresh dot of its own actor, states joined by the fold.
+//! Like a node, it assigns each operation a new dot of its own actor and joins states with `fold`.
 
 use std::marker::PhantomData;
 
 use super::{ACTOR_BYTES, item, sibling};
 use crate::{CountsOnce, DataType, Dot, Event, Sibling};
 
-/// One replica of an item of a data type, for tests of operations.
+/// A simulated replica of a single item of data type `D`.
 pub struct Replica<D> {
     actor: u8,
     counter: u64,
@@ -17,8 +16,7 @@ pub struct Replica<D> {
     data_type: PhantomData<D>,
 }
 
-/// By hand, because a derived one wants the data type to be copied, of which
-/// there is no value.
+/// Implemented manually because the derive would require `D: Clone`.
 impl<D> Clone for Replica<D> {
     fn clone(&self) -> Self {
         Replica { state: self.state.clone(), ..*self }
@@ -26,7 +24,7 @@ impl<D> Clone for Replica<D> {
 }
 
 impl<D: DataType> Replica<D> {
-    /// A replica that has seen nothing; each needs an actor of its own.
+    /// Creates an empty replica. Each replica needs a distinct actor.
     pub fn new(actor: u8) -> Self {
         Replica { actor, counter: 0, now: None, state: None, data_type: PhantomData }
     }
@@ -42,7 +40,7 @@ impl<D: DataType> Replica<D> {
         Event { dot: self.dot(), written_at: self.now.unwrap_or(self.counter) }
     }
 
-    /// One operation; the error is what its client would see.
+    /// Applies an operation, returning the error that a client would receive.
     pub fn apply(&mut self, operation: &str) -> Result<(), String> {
         let event = self.next_event();
         let operation = operation.as_bytes();
@@ -50,8 +48,7 @@ impl<D: DataType> Replica<D> {
         Ok(())
     }
 
-    /// As [`Replica::apply`], of an operation that is right: fails the test when it
-    /// is refused.
+    /// Like [`Replica::apply`], but panics if the operation is rejected.
     #[track_caller]
     pub fn does(&mut self, operation: &str) -> &mut Self {
         if let Err(error) = self.apply(operation) {
@@ -60,7 +57,7 @@ impl<D: DataType> Replica<D> {
         self
     }
 
-    /// Takes over what another one has.
+    /// Merges `other`'s state into this replica.
     #[track_caller]
     pub fn receive(&mut self, other: &Replica<D>) -> &mut Self {
         self.state = match (self.state.take(), &other.state) {
@@ -70,30 +67,30 @@ impl<D: DataType> Replica<D> {
         self
     }
 
-    /// The item was deleted here: the next operation starts from nothing, under a
-    /// later dot.
+    /// Deletes the item on this replica. The next operation starts from an empty state with a later
+    /// dot.
     pub fn forget(&mut self) -> &mut Self {
         self.state = None;
         self
     }
 
-    /// Spends a dot on something else, as a store does now and then.
+    /// Consumes a dot without applying an operation, as a node sometimes does.
     pub fn skip(&mut self) -> &mut Self {
         self.counter += 1;
         self
     }
 
-    /// The dot that was spent last.
+    /// Returns the most recently allocated dot.
     pub fn dot(&self) -> Dot {
         Dot { actor: vec![self.actor; ACTOR_BYTES], counter: self.counter }
     }
 
-    /// What it holds; nothing where there is no item.
+    /// Returns the encoded state, or `None` if the item does not exist.
     pub fn state(&self) -> Option<&[u8]> {
         self.state.as_deref()
     }
 
-    /// What a client sees, as text; nothing where there is no item.
+    /// Returns the rendered state, or an empty string if the item does not exist.
     #[track_caller]
     pub fn view(&self) -> String {
         self.state().map_or(String::new(), view::<D>)
@@ -101,7 +98,7 @@ impl<D: DataType> Replica<D> {
 }
 
 impl<D: CountsOnce> Replica<D> {
-    /// As [`Replica::does`], of an operation that clients may send again, here or elsewhere.
+    /// Like [`Replica::does`], for a retryable operation whose id is `name`.
     #[track_caller]
     pub fn does_once(&mut self, operation: &str, name: u64) -> &mut Self {
         let event = self.next_event();
@@ -114,7 +111,8 @@ impl<D: CountsOnce> Replica<D> {
     }
 }
 
-/// Both receive what the other has, and must then agree: what a client sees.
+/// Syncs two replicas in both directions, asserts that they converge, and returns the rendered
+/// state.
 #[track_caller]
 pub fn meet<D: DataType>(one: &mut Replica<D>, other: &mut Replica<D>) -> String {
     let before = one.clone();
@@ -124,7 +122,7 @@ pub fn meet<D: DataType>(one: &mut Replica<D>, other: &mut Replica<D>) -> String
     one.view()
 }
 
-/// The fold of these states, at least one. Fails the test when they are refused.
+/// Joins one or more states. Panics if the merge fails.
 #[track_caller]
 pub fn join<D: DataType>(states: &[&[u8]]) -> Vec<u8> {
     let numbered = states.iter().zip(1..);
@@ -133,7 +131,7 @@ pub fn join<D: DataType>(states: &[&[u8]]) -> Vec<u8> {
     folded.into_value().expect("states join to a state")
 }
 
-/// What a client sees of a state, as text. Fails the test when there is none.
+/// Renders a state as text. Panics if rendering fails.
 #[track_caller]
 pub fn view<D: DataType>(state: &[u8]) -> String {
     let view = D::render(state).expect("a state renders");

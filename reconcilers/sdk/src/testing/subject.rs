@@ -1,7 +1,4 @@
-//! A merge in plain Rust as what the law check asks.
-//!
-//! Promises: it converts and does not decide; a panic of the merge is an answer
-//! like any other.
+//! Adapts native Rust merges to the law check's `Subject` trait, converting panics to failures.
 
 use std::cell::Cell;
 use std::marker::PhantomData;
@@ -13,15 +10,15 @@ use kinfold_laws::{self as laws, Failure, Kind, Subject};
 use crate::{DataType, Dot, Event, Item, Outcome, Reconciler, Sibling};
 
 thread_local! {
-    /// Whether this thread calls a merge, whose panics are findings.
+    /// True while this thread runs the code under test.
     static IN_SUBJECT: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Calls a merge; its panic becomes a finding, with its message.
+/// Runs the code under test and converts a panic to `Failure::Trapped`.
 fn catch_panic<T>(call: impl FnOnce() -> Result<T, String>) -> Result<T, Failure> {
     static HOOK: Once = Once::new();
-    // A search panics a hundred times where one is of interest: the one that is
-    // left when the case is shrunk. Other threads' panics are told as ever.
+    // Suppress panic output from the code under test: shrinking panics many times, and only the
+    // final case matters. Other panics are printed as usual.
     HOOK.call_once(|| {
         let default_hook = panic::take_hook();
         panic::set_hook(Box::new(move |info| {
@@ -73,7 +70,7 @@ fn from_laws_item(item: &laws::Item) -> Item {
     }
 }
 
-/// Any fold.
+/// The signature of a merge function.
 pub type Fold = fn(&Item, &[Sibling]) -> Result<Outcome, String>;
 
 fn call_fold(fold: Fold, item: &laws::Item, siblings: &[&laws::Sibling]) -> laws::Answer {
@@ -86,19 +83,19 @@ fn call_fold(fold: Fold, item: &laws::Item, siblings: &[&laws::Sibling]) -> laws
     })
 }
 
-/// Any [`Meaning`](crate::Meaning).
+/// The signature of [`Meaning::equal`](crate::Meaning::equal).
 pub type Equal = fn(&[u8], &[u8]) -> bool;
 
 fn call_equal(equal: Option<Equal>, one: &[u8], other: &[u8]) -> bool {
     equal.is_some_and(|equal| catch_panic(|| Ok(equal(one, other))) == Ok(true))
 }
 
-/// None when there are none: the engine then makes up its own.
+/// Returns `None` for an empty list, so that the law check falls back to generic samples.
 fn non_empty(samples: Vec<Vec<u8>>) -> Option<Vec<Vec<u8>>> {
     (!samples.is_empty()).then_some(samples)
 }
 
-/// A fold alone: siblings are given, so it has none of its own.
+/// A bare merge function without samples, for checking given siblings.
 pub struct FoldSubject(pub Fold);
 
 impl Subject for FoldSubject {
@@ -115,7 +112,7 @@ impl Subject for FoldSubject {
     }
 }
 
-/// A reconciler.
+/// Adapts a `Reconciler` and its optional equality function to the law check.
 pub struct ReconcilerSubject<M>(pub Option<Equal>, pub PhantomData<M>);
 
 impl<M: Reconciler> Subject for ReconcilerSubject<M> {
@@ -136,7 +133,7 @@ impl<M: Reconciler> Subject for ReconcilerSubject<M> {
     }
 }
 
-/// A data type: of the usual kind, or for strict tables.
+/// Adapts an eventual or strict `DataType` to the law check.
 pub struct DataTypeSubject<D>(pub Kind, pub Option<Equal>, pub PhantomData<D>);
 
 impl<D: DataType> Subject for DataTypeSubject<D> {

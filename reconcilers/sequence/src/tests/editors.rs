@@ -1,5 +1,5 @@
-//! Random editors at three nodes that hear of each other now and then, held against the model. Editors
-//! read seldom, so most of their edits are about versions that are long gone.
+//! Compares the CRDT with the reference model, using random editors on three nodes that sync
+//! occasionally. Editors rarely read, so most edits are based on stale versions.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ use super::{Node, Sequence};
 
 const ELEMENTS: [&str; 6] = ["a", "b", " ", "ñ", "🍎", "\n"];
 
-/// An editor's copy, and what it has seen.
+/// A simulated client: its local document and the writes that it has seen.
 #[derive(Clone, Default)]
 struct Editor {
     seen: BTreeSet<WriteId>,
@@ -29,7 +29,7 @@ fn body(elements: &[String], is_list: bool) -> String {
 }
 
 impl Editor {
-    /// Changes the copy: mostly by one key at the caret, so that runs come about.
+    /// Makes a random local edit, usually one keystroke at the caret so that runs form.
     fn step(&mut self, rng: &mut Dice) -> Step {
         let mut below = |end: usize| rng.below(end as u64) as usize;
         let len = self.document.len();
@@ -62,8 +62,9 @@ fn operation(steps: &[Step], is_list: bool) -> String {
     steps.iter().map(to_json).collect::<Value>().to_string()
 }
 
-/// Plays one history. With `saves`, editors send whole copies, whose changes the model does not know: then
-/// each has to find its own copy again, and nodes have to agree.
+/// Runs one random history. With `send_documents`, editors send full documents. The model cannot
+/// predict the diffs, so the test then checks only that each editor's version is reproducible and
+/// that nodes converge.
 fn run_history<const IS_LIST: bool>(seed: u64, send_documents: bool) {
     let mut rng = Dice::new(seed);
     let mut nodes = [1, 2, 3].map(|actor| (Node::<IS_LIST>::new(actor), RgaModel::default()));
@@ -76,14 +77,14 @@ fn run_history<const IS_LIST: bool>(seed: u64, send_documents: bool) {
         }
         let editor = &mut editors[editor_index];
         for other in nodes.clone() {
-            // A node is only asked if it has what the editor saw.
+            // A node must have every write that the editor has seen before it applies the edit.
             if !editor.seen.is_subset(&nodes[node_index].0.writes) || rng.below(25) == 0 {
                 nodes[node_index].0.merge_from(&other.0);
                 nodes[node_index].1.merge_from(&other.1);
             }
         }
         let (node, tree) = &mut nodes[node_index];
-        // The last editor reads hardly ever.
+        // The last editor almost never reads.
         if rng.below([3, 8, 20, 100][editor_index]) == 0 {
             (editor.seen, editor.document) = (node.writes.clone(), node.elements());
         }

@@ -1,4 +1,4 @@
-//! What people do with texts and lists, one case each. `editors.rs` has random ones.
+//! Example-based tests of `text` and `list`. The `editors` module has the randomized tests.
 
 mod editors;
 mod model;
@@ -14,7 +14,7 @@ use crate::draft::Draft;
 use crate::run::ElementKind;
 use crate::{List, Sequence, Text};
 
-/// A node's state, and the writes that it has.
+/// A simulated replica: its state and the writes that it has seen.
 #[derive(Clone, Default)]
 struct Node<const IS_LIST: bool> {
     actor: u8,
@@ -51,7 +51,7 @@ impl<const IS_LIST: bool> Node<IS_LIST> {
         Ok(write)
     }
 
-    /// Edits what the node has now.
+    /// Applies an edit relative to the node's current version.
     fn edit_latest(&mut self, body: &str, is_document: bool) {
         self.edit(&self.writes.clone(), body, is_document).expect("it is taken");
     }
@@ -74,7 +74,7 @@ impl<const IS_LIST: bool> Node<IS_LIST> {
         }
     }
 
-    /// The version with these writes.
+    /// Returns the elements of the version that consists of the writes in `seen`.
     fn elements_at(&self, seen: &BTreeSet<WriteId>) -> Vec<String> {
         let (kind, dot) =
             (if IS_LIST { ElementKind::Value } else { ElementKind::Char }, event(9, 1).dot);
@@ -89,7 +89,8 @@ impl<const IS_LIST: bool> Node<IS_LIST> {
     }
 }
 
-/// What comes of two changes of one version: the same whether one node gets both, or two nodes one each.
+/// Applies two concurrent edits and returns the result. Asserts that it is the same whether they go
+/// to one node or two.
 fn merge_concurrent<const IS_LIST: bool>(
     start: &str,
     changes: [&str; 2],
@@ -181,8 +182,8 @@ fn stale_save_restores_deleted_text_only_after_purge() {
     );
 }
 
-/// A writer like that of a long article: mostly at the caret, with bursts of backspace, and now and then
-/// elsewhere. `sessions/` has real ones.
+/// Simulates writing a long article: typing at the caret, with bursts of backspace and occasional
+/// jumps. `kinfold-sessions` replays real traces.
 #[test]
 fn state_is_at_most_three_times_text_size() {
     let (mut rng, mut state) = (Dice::new(1), None::<Vec<u8>>);

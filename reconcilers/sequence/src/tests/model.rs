@@ -1,17 +1,17 @@
-//! The plainest sequence that could be right: a tree with one node for each unit, as the paper has it. It
-//! forgets nothing, and shares no code with the real one.
+//! A reference RGA: a tree with one node per element, as in the paper. It never purges content and
+//! shares no code with the real implementation.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A write: its node, and its number there.
+/// A write's node and sequence number.
 pub type WriteId = (u8, u64);
-/// Time, write, and the number of the unit in that write.
+/// An element's Lamport time, write, and offset within that write.
 type ElementId = (u32, WriteId, u32);
 
 #[derive(Clone, Debug)]
 struct Element {
     predecessor: Option<ElementId>,
-    /// The name that it had before it was first moved.
+    /// The element's id before its first move.
     origin: ElementId,
     content: String,
     deleted_by: BTreeSet<(u32, WriteId)>,
@@ -23,7 +23,8 @@ pub struct RgaModel {
     pub writes: BTreeSet<WriteId>,
 }
 
-/// One step: at a position it takes so many units, and puts in these, or puts those back elsewhere.
+/// Removes `count` elements at `at`, then either inserts new ones there or moves the removed ones
+/// to `to`.
 #[derive(Clone, Debug)]
 pub struct Step {
     pub at: usize,
@@ -41,7 +42,7 @@ impl RgaModel {
         }
     }
 
-    /// All units that are there for somebody who has seen these writes, also at places that they have left.
+    /// Returns the live elements in the version `seen`, including superseded destinations of moves.
     fn live_ids(&self, seen: &BTreeSet<WriteId>) -> Vec<ElementId> {
         let mut children = BTreeMap::<_, Vec<ElementId>>::new();
         for (id, element) in &self.elements {
@@ -73,7 +74,7 @@ impl RgaModel {
         self.visible_ids(seen).into_iter().map(content).collect()
     }
 
-    /// Carries out steps as this write, for a client that had seen these.
+    /// Applies `steps` as `write`, for a client that had seen the writes in `seen`.
     pub fn edit(
         &mut self,
         write: WriteId,

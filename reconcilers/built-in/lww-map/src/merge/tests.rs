@@ -1,5 +1,5 @@
-//! The map against the plainest model there is: every replica keeps every write
-//! that it has heard of and, of each, whether somebody replaced or unset it.
+//! Tests `lww-map` with examples and against a reference model that keeps every write and a
+//! tombstone for each replaced one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -55,7 +55,7 @@ fn concurrent_writes_resolve_by_timestamp_then_dot() {
     assert_eq!(meet(&mut a, &mut b), r#"{"x":"aaa"}"#, "the second actor's dot is greater");
 }
 
-/// A clock that is behind does not lose what its user wrote.
+/// A write is not lost because its node's clock is behind.
 #[test]
 fn write_replaces_observed_writes_despite_clock_skew() {
     let (mut a, mut b) = two_replicas();
@@ -77,7 +77,7 @@ fn unset_removes_only_observed_writes() {
     b.at(9).does(r#"{"unset":["x"]}"#);
     assert_eq!(meet(&mut a, &mut b), r#"{"x":3,"y":2}"#, "it saw no x");
 
-    // The winner is unset by someone who saw none of the others.
+    // Unset the winning write on a replica that has not seen the concurrent one.
     let (mut a, mut b) = two_replicas();
     let mut c = Replica::new(3);
     a.at(9).does(r#"{"set":{"x":"winner"}}"#);
@@ -88,8 +88,8 @@ fn unset_removes_only_observed_writes() {
     assert_eq!(meet(&mut b, &mut c), r#"{"x":"other"}"#);
 }
 
-/// The item was deleted at `a`, whose next operation starts from nothing, while
-/// `b` went on with what it had heard of `a` before.
+/// Replica `a` deletes the item and starts from an empty state, while `b` continues from `a`'s
+/// earlier state.
 #[test]
 fn operation_after_delete_does_not_restore_deleted_writes() {
     let (mut a, mut b) = two_replicas();
@@ -143,11 +143,11 @@ fn rejects_invalid_operation_with_expected_format() {
     }
 }
 
-/// Every rule of the layout, broken one at a time; what keys and actors keep is
-/// told by the set's test of the same name.
+/// Violates each encoding rule in turn. The `or-set` test of the same name covers the rules for
+/// keys and actors.
 #[test]
 fn rejects_corrupt_states_with_reason() {
-    // One actor `a`, seen up to 5; it wrote 1 to `x` at 9 under dot 3.
+    // Actor `a` has counter 5. Its write with dot 3 set `x` to 1 at time 9.
     let valid = [1, 1, 1, b'a', 5, 1, 1, b'x', 1, 0, 2, 9, 1, b'1'];
     assert_eq!(view::<LwwMap>(&valid), r#"{"x":1}"#);
     for cut in 0..valid.len() {
@@ -172,8 +172,7 @@ fn rejects_corrupt_states_with_reason() {
     }
 }
 
-/// 10,000 operations on 10 fields at five replicas: no state is ever over 2 KiB,
-/// whatever the mix of operations.
+/// The state stays under 2 KiB over 10,000 operations on 10 fields at five replicas.
 #[test]
 fn states_stay_small() {
     for (mix, sets_in_8) in [("as many sets as unsets", 4), ("sets alone", 8)] {
@@ -187,7 +186,7 @@ fn states_stay_small() {
         });
         println!("{mix}: at most {largest} bytes");
         assert!(largest < 2048, "{mix}: {largest} bytes");
-        // When all is unset and all have heard of it, only the actors are left.
+        // After syncing and unsetting every field, only the version vector remains.
         let mut last = replicas.remove(0);
         for replica in &replicas {
             last.receive(replica);
@@ -204,7 +203,7 @@ fn states_stay_small() {
     }
 }
 
-/// One write of a field: greater is later, among those of one field.
+/// A write to one field. Among a field's writes, the greatest wins.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct FieldWrite {
     field: u8,
@@ -214,14 +213,14 @@ struct FieldWrite {
     value: u8,
 }
 
-/// Every write that a replica has heard of.
+/// A reference model that stores every write that a replica has seen.
 #[derive(Clone, Default)]
 struct MapModel {
     observed: BTreeSet<FieldWrite>,
     superseded: BTreeSet<FieldWrite>,
 }
 
-/// What happens to some fields at once; a write has a time and a value.
+/// An operation on one or more fields. `Set` holds the timestamp, fields and value.
 #[derive(Clone, Debug)]
 enum Step {
     Set(u64, BTreeSet<u8>, u8),
@@ -270,7 +269,7 @@ impl Model<LwwMap> for MapModel {
 
     fn view(&self) -> Option<String> {
         let mut winners = BTreeMap::new();
-        // Ascending, so the last of each field is the one that wins.
+        // Writes are sorted, so each field's winner is inserted last.
         for write in self.observed.difference(&self.superseded) {
             winners.insert(format!("f{}", write.field), write.value);
         }
@@ -278,7 +277,7 @@ impl Model<LwwMap> for MapModel {
     }
 }
 
-/// Times are few, and go back and forth, as those of several nodes do.
+/// Generates histories with colliding, non-monotonic timestamps, as clock skew produces them.
 fn histories() -> Histories<LwwMap, MapModel> {
     let field_lists = vec(0..3u8, 1..3);
     let set = (0..3u64, field_lists.clone(), 0..9u8)

@@ -1,5 +1,5 @@
-//! The cart against the plainest model there is: every replica keeps every
-//! operation that it has heard of and, of each, whether somebody removed it.
+//! Tests `or-cart` with examples and against a reference model that keeps every operation and a
+//! tombstone for each removed one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,7 +29,7 @@ fn single_replica_behaves_as_ordinary_cart() {
     assert_eq!(a.does(r#"{"remove":"pear"}"#).view(), "{}");
 }
 
-/// What `cart-union` gets wrong.
+/// With `cart-union`, the removed item would reappear.
 #[test]
 fn removed_item_stays_removed() {
     let (mut a, mut b) = two_replicas();
@@ -45,8 +45,7 @@ fn remove_affects_only_observed_additions() {
     let (mut a, mut b) = two_replicas();
     a.does(r#"{"add":"apple","quantity":3}"#);
     b.receive(&a).does(r#"{"remove":"apple"}"#);
-    // The same actor's next addition, which the removal did not see: one apple
-    // stays, not four.
+    // The removal did not observe this addition by the same actor, so one apple survives, not four.
     a.does(r#"{"add":"apple"}"#);
     assert_eq!(meet(&mut a, &mut b), r#"{"apple":1}"#);
 
@@ -70,8 +69,8 @@ fn concurrent_adds_are_summed_and_set_replaces_observed_adds() {
     assert_eq!(meet(&mut a, &mut b), r#"{"apple":6}"#, "settings do not add up");
 }
 
-/// The item was deleted at `a`, whose next operation starts from nothing, while
-/// `b` went on with what it had heard of `a` before.
+/// Replica `a` deletes the item and starts from an empty state, while `b` continues from `a`'s
+/// earlier state.
 #[test]
 fn operation_after_delete_does_not_restore_deleted_writes() {
     let (mut a, mut b) = two_replicas();
@@ -97,8 +96,7 @@ fn large_sums_render_exactly() {
     assert_eq!(first.view(), format!("{{\"a\":{}}}", 80 * 9_007_199_254_740_991_u128));
 }
 
-/// The older of two summed additions follows the newer: what the top of
-/// `state.rs` tells. Up to the bound a late removal is exact.
+/// A delayed removal is exact until the addition that it observed is compacted into a newer one.
 #[test]
 fn delayed_removal_is_exact_until_compaction() {
     for (later, expected) in [(MAX_ADDITIONS - 1, MAX_ADDITIONS - 1), (MAX_ADDITIONS, 9)] {
@@ -112,8 +110,7 @@ fn delayed_removal_is_exact_until_compaction() {
     }
 }
 
-/// 10,000 operations on 10 items at five replicas: no state is ever over 2 KiB,
-/// whatever the mix of operations.
+/// The state stays under 2 KiB over 10,000 operations on 10 items at five replicas.
 #[test]
 fn states_stay_small() {
     for (mix, adds_in_8) in [("as many adds as removes", 4), ("adds alone", 8)] {
@@ -130,14 +127,14 @@ fn states_stay_small() {
     }
 }
 
-/// Everything that a replica has heard of.
+/// A reference model that stores every operation that a replica has seen.
 #[derive(Clone, Default)]
 struct CartModel {
     observed: BTreeSet<QuantityWrite>,
     removed: BTreeSet<QuantityWrite>,
-    /// The names of what was carried out under one.
+    /// The ids of the retryable operations applied so far.
     operation_ids: BTreeSet<u64>,
-    /// How often each actor has added.
+    /// The dot counters of each actor's additions.
     additions: BTreeMap<Vec<u8>, BTreeSet<u64>>,
 }
 
@@ -150,17 +147,17 @@ struct QuantityWrite {
     counter: u64,
 }
 
-/// What happens to an item.
+/// An operation on one item of the cart.
 #[derive(Clone, Debug)]
 enum Step {
     Add(u8, u64),
     Set(u8, u64),
     Remove(u8),
-    /// One of [`AGAIN`], which clients send again.
+    /// The operation with this index in [`RETRYABLE_STEPS`].
     Retryable(u64),
 }
 
-/// Their places are their names.
+/// Operations that clients retry. The index is the operation id.
 const RETRYABLE_STEPS: [Step; 5] =
     [Step::Add(0, 10), Step::Add(1, 20), Step::Add(0, 40), Step::Set(1, 80), Step::Remove(0)];
 
@@ -170,7 +167,8 @@ impl CartModel {
         self.removed.extend(seen.cloned());
     }
 
-    /// Something was written, by the replica's newest dot; it is known by its name if it has one.
+    /// Records a write, identified by its operation id if it has one and otherwise by the replica's
+    /// latest dot.
     fn record_write(
         &mut self,
         (item, is_set, quantity): (u8, bool, u64),
@@ -243,8 +241,8 @@ impl Model<OrCart> for CartModel {
         }
     }
 
-    /// Nothing where an actor added so often that the cart may have summed up what
-    /// a late removal saw a part of: the top of `state.rs` tells.
+    /// Returns `None` if an actor has enough additions to trigger compaction, after which delayed
+    /// removals are inexact.
     fn view(&self) -> Option<String> {
         let mut additions = self.additions.values();
         if additions.any(|counters| counters.len() > MAX_ADDITIONS) {
@@ -288,7 +286,7 @@ fn retries_are_deduplicated_across_replicas() {
     histories.check_data_type_law();
 }
 
-/// However much else each node adds of the same thing, up to what is remembered.
+/// A retry across a partition counts once despite many other additions of the same item.
 #[test]
 fn retry_on_three_partitioned_replicas_counts_once() {
     let mut replicas: Vec<Replica<OrCart>> = (1..=3).map(Replica::new).collect();
@@ -303,7 +301,7 @@ fn retry_on_three_partitioned_replicas_counts_once() {
         merged.receive(replica);
     }
     assert_eq!(merged.view(), r#"{"fig":301}"#);
-    // All three go on, until what was sent again is long forgotten.
+    // Continue on all replicas until the retried operation's id has been evicted.
     for round in 0..300 {
         for (at, replica) in (4..).zip(&mut replicas) {
             replica.receive(&merged);

@@ -1,5 +1,5 @@
-//! The set against the plainest model there is: every replica keeps every
-//! addition that it has heard of and, of each, whether somebody removed it.
+//! Tests `or-set` with examples and against a reference model that keeps every addition and a
+//! tombstone for each removed one.
 
 use std::collections::BTreeSet;
 
@@ -68,7 +68,7 @@ fn remove_affects_only_observed_additions() {
     b.does(r#"{"remove":"apple"}"#);
     assert_eq!(meet(&mut a, &mut b), r#"["apple"]"#, "it saw no apple");
 
-    // Two additions of one element; a removal that saw one of them.
+    // The removal observes only one of two concurrent additions of the element.
     let (mut a, mut b) = two_replicas();
     let mut c = Replica::new(3);
     a.does(r#"{"add":"apple"}"#);
@@ -78,8 +78,8 @@ fn remove_affects_only_observed_additions() {
     assert_eq!(meet(&mut a, &mut b), r#"["apple"]"#);
 }
 
-/// The item was deleted at `a`, whose next operation starts from nothing, while
-/// `b` went on with what it had heard of `a` before.
+/// Replica `a` deletes the item and starts from an empty state, while `b` continues from `a`'s
+/// earlier state.
 #[test]
 fn operation_after_delete_does_not_restore_deleted_writes() {
     let (mut a, mut b) = two_replicas();
@@ -125,11 +125,11 @@ fn rejects_invalid_operation_with_expected_format() {
     }
 }
 
-/// Every rule of the layout, broken one at a time.
+/// Violates each encoding rule in turn.
 #[test]
 fn rejects_corrupt_states_with_reason() {
-    // Two actors, `a` seen up to 5 and `b` up to 7; `1` was added under (a, 5)
-    // and (b, 3), and `2` under (b, 7).
+    // The version vector is {a: 5, b: 7}. `1` was added with dots (a, 5) and (b, 3), and `2` with
+    // (b, 7).
     let valid = [1, 2, 1, b'a', 5, 1, b'b', 7, 2, 1, b'1', 2, 0, 0, 1, 4, 1, b'2', 1, 1, 0];
     assert_eq!(view::<OrSet>(&valid), "[1,2]");
     for cut in 0..valid.len() {
@@ -160,8 +160,7 @@ fn rejects_corrupt_states_with_reason() {
     }
 }
 
-/// 10,000 operations on 10 elements at five replicas: no state is ever over 2 KiB,
-/// whatever the mix of operations.
+/// The state stays under 2 KiB over 10,000 operations on 10 elements at five replicas.
 #[test]
 fn states_stay_small() {
     for (mix, adds_in_8) in [("as many adds as removes", 4), ("adds alone", 8)] {
@@ -172,7 +171,7 @@ fn states_stay_small() {
         });
         println!("{mix}: at most {largest} bytes");
         assert!(largest < 2048, "{mix}: {largest} bytes");
-        // When all is removed and all have heard of it, only the actors are left.
+        // After syncing and removing every element, only the version vector remains.
         let mut last = replicas.remove(0);
         for replica in &replicas {
             last.receive(replica);
@@ -189,14 +188,14 @@ fn states_stay_small() {
     }
 }
 
-/// Every addition that a replica has heard of, by element, actor and counter.
+/// A reference model that stores every addition as (element, actor, counter).
 #[derive(Clone, Default)]
 struct SetModel {
     observed: BTreeSet<(u8, Vec<u8>, u64)>,
     removed: BTreeSet<(u8, Vec<u8>, u64)>,
 }
 
-/// What happens to some elements at once.
+/// An operation on one or more elements.
 #[derive(Clone, Debug)]
 enum Step {
     Add(Vec<u8>),

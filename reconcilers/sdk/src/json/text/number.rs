@@ -1,21 +1,20 @@
-//! Numbers: from what JSON calls one to the one text of its value.
+//! Canonical formatting of JSON numbers.
 //!
-//! Promises: numbers of equal decimal value give equal text, and the text is
-//! what ECMAScript prints. A number that a double does not keep, or beyond
-//! ±(2^53 − 1), is refused with a text that says what to send in its place.
+//! Equal numbers get the same text, in ECMAScript's format. A number that loses precision as a
+//! double or lies outside ±(2^53 − 1) is rejected with an error that suggests an alternative.
 
 use crate::MAX_EXACT_JSON_INTEGER;
 
-/// Whole numbers of up to this many digits need no look at all.
+/// Integers with at most this many digits are exact as doubles and need no range check.
 const MAX_EXACT_DIGITS: usize = 15;
 
-/// Appends the canonical text of `text`, which has the form of a JSON number.
+/// Appends the canonical form of `text`, which must be a syntactically valid JSON number.
 pub fn put(out: &mut Vec<u8>, text: &str) -> Result<(), String> {
     let magnitude = text.strip_prefix('-').unwrap_or(text);
     let is_small_integer =
         magnitude.len() <= MAX_EXACT_DIGITS && magnitude.bytes().all(|b| b.is_ascii_digit());
     if is_small_integer {
-        // `-0` is no other number than `0`.
+        // Normalize `-0` to `0`.
         let normalized = if magnitude == "0" { magnitude } else { text };
         out.extend_from_slice(normalized.as_bytes());
         return Ok(());
@@ -33,8 +32,8 @@ pub fn put(out: &mut Vec<u8>, text: &str) -> Result<(), String> {
         ));
     }
     let round_tripped = Decimal::read(&format!("{double:e}"));
-    // As short a text of the same double is as good: of two that are equally near,
-    // others print the one, Rust the other.
+    // Compare only the number of digits: when two shortest decimals are equally close to a double,
+    // Rust and other formatters may choose differently.
     if decimal.digits.len() > round_tripped.digits.len() {
         return Err(
             "this number has more digits than readers of JSON keep (a double's, some 16): \
@@ -57,7 +56,7 @@ struct Decimal {
 }
 
 impl Decimal {
-    /// Reads a magnitude of the form of a JSON number.
+    /// Parses an unsigned JSON number.
     fn read(text: &str) -> Decimal {
         let (mantissa, exponent) = match text.split_once(['e', 'E']) {
             Some((mantissa, exponent)) => (mantissa, parse_exponent(exponent)),
@@ -107,7 +106,7 @@ impl Decimal {
     }
 }
 
-/// An exponent, cut off far beyond what any double has.
+/// Parses an exponent, saturating far beyond the range of a double.
 fn parse_exponent(exponent: &str) -> i64 {
     const MAX_EXPONENT: i64 = 1 << 40;
     let negative = exponent.starts_with('-');

@@ -1,19 +1,18 @@
-//! The order of JSON values, and the way into arrays and objects.
+//! Ordering and traversal of canonical JSON text.
 //!
-//! Promises: total, and equal just where texts are equal. All of this takes
-//! canonical texts and gives canonical texts; what it makes of others is some
-//! answer and no panic.
+//! The order is total and consistent with string equality. All functions expect canonical JSON; on
+//! other input the result is unspecified.
 
 use std::cmp::Ordering;
 
-/// A canonical text, in the order of values that [`super`] tells.
+/// Canonical JSON text, ordered by value as described in [`super`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ordered<'a>(pub &'a str);
 
 impl Ord for Ordered<'_> {
     fn cmp(&self, other: &Self) -> Ordering {
-        // Texts that differ while their values do not are not canonical; they
-        // are told apart all the same, so that this is an order on all texts.
+        // Non-canonical texts can differ while their values are equal. Break such ties by text to
+        // keep the order total.
         compare(self.0, other.0).then_with(|| self.0.cmp(other.0))
     }
 }
@@ -24,7 +23,7 @@ impl PartialOrd for Ordered<'_> {
     }
 }
 
-/// The items of an array.
+/// Iterates over the elements of a JSON array.
 pub fn items(array: &str) -> impl Iterator<Item = &str> {
     let mut rest = strip_delimiters(array);
     std::iter::from_fn(move || {
@@ -34,7 +33,7 @@ pub fn items(array: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// The members of an object: key, still quoted, and value.
+/// Iterates over the keys (still quoted) and values of a JSON object.
 pub fn members(object: &str) -> impl Iterator<Item = (&str, &str)> {
     let mut rest = strip_delimiters(object);
     std::iter::from_fn(move || {
@@ -46,7 +45,7 @@ pub fn members(object: &str) -> impl Iterator<Item = (&str, &str)> {
     })
 }
 
-/// The string that a quoted text names.
+/// Decodes a JSON string literal.
 pub fn unquoted(text: &str) -> String {
     let bytes = unescaped(text).collect();
     String::from_utf8(bytes).expect("a canonical string is UTF-8")
@@ -71,7 +70,7 @@ fn compare(one: &str, other: &str) -> Ordering {
     }
 }
 
-/// Item by item; of two that agree as far as the shorter goes, the shorter.
+/// Compares two sequences lexicographically.
 fn compare_sequences<T>(
     mut one: impl Iterator<Item = T>,
     mut other: impl Iterator<Item = T>,
@@ -102,17 +101,17 @@ fn type_rank(text: &str) -> u8 {
     }
 }
 
-/// What an array or object has between its brackets.
+/// Strips the enclosing brackets or quotes.
 fn strip_delimiters(text: &str) -> &str {
     text.get(1..text.len().saturating_sub(1)).unwrap_or("")
 }
 
-/// What follows a value and the comma or colon after it.
+/// Skips a value of `length` bytes and the comma or colon after it.
 fn skip_value(text: &str, length: usize) -> &str {
     text.get(length + 1..).unwrap_or("")
 }
 
-/// The length of the value that the text begins with.
+/// Returns the length in bytes of the first JSON value in `text`.
 fn value_length(text: &str) -> usize {
     let (mut depth, mut quoted, mut escaped) = (0_usize, false, false);
     for (at, byte) in text.bytes().enumerate() {
@@ -130,7 +129,7 @@ fn value_length(text: &str) -> usize {
     text.len()
 }
 
-/// The bytes of the string that a quoted text names.
+/// Iterates over the decoded bytes of a JSON string literal.
 fn unescaped(text: &str) -> impl Iterator<Item = u8> {
     let mut bytes = strip_delimiters(text).bytes();
     std::iter::from_fn(move || {
@@ -145,7 +144,7 @@ fn unescaped(text: &str) -> impl Iterator<Item = u8> {
             b'r' => b'\r',
             b't' => b'\t',
             b'u' => {
-                // A canonical text escapes nothing above 0x1f like this.
+                // Canonical JSON uses `\u` only for code points up to 0x1f.
                 let mut code = 0;
                 for _ in 0..4 {
                     let digit = char::from(bytes.next()?).to_digit(16)?;

@@ -1,4 +1,4 @@
-//! What is refused, and in which words.
+//! Tests the errors for invalid operations and malformed states.
 
 use super::*;
 
@@ -39,17 +39,16 @@ fn rejects_malformed_states() {
     let error = OrCart::render(b"{\"apple\":1}").unwrap_err();
     assert!(error.starts_with("this is not the state of an or-cart: "), "{error}");
     assert!(OrCart::render(&[valid, &[0]].concat()).is_err(), "bytes left over");
-    // Version 1, no actors, and a count that the bytes do not bear out.
+    // Version 1, no actors, and an item count that exceeds the input.
     assert!(
         OrCart::render(&[1, 0, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1]).is_err()
     );
 }
 
-/// Every rule of the layout, broken one at a time.
+/// Violates each encoding rule in turn.
 #[test]
 fn rejects_corrupt_states_with_reason() {
-    // One actor, `a`, seen up to 5; it set 2 of `x` under dot 1 and added 1
-    // under dot 3 and 1 under dot 5.
+    // Actor `a` has counter 5. It set `x` to 2 with dot 1, then added 1 with each of dots 3 and 5.
     let valid = [1, 1, 1, b'a', 5, 1, 1, b'x', 1, 0, 5, 1, 2, 2, 1, 2, 1];
     assert_eq!(view::<OrCart>(&valid), r#"{"x":4}"#);
     for (at, byte, message) in [
