@@ -41,7 +41,7 @@ fn encode(core: &str, component: &str, allow_imports: bool) -> Result<(), Box<dy
     let bytes = ComponentEncoder::default().module(&fs::read(core)?)?.validate(true).encode()?;
     let imports = imports(&bytes)?;
     if !imports.is_empty() && !allow_imports {
-        return Err(format!("a guest imports nothing, and this one: {}", imports.join(", ")).into());
+        return Err(format!("a module must have no imports, found: {}", imports.join(", ")).into());
     }
     fs::write(component, bytes)?;
     Ok(())

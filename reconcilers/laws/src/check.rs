@@ -246,7 +246,7 @@ impl LawCheck<'_> {
         for number in 0..settings.cases {
             if self.subject.is_spent() {
                 self.notes.push(format!(
-                    "the fuel of one check was spent after {number} of {} cases",
+                    "the check exhausted its fuel budget after {number} of {} cases",
                     settings.cases
                 ));
                 break;
@@ -291,13 +291,13 @@ impl LawCheck<'_> {
         }
         if resolved == 0 {
             let detail = match (self.unresolved, reason) {
-                (_, Some(reason)) => format!("it refused them: {reason}"),
+                (_, Some(reason)) => format!("it rejected them: {reason}"),
                 (1.., None) => "it left them unresolved".to_owned(),
                 (0, None) => "there were none".to_owned(),
             };
             return Verdict::Unchecked {
                 reason: format!(
-                    "the module decided none of the {} cases that were tried; {detail}",
+                    "the module resolved none of the {} cases that were tried; {detail}",
                     self.tried
                 ),
             };
@@ -305,7 +305,7 @@ impl LawCheck<'_> {
         if generator.kind.takes_operations() {
             self.check_state_growth(&generator);
         } else if self.treats_all_as_equal(&generator.pool) {
-            let reason = "the module calls all its samples equal, so any fold would pass";
+            let reason = "the module treats all its samples as equal, so any merge would pass";
             let reason = reason.to_owned();
             return Verdict::Unchecked { reason };
         }
@@ -341,7 +341,8 @@ impl LawCheck<'_> {
                 Err(failure) => {
                     let text = failure.text();
                     self.notes.push(format!(
-                        "the module's own samples fail ({text}), so general ones were tried"
+                        "the module failed to generate samples ({text}), so generic samples were \
+                         used"
                     ));
                     (self.generic_samples(), true)
                 }
@@ -363,7 +364,7 @@ impl LawCheck<'_> {
         }
         if generator.pool.is_empty() {
             return Err(SamplingError::Unchecked(
-                "the module accepts none of the samples; give it its own".to_owned(),
+                "the module accepts none of the samples; provide samples in its format".to_owned(),
             ));
         }
         Ok(generator)
@@ -401,13 +402,13 @@ impl LawCheck<'_> {
         }
         if let (Some(reason), true) = (&reason, generator.pool.is_empty()) {
             return Err(SamplingError::Unchecked(format!(
-                "the module accepts none of the samples ({reason}); give it its own"
+                "the module accepts none of the samples ({reason}); provide samples in its format"
             )));
         }
         let rejected = count - generator.pool.len();
         if let (Some(reason), false) = (reason, are_generic) {
             self.notes
-                .push(format!("the module refuses {rejected} of its {count} samples: {reason}"));
+                .push(format!("the module rejects {rejected} of its {count} samples: {reason}"));
         }
         if generator.pool.is_empty() {
             return Ok(());
@@ -447,8 +448,8 @@ impl LawCheck<'_> {
         };
         if rejected * 100 >= generated * REJECTION_WARNING_PERCENT {
             self.notes.push(format!(
-                "the module refused {rejected} of {generated} values that were made up by changing its \
-                 samples, so little else was tried; give the check some of yours with --samples \
+                "the module rejected {rejected} of {generated} mutated samples, so coverage is \
+                 low; provide more values with --samples \
                  ({reason})"
             ));
         }
@@ -486,7 +487,7 @@ impl LawCheck<'_> {
                 if is_own { "one of its own samples" } else { "a small value" },
                 Ok(Outcome::Merged(value.to_vec())),
             ),
-            right: side("fold(a)", "folded by itself", result),
+            right: side("fold(a)", "merged alone", result),
             siblings: vec![sibling.clone()],
         };
         let values = SiblingSet { item: default_item(), siblings: vec![sibling], is_large: false };
@@ -517,8 +518,8 @@ impl LawCheck<'_> {
         {
             let bytes_per_operation = (third - first) * 3 / (2 * GROWTH_OPERATIONS);
             self.notes.push(format!(
-                "a state grows by about {bytes_per_operation} bytes with each of its own operations: {first}, \
-                 {second}, {third} bytes after {}, {} and {GROWTH_OPERATIONS} of them",
+                "a state grows by about {bytes_per_operation} bytes per sample operation: {first}, \
+                 {second}, {third} bytes after {}, {} and {GROWTH_OPERATIONS} operations",
                 GROWTH_OPERATIONS / 3,
                 GROWTH_OPERATIONS * 2 / 3,
             ));

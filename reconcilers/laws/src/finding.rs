@@ -34,19 +34,22 @@ impl Law {
     pub fn statement(self) -> &'static str {
         match self {
             Law::Deterministic => {
-                "the same inputs give the same answer, whatever was folded before"
+                "the same inputs must give the same result, regardless of earlier calls"
             }
-            Law::OrderFree => "the order of the siblings changes nothing",
-            Law::Idempotent => "repeats change nothing, and folding a fold changes nothing",
-            Law::Regroupable => "a fold of some siblings may stand in their place",
-            Law::Closed => "what a fold gives, a fold takes, within the limits",
+            Law::OrderFree => "the merge must be commutative (independent of sibling order)",
+            Law::Idempotent => "merging a sibling or a result again must not change the result",
+            Law::Regroupable => "the merge must be associative (independent of grouping)",
+            Law::Closed => {
+                "the merge must accept valid values and its own output, within the \
+             limits"
+            }
             Law::DataType => {
-                "an operation's state includes the one that it was made from, every state renders, \
-                 and replicas that exchange states end up equal"
+                "the state after an operation must include the previous state, every state must \
+                 render, and replicas must converge"
             }
             Law::Operable => {
-                "every state that operations made renders, and takes or refuses each operation, \
-                 without a panic and within the limits"
+                "every reachable state must render, and must apply or reject each operation \
+                 without panicking or exceeding a limit"
             }
         }
     }

@@ -15,44 +15,44 @@ use crate::subject::{Answer, Failure, Item, Limit, Outcome, Sibling, Subject};
 /// The minimum length at which a result is suspected of being truncated.
 const MIN_TRUNCATED_BYTES: usize = 4;
 
-const INFINITE_LOOP_HINT: &str = "a loop without end, or work that grows much faster than its input; \
-    bound every loop by the size of what it reads";
-const MEMORY_HINT: &str = "memory that grows without end, or a buffer of a size that the input claims; \
-    allocate no more than the input is long";
-const RECURSION_HINT: &str = "a recursion without end, or one as deep as its input; \
+const INFINITE_LOOP_HINT: &str = "an infinite loop, or work that grows much faster than the input; \
+    bound every loop by the input size";
+const MEMORY_HINT: &str = "unbounded allocation, or a buffer sized by an untrusted length; bound \
+    allocations by the input size";
+const RECURSION_HINT: &str = "infinite recursion, or recursion as deep as the input; \
     use a loop, or bound the depth";
 const OUTPUT_SIZE_HINT: &str = "an output much larger than its inputs; \
-    keep what is folded about as large as what went in";
-const PANIC_HINT: &str = "a panic on some number or combination of siblings (an index, an unwrap, a \
-    division); return an error for what may happen, and write the merge for any number of siblings";
-const SINGLE_VALUE_PANIC_HINT: &str = "a panic on a value that clients may write (an index, an unwrap, a \
-    division); return an error for what may happen";
-const OUTPUT_FORMAT_HINT: &str = "an output in another form than the inputs; \
-    what a fold gives comes back as a sibling, so write what you read";
-const CONCATENATION_HINT: &str = "values put one after the other; \
-    repeats and order must not show: join sets, not lists";
-const SUM_HINT: &str = "a sum: what arrives twice is counted twice; \
+    keep the result about as large as the inputs";
+const PANIC_HINT: &str = "a panic on some number or combination of siblings (an index, an unwrap, \
+    a division); return an error instead, and handle any number of siblings";
+const SINGLE_VALUE_PANIC_HINT: &str = "a panic on a value that clients may write (an index, an \
+    unwrap, a division); return an error instead";
+const OUTPUT_FORMAT_HINT: &str = "output in a different format than the input; results are merged \
+    again, so use the same format for both";
+const CONCATENATION_HINT: &str = "concatenation, which depends on order and duplicates; use a set \
+    union instead";
+const SUM_HINT: &str = "a sum, so a repeated sibling is counted twice; \
     keep a count for each writer, as pn-counter does";
-const MEAN_HINT: &str = "a mean: it depends on how often and in which groups values arrive; \
-    keep what it is made of (each reading under its own name), and take the mean when it is read";
-const FLOAT_ROUNDING_HINT: &str = "floats added up in the order of arrival: (0.1 + 0.2) + 0.3 is not \
-    0.1 + (0.2 + 0.3); sort before adding, or count in integers";
+const MEAN_HINT: &str = "a mean, which depends on grouping and duplicates; store each value under \
+    a unique key and compute the mean on read";
+const FLOAT_ROUNDING_HINT: &str = "floats summed in arrival order: (0.1 + 0.2) + 0.3 is not \
+    0.1 + (0.2 + 0.3); sort before adding, or use integers";
 const DUPLICATES_HINT: &str = "a union that keeps duplicates; \
-    keep each element once, in an order of its own";
-const ELEMENT_ORDER_HINT: &str = "the same elements in another order: they are listed as they arrived, or as \
-    a hash map has them; sort them, or use an ordered map";
-const NON_CANONICAL_HINT: &str = "equal values in other bytes: names in the order in which they arrived, or as a \
-    hash map has them, or spaces; write what was read in one way, with names sorted";
+    deduplicate and sort the elements";
+const ELEMENT_ORDER_HINT: &str = "elements in arrival order or hash map order; sort them, or use \
+    an ordered map";
+const NON_CANONICAL_HINT: &str = "equal values serialized with different key order or whitespace; \
+    serialize canonically, with sorted keys";
 const TIE_BREAK_HINT: &str = "last write wins without a tie-break; \
-    of two versions with one written-at, take the one with the greater dot";
-const POSITION_WINS_HINT: &str = "of versions that it takes for equal, whichever comes first (or last) in the list \
-    wins; choose by something of their own, at last by written-at, then dot";
-const TRUNCATION_HINT: &str = "a result that is cut to a maximum length: what is cut off comes back with the \
-    next sibling; refuse what is too long, or keep the least elements, whole";
-const TOMBSTONE_HINT: &str = "deletions that are ignored, though their time is not: a fold carries the \
-    newest written-at of all its inputs, deletions too; let a deletion win or lose like any version";
-const NON_INFLATIONARY_HINT: &str = "an operation that forgets part of the state that it was made from; \
-    every operation must leave a state that includes the one before";
+    if timestamps are equal, pick the sibling with the greater dot";
+const POSITION_WINS_HINT: &str = "the sibling that comes first (or last) wins; choose by value, or \
+    by written-at and then dot";
+const TRUNCATION_HINT: &str = "a truncated result, whose missing part returns in a later merge; \
+    reject oversized values, or keep only the smallest complete elements";
+const TOMBSTONE_HINT: &str = "ignored deletions, whose timestamps the result still inherits; let a \
+    tombstone win or lose like any other sibling";
+const NON_INFLATIONARY_HINT: &str = "an operation that discards part of the state; merging the old \
+    and new states must yield the new state";
 
 /// Runs additional merges to confirm a diagnosis.
 struct MergeRunner<'a> {

@@ -153,7 +153,7 @@ impl HistoryRunner<'_> {
         };
         let view = self.subject.render(state);
         let left = || side("a", origin, merged(state));
-        let one = |view| side("render(a)", "what a client would see", view_as_result(view));
+        let one = |view| side("render(a)", "the rendered view", view_as_result(view));
         match &view {
             Err(Failure::Unavailable(_)) => Ok(()),
             Err(_) => {
@@ -181,7 +181,7 @@ impl HistoryRunner<'_> {
     ) -> Result<Option<Sibling>, BoxedViolation> {
         let merged = self.merge(ours, theirs)?;
         if let Some(merged) = &merged {
-            self.check_render(merged, "the fold of two states")?;
+            self.check_render(merged, "the merge of two states")?;
         }
         Ok(merged)
     }
@@ -206,10 +206,10 @@ impl HistoryRunner<'_> {
                 let state = siblings[0].value.clone();
                 let left = side(
                     "a",
-                    "a state that operations made",
+                    "a reachable state",
                     Ok(state.map_or(Outcome::Deleted, Outcome::Merged)),
                 );
-                let right = side("fold(a, b)", "with another one", Err(failure));
+                let right = side("fold(a, b)", "merged with another state", Err(failure));
                 return Err(violation(Law::Closed, left, right, siblings));
             }
         };
@@ -260,7 +260,7 @@ impl HistoryRunner<'_> {
             }
             Err(failure) => {
                 let state = match &before {
-                    Some(state) => side("a", "the state before", merged(state)),
+                    Some(state) => side("a", "the previous state", merged(state)),
                     None => side("nothing", "no item yet", Ok(Outcome::Deleted)),
                 };
                 let right = side(&formula, "one operation on it", Err(failure));
@@ -304,7 +304,7 @@ impl HistoryRunner<'_> {
         let left =
             side(&format!("b = apply(a, {operation})"), "the state after the operation", expected);
         let formula = if inputs[0] == before { "fold(a, b)" } else { "fold(b, a)" };
-        let right = side(formula, "folded with the state before", joined);
+        let right = side(formula, "merged with the previous state", joined);
         let siblings = vec![before.clone(), after.clone()];
         Err(violation(Law::DataType, left, right, siblings))
     }
@@ -325,7 +325,7 @@ impl HistoryRunner<'_> {
                 states[to] = self.merge(states[to].clone(), states[from].clone())?;
             }
             for (index, state) in states.into_iter().enumerate() {
-                let label = format!("replica {} in the end, news going {direction}", index + 1);
+                let label = format!("replica {} after syncing {direction}", index + 1);
                 final_states.extend(state.map(|state| (label, state)));
             }
         }

@@ -192,7 +192,7 @@ impl MergeChecker<'_> {
         if let ([only], Failure::Limit(..)) = (all, failure) {
             let input = Side {
                 formula: only.formula.clone(),
-                words: "what was written".to_owned(),
+                words: "the written value".to_owned(),
                 answer: Ok(only.sibling.value.clone().map_or(Outcome::Deleted, Outcome::Merged)),
                 within: vec![],
             };
@@ -208,7 +208,7 @@ impl MergeChecker<'_> {
                 return Ok(());
             }
             first.get_or_insert_with(|| {
-                self.side(&[operand], "each by itself is taken", single_result)
+                self.side(&[operand], "each sibling alone is accepted", single_result)
             });
         }
         match first {
@@ -243,16 +243,16 @@ impl MergeChecker<'_> {
             self.check_equal(Law::Idempotent, &expected, &twice, "everything twice")?;
         }
         let folded = self.merged_operand(all, value);
-        self.check_equal(Law::Closed, &expected, &[&folded], "the result, folded by itself")?;
+        self.check_equal(Law::Closed, &expected, &[&folded], "the result, merged alone")?;
         let twice = [&folded, &folded];
         self.check_equal(Law::Idempotent, &expected, &twice, "the result, twice")?;
         let mut with_all = all.to_vec();
         with_all.push(&folded);
-        let description = "the result, folded with what it was made of";
+        let description = "the result, merged with its inputs";
         self.check_equal(Law::Idempotent, &expected, &sorted_by_dot(with_all), description)?;
         if all.len() > 1 {
             for operand in all {
-                let description = format!("the result, folded with {} again", operand.formula);
+                let description = format!("the result, merged with {} again", operand.formula);
                 let pair = sorted_by_dot(vec![&folded, operand]);
                 self.check_equal(Law::Idempotent, &expected, &pair, &description)?;
             }
@@ -358,7 +358,7 @@ impl MergeChecker<'_> {
                 }
             }
             if all_resolved {
-                let description = format!("one after the other, {} last", last.formula);
+                let description = format!("one at a time, {} last", last.formula);
                 let operands = sorted_by_dot(vec![&merged, last]);
                 self.check_equal(Law::Regroupable, expected, &operands, &description)?;
             }

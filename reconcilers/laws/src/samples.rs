@@ -36,16 +36,16 @@ impl fmt::Display for SamplesError {
         match self {
             SamplesError::Io { path, source } => write!(f, "{}: {source}", path.display()),
             SamplesError::Empty { path } => {
-                write!(f, "{} has no files; put one sample in each", path.display())
+                write!(f, "{} has no files; add one file per sample", path.display())
             }
             SamplesError::TooMany { path } => write!(
                 f,
-                "{} has more than {MAX_SAMPLE_FILES} files; leave those that differ most",
+                "{} has more than {MAX_SAMPLE_FILES} files; keep only the most varied samples",
                 path.display()
             ),
             SamplesError::TooLarge { path } => write!(
                 f,
-                "{} is larger than the {MAX_SAMPLE_BYTES} bytes of a sample",
+                "{} exceeds the sample size limit of {MAX_SAMPLE_BYTES} bytes",
                 path.display()
             ),
         }

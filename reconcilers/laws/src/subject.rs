@@ -144,13 +144,13 @@ pub trait Subject {
         event: &Event,
     ) -> Result<Vec<u8>, Failure> {
         let _unused = (item, state, operation, event);
-        Err(Failure::Refused("this takes no operations".to_owned()))
+        Err(Failure::Refused("this module does not support operations".to_owned()))
     }
 
     /// Converts a state to its client-visible representation.
     fn render(&self, state: &[u8]) -> Result<View, Failure> {
         let _unused = state;
-        Err(Failure::Refused("this takes no operations".to_owned()))
+        Err(Failure::Refused("this module does not support operations".to_owned()))
     }
 
     /// Returns whether the module considers two values with different bytes equivalent.

@@ -57,7 +57,7 @@ pub(crate) fn counterexample(
                         format!("{actor} applies {}", display_value(operation))
                     }
                     Action::Merge(other) => {
-                        format!("{actor} takes in what replica {} has", other + 1)
+                        format!("{actor} merges the state of replica {}", other + 1)
                     }
                     Action::Delete => format!("{actor} deletes the item"),
                 }

@@ -9,14 +9,14 @@ use native::{NativeSubject, assert_violates, report, values};
 
 #[test]
 fn counterexample_formats_as_text_and_json() {
-    let joined = NativeSubject::fold("one after the other", &["x", "y"], |siblings| {
+    let joined = NativeSubject::fold("concatenation", &["x", "y"], |siblings| {
         Ok(Outcome::Merged(values(siblings).flatten().copied().collect()))
     });
     let Verdict::Violated(counterexample) = report(&joined, 42, 100).verdict else {
         panic!("not found");
     };
     let expected = "\
-not idempotent: repeats change nothing, and folding a fold changes nothing
+not idempotent: merging a sibling or a result again must not change the result
 
   a = text \"a\"   written at 1, dot 1:1
 
@@ -24,7 +24,7 @@ not idempotent: repeats change nothing, and folding a fold changes nothing
   with a twice   fold(a, a) = text \"aa\"
                                      ^
 
-  looks like: values put one after the other; repeats and order must not show: join sets, not lists
+  looks like: concatenation, which depends on order and duplicates; use a set union instead
   see it again: kinfold reconciler check FILE --seed 42 --cases 1";
     assert_eq!(counterexample.to_string(), expected);
     let json = counterexample.to_json();

@@ -89,8 +89,8 @@ impl<'a, C: Content<'a>> Causal<'a, C> {
         let newest = self.seen.entry(actor).or_default();
         if counter <= *newest {
             return Err(format!(
-                "an operation needs a fresh dot: {counter} is not above {newest}, \
-                 which its actor has used"
+                "an operation needs a fresh dot: counter {counter} is not above its actor's \
+                 latest, {newest}"
             ));
         }
         *newest = counter;
@@ -209,7 +209,7 @@ impl<'a, C: Content<'a>> Causal<'a, C> {
     ) -> Result<Causal<'a, C>, Fault> {
         let mut reader = Reader::new(bytes);
         if reader.byte()? != VERSION {
-            return Err("its first byte names no version that this module knows");
+            return Err("unknown format version");
         }
         let mut state = Causal::default();
         let mut actors = Vec::new();
@@ -231,13 +231,13 @@ impl<'a, C: Content<'a>> Causal<'a, C> {
                 let (actor, newest) = *usize::try_from(index)
                     .ok()
                     .and_then(|index| actors.get(index))
-                    .ok_or("a write names no actor")?;
+                    .ok_or("a write has an invalid actor index")?;
                 if writes.last().is_some_and(|last| last.actor >= actor) {
                     return Err("writes are not in order");
                 }
                 let counter = newest.saturating_sub(reader.number()?);
                 if counter == 0 {
-                    return Err("a dot is below its actor's first");
+                    return Err("a dot counter is out of range");
                 }
                 let content = C::decode(&mut reader)?;
                 if writes.is_empty() {

@@ -129,11 +129,11 @@ pub fn canonical<T: Serialize>(value: &T) -> Result<Vec<u8>, String> {
         value.sort_all_objects();
         serde_json::to_vec(&value)
     });
-    serialized.map_err(|error| format!("what came of the merge is no JSON: {error}"))
+    serialized.map_err(|error| format!("failed to serialize the result as JSON: {error}"))
 }
 
 pub(crate) fn parse_state<D: DeserializeOwned>(bytes: &[u8]) -> Result<D, String> {
-    parse(bytes, "this is not a state of this data type")
+    parse(bytes, "invalid state for this data type")
 }
 
 pub(crate) fn samples<T: Serialize>(
@@ -310,8 +310,6 @@ mod tests {
             error.starts_with(r#"an operation is {"note":"a text"}: unknown field `nite`"#),
             "{error}"
         );
-        assert!(
-            note(Some(b"[]"), r#"{"note":"a"}"#, 1).unwrap_err().starts_with("this is not a state")
-        );
+        assert!(note(Some(b"[]"), r#"{"note":"a"}"#, 1).unwrap_err().starts_with("invalid state"));
     }
 }

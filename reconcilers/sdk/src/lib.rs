@@ -28,8 +28,8 @@
 //! struct Tags(BTreeSet<String>);
 //!
 //! impl JsonMerge for Tags {
-//!     const SUMMARY: &str = "Tags: what anyone added";
-//!     const EXPECTED: &str = r#"tags are a JSON list of texts, like ["red"]"#;
+//!     const SUMMARY: &str = "A set of tags, merged by union";
+//!     const EXPECTED: &str = r#"expected a JSON array of strings, like ["red"]"#;
 //!
 //!     fn merge(self, other: Self) -> Self {
 //!         Tags(self.0.union(&other.0).cloned().collect())

@@ -303,7 +303,7 @@ fn decode_records(bytes: &[u8]) -> Result<Vec<Named>, Fault> {
             name,
             counter,
             amount,
-            applied_at: applied_at.ok_or("a time is beyond all times")?,
+            applied_at: applied_at.ok_or("timestamp overflow")?,
         });
     }
     Ok(list)

@@ -20,7 +20,7 @@ impl Operation {
             Err(error) => return reject(&error),
         };
         if !object.starts_with('{') {
-            return reject("this is no JSON object");
+            return reject("expected a JSON object");
         }
         let mut members = text::members(&object);
         match (members.next(), members.next()) {
@@ -29,7 +29,7 @@ impl Operation {
             }
             (None, _) => reject("this object is empty"),
             (Some((one, _)), Some((other, _))) => reject(&format!(
-                "an operation has one key, and this has {} and {}",
+                "expected exactly one key, found {} and {}",
                 text::clipped(one),
                 text::clipped(other)
             )),

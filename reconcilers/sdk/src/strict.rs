@@ -18,7 +18,7 @@
 //! impl JsonStrictType for Seats {
 //!     type Operation = Change;
 //!     type View = u32;
-//!     const SUMMARY: &str = "Seats, of which no more are booked than there are";
+//!     const SUMMARY: &str = "Seats that cannot be overbooked";
 //!     const EXPECTED: &str = r#"an operation is {"book":2} or {"free":2}"#;
 //!
 //!     fn apply(&mut self, change: Change, _: &Event) -> Result<(), String> {
@@ -87,7 +87,7 @@ pub struct Only<S>(PhantomData<S>);
 fn parse_operation<S: JsonStrictType>(json: &[u8]) -> Result<S::Operation, String> {
     // Reject arrays, which serde would accept as a struct's fields in order.
     if json.trim_ascii_start().first() == Some(&b'[') {
-        return Err(format!("{}: this is an array", S::EXPECTED));
+        return Err(format!("{}: unexpected array", S::EXPECTED));
     }
     let operation = parse(json, S::EXPECTED)?;
     S::check(&operation)?;
@@ -105,7 +105,9 @@ impl<S: JsonStrictType> DataType for Only<S> {
             [Sibling { value: Some(value), .. }] => {
                 canonical(&parse_state::<S>(value)?).map(Outcome::Merged)
             }
-            _ => Err("this data type is for strict tables, where nothing is merged".to_owned()),
+            _ => {
+                Err("this data type is for strict tables only and cannot merge siblings".to_owned())
+            }
         }
     }
 

@@ -118,8 +118,8 @@ pub fn fold<M: Reconciler>(values: &[&str]) -> String {
         numbered.map(|(value, n)| sibling(Some(value.as_bytes()), n, n as u8, 1)).collect();
     match M::fold(&item(), &siblings) {
         Ok(Outcome::Merged(value)) => String::from_utf8(value).expect("the fold is text"),
-        Ok(outcome) => panic!("the fold of {values:?} is {outcome:?} and no value"),
-        Err(error) => panic!("the fold of {values:?} is refused: {error}"),
+        Ok(outcome) => panic!("merging {values:?} returned {outcome:?} instead of a value"),
+        Err(error) => panic!("merging {values:?} failed: {error}"),
     }
 }
 
@@ -154,9 +154,7 @@ pub fn stand_in(inputs: &[Sibling], outcome: Outcome) -> Sibling {
 fn env_u64(name: &str) -> Option<u64> {
     let value = env::var(name).ok()?;
     let number = value.parse();
-    Some(
-        number.unwrap_or_else(|error| panic!("{name} is a number, and {value:?} is none: {error}")),
-    )
+    Some(number.unwrap_or_else(|error| panic!("{name} must be a number, got {value:?}: {error}")))
 }
 
 fn seed() -> u64 {
@@ -184,9 +182,9 @@ pub fn conclude(report: &Report) -> u64 {
             }
             *cases
         }
-        Verdict::Unchecked { reason } => panic!(
-            "nothing was checked: {reason}; see to it that the samples are values that it takes"
-        ),
+        Verdict::Unchecked { reason } => {
+            panic!("nothing was checked: {reason}; provide samples that the module accepts")
+        }
         Verdict::Violated(counterexample) => panic!(
             "{}\n  or natively:  KINFOLD_SEED={} KINFOLD_CASES={} cargo test\n",
             counterexample.tell("kinfold reconciler check FILE"),

@@ -36,14 +36,14 @@ impl<'a> Reader<'a> {
     }
 
     pub fn byte(&mut self) -> Result<u8, Fault> {
-        let (&first, rest) = self.0.split_first().ok_or("it ends too early")?;
+        let (&first, rest) = self.0.split_first().ok_or("unexpected end of input")?;
         self.0 = rest;
         Ok(first)
     }
 
     /// Reads exactly `N` bytes.
     pub fn array<const N: usize>(&mut self) -> Result<[u8; N], Fault> {
-        let (bytes, rest) = self.0.split_first_chunk().ok_or("it ends too early")?;
+        let (bytes, rest) = self.0.split_first_chunk().ok_or("unexpected end of input")?;
         self.0 = rest;
         Ok(*bytes)
     }
@@ -74,8 +74,8 @@ impl<'a> Reader<'a> {
     }
 
     pub fn bytes(&mut self) -> Result<&'a [u8], Fault> {
-        let length = usize::try_from(self.number()?).map_err(|_| "it ends too early")?;
-        let (bytes, rest) = self.0.split_at_checked(length).ok_or("it ends too early")?;
+        let length = usize::try_from(self.number()?).map_err(|_| "unexpected end of input")?;
+        let (bytes, rest) = self.0.split_at_checked(length).ok_or("unexpected end of input")?;
         self.0 = rest;
         Ok(bytes)
     }
@@ -87,7 +87,7 @@ impl<'a> Reader<'a> {
 
     /// Finishes decoding. Fails if there are trailing bytes.
     pub fn end(self) -> Result<(), Fault> {
-        if self.0.is_empty() { Ok(()) } else { Err("bytes are left over") }
+        if self.0.is_empty() { Ok(()) } else { Err("trailing bytes") }
     }
 }
 

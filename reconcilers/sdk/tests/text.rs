@@ -51,43 +51,43 @@ fn equal_values_have_same_canonical_form() {
 #[test]
 fn rejects_invalid_json_with_offset() {
     for (json, at, message) in [
-        ("", 0, "it ends where a JSON value would begin"),
-        ("nul", 0, "only null begins like this"),
-        ("wrong", 0, "a JSON value would begin here"),
-        ("1 2", 2, "the value has ended"),
+        ("", 0, "unexpected end of input, expected a JSON value"),
+        ("nul", 0, "expected null"),
+        ("wrong", 0, "invalid character, expected a JSON value"),
+        ("1 2", 2, "trailing characters"),
         ("01", 0, "no leading zeros"),
-        ("1.", 2, "a digit here"),
-        ("-", 1, "a digit here"),
-        ("1e+", 3, "a digit here"),
+        ("1.", 2, "expected a digit"),
+        ("-", 1, "expected a digit"),
+        ("1e+", 3, "expected a digit"),
         ("9007199254740992", 0, "send a larger one as a string"),
         ("[-1e300]", 1, "within ±9007199254740991"),
         ("1e999999999999999999999", 0, "within ±9007199254740991"),
         ("0.1000000000000000055", 0, "round it"),
         ("1e-400", 0, "round it"),
         ("0.30000000000000001", 0, "round it"),
-        ("[1,]", 3, "a JSON value would begin here"),
-        ("[1 2]", 3, "with a comma or ends with ]"),
-        ("[1", 2, "with a comma or ends with ]"),
-        (r#"{"a":1,}"#, 7, "an object's key would begin here"),
-        (r#"{"a" 1}"#, 5, "a colon would follow"),
-        (r#"{"a":1"#, 6, "with a comma or ends with }"),
-        (r#"{"a":1,"\u0061":2}"#, 7, r#"the key "a" is there twice"#),
-        (r#"[{"b":0,"a":1,"b":2}]"#, 14, r#"the key "b" is there twice"#),
-        (r#""a"#, 2, "a string has no end"),
+        ("[1,]", 3, "invalid character, expected a JSON value"),
+        ("[1 2]", 3, "expected a comma or ]"),
+        ("[1", 2, "expected a comma or ]"),
+        (r#"{"a":1,}"#, 7, "expected a quoted object key"),
+        (r#"{"a" 1}"#, 5, "expected a colon"),
+        (r#"{"a":1"#, 6, "expected a comma or }"),
+        (r#"{"a":1,"\u0061":2}"#, 7, r#"the key "a" is duplicated"#),
+        (r#"[{"b":0,"a":1,"b":2}]"#, 14, r#"the key "b" is duplicated"#),
+        (r#""a"#, 2, "unterminated string"),
         ("\"\t\"", 1, "a control character"),
         (r#""\x""#, 1, "after a backslash"),
         (r#""\u12g4""#, 1, "four hexadecimal digits"),
-        (r#""\ud83d""#, 1, "half of a surrogate pair"),
-        (r#""\ud83dA""#, 1, "half of a surrogate pair"),
-        (r#""\ude00""#, 1, "half of a surrogate pair"),
-        (r#""\ud83d\ud83d""#, 1, "half of a surrogate pair"),
+        (r#""\ud83d""#, 1, "unpaired surrogate"),
+        (r#""\ud83dA""#, 1, "unpaired surrogate"),
+        (r#""\ude00""#, 1, "unpaired surrogate"),
+        (r#""\ud83d\ud83d""#, 1, "unpaired surrogate"),
     ] {
         let error = canonical(json.as_bytes()).expect_err(json);
         assert!(error.starts_with(&format!("at byte {at}: ")), "{json}: {error}");
         assert!(error.contains(message), "{json}: {error}");
     }
     let error = canonical(b"[\"\xff\"]").unwrap_err();
-    assert!(error.starts_with("at byte 2: JSON is UTF-8"), "{error}");
+    assert!(error.starts_with("at byte 2: invalid UTF-8"), "{error}");
 }
 
 #[test]

@@ -36,7 +36,7 @@ pub fn parse_steps(operation: &[u8], kind: ElementKind) -> Result<Vec<EditStep>,
         let json = text::canonical(operation)?;
         match json.starts_with('[') {
             true if text::items(&json).nth(MAX_STEPS).is_some() => Err(format!(
-                "this has more than {MAX_STEPS} steps; send several operations, or PUT the whole"
+                "the operation has more than {MAX_STEPS} steps; split it, or PUT the full document"
             )),
             true => text::items(&json).map(|item| parse_step(item, kind)).collect(),
             false => Ok(vec![parse_step(&json, kind)?]),
@@ -47,13 +47,13 @@ pub fn parse_steps(operation: &[u8], kind: ElementKind) -> Result<Vec<EditStep>,
 
 fn parse_step(json: &str, kind: ElementKind) -> Result<EditStep, String> {
     if !json.starts_with('{') {
-        return Err(format!("{} is no JSON object", text::clipped(json)));
+        return Err(format!("{} is not a JSON object", text::clipped(json)));
     }
     let (mut step, mut keys) = (EditStep::default(), Vec::new());
     for (name, value) in text::members(json) {
         let type_error =
             |expected| format!("{name} takes {expected}, not {}", text::clipped(value));
-        let number = || value.parse().map_err(|_| type_error("a whole number from 0"));
+        let number = || value.parse().map_err(|_| type_error("a non-negative integer"));
         match (name.trim_matches('"'), kind) {
             ("at", _) => step.position = Some(number()?),
             ("to", _) => step.to = Some(number()?),
@@ -61,12 +61,12 @@ fn parse_step(json: &str, kind: ElementKind) -> Result<EditStep, String> {
             ("insert", ElementKind::Char) if value.starts_with('"') => {
                 step.content = text::unquoted(value)
             }
-            ("insert", ElementKind::Char) => return Err(type_error("a text")),
+            ("insert", ElementKind::Char) => return Err(type_error("a string")),
             ("insert", ElementKind::Value) => step.content = format!("{value}\n"),
             ("insert_all", ElementKind::Value) => {
                 step.content = array_to_lines(value).ok_or_else(|| type_error("an array"))?
             }
-            _ => return Err(format!("there is no {}", text::clipped(name))),
+            _ => return Err(format!("unknown key {}", text::clipped(name))),
         }
         keys.push(name.trim_matches('"'));
     }
@@ -76,7 +76,7 @@ fn parse_step(json: &str, kind: ElementKind) -> Result<EditStep, String> {
         | ["at", "insert" | "insert_all" | "delete"]
         | ["at", "delete", "insert" | "insert_all"]
         | ["at", "move", "to"] => Ok(step),
-        _ => Err(format!("{} is none", text::clipped(json))),
+        _ => Err(format!("{} is not a valid step", text::clipped(json))),
     }
 }
 
@@ -98,8 +98,8 @@ pub fn apply_steps<'a>(
         if end > u64::from(draft.len) {
             let units = ["code points", "values"][kind as usize];
             return Err(format!(
-                "this reaches to position {end}, and there are {} {units} in the version that its \
-                 context names: send the Kinfold-Context that came with what you changed",
+                "position {end} is out of range: there are {} {units} in the edited version; send \
+                 the Kinfold-Context of the version that you edited",
                 draft.len
             ));
         }
@@ -120,11 +120,11 @@ pub fn parse_document(body: &[u8], kind: ElementKind) -> Result<String, String> 
     match (kind, str::from_utf8(body)) {
         (ElementKind::Char, Ok(text)) => Ok(text.to_owned()),
         (ElementKind::Char, Err(error)) => Err(format!(
-            "a text is UTF-8, and this is not at byte {}: save it as UTF-8",
+            "the text has invalid UTF-8 at byte {}; save it as UTF-8",
             error.valid_up_to()
         )),
         (ElementKind::Value, _) => text::canonical(body)
-            .and_then(|json| array_to_lines(&json).ok_or_else(|| "this is none".to_owned()))
+            .and_then(|json| array_to_lines(&json).ok_or_else(|| "expected an array".to_owned()))
             .map_err(|error| format!(r#"a list is a JSON array, like ["milk"]: {error}"#)),
     }
 }

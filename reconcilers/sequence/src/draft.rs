@@ -119,7 +119,7 @@ impl<'a> Draft<'a> {
         let mut visible = runs.iter().filter(|(_, visibility)| *visibility == Visibility::Visible);
         let len = visible.try_fold(0_u32, |len, (run, _)| len.checked_add(run.len));
         let stamp = EditStamp {
-            time: time.checked_add(1).ok_or("it has had all its edits")?,
+            time: time.checked_add(1).ok_or("the edit counter overflowed")?,
             actor: actors.partition_point(|actor| *actor < &dot.actor[..]) as u32,
             counter: dot.counter,
         };
@@ -129,7 +129,7 @@ impl<'a> Draft<'a> {
             runs,
             runs_before_cursor: 0,
             position: 0,
-            len: len.ok_or("it is too long")?,
+            len: len.ok_or("the sequence is too long")?,
             next_id: ElementId { stamp, offset: 0 },
         })
     }

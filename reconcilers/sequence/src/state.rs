@@ -59,15 +59,15 @@ impl<'a> StateReader<'a> {
     pub fn open(bytes: &'a [u8], kind: ElementKind) -> Result<Self, Fault> {
         let mut reader = Reader::new(bytes);
         if reader.array()? != [FORMAT_VERSION, kind as u8] {
-            return Err("it has another format");
+            return Err("unknown format");
         }
         let actors = (0..reader.number()?).map(|_| reader.bytes());
         let actors = actors.collect::<Result<Vec<_>, _>>()?;
         if !actors.is_sorted_by(|one, next| one < next) {
-            return Err("its actors are out of order");
+            return Err("actors are not in order");
         }
         Ok(StateReader {
-            content: str::from_utf8(reader.bytes()?).map_err(|_| "its content is no UTF-8")?,
+            content: str::from_utf8(reader.bytes()?).map_err(|_| "content is not UTF-8")?,
             count: (to_u32(reader.number()?)? as usize).min(bytes.len()),
             runs: reader,
             actor_map: (0..actors.len() as u32).map(|index| (index, 0)).collect(),
@@ -135,13 +135,13 @@ impl<'a> StateReader<'a> {
     pub fn next_run(&mut self) -> Result<Option<Run<'a>>, Fault> {
         if self.count == 0 {
             let is_done = self.runs.is_done() && self.content.is_empty();
-            return is_done.then_some(None).ok_or("bytes are left over");
+            return is_done.then_some(None).ok_or("trailing bytes");
         }
         self.count -= 1;
         let flags = self.runs.byte()?;
         let len = self.read_u32_if(flags & FLAG_SINGLE_ELEMENT == 0, 1)?;
         if len == 0 || (len > 1 && flags & FLAG_HAS_ORIGIN != 0) {
-            return Err("a run has a wrong length");
+            return Err("invalid run length");
         }
         self.last = self.read_stamp(self.last)?;
         let first = ElementId {
@@ -150,7 +150,7 @@ impl<'a> StateReader<'a> {
         };
         let deletion = self.read_deletion(flags & DELETION_MASK)?;
         if flags & FLAG_PURGED != 0 && deletion == Deletion::Live {
-            return Err("a run is forgotten and not deleted");
+            return Err("a live run has no content");
         }
         let mut origin = None;
         if flags & FLAG_HAS_ORIGIN != 0 {
@@ -160,7 +160,7 @@ impl<'a> StateReader<'a> {
         let mut content = "";
         if flags & FLAG_PURGED == 0 {
             let parts = self.kind.split(self.content, len);
-            (content, self.content) = parts.ok_or("its content ends too early")?;
+            (content, self.content) = parts.ok_or("content is truncated")?;
         }
         Ok(Some(Run {
             first,

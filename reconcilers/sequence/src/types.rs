@@ -24,7 +24,7 @@ impl<const IS_LIST: bool> Sequence<IS_LIST> {
 
     fn decode_error(error: &str) -> String {
         let name = if IS_LIST { "list" } else { "text" };
-        format!("this is not the state of a {name}: {error}")
+        format!("invalid {name} state: {error}")
     }
 }
 

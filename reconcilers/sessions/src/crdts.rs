@@ -45,7 +45,7 @@ impl Crdt for Kinfold {
             };
             let event = event(edit.agent as u8, edit.seen[edit.agent] as u64 + 1);
             let edited = Text::edit(&item(), state.as_deref(), &change, &event);
-            state = Some(edited.expect("it fits"));
+            state = Some(edited.expect("the edit is valid"));
         }
         state.unwrap_or_default()
     }
@@ -56,7 +56,8 @@ impl Crdt for Kinfold {
 
     fn insert_char(state: &[u8], author: u8, position: usize) -> Vec<u8> {
         let operation = json!({"at": position, "insert": "x"}).to_string();
-        Text::apply(&item(), Some(state), operation.as_bytes(), &event(author, 1)).expect("it fits")
+        Text::apply(&item(), Some(state), operation.as_bytes(), &event(author, 1))
+            .expect("the edit is valid")
     }
 
     fn fold(one: &[u8], other: &[u8]) -> Vec<u8> {
@@ -78,7 +79,7 @@ impl Yrs {
 
     fn apply(doc: &Doc, update: &[u8]) {
         let update = Update::decode_v2(update).expect("an update");
-        doc.transact_mut().apply_update(update).expect("it fits");
+        doc.transact_mut().apply_update(update).expect("the edit is valid");
     }
 
     pub fn save(doc: &Doc) -> Vec<u8> {

@@ -77,7 +77,7 @@ fn read(path: &str) -> anyhow::Result<Session> {
 }
 
 /// Runs `job` and returns its result, duration in milliseconds and peak memory in bytes.
-#[expect(clippy::disallowed_methods, reason = "this is no guest")]
+#[expect(clippy::disallowed_methods, reason = "the benchmark runs natively")]
 fn measure<T>(job: impl FnOnce() -> T) -> (T, f64, usize) {
     MEMORY.reset_peak_usage();
     let (before, start) = (MEMORY.current_usage(), std::time::Instant::now());
@@ -93,7 +93,7 @@ fn measure_fastest(job: impl Fn() -> Vec<u8>) -> (f64, usize) {
 
 fn print_benchmark_row<C: Crdt>(session: &Session) -> anyhow::Result<()> {
     let (state, replay_ms, _) = measure(|| C::replay(&session.txns));
-    ensure!(C::text(&state) == session.final_text, "{} ends with another text", C::NAME);
+    ensure!(C::text(&state) == session.final_text, "{} produced the wrong final text", C::NAME);
     let (edit_ms, _) = measure_fastest(|| C::insert_char(&state, 7, 100));
     let (one, other) = (C::insert_char(&state, 7, 100), C::insert_char(&state, 8, 200));
     let (fold_ms, fold_bytes) = measure_fastest(|| C::fold(&one, &other));
@@ -112,12 +112,13 @@ fn print_benchmark_row<C: Crdt>(session: &Session) -> anyhow::Result<()> {
 
 fn main() -> anyhow::Result<()> {
     let paths: Vec<String> = std::env::args().skip(1).collect();
-    ensure!(!paths.is_empty(), "name the sessions: gzipped JSON, as in josephg/editing-traces");
+    ensure!(!paths.is_empty(), "expected gzipped JSON traces from josephg/editing-traces");
     for path in paths {
-        let session = read(&path).with_context(|| format!("{path} is no session"))?;
+        let session = read(&path).with_context(|| format!("failed to read the trace {path}"))?;
         println!("\n{path}: {} edits, {} bytes\n", session.txns.len(), session.final_text.len());
         println!(
-            "| | replay | state | times the text | one edit | a fold | its memory | same bytes both ways |"
+            "| | replay | state | times the text | one edit | a fold | its memory | same bytes \
+             both ways |"
         );
         println!("| --- | ---: | ---: | ---: | ---: | ---: | ---: | --- |");
         print_benchmark_row::<Kinfold>(&session)?;

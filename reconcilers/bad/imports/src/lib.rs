@@ -24,7 +24,7 @@ mod component {
     impl Guest for Clock {
         fn describe() -> Description {
             Description {
-                summary: "Answers with the time, which no fold may know".to_owned(),
+                summary: "Returns the current time from a forbidden import".to_owned(),
                 version: env!("CARGO_PKG_VERSION").to_owned(),
                 eager: false,
             }

@@ -15,4 +15,4 @@ pub mod merge {
     }
 }
 
-kinfold_mistakes::mistake!("Puts logs one after the other");
+kinfold_mistakes::mistake!("Concatenates logs");

@@ -29,4 +29,4 @@ pub mod merge {
     }
 }
 
-kinfold_mistakes::mistake!("Unites words as fixed-width records");
+kinfold_mistakes::mistake!("Merges words as fixed-width records");

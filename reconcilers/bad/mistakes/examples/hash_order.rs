@@ -31,4 +31,4 @@ pub mod merge {
     }
 }
 
-kinfold_mistakes::mistake!("Unites stocks, larger counts win");
+kinfold_mistakes::mistake!("Merges stocks, larger counts win");

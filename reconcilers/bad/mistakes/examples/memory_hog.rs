@@ -30,4 +30,4 @@ pub mod merge {
     }
 }
 
-kinfold_mistakes::mistake!("Unites lists of links");
+kinfold_mistakes::mistake!("Merges lists of links");

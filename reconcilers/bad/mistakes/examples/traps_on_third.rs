@@ -27,4 +27,4 @@ pub mod merge {
     }
 }
 
-kinfold_mistakes::mistake!("Unites two sets");
+kinfold_mistakes::mistake!("Merges two sets");

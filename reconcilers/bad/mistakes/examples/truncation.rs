@@ -26,4 +26,4 @@ pub mod merge {
     }
 }
 
-kinfold_mistakes::mistake!("Unites lines, 16 bytes at most");
+kinfold_mistakes::mistake!("Merges lines, 16 bytes at most");

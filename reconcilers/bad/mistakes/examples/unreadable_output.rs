@@ -29,4 +29,4 @@ pub mod merge {
     }
 }
 
-kinfold_mistakes::mistake!("Unites lines of item=count");
+kinfold_mistakes::mistake!("Merges lines of item=count");

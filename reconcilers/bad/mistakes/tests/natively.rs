@@ -45,7 +45,7 @@ fn detects_every_terminating_mistake_on_every_seed() {
     use Law::*;
     // A native `HashMap` is randomly seeded, so `hash_order` can also violate determinism here.
     let mistakes: [(_, &[Law], &str); 12] = [
-        (native!(concatenation), &[Idempotent, OrderFree], "one after the other"),
+        (native!(concatenation), &[Idempotent, OrderFree], "concatenation"),
         (native!(sum), &[Idempotent, Regroupable], "counted twice"),
         (native!(mean), &[Idempotent, Regroupable], "a mean"),
         (native!(first_wins), &[OrderFree], "comes first"),
@@ -55,7 +55,7 @@ fn detects_every_terminating_mistake_on_every_seed() {
         (native!(hash_order), &[Deterministic, OrderFree, Idempotent, Regroupable, Closed], ""),
         (native!(truncation), &[Idempotent, Regroupable], ""),
         (native!(ignores_deletes), &[Regroupable, Idempotent], "deletions"),
-        (native!(unreadable_output), &[Closed], "write what you read"),
+        (native!(unreadable_output), &[Closed], "use the same format"),
         (native!(traps_on_third), &[Closed], "a panic"),
     ];
     let mut failures = BTreeSet::new();

@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "calls all")]
+    #[should_panic(expected = "treats all")]
     fn always_true_equality_is_reported_as_unchecked() {
         testing::check_by_meaning::<BadEquality<true>>();
     }

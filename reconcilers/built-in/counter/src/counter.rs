@@ -51,14 +51,16 @@ impl JsonStrictType for Counter {
     const SUMMARY: &str =
         "A counter for strict tables: each change gives the new number, and none goes below min";
     const EXPECTED: &str =
-        r#"an operation on a counter is {"add":-1} or {"set":10,"min":0}, in whole numbers"#;
+        r#"an operation on a counter is {"add":-1} or {"set":10,"min":0}, with integers"#;
 
     fn check(operation: &Operation) -> Result<(), String> {
         let reason = match *operation {
-            Operation { add: None, set: None, .. } => "this has neither add nor set".to_owned(),
-            Operation { add: Some(_), set: Some(_), .. } => "this has both add and set".to_owned(),
+            Operation { add: None, set: None, .. } => "add or set is required".to_owned(),
+            Operation { add: Some(_), set: Some(_), .. } => {
+                "add and set are mutually exclusive".to_owned()
+            }
             Operation { set: Some(set), min: Some(Some(min)), .. } if set < min => {
-                format!("this sets {set}, which is below its own min")
+                format!("cannot set {set}, which is below the given min")
             }
             _ => return Ok(()),
         };
@@ -72,7 +74,7 @@ impl JsonStrictType for Counter {
             Operation { add, .. } => {
                 let delta = add.unwrap_or(0);
                 before.checked_add(delta).ok_or_else(|| {
-                    format!("the counter is {before}, and adding {delta} is more than 64 bits hold")
+                    format!("the counter is {before}, and adding {delta} would overflow 64 bits")
                 })?
             }
         };

@@ -121,7 +121,7 @@ impl DataType for LwwMap {
             let winner = writes
                 .iter()
                 .max_by_key(|write| (write.content.written_at, write.actor, write.counter));
-            let latest = winner.expect("no field is without a write").content;
+            let latest = winner.expect("every field has a write").content;
             if body.len() > 1 {
                 body.push(b',');
             }
@@ -177,23 +177,22 @@ fn parse(operation: &[u8]) -> Result<Vec<(String, Option<String>)>, String> {
         "unset" => {
             if let Some(other) = text::items(&value).find(|item| !item.starts_with('"')) {
                 return reject(&format!(
-                    "unset takes names of fields, which are strings, and this is {}",
+                    "field names in unset must be strings, found {}",
                     text::clipped(other)
                 ));
             }
             text::items(&value).map(|field| (text::unquoted(field), None)).collect()
         }
-        _ => return reject(&format!("there is no {:?}", text::clipped(&name))),
+        _ => return reject(&format!("unknown key {:?}", text::clipped(&name))),
     };
     if fields.is_empty() {
-        return reject(&format!("{name} takes one field or more"));
+        return reject(&format!("{name} requires at least one field"));
     }
     Ok(fields)
 }
 
 fn decode(bytes: &[u8]) -> Result<State<'_>, String> {
-    State::decode(bytes, |_| Ok(()))
-        .map_err(|error| format!("this is not the state of an lww-map: {error}"))
+    State::decode(bytes, |_| Ok(())).map_err(|error| format!("invalid lww-map state: {error}"))
 }
 
 #[cfg(test)]

@@ -25,7 +25,7 @@ impl Reconciler for Lww {
         let last = siblings
             .iter()
             .max_by_key(|sibling| (sibling.written_at, &sibling.dot, &sibling.value))
-            .ok_or("there is nothing to fold: at least one sibling is expected")?;
+            .ok_or("expected at least one sibling")?;
         Ok(match &last.value {
             Some(value) => Outcome::Merged(value.clone()),
             None => Outcome::Deleted,
@@ -101,7 +101,7 @@ mod tests {
         assert_eq!(
             Lww::fold(&item(), &[xy, z]),
             merged(b"x"),
-            "the two maxima apart do not regroup"
+            "separate maxima are not associative"
         );
     }
 

@@ -148,22 +148,22 @@ impl Operation {
         };
         // Reject arrays, which serde would accept as a struct's fields in order.
         if json.trim_ascii_start().first() != Some(&b'{') {
-            return Err(expected("this is no JSON object"));
+            return Err(expected("expected a JSON object"));
         }
         let fields: RawOperation =
             serde_json::from_slice(json).map_err(|error| expected(&error.to_string()))?;
         let quantity = fields.quantity;
         if quantity.is_some_and(|quantity| quantity > MAX_EXACT_JSON_INTEGER) {
-            return Err(expected("a quantity is at most 9007199254740991"));
+            return Err(expected("quantity must be at most 9007199254740991"));
         }
         match (fields.add, fields.set, fields.remove, quantity) {
-            (Some(_), None, None, Some(0)) => Err(expected("there is no adding of zero")),
+            (Some(_), None, None, Some(0)) => Err(expected("the quantity to add must be positive")),
             (Some(item), None, None, quantity) => Ok(Operation::Add(item, quantity.unwrap_or(1))),
             (None, Some(item), None, Some(quantity)) => Ok(Operation::Set(item, quantity)),
-            (None, Some(_), None, None) => Err(expected("a setting needs its quantity")),
+            (None, Some(_), None, None) => Err(expected("set requires a quantity")),
             (None, None, Some(item), None) => Ok(Operation::Remove(item)),
-            (None, None, Some(_), Some(_)) => Err(expected("a removal has no quantity")),
-            _ => Err(expected("it has just one of the three")),
+            (None, None, Some(_), Some(_)) => Err(expected("remove does not accept a quantity")),
+            _ => Err(expected("expected exactly one of add, set and remove")),
         }
     }
 }

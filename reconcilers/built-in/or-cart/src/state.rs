@@ -107,8 +107,8 @@ impl<'a> State<'a> {
         let newest = self.seen.entry(actor).or_default();
         if counter <= *newest {
             return Err(format!(
-                "an operation needs a fresh dot: {counter} is not above {newest}, \
-                 which its actor has used"
+                "an operation needs a fresh dot: counter {counter} is not above its actor's \
+                 latest, {newest}"
             ));
         }
         *newest = counter;
@@ -174,7 +174,7 @@ impl<'a> State<'a> {
             added[0].quantity = added[0]
                 .quantity
                 .checked_add(oldest.quantity)
-                .ok_or_else(|| format!("there is too much of {item} to add any more"))?;
+                .ok_or_else(|| format!("the quantity of {item} would overflow"))?;
             self.dedup_log.moved(actor, oldest.counter, added[0].counter);
         }
         Ok(())
@@ -340,7 +340,7 @@ impl<'a> State<'a> {
     }
 
     pub fn decode(bytes: &'a [u8]) -> Result<State<'a>, String> {
-        decode_state(bytes).map_err(|error| format!("this is not the state of an or-cart: {error}"))
+        decode_state(bytes).map_err(|error| format!("invalid or-cart state: {error}"))
     }
 }
 
@@ -399,7 +399,7 @@ impl Entry {
         let mut contribution = |reader: &mut Reader| {
             let gap = reader.number()?;
             let counter = u64::checked_add(previous, gap).filter(|counter| *counter <= newest);
-            let counter = counter.ok_or("a dot is above its actor's newest")?;
+            let counter = counter.ok_or("a dot is outside the causal context")?;
             let quantity = reader.number()?;
             if gap == 0 {
                 return Err("dots are not in order");
@@ -432,7 +432,7 @@ fn sorts_last<K: Ord, V>(map: &BTreeMap<K, V>, next: &K) -> bool {
 fn decode_state(bytes: &[u8]) -> Result<State<'_>, Fault> {
     let mut reader = Reader::new(bytes);
     if reader.byte()? != VERSION {
-        return Err("its first byte names no version that this module knows");
+        return Err("unknown format version");
     }
     let mut state = State::default();
     let actors = state.dedup_log.read_actors(&mut reader)?;
@@ -446,7 +446,7 @@ fn decode_state(bytes: &[u8]) -> Result<State<'_>, Fault> {
             let (actor, newest) = *usize::try_from(index)
                 .ok()
                 .and_then(|index| actors.get(index))
-                .ok_or("an entry names no actor")?;
+                .ok_or("an entry has an invalid actor index")?;
             if !sorts_last(&entries, &actor) {
                 return Err("entries are not in order");
             }

@@ -85,7 +85,7 @@ impl DataType for OrSet {
             }
             _ => {
                 let name = text::clipped(&name);
-                return Err(format!("{EXPECTED}: there is no {name:?}"));
+                return Err(format!("{EXPECTED}: unknown key {name:?}"));
             }
         }
         Ok(state.encode())
@@ -141,7 +141,7 @@ impl CountsOnce for OrSet {}
 /// Parses the non-empty array argument of `add_all` or `remove_all`.
 fn elements<'a>(name: &str, value: &'a str) -> Result<impl Iterator<Item = &'a str>, String> {
     if !value.starts_with('[') || value == "[]" {
-        return Err(format!("{EXPECTED}: {name} takes an array of one value or more"));
+        return Err(format!("{EXPECTED}: {name} takes an array of at least one value"));
     }
     Ok(text::items(value))
 }
@@ -151,8 +151,7 @@ fn decode(bytes: &[u8]) -> Result<State<'_>, String> {
         true => Ok(()),
         false => Err("an element is not canonical JSON"),
     };
-    State::decode(bytes, check)
-        .map_err(|error| format!("this is not the state of an or-set: {error}"))
+    State::decode(bytes, check).map_err(|error| format!("invalid or-set state: {error}"))
 }
 
 #[cfg(test)]

@@ -131,14 +131,13 @@ fn add(
     let actor_sum = state.sums.entry(actor).or_default();
     if counter <= actor_sum.counter {
         return Err(format!(
-            "an operation needs a fresh dot: {counter} is not above {}, which its actor has used",
+            "an operation needs a fresh dot: counter {counter} is not above its actor's latest, {}",
             actor_sum.counter
         ));
     }
     let sum = i128::from(actor_sum.sum) - reverted + i128::from(delta);
-    let sum = i64::try_from(sum).map_err(|_| {
-        format!("adding {delta} would take the counter out of 64 bits on this node")
-    })?;
+    let sum = i64::try_from(sum)
+        .map_err(|_| format!("adding {delta} would overflow the counter's 64 bits on this node"))?;
     *actor_sum = ActorSum { counter, sum };
     if let Some(operation_id) = operation_id {
         let operation = (operation_id, 0, delta);
@@ -155,11 +154,11 @@ fn parse(json: &[u8]) -> Result<i64, String> {
     }
 
     let expected = |reason: &str| {
-        format!("an operation on a counter is {{\"add\":-3}}, an integer of 64 bits: {reason}")
+        format!("an operation on a counter is {{\"add\":-3}}, with a 64-bit integer: {reason}")
     };
     // Reject arrays, which serde would accept as a struct's fields in order.
     if json.trim_ascii_start().first() != Some(&b'{') {
-        return Err(expected("this is no JSON object"));
+        return Err(expected("expected a JSON object"));
     }
     let fields: RawOperation =
         serde_json::from_slice(json).map_err(|error| expected(&error.to_string()))?;
@@ -219,15 +218,14 @@ impl<'a> State<'a> {
     }
 
     fn decode(bytes: &'a [u8]) -> Result<State<'a>, String> {
-        decode_state(bytes)
-            .map_err(|error| format!("this is not the state of a pn-counter: {error}"))
+        decode_state(bytes).map_err(|error| format!("invalid pn-counter state: {error}"))
     }
 }
 
 fn decode_state(bytes: &[u8]) -> Result<State<'_>, Fault> {
     let mut reader = Reader::new(bytes);
     if reader.byte()? != VERSION {
-        return Err("its first byte names no version that this module knows");
+        return Err("unknown format version");
     }
     let mut state = State::default();
     let (mut previous, mut last) = (None, None);
@@ -242,7 +240,7 @@ fn decode_state(bytes: &[u8]) -> Result<State<'_>, Fault> {
             last = Some((entry, actor_sum.counter));
             state.sums.insert(entry, actor_sum);
         } else if actor_sum.sum != 0 {
-            return Err("names have a sum");
+            return Err("a deduplication entry has a nonzero sum");
         }
     }
     reader.end()?;
@@ -333,7 +331,7 @@ mod tests {
         }
         assert!(PnCounter::render(&[&good[..], &[0]].concat()).is_err(), "bytes left over");
         let error = PnCounter::render(b"17").unwrap_err();
-        assert!(error.starts_with("this is not the state of a pn-counter: "), "{error}");
+        assert!(error.starts_with("invalid pn-counter state: "), "{error}");
         assert!(
             PnCounter::render(&[1, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1])
                 .is_err()

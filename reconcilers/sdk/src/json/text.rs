@@ -43,11 +43,11 @@ pub const MAX_BYTES: usize = 1 << 20;
 pub fn canonical(json: &[u8]) -> Result<String, String> {
     if json.len() > MAX_BYTES {
         let length = json.len();
-        return Err(format!("it has {length} bytes, and at most {MAX_BYTES} are taken"));
+        return Err(format!("input has {length} bytes, but at most {MAX_BYTES} are allowed"));
     }
     let text = str::from_utf8(json).map_err(|error| {
         let offset = error.valid_up_to();
-        format!("at byte {offset}: JSON is UTF-8, and this is not")
+        format!("at byte {offset}: invalid UTF-8")
     })?;
     let mut reader = Parser { text: text.as_bytes(), offset: 0 };
     let mut out = Vec::with_capacity(text.len());
@@ -55,9 +55,9 @@ pub fn canonical(json: &[u8]) -> Result<String, String> {
     reader.value(&mut out, 0)?;
     reader.skip_whitespace();
     if reader.offset < reader.text.len() {
-        return Err(reader.error("the value has ended, and something follows"));
+        return Err(reader.error("trailing characters after the JSON value"));
     }
-    Ok(String::from_utf8(out).expect("text in UTF-8, cut between characters"))
+    Ok(String::from_utf8(out).expect("output is split only at character boundaries"))
 }
 
 /// Returns whether `text` is canonical JSON.
@@ -123,7 +123,7 @@ impl<'a> Parser<'a> {
 
     fn value(&mut self, out: &mut Vec<u8>, depth: usize) -> Result<(), String> {
         if depth > MAX_DEPTH {
-            return Err(self.error(&format!("it nests more than {MAX_DEPTH} deep")));
+            return Err(self.error(&format!("JSON nests more than {MAX_DEPTH} deep")));
         }
         match self.peek() {
             Some(b'{') => self.object(out, depth),
@@ -137,14 +137,14 @@ impl<'a> Parser<'a> {
             Some(b'n') => self.literal("null", out),
             Some(b'f') => self.literal("false", out),
             Some(b't') => self.literal("true", out),
-            Some(_) => Err(self.error("a JSON value would begin here")),
-            None => Err(self.error("it ends where a JSON value would begin")),
+            Some(_) => Err(self.error("invalid character, expected a JSON value")),
+            None => Err(self.error("unexpected end of input, expected a JSON value")),
         }
     }
 
     fn literal(&mut self, literal: &str, out: &mut Vec<u8>) -> Result<(), String> {
         if !self.text[self.offset..].starts_with(literal.as_bytes()) {
-            return Err(self.error(&format!("only {literal} begins like this")));
+            return Err(self.error(&format!("expected {literal}")));
         }
         self.offset += literal.len();
         out.extend_from_slice(literal.as_bytes());
@@ -163,7 +163,7 @@ impl<'a> Parser<'a> {
                     break;
                 }
                 if !self.consume(b',') {
-                    return Err(self.error("an array goes on with a comma or ends with ]"));
+                    return Err(self.error("expected a comma or ]"));
                 }
                 out.push(b',');
                 self.skip_whitespace();
@@ -189,7 +189,7 @@ impl<'a> Parser<'a> {
                     break;
                 }
                 if !self.consume(b',') {
-                    return Err(self.error("an object goes on with a comma or ends with }"));
+                    return Err(self.error("expected a comma or }"));
                 }
                 self.skip_whitespace();
             }
@@ -216,16 +216,13 @@ impl<'a> Parser<'a> {
         ascending: &mut bool,
     ) -> Result<(), String> {
         if self.peek() != Some(b'"') {
-            return Err(self.error("an object's key would begin here, with a quote"));
+            return Err(self.error("expected a quoted object key"));
         }
         let key_at = self.offset;
         let key = self.string()?;
         if member_ranges.contains_key(&key) {
             self.offset = key_at;
-            return Err(self.error(&format!(
-                "the key {} is there twice in one object",
-                clipped(&quoted(&key))
-            )));
+            return Err(self.error(&format!("the key {} is duplicated", clipped(&quoted(&key)))));
         }
         if let Some((last, _)) = member_ranges.last_key_value() {
             *ascending &= *last < key;
@@ -237,7 +234,7 @@ impl<'a> Parser<'a> {
         put_string(out, &key);
         self.skip_whitespace();
         if !self.consume(b':') {
-            return Err(self.error("a colon would follow the key"));
+            return Err(self.error("expected a colon after the key"));
         }
         self.skip_whitespace();
         out.push(b':');
@@ -251,7 +248,7 @@ impl<'a> Parser<'a> {
         let mut string = Vec::new();
         loop {
             let Some(byte) = self.peek() else {
-                return Err(self.error("a string has no end"));
+                return Err(self.error("unterminated string"));
             };
             match byte {
                 b'"' => {
@@ -264,7 +261,9 @@ impl<'a> Parser<'a> {
                     string.extend_from_slice(character.encode_utf8(&mut bytes).as_bytes());
                 }
                 0..0x20 => {
-                    return Err(self.error("a control character in a string is written \\u00.."));
+                    return Err(
+                        self.error("a control character in a string must be escaped as \\u00..")
+                    );
                 }
                 _ => {
                     string.push(byte);
@@ -306,13 +305,13 @@ impl<'a> Parser<'a> {
                     Some(character) => character,
                     None => {
                         self.offset = offset;
-                        return Err(self.error("half of a surrogate pair is no character"));
+                        return Err(self.error("unpaired surrogate"));
                     }
                 }
             }
             _ => {
                 self.offset = offset;
-                return Err(self.error("after a backslash comes one of \"\\/bfnrtu"));
+                return Err(self.error("after a backslash, expected one of \"\\/bfnrtu"));
             }
         })
     }
@@ -338,7 +337,7 @@ impl<'a> Parser<'a> {
         let integer = self.digits()?;
         if self.text[integer.clone()].len() > 1 && self.text[integer.start] == b'0' {
             self.offset = integer.start;
-            return Err(self.error("a number has no leading zeros"));
+            return Err(self.error("a number must have no leading zeros"));
         }
         if self.consume(b'.') {
             self.digits()?;
@@ -363,7 +362,7 @@ impl<'a> Parser<'a> {
             self.offset += 1;
         }
         if self.offset == start {
-            return Err(self.error("a number would have a digit here"));
+            return Err(self.error("expected a digit"));
         }
         Ok(start..self.offset)
     }
@@ -372,7 +371,7 @@ impl<'a> Parser<'a> {
 fn quoted(string: &str) -> String {
     let mut out = Vec::with_capacity(string.len() + 2);
     put_string(&mut out, string);
-    String::from_utf8(out).expect("text in UTF-8, escaped between characters")
+    String::from_utf8(out).expect("escaping preserves UTF-8")
 }
 
 /// Truncates `text` for use in an error message.

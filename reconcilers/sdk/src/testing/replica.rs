@@ -52,7 +52,7 @@ impl<D: DataType> Replica<D> {
     #[track_caller]
     pub fn does(&mut self, operation: &str) -> &mut Self {
         if let Err(error) = self.apply(operation) {
-            panic!("{operation} is refused: {error}");
+            panic!("{operation} was rejected: {error}");
         }
         self
     }
@@ -105,7 +105,7 @@ impl<D: CountsOnce> Replica<D> {
         let bytes = operation.as_bytes();
         match D::apply_once(&item(), self.state.as_deref(), bytes, &event, name) {
             Ok(state) => self.state = Some(state),
-            Err(error) => panic!("{operation} is refused: {error}"),
+            Err(error) => panic!("{operation} was rejected: {error}"),
         }
         self
     }
@@ -118,7 +118,7 @@ pub fn meet<D: DataType>(one: &mut Replica<D>, other: &mut Replica<D>) -> String
     let before = one.clone();
     one.receive(other);
     other.receive(&before);
-    assert_eq!(one.state, other.state, "two that saw the same are equal");
+    assert_eq!(one.state, other.state, "replicas did not converge");
     one.view()
 }
 

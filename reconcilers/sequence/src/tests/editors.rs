@@ -94,7 +94,7 @@ fn run_history<const IS_LIST: bool>(seed: u64, send_documents: bool) {
             true => body(&editor.document, IS_LIST),
             false => operation(&steps, IS_LIST),
         };
-        let write = node.edit(&editor.seen, &request, send_documents).expect("it is taken");
+        let write = node.edit(&editor.seen, &request, send_documents).expect("the edit is valid");
         if !send_documents {
             tree.edit(write, &editor.seen, &steps, IS_LIST);
             assert_eq!(node.elements(), tree.view(&tree.writes), "after {request}");

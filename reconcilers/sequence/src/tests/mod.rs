@@ -53,7 +53,7 @@ impl<const IS_LIST: bool> Node<IS_LIST> {
 
     /// Applies an edit relative to the node's current version.
     fn edit_latest(&mut self, body: &str, is_document: bool) {
-        self.edit(&self.writes.clone(), body, is_document).expect("it is taken");
+        self.edit(&self.writes.clone(), body, is_document).expect("the edit is valid");
     }
 
     fn merge_from(&mut self, other: &Self) {
@@ -79,10 +79,10 @@ impl<const IS_LIST: bool> Node<IS_LIST> {
         let (kind, dot) =
             (if IS_LIST { ElementKind::Value } else { ElementKind::Char }, event(9, 1).dot);
         let draft = Draft::open(self.state.as_deref(), kind, &dot, &self.unseen(seen));
-        let content = draft.expect("it is a state").visible_content();
+        let content = draft.expect("the state is valid").visible_content();
         match IS_LIST {
             true => {
-                content.lines().map(|line| serde_json::from_str(line).expect("a text")).collect()
+                content.lines().map(|line| serde_json::from_str(line).expect("a string")).collect()
             }
             false => content.chars().map(String::from).collect(),
         }
@@ -102,7 +102,7 @@ fn merge_concurrent<const IS_LIST: bool>(
     one.edit_latest(changes[0], are_documents);
     other.edit_latest(changes[1], are_documents);
     other.merge_from(&one);
-    one.edit(&seen, changes[1], are_documents).expect("it is taken");
+    one.edit(&seen, changes[1], are_documents).expect("the edit is valid");
     assert_eq!(one.view(), other.view());
     one.view()
 }
@@ -135,7 +135,7 @@ fn concurrently_moved_value_appears_once() {
     assert_eq!(
         merge_concurrent::<true>("[1,2,3]", delete_and_move, false),
         "[2,3,1]",
-        "it was still wanted"
+        "a move wins over a concurrent delete"
     );
 }
 
@@ -146,7 +146,7 @@ fn concurrent_typing_does_not_interleave() {
     for (at, pair) in "cat".chars().zip("dog".chars()).enumerate() {
         for (seen, character) in seen.iter_mut().zip(<[char; 2]>::from(pair)) {
             let typed = format!(r#"{{"at":{at},"insert":"{character}"}}"#);
-            seen.insert(node.edit(seen, &typed, false).expect("it is taken"));
+            seen.insert(node.edit(seen, &typed, false).expect("the edit is valid"));
         }
     }
     assert_eq!(node.view(), "dogcat");
@@ -161,7 +161,7 @@ fn stale_save_restores_deleted_text_only_after_purge() {
     node.edit_latest("start end", true);
     let apply_stale = |node: &Node<false>, change: &str, is_document| {
         let mut node = node.clone();
-        node.edit(&seen, change, is_document).expect("it is taken");
+        node.edit(&seen, change, is_document).expect("the edit is valid");
         node.view()
     };
     let document = format!("Start {chapter}end");
@@ -205,7 +205,7 @@ fn state_is_at_most_three_times_text_size() {
                     .ok();
         }
     }
-    let state = state.expect("all were taken");
+    let state = state.expect("all edits are valid");
     assert_eq!(view::<Text>(&state).len() as u64, len);
     assert!(state.len() as u64 <= 3 * len, "{} bytes for {len} letters", state.len());
 }
@@ -217,22 +217,24 @@ fn errors_describe_expected_input() {
     let many = format!("[{}]", [r#"{"insert":"a"}"#; 1_001].join(","));
     for (operation, expected) in [
         (r#"{"at":4,"insert":"x"}"#, "there are 3 code points"),
-        (r#"{"at":2,"delete":2}"#, "reaches to position 4"),
-        (r#"{"at":0,"move":2,"to":2}"#, "reaches to position 4"),
-        (r#"{"at":-1,"insert":"x"}"#, r#""at" takes a whole number from 0, not -1"#),
-        (r#"{"at":0,"insert":1}"#, "takes a text"),
+        (r#"{"at":2,"delete":2}"#, "position 4 is out of range"),
+        (r#"{"at":0,"move":2,"to":2}"#, "position 4 is out of range"),
+        (r#"{"at":-1,"insert":"x"}"#, r#""at" takes a non-negative integer, not -1"#),
+        (r#"{"at":0,"insert":1}"#, "takes a string"),
         (r#"{"delete":1}"#, r#"{"at":0,"delete":3}"#),
-        (r#"{"pos":1}"#, r#"there is no "pos""#),
+        (r#"{"pos":1}"#, r#"unknown key "pos""#),
         ("tea", "an operation on a text is"),
         (&many, "more than 1000 steps"),
     ] {
-        let error = text.edit(&text.writes.clone(), operation, false).expect_err("refused");
+        let error =
+            text.edit(&text.writes.clone(), operation, false).expect_err("the edit is invalid");
         assert!(error.contains(expected), "{error}");
     }
     let utf16 = Change { body: vec![0xff, 0xfe, b't', 0], is_whole: true, unseen: Vec::new() };
-    let error = Text::edit(&item(), None, &utf16, &event(1, 1)).expect_err("refused");
+    let error = Text::edit(&item(), None, &utf16, &event(1, 1)).expect_err("the edit is invalid");
     assert!(error.contains("save it as UTF-8"), "{error}");
-    let error = Node::<true>::new(1).edit(&BTreeSet::new(), "{}", true).expect_err("refused");
+    let error =
+        Node::<true>::new(1).edit(&BTreeSet::new(), "{}", true).expect_err("the edit is invalid");
     assert!(error.contains("a list is a JSON array"), "{error}");
     assert!(List::render(text.state.as_ref().expect("a state")).is_err());
 }
@@ -252,8 +254,8 @@ proptest! {
             let operation = String::from_utf8(operation).expect("JSON");
             let _result = node.edit(&node.writes.clone(), &operation, false);
         }
-        let original = node.state.clone().expect("some were taken");
-        let state = node.state.as_mut().expect("some were taken");
+        let original = node.state.clone().expect("some edits are valid");
+        let state = node.state.as_mut().expect("some edits are valid");
         for (index, byte) in corruption {
             *index.get_mut(state) = byte;
         }

@@ -95,7 +95,7 @@ impl RgaModel {
             let removed: Vec<Element> =
                 removed.iter().map(|entry| self.elements[entry].clone()).collect();
             for id in self.live_ids(seen) {
-                let element = self.elements.get_mut(&id).expect("it is there");
+                let element = self.elements.get_mut(&id).expect("the element exists");
                 if removed.iter().any(|entry| entry.origin == element.origin) {
                     element.deleted_by.insert((time, write));
                 }

@@ -72,10 +72,10 @@ fn unset_removes_only_observed_writes() {
     a.at(5).does(r#"{"set":{"x":1,"y":1}}"#);
     b.receive(&a).at(9).does(r#"{"unset":["x"]}"#);
     a.at(6).does(r#"{"set":{"y":2}}"#);
-    assert_eq!(meet(&mut a, &mut b), r#"{"y":2}"#, "it is not lost");
+    assert_eq!(meet(&mut a, &mut b), r#"{"y":2}"#, "the unset survives the merge");
     a.at(6).does(r#"{"set":{"x":3}}"#);
     b.at(9).does(r#"{"unset":["x"]}"#);
-    assert_eq!(meet(&mut a, &mut b), r#"{"x":3,"y":2}"#, "it saw no x");
+    assert_eq!(meet(&mut a, &mut b), r#"{"x":3,"y":2}"#, "the unset did not observe x");
 
     // Unset the winning write on a replica that has not seen the concurrent one.
     let (mut a, mut b) = two_replicas();
@@ -106,28 +106,28 @@ fn rejects_invalid_operation_with_expected_format() {
     let large = format!("{{\"set\":{{\"a\":\"{}\"}}}}", "x".repeat(1 << 20));
     let long = format!("{{\"unset\":[[\"{}\"]]}}", "x".repeat(1000));
     for (invalid, message) in [
-        ("", "it ends where a JSON value would begin"),
-        ("null", "this is no JSON object"),
-        ("[\"set\",{}]", "this is no JSON object"),
+        ("", "unexpected end of input, expected a JSON value"),
+        ("null", "expected a JSON object"),
+        ("[\"set\",{}]", "expected a JSON object"),
         ("{}", "this object is empty"),
-        ("{\"set\":{\"a\":1}", "with a comma or ends with }"),
-        ("{\"put\":{\"a\":1}}", "there is no \"put\""),
-        ("{\"a\":1}", "there is no \"a\""),
-        ("{\"set\":{\"a\":1},\"unset\":[\"b\"]}", "one key, and this has \"set\" and \"unset\""),
-        ("{\"set\":{}}", "set takes one field or more"),
+        ("{\"set\":{\"a\":1}", "expected a comma or }"),
+        ("{\"put\":{\"a\":1}}", "unknown key \"put\""),
+        ("{\"a\":1}", "unknown key \"a\""),
+        ("{\"set\":{\"a\":1},\"unset\":[\"b\"]}", "one key, found \"set\" and \"unset\""),
+        ("{\"set\":{}}", "set requires at least one field"),
         ("{\"set\":1}", "set takes an object of fields"),
         ("{\"set\":[\"a\",1]}", "set takes an object of fields"),
         ("{\"set\":\"a\"}", "set takes an object of fields"),
-        ("{\"set\":{\"a\":1,\"a\":2}}", "the key \"a\" is there twice"),
-        ("{\"set\":{\"a\":{\"b\":1,\"b\":1}}}", "the key \"b\" is there twice"),
+        ("{\"set\":{\"a\":1,\"a\":2}}", "the key \"a\" is duplicated"),
+        ("{\"set\":{\"a\":{\"b\":1,\"b\":1}}}", "the key \"b\" is duplicated"),
         ("{\"set\":{\"a\":12345678901234567890}}", "send a larger one as a string"),
         ("{\"set\":{\"a\":0.1000000000000000055}}", "round it"),
-        ("{\"set\":{1:1}}", "an object's key would begin here"),
-        ("{\"unset\":[]}", "unset takes one field or more"),
+        ("{\"set\":{1:1}}", "expected a quoted object key"),
+        ("{\"unset\":[]}", "unset requires at least one field"),
         ("{\"unset\":\"a\"}", "unset takes an array of names"),
         ("{\"unset\":{\"a\":1}}", "unset takes an array of names"),
-        ("{\"unset\":[\"a\",1]}", "which are strings, and this is 1"),
-        ("{\"unset\":[null]}", "which are strings, and this is null"),
+        ("{\"unset\":[\"a\",1]}", "must be strings, found 1"),
+        ("{\"unset\":[null]}", "must be strings, found null"),
         (&long, "xx…"),
         (&deep, "nests more than 64 deep"),
         (&large, "at most 1048576"),
@@ -155,11 +155,11 @@ fn rejects_corrupt_states_with_reason() {
     }
     assert!(LwwMap::render(&[&valid[..], &[0]].concat()).is_err());
     for (at, byte, message) in [
-        (0, 2, "its first byte names no version"),
+        (0, 2, "unknown format version"),
         (7, 0xff, "a key is not UTF-8"),
         (8, 0, "keys are not in order"),
-        (10, 5, "a dot is below its actor's first"),
-        (11, 0x80, "it ends too early"),
+        (10, 5, "a dot counter is out of range"),
+        (11, 0x80, "unexpected end of input"),
         (12, 0, "a value is not canonical JSON"),
         (13, b'x', "a value is not canonical JSON"),
         (13, 0xff, "a value is not UTF-8"),
@@ -168,7 +168,7 @@ fn rejects_corrupt_states_with_reason() {
         corrupt[at] = byte;
         let error = LwwMap::render(&corrupt).expect_err(message);
         assert!(error.contains(message), "byte {at} as {byte}: {error}");
-        assert!(error.starts_with("this is not the state of an lww-map: "), "{error}");
+        assert!(error.starts_with("invalid lww-map state: "), "{error}");
     }
 }
 

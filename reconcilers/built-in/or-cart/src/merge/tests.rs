@@ -52,7 +52,7 @@ fn remove_affects_only_observed_additions() {
     let (mut a, mut b) = two_replicas();
     a.does(r#"{"add":"apple","quantity":3}"#);
     b.does(r#"{"remove":"apple"}"#);
-    assert_eq!(meet(&mut a, &mut b), r#"{"apple":3}"#, "it saw no apple");
+    assert_eq!(meet(&mut a, &mut b), r#"{"apple":3}"#, "the removal did not observe the apple");
 }
 
 #[test]
@@ -66,7 +66,7 @@ fn concurrent_adds_are_summed_and_set_replaces_observed_adds() {
     assert_eq!(meet(&mut a, &mut b), r#"{"apple":8}"#);
     a.does(r#"{"set":"apple","quantity":4}"#);
     b.does(r#"{"set":"apple","quantity":6}"#);
-    assert_eq!(meet(&mut a, &mut b), r#"{"apple":6}"#, "settings do not add up");
+    assert_eq!(meet(&mut a, &mut b), r#"{"apple":6}"#, "concurrent sets are not summed");
 }
 
 /// Replica `a` deletes the item and starts from an empty state, while `b` continues from `a`'s
@@ -207,7 +207,7 @@ impl Model<OrCart> for CartModel {
             Step::Add(item, quantity) => format!(r#"{{"add":"i{item}","quantity":{quantity}}}"#),
             Step::Set(item, quantity) => format!(r#"{{"set":"i{item}","quantity":{quantity}}}"#),
             Step::Remove(item) => format!(r#"{{"remove":"i{item}"}}"#),
-            Step::Retryable(_) => unreachable!("it stands for one of the others"),
+            Step::Retryable(_) => unreachable!("resolved above"),
         };
         match operation_id {
             Some(operation_id) => replica.does_once(&operation, operation_id),

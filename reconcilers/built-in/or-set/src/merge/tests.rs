@@ -66,7 +66,7 @@ fn remove_affects_only_observed_additions() {
     let (mut a, mut b) = two_replicas();
     a.does(r#"{"add":"apple"}"#);
     b.does(r#"{"remove":"apple"}"#);
-    assert_eq!(meet(&mut a, &mut b), r#"["apple"]"#, "it saw no apple");
+    assert_eq!(meet(&mut a, &mut b), r#"["apple"]"#, "the removal did not observe the apple");
 
     // The removal observes only one of two concurrent additions of the element.
     let (mut a, mut b) = two_replicas();
@@ -96,23 +96,23 @@ fn rejects_invalid_operation_with_expected_format() {
     let large = format!("{{\"add\":\"{}\"}}", "x".repeat(1 << 20));
     let long = format!("{{\"{}\":1}}", "x".repeat(1000));
     for (invalid, message) in [
-        ("", "it ends where a JSON value would begin"),
-        ("null", "this is no JSON object"),
-        ("[\"add\",1]", "this is no JSON object"),
+        ("", "unexpected end of input, expected a JSON value"),
+        ("null", "expected a JSON object"),
+        ("[\"add\",1]", "expected a JSON object"),
         ("{}", "this object is empty"),
-        ("{\"add\":}", "a JSON value would begin here"),
-        ("{\"add\":1} x", "the value has ended"),
-        ("{\"insert\":1}", "there is no \"insert\""),
-        ("{\"Add\":1}", "there is no \"Add\""),
+        ("{\"add\":}", "invalid character, expected a JSON value"),
+        ("{\"add\":1} x", "trailing characters"),
+        ("{\"insert\":1}", "unknown key \"insert\""),
+        ("{\"Add\":1}", "unknown key \"Add\""),
         (&long, "xx…"),
-        ("{\"add\":1,\"remove\":2}", "one key, and this has \"add\" and \"remove\""),
-        ("{\"add\":1,\"add\":1}", "the key \"add\" is there twice"),
-        ("{\"add\":{\"a\":1,\"a\":2}}", "the key \"a\" is there twice"),
+        ("{\"add\":1,\"remove\":2}", "one key, found \"add\" and \"remove\""),
+        ("{\"add\":1,\"add\":1}", "the key \"add\" is duplicated"),
+        ("{\"add\":{\"a\":1,\"a\":2}}", "the key \"a\" is duplicated"),
         ("{\"add\":9007199254740993}", "send a larger one as a string"),
         ("{\"add\":0.1000000000000000055}", "round it"),
-        ("{\"add\":\"\\ud800\"}", "half of a surrogate pair"),
-        ("{\"add_all\":1}", "add_all takes an array of one value or more"),
-        ("{\"add_all\":[]}", "add_all takes an array of one value or more"),
+        ("{\"add\":\"\\ud800\"}", "unpaired surrogate"),
+        ("{\"add_all\":1}", "add_all takes an array of at least one value"),
+        ("{\"add_all\":[]}", "add_all takes an array of at least one value"),
         ("{\"remove_all\":{\"a\":1}}", "remove_all takes an array"),
         (&deep, "nests more than 64 deep"),
         (&large, "at most 1048576"),
@@ -137,7 +137,7 @@ fn rejects_corrupt_states_with_reason() {
     }
     assert!(OrSet::render(&[&valid[..], &[0]].concat()).is_err());
     for (at, byte, message) in [
-        (0, 2, "its first byte names no version"),
+        (0, 2, "unknown format version"),
         (4, 0, "actors are not in order"),
         (6, b'a', "actors are not in order"),
         (10, 0xff, "a key is not UTF-8"),
@@ -146,17 +146,17 @@ fn rejects_corrupt_states_with_reason() {
         (10, b'3', "keys are not in order"),
         (11, 0, "keys are not in order"),
         (12, 1, "writes are not in order"),
-        (12, 2, "a write names no actor"),
-        (13, 5, "a dot is below its actor's first"),
-        (13, 9, "a dot is below its actor's first"),
-        (20, 0x80, "it ends too early"),
-        (8, 1, "bytes are left over"),
+        (12, 2, "a write has an invalid actor index"),
+        (13, 5, "a dot counter is out of range"),
+        (13, 9, "a dot counter is out of range"),
+        (20, 0x80, "unexpected end of input"),
+        (8, 1, "trailing bytes"),
     ] {
         let mut corrupt = valid;
         corrupt[at] = byte;
         let error = OrSet::render(&corrupt).expect_err(message);
         assert!(error.contains(message), "byte {at} as {byte}: {error}");
-        assert!(error.starts_with("this is not the state of an or-set: "), "{error}");
+        assert!(error.starts_with("invalid or-set state: "), "{error}");
     }
 }
 

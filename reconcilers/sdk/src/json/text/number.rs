@@ -27,19 +27,17 @@ pub fn put(out: &mut Vec<u8>, text: &str) -> Result<(), String> {
     let double: f64 = magnitude.parse().expect("the form of a JSON number");
     if double > MAX_EXACT_JSON_INTEGER as f64 {
         return Err(format!(
-            "a number lies within ±{MAX_EXACT_JSON_INTEGER}, beyond which readers of JSON \
-             differ: send a larger one as a string"
+            "a number must be within ±{MAX_EXACT_JSON_INTEGER} to be exact in all JSON parsers; \
+             send a larger one as a string"
         ));
     }
     let round_tripped = Decimal::read(&format!("{double:e}"));
     // Compare only the number of digits: when two shortest decimals are equally close to a double,
     // Rust and other formatters may choose differently.
     if decimal.digits.len() > round_tripped.digits.len() {
-        return Err(
-            "this number has more digits than readers of JSON keep (a double's, some 16): \
+        return Err("number exceeds double precision (about 16 digits); \
              round it, or send it as a string"
-                .to_owned(),
-        );
+            .to_owned());
     }
     if text.len() > magnitude.len() {
         out.push(b'-');

@@ -37,7 +37,7 @@ fn rejects_malformed_states() {
         assert!(OrCart::render(&valid[..cut]).is_err(), "cut at {cut}");
     }
     let error = OrCart::render(b"{\"apple\":1}").unwrap_err();
-    assert!(error.starts_with("this is not the state of an or-cart: "), "{error}");
+    assert!(error.starts_with("invalid or-cart state: "), "{error}");
     assert!(OrCart::render(&[valid, &[0]].concat()).is_err(), "bytes left over");
     // Version 1, no actors, and an item count that exceeds the input.
     assert!(
@@ -52,22 +52,22 @@ fn rejects_corrupt_states_with_reason() {
     let valid = [1, 1, 1, b'a', 5, 1, 1, b'x', 1, 0, 5, 1, 2, 2, 1, 2, 1];
     assert_eq!(view::<OrCart>(&valid), r#"{"x":4}"#);
     for (at, byte, message) in [
-        (0, 2, "its first byte names no version"),
+        (0, 2, "unknown format version"),
         (4, 0, "actors are not in order"),
-        (4, 4, "a dot is above its actor's newest"),
+        (4, 4, "a dot is outside the causal context"),
         (7, 0xff, "a name is not UTF-8"),
         (8, 0, "items are not in order"),
-        (9, 1, "an entry names no actor"),
+        (9, 1, "an entry has an invalid actor index"),
         (10, 0, "an entry is empty"),
         (10, 19, "an entry has too many additions"),
-        (10, 7, "it ends too early"),
-        (10, 3, "bytes are left over"),
+        (10, 7, "unexpected end of input"),
+        (10, 3, "trailing bytes"),
         (11, 0, "dots are not in order"),
         (12, 0, "a quantity is zero"),
         (13, 0, "dots are not in order"),
         (15, 0, "dots are not in order"),
         (16, 0, "a quantity is zero"),
-        (16, 0x80, "it ends too early"),
+        (16, 0x80, "unexpected end of input"),
     ] {
         let mut corrupt = valid;
         corrupt[at] = byte;
@@ -78,5 +78,5 @@ fn rejects_corrupt_states_with_reason() {
     assert!(OrCart::render(&twice).unwrap_err().contains("actors are not in order"));
     let huge = [1, 1, 1, b'a', 1, 1, 1, b'x', 1, 0, 3, 1, 1];
     let huge = [&huge[..], &[0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1, 1]].concat();
-    assert!(OrCart::render(&huge).unwrap_err().contains("above its actor's newest"));
+    assert!(OrCart::render(&huge).unwrap_err().contains("outside the causal context"));
 }
