@@ -1,14 +1,12 @@
 #!/usr/bin/env bash
-# Rebuilds the committed guests: reconcilers/prebuilt/*.wasm, the test guests
-# under reconcilers/prebuilt/test/, and the record of what they were built from.
+# Rebuilds the committed modules (reconcilers/prebuilt/*.wasm and the test modules in
+# reconcilers/prebuilt/test/) and the checksums of their sources.
 #
-#   scripts/build-reconcilers.sh [FOLDER]
+#   scripts/build-reconcilers.sh [DIRECTORY]
 #
-# FOLDER is reconcilers/prebuilt unless given. Uses whichever tool chain is
-# there: rustup's wasm32-unknown-unknown target, or the one that
-# scripts/install-wasm-toolchain.sh unpacked (KINFOLD_WASM_TOOLCHAIN names its
-# prefix if it is not in the default place). KINFOLD_BUILD_JOBS bounds cargo's
-# parallelism.
+# DIRECTORY defaults to reconcilers/prebuilt. Uses rustup's wasm32-unknown-unknown target if it is
+# installed, and otherwise the toolchain from scripts/install-wasm-toolchain.sh (set
+# KINFOLD_WASM_TOOLCHAIN for a non-default prefix). KINFOLD_BUILD_JOBS limits cargo's parallelism.
 set -euo pipefail
 
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
@@ -22,8 +20,7 @@ cd "$root/reconcilers"
 built=${CARGO_TARGET_DIR:-$root/reconcilers/target}
 export CARGO_TARGET_DIR=$built
 
-# The tool that encodes runs here, so it is built by the ordinary tool chain,
-# before the environment names another one.
+# The encoder runs on the host, so build it before switching toolchains.
 cargo build --quiet "${jobs[@]}" --locked --release --package kinfold-encode
 
 cargo_home=${CARGO_HOME:-$HOME/.cargo}
@@ -32,8 +29,8 @@ if [[ -d $sysroot/lib/rustlib/$target/lib ]]; then
     build=(cargo)
     std=()
 elif [[ -f $prefix/complete ]]; then
-    # The prefix's compiler, the ordinary cargo, and std from source: Debian
-    # ships no std for this target.
+    # Use the prefix's rustc with the host's cargo, and build std from source, because Debian ships
+    # no std for this target.
     sysroot=$prefix
     linker=("$prefix"/usr/bin/wasm-ld-*)
     export RUSTC_BOOTSTRAP=1 RUSTC=$prefix/usr/bin/rustc
@@ -44,20 +41,20 @@ elif [[ -f $prefix/complete ]]; then
     std=(-Zbuild-std=std,panic_abort)
 else
     cat >&2 <<TEXT
-no compiler for $target here; either
+no toolchain found for $target; run
     rustup target add $target
-or, where rustup cannot fetch,
+or, if rustup cannot download the target,
     scripts/install-wasm-toolchain.sh
 TEXT
     exit 1
 fi
 
-# No path of this machine goes into a module.
+# Keep local paths out of the modules.
 export RUSTFLAGS="--remap-path-prefix=$root=/kinfold --remap-path-prefix=$cargo_home=/cargo --remap-path-prefix=$sysroot=/rust"
 
-# compile PACKAGE: its core module, in the target folder.
+# compile PACKAGE: builds the package's core module in the target directory.
 compile() {
-    # `cargo rustc` and one crate type: beside an rlib there would be no LTO.
+    # Build only the cdylib, because also building an rlib disables LTO.
     "${build[@]}" rustc --quiet "${jobs[@]}" --locked --release --target "$target" "${std[@]}" \
         --package "$1" --lib --crate-type cdylib
 }
@@ -65,12 +62,12 @@ core() {
     echo "$built/$target/release/${1//-/_}.wasm"
 }
 encode() {
-    # The tool is an ordinary program: it does without the prefix's libraries.
+    # The encoder is a host binary and must not load the prefix's libraries.
     env -u LD_LIBRARY_PATH "$built/release/kinfold-encode" "$@"
 }
 
-for folder in built-in/*; do
-    name=$(basename "$folder")
+for dir in built-in/*; do
+    name=$(basename "$dir")
     compile "kinfold-$name"
     encode "$(core "kinfold-$name")" "$output/$name.wasm"
 done
@@ -82,22 +79,21 @@ encode "$(core kinfold-unsorted)" "$output/test/unsorted.wasm"
 compile kinfold-imports
 encode --allow-imports "$(core kinfold-imports)" "$output/test/imports.wasm"
 
-# The guest in C stays the core module that the linker made: the server knows the
-# contract's types by the names of the exports.
-c_guest=reconcilers/examples/c/bitmap.c
+# The C example stays a core module: the server infers the WIT types from the export names.
+c_source=reconcilers/examples/c/bitmap.c
 prebuilt=$root/reconcilers/prebuilt
 if command -v clang >/dev/null && command -v wasm-ld >/dev/null; then
     clang --target=wasm32 -O2 -Wall -Wextra -Werror -nostdlib -Wl,--no-entry -Wl,--strip-all \
-        -o "$output/test/c-bitmap.wasm" "$root/$c_guest"
-elif grep --quiet --fixed-strings "$(cd "$root" && sha256sum "$c_guest")" "$prebuilt/SOURCES.sha256"; then
-    echo "no clang here: $c_guest has not changed, so what it was built to is kept" >&2
+        -o "$output/test/c-bitmap.wasm" "$root/$c_source"
+elif grep --quiet --fixed-strings "$(cd "$root" && sha256sum "$c_source")" "$prebuilt/SOURCES.sha256"; then
+    echo "clang not found; $c_source is unchanged, so keeping its prebuilt module" >&2
     [[ $output = "$prebuilt" ]] || cp "$prebuilt/test/c-bitmap.wasm" "$output/test/"
 else
-    echo "$c_guest has changed, and takes a compiler; on Debian: apt-get install clang lld" >&2
+    echo "$c_source has changed and needs clang and wasm-ld; on Debian: apt-get install clang lld" >&2
     exit 1
 fi
 
-# One guest for each mistake, all examples of one package.
+# Each mistake is a separate module, built as an example of one package.
 "${build[@]}" build --quiet "${jobs[@]}" --locked --release --target "$target" "${std[@]}" \
     --package kinfold-mistakes --examples
 for source in "$root"/reconcilers/bad/mistakes/examples/*.rs; do
@@ -107,9 +103,9 @@ done
 
 for module in "$output"/*.wasm "$output"/test/*.wasm "$output"/test/mistakes/*.wasm; do
     for path in "$root" "$cargo_home" "$sysroot" "$HOME"; do
-        # A home such as / is in every text and gives nothing away.
+        # Skip a path of "/", which would match everywhere and reveals nothing.
         if [[ ${#path} -gt 1 ]] && grep --quiet --fixed-strings "$path/" "$module"; then
-            echo "$module holds the path $path of this machine" >&2
+            echo "$module contains the local path $path" >&2
             exit 1
         fi
     done

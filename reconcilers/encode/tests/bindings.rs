@@ -52,8 +52,8 @@ fn generate(world: &str, export_macro: &str) -> String {
         .expect("text")
         .replace("_1_0_0_cabi", &format!("_1_0_0_for_{export_macro}"));
     format!(
-        "//! The contract's world as Rust: generated from `wit/reconciler.wit` by the test\n\
-         //! `encode/tests/bindings.rs`, which also vouches that it still is.\n\n{text}"
+        "//! Rust bindings for one WIT world, generated from `wit/reconciler.wit` by the test\n\
+         //! `encode/tests/bindings.rs`, which fails if they are out of date.\n\n{text}"
     )
 }
 
@@ -70,12 +70,12 @@ fn committed_bindings_match_wit() {
         let path = root().join("reconcilers/sdk/src/bindings").join(file);
         let expected = generate(world, export_macro);
         if env::var_os("KINFOLD_BLESS").is_some() {
-            fs::write(&path, &expected).expect("it is written");
+            fs::write(&path, &expected).expect("failed to write the bindings");
         }
         let committed = fs::read_to_string(&path).unwrap_or_default();
         assert!(
             committed == expected,
-            "{} is not what wit/reconciler.wit gives: run this test with KINFOLD_BLESS=1",
+            "{} does not match wit/reconciler.wit: run this test with KINFOLD_BLESS=1",
             path.display()
         );
     }

@@ -1,23 +1,23 @@
-// A reconciler in JavaScript: a JSON array of strings, folded by union.
+// A reconciler in JavaScript that merges JSON arrays of strings by union.
 //
-// Lawful because a set union is: order, repeats and grouping do not matter, and
-// the result is sorted, so equal sets are equal bytes. Deleted only when every
-// sibling is. docs/guests.md says how to build it and what it costs.
+// Set union is commutative, associative and idempotent, and the result is sorted so that equal sets
+// have equal bytes. The item is deleted only if all siblings are tombstones. See
+// docs/module-reference.md for build steps and costs.
 
-// UTF-8 with nothing but the language itself: small engines have no TextDecoder.
-const textOf = (bytes) =>
+// Convert UTF-8 without TextDecoder, which small engines lack.
+const decodeUtf8 = (bytes) =>
   decodeURIComponent(Array.from(bytes, (byte) => '%' + (byte + 256).toString(16).slice(1)).join(''));
-const bytesOf = (text) =>
+const encodeUtf8 = (text) =>
   Uint8Array.from(encodeURIComponent(text).match(/%..|./g), (piece) =>
     piece[0] === '%' ? parseInt(piece.slice(1), 16) : piece.charCodeAt(0));
 
-// Strings by code units: the same order everywhere, whatever the locale.
-const before = (a, b) => (a < b ? -1 : a > b ? 1 : 0);
+// Compare by code unit, so that the order does not depend on the locale.
+const compare = (a, b) => (a < b ? -1 : a > b ? 1 : 0);
 
-function read(value) {
-  const tags = JSON.parse(textOf(value));
+function parseTags(value) {
+  const tags = JSON.parse(decodeUtf8(value));
   if (!Array.isArray(tags) || tags.some((tag) => typeof tag !== 'string')) {
-    throw 'a value is a JSON array of strings';
+    throw 'expected a JSON array of strings';
   }
   return tags;
 }
@@ -25,7 +25,7 @@ function read(value) {
 export const reconcile = {
   describe() {
     return {
-      summary: 'A set of tags: the union of all that were written',
+      summary: 'A set of tags, merged by union',
       version: '1.0.0',
       eager: false,
     };
@@ -36,7 +36,7 @@ export const reconcile = {
     if (present.length === 0) {
       return { tag: 'deleted' };
     }
-    const union = new Set(present.flatMap((sibling) => read(sibling.value)));
-    return { tag: 'merged', val: bytesOf(JSON.stringify([...union].sort(before))) };
+    const union = new Set(present.flatMap((sibling) => parseTags(sibling.value)));
+    return { tag: 'merged', val: encodeUtf8(JSON.stringify([...union].sort(compare))) };
   },
 };

@@ -1,8 +1,8 @@
-"""A reconciler in Python: a JSON array of strings, folded by union.
+"""A reconciler in Python that merges JSON arrays of strings by union.
 
-Lawful because a set union is: order, repeats and grouping do not matter, and the
-result is sorted, so equal sets are equal bytes. Deleted only when every sibling
-is. docs/guests.md says how to build it and what it costs.
+Set union is commutative, associative and idempotent, and the result is sorted so that
+equal sets have equal bytes. The item is deleted only if all siblings are tombstones.
+See docs/module-reference.md for build steps and costs.
 """
 
 import json
@@ -13,17 +13,17 @@ from wit_world import exports
 from wit_world.imports.types import Description, Outcome_Deleted, Outcome_Merged
 
 
-def read(value: bytes) -> list[str]:
+def parse_tags(value: bytes) -> list[str]:
     tags = json.loads(value)
     if not isinstance(tags, list) or not all(isinstance(tag, str) for tag in tags):
-        raise Err("a value is a JSON array of strings")
+        raise Err("expected a JSON array of strings")
     return tags
 
 
 class Reconcile(exports.Reconcile):
     def describe(self) -> Description:
         return Description(
-            summary="A set of tags: the union of all that were written",
+            summary="A set of tags, merged by union",
             version="1.0.0",
             eager=False,
         )
@@ -32,5 +32,5 @@ class Reconcile(exports.Reconcile):
         present = [sibling.value for sibling in siblings if sibling.value is not None]
         if not present:
             return Outcome_Deleted()
-        union = {tag for value in present for tag in read(value)}
+        union = {tag for value in present for tag in parse_tags(value)}
         return Outcome_Merged(json.dumps(sorted(union)).encode())
